@@ -1,12 +1,15 @@
 cmake_minimum_required(VERSION 3.22)
-project(pycoll VERSION 0.1.0 LANGUAGES C CXX)
+file(STRINGS pyproject.toml version_line REGEX "^version = ") # the one place that has it
+string(REGEX MATCH "[0-9][^\"]*" PYCOLL_VERSION "${version_line}")
+project(pycoll LANGUAGES C CXX)
 
 option(PYCOLL_WERROR "Warnings are errors" OFF)
 option(PYCOLL_TESTS "Build the C++ tests" OFF)
 option(PYCOLL_BENCH "Build what bench/peers.py measures" OFF)
 option(PYCOLL_PYTHON "Build the Python modules" ON)
 option(PYCOLL_MPI "Build the MPI transport if an MPI is found" ON)
-option(PYCOLL_CUDA "Build the CUDA kernels if nvcc is found" ON)
+option(PYCOLL_CUDA "Build the CUDA kernels if nvcc is found" OFF)
+option(PYCOLL_UNITY "Compile several files at once: less than half of the time for all, but more for a change to one" ON)
 set(PYCOLL_CORE "" CACHE FILEPATH "A libpycoll.so made of these sources; it is used in place of building one")
 set(PYCOLL_SANITIZE "" CACHE STRING "Sanitizers, for example address,undefined or thread")
 
@@ -40,6 +43,15 @@ if(PYCOLL_SANITIZE)
     target_compile_options(pycoll_flags INTERFACE -fno-sanitize=null,vptr,object-size)
   endif()
 endif()
+
+# A target's files are compiled `files` at a time: names that one of them keeps to itself must differ from the others'.
+function(pycoll_compile_together target files)
+  set_target_properties(${target} PROPERTIES UNITY_BUILD ${PYCOLL_UNITY} UNITY_BUILD_BATCH_SIZE ${files})
+  if(PYCOLL_UNITY AND CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
+    # Types that no other file sees may be of such types. And what is inlined is decided as for files by themselves.
+    target_compile_options(${target} PRIVATE $<$<COMPILE_LANGUAGE:CXX>:-Wno-subobject-linkage;--param=large-unit-insns=1000000>)
+  endif()
+endfunction()
 
 include(PycollCore)
 include(PycollRecords)

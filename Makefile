@@ -28,7 +28,7 @@ PYTEST = $(1)/bin/pytest tests -n 2 --dist loadfile --no-loadscope-reorder
 OPENMPI := .venv/.stamps
 MPICH := .venv-mpich/.stamps
 
-.PHONY: help demo check test cpp-test stand-in mutations py-test mpich-test faults wheel-test torch-suite bench bench-codec bench-accuracy bench-hosts bench-mapreduce bench-pool gpu gpu-package lint format asan tsan docs clean distclean
+.PHONY: help demo check test cpp-test stand-in mutations py-test mpich-test tcp-test faults model-check wheel-test wheels site torch-suite bench bench-codec bench-accuracy bench-hosts bench-mapreduce bench-pool gpu gpu-package lint format asan tsan docs clean distclean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -72,6 +72,12 @@ py-test: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test $(OPENMPI)/frameworks 
 mpich-test: $(MPICH)/build $(MPICH)/test ## the tests that start ranks by MPI or send over it, under MPICH
 	$(call PYTEST,.venv-mpich) -m mpi -k "bootstrap or not (shm or optim or advise or choices or instructions or memory \
 	  or overlap or federated or gossip or server or mapreduce or device or cuda or nccl)" $(PYTEST_ARGS)
+
+# Which transport is chosen is not asked there.
+tcp-test: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test ## collectives, codecs, optimizers, torch's backend and systems, with TCP between all ranks
+	PYCOLL_TEST_OVER=tcp $(call PYTEST,.venv) $(PYTEST_ARGS) -k "test_collectives or test_compressed or test_optim or \
+	  test_torch_backend or test_torch_group or test_torch_training or test_sharded or test_local or test_federated or \
+	  test_gossip or test_parameter_server or test_server or test_pool or test_mapreduce or test_failures"
 
 # ---- C++ tests, plain and under sanitizers: $(call cpp_tests,NAME,SANITIZERS,ENVIRONMENT,WHICH,TARGETS)
 define configure
@@ -153,17 +159,24 @@ gpu-package: ## the same for a machine without a network: out/pycoll-gpu.tar.xz;
 	$(call INSTALL,.venv-spark) -r $<
 	mkdir -p .venv-spark/.stamps && touch $@
 
+model-check: ## how ranks agree on who goes on, by Spin
+	tools/model_check.sh
+
 FAULTS ?= --count 1000
 faults: $(OPENMPI)/build $(OPENMPI)/test ## a thousand faults in ranks, drawn by a seed; FAULTS="--help" says what it takes
 	cd tests && OMP_NUM_THREADS=1 ../.venv/bin/python -m faults $(FAULTS)
 
-wheel-test: $(OPENMPI)/setup ## what "pip install ." gives on a machine without MPI, used from outside the checkout
+wheel-test: build/core site ## a newcomer installs a wheel in a fresh environment, and follows README and the first tutorial
 	rm -rf build/wheel
 	$(call PIP,.venv) wheel . --no-deps --no-build-isolation -w build/wheel -C build-dir=build/plain \
-	  -C cmake.define.PYCOLL_MPI=OFF -C cmake.define.PYCOLL_CUDA=OFF $(call unoptimized,-O0)
-	$(call INSTALL,.venv) --no-deps --target build/wheel/site build/wheel/*.whl
-	cd / && PYTHONPATH="$(CURDIR)/build/wheel/site" "$(CURDIR)/.venv/bin/python" -c \
-	  'import numpy, pycoll; assert pycoll.init().allreduce(numpy.ones(3)).sum() == 3; print("1 passed, 0 failed")'
+	  -C cmake.define.PYCOLL_CORE="$(CURDIR)/build/cpp/libpycoll.so" $(call unoptimized,-O0)
+	cd tests && ../.venv/bin/python -m newcomer ../build/wheel
+
+wheels: $(OPENMPI)/wheels ## dist/: the sdist, and a tried manylinux wheel for each Python that is here; PYTHONS="..." names them
+	.venv/bin/python tools/wheels/build.py $(PYTHONS)
+
+site: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/site ## the documentation as a site, in out/site
+	.venv/bin/python tools/build_site.py
 
 CXX_FILES = $(shell git ls-files -co --exclude-standard '*.h' '*.cc' '*.cu')
 lint: $(OPENMPI)/build $(OPENMPI)/test $(OPENMPI)/lint ## formatting, ruff, mypy, include rules, stubs, links of docs/
@@ -198,6 +211,9 @@ build/modules: always | build
 	@cmp -s $@.$$PPID $@ && rm $@.$$PPID || mv $@.$$PPID $@
 .PHONY: always
 
+# Tests run the kernels on processors. nvcc has to say that they compile, and spill no registers: for one device.
+CUDA_WISH = $(if $(CI),-C cmake.define.CMAKE_CUDA_ARCHITECTURES=90-real)
+
 # ---- Set-up, remembered by stamps: $(call environment,FOLDER,REQUIREMENTS OF ITS MPI)
 define environment
 $(1)/.stamps/setup: requirements/setup.txt requirements/$(2).txt
@@ -207,7 +223,7 @@ $(1)/.stamps/setup: requirements/setup.txt requirements/$(2).txt
 	$$(call INSTALL,$(1)) -r requirements/setup.txt -r requirements/$(2).txt $$(if $$(CMAKE_IS_THERE),,'cmake>=3.22')
 	mkdir -p $(1)/.stamps && touch $$@
 
-$(1)/.stamps/demo $(1)/.stamps/test $(1)/.stamps/lint: $(1)/.stamps/%: requirements/%.txt | $(1)/.stamps/setup
+$(1)/.stamps/demo $(1)/.stamps/test $(1)/.stamps/lint $(1)/.stamps/site $(1)/.stamps/wheels: $(1)/.stamps/%: requirements/%.txt | $(1)/.stamps/setup
 	$$(call INSTALL,$(1)) -r $$<
 	touch $$@
 
@@ -219,9 +235,9 @@ $(1)/.stamps/frameworks: requirements/frameworks.txt | $(1)/.stamps/setup
 # The build folder is kept, so that a change compiles only what it touches. The tests under MPICH need neither CUDA nor
 # fast bindings.
 $(1)/.stamps/build: $(1)/.stamps/setup build/core $$(SOURCES)
-	$$(call INSTALL,$(1)) --no-deps --no-build-isolation -C build-dir=build/$(2) -C cmake.define.PYCOLL_WERROR=$$(WERROR) \
+	$$(call INSTALL,$(1)) --no-deps --no-build-isolation -C build-dir=build/$(2) -C cmake.define.PYCOLL_WERROR=$$(WERROR) $$(CUDA_WISH) \
 	  -C cmake.define.PYCOLL_CORE="$$(CURDIR)/build/cpp/libpycoll.so" \
-	  $(if $(filter mpich,$(2)),-C cmake.define.PYCOLL_CUDA=OFF $(call unoptimized,-O1)) -e .
+	  $(if $(filter mpich,$(2)),$(call unoptimized,-O1),-C cmake.define.PYCOLL_CUDA=ON) -e .
 	touch $$@
 endef
 $(eval $(call environment,.venv,openmpi))

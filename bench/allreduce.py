@@ -1,26 +1,7 @@
-"""Allreduce, in place: every rank ends with the reduction of all ranks' arrays. busbw = algbw x 2(P-1)/P."""
+"""`pycoll bench allreduce` as a script: mpirun -n 2 python bench/allreduce.py"""
 
-from functools import partial
+import sys
 
-from case import Collective, Piece
-from harness import main
+from pycoll.cli import main
 
-
-def mpi(case, send, _):
-    from mpi4py import MPI
-
-    return partial(case.mpi.Allreduce, MPI.IN_PLACE, send, case.mpi_op)
-
-
-ALLREDUCE = Collective(
-    name="allreduce",
-    counts=lambda case: (case.count, None),
-    pycoll=lambda case, send, _: partial(case.comm.allreduce, send, case.op, **case.options),
-    mpi=mpi,
-    pieces=lambda case: [Piece(case.count)],
-    busbw=lambda ranks: 2 * (ranks - 1) / ranks,
-    reduces=True,
-)
-
-if __name__ == "__main__":
-    main(ALLREDUCE)
+sys.exit(main(["bench", "allreduce", *sys.argv[1:]]))

@@ -1,25 +1,7 @@
-"""All-to-all: rank r ends with chunk r of every rank. busbw = algbw x (P-1)/P."""
+"""`pycoll bench alltoall` as a script: mpirun -n 2 python bench/alltoall.py"""
 
-from functools import partial
+import sys
 
-from case import Collective, Piece
-from harness import main
+from pycoll.cli import main
 
-
-def pieces(case):
-    mine = case.rank * case.share
-    return [Piece(case.share, begin=rank * case.share, source=mine, of=rank) for rank in range(case.size)]
-
-
-ALLTOALL = Collective(
-    name="alltoall",
-    counts=lambda case: (case.count, case.count),
-    pycoll=lambda case, send, recv: partial(case.comm.alltoall, send, recv, **case.options),
-    mpi=lambda case, send, recv: partial(case.mpi.Alltoall, send, recv),
-    pieces=pieces,
-    busbw=lambda ranks: (ranks - 1) / ranks,
-    per_rank=True,
-)
-
-if __name__ == "__main__":
-    main(ALLTOALL)
+sys.exit(main(["bench", "alltoall", *sys.argv[1:]]))

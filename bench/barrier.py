@@ -1,17 +1,7 @@
-"""Barrier: no rank leaves before all have come. No bytes, so one line and no bandwidth."""
+"""`pycoll bench barrier` as a script: mpirun -n 2 python bench/barrier.py"""
 
-from case import Collective
-from harness import main
+import sys
 
-BARRIER = Collective(
-    name="barrier",
-    counts=lambda case: (None, None),
-    pycoll=lambda case, *_: case.comm.barrier,
-    mpi=lambda case, *_: case.mpi.Barrier,
-    pieces=lambda case: [],
-    busbw=lambda ranks: 0,
-    has_data=False,
-)
+from pycoll.cli import main
 
-if __name__ == "__main__":
-    main(BARRIER)
+sys.exit(main(["bench", "barrier", *sys.argv[1:]]))

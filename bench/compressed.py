@@ -25,9 +25,9 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import numpy as np
 from document import write
-from table import environment_of
 
 import pycoll
+from pycoll.cli.bench.report import environment_of
 
 CODECS = "none,bf16,int8,int4,fp8,sign,shared,topk:0.01,topk:0.001,randomk:0.01,pairs:0.01,pairs:0.001"
 

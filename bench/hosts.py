@@ -17,30 +17,29 @@ take turns. For each size it prints
 Times are medians over turns, in ms, and in brackets how much of the bound they reach: above 100 % where the shaper's
 burst (128 KiB, at 10gbit 1 MiB) lets a short message through faster than the rate. Every contestant's result is
 checked. "tcp" is what plain TCP reaches between these hosts, all sending and receiving at once (hosts_socket.py). The
-hosts share the cores of this machine, so at a high rate these are the limit.
+hosts share the cores of this machine, so at a high rate these are the limit. --rates none: links are not held to any.
 
 JSON: {"schema": "pycoll-hosts/1", "environment", "settings", "results": [{"hosts", "per_host", "rate", "mpi", "bytes",
-"bound_us", "tcp_gbits" (payload, each way), "wrong", "us": {contestant: us}}]}
+"bound_us", "tcp_gbits" (payload, each way), "tcp_round_us", "wrong", "us": {contestant: us}}]}
 """
 
 from __future__ import annotations
 
 import argparse
-import datetime
 import json
-import os
-import platform
 import signal
 import statistics
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from math import inf
 from pathlib import Path
 from typing import Any
 
-from document import write
-from options import parse_sizes
+from document import environment, write
+
+from pycoll.cli.bench.options import parse_sizes
 
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT / "tools" / "hosts"))
@@ -59,11 +58,11 @@ def main() -> None:
     for count in args.hosts:
         for rate in args.rates:
             with Hosts(count, rate, args.delay, args.loss) as hosts, congestion(hosts, args.congestion):
-                tcp = plain_tcp(hosts)
-                print(f"# {count} hosts, {rate}: tcp {tcp:.3f} Gbit/s each way", flush=True)
+                tcp, around = plain_tcp(hosts)
+                print(f"# {count} hosts, {rate}: tcp {tcp:.3f} Gbit/s each way, 8 bytes go round in {around:.1f} us")
                 for prefix in args.mpi:
                     for row in allreduce(hosts, prefix, args):
-                        row["tcp_gbits"] = tcp
+                        row |= {"tcp_gbits": tcp, "tcp_round_us": around}
                         show(row)
                         results.append(row)
     if args.json:
@@ -135,9 +134,9 @@ def allreduce(hosts: Hosts, prefix: Path, args: argparse.Namespace) -> list[dict
     return rows
 
 
-def plain_tcp(hosts: Hosts) -> float:
-    """Gbit/s of payload that each host sends, and receives."""
-    nbytes = int(bits(hosts.rate) / 8 / 4)  # a quarter of a second
+def plain_tcp(hosts: Hosts) -> tuple[float, float]:
+    """Gbit/s of payload that each host sends, and receives; microseconds that 8 bytes take from host to host."""
+    nbytes = int(min(bits(hosts.rate), 1e10) / 8 / 4)  # a quarter of a second
     script = [sys.executable, str(ROOT / "bench" / "hosts_socket.py")]
     lines = [hosts.on(i, [*script, str(i), str(nbytes), *hosts.names]) for i in range(hosts.count)]
     others = [subprocess.Popen(line, stderr=subprocess.DEVNULL) for line in lines[1:]]  # the first one sees failures
@@ -146,12 +145,13 @@ def plain_tcp(hosts: Hosts) -> float:
         other.wait()
     if result.returncode != 0:
         sys.exit(f"bench/hosts.py: plain TCP failed: {result.stderr}")
-    return round(nbytes * 8 / statistics.median(json.loads(result.stdout)) / 1e3, 3)
+    found = json.loads(result.stdout)
+    return round(nbytes * 8 / statistics.median(found["us"]) / 1e3, 3), found["round_us"]
 
 
 def bits(rate: str) -> float:
-    """ "10gbit" -> 1e10."""
-    return float(rate[:-4]) * UNITS[rate[-4:]]
+    """ "10gbit" -> 1e10, "none" -> infinity."""
+    return inf if rate == "none" else float(rate[:-4]) * UNITS[rate[-4:]]
 
 
 def vendor(prefix: Path) -> str:
@@ -162,25 +162,11 @@ def show(row: dict[str, Any]) -> None:
     ranks = f" x {row['per_host']} ranks" if row["per_host"] > 1 else ""
     what = f"{row['hosts']} hosts{ranks} {row['rate']} {row['mpi']}"
     times = {name.removeprefix("pycoll ").replace("auto", "pycoll"): us for name, us in row["us"].items()}
-    cells = "  ".join(f"{name} {us / 1e3:.3f} ({row['bound_us'] / us:.0%})" for name, us in times.items())
+    share = {name: f" ({row['bound_us'] / us:.0%})" if row["bound_us"] else "" for name, us in times.items()}
+    cells = "  ".join(f"{name} {us / 1e3:.3f}{share[name]}" for name, us in times.items())
     print(f"{what:27}{row['bytes']:>9} B  bound {row['bound_us'] / 1e3:.3f}  {cells}", flush=True)
     if row["wrong"]:
         print(f"{what}: {row['wrong']} wrong elements", flush=True)
-
-
-def environment() -> dict[str, Any]:
-    machine = platform.processor() or platform.machine()
-    for line in Path("/proc/cpuinfo").read_text().splitlines():
-        if line.startswith("model name"):
-            machine = line.split(":", 1)[1].strip()
-    commit = subprocess.run(["git", "-C", str(ROOT), "rev-parse", "--short", "HEAD"], capture_output=True, text=True)
-    return {
-        "machine": machine,
-        "cores": len(os.sched_getaffinity(0)),
-        "kernel": platform.release(),
-        "commit": commit.stdout.strip() or None,
-        "time": datetime.datetime.now(datetime.timezone.utc).isoformat(timespec="seconds"),
-    }
 
 
 if __name__ == "__main__":

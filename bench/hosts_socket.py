@@ -1,19 +1,21 @@
 """What plain TCP does on the hosts of bench/hosts.py: each sends to the next and receives from the one before, at once.
 
-hosts_socket.py INDEX BYTES NAME0 NAME1 ...      on every host; index 0 prints JSON: [us, ...], one a turn
+hosts_socket.py INDEX BYTES NAME0 NAME1 ...      on every host; index 0 prints JSON: {"us": of each turn,
+"round_us": that 8 bytes take from host to host and back to the first, median}
 """
 
 from __future__ import annotations
 
 import json
 import socket
+import statistics
 import sys
 import threading
 import time
 
 PORT = 7919
 PATIENCE = 30.0  # seconds for anything to happen
-TURNS = 5
+TURNS, ROUNDS = 5, 2000
 
 
 def main(index: int, nbytes: int, names: list[str]) -> None:
@@ -48,8 +50,17 @@ def main(index: int, nbytes: int, names: list[str]) -> None:
         receive(nbytes)
         sender.join()
         times.append(round((time.perf_counter() - begin) * 1e6, 2))
+    rounds = []
+    for _ in range(ROUNDS):
+        begin = time.perf_counter()
+        if index == 0:
+            send(8)
+        receive(8)
+        rounds.append(round((time.perf_counter() - begin) * 1e6, 2))
+        if index:
+            send(8)
     if index == 0:
-        print(json.dumps(times))
+        print(json.dumps({"us": times, "round_us": statistics.median(rounds)}))
 
 
 def connect(name: str) -> socket.socket:

@@ -24,9 +24,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from document import write
-from table import environment_of
 from words import corpus, oracle
 
+from pycoll.cli.bench.report import environment_of
 from pycoll.mapreduce.memory import parse_bytes
 
 HERE = Path(__file__).resolve().parent / "words"

@@ -3,7 +3,8 @@
     pycoll run -n 2 bench/parameter_server.py --json out/parameter-server.json
 
 Every rank is worker and server, in mode sync. A step is forward and backward pass of one linear layer without bias,
-and the optimizer's step (SGD). Both kinds take their steps in turn, block by block. Afterwards the parameters must be
+and the optimizer's step (SGD). "that goes on": with on_failure="continue", so that every shard is on two servers. The
+kinds take their steps in turn, block by block. Afterwards the parameters must be
 the same within the rounding of sums; the largest difference is printed.
 
 Columns: elements, and milliseconds of a step (median of all, of the slowest rank).
@@ -14,6 +15,7 @@ Columns: elements, and milliseconds of a step (median of all, of the slowest ran
 from __future__ import annotations
 
 import argparse
+import functools
 import os
 import time
 from pathlib import Path
@@ -25,9 +27,9 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")  # ranks share the cores
 import numpy as np
 import torch
 from document import write
-from table import environment_of
 
 import pycoll
+from pycoll.cli.bench.report import environment_of
 
 BLOCK = 5  # steps of one kind before the next
 
@@ -45,7 +47,12 @@ def measure(comm: pycoll.Communicator, elements: int, settings: argparse.Namespa
     width = round(elements**0.5)
     x = torch.randn(settings.batch, width, generator=torch.Generator().manual_seed(comm.rank))
     models, optimizers = {}, {}
-    for kind, wrap in (("parameter server", pycoll.PSOptimizer), ("all-reduce", pycoll.DistributedOptimizer)):
+    continuing = functools.partial(pycoll.PSOptimizer, on_failure="continue")
+    for kind, wrap in (
+        ("parameter server", pycoll.PSOptimizer),
+        ("that goes on", continuing),
+        ("all-reduce", pycoll.DistributedOptimizer),
+    ):
         torch.manual_seed(0)
         models[kind] = torch.nn.Linear(width, width, bias=False)
         optimizer = torch.optim.SGD(models[kind].parameters(), lr=0.1)
@@ -57,8 +64,8 @@ def measure(comm: pycoll.Communicator, elements: int, settings: argparse.Namespa
             steps(models[kind], optimizers[kind], x, seconds[kind])
     for optimizer in optimizers.values():
         optimizer.close()
-    ours, theirs = (model.weight.detach() for model in models.values())
-    error = float((ours - theirs).abs().max())
+    *ours, theirs = (model.weight.detach() for model in models.values())
+    error = max(float((each - theirs).abs().max()) for each in ours)
     assert error < 1e-6, f"the parameters differ by {error}"
     slowest = {k: comm.allreduce(np.array(s[BLOCK:]), op="max") for k, s in seconds.items()}
     return [

@@ -1,24 +1,7 @@
-"""Reduce to rank 0, which ends with the reduction of all ranks' arrays. busbw = algbw."""
+"""`pycoll bench reduce` as a script: mpirun -n 2 python bench/reduce.py"""
 
-from functools import partial
+import sys
 
-from case import Collective, Piece
-from harness import main
+from pycoll.cli import main
 
-
-def counts(case):
-    return case.count, case.count if case.rank == 0 else None
-
-
-REDUCE = Collective(
-    name="reduce",
-    counts=counts,
-    pycoll=lambda case, send, recv: partial(case.comm.reduce, send, case.op, 0, out=recv, **case.options),
-    mpi=lambda case, send, recv: partial(case.mpi.Reduce, send, recv, case.mpi_op, 0),
-    pieces=lambda case: [Piece(case.count)] if case.rank == 0 else [],
-    busbw=lambda ranks: 1,
-    reduces=True,
-)
-
-if __name__ == "__main__":
-    main(REDUCE)
+sys.exit(main(["bench", "reduce", *sys.argv[1:]]))

@@ -1,20 +1,7 @@
-"""Reduce-scatter: rank r ends with chunk r of the reduction. busbw = algbw x (P-1)/P."""
+"""`pycoll bench reduce_scatter` as a script: mpirun -n 2 python bench/reduce_scatter.py"""
 
-from functools import partial
+import sys
 
-from case import Collective, Piece
-from harness import main
+from pycoll.cli import main
 
-REDUCE_SCATTER = Collective(
-    name="reduce_scatter",
-    counts=lambda case: (case.count, case.share),
-    pycoll=lambda case, send, recv: partial(case.comm.reduce_scatter, send, recv, case.op, **case.options),
-    mpi=lambda case, send, recv: partial(case.mpi.Reduce_scatter_block, send, recv, case.mpi_op),
-    pieces=lambda case: [Piece(case.share, source=case.rank * case.share)],
-    busbw=lambda ranks: (ranks - 1) / ranks,
-    reduces=True,
-    per_rank=True,
-)
-
-if __name__ == "__main__":
-    main(REDUCE_SCATTER)
+sys.exit(main(["bench", "reduce_scatter", *sys.argv[1:]]))

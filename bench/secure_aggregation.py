@@ -30,11 +30,11 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")  # ranks share the cores
 import numpy as np
 import torch
 from document import write
-from table import environment_of
 from torch import nn
 
 import pycoll
 from pycoll import federated
+from pycoll.cli.bench.report import environment_of
 
 
 @dataclass
@@ -82,7 +82,7 @@ def measure(comm: pycoll.Communicator, settings: argparse.Namespace) -> tuple[li
         "bare": (still, federated.Method()),
         "bare secure": (still, federated.Method(secure=secure)),
     }
-    federations = {name: federated.Federation(comm, *both) for name, both in methods.items()}
+    federations = {name: federated.Federation(*both, comm=comm) for name, both in methods.items()}
     reports: dict[str, list[federated.Report]] = {name: [] for name in methods}
     for _ in range(1 + settings.rounds):  # the first warms up
         for name, federation in federations.items():

@@ -20,9 +20,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from document import write
-from table import environment_of
 
 import pycoll
+from pycoll.cli.bench.report import environment_of
 
 
 def square(x: int) -> int:

@@ -7,7 +7,7 @@ if(PYCOLL_CORE)
   return()
 endif()
 file(GLOB core_sources CONFIGURE_DEPENDS csrc/core/*.cc csrc/pattern/*.cc csrc/kernels/*.cc csrc/kernels/cpu/*.cc
-     csrc/transport/*.cc csrc/transport/shm/*.cc csrc/transport/tcp/*.cc csrc/codec/*.cc csrc/algo/*.cc csrc/device/*.cc csrc/comm/*.cc)
+     csrc/transport/*.cc csrc/transport/shm/*.cc csrc/transport/tcp/*.cc csrc/codec/*.cc csrc/algo/*.cc csrc/device/*.cc csrc/comm/*.cc csrc/elastic/*.cc)
 list(FILTER core_sources EXCLUDE REGEX "transport/mpi|_cuda\\.cc$")
 add_library(pycoll SHARED ${core_sources})
 target_include_directories(pycoll PUBLIC csrc)
@@ -18,6 +18,7 @@ target_link_libraries(pycoll PRIVATE pycoll_flags ${CMAKE_DL_LIBS} PUBLIC Thread
 set(precompiled_headers <algorithm> <array> <atomic> <bit> <chrono> <condition_variable> <functional> <map> <memory>
                         <mutex> <optional> <span> <sstream> <string> <thread> <vector>)
 target_precompile_headers(pycoll PRIVATE ${precompiled_headers})
+pycoll_compile_together(pycoll 14)
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
   set(kernel_optimization -O3)
   if(PYCOLL_SANITIZE)

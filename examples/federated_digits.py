@@ -5,7 +5,7 @@
 Trains the same network with several methods: plain FedAvg and what helps it against uneven data, secure aggregation
 while 30 % of the clients drop out, and differential privacy, whose price is high where clients are few. Rank 0 is the
 server, the others host the clients; one rank is both. Secure aggregation needs the package cryptography, the account of
-privacy dp-accounting; both are in requirements/demo.txt, and in `pip install 'pycoll[federated]'`.
+privacy dp-accounting; both are in requirements/demo.txt.
 """
 
 import argparse
@@ -79,7 +79,7 @@ def train(run, arguments, data, parts, comm):
         epochs=2,
         proximal=run.proximal,
     )
-    federation = federated.Federation(comm, clients, run.method)
+    federation = federated.Federation(clients, run.method, comm=comm)
     with tqdm(total=arguments.rounds, desc=f"{run.name:16}", ncols=88, unit=" rounds", disable=comm.rank != 0) as bar:
 
         def look_at(report):
@@ -177,7 +177,7 @@ def main():
     needed["dp_accounting"] = any(run.method.privacy for run in chosen)
     missing = [name for name, is_needed in needed.items() if is_needed and importlib.util.find_spec(name) is None]
     if missing:
-        sys.exit(f"{' and '.join(missing)} missing: pip install 'pycoll[federated]', or --only a method without")
+        sys.exit(f"{' and '.join(missing)} missing: pip install cryptography dp-accounting, or --only a method without")
     with pycoll.init() as comm:
         for run in chosen:
             train(run, arguments, data, parts, comm)

@@ -39,7 +39,7 @@ def mix(comm):
     """Of each topology its name, its spectral gap, and the distance from consensus before and after each exchange."""
     found = []
     for topology in (Ring(), Torus(), Exponential(), RandomMatching(), RandomPeer()):
-        gossip = Gossip(comm, topology, push_sum=not topology.balanced)
+        gossip = Gossip(topology, push_sum=not topology.balanced, comm=comm)
         x = np.random.default_rng(comm.rank).standard_normal(1000)
         distances = [gossip.consensus_distance(x)]
         for _ in range(MIXED):

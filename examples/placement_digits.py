@@ -56,7 +56,7 @@ def epoch(comm, arguments, loader, model, optimizer, bar, most=None):
         loss = functional.cross_entropy(model(x), y)
         pause(comm, arguments, len(y))
         busy += time.perf_counter() - begin
-        scaled = data.scale(comm, len(y)) * loss
+        scaled = data.scale(len(y), comm=comm) * loss
         scaled.backward()
         optimizer.step()
         losses.append(scaled.item())
@@ -126,7 +126,7 @@ def shards(parts):
 
 
 def everything(comm, arguments, samples):
-    speeds = data.measured_speeds(comm, partial(pause, comm, arguments, 8))
+    speeds = data.measured_speeds(partial(pause, comm, arguments, 8), comm=comm)
     equal = train(comm, arguments, samples, "equal shares", None)[0]
     weighted, model, state, seen = train(comm, arguments, samples, "by speed", speeds)
     return equal, weighted, go_on(comm, arguments, samples, model, state, seen)

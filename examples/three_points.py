@@ -7,6 +7,8 @@ so every rank goes the same step. It divides by the number of points of all rank
 wrong where one rank has two points and another has one. A rank without points adds zero.
 """
 
+import argparse
+
 import numpy as np
 
 import pycoll
@@ -16,6 +18,7 @@ RATE, STEPS = 0.05, 20
 
 
 def main():
+    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter).parse_args()
     with pycoll.init() as comm:
         x, y = POINTS[comm.rank :: comm.size].T
         shares = comm.gather(np.array([len(x)]))

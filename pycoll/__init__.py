@@ -14,18 +14,31 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from . import _core
+from . import _core, codec
 from ._build_info import VERSION as __version__
 from ._core import Work
 from .codec import Cast, Chain, Fp8, Identity, Int4, Int8, RandomK, SharedScale, Sign, TopK
 from .codec.feedback import Feedback
 from .codec.powersgd import PowerSGD
 from .codec.schedule import Warmup
-from .comm import Communicator, init
-from .errors import DeviceError, Error, InvalidArgument, MismatchError, PeerFailed, Timeout, TransportError
+from .comm import Communicator, ContinuingCommunicator, init
+from .errors import (
+    DeviceError,
+    Error,
+    InvalidArgument,
+    MismatchError,
+    PartitionLost,
+    PeerFailed,
+    Timeout,
+    TransportError,
+)
 
 if TYPE_CHECKING:
     from . import data, federated, gossip, loopback, mapreduce
+    from .cli.run.function import launch
+    from .elastic.handover import Handover
+    from .elastic.slowness import SlownessWatch
+    from .elastic.snapshot import Snapshot
     from .optim import Compression, DiLoCo, DistributedOptimizer, LocalSGD, ShardedOptimizer
     from .parameter_server import ParameterServer, PSOptimizer
     from .pool import TaskPool
@@ -41,11 +54,15 @@ _LATER = {
     "Compression": "optim",
     "DiLoCo": "optim",
     "DistributedOptimizer": "optim",
+    "Handover": "elastic.handover",
     "LocalSGD": "optim",
     "PSOptimizer": "parameter_server",
     "ParameterServer": "parameter_server",
     "ShardedOptimizer": "optim",
+    "SlownessWatch": "elastic.slowness",
+    "Snapshot": "elastic.snapshot",
     "TaskPool": "pool",
+    "launch": "cli.run.function",
 }
 _MODULES = ("data", "federated", "gossip", "loopback", "mapreduce", "torch")
 
@@ -58,10 +75,15 @@ def __getattr__(name: str) -> Any:
     raise AttributeError(f"module 'pycoll' has no attribute {name!r}")
 
 
+def __dir__() -> list[str]:
+    return sorted({*__all__, *_MODULES})
+
+
 __all__ = [
     "Cast",
     "Chain",
     "Communicator",
+    "ContinuingCommunicator",
     "Compression",
     "DeviceError",
     "DiLoCo",
@@ -69,6 +91,7 @@ __all__ = [
     "Error",
     "Feedback",
     "Fp8",
+    "Handover",
     "Identity",
     "Int4",
     "Int8",
@@ -77,12 +100,15 @@ __all__ = [
     "MismatchError",
     "PSOptimizer",
     "ParameterServer",
+    "PartitionLost",
     "PeerFailed",
     "PowerSGD",
     "RandomK",
     "ShardedOptimizer",
     "SharedScale",
     "Sign",
+    "SlownessWatch",
+    "Snapshot",
     "TaskPool",
     "Timeout",
     "TopK",
@@ -91,10 +117,12 @@ __all__ = [
     "Work",
     "__version__",
     "algorithms",
+    "codec",
     "data",
     "federated",
     "gossip",
     "init",
+    "launch",
     "loopback",
     "mapreduce",
 ]

@@ -1,6 +1,4 @@
 VERSION: str
 COMPILER: str
-MPI_VENDOR: str
-MPI_VERSION: str
-MPI_LIBRARY: str
+MPIS: dict[str, str]
 CUDA_COMPILER: str

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import hashlib
 import heapq
-import itertools
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from .arguments import check_name, check_whole
 from .comm import init
+from .comm.deprecated import comm_was_first
 from .errors import InvalidArgument
 from .messages.agreement import agreement
 
@@ -75,12 +75,14 @@ def by_size(sizes: Sequence[float], parts: int, weights: Sequence[float] | None 
     return [sorted(shard) for shard in shards]
 
 
-def measured_speeds(comm: Communicator, work: Callable[[], Any], seconds: float = 0.2) -> list[float]:
+@comm_was_first
+def measured_speeds(work: Callable[[], Any], comm: Communicator | None = None, *, seconds: float = 0.2) -> list[float]:
     """Calls of `work` a second on each rank, all at once, as weights for the functions above and for Batches.
 
     Collective. Every rank calls `work` (a training step without communication, for example) once to warm up, then for
     `seconds`, at least three times.
     """
+    comm = init() if comm is None else comm
     work()
     comm.barrier()
     begin, calls = time.perf_counter(), 0
@@ -101,7 +103,7 @@ class Batches:
         batches = pycoll.data.Batches(len(dataset), 64, comm)
         for epoch in range(10):
             for x, y in DataLoader(dataset, batch_sampler=batches):
-                loss = pycoll.data.scale(comm, len(y)) * mean_loss(model(x), y)
+                loss = pycoll.data.scale(len(y), comm=comm) * mean_loss(model(x), y)
 
     All ranks take equally many steps, and each has a sample in every one, so that none waits for a rank that has
     stopped. Each pass goes on to the next epoch. The order of the samples depends on seed and epoch alone, not on the
@@ -137,7 +139,7 @@ class Batches:
         last: str = "keep",
     ) -> None:
         comm = init() if comm is None else comm
-        self._rank, self._size = comm.rank, comm.size
+        self._take_ranks(comm)
         with agreement(comm, "Batches") as facts:
             check_whole("Batches", "batch", batch, self._size)
             check_whole("Batches", "count", count, batch if last == "drop" else self._size)
@@ -145,11 +147,12 @@ class Batches:
             self._weights = _fractions("Batches", self._size, weights)
             facts.update(count=count, batch=batch, shuffle=shuffle, seed=seed, weights=self._weights, last=last)
         self._count, self._batch, self._shuffle, self._seed, self._last = count, batch, shuffle, seed, last
+        self._again: list[int] = []  # places in the epoch's order that come again at its end
         self._begin(0, 0)
 
     def __len__(self) -> int:
         """Steps in a whole epoch."""
-        return len(self._ends_after(0))
+        return len(self._ends_after(0, self._count))
 
     def __iter__(self) -> Iterator[list[int]]:
         self._begin(*self._place(self._taken))
@@ -159,73 +162,136 @@ class Batches:
         """Starts epoch `epoch` from its begin."""
         self._begin(epoch, 0)
 
-    def state_dict(self, steps: int | None = None) -> dict[str, int]:
+    def state_dict(self, steps: int | None = None, members: Collection[int] | None = None) -> dict[str, Any]:
         """Where this is. steps: how many batches of the pass begun last are done, where a DataLoader's workers have
         taken more of them already, maybe all; by default as many as were taken. After the last one, the state is the
-        next epoch's begin."""
+        next epoch's begin. members: whose part of the last batch counts, `optimizer.members` where ranks may be lost;
+        what the others had, of this batch and of those for which that was said before, comes again at the end of the
+        epoch."""
         if steps is not None:
             check_whole("Batches", "steps", steps, 0, len(self._ends) - 1)
-        epoch, done = self._place(self._taken if steps is None else steps)
-        return {"epoch": epoch, "done": done, "count": self._count, "seed": self._seed}
+        steps = self._taken if steps is None else steps
+        if members is not None and steps:
+            self._missed[steps] = self._share_of_others(steps, members)
+        epoch, done, again = self._place(steps)
+        return {"epoch": epoch, "done": done, "count": self._count, "seed": self._seed, "again": again}
 
-    def load_state_dict(self, state: dict[str, int]) -> None:
+    def move(self, comm: Communicator, members: Collection[int] | None = None) -> None:
+        """Deals out what is left of the epoch to other ranks, after a loss or ``comm.grow()``: a ``for`` loop that is
+        under way goes on with it. Not for a DataLoader with workers, which have taken batches ahead: leave that loop,
+        load a state_dict(steps), and begin another.
+
+        comm: all of its ranks call this, after the same batch. members: as state_dict() has them. Weights are forgotten
+        where there are not as many ranks as before.
+        """
+        if comm.size > self._batch:
+            raise InvalidArgument(
+                f"Batches: a batch has {self._batch} samples, wanted one for each of {comm.size} ranks"
+            )
+        state = self.state_dict(members=members)
+        if comm.size != self._size:
+            self._weights = _fractions("Batches", comm.size, None)
+        self._take_ranks(comm)
+        self._begin(*self._deferred(state["epoch"], state["done"], state["again"]))
+
+    def _take_ranks(self, comm: Communicator) -> None:
+        self._rank, self._size, self._members = comm.rank, comm.size, comm.members
+
+    def _share_of_others(self, steps: int, members: Collection[int]) -> list[int]:
+        """What lost ranks had of the last of so many batches."""
+        begin, end = self._ends[steps - 1 : steps + 1]
+        lost = [rank for rank, member in enumerate(self._members) if member not in members]
+        places = [place for rank in lost for place in self._share(begin, end, rank)]
+        return [self._at(place) for place in places if place < self._total]
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
         """Goes on where `state` was taken, also with other ranks, weights or batches."""
         for what, mine in (("count", self._count), ("seed", self._seed)):
             if state[what] != mine:
                 raise InvalidArgument(f"Batches: the checkpoint's {what} is {state[what]}, this one's {mine}")
-        self._begin(state["epoch"], state["done"])
+        place = state["epoch"], state["done"], state.get("again", [])
+        self._begin(*(self._deferred(*place) if state.get("again") else place))
 
-    def _begin(self, epoch: int, done: int) -> None:
+    def _deferred(self, epoch: int, done: int, again: list[int]) -> tuple[int, int, list[int]]:
+        """Where a change of ranks leaves too few samples for a batch, they join the next epoch: none is repeated."""
+        if self._last != "keep" or not 0 < self._count + len(again) - done < self._size:
+            return epoch, done, again
+        left = self._order(epoch)[[*range(done, self._count), *again[max(done - self._count, 0) :]]]
+        return epoch + 1, 0, np.argsort(self._order(epoch + 1))[left].tolist()
+
+    def _begin(self, epoch: int, done: int, again: list[int] | None = None) -> None:
         """A pass through what is left of `epoch` after `done` samples; where that is no batch, through the next."""
-        ends = self._ends_after(done)
+        self._again = list(again or [])
+        self._missed: dict[int, list[int]] = {}  # of this pass's batches, what lost ranks had
+        ends = self._ends_after(done, self._total)
         if not ends:
-            epoch, done, ends = epoch + 1, 0, self._ends_after(0)
+            self._again = []
+            epoch, done, ends = epoch + 1, 0, self._ends_after(0, self._count)
         self.epoch = self._pass_epoch = epoch  # of the next batch; of the pass, also when its last batch was taken
         self._ends = [done, *ends]  # where the pass begins, and each of its batches ends
         self._taken = 0  # of its batches
 
-    def _place(self, steps: int) -> tuple[int, int]:
-        """Epoch, and samples of it that are done, after `steps` batches of the pass."""
-        return (self._pass_epoch, self._ends[steps]) if steps < len(self._ends) - 1 else (self._pass_epoch + 1, 0)
+    def _place(self, steps: int) -> tuple[int, int, list[int]]:
+        """Epoch, samples of it that are done, and what comes again at its end, after `steps` batches of the pass."""
+        if missed := [place for step, places in self._missed.items() if step <= steps for place in places]:
+            return self._pass_epoch, min(self._ends[steps], self._total), self._again + missed
+        if steps < len(self._ends) - 1:
+            return self._pass_epoch, self._ends[steps], self._again
+        return self._pass_epoch + 1, 0, []
 
     def _batches(self) -> Iterator[list[int]]:
-        order = self._order()
-        for begin, end in itertools.pairwise(self._ends):
+        order, epoch = self._order(self._pass_epoch), self._pass_epoch
+        while self._taken < len(self._ends) - 1:
+            begin, end = self._ends[self._taken : self._taken + 2]
             self._taken += 1
-            # What stands behind the end wraps to the begin.
-            yield [int(order[i % self._count]) for i in self._share(begin, end)]
-        self.epoch = self._pass_epoch + 1
+            yield [int(order[self._at(i)]) for i in self._share(begin, end, self._rank)]
+            if self._pass_epoch != epoch:  # move() came after the last one
+                return
+        self.epoch = epoch + 1
 
-    def _order(self) -> Any:
+    @property
+    def _total(self) -> int:
+        """Samples in this epoch."""
+        return self._count + len(self._again)
+
+    def _at(self, i: int) -> int:
+        """Place in the order of the i-th sample; what stands behind the end wraps to the begin."""
+        if i < self._count:
+            return i
+        return self._again[i - self._count] if i < self._total else (i - self._total) % self._count
+
+    def _order(self, epoch: int) -> Any:
         if not self._shuffle:
             return np.arange(self._count)
-        return np.random.default_rng([self._seed, self._pass_epoch]).permutation(self._count)
+        return np.random.default_rng([self._seed, epoch]).permutation(self._count)
 
-    def _ends_after(self, done: int) -> list[int]:
-        """Where each batch ends that begins at `done` or after."""
-        left = max(self._count - done, 0)
+    def _ends_after(self, done: int, total: int) -> list[int]:
+        """Where each batch ends that begins at `done` or after, of so many samples."""
+        left = max(total - done, 0)
         whole, rest = divmod(left, self._batch)
         ends = [done + (i + 1) * self._batch for i in range(whole)]
         if rest and self._last == "wrap":
             ends.append(ends[-1] + self._batch if ends else done + self._batch)
         elif rest and self._last == "keep":
             if rest >= self._size or not ends:
-                ends.append(max(self._count, done + self._size))
+                ends.append(max(total, done + self._size))
             else:
-                ends[-1] = self._count
+                ends[-1] = total
         return ends
 
-    def _share(self, begin: int, end: int) -> range:
+    def _share(self, begin: int, end: int, rank: int) -> range:
         # One sample each, the rest by weight.
-        extra = by_index(max(end - begin - self._size, 0), self._size, self._weights)[self._rank]
-        return range(begin + extra.start + self._rank, min(begin + extra.stop + self._rank + 1, end))
+        extra = by_index(max(end - begin - self._size, 0), self._size, self._weights)[rank]
+        return range(begin + extra.start + rank, min(begin + extra.stop + rank + 1, end))
 
 
-def scale(comm: Communicator, samples: int) -> float:
+@comm_was_first
+def scale(samples: int, comm: Communicator | None = None) -> float:
     """What to multiply this rank's mean loss over `samples` samples by, so that the ranks' mean is that of all samples.
 
     Collective; `samples` may be 0 on some ranks.
     """
+    comm = init() if comm is None else comm
     total = comm.allreduce(np.array([samples], np.int64))[0]
     return float(comm.size * samples / total) if total else 0.0
 

@@ -43,6 +43,11 @@ class Timeout(Error, TimeoutError):
     """A deadline passed while peers that are alive had not arrived. The communicator cannot be used on."""
 
 
+class PartitionLost(Error):
+    """This rank is cut off among too few that hear each other: the others may go on, and it may not. See
+    docs/membership.md."""
+
+
 class TransportError(Error):
     """Shared memory or MPI failed, or is not what was asked for."""
 

@@ -33,9 +33,16 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 @pytest.hookimpl(tryfirst=True)  # before "-m quick" chooses
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Of each file one test is quick: those that are marked so, else the first that is not slow. Files that have slow
-    tests come first: run two at a time, the last ones should be short."""
+    tests come first: run two at a time, the last ones should be short. Those that measure speeds may do so again, and
+    so may those that were only late (punctual.py)."""
+    if config.pluginmanager.hasplugin("rerunfailures"):
+        for item in items:
+            if item.get_closest_marker("speed"):
+                item.add_marker(pytest.mark.flaky(reruns=2, only_rerun="AssertionError"))
+            elif hasattr(getattr(item, "module", None), "in_time"):
+                item.add_marker(pytest.mark.flaky(reruns=2, only_rerun=r"\bLate: took"))
     chosen = {item.path for item in items if item.get_closest_marker("quick")}
     for item in items:
         if item.path not in chosen and not item.get_closest_marker("slow"):

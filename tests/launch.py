@@ -36,6 +36,7 @@ from pycoll.comm.rendezvous import Rendezvous
 from pycoll.comm.settings import Settings
 
 LAUNCHERS = ("shm", "mpi", "torchrun", "python")
+OVER = os.environ.get("PYCOLL_TEST_OVER")  # a transport that all ranks are to use, whatever a test says
 MARK = "PYCOLL_TEST_RUN"  # in the environment of every process of a run, so that all of them are found again
 RUN_CASES = Path(__file__).parent / "run_cases.py"
 END = "end"  # what each start has beside its cases: all ranks end well, and leave nothing behind
@@ -95,6 +96,8 @@ def run_ranks(
         for prefix in ("OMPI", "PRTE"):
             environment[f"{prefix}_ALLOW_RUN_AS_ROOT"] = environment[f"{prefix}_ALLOW_RUN_AS_ROOT_CONFIRM"] = "1"
     environment.update(env or {})
+    if OVER:
+        environment["PYCOLL_TRANSPORT"] = OVER
 
     # Files, not pipes: a process that outlives the launcher would keep a pipe open and this function waiting.
     with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
@@ -247,7 +250,8 @@ def run_forked(
     """
     with tempfile.TemporaryDirectory(prefix="pycoll-test-") as name:
         folder = Path(name)
-        pids = [_fork(folder, rank, size, body, Settings(op_timeout, transport=transport)) for rank in range(size)]
+        settings = Settings(op_timeout, transport=OVER or transport)
+        pids = [_fork(folder, rank, size, body, settings) for rank in range(size)]
         codes: dict[int, int] = {}
         deadline = time.monotonic() + timeout
         while len(codes) < size:

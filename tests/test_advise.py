@@ -14,7 +14,7 @@ import pycoll
 from pycoll.cli.advise import report, speeds, workload
 from pycoll.cli.advise.cost import Bucket, Group, Link, Speed, compressed, dense, exposed
 from pycoll.cli.run.launch import LaunchError
-from pycoll.cli.run.mpirun import find_mpirun
+from pycoll.comm.mpi_library import find_mpirun
 
 ROOT = Path(__file__).parent.parent
 sys.path.insert(0, str(ROOT / "tools" / "hosts"))
@@ -38,10 +38,13 @@ def test_dense_bytes_are_those_of_the_algorithms():
 
 
 def test_latency_counts_rounds():
-    slow = Link(1.0, math.inf, math.inf)
-    # 2 to agree; then doubling 2, circulant 4, ring 6.
-    assert [dense(count, four(slow), 0.0).seconds for count in (10, 100_000, 10_000_000)] == [4, 6, 8]
-    assert dense(100_000, four(slow), 0.0, itemsize=2).seconds == 4
+    for latency, rounds in (
+        (2**-10, [3, 5, 7]),  # 1 to agree; then doubling 2, circulant 4, ring 6
+        (1.0, [1, 1, 2]),  # over long ways what is short travels meanwhile, and half of what is long
+    ):
+        group = four(Link(latency, math.inf, math.inf))
+        assert [dense(count, group, 0.0).seconds / latency for count in (10, 100_000, 10_000_000)] == rounds
+    assert dense(100_000, four(Link(2**-10, math.inf, math.inf)), 0.0, itemsize=2).seconds == 3 * 2**-10
 
 
 @pytest.mark.parametrize("name", ["bf16", "int8", "topk:0.01", "randomk:0.01", "shared", "powersgd:4"])
@@ -144,6 +147,7 @@ def test_another_group(tmp_path):
 
 @pytest.mark.mpi
 @pytest.mark.skipif(find_mpirun() is None, reason="no mpirun")
+@pytest.mark.speed
 def test_verify_over_ranks():
     words = ["--buckets", "256K,64K", "--codecs", "topk:0.01,powersgd:2", "--seconds", "0.01", "--verify"]
     done = command("run", "-n", "2", "-m", "pycoll.cli", "advise", *words)
@@ -153,6 +157,7 @@ def test_verify_over_ranks():
 
 @pytest.mark.mpi
 @pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
+@pytest.mark.speed
 def test_a_slow_link_is_measured_and_predicted(tmp_path):
     out = tmp_path / "out.json"
     words = ["--buckets", "1M", "--codecs", "int8", "--seconds", "0.05", "--verify", "--json", str(out)]

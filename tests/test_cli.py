@@ -10,8 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from pycoll.cli.run.mpirun import Mpi, Placement, command, find_mpirun
+import pycoll.cli
+from pycoll.cli.run.mpirun import Mpi, Placement, command
 from pycoll.cli.run.supervise import fate
+from pycoll.comm.mpi_library import find_mpirun
 
 PYCOLL = [sys.executable, "-m", "pycoll.cli"]
 LAUNCHERS = [pytest.param("mpi", marks=pytest.mark.mpi), "env"]
@@ -91,6 +93,23 @@ class TestRun:
             f"[{rank}] {word} {rank}" for rank in (0, 1) for word in ("one", "two")
         ]
 
+    def test_each_rank_has_a_file_of_what_it_says(self, launcher, script, tmp_path):
+        program = script("print('one', rank)\nprint('two', rank, file=sys.stderr)")
+        done = run("--launcher", launcher, "--log-dir", str(tmp_path / "new" / "logs"), "-np", "2", program)
+        assert done.returncode == 0 and sorted(done.stdout.split()) == ["0", "0", "1", "1", "one", "one", "two", "two"]
+        for rank in (0, 1):
+            said = (tmp_path / "new" / "logs" / f"rank{rank}.log").read_text()
+            assert sorted(said.splitlines()) == [f"one {rank}", f"two {rank}"]
+
+    def test_scripts_of_torch_find_their_rank(self, launcher, script):
+        names = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
+        body = f"os.write(1, (' '.join(os.environ[name] for name in {names}) + '\\n').encode())"
+        found = [
+            line.split() for line in sorted(run("--launcher", launcher, "-n", "2", script(body)).stdout.splitlines())
+        ]
+        assert [line[:5] for line in found] == [[rank, "2", rank, "2", "127.0.0.1"] for rank in "01"]
+        assert found[0][5] == found[1][5] and found[0][5].isdigit()
+
     def test_the_exit_code_is_that_of_the_rank_that_failed(self, launcher, script):
         done = run("--launcher", launcher, "-n", "2", script("sys.exit(3 if rank else 0)"))
         assert done.returncode == 3
@@ -164,6 +183,28 @@ class TestRun:
         done = run("--launcher", launcher, "-n", "3", script(body))
         assert done.returncode == 0, done.stderr
         assert sorted(done.stdout.splitlines()) == [f"{rank} 3 [3.0, 3.0, 3.0]" for rank in range(3)]
+
+
+@pytest.mark.parametrize(
+    ("words", "sentence"),
+    [
+        (["tune", "-n", "1"], "'1': wanted a number of ranks, at least 2"),
+        (["doctor", "-n", "0"], "'0': wanted a number of ranks, at least 1"),
+        (["run", "--log-dir", "/proc/none", "ls"], "--log-dir /proc/none: No such file or directory"),
+    ],
+)
+def test_what_makes_no_sense_is_refused(words, sentence, capsys):
+    try:
+        assert pycoll.cli.main(words) == 2
+    except SystemExit as leaving:
+        assert leaving.code == 2
+    assert sentence in capsys.readouterr().err
+
+
+def test_version(capsys):
+    with pytest.raises(SystemExit):
+        pycoll.cli.main(["--version"])
+    assert capsys.readouterr().out == f"pycoll {pycoll.__version__}\n"
 
 
 def test_dry_run_starts_nothing(script):

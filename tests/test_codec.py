@@ -1,5 +1,7 @@
 """Codecs without ranks: what encode() and decode() keep of numbers, and what they refuse."""
 
+import pickle
+
 import numpy as np
 import pytest
 from codec_table import CODECS, DENSE, EXACT, RANDOM, SPARSE, F, normal, same_bits
@@ -195,6 +197,12 @@ def test_what_is_no_number_is_seen(name):
     assert np.isfinite(decode(encode(tiny, codec))).all()
 
 
+@pytest.mark.parametrize("codec", [*CODECS.values(), pycoll.PowerSGD(2), pycoll.TopK(pycoll.Warmup(0.1, 10))], ids=str)
+def test_codecs_travel(codec):
+    copy = pickle.loads(pickle.dumps(codec))
+    assert copy == codec and repr(copy) == repr(codec)
+
+
 @pytest.mark.parametrize("name", CODECS)
 def test_torch_tensors_give_the_same_bytes(name):
     torch = pytest.importorskip("torch")
@@ -220,7 +228,7 @@ LOCAL = [
     ("got an array of f64", lambda: encode(X, Int8(), residual=np.zeros(6))),
     ("got a list", lambda: encode([1.0, 2.0], Int8())),
     ("got a NoneType", lambda: encode(None, Int8())),
-    ("got codec 'int8', wanted one of pycoll.codec", lambda: encode(X, "int8")),
+    ("got codec 8, wanted one of pycoll.codec", lambda: encode(X, 8)),
     ("got codec None", lambda: encode(X, None)),
     ("SharedScale", lambda: encode(X, SharedScale())),
     ("its factors are made by all ranks", lambda: encode(X, pycoll.PowerSGD(2))),

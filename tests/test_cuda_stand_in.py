@@ -15,6 +15,7 @@ from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DEFAULT, INSIDE, TO_DEVICE, TO_HOST, DeviceArray, Event, Stream, handle_of
 from cuda_stand_in.runtime import CudaError, call, get
 from launch import run_forked, run_ranks
+from punctual import in_time
 
 pytestmark = pytest.mark.skipif(bool(cuda_stand_in.why_not()), reason=cuda_stand_in.why_not())
 
@@ -193,7 +194,9 @@ def test_a_bus_carries_both_ways_at_once(settings):
         copy(x, host[:500_000], into)
         copy(host[500_000:], y, out)
     call("cudaDeviceSynchronize")
-    assert 0.12 <= time.monotonic() - begin < 0.2
+    took = time.monotonic() - begin
+    assert took >= 0.12
+    in_time(took, 0.2)
     call("cudaFreeHost", host.ctypes.data)
 
 

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from functools import partial
 
 import numpy as np
 import pytest
@@ -118,6 +119,36 @@ def test_a_state_names_the_pass_that_is_consumed():
     assert (other.state_dict(4)["epoch"], other.state_dict(4)["done"]) == (1, 0)
 
 
+@pytest.mark.parametrize("taken", [1, 4, 7])
+@pytest.mark.parametrize("last", ["keep", "wrap"])
+def test_what_a_lost_rank_had_comes_again(taken, last):
+    """Each sample counts twice in two epochs, also if the rank is lost in the last step, and another one later."""
+
+    def part(comm, state, steps, members):
+        batches = data.Batches(50, 8, comm, seed=4, last=last)
+        if state:
+            batches.load_state_dict(state)
+        shares = []
+        for _, share in zip(range(steps), batches, strict=False):
+            shares.append(share)
+            if len(shares) >= min(steps, len(batches._ends) - 1) - 1:  # lost are the last two shares
+                batches.state_dict(members=members)
+        return shares, batches.state_dict(members=members), batches.epoch
+
+    counted, state = [], None
+    for ranks, steps, members in ((4, taken, [0, 1, 3]), (3, 2, [1, 2]), *[(2, 99, [0, 1])] * 2):
+        if state and state["epoch"] == 2:
+            break
+        done = loopback.run(ranks, partial(part, state=state, steps=steps, members=members))
+        states = [each for _, each, _ in done]
+        assert states == states[:1] * ranks
+        state = states[0]
+        for rank, (shares, _, _) in enumerate(done):
+            counted += [i for share in (shares if rank in members else shares[:-2]) for i in share]
+    times = np.bincount(counted, minlength=50)
+    assert state["epoch"] == 2 and times.min() == 2 and (times.max() == 2 or last == "wrap")
+
+
 @pytest.mark.parametrize("last", ["keep", "drop", "wrap"])
 def test_a_state_after_the_last_step_begins_the_next_epoch(last):
     batches = data.Batches(10, 4, pycoll.init(), shuffle=False, last=last)
@@ -133,16 +164,37 @@ def test_more_ranks_than_samples_are_left():
     assert [rest for rest, _ in ranks] == [[[8]], [[0]], [[1]], [[2]]]
 
 
+@pytest.mark.parametrize("by_state", [False, True])
+def test_too_few_lost_samples_join_the_next_epoch(by_state):
+    """Rank 3 had one sample of the last batch, and three ranks are left."""
+
+    def part(comm):
+        batches, left = data.Batches(12, 8, comm), comm.split(comm.rank // 3)
+        taken = list(batches)
+        if comm.rank == 3:
+            return taken[:-1]
+        if by_state:
+            state, batches = batches.state_dict(members=[0, 1, 2]), data.Batches(12, 8, left)
+            batches.load_state_dict(state)
+        else:
+            batches.move(left, [0, 1, 2])
+        while batches.epoch < 2:
+            taken += batches
+        return taken
+
+    assert sorted(i for shares in loopback.run(4, part) for share in shares for i in share) == sorted([*range(12)] * 2)
+
+
 def test_mean_over_uneven_shares():
     losses = np.random.default_rng(1).random(19)
 
     def mean(comm):
         total, count = 0.0, 0
         for share in data.Batches(19, 5, comm, weights=[1, 2, 4][: comm.size]):
-            x = comm.allreduce(np.array([data.scale(comm, len(share)) * losses[share].mean()]))[0] / comm.size
+            x = comm.allreduce(np.array([data.scale(len(share), comm=comm) * losses[share].mean()]))[0] / comm.size
             n = comm.allreduce(np.array([len(share)]))[0]
             total, count = total + x * n, count + n
-        return total / count, data.scale(comm, 0)
+        return total / count, data.scale(0, comm=comm)
 
     for result, nothing in loopback.run(3, mean, timeout=60):
         assert result == pytest.approx(losses.mean(), rel=1e-12)
@@ -171,7 +223,7 @@ def test_speeds_are_measured():
     def measure(comm):
         import time
 
-        return data.measured_speeds(comm, lambda: time.sleep(0.002 if comm.rank else 0.02), seconds=0.1)
+        return data.measured_speeds(lambda: time.sleep(0.002 if comm.rank else 0.02), seconds=0.1, comm=comm)
 
     slow, fast = loopback.run(2, measure, timeout=60)[0]
     assert fast > 3 * slow > 0

@@ -180,6 +180,12 @@ def test_mirrored_sees_what_differs():
     assert sorted(of_torch()["replicas"].splitlines()) == [f"rank {rank}: True, then False" for rank in (0, 1)]
 
 
+def test_ray():
+    pytest.importorskip("ray")
+    ran = run_ranks(EXAMPLES / "ray_digits.py", 2, "python", ["--epochs", "1"], timeout=120)
+    assert ran.ok and "2 actors: test accuracy" in ran.stdout and "parameters alike" in ran.stdout, ran
+
+
 def test_lightning():
     """It deals out the samples as spawn_ddp.py does."""
     pytest.importorskip("lightning")
@@ -212,15 +218,16 @@ def test_placement(monkeypatch, capsys, tmp_path):
     pytest.importorskip("matplotlib")
     words = f"--ranks 3 --epochs 2 --batch 60 --cost 0.5 --slow 4 --plot {tmp_path}/plot.png"
     monkeypatch.setattr("sys.argv", ["placement_digits.py", *words.split()])
-    for _ in range(4):  # other work on the machine may hide the time that is gained, for a while
+    for _ in range(6):  # other work on the machine may hide speeds, and the time that is gained, for a while
         placement_digits.main()
         printed = capsys.readouterr().out
         rows = re.findall(r"^(.{16}) +((?:\d+ ){3}) *(\d+\.\d) +\d+% +(\d+\.\d+)%$", printed, re.MULTILINE)
         (_, shares, seconds, accuracy), (_, weighted, sooner, as_good) = rows
-        if float(sooner) < 0.8 * float(seconds):
+        by_speed = np.allclose([int(n) for n in weighted.split()], [26, 26, 8], atol=4)  # the speeds are measured
+        if by_speed and float(sooner) < 0.8 * float(seconds):
             break
     assert shares.split() == ["20"] * 3
-    assert np.allclose([int(n) for n in weighted.split()], [26, 26, 8], atol=4)  # the speeds are measured
+    assert by_speed, weighted
     assert float(sooner) < 0.8 * float(seconds)
     assert accuracy == as_good and float(accuracy) > 80
     assert float(re.search(r"steps are at most (\S+) apart", printed)[1]) < 1e-4

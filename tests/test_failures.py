@@ -14,6 +14,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from launch import available, run_forked, run_ranks
+from punctual import in_time
 from workers.death import MODES, run
 
 import pycoll
@@ -90,8 +91,9 @@ def test_rank_that_never_comes_is_a_timeout() -> None:
         took.append(float(seconds))
         assert "allreduce f32[10] sum" in sentence, sentence
         assert "waiting for rank 2; rank 2 has called nothing yet" in sentence, sentence
-    assert 0.5 <= max(took[:2]) < 1.4, took  # the first that times out tells the other, which may have begun later
-    assert took[2] < 0.3, took  # the late rank raises at once
+    assert max(took[:2]) >= 0.5, took
+    in_time(max(took[:2]), 1.4, took)  # the first that times out tells the other, which may have begun later
+    in_time(took[2], 0.3, took)  # the late rank raises at once
 
 
 def test_a_death_is_noticed_on_a_core_that_others_want() -> None:

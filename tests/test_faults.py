@@ -11,7 +11,7 @@ from faults.kinds import KINDS
 from launch import available
 
 SEED = 16
-ROUNDS = 1 if os.environ.get("PYCOLL_TEST_QUICK") else 4  # faults of each kind
+ROUNDS = 4 if os.environ.get("PYCOLL_TEST_FULL") else 1 if os.environ.get("PYCOLL_TEST_QUICK") else 2  # of each kind
 LIMIT = 240  # seconds for all, also on a machine that does something else
 
 

@@ -2,13 +2,18 @@
 
 import argparse
 import functools
+import hashlib
 import importlib.util
+import os
+import pickle
 import re
+import signal
 from pathlib import Path
 
 import numpy as np
 import pytest
-from launch import available, run_ranks
+from launch import available, run_forked, run_ranks
+from punctual import in_time
 from workers.federated_ranks import Sines
 
 import pycoll
@@ -136,7 +141,7 @@ def test_equals_a_plain_program(name):
     want = plainly(**reference)
 
     def train(comm):
-        federation = federated.Federation(comm, softmax_regression(reference.get("proximal", 0.0)), method)
+        federation = federated.Federation(softmax_regression(reference.get("proximal", 0.0)), method, comm=comm)
         return federation.run(ROUNDS), federation.parameters
 
     for ranks in (1, 4) if name in ("FedAvg sampled", "FedAdam", "secure") else (3,):
@@ -151,7 +156,7 @@ def run(method, rounds=1, ranks=3, clients=Sines):
     """Reports and parameters of the server."""
 
     def train(comm):
-        federation = federated.Federation(comm, clients(), method)
+        federation = federated.Federation(clients(), method, comm=comm)
         return federation.run(rounds), federation.parameters
 
     return loopback.run(ranks, train, timeout=30)[0]
@@ -187,7 +192,8 @@ def test_codec():
 def test_stragglers_are_not_waited_for_and_come_back():
     # Odd clients are on rank 2: 5 keeps it busy beyond the deadline, so 7 and 9 are not heard of either.
     reports, parameters = run(federated.Method(deadline=0.8), rounds=40, clients=lambda: Sines(slow={5}))
-    assert reports[0].reported == [0, 1, 2, 3, 4, 6, 8] and reports[0].seconds < 1.6
+    assert reports[0].reported == [0, 1, 2, 3, 4, 6, 8]
+    in_time(reports[0].seconds, 1.6)
     back = next(r.round for r in reports[1:] if len(r.reported) == 10)
     assert sum(r.late for r in reports[: back + 1]) >= 1
     want = np.zeros(3000)
@@ -313,7 +319,7 @@ def test_goes_on_from_a_state():
     method = federated.Method(sample=federated.Uniform(4), optimizer=federated.FedAdam())
 
     def train(comm):
-        whole, first, second = (federated.Federation(comm, Sines(), method) for _ in range(3))
+        whole, first, second = (federated.Federation(Sines(), method, comm=comm) for _ in range(3))
         whole.run(5)
         first.run(2)
         if second.is_server:
@@ -325,6 +331,38 @@ def test_goes_on_from_a_state():
 
     for whole, parts in loopback.run(3, train, timeout=30):
         np.testing.assert_array_equal(whole, parts)
+
+
+def test_a_server_that_is_started_again_resumes_the_round(tmp_path):
+    """It is killed while clients train; with what it saved after each round, all ends as if that had not been."""
+    method = federated.Method(sample=federated.Uniform(4), optimizer=federated.FedAdam())
+    saved, server = tmp_path / "state", 1
+
+    class Fatal(Sines):
+        def train(self, client, parameters, round):
+            if round == 3:
+                os.kill(int((tmp_path / "pid").read_text()), signal.SIGKILL)
+            return super().train(client, parameters, round)
+
+    def train(comm, clients, rounds, keeps):
+        federation = federated.Federation(clients, method, comm, server=server)
+        if federation.is_server and saved.exists():
+            federation.load_state_dict(pickle.loads(saved.read_bytes()))
+            rounds -= federation.round
+        rounds = comm.broadcast_object(rounds, server)
+
+        def save(report):
+            (tmp_path / "draft").write_bytes(pickle.dumps(federation.state_dict()))
+            (tmp_path / "draft").replace(saved)
+
+        if comm.rank == server:
+            (tmp_path / "pid").write_text(str(os.getpid()))
+        federation.run(rounds, save if keeps else None)
+        print(hashlib.sha256(federation.parameters).hexdigest())
+
+    (whole,) = {rank.output for rank in run_forked(3, lambda comm: train(comm, Sines(), 5, False))}
+    assert [rank.code for rank in run_forked(3, lambda comm: train(comm, Fatal(), 5, True))] == [1, -signal.SIGKILL, 1]
+    assert {rank.output for rank in run_forked(3, lambda comm: train(comm, Sines(), 5, True))} == {whole}
 
 
 def test_robust_aggregates_hold_where_the_mean_does_not():

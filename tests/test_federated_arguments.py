@@ -13,7 +13,7 @@ from pycoll.federated import partition
 
 def run(method, rounds=1, clients=Sines):
     """Three ranks train."""
-    loopback.run(3, lambda comm: federated.Federation(comm, clients(), method).run(rounds), timeout=30)
+    loopback.run(3, lambda comm: federated.Federation(clients(), method, comm=comm).run(rounds), timeout=30)
 
 
 def test_partitions():
@@ -111,7 +111,7 @@ def test_ranks_agree_upon_parts_of_ones_own():
 
     def train(comm):
         method = federated.Method(aggregate=Plain(), sample=First(), optimizer=Half())
-        federation = federated.Federation(comm, Sines(), method)
+        federation = federated.Federation(Sines(), method, comm=comm)
         federation.run(1)
         return federation.parameters
 
@@ -123,7 +123,7 @@ def test_ranks_must_agree():
     def disagree(comm):
         method = federated.Method(sample=federated.Uniform(3 + comm.rank))
         with pytest.raises(pycoll.MismatchError, match="Uniform"):
-            federated.Federation(comm, Sines(), method)
+            federated.Federation(Sines(), method, comm=comm)
 
     loopback.run(2, disagree, timeout=30)
 
@@ -138,7 +138,7 @@ def test_ranks_must_agree():
 def test_what_is_wrong_on_one_rank_is_raised_on_all(wrong, message):
     def train(comm):
         with pytest.raises(pycoll.InvalidArgument, match=f"^{re.escape(message)}$"):
-            federated.Federation(comm, **({"clients": Sines()} | (wrong if comm.rank == 1 else {})))
+            federated.Federation(**({"clients": Sines()} | (wrong if comm.rank == 1 else {})), comm=comm)
         comm.barrier()
 
     loopback.run(3, train, timeout=30)

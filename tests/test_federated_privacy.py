@@ -15,7 +15,7 @@ from pycoll import federated, loopback
 
 def run(method, rounds, clients):
     def train(comm):
-        federation = federated.Federation(comm, clients, method)
+        federation = federated.Federation(clients, method, comm=comm)
         federation.run(rounds)
         return federation
 
@@ -65,7 +65,7 @@ def changes(member, noise, rounds):
     trail = [0.0]
 
     def train(comm):
-        federation = federated.Federation(comm, Zeros(member), method)
+        federation = federated.Federation(Zeros(member), method, comm=comm)
         federation.run(rounds, on_round=lambda report: trail.append(federation.parameters[0]))
 
     loopback.run(1, train)
@@ -84,10 +84,10 @@ def test_membership_can_be_told_as_well_as_the_noise_allows(noise):
 
 def test_a_missing_package_is_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "dp_accounting", None)
-    with pytest.raises(ImportError, match=r"dp-accounting: pip install 'pycoll\[federated\]'"):
+    with pytest.raises(ImportError, match="dp-accounting: pip install dp-accounting"):
         federated.Central(1.0, 1.0).epsilon(1e-5, 1.0, 1)
     monkeypatch.setitem(sys.modules, "cryptography.hazmat.primitives", None)
-    with pytest.raises(ImportError, match=r"cryptography: pip install 'pycoll\[federated\]'"):
+    with pytest.raises(ImportError, match="cryptography: pip install cryptography"):
         runpy.run_path(str(Path(federated.__file__).parent / "secure" / "mask.py"))
 
 
@@ -134,7 +134,7 @@ def test_the_choice_of_clients_is_secret_unless_a_seed_is_given():
         method = federated.Method(sample=federated.Poisson(0.5), **options)
 
         def train(comm):
-            return federated.Federation(comm, Zeros(), method).run(8)
+            return federated.Federation(Zeros(), method, comm=comm).run(8)
 
         return [report.asked for report in loopback.run(2, train, timeout=30)[0]]
 
@@ -146,7 +146,7 @@ def test_the_choice_of_clients_is_secret_unless_a_seed_is_given():
 
 def test_the_server_alone_keeps_the_account():
     def account(comm):
-        federation = federated.Federation(comm, Zeros(), federated.Method(privacy=federated.Central(1.0, 1.0)))
+        federation = federated.Federation(Zeros(), federated.Method(privacy=federated.Central(1.0, 1.0)), comm=comm)
         if not federation.is_server:
             with pytest.raises(pycoll.InvalidArgument, match=r"rank 1 keeps no account, wanted .* the server, rank 0"):
                 federation.epsilon(1e-5)

@@ -190,7 +190,7 @@ def test_numbers_that_bits_cannot_hold_are_refused():
 
     def train(clients, **options):
         method = federated.Method(secure=federated.Secure(**options))
-        return loopback.run(2, lambda comm: federated.Federation(comm, clients, method).run(1), timeout=30)
+        return loopback.run(2, lambda comm: federated.Federation(clients, method, comm=comm).run(1), timeout=30)
 
     # Before anything was sent; 64 bits would do.
     with pytest.raises(pycoll.InvalidArgument, match=r"steps of 16, .* a range of at most 4.194e\+05, or bits=64$"):
@@ -208,7 +208,7 @@ def test_a_federation_with_30_percent_dropouts():
         return client in (2, 5, 9)
 
     def train(comm, method):
-        federation = federated.Federation(comm, Sines(), method)
+        federation = federated.Federation(Sines(), method, comm=comm)
         return federation.run(3), federation.parameters
 
     plain = federated.Method(dropout=dropout)
@@ -223,7 +223,7 @@ def test_a_federation_with_30_percent_dropouts():
 def test_a_round_below_the_threshold_is_void():
     def train(comm):
         method = federated.Method(dropout=lambda round, client: round == 0 and client < 4, secure=federated.Secure())
-        federation = federated.Federation(comm, Sines(), method)
+        federation = federated.Federation(Sines(), method, comm=comm)
         return federation.run(2), federation.parameters
 
     reports, parameters = loopback.run(2, train, timeout=30)[0]

@@ -37,8 +37,8 @@ def test_exchanges_are_products(size):
         for topology in filter(lambda topology: exists(topology, size), BALANCED):
             for dtype in (np.float64, np.float32):
                 with_delta = start_of(comm.rank, dtype=dtype)
-                plain, gossip = with_delta.copy(), Gossip(comm, topology)
-                overlapping = Gossip(comm, topology)
+                plain, gossip = with_delta.copy(), Gossip(topology, comm=comm)
+                overlapping = Gossip(topology, comm=comm)
                 for _ in range(4):
                     assert gossip.mix(plain) is plain
                     overlapping.start(with_delta)
@@ -63,7 +63,7 @@ def test_exchanges_are_products(size):
 
 def test_push_sum_finds_the_mean_where_plain_exchanges_do_not():
     def mix(comm):
-        gossip, x = Gossip(comm, RandomPeer(1), push_sum=True), start_of(comm.rank)
+        gossip, x = Gossip(RandomPeer(1), push_sum=True, comm=comm), start_of(comm.rank)
         for _ in range(60):
             gossip.mix(x)
         before, weight = x.copy(), gossip.weight
@@ -98,7 +98,7 @@ def reference_choco(topology, size, codec, gamma, steps):
 )
 def test_choco_is_the_published_algorithm(codec):
     def mix(comm):
-        gossip, x = Gossip(comm, Torus(), codec=codec, gamma=0.2), start_of(comm.rank, 300, np.float32)
+        gossip, x = Gossip(Torus(), codec=codec, gamma=0.2, comm=comm), start_of(comm.rank, 300, np.float32)
         for _ in range(12):
             gossip.mix(x)
         return x
@@ -113,7 +113,7 @@ def test_choco_is_the_published_algorithm(codec):
 
 def distances(comm, topology, steps, every, **how):
     count, dtype = (2000, np.float32) if "codec" in how else (64, np.float64)
-    gossip, x = Gossip(comm, topology, **how), start_of(comm.rank, count, dtype)
+    gossip, x = Gossip(topology, comm=comm, **how), start_of(comm.rank, count, dtype)
     found = [gossip.consensus_distance(x)]
     for step in range(steps):
         gossip.mix(x)
@@ -171,7 +171,7 @@ def test_choco_with_one_percent_converges():
         ("push_sum is 1", Ring(), {"push_sum": 1}),
         ("only push_sum=True comes to the mean", RandomPeer(), {}),
         ("push_sum has neither", Ring(), {"push_sum": True, "codec": pycoll.Int8()}),
-        ("codec is 'int8'", Ring(), {"codec": "int8"}),
+        ("codec is 8", Ring(), {"codec": 8}),
         ("codec is SharedScale", Ring(), {"codec": pycoll.SharedScale()}),
         ("codec is PowerSGD", Ring(), {"codec": pycoll.PowerSGD(1)}),
         ("wants a static one", RandomMatching(), {"codec": pycoll.Int8()}),
@@ -181,7 +181,7 @@ def test_choco_with_one_percent_converges():
 def test_bad_arguments(words, topology, how):
     def build(comm):
         with pytest.raises(pycoll.InvalidArgument) as raised:
-            Gossip(comm, topology, **how)
+            Gossip(topology, comm=comm, **how)
         return str(raised.value)
 
     for message in loopback.run(3, build, timeout=20):
@@ -190,7 +190,7 @@ def test_bad_arguments(words, topology, how):
 
 def test_bad_arrays_and_ranks_that_disagree():
     def run(comm):
-        gossip = Gossip(comm, Ring())
+        gossip = Gossip(Ring(), comm=comm)
         for bad in (np.ones(4, np.int32), np.ones((4, 4))[:, :2], [1.0, 2.0], "x"):
             with pytest.raises(pycoll.InvalidArgument, match=r"Gossip: rank 0 got (int32|float64|list|str)"):
                 gossip.mix(bad)
@@ -205,10 +205,10 @@ def test_bad_arrays_and_ranks_that_disagree():
         gossip.finish(np.ones(4))
         said = []
         with pytest.raises(pycoll.MismatchError) as raised:
-            Gossip(comm, Exponential() if comm.rank == 2 else Ring())
+            Gossip(Exponential() if comm.rank == 2 else Ring(), comm=comm)
         said.append(str(raised.value))
         with pytest.raises(pycoll.MismatchError) as raised:
-            Gossip(comm, Ring()).mix(np.ones(3 + (comm.rank == 1)))
+            Gossip(Ring(), comm=comm).mix(np.ones(3 + (comm.rank == 1)))
         return [*said, str(raised.value)]
 
     for said in loopback.run(3, run, timeout=20):
@@ -220,7 +220,7 @@ def test_bad_arrays_and_ranks_that_disagree():
 
 def test_a_rank_that_does_not_come_is_not_waited_for():
     def run(comm):
-        gossip, x = Gossip(comm, Ring()), np.ones(4)
+        gossip, x = Gossip(Ring(), comm=comm), np.ones(4)
         gossip.mix(x)
         if comm.rank:
             with pytest.raises((pycoll.Timeout, pycoll.PeerFailed), match=f"Gossip: rank {comm.rank} in exchange 1: "):

@@ -85,24 +85,26 @@ def test_topologies_of_ones_own():
             (Line(), {"push_sum": True}),
             (Offsets((1, 2)), {}),
         ):
-            gossip = Gossip(comm, topology, **how)
+            gossip = Gossip(topology, comm=comm, **how)
             gossip.average(gossip.mix(gossip.mix(x.copy())))
             gossip.close()
-        Gossip(comm, Graph([np.random.default_rng(0), lambda: 0, object(), np.zeros((9, 9))])).close()  # no addresses
+        Gossip(
+            Graph([np.random.default_rng(0), lambda: 0, object(), np.zeros((9, 9))]), comm=comm
+        ).close()  # no addresses
         with pytest.raises(pycoll.InvalidArgument) as raised:
-            gossip = Gossip(comm, Offsets())
+            gossip = Gossip(Offsets(), comm=comm)
             for _ in range(3):
                 gossip.mix(x)
         said.append(str(raised.value))
         for edges in ({0: [1, 1], 1: [2], 2: [0]}, {0: [0], 1: [2], 2: [0]}, {0: [1], 1: [2], 2: [1]}):
-            gossip = Gossip(comm, Graph(edges))
+            gossip = Gossip(Graph(edges), comm=comm)
             with pytest.raises(pycoll.InvalidArgument) as raised:
                 gossip.mix(x)
             said.append(str(raised.value))
             assert gossip.stats()["messages"] == 0
         for odd, even in ((Graph({0: [1]}), Graph({0: [2]})), (Offsets((2,)), Offsets((1,))), (Line(), Ring())):
             with pytest.raises(pycoll.MismatchError) as raised:
-                Gossip(comm, odd if comm.rank == 1 else even, push_sum=True)
+                Gossip(odd if comm.rank == 1 else even, push_sum=True, comm=comm)
             said.append(str(raised.value))
         return said
 

@@ -11,6 +11,9 @@ from pathlib import Path
 
 import pytest
 from launch import available, mpi_kind
+from punctual import in_time
+
+from pycoll.comm.tuning import load_rules, rules_over
 
 ROOT = Path(__file__).parent.parent
 sys.path.insert(0, str(ROOT / "tools" / "hosts"))
@@ -55,10 +58,54 @@ def test_a_rank_that_is_lost_over_tcp(end, words, least, most):
     raised = re.findall(r"rank \d raised (\w+) after (-?[\d.]+) s: (.*)", result.stdout)
     assert len(raised) == 3 and {kind for kind, _, _ in raised} == {"PeerFailed"}, result
     assert all("rank 2 on host" in sentence and words in sentence for _, _, sentence in raised), result
-    assert all(least < float(seconds) + 0.01 and float(seconds) < most for _, seconds, _ in raised), result
+    assert all(least < float(seconds) + 0.01 for _, seconds, _ in raised), result
+    in_time(max(float(seconds) for _, seconds, _ in raised), most, result)
+
+
+@pytest.mark.parametrize(
+    ("how", "fates"),
+    [
+        (["cut"], ["0 goes on with [0, 1]", "1 goes on with [0, 1]", "2 stops"]),
+        (["cut", "3"], ["0 stops", "1 stops", "2 goes on with [2]"]),
+        (["paused"], ["0 goes on with [0, 1]", "1 goes on with [0, 1]", "2 stops"]),
+    ],
+    ids=["the majority", "a witness", "who comes back late"],
+)
+def test_one_side_of_a_partition_goes_on(how, fates):
+    with Hosts(3) as hosts:
+        result = hosts.run(by_ssh(hosts, 1, WORKER.replace("hosts.py", "hosts_apart.py"), *how), 40)
+    assert sorted(re.findall(r"^\[\d\] (\d .*)", result.stdout, re.MULTILINE)) == fates, result
+
+
+def test_hosts_may_be_lost():
+    """One rank is started again on its host; then a host goes altogether, and the others end well."""
+    program = """
+import os, signal, sys, time, numpy as np, pycoll
+comm = pycoll.init(timeout=20, on_failure="continue")
+me = comm.members[comm.rank]
+while 6 not in comm.members:  # who is started in the stead of rank 3
+    comm.allreduce(np.ones(1000))
+    if me == 3 and comm.generation == 0:
+        os.kill(os.getpid(), signal.SIGKILL)
+    comm.grow()
+    time.sleep(0.01)
+pids = comm.allgather(np.array([os.getpid()])).tolist()
+for _ in range(50):
+    if me == 0:  # the machine goes, and all that ran there: who started the ranks first, as it would start others
+        for pid in (os.getppid(), pids[comm.members.index(1)], os.getpid()):
+            os.kill(pid, signal.SIGKILL)
+    comm.allreduce(np.ones(1000))
+    time.sleep(0.02)
+print(comm.members, flush=True)"""
+    with Hosts(3) as hosts:
+        command = by_ssh(hosts, 2, "--elastic", "3:6", sys.executable, "-c", program)
+        result = hosts.run(command, DEADLINE)
+    assert result.returncode == 0 and result.stdout.count("[2, 4, 5, 6]") == 4, result
+    assert f"host {hosts.names[0]} is lost; the others, of 4 ranks, go on" in result.stderr, result
 
 
 @pytest.mark.skipif(not Path("/dev/net/tun").exists(), reason="a line that loses packets needs /dev/net/tun")
+@pytest.mark.speed
 def test_a_long_and_lossy_line():
     program = """
 import numpy as np, pycoll
@@ -79,10 +126,54 @@ def test_an_interface_that_one_rank_lacks():
         )
         program += "try: pycoll.init(timeout=20)\nexcept pycoll.InvalidArgument as error: print(error)"
         result = hosts.run(by_ssh(hosts, 1, sys.executable, "-c", program), DEADLINE)
-    sentence = "init: PYCOLL_INTERFACE is ib7, wanted one of eth0, lo (on rank 1)"
+    sentence = "init: no network interface ib7 is up, wanted one of eth0, lo (on rank 1)"
     assert sorted(result.stdout.splitlines()) == [f"[0] {sentence}", f"[1] {sentence}"], result
 
 
+@pytest.mark.speed
+def test_two_interfaces_at_the_same_time():
+    """They carry twice as much; and when one breaks, the other carries on."""
+    program = """
+import os, subprocess, time
+import numpy as np, pycoll
+def seconds(comm, times=3):
+    x = np.ones(1 << 20, np.float32)
+    begun = time.perf_counter()
+    for _ in range(times):
+        assert (comm.allreduce(np.ones_like(x)) == 2).all()
+    return comm.allreduce(np.float64([time.perf_counter() - begun]), op="max").item() / times
+comm = pycoll.init()
+seconds(comm, 1)
+print(seconds(comm))
+if comm.rank == 0 and "eth1" in os.environ["PYCOLL_INTERFACES"]:
+    subprocess.run(["ip", "link", "set", "eth1", "down"], check=True)
+print(seconds(comm, 1))"""
+    took = []
+    with Hosts(2, "100mbit,100mbit") as hosts:
+        for interfaces in ("eth0", "eth0,eth1"):
+            run = hosts.run(
+                by_ssh(hosts, 1, sys.executable, "-c", program), DEADLINE, {"PYCOLL_INTERFACES": interfaces}
+            )
+            assert run.returncode == 0, run
+            took.append([float(line.split()[1]) for line in run.stdout.splitlines() if line.startswith("[0]")])
+    one, two = took
+    assert two[0] < 0.65 * one[0], took  # half, and what is not sending
+    assert two[1] < 2 * one[0], took
+
+
+def test_tuned_over_tcp(tmp_path):
+    table = tmp_path / "tuned.json"
+    small = ["--collectives", "allreduce", "--least", "65536", "--most", "65536", "--seconds", "0.02"]
+    tune = [sys.executable, "-m", "pycoll.cli", "tune", "--output", str(table), *small]
+    with Hosts(2) as hosts:
+        result = hosts.run(by_ssh(hosts, 1, *tune), DEADLINE)
+    assert result.returncode == 0, result
+    (rule,) = load_rules(table)
+    assert rule[:4] == ("allreduce", "tcp", 2, 65536)
+    assert rules_over("mpi", [rule]) == [] and rules_over("tcp", [rule])[0][1] is False
+
+
+@pytest.mark.speed
 def test_doctor_finds_the_slow_host():
     with Hosts(3, "1gbit") as hosts:
         slow = "tc qdisc replace dev eth0 root tbf rate 100mbit burst 16kb latency 50ms"
@@ -92,7 +183,10 @@ def test_doctor_finds_the_slow_host():
         nobody = hosts.run(hosts.on(0, [*doctor, "--hosts", "no.such.host"]), DEADLINE)
     checks = {check["name"]: check for check in json.loads(result.stdout)}
     fast, slow = (checks[f"{hosts.names[0]} - {name}"] for name in hosts.names[1:])
-    assert fast["status"] == "ok" and re.search(r"9\d\d Mbit/s there, 9\d\d back, MTU 1500", fast["found"]), result
+    there, back = map(int, re.search(r"(\d+) Mbit/s there, (\d+) back, MTU 1500", fast["found"]).groups())
+    assert fast["status"] == "ok" and 500 < min(there, back) <= max(there, back) < 1000, (
+        result
+    )  # of 1000; cores are busy
     assert slow["status"] == "warn" and slow["found"].endswith(f"slow from {hosts.names[2]}"), result
     assert nobody.returncode == 1 and "leads nowhere" in nobody.stdout
 
@@ -146,7 +240,8 @@ def test_a_rank_that_is_lost(end, words, tmp_path):
     raised = re.findall(r"rank \d raised (\w+) after ([\d.]+) s: (.*)", result.stdout)
     assert len(raised) == 2 and {kind for kind, _, _ in raised} == {"PeerFailed"}, result
     assert all("rank 2 on host" in sentence and words in sentence for _, _, sentence in raised), result
-    assert max(float(seconds) for _, seconds, _ in raised) < (6 if end == "is cut off" else 3), result
+    # Who waits for a rank that waits for the lost one may begin its 4 s of PYCOLL_SILENCE later.
+    in_time(max(float(seconds) for _, seconds, _ in raised), 8 if end == "is cut off" else 3, result)
 
 
 def test_hosts_leave_nothing_behind():

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from faults.kinds import duplicate, no_threads, without_threads
 from launch import available, run_forked, run_ranks
+from punctual import in_time
 
 import pycoll
 from pycoll.comm import settings, tuning
@@ -44,7 +45,7 @@ def test_ctrl_c_ends_a_wait(call):
             CALLS[call](comm)
         except KeyboardInterrupt:
             print(f"heard after {time.monotonic() - begin:.1f} s")
-            assert time.monotonic() - begin < 0.3 + SOON
+            in_time(time.monotonic() - begin, 0.3 + SOON)
             if call == "wait":  # nothing has failed: the operation goes on without its waiter
                 comm._abort("was interrupted")
 

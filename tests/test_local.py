@@ -238,7 +238,7 @@ def wrap(comm, **how):
         ("delay is 4, wanted a whole number from 0 to 3", partial(wrap, sync_every=4, delay=4)),
         ("alpha is 1.5", partial(wrap, alpha=1.5)),
         ("alpha is nan", partial(wrap, alpha=math.nan)),
-        ("codec is 'int8'", partial(wrap, codec="int8")),
+        ('codec is "int9"', partial(wrap, codec="int9")),
         ("codec is PowerSGD", partial(wrap, codec=pycoll.PowerSGD(1))),
         (
             "LocalSGD: sync_every is 0",

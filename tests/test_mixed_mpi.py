@@ -50,7 +50,7 @@ def test_the_wrong_mpiexec(launcher, library, tmp_path, transport):
             rf"pycoll was built against {library} \d[\d.]*, but this process was started by {launcher}'s mpirun",
             sentence,
         )
-        assert f"start it with {library}'s mpirun, or install pycoll again" in sentence
+        assert "start it with pycoll run, or install one of pycoll's wheels" in sentence
 
 
 @pytest.mark.parametrize("mpi", list(ENVIRONMENTS))

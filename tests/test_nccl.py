@@ -13,6 +13,7 @@ from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DeviceArray, Stream
 from devices import on_device
 from launch import Start, over_ranks, run_forked, run_ranks
+from punctual import in_time
 
 import pycoll
 
@@ -101,7 +102,8 @@ def wait_for_the_dead(comm):
 def test_a_device_does_not_wait_for_a_dead_rank():
     started = time.monotonic()
     survivor, _ = run_forked(2, wait_for_the_dead, timeout=40)
-    assert survivor.code == 0 and time.monotonic() - started < 10, survivor.output
+    assert survivor.code == 0, survivor.output
+    in_time(time.monotonic() - started, 10)
 
 
 def test_tune_measures_it_for_arrays_on_devices(tmp_path):

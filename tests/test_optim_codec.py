@@ -22,7 +22,7 @@ def wrapped(codec, **options):
 @pytest.mark.parametrize(
     ("words", "call"),
     [
-        ("codec is 'int8', wanted one of pycoll.codec", lambda: wrapped("int8")),
+        ("codec is 8, wanted one of pycoll.codec", lambda: wrapped(8)),
         ("codec is <class", lambda: wrapped(pycoll.Int8)),
         ("Compression: codec is None", lambda: pycoll.Compression(None)),
         ("residual is 'fp16', wanted fp32 or bf16", lambda: pycoll.Compression(pycoll.Int8(), residual="fp16")),

@@ -13,11 +13,9 @@ from pathlib import Path
 
 import pytest
 from launch import available, run_ranks
+from workers.overlap import LIMIT
 
 WORKER = Path(__file__).parent / "workers" / "overlap.py"
-LIMIT = 1.2
-ATTEMPTS = 4  # others use the machine too
-TELLING = 1.5  # the sum of the two, in lengths of the longer: an attempt in which one came out much longer says nothing
 CORES = len(os.sched_getaffinity(0))
 
 pytestmark = [pytest.mark.mpi, pytest.mark.skipif(not available("mpi"), reason="no mpirun")]
@@ -34,13 +32,12 @@ pytestmark = [pytest.mark.mpi, pytest.mark.skipif(not available("mpi"), reason="
         ),
     ],
 )
+@pytest.mark.speed
 def test_64_mib_beside(other, memory):
-    run = run_ranks(WORKER, 2, "shm", [other, memory, str(ATTEMPTS)], timeout=120)
+    run = run_ranks(WORKER, 2, "shm", [other, memory], timeout=120)
     assert run.ok, run
     print(run.stdout)
-    attempts = [[float(word) for word in line.split()] for line in run.stdout.splitlines()]
-    assert len(attempts) == ATTEMPTS, run
-    ratios = [both / max(alone, rest) for alone, rest, both in attempts if alone + rest > TELLING * max(alone, rest)]
+    ratios = [float(line) for line in run.stdout.splitlines()]
     if not ratios:
-        pytest.skip(f"the machine is too busy to tell: {attempts}")
+        pytest.skip("the machine is too busy to tell")
     assert min(ratios) < LIMIT, run

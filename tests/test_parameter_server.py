@@ -163,7 +163,7 @@ def test_rows_of_a_table():
                 ps.push({"weight": model.weight.grad})
             sent = ps.stats()["sent_bytes"]
             ps.pull()
-            pieces = {piece.server for piece in ps._pieces}
+            pieces = {piece.server for piece in ps._settings.cut(ps.named_parameters)}
         return model.weight.detach(), sent, pieces
 
     alone = table()

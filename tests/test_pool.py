@@ -38,7 +38,7 @@ def test_map_and_submit(size):
         assert list(pool.map(power, [])) == []
         futures = [pool.submit(power, x, exponent=3) for x in range(200)]
         assert [future.result() for future in futures] == [x**3 for x in range(200)]
-        return sum(pool.stats().values())
+        return sum(pool.stats()["tasks"].values())
 
     assert (over(size, master) > 200) == (size > 1)
 

@@ -102,7 +102,9 @@ def test_heartbeats_are_for_who_shares_no_memory(monkeypatch):
                 time.sleep(1.2)
                 mailbox.send(dumps("at last"))
         mailbox.flush()
-        return comm.stats()["operations"]
+        operations = comm.stats()["operations"]
+        comm.barrier()  # nobody takes the heartbeats of rank 0: they must not wait for a rank that has left
+        return operations
 
     assert sum(loopback.run(2, run, timeout=0.5)) <= 8
     monkeypatch.setattr(requests, "between_nodes", lambda comm: True)

@@ -54,7 +54,7 @@ DEDICATED = {"servers": [0], "workers": [1, 2]}
 def test_a_worker_that_fails_is_named_everywhere(options):
     def act(ps, ones):
         for step in range(10):
-            if step == 3 and ps._comm.rank == 2:
+            if step == 3 and ps._rank == 2:
                 raise ValueError("what rank 2 said")
             ps.push_pull(ones)
 
@@ -91,7 +91,7 @@ def test_a_failed_one_that_is_not_closed_ends_quietly(caplog):
 @pytest.mark.parametrize("options", [DEDICATED, {}], ids=["dedicated", "shared"])
 def test_fewer_pushes_of_one_worker_are_a_mismatch(options):
     def act(ps, ones):
-        for _ in range(3 if ps._comm.rank == 2 else 5):
+        for _ in range(3 if ps._rank == 2 else 5):
             ps.push_pull(ones)
 
     raised = outcomes(3, lambda comm: serve_or(comm, act, **options))
@@ -102,7 +102,7 @@ def test_fewer_pushes_of_one_worker_are_a_mismatch(options):
 def test_a_worker_that_does_not_come_is_a_timeout(options):
     def act(ps, ones):
         ps.push_pull(ones)
-        if ps._comm.rank == 2:
+        if ps._rank == 2:
             time.sleep(1.2)
         ps.push_pull(ones)
 
@@ -174,7 +174,7 @@ def test_bad_arguments():
             ({"workers": [True]}, r"workers is \[True\]"),
             ({"piece_bytes": 0}, "piece_bytes is 0"),
             ({"codec": pycoll.SharedScale()}, "SharedScale"),
-            ({"pull_codec": "int8"}, "codec"),
+            ({"pull_codec": "int9"}, "codec"),
             ({"delay": 2}, "delay is 2"),
         ):
             with pytest.raises(pycoll.InvalidArgument, match=words):

@@ -15,12 +15,14 @@ from pycoll.parameter_server import bounded
 from pycoll.parameter_server.client import Client
 from pycoll.parameter_server.dispatcher import Dispatcher
 from pycoll.parameter_server.hash_ring import HashRing
+from pycoll.parameter_server.holders import Holders
 from pycoll.parameter_server.protocol import Entry, Request
 from pycoll.parameter_server.server import Server
 from pycoll.parameter_server.staleness import StalenessBound, mode_of
 
 QUICK = bool(os.environ.get("PYCOLL_TEST_QUICK"))
 SCHEDULES = 1_000 if QUICK else 10_000
+MESSAGED = 10_000 if os.environ.get("PYCOLL_TEST_FULL") else SCHEDULES // 4  # of these, schedules over messages
 
 
 class Log:
@@ -28,6 +30,8 @@ class Log:
 
     def __init__(self):
         self.version, self.collected, self.seen, self.reads = 0, [], {}, []
+
+    nbytes = 0
 
     def set_options(self, options):
         raise AssertionError("nobody sets options")
@@ -160,10 +164,11 @@ def random_schedules(seeds, staleness, servers, workers):
     def run(comm):
         comm = comm.dup()
         dispatcher = Dispatcher(comm.rank, StalenessBound(workers, bounded(staleness)), Counts())
-        server = Server(comm, dispatcher, workers) if comm.rank in servers else None
+        holders = Holders(comm, servers, copies=False)
+        server = Server(holders, {comm.rank: dispatcher}, None) if comm.rank in servers else None
         if server:
             server.start()
-        behind = work(Client(comm, servers, server), seeds, comm.rank, workers) if comm.rank in workers else []
+        behind = work(Client(holders, server, None), seeds, comm.rank, workers) if comm.rank in workers else []
         if server:
             server.join()
         assert max(behind, default=0) <= staleness
@@ -202,11 +207,11 @@ CASES = [
 ]
 
 
-def test_ten_thousand_schedules_on_loopback():
+def test_schedules_on_loopback():
     largest = dict.fromkeys((0, 1, 2, 4), 0)
     for case, (staleness, servers, workers) in enumerate(CASES):
-        behind = random_schedules(range(case, SCHEDULES, len(CASES)), staleness, servers, workers)
-        assert len(behind) > 2 * SCHEDULES / len(CASES)
+        behind = random_schedules(range(case, MESSAGED, len(CASES)), staleness, servers, workers)
+        assert len(behind) > 2 * MESSAGED / len(CASES)
         largest[staleness] = max(largest[staleness], *behind)
     assert all(seen == staleness for staleness, seen in largest.items())  # the bound is made use of
 

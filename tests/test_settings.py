@@ -19,7 +19,7 @@ def found(folder, endings, pattern):
 
 def test_what_is_read_is_declared():
     in_core = found("csrc", (".cc", ".h"), r'"(PYCOLL_[A-Z_]+)"')
-    in_python = found("pycoll", (".py", ".sh"), r"\b(PYCOLL_[A-Z_]+)")
+    in_python = found("pycoll", (".py", ".sh"), r"(?<!cmake\.define\.)\b(PYCOLL_[A-Z_]+)")
     assert in_core | in_python <= {*NAMES, *FROM_COMMAND}
     # What nobody reads elsewhere is read in settings.py itself.
     own = set(re.findall(r'environ\.get\("(PYCOLL_[A-Z_]+)"\)', (ROOT / "pycoll/comm/settings.py").read_text()))
@@ -36,7 +36,7 @@ def test_unknown_names_are_warned_of_once():
     env = os.environ | {"PYCOLL_TIMOUT": "5", "PYCOLL_LOGS": "info", "PYCOLL_TEST_ANY": "1"}
     run = subprocess.run([sys.executable, "-c", program], env=env, capture_output=True, text=True, timeout=60)
     assert run.returncode == 0, run.stderr
-    assert run.stderr.splitlines() == [
+    assert [line.partition(" WARNING: ")[2] for line in run.stderr.splitlines()] == [
         "init: the environment has settings that pycoll does not know: PYCOLL_LOGS (the nearest is PYCOLL_LOG), "
         "PYCOLL_TIMOUT (the nearest is PYCOLL_TIMEOUT)"
     ]

@@ -6,10 +6,13 @@ The table has an entry for each public constructor and each collective; a new on
 import importlib
 import inspect
 import time
+from os import getpid
+from tempfile import gettempdir
 from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
+from punctual import in_time
 
 import pycoll
 from pycoll import data, federated, gossip, loopback, mapreduce
@@ -67,13 +70,18 @@ def with_comm(function):
 CONSTRUCTORS = {
     "pycoll.DiLoCo": Entry(wrapped(pycoll.DiLoCo), {}, {"sync_every": 0}, {"delay": 2}),
     "pycoll.DistributedOptimizer": Entry(
-        wrapped(pycoll.DistributedOptimizer), {}, {"codec": "int8"}, {"bucket_bytes": 9}
+        wrapped(pycoll.DistributedOptimizer), {}, {"codec": "int9"}, {"bucket_bytes": 9}
     ),
+    "pycoll.Handover": Entry(with_comm(pycoll.Handover), {}, {"schedule": 3}, {"model": torch.nn.Linear(1, 1)}),
     "pycoll.LocalSGD": Entry(wrapped(pycoll.LocalSGD), {}, {"fragments": 11}, {"sync_every": 3}),
     "pycoll.PSOptimizer": Entry(wrapped(pycoll.PSOptimizer), {}, {"delay": -1}, {"delay": 1}),
     "pycoll.ParameterServer": Entry(wrapped(pycoll.ParameterServer), {}, {"servers": [9]}, {"mode": "async"}),
     "pycoll.ShardedOptimizer": Entry(
         wrapped(pycoll.ShardedOptimizer), {}, {"split": "rows"}, {"shard_gradients": True}
+    ),
+    "pycoll.SlownessWatch": Entry(with_comm(pycoll.SlownessWatch), {}, {"window": 1}, {"window": 5}),
+    "pycoll.Snapshot": Entry(
+        with_comm(pycoll.Snapshot), {"directory": f"{gettempdir()}/pycoll-test-{getpid()}"}, {"keep": 0}, {"keep": 3}
     ),
     "pycoll.TaskPool": Entry(with_comm(pycoll.TaskPool), {}, {"retries": -1}, {"retries": 5}),
     "pycoll.data.Batches": Entry(with_comm(data.Batches), {"count": 9, "batch": 3}, {"last": "stop"}, {"seed": 1}),
@@ -112,9 +120,10 @@ COLLECTIVES = {
 TABLE = CONSTRUCTORS | COLLECTIVES
 
 #: Collective, but each rank's arguments are its own.
-OWN = {"pycoll.data.measured_speeds", "pycoll.data.scale"}
-#: What a communicator has beside collectives with arguments.
+OWN = {"pycoll.ContinuingCommunicator", "pycoll.data.measured_speeds", "pycoll.data.scale"}
+#: What a communicator has beside collectives with arguments that ranks share.
 NOT_COLLECTIVE = {
+    *("generation", "grow", "join_address", "members", "shrink"),
     *("close", "closed", "dup", "failed", "from_mpi", "hosts", "mpi", "node_rank", "node_size", "rank", "recv"),
     *("send", "sendrecv", "size", "stats", "timeout", "transport", "world_rank"),
 }
@@ -157,7 +166,7 @@ def test_a_wrong_argument_on_one_rank(name):
     ranks = raised(TABLE[name], TABLE[name].wrong)
     assert [kind for kind, _, _ in ranks] == [pycoll.InvalidArgument] * 3, ranks
     assert len({sentence for _, sentence, _ in ranks}) == 1, ranks
-    assert max(seconds for _, _, seconds in ranks) < SECONDS
+    in_time(max(seconds for _, _, seconds in ranks), SECONDS)
 
 
 @pytest.mark.parametrize("name", [name for name, entry in TABLE.items() if entry.other])
@@ -165,4 +174,4 @@ def test_a_different_argument_on_one_rank(name):
     ranks = raised(TABLE[name], TABLE[name].other)
     assert [kind for kind, _, _ in ranks] == [pycoll.MismatchError] * 3, ranks
     assert len({sentence for _, sentence, _ in ranks}) == 1, ranks
-    assert max(seconds for _, _, seconds in ranks) < SECONDS
+    in_time(max(seconds for _, _, seconds in ranks), SECONDS)

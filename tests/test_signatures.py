@@ -61,3 +61,7 @@ def test_the_short_form_is_a_method_like_others():
             comm.allreduce()
 
     loopback.run(1, calls)
+
+
+def test_completion_shows_the_public_names():
+    assert dir(pycoll) == sorted([*pycoll.__all__, "torch"])

@@ -3,10 +3,12 @@
 import itertools
 import os
 import tempfile
+import threading
 import time
 
 import pytest
 from launch import run_forked
+from punctual import in_time
 
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
@@ -81,7 +83,7 @@ def test_a_wrong_argument_on_one_rank():
                     said = str(error)
                 else:
                     raise AssertionError(f"{name}: nothing was raised")
-                assert time.monotonic() - begin < SECONDS, name
+                in_time(time.monotonic() - begin, SECONDS, name)
                 every = [None] * SIZE
                 dist.all_gather_object(every, said)
                 assert len(set(every)) == 1 and "rank 0" in said, every
@@ -185,5 +187,24 @@ def test_a_tensor_given_other_memory():
         feedback = pycoll.Feedback(ones(1 << 22))
         feedback.residual.data = ones(1)
         group.communicator.allreduce(ones(1 << 22), codec=pycoll.TopK(0.1), feedback=feedback)
+
+    run(2, body)
+
+
+def test_the_profilers_ranges_end_within_the_backward_pass():
+    """One that ends after the profiler has stopped is written to memory that is free."""
+
+    def body(group):
+        model, complete = DistributedDataParallel(torch.nn.Linear(2, 2)), completions.complete
+        late = []
+
+        def complete_late(future):
+            late.append(future)
+            threading.Timer(0.2 * (len(late) == 1), complete, [future]).start()  # the range is the first
+
+        completions.complete = complete_late
+        with torch.profiler.profile():
+            model(ones(2)).sum().backward()
+            assert late[0].done()
 
     run(2, body)

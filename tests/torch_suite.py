@@ -3,6 +3,7 @@
     python tests/torch_suite.py                       # everything, 4 ranks, both backends: minutes
     python tests/torch_suite.py -k all_reduce -b pycoll
     python tests/torch_suite.py --json out/torch-suite.json
+    sudo python tests/torch_suite.py -b pycoll --hosts 2    # memory inside each (tools/hosts), TCP between
 
 Prints one line a test and what differs between the backends; ends with 1 if pycoll failed a test that Gloo passes.
 
@@ -19,6 +20,7 @@ Tests of groups, which the suite runs with eight ranks and more only, run with a
 from __future__ import annotations
 
 import argparse
+import ctypes
 import importlib.util
 import json
 import os
@@ -30,12 +32,19 @@ import sys
 import tempfile
 import time
 import unittest
+from collections.abc import Sequence
+from contextlib import nullcontext
 from datetime import timedelta
 from pathlib import Path
 from types import ModuleType
 
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tools" / "hosts"))
+
+from hosts import Hosts
+
 SUITE = "torch.testing._internal.distributed.distributed_test"
 LIMIT = 60  # seconds a test
+NEW_NETWORK, NEW_NAME = 0x40000000, 0x04000000  # CLONE_NEWNET, CLONE_NEWUTS
 
 
 class Pycoll(str):
@@ -87,19 +96,34 @@ def use_monitored_barrier_of_groups() -> None:
     dist.monitored_barrier = monitored_barrier
 
 
-def make_case(module: ModuleType) -> type:
-    """The suite's tests, with ranks that are forked."""
+def make_case(module: ModuleType, hosts: Sequence[str]) -> type:
+    """The suite's tests, with ranks that are forked. hosts: namespaces that they take turns to go to."""
     from torch import multiprocessing
+
+    class Rank(multiprocessing.get_context("fork").Process):  # type: ignore[name-defined]
+        def run(self) -> None:
+            if hosts:
+                move_to(hosts[int(self.name.split()[-1]) % len(hosts)])  # the suite calls them "process 0", ...
+            super().run()
 
     class Suite(module.TestDistBackend, module.DistributedTest._DistTestBase):
         def setUp(self):
             super().setUp()
-            self._start_processes(multiprocessing.get_context("fork").Process)
+            self._start_processes(Rank)
 
     return Suite
 
 
-def run_backend(backend: str, pattern: str, ranks: int, limit: float) -> dict[str, dict]:
+def move_to(host: str) -> None:
+    """This process gets the host's network and name."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    with open(f"/var/run/netns/{host}") as network:
+        if libc.setns(network.fileno(), NEW_NETWORK) or libc.unshare(NEW_NAME):
+            raise OSError(ctypes.get_errno(), f"a rank cannot move to {host}")
+    socket.sethostname(host)
+
+
+def run_backend(backend: str, pattern: str, ranks: int, limit: float, hosts: Sequence[str] = ()) -> dict[str, dict]:
     """In this process: every test that matches, one after the other."""
     with socket.socket() as free:
         free.bind(("localhost", 0))
@@ -112,7 +136,7 @@ def run_backend(backend: str, pattern: str, ranks: int, limit: float) -> dict[st
     common_distributed.get_timeout = lambda test_id: limit
     common_distributed.skip_if_small_worldsize = lambda test: test
     module = load(backend)
-    case = make_case(module)
+    case = make_case(module, hosts)
     results = {}
     for name in unittest.TestLoader().getTestCaseNames(case):
         if re.search(pattern, name):
@@ -170,11 +194,14 @@ def main() -> int:
     parser.add_argument("-b", "--backend", action="append", choices=["pycoll", "gloo"], help="both if none is given")
     parser.add_argument("-n", "--ranks", type=int, default=4)
     parser.add_argument("--limit", type=float, default=LIMIT, help=f"seconds a test ({LIMIT})")
+    parser.add_argument("--hosts", type=int, default=0, help="with one backend: spread ranks over so many")
     parser.add_argument("--json", type=Path)
     options = parser.parse_args()
     backends = options.backend or ["pycoll", "gloo"]
     if len(backends) == 1:
-        results = {backends[0]: run_backend(backends[0], options.pattern, options.ranks, options.limit)}
+        with Hosts(options.hosts) if options.hosts else nullcontext() as hosts:
+            names = hosts.names if hosts else []
+            results = {backends[0]: run_backend(backends[0], options.pattern, options.ranks, options.limit, names)}
         code = compare(results)
     else:  # a process each: the suite's module exists once in a process
         results = {}

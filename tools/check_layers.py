@@ -18,15 +18,17 @@ LAYERS: dict[str, set[str]] = {
     "transport": {"core", "pattern"},
     "codec": {"core", "kernels"},
     "records": {"core"},  # a library of its own
+    "elastic": {"core", "transport"},
     "device": {"core", "kernels", "transport"},
     "algo": {"core", "pattern", "kernels", "codec", "transport"},
     "comm": {"core", "kernels", "codec", "transport", "device", "algo"},
-    "bind": {"core", "pattern", "kernels", "codec", "records", "transport", "device", "algo", "comm"},
+    "bind": {"core", "pattern", "kernels", "codec", "records", "transport", "device", "algo", "comm", "elastic"},
 }
 # Algorithms and the communicator know transports by their interface only.
 INTERFACES = {
     "algo": {"transport/transport.h", "transport/net.h", "transport/shared_memory.h"},
     "comm": {"transport/transport.h", "transport/net.h", "transport/shared_memory.h", "transport/wakeup.h"},
+    "elastic": {"transport/transport.h", "transport/wakeup.h"},
 }
 # Foreign headers and the only files that may include them.
 FOREIGN = [

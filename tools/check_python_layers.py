@@ -29,11 +29,13 @@ LAYERS: dict[str, set[str]] = {
     "data": TALK,
     "optim": TALK | {"data"},
     "torch": TALK | {"optim"},
+    "torchft": {"torch"},
     "parameter_server": SYSTEM,
     "federated": SYSTEM,
     "gossip": SYSTEM,
     "mapreduce": SYSTEM,
     "pool": SYSTEM,
+    "elastic": SYSTEM,
 }
 LAYERS["cli"] = set(LAYERS)
 LAYERS["__init__"] = set(LAYERS)

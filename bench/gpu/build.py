@@ -68,7 +68,8 @@ def build(folder: Path, wheels: Path) -> None:
     run(*install, "--no-deps", "--ignore-installed", *OWN)
     here = cuda_stand_in.has_gpu()
     native = ["-C", "cmake.define.CMAKE_CUDA_ARCHITECTURES=native"] if here else []
-    run(*install, "--no-deps", "--no-build-isolation", "-C", f"build-dir={BUILT}", *native, "-e", ROOT)
+    options = ["-C", f"build-dir={BUILT}", "-C", "cmake.define.PYCOLL_CUDA=ON", *native]
+    run(*install, "--no-deps", "--no-build-isolation", *options, "-e", ROOT)
     run(python, "-c", "import pycoll._cuda")
     if not here:
         cmake = shutil.which("cmake", path=f"{folder / 'bin'}{os.pathsep}{os.environ.get('PATH', '')}")

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from allgather import ALLGATHER
-from allreduce import ALLREDUCE
-from alltoall import ALLTOALL
-from broadcast import BROADCAST
-from reduce_scatter import REDUCE_SCATTER
+from pycoll.cli.bench.collectives import ALLGATHER, ALLREDUCE, ALLTOALL, BROADCAST, REDUCE_SCATTER
 
 from .figures import Figure
 from .ranks import Ranks

@@ -11,10 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import cuda_stand_in
-from allreduce import ALLREDUCE
 from cuda_stand_in.arrays import TO_DEVICE, TO_HOST
 from cuda_stand_in.runtime import call
 from devices import has_cuda_torch
+
+from pycoll.cli.bench.collectives import ALLREDUCE
 
 from .figures import Figure, leave_out
 from .ranks import TIMEOUT, Ranks, pinned

@@ -9,11 +9,11 @@ from time import perf_counter
 from typing import Any
 
 import numpy as np
-from case import Case, Collective, check, fill
 from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DeviceArray, Stream
 
 import pycoll
+from pycoll.cli.bench.case import Case, Collective, check, fill
 
 from .figures import Figure, fail, say
 from .timing import ROUNDS, TINY

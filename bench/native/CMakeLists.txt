@@ -3,7 +3,7 @@ add_executable(ping_pong ping_pong.cc)
 target_link_libraries(ping_pong PRIVATE pycoll_flags Threads::Threads)
 
 add_executable(pycoll_rank pycoll_rank.cc)
-target_compile_definitions(pycoll_rank PRIVATE PYCOLL_VERSION="${PROJECT_VERSION}")
+target_compile_definitions(pycoll_rank PRIVATE PYCOLL_VERSION="${PYCOLL_VERSION}")
 target_link_libraries(pycoll_rank PRIVATE pycoll pycoll_flags)
 
 add_executable(roofline roofline.cc)

@@ -12,6 +12,8 @@ void add_residual(Buffer sum, ConstBuffer in, Buffer residual) {
 }
 
 void compressed_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
+  if (in.device.is_host() && suits_one_shot(how.codec, in.count, net.size(), net.round_trip()))
+    return one_shot_allreduce(net, in, out, how, scratch);
   how.feedback.report = {};
   if (const auto* topk = dynamic_cast<const codec::TopK*>(&how.codec))
     return sparse_allreduce(net, in, out, *topk, how, scratch);

@@ -5,6 +5,8 @@
 // of a contribution: over all ranks, result * divisor + residuals = old residuals + inputs, but for rounding.
 #pragma once
 #include "algo/collectives.h"
+#include "algo/eager.h"
+#include "algo/stopwatch.h"
 #include "codec/codec.h"
 #include "codec/feedback.h"
 #include "codec/payloads.h"
@@ -28,6 +30,25 @@ struct Compression {
 
 // Arrays are of f32, in the memory of the host or of a device. `in` may be `out`. Goes by what the codec is.
 void compressed_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch);
+
+// one_shot.cc: arrays of the host, by codecs whose payloads stand alone, where that is the quickest.
+bool suits_one_shot(const codec::Codec& codec, size_t count, int ranks, double round_trip);
+void one_shot_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch);
+// The same in two parts, between which the payloads travel.
+class OneShot {
+ public:
+  explicit OneShot(Scratch& memory) : memory_(memory) {}
+
+  // What `rank` shows all others; every rank's is as long. Until decode() the residual stays as it is.
+  ConstBytes encode(ConstBuffer in, int rank, const Compression& how);
+  void decode(const Inputs& payloads, Buffer out, const Compression& how);
+
+ private:
+  Scratch& memory_;
+  Bytes payload_;
+  Buffer lost_;  // the residual to be
+  Stopwatch clock_;
+};
 
 // two_shot.cc: codecs whose bytes follow from the count.
 void two_shot_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch);

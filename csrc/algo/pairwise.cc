@@ -22,19 +22,19 @@ namespace {
 
 constexpr size_t kScratch = 4 << 20;  // for two segments of every one of many peers; few peers have more of them
 constexpr size_t kSegmentLeast = 4 << 10, kSegmentMost = 256 << 10;
-constexpr size_t kWindow = 16;
+constexpr size_t kPeersAtOnce = 16;
 
 size_t segment_bytes(size_t peers) {
   return std::clamp(kScratch / 2 / peers, kSegmentLeast, kSegmentMost);
 }
 
 size_t window_of(const Net& net) {
-  return std::min(kWindow, size_t(net.size() - 1));
+  return std::min(kPeersAtOnce, size_t(net.size() - 1));
 }
 
 // Exchanges of long messages in flight.
 size_t depth_of(const Net& net) {
-  return std::max(kWindow, net.pipeline().depth);
+  return std::max(kPeersAtOnce, net.pipeline().depth);
 }
 
 // Sends a segment of this rank's chunk to all others, and receives theirs.
@@ -49,10 +49,10 @@ void show_segment(Net& net, Window& window, Buffer x, const Layout& layout, size
 }
 
 // How chunks are cut for a reduce-scatter: `segments` of `count` elements, or what is left of a chunk.
-struct Cut {
+struct SegmentCut {
   size_t segments, count;
 };
-Cut cut_of(const Layout& layout, DType dtype, size_t peers) {
+SegmentCut segment_cut_of(const Layout& layout, DType dtype, size_t peers) {
   const size_t largest = largest_of(layout), most = segment_bytes(peers) / size_of(dtype);
   const size_t segments = (largest + most - 1) / most;
   return {segments, segments ? (largest + segments - 1) / segments : 0};
@@ -68,7 +68,7 @@ void reduce_segments(Net& net, ConstBuffer in, Buffer out, const Layout& layout,
   const Range own = layout[size_t(rank)];
   if (size == 1) return alone(in, out, reduction);
   const size_t peers = size_t(size - 1);
-  const auto [segments, count] = cut_of(layout, in.dtype, peers);
+  const auto [segments, count] = segment_cut_of(layout, in.dtype, peers);
   if (segments == 0) return;
   // A segment's slots are used again once the window is past it: that many segments are under way, or being summed.
   const size_t depth = depth_of(net), slots = std::min(segments, 1 + (depth - 1 + peers - 1) / peers);
@@ -134,7 +134,7 @@ void plan_pairwise(const Net& net, ConstBuffer in, HeadStart& head_start) {
   const pattern::Rotation rotation{net.rank(), net.size()};
   const Layout layout = layout_of(Partition{in.count, size_t(net.size())});
   const size_t peers = size_t(net.size() - 1);
-  const Cut cut = cut_of(layout, in.dtype, peers);
+  const SegmentCut cut = segment_cut_of(layout, in.dtype, peers);
   for (size_t i = 0; i < std::min(depth_of(net), cut.segments * peers); ++i) {
     const int to = rotation.to(1 + int(i % peers));
     head_start.plan(to, in[segment_of(layout[size_t(to)], i / peers, cut.count)].span());

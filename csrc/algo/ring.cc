@@ -19,7 +19,7 @@
 namespace pycoll::algo {
 namespace {
 
-constexpr size_t kSegmentLeast = 16 << 10;  // cut no finer: a message costs some microseconds, whatever its length
+constexpr size_t kBlockLeast = 16 << 10;  // cut no finer: a message costs some microseconds, whatever its length
 
 // How a chunk is cut: in `blocks` blocks of `depth` segments of `count` elements; `depth` of them are in flight, so
 // that one is reduced as others travel. The same for all ranks and chunks.
@@ -28,7 +28,7 @@ struct Cut {
 };
 Cut cut_of(const Layout& layout, DType dtype, Pipeline pipeline) {
   const size_t largest = largest_of(layout), bytes = largest * size_of(dtype);
-  const size_t depth = std::clamp<size_t>(bytes / kSegmentLeast, 1, pipeline.depth), block = depth * pipeline.bytes;
+  const size_t depth = std::clamp<size_t>(bytes / kBlockLeast, 1, pipeline.depth), block = depth * pipeline.bytes;
   const size_t blocks = std::max<size_t>(1, (bytes + block - 1) / block), segments = blocks * depth;
   return {blocks, depth, (largest + segments - 1) / segments};
 }

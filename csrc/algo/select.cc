@@ -14,9 +14,9 @@ constexpr Algo kAll[] = {Algo::ring,     Algo::tree,   Algo::doubling,     Algo:
 // Latency-bound below, bandwidth-bound above. Over messages, from docs/performance.md; a measured table replaces
 // it.
 constexpr size_t kSmall = 16 << 10, kMiddle = 1 << 20;
-// Over long ways pairwise has the fewest rounds, but of more than two ranks each line is shared
-// by connections that have to find their speeds: above so many bytes a rank, ring's P times as many rounds take less
-// time.
+constexpr size_t kSmallOfTwo = 256 << 10;
+// Over long ways pairwise has the fewest rounds, but of more than two ranks each line is shared by connections that
+// have to find their speeds: above so many bytes a rank, ring's P times as many rounds take less time.
 constexpr size_t kSteady = 2 << 20;
 
 Algo by_default(const Question& q) {
@@ -45,9 +45,8 @@ Algo by_default(const Question& q) {
 }  // namespace
 
 Algo suited(size_t bytes, int ranks) {
-  if (bytes <= kSmall) return Algo::doubling;
-  if (bytes > kMiddle) return Algo::ring;
-  return ranks == 2 ? Algo::doubling : Algo::circulant;  // of 2, doubling sends no more than others, and sooner
+  if (bytes <= (ranks == 2 ? kSmallOfTwo : kSmall)) return Algo::doubling;  // of 2, it sends no more than others
+  return bytes <= (ranks == 2 ? kMiddle : kMiddle / 2) ? Algo::circulant : Algo::ring;
 }
 
 bool supports(Algo algo, Kind kind, Medium medium) {

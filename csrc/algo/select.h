@@ -14,6 +14,10 @@ enum class Medium : uint8_t { shared, messages };  // memory common to all ranks
 bool supports(Algo algo, Kind kind, Medium medium);
 // For an allreduce of so many bytes over messages, where nothing was measured.
 Algo suited(size_t bytes, int ranks);
+// Bytes that are sent in so many seconds over the slowest line that is reckoned with.
+constexpr size_t bytes_sent_in(double seconds) {
+  return size_t(seconds * 12.5e6);  // 100 Mbit/s
+}
 // Halves are summed in f32 and rounded once by the algorithm itself; for others the caller widens them.
 bool rounds_once(Algo algo);
 // Throws InvalidArgument, listing what there is.

@@ -12,7 +12,7 @@
 namespace pycoll::algo {
 namespace {
 
-constexpr size_t kSegmentBytes = 8 << 10;  // of a sum on its way to P arrays: stays in the first-level cache
+constexpr size_t kCachedBytes = 8 << 10;  // of a sum on its way to P arrays: stays in the first-level cache
 
 // out = the sum over ranks of elements `range` of their arrays.
 void reduce_peers(Net& net, const Places& places, Buffer out, Range range, Reduction reduction) {
@@ -58,7 +58,7 @@ void symmetric_allreduce(Net& net, const Places& places, ConstBuffer in, Reducti
     reduce_pair(net, places, in, mine, reduction);
     return net.shared()->barrier(net.deadline());
   }
-  const size_t element = size_of(in.dtype), segment = kSegmentBytes / element;
+  const size_t element = size_of(in.dtype), segment = kCachedBytes / element;
   for (size_t s = 0; s * segment < mine.count; ++s) {
     const Range range = segment_of(mine, s, segment);
     const Buffer sum{places.out[size_t(net.rank())] + range.begin * element, range.count, in.dtype, in.device};

@@ -15,7 +15,7 @@ namespace pycoll::algo {
 namespace {
 
 // Elements encoded at once. On the host 256 KiB stay in the second-level cache; a device needs enough to be busy.
-constexpr size_t kSegment = 64 << 10, kDeviceSegment = 512 << 10;
+constexpr size_t kHostSegment = 64 << 10, kDeviceSegment = 512 << 10;
 constexpr size_t kWindow = 16;
 
 // One operation: its arrays, its chunks, and the clock that its report is made with.
@@ -26,7 +26,7 @@ class TwoShot {
         in_(in),
         out_(out),
         how_(how),
-        segment_(in.device.is_host() ? kSegment : kDeviceSegment),
+        segment_(in.device.is_host() ? kHostSegment : kDeviceSegment),
         layout_(layout_of(Partition{in.count, size_t(net.size())})) {
     const size_t peers = size_t(net.size() - 1), largest = largest_of(layout_);
     segments_ = (largest + segment_ - 1) / segment_;

@@ -5,6 +5,7 @@
 namespace pycoll::bind {
 void bind_transport(pybind11::module_& m);
 void bind_tcp(pybind11::module_& m);
+void bind_membership(pybind11::module_& m);
 void bind_communicator(pybind11::module_& m);
 // Communicator._call, which all operations go through.
 void bind_call(pybind11::handle communicator_class);

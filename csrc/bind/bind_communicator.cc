@@ -60,15 +60,18 @@ void bind_communicator(py::module_& m) {
       .def_property_readonly("node_rank", &Communicator::node_rank,
                              "This process's number among the ranks of its node.")
       .def_property_readonly("node_size", &Communicator::node_size, "Number of ranks on this node.")
-      .def_property_readonly("transport", &Communicator::transport, "\"shm\", \"mpi\" or \"alone\".")
+      .def_property_readonly("transport", &Communicator::transport, "\"shm\", \"mpi\", \"tcp\" or \"alone\".")
       .def_property("timeout", &Communicator::timeout, &Communicator::set_timeout,
                     "Deadline of an operation, in seconds.")
       .def("_warm_up", &Communicator::warm_up, py::call_guard<py::gil_scoped_release>())
       .def("_close", &Communicator::close, py::call_guard<py::gil_scoped_release>())
+      .def("_hand_over", &Communicator::hand_over, py::call_guard<py::gil_scoped_release>())
       .def("_abort", &Communicator::abort, py::arg("why"), py::call_guard<py::gil_scoped_release>())
+      .def("_leave_out_stopped", &Communicator::leave_out_stopped, py::arg("seconds"))
+      .def("_under_way", &Communicator::under_way)
       .def("_refuse", &Communicator::refuse, py::arg("sentence"), py::call_guard<py::gil_scoped_release>())
       .def_property_readonly("failed", &Communicator::failed, "True after a failure that the group cannot go on after.")
-      .def_property_readonly("closed", &Communicator::closed)
+      .def_property_readonly("closed", &Communicator::closed, "True once this rank has left the group.")
       .def("world_rank", &Communicator::world_rank, py::arg("rank"),
            "What messages call rank `rank` of this group: its number in the group that this one was split from first.")
       .def("_add_region", &add_region, py::arg("id"), py::arg("segment"), py::arg("stride"))

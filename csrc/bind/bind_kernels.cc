@@ -3,13 +3,26 @@
 #include "algo/select.h"
 #include "bind/bind.h"
 #include "bind/parse.h"
+#include "kernels/checksum.h"
 #include "kernels/simd.h"
 
 namespace pycoll::bind {
 namespace py = pybind11;
+namespace {
+
+uint64_t checksum(const py::buffer& bytes) {
+  const py::buffer_info info = bytes.request();
+  PYCOLL_CHECK(info.itemsize == 1 && info.ndim == 1 && (info.size < 2 || info.strides[0] == 1),
+               "checksum: wanted bytes side by side");
+  const py::gil_scoped_release unlocked;
+  return kernels::checksum64({static_cast<const std::byte*>(info.ptr), size_t(info.size)});
+}
+
+}  // namespace
 
 void bind_kernels(py::module_& m) {
   m.def("simd", [] { return std::string(kernels::simd()); }, "The instruction set of the kernels in use.");
+  m.def("checksum", &checksum, py::arg("bytes"), "64 bits, the same for the same bytes on any machine.");
   m.def("algorithms", [](const std::string& kind) { return algo::names_for(parse_kind(kind)); }, py::arg("kind"));
 }
 

@@ -9,7 +9,7 @@ namespace pycoll::bind {
 namespace py = pybind11;
 namespace {
 
-std::shared_ptr<TcpLink> make(const std::string& job, int rank, int size, double silence) {
+std::shared_ptr<TcpLink> make_link(const std::string& job, int rank, int size, double silence) {
   tcp::Job bytes{};
   PYCOLL_CHECK(job.size() == bytes.size(), "TcpLink: got a job of ", job.size(), " bytes, wanted ", bytes.size());
   std::copy(job.begin(), job.end(), bytes.begin());
@@ -21,13 +21,13 @@ std::shared_ptr<TcpLink> make(const std::string& job, int rank, int size, double
           }};
 }
 
-using PlaceTuple = std::tuple<std::string, std::vector<std::string>, uint16_t>;
+using PlaceTuple = std::tuple<std::string, std::vector<std::string>, uint16_t, std::vector<std::string>>;
 
-void connect(TcpLink& link, const std::vector<PlaceTuple>& given, double seconds) {
+void connect(TcpLink& link, const std::vector<PlaceTuple>& given, std::vector<std::string> interfaces, double seconds) {
   std::vector<tcp::Place> places;
-  for (const auto& [name, hosts, port] : given) places.push_back({name, hosts, port});
+  for (const auto& [name, hosts, port, rails] : given) places.push_back({name, hosts, port, rails});
   const py::gil_scoped_release unlocked;
-  link.connect(places, Deadline::after(seconds));
+  link.connect(places, Deadline::after(seconds), std::move(interfaces));
 }
 
 std::shared_ptr<Transport> transport(const std::shared_ptr<TcpLink>& link, int rank, std::vector<Member> members,
@@ -51,14 +51,14 @@ void bind_tcp(py::module_& m) {
   m.def("own_hosts", &tcp::own_hosts, py::arg("interfaces"),
         "Addresses of this machine, the most promising first; of the interfaces \"eth0,eth1\", or of any.");
   py::class_<TcpLink, std::shared_ptr<TcpLink>>(m, "TcpLink", "What the groups of some ranks share that talk over TCP.")
-      .def(py::init(&make), py::arg("job"), py::arg("rank"), py::arg("size"), py::arg("silence"))
+      .def(py::init(&make_link), py::arg("job"), py::arg("rank"), py::arg("size"), py::arg("silence"))
       .def_property_readonly("rank", &TcpLink::rank)
       .def_property_readonly("size", &TcpLink::size)
       .def_property_readonly("port", &TcpLink::port)
       .def_property_readonly("round_trip", &TcpLink::round_trip, "Seconds, there and back, to the farthest rank.")
       .def_property_readonly("refused", &TcpLink::refused,
                              "Connections of strangers, and of those who did not say who they are.")
-      .def("connect", &connect, py::arg("places"), py::arg("seconds"))
+      .def("connect", &connect, py::arg("places"), py::arg("interfaces"), py::arg("seconds"))
       .def("new_inbox", &TcpLink::new_inbox)
       .def("drop_inbox", &drop, py::arg("inbox"))
       .def(

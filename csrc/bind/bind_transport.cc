@@ -11,8 +11,8 @@ namespace pycoll::bind {
 namespace py = pybind11;
 namespace {
 
-Member member(int world_rank, std::string host, int pid, uint64_t started) {
-  return {world_rank, std::move(host), {pid, started}};
+Member member(int world_rank, std::string host, int pid, uint64_t started, int weight) {
+  return {world_rank, std::move(host), {pid, started}, weight};
 }
 
 // One rank's part of a segment, for as long as any array looks at it. `mark`, a byte of the segment, tells the peers
@@ -57,6 +57,7 @@ void bind_transport(py::module_& m) {
       .def_static("open", &Segment::open, py::arg("pid"), py::arg("fd"), py::arg("bytes"))
       .def_static("local", &Segment::local, py::arg("bytes"))
       .def("close_fd", &Segment::close_fd)
+      .def("detach", &Segment::detach, py::arg("offset"), py::arg("bytes"))
       .def("all_marked", &all_marked, py::arg("first"), py::arg("count"))
       .def_property_readonly("fd", &Segment::fd)
       .def_property_readonly("bytes", &Segment::bytes);
@@ -68,7 +69,8 @@ void bind_transport(py::module_& m) {
 
   py::class_<Member>(m, "Member",
                      "One rank: what messages call it, its host, its process (pid 0: a thread of this one).")
-      .def(py::init(&member), py::arg("world_rank"), py::arg("host"), py::arg("pid") = 0, py::arg("started") = 0);
+      .def(py::init(&member), py::arg("world_rank"), py::arg("host"), py::arg("pid") = 0, py::arg("started") = 0,
+           py::arg("weight") = 1);
 
   m.def("process_id", [] {
     const ProcessId self = own_process();

@@ -2,9 +2,29 @@
 
 namespace pycoll::bind {
 
+PyWork::~PyWork() {
+  if (!work || !unheeded || work->done()) return;
+  const py::error_scope raised;  // the program may be on its way out with an exception, which says more
+  if (raised.type) return;
+  try {
+    warn_user(
+        concat("the Work of ", what(),
+               " was dropped while it is under way: nothing will say when its arrays are free, or that it failed"));
+  } catch (py::error_already_set& error) {
+    error.discard_as_unraisable("a Work that was dropped");
+  }
+}
+
+std::string PyWork::text() const {
+  const char* const state = !work->done() ? "under way" : work->exception() ? "failed" : "done";
+  const double seconds = double(int64_t(1000 * (Deadline::now() - since))) / 1000;
+  return concat("<pycoll.Work ", what(), ": ", state, ", started ", seconds, " s ago>");
+}
+
 void bind_work(py::module_& m) {
   py::class_<PyWork, std::shared_ptr<PyWork>>(m, "Work",
                                               "An operation under way, as returned by a call with wait=False.")
+      .def("__repr__", &PyWork::text)
       .def("wait", &PyWork::wait, py::arg("timeout") = py::none(),
            "Waits until the operation is done, at most `timeout` seconds (none: as long as the operation's own "
            "deadline). Of arrays on a CUDA device: until all is enqueued there; the current stream then waits for "

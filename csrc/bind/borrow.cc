@@ -67,13 +67,25 @@ DType torch_dtype(py::handle tensor, const char* operation) {
   return known[dtype.inc_ref().ptr()] = *named;
 }
 
+// Arrays of JAX and TensorFlow never change, though DLPack would hand out their memory.
+void want_mutable(py::handle array, const char* operation) {
+  const std::string module = py::str(py::type::handle_of(array).attr("__module__"));
+  const char* const library = module.starts_with("jax") ? "JAX" : module.starts_with("tensorflow") ? "TensorFlow" : "";
+  PYCOLL_CHECK(
+      !*library, operation, ": got an array of ", library,
+      ", which never changes, wanted memory for the result: give a NumPy array as out=, or numpy.array(x) as x");
+}
+
 }  // namespace
 
 Borrowed::Borrowed(py::handle array, const char* operation, Access access) {
   if (PyObject_CheckBuffer(array.ptr()) && from_buffer(array, operation, access)) return;
   if (PyObject_HasAttr(array.ptr(), names().data_ptr.ptr())) {
     from_torch(array, operation, access);
-  } else if (py::hasattr(array, "__array_interface__")) {
+    return;
+  }
+  if (access == Access::write) want_mutable(array, operation);
+  if (py::hasattr(array, "__array_interface__")) {
     from_interface(array, operation, access);
   } else if (py::hasattr(array, "__cuda_array_interface__")) {
     from_cuda_interface(array, operation, access);
@@ -112,6 +124,7 @@ bool Borrowed::from_buffer(py::handle array, const char* operation, Access acces
   // From here on the destructor does not run if this throws: release by hand.
   const auto refuse = [&](const std::string& sentence) {
     PyBuffer_Release(&view_);
+    if (access == Access::write) want_mutable(array, operation);
     throw InvalidArgument(sentence);
   };
   const char* format = view_.format ? view_.format : "B";

@@ -32,6 +32,8 @@ void translate_errors() {
       raise("MismatchError", e.what());
     } catch (const Timeout& e) {
       raise("Timeout", e.what());
+    } catch (const PartitionLost& e) {
+      raise("PartitionLost", e.what());
     } catch (const TransportError& e) {
       raise("TransportError", e.what());
     } catch (const DeviceError& e) {

@@ -1,4 +1,4 @@
-// _mpi: the MPI transport for Python. Built only where an MPI is found; loaded only when it is used.
+// _mpi_openmpi, _mpi_mpich: the MPI transport for Python, compiled once for each ABI. Loaded after the MPI's library.
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
@@ -198,13 +198,6 @@ std::vector<py::bytes> allgather(uintptr_t handle, const std::string& mine, doub
   return parts;
 }
 
-std::string library() {
-  char text[MPI_MAX_LIBRARY_VERSION_STRING];
-  int length = 0;
-  PYCOLL_MPI(MPI_Get_library_version(text, &length));
-  return std::string(text, size_t(length));
-}
-
 // What this MPI says of itself; Open MPI and MPICH have the same function, where they have one.
 bool claims_devices() {
   const auto query = reinterpret_cast<int (*)()>(dlsym(RTLD_DEFAULT, "MPIX_Query_cuda_support"));
@@ -224,7 +217,7 @@ std::shared_ptr<Transport> transport(MpiLink& link, int rank, std::vector<Member
 
 }  // namespace
 
-PYBIND11_MODULE(_mpi, m) {
+PYBIND11_MODULE(PYCOLL_MODULE, m) {
   m.doc() = "MPI for pycoll: bootstrap and the message transport.";
   bind::translate_errors();
   py::module_::import("pycoll._core");  // registers Transport, Member and the error classes
@@ -238,7 +231,6 @@ PYBIND11_MODULE(_mpi, m) {
   m.def("release", &release, py::arg("handle"), unlocked);
   m.def("rank_and_size", &rank_and_size, py::arg("handle"));
   m.def("allgather", &allgather, py::arg("handle"), py::arg("mine"), py::arg("seconds"));
-  m.def("library", &library, "The MPI library's own description of itself.");
 
   // Never destroyed: MPI looks at it when it ends.
   py::class_<MpiLink, std::unique_ptr<MpiLink, py::nodelete>>(m, "Link", "What the groups of some MPI ranks share.")

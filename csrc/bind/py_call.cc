@@ -8,6 +8,7 @@
 #include "bind/device_array.h"
 #include "bind/parse.h"
 #include "bind/py_feedback.h"
+#include "comm/plan.h"
 
 namespace pycoll::bind {
 
@@ -36,7 +37,10 @@ PyCall::PyCall(Communicator& communicator, Kind kind, Object x, Object out, cons
   const Arrays in = borrow(x, in_place ? Access::write : Access::read);
   set_arrays(call_, communicator.rank(), in, in_place ? in : borrow(out, Access::write));
   set_counts(call_, communicator.rank(), communicator.size(), counts_, recv_counts_);
-  if (call_.device.is_host()) return;
+  if (call_.device.is_host()) {
+    InFlight::check(call_, communicator);
+    return;
+  }
   call_.ordering = ordering_of(borrowed_);
   if (!feedback_) return;
   if (const auto& residual = feedback_.cast<PyFeedback&>().array) add_to(*call_.ordering, *residual);
@@ -87,16 +91,30 @@ void PyCall::run() {
 }
 
 PyWork PyCall::submit(Object result) {
-  call_.site = [site = call_site()] { return site; };
+  PyWork work;
+  work.array = result;
+  work.device = call_.device;
+  work.ordering = call_.ordering;
+  work.signature = signature_of(call_);
+  for (const ConstBuffer& piece : call_.pieces_in) {
+    work.signature.dtype = piece.dtype;
+    work.signature.count += piece.count;
+  }
+  work.site = call_site();
+  work.unheeded = call_.device.is_host() && called_by_user();
+  call_.site = [site = work.site] { return site; };
   for (Borrowed& array : borrowed_) array.hold_memory();
   struct Kept {
     std::vector<Borrowed> arrays;
     py::object result, feedback;
   };
   const std::shared_ptr<void> kept = held_by_core(Kept{std::move(borrowed_), result, feedback_});
-  PyWork work{nullptr, result, call_.device, call_.ordering};
-  const py::gil_scoped_release unlocked;
-  work.work = communicator_.submit(std::move(call_), kept);
+  InFlight::Memory memory(call_, communicator_.rank());
+  {
+    const py::gil_scoped_release unlocked;
+    work.work = communicator_.submit(std::move(call_), kept);
+  }
+  if (work.unheeded) InFlight::add(work.work, std::move(memory), work.what());
   return work;
 }
 

@@ -145,21 +145,21 @@ std::string_view value_from(py::handle object, std::string& room) {
   room.clear();
   int64_t whole;
   if (object.is_none()) {
-    room = "n";
+    room += 'n';
   } else if (PyLong_CheckExact(p) && whole_from(object, whole)) {
     records::put_number(room, Number::of(whole));
   } else if (PyFloat_CheckExact(p)) {
     records::put_number(room, Number::of(PyFloat_AS_DOUBLE(p)));
   } else if (PyUnicode_CheckExact(p)) {
     std::string escaped;
-    room = "s";
+    room += 's';
     room += utf8(object, escaped);
   } else if (PyBytes_CheckExact(p)) {
-    room = "b";
+    room += 'b';
     room += bytes_of(object);
   } else {
     const py::object pickled = pickle("dumps")(object, 5);
-    room = "p";
+    room += 'p';
     room += bytes_of(pickled);
   }
   return room;

@@ -5,6 +5,7 @@
 #include <memory>
 
 #include "bind/device_array.h"
+#include "bind/in_flight.h"
 #include "bind/parse.h"
 #include "core/error.h"
 #include "core/work.h"
@@ -28,11 +29,26 @@ struct PyWork {
   py::object array;
   Device device = {};                            // that has the arrays
   std::shared_ptr<Ordering> ordering = nullptr;  // null: they are the host's
+  Signature signature = {};
+  std::string site = {};  // of the call, in the user's program
+  double since = Deadline::now();
+  bool unheeded = false;  // it is the user's own, who has not asked how it goes yet
 
+  PyWork() = default;
+  PyWork(PyWork&&) = default;
+  ~PyWork();
+
+  // "allreduce f32[8] sum at train.py:3"
+  std::string what() const { return site.empty() ? describe(signature) : concat(describe(signature), " at ", site); }
+  std::string text() const;
   void wait(const py::object& timeout) { wait_for(timeout, "wait", false); }
   void synchronize(const py::object& timeout) { wait_for(timeout, "synchronize", true); }
-  bool done() const { return work->done(); }
+  bool done() {
+    unheeded = false;
+    return work->done();
+  }
   void when_done(py::function call) {
+    unheeded = false;
     work->when_done([held = held_by_core(std::move(call))] {
       if (!Py_IsInitialized()) return;
       const py::gil_scoped_acquire locked;
@@ -63,6 +79,7 @@ struct PyWork {
  private:
   // Arrays of a device: the caller's streams wait for the device; the host does only if `on_host`, or if there is none.
   void wait_for(const py::object& timeout, const char* name, bool on_host) {
+    unheeded = false;
     const double seconds = timeout.is_none() ? 3e8 : number(timeout, name, "timeout");
     const Deadline deadline = Deadline::after(seconds);
     bool done;

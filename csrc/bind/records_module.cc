@@ -250,6 +250,7 @@ PYBIND11_MODULE(_records, m) {
       .def("add_words", &add_words, py::arg("text"))
       .def("add_positions", &add_positions, py::arg("text"), py::arg("first"))
       .def("finish", &finish)
+      .def("resume", [](PyCollector& self) { self.core.resume(); })
       .def("compact", &compact)
       .def("stop", [](PyCollector& self) { self.core.stop(); })
       .def_property_readonly("key_types", [](const PyCollector& self) { return self.core.kinds().keys(); })

@@ -37,6 +37,7 @@ PyObject* run_allreduce(PyObject* self, PyObject* const* arguments, size_t count
     call.out = x.buffer();
     call.in = call.out;
     call.site = call_site;
+    InFlight::check(call, communicator);
     {
       const py::gil_scoped_release unlocked;
       communicator.run(call);

@@ -4,18 +4,11 @@
 #include <cmath>
 
 #include "codec/device_codec.h"
+#include "codec/floats.h"
 #include "codec/sparse.h"
 #include "core/device_stream.h"
 
 namespace pycoll::codec {
-namespace {
-
-float* floats(Buffer x) {
-  return reinterpret_cast<float*>(x.data);
-}
-
-}  // namespace
-
 EntryList select(const TopK& codec, ConstBuffer in, Buffer residual, kernels::TopkState& state, Scratch& scratch,
                  Deadline deadline) {
   const size_t k = codec.entries(in.count);
@@ -24,7 +17,7 @@ EntryList select(const TopK& codec, ConstBuffer in, Buffer residual, kernels::To
   size_t found;
   if (in.device.is_host()) {
     const auto choose = codec.exact() ? kernels::select_topk : kernels::select_near;
-    found = choose(reinterpret_cast<const float*>(in.data), floats(residual), in.count, k, state, to, scratch);
+    found = choose(floats(in), floats(residual), in.count, k, state, to, scratch);
   } else {
     uint32_t entries = 0;
     const auto choice = codec.exact() ? kernels::Choice::exact : kernels::Choice::near;

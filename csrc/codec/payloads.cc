@@ -1,12 +1,12 @@
 #include "codec/payloads.h"
 
-#include <cassert>
 #include <cstdlib>
 #include <cstring>
 #include <new>
 #include <utility>
 
 #include "codec/device_codec.h"
+#include "codec/floats.h"
 #include "core/device_stream.h"
 #include "core/error.h"
 
@@ -14,13 +14,6 @@ namespace pycoll::codec {
 namespace {
 
 constexpr size_t kPage = 4096;
-
-template <class Byte>
-auto floats(const BasicBuffer<Byte>& x) {
-  assert(x.dtype == DType::f32);
-  using Float = std::conditional_t<std::is_const_v<Byte>, const float, float>;
-  return std::span(reinterpret_cast<Float*>(x.data), x.count);
-}
 
 // Others are not encoded on a device as one payload.
 const Dense& dense(const Codec& codec) {
@@ -52,19 +45,19 @@ uint32_t* Payloads::verdict() {
 
 size_t Payloads::encode(const Codec& codec, ConstBuffer in, Buffer residual, const Moment& moment, Bytes wire) {
   float* const lost = reinterpret_cast<float*>(residual.data);
-  if (in.device.is_host()) return codec.encode(floats(in), lost, moment, wire);
+  if (in.device.is_host()) return codec.encode({floats(in), in.count}, lost, moment, wire);
   device_codecs().encode(dense(codec), in, lost, moment, wire, OnStream::current().handle());
   return codec.most_bytes(in.count);
 }
 
 void Payloads::decode_into(const Codec& codec, Buffer out, ConstBytes wire, int source) {
-  if (out.device.is_host()) return codec::decode_into(floats(out), wire, from(source));
+  if (out.device.is_host()) return codec::decode_into({floats(out), out.count}, wire, from(source));
   device_codecs().decode(dense(codec), kernels::Store::into, out, wire, {verdict(), uint32_t(source)},
                          OnStream::current().handle());
 }
 
 void Payloads::decode_add(const Codec& codec, Buffer acc, ConstBytes wire, int source) {
-  if (acc.device.is_host()) return codec::decode_add(floats(acc), wire, from(source));
+  if (acc.device.is_host()) return codec::decode_add({floats(acc), acc.count}, wire, from(source));
   device_codecs().decode(dense(codec), kernels::Store::add, acc, wire, {verdict(), uint32_t(source)},
                          OnStream::current().handle());
 }

@@ -1,19 +1,13 @@
 #include "codec/shared_scale.h"
 
 #include "codec/device_codec.h"
+#include "codec/floats.h"
 #include "core/device_stream.h"
 #include "core/error.h"
 #include "kernels/shared_scale.h"
 
 namespace pycoll::codec {
 namespace {
-
-float* floats(Buffer x) {
-  return reinterpret_cast<float*>(x.data);
-}
-const float* floats(ConstBuffer x) {
-  return reinterpret_cast<const float*>(x.data);
-}
 
 // body(zero), a number of the codes' type.
 template <class Body>

@@ -73,13 +73,26 @@ std::string Communicator::warm_up() {
 
 void Communicator::close() {
   if (in_fork() || closed_.exchange(true)) return;
-  if (engine_.stop(timeout_)) {
-    devices_.finish(Deadline::after(timeout_));
-    p2p_.fail(std::make_exception_ptr(Error("the communicator was closed before this operation was done")));
-    world_->abandon();
-  }
+  finish();
   world_->peers().leave();
   peers_.leave();
+}
+
+void Communicator::finish() {
+  if (!engine_.stop(timeout_)) return;
+  devices_.finish(Deadline::after(timeout_));
+  p2p_.fail(std::make_exception_ptr(Error("the communicator was closed before this operation was done")));
+  world_->abandon();
+}
+
+std::shared_ptr<Transport> Communicator::hand_over() {
+  PYCOLL_CHECK_AS(Error, !closed_.exchange(true), "shrink: rank ", world_rank(rank()), " has closed this communicator");
+  // Peers may be in an operation that this rank will not come to.
+  if (!failed_) announce(own_failure("wants to go on with fewer ranks"));
+  finish();
+  for (Transport* transport : {world_.get(), node_.get()})
+    if (transport) transport->set_progress_hook({});
+  return world_;
 }
 
 void Communicator::abort(const std::string& why) {
@@ -273,8 +286,8 @@ void Communicator::fail() {
   if (failure.kind == Failure::Kind::peer_failed && failure.rank < 0)
     failure = own_failure("was interrupted by a signal");
   // What the peers know already says whose it is.
-  if (failure.kind == Failure::Kind::transport && !peers_.failed())
-    failure.text = concat("rank ", world_rank(rank()), ": ", failure.text);
+  const bool own = failure.kind == Failure::Kind::transport && !peers_.failed();
+  if (own) failure.text = concat("rank ", world_rank(rank()), ": ", failure.text, "; ", peers_.status(peers_.rank()));
   if (!failure_) {
     failure_ = failure;
     failed_ = true;
@@ -284,6 +297,7 @@ void Communicator::fail() {
     devices_.abandon();
     p2p_.fail(std::current_exception());
   }
+  if (own) failure.raise();
   throw;
 }
 

@@ -52,9 +52,15 @@ class Communicator {
   void refuse(const std::string& sentence);
   // Refuses new calls, waits for those under way, tells the peers. Idempotent.
   void close();
+  // The group has failed, and there will be another one: ends what is under way as close() does, but the peers do not
+  // see this rank leave. Returns what joins all ranks, for their messages of Traffic::membership.
+  std::shared_ptr<Transport> hand_over();
   // Tells the peers at once that this rank is ending, and why; all raise PeerFailed, this rank's operations under way
   // too.
   void abort(const std::string& why);
+  // As of its peers.
+  void leave_out_stopped(double seconds) { peers_.leave_out_stopped(seconds); }
+  std::string under_way() const { return closed() || failed() ? "" : peers_.under_way(); }
   bool closed() const { return closed_.load(); }
   // True in a fork of the rank, which is no rank: its operations raise, and it must not destroy the communicator, whose
   // threads stayed behind.
@@ -78,6 +84,7 @@ class Communicator {
   void check_capture(const Call& call) const;
   [[noreturn]] void raise_fork(Kind kind) const;
   void check_compression(const Call& call, DType dtype) const;
+  void finish();
   void enqueue(Call call, std::shared_ptr<Work> work);
   void execute(Call& call, bool repeats);
   void message(const Call& call, Deadline deadline);

@@ -3,7 +3,6 @@
 #include <algorithm>
 #include <optional>
 
-#include "algo/compressed.h"
 #include "comm/nccl_collectives.h"
 #include "core/copy.h"
 #include "kernels/reduce.h"
@@ -141,20 +140,32 @@ void Dispatcher::on_levels(Deadline deadline, Run&& run) {
   run(levels);
 }
 
+algo::Compression Dispatcher::compression_of(const Call& call) {
+  codec::Feedback& feedback = call.compression.feedback ? *call.compression.feedback : unwanted_;
+  return {*call.compression.codec,
+          feedback,
+          residual_.begin(feedback.residual),
+          payloads_,
+          call.compression.step.value_or(call.compression.number),
+          call.algo,
+          call.op == ReduceOp::avg ? world_.size() : 1,
+          sums_};
+}
+
+ConstBytes Dispatcher::encode(const Call& call) {
+  return one_shot_.encode(call.in, world_.rank(), compression_of(call));
+}
+
+void Dispatcher::decode(const Call& call, const algo::Inputs& payloads) {
+  one_shot_.decode(payloads, call.out, compression_of(call));
+  residual_.end();
+}
+
 // Between nodes only where some node has several ranks: inside it, memory is faster than a codec. Counts what was sent.
 void Dispatcher::compressed(const Call& call, Deadline deadline) {
-  codec::Feedback nothing;
-  codec::Feedback& feedback = call.compression.feedback ? *call.compression.feedback : nothing;
   const Transport& sending = world_.of_host();
   const uint64_t before = sending.wire_bytes();
-  const algo::Compression how{*call.compression.codec,
-                              feedback,
-                              residual_.begin(feedback.residual),
-                              payloads_,
-                              call.compression.step.value_or(call.compression.number),
-                              call.algo,
-                              call.op == ReduceOp::avg ? world_.size() : 1,
-                              sums_};
+  const algo::Compression how = compression_of(call);
   if (call.compression.intra_node || nodes_ == 1 || nodes_ == world_.size()) {
     Net net(world_, deadline);
     algo::compressed_allreduce(net, call.in, call.out, how, scratch_);
@@ -164,7 +175,7 @@ void Dispatcher::compressed(const Call& call, Deadline deadline) {
   }
   residual_.end();
   if (!call.out.device.is_host()) payloads_.finish(deadline, name_of(call.kind));
-  feedback.report.wire_bytes = sending.wire_bytes() - before;
+  how.feedback.report.wire_bytes = sending.wire_bytes() - before;
 }
 
 }  // namespace pycoll

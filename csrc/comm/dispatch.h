@@ -4,8 +4,8 @@
 #include <vector>
 
 #include "algo/collectives.h"
+#include "algo/compressed.h"
 #include "algo/eager.h"
-#include "codec/payloads.h"
 #include "comm/call.h"
 #include "comm/working_residual.h"
 #include "transport/transport.h"
@@ -28,6 +28,10 @@ class Dispatcher {
 
   // head_start: what of it has been sent already.
   void run(const Call& call, Algo algo, Deadline deadline, HeadStart* head_start = nullptr);
+  // What this rank shows all others of a call with a codec; decode() comes next, with what all have shown, or the call
+  // is dropped.
+  ConstBytes encode(const Call& call);
+  void decode(const Call& call, const algo::Inputs& payloads);
   // Every rank's contribution can be read: it is at inputs[rank].
   void run_eager(const Call& call, algo::Inputs& inputs);
 
@@ -39,6 +43,7 @@ class Dispatcher {
   void trim(size_t keep);
 
  private:
+  algo::Compression compression_of(const Call& call);
   void compressed(const Call& call, Deadline deadline);
   template <class Run>
   void on_levels(Deadline deadline, Run&& run);
@@ -50,6 +55,8 @@ class Dispatcher {
   Scratch scratch_, sums_;
   WorkingResidual residual_;
   codec::Payloads payloads_;
+  codec::Feedback unwanted_;  // of calls whose user wants none
+  algo::OneShot one_shot_{scratch_};
   const std::unique_ptr<NcclCollectives> nccl_;  // null for arrays of the host
 };
 

@@ -1,5 +1,6 @@
 #include "comm/plan.h"
 
+#include "algo/compressed.h"
 #include "algo/opening.h"
 #include "comm/nccl_collectives.h"
 #include "device/bounce.h"
@@ -14,9 +15,9 @@ constexpr size_t kEagerReadBytes = 256 << 10;  // a rank reads
 // The same between devices, which read many inputs at once.
 constexpr size_t kOneShotBytes = DeviceBounce::kMostShown;
 
-// Over messages each rank sends its whole input to all others, so long as that is as quick as sending less more often.
-constexpr size_t kOneShotRead = 32 << 10;  // a rank receives, at least,
-constexpr double kOneShotRate = 12.5e6;    // and so many bytes a second of a round trip: 100 Mbit/s
+// Over messages each rank sends its whole input to all others, so long as that is as quick as sending less more often:
+// while a rank receives no more than a round trip is worth, or than this.
+constexpr size_t kOneShotRead = 32 << 10;
 
 // FNV-1a over the counts; never 0, which stands for even counts.
 uint64_t hash_of(const Layout& layout) {
@@ -33,18 +34,21 @@ uint64_t hash_of(const Compression& compression) {
   return (hash ^ (compression.step ? *compression.step + 1 : 0)) * 1099511628211u | 1;
 }
 
-// Whether a call of ranks that share no memory is short enough to be done as it is opened.
+// Whether a call of ranks that share no memory is done as it is opened: each shows all others its input.
 bool is_one_shot(const Call& call, const Planning& planning) {
-  return planning.medium == algo::Medium::messages && planning.size <= algo::kMostOpening && call.device.is_host() &&
-         call.algo == Algo::automatic && planning.algo == Algo::automatic && !call.compression.codec &&
-         !(call.kind == Kind::alltoall && call.uneven) &&
-         contribution(call) * size_t(planning.size - 1) <=
-             std::max(kOneShotRead, size_t(planning.round_trip * kOneShotRate));
+  if (planning.medium != algo::Medium::messages || planning.size > algo::kMostOpening || !call.device.is_host() ||
+      call.algo != Algo::automatic || planning.algo != Algo::automatic || (call.kind == Kind::alltoall && call.uneven))
+    return false;
+  if (call.compression.codec)
+    return (call.compression.intra_node || planning.nodes == planning.size) &&
+           algo::suits_one_shot(*call.compression.codec, call.in.count, planning.size, planning.round_trip);
+  return contribution(call) * size_t(planning.size - 1) <=
+         std::max(kOneShotRead, algo::bytes_sent_in(planning.round_trip));
 }
 
 Algo select(const Call& call, const Planning& planning) {
   if (call.kind == Kind::none) return Algo::automatic;
-  if (call.compression.codec) return Algo::pairwise;  // none that shows arrays on arrival
+  if (call.compression.codec) return is_one_shot(call, planning) ? Algo::direct : Algo::pairwise;
   if (call.algo != Algo::automatic) return call.algo;
   if (call.ordering && call.ordering->captured) return Algo::direct;
   if (is_one_shot(call, planning)) return Algo::direct;

@@ -82,10 +82,12 @@ void CollectiveRunner::prepare_and_run(Call& call, Deadline deadline) {
     run_sharing(inner, call, plan, deadline);
   } else {
     open(inner, call, deadline);
-    if (plan_.eager)
-      dispatcher_.run_eager(inner, inputs_);
-    else
+    if (!plan_.eager)
       carry_out(inner, plan_.algo, deadline);
+    else if (plan_.encoded)
+      dispatcher_.decode(inner, inputs_);
+    else
+      dispatcher_.run_eager(inner, inputs_);
   }
   if (plan_.widen && inner.out.count) kernels::narrow_into(call.out, reinterpret_cast<const float*>(inner.out.data));
   if (packed && (call.kind != Kind::reduce || rank() == call.root)) unpack(call.pieces_out, call.in);
@@ -105,8 +107,9 @@ void CollectiveRunner::plan_head_start(const Net& net, const Call& call) {
 // Ranks that share no memory compare what they mean to do, and show short inputs.
 void CollectiveRunner::open(const Call& inner, const Call& call, Deadline deadline) {
   Net net(world_, deadline);
-  const ConstBytes shown =
-      plan_.eager && gives(call, rank()) ? ConstBytes(inner.in.data, inner.in.bytes()) : ConstBytes();
+  ConstBytes own(inner.in.data, inner.in.bytes());
+  if (plan_.eager && plan_.encoded) own = dispatcher_.encode(inner);
+  const ConstBytes shown = plan_.eager && gives(call, rank()) ? own : ConstBytes();
   plan_head_start(net, inner);
   const bool agreed = size() > algo::kMostOpening
                           ? algo::dissemination_equal(net, std::as_bytes(std::span(&plan_.signature, 1)))
@@ -114,7 +117,7 @@ void CollectiveRunner::open(const Call& inner, const Call& call, Deadline deadli
   if (!agreed) report_mismatch(net, call, plan_.signature);
   world_.peers().agree(plan_.signature);
   inputs_.resize(size_t(size()));
-  inputs_[size_t(rank())] = inner.in.data;
+  inputs_[size_t(rank())] = own.data();
 }
 
 void CollectiveRunner::carry_out(const Call& call, Algo algo, Deadline deadline) {

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <chrono>
 #include <ctime>
+#include <thread>
 
 namespace pycoll {
 
@@ -30,5 +31,9 @@ class Deadline {
   explicit Deadline(Clock::time_point at) : at_(at) {}
   Clock::time_point at_;
 };
+
+inline void rest(double seconds) {
+  std::this_thread::sleep_for(Deadline::Seconds(seconds));
+}
 
 }  // namespace pycoll

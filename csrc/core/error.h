@@ -39,6 +39,11 @@ struct PeerFailed : Error {
   std::string operation;  // the last one that it took part in
 };
 
+// This rank is among too few that hear each other, and may not go on without the others.
+struct PartitionLost : Error {
+  using Error::Error;
+};
+
 template <class... Parts>
 std::string concat(const Parts&... parts) {
   std::ostringstream out;

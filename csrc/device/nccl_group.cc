@@ -16,10 +16,10 @@ namespace {
 
 using Result = Nccl::Result;
 
-constexpr double kLook = 0.02;  // seconds between two looks around
-constexpr int kYields = 1000;   // before the thread rests between two looks at NCCL
-constexpr double kMoment = 2;   // seconds that NCCL gets to end well
-constexpr double kDying = 0.5;  // that a peer gets to be seen dying, after an error of NCCL's
+constexpr double kGroupLook = 0.02;  // seconds between two looks around
+constexpr int kYields = 1000;        // before the thread rests between two looks at NCCL
+constexpr double kEndWithin = 2;     // seconds that NCCL gets to end well
+constexpr double kDying = 0.5;       // that a peer gets to be seen dying, after an error of NCCL's
 
 // What a rank brings, and what rank 0 makes of all.
 struct Offer {
@@ -101,7 +101,7 @@ Nccl::UniqueId NcclGroup::agree(Deadline deadline, std::string_view operation) {
 NcclGroup::~NcclGroup() {
   watch_.reset();
   if (comm_ && nccl_->comm_finalize(comm_) != Result::success)
-    for (const Deadline soon = Deadline::after(kMoment); state() == Result::in_progress && !soon.passed();)
+    for (const Deadline soon = Deadline::after(kEndWithin); state() == Result::in_progress && !soon.passed();)
       std::this_thread::sleep_for(std::chrono::milliseconds(1));
   if (comm_ && state() == Result::success) {
     nccl_->comm_destroy(comm_);
@@ -135,7 +135,7 @@ void NcclGroup::wait(Result result, Deadline deadline, std::string_view operatio
     else
       std::this_thread::sleep_for(std::chrono::microseconds(50));
     const auto now = Deadline::Clock::now();
-    if (now - looked < std::chrono::duration<double>(kLook)) continue;
+    if (now - looked < std::chrono::duration<double>(kGroupLook)) continue;
     looked = now;
     poll_interrupt();
     host_.peers().check_deaths(done);

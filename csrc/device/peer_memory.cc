@@ -10,8 +10,8 @@
 namespace pycoll {
 namespace {
 
-constexpr double kMoment = 60;   // seconds that zeros may take
-constexpr double kPassing = 20;  // that descriptors may
+constexpr double kEmptyWithin = 60;  // seconds that zeros may take
+constexpr double kPassing = 20;      // that descriptors may
 
 }  // namespace
 
@@ -38,7 +38,7 @@ PeerMemory::PeerMemory(Device device, size_t bytes, Way way) : device_(device), 
   }
   DeviceStream stream(device);
   device_runtime().fill(own_, std::byte{0}, bytes, stream.handle());
-  stream.synchronize(Deadline::after(kMoment), "empty");
+  stream.synchronize(Deadline::after(kEmptyWithin), "empty");
 }
 
 PeerMemory::~PeerMemory() {

@@ -10,10 +10,10 @@
 namespace pycoll {
 namespace {
 
-constexpr size_t kPage = 4096;
+constexpr size_t kPinnedLeast = 4096;
 
 size_t rounded(size_t bytes) {
-  return std::max(std::bit_ceil(bytes), kPage);
+  return std::max(std::bit_ceil(bytes), kPinnedLeast);
 }
 
 }  // namespace
@@ -29,7 +29,7 @@ std::byte* PinnedPool::take(size_t bytes) {
   const size_t whole = rounded(bytes);
   std::vector<std::byte*>& free = free_[whole];
   if (free.empty()) {
-    auto* const memory = static_cast<std::byte*>(std::aligned_alloc(kPage, whole));
+    auto* const memory = static_cast<std::byte*>(std::aligned_alloc(kPinnedLeast, whole));
     if (!memory) throw std::bad_alloc();
     try {
       device_runtime().pin(memory, whole);

@@ -13,8 +13,8 @@ namespace {
 constexpr size_t kSegmentBytes = 512 << 10;
 constexpr size_t kDepth = 8;  // segments of a message under way: a thread may get no core for milliseconds
 constexpr size_t kPinnedBytes = 128 << 20;  // above this a message has one segment under way
-constexpr double kLook = 0.02;              // seconds between two looks around
-constexpr double kMoment = 5;               // seconds that copies under way get to end after a failure
+constexpr double kStagingLook = 0.02;       // seconds between two looks around
+constexpr double kAbandonWithin = 5;        // seconds that copies under way get to end after a failure
 
 // A transport that takes the device's memory gets each message as it is, once the device is done with it.
 bool passes_on(const Transport& inner, const DeviceStream& stream) {
@@ -174,7 +174,7 @@ void Staging::wait_until(const std::function<bool()>& ready, int peer, Deadline 
     }
     sched_yield();  // and no rest: a message moves on while somebody looks
     const auto now = Deadline::Clock::now();
-    if (now - looked < std::chrono::duration<double>(kLook)) continue;
+    if (now - looked < std::chrono::duration<double>(kStagingLook)) continue;
     looked = now;
     poll_interrupt();
     inner_.peers().check({peer}, ready);
@@ -187,7 +187,7 @@ void Staging::abandon() {
   inner_.abandon();
   for (DeviceStream* const stream : {&to_host_, &to_device_}) {
     try {
-      stream->synchronize(Deadline::after(kMoment), "abandon");
+      stream->synchronize(Deadline::after(kAbandonWithin), "abandon");
     } catch (const std::exception&) {
       // The device has failed as well: nothing is copied any more.
     }

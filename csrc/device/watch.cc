@@ -8,7 +8,7 @@
 namespace pycoll {
 namespace {
 
-constexpr std::chrono::milliseconds kLook{10};
+constexpr std::chrono::milliseconds kWatchLook{10};
 
 }  // namespace
 
@@ -52,7 +52,7 @@ void DeviceWatch::loop() {
   std::unique_lock lock(mutex_);
   while (!stopping_) {
     changed_.wait(lock, [this] { return stopping_ || watching_; });
-    changed_.wait_for(lock, kLook, [this] { return stopping_; });
+    changed_.wait_for(lock, kWatchLook, [this] { return stopping_; });
     if (!stopping_) watching_ = goes_on();
   }
 }

@@ -15,4 +15,8 @@ uint32_t checksum(ConstBytes bytes);
 // The sum alone, over words that begin at position `first`: parts add up. Only the last part may end within a word.
 uint32_t mixed_sum(ConstBytes part, uint32_t first);
 
+// Two such sums, whose words stand at different places: for comparing much that ought to be the same. Bytes that differ
+// by accident have the same one with a probability of 2^-64.
+uint64_t checksum64(ConstBytes bytes);
+
 }  // namespace pycoll::kernels

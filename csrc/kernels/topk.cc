@@ -22,7 +22,7 @@ namespace {
 
 constexpr uint32_t kInfinite = 0x80000000u;  // above every magnitude
 
-const TopkTable& table() {
+const TopkTable& topk_table() {
   static const std::array<const TopkTable*, 3> tables = {scalar_topk_table(), avx2_topk_table(), avx512_topk_table()};
   return pick(tables);
 }
@@ -109,7 +109,7 @@ uint32_t estimate(const float* in, const float* residual, const TopkSample& samp
 uint32_t collect(Collect c, size_t k, uint32_t least, Candidates& all) {
   c.above = int32_t(int64_t(least) - 1);
   for (;;) {
-    c.begin = table().collect(c, all);
+    c.begin = topk_table().collect(c, all);
     if (c.begin == c.end) return least;
     least = keep_largest(all, k, least, c.residual, {all.index, all.value}).threshold;
     c.above = int32_t(least);

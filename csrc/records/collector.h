@@ -33,6 +33,8 @@ class Collector {
 
   // Writes what is left in memory to a last run, and frees the memory.
   void finish();
+  // Takes more records after finish().
+  void resume() { groups_ = Groups(fold_, order_, bytes_); }
   // Merges all runs to one, where a reader has no room for a buffer a run.
   void compact();
   // May be called from another thread: the call under way and all later ones raise an Error soon.

@@ -30,7 +30,7 @@ static_assert(sizeof(Note) == 280 + sizeof(FailureRecord));
 // Each process receives a group's messages under a number of its own, the group's inbox.
 class Link {
  public:
-  enum class Life { alive, gone, stopped, silent };
+  using Life = pycoll::Life;
 
   // silence: seconds that ranks of other hosts may give no sign of life.
   explicit Link(double silence) : silence_(silence) {}
@@ -55,6 +55,8 @@ class Link {
   virtual void flush() = 0;
   // What is known of the rank. One on another host is asked the question, now and then.
   virtual Life look_at(int rank, const Note& question) = 0;
+  // Of a rank that is gone: true if its process has ended for certain, false if it may only be cut off.
+  virtual bool has_ended(int) { return true; }
   // Of the ranks, the place of the one whose end was known first; -1 if all live.
   virtual int first_gone(const std::vector<int>& ranks) = 0;
   // It is alive: something has come from it.

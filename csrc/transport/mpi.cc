@@ -3,7 +3,6 @@
 #include <sched.h>
 
 #include <cstring>
-#include <ctime>
 #include <utility>
 
 #include "core/interrupt.h"
@@ -31,7 +30,7 @@ constexpr int kFewYields = 8;   // between two looks at the clock
 
 // The receiver's inbox says which group it is.
 constexpr int tag_of(const LinkAddress& receiver, Traffic traffic) {
-  return int(2 * receiver.inbox) + int(traffic);
+  return int(kTraffics * receiver.inbox) + int(traffic);
 }
 
 // Error classes of User-Level Failure Mitigation, where this MPI has them.
@@ -49,11 +48,6 @@ bool peer_lost(int code) {
 
 constexpr double kDying = 1.5;   // seconds that a peer gets to be seen dying, after an error of MPI's
 constexpr double kMoment = 0.3;  // seconds that abandoned requests get
-
-void rest(long microseconds) {
-  const timespec time{0, microseconds * 1000};
-  nanosleep(&time, nullptr);
-}
 
 // True if the request ended in time, well or not.
 bool end(MPI_Request& request, Deadline deadline) {
@@ -161,7 +155,7 @@ void MpiTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
     run_progress_hook();
     // MPI offers no sleep that a message ends: yield at first, then rest for ever longer, to 0.2 ms.
     sched_yield();
-    if (round > 4000) rest(std::min(200, round / 100));
+    if (round > 4000) rest(1e-6 * std::min(200, round / 100));
     const auto now = Deadline::Clock::now();
     if (now - looked < std::chrono::duration<double>(kLook)) continue;
     looked = now;
@@ -193,7 +187,7 @@ void MpiTransport::abandon() {
 // What MPI's error means: the peer's end, or something else.
 void MpiTransport::fail(int peer, int code, const char* what) {
   // Where the peer's memory was read, it goes a little before its process does.
-  for (const Deadline deadline = Deadline::after(kDying); !deadline.passed(); rest(1000)) {
+  for (const Deadline deadline = Deadline::after(kDying); !deadline.passed(); rest(1e-3)) {
     peers_.check({peer}, [] { return false; });
     if (peer_lost(code)) break;
   }

@@ -2,8 +2,6 @@
 
 #include <sched.h>
 
-#include <ctime>
-
 #include "core/deadline.h"
 #include "core/interrupt.h"
 #include "pattern/dissemination.h"
@@ -13,15 +11,10 @@
 namespace pycoll {
 namespace {
 
-constexpr int kTag = 1;          // see mpi_link.cc
-constexpr int kYields = 1000;    // before the first rest
-constexpr double kLook = 0.02;   // seconds between two looks around
-constexpr double kStopped = 10;  // seconds that a stopped process gets to go on
-
-void rest(double seconds) {
-  const timespec time{0, long(seconds * 1e9)};
-  nanosleep(&time, nullptr);
-}
+constexpr int kTag = 1;              // see mpi_link.cc
+constexpr int kYields = 1000;        // before the first rest
+constexpr double kLookAtEnd = 0.02;  // seconds between two looks around
+constexpr double kStopped = 10;      // seconds that a stopped process gets to go on
 
 std::string end_of(int rank) {
   return concat("rank ", rank, " exited or was killed before the others were done");
@@ -46,11 +39,11 @@ std::string wait_for(MpiLink& link, int rank, MPI_Request (&requests)[2], Deadli
       continue;
     }
     if (deadline.passed()) return "";
-    rest(kLook / 10);
+    rest(kLookAtEnd / 10);
     if (turn % 10) continue;
     poll_interrupt();
     const MpiLink::Life life = link.look_at(rank, Note{});
-    stopped = life == MpiLink::Life::stopped ? stopped + kLook : 0;
+    stopped = life == MpiLink::Life::stopped ? stopped + kLookAtEnd : 0;
     if (life == MpiLink::Life::alive || (life == MpiLink::Life::stopped && stopped < kStopped)) continue;
     // What it sent before its end may just have come.
     if (ended() > 0) return "";

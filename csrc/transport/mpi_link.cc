@@ -1,10 +1,10 @@
 #include "transport/mpi_link.h"
 
+#include <dlfcn.h>
 #include <sched.h>
 
 #include <algorithm>
 #include <cstdio>
-#include <ctime>
 #include <system_error>
 #include <thread>
 #include <utility>
@@ -12,6 +12,7 @@
 #include "core/deadline.h"
 #include "core/interrupt.h"
 #include "transport/mpi_end.h"
+#include "transport/transport.h"
 
 #if __has_include(<mpi-ext.h>)
 #include <mpi-ext.h>  // Open MPI declares its extensions apart
@@ -24,11 +25,6 @@ constexpr int kNoteTag = 0;         // the last barrier has 1, and inboxes those
 constexpr double kRest = 0.02;      // seconds between two looks of the thread
 constexpr double kAsk = 0.5;        // between two questions
 constexpr double kLastWords = 0.5;  // that notes get to be sent
-
-void rest(double seconds) {
-  const timespec time{0, long(seconds * 1e9)};
-  nanosleep(&time, nullptr);
-}
 
 // MPI_Finalize calls it first, whoever has called that.
 int before_finalize(MPI_Comm, int, void* link, void*) {
@@ -59,7 +55,7 @@ MpiLink::MpiLink(MPI_Comm comm, double silence) : Link(silence), comm_(comm) {
   others_ = std::vector<Other>(size_t(size));
   void* most_tags = nullptr;
   PYCOLL_MPI(MPI_Comm_get_attr(comm_, MPI_TAG_UB, &most_tags, &there));
-  most_inboxes_ = uint32_t((there ? *static_cast<int*>(most_tags) : 32767) / 2 - 1);
+  most_inboxes_ = uint32_t((there ? *static_cast<int*>(most_tags) : 32767) / kTraffics - 1);
   PYCOLL_MPI(MPI_Comm_create_keyval(MPI_COMM_NULL_COPY_FN, &before_finalize, &key, nullptr));
   PYCOLL_MPI(MPI_Comm_set_attr(MPI_COMM_SELF, key, this));
 }
@@ -155,8 +151,12 @@ void MpiLink::listen_for_notes() {
 // ULFM holds up what may come from any rank until it is told that a death was heard.
 void MpiLink::take_deaths() {
 #if defined(OPEN_MPI) && defined(MPIX_ERR_PROC_FAILED)  // MPICH 5.0 has these calls, and aborts in them
+  // Open MPI 4 has the same ABI, but not these.
+  static const auto acknowledge = reinterpret_cast<int (*)(MPI_Comm)>(dlsym(RTLD_DEFAULT, "MPIX_Comm_failure_ack"));
+  static const auto acknowledged =
+      reinterpret_cast<int (*)(MPI_Comm, MPI_Group*)>(dlsym(RTLD_DEFAULT, "MPIX_Comm_failure_get_acked"));
   MPI_Group dead, all;
-  if (MPIX_Comm_failure_ack(comm_) != MPI_SUCCESS || MPIX_Comm_failure_get_acked(comm_, &dead) != MPI_SUCCESS) return;
+  if (!acknowledge || acknowledge(comm_) != MPI_SUCCESS || acknowledged(comm_, &dead) != MPI_SUCCESS) return;
   int count = 0;
   MPI_Group_size(dead, &count);
   MPI_Comm_group(comm_, &all);

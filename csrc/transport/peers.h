@@ -25,6 +25,7 @@ struct Member {
   int world_rank = 0;  // what messages call it, whatever its rank in this group is
   std::string host;
   ProcessId process;
+  int weight = 1;  // its votes on who goes on after a partition
 };
 
 // What a rank shows of itself. Written by its owner alone; where memory is shared, others read it at any time.
@@ -47,6 +48,9 @@ struct alignas(64) FirstFailure {
   std::atomic<uint32_t> state;  // 0 none, 1 being written, 2 readable
   FailureRecord record;
 };
+
+// Whether another process runs, as far as that is known. gone: it has ended, or takes part no more.
+enum class Life { alive, gone, stopped, silent };
 
 // How a rank's end is told.
 inline constexpr const char* kLeft = "left (its communicator was closed or its process is exiting)";
@@ -83,6 +87,8 @@ class Peers {
   virtual std::optional<uint32_t> started(int rank) const;
   // "allreduce f32[8] sum (operation 3)"
   virtual std::string current() const;
+  // The same for other threads; "" between two collectives.
+  std::string under_way() const;
   // Of an operation that is not counted.
   void call(const Signature& signature) {
     current_ = signature;
@@ -112,8 +118,13 @@ class Peers {
   virtual void check_deaths(const std::function<bool()>& ready) { check({}, ready); }
   // What to raise at the deadline of a wait for `awaited`, once all have been told.
   [[noreturn]] virtual void expire(const std::vector<int>& awaited);
+  // From now on a rank that is stopped (SIGSTOP) for so long counts as lost. Else only the deadline tells, where
+  // processes are looked at; where they have to give signs of life, that is so anyway.
+  virtual void leave_out_stopped(double) {}
   // True if the peer's process is stopped (SIGSTOP, a debugger), as far as that is known.
   virtual bool stopped(int rank) const { return rank < 0; }
+  // What is known of a rank by itself, whatever has failed. gone: that is certain.
+  virtual Life life(int rank) { return has_left(rank) ? Life::gone : Life::alive; }
 
  protected:
   // For those whose status and failure lie in memory that ranks share.

@@ -2,7 +2,6 @@
 
 #include <poll.h>
 #include <signal.h>
-#include <sys/syscall.h>
 #include <unistd.h>
 
 #include <cerrno>
@@ -10,12 +9,14 @@
 #include <optional>
 #include <sstream>
 #include <utility>
+#include "transport/pidfd.h"
 
 namespace pycoll {
 namespace {
 
 constexpr const char* kReplaced = "was replaced by another program (exec)";
 constexpr std::chrono::milliseconds kSeldom{250};  // between two looks that cost more than a poll
+constexpr std::chrono::milliseconds kOften{40};    // the same, for one who is stopped
 
 struct Stat {
   char state = 0;  // 0: no such process
@@ -54,7 +55,7 @@ ProcessId own_process() {
 }
 
 Process::Process(ProcessId id) : id_(id) {
-  pidfd_ = int(syscall(SYS_pidfd_open, id.pid, 0));  // Linux 5.3; without it /proc answers
+  pidfd_ = open_pidfd(id.pid);  // without it /proc answers
   const auto stat = stat_of(id.pid);
   gone_at_start_ = stat && (stat->state == 0 || stat->is_newer_than(id));
   if (stat) stack_ = stat->stack;
@@ -97,6 +98,16 @@ bool Process::replaced() {
   looked_ = now;
   const auto stat = stat_of(id_.pid);
   return stat && stat->stack && stack_ && stat->stack != stack_;
+}
+
+bool Process::stopped_for(double seconds) {
+  const auto now = std::chrono::steady_clock::now(), before = looked_stopped_;
+  if (id_.pid == 0 || now - before < kOften) return false;
+  looked_stopped_ = now;
+  const auto stat = stat_of(id_.pid);
+  const bool stopped = stat && stat->state == 'T';
+  if (!stopped || now - before > 5 * kOften) stopped_since_ = now;
+  return stopped && now - stopped_since_ >= std::chrono::duration<double>(seconds);
 }
 
 bool Process::stopped() const {

@@ -20,6 +20,9 @@ class Process {
   // How it came to its end, reaped or not; null while it runs.
   const char* end();
   bool stopped() const;  // SIGSTOP, a debugger
+  // Whether it has been stopped by SIGSTOP, and not by a debugger, for so many seconds. Looks now and then; whoever has
+  // not looked for a while, perhaps because it was stopped itself, begins anew.
+  bool stopped_for(double seconds);
 
  private:
   bool replaced();
@@ -29,6 +32,7 @@ class Process {
   bool gone_at_start_ = false;
   uint64_t stack_ = 0;  // where its program's stack began
   std::chrono::steady_clock::time_point looked_;
+  std::chrono::steady_clock::time_point looked_stopped_, stopped_since_;
 };
 
 }  // namespace pycoll

@@ -61,6 +61,15 @@ bool RemotePeers::stopped(int rank) const {
   return on_this_node(rank) && node_->stopped(node_rank_[size_t(rank)]);
 }
 
+Life RemotePeers::life(int rank) {
+  if (on_this_node(rank)) return node_->life(node_rank_[size_t(rank)]);
+  link_.poll();
+  if (has_left(rank)) return Life::gone;
+  const int other = address(rank).rank;
+  const Life life = rank == this->rank() ? Life::alive : link_.look_at(other, question_to(rank));
+  return life == Life::gone && !link_.has_ended(other) ? Life::silent : life;
+}
+
 void RemotePeers::leave() {
   const bool first = !left();
   Peers::leave();
@@ -178,12 +187,16 @@ void RemotePeers::lose(int rank) {
     link_.poll();
     if (const auto known = failure()) known->raise();
   } while (!link_.hears_at_once() && !deadline.passed() && sched_yield() == 0);
-  std::vector<int> ranks;
-  for (const LinkAddress& member : addresses_) ranks.push_back(member.rank);
-  const int first = link_.first_gone(ranks), lost = first < 0 ? rank : first;
+  const int first = first_gone(), lost = first < 0 ? rank : first;
   const bool silent = link_.look_at(address(lost).rank, question_to(lost)) == Link::Life::silent;
   fail(end_of(lost, silent ? concat("has not answered for ", link_.silence(), " s: its host, or the way there, is down")
                            : kDied));
+}
+
+int RemotePeers::first_gone() const {
+  std::vector<int> ranks;
+  for (const LinkAddress& member : addresses_) ranks.push_back(member.rank);
+  return link_.first_gone(ranks);
 }
 
 void RemotePeers::tell_others(Note& note) {

@@ -36,6 +36,7 @@ class RemotePeers final : public Peers {
   void check(const std::vector<int>& awaited, const std::function<bool()>& ready) override;
   [[noreturn]] void expire(const std::vector<int>& awaited) override;
   bool stopped(int rank) const override;
+  Life life(int rank) override;
 
   const LinkAddress& address(int rank) const { return addresses_[size_t(rank)]; }
   // The link says that the rank has ended, or is silent.
@@ -47,6 +48,8 @@ class RemotePeers final : public Peers {
   // Whether messages that a rank sent before its end may still come. Where that is not known, they get a moment.
   enum class Coming { no, yes, unknown };
   void set_coming(std::function<Coming(int)> coming) { coming_ = std::move(coming); }
+  // Whether some rank of another node has ended, or is silent.
+  bool has_lost() const { return first_gone() >= 0; }
   // Something has come from the rank.
   void heard(int rank) { link_.heard(address(rank).rank); }
 
@@ -69,6 +72,7 @@ class RemotePeers final : public Peers {
   void look_at_others(const std::function<bool()>& ready);
   bool has_left(int rank) const override;
   int departed(const std::vector<int>& awaited) const;
+  int first_gone() const;
   Note question_to(int rank) const;
   void tell_others(Note& note);
   std::vector<int> behind();

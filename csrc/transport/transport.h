@@ -16,8 +16,9 @@ class SharedMemory;
 class Wakeup;
 
 // Steps of collectives and the users' own send/recv travel apart: a send that waits for its receive cannot hold up an
-// allreduce.
-enum class Traffic : uint8_t { collective, p2p };
+// allreduce. So does what survivors of a failure tell each other, of which abandon() leaves alone what is under way.
+enum class Traffic : uint8_t { collective, p2p, membership };
+inline constexpr int kTraffics = 3;
 
 // Seconds of a round trip from which on a way is long: then the number of rounds rules what an operation takes.
 inline constexpr double kLongWay = 0.002;
@@ -61,7 +62,8 @@ class Transport {
   virtual void wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) = 0;
   // Called again and again by every wait: moves on what is under way beside what is waited for. It must not wait.
   void set_progress_hook(std::function<void()> hook) { progress_hook_ = std::move(hook); }
-  // Abandons every ticket: nothing that was posted touches memory afterwards. The transport is not used again.
+  // Abandons every ticket: nothing that was posted touches memory afterwards. Of the transport, only the survivors'
+  // messages are used on.
   virtual void abandon() = 0;
 
   // What the ranks know of each other's life.

@@ -44,7 +44,7 @@ def train(comm, task, data, codec, label):
         seed=task.seed,
     )
     clients.pace = task.pace(comm.rank)
-    federation = federated.Federation(comm, clients, federated.Method(optimizer=OUTER, codec=codec))
+    federation = federated.Federation(clients, federated.Method(optimizer=OUTER, codec=codec), comm=comm)
     rounds = max(1, round(task.steps * task.batch * comm.size / len(x)))
     record = Record()
     with tqdm(total=rounds, desc=label, ncols=88, unit=" rounds", disable=comm.rank != 0) as bar:

@@ -66,7 +66,7 @@ def share(comm, task, x, y):
         with pace:
             functional.cross_entropy(model(x[: task.batch]), y[: task.batch]).backward()
 
-    speeds = pycoll.data.measured_speeds(comm, work)
+    speeds = pycoll.data.measured_speeds(work, comm=comm)
     return len(pycoll.data.by_index(task.steps * comm.size, comm.size, speeds)[comm.rank])
 
 

@@ -1,5 +1,6 @@
-"""The `pycoll` command: `doctor` (what is wrong here), `run` (start ranks), `tune` (measure this machine),
-`advise` (whether compression pays)."""
+"""The `pycoll` command: `doctor` (what is wrong here), `run` (start ranks), `bench` (measure a collective), `tune`
+(choose algorithms for this machine), `advise` (whether compression pays), `check` (which rank or link is odd),
+`status` (what runs here)."""
 
 from __future__ import annotations
 
@@ -7,16 +8,19 @@ import argparse
 import sys
 from collections.abc import Sequence
 
-from . import advise, doctor, run, tune
+from .._build_info import VERSION
+from . import advise, bench, check, doctor, run, status, tune
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs `pycoll ARGUMENTS` and returns its exit code."""
     parser = argparse.ArgumentParser(prog="pycoll", description=__doc__)
-    commands = parser.add_subparsers(dest="command", required=True, metavar="doctor | run | tune | advise")
-    for command in (doctor, run, tune, advise):
+    parser.add_argument("--version", action="version", version=f"pycoll {VERSION}")
+    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
+    for command in (doctor, run, bench, tune, advise, check, status):
         command.add_parser(commands)
-    args = parser.parse_args(argv)
+    words = sys.argv[1:] if argv is None else list(argv)
+    args = parser.parse_args(words, argparse.Namespace(words=words))  # for commands that start themselves as ranks
     try:
         return args.main(args)
     except BrokenPipeError:  # the reader of our output left, as `head` does

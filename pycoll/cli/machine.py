@@ -1,9 +1,22 @@
-"""What this machine has: cores, groups of CPUs for ranks."""
+"""What this machine has for ranks: cores, memory; and how many of them are asked for."""
 
 from __future__ import annotations
 
+import argparse
 import os
+from collections.abc import Callable
 from pathlib import Path
+
+
+def ranks_from(least: int) -> Callable[[str], int]:
+    """For argparse: a number of ranks, at least so many."""
+
+    def parse(text: str) -> int:
+        if not text.isdigit() or int(text) < least:
+            raise argparse.ArgumentTypeError(f"{text!r}: wanted a number of ranks, at least {least}")
+        return int(text)
+
+    return parse
 
 
 def read_if_there(path: str | Path) -> str:

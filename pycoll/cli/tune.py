@@ -33,7 +33,9 @@ from ..comm import init
 from ..comm.launcher import is_launched
 from ..comm.settings import tuned_path
 from ..errors import InvalidArgument
+from .machine import ranks_from
 from .run import launch
+from .table import table
 
 # Closer to each other than this is noise.
 TIE = 0.97
@@ -77,7 +79,7 @@ class Row(NamedTuple):
 def add_parser(commands: argparse._SubParsersAction) -> None:
     parser = commands.add_parser("tune", help="measure the algorithms here", description=(__doc__ or "").split("\n")[0])
     add = parser.add_argument
-    add("-n", "--ranks", type=int, default=2, help="ranks to start where no launcher did (default 2)")
+    add("-n", "--ranks", type=ranks_from(2), default=2, help="ranks to start where no launcher did (default 2)")
     add("--collectives", default="", metavar="A,B", help="default: all that have a choice")
     add("--least", type=int, default=64, metavar="BYTES", help="smallest size (64)")
     add("--most", type=int, default=16 << 20, metavar="BYTES", help="largest size (default 16 MiB)")
@@ -90,7 +92,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
 
 def main(args: argparse.Namespace) -> int:
     if not is_launched():
-        return start(args)
+        return launch.run_command(args.ranks, args.words)
 
     # The shipped defaults are measured, not an earlier table's choices.
     os.environ["PYCOLL_TUNED"] = os.devnull
@@ -102,17 +104,6 @@ def main(args: argparse.Namespace) -> int:
             write(args.output, rows, comm.transport, comm.size, args.device)
             print(f"{len(rows)} choices for {comm.size} ranks over {comm.transport}, written to {args.output}")
     return 0
-
-
-def start(args: argparse.Namespace) -> int:
-    """The same command under `pycoll run`."""
-    options = ["--collectives", args.collectives, "--output", str(args.output.resolve())]
-    for name in ("least", "most", "factor", "seconds", "device"):
-        options += [f"--{name}", str(getattr(args, name))]
-    parser = argparse.ArgumentParser()
-    launch.add_parser(parser.add_subparsers())
-    run = parser.parse_args(["run", "-n", str(args.ranks), "-m", "pycoll.cli", "tune", *options])
-    return launch.main(run)
 
 
 def calls(comm: Any, zeros: Callable[[int], Any], count: int) -> dict[str, Call]:
@@ -203,10 +194,11 @@ def measure_all(comm: Any, args: argparse.Namespace) -> list[Row]:
 
 def show(rows: list[Row]) -> None:
     """The choices beside the defaults."""
-    print(f"{'collective':15}{'bytes':>12}{'default µs':>13}{'choice µs':>13}{'gain':>7}  choice")
-    for row in sorted(rows):
-        gain = f"{row.default / row.seconds:.2f}x"
-        print(f"{row.kind:15}{row.bytes:>12}{row.default * 1e6:>13.1f}{row.seconds * 1e6:>13.1f}{gain:>7}  {row.algo}")
+    cells = [
+        (r.kind, r.bytes, f"{r.default * 1e6:.1f}", f"{r.seconds * 1e6:.1f}", f"{r.default / r.seconds:.2f}x", r.algo)
+        for r in sorted(rows)
+    ]
+    print(table(("collective", "bytes", "default µs", "choice µs", "gain", "choice"), cells, "<>>>><"))
 
 
 def write(path: Path, rows: list[Row], transport: str, ranks: int, device: str) -> None:

@@ -110,6 +110,7 @@ class TopK(Codec):
 
     @property
     def core(self) -> _core.Encoder:  # type: ignore[override]
+        """What the compiled core encodes with; of a schedule, ask at(step) for it."""
         if isinstance(self.ratio, Schedule):
             raise InvalidArgument(
                 "TopK: its ratio follows a schedule; give it to DistributedOptimizer, or call at(step)"

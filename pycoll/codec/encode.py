@@ -11,11 +11,12 @@ from ..arguments import check_whole
 from ..errors import InvalidArgument
 from . import cuda as cuda_codec
 from .base import U32, U64, Codec, encoder_of
+from .parse import named
 
 
 def encode(
     x: Any,
-    codec: Codec,
+    codec: Codec | str,
     *,
     residual: Any = None,
     step: int = 0,
@@ -38,7 +39,7 @@ def encode(
 
     Raises InvalidArgument, and DeviceError where there are no CUDA kernels or no device.
     """
-    core = encoder_of(codec)
+    core = encoder_of(named(codec))
     for what, number, most in (("step", step, U64), ("stream", stream, U32), ("index", index, U64)):
         check_whole("encode", what, number, 0, most)
     if cuda_codec.is_on_device(x):
@@ -48,9 +49,9 @@ def encode(
     return to[:bytes].copy() if wire is None and bytes < to.size // 2 else to[:bytes]
 
 
-def most_bytes(codec: Codec, count: int) -> int:
+def most_bytes(codec: Codec | str, count: int) -> int:
     """Bytes that header and payload of `count` elements take at most."""
-    return encoder_of(codec).most_bytes(check_whole("most_bytes", "count", count, 0, U64))
+    return encoder_of(named(codec)).most_bytes(check_whole("most_bytes", "count", count, 0, U64))
 
 
 def decode(wire: Any, out: Any = None, *, add: bool = False) -> Any:

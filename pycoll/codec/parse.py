@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+from typing import Any
+
 from ..errors import InvalidArgument
 from .base import Codec
 from .codecs import Cast, Fp8, Identity, Int4, Int8, RandomK, SharedScale, Sign, TopK
 from .powersgd import PowerSGD
+
+
+def named(codec: Any) -> Any:
+    """What an argument `codec` means: a name is parsed, all else stays as it is."""
+    return _parsed(codec) if isinstance(codec, str) else codec
 
 
 def parse(text: str) -> Codec | None:
@@ -35,3 +43,6 @@ def parse(text: str) -> Codec | None:
         pass
     known = ", ".join(["none", *plain, "topk:RATIO", "topk:RATIO+int8", "randomk:RATIO", "powersgd:RANK"])
     raise InvalidArgument(f'codec is "{text}", wanted one of {known}')
+
+
+_parsed = lru_cache(parse)  # codecs never change, and a name may come with every call

@@ -39,6 +39,7 @@ class PowerSGD(Codec):
 
     @property
     def core(self) -> _core.Encoder:  # type: ignore[override]
+        """There is none: raises InvalidArgument."""
         raise InvalidArgument("PowerSGD: does not encode one rank's array by itself: its factors are made by all ranks")
 
     def allreduce(self, comm: Any, x: Any, out: Any, feedback: Feedback | None, wait: bool, **options: Any) -> Any:
@@ -82,7 +83,8 @@ class _Run:
             self._matrices.append(meant)
         self._thin = [how.compresses(array.shape) for array in inputs]
         factors = {} if feedback is None else feedback.factors
-        key = f"{how.rank}:{how.seed}:{[a.shape for a in inputs]}"
+        # All ranks have to have the same, so they begin anew when ranks were lost, or have come.
+        key = f"{how.rank}:{how.seed}:{comm.generation}:{[a.shape for a in inputs]}"
         if factors.get("key") != key:
             factors.clear()
             factors["key"] = key
@@ -94,6 +96,9 @@ class _Run:
         self._clock.lap("encode")
         self._work = comm.allreduce(self._p, wait=False, **options)
         self._done = False
+
+    def __repr__(self) -> str:
+        return f"<pycoll.Work of PowerSGD: {'done' if self._done else 'to be waited for'}; began with {self._work!r}>"
 
     def wait(self, timeout: float | None = None) -> None:
         """Waits for both allreduces, and puts the result where it belongs."""

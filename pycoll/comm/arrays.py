@@ -82,5 +82,7 @@ def _as_numpy(x: Any) -> np.ndarray | None:
         return x
     try:
         return np.asarray(memoryview(x))  # not of x: NumPy reads bytes as one string
-    except TypeError:
-        return np.from_dlpack(x) if hasattr(x, "__dlpack__") else None
+    except (TypeError, BufferError, ValueError):
+        if not hasattr(x, "__dlpack__"):
+            return None
+        return np.asarray(x) if hasattr(x, "__array__") else np.from_dlpack(x)  # which knows no bfloat16

@@ -16,15 +16,56 @@ class State(Enum):
     """Of a rank that has come as far as pycoll.init(), or torch's init_process_group()."""
 
     BEGINNING = "waits for all ranks in init"
+    JOINING = "waits to be let in"
     MEMBER = "has a communicator"
 
 
 def note(state: State) -> None:
     """Of this rank."""
+    _write("state", state.value)
+
+
+def publish(join_address: str) -> None:
+    """Where others may ask this rank to join."""
+    _write("join", join_address)
+
+
+def note_error(sentence: str) -> None:
+    """The exception that ends this rank."""
+    _write("error", sentence)
+
+
+def error_of(folder: Path, rank: int) -> str:
+    """What note_error() was given; "" if nothing."""
+    return _state(folder / f"error.{rank}")
+
+
+def own_file(kind: str) -> Path | None:
+    """This rank's file of that kind; None unless `pycoll run` has started it."""
     folder, rank = os.environ.get("PYCOLL_RUN_DIR"), os.environ.get("PYCOLL_RUN_RANK")
-    if folder and rank:
+    return Path(folder, f"{kind}.{rank}") if folder and rank else None
+
+
+def _write(kind: str, text: str) -> None:
+    if file := own_file(kind):
         with suppress(OSError):  # the folder is on another machine
-            _file(Path(folder), int(rank)).write_text(state.value)
+            file.write_text(text, errors="replace")
+
+
+def join_addresses(folder: Path, ended: Collection[int]) -> list[str]:
+    """Of all ranks that have one, but those that have ended."""
+    found = {int(file.suffix[1:]): file.read_text() for file in sorted(folder.glob("join.*"))}
+    return [address for rank, address in found.items() if address and rank not in ended]
+
+
+def said(folder: Path, rank: int) -> str:
+    """How far a rank is, by its own word; "" if it has not come to pycoll.init()."""
+    return _state(_file(folder, rank))
+
+
+def only_joining(folder: Path, left: Collection[int]) -> bool:
+    """True if all these ranks wait to be let in."""
+    return all(_state(_file(folder, rank)) == State.JOINING.value for rank in left)
 
 
 def ended_early(folder: Path, rank: int, ended: Collection[int]) -> str:

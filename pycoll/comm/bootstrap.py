@@ -13,7 +13,7 @@ from typing import Any
 
 from .. import _core
 from ..errors import InvalidArgument, MismatchError, TransportError
-from ..logger import log
+from ..logger import counted, log
 from . import tcp
 from .rendezvous import Rendezvous
 from .segment import share_segment
@@ -62,22 +62,27 @@ def make_group(
     """
     pid, started = _core.process_id()
     node, trouble = "", ""
+    address: list[Any] = []
     try:
         node = node_key()
+        address = tcp.address_of(tcp_link, tcp_link.new_inbox()) if tcp_link else []
     except OSError as error:
         trouble = f"init: rank {rendezvous.rank} cannot tell which ranks share its machine: {error}"
+    except TransportError as error:
+        trouble = f"init: rank {rendezvous.rank}: {error}"
     mine = {
         "host": socket.gethostname(),
         "node": node,
         "pid": pid,
         "started": started,
+        "weight": settings.weight,
         "cores": sorted(os.sched_getaffinity(0)),
         "rules": settings.rules if rendezvous.rank == 0 else [],
         "settings": [settings.transport, settings.algo],
         "refusal": settings.refusal,
         "trouble": trouble,
         "address": [link.rank, link.new_inbox()] if link else [],
-        "tcp": tcp.address_of(tcp_link, tcp_link.new_inbox()) if tcp_link else [],
+        "tcp": address,
         "tcp_links": tcp.known_links(),
         "job": secrets.token_hex(16),
         "devices": link is not None and (link.claims_devices if settings.cuda_mpi is None else settings.cuda_mpi),
@@ -92,7 +97,7 @@ def make_group(
     transport = _choose(settings.transport, rendezvous.size, keys, link is not None)
 
     members = [
-        _core.Member(rendezvous.world_rank(rank), fact["host"], fact["pid"], fact["started"])
+        _core.Member(rendezvous.world_rank(rank), fact["host"], fact["pid"], fact["started"], fact["weight"])
         for rank, fact in enumerate(facts)
     ]
     nbytes = _core.ShmTransport.segment_bytes(len(neighbours))
@@ -126,13 +131,17 @@ def make_group(
     elif tcp_link:
         tcp_link.drop_inbox(facts[rendezvous.rank]["tcp"][1])
     chosen = replace(settings, rules=[tuple(rule) for rule in facts[0]["rules"]])
+    log.debug(
+        "is rank %d of %d, met by %s, as pid %d on cores %s; shares %d bytes with ranks %s",
+        *(rendezvous.rank, rendezvous.size, type(rendezvous).__name__, pid, mine["cores"], nbytes, neighbours),
+    )
     if rendezvous.rank == 0:
         log.info(
-            "%d ranks on %d nodes over %s, %d cores here",
-            rendezvous.size,
-            len(keys),
+            "%s on %s over %s, %s here",
+            counted(rendezvous.size, "rank"),
+            counted(len(keys), "node"),
             world.name if world else "shm",
-            cores,
+            counted(cores, "core"),
         )
     link_ranks = tuple(fact["address"][0] for fact in facts) if link else ()
     return Group(memory, world, node_of, [fact["host"] for fact in facts], chosen, link, link_ranks, tcp_link)

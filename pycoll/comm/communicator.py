@@ -18,17 +18,19 @@ from ..logger import log
 from ..messages.agreement import agreement
 from ..messages.objects import ObjectCollectives
 from ..messages.requests import announce
-from . import launcher
+from . import activity, launcher
 from .attendance import State, note
 from .bootstrap import Group, make_group
 from .device_memory import as_array, cuda_device
 from .exchanges import Exchanges
+from .members import ChangingMembers
 from .point_to_point import PointToPoint
 from .reductions import Reductions
 from .refusal import shares_refusals
 from .rendezvous import GroupRendezvous, MpiRendezvous
 from .settings import Settings
 from .symmetric import SymmetricHeap
+from .tuning import rules_over
 
 #: All that this process has, for who closes them at exit.
 live: weakref.WeakSet[Communicator] = weakref.WeakSet()
@@ -36,7 +38,7 @@ _pid = os.getpid()  # of the process that made the last one
 
 
 @shares_refusals
-class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint):
+class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, ChangingMembers):
     """A group of ranks and the collectives between them. Made by `pycoll.init()`, `split`, `dup` or `from_mpi`.
 
     Calls of one communicator are made by all its ranks in the same order. Several threads of one process need a
@@ -47,7 +49,8 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint):
         settings = group.settings
         global _pid
         _pid = os.getpid()
-        super().__init__(group.node, group.world, settings.timeout, settings.algo, group.node_of, settings.rules)
+        rules = rules_over((group.world or group.node).name, settings.rules)
+        super().__init__(group.node, group.world, settings.timeout, settings.algo, group.node_of, rules)
         self._settings = settings
         self._hosts, self._node_of = group.hosts, group.node_of
         self._link, self._link_ranks, self._tcp_link = group.link, group.link_ranks, group.tcp_link
@@ -56,7 +59,10 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint):
         self._derived: weakref.WeakSet[Communicator] = weakref.WeakSet()  # split from it, and from these in turn
         # Of it and all that it was split from.
         self._within: tuple[weakref.WeakSet[Communicator], ...] = (self._derived,)
+        if settings.expects_losses:
+            self._leave_out_stopped(settings.heartbeat)
         live.add(self)
+        activity.serve(live)
         note(State.MEMBER)
         found = self._warm_up()
         if self.node_size > 1 and self.node_rank == 0:
@@ -126,6 +132,11 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint):
         assert duplicate is not None
         return duplicate
 
+    def _expect_losses(self) -> None:
+        """Survivors of a failure go on here, and in all that comes from this communicator: Settings.expects_losses."""
+        self._settings = replace(self._settings, expects_losses=True)
+        self._leave_out_stopped(self._settings.heartbeat)
+
     # ---- Symmetric memory
 
     def empty(self, shape: int | Sequence[int], dtype: Any = np.float32, *, device: Any = None) -> Any:
@@ -160,10 +171,20 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint):
     # ---- Beginning and end
 
     def close(self) -> None:
-        """Waits for operations under way, then leaves: peers that still call raise PeerFailed. Idempotent."""
+        """Waits for operations under way, then leaves: peers that still call raise PeerFailed. Idempotent.
+
+        The one that followed it, if its members changed, is closed as well.
+        """
+        if self._successor is not None:
+            self._successor.close()
         self._close()
         if forked():
             return
+        if self._survivors:
+            self._survivors.leave()
+        if self._lobby:
+            self._lobby.close()
+            self._lobby = None
         self._heap.close()
         if self._owns_mpi_handle and not self.failed:
             launcher.load_mpi().release(self._mpi_handle)

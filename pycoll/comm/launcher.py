@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import logging
 import os
 import sys
@@ -13,9 +12,8 @@ from typing import Any
 from ..errors import TransportError
 from ..logger import log
 from .job import find_job
+from .mpi_library import MPICH, OPEN_MPI, load
 from .settings import Settings
-
-OPEN_MPI, MPICH = "Open MPI", "MPICH"
 
 
 def mpi_launcher() -> str | None:
@@ -47,8 +45,13 @@ def starting_mpi() -> str | None:
         _warn_of_left_variables(by_mpi, job.size)
         return None
     by_srun = "SLURM_STEP_NUM_TASKS" in os.environ and "OMPI_COMM_WORLD_SIZE" not in os.environ
-    built = build_vendor().rpartition(" ")[0]
-    return None if by_srun and (not built or (by_mpi in (OPEN_MPI, MPICH) and by_mpi != built)) else by_mpi
+    try:
+        if by_srun:
+            load_mpi()
+    except TransportError as error:
+        log.debug("srun's ranks meet without MPI: %s", error)
+        return None
+    return by_mpi
 
 
 @cache
@@ -101,44 +104,14 @@ def mpi4py_initialized() -> bool:
     return "mpi4py.MPI" in sys.modules
 
 
-def build_vendor() -> str:
-    """The MPI that pycoll was built against, with its version; empty if none."""
-    from .. import _build_info
-
-    return f"{_build_info.MPI_VENDOR} {_build_info.MPI_VERSION}".strip()
-
-
 def load_mpi() -> ModuleType:
-    """The module _mpi, ready for use. Raises TransportError with one sentence that says what does not fit."""
-    from .. import _build_info
-
-    built, started = _build_info.MPI_VENDOR, mpi_launcher()
-    rebuild = (
-        "install pycoll again in the environment whose MPI starts it (pip install --force-reinstall --no-cache-dir .)"
-    )
-    if not built:
-        raise TransportError(f"pycoll was built without MPI, but {started or 'the program'} asks for it; {rebuild}")
-    if started in (OPEN_MPI, MPICH) and started != built:
-        raise TransportError(
-            f"pycoll was built against {build_vendor()}, but this process was started by {started}'s mpirun, so its "
-            f"ranks would not find each other; start it with {built}'s mpirun, or {rebuild}"
-        )
-    try:
-        mpi = importlib.import_module("pycoll._mpi")
-    except ImportError as error:
-        raise TransportError(
-            f"pycoll was built against {build_vendor()}, whose library cannot be loaded here ({error}); {rebuild}"
-        ) from None
-    found = mpi.library()
-    if not found.startswith(built):
-        raise TransportError(
-            f"pycoll was built against {build_vendor()}, but the MPI library loaded is {found.split(',')[0]}; {rebuild}"
-        )
-    return mpi
+    """Our module for the MPI here, ready for use. Raises TransportError with what does not fit."""
+    return load(mpi_launcher())[0]
 
 
 _finalize_mpi = False  # true once we have begun it
 _link: Any | None = None  # of all ranks
+_lost = False  # ranks, and the others went on
 
 
 def initialize(mpi: Any) -> None:
@@ -174,6 +147,30 @@ def link_of(mpi: Any, handle: int, settings: Settings) -> Any:
     return mpi.Link(handle, settings.timeout, settings.silence)
 
 
+def warn_of_fatal_losses() -> None:
+    """Says so where the launcher ends all ranks when one is lost: nobody can go on then."""
+    if "PYCOLL_RUN_DIR" in os.environ:  # which tells an MPI not to
+        return
+    by_mpi = mpi_launcher()
+    if "TORCHELASTIC_RUN_ID" in os.environ:
+        who = "torchrun"
+    elif by_mpi and os.environ.get("OMPI_MCA_mpi_ft_enable") != "1":  # noqa: SIM112
+        who = f"{by_mpi}'s mpirun"
+    else:
+        return
+    log.warning(
+        "init: on_failure is continue, but %s ends all ranks when one is lost: use `pycoll run --elastic 1`%s",
+        who,
+        ", or mpirun --with-ft ulfm" if by_mpi == OPEN_MPI else "",
+    )
+
+
+def note_loss() -> None:
+    """Ranks have been lost, and the others go on: all know that MPI cannot end well."""
+    global _lost
+    _lost = True
+
+
 def finalize(healthy: bool, failed: bool) -> None:
     """Ends MPI, if we have begun it, once all ranks have come to their end.
 
@@ -181,6 +178,7 @@ def finalize(healthy: bool, failed: bool) -> None:
     """
     if _link is None:
         return
+    failed |= _lost
     if not healthy:
         _link.stop()
     elif obstacle := _link.end():

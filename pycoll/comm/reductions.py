@@ -8,6 +8,7 @@ from .. import _core
 from .._core import Work
 from ..codec.base import Codec, encoder_of
 from ..codec.feedback import Feedback
+from ..codec.parse import named
 from ..codec.powersgd import PowerSGD
 from ..errors import InvalidArgument
 from .arrays import own_chunk, whole_counts
@@ -28,7 +29,7 @@ class Reductions(_core.Communicator):
         algo: Algorithm | None = None,
         timeout: float | None = None,
         wait: Literal[True] = True,
-        codec: Codec | None = None,
+        codec: Codec | str | None = None,
         feedback: Feedback | None = None,
         step: int | None = None,
         intra_node: bool = False,
@@ -44,7 +45,7 @@ class Reductions(_core.Communicator):
         algo: Algorithm | None = None,
         timeout: float | None = None,
         wait: Literal[False],
-        codec: Codec | None = None,
+        codec: Codec | str | None = None,
         feedback: Feedback | None = None,
         step: int | None = None,
         intra_node: bool = False,
@@ -60,7 +61,7 @@ class Reductions(_core.Communicator):
         algo: Algorithm | None = None,
         timeout: float | None = None,
         wait: bool = True,
-        codec: Codec | None = None,
+        codec: Codec | str | None = None,
         feedback: Feedback | None = None,
         step: int | None = None,
         intra_node: bool = False,
@@ -73,7 +74,7 @@ class Reductions(_core.Communicator):
         out: where the result goes; none: in place, into x.
         algo: see pycoll.algorithms("allreduce"); none: by measurement. timeout: seconds; none: the communicator's.
         wait: False returns a Work at once; x must then be left alone until it is done.
-        codec: how numbers are encoded on their way, pycoll.Int8() for example (f32, f16 or bf16; sum, avg or
+        codec: how numbers are encoded on their way, pycoll.Int8() or its name, "int8" (f32, f16 or bf16; sum, avg or
         premul_sum); alike on all ranks. Where nodes have several ranks, only between nodes, unless `intra_node`.
         feedback: of as many elements; it adds to x what was lost before and keeps what is lost now.
         step: number of the operation that random numbers depend on, alike on all ranks; none: the communicator counts.
@@ -82,6 +83,7 @@ class Reductions(_core.Communicator):
         Raises InvalidArgument, MismatchError (ranks called different operations), PeerFailed, Timeout, TransportError.
         """
         _check_factor("allreduce", op, factor)
+        codec = named(codec)
         if codec is None and (feedback is not None or step is not None or intra_node):
             raise InvalidArgument("allreduce: feedback, step and intra_node go with a codec, and only with one")
         if feedback is not None and not isinstance(feedback, Feedback):

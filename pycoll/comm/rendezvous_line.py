@@ -1,5 +1,12 @@
 """A connection between two ranks that meet without MPI or torch: messages that only who knows the secret can write.
 
+First they greet each other:
+
+    who calls     "pycoll", version, rank, size, 16 random bytes
+    who is called 16 random bytes
+
+and then they send messages:
+
     length (4 bytes, big-endian), HMAC-SHA256 (32), payload
 
 The hash is also of the session, which both have drawn, of who sends, and of how many messages there were.
@@ -9,10 +16,14 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import secrets
 import socket
 import struct
 import time
+from collections.abc import Callable
 
+_GREETING = struct.Struct("!6sHII16s")
+_MAGIC, _VERSION = b"pycoll", 1
 _HEAD = struct.Struct("!I32s")
 _MOST_BYTES = 1 << 28  # of a payload
 
@@ -28,8 +39,23 @@ class Line:
         self._session, self._sent, self._got = b"", 0, 0
         self._buffer = bytearray()
 
-    def begin(self, session: bytes, sends_first: bool) -> None:
-        self._session, self.sends_first = session, sends_first
+    def greet(self, rank: int, size: int, wait: Callable[[Callable[[], bytes | None]], bytes]) -> None:
+        """Who calls says who it is. wait: until what it is given gives something."""
+        nonce = secrets.token_bytes(16)
+        self.socket.sendall(_GREETING.pack(_MAGIC, _VERSION, rank, size, nonce))
+        self._session, self.sends_first = nonce + wait(lambda: self.take(16)), True
+
+    def is_greeted(self) -> bool:
+        """Who is called answers the greeting once it is there; then `rank` and `size` are what the other says it is.
+        Raises ValueError if it is no greeting."""
+        if self.rank < 0 and (greeting := self.take(_GREETING.size)) is not None:
+            magic, version, rank, size, nonce = _GREETING.unpack(greeting)
+            if (magic, version) != (_MAGIC, _VERSION):
+                raise ValueError("no greeting")
+            own = secrets.token_bytes(16)
+            self.socket.sendall(own)
+            self._session, self.rank, self.size = nonce + own, rank, size
+        return self.rank >= 0
 
     def _mac(self, first: bool, number: int, payload: bytes) -> bytes:
         about = self._session + struct.pack("!?Q", first, number)
@@ -41,11 +67,26 @@ class Line:
         self.socket.settimeout(timeout)
         self.socket.sendall(head + payload)
 
-    def fill(self) -> bool:
-        """Takes what has come; false at the end."""
-        data = self.socket.recv(1 << 20)
+    def fill(self, most: int = 1 << 20) -> bool:
+        """Takes what has come, at most so many bytes; false at the end."""
+        data = self.socket.recv(most)
         self._buffer += data
         return bool(data)
+
+    def receive(self, seconds: float) -> bytes:
+        """The next message, and nothing of what comes behind it. Raises ValueError if it is not one of ours, and
+        OSError if there is none."""
+        self.socket.settimeout(seconds)
+        while (found := self.message()) is None:
+            if not self.fill(self._lacking()):
+                raise ConnectionResetError("the other has ended")
+        return found
+
+    def _lacking(self) -> int:
+        """Bytes of the next message, or of its head, that are not there."""
+        if len(self._buffer) < _HEAD.size:
+            return _HEAD.size - len(self._buffer)
+        return _HEAD.size + int(_HEAD.unpack_from(self._buffer)[0]) - len(self._buffer)
 
     def take(self, count: int) -> bytes | None:
         if len(self._buffer) < count:
@@ -70,3 +111,10 @@ class Line:
             raise ValueError("another secret")
         self._got += 1
         return payload
+
+
+def listen() -> socket.socket:
+    """At a free port of all addresses of this machine."""
+    dual = socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if dual else socket.AF_INET
+    return socket.create_server(("", 0), family=family, dualstack_ipv6=dual, backlog=256)

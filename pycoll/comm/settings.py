@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import difflib
-import logging
 import os
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,6 +18,9 @@ NAMES = (
     "PYCOLL_CUDA_MPI",
     "PYCOLL_HEARTBEAT",
     "PYCOLL_INTERFACE",
+    "PYCOLL_INTERFACES",
+    "PYCOLL_JOIN",
+    "PYCOLL_LIBMPI",
     "PYCOLL_LOG",
     "PYCOLL_NCCL",  # read by csrc/device/nccl_library.cc
     "PYCOLL_SECRET",
@@ -29,9 +31,10 @@ NAMES = (
     "PYCOLL_TIMEOUT",
     "PYCOLL_TRANSPORT",
     "PYCOLL_TUNED",
+    "PYCOLL_WEIGHT",
 )
 #: What the command `pycoll` tells the processes that it starts.
-FROM_COMMAND = ("PYCOLL_DOCTOR_GPU", "PYCOLL_RUN_DIR", "PYCOLL_RUN_RANK", "PYCOLL_RUN_TAG")
+FROM_COMMAND = ("PYCOLL_DOCTOR_GPU", "PYCOLL_RUN_DIR", "PYCOLL_RUN_LOGS", "PYCOLL_RUN_RANK", "PYCOLL_RUN_TAG")
 
 _LEVELS = ("debug", "info", "warning", "error", "critical")
 
@@ -41,10 +44,13 @@ class Settings:
     """transport "auto", "shm", "mpi" or "tcp"; algo a name or None; rules: the measured table.
 
     timeout: seconds that an operation may take. silence: seconds that a rank of another host may leave a question
-    without an answer over MPI. heartbeat: seconds that it may give no sign of life over TCP. interface: names of the
-    network interfaces for TCP, with commas; "": any. secret: that ranks know who meet without MPI or torch. cuda_mpi:
-    whether MPI is tried with the memory of CUDA devices; None: if it says that it takes that. refusal: a sentence that
-    says what was wrong with all this, or "": make_group() raises it on all ranks.
+    without an answer over MPI. heartbeat: seconds that it may give no sign of life. interface: names of the
+    network interfaces for TCP, with commas; "": any. interfaces: that data take at the same time. secret: that ranks
+    know who meet without MPI or torch. join: addresses of members of a job under way, one of whom lets this process in.
+    weight: this rank's votes on which side of a partition goes on.
+    expects_losses: ranks go on when one is lost, so one that is stopped is lost after `heartbeat` on this node, too.
+    cuda_mpi: whether MPI is tried with the memory of CUDA devices; None: if it says that it takes that. refusal: a
+    sentence that says what was wrong with all this, or "": make_group() raises it on all ranks.
     """
 
     timeout: float = 300.0
@@ -57,6 +63,10 @@ class Settings:
     heartbeat: float = 0.25
     interface: str = ""
     secret: str = field(default="", repr=False)
+    interfaces: tuple[str, ...] = ()
+    join: tuple[str, ...] = ()
+    weight: int = 1
+    expects_losses: bool = False
 
     @staticmethod
     def from_environment(timeout: float | None = None, transport: str | None = None) -> Settings:
@@ -69,7 +79,6 @@ class Settings:
     @staticmethod
     def _read(timeout: float | None, transport: str | None) -> Settings:
         if level := os.environ.get("PYCOLL_LOG"):
-            logging.basicConfig(format="%(name)s %(levelname)s: %(message)s")
             log.setLevel(check_name("init", "PYCOLL_LOG", level.lower(), _LEVELS).upper())
         if timeout is not None:
             seconds = _seconds("timeout", timeout)
@@ -84,7 +93,30 @@ class Settings:
         if tried := os.environ.get("PYCOLL_CUDA_MPI"):
             cuda_mpi = check_name("init", "PYCOLL_CUDA_MPI", tried, ("0", "1")) == "1"
         algo = os.environ.get("PYCOLL_ALGO") or None
-        return Settings(seconds, silence, chosen, algo, _measured(), "", cuda_mpi, heartbeat, interface, secret)
+        interfaces = tuple(name for name in (os.environ.get("PYCOLL_INTERFACES") or "").split(",") if name)
+        join = tuple(place for place in (os.environ.get("PYCOLL_JOIN") or "").split(",") if place)
+        return Settings(
+            seconds,
+            silence,
+            chosen,
+            algo,
+            _measured(),
+            "",
+            cuda_mpi,
+            heartbeat,
+            interface,
+            secret,
+            interfaces,
+            join,
+            _weight(),
+        )
+
+
+def _weight() -> int:
+    given = os.environ.get("PYCOLL_WEIGHT") or "1"
+    if not given.isdecimal() or not 0 < int(given) <= 10**6:
+        raise InvalidArgument(f"init: PYCOLL_WEIGHT is {given!r}, wanted a whole number from 1 to 1000000")
+    return int(given)
 
 
 def _measured() -> list[Rule]:
@@ -101,6 +133,11 @@ def tuned_path() -> Path:
     if named := os.environ.get("PYCOLL_TUNED"):
         return Path(named)
     return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "pycoll" / "tuned.json"
+
+
+def named_mpi_library() -> str:
+    """The file that PYCOLL_LIBMPI names, or ""."""
+    return os.environ.get("PYCOLL_LIBMPI") or ""
 
 
 def warn_of_unknown() -> None:

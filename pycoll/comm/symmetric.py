@@ -122,6 +122,12 @@ class SymmetricHeap:
         _closed.append((segment, memory, size))
         del self._on_devices[region]
 
+    def detach(self) -> None:
+        """Arrays in host memory are this rank's alone from now on, also for who has them mapped and may still write."""
+        for segment, marks in self._marks.values():
+            stride = marks // self._comm.node_size
+            segment.detach(stride * self._comm.node_rank, stride)
+
     def close(self) -> None:
         """The communicator is closed: arrays are this rank's alone from now on."""
         for region, (segment, memory) in list(self._on_devices.items()):

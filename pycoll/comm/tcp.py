@@ -40,16 +40,17 @@ def _make_link(rendezvous: Rendezvous, settings: Settings, job: str) -> Any:
     mine: list[Any] = []
     wrong = ["", ""]
     try:
-        hosts = _core.own_hosts(settings.interface)
+        rails = [_core.own_hosts(name)[0] for name in settings.interfaces]
+        hosts = _core.own_hosts(settings.interface or ",".join(settings.interfaces))
         link = _core.TcpLink(bytes.fromhex(job), rendezvous.rank, rendezvous.size, settings.heartbeat)
-        mine = [socket.gethostname(), hosts, link.port]
+        mine = [socket.gethostname(), hosts, link.port, rails]
     except errors.Error as error:
         wrong = [type(error).__name__, str(error)]
     facts = [json.loads(fact) for fact in rendezvous.allgather(json.dumps([mine, wrong]).encode())]
     for rank, (_, (name, sentence)) in enumerate(facts):
         if name:
             raise getattr(errors, name)(f"{sentence} (on rank {rank})")
-    link.connect([tuple(place) for place, _ in facts], settings.timeout)
+    link.connect([tuple(place) for place, _ in facts], settings.interfaces, settings.timeout)
     _links[job] = link
     return link
 

@@ -1,15 +1,11 @@
 """Ranks that meet at rank 0, without MPI and without torch.
 
 Rank 0 listens until all have come; each of the others keeps one connection to it. In every round each sends its bytes,
-and gets those of all. First they greet each other, then they exchange messages (rendezvous_line.py):
-
-    client   "pycoll", version, rank, size, 16 random bytes
-    rank 0   16 random bytes
+and gets those of all, as messages of rendezvous_line.py.
 """
 
 from __future__ import annotations
 
-import secrets
 import selectors
 import socket
 import struct
@@ -17,6 +13,7 @@ import time
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from itertools import pairwise
 from typing import Any, NoReturn
 
@@ -28,8 +25,6 @@ from .job import Job
 from .rendezvous import Rendezvous
 from .rendezvous_line import Line
 
-_GREETING = struct.Struct("!6sHII16s")
-_MAGIC, _VERSION = b"pycoll", 1
 _PATIENCE = 10.0  # seconds between two warnings about ranks that have not come
 _GREETING_SECONDS = 5.0  # that a stranger may be silent
 _PAUSE = 0.02  # seconds between two attempts to reach rank 0
@@ -144,17 +139,11 @@ class TcpRendezvous(Rendezvous):
         return False
 
     def _read(self, line: Line, gathered: dict[int, bytes]) -> bool:
-        if line.rank < 0:
-            greeting = line.take(_GREETING.size)
-            if greeting is None:
+        try:
+            if not line.is_greeted():
                 return time.monotonic() < line.opened + _GREETING_SECONDS
-            magic, version, rank, size, nonce = _GREETING.unpack(greeting)
-            if magic != _MAGIC or version != _VERSION:
-                return False
-            own = secrets.token_bytes(16)
-            line.socket.sendall(own)
-            line.begin(nonce + own, sends_first=False)
-            line.rank, line.size = rank, size
+        except ValueError:
+            return False
         try:
             message = line.message()
         except ValueError as strange:
@@ -204,10 +193,7 @@ class TcpRendezvous(Rendezvous):
             try:
                 connection = socket.create_connection((self._job.host, self._job.port), min(self._left(), 5))
                 line = Line(connection, self._secret)
-                nonce = secrets.token_bytes(16)
-                connection.sendall(_GREETING.pack(_MAGIC, _VERSION, self.rank, self.size, nonce))
-                other = self._wait(line, lambda line=line: line.take(16))  # type: ignore[misc]
-                line.begin(nonce + other, sends_first=True)
+                line.greet(self.rank, self.size, partial(self._wait, line))
                 return line
             except OSError as error:
                 why = error.strerror or str(error)

@@ -8,8 +8,13 @@ from pathlib import Path
 from ..errors import InvalidArgument
 from ..logger import log
 
-#: (collective, shares memory, ranks, from how many bytes, algorithm, of arrays on CUDA devices)
-Rule = tuple[str, bool, int, int, str, bool]
+#: (collective, transport, ranks, from how many bytes, algorithm, of arrays on CUDA devices)
+Rule = tuple[str, str, int, int, str, bool]
+
+
+def rules_over(transport: str, rules: list[Rule]) -> list[tuple[str, bool, int, int, str, bool]]:
+    """Those measured over a transport, as the core takes them: whether ranks share memory in place of its name."""
+    return [(kind, over == "shm", *rest) for kind, over, *rest in rules if over == transport]  # type: ignore[misc]
 
 
 def load_rules(path: Path) -> list[Rule]:
@@ -25,7 +30,7 @@ def load_rules(path: Path) -> list[Rule]:
             raise ValueError(f"version {table['version']}")
         rules = [
             (
-                *(e["collective"], e["transport"] == "shm", int(e["ranks"]), int(e["bytes"])),
+                *(e["collective"], str(e["transport"]), int(e["ranks"]), int(e["bytes"])),
                 *(e["algo"], e.get("device") == "cuda"),
             )
             for e in table["entries"]

@@ -5,24 +5,34 @@ from __future__ import annotations
 import atexit
 import sys
 import threading
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Literal, overload
 
+from ..arguments import check_name
 from ..errors import Error, InvalidArgument
+from ..logger import log, set_rank
+from ..messages.agreement import describe
 from ..messages.requests import announce
 from . import launcher, tcp
-from .arrivals import meet
-from .attendance import State, note
+from .arrivals import meet as meet_by_mpi
+from .attendance import State, note, note_error
 from .bootstrap import Group, make_group
 from .communicator import Communicator, forked, live
+from .continuing import ContinuingCommunicator
 from .job import find_job, job_at
+from .members import join
 from .rendezvous import AloneRendezvous, MpiRendezvous, Rendezvous, TorchRendezvous
 from .settings import Settings, warn_of_unknown
 from .store_rendezvous import at_environments_store
 from .tcp_rendezvous import TcpRendezvous
 
 _world: Communicator | None = None
+_going: ContinuingCommunicator | None = None  # that stands in for it
 _world_lock = threading.Lock()
 
 
+@overload
 def init(
     timeout: float | None = None,
     transport: str | None = None,
@@ -30,7 +40,32 @@ def init(
     rank: int | None = None,
     size: int | None = None,
     address: str | None = None,
-) -> Communicator:
+    wait: bool = True,
+    on_failure: Literal["raise"] = "raise",
+) -> Communicator: ...
+@overload
+def init(
+    timeout: float | None = None,
+    transport: str | None = None,
+    *,
+    rank: int | None = None,
+    size: int | None = None,
+    address: str | None = None,
+    wait: bool = True,
+    on_failure: Literal["continue"],
+    on_members: Callable[[list[int]], object] | None = None,
+) -> ContinuingCommunicator: ...
+def init(
+    timeout: float | None = None,
+    transport: str | None = None,
+    *,
+    rank: int | None = None,
+    size: int | None = None,
+    address: str | None = None,
+    wait: bool = True,
+    on_failure: Literal["raise", "continue"] = "raise",
+    on_members: Callable[[list[int]], object] | None = None,
+) -> Communicator | ContinuingCommunicator:
     """The communicator of all ranks; the same one at every call. Collective at the first.
 
     Finds out how the process was started: by an MPI's launcher (mpirun, srun), by torchrun, `pycoll run`, Slurm,
@@ -42,9 +77,31 @@ def init(
     address: for whoever starts ranks on his own: this one's number, how many there are, and "host:port" where rank 0
     can be reached and listens until all have come. All are of the first call; a later one that asks for something else
     raises InvalidArgument.
+
+    on_failure: "continue" gives a ContinuingCommunicator, whose sums the survivors of a failure finish. on_members: is
+    called after every such change with the numbers in the job of those that are left. Both are of this call alone.
+
+    With PYCOLL_JOIN="host:port" this process joins a job that is under way: it waits for the members' next grow(). With
+    wait=False it does not wait here: it is alone until its :class:`pycoll.Handover` has brought it in.
     """
+    global _going
+    check_name("init", "on_failure", on_failure, ("raise", "continue"))
+    world = _init(timeout, transport, rank, size, address, wait)
+    if on_failure == "raise":
+        return world
+    if _going is None or _going.current is not world:
+        launcher.warn_of_fatal_losses()
+        _going = ContinuingCommunicator(world, on_members)
+    return _going
+
+
+def _init(
+    timeout: float | None, transport: str | None, rank: int | None, size: int | None, address: str | None, wait: bool
+) -> Communicator:
     global _world
     with _world_lock:
+        while _world is not None and _world._successor is not None:
+            _world = _world._successor
         if _world is not None and not _world.closed:
             if timeout is not None and timeout != _world.timeout:
                 raise InvalidArgument(
@@ -56,14 +113,27 @@ def init(
                 raise InvalidArgument(f"init: this is rank {_world.rank} of {_world.size}, wanted {rank} of {size}")
             return _world
         settings = Settings.from_environment(timeout, transport)
-        if rank is None and size is None and address is None:
+        if rank is not None:
+            set_rank(rank)
+        log.debug("init: %s", replace(settings, rules=[]))
+        if settings.join:
+            _world = join(settings, Communicator) if wait else _stay_outside(settings)
+        elif rank is None and size is None and address is None:
             _world = _make_world(settings)
         elif rank is None or size is None or address is None:
             raise InvalidArgument("init: rank, size and address are given together, or none of them")
         else:
             rendezvous = TcpRendezvous(job_at(rank, size, address), settings.timeout, settings.secret)
             _world = Communicator(make_group(rendezvous, settings))
+        set_rank(_world.world_rank(_world.rank))
         return _world
+
+
+def _stay_outside(settings: Settings) -> Communicator:
+    """Alone, until a Handover brings this process in."""
+    world = Communicator(make_group(AloneRendezvous(), settings))
+    world._outside = True
+    return world
 
 
 def _make_world(settings: Settings) -> Communicator:
@@ -100,7 +170,7 @@ def _make_mpi_world(settings: Settings) -> Communicator:
             warn_of_unknown()
         return make_group(MpiRendezvous(mpi, link.handle, settings.timeout), settings, link)
 
-    return Communicator(meet(start, settings.timeout), mpi.world())
+    return Communicator(meet_by_mpi(start, settings.timeout), mpi.world())
 
 
 #: Seconds that operations get at exit: nobody will look at them any more, but a message may still be on its way.
@@ -116,6 +186,9 @@ def _leave() -> None:
     if forked():
         return
     error = getattr(sys, "last_value", None)
+    if error is not None:
+        name = type(error).__name__
+        note_error(f"{name}: {describe(error).removeprefix(f'{name}: ')}".partition("\n")[0].removesuffix(": "))
     healthy, failed = error is None, False
     for comm in list(live):
         try:

@@ -1,7 +1,7 @@
 """Federated learning: a server and its clients over the ranks of a communicator, many virtual clients to a rank.
 
     clients = federated.TorchClients(model, cross_entropy, data)
-    federation = federated.Federation(comm, clients, federated.Method(optimizer=federated.FedAvgM(lr=0.5)))
+    federation = federated.Federation(clients, federated.Method(optimizer=federated.FedAvgM(lr=0.5)), comm=comm)
     federation.run(rounds=50)
 
 docs/federated.md has the methods, the threat model of secure aggregation, and what the accounts of privacy count.

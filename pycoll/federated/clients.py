@@ -35,7 +35,7 @@ class TorchClients:
     """SGD over each client's samples, `epochs` times, in batches of `batch`; with `proximal` above 0, FedProx.
 
     data[client]: (inputs, targets), tensors of as many rows; a rank needs those of the clients that it hosts. loss:
-    f(model(inputs), targets), the mean over a batch. proximal: mu of mu/2 |w - w_received|^2 added to the loss (Li et
+    f(model(inputs), targets), the mean over a batch. proximal: mu of `mu/2 |w - w_received|^2` added to the loss (Li et
     al. 2020). Batches are cut, for each epoch in turn, from a permutation of
     ``numpy.random.default_rng([seed, round, client])``.
 
@@ -72,9 +72,11 @@ class TorchClients:
         return len(self.data) if self.count is None else self.count
 
     def samples(self, client: int) -> int:
+        """How many samples the client has."""
         return len(self.data[client][1])
 
     def parameters(self) -> np.ndarray:
+        """The model's parameters as one flat array."""
         from torch.nn.utils import parameters_to_vector
 
         return parameters_to_vector(self.model.parameters()).detach().cpu().numpy().copy()
@@ -88,6 +90,7 @@ class TorchClients:
             vector_to_parameters(torch.tensor(parameters), self.model.parameters())
 
     def train(self, client: int, parameters: np.ndarray, round: int) -> np.ndarray:
+        """The flat parameters after the client's epochs of SGD."""
         import torch
 
         self.assign(parameters)

@@ -14,7 +14,8 @@ import numpy as np
 
 from .. import codec as codecs
 from ..arguments import check_whole
-from ..comm import Communicator
+from ..comm import Communicator, init
+from ..comm.deprecated import comm_was_first
 from ..errors import Error, InvalidArgument
 from ..messages.agreement import agreement
 from ..messages.requests import announce
@@ -49,7 +50,7 @@ class Federation:
     ::
 
         clients = federated.TorchClients(model, cross_entropy, data)
-        federation = federated.Federation(comm, clients, federated.Method(sample=federated.Uniform(20)))
+        federation = federated.Federation(clients, federated.Method(sample=federated.Uniform(20)), comm=comm)
         reports = federation.run(rounds=50, on_round=lambda report: print(report.round, report.norm))
 
     All ranks make it with the same `method` and number of clients; `clients` gives the server the first parameters.
@@ -60,7 +61,11 @@ class Federation:
     `state_dict` is what to go on from.
     """
 
-    def __init__(self, comm: Communicator, clients: Clients, method: Method | None = None, server: int = 0) -> None:
+    @comm_was_first
+    def __init__(
+        self, clients: Clients, method: Method | None = None, comm: Communicator | None = None, *, server: int = 0
+    ) -> None:
+        comm = init() if comm is None else comm
         with agreement(comm, "Federation") as facts:
             check_whole("Federation", "server", server, 0, comm.size - 1)
             check_whole("Federation", "the number of clients", len(clients), 1)
@@ -113,6 +118,14 @@ class Federation:
             )
         rounds = self.round if isinstance(privacy, Central) else max(self._asked.values(), default=0)
         return privacy.epsilon(delta, self.method.sample.rate(self._clients), rounds)
+
+    def stats(self) -> dict[str, int]:
+        """What the communicator has done on this rank: see ``comm.stats``. A round's Report says more."""
+        return self._comm.stats()
+
+    def full_state_dict(self) -> dict[str, Any] | None:
+        """state_dict() on the server, which has all of it; None on the others."""
+        return self.state_dict() if self.is_server else None
 
     def state_dict(self) -> dict[str, Any]:
         """The server's state between rounds, for load_state_dict(). What clients keep is not in it (feedback)."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, fields
 
 from ..arguments import check_number, check_whole
 from ..codec import Codec
+from ..codec.parse import named
 from ..errors import InvalidArgument
 from ..messages.fingerprint import fingerprint
 from .aggregate import Aggregate, Mean
@@ -70,6 +71,7 @@ class Method:
     seed: int | None = None
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "codec", named(self.codec))
         self._check_types()
         mean = isinstance(self.aggregate, Mean)
         if self.secure and not mean:

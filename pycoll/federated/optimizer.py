@@ -28,6 +28,7 @@ class FedAvg:
         return parameters + self.lr * self.direction(update)
 
     def direction(self, update: np.ndarray) -> np.ndarray:
+        """Where the parameters go, before the learning rate, given the round's aggregated update."""
         return update
 
     def _check(self, what: str, got: object, right: bool, wanted: str) -> None:

@@ -88,6 +88,6 @@ def _accounting() -> Any:
         import dp_accounting
     except ImportError as error:
         raise ImportError(
-            "the account of privacy needs the package dp-accounting: pip install 'pycoll[federated]'"
+            "the account of privacy needs the package dp-accounting: pip install dp-accounting"
         ) from error
     return dp_accounting

@@ -1,6 +1,6 @@
 """Decentralised averaging and training: every rank talks to a few neighbours, and there is no centre.
 
-    gossip = pycoll.gossip.Gossip(comm, pycoll.gossip.Ring())          # arrays
+    gossip = pycoll.gossip.Gossip(pycoll.gossip.Ring(), comm=comm)          # arrays
     optimizer = pycoll.gossip.GossipOptimizer(optimizer, model.named_parameters(), topology=pycoll.gossip.Ring())
 
 docs/gossip.md says which topology pays where, and what compression does to consensus.

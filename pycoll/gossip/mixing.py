@@ -10,6 +10,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from ..codec import Codec, decode, encode, most_bytes
+from ..codec.parse import named
+from ..comm import init
+from ..comm.deprecated import comm_was_first
 from ..errors import InvalidArgument, error_context
 from ..messages.agreement import agreement
 from .arguments import check, default_gamma
@@ -27,7 +30,7 @@ class Gossip:
 
     ::
 
-        gossip = pycoll.gossip.Gossip(comm, pycoll.gossip.Exponential())
+        gossip = pycoll.gossip.Gossip(pycoll.gossip.Exponential(), comm=comm)
         for ...:
             x -= rate * gradient(x)
             gossip.mix(x)
@@ -58,22 +61,25 @@ class Gossip:
         MismatchError: ranks called with different ones, on every rank.
     """
 
+    @comm_was_first
     def __init__(
         self,
-        comm: Communicator,
         topology: Topology,
+        comm: Communicator | None = None,
         *,
-        codec: Codec | None = None,
+        codec: Codec | str | None = None,
         gamma: float | None = None,
         push_sum: bool = False,
     ) -> None:
+        comm = init() if comm is None else comm
         with agreement(comm, "Gossip") as facts:
+            self.codec: Codec | None = named(codec)
             if gamma is None:
-                gamma = default_gamma(codec, comm.rank)
-            check(topology, codec, gamma, push_sum, comm.rank)
+                gamma = default_gamma(self.codec, comm.rank)
+            check(topology, self.codec, gamma, push_sum, comm.rank)
             topology.check(comm.size)
-            facts.update(topology=topology, codec=repr(codec), gamma=float(gamma), push_sum=push_sum)
-        self.topology, self.codec, self.gamma, self.push_sum = topology, codec, float(gamma), push_sum
+            facts.update(topology=topology, codec=repr(self.codec), gamma=float(gamma), push_sum=push_sum)
+        self.topology, self.gamma, self.push_sum = topology, float(gamma), push_sum
         self.step = 0  # number of the next exchange
         self.weight = 1.0  # of push-sum
         self._comm = comm.dup()
@@ -142,9 +148,19 @@ class Gossip:
         self._comm.allreduce(values, op="avg")  # weights sum to the number of ranks
         return x
 
+    @property
+    def under_way(self) -> bool:
+        """True between start() and finish()."""
+        return self._sent is not None or self._correction is not None
+
     def stats(self) -> dict[str, int]:
-        """Exchanges, messages sent by this rank, and their wire_bytes, a header of 32 bytes each included."""
-        return {"exchanges": self.step, "messages": self._messages, "wire_bytes": self._wire_bytes}
+        """As ``comm.stats``, and exchanges and messages sent by this rank; wire_bytes are these with their headers."""
+        return {
+            **self._comm.stats(),
+            "exchanges": self.step,
+            "messages": self._messages,
+            "wire_bytes": self._wire_bytes,
+        }
 
     def state_dict(self) -> dict[str, Any]:
         """This rank's state; differs from rank to rank. Waits for the neighbours of an exchange under way."""

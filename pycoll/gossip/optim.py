@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, Literal
 
+import numpy as np
 import torch
 
-from ..arguments import check_flag, check_whole
+from ..arguments import check_flag, check_name, check_whole
 from ..codec import Codec
+from ..codec.parse import named
 from ..comm import init
+from ..comm.continuation import LOSSES
+from ..errors import InvalidArgument
+from ..logger import log
 from ..messages.agreement import agreement
 from ..optim.buckets import Named
+from ..optim.checkpoint import state_of
 from ..optim.model_averaging import Flat, ModelAveragingOptimizer
 from ..optim.option_watch import OptionWatch
 from .mixing import Gossip
@@ -46,6 +52,9 @@ class GossipOptimizer(ModelAveragingOptimizer):
             (x(t + 1) = W x(t) - update(x(t)), decentralised SGD of Lian et al., arXiv 1705.09056); else a step ends
             when they are in (x(t + 1) = W (x(t) - update(x(t)))).
         sync_every: exchanges at every so many steps.
+        on_failure: "continue": when ranks are lost, the others gossip among themselves, in the same topology if there
+            is one for so many, else in Exponential. Whoever is some steps behind the others takes these alone.
+        on_members: called after every such change with the numbers in the job of those that are left.
 
     Raises:
         InvalidArgument: an argument is wrong; the sentence says which.
@@ -59,37 +68,48 @@ class GossipOptimizer(ModelAveragingOptimizer):
         comm: Communicator | None = None,
         *,
         topology: Topology | None = None,
-        codec: Codec | None = None,
+        codec: Codec | str | None = None,
         gamma: float | None = None,
         push_sum: bool = False,
         overlap: bool = False,
         sync_every: int = 1,
+        on_failure: Literal["raise", "continue"] = "raise",
+        on_members: Callable[[list[int]], object] | None = None,
     ) -> None:
         comm = init() if comm is None else comm
         with agreement(comm, "GossipOptimizer") as facts:
             check_whole("GossipOptimizer", "sync_every", sync_every, 1)
             check_flag("GossipOptimizer", "overlap", overlap)
-            facts.update(sync_every=sync_every, overlap=overlap, **self._take(optimizer, named_parameters, codec))
+            facts["on_failure"] = check_name("GossipOptimizer", "on_failure", on_failure, ("raise", "continue"))
+            facts.update(
+                sync_every=sync_every, overlap=overlap, **self._take(optimizer, named_parameters, named(codec))
+            )
         super().__init__(comm)
         self._overlap, self._sync_every, self._steps = overlap, sync_every, 0
+        self.goes_on, self._on_members = on_failure == "continue", on_members
+        if self.goes_on:
+            self._comm._expect_losses()
+        self._resume = 0  # step before which there are no exchanges any more: others are ahead
         self._flat = Flat(self._trained, "cpu")  # from where it is sent
         self._options = OptionWatch("GossipOptimizer", self._comm, optimizer)
-        topology = Exponential() if topology is None else topology
+        self._how: dict[str, Any] = {"codec": codec, "gamma": gamma, "push_sum": push_sum}
         try:
-            self.gossip = Gossip(self._comm, topology, codec=codec, gamma=gamma, push_sum=push_sum)
+            self.gossip = Gossip(Exponential() if topology is None else topology, comm=self._comm, **self._how)
         except Exception:
             self._comm.close()
             raise
 
     def _communicate(self) -> None:
         self._steps += 1
-        if self._steps % self._sync_every:
-            return
+        if self._steps % self._sync_every == 0:
+            self._repeat(self._mix, self._steps)
+
+    def _mix(self) -> None:
         x = self._flat.read()
         if not self._overlap:
             self.gossip.mix(x)
         else:
-            if self._steps > self._sync_every:
+            if self.gossip.under_way:
                 self.gossip.finish(x)
             self.gossip.start(x)
         self._flat.write(x)
@@ -98,15 +118,65 @@ class GossipOptimizer(ModelAveragingOptimizer):
 
     def average(self) -> None:
         """Gives all ranks the mean of their parameters. Collective; an allreduce."""
-        self._flat.write(self.gossip.average(self._flat.read()))
-        if self._overlap:
-            self._steps = 0  # nothing is under way
-        self._options.post(self.own_options)
-        self._options.wait()
+
+        def average() -> None:
+            self._flat.write(self.gossip.average(self._flat.read()))
+            self._options.post(self.own_options)
+            self._options.wait()
+
+        self._repeat(average, self._steps + 1)
+
+    def _repeat(self, work: Callable[[], Any], step: int) -> Any:
+        """Until no rank is lost in it. step: what it belongs to; it is left out if the others have done it without
+        this rank."""
+        while step >= self._resume:
+            try:
+                return work()
+            except LOSSES:
+                if not self.goes_on:
+                    raise
+                self._regroup(step)
+        return None
+
+    def _regroup(self, step: int) -> None:
+        """Those that are left gossip on from the latest step that one of them has come to."""
+        self.gossip.close()  # whose neighbours hear of the loss, if they have not yet
+        while True:
+            self._comm = self._comm.shrink()
+            self._options.move(self._comm)
+            try:
+                self._resume = int(self._comm.allreduce(np.array([step]), "max")[0])
+                self.gossip = Gossip(_fitting(self.gossip.topology, self._comm.size), comm=self._comm, **self._how)
+                break
+            except LOSSES:  # one more
+                continue
+        if self._on_members:
+            self._on_members(self._comm.members)
+
+    def move(self, comm: Communicator) -> None:
+        """Gossips with the ranks of another communicator from now on. Collective over them; a newcomer takes a
+        common_state() then."""
+        if not self.goes_on:
+            super().move(comm)  # which refuses
+        self.gossip.close()
+        self._comm = self._comm._hand_on(comm.dup())
+        self._options.move(self._comm)
+        self._resume = 0
+        self.gossip = Gossip(_fitting(self.gossip.topology, self._comm.size), comm=self._comm, **self._how)
+
+    def common_state(self) -> Any:
+        """The wrapped optimizer's state, and how many steps were taken."""
+        return {**self.optimizer.state_dict(), "steps": self._steps}
+
+    def load_common_state(self, state: Any) -> None:
+        """Takes what another rank's common_state() gave."""
+        self._steps = state["steps"]
+        self.optimizer.load_state_dict({name: value for name, value in state.items() if name != "steps"})
 
     def consensus_distance(self) -> float:
         """Root mean square, over ranks, of the distance of parameters from their mean. Collective: an allreduce."""
-        return self.gossip.consensus_distance(self._flat.read())
+        distance: float = self._repeat(lambda: self.gossip.consensus_distance(self._flat.read()), self._steps + 1)
+        return distance
 
     @property
     def spectral_gap(self) -> float:
@@ -119,11 +189,12 @@ class GossipOptimizer(ModelAveragingOptimizer):
         return {**self.optimizer.state_dict(), "pycoll": {"steps": self._steps, "gossip": self.gossip.state_dict()}}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Takes what state_dict() gave on the same rank of as many ranks. Parameters are loaded by you, each rank's
-        own. Raises InvalidArgument for another rank's, and for a plain optimizer's."""
+        """Takes what state_dict() gave on the same rank of as many ranks, or full_state_dict(). Parameters are loaded
+        by you, each rank's own. Raises InvalidArgument for another rank's, and for a plain optimizer's."""
+        state_dict = state_of(state_dict, self._comm.rank)
         own = self._own(state_dict, "gossip")
         self.gossip.load_state_dict(own["gossip"])
-        self._steps = own["steps"]
+        self._steps, self._resume = own["steps"], 0
         self.optimizer.load_state_dict(state_dict)
 
     def stats(self) -> dict[str, Any]:
@@ -134,6 +205,16 @@ class GossipOptimizer(ModelAveragingOptimizer):
         """Closes the communicators; the wrapped optimizer stays usable."""
         self.gossip.close()
         super().close()
+
+
+def _fitting(topology: Topology, size: int) -> Topology:
+    """This one, if it takes so many ranks."""
+    try:
+        topology.check(size)
+        return topology
+    except InvalidArgument as error:
+        log.info("GossipOptimizer: goes on with Exponential: %s", error)
+        return Exponential()
 
 
 __all__ = ["GossipOptimizer"]

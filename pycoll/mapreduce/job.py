@@ -5,9 +5,11 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
+from ..arguments import check_name
 from ..comm import init
+from ..comm.continuation import LOSSES, Continuation
 from ..errors import error_context
 from ..messages.agreement import agreement
 from .arguments import FOLDS, check, facts
@@ -38,6 +40,7 @@ def run(
     folder: str | None = None,
     comm: Communicator | None = None,
     progress: Callable[[str, int, int], None] | None = None,
+    on_failure: Literal["raise", "continue"] = "raise",
 ) -> Result:
     """Maps records to pairs, brings the pairs of each key to one rank, and reduces them there. Collective.
 
@@ -65,6 +68,9 @@ def run(
         comm: the ranks, by default ``pycoll.init()``.
         progress: called as progress(phase, done, all) about 20 times a second, in a thread, phase being "map" (bytes)
             or "reduce" (bytes).
+        on_failure: "continue": when ranks are lost once all have come to this call, the others map again what these had
+            mapped, keep what they have mapped themselves, and go on from the shuffle. Records that ranks have
+            themselves cannot be mapped again.
 
     Returns:
         This rank's Result.
@@ -78,16 +84,22 @@ def run(
     source = source if isinstance(source, Source) else Records(source)
     with agreement(comm, "mapreduce") as shared:
         check(comm, source, map, reduce, combine, partition, output, format)
+        shared["on_failure"] = check_name("mapreduce", "on_failure", on_failure, ("raise", "continue"), rank=comm.rank)
         shared.update(facts(source, map, reduce, combine, partition, output, format))
     fold = FOLDS[reduce] if isinstance(reduce, str) else "none"
     out = None if output is None else Output(comm, output, format, overwrite, storage_options)
-    job = Phases(comm, fold, "key" if partition == "range" else "hash", out, memory, folder, progress)
-    try:
-        splits = job.prepare(source, map)
-        collector = job.map(source, splits, map, combine, reduce == "count")
-        sources = job.shuffle(collector, keeps_keys=not callable(reduce))
-        del collector  # what went to other ranks is not needed any more
+    order = "key" if partition == "range" else "hash"
+    job = Phases(comm, fold, order, out, memory, folder, progress, on_failure == "continue")
+
+    def work() -> Result:
+        if not job.prepared:
+            job.prepare(source, map)
+        job.map(source, map, combine, reduce == "count")
+        sources = job.shuffle(keeps_keys=not callable(reduce))
         return job.reduce(sources, _reducer(reduce, combine))
+
+    try:
+        return _until_done(job, work, source) if job.continues else work()
     except BaseException:
         if out:
             with contextlib.suppress(Exception):  # the error that counts is the first one
@@ -95,7 +107,27 @@ def run(
         with error_context(f"mapreduce: in {job.phase}"):
             raise
     finally:
-        job.watchdog.close()
+        job.close()
+
+
+def _until_done(job: Phases, work: Callable[[], Result], source: Source) -> Result:
+    """What ranks that are lost had done is done again, until all that are left have their results."""
+    continuation = Continuation()
+    while True:
+        result, has_all, confirmed = None, False, False
+        try:
+            result = work()
+            has_all = job.output is not None  # else the results of a rank that is lost now are missing
+            continuation.confirm(job.comm)
+            confirmed = True
+            job.comm.barrier()  # nobody leaves whom another one may have to ask whether all have theirs
+            return result
+        except LOSSES:
+            job.watchdog.close()  # another rank's may still look for this one
+            comm, holds = continuation.recover(job.comm, has_all)
+            if result is not None and (holds or confirmed):
+                return result
+            job.regroup(comm, source)
 
 
 def _reducer(reduce: Any, combine: Any) -> Reducer | None:

@@ -16,6 +16,7 @@ class Words:
         return self.pairs(line.encode("utf-8", "surrogateescape").split())
 
     def pairs(self, words: Iterable[bytes]) -> Iterator[tuple[str, int]]:
+        """(word, 1) for each word of UTF-8."""
         for word in words:
             yield word.decode("utf-8", "surrogateescape"), 1
 

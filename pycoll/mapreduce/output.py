@@ -6,6 +6,7 @@ import json
 import os
 import re
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
@@ -63,7 +64,7 @@ class Output:
     ) -> None:
         self.folder, self.options = os.fspath(folder).rstrip("/"), options
         self.format, self._comm, self._overwrite = format, comm, overwrite
-        self._old: list[str] = []  # shards of a job before
+        self.old: list[str] = []  # shards of a job before
         self._written: str | None = None  # path of this rank's file as long as it is not the result
 
     @property
@@ -76,10 +77,10 @@ class Output:
         system, path = self._place()
         system.makedirs(path, exist_ok=True)
         entries = system.ls(path, detail=True)
-        self._old = [e["name"] for e in entries if e["type"] == "file" and _SHARD.fullmatch(_last(e["name"]))]
-        if self._old and not self._overwrite:
+        self.old = [e["name"] for e in entries if e["type"] == "file" and _SHARD.fullmatch(_last(e["name"]))]
+        if self.old and not self._overwrite:
             raise InvalidArgument(
-                f"mapreduce: {self.folder} has {len(self._old)} shards already; overwrite=True replaces them"
+                f"mapreduce: {self.folder} has {len(self.old)} shards already; overwrite=True replaces them"
             )
 
     def write(self, merge: Merge, kinds: Kinds, bytes: int, step: Callable[[], None]) -> None:
@@ -104,9 +105,24 @@ class Output:
         self._written = None
         with agreement(self._comm, "mapreduce"):
             new = {self._name(rank) for rank in range(self._comm.size)}
-            for old in self._old:
-                if _last(old) not in new:
-                    system.rm(old)
+            for old in self.old:
+                if _last(old) not in new and system.exists(old):
+                    with suppress(FileNotFoundError):  # another rank that sees this folder was first
+                        system.rm(old)
+
+    def move(self, comm: Communicator, *, begun: bool) -> None:
+        """Begins anew with the ranks that are left, and deletes what any of those before has written. Collective.
+
+        begun: all know which shards are of a job before. Until then nothing was written.
+        """
+        system, path = self._place()
+        written = [self._name(rank) for rank in range(self._comm.size) if begun]
+        with agreement(comm, "mapreduce"):
+            self._written, kept = None, set(map(_last, self.old))
+            for name in [f".{name}.draft" for name in written] + [name for name in written if name not in kept]:
+                if comm.rank == 0 and system.exists(f"{path}/{name}"):
+                    system.rm(f"{path}/{name}")
+        self._comm = comm
 
     def discard(self) -> None:
         """Deletes what this rank has written, unless it is the result."""

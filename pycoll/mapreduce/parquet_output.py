@@ -23,7 +23,7 @@ def write_parquet(
         import pyarrow as pa
         from pyarrow.parquet import ParquetWriter
     except ImportError:
-        raise InvalidArgument("mapreduce: writing Parquet needs pyarrow: pip install 'pycoll[mapreduce]'") from None
+        raise InvalidArgument("mapreduce: writing Parquet needs pyarrow: pip install pyarrow") from None
     types = {"str": pa.large_string(), "bytes": pa.large_binary(), "int": pa.int64(), "float": pa.float64()}
     kinds = {"i": types["int"], "f": types["float"], "s": types["str"], "b": types["bytes"]}
     kinds["d"] = pa.large_list(pa.int64())

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from .._records import Collector, Merge, RecordLog, Segments
-from ..errors import InvalidArgument
+from ..comm.continuation import LOSSES
+from ..errors import Error, InvalidArgument
 from ..logger import log
 from ..messages.agreement import agreement
 from ..messages.watchdog import Watchdog
@@ -43,28 +44,76 @@ class Phases:
         memory: int | str,
         folder: str | None,
         progress: Any,
+        continues: bool,
     ) -> None:
-        self.comm, self.fold, self.order, self.output = comm, fold, order, output
+        self.comm = comm.dup() if continues else comm  # which changes when ranks are lost
+        if continues:
+            self.comm._expect_losses()
+        self.fold, self.order, self.output = fold, order, output
         self.folder, self.progress = folder or tempfile.gettempdir(), progress
         self.stats = Stats()
-        self.watchdog = Watchdog(comm, "mapreduce")
-        self.phase = "prepare"
+        self.continues = continues
+        self.watchdog = Watchdog(comm, "mapreduce", continues)
+        self._dealt: dict[int, list[Split]] = {}  # which member has mapped what, or is to
+        self._splits: list[Split] = []  # that this rank is to map
+        self._total = 0  # bytes of all splits
+        self.phase, self.prepared = "prepare", False
         self._done = 0
         self._budget = memory
 
-    def prepare(self, source: Source, map: Any) -> list[Split]:
-        """This rank's splits. What is wrong with files is wrong on all ranks."""
+    def prepare(self, source: Source, map: Any) -> None:
+        """Shares out the splits. What is wrong with files is wrong on all ranks."""
         begin = time.perf_counter()
         splits: list[Split] = []
+        self._dealt, self._splits = {}, []
         with agreement(self.comm, "mapreduce"):
             self.memory = Memory.of(self._budget, self.comm.rank)
             RecordLog(self.folder)  # raises where nothing can be written to it
+            self._collector = Collector(self.fold, self.order, self.memory.records, self.folder)
             if self.comm.rank == 0:
                 splits = self._find(source, map)
+        if self.output:
+            self.output.old = self.comm.broadcast_object(self.output.old)
         splits = self.comm.broadcast_object(splits)
         self.stats.seconds["prepare"] = time.perf_counter() - begin
+        if isinstance(source, Records):
+            self._splits = [Split("", 0, 0)]
+        else:
+            self._deal(splits)
+        self.prepared = True
+
+    def _deal(self, splits: list[Split]) -> None:
+        """Shares them out. All ranks have the same ones."""
         self._total = sum(split.nbytes for split in splits)
-        return share(splits, self.comm)
+        for rank, (member, its) in enumerate(zip(self.comm.members, share(splits, self.comm.size), strict=True)):
+            self._dealt.setdefault(member, []).extend(its)
+            if rank == self.comm.rank:
+                self._splits += its
+
+    def close(self) -> None:
+        """Collective, but for failed ranks."""
+        self.watchdog.close()
+        if self.continues:
+            self.comm.close()
+
+    def regroup(self, comm: Communicator, source: Source) -> None:
+        """After a loss: those that are left map what the lost ones had, and shuffle anew. Collective."""
+        while True:
+            self.comm = comm
+            lost = [member for member in self._dealt if member not in self.comm.members]
+            if isinstance(source, Records):
+                raise Error("mapreduce: ranks are lost, and with them records that they alone had")
+            log.info("mapreduce: in %s, ranks %s were lost; %d go on", self.phase, lost, self.comm.size)
+            self._deal([split for member in lost for split in self._dealt.pop(member)])
+            try:
+                self.watchdog = Watchdog(self.comm, "mapreduce", True)
+                # Where one has not heard of the splits, all begin anew.
+                self.prepared = bool(comm.allreduce(np.array([self.prepared]), "min")[0])
+                if self.output:
+                    self.output.move(self.comm, begun=self.prepared)
+                return
+            except LOSSES:  # one more
+                comm = comm.shrink()
 
     def _find(self, source: Source, map: Any) -> list[Split]:
         """All ranks' splits, once the output is known to have room for them."""
@@ -79,25 +128,26 @@ class Phases:
             self.output.prepare()
         return splits
 
-    def map(self, source: Source, splits: list[Split], map: Any, combine: Any, counts: bool) -> Collector:
+    def map(self, source: Source, map: Any, combine: Any, counts: bool) -> None:
+        """What this rank has not mapped yet."""
         begin, self.phase = time.perf_counter(), "map"
-        collector = Collector(self.fold, self.order, self.memory.records, self.folder)
-        if isinstance(source, Records):
-            splits = [Split("", 0, 0)]
+        collector, self._done = self._collector, 0
 
         def work() -> None:
-            for split in splits:
+            collector.resume()
+            while self._splits:
+                split = self._splits[0]
                 if isinstance(source, Text) and isinstance(map, (Words, Positions)) and source.is_utf8():
                     self._map_text(source, split, map, collector)
                 else:
                     self._map_records(source, split, map, combine, counts, collector)
                 self._done += split.nbytes
+                del self._splits[0]
             collector.finish()
 
         self.watchdog.run("map", work, lambda: self._done, self._report("map", self._total), collector.stop)
         self.stats.records, self.stats.spilled, self.stats.runs = collector.records, collector.spilled, collector.runs
-        self.stats.seconds["map"] = time.perf_counter() - begin
-        return collector
+        self.stats.seconds["map"] = self.stats.seconds.get("map", 0) + time.perf_counter() - begin
 
     def _map_text(self, source: Text, split: Split, map: Words | Positions, collector: Collector) -> None:
         """Bytes of text that the core, or else no decoder, looks at."""
@@ -121,9 +171,10 @@ class Phases:
             pairs: Pairs = itertools.chain.from_iterable(mapped(map, records, check))
             collector.add_pairs(combined(pairs, combine) if combine else pairs, check, counts)
 
-    def shuffle(self, collector: Collector, keeps_keys: bool) -> list[Segments]:
+    def shuffle(self, keeps_keys: bool) -> list[Segments]:
         """What this rank reduces. keeps_keys: a key of map's is the key of its result."""
         begin, self.phase = time.perf_counter(), "shuffle"
+        collector = self._collector
         self._agree_on_keys(collector, keeps_keys)
         by_key = self.order == "key"
         cut = cut_by_range(self.comm, collector, self.memory) if by_key else cut_by_hash(self.comm, collector)
@@ -133,6 +184,8 @@ class Phases:
         reduced = self.comm.allgather(np.array([self.stats.reduced], np.int64))
         self.stats.skew = float(reduced.max() / max(reduced.mean(), 1))
         self.stats.seconds["shuffle"] = time.perf_counter() - begin
+        if not self.continues:
+            del self._collector  # what went to other ranks is not needed any more
         return [segments for source in sources for segments in source]
 
     def _agree_on_keys(self, collector: Collector, keeps_keys: bool) -> None:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 
-from ..errors import Error
+from ..errors import Error, PeerFailed, Timeout
 from .agreement import describe
 from .threads import start_thread
 
@@ -29,10 +29,13 @@ class Watchdog:
     Args:
         comm: the ranks.
         subject: opens the messages, "mapreduce" for example.
+        continues: when ranks are lost, the others' work comes to its end all the same, and then run() raises.
     """
 
-    def __init__(self, comm: Communicator, subject: str) -> None:
+    def __init__(self, comm: Communicator, subject: str, continues: bool = False) -> None:
         self._comm, self._subject = comm.dup(), subject
+        self._continues = continues
+        self._loss: Exception | None = None  # of ranks, in the work under way
         #: Why this rank's work is to end, or None.
         self.error: BaseException | None = None
 
@@ -62,6 +65,7 @@ class Watchdog:
         Raises: what this rank's work or report raised; Error that names the rank, if another's did; PeerFailed or
         Timeout.
         """
+        self._loss = None
         ended = threading.Event()
         failure: list[BaseException] = []  # of this rank
 
@@ -72,7 +76,9 @@ class Watchdog:
                 while ends < 2:
                     over = ended.wait(_PERIOD)
                     state[:] = not over, bool(failure), done()
-                    self._comm.allreduce(state)
+                    if not self._sum(state):
+                        ends = 0
+                        continue
                     if state[1]:
                         self._raise_first(what, failure)
                     ends += not state[0]
@@ -98,7 +104,21 @@ class Watchdog:
         if failure:
             raise failure[0]
         self.check()
+        if self._loss:
+            raise self._loss
         return result
+
+    def _sum(self, state: np.ndarray) -> bool:
+        """In place, over ranks. False if some were lost, and the others are to meet again."""
+        try:
+            self._comm.allreduce(state)
+            return True
+        except (PeerFailed, Timeout) as loss:
+            if not self._continues:
+                raise
+            self._loss = loss
+            self._comm = self._comm.shrink()
+            return False
 
     def _raise_first(self, what: str, failure: list[BaseException]) -> None:
         """Raises on all ranks what the lowest one that has failed did."""

@@ -80,11 +80,14 @@ class BucketBase:
 
     entries: list[Entry]
     waiting: int  # gradients that this round still lacks
+    _comm: Communicator
     _memory: torch.Tensor
+    _work: Any
     _version = 0
 
     def __init__(self) -> None:
         self.arrivals = Arrivals()
+        self._kept: list[torch.Tensor] = []
 
     def receive(self, entry: Entry) -> None:
         """Takes this round's gradient of one entry."""
@@ -111,6 +114,32 @@ class BucketBase:
     @abstractmethod
     def launch(self) -> None:
         """Starts to average."""
+
+    def wait(self) -> None:
+        """Until the average is there; finish() is still to come."""
+        self._work.wait()
+
+    # For rounds that are repeated.
+
+    def keep(self) -> None:
+        """Remembers all that launch() and what follows change, to be called before it."""
+        tensors = self._changed()
+        if not self._kept:
+            self._kept = [torch.empty_like(tensor) for tensor in tensors]
+        for kept, tensor in zip(self._kept, tensors, strict=True):
+            kept.copy_(tensor)
+
+    def restore(self) -> None:
+        """Makes it as it was at keep()."""
+        for kept, tensor in zip(self._kept, self._changed(), strict=True):
+            tensor.copy_(kept)
+
+    def _changed(self) -> list[torch.Tensor]:
+        return [self._memory]
+
+    def move(self, comm: Communicator) -> None:
+        """Averages over other ranks from now on. Collective over them."""
+        self._comm = comm
 
 
 class Bucket(BucketBase):
@@ -143,6 +172,19 @@ class Bucket(BucketBase):
         self._momentum = momentum
         self.velocities = {entry.name: torch.zeros_like(entry.view) for entry in self.entries} if momentum else {}
         self.waiting = len(named)
+        self._begins = begins
+
+    def move(self, comm: Communicator) -> None:
+        """Averages over other ranks from now on, in memory that these reach. Collective over them."""
+        super().move(comm)
+        old = self._memory
+        self._memory = comm.empty(old.numel(), old.dtype, device=old.device).copy_(old)
+        self._present = self._memory[old.numel() - len(self.entries) :]
+        for entry, begin in zip(self.entries, self._begins, strict=True):
+            view, entry.view = entry.view, view_of(self._memory, begin, entry.parameter)
+            if entry.parameter.grad is view:
+                entry.parameter.grad = entry.view
+        self.note()
 
     @property
     def bytes(self) -> int:

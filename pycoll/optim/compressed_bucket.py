@@ -56,6 +56,14 @@ class CompressedBucket(BucketBase):
         self._work = self._mean.start(self._comm, self._memory, self._matrices, self.step)
         self.step += 1
 
+    def _changed(self) -> list[torch.Tensor]:
+        return [tensor for tensor in (self._memory, self.residual, self.velocity) if tensor is not None]
+
+    def restore(self) -> None:
+        """Makes all as it was at keep(), which was before the last launch()."""
+        super().restore()
+        self.step -= 1
+
     def finish(self) -> None:
         """Waits for the mean."""
         self._work.wait()
@@ -145,6 +153,15 @@ class UsedParameters:
             self._seen[i] |= entry.parameter.grad is not None
         self._here[:] = self._seen
         self._work = self._comm.allreduce(self._here, op="max", wait=False)
+
+    def wait(self) -> None:
+        """Until the answer is there; finish() is still to come."""
+        if self._work:
+            self._work.wait()
+
+    def move(self, comm: Communicator) -> None:
+        """Asks other ranks from now on, some of whom may not know what the others have seen."""
+        self._comm, self._all_here = comm, False
 
     def finish(self) -> None:
         """Hands the mean to parameters that have no gradient here but have one elsewhere."""

@@ -10,6 +10,7 @@ import torch
 
 from ..arguments import check_name, check_number
 from ..codec import Codec
+from ..codec.parse import named
 from ..codec.powersgd import PowerSGD
 from ..errors import InvalidArgument
 
@@ -47,6 +48,7 @@ class Compression:
     clip: str = "after"
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "codec", named(self.codec))
         if not isinstance(self.codec, Codec):
             raise InvalidArgument(f"Compression: codec is {self.codec!r}, wanted one of pycoll.codec")
         check_name("Compression", "residual", self.residual, ("fp32", "bf16"))
@@ -68,6 +70,7 @@ class Compression:
 
 def compression_of(codec: Any) -> Compression | None:
     """What the argument `codec` of an optimizer means. Raises InvalidArgument."""
+    codec = named(codec)
     if codec is None or isinstance(codec, Compression):
         return codec
     if not isinstance(codec, Codec):

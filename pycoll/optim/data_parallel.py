@@ -59,6 +59,8 @@ class DataParallelOptimizer(OptimizerWrapper):
         self._syncing = True  # False inside no_sync()
         self._started = False  # a backward pass outside no_sync() has begun a round that is not finished
         self._averaged = False  # gradients are averages already, and no gradient came since
+        self._keeps = False  # what buckets change, so that a round can be repeated
+        self._averaged_over: list[int] = []  # whose gradients the last means are of, where that may change
         self._handles: list[RemovableHandle] = []
         self._owned: list[int] = []
         self._comm = comm.dup()
@@ -247,16 +249,23 @@ class DataParallelOptimizer(OptimizerWrapper):
     def _launch_next(self) -> None:
         bucket = self._buckets[self._launched]
         bucket.arrivals.join()
+        if self._keeps:
+            bucket.keep()
         bucket.launch()
         bucket.note()
         self._launched += 1
 
     def _launch_rest(self) -> None:
+        self._averaged_over = self._comm.members if self._keeps else []
         while self._launched < len(self._buckets):
             self._launch_next()
         self._rounds += 1
         if self._rounds % _ROUNDS == 0:
             self._options.post(self.own_options)  # here all ranks have started the same
+
+    def _mean_of(self, number: torch.Tensor) -> None:
+        """In place, over ranks."""
+        self._comm.allreduce(number, op="avg")
 
     def _evaluate(self, closure: Callable[[], Any]) -> Any:
         """The closure's loss, averaged over ranks, with averaged gradients."""
@@ -265,7 +274,7 @@ class DataParallelOptimizer(OptimizerWrapper):
         if loss is None:
             return None
         mean = torch.as_tensor(loss, dtype=torch.float64).detach().clone().reshape(1)
-        self._comm.allreduce(mean, op="avg")
+        self._mean_of(mean)
         return mean[0].to(loss.dtype) if isinstance(loss, torch.Tensor) else float(mean[0])
 
 

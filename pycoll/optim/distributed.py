@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 
@@ -12,9 +12,10 @@ from ..comm import init
 from ..messages.agreement import agreement
 from .broadcast import broadcast_state_dict
 from .buckets import Bucket, Named, plan
+from .checkpoint import check_residuals, gather_states, states_of
 from .compressed_bucket import CompressedBucket, UsedParameters
 from .compression import Compression, clip_, compression_of
-from .data_parallel import DataParallelOptimizer
+from .continuing import ContinuingOptimizer
 from .feedback_state import broadcast_feedback, load_feedback, save_feedback
 from .parameters import check_no_momentum
 
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 __all__ = ["DistributedOptimizer"]
 
 
-class DistributedOptimizer(DataParallelOptimizer):
+class DistributedOptimizer(ContinuingOptimizer):
     """Wraps a torch optimizer so that every rank steps with the mean of all ranks' gradients.
 
     ::
@@ -69,6 +70,10 @@ class DistributedOptimizer(DataParallelOptimizer):
             ranks. It comes with error feedback, whose residuals are kept by parameter and saved by ``state_dict()``.
             Small parameters, biases and normalisation stay dense. A :class:`pycoll.Compression` can change all that,
             clip, and correct momentum.
+        on_failure: "continue": when ranks are lost, the others repeat the step's averaging over the gradients that they
+            have, and go on by themselves; a step is then a mean over fewer. Costs a copy of all gradients (and of
+            residuals), and a barrier a step. A rank that may not go on raises PartitionLost.
+        on_members: called after every such change with the numbers in the job of those that are left.
 
     Raises:
         InvalidArgument: an argument is wrong; the sentence says which.
@@ -83,12 +88,15 @@ class DistributedOptimizer(DataParallelOptimizer):
         named_parameters: Iterable[Named] | None = None,
         comm: Communicator | None = None,
         bucket_bytes: int = 25 << 20,
-        codec: Codec | Compression | None = None,
+        codec: Codec | Compression | str | None = None,
+        on_failure: Literal["raise", "continue"] = "raise",
+        on_members: Callable[[list[int]], object] | None = None,
     ) -> None:
         comm = init() if comm is None else comm
         with agreement(comm, type(self).__name__) as facts:
             self._compression = compression_of(codec)
             facts["codec"] = str(self._compression)
+            facts["on_failure"] = self._take_continuation(on_failure, on_members)
             facts.update(self._take(optimizer, named_parameters, bucket_bytes))
             if self._compression and self._compression.momentum:
                 check_no_momentum(optimizer)
@@ -108,16 +116,28 @@ class DistributedOptimizer(DataParallelOptimizer):
         seen = self._used.seen() if self._used else []
         return {**state, "pycoll": {**save_feedback(self._comm, self._buckets), "seen": seen}}
 
+    def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
+        """The state_dict with the residuals of all ranks, on rank `root`; None on the others. Collective."""
+        return gather_states(self._comm, self.state_dict(), ["pycoll"], root)
+
+    def common_state(self) -> Any:
+        """What ranks have not sent yet stays with them: a newcomer begins without residuals."""
+        if not self._compression:
+            return self.optimizer.state_dict()
+        own = save_feedback(self._comm, self._buckets, common=True)
+        return {**self.optimizer.state_dict(), "pycoll": {**own, "seen": self._used.seen() if self._used else []}}
+
     def load_state_dict(self, state_dict: dict[str, Any] | Sequence[dict[str, Any]]) -> None:  # type: ignore[override]
         """Loads on this rank. If only rank 0 has the checkpoint, call :meth:`broadcast_state` everywhere after.
 
-        state_dict: this rank's; or a list with every rank's, in rank order, also if there were more ranks or fewer: the
+        state_dict: this rank's; or a full one, or a list with every rank's, also if there were more ranks or fewer: the
         residuals of ranks that are gone are added to those of the ranks that are there. A single rank's residuals are
-        taken by the rank that saved them, and by no other.
+        taken by the rank that saved them; the others warn (RuntimeWarning) that theirs are lost.
         """
-        states = [state_dict] if isinstance(state_dict, dict) else list(state_dict)
+        states = states_of(state_dict)
         self.optimizer.load_state_dict(states[0])
         saved = [state["pycoll"] for state in states if "pycoll" in state]
+        check_residuals("DistributedOptimizer", self._comm.rank, self._comm.size, saved)
         load_feedback(self._comm, self._buckets, saved)
         if self._used:
             self._used.note({name for state in saved for name in state["seen"]})
@@ -187,7 +207,7 @@ class DistributedOptimizer(DataParallelOptimizer):
 
     def _make_buckets(self, trained: list[Named]) -> list[Bucket | CompressedBucket]:  # type: ignore[override]
         how = self._compression
-        if self._comm.size == 1 and not how:
+        if self._comm.size == 1 and not how and not self._continuation:
             return []
         buckets: list[Bucket | CompressedBucket] = []
         for members in plan(trained, self._bucket_bytes, lambda p: (p.dtype, bool(how and how.takes(p)))):
@@ -203,15 +223,34 @@ class DistributedOptimizer(DataParallelOptimizer):
     def _finish(self) -> None:
         if self._clips("before"):
             clip_(self._gradients(), self._compression.clip_norm)  # type: ignore[union-attr]
-        self._launch_rest()
-        if self._used:
-            self._used.launch()
+        rounds = self._rounds
+
+        def restore() -> None:
+            for bucket in self._buckets[: self._launched]:
+                bucket.restore()
+            self._rounds, self._launched = rounds, 0
+
+        self._repeat(self._average_buckets, restore)
         for bucket in self._buckets:
             bucket.finish()
         if self._used:
             self._used.finish()
         if self._clips("after"):
             clip_(self._gradients(), self._compression.clip_norm)  # type: ignore[union-attr]
+
+    def _average_buckets(self) -> None:
+        self._launch_rest()
+        if self._used:
+            self._used.launch()
+        for each in self._averaging():
+            each.wait()
+
+    def _averaging(self) -> list[Bucket | CompressedBucket | UsedParameters]:
+        return [*self._buckets, *([self._used] if self._used else [])]
+
+    def _take_ranks(self) -> None:
+        for each in self._averaging():
+            each.move(self._comm)
 
     def _compressed(self) -> list[CompressedBucket]:
         return [bucket for bucket in self._buckets if isinstance(bucket, CompressedBucket)]

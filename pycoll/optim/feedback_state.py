@@ -9,20 +9,25 @@ import torch
 
 from .broadcast import broadcast_tensors
 from .buckets import Bucket
+from .checkpoint import warn_of_residuals
 from .compressed_bucket import CompressedBucket
 
 if TYPE_CHECKING:
     from ..comm import Communicator
 
 
-def save_feedback(comm: Communicator, buckets: Sequence[Bucket | CompressedBucket]) -> dict[str, Any]:
-    """What this rank has not sent yet, and its momentum, by parameter name."""
+def save_feedback(
+    comm: Communicator, buckets: Sequence[Bucket | CompressedBucket], common: bool = False
+) -> dict[str, Any]:
+    """What this rank has not sent yet, and its momentum, by parameter name; of these what all ranks have in common."""
     residuals, velocities, step = {}, {}, 0
     for bucket in buckets:
         if isinstance(bucket, Bucket):
             velocities.update({name: velocity.clone() for name, velocity in bucket.velocities.items()})
             continue
         step = bucket.step
+        if common:
+            continue
         if bucket.residual is not None:
             residuals.update(bucket.state_of(bucket.residual))
         if bucket.velocity is not None:
@@ -67,4 +72,6 @@ def broadcast_feedback(comm: Communicator, buckets: Sequence[Bucket | Compressed
             continue
         step = torch.tensor([bucket.step])
         broadcast_tensors(comm, [step], root)
+        if bucket.step == 0 < int(step) and bucket.residual is not None:  # only the root has loaded something
+            warn_of_residuals("broadcast_state", comm.rank, [comm.rank])
         bucket.step = int(step)

@@ -71,7 +71,7 @@ class Fragment:
     @torch.no_grad()
     def merge(self, alpha: float) -> None:
         """Waits for the mean, lets the outer optimizer step, and takes the common parameters, but for alpha."""
-        self._wait()
+        self.wait()
         self.shared.grad, self._mean = self._mean, None
         self._outer_optimizer.step()
         self.shared.grad = None
@@ -85,7 +85,7 @@ class Fragment:
 
     def state_dict(self) -> dict[str, Any]:
         """Of this rank; waits for a pseudo-gradient under way."""
-        self._wait()
+        self.wait()
         kept = {"shared": self.shared.detach(), "mean": self._mean, "residual": self._residual}
         copies = {what: None if tensor is None else tensor.clone() for what, tensor in kept.items()}
         return {
@@ -98,7 +98,7 @@ class Fragment:
     @torch.no_grad()
     def load_state_dict(self, state: dict[str, Any], same: bool) -> None:
         """same: the state is this rank's, of as many ranks; else its residual is left out."""
-        self._wait()
+        self.wait()
         self.shared.copy_(state["shared"])
         self._mean = None if state["mean"] is None else state["mean"].to(self.shared.device, copy=True)
         self._outer_optimizer.load_state_dict(state["outer_optimizer"])
@@ -114,7 +114,8 @@ class Fragment:
         norm = 0.0 if self._residual is None else float(torch.linalg.vector_norm(self._residual))
         return {"elements": self._flat.count, "rounds": self._rounds, "residual_norm": norm}
 
-    def _wait(self) -> None:
+    def wait(self) -> None:
+        """Until a pseudo-gradient under way is averaged."""
         if self._work is not None:
             self._work.wait()
             self._work = None

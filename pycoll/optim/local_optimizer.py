@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
-from ..arguments import check_number, check_whole
+from ..arguments import check_name, check_number, check_whole
 from ..codec import Codec
+from ..codec.parse import named
 from ..codec.powersgd import PowerSGD
-from ..comm import init
+from ..comm import ContinuingCommunicator, init
 from ..errors import InvalidArgument
 from ..messages.agreement import agreement
 from .buckets import Named
+from .checkpoint import state_of, warn_of_residuals
 from .fragment import Fragment, OuterOptimizer, deal
 from .model_averaging import ModelAveragingOptimizer
 from .option_watch import OptionWatch
@@ -28,7 +30,7 @@ class Rounds:
     """When ranks agree on parameters, and how. DiLoCo says what each field means."""
 
     sync_every: int
-    codec: Codec | None
+    codec: Any
     feedback: bool
     fragments: int
     delay: int
@@ -62,12 +64,19 @@ class LocalOptimizer(ModelAveragingOptimizer):
         comm: Communicator | None,
         rounds: Rounds,
         outer_optimizer: OuterOptimizer,
+        on_failure: str,
+        on_members: Callable[[list[int]], object] | None,
     ) -> None:
         who, comm = type(self).__name__, init() if comm is None else comm
         with agreement(comm, who) as facts:
+            rounds = replace(rounds, codec=named(rounds.codec))
             facts.update(rounds.facts(who))
+            facts["on_failure"] = check_name(who, "on_failure", on_failure, ("raise", "continue"))
             facts.update(self._take(optimizer, named_parameters, rounds.codec))
         super().__init__(comm)
+        if on_failure == "continue":
+            self._comm = cast("Communicator", ContinuingCommunicator(self._comm, on_members))
+            self.goes_on = True
         self._rounds, self._steps = rounds, 0
         self._options = OptionWatch(who, self._comm, optimizer)
         try:
@@ -118,6 +127,25 @@ class LocalOptimizer(ModelAveragingOptimizer):
         self._options.post(self.own_options)
         self._options.wait()
 
+    def move(self, comm: Communicator) -> None:
+        """Agrees with the ranks of another communicator from now on. Collective over them; a newcomer takes a
+        common_state() then."""
+        ranks = self._comm
+        if not isinstance(ranks, ContinuingCommunicator):
+            return super().move(comm)  # which refuses
+        for fragment in self._fragments:
+            fragment.wait()
+        self._options.wait()
+        ranks._move(comm)
+        return None
+
+    def common_state(self) -> Any:
+        """What ranks have not sent yet stays with them: a newcomer begins without residuals."""
+        state = self.state_dict()
+        for fragment in state["pycoll"]["fragments"]:
+            fragment["residual"] = None
+        return state
+
     def state_dict(self) -> dict[str, Any]:
         """The wrapped optimizer's state, and under the key ``"pycoll"`` the common parameters, the outer optimizers'
         state, and what error feedback holds. Differs from rank to rank, so each rank saves its own; fragments under way
@@ -129,9 +157,10 @@ class LocalOptimizer(ModelAveragingOptimizer):
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Takes what state_dict() gave. Parameters are loaded by you. Of another rank, or another number of ranks, it
-        takes everything but what error feedback holds. Raises InvalidArgument for other fragments, and for a plain
-        optimizer's."""
+        """Takes what state_dict() or full_state_dict() gave. Parameters are loaded by you. Of another rank, or another
+        number of ranks, it takes everything but what error feedback holds. Raises InvalidArgument for other fragments,
+        and for a plain optimizer's."""
+        state_dict = state_of(state_dict, self._comm.rank)
         own = self._own(state_dict, "fragments")
         counts = [saved["shared"].numel() for saved in own["fragments"]]
         wanted = [fragment.shared.numel() for fragment in self._fragments]
@@ -142,6 +171,9 @@ class LocalOptimizer(ModelAveragingOptimizer):
         self.optimizer.load_state_dict(state_dict)
         self._steps = own["steps"]
         same = (own["rank"], own["ranks"]) == (self._comm.rank, self._comm.size)
+        if not same and any(saved["residual"] is not None for saved in own["fragments"]):
+            rank = self._comm.rank
+            warn_of_residuals(type(self).__name__, rank, range(rank, own["ranks"], self._comm.size))
         for fragment, saved in zip(self._fragments, own["fragments"], strict=True):
             fragment.load_state_dict(saved, same)
 

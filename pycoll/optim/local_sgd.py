@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Literal
 
 import torch
 
@@ -47,6 +47,9 @@ class DiLoCo(LocalOptimizer):
         alpha: part of its own parameters that a rank keeps when it takes the common ones, 0 to 1. By default 0 without
             a delay, so that ranks are the same to the bit after each agreement; else 0.5, as what was learnt during the
             delay is in the rank's own parameters only.
+        on_failure: "continue": when ranks are lost, the others agree among themselves, and go on. What a lost rank
+            learnt since the last agreement is gone with it.
+        on_members: called after every such change with the numbers in the job of those that are left, in a thread.
 
     Raises:
         InvalidArgument: an argument is wrong; the sentence says which.
@@ -61,14 +64,18 @@ class DiLoCo(LocalOptimizer):
         *,
         sync_every: int = 100,
         outer_optimizer: OuterOptimizer | None = None,
-        codec: Codec | None = None,
+        codec: Codec | str | None = None,
         feedback: bool = True,
         fragments: int = 1,
         delay: int = 0,
         alpha: float | None = None,
+        on_failure: Literal["raise", "continue"] = "raise",
+        on_members: Callable[[list[int]], object] | None = None,
     ) -> None:
         rounds = Rounds(sync_every, codec, feedback, fragments, delay, alpha)
-        super().__init__(optimizer, named_parameters, comm, rounds, outer_optimizer or _nesterov)
+        super().__init__(
+            optimizer, named_parameters, comm, rounds, outer_optimizer or _nesterov, on_failure, on_members
+        )
 
 
 class LocalSGD(LocalOptimizer):
@@ -85,14 +92,16 @@ class LocalSGD(LocalOptimizer):
         comm: Communicator | None = None,
         *,
         sync_every: int = 10,
-        codec: Codec | None = None,
+        codec: Codec | str | None = None,
         feedback: bool = True,
         fragments: int = 1,
         delay: int = 0,
         alpha: float | None = None,
+        on_failure: Literal["raise", "continue"] = "raise",
+        on_members: Callable[[list[int]], object] | None = None,
     ) -> None:
         rounds = Rounds(sync_every, codec, feedback, fragments, delay, alpha)
-        super().__init__(optimizer, named_parameters, comm, rounds, _all_the_way)
+        super().__init__(optimizer, named_parameters, comm, rounds, _all_the_way, on_failure, on_members)
 
 
 def _nesterov(parameters: list[torch.nn.Parameter]) -> torch.optim.Optimizer:

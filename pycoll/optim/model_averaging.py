@@ -10,6 +10,7 @@ import torch
 from ..errors import InvalidArgument
 from .broadcast import broadcast_state_dict, broadcast_tensors, group_facts
 from .buckets import Named
+from .checkpoint import gather_states
 from .parameters import check_named, check_parameters, describe
 from .wrapper import OptimizerWrapper, answer_scaler
 
@@ -127,6 +128,11 @@ class ModelAveragingOptimizer(OptimizerWrapper):
                 f"load_state_dict: rank {self._comm.rank} wanted a state of a {type(self).__name__}, got {came}"
             )
         return own
+
+    def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
+        """The state_dicts of all ranks as one, on rank `root`; None on the others. Collective."""
+        state = self.state_dict()
+        return gather_states(self._comm, state, state, root)
 
     def stats(self) -> dict[str, Any]:
         """What the parameters' communicator has done on this rank, bytes on the wire among them: see ``comm.stats``."""

@@ -47,6 +47,10 @@ class OptionWatch:
         self._extremes = extremes_of(self._facts)
         self._work = self._comm.allreduce(self._extremes, "max", wait=False)
 
+    def move(self, comm: Communicator) -> None:
+        """Compares over other ranks from now on; a comparison that failed is forgotten."""
+        self._comm, self._work = comm, None
+
     def wait(self) -> None:
         """Ends what post() has started, if anything. Raises MismatchError on all ranks where options differ."""
         if self._work is None:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+import itertools
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
 import torch
 
 from ..errors import InvalidArgument
-from .sharded_bucket import Piece
+from .sharded_bucket import Piece, ShardedBucket
 from .state_parts import Elements, Part, State, assemble, missing
 
 
@@ -19,16 +20,33 @@ class Shards:
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizer = optimizer
         self.of_groups: list[list[Piece]] = []
+        self.copies: list[list[Piece]] = []  # by group: other ranks' pieces, which are updated here as well
+        self.stale = False  # the state of copies is not what their owners have
 
     def __iter__(self) -> Iterator[Piece]:
         return (piece for pieces in self.of_groups for piece in pieces)
 
+    def all(self) -> Iterator[Piece]:
+        """The copies, too."""
+        return (piece for pieces in (*self.of_groups, *self.copies) for piece in pieces)
+
+    def add(self, buckets: Iterable[ShardedBucket]) -> None:
+        """Takes the pieces of new buckets, and knows all groups that the optimizer has now."""
+        groups = self._optimizer.param_groups
+        for known in (self.of_groups, self.copies):
+            known += [[] for _ in groups[len(known) :]]
+        group_of = {id(parameter): g for g, group in enumerate(groups) for parameter in group["params"]}
+        for bucket in buckets:
+            group = group_of[id(bucket.entries[0].parameter)]
+            self.of_groups[group] += bucket.pieces
+            self.copies[group] += bucket.copies
+
     @contextmanager
-    def as_parameters(self) -> Iterator[None]:
+    def as_parameters(self, copies: bool = True) -> Iterator[None]:
         """Within, the optimizer has these pieces for parameters."""
         whole = [group["params"] for group in self._optimizer.param_groups]
-        for group, pieces in zip(self._optimizer.param_groups, self.of_groups, strict=True):
-            group["params"] = [piece.own for piece in pieces]
+        for g, group in enumerate(self._optimizer.param_groups):
+            group["params"] = [piece.own for piece in [*self.of_groups[g], *(self.copies[g] if copies else [])]]
         try:
             yield
         finally:  # load_state_dict() has made the groups anew
@@ -38,7 +56,7 @@ class Shards:
     def cut_state(self) -> None:
         """State that the optimizer has of whole parameters becomes that of the pieces."""
         state = self._optimizer.state
-        for piece in self:
+        for piece in self.all():
             parameter = piece.entry.parameter
             if whole := state.get(parameter):
                 part = (0, parameter.numel(), whole)
@@ -72,22 +90,28 @@ class Shards:
         else:
             counts = [p.numel() for group in self._optimizer.param_groups for p in group["params"]]
             parts = {i: [(0, counts[i], state)] for i, state in states[0]["state"].items()}
-        state: dict[int, State] = {}
-        groups, number = [], self.numbers()
-        for saved, pieces in zip(states[0]["param_groups"], self.of_groups, strict=True):
-            first = len(state)
-            for piece in pieces:
-                parameter = piece.entry.parameter
-                own = parts.get(number[id(parameter)], [])
-                if own and (lacks := missing(own, piece.begin, piece.end)):
-                    raise InvalidArgument(
-                        f"load_state_dict: rank {rank} got no state of {lacks} elements of parameter "
-                        f"'{piece.entry.name}', wanted a list of all ranks' states, or a full one"
-                    )
-                state[len(state)] = assemble(own, Elements(parameter), piece.begin, piece.end)
-            groups.append({**saved, "params": list(range(first, len(state)))})
-        with self.as_parameters():
-            self._optimizer.load_state_dict({"state": {i: s for i, s in state.items() if s}, "param_groups": groups})
+        own_states: dict[torch.Tensor, State] = {}
+        number = self.numbers()
+        for piece in self:
+            parameter = piece.entry.parameter
+            own = parts.get(number[id(parameter)], [])
+            if own and (lacks := missing(own, piece.begin, piece.end)):
+                raise InvalidArgument(
+                    f"load_state_dict: rank {rank} got no state of {lacks} elements of parameter "
+                    f"'{piece.entry.name}', wanted a list of all ranks' states, or a full one"
+                )
+            own_states[piece.own] = assemble(own, Elements(parameter), piece.begin, piece.end)
+        self.give(states[0]["param_groups"], own_states, copies=False)
+
+    def give(self, options: Sequence[dict[str, Any]], states: Mapping[torch.Tensor, State], copies: bool) -> None:
+        """To the optimizer: the options of its groups, and states by what is stepped: of pieces, and of `copies`."""
+        self.stale = not copies
+        with self.as_parameters(copies):
+            own = [group["params"] for group in self._optimizer.param_groups]
+            number = {parameter: i for i, parameter in enumerate(itertools.chain(*own))}
+            groups = [{**group, "params": [number[p] for p in its]} for group, its in zip(options, own, strict=True)]
+            state = {number[parameter]: state for parameter, state in states.items() if state}
+            self._optimizer.load_state_dict({"state": state, "param_groups": groups})
 
 
 def by_parameter(ranks: Sequence[dict[int, Part]]) -> dict[int, list[Part]]:

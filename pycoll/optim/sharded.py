@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
-import numpy as np
 import torch
 
 from ..arguments import check_name
@@ -14,10 +13,9 @@ from ..comm import init
 from ..errors import Error, InvalidArgument
 from ..messages.agreement import agreement
 from .broadcast import broadcast_state_dict, on_host
-from .buckets import Named, plan
-from .data_parallel import DataParallelOptimizer
+from .buckets import Named
+from .divided import DividedOptimizer
 from .shard_state import Shards, by_parameter, check_saved
-from .sharded_bucket import BounceBuffers, Layout, ShardedBucket, bounce_buffers_of, by_elements, by_parameters
 from .state_parts import Elements, assemble
 
 if TYPE_CHECKING:
@@ -33,7 +31,7 @@ ELEMENTWISE = {
 }
 
 
-class ShardedOptimizer(DataParallelOptimizer):
+class ShardedOptimizer(DividedOptimizer):
     """Wraps a torch optimizer as :class:`DistributedOptimizer` does, and keeps 1/ranks of its state on each rank.
 
     ::
@@ -62,6 +60,10 @@ class ShardedOptimizer(DataParallelOptimizer):
         named_parameters, comm, bucket_bytes: as DistributedOptimizer's.
         shard_gradients: gradients of a bucket leave once they are averaged, and each rank keeps 1/ranks of the means.
             There is no :meth:`synchronize` then.
+        on_failure, on_members: as DistributedOptimizer's. With "continue" each rank updates the part of one other as
+            well (on another node, if there is one): memory for state and the time of updates double, and gradients are
+            kept until all ranks have their means, so not with `shard_gradients`. A rank and the one that updates its
+            part as well must not be lost at the same moment.
         split: "elements" gives every rank as many elements of each bucket, wherever that cuts parameters; "parameters"
             gives whole ones, balanced by bytes. "auto" is the first for optimizers of torch that treat every element by
             itself (SGD, Adam, AdamW, Adagrad, RMSprop and their kin), and the second for all others (Muon, Adafactor,
@@ -72,8 +74,6 @@ class ShardedOptimizer(DataParallelOptimizer):
         MismatchError: ranks have different models, on every rank; names the first difference.
     """
 
-    _buckets: list[ShardedBucket]  # type: ignore[assignment]
-
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,
@@ -82,6 +82,8 @@ class ShardedOptimizer(DataParallelOptimizer):
         bucket_bytes: int = 25 << 20,
         shard_gradients: bool = False,
         split: str = "auto",
+        on_failure: Literal["raise", "continue"] = "raise",
+        on_members: Callable[[list[int]], object] | None = None,
     ) -> None:
         comm = init() if comm is None else comm
         with agreement(comm, type(self).__name__) as facts:
@@ -90,14 +92,18 @@ class ShardedOptimizer(DataParallelOptimizer):
                 split = "elements" if type(optimizer) in ELEMENTWISE else "parameters"
             self._split, self._shards_gradients = split, bool(shard_gradients)
             facts.update(split=split, shard_gradients=self._shards_gradients)
+            facts["on_failure"] = self._take_continuation(on_failure, on_members)
+            if self._shards_gradients and self._continuation:
+                raise InvalidArgument(
+                    "ShardedOptimizer: on_failure is 'continue', which keeps gradients to average them again, and "
+                    "shard_gradients lets them go; wanted one of the two"
+                )
             facts.update(self._take(optimizer, named_parameters, bucket_bytes))
             if isinstance(optimizer, torch.optim.LBFGS):
                 raise InvalidArgument(
                     "LBFGS looks at all parameters at once, so it cannot be sharded; use DistributedOptimizer"
                 )
         self._shards = Shards(optimizer)
-        self._loads: list[int] = []  # bytes of each rank, where whole parameters are divided
-        self._whole = False  # gradients are averages on every rank, not only this rank's pieces
         super().__init__(comm)
         if self._comm.size > 1:
             broadcast_state_dict(self._comm, self.optimizer, 0)
@@ -184,15 +190,14 @@ class ShardedOptimizer(DataParallelOptimizer):
             )
         self._average()
         if not self._whole:
-            for bucket in self._buckets:
-                bucket.gather_gradients()
+            self._repeat(self._gather_gradients, lambda: None)
         self._whole = True
 
     @torch.no_grad()
     def clip_grad_norm_(
         self, max_norm: float, norm_type: float = 2.0, error_if_nonfinite: bool = False
     ) -> torch.Tensor:
-        """As torch.nn.utils.clip_grad_norm_, of the averages of all parameters here, before ``step()``. Collective.
+        """As `torch.nn.utils.clip_grad_norm_`, of the averages of all parameters here, before ``step()``. Collective.
 
         Returns:
             The norm before clipping, the same on every rank: a tensor without dimensions.
@@ -200,15 +205,10 @@ class ShardedOptimizer(DataParallelOptimizer):
         self._average()
         if self._whole:
             self._take_back()
-        own = [piece.own for piece in self._shards]
-        means = [p.grad for p in own if p.grad is not None]
-        means = means or [bucket.entries[0].parameter.new_zeros(1) for bucket in self._buckets[:1]]  # of the same type
-        norm = torch.nn.utils.get_total_norm(means, norm_type)
-        norms = self._comm.allgather(norm.to(torch.float64).reshape(1))
-        total = torch.linalg.vector_norm(norms, norm_type).to(norm.dtype)
+        total = self._repeat(lambda: self._norm(norm_type), lambda: None)
         if error_if_nonfinite and not total.isfinite():
             raise RuntimeError(f"clip_grad_norm_: the norm of order {norm_type} of the gradients is {total}")
-        torch.nn.utils.clip_grads_with_norm_(own, max_norm, total)
+        torch.nn.utils.clip_grads_with_norm_([piece.own for piece in self._shards.all()], max_norm, total)
         return total
 
     def broadcast_state(self, root: int = 0) -> None:
@@ -227,69 +227,3 @@ class ShardedOptimizer(DataParallelOptimizer):
         for bucket in self._buckets:
             bucket.release()
         super().close()
-
-    # Inside.
-
-    def _make_buckets(self, trained: list[Named]) -> list[ShardedBucket]:  # type: ignore[override]
-        group_of = {id(p): g for g, group in enumerate(self.param_groups) for p in group["params"]}
-        pieces = self._shards.of_groups
-        pieces += [[] for _ in self.param_groups[len(pieces) :]]
-        self._loads = self._loads or [0] * self._comm.size
-        planned = plan(trained, self._bucket_bytes, lambda p: (group_of[id(p)], p.dtype))
-        layouts = [self._layout_of([parameter for _, parameter in members]) for members in planned]
-        buffers_of = bounce_buffers_of(self._comm, planned, layouts) if self._shards_gradients else {}
-        buckets = []
-        for members, layout in zip(planned, layouts, strict=True):
-            parameter = members[0][1]
-            buffers = buffers_of.get(parameter.dtype) or BounceBuffers(self._comm, layout.count, parameter, 1)
-            bucket = ShardedBucket(self._comm, members, layout, buffers, keeps=not self._shards_gradients)
-            pieces[group_of[id(parameter)]] += bucket.pieces
-            buckets.append(bucket)
-        return buckets
-
-    def _layout_of(self, parameters: list[torch.Tensor]) -> Layout:
-        if self._split == "elements":
-            return by_elements(parameters, self._comm.size)
-        return by_parameters(parameters, self._loads)
-
-    def _on_gradient(self, b: int, s: int) -> None:
-        if self._averaged and not self._whole:
-            raise Error("backward() between clip_grad_norm_() and step(): call step() or zero_grad() first")
-        super()._on_gradient(b, s)
-
-    def _finish(self) -> None:
-        self._launch_rest()
-        entries = [entry for bucket in self._buckets for entry in bucket.entries]
-        present = np.array([entry.present for entry in entries], np.uint8)
-        self._comm.allreduce(present, "max")
-        for entry, somewhere in zip(entries, present.tolist(), strict=True):
-            entry.present = bool(somewhere)
-        for bucket in self._buckets:
-            bucket.finish()
-        self._whole = False
-
-    @torch.no_grad()
-    def _step(self, closure: Callable[[], Any] | None) -> Any:
-        for bucket in self._buckets:
-            bucket.bring_home()
-        if self._whole:
-            self._take_back()
-        with self._shards.as_parameters():
-            result = self.optimizer.step() if closure is None else self.optimizer.step(closure)
-        for work in [bucket.gather() for bucket in self._buckets]:
-            work.wait()
-        for bucket in self._buckets:
-            for entry in bucket.entries:
-                entry.parameter.grad = None
-        self._averaged = False
-        self._forget()
-        return result
-
-    def _take_back(self) -> None:
-        for bucket in self._buckets:
-            bucket.take_back()
-
-    def _forget(self) -> None:
-        self._whole = False
-        for piece in self._shards:
-            piece.own.grad = None

@@ -66,8 +66,9 @@ def _lines(parameter: torch.Tensor, line: int) -> int:
 
 @dataclass
 class Piece:
-    """The part of a parameter that this rank updates: elements begin to end, in the order of memory."""
+    """The part of a parameter that one rank updates: elements begin to end, in the order of memory."""
 
+    rank: int
     entry: Entry
     begin: int
     end: int
@@ -114,39 +115,56 @@ class ShardedBucket(BucketBase):
 
     keeps: the buffers are this bucket's alone, and gradients are reduced where they are; else they leave it, and the
     rank has memory for the means of its chunk only.
+
+    keepers: for each rank the one that updates its chunk as well, so that its state is there twice; empty: nobody does.
     """
 
     def __init__(
-        self, comm: Communicator, named: Sequence[Named], layout: Layout, buffers: BounceBuffers, keeps: bool
+        self,
+        comm: Communicator,
+        named: Sequence[Named],
+        layout: Layout,
+        buffers: BounceBuffers,
+        keeps: bool,
+        keepers: Sequence[int] = (),
     ) -> None:
         super().__init__()
         self._comm, self._counts, self._begins, self._buffers = comm, layout.counts, layout.begins, buffers
-        first = sum(self._counts[: comm.rank])
-        chunk = slice(first, first + self._counts[comm.rank])
         self._memory = comm.empty(layout.count, named[0][1].dtype, device=named[0][1].device)
-        self._chunk = self._memory[chunk]
-        self._means = buffers.arrays[0][chunk] if keeps else torch.zeros_like(self._chunk)
-        self.entries, self._homes, self.pieces = [], [], []
+        self._chunks = self._memory.split(self._counts)
+        self._chunk = self._chunks[comm.rank]
+        self._gradients = buffers.arrays[0][: layout.count].split(self._counts)
+        self._means = self._gradients[comm.rank] if keeps else torch.zeros_like(self._chunk)
+        self.entries, self._homes = [], []
         for (name, parameter), begin in zip(named, self._begins, strict=True):
             home = view_of(self._memory, begin, parameter)
             home.copy_(parameter.detach())
             parameter.data = home
             self._homes.append(home)
             self.entries.append(Entry(name, parameter, view_of(buffers.arrays[0], begin, parameter)))
-            end = begin + parameter.numel()
-            if max(begin, chunk.start) < min(end, chunk.stop) or (begin == end and chunk.start <= begin < chunk.stop):
-                self.pieces.append(self._cut(self.entries[-1], begin - first, end - first))
+        self.pieces = self._pieces_of(comm.rank, self._means)
+        self._keeper = keepers[comm.rank] if keepers else None
+        self._kept_for = [rank for rank, keeper in enumerate(keepers) if keeper == comm.rank]
+        self.copies = [piece for rank in self._kept_for for piece in self._pieces_of(rank, self._gradients[rank])]
+        self._before: list[torch.Tensor | None] = []  # gradients as they came, where a round may be repeated
         self.waiting = len(named)
         self._work: Any = None
 
-    def _cut(self, entry: Entry, begin: int, end: int) -> Piece:
-        """What of a parameter lies in this rank's chunk, from whose beginning `begin` and `end` count."""
-        inside = slice(max(begin, 0), min(end, self._chunk.numel()))
-        if inside == slice(begin, end):
-            own, mean = (view_of(memory, begin, entry.parameter) for memory in (self._chunk, self._means))
-        else:
-            own, mean = self._chunk[inside], self._means[inside]
-        return Piece(entry, inside.start - begin, inside.stop - begin, torch.nn.Parameter(own), mean)
+    def _pieces_of(self, rank: int, means: torch.Tensor) -> list[Piece]:
+        """What lies in the chunk of a rank, whose gradients' means come to be in `means`."""
+        first, chunk = sum(self._counts[:rank]), self._chunks[rank]
+        pieces = []
+        for entry, place in zip(self.entries, self._begins, strict=True):
+            begin, end = place - first, place - first + entry.parameter.numel()
+            inside = slice(max(begin, 0), min(end, chunk.numel()))
+            if inside.start >= inside.stop and not (begin == end and 0 <= begin < chunk.numel()):
+                continue
+            if inside == slice(begin, end):
+                own, mean = (view_of(memory, begin, entry.parameter) for memory in (chunk, means))
+            else:
+                own, mean = chunk[inside], means[inside]
+            pieces.append(Piece(rank, entry, inside.start - begin, inside.stop - begin, torch.nn.Parameter(own), mean))
+        return pieces
 
     # Gradients.
 
@@ -183,8 +201,27 @@ class ShardedBucket(BucketBase):
         for entry in self.entries:
             entry.ready = False
         self.waiting = len(self.entries)
-        for piece in self.pieces:
+        for piece in (*self.pieces, *self.copies):
             piece.own.grad = piece.mean if piece.entry.present else None
+
+    def copy_means(self) -> list[Any]:
+        """Starts to bring the means of this rank's pieces to its keeper, and to take those that it keeps itself."""
+        works = [self._comm.recv(self._gradients[rank], rank, wait=False) for rank in self._kept_for]
+        return works if self._keeper is None else [*works, self._comm.send(self._means, self._keeper, wait=False)]
+
+    def keep(self) -> None:
+        """Holds on to the gradients that launch() takes."""
+        grads = [(entry, entry.parameter.grad) for entry in self.entries]
+        self._before = [grad.clone() if grad is not None and grad is entry.view else grad for entry, grad in grads]
+
+    def restore(self) -> None:
+        """Gives them back."""
+        for entry, grad in zip(self.entries, self._before, strict=True):
+            entry.parameter.grad = grad
+
+    def let_go(self) -> None:
+        """They are not needed any more."""
+        self._before = []
 
     def gather_gradients(self) -> None:
         """Gives every rank all means. Only where the bucket keeps them."""
@@ -194,7 +231,7 @@ class ShardedBucket(BucketBase):
 
     def take_back(self) -> None:
         """Of gradients that everybody has seen, and may have replaced, takes this rank's pieces."""
-        for piece in self.pieces:
+        for piece in (*self.pieces, *self.copies):
             piece.own.grad = piece.mean if piece.entry.fill() else None
 
     # Parameters.

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
-from ..errors import Error
+from ..errors import Error, InvalidArgument
+
+if TYPE_CHECKING:
+    from ..comm import Communicator
 
 
 class OptimizerWrapper(torch.optim.Optimizer):
@@ -22,8 +25,29 @@ class OptimizerWrapper(torch.optim.Optimizer):
     """Options of parameter groups that each rank may have its own of: ``optimizer.own_options = {"lr"}``, on all ranks.
     The others are compared now and then, and a difference raises MismatchError on all ranks."""
 
+    # What a pycoll.Handover needs.
+
+    goes_on = False
+    """Whether ranks may be lost, and come, in training."""
+
+    def move(self, comm: Communicator) -> None:
+        """Goes on over the ranks of another communicator. Collective over them; newcomers come from one that they were
+        alone in, and take a common_state() then."""
+        raise InvalidArgument(f'{type(self).__name__}.move: wanted an optimizer with on_failure="continue"')
+
+    def common_state(self) -> Any:
+        """What a newcomer has to know that move() does not tell it; any rank's will do."""
+        return self.state_dict()
+
+    def load_common_state(self, state: Any) -> None:
+        """Takes what another rank's common_state() gave."""
+        self.load_state_dict(state)
+
+    # What the wrapped one has.
+
     @property
     def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
+        """The wrapped optimizer's parameter groups."""
         return self.optimizer.param_groups
 
     @param_groups.setter
@@ -32,6 +56,7 @@ class OptimizerWrapper(torch.optim.Optimizer):
 
     @property
     def state(self) -> Any:  # type: ignore[override]
+        """The wrapped optimizer's state."""
         return self.optimizer.state
 
     @state.setter
@@ -40,6 +65,7 @@ class OptimizerWrapper(torch.optim.Optimizer):
 
     @property
     def defaults(self) -> dict[str, Any]:  # type: ignore[override]
+        """The wrapped optimizer's default options."""
         return self.optimizer.defaults
 
     @defaults.setter

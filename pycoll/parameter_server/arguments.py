@@ -114,3 +114,15 @@ def _rows_of(name: str, given: Any, count: int, rank: int) -> np.ndarray:
         f"pull: rank {rank} got for the rows of '{name}' {came}, wanted 0 to {count - 1}, whole numbers in one "
         "dimension on the CPU"
     )
+
+
+def check_saved(saved: dict[str, Any] | None, rank: int) -> dict[str, Any] | None:
+    """What a PSOptimizer has saved under "pycoll", without residuals that are another rank's."""
+    if saved is None:
+        return None
+    if not {"rank", "step", "residuals", "exact"} <= saved.keys():
+        raise InvalidArgument(
+            f"load_state_dict: rank {rank} wanted a state of a PSOptimizer, got one whose 'pycoll' has "
+            f"{', '.join(saved)}"
+        )
+    return saved if saved["rank"] == rank else {**saved, "residuals": {}}

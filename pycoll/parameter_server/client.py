@@ -4,34 +4,45 @@ from __future__ import annotations
 
 import queue
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from ..errors import Error, Timeout
-from ..messages.pickling import dumps, loads
+from ..errors import Error, PeerFailed, Timeout
+from ..messages.pickling import loads
 from ..messages.requests import Requester, announce
 from ..messages.threads import start_thread
+from .holders import Holders
 from .protocol import Reply, Request
 from .server import Server
 
 if TYPE_CHECKING:
-    from ..comm import Communicator
+    from .survival import Survival
 
 T = TypeVar("T")
+_LOOK = 0.05  # seconds between two looks at the other ranks, while there is no job
 _GRACE = 5.0  # seconds by which a server is the first to pass a deadline: it knows who is waited for
 
 
 class Client:
     """Runs jobs in the order given, in one thread: each encodes, asks servers, waits for all replies, decodes."""
 
-    def __init__(self, comm: Communicator, servers: Sequence[int], local: Server | None) -> None:
-        self.rank, self.servers = comm.rank, servers
-        self._comm, self._local = comm, local
-        self._requests = Requester(comm)
+    def __init__(self, holders: Holders, local: Server | None, survival: Survival | None) -> None:
+        self.rank, self.servers = holders.own, holders.servers
+        self._holders, self._local = holders, local
+        self._number = 0  # of the last request
+        self.connect()
+        self._meeting = survival.meeting if survival else None
+        if self._meeting:
+            self._meeting.join(self.connect)
         self._jobs: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = queue.SimpleQueue()
         self._error: BaseException | None = None
-        self._thread = start_thread(f"ParameterServer: worker of rank {comm.rank}", self._work)
+        self._thread = start_thread(f"ParameterServer: worker of rank {self.rank}", self._work)
+
+    def connect(self) -> None:
+        """Talks over the communicator of now."""
+        self._requests = Requester(self._holders.comm)
 
     def submit(self, job: Callable[[], T]) -> Future[T]:
         """Starts a job behind the others. Its future raises what the first one that failed raised."""
@@ -40,22 +51,37 @@ class Client:
         return future
 
     def ask(self, requests: dict[int, Request]) -> dict[int, Reply]:
-        """Each server's reply. Of a job."""
-        timeout = self._comm.timeout + _GRACE
+        """The reply of each shard, by the number of its first server. Of a job. Asks again when ranks were lost."""
+        self._number += 1
+        for shard, request in requests.items():
+            request.shard, request.number = shard, self._number if self._meeting else 0
+        while True:
+            try:
+                return self._ask(requests)
+            except PeerFailed:
+                if self._meeting is None:
+                    raise
+                self._meeting.come()
+
+    def _ask(self, requests: dict[int, Request]) -> dict[int, Reply]:
+        timeout = self._holders.comm.timeout + _GRACE
         end = time.monotonic() + timeout
-        missing = requests.keys() - {self.rank}
-        for server in missing:
-            self._requests.send(dumps(requests[server]), server)
+        local = set(self._holders.answers(self.rank)) & requests.keys()
+        missing = {shard: self._holders.of[shard][0] for shard in requests if shard not in local}
+        for shard, server in missing.items():
+            self._holders.send(self._requests, requests[shard], server)
         replies: dict[int, Reply] = {}
-        if self._local is not None and self.rank in requests:
-            replies[self.rank] = self._local.ask_local(requests[self.rank], timeout)
+        for shard in local:
+            assert self._local
+            replies[shard] = self._local.ask_local(requests[shard].copy(), timeout)
         while missing:
             message = self._requests.next(max(end - time.monotonic(), 0))
             if message is None:
-                silent = ", ".join(map(str, sorted(missing)))
+                silent = ", ".join(map(str, sorted(set(missing.values()))))
                 raise Timeout(f"parameter server: rank {self.rank} had no reply of rank {silent} in {timeout:g} s")
-            replies[message.source] = loads(message.content)
-            missing.discard(message.source)
+            reply: Reply = loads(message.content)
+            replies[reply.shard] = reply
+            del missing[reply.shard]
         self._requests.flush()
         return replies
 
@@ -68,8 +94,27 @@ class Client:
         self._jobs.put(None)
         self._thread.join()
 
+    def _next(self) -> Any:
+        """The next job, or None; regroups with the others if ranks are lost while there is none."""
+        if self._meeting is None:
+            return self._jobs.get()
+        while True:
+            with suppress(queue.Empty):
+                return self._jobs.get(timeout=_LOOK)
+            try:
+                self._requests.has_next()
+            except PeerFailed:
+                self._meeting.come()
+
     def _work(self) -> None:
-        while (item := self._jobs.get()) is not None:
+        try:
+            self._do_jobs()
+        finally:
+            if self._meeting is not None:
+                self._meeting.leave()
+
+    def _do_jobs(self) -> None:
+        while (item := self._next()) is not None:
             job, future = item
             try:
                 if self._error is not None:
@@ -78,7 +123,7 @@ class Client:
             except Exception as error:
                 if self._error is None:
                     self._error = error
-                    if not isinstance(error, Error) or not self._comm.failed:
-                        announce(self._comm, error)
+                    if not isinstance(error, Error) or not self._holders.comm.failed:
+                        announce(self._holders.comm, error)
                 future.set_exception(error)
             del item, job, future

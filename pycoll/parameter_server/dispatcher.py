@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
 from ..errors import MismatchError, Timeout
@@ -18,12 +18,15 @@ class Store(Protocol):
 
     version: int
 
+    @property
+    def nbytes(self) -> int: ...
     def set_options(self, options: Any) -> None: ...
     def collect(self, worker: int, entries: Any, tables: Any) -> None: ...
     def update(self) -> None: ...
     def read(self, worker: int, wanted: Any) -> Any: ...
     def state(self) -> Any: ...
     def exact(self, pieces: Any) -> Any: ...
+    def again(self, entries: Any) -> Any: ...
     def load(self, pieces: Any) -> Any: ...
 
 
@@ -36,8 +39,10 @@ class _Waiting:
 
 
 class Dispatcher:
-    """Takes one request of a worker at a time, does what the bound admits, and answers.
+    """Takes one request of a worker at a time, does what the bound admits, and answers. One that comes twice is done
+    once, if requests are numbered.
 
+    rank: the server whose shard it was at first, by which the shard is known.
     staleness: how often a worker that read was so many pushes ahead of the slowest. lag: how often a gradient was
     computed from parameters that lacked so many updates of the shard.
     """
@@ -46,14 +51,25 @@ class Dispatcher:
         self.staleness: Counter[int] = Counter()
         self.lag: Counter[int] = Counter()
         self.queue: Counter[int] = Counter()  # requests that waited, seen by each one that came
-        self._rank, self._bound, self._store = rank, bound, store
+        self._rank, self._bound, self.store = rank, bound, store
         self._waiting: list[_Waiting] = []
+        # Of each worker whose requests are numbered, the last one that was pushed, and the last one answered.
+        self._pushed: dict[int, int] = {}
+        self._answered: dict[int, tuple[int, Reply]] = {}
 
     def take(self, worker: int, request: Request, answer: Callable[[Reply], None]) -> None:
         """Answers now, or when other workers' requests have let this one by. Raises what the shard raises.
 
         Raises MismatchError if a mean lacks a worker that has left.
         """
+        if request.number:
+            number, reply = self._answered.get(worker, (0, None))
+            if reply and number == request.number:
+                state = self.store.state() if request.state else None
+                answer(replace(reply, entries=self.store.again(reply.entries), state=state))
+                return
+            if request.number <= self._pushed.get(worker, 0):
+                request.push = None
         self.queue[len(self._waiting)] += 1
         self._waiting.append(_Waiting(worker, request, answer))
         while self._pass_one():
@@ -71,7 +87,7 @@ class Dispatcher:
         for waiting in self._waiting:
             if time.monotonic() - waiting.since > timeout:
                 if waiting.request.load is not None:
-                    missing = ", ".join(str(worker) for worker in sorted(self._present() - self._loading().keys()))
+                    missing = ", ".join(str(worker) for worker in sorted(self.present() - self._loading().keys()))
                     raise Timeout(
                         f"parameter server, rank {self._rank}: rank {waiting.worker} called load_state_dict and waited "
                         f"{timeout:g} s for rank {missing} to do so"
@@ -83,6 +99,14 @@ class Dispatcher:
                     f"{self._bound.lowest()}"
                 )
 
+    def go_on(self, workers: Collection[int]) -> None:
+        """Some workers were lost, and these are left. They ask again for what waits."""
+        self._waiting.clear()
+        for worker in set(self._bound.clocks) - set(workers):
+            self._bound.drop(worker)
+        if self._bound.mode.averages and self._bound.lowest() > self.store.version:
+            self.store.update()
+
     def waiting(self) -> int:
         """Requests that wait now."""
         return len(self._waiting)
@@ -90,7 +114,7 @@ class Dispatcher:
     def _pass_one(self) -> bool:
         """Lets one request move on; False if none can."""
         loading = self._loading()
-        if loading and loading.keys() == self._present():
+        if loading and loading.keys() == self.present():
             self._load(loading)
             return True
         for waiting in self._waiting:
@@ -99,7 +123,8 @@ class Dispatcher:
                 return True
         return False
 
-    def _present(self) -> set[int]:
+    def present(self) -> set[int]:
+        """Workers that have not left."""
         return set(self._bound.clocks) - self._bound.left
 
     def _loading(self) -> dict[int, _Waiting]:
@@ -109,36 +134,45 @@ class Dispatcher:
         """Of all that were given, the lowest rank's holds."""
         request = loading[min(loading)].request
         if request.options is not None:
-            self._store.set_options(request.options)
-        self._store.load(request.load)
+            self.store.set_options(request.options)
+        self.store.load(request.load)
         for waiting in loading.values():
             self._waiting.remove(waiting)
-            reply = Reply(self._store.version)
-            reply.entries = self._store.exact([loaded.piece for loaded in request.load or []])
-            waiting.answer(reply)
+            reply = Reply(self.store.version, self._rank)
+            reply.entries = self.store.exact([loaded.piece for loaded in request.load or []])
+            self._answer(waiting, reply)
 
     def _move(self, waiting: _Waiting) -> None:
         worker, request = waiting.worker, waiting.request
         if request.options is not None:
-            self._store.set_options(request.options)
+            self.store.set_options(request.options)
             request.options = None
         if request.push is not None:
-            self.lag[self._store.version - request.base] += 1
-            self._store.collect(worker, request.push, request.tables)
+            self.lag[self.store.version - request.base] += 1
+            self.store.collect(worker, request.push, request.tables)
             request.push = None
+            self._pushed[worker] = request.number
             self._bound.advance(worker)
-            if not self._bound.mode.averages or self._bound.lowest() > self._store.version:
-                self._store.update()
+            if not self._bound.mode.averages or self._bound.lowest() > self.store.version:
+                self.store.update()
             if not self._bound.admits(worker) and (request.pull is not None or request.state):
                 return
         self._waiting.remove(waiting)
-        reply = Reply(self._store.version)
+        reply = Reply(self.store.version, self._rank)
         if request.leave:
             self._bound.leave(worker)
         if request.pull is not None:
             self.staleness[self._bound.lead(worker)] += 1
-            reply.entries = self._store.read(worker, request.pull)
+            reply.entries = self.store.read(worker, request.pull)
         if request.state:
-            reply.state = self._store.state()
-            reply.entries = self._store.exact(request.exact)
+            reply.state = self.store.state()
+            reply.entries = self.store.exact(request.exact)
+        self._answer(waiting, reply)
+
+    def _answer(self, waiting: _Waiting, reply: Reply) -> None:
+        if waiting.request.number:
+            self._answered[waiting.worker] = (
+                waiting.request.number,
+                replace(reply, entries=[entry.outline() for entry in reply.entries], state=None),
+            )
         waiting.answer(reply)

@@ -12,6 +12,7 @@ from ..comm import init
 from ..errors import InvalidArgument
 from ..messages.agreement import agreement
 from ..optim.buckets import Named
+from ..optim.checkpoint import gather_states, states_of, warn_of_residuals
 from ..optim.wrapper import OptimizerWrapper, answer_scaler
 from .ending import Ending
 from .parameter_server import ParameterServer
@@ -65,6 +66,10 @@ class PSOptimizer(Ending, OptimizerWrapper):
         self.optimizer = optimizer
         self._delay, self._ranks = delay, comm.size
         self._pending: Pending | None = None
+        settings = self.server._settings
+        self._rank, self._first = comm.rank, min(settings.workers)
+        # Only residuals differ from worker to worker.
+        self._workers = comm.split(0 if self.is_worker else None) if settings.codec else None
 
     @property
     def is_worker(self) -> bool:
@@ -114,13 +119,28 @@ class PSOptimizer(Ending, OptimizerWrapper):
         self.optimizer.state.update(state)
         return {**self.optimizer.state_dict(), "pycoll": saved}
 
+    def full_state_dict(self) -> dict[str, Any] | None:
+        """The state_dict with the residuals of all workers, on the lowest of them; None on the others. All call it."""
+        state = self.state_dict()
+        if self._workers:
+            return gather_states(self._workers, state, ["pycoll"], 0)
+        return state if self._rank == self._first else None
+
     def load_state_dict(self, state_dict: Any) -> None:
-        """Goes on from what state_dict() gave, or the wrapped optimizer's; load the model first. All workers call it.
+        """Goes on from a state_dict, a full one, or the wrapped optimizer's; load the model first. All workers call it.
 
         Servers take parameters and state from the lowest worker. What error feedback had not sent is taken by the rank
         that saved it, and by no other. What `pull_codec` had left out arrives at once.
         """
         self.synchronize()
+        states = states_of(state_dict)
+        state_dict = next((each for each in states if each.get("pycoll", {}).get("rank") == self._rank), states[0])
+        saved = state_dict.get("pycoll", {})
+        if len(states) == 1 and saved.get("residuals") and saved["rank"] != self._rank:
+            warn_of_residuals("PSOptimizer", self._rank, [self._rank])
+        elif saved.get("residuals") and self._rank == self._first:
+            gone = {each["pycoll"]["rank"] for each in states} - set(self.server._settings.workers)
+            warn_of_residuals("PSOptimizer", self._rank, gone)
         self.optimizer.load_state_dict({key: value for key, value in state_dict.items() if key != "pycoll"})
         # As it was saved: what the optimizer has loaded is in the types of the parameters.
         numbers = [number for group in state_dict["param_groups"] for number in group["params"]]
@@ -145,6 +165,8 @@ class PSOptimizer(Ending, OptimizerWrapper):
         try:
             self.synchronize()
         finally:
+            if self._workers:
+                self._workers.close()
             self.server.close()
 
     def _fail(self, error: BaseException) -> None:

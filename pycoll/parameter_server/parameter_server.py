@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import atexit
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 
 from ..codec import Codec
+from ..codec.parse import named
 from ..comm import init
+from ..comm.continuation import Continuation
 from ..errors import Error, InvalidArgument, PeerFailed, error_context
 from ..logger import log
 from ..messages.agreement import agreement
@@ -19,15 +21,16 @@ from ..messages.requests import announce
 from ..optim.broadcast import broadcast_state_dict, broadcast_tensors, group_facts
 from ..optim.buckets import Named
 from ..optim.parameters import describe
-from .arguments import check_rebuilds, named_of
+from .arguments import check_rebuilds, check_saved, named_of
 from .client import Client
-from .dispatcher import Dispatcher
 from .ending import Ending
+from .first_shards import first_shards
+from .holders import Holders
 from .optimizer_state import check_cut
 from .server import Server
 from .settings import Settings
-from .shard import Shard
-from .staleness import Mode, StalenessBound
+from .staleness import Mode
+from .survival import Survival
 from .worker import Pending, Worker
 
 if TYPE_CHECKING:
@@ -72,6 +75,9 @@ class ParameterServer(Ending):
         pull_codec: how parameters are encoded on the way back, as differences from what the worker has; each server
             then keeps what each worker has.
         piece_bytes: most bytes of a piece; by default a sixteenth of a server's even share, 4 KiB to 4 MiB.
+        on_failure: "continue": when ranks are lost, the others go on. Each shard is on two servers then, if there are
+            two: no push that has returned is lost, but by the loss of both at the same moment.
+        on_members: called after every such change with the numbers in the job of those that are left, in a thread.
 
     Raises:
         InvalidArgument: an argument is wrong on some rank. MismatchError: ranks disagree. Both on every rank.
@@ -86,37 +92,48 @@ class ParameterServer(Ending):
         servers: Sequence[int] | None = None,
         workers: Sequence[int] | None = None,
         mode: str | Mode = "sync",
-        codec: Codec | None = None,
-        pull_codec: Codec | None = None,
+        codec: Codec | str | None = None,
+        pull_codec: Codec | str | None = None,
         piece_bytes: int | None = None,
+        on_failure: Literal["raise", "continue"] = "raise",
+        on_members: Callable[[list[int]], object] | None = None,
     ) -> None:
         parent = init() if comm is None else comm
         with agreement(parent, "ParameterServer") as facts:
-            self._settings = Settings.check(parent.size, servers, workers, mode, codec, pull_codec, piece_bytes)
+            how = (servers, workers, mode, named(codec), named(pull_codec), piece_bytes, on_failure)
+            self._settings = Settings.check(parent.size, *how)
             self._named = named_of(optimizer, named_parameters)
             check_rebuilds(optimizer)
             facts.update(self._settings.facts(), optimizer=type(optimizer).__name__)
             facts.update((f"parameter {i}", f"'{name}' {describe(p)}") for i, (name, p) in enumerate(self._named))
             facts.update(group_facts(optimizer, {id(parameter): name for name, parameter in self._named}))
-        self._comm = parent.dup()
-        self._comm.timeout = parent.timeout
+        comm = parent.dup()
+        comm.timeout = parent.timeout
+        self._optimizer = optimizer  # not stepped: whose options count
+        self._holders = Holders(comm, self._settings.servers, on_failure == "continue")
+        self._rank = comm.rank
         parameters = [parameter for _, parameter in self._named]
-        broadcast_tensors(self._comm, parameters, 0)
-        broadcast_state_dict(self._comm, optimizer, 0)
-        self._pieces = self._settings.cut(self._named)
+        broadcast_tensors(comm, parameters, 0)
+        broadcast_state_dict(comm, optimizer, 0)
+        pieces = self._settings.cut(self._named)
         try:
-            for piece in self._pieces:
+            for piece in pieces:
                 check_cut(optimizer.state.get(parameters[piece.parameter], {}), piece, parameters[piece.parameter])
         except InvalidArgument:
-            self._comm.close()
+            comm.close()
             raise
-        self._server = self._make_server(optimizer, parameters, pull_codec) if self.is_server else None
         self._worker: Worker | None = None
+        self._server: Server | None = None
+        survival = None
+        if on_failure == "continue":
+            survival = Survival(self._holders, Continuation(on_members), self._settings.workers, self._follow)
+        if self.is_server:
+            mine = first_shards(self._holders, self._settings, pieces, optimizer, parameters)
+            self._server = Server(self._holders, mine, survival)
         if self.is_worker:
-            client = Client(self._comm, self._settings.servers, self._server)
-            self._worker = Worker(client, self._named, self._pieces, codec, pull_codec)
-            if self._comm.rank == self._settings.workers[0]:
-                self._worker.follow(optimizer)
+            client = Client(self._holders, self._server, survival)
+            self._worker = Worker(client, self._named, pieces, self._settings.codec, self._settings.pull_codec)
+            self._follow()
             if self._server is not None:
                 self._server.start()
         self._closed = False
@@ -130,12 +147,12 @@ class ParameterServer(Ending):
     @property
     def is_server(self) -> bool:
         """True if this rank holds a shard."""
-        return self._comm.rank in self._settings.servers
+        return self._rank in self._settings.servers
 
     @property
     def is_worker(self) -> bool:
         """True if this rank pushes and pulls."""
-        return self._comm.rank in self._settings.workers
+        return self._rank in self._settings.workers
 
     def serve(self) -> None:
         """On a rank that is a server only: serves until all workers have closed.
@@ -144,8 +161,8 @@ class ParameterServer(Ending):
         MismatchError if in mode sync a worker left after fewer pushes than another made; PeerFailed.
         """
         if self._server is None or self.is_worker:
-            raise InvalidArgument(f"serve: rank {self._comm.rank} is a worker; its server, if any, runs in a thread")
-        with error_context(f"serve: rank {self._comm.rank}", (PeerFailed,)):  # others are the server's own, and say so
+            raise InvalidArgument(f"serve: rank {self._rank} is a worker; its server, if any, runs in a thread")
+        with error_context(f"serve: rank {self._rank}", (PeerFailed,)):  # others are the server's own, and say so
             self._server.run()
 
     def push(self, gradients: Mapping[str, torch.Tensor | None], wait: bool = True) -> Pending | None:
@@ -187,7 +204,7 @@ class ParameterServer(Ending):
     def checkpoint(self) -> tuple[dict[torch.Tensor, dict[str, Any]], dict[str, Any]]:
         """optimizer_state(), and for restore() what else this worker and the servers have."""
         state, saved = self._working("checkpoint").state()
-        return state, {"rank": self._comm.rank, **saved}
+        return state, {"rank": self._rank, **saved}
 
     def restore(
         self,
@@ -200,28 +217,20 @@ class ParameterServer(Ending):
         All workers call it, between two updates; the lowest rank's hold. saved: from checkpoint(), or None; the
         residuals in it are taken by the rank that saved them, and by no other.
         """
-        if saved is not None and not {"rank", "step", "residuals", "exact"} <= saved.keys():
-            raise InvalidArgument(
-                f"load_state_dict: rank {self._comm.rank} wanted a state of a PSOptimizer, got one whose 'pycoll' has "
-                f"{', '.join(saved)}"
-            )
-        if saved is not None and saved["rank"] != self._comm.rank:
-            saved = {**saved, "residuals": {}}
+        saved = check_saved(saved, self._rank)
         self._working("restore").load(optimizer, state, saved)
 
     def stats(self) -> dict[str, Any]:
-        """What this rank has seen.
+        """What this rank has seen: all that ``comm.stats`` has, and more.
 
         On workers ``sent_bytes`` and ``received_bytes``, to and from other ranks. On servers ``"server"``: the same,
         and ``shard_bytes``; ``staleness``, how often a worker that pulled was so many pushes ahead of the slowest;
         ``lag``, how often a gradient was computed from parameters that lacked so many of the shard's updates;
         ``queue``, how often a request met so many waiting ones; and ``queue_length``, how many wait now.
         """
-        stats: dict[str, Any] = {}
-        if self._worker is not None:
-            stats = self._worker.stats()
+        stats: dict[str, Any] = {**self._holders.comm.stats(), **(self._worker.stats() if self._worker else {})}
         if self._server is not None:
-            stats["server"] = {**self._server.stats(), "shard_bytes": self._shard_bytes}
+            stats["server"] = self._server.stats()
         return stats
 
     def close(self) -> None:
@@ -237,12 +246,12 @@ class ParameterServer(Ending):
             if self._worker is not None:
                 self._worker.leave()
             if self._server is not None and self.is_worker:
-                with error_context(f"close: rank {self._comm.rank}", (PeerFailed,)):
+                with error_context(f"close: rank {self._rank}", (PeerFailed,)):
                     self._server.join()
         except BaseException as error:
             self._fail(error)
             raise
-        self._comm.close()
+        self._holders.comm.close()
 
     # Inside.
 
@@ -251,35 +260,31 @@ class ParameterServer(Ending):
         atexit.unregister(self._end)
         if self._server is not None:
             self._server.fail(error)
-        announce(self._comm, error)
+        announce(self._holders.comm, error)
         if self._worker is not None:
             self._worker.stop()
         if self._server is not None:
             with suppress(Exception):  # others raise it
                 self._server.join()
-        self._comm.close()
+        self._holders.comm.close()
 
     def _end(self) -> None:
-        """At exit: a program that ends well has finished, though it has not said so. Nobody is there to catch."""
+        """At exit: a program that ends well has finished, though it has not said so."""
         if getattr(sys, "last_value", None) is None:
             try:
                 self.close()
             except Exception as error:
-                log.warning("ParameterServer, at exit: rank %d: %s: %s", self._comm.rank, type(error).__name__, error)
+                log.warning("ParameterServer, at exit: rank %d: %s: %s", self._rank, type(error).__name__, error)
 
-    def _make_server(
-        self, optimizer: torch.optim.Optimizer, parameters: Sequence[torch.Tensor], codec: Codec | None
-    ) -> Server:
-        workers = self._settings.workers
-        mine = [piece for piece in self._pieces if piece.server == self._comm.rank]
-        shard = Shard(mine, optimizer, parameters, workers, codec)
-        self._shard_bytes = sum(4 * value.numel() for value in shard.values.values())
-        bound = StalenessBound(workers, self._settings.mode)
-        return Server(self._comm, Dispatcher(self._comm.rank, bound, shard), workers)
+    def _follow(self) -> None:
+        """Servers take the options of the first worker that there is."""
+        left = [worker for worker in self._settings.workers if worker in self._holders.ranks]
+        if self._worker and self._rank == left[0]:
+            self._worker.follow(self._optimizer)
 
     def _working(self, call: str) -> Worker:
         if self._worker is None:
-            raise InvalidArgument(f"{call}: rank {self._comm.rank} is a server only; it calls serve()")
+            raise InvalidArgument(f"{call}: rank {self._rank} is a server only; it calls serve()")
         if self._closed:
             raise Error(f"{call}: this ParameterServer is closed")
         return self._worker

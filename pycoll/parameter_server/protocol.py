@@ -34,6 +34,10 @@ class Entry:
         """The same in memory of its own."""
         return self if self.encoded else replace(self, wire=self.wire.copy())
 
+    def outline(self) -> Entry:
+        """The same without numbers that can be read again."""
+        return self if self.encoded else replace(self, wire=np.empty(0, np.float32))
+
 
 @dataclass(frozen=True)
 class Loaded:
@@ -57,6 +61,29 @@ class Request:
     state: bool = False  # asks for the optimizer's state
     exact: list[int] = field(default_factory=list)  # pieces whose numbers are asked for as the server has them
     load: list[Loaded] | None = None  # of all of a server's pieces; waits until all workers ask to load
+    shard: int = 0  # that it is about
+    number: int = 0  # of this worker's requests, from 1 on, where they may come twice
+
+    def copy(self) -> Request:
+        """For a dispatcher in the same process, which takes it apart."""
+        return replace(self)
+
+
+@dataclass(frozen=True)
+class Forwarded:
+    """A request that another server answers, on its way to the one that has the copy of the shard."""
+
+    worker: int
+    request: Request
+
+
+@dataclass(frozen=True)
+class Stored:
+    """That such a request has arrived."""
+
+    shard: int
+    worker: int
+    number: int
 
 
 @dataclass
@@ -64,5 +91,6 @@ class Reply:
     """What a server answers."""
 
     version: int
+    shard: int = 0
     entries: list[Entry] = field(default_factory=list)
     state: dict[int, dict[str, Any]] | None = None

@@ -5,35 +5,52 @@ from __future__ import annotations
 import copy
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from ..errors import Timeout
+from ..errors import PeerFailed, Timeout
 from ..messages.pickling import dumps, loads
-from ..messages.requests import Message, Responder, announce
+from ..messages.requests import Message, Requester, Responder, announce
 from ..messages.threads import start_thread
+from .copies import Copies
 from .dispatcher import Dispatcher
-from .protocol import Reply, Request
+from .holders import Holders
+from .protocol import Forwarded, Reply, Request, Stored
 
 if TYPE_CHECKING:
-    from ..comm import Communicator
+    from .survival import Survival
 
 _LOOK = 0.02  # seconds between two looks at deadlines
 
 
 class Server:
-    """Serves a dispatcher to the workers among the ranks; one of them may be this process's other thread."""
+    """Serves dispatchers to the workers among the ranks; one of them may be this process's other thread.
 
-    def __init__(self, comm: Communicator, dispatcher: Dispatcher, workers: Sequence[int]) -> None:
+    dispatchers: of the shards that this rank has, which it answers for or has the copies of.
+    survival: what happens when ranks are lost; None: all raise.
+    """
+
+    def __init__(self, holders: Holders, dispatchers: dict[int, Dispatcher], survival: Survival | None) -> None:
         self.error: BaseException | None = None
-        self._comm, self._dispatcher = comm, dispatcher
-        self._requests = Responder(comm)
-        self._lock = threading.Lock()  # of the dispatcher, and of sending
-        self._remote = {worker for worker in workers if worker != comm.rank}
-        self._local = comm.rank in workers
+        self.dispatchers = dispatchers
+        self.copies = Copies()
+        self._holders = holders
+        self._lock = threading.Lock()  # of the dispatchers, and of sending
+        self._loss: PeerFailed | None = None  # for this process's worker, while it waits
         self._called = time.monotonic()
         self._thread: threading.Thread | None = None
+        self.connect()
+        self._meeting = survival.meeting if survival else None
+        if survival:
+            survival.server = self
+            survival.meeting.join(self.connect)
+
+    def connect(self) -> None:
+        """Listens to the communicator of now."""
+        self._requests, self._others = Responder(self._holders.comm), Requester(self._holders.comm)
+        self._loss = None
 
     def start(self) -> None:
         """Runs in a thread, beside this process's worker."""
@@ -42,7 +59,7 @@ class Server:
             with suppress(Exception):  # join() raises it
                 self.run()
 
-        self._thread = start_thread(f"ParameterServer: server of rank {self._comm.rank}", serve)
+        self._thread = start_thread(f"ParameterServer: server of rank {self._holders.own}", serve)
 
     def join(self) -> None:
         """Waits for the thread of start(), if there is one. Raises what went wrong."""
@@ -54,19 +71,44 @@ class Server:
     def run(self) -> None:
         """Serves until all workers have left. Raises what went wrong, which all ranks then raise."""
         try:
-            while self._remote:
-                worker, content = self._next()
-                request: Request = loads(content)
-                if request.leave:
-                    self._remote.discard(worker)
-                self._handle(worker, request, lambda reply, to=worker: self._requests.send(dumps(reply), to))  # type: ignore[misc]
-            while self._local:
-                time.sleep(_LOOK)
-                self._check()
-            self._requests.flush()
+            while True:
+                try:
+                    self._serve()
+                    break
+                except PeerFailed as loss:
+                    if self._meeting is None or self.error is not None:
+                        raise
+                    self._loss = loss
+                    self._meeting.come()
         except BaseException as error:
             self.fail(error)
             raise
+        finally:
+            if self._meeting is not None:
+                self._meeting.leave()
+
+    def _serve(self) -> None:
+        while self._present() or self.copies.are_under_way:
+            if self._present() - {self._holders.own} or self.copies.are_under_way or self._has_copies():
+                message = self._next()
+                self._take(self._holders.ranks[message.source], loads(message.content))
+            else:  # this process's worker does not need messages
+                time.sleep(_LOOK)
+                self._check()
+        self._requests.flush()
+        self._others.flush()
+
+    def _take(self, sender: int, message: Request | Forwarded | Stored) -> None:
+        if isinstance(message, Request):
+            self._handle(sender, message, lambda reply: self._requests.send(dumps(reply), self._holders.place(sender)))
+            return
+        with self._lock:
+            if isinstance(message, Stored):
+                self.copies.stored(message)
+                return
+            request = message.request
+            self._holders.send(self._others, Stored(request.shard, message.worker, request.number), sender)
+            self.dispatchers[request.shard].take(message.worker, request, lambda reply: None)
 
     def ask_local(self, request: Request, timeout: float) -> Reply:
         """The reply to a request of this process's worker. Raises what the server fails with."""
@@ -84,17 +126,17 @@ class Server:
             request.push = [entry.copy() for entry in request.push]
         if self.error is None:
             try:
-                self._handle(self._comm.rank, request, answer)
+                self._handle(self._holders.own, request, answer)
             except Exception as error:
+                if self._meeting and isinstance(error, PeerFailed):
+                    raise
                 self.fail(error)
         end = time.monotonic() + timeout
         while not came.wait(_LOOK):
-            if self.error is not None:
-                raise self.error
+            if self.error is not None or self._loss is not None:
+                raise self.error or self._loss  # type: ignore[misc]
             if time.monotonic() > end:
-                raise Timeout(f"parameter server: rank {self._comm.rank} had no reply of its own in {timeout:g} s")
-        if request.leave:
-            self._local = False
+                raise Timeout(f"parameter server: rank {self._holders.own} had no reply of its own in {timeout:g} s")
         return replies[0]
 
     def fail(self, error: BaseException) -> None:
@@ -102,19 +144,35 @@ class Server:
         with self._lock:
             if self.error is None:
                 self.error = error
-                announce(self._comm, error)
+                announce(self._holders.comm, error)
 
     def stats(self) -> dict[str, Any]:
-        """What the dispatcher has measured, and the bytes of messages."""
+        """What the dispatchers have measured, and the bytes of messages."""
         with self._lock:
-            return {
-                "staleness": dict(sorted(self._dispatcher.staleness.items())),
-                "lag": dict(sorted(self._dispatcher.lag.items())),
-                "queue": dict(sorted(self._dispatcher.queue.items())),
-                "queue_length": self._dispatcher.waiting(),
-                "received_bytes": self._requests.received_bytes,
-                "sent_bytes": self._requests.sent_bytes,
+            mine = self._mine()
+            stats: dict[str, Any] = {
+                what: dict(sorted(sum((getattr(each, what) for each in mine), Counter()).items()))
+                for what in ("staleness", "lag", "queue")
             }
+            return {
+                **stats,
+                "queue_length": sum(each.waiting() for each in mine),
+                "shard_bytes": sum(each.store.nbytes for each in self.dispatchers.values()),
+                "received_bytes": self._requests.received_bytes,
+                "sent_bytes": self._requests.sent_bytes + self._others.sent_bytes,
+            }
+
+    def _mine(self) -> list[Dispatcher]:
+        """Of the shards that this rank answers for."""
+        return [self.dispatchers[shard] for shard in self._holders.answers(self._holders.own)]
+
+    def _present(self) -> set[int]:
+        """Workers that have not left one of the shards here."""
+        return set().union(*(each.present() for each in self.dispatchers.values()))
+
+    def _has_copies(self) -> bool:
+        """Whether this rank has copies of others' shards, or others of its own."""
+        return any(len(its) > 1 and self._holders.own in its for its in self._holders.of.values())
 
     def _next(self) -> Message:
         while True:
@@ -126,18 +184,24 @@ class Server:
     def _handle(self, worker: int, request: Request, answer: Callable[[Reply], None]) -> None:
         with self._lock:
             self._called = time.monotonic()
-            self._dispatcher.take(worker, request, answer)
+            keeper = self._holders.copy_of(request.shard)
+            if keeper is not None:
+                answer = self.copies.forwarded(worker, request, answer)
+                self._holders.send(self._others, Forwarded(worker, request), keeper)
+            self.dispatchers[request.shard].take(worker, request, answer)
 
     def _check(self) -> None:
         """Raises what the worker's thread has failed with, and Timeout for requests that wait and workers that never
         call."""
         if self.error is not None:
             raise self.error
-        timeout = self._comm.timeout
+        timeout = self._holders.comm.timeout
         with self._lock:
-            self._dispatcher.check_deadline(timeout)
-            if not self._dispatcher.waiting() and time.monotonic() - self._called > timeout:
-                silent = ", ".join(str(w) for w in sorted(self._remote) + [self._comm.rank] * self._local)
+            mine = self._mine()
+            for each in mine:
+                each.check_deadline(timeout)
+            if not any(each.waiting() for each in mine) and time.monotonic() - self._called > timeout:
+                silent = ", ".join(map(str, sorted(self._present())))
                 raise Timeout(
-                    f"parameter server, rank {self._comm.rank}: no request of rank {silent} for {timeout:g} s"
+                    f"parameter server, rank {self._holders.own}: no request of rank {silent} for {timeout:g} s"
                 )

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from typing import Any
 
-from ..arguments import check_whole
+from ..arguments import check_name, check_whole
 from ..codec import Codec, Identity, most_bytes
 from ..errors import InvalidArgument
 from ..optim.buckets import Named
@@ -26,12 +26,22 @@ class Settings:
     codec: Codec | None
     pull_codec: Codec | None
     piece_bytes: int | None
+    on_failure: str
 
     @classmethod
     def check(
-        cls, size: int, servers: Any, workers: Any, mode: str | Mode, codec: Any, pull_codec: Any, piece_bytes: Any
+        cls,
+        size: int,
+        servers: Any,
+        workers: Any,
+        mode: str | Mode,
+        codec: Any,
+        pull_codec: Any,
+        piece_bytes: Any,
+        on_failure: Any,
     ) -> Settings:
         """The settings that arguments mean for so many ranks. Raises InvalidArgument."""
+        check_name("ParameterServer", "on_failure", on_failure, ("raise", "continue"))
         if piece_bytes is not None:
             check_whole("ParameterServer", "piece_bytes", piece_bytes, 1)
         for each in (codec, pull_codec):
@@ -44,6 +54,7 @@ class Settings:
             codec,
             pull_codec,
             piece_bytes,
+            on_failure,
         )
         neither = set(range(size)) - set(settings.servers) - set(settings.workers)
         if neither:

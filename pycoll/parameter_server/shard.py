@@ -60,6 +60,11 @@ class Shard:
                 mine.state[self.values[i]] = state
         return mine
 
+    @property
+    def nbytes(self) -> int:
+        """Of the parameters."""
+        return sum(value.nbytes for value in self.values.values())
+
     def set_options(self, options: Sequence[dict[str, Any]]) -> None:
         """Learning rates and the like, a dictionary a group."""
         for group, changed in zip(self._optimizer.param_groups, options, strict=True):
@@ -142,6 +147,13 @@ class Shard:
     def exact(self, pieces: Iterable[int]) -> list[Entry]:
         """These pieces' numbers, in the parameters' memory."""
         return [Entry(i, None, self._rows(i, None)) for i in pieces]
+
+    def again(self, entries: Iterable[Entry]) -> list[Entry]:
+        """What read() gave, from outlines of it."""
+        return [
+            each if each.encoded else Entry(each.piece, each.rows, self._rows(each.piece, each.rows))
+            for each in entries
+        ]
 
     def load(self, pieces: Iterable[Loaded]) -> None:
         """Goes on from these; workers are sent the numbers as they are now."""

@@ -87,3 +87,8 @@ class StalenessBound:
         self.left.add(worker)
         if not self.mode.averages:
             del self.clocks[worker]
+
+    def drop(self, worker: int) -> None:
+        """It was lost: nobody waits for it, and means are those of the others."""
+        self.left.add(worker)
+        self.clocks.pop(worker, None)

@@ -78,10 +78,12 @@ class TaskPool(Executor):
         self._tasks = TaskQueue(comm.size - 1, waiting)
         self._workers: dict[int, RemoteWorker] = {}
         self._worker: Worker | None = None
+        self._pairs: list[Communicator] = []
         for rank in range(1, comm.size):
             pair = comm.split(0 if comm.rank in (0, rank) else None)
             if pair is None:
                 continue
+            self._pairs.append(pair)
             pair.timeout = comm.timeout if timeout is None else timeout
             if comm.rank == 0:
                 self._workers[rank] = RemoteWorker(pair, self._tasks, retries, kinds)
@@ -147,9 +149,11 @@ class TaskPool(Executor):
             for worker in self._workers.values():
                 worker.thread.join()
 
-    def stats(self) -> dict[int, int]:
-        """Tasks that each worker has answered; a chunk of `map` is one."""
-        return {rank: worker.done for rank, worker in self._workers.items()}
+    def stats(self) -> dict[str, Any]:
+        """As ``comm.stats``, and ``"tasks"``: how many each worker has answered; a chunk of `map` is one."""
+        every = [pair.stats() for pair in self._pairs]
+        sums = {what: sum(each[what] for each in every) for what in ("operations", "wire_bytes", "failures")}
+        return {**sums, "tasks": {rank: worker.done for rank, worker in self._workers.items()}}
 
     def __enter__(self) -> TaskPool | None:  # type: ignore[override]
         if self._worker:

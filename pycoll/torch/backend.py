@@ -14,8 +14,10 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
+from ..errors import InvalidArgument
 from .group import ProcessGroup, make_group
 from .members import Lists, store_of
+from .reconfigurable import ReconfigurableGroup
 
 _ROUTED = (
     *("allreduce", "allreduce_coalesced", "reduce", "reduce_scatter", "reduce_scatter_single", "_reduce_scatter_base"),
@@ -30,13 +32,17 @@ def create(options: Any, backend_options: Any = None) -> ProcessGroup:
     """Collective over the group's ranks."""
     if not torch.cuda.device_count():  # unlike is_available(), it leaves CUDA usable in forks of this process
         dist.Backend.backend_capability["pycoll"] = ["cpu"]  # torch makes tensors on the last of them
+    timeout = options.timeout.total_seconds()
+    if getattr(options, "enable_reconfigure", False):
+        if more := set(_named_backends().values()) - {"pycoll"}:
+            raise InvalidArgument(f"init_process_group: enable_reconfigure wants one backend, got {more.pop()} too")
+        return ReconfigurableGroup(options.store, options.group_rank, options.group_size, timeout, options.group_id)
     world, members = dist.group.WORLD, list(options.global_ranks_in_group)
     store, look = options.store, None
     if members:
         store = store_of(store, members)
         if isinstance(world, ProcessGroup):  # another backend's has no session, by which to tell old lists from new
             look = Lists(options.store, world.session, world.rank(), members).compare
-    timeout = options.timeout.total_seconds()
     group = make_group(store, options.group_rank, options.group_size, timeout, options.group_id, members, look)
     others = _others(options)
     return RoutedGroup(store, group, others) if others else group

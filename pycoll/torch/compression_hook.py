@@ -9,19 +9,22 @@ but where another backend has the group's CUDA tensors, NCCL for example, it car
 """
 
 # No postponed annotations: DDP compares those of the hook with its own types.
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
+from ..arguments import check_name
 from ..codec import Codec
+from ..codec.parse import named
 from ..codec.powersgd import PowerSGD
-from ..comm import Communicator
+from ..comm import Communicator, ContinuingCommunicator
 from ..errors import InvalidArgument
 from ..messages.agreement import agreement
+from ..optim.checkpoint import check_residuals, full_state, states_of
 from ..optim.compressed_mean import CompressedMean
 from ..optim.compression import Compression, compression_of
 from ..optim.feedback_state import inherited
@@ -43,23 +46,31 @@ class HookState:
 
     def __init__(
         self,
-        codec: Codec | Compression,
+        codec: Codec | Compression | str | None,
         named_parameters: Iterable[tuple[str, torch.Tensor]] = (),
         process_group: Any = None,
         timeout: float = 300.0,
+        on_failure: str = "raise",
+        on_members: Callable[[list[int]], object] | None = None,
     ) -> None:
         self._group = process_group or dist.group.WORLD
         self._rank, self._ranks = dist.get_rank(self._group), dist.get_world_size(self._group)
         #: Over the group's ranks; None where the group carries the payloads.
         self.communicator: Communicator | None = None
+        self._how: Compression | None
+        check_name("state", "on_failure", on_failure, ("raise", "continue"), rank=self._rank)
         if has_gpu_backend(self._group):
+            if on_failure == "continue":
+                raise InvalidArgument("state: on_failure is 'continue', but the group's own backend has GPU tensors")
             self._how = agree_by_group(self._group, lambda: _compression_of(codec))
         else:
             store = dist.PrefixStore("pycoll.hook", c10d._get_process_group_store(self._group))
             self.communicator = make_group(store, self._rank, self._ranks, timeout, "hook").communicator
             with agreement(self.communicator, "state") as facts:
-                self._how = _compression_of(codec)
-                facts["codec"] = str(self._how)
+                self._how = None if named(codec) is None else _compression_of(codec)
+                facts.update(codec=str(self._how), on_failure=on_failure)
+            if on_failure == "continue":
+                self.communicator = cast("Communicator", ContinuingCommunicator(self.communicator, on_members))
         self._named = list(named_parameters)
         self._residuals: dict[torch.Tensor, torch.Tensor] = {}  # by parameter: parts of the buckets' residuals
         self._buckets: dict[int, _Bucket] = {}  # by DDP's number
@@ -75,11 +86,21 @@ class HookState:
         }
         return {"rank": self._rank, "ranks": self._ranks, "step": self._step, "residuals": residuals}
 
+    def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
+        """The state_dicts of all ranks as one, on rank `root` of the group; None on the others. Collective."""
+        state = self.state_dict()
+        if self.communicator:
+            return full_state(state, self.communicator.gather_object(state, root))
+        every: Any = [None] * self._ranks if self._rank == root else None
+        dist.gather_object(state, every, dist.get_global_rank(self._group, root), self._group)
+        return full_state(state, every)
+
     def load_state_dict(self, states: dict[str, Any] | Sequence[dict[str, Any]]) -> None:
         """Takes this rank's state, or those of all ranks that there were: what ranks that are gone have not sent is
         added to what those that are there have not."""
         self._want_names()
-        saved = [states] if isinstance(states, dict) else list(states)
+        saved = states_of(states)
+        check_residuals("state", self._rank, self._ranks, saved)
         residuals = inherited(self._rank, self._ranks, saved, "residuals")
         self._step = max([self._step, *(state["step"] for state in saved)])
         self._buckets = {}
@@ -103,6 +124,7 @@ class HookState:
         if known and list(map(id, known.parameters)) == list(map(id, parameters)):
             return known
         counts = [p.numel() for p in parameters]
+        assert self._how  # else there are none
         mean: CompressedMean | GroupMean
         if self.communicator:
             mean = CompressedMean(self._how, sum(counts), parameters[0].device)
@@ -119,8 +141,8 @@ class HookState:
     def _start(self, bucket: Any) -> Any:
         parameters, buffer = bucket.parameters(), bucket.buffer()
         gradients = dict(zip(parameters, buffer.split([p.numel() for p in parameters]), strict=True))
-        lossy = [p for p in parameters if self._how.takes(p)]
-        dense = [gradients[p] for p in parameters if not self._how.takes(p)]
+        lossy = [p for p in parameters if self._how and self._how.takes(p)]
+        dense = [gradients[p] for p in parameters if not (self._how and self._how.takes(p))]
         step = self._step
         self._step += bucket.is_last()
         if self.communicator is None:
@@ -136,7 +158,7 @@ class HookState:
             mean = self._bucket(bucket.index(), lossy).mean
             flat, matrices = [gradients[p] for p in lossy], [gradients[p].view(p.shape) for p in lossy]
             work = mean.start(self.communicator, flat, matrices, step)  # type: ignore[union-attr]
-            if isinstance(self._how.codec, PowerSGD):
+            if isinstance(self._how.codec, PowerSGD):  # type: ignore[union-attr]
                 work.wait()  # it multiplies between two operations, which all ranks must start in one order: here
             else:
                 works.append(work)
@@ -153,17 +175,20 @@ def _compression_of(codec: Any) -> Compression:
     return how
 
 
-def state(codec: Codec | Compression, **settings: Any) -> HookState:
+def state(codec: Codec | Compression | str | None, **settings: Any) -> HookState:
     """The state for compress_hook. Collective over the process group, which compares codecs.
 
     Args:
         codec: one of pycoll.codec, or a pycoll.Compression that says more: feedback, residual, intra_node, what stays
             dense. Momentum and clipping need all buckets at once, and are refused; so are PowerSGD and SharedScale
-            where the group carries the payloads.
+            where the group carries the payloads. None: all stay dense, where the group does not carry them.
         named_parameters: the model's, for state_dict() and load_state_dict(): residuals are kept by parameter, and
             saved by name. Optional.
         process_group: DDP's, of any backend; the default group if none is given.
         timeout: seconds, of every operation.
+        on_failure: "continue": when ranks are lost, the others average among themselves, and go on. The process group
+            does not, so the model must not use it: give DistributedDataParallel broadcast_buffers=False.
+        on_members: called after every such change with the numbers of those that are left, in a thread.
     """
     return HookState(codec, **settings)
 

@@ -24,9 +24,12 @@ class ProcessGroup(Messages, dist.ProcessGroup):
 
     def __init__(self, store: Any, session: str, comm: Communicator, name: str = "") -> None:
         dist.ProcessGroup.__init__(self, comm.rank, comm.size)
+        self._name, self._description = name, "undefined"
+        self._adopt(store, session, comm)
+
+    def _adopt(self, store: Any, session: str, comm: Communicator) -> None:
         self._comm, self._store = comm, dist.PrefixStore(session, store)
         self.session = session
-        self._name, self._description = name, "undefined"
         self._barriers = self._splits = 0
 
     @property
@@ -58,6 +61,14 @@ class ProcessGroup(Messages, dist.ProcessGroup):
     def _get_backend(self, device: Any) -> ProcessGroup:
         return self
 
+    def get_backend(self, device: Any) -> ProcessGroup:
+        return self._get_backend(device)
+
+    def get_error(self) -> Any:
+        """torch's ErrorType: whether an operation has failed so that the group cannot go on."""
+        kinds = torch._C._distributed_c10d.ErrorType
+        return kinds.COMM_ERROR if self._comm.failed else kinds.SUCCESS
+
     def _get_backend_name(self) -> str:
         return "pycoll"
 
@@ -65,7 +76,9 @@ class ProcessGroup(Messages, dist.ProcessGroup):
         return self._store
 
     # What torch asks a backend before it uses an extension of NCCL's.
-    supports_splitting = supports_coalescing = supports_time_estimate = supports_shrinking = False
+    supports_splitting = supports_coalescing = supports_time_estimate = supports_shrinking = supports_reconfigure = (
+        False
+    )
 
     def _set_sequence_number_for_group(self) -> None:
         """Nothing: the core counts operations itself."""

@@ -102,7 +102,8 @@ class Work(dist.Work):
             devices = list({tensor.device for tensor in self._result if tensor.is_cuda})
             done: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
             # An error raised in a callback is one for C++ too; one given to set_exception() is not.
-            self._future = done.then(lambda _: self._end())
+            # result() waits for a profiler's ranges: one that ends after the profiler is written to free memory.
+            self._future = done.then(lambda _: self.result())
         if torch._C._current_graph_task_id() != -1:
             # In a backward pass DistributedDataParallel waits for the future at the end, in C++, where every error is a
             # RuntimeError. What is called at the end as well, and before, raises it as it is.

@@ -1,5 +1,6 @@
 // Allreduces with a codec on threads, for the tests of these: all codecs, what ranks put in, and what came of it.
 #pragma once
+#include <cmath>
 #include <cstring>
 #include <optional>
 #include <random>
@@ -125,6 +126,38 @@ inline std::vector<Named> all_codecs() {
           {"randomk", std::make_shared<codec::RandomK>(codec::Sparsity{0.05, 0}, 7)},
           {"shared 8", std::make_shared<codec::SharedScale>(8, 256)},
           {"shared 16", std::make_shared<codec::SharedScale>(16, 256)}};
+}
+
+inline std::vector<double> exact_sum(int ranks, size_t count, const std::function<Floats(int)>& of = {}) {
+  std::vector<double> sum(count, 0);
+  for (int rank = 0; rank < ranks; ++rank) {
+    const Floats x = of ? of(rank) : input(rank, count);
+    for (size_t i = 0; i < count; ++i) sum[i] += double(x[i]);
+  }
+  return sum;
+}
+
+inline void check_agreement(const Result& result, const std::string& what) {
+  for (size_t rank = 1; rank < result.out.size(); ++rank)
+    CHECK(same_bits(result.out[rank], result.out[0]), what, ": rank ", rank, " differs from rank 0");
+}
+
+// What a sum of so many inputs may lose by rounding: each of at most 2P + 4 roundings, of partial sums of magnitude at
+// most 6P.
+inline double rounding(int ranks) {
+  return (2 * ranks + 4) * 6.0 * ranks * 6e-8;
+}
+
+// Sum over ranks of what went in, less what is still in residuals, is what came out.
+inline void check_conserved(const Result& result, const std::vector<double>& sum, int divisor, double bound,
+                            const std::string& what) {
+  double worst = 0;
+  for (size_t i = 0; i < sum.size(); ++i) {
+    double kept = 0;
+    for (const Floats& residual : result.residual) kept += double(residual[i]);
+    worst = std::max(worst, std::abs(double(result.out[0][i]) * divisor + kept - sum[i]));
+  }
+  CHECK(worst <= bound, what, ": ", worst, " was lost, at most ", bound, " may be by rounding");
 }
 
 }  // namespace compressed

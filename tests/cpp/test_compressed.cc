@@ -8,20 +8,6 @@ namespace {
 
 using namespace compressed;
 
-std::vector<double> exact_sum(int ranks, size_t count, const std::function<Floats(int)>& of = {}) {
-  std::vector<double> sum(count, 0);
-  for (int rank = 0; rank < ranks; ++rank) {
-    const Floats x = of ? of(rank) : input(rank, count);
-    for (size_t i = 0; i < count; ++i) sum[i] += double(x[i]);
-  }
-  return sum;
-}
-
-void check_agreement(const Result& result, const std::string& what) {
-  for (size_t rank = 1; rank < result.out.size(); ++rank)
-    CHECK(same_bits(result.out[rank], result.out[0]), what, ": rank ", rank, " differs from rank 0");
-}
-
 double rms_error(const Floats& got, const std::vector<double>& wanted) {
   double sum = 0;
   for (size_t i = 0; i < got.size(); ++i) sum += (double(got[i]) - wanted[i]) * (double(got[i]) - wanted[i]);
@@ -30,18 +16,6 @@ double rms_error(const Floats& got, const std::vector<double>& wanted) {
 
 std::vector<int> rank_counts() {
   return kQuick ? std::vector{1, 2, 3, 5} : std::vector{1, 2, 3, 4, 5, 7, 8, 16, 17};
-}
-
-// Sum over ranks of what went in, less what is still in residuals, is what came out.
-void check_conserved(const Result& result, const std::vector<double>& sum, int divisor, double bound,
-                     const std::string& what) {
-  double worst = 0;
-  for (size_t i = 0; i < sum.size(); ++i) {
-    double kept = 0;
-    for (const Floats& residual : result.residual) kept += double(residual[i]);
-    worst = std::max(worst, std::abs(double(result.out[0][i]) * divisor + kept - sum[i]));
-  }
-  CHECK(worst <= bound, what, ": ", worst, " was lost, at most ", bound, " may be by rounding");
 }
 
 }  // namespace
@@ -57,9 +31,7 @@ TEST("every codec, any number of ranks and count: the same bits on all ranks, an
           const std::string what = concat(named.name, ", ", ranks, " ranks, ", count, shared ? ", shared" : "");
           const Result result = run_on(comms, {named.codec, count, 1, true, ReduceOp::avg});
           check_agreement(result, what);
-          // Each of at most 2P + 4 roundings of partial sums of magnitude at most 6P.
-          const double bound = (2 * ranks + 4) * 6.0 * ranks * 6e-8;
-          check_conserved(result, sum, ranks, bound, what);
+          check_conserved(result, sum, ranks, rounding(ranks), what);
         }
       }
     }

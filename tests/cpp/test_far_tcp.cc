@@ -6,6 +6,7 @@
 #include <array>
 
 #include "check.h"
+#include "compressed.h"
 #include "tcp_job.h"
 
 using namespace pycoll;
@@ -75,6 +76,54 @@ TEST("collectives, of two and of more, short and long") {
   }
 }
 
+TEST("every codec: the same bits on all ranks, and nothing is lost") {
+  for (const int ranks : {2, 3, 5, 9}) {  // more than 8 agree first
+    Job job(ranks);
+    const auto comms = job.communicators(kRoundTrip);
+    for (const size_t count : {0, 1, 1000, ranks > 5 ? 9 : 70'001})
+      for (const auto& [name, codec] : compressed::all_codecs()) {
+        const std::string what = concat(name, ", ", ranks, " ranks, ", count);
+        const compressed::Result result = compressed::run_on(comms, {codec, count, 1, true, ReduceOp::avg});
+        compressed::check_agreement(result, what);
+        compressed::check_conserved(result, compressed::exact_sum(ranks, count), ranks, compressed::rounding(ranks),
+                                    what);
+      }
+  }
+}
+
+TEST("what was not sent stays as it was if ranks do not agree, and is finite if they do") {
+  Job job(2);
+  const auto comms = job.communicators(kRoundTrip);
+  for (const auto& codec : {compressed::blocks(codec::ValueFormat::int8), compressed::topk(0.01)}) {
+    threads::run(2, [&](int rank) {
+      std::vector<float> x(1000, 1.5f), residual(1000, 0.25f);
+      codec::Feedback feedback;
+      feedback.residual = {reinterpret_cast<std::byte*>(residual.data()), residual.size(), DType::f32};
+      const auto allreduce = [&](size_t count) {
+        Call call;
+        call.kind = Kind::allreduce;
+        call.in = {reinterpret_cast<const std::byte*>(x.data()), count, DType::f32};
+        call.out = {reinterpret_cast<std::byte*>(x.data()), count, DType::f32};
+        feedback.residual.count = count;
+        call.compression = {codec, &feedback, {}, false};
+        comms[size_t(rank)]->run(call);
+      };
+      bool refused = false;
+      try {
+        allreduce(rank ? 1000 : 999);
+      } catch (const MismatchError&) {
+        refused = true;
+      }
+      CHECK(refused);
+      CHECK(residual == std::vector<float>(1000, 0.25f) && x == std::vector<float>(1000, 1.5f));
+      x[7] = std::numeric_limits<float>::quiet_NaN();
+      allreduce(1000);
+      CHECK(std::isnan(x[7]));
+      for (const float kept : residual) CHECK(std::isfinite(kept));
+    });
+  }
+}
+
 TEST("what is sent before all agree is dropped if they do not") {
   for (const int ranks : {2, 4}) {
     Job job(ranks);
@@ -97,15 +146,48 @@ TEST("what is sent before all agree is dropped if they do not") {
 
 TEST("a slow connection of several holds up nobody") {
   constexpr unsigned kRate = 20'000'000;
-  std::vector<unsigned> rates(8, kRate);
-  const double before = Line(rates).carry(40, 500'000);
-  rates[2] = kRate / 10;
-  const double slowed = Line(rates).carry(40, 500'000);
-  // The others carry what it does not: 8 / 7.1 of the time, and what a machine with other things to do adds.
-  CHECK(slowed < 1.4 * before, slowed, " s, with all at the same speed ", before, " s");
-  rates[2] = 20'000;  // its chunks would take seconds
-  const double stuck = Line(rates).carry(40, 500'000);
-  CHECK(stuck < 2 * before, stuck, " s");
+  // How many times as long it takes; the best of a few, as machines have other things to do.
+  const auto longer = [=](unsigned rate) {
+    double least = 100;
+    for (int i = 0; i < 4 && least > 1.2; ++i) {
+      std::vector<unsigned> rates(8, kRate);
+      const double before = Line(rates).carry(40, 500'000);
+      rates[2] = rate;
+      least = std::min(least, Line(rates).carry(40, 500'000) / before);
+    }
+    return least;
+  };
+  const double slowed = longer(kRate / 10), stuck = longer(20'000);  // of which a chunk takes seconds
+  CHECK(slowed < 1.4, slowed);  // the others carry what it does not: 8 / 7.1 of the time
+  CHECK(stuck < 2, stuck);
+}
+
+TEST("what nobody wants yet does not stand before what another connection has failed to bring") {
+  tcp::Socket listener = tcp::Socket::listen();
+  std::array<tcp::Socket, 2> callers;
+  tcp::Incoming incoming;
+  for (tcp::Socket& caller : callers) {
+    caller = tcp::Socket::connect({"127.0.0.1", listener.own_address().port()});
+    tcp::Socket called;
+    while (!called) called = listener.accept();
+    incoming.add(std::move(called), uint32_t(incoming.streams()));
+  }
+  struct {
+    tcp::Frame second{1, 8, 0, 0, 8};
+    uint64_t two = 2;
+    tcp::Frame first{0, 8, 1, 0, 8};
+    uint64_t one = 1;
+  } sent;
+  const iovec from[] = {{&sent, sizeof sent}};
+  CHECK(callers[1].write(from) == sizeof sent);
+  for (const uint64_t wanted : {1, 2}) {
+    uint64_t got = 0;
+    bool done = false;
+    incoming.want(std::as_writable_bytes(std::span(&got, 1)), done);
+    for (const Deadline deadline = Deadline::after(5); !done && !deadline.passed(); incoming.read())
+      incoming.ready(1, false);
+    CHECK(done && got == wanted, got);
+  }
 }
 
 TEST("a connection that breaks costs nothing while there is another") {

@@ -270,9 +270,12 @@ TEST("checksum: every length, in parts, and every single bit") {
                              kernels::mixed_sum(all.subspan(half), uint32_t(half / 4));
       CHECK(parts == want, count, " in parts, ", level);
     }
+    const uint64_t both = kernels::checksum64(bytes);
+    CHECK(uint32_t(both) == want, count);
     for (size_t bit = 0; bit < std::min<size_t>(8 * count, 2000); ++bit) {
       bytes[bit / 8] ^= std::byte(1 << bit % 8);
       CHECK(kernels::checksum(bytes) != want, "bit ", bit, " of ", count, " bytes");
+      CHECK(kernels::checksum64(bytes) >> 32 != both >> 32, "bit ", bit, " of ", count, " bytes, second half");
       bytes[bit / 8] ^= std::byte(1 << bit % 8);
     }
   }

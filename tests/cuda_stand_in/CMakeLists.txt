@@ -6,6 +6,7 @@ set(CMAKE_INTERPROCEDURAL_OPTIMIZATION OFF)  # which would leave out what watche
 
 file(GLOB runtime_sources CONFIGURE_DEPENDS cudart/*.cc)
 add_library(cuda_stand_in SHARED ${runtime_sources})
+pycoll_compile_together(cuda_stand_in 8)
 target_include_directories(cuda_stand_in SYSTEM PUBLIC ${CMAKE_CUDA_TOOLKIT_INCLUDE_DIRECTORIES})
 target_link_libraries(cuda_stand_in PRIVATE pycoll_flags Threads::Threads ${CMAKE_DL_LIBS})
 # With a version of their own, its functions are never taken for those of a real runtime that torch has loaded, nor these for
@@ -53,6 +54,7 @@ execute_process(
 if(torch)
   file(GLOB tensor_sources CONFIGURE_DEPENDS tensors/*.cc)
   add_library(cuda_tensors SHARED ${tensor_sources})
+  pycoll_compile_together(cuda_tensors 8)
   target_include_directories(cuda_tensors SYSTEM PRIVATE "${torch}/include" ${CMAKE_CUDA_TOOLKIT_INCLUDE_DIRECTORIES})
   target_compile_definitions(cuda_tensors PRIVATE AT_PER_OPERATOR_HEADERS)
   target_compile_options(cuda_tensors PRIVATE -O1 -fvisibility=default)

@@ -127,6 +127,7 @@ def configure() -> None:
     architectures = "90-virtual"
     cmake(
         "cuda",
+        PYCOLL_CUDA="ON",
         PYCOLL_CORE=core,
         pybind11_DIR=pybind11,
         PYTHON_EXECUTABLE=str(BIN / "python"),

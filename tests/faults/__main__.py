@@ -46,7 +46,12 @@ def parse() -> argparse.Namespace:
     add("--count", type=int, default=1000, help="faults (1000)")
     add("--only", choices=KINDS, metavar="KIND", help=f"one kind: {', '.join(KINDS)}")
     add("--replay", metavar="SEED:INDEX", help="exactly one fault once more")
-    add("--transport", choices=TRANSPORTS, default="shm", help="shm: a start takes milliseconds; mpi: seconds (shm)")
+    add(
+        "--transport",
+        choices=TRANSPORTS,
+        default="shm",
+        help="shm, tcp: a start takes milliseconds; mpi: seconds (shm)",
+    )
     add("--jobs", type=int, default=2, help="faults at a time (2)")
     return parser.parse_args()
 

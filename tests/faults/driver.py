@@ -8,6 +8,7 @@ import signal
 import sys
 import time
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -37,7 +38,7 @@ def adopt_orphans() -> None:
 
 def refusal(transport: str) -> str:
     """Why this machine starts no ranks over it; empty if it does."""
-    if transport != "shm" and not available("mpi"):
+    if transport not in ("shm", "tcp") and not available("mpi"):
         return "no mpirun here"
     return missing() if transport == "hosts" else ""
 
@@ -48,14 +49,15 @@ def inject(transport: str, injection: Injection) -> Verdict:
     return judge(injection, TRANSPORTS[transport](injection))
 
 
-def by_fork(injection: Injection) -> Record:
-    """Over shared memory, by forks of this process."""
+def by_fork(injection: Injection, transport: str = "shm") -> Record:
+    """Over shared memory or TCP, by forks of this process."""
     begin = time.monotonic()
     files = _shared_files()
-    ended = run_forked(injection.size, lambda comm: rank.run(comm, injection), timeout=LIMIT)
+    ended = run_forked(injection.size, lambda comm: rank.run(comm, injection), timeout=LIMIT, transport=transport)
     timed_out = time.monotonic() - begin > LIMIT
     leftovers = _orphans() + sorted(_shared_files() - files)
-    return Record("\n".join(outcome.output for outcome in ended), timed_out, leftovers)
+    output = "\n".join(outcome.output for outcome in ended)
+    return Record(output, timed_out, leftovers, connects_late=transport == "tcp")
 
 
 def by_mpi(injection: Injection) -> Record:
@@ -94,4 +96,4 @@ def between_hosts(injection: Injection) -> Record:
     return Record(f"{ended.stdout}\n{ended.stderr}", ended.returncode is None, sees_stops=False)
 
 
-TRANSPORTS = {"shm": by_fork, "mpi": by_mpi, "hosts": between_hosts}
+TRANSPORTS = {"shm": by_fork, "tcp": partial(by_fork, transport="tcp"), "mpi": by_mpi, "hosts": between_hosts}

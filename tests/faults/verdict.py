@@ -25,6 +25,7 @@ class Record:
     timed_out: bool
     leftovers: list[str] = field(default_factory=list)  # processes, and files of shared memory
     sees_stops: bool = True  # that a process is stopped can be told from one that is late
+    connects_late: bool = False  # ranks may have what they want of one that lacks a descriptor for others
 
 
 @dataclass
@@ -63,7 +64,7 @@ def _complaints(injection: Injection, record: Record, events: list[dict[str, Any
         if trouble := _trouble(injection, event, record.sees_stops):
             yield "wrong error", f"rank {event['rank']} raised {event['kind']}: {event['text']}: {trouble}"
     silent = survivors - set(raised)
-    enough = {"all": False, "all or none": not raised, "some": bool(raised)}[kind.by]
+    enough = {"all": False, "all or none": not raised or record.connects_late, "some": bool(raised)}[kind.by]
     if kind.raises and silent and not enough and not injection.ending:
         yield "wrong error", f"ranks {sorted(silent)} did not raise, wanted {kind.raises}: {record.output}"
     sentences = {event["text"] for event in raised.values()}

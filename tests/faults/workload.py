@@ -108,7 +108,7 @@ def objects(comm: pycoll.Communicator, draw: random.Random) -> None:
 def gossip(comm: pycoll.Communicator, draw: random.Random) -> None:
     """Neighbours mix, which leaves the mean over all ranks as it was."""
     count = draw.choice(COUNTS[:-1])
-    mixing = Gossip(comm, Ring())
+    mixing = Gossip(Ring(), comm=comm)
     x = mixing.mix(numbers(comm.rank, count))
     mixing.close()
     want("the sum after gossip", comm.allreduce(x), total(comm, count), 0.01)

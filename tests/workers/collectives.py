@@ -136,13 +136,15 @@ def algorithms(kind: str) -> list[str | None]:
 
 
 def each() -> Iterator[tuple[str, str | None, np.dtype, str]]:
-    """On devices, which a processor mostly stands in for, two ranks do all of it, other numbers another third each."""
-    some = random.Random(SIZE) if ON_DEVICE and SIZE != 2 and "PYCOLL_TEST_FULL" not in os.environ else None
+    """Two ranks do all of it. Other numbers of them, and devices, which a processor mostly stands in for, do another
+    third each, and those that are both a sixth: PYCOLL_TEST_FULL=1 does all."""
+    part = 1 / 6 if ON_DEVICE and SIZE > 2 else 1 / 3
+    some = random.Random(SIZE) if (ON_DEVICE or SIZE != 2) and "PYCOLL_TEST_FULL" not in os.environ else None
     for kind in KINDS:
         for algo in algorithms(kind):
             for dtype in DTYPES:
                 for op in OPS if kind in REDUCING else ("sum",):
-                    if defined(op, dtype) and (some is None or some.random() < 1 / 3):
+                    if defined(op, dtype) and (some is None or some.random() < part):
                         yield kind, algo, dtype, op
 
 

@@ -15,7 +15,7 @@ from pycoll.codec import Cast, Chain, Fp8, Identity, Int4, Int8, RandomK, Shared
 PER_NODE = int(os.environ.get("RANKS_PER_NODE", "0"))
 F = np.float32
 NAN = float("nan")
-QUICK = os.environ.get("PYCOLL_TEST_QUICK") == "1"
+QUICK = os.environ.get("PYCOLL_TEST_QUICK") == "1" or (PER_NODE > 0 and "PYCOLL_TEST_FULL" not in os.environ)
 COUNTS = [0, 1, 1000] if QUICK else [0, 1, SIZE + 1, 1000, 70001]
 CODECS = {
     "identity": Identity(),
@@ -278,7 +278,7 @@ def bad_input():
         ("go with a codec, and only with one", lambda: comm.allreduce(x, feedback=Feedback(6))),
         ("go with a codec, and only with one", lambda: comm.allreduce(x, intra_node=True)),
         ("wanted a pycoll.Feedback", lambda: comm.allreduce(x, codec=Int8(), feedback=x)),
-        ("got codec 'int8'", lambda: comm.allreduce(x, codec="int8")),
+        ('codec is "int9"', lambda: comm.allreduce(x, codec="int9")),
         ("its ratio follows a schedule", lambda: comm.allreduce(x, codec=TopK(pycoll.Warmup(0.01, 5)))),
         ("a codec and op max", lambda: comm.allreduce(x, "max", codec=Int8())),
         ("an array of f64, wanted f32, f16 or bf16", lambda: comm.allreduce(np.ones(6), codec=Int8())),

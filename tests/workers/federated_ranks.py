@@ -67,7 +67,7 @@ class Mortal(Sines):
 
 def lose_a_host(comm, deadline):
     try:
-        federated.Federation(comm, Mortal(), federated.Method(deadline=deadline)).run(8)
+        federated.Federation(Mortal(), federated.Method(deadline=deadline), comm=comm).run(8)
     except pycoll.PeerFailed as error:
         when = time.clock_gettime(time.CLOCK_MONOTONIC)
         print(f"raised at {when} about rank {error.rank}", flush=True)
@@ -79,7 +79,7 @@ def main():
         lose_a_host(comm, None if sys.argv[1] == "none" else float(sys.argv[1]))
         return
     for name, method in METHODS.items():
-        many, one = federated.Federation(comm, Sines(), method), federated.Federation(Alone(), Sines(), method)
+        many, one = federated.Federation(Sines(), method, comm=comm), federated.Federation(Sines(), method, Alone())
         many.run(3)
         one.run(3)
         np.testing.assert_array_equal(many.parameters, one.parameters, err_msg=name)

@@ -23,7 +23,7 @@ case = CASES.add
 @case
 def rates():
     for topology in (Ring(), Exponential()):
-        gossip, x = Gossip(comm, topology), values(RANK)
+        gossip, x = Gossip(topology, comm=comm), values(RANK)
         first = gossip.consensus_distance(x)
         for _ in range(12):
             gossip.mix(x)
@@ -34,7 +34,7 @@ def rates():
 
 @case
 def push_sum():
-    gossip, x = Gossip(comm, RandomPeer(), push_sum=True), values(RANK)
+    gossip, x = Gossip(RandomPeer(), push_sum=True, comm=comm), values(RANK)
     for _ in range(40):
         gossip.mix(x)
     assert np.abs(x - MEAN).max() < 1e-5
@@ -42,7 +42,7 @@ def push_sum():
 
 @case
 def compressed():
-    gossip, x = Gossip(comm, Ring(), codec=pycoll.TopK(0.01)), values(RANK).astype(np.float32)
+    gossip, x = Gossip(Ring(), codec=pycoll.TopK(0.01), comm=comm), values(RANK).astype(np.float32)
     first = gossip.consensus_distance(x)
     for _ in range(120):
         gossip.mix(x)

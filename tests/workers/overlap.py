@@ -1,7 +1,7 @@
 """An asynchronous allreduce beside something else, as long by itself; see test_overlap.py.
 
-As a script under a launcher: overlap.py rest|compute private|symmetric ATTEMPTS. Rank 0 prints for every attempt the
-seconds of the allreduce alone, of the other alone, of both together.
+As a script under a launcher: overlap.py rest|compute private|symmetric. For every attempt that tells something, rank 0
+prints how many times as long as the longer of the two both take. The first one below LIMIT is the last.
 """
 
 from __future__ import annotations
@@ -16,6 +16,9 @@ import pycoll
 
 COUNT = 64 << 18  # float32: 64 MiB
 TURNS = 9
+ATTEMPTS = 20  # others use the machine too
+LIMIT = 1.2
+TELLING = 1.5  # the sum of the two, in lengths of the longer: an attempt in which one came out much longer says nothing
 
 
 def slowest(comm: pycoll.Communicator, *acts: Callable[[], object]) -> list[float]:
@@ -50,7 +53,7 @@ def computing(seconds: float) -> Callable[[], None]:
     return lambda: compute(rounds)
 
 
-def main(comm: pycoll.Communicator, other: str, memory: str, attempts: int) -> None:
+def main(comm: pycoll.Communicator, other: str, memory: str) -> None:
     x = comm.empty(COUNT) if memory == "symmetric" else np.empty(COUNT, np.float32)
     x.fill(comm.rank + 1)
     mean = (comm.size + 1) / 2
@@ -66,15 +69,20 @@ def main(comm: pycoll.Communicator, other: str, memory: str, attempts: int) -> N
         act()
         work.wait()
 
-    for _ in range(attempts):
+    for _ in range(ATTEMPTS):
         (seconds,) = slowest(comm, communicate)
         act = (resting if other == "rest" else computing)(seconds)
-        line = " ".join(map(str, slowest(comm, communicate, act, both))) + "\n"
+        alone, rest, overlapped = slowest(comm, communicate, act, both)
+        longer = max(alone, rest)
+        if alone + rest < TELLING * longer:
+            continue
         if comm.rank == 0:
-            sys.stdout.write(line)
+            sys.stdout.write(f"{overlapped / longer}\n")
+        if overlapped < LIMIT * longer:
+            break
     assert (x == mean).all(), f"rank {comm.rank} got {x}, wanted {mean}"
 
 
 if __name__ == "__main__":
     with pycoll.init(timeout=60) as world:
-        main(world, sys.argv[1], sys.argv[2], int(sys.argv[3]))
+        main(world, sys.argv[1], sys.argv[2])

@@ -34,7 +34,7 @@ def main(folder):
         for i, future in enumerate(futures):
             future.add_done_callback(lambda _, i=i: came.setdefault(i, time.time()))
         assert [future.result(timeout=60) for future in futures] == [i * i for i in range(COUNT)]
-        done = pool.stats()
+        done = pool.stats()["tasks"]
     runs = [line.split() for line in Path(folder, "runs").read_text().splitlines()]
     assert {int(i) for i, _ in runs} == set(range(COUNT))
     assert sum(int(i) == FATAL for i, _ in runs) == 2

@@ -8,7 +8,8 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
@@ -48,6 +49,8 @@ class Hosts:
     def __init__(self, count: int, rate: str = "none", delay: str = "", loss: str = "") -> None:
         if (delay and rate == "none") or (loss and not delay):
             raise ValueError(f"hosts with delay {delay!r}, loss {loss!r}: a delay needs a rate, and a loss a delay")
+        if delay and "," in rate:
+            raise ValueError(f"hosts with delay {delay!r} and rates {rate!r}: far hosts have one interface")
         self.count, self.rate, self.delay, self.loss = count, rate, delay, loss
         self.group = f"pc{os.getpid()}h"  # of this process alone, so that two users do not meet
 
@@ -71,6 +74,26 @@ class Hosts:
     def on(self, host: int, command: Sequence[str]) -> list[str]:
         """The command line that runs `command` on one host."""
         return [SCRIPT, "in", self.names[host], *command]
+
+    @contextmanager
+    def parted(self, some: Sequence[int]) -> Iterator[None]:
+        """These hosts are on a switch of their own meanwhile. Not for far hosts."""
+        plug = [f"link set port0-{host} master" for host in some]
+        self._at_switch("ip", "link add apart up type bridge", *(f"{each} apart" for each in plug))
+        yield
+        self._at_switch("ip", *(f"{each} switch0" for each in plug), "link del apart")
+
+    @contextmanager
+    def slowed(self, host: int, rate: str) -> Iterator[None]:
+        """What goes to this host has another rate meanwhile. For near hosts of some Gbit/s."""
+        change = f"qdisc change dev port0-{host} root handle 1: tbf burst 128kb"
+        self._at_switch("tc", f"{change} rate {rate} latency 100ms")
+        yield
+        self._at_switch("tc", f"{change} rate {self.rate} latency 10ms")
+
+    def _at_switch(self, tool: str, *commands: str) -> None:
+        line = [tool, "-n", f"{self.group}-switch", "-batch", "-"]
+        subprocess.run(line, input="\n".join(commands), text=True, check=True, timeout=30)
 
     def ranks(self, prefix: Path, per_host: int, command: Sequence[str], survive: bool = False) -> list[str]:
         """The command line that runs `command` on `per_host` ranks a host, with the MPI installed in `prefix`.

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Hosts on one machine: network namespaces on a switch of their own, each with a shaped, full-duplex link.
 #   hosts.sh up NAME COUNT RATE [DELAY [LOSS]]   hosts.sh up lab 4 1gbit; RATE may be "none"
+#                         "1gbit,1gbit" gives each host eth0 and eth1, of networks of their own
 #                         hosts.sh up lab 4 100mbit 25ms 0.1%: far from each other, DELAY one way; needs a C++ compiler
 #   hosts.sh in HOST COMMAND...           runs a command on lab0, lab1, ...: with that host name and a /dev/shm of its own
 #   hosts.sh stop NAME                    ends what still runs on them
@@ -10,7 +11,7 @@
 # anything, outside: the namespaces NAME-switch, NAME0, NAME1, ... are all there is, and no file is left behind.
 set -euo pipefail
 
-subnet=10.231.0 most=64
+subnet=10.231. most=64
 
 shape() { # shape NAMESPACE DEVICE: what the device sends, at $rate
   [ "$rate" = none ] && return
@@ -19,19 +20,20 @@ shape() { # shape NAMESPACE DEVICE: what the device sends, at $rate
 }
 
 join() { # by a switch whose ports are shaped
-  local name=$1 count=$2 i
+  local name=$1 count=$2 line=$3 i
+  rate=$4
   case $rate in
     *mbit) burst=16kb queue=100ms ;; # a longer burst would let whole messages through at once
     [1-9][0-9]gbit) burst=1mb queue=10ms ;;
     *) burst=128kb queue=10ms ;;
   esac
-  ip -n "$name-switch" link add switch type bridge
-  ip -n "$name-switch" link set switch up
+  ip -n "$name-switch" link add "switch$line" type bridge
+  ip -n "$name-switch" link set "switch$line" up
   for ((i = 0; i < count; i++)); do
-    ip link add eth0 netns "$name$i" type veth peer name "port$i" netns "$name-switch"
-    ip -n "$name-switch" link set "port$i" master switch up
-    shape "$name$i" eth0
-    shape "$name-switch" "port$i"
+    ip link add "eth$line" netns "$name$i" type veth peer name "port$line-$i" netns "$name-switch"
+    ip -n "$name-switch" link set "port$line-$i" master "switch$line" up
+    shape "$name$i" "eth$line"
+    shape "$name-switch" "port$line-$i"
   done
 }
 
@@ -51,17 +53,23 @@ join_far() { # by a program, which goes with the namespace of the switch
 }
 
 up() {
-  local name=$1 count=$2 i
-  rate=$3
+  local name=$1 count=$2 i line rate=$3 rates
+  IFS=, read -ra rates <<<"$rate"
   ((count >= 1 && count <= most)) || { echo "hosts.sh: COUNT is $count, wanted 1 to $most" >&2; exit 2; }
   trap 'down "$name"' ERR
   ip netns add "$name-switch"
   for ((i = 0; i < count; i++)); do ip netns add "$name$i"; done
-  if [ -n "${4:-}" ]; then join_far "$name" "$count" "$4" "${5:-0}"; else join "$name" "$count"; fi
+  if [ -n "${4:-}" ]; then
+    join_far "$name" "$count" "$4" "${5:-0}"
+  else
+    for line in "${!rates[@]}"; do join "$name" "$count" "$line" "${rates[line]}"; done
+  fi
   for ((i = 0; i < count; i++)); do
-    ip -n "$name$i" addr add "$subnet.$((i + 1))/24" dev eth0
     ip -n "$name$i" link set lo up
-    ip -n "$name$i" link set eth0 up
+    for line in "${!rates[@]}"; do
+      ip -n "$name$i" addr add "$subnet$line.$((i + 1))/24" dev "eth$line"
+      ip -n "$name$i" link set "eth$line" up
+    done
   done
 }
 
@@ -76,7 +84,7 @@ enter() { # inside the host's namespaces
   shift
   hostname "$host"
   mount -t tmpfs tmpfs /dev/shm
-  { echo "127.0.0.1 localhost"; for ((i = 0; i < most; i++)); do echo "$subnet.$((i + 1)) $name$i"; done; } >/dev/shm/hosts
+  { echo "127.0.0.1 localhost"; for ((i = 0; i < most; i++)); do echo "${subnet}0.$((i + 1)) $name$i"; done; } >/dev/shm/hosts
   mount --bind /dev/shm/hosts /etc/hosts
   exec "$@"
 }

@@ -3,12 +3,10 @@
 #include "kernels/cpu/quantize_body.h"
 
 namespace pycoll::kernels {
-namespace {
-constexpr QuantizeTable kTable = quantize_table_of<Avx2>();
-}
 
 const QuantizeTable* avx2_quantize_table() {
-  return &kTable;
+  static constexpr QuantizeTable table = quantize_table_of<Avx2>();
+  return &table;
 }
 
 }  // namespace pycoll::kernels

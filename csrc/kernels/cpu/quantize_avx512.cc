@@ -3,12 +3,10 @@
 #include "kernels/cpu/quantize_body.h"
 
 namespace pycoll::kernels {
-namespace {
-constexpr QuantizeTable kTable = quantize_table_of<Avx512>();
-}
 
 const QuantizeTable* avx512_quantize_table() {
-  return &kTable;
+  static constexpr QuantizeTable table = quantize_table_of<Avx512>();
+  return &table;
 }
 
 }  // namespace pycoll::kernels

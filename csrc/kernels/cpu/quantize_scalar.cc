@@ -2,12 +2,10 @@
 #include "kernels/cpu/quantize_body.h"
 
 namespace pycoll::kernels {
-namespace {
-constexpr QuantizeTable kTable = quantize_table_of<Scalar>();
-}
 
 const QuantizeTable* scalar_quantize_table() {
-  return &kTable;
+  static constexpr QuantizeTable table = quantize_table_of<Scalar>();
+  return &table;
 }
 
 }  // namespace pycoll::kernels

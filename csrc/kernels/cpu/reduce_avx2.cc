@@ -3,12 +3,10 @@
 #include "kernels/cpu/reduce_body.h"
 
 namespace pycoll::kernels {
-namespace {
-constexpr Table kTable = table_of<Avx2>("avx2");
-}
 
 const Table* avx2_table() {
-  return &kTable;
+  static constexpr Table table = table_of<Avx2>("avx2");
+  return &table;
 }
 
 }  // namespace pycoll::kernels

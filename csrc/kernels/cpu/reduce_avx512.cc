@@ -3,12 +3,10 @@
 #include "kernels/cpu/reduce_body.h"
 
 namespace pycoll::kernels {
-namespace {
-constexpr Table kTable = table_of<Avx512>("avx512");
-}
 
 const Table* avx512_table() {
-  return &kTable;
+  static constexpr Table table = table_of<Avx512>("avx512");
+  return &table;
 }
 
 }  // namespace pycoll::kernels

@@ -2,12 +2,10 @@
 #include "kernels/cpu/reduce_body.h"
 
 namespace pycoll::kernels {
-namespace {
-constexpr Table kTable = table_of<Scalar>("scalar");
-}
 
 const Table* scalar_table() {
-  return &kTable;
+  static constexpr Table table = table_of<Scalar>("scalar");
+  return &table;
 }
 
 }  // namespace pycoll::kernels

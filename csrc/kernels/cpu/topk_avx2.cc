@@ -3,12 +3,10 @@
 #include "kernels/cpu/topk_body.h"
 
 namespace pycoll::kernels {
-namespace {
-constexpr TopkTable kTable = {collect<Avx2>};
-}
 
 const TopkTable* avx2_topk_table() {
-  return &kTable;
+  static constexpr TopkTable table = {collect<Avx2>};
+  return &table;
 }
 
 }  // namespace pycoll::kernels

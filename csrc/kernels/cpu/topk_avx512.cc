@@ -3,12 +3,10 @@
 #include "kernels/cpu/topk_body.h"
 
 namespace pycoll::kernels {
-namespace {
-constexpr TopkTable kTable = {collect<Avx512>};
-}
 
 const TopkTable* avx512_topk_table() {
-  return &kTable;
+  static constexpr TopkTable table = {collect<Avx512>};
+  return &table;
 }
 
 }  // namespace pycoll::kernels

@@ -2,12 +2,10 @@
 #include "kernels/cpu/topk_body.h"
 
 namespace pycoll::kernels {
-namespace {
-constexpr TopkTable kTable = {collect<Scalar>};
-}
 
 const TopkTable* scalar_topk_table() {
-  return &kTable;
+  static constexpr TopkTable table = {collect<Scalar>};
+  return &table;
 }
 
 }  // namespace pycoll::kernels

@@ -15,8 +15,9 @@ namespace pycoll {
 namespace {
 
 // Between two looks around during a long wait. A death on the node is raised within a few of these.
-constexpr double kLook = 0.02;
-constexpr int kFewYields = 8;  // between two looks at the clock
+constexpr double kLook = 0.02, kLookForLosses = 0.004;  // the latter where survivors go on, who wait for it
+constexpr int kFewYields = 8;                           // between two looks at the clock
+constexpr const char* kStopped = "is stopped (SIGSTOP)";
 
 // What lies where: the first failure, then of each rank its status and its two sleepers.
 PeerStatus* status_at(std::byte* at) {
@@ -108,7 +109,7 @@ void ControlBlock::wait_long(const std::function<bool()>& ready, const std::func
     sched_yield();
   }
   while (!ready()) {
-    doze(ready, std::min(kLook, deadline.left()));
+    doze(ready, std::min(patience_.load(std::memory_order_relaxed) < 0 ? kLook : kLookForLosses, deadline.left()));
     if (ready()) return;
     check(awaited(), ready);
     poll_interrupt();
@@ -124,9 +125,12 @@ bool ControlBlock::holds_up(int rank, const std::vector<int>& awaited) const {
 
 void ControlBlock::check(const std::vector<int>& awaited, const std::function<bool()>& ready) {
   if (is_any(awaited)) return check_any(ready);
+  const double patience = patience_.load(std::memory_order_relaxed);
   for (int peer = 0; peer < size(); ++peer) {
     if (peer == rank()) continue;
-    const char* const how = has_left(peer) ? kLeft : processes_[size_t(peer)].end();
+    Process& process = processes_[size_t(peer)];
+    const char* how = has_left(peer) ? kLeft : process.end();
+    if (!how && patience >= 0 && holds_up(peer, awaited) && process.stopped_for(patience)) how = kStopped;
     if (how && holds_up(peer, awaited) && !ready()) {
       if (const auto known = failure()) known->raise();
       fail(end_of(peer, how));
@@ -144,6 +148,11 @@ void ControlBlock::check_deaths(const std::function<bool()>& ready) {
     fail(end_of(peer, how));
   }
   Peers::check({}, ready);
+}
+
+Life ControlBlock::life(int rank) {
+  if (has_left(rank) || processes_[size_t(rank)].end()) return Life::gone;
+  return stopped(rank) ? Life::stopped : Life::alive;
 }
 
 void ControlBlock::check_any(const std::function<bool()>& ready) {

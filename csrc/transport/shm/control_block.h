@@ -44,7 +44,9 @@ class ControlBlock final : public Peers, public Wakeup {
   void check(const std::vector<int>& awaited, const std::function<bool()>& ready) override;
   void check_deaths(const std::function<bool()>& ready) override;
   [[noreturn]] void expire(const std::vector<int>& awaited) override;
+  void leave_out_stopped(double seconds) override { patience_.store(seconds, std::memory_order_relaxed); }
   bool stopped(int rank) const override { return processes_[size_t(rank)].stopped(); }
+  Life life(int rank) override;
 
   void prepare() override;
   bool wait(double seconds) override;
@@ -101,6 +103,7 @@ class ControlBlock final : public Peers, public Wakeup {
   const bool reached_ = reached_by_heavy_fences();
   bool all_reached_ = false;
   int spins_, yields_;
+  std::atomic<double> patience_{-1};  // with who is stopped, in seconds; below 0: until the deadline
   PeerStatus* const status_;
   shm::Sleeper *const waiting_, *const engine_;
   uint32_t prepared_ = 0;  // notifications of the engine's thread at prepare()

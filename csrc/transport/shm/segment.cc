@@ -3,13 +3,13 @@
 #include <fcntl.h>
 #include <sys/mman.h>
 #include <sys/stat.h>
-#include <sys/syscall.h>
 #include <unistd.h>
 
 #include <cerrno>
 #include <cstring>
 
 #include "core/error.h"
+#include "transport/pidfd.h"
 
 namespace pycoll {
 namespace {
@@ -19,9 +19,9 @@ constexpr size_t kPage = 4096, kHugePage = 2 << 20;
 // A peer's file descriptor, copied by the kernel (Linux 5.6) without /proc. It asks for the rights of a debugger, which
 // many systems give to a process's parents only. -1 if it cannot be had.
 int copy_descriptor(int pid, int fd) {
-  const int process = int(syscall(SYS_pidfd_open, pid, 0));
+  const int process = open_pidfd(pid);
   if (process < 0) return -1;
-  const int copy = int(syscall(SYS_pidfd_getfd, process, fd, 0));
+  const int copy = copy_from_pidfd(process, fd);
   close(process);
   return copy;
 }
@@ -86,6 +86,16 @@ std::shared_ptr<Segment> Segment::local(size_t bytes) {
 Segment::~Segment() {
   close_fd();
   munmap(data_, bytes_);
+}
+
+void Segment::detach(size_t offset, size_t bytes) {
+  if (bytes == 0) return;
+  void* const own = mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+  if (own != MAP_FAILED) {
+    std::memcpy(own, data_ + offset, bytes);
+    if (mremap(own, bytes, bytes, MREMAP_MAYMOVE | MREMAP_FIXED, data_ + offset) != MAP_FAILED) return;
+  }
+  throw TransportError(concat("shared memory: a copy of ", bytes, " bytes cannot be had: ", std::strerror(errno)));
 }
 
 void Segment::close_fd() {

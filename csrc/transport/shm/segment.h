@@ -22,6 +22,9 @@ class Segment {
   std::byte* data() const { return data_; }
   size_t bytes() const { return bytes_; }
   int fd() const { return fd_; }
+  // From now on these bytes, whole pages, are this process's alone: what is in them stays, and others that have the
+  // segment see no change any more, nor make one.
+  void detach(size_t offset, size_t bytes);
   // To be called once every peer has opened it: the mapping stays, the descriptor goes.
   void close_fd();
 

@@ -9,7 +9,7 @@ namespace {
 constexpr uint32_t kProbeBarriers = 2;
 
 // Looks within which peers come that come together; only a rank that waits longer runs the progress hook.
-constexpr int kLooks = 50;
+constexpr int kFreeLooks = 50;
 
 // Seconds between probes, and at least, if cores seem to have moved. One takes 0.02 to 0.1 ms; where ranks share cores
 // they wait for each other in it.
@@ -17,17 +17,18 @@ constexpr double kEvery = 0.05, kLeast = 0.01, kEveryCrowded = 0.25;
 
 constexpr size_t kChannelsMost = size_t(1) << 30;  // of address space, for all channels of a node
 
-constexpr size_t slot_bytes_of(int size) {
+constexpr shm::Slots slots_of(int size) {
   const size_t channels = 2 * size_t(size) * size_t(size);
-  return std::clamp(kChannelsMost / (channels * shm::kDepth) / 4096 * 4096, size_t(4096), size_t(64 << 10));
+  return {std::clamp(kChannelsMost / (channels * shm::kDepth) / 4096 * 4096, size_t(4096), size_t(64 << 10)),
+          shm::kDepth};
 }
 
 constexpr size_t page(size_t bytes) {
   return (bytes + 4095) / 4096 * 4096;
 }
 
-constexpr size_t channel_bytes_of(int size) {
-  return page(sizeof(shm::Channel)) + shm::kDepth * slot_bytes_of(size);
+constexpr size_t bytes_of(const shm::Slots& slots) {
+  return page(sizeof(shm::Channel)) + slots.count * slots.bytes;
 }
 
 size_t arrivals_offset(int size) {
@@ -55,7 +56,8 @@ void own_soon(const void* line) {
 }  // namespace
 
 size_t ShmTransport::segment_bytes(int size) {
-  return channels_offset(size) + 2 * size_t(size) * size_t(size) * channel_bytes_of(size);
+  const size_t pairs = size_t(size) * size_t(size);
+  return channels_offset(size) + pairs * (2 * bytes_of(slots_of(size)) + bytes_of(shm::kMembershipSlots));
 }
 
 ShmTransport::ShmTransport(std::shared_ptr<Segment> segment, int rank, std::vector<Member> members, int cores)
@@ -65,13 +67,12 @@ ShmTransport::ShmTransport(std::shared_ptr<Segment> segment, int rank, std::vect
       probe_flags_(reinterpret_cast<shm::ProbeFlags*>(segment_->data() + flags_offset(size()))),
       bounce_(segment_->data() + bounce_offset(size())),
       channels_(segment_->data() + channels_offset(size())),
-      slot_bytes_(slot_bytes_of(size())),
-      channel_bytes_(channel_bytes_of(size())),
+      slots_(slots_of(size())),
       crowded_(size() > cores),
       pace_(crowded_ ? kEveryCrowded : kEvery, crowded_ ? kEveryCrowded : kLeast),
       probed_array_(shm::kProbedBytes / sizeof(uint64_t)) {
   for (int peer = 0; peer < size(); ++peer)
-    for (const Traffic traffic : {Traffic::collective, Traffic::p2p})
+    for (const Traffic traffic : {Traffic::collective, Traffic::p2p, Traffic::membership})
       for (const bool sending : {false, true}) queues_.push_back({{}, peer, traffic, sending});
   arrivals_ = reinterpret_cast<Arrival*>(segment_->data() + arrivals_offset(size()));
   probed_array_[0] = reinterpret_cast<uint64_t>(probed_array_.data());
@@ -97,7 +98,7 @@ void ShmTransport::barrier(Deadline deadline) {
     int looks = 0;
     const auto ready = [&] {
       if (arrived.load(std::memory_order_acquire) == barrier) return true;
-      if (++looks > kLooks) run_progress_hook();
+      if (++looks > kFreeLooks) run_progress_hook();
       return false;
     };
     control_.wait_for(ready, late, deadline);
@@ -120,13 +121,16 @@ size_t ShmTransport::allocate(size_t bytes) {
 }
 
 shm::Channel& ShmTransport::channel(int from, int to, Traffic traffic) {
-  const size_t index = (size_t(from) * size_t(size()) + size_t(to)) * 2 + size_t(traffic);
-  return *reinterpret_cast<shm::Channel*>(channels_ + index * channel_bytes_);
+  const size_t pair = size_t(from) * size_t(size()) + size_t(to), pairs = size_t(size()) * size_t(size());
+  const size_t place = traffic == Traffic::membership
+                           ? 2 * pairs * bytes_of(slots_) + pair * bytes_of(shm::kMembershipSlots)
+                           : (2 * pair + size_t(traffic)) * bytes_of(slots_);
+  return *reinterpret_cast<shm::Channel*>(channels_ + place);
 }
 
 std::byte* ShmTransport::slot(int from, int to, Traffic traffic, uint32_t index) {
   return reinterpret_cast<std::byte*>(&channel(from, to, traffic)) + page(sizeof(shm::Channel)) +
-         size_t(index % shm::kDepth) * slot_bytes_;
+         (index & (slots(traffic).count - 1)) * slots(traffic).bytes;
 }
 
 Transport::Ticket ShmTransport::post(Queue& queue, std::byte* data, size_t bytes) {
@@ -147,18 +151,19 @@ Transport::Ticket ShmTransport::post(Queue& queue, std::byte* data, size_t bytes
 
 Transport::Ticket ShmTransport::post_send(int peer, ConstBytes bytes, Traffic traffic) {
   // Read only; a transfer has one pointer for both directions.
-  return post(queues_[size_t(peer * 4 + int(traffic) * 2 + 1)], const_cast<std::byte*>(bytes.data()), bytes.size());
+  return post(queues_[size_t((peer * kTraffics + int(traffic)) * 2 + 1)], const_cast<std::byte*>(bytes.data()),
+              bytes.size());
 }
 
 Transport::Ticket ShmTransport::post_recv(int peer, Bytes bytes, Traffic traffic) {
-  return post(queues_[size_t(peer * 4 + int(traffic) * 2)], bytes.data(), bytes.size());
+  return post(queues_[size_t((peer * kTraffics + int(traffic)) * 2)], bytes.data(), bytes.size());
 }
 
 void ShmTransport::notify(const Queue& queue) {
-  if (queue.traffic == Traffic::p2p) {
-    control_.notify_of_message(queue.peer);
-  } else {
+  if (queue.traffic == Traffic::collective) {
     control_.notify(queue.peer);
+  } else {
+    control_.notify_of_message(queue.peer);
   }
 }
 
@@ -168,10 +173,11 @@ bool ShmTransport::push(Queue& queue) {
   shm::Channel& to = channel(rank(), queue.peer, queue.traffic);
   bool moved = false;
   uint32_t filled = to.filled.load(std::memory_order_relaxed);
-  while (!transfer.complete && filled - to.emptied.load(std::memory_order_acquire) < shm::kDepth) {
-    const size_t bytes = std::min(slot_bytes_, transfer.bytes - transfer.done);
+  const shm::Slots slots = this->slots(queue.traffic);
+  while (!transfer.complete && filled - to.emptied.load(std::memory_order_acquire) < slots.count) {
+    const size_t bytes = std::min(slots.bytes, transfer.bytes - transfer.done);
     if (bytes) std::memcpy(slot(rank(), queue.peer, queue.traffic, filled), transfer.data + transfer.done, bytes);
-    to.bytes[filled % shm::kDepth] = uint32_t(bytes);
+    to.bytes[filled & (slots.count - 1)] = uint32_t(bytes);
     to.filled.store(++filled, std::memory_order_release);
     transfer.done += bytes;
     transfer.complete = transfer.done == transfer.bytes;
@@ -188,7 +194,7 @@ bool ShmTransport::pull(Queue& queue) {
   bool moved = false;
   uint32_t emptied = from.emptied.load(std::memory_order_relaxed);
   while (!transfer.complete && from.filled.load(std::memory_order_acquire) != emptied) {
-    const size_t bytes = from.bytes[emptied % shm::kDepth];
+    const size_t bytes = from.bytes[emptied & (slots(queue.traffic).count - 1)];
     PYCOLL_CHECK_AS(TransportError, bytes <= transfer.bytes - transfer.done, "shm: rank ", control_.world_rank(rank()),
                     " got ", bytes, " bytes from rank ", control_.world_rank(queue.peer), ", wanted at most ",
                     transfer.bytes - transfer.done);
@@ -242,8 +248,9 @@ void ShmTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
 }
 
 void ShmTransport::abandon() {
-  for (Queue& queue : queues_) queue.tickets.clear();
-  active_.clear();
+  for (Queue& queue : queues_)
+    if (queue.traffic != Traffic::membership) queue.tickets.clear();
+  std::erase_if(active_, [this](size_t index) { return queues_[index].tickets.empty(); });
 }
 
 }  // namespace pycoll

@@ -1,7 +1,7 @@
 // Transport through memory that the ranks of a node share; with Segment::local(), between threads of one process.
 //
 // The segment holds, in this order: the control block; two arrivals a rank; the flags of probes; a bounce buffer a
-// rank; then for every ordered pair of ranks and each traffic class a channel of kDepth slots. Pages never touched cost
+// rank; then for every ordered pair of ranks and each traffic class a channel of slots. Pages never touched cost
 // nothing.
 #pragma once
 #include <deque>
@@ -18,7 +18,14 @@ namespace pycoll {
 
 namespace shm {
 
-inline constexpr int kDepth = 4;
+// Of a channel.
+struct Slots {
+  size_t bytes;    // of each
+  uint32_t count;  // a power of two
+};
+inline constexpr uint32_t kDepth = 4;
+// Of survivors' messages, which are short: a rank may have ended when another one reads what it had said.
+inline constexpr Slots kMembershipSlots{4096, 64};
 // A bounce buffer is a ring: what is written next was read so long ago that no second-level cache holds it. Writing
 // lines that the reader still has takes twice as long.
 inline constexpr size_t kBounceBytes = 2 << 20;
@@ -47,9 +54,9 @@ struct ProbeFlags {
 
 // Slots from one rank to another. A message fills one slot or more; `filled` and `emptied` count slots.
 struct Channel {
-  alignas(kLine) std::atomic<uint32_t> filled;   // written by the sender
-  alignas(kLine) std::atomic<uint32_t> emptied;  // written by the receiver
-  alignas(kLine) uint32_t bytes[kDepth];         // in each slot
+  alignas(kLine) std::atomic<uint32_t> filled;            // written by the sender
+  alignas(kLine) std::atomic<uint32_t> emptied;           // written by the receiver
+  alignas(kLine) uint32_t bytes[kMembershipSlots.count];  // in each slot
 };
 
 }  // namespace shm
@@ -116,6 +123,7 @@ class ShmTransport final : public Transport, public SharedMemory {
   void notify(const Queue& queue);
   bool push(Queue& queue);
   bool pull(Queue& queue);
+  shm::Slots slots(Traffic traffic) const { return traffic == Traffic::membership ? shm::kMembershipSlots : slots_; }
   shm::Channel& channel(int from, int to, Traffic traffic);
   std::byte* slot(int from, int to, Traffic traffic, uint32_t index);
 
@@ -124,8 +132,8 @@ class ShmTransport final : public Transport, public SharedMemory {
   shm::ProbeFlags* probe_flags_;
   std::byte* bounce_;
   std::byte* channels_;
-  size_t slot_bytes_, channel_bytes_;
-  const bool crowded_;  // more ranks than cores
+  const shm::Slots slots_;  // of all other messages
+  const bool crowded_;      // more ranks than cores
   uint8_t chosen_ = 0;
   bool asking_ = false;
   int forced_stores_ = -1, forced_single_copy_ = -1;  // by the user: 0 or 1

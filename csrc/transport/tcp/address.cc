@@ -89,7 +89,8 @@ std::vector<std::string> own_hosts(const std::string& interfaces) {
   }
   std::string known;
   for (const std::string& name : names) known += (known.empty() ? "" : ", ") + name;
-  PYCOLL_CHECK(!found.empty() || wanted.empty(), "init: PYCOLL_INTERFACE is ", interfaces, ", wanted one of ", known);
+  PYCOLL_CHECK(!found.empty() || wanted.empty(), "init: no network interface ", interfaces, " is up, wanted one of ",
+               known);
   std::stable_sort(found.begin(), found.end(), [](const auto& a, const auto& b) { return a.first < b.first; });
   std::vector<std::string> hosts;
   for (const auto& [rank, host] : found)

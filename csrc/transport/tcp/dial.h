@@ -16,6 +16,7 @@ struct Place {
   std::string name;                // of its host, for people
   std::vector<std::string> hosts;  // addresses, the most promising first
   uint16_t port = 0;
+  std::vector<std::string> rails{};  // addresses that data go to at the same time; none: to the one that was reached
 };
 
 struct Callee {

@@ -29,7 +29,7 @@ struct Hello {
     uint8_t difference = 0;  // looked at to the end, so that the time taken tells nothing
     for (size_t i = 0; i < job.size(); ++i) difference |= uint8_t(this->job[i] ^ job[i]);
     return magic == kMagic && version == kVersion && difference == 0 && purpose <= Purpose::alive &&
-           traffic <= Traffic::p2p && to == rank && from >= 0 && from < size && from != rank;
+           int(traffic) < kTraffics && to == rank && from >= 0 && from < size && from != rank;
   }
 };
 static_assert(sizeof(Hello) == 40);

@@ -47,25 +47,37 @@ bool Incoming::begin_chunk(Stream& stream) {
   std::memcpy(&stream.frame, stream.ahead.data() + stream.begin, sizeof(Frame));
   const Frame& frame = stream.frame;
   PYCOLL_CHECK_AS(TransportError, frame.bytes <= Frame::kMost, "tcp: got a chunk of ", uint32_t(frame.bytes), " bytes");
-  if (streams_.size() > 1 && is_spare(frame)) {
-    stream.begin += sizeof(Frame);
-    make_spare(stream, frame.bytes);
-    return stream.within = true;
-  }
+  // Other connections may not be here yet, and have brought nothing; this one may bring a chunk twice all the same.
+  const bool spare = (streams_.size() > 1 || frame.again) && is_spare(frame);
   const uint32_t place = frame.message - first_;
-  stream.held_up = place >= wanted_.size() && int32_t(place) >= 0;
+  const bool early = !spare && place >= wanted_.size() && int32_t(place) >= 0;
+  // Behind an early chunk there may be one that another stream has failed to bring, of the message that is waited for.
+  stream.held_up = early && (streams_.size() == 1 || wanted_.empty());
   if (stream.held_up) return false;
-  PYCOLL_CHECK_AS(TransportError, place < wanted_.size(), "tcp: message ", frame.message, " came again");
+  stream.begin += sizeof(Frame);
+  stream.within = true;
+  if (spare) {
+    make_spare(stream, frame.bytes);
+  } else if (early) {
+    stream.early = true;
+    stream.aside.resize(frame.bytes);
+    stream.rest = stream.aside;
+  } else {
+    check(frame);
+    stream.rest = wanted_[place].to.subspan(frame.at, frame.bytes);
+  }
+  return true;
+}
+
+void Incoming::check(const Frame& frame) const {
+  const uint32_t place = frame.message - first_;
+  PYCOLL_CHECK_AS(TransportError, place < wanted_.size() && wanted_[place].done, "tcp: message ", frame.message,
+                  " came again");
   const Wanted& wanted = wanted_[place];
-  PYCOLL_CHECK_AS(TransportError, wanted.done, "tcp: message ", frame.message, " came again");
   PYCOLL_CHECK_AS(TransportError, frame.total == wanted.to.size(), "tcp: got a message of ", frame.total,
                   " bytes, wanted ", wanted.to.size());
   PYCOLL_CHECK_AS(TransportError, frame.bytes <= wanted.missing && frame.at <= frame.total - frame.bytes, "tcp: bytes ",
                   frame.at, " to ", frame.at + frame.bytes, " are not in a message of ", frame.total);
-  stream.begin += sizeof(Frame);
-  stream.rest = wanted.to.subspan(frame.at, frame.bytes);
-  stream.within = true;
-  return true;
 }
 
 // Whether a chunk has come already, by another stream.
@@ -80,6 +92,7 @@ void Incoming::make_spare(Stream& stream, size_t left) {
   nowhere_.resize(Frame::kMost);
   stream.rest = {nowhere_.data(), left};
   stream.spare = true;
+  stream.early = false;
 }
 
 void Incoming::take_ahead(Stream& stream) {
@@ -122,16 +135,42 @@ bool Incoming::receive(Stream& stream) {
 void Incoming::finish_chunk(Stream& stream) {
   stream.within = false;
   if (std::exchange(stream.spare, false)) return;
+  if (std::exchange(stream.early, false)) {
+    early_.push_back({stream.frame, std::exchange(stream.aside, {})});
+    return take_early();
+  }
+  land(stream.frame);
+}
+
+// A chunk is where it belongs.
+void Incoming::land(const Frame& frame) {
   for (const auto& other : streams_)
-    if (other->within && !other->spare && other->frame.message == stream.frame.message &&
-        other->frame.at == stream.frame.at)
+    if (other->within && !other->spare && other->frame.message == frame.message && other->frame.at == frame.at)
       make_spare(*other, other->rest.size());
-  Wanted& wanted = wanted_[stream.frame.message - first_];
-  wanted.missing -= stream.frame.bytes;
-  if (wanted.missing) return wanted.chunks.push_back(stream.frame.at);
+  Wanted& wanted = wanted_[frame.message - first_];
+  wanted.missing -= frame.bytes;
+  if (wanted.missing) return wanted.chunks.push_back(frame.at);
   *wanted.done = true;
   wanted.done = nullptr;
   for (; !wanted_.empty() && !wanted_.front().done; wanted_.pop_front()) ++first_;
+}
+
+void Incoming::want(Bytes to, bool& done) {
+  wanted_.push_back({to, to.size(), &done, {}});
+  take_early();
+}
+
+void Incoming::take_early() {
+  std::erase_if(early_, [&](const Early& early) {
+    const Frame& frame = early.frame;
+    if (is_spare(frame)) return true;
+    const uint32_t place = frame.message - first_;
+    if (place >= wanted_.size()) return false;
+    check(frame);
+    std::copy(early.bytes.begin(), early.bytes.end(), wanted_[place].to.begin() + ptrdiff_t(frame.at));
+    land(frame);
+    return true;
+  });
 }
 
 }  // namespace pycoll::tcp

@@ -15,7 +15,7 @@ namespace pycoll::tcp {
 class Incoming {
  public:
   // The next message, in the order sent, goes to `to`. done is set to true when it is there.
-  void want(Bytes to, bool& done) { wanted_.push_back({to, to.size(), &done, {}}); }
+  void want(Bytes to, bool& done);
 
   // The next stream; ready() calls it by its place among them. number: as the sender numbers it.
   void add(Socket socket, uint32_t number);
@@ -50,13 +50,24 @@ class Incoming {
     Bytes rest{};  // of the chunk under way, where it goes
     bool within = false;
     bool spare = false;  // the chunk has come by another stream, and goes nowhere
+    bool early = false;  // nobody wants the chunk's message yet, and it goes to `aside`
+    std::vector<std::byte> aside{};
     // What came behind a chunk: the next frames, and short chunks.
     std::array<std::byte, 4096> ahead{};
     size_t begin = 0, end = 0;
   };
 
+  // A chunk of a message that nobody wants yet, taken from a stream that another one may need.
+  struct Early {
+    Frame frame;
+    std::vector<std::byte> bytes;
+  };
+
   bool advance(Stream& stream);
   bool begin_chunk(Stream& stream);
+  void check(const Frame& frame) const;
+  void land(const Frame& frame);
+  void take_early();
   bool is_spare(const Frame& frame) const;
   void make_spare(Stream& stream, size_t left);
   void take_ahead(Stream& stream);
@@ -67,7 +78,8 @@ class Incoming {
   std::deque<Wanted> wanted_;
   uint32_t first_ = 0;              // the number of the first wanted message
   std::vector<std::byte> nowhere_;  // what is spare
-  std::vector<Frame> cut_;          // chunks within which streams have ended
+  std::vector<Early> early_;
+  std::vector<Frame> cut_;  // chunks within which streams have ended
 };
 
 }  // namespace pycoll::tcp

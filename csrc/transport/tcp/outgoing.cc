@@ -16,6 +16,7 @@ constexpr double kSoon = 0.02;
 constexpr double kSlow = 0.25;     // of the mean speed
 constexpr int kLongestPause = 64;  // calls of share()
 constexpr double kLook = 0.002;    // seconds between two looks for what takes long
+constexpr double kUrgent = 4;  // times the patience after which it comes before what is new: the peer may wait for it
 
 }  // namespace
 
@@ -73,11 +74,13 @@ void Outgoing::share() {
 
 // A chunk a stream and turn, so that streams share a message.
 void Outgoing::write() {
-  if (keeps_) send_again();
+  if (keeps_) look();
   for (bool moved = true; moved;) {
     moved = false;
     for (const auto& stream : streams_)
-      if (stream->writable && (stream->within || begin_chunk(*stream) || stream->pending())) moved |= write(*stream);
+      if (stream->writable && (stream->within || begin_late(*stream, kUrgent) || begin_chunk(*stream) ||
+                               begin_late(*stream, 1) || stream->pending()))
+        moved |= write(*stream);
   }
 }
 
@@ -118,32 +121,42 @@ void Outgoing::begin(Stream& stream, const Frame& frame, std::shared_ptr<Kept::C
   stream.kept.add(frame, std::move(copy), Deadline::now(), end);
 }
 
-// What one stream should have brought long ago, as another has brought what it was given much later. It comes before
-// all that is new: the peer may wait for it.
-void Outgoing::send_again() {
+// Which chunks have arrived, and how long those of each stream may take.
+void Outgoing::look() {
   const double now = Deadline::now();
   if (now - looked_ < kLook) return;
   looked_ = now;
-  for (const auto& stream : streams_)
-    if (stream->socket) stream->kept.drop(stream->given - stream->socket.unanswered());
-  for (const auto& owner : streams_) {
-    if (owner->kept.since(now) == now) continue;
-    const double patience = owner->socket.patience();
-    for (;;) {
-      Stream* quickest = nullptr;
-      for (const auto& stream : streams_)
-        if (stream->writable && !stream->pending() && stream->pause == 0 &&
-            (!quickest || stream->kept.since(now) > quickest->kept.since(now)))
-          quickest = stream.get();
-      Kept::Chunk* const late = quickest ? owner->kept.late(quickest->kept.since(now) - patience) : nullptr;
-      if (!late) break;
-      late->elsewhere = true;
-      Frame frame = late->frame;
-      frame.again = 1;
-      begin(*quickest, frame, late->copy);
-      write(*quickest);
+  bool stuck = true;
+  for (const auto& stream : streams_) {
+    if (!stream->socket) continue;
+    stream->kept.drop(stream->given - stream->socket.unanswered());
+    if (stream->kept.since(now) == now) {
+      stuck &= stream->pause > 0;
+      continue;
     }
+    stream->patience = stream->socket.patience();
+    stuck &= stream->pause > 0 || stream->kept.since(now) < now - stream->patience;
   }
+  // Where those that are not slow bring nothing, as their line is cut, the slow ones have to.
+  for (const auto& stream : streams_)
+    if (stuck) stream->pause = 0;
+}
+
+// What another stream should have brought long ago, as this one has brought what it was given much later.
+bool Outgoing::begin_late(Stream& stream, double times_patience) {
+  if (!keeps_ || stream.pause > 0) return false;
+  const double since = stream.kept.since(Deadline::now());
+  for (const auto& owner : streams_) {
+    Kept::Chunk* const late =
+        owner.get() == &stream ? nullptr : owner->kept.late(since - times_patience * owner->patience);
+    if (!late) continue;
+    late->elsewhere = true;
+    Frame frame = late->frame;
+    frame.again = 1;
+    begin(stream, frame, late->copy);
+    return true;
+  }
+  return false;
 }
 
 // True if all that was pending is written.

@@ -65,13 +65,15 @@ class Outgoing {
     std::shared_ptr<Kept::Copy> copy{};  // of the chunk, where they are kept
     uint64_t given = 0;                  // bytes, to the system
     Kept kept{};
+    double patience = 1;  // seconds after which a chunk that another stream was given later should have arrived
     bool pending() const { return within || head_begin < head_end; }
   };
 
   bool begin_chunk(Stream& stream);
   void begin(Stream& stream, const Frame& frame, ConstBytes bytes);
   void begin(Stream& stream, const Frame& frame, std::shared_ptr<Kept::Copy> copy);
-  void send_again();
+  void look();
+  bool begin_late(Stream& stream, double times_patience);
   bool write(Stream& stream);
   bool lose(Stream& stream, const char* why);
   void finish_chunk(Stream& stream);

@@ -18,6 +18,7 @@
 namespace pycoll::tcp {
 namespace {
 
+constexpr int kKeepAlive = 30;  // seconds without a packet
 constexpr int kBacklog = 4096;  // the system's own limit may be lower
 
 // What a fork has to close. Never destroyed: sockets may outlive it at the end of the process.
@@ -63,6 +64,11 @@ const char* Socket::Broken::what() const {
 Socket::Socket(int fd) : fd_(fd) {
   if (fd < 0) return;
   set(fd, IPPROTO_TCP, TCP_NODELAY, 1);
+  // What is between two machines may forget a connection over which nothing goes for minutes. Not TCP_USER_TIMEOUT: it
+  // also ends connections with a peer that is there but busy, and signs of life tell whether it is there.
+  set(fd, SOL_SOCKET, SO_KEEPALIVE, 1);
+  set(fd, IPPROTO_TCP, TCP_KEEPIDLE, kKeepAlive);
+  set(fd, IPPROTO_TCP, TCP_KEEPINTVL, kKeepAlive);
   Open& open = open_sockets();
   const std::lock_guard lock(open.mutex);
   open.all.insert(fd);
@@ -107,8 +113,10 @@ Socket Socket::datagrams_to(int family) {
   return Socket(::socket(family, SOCK_DGRAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
 }
 
-Socket Socket::connect(const Address& to) {
+Socket Socket::connect(const Address& to, const std::string& interface) {
   Socket socket(::socket(to.family(), SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
+  if (!interface.empty())
+    setsockopt(socket.fd_, SOL_SOCKET, SO_BINDTODEVICE, interface.data(), socklen_t(interface.size()));
   if (!socket || (::connect(socket.fd_, to.raw(), to.bytes()) != 0 && errno != EINPROGRESS)) throw broken();
   return socket;
 }

@@ -25,8 +25,9 @@ class Socket {
 
   // On a free port, for IPv4 and IPv6 where the system has both. Raises TransportError.
   static Socket listen();
-  // Begins a connection, which is made once the socket can be written to; error() then tells.
-  static Socket connect(const Address& to);
+  // Begins a connection, which is made once the socket can be written to; error() then tells. interface: that it leaves
+  // by, where the system permits to choose; "": by the route.
+  static Socket connect(const Address& to, const std::string& interface = "");
   // For datagrams that come to a port; none if another program has it.
   static Socket datagrams(uint16_t port);
   // For datagrams to addresses of a family.

@@ -2,8 +2,6 @@
 
 #include <poll.h>
 #include <sched.h>
-#include <sys/epoll.h>
-#include <unistd.h>
 
 #include <algorithm>
 #include <cerrno>
@@ -38,20 +36,17 @@ TcpTransport::TcpTransport(std::shared_ptr<TcpLink> link, int rank, std::vector<
     : Transport(rank, int(members.size())),
       link_(std::move(link)),
       visits_(link_->visits(addresses[size_t(rank)].inbox)),
-      epoll_(epoll_create1(EPOLL_CLOEXEC)),
+      epoll_(visits_->epoll()),
       peers_(*link_, rank, std::move(members), std::move(addresses), std::move(node)),
       spins_(crowded ? 1 : kSpins),
       round_trip_(round_trip),
-      channels_(2 * size_t(size())) {
-  PYCOLL_CHECK_AS(TransportError, epoll_ >= 0, "tcp: epoll_create1 failed: ", std::strerror(errno));
-  epoll_event event{EPOLLIN | EPOLLET, {.u64 = kNews}};
-  epoll_ctl(epoll_, EPOLL_CTL_ADD, visits_->fd(), &event);
+      channels_(size_t(kTraffics) * size_t(size())) {
+  epoll_.add(visits_->fd(), EPOLLIN | EPOLLET, kNews);
   peers_.set_coming([this](int peer) { return coming(peer); });
 }
 
 TcpTransport::~TcpTransport() {
   link_->drop(peers_.address(rank()).inbox);
-  close(epoll_);
 }
 
 Pipeline TcpTransport::pipeline() const {
@@ -74,7 +69,7 @@ Transport::Ticket TcpTransport::post_send(int peer, ConstBytes bytes, Traffic tr
   tcp::Outgoing& outgoing = channel(peer, traffic).outgoing;
   if (outgoing.streams() == 0)
     connect(peer, traffic);
-  else if (round_trip_ >= kLongWay)
+  else if (channel(peer, traffic).width.streams() > 1)
     look_at_width(peer, traffic);
   outgoing.send(bytes, transfers_[ticket].done);
   outgoing.write();
@@ -89,22 +84,26 @@ Transport::Ticket TcpTransport::post_recv(int peer, Bytes bytes, Traffic traffic
   return ticket;
 }
 
-// Over a short way one connection fills the line.
+// Over a short way one connection fills a line.
 void TcpTransport::connect(int peer, Traffic traffic) {
-  const bool steady = add_stream(peer, traffic);
-  if (round_trip_ < kLongWay) return;
+  const bool steady = add_stream(peer, traffic), near = round_trip_ < kLongWay;
+  const size_t routes = link_->routes_to(peers_.address(peer).rank).size();
+  if (near && routes == 1) return;
   Channel& channel = this->channel(peer, traffic);
   channel.outgoing.keep();
-  channel.width = tcp::Width(steady);
+  channel.width = near ? tcp::Width::near(routes) : tcp::Width(steady, routes);
+  shares_ = true;
   share(peer, traffic);
 }
 
 void TcpTransport::share(int peer, Traffic traffic) {
   Channel& channel = this->channel(peer, traffic);
-  for (size_t have = channel.outgoing.streams(); have < channel.width.streams(); ++have) add_stream(peer, traffic);
+  const size_t before = channel.outgoing.streams();
+  for (size_t have = before; have < channel.width.streams(); ++have) add_stream(peer, traffic);
   channel.outgoing.share();
+  if (channel.outgoing.streams() == before) return;
   // They may have nothing to do for a while, and have to say who they are before.
-  for (const Deadline moment = Deadline::after(kGreeting * round_trip_); !moment.passed();) {
+  for (const Deadline moment = Deadline::after(std::max(kAgain, kGreeting * round_trip_)); !moment.passed();) {
     channel.outgoing.write();
     if (!channel.outgoing.greeting()) return;
     poll(kAgain);
@@ -134,10 +133,14 @@ bool TcpTransport::add_stream(int peer, Traffic traffic) {
   hello.traffic = traffic;
   hello.inbox = address.inbox;
   hello.stream = uint32_t(outgoing.streams());
+  const std::vector<TcpLink::Route> routes = link_->routes_to(address.rank);
+  const TcpLink::Route& route = routes[outgoing.streams() % routes.size()];
   tcp::Socket socket;
   try {
-    socket = tcp::Socket::connect(link_->address_of(address.rank));
+    socket = tcp::Socket::connect(route.to, route.interface);
   } catch (const tcp::Socket::Broken& error) {
+    PYCOLL_CHECK_AS(TransportError, outgoing.streams() || (error.error != EMFILE && error.error != ENFILE),
+                    "tcp: it cannot connect to rank ", peer, ": ", error.what());
     if (outgoing.streams() == 0) outgoing.fail(error.what());  // the wait will say so, or that the peer is gone
     return true;
   }
@@ -148,8 +151,7 @@ bool TcpTransport::add_stream(int peer, Traffic traffic) {
 }
 
 void TcpTransport::watch(const tcp::Socket& socket, uint32_t events, uint64_t name) {
-  epoll_event event{events | EPOLLET, {.u64 = name}};
-  PYCOLL_CHECK_AS(TransportError, epoll_ctl(epoll_, EPOLL_CTL_ADD, socket.fd(), &event) == 0,
+  PYCOLL_CHECK_AS(TransportError, epoll_.add(socket.fd(), events | EPOLLET, name),
                   "tcp: a connection cannot be watched: ", std::strerror(errno));
 }
 
@@ -173,7 +175,7 @@ void TcpTransport::take_visits() {
 // Moves what can be moved, after at most so many seconds.
 void TcpTransport::poll(double seconds) {
   epoll_event events[32];
-  const int count = epoll_wait(epoll_, events, 32, int(std::ceil(seconds * 1000)));
+  const int count = epoll_wait(epoll_.fd(), events, 32, int(std::ceil(seconds * 1000)));
   for (int i = 0; i < count; ++i) {
     const uint64_t name = events[i].data.u64;
     if (name == kNews) {
@@ -183,11 +185,13 @@ void TcpTransport::poll(double seconds) {
     }
     const Name stream = Name::of(name);
     Channel& channel = channels_[stream.channel];
+    const bool ending = events[i].events & (EPOLLRDHUP | EPOLLHUP | EPOLLERR);
+    news_ |= ending;  // nothing more comes from who has died
     if (stream.sending) {
       channel.outgoing.ready(stream.place);
       channel.outgoing.write();
     } else {
-      channel.incoming.ready(stream.place, events[i].events & (EPOLLRDHUP | EPOLLHUP | EPOLLERR));
+      channel.incoming.ready(stream.place, ending);
       channel.incoming.read();
     }
   }
@@ -207,6 +211,7 @@ void TcpTransport::wait(Ticket ticket, Deadline deadline) {
 }
 
 void TcpTransport::wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) {
+  news_ |= has_lost_;
   for (int i = 0; i < spins_; ++i) {
     if (ready()) return;
     run_progress_hook();
@@ -217,9 +222,9 @@ void TcpTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
   auto looked = Deadline::Clock::now();
   while (!ready()) {
     run_progress_hook();
-    poll(std::min(round_trip_ < kLongWay ? kLook : kAgain, deadline.left()));
+    poll(std::min(shares_ ? kAgain : kLook, deadline.left()));
     if (ready()) return;
-    if (round_trip_ >= kLongWay)
+    if (shares_)
       for (Channel& channel : channels_) channel.outgoing.write();  // what takes long, over another connection
     const auto now = Deadline::Clock::now();
     if (!news_ && now - looked < Deadline::Seconds(kLook)) continue;
@@ -230,7 +235,17 @@ void TcpTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
 
 void TcpTransport::look_around(const std::function<bool()>& ready, int peer, Deadline deadline) {
   news_ = false;
-  peers_.check({peer}, ready);
+  has_lost_ = peers_.has_lost();
+  PYCOLL_CHECK_AS(TransportError, !link_->starved() || ready(),
+                  "tcp: it cannot take connections: too many files are open");
+  // Of who has left or ended, all that it sent counts first.
+  const auto ready_at_last = [&] {
+    if (ready()) return true;
+    link_->let_in();
+    poll(0);
+    return ready();
+  };
+  peers_.check({peer}, ready_at_last);
   poll_interrupt();
   if (peer != kAnySource) {
     for (const Traffic traffic : {Traffic::collective, Traffic::p2p}) {
@@ -247,8 +262,10 @@ void TcpTransport::look_around(const std::function<bool()>& ready, int peer, Dea
   if (deadline.passed() && !ready()) peers_.expire({peer});
 }
 
-// Of a peer that has ended: its streams end behind all that it sent. One that it has begun may not be here yet.
+// Of a peer that has ended: its streams end behind all that it sent. Where none has come, it has sent nothing,
+// or what it sent is still on its way through the net.
 RemotePeers::Coming TcpTransport::coming(int peer) {
+  take_visits();
   const tcp::Incoming &steps = channel(peer, Traffic::collective).incoming,
                       &messages = channel(peer, Traffic::p2p).incoming;
   if (steps.open() || messages.open()) return RemotePeers::Coming::yes;
@@ -256,13 +273,13 @@ RemotePeers::Coming TcpTransport::coming(int peer) {
 }
 
 bool TcpTransport::wait(double seconds) {
-  pollfd entry{epoll_, POLLIN, 0};
+  pollfd entry{epoll_.fd(), POLLIN, 0};
   return ::poll(&entry, 1, int(std::ceil(seconds * 1000))) > 0;
 }
 
 void TcpTransport::abandon() {
-  channels_.clear();
-  channels_.resize(2 * size_t(size()));
+  for (int peer = 0; peer < size(); ++peer)
+    for (const Traffic traffic : {Traffic::collective, Traffic::p2p}) channel(peer, traffic) = {};
 }
 
 }  // namespace pycoll

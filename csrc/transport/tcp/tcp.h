@@ -41,6 +41,7 @@ class TcpTransport final : public Transport, private Wakeup {
   struct Channel {
     Channel() = default;
     Channel(Channel&&) = default;  // and no copies
+    Channel& operator=(Channel&&) = default;
     tcp::Incoming incoming;
     tcp::Outgoing outgoing;
     tcp::Width width;   // to a far peer
@@ -55,7 +56,7 @@ class TcpTransport final : public Transport, private Wakeup {
   bool wait(double seconds) override;
   void notify() override { visits_->notify(); }
 
-  static size_t index_of(int peer, Traffic traffic) { return 2 * size_t(peer) + size_t(traffic); }
+  static size_t index_of(int peer, Traffic traffic) { return size_t(kTraffics) * size_t(peer) + size_t(traffic); }
   Channel& channel(int peer, Traffic traffic) { return channels_[index_of(peer, traffic)]; }
   Ticket new_ticket(int peer);
   void connect(int peer, Traffic traffic);
@@ -70,10 +71,12 @@ class TcpTransport final : public Transport, private Wakeup {
 
   const std::shared_ptr<TcpLink> link_;
   const std::shared_ptr<tcp::Visits> visits_;
-  const int epoll_;
+  tcp::Epoll& epoll_;
   RemotePeers peers_;
   const int spins_;
   const double round_trip_;
+  bool shares_ = false;    // messages to some peer go over several connections
+  bool has_lost_ = false;  // a rank has been lost that nobody waited for when it was news: the next wait may be for it
   std::vector<Channel> channels_;
   std::deque<Transfer> transfers_;
   std::vector<Ticket> free_;

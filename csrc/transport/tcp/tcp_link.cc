@@ -1,11 +1,10 @@
 #include "transport/tcp/tcp_link.h"
 
-#include <sys/epoll.h>
-#include <unistd.h>
+#include <poll.h>
 
 #include <algorithm>
 #include <cerrno>
-#include <cstring>
+#include <deque>
 #include <system_error>
 
 #include "core/interrupt.h"
@@ -16,9 +15,18 @@ namespace {
 
 constexpr double kAsk = 0.5;        // seconds between two questions
 constexpr double kLastWords = 0.5;  // that notes get to arrive at the end
+constexpr double kProof = 0.1;      // that a machine gets to say that a process has ended, beside a few round trips
+constexpr double kFewTrips = 4;
+constexpr size_t kKeptPorts = 64;
 
-void rest(double seconds) {
-  std::this_thread::sleep_for(Deadline::Seconds(seconds));
+// A rank that was silent may come back long after the others have gone over to another link. Were this one's ports
+// closed, it would take all for dead, and go on alone beside them.
+void keep_open(tcp::Socket listener) {
+  static std::mutex mutex;
+  static auto& kept = *new std::deque<tcp::Socket>;  // links may end while the process does
+  const std::lock_guard lock(mutex);
+  kept.push_back(std::move(listener));
+  if (kept.size() > kKeptPorts) kept.pop_front();
 }
 
 }  // namespace
@@ -30,9 +38,7 @@ TcpLink::TcpLink(const tcp::Job& job, int rank, int size, double silence)
       listener_(tcp::Socket::listen()),
       port_(listener_.own_address().port()),
       datagrams_(port_),
-      epoll_(epoll_create1(EPOLL_CLOEXEC)),
       others_(size_t(size)) {
-  PYCOLL_CHECK_AS(TransportError, epoll_ >= 0, "tcp: epoll_create1 failed: ", std::strerror(errno));
   // Few watch each other, and no set of ranks is watched by its own members only.
   const pattern::Dissemination graph{rank, size};
   for (int round = 0; round < graph.rounds(); ++round)
@@ -52,18 +58,19 @@ TcpLink::~TcpLink() {
   stopping_ = true;
   stop_.notify();
   thread_.join();
-  close(epoll_);
+  const auto may_come_back = [](const Other& other) { return other.gone && !other.ended.value_or(!other.silent); };
+  if (std::any_of(others_.begin(), others_.end(), may_come_back)) keep_open(std::move(listener_));
 }
 
 void TcpLink::watch(int fd, uint64_t name) {
-  epoll_event event{EPOLLIN | EPOLLRDHUP, {.u64 = name}};
-  epoll_ctl(epoll_, EPOLL_CTL_ADD, fd, &event);
+  epoll_.add(fd, EPOLLIN | EPOLLRDHUP, name);
 }
 
 // ---- At the start
 
 // Each calls those before it, and is called by those behind it.
-void TcpLink::connect(const std::vector<tcp::Place>& places, Deadline deadline) {
+void TcpLink::connect(const std::vector<tcp::Place>& places, Deadline deadline, std::vector<std::string> interfaces) {
+  interfaces_ = std::move(interfaces);
   std::vector<tcp::Callee> callees;
   for (int other = 0; other < rank_; ++other) callees.push_back({other, places[size_t(other)]});
   tcp::dial(
@@ -92,6 +99,18 @@ void TcpLink::connect(const std::vector<tcp::Place>& places, Deadline deadline) 
                     places[size_t(other)].name, ": it did not come, or cannot reach port ", port_, " here");
     peer.address = peer.address->with_port(places[size_t(other)].port);
   }
+  for (int other = 0; other < size(); ++other) others_[size_t(other)].rails = places[size_t(other)].rails;
+}
+
+// Pairs the interfaces of both sides in the order in which they were named.
+std::vector<TcpLink::Route> TcpLink::routes_to(int rank) const {
+  const Other& other = others_[size_t(rank)];
+  std::vector<Route> routes;
+  for (size_t i = 0; i < std::max({size_t(1), interfaces_.size(), other.rails.size()}); ++i)
+    routes.push_back({other.rails.empty() ? *other.address
+                                          : tcp::Address(other.rails[i % other.rails.size()], other.address->port()),
+                      interfaces_.empty() ? "" : interfaces_[i % interfaces_.size()]});
+  return routes;
 }
 
 void TcpLink::introduce(int rank, ProcessId process) {
@@ -136,7 +155,7 @@ tcp::Hello TcpLink::hello_to(int rank) const {
 
 void TcpLink::tell(int rank, const Note& note) {
   const std::lock_guard lock(mutex_);
-  others_[size_t(rank)].notes.send({tcp::Word::Kind::note, 0}, &note);
+  others_[size_t(rank)].tell(note);
 }
 
 void TcpLink::flush() {
@@ -159,6 +178,30 @@ Link::Life TcpLink::look_at(int rank, const Note& question) {
     other.notes.send({tcp::Word::Kind::note, 0}, &question);
   }
   return Life::alive;
+}
+
+// A machine that is up refuses connections to a port at which nobody listens. Whoever is about to end may still listen.
+bool TcpLink::has_ended(int rank) {
+  std::unique_lock lock(mutex_);
+  Other& other = others_[size_t(rank)];
+  if (other.ended || !other.gone || !other.address) return other.ended.value_or(false);
+  const tcp::Address address = *other.address;
+  lock.unlock();
+  bool ended = false;
+  for (const Deadline moment = Deadline::after(kProof + kFewTrips * round_trip()); !ended && !moment.passed();) {
+    try {
+      const tcp::Socket socket = tcp::Socket::connect(address);
+      pollfd entry{socket.fd(), POLLOUT, 0};
+      ::poll(&entry, 1, int(1000 * moment.left()) + 1);
+      ended = socket.error() == ECONNREFUSED;
+    } catch (const tcp::Socket::Broken& broken) {
+      ended = broken.error == ECONNREFUSED;
+    }
+    if (!ended) rest(0.001);
+  }
+  lock.lock();
+  other.ended = ended;
+  return ended;
 }
 
 int TcpLink::first_gone(const std::vector<int>& ranks) {

@@ -15,6 +15,7 @@
 #include "transport/link.h"
 #include "transport/tcp/datagrams.h"
 #include "transport/tcp/dial.h"
+#include "transport/tcp/epoll.h"
 #include "transport/tcp/heartbeat.h"
 #include "transport/tcp/note_stream.h"
 #include "transport/tcp/visitors.h"
@@ -30,8 +31,9 @@ class TcpLink final : public Link {
   // Not to be called in a fork, which does not have the thread.
   ~TcpLink() override;
   uint16_t port() const { return port_; }
-  // Joins all ranks, whose places are in rank order. Collective; raises on who cannot reach another.
-  void connect(const std::vector<tcp::Place>& places, Deadline deadline);
+  // Joins all ranks, whose places are in rank order. Collective; raises on who cannot reach another. interfaces: by
+  // which this rank's data leave, all at the same time; none: by the route.
+  void connect(const std::vector<tcp::Place>& places, Deadline deadline, std::vector<std::string> interfaces = {});
 
   int rank() const override { return rank_; }
   int size() const override { return int(others_.size()); }
@@ -41,6 +43,7 @@ class TcpLink final : public Link {
   void tell(int rank, const Note& note) override;
   void flush() override;
   Life look_at(int rank, const Note& question) override;
+  bool has_ended(int rank) override;
   int first_gone(const std::vector<int>& ranks) override;
   void heard(int) override {}
   void poll() override {}
@@ -51,7 +54,17 @@ class TcpLink final : public Link {
   // For a group's transport: what comes for the inbox, until it is dropped.
   std::shared_ptr<tcp::Visits> visits(uint32_t inbox);
   void drop(uint32_t inbox);
-  const tcp::Address& address_of(int rank) const { return *others_[size_t(rank)].address; }
+  // All who have called so far and said who they are, whether the thread has seen them or not.
+  void let_in() {
+    const std::lock_guard lock(mutex_);
+    let_all_in();
+  }
+  // Ways that data may take to the rank's port, at the same time.
+  struct Route {
+    tcp::Address to;
+    std::string interface;  // "": that of the system's choice
+  };
+  std::vector<Route> routes_to(int rank) const;
   // How a connection to the rank begins.
   tcp::Hello hello_to(int rank) const;
 
@@ -59,6 +72,8 @@ class TcpLink final : public Link {
   uint64_t refused() const { return refused_; }
   // One that only a transport could tell.
   void refuse() { ++refused_; }
+  // Somebody has come, and this process has no file descriptor left for him.
+  bool starved() const { return starved_; }
   bool in_fork() const { return birth_.in_fork(); }
 
  private:
@@ -66,12 +81,20 @@ class TcpLink final : public Link {
     tcp::NoteStream notes;
     std::optional<tcp::Address> caller;   // whence it has called
     std::optional<tcp::Address> address;  // that leads to its port, once the two are joined
+    std::vector<std::string> rails;       // tcp::Place::rails
     bool here = false;                    // on this node, where others see whether it lives
     bool watched = false;                 // gives this rank signs of life, and gets some
     tcp::Heartbeat heartbeat;
     int gone = 0;  // its place among those that have ended or are silent, from 1; 0: it lives
     bool silent = false;
-    double asked = -1;  // when it was last asked
+    std::optional<bool> ended;  // of one that is gone: whether its machine has said so
+    double asked = -1;          // when it was last asked
+
+    // Who was given up is not told that this rank has left their group: it may have gone on in another one.
+    void tell(Note note) {
+      if (gone) note.left = false;
+      notes.send({tcp::Word::Kind::note, 0}, &note);
+    }
   };
 
   // What epoll calls what the thread waits for; a rank's connection has the rank's number.
@@ -79,7 +102,8 @@ class TcpLink final : public Link {
 
   void run();
   void handle(uint64_t name);
-  void accept();
+  bool accept();
+  void let_all_in();
   void hear_datagrams();
   void greet(int fd);
   void admit(const tcp::Hello& hello, tcp::Socket socket);
@@ -94,16 +118,17 @@ class TcpLink final : public Link {
   tcp::Socket listener_;
   const uint16_t port_;
   tcp::Datagrams datagrams_;
-  const int epoll_;
+  tcp::Epoll epoll_;
   // Of what follows, too, Link::mutex_.
   std::vector<Other> others_;
+  std::vector<std::string> interfaces_;
   tcp::Visitors visitors_;
   std::map<uint32_t, std::shared_ptr<tcp::Visits>> visits_;
   std::condition_variable joined_;
   int ends_ = 0;
   double next_beat_ = 0;
   std::atomic<uint64_t> refused_{0};
-  std::atomic<bool> stopping_{false};
+  std::atomic<bool> starved_{false}, stopping_{false};
   tcp::Signal stop_;
   std::thread thread_;  // last: what it uses is there
 };

@@ -1,9 +1,9 @@
 // What the link's thread does: it lets connections in, hears what others tell, and gives signs of life.
 #include <pthread.h>
 #include <sched.h>
-#include <sys/epoll.h>
 
 #include <algorithm>
+#include <cerrno>
 #include <chrono>
 #include <cmath>
 
@@ -25,7 +25,7 @@ void TcpLink::run() {
   while (!stopping_) {
     epoll_event events[64];
     const double until = next_beat_ - Deadline::now();
-    const int count = epoll_wait(epoll_, events, 64, int(std::ceil(1000 * std::clamp(until, 0.0, pause))));
+    const int count = epoll_wait(epoll_.fd(), events, 64, int(std::ceil(1000 * std::clamp(until, 0.0, pause))));
     const std::lock_guard lock(mutex_);
     for (int i = 0; i < count; ++i) handle(events[i].data.u64);
     if (const double time = Deadline::now(); time >= next_beat_) {
@@ -36,28 +36,40 @@ void TcpLink::run() {
 }
 
 void TcpLink::handle(uint64_t name) {
-  if (name == kListener) return accept();
+  if (name == kListener) return void(accept());
   if (name == kStop) return;
   if (name == kDatagrams) return hear_datagrams();
   if (name >= kVisitor) return greet(int(name - kVisitor));
   hear(int(name));
 }
 
-void TcpLink::accept() {
+// True if somebody was there.
+bool TcpLink::accept() {
   tcp::Socket socket = listener_.accept();
   const int fd = socket.fd();
-  if (fd < 0) {  // perhaps this process has too many files open, and the visitor is still there
+  if (fd < 0 && (errno == EAGAIN || errno == EWOULDBLOCK)) return false;
+  const bool starved = fd < 0 && (errno == EMFILE || errno == ENFILE);
+  if (starved_.exchange(starved) != starved)
+    for (const auto& [inbox, visits] : visits_) visits->notify();
+  if (fd < 0) {  // perhaps the visitor is still there
     std::this_thread::sleep_for(std::chrono::milliseconds(1));
-    return;
+    return false;
   }
   watch(fd, kVisitor + uint64_t(fd));
   if (!visitors_.add(std::move(socket))) refuse();
+  return true;
+}
+
+void TcpLink::let_all_in() {
+  while (accept()) {
+  }
+  for (const int fd : visitors_.sockets()) greet(fd);
 }
 
 void TcpLink::greet(int fd) {
   std::optional<tcp::Visitor> visitor = visitors_.read(fd);
   if (!visitor) return;
-  epoll_ctl(epoll_, EPOLL_CTL_DEL, fd, nullptr);
+  epoll_.drop(fd);
   if (visitor->has_greeted() && visitor->hello.is_for(rank_, size(), job_))
     admit(visitor->hello, std::move(visitor->socket));
   else
@@ -109,11 +121,12 @@ void TcpLink::hear(int rank) {
     if (word.kind == tcp::Word::Kind::lost && word.rank >= 0 && word.rank < size() && word.rank != rank_)
       lose(word.rank, true);
     if (word.kind != tcp::Word::Kind::note) return;
-    if (Note answer; take(note, answer)) other.notes.send({tcp::Word::Kind::note, 0}, &answer);
+    if (Note answer; take(note, answer)) other.tell(answer);
     if (const auto group = visits_.find(note.inbox); group != visits_.end()) group->second->notify();
   });
   if (open) return;
   other.notes.close();
+  let_all_in();  // its last data may have come by connections that nobody has looked at yet
   if (other.address) lose(rank, false);
 }
 

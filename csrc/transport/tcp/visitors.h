@@ -2,6 +2,7 @@
 #pragma once
 #include <map>
 #include <optional>
+#include <vector>
 
 #include "core/deadline.h"
 #include "transport/tcp/hello.h"
@@ -21,6 +22,11 @@ class Visitors {
  public:
   // False if there are too many.
   bool add(Socket socket);
+  std::vector<int> sockets() const {
+    std::vector<int> numbers;
+    for (const auto& [fd, visitor] : all_) numbers.push_back(fd);
+    return numbers;
+  }
   // Of one that can be read, by its socket's number: the visitor, once it has greeted or gone.
   std::optional<Visitor> read(int fd);
   // Sends those away that have been silent for too long; how many.

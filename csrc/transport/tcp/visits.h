@@ -5,6 +5,7 @@
 #include <utility>
 #include <vector>
 
+#include "transport/tcp/epoll.h"
 #include "transport/tcp/hello.h"
 #include "transport/tcp/signal.h"
 #include "transport/tcp/socket.h"
@@ -13,6 +14,8 @@ namespace pycoll::tcp {
 
 class Visits : public Signal {
  public:
+  // For the group's transport. Made with the group, while ranks still tell each other what went wrong.
+  Epoll& epoll() { return epoll_; }
   void add(const Hello& hello, Socket socket) {
     {
       const std::lock_guard lock(mutex_);
@@ -26,6 +29,7 @@ class Visits : public Signal {
   }
 
  private:
+  Epoll epoll_;
   std::mutex mutex_;
   std::vector<std::pair<Hello, Socket>> waiting_;
 };

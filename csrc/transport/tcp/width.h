@@ -1,4 +1,4 @@
-// How many connections share what goes to a far peer.
+// How many connections share what goes to a far peer, or to one that is reached by several interfaces.
 //
 // Most systems take a lost packet for a full line: the connection halves its speed, and over a long way it takes long
 // to get it back. At a loss of p it sends sqrt(3/2p) packets a round trip (Mathis and others 1997, "The macroscopic
@@ -25,8 +25,15 @@ class Width {
   static constexpr size_t kMost = 64;
 
   Width() = default;
-  // steady: the connections' speed does not follow losses, and a few will do.
-  explicit Width(bool steady) : streams_(steady ? 2 : 8), most_(steady ? 2 : kMost) {}
+  // steady: the connections' speed does not follow losses, and a few will do. routes: that they share.
+  explicit Width(bool steady, size_t routes = 1)
+      : streams_(std::min(kMost, (steady ? 2 : 8) * routes)), most_(steady ? streams_ : kMost) {}
+  // Near peers: one a route.
+  static Width near(size_t routes) {
+    Width width;
+    width.streams_ = width.most_ = std::min(kMost, routes);
+    return width;
+  }
 
   size_t streams() const { return streams_; }
   // Bytes a second that they sent together, when last measured; 0 before that.

@@ -13,7 +13,11 @@ from dataclasses import dataclass, replace
 from ...codec import Codec, RandomK, SharedScale, TopK
 from ...codec.powersgd import PowerSGD
 
-SMALL, MIDDLE = 16 << 10, 1 << 20  # bytes, as select.cc has them
+SMALL, MIDDLE, SMALL_OF_TWO = 16 << 10, 1 << 20, 256 << 10  # bytes, as select.cc has them
+LONG_WAY = 0.002  # seconds of a round trip, as transport.h has it
+SLOW_LINE = 12.5e6  # bytes a second, as select.h has them
+MOST_OPENING = 8  # ranks, as opening.h has them
+ONE_SHOT = 16 << 20  # bytes, as one_shot.cc has them
 WINDOW = 16  # messages under way at once
 
 
@@ -28,6 +32,10 @@ class Link:
     latency: float
     bandwidth: float
     spread: float
+
+    @property
+    def is_long(self) -> bool:
+        return 2 * self.latency >= LONG_WAY
 
 
 @dataclass(frozen=True)
@@ -98,9 +106,14 @@ def rounds_of_tree(ranks: int) -> int:
     return math.ceil(math.log2(ranks))
 
 
+def rounds_to_agree(ranks: int) -> int:
+    """Up to eight tell all others at once."""
+    return min(1, ranks - 1) if ranks <= MOST_OPENING else rounds_of_tree(ranks)
+
+
 def agreement(group: Group) -> Cost:
     """Before anything else ranks compare what they called."""
-    return _travel(group.link, rounds_of_tree(group.ranks), 0)
+    return _travel(group.link, rounds_to_agree(group.ranks), 0)
 
 
 def dense(count: float, group: Group, add: float, itemsize: int = 4) -> Cost:
@@ -142,19 +155,27 @@ def _between(codec: Codec, count: float, group: Group, speed: Speed, add: float)
         return local + _dense(codec.k or codec.ratio * count, group, add)
     if isinstance(codec, SharedScale):
         return local + _dense(count / codec.block, group, add) + _dense(count, group, add, codec.bits // 8)
+    shown, begun = speed.bytes * count * (group.ranks - 1), 2 * group.link.latency * SLOW_LINE
+    if group.link.is_long and 4 * count <= ONE_SHOT and shown <= 2 * shown / group.ranks + begun:
+        return _shown(group, shown) + _work((speed.encode + speed.add * group.ranks) * count)
     return (_sparse if isinstance(codec, TopK) else _two_shot)(count, group, speed, add)
 
 
 def _dense(count: float, group: Group, add: float, itemsize: int = 4, halves: bool = False) -> Cost:
     ranks, size, link = group.nodes, count * itemsize, group.link
     sent, adding = 2 * size * (ranks - 1) / ranks, add * count * (ranks - 1) / ranks
-    if size <= SMALL:  # doubling
+    if link.is_long:  # one shot, or pairwise, which begins while ranks agree
+        shown = size * (ranks - 1)
+        if shown <= 2 * link.latency * SLOW_LINE:
+            return _shown(group, shown) + _work(add * count * ranks)
+        return _spread(group, sent, 1) + _work(adding)
+    if size <= (SMALL_OF_TWO if ranks == 2 else SMALL):  # doubling
         cube = int(math.log2(ranks))
         return _travel(link, cube + 2 * (2**cube != ranks), size * cube) + _work(add * count * cube)
     if halves:  # pairwise
         return _spread(group, sent, 2) + _work(adding)
-    if size <= MIDDLE:  # circulant; of two ranks doubling
-        return _travel(link, 1 if ranks == 2 else 2 * rounds_of_tree(ranks), sent) + _work(adding)
+    if size <= (MIDDLE if ranks == 2 else MIDDLE / 2):  # circulant
+        return _travel(link, 2 * rounds_of_tree(ranks), sent) + _work(adding)
     ring = _travel(link, 2 * (ranks - 1), sent)  # adds up one segment while others travel
     return Cost(ring.wire, adding, max(ring.wire, adding), sent)
 
@@ -195,6 +216,11 @@ def _spread(group: Group, bytes: float, times: int) -> Cost:
     """All send to all, a window of messages under way, so many times."""
     rounds = times * math.ceil((group.ranks - 1) / WINDOW)
     return _travel(replace(group.link, bandwidth=group.link.spread), rounds, bytes)
+
+
+def _shown(group: Group, bytes: float) -> Cost:
+    """What travels as ranks agree, and takes no round of its own."""
+    return _travel(replace(group.link, latency=0, bandwidth=group.link.spread), 0, bytes)
 
 
 def _work(seconds: float) -> Cost:

@@ -9,6 +9,7 @@ from functools import partial
 from typing import NamedTuple
 
 from ...codec import Cast, Codec, Fp8, Int8, SharedScale, TopK
+from ..table import table
 from .cost import Bucket, Cost, Group, Speed, compressed, crossing, dense, exposed
 
 DENSE, HALVES = "dense fp32", "dense bf16"
@@ -177,7 +178,7 @@ def show(rows: Sequence[Row], buckets: Sequence[Bucket], group: Group, measured:
     verified = any(row.measured for row in rows)
     titles = ["", "predicted", "wire", "kernels", "bytes a rank", "ratio", "pays below"]
     titles += ["beyond compute", "hidden"] * bool(compute) + ["measured", "pred/meas"] * verified
-    table = [titles]
+    lines = []
     for row in rows:
         pays = "" if row.pays_below is None else speed_of(row.pays_below)
         cells = [row.name, duration(row.seconds), duration(row.wire), duration(row.kernels), f"{row.bytes:,.0f}"]
@@ -186,12 +187,9 @@ def show(rows: Sequence[Row], buckets: Sequence[Bucket], group: Group, measured:
             cells += [duration(row.exposed), f"{1 - row.exposed / row.seconds:.0%}" if row.seconds else ""]
         if verified:
             cells += [duration(row.measured), f"{row.seconds / row.measured:.2f}"] if row.measured else ["", ""]
-        if row.seconds > better.seconds and row not in rows[:2]:
-            cells.append(f"slower than {better.name}")
-        table.append(cells)
-    widths = [max(len(cells[i]) for cells in table if i < len(cells)) for i in range(len(titles))]
-    for name, *cells in table:  # a remark behind the last column stands as it is
-        print("  ".join([name.ljust(widths[0]), *(c.rjust(w) for c, w in zip(cells, [*widths[1:], 0], strict=False))]))
+        slower = row.seconds > better.seconds and row not in rows[:2]
+        lines.append([*cells, f"slower than {better.name}" * slower])
+    print(table([*titles, ""], lines, f"<{'>' * (len(titles) - 1)}<"))
 
 
 def duration(seconds: float) -> str:

@@ -16,7 +16,7 @@ from ... import _core
 from ...codec import Codec, Identity, RandomK, SharedScale, TopK
 from ...codec.powersgd import PowerSGD
 from ..tune import slowest, time_batch
-from .cost import WINDOW, Bucket, Group, Link, Speed, rounds_of_tree
+from .cost import WINDOW, Bucket, Group, Link, Speed, rounds_to_agree
 
 ROUNDS = 5
 SENT = (1 << 10, 256 << 10, 1 << 20, 4 << 20, 16 << 20)  # bytes that each rank sends
@@ -59,7 +59,7 @@ def link_of(comm: Any, seconds: float) -> Link:
     """What every rank streams to the next one in a ring, and to all others at once, by length; until one is long."""
     if comm.size == 1:
         return Link(0.0, math.inf, math.inf)
-    agree = rounds_of_tree(comm.size)
+    agree = rounds_to_agree(comm.size)
     ring, pairwise = Stream(agree + comm.size - 1, []), Stream(agree + math.ceil((comm.size - 1) / WINDOW), [])
     for sent in SENT:
         part = np.zeros(max(1, sent // (comm.size - 1)), np.uint8)

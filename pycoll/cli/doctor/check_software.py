@@ -4,20 +4,35 @@ from __future__ import annotations
 
 import importlib.metadata
 import importlib.util
+import json
 import os
+import shlex
 import sys
+from contextlib import suppress
 from pathlib import Path
 
+from ...errors import InvalidArgument
 from .. import machine
 from .check import Check, fail, ok, warn
 
 # The processor's flags (as Linux names them) that each body of the kernels needs, best first.
 SIMD = {"avx512": {"avx512f", "avx512bw", "avx512vl", "avx512dq"}, "avx2": {"avx2", "f16c"}}
-CHECKOUT = Path(__file__).resolve().parents[2]
-REINSTALL = (
-    f"cd {CHECKOUT if (CHECKOUT / 'CMakeLists.txt').exists() else 'pycoll'} && "
-    "pip install --force-reinstall --no-deps --no-cache-dir ."
-)
+DISTRIBUTION = "pycoll-collectives"
+PIP = f"{shlex.quote(sys.executable)} -m pip install"  # a bare pip may be another environment's
+
+
+def reinstall(*options: str) -> str:
+    """The command that installs pycoll again from where it came. options: of a build, which then is from source."""
+    origin: dict = {}
+    with suppress(importlib.metadata.PackageNotFoundError):
+        origin = json.loads(importlib.metadata.distribution(DISTRIBUTION).read_text("direct_url.json") or "{}")
+    if "dir_info" in origin:
+        source = ["-e"] * bool(origin["dir_info"].get("editable")) + [origin["url"]]
+    elif options:
+        source = ["--no-binary", DISTRIBUTION, DISTRIBUTION]
+    else:
+        source = [origin["url"] if "archive_info" in origin else DISTRIBUTION]
+    return f"{PIP} --force-reinstall --no-deps --no-cache-dir {shlex.join([*options, *source])}"
 
 
 def installed(package: str) -> str:
@@ -36,9 +51,12 @@ def core() -> list[Check]:
     try:
         from ... import _build_info, _core
     except ImportError as error:
-        return [fail("pycoll", f"the compiled core does not load: {error}", REINSTALL)]
+        return [fail("pycoll", f"the compiled core does not load: {error}", reinstall())]
     built = ok("pycoll", f"{_build_info.VERSION}, built with {_build_info.COMPILER}")
-    return [built, simd(_core.simd())]
+    try:
+        return [built, simd(_core.simd())]
+    except InvalidArgument as wrong:
+        return [built, fail("SIMD", str(wrong), "unset PYCOLL_SIMD")]
 
 
 def simd(used: str) -> Check:
@@ -52,20 +70,20 @@ def simd(used: str) -> Check:
         return ok("SIMD", used)
     if "PYCOLL_SIMD" in os.environ:
         return warn("SIMD", f"{used}, where this processor has {best}", "unset PYCOLL_SIMD")
-    return warn("SIMD", f"{used}, where this processor has {best}", REINSTALL)
+    return warn("SIMD", f"{used}, where this processor has {best}", reinstall())
 
 
 def torch() -> Check:
     version = installed("torch")
     if not version:
-        return warn("torch", "not installed: no DistributedOptimizer, no torchrun", "pip install torch")
+        return warn("torch", "not installed: no DistributedOptimizer, no torchrun", f"{PIP} torch")
     return ok("torch", version)
 
 
 def mpi4py() -> Check:
     version = installed("mpi4py")
     if not version:
-        return warn("mpi4py", "not installed: no Communicator.from_mpi", "pip install mpi4py")
+        return warn("mpi4py", "not installed: no Communicator.from_mpi", f"{PIP} mpi4py")
     return ok("mpi4py", version)
 
 
@@ -89,9 +107,7 @@ def cuda() -> Check:
         there = False
     if there:
         return ok("CUDA", f"{name}, with the CUDA kernels")
-    return warn(
-        "CUDA", f"{name}, but pycoll was built without nvcc", f"export PATH=/usr/local/cuda/bin:$PATH; {REINSTALL}"
-    )
+    return warn("CUDA", f"{name}, but pycoll was built without CUDA", reinstall("-C", "cmake.define.PYCOLL_CUDA=ON"))
 
 
 def everything() -> list[Check]:

@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from .elastic import Elastic
 from .supervise import ENDING, FORWARDED, Job, exit_code, say
 
 
@@ -35,6 +36,11 @@ class Part:
     total: int
     host: str
     port: int
+
+    def number(self, process: int, here: int) -> int:
+        """Of the rank that this machine has started as its `process`-th, counted from 0, of `here` at first. Those that
+        are started later have numbers that nobody has."""
+        return self.total * (process // here) + self.first + process % here
 
     def __str__(self) -> str:
         return f"{self.first},{self.total},{self.host},{self.port}"
@@ -76,24 +82,32 @@ def read_hostfile(path: Path) -> list[str]:
     return [line for line in lines if line]
 
 
-def commands(hosts: Sequence[Host], ssh: str, options: Sequence[str], program: Sequence[str]) -> list[list[str]]:
+def commands(
+    hosts: Sequence[Host], ssh: str, options: Sequence[str], program: Sequence[str], elastic: Elastic | None
+) -> list[list[str]]:
     """What to run here for each host. options: of `pycoll run` there."""
     total, first = sum(host.ranks for host in hosts), 0
     master, port = hosts[0].name.rpartition("@")[2], 20000 + secrets.randbelow(12000)
     lines = []
     for host in hosts:
         run = [sys.executable, "-m", "pycoll.cli", "run", "--launcher", "env", "-n", str(host.ranks)]
+        if elastic:  # a host goes on while it has a rank, and may start as many again as it had
+            run += ["--elastic", f"1:{host.ranks}" if elastic.most else "1"]
         run += ["--part", str(Part(first, total, master, port)), *options, *program]
         lines.append([*shlex.split(ssh), host.name, f"cd {shlex.quote(str(Path.cwd()))} && exec {shlex.join(run)}"])
         first += host.ranks
     return lines
 
 
-def run_on_hosts(lines: Sequence[Sequence[str]], grace: float) -> int:
-    """Runs them until all have ended; returns the exit code of the first that failed, as Job.code() does."""
+def run_on_hosts(lines: Sequence[Sequence[str]], grace: float, hosts: Sequence[Host], least: int) -> int:
+    """Runs them until all have ended; returns the exit code of the first that failed, as Job.code() does.
+
+    least: hosts may be lost while the others had so many ranks; 0: none may.
+    """
     processes = [subprocess.Popen(line, stdin=subprocess.PIPE, start_new_session=True) for line in lines]
     ended_by, give_up, first_code = 0, float("inf"), 0
     alone: subprocess.Popen | None = None
+    lost: set[int] = set()
 
     def pass_on(number: int, _frame: object) -> None:
         nonlocal ended_by, give_up
@@ -106,8 +120,14 @@ def run_on_hosts(lines: Sequence[Sequence[str]], grace: float) -> int:
     before = {number: signal.signal(number, pass_on) for number in FORWARDED}
     try:
         while any(process.poll() is None for process in processes) and time.monotonic() < give_up:
-            if not first_code and (first_code := next((code for code in map(exit_code, processes) if code), 0)):
-                give_up = min(give_up, time.monotonic() + grace)
+            failed = {i: code for i, code in enumerate(map(exit_code, processes)) if code}
+            others = sum(host.ranks for i, host in enumerate(hosts) if i not in failed)
+            for i in failed.keys() - lost if not ended_by else ():
+                lost.add(i)
+                if others >= least > 0:
+                    say(f"host {hosts[i].name} is lost; the others, of {others} ranks, go on")
+                elif not first_code:
+                    first_code, give_up = failed[i], min(give_up, time.monotonic() + grace)
             left = [process for process in processes if process.poll() is None]
             if len(left) == 1 < len(processes) and alone is not left[0]:
                 alone = left[0]
@@ -117,7 +137,10 @@ def run_on_hosts(lines: Sequence[Sequence[str]], grace: float) -> int:
         _end(processes)
         for number, handler in before.items():
             signal.signal(number, handler)
-    return 128 + ended_by if ended_by else first_code or next((code for code in map(exit_code, processes) if code), 0)
+    if ended_by or first_code:
+        return 128 + ended_by if ended_by else first_code
+    well = sum(host.ranks for host, process in zip(hosts, processes, strict=True) if not exit_code(process))
+    return 0 if well >= least > 0 else next((code for code in map(exit_code, processes) if code), 0)
 
 
 def _tell(process: subprocess.Popen, line: str) -> None:

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
-from pathlib import Path
 
 # Open MPI's mpirun refuses root unless told twice; in a container root is all there is.
 AS_ROOT = {f"{prefix}_ALLOW_RUN_AS_ROOT{suffix}": "1" for prefix in ("OMPI", "PRTE") for suffix in ("", "_CONFIRM")}
@@ -49,16 +46,6 @@ class Placement:
         if self.bind == "none" or (self.bind == "auto" and self.crowded):
             return 0
         return max(1, self.cores // self.here)
-
-
-def find_mpirun() -> str | None:
-    """The mpirun of the running Python's environment, else of the active one, else of PATH."""
-    places = [sys.prefix, os.environ.get("VIRTUAL_ENV"), os.environ.get("CONDA_PREFIX")]
-    for place in filter(None, places):
-        for name in ("mpirun", "mpiexec"):
-            if os.access(found := Path(place, "bin", name), os.X_OK):
-                return str(found)
-    return shutil.which("mpirun") or shutil.which("mpiexec")
 
 
 @cache

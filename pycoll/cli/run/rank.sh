@@ -2,6 +2,10 @@
 # $PYCOLL_RUN_DIR/<rank>, since an mpirun that lets survivors go on does not pass it on.
 rank=${OMPI_COMM_WORLD_RANK:-${PMI_RANK:-0}}
 export PYCOLL_RUN_RANK="$rank"
+# What torchrun would say, beside MASTER_ADDR and MASTER_PORT, for scripts that ask torch.
+export RANK="$rank" WORLD_SIZE="${OMPI_COMM_WORLD_SIZE:-${PMI_SIZE:-1}}"
+export LOCAL_RANK="${OMPI_COMM_WORLD_LOCAL_RANK:-${MPI_LOCALRANKID:-$rank}}"
+export LOCAL_WORLD_SIZE="${OMPI_COMM_WORLD_LOCAL_SIZE:-${MPI_LOCALNRANKS:-$WORLD_SIZE}}"
 trap : TERM INT HUP USR2 # the program decides what these mean, and is waited for
 if [ -n "$PMI_RANK" ]; then
   trap '' USR1 # MPICH's launcher reports a peer's death by SIGUSR1, which would end a program that does not expect it
@@ -9,22 +13,25 @@ else
   trap : USR1
 fi
 
-# Lines pass whole through sed, for --tag with the rank in front; under MPICH always: its ranks write into one pipe,
-# where the parts of their lines would mix.
+# Lines pass whole through sed: into the rank's file for --log-dir, for --tag with the rank in front; under MPICH always:
+# its ranks write into one pipe, where the parts of their lines would mix.
+edited=$PYCOLL_RUN_LOGS$PYCOLL_RUN_TAG
 lines=
-[ -n "$PYCOLL_RUN_TAG" ] && lines="s/^/[$rank] /"
-if [ -n "$PYCOLL_RUN_TAG$PMI_RANK" ]; then
+[ -n "$PYCOLL_RUN_LOGS" ] && lines="w $PYCOLL_RUN_LOGS/rank$rank.log"
+[ -n "$PYCOLL_RUN_TAG" ] && lines="$lines
+s/^/[$rank] /"
+if [ -n "$edited$PMI_RANK" ]; then
   pipe=$(mktemp -u) && mkfifo "$pipe" || exit 1
   (trap '' TERM INT HUP USR1 USR2 && exec sed -u "$lines") <"$pipe" &
   exec >"$pipe"
   rm "$pipe"
-  [ -n "$PYCOLL_RUN_TAG" ] && exec 2>&1
+  [ -n "$edited" ] && exec 2>&1
 fi
 "$@"
 code=$?
-if [ -n "$PYCOLL_RUN_TAG$PMI_RANK" ]; then
+if [ -n "$edited$PMI_RANK" ]; then
   exec >&-
-  [ -n "$PYCOLL_RUN_TAG" ] && exec 2>&-
+  [ -n "$edited" ] && exec 2>&-
   wait
 fi
 

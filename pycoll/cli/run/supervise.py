@@ -8,12 +8,15 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...comm.attendance import ended_early
+from ...comm.attendance import ended_early, error_of, only_joining
+from .elastic import Elastic
+from .history import History, LastWords
+from .summary import summary
 
 ENDING = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
 FORWARDED = ENDING | {signal.SIGUSR1, signal.SIGUSR2}
@@ -36,17 +39,26 @@ class Job:
     ended: the ranks that have ended so far, with their exit codes
     relay: sends a signal to ranks on other machines
     grace: seconds that the other ranks get to end once one failed
+    elastic: how many may be lost, and who is started again
+    last_words: of ranks, by number
+    history: what becomes of them
     """
 
-    processes: Sequence[subprocess.Popen]
+    processes: list[subprocess.Popen]
     folder: Path
     ended: Callable[[], dict[int, int]]
     relay: Callable[[int], None] | None = None
     grace: float = 10.0
+    elastic: Elastic = field(default_factory=Elastic)
+    last_words: dict[int, LastWords] = field(default_factory=dict)
+    history: History = field(default_factory=lambda: History([]))
+    number: Callable[[int], int] = int  # of the rank that is a process
+    noted: set[int] = field(default_factory=set)  # ranks whose end is in the history
     deaths: dict[int, int] = field(default_factory=dict)  # rank -> exit code, in the order seen
     looked: dict[int, float] = field(default_factory=dict)  # rank that ended well -> when we looked who waits for it
     next_look: float = 0.0  # at whether ranks are stopped
     stopped: float | None = None  # since when nobody is left but ranks that are stopped
+    dismissed: set[int] = field(default_factory=set)  # ranks that nobody could let in any more
     others_ended: bool = False  # those on other machines
     interrupted: int = 0  # the ending signal that we were sent
     give_up: float | None = None  # when everything is ended
@@ -55,16 +67,57 @@ class Job:
     def look(self) -> None:
         """Takes note of ranks that failed, or ended too early; the first one starts the grace period."""
         ended = self.ended()
+        self.note(ended)
         for rank, code in ended.items():
-            if rank in self.deaths or not (how := fate(code) if code else self.too_early(rank, ended)):
+            if rank in self.deaths or rank in self.dismissed:
+                continue
+            if not (how := fate(code) if code else self.too_early(rank, ended)):
                 continue
             self.deaths[rank] = code
+            if self.goes_on(rank, code, how, ended):
+                continue
             if self.give_up is None:
                 self.give_up = time.monotonic() + self.grace
                 if any(process.poll() is None for process in self.processes):
                     say(f"rank {rank} {how}; the others have {self.grace:g} s to end")
+        if self.elastic.least and 0 in ended.values():
+            self.dismiss({self.number(i): p for i, p in enumerate(self.processes) if self.number(i) not in ended})
         if (ended or self.others_ended) and self.give_up is None:
             self.look_for_stopped(ended)
+            if 0 not in ended.values() and (new := self.elastic.replace(self.folder, self.processes, ended)):
+                number = self.number(new)
+                self.elastic.started[number] = time.monotonic()
+                self.history.note("rank started", rank=number)
+                say(f"rank {number} is started, and joins when the others let it in")
+
+    def note(self, ended: dict[int, int]) -> None:
+        """In the history."""
+        for rank in ended.keys() - self.noted:
+            self.noted.add(rank)
+            words = self.last_words[rank]() if rank in self.last_words else []
+            code, error = ended[rank], error_of(self.folder, rank)
+            self.history.note("rank ended", rank=rank, code=code, how=fate(code), error=error, last_words=words)
+
+    def dismiss(self, left: dict[int, subprocess.Popen]) -> None:
+        """Nobody is there any more who could let the others in."""
+        if left and only_joining(self.folder, left):
+            for process in left.values():
+                process.terminate()
+            self.dismissed.update(left)
+
+    def goes_on(self, rank: int, code: int, how: str, ended: Collection[int]) -> bool:
+        """Whether the others may go on without a rank that failed."""
+        elastic, left = self.elastic, len(self.processes) - len(ended)
+        if not elastic.least:
+            return False
+        elastic.note_end(rank, code)
+        if left < elastic.least:
+            say(f"rank {rank} {how}; {left} are left, and {elastic.least} have to be")
+            return False
+        say(f"rank {rank} {how}; {left} are left and go on")
+        if elastic.gives_up:
+            say("ranks that are started again fail at once: no more are started")
+        return True
 
     def look_for_stopped(self, ended: Collection[int]) -> None:
         """A rank that is still stopped (SIGSTOP) when the others have long ended will not end by itself."""
@@ -114,11 +167,17 @@ class Job:
                     self.cut_short = True
                     break
                 time.sleep(0.05)
+            self.look()
+            failed = dict(self.deaths)  # by themselves
             self.end()
             self.look()
         finally:
             for number, handler in before.items():
                 signal.signal(number, handler)
+        if self.code() and not self.interrupted:
+            for line in summary({rank: error_of(self.folder, rank) or fate(code) for rank, code in failed.items()}):
+                say(line)
+        self.history.note("ended", code=self.code(), failed=list(failed))
         return self.code()
 
     def end(self) -> None:
@@ -138,10 +197,12 @@ class Job:
     def code(self) -> int:
         """128 + the signal we were ended by, else that of the first rank that failed, else the launcher's.
 
-        0 only if no rank had to be ended.
+        0 only if no rank had to be ended. Where ranks may be lost, it is enough that as many ended well as have to.
         """
         if self.interrupted:
             return 128 + self.interrupted
+        if self.elastic.least and not self.cut_short and list(self.ended().values()).count(0) >= self.elastic.least:
+            return 0
         codes = [*self.deaths.values(), *(exit_code(process) for process in self.processes)]
         return next((code for code in codes if code), int(self.cut_short))
 

@@ -16,7 +16,7 @@ try:
     from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
     from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 except ImportError as error:
-    raise ImportError("secure aggregation needs the package cryptography: pip install 'pycoll[federated]'") from error
+    raise ImportError("secure aggregation needs the package cryptography: pip install cryptography") from error
 
 KEY_BYTES = 32
 _CHUNK = 1 << 17  # bytes: large enough for a call's own cost; zeros, mask and numbers fit in a core's cache

@@ -13,13 +13,10 @@ import zlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import PurePosixPath
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...errors import Error, InvalidArgument
 from .zstd import ZstdReader
-
-if TYPE_CHECKING:
-    from ...comm import Communicator
 
 Urls = str | os.PathLike[str] | Iterable[str | os.PathLike[str]]
 #: Ends of names, what fsspec calls them, and the package that has them where it is not Python's own.
@@ -153,7 +150,7 @@ def file_system(url: str, options: dict[str, Any] | None) -> tuple[Any, str]:
     try:
         from fsspec.core import url_to_fs
     except ImportError:
-        raise InvalidArgument("mapreduce: files need fsspec: pip install 'pycoll[mapreduce]'") from None
+        raise InvalidArgument("mapreduce: files need fsspec: pip install fsspec") from None
     return url_to_fs(url, **(options or {}))
 
 
@@ -228,16 +225,16 @@ def _real(system: Any, path: str) -> str:
     return os.path.realpath(path) if isinstance(system, LocalFileSystem) else path
 
 
-def share(splits: list[Split], comm: Communicator) -> list[Split]:
-    """This rank's: consecutive ones, of about as many bytes as every other rank's."""
+def share(splits: list[Split], ranks: int) -> list[list[Split]]:
+    """Each rank's: consecutive ones, of about as many bytes as every other rank's."""
     total = sum(split.nbytes for split in splits) or 1
-    mine, before = [], 0
+    shares: list[list[Split]] = [[] for _ in range(ranks)]
+    before = 0
     for split in splits:
         middle = before + split.nbytes / 2
         before += split.nbytes
-        if min(int(comm.size * middle / total), comm.size - 1) == comm.rank:
-            mine.append(split)
-    return mine
+        shares[min(int(ranks * middle / total), ranks - 1)].append(split)
+    return shares
 
 
 __all__ = ["Source", "records"]

@@ -135,7 +135,7 @@ class Parquet(Source):
             from pyarrow import ArrowException
             from pyarrow.parquet import ParquetFile
         except ImportError:
-            raise InvalidArgument("parquet: needs pyarrow: pip install 'pycoll[mapreduce]'") from None
+            raise InvalidArgument("parquet: needs pyarrow: pip install pyarrow") from None
         try:
             with (
                 self.files.open(split) as binary,

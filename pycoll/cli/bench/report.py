@@ -5,24 +5,22 @@ from __future__ import annotations
 import datetime
 import os
 import platform
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from ... import _build_info, _core
+from ...logger import counted
+from ..machine import read_if_there
+
 if TYPE_CHECKING:
-    from harness import Bench
+    from .harness import Bench
 
 
 def environment_of(bench: Any) -> dict[str, Any]:
-    machine = platform.processor() or platform.machine()
-    try:
-        with open("/proc/cpuinfo") as file:
-            machine = next(line.split(":", 1)[1].strip() for line in file if line.startswith("model name"))
-    except (OSError, StopIteration):
-        pass
-    from pycoll import _build_info, _core
-
+    named = (line for line in read_if_there("/proc/cpuinfo").splitlines() if line.startswith("model name"))
+    machine = next(named, "").partition(":")[2].strip() or platform.machine()
     environment = {
         "machine": machine,
         "cores": len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count(),
@@ -46,18 +44,18 @@ def environment_of(bench: Any) -> dict[str, Any]:
     return environment
 
 
-def header(say: Callable[..., None], bench: Bench, environment: dict[str, Any]) -> None:
+def header(bench: Bench, environment: dict[str, Any]) -> None:
     e, a = environment, bench.arguments
     mpi = f"{e['mpi']}, mpi4py {e['mpi4py']}" if e["mpi"] else "no peer"
-    say(
-        f"# {bench.collective.name}: {e['ranks']} ranks, transport {e['transport']}; "
-        f"{e['machine']}, {e['cores']} cores a rank"
+    print(
+        f"# {bench.collective.name}: {counted(e['ranks'], 'rank')}, transport {e['transport']}; "
+        f"{e['machine']}, {counted(e['cores'], 'core')} a rank"
     )
-    say(
+    print(
         f"# pycoll {e['pycoll']} ({e['simd']}, {e['compiler']}), Python {e['python']}, NumPy {e['numpy']}; "
         f"{mpi}; {e['time']}"
     )
-    say(
+    print(
         f"# algorithm {a.algo or 'chosen'}, pycoll's memory {'symmetric' if a.symmetric else 'private'}, "
         f"{a.rounds} rounds, iterations {a.iterations}; us are of the slowest rank"
     )
@@ -66,7 +64,7 @@ def header(say: Callable[..., None], bench: Bench, environment: dict[str, Any]) 
     if bench.peer is not None:
         names, units = [*names, "mpi4py", "ratio"], [*units, "us", "x"]
     for words in (names, units):
-        say("#" + _cells(("" if word == "-" else word for word in words), comment=True))
+        print("#" + _cells(("" if word == "-" else word for word in words), comment=True))
 
 
 WIDTHS = (11, 10, 8, 5, 10, 8, 8, 7, 10, 10, 10, 8, 10, 6)

@@ -1,6 +1,4 @@
-"""Measures a collective over ranks: what bench/allreduce.py and its neighbours share. They declare, this measures.
-
-    mpirun -n 2 python bench/allreduce.py --sizes 8:64M --peer mpi4py --json out.json
+"""Measures a collective over ranks. collectives.py declares, this measures.
 
 A *sample* is the time of a batch of back-to-back calls, divided by their number, on the slowest rank. All ranks enter a
 batch through a barrier that is not timed. Batches are long enough (20 us) for the clock not to count. With a peer, both
@@ -9,7 +7,7 @@ run in the same processes, in turn: pycoll, mpi4py, pycoll, ..., so that they me
 Columns, named as in nccl-tests:
     size     bytes of the larger of a rank's two arrays      time     us, median over rounds of each round's median
     count    elements in it                                  algbw    size / time, GB/s
-    type     element type                                    busbw    algbw x the collective's factor (see its file)
+    type     element type                                    busbw    algbw x the collective's factor
     redop    reduction                                       #wrong   elements of all ranks that are off by more than
     p50 p99  us, of all samples                                       rounding explains; "-" if not checked
     wire     bytes that a rank sends in one call (most over ranks), read from peers' memory in place included
@@ -34,23 +32,16 @@ from __future__ import annotations
 import argparse
 import gc
 import importlib.util
-import os
-import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-# One thread a rank: the arithmetic libraries' own threads would measure themselves.
-os.environ.setdefault("OMP_NUM_THREADS", "1")
-
 import numpy as np
-from case import CHECK_CHUNK, Case, Collective, check, fill
-from document import write
-from options import parse
-from table import environment_of, header, row
 
-import pycoll
+from ...comm import Communicator
+from ...errors import InvalidArgument
+from .case import CHECK_CHUNK, Case, Collective, check, fill
 
 BATCH_NS = 20_000  # the shortest batch worth timing
 
@@ -114,10 +105,10 @@ class Contestant:
 
 
 class Bench:
-    def __init__(self, collective: Collective, arguments: argparse.Namespace) -> None:
+    def __init__(self, comm: Communicator, collective: Collective, arguments: argparse.Namespace) -> None:
         self.collective = collective
         self.arguments = arguments
-        self.comm = pycoll.init()
+        self.comm = comm
         self.peer = _peer(self.comm, arguments)
 
     def slowest(self, taken: np.ndarray) -> np.ndarray:
@@ -210,7 +201,9 @@ class Bench:
 
             dtype = torch.bfloat16
         if symmetric:  # collective: every rank calls it, also where only the root needs the memory
-            array = case.comm.empty(count or 0, dtype if dtype is not case.dtype else np.dtype(dtype))
+            array = case.comm.empty(
+                int(self.largest(count or 0)), dtype if dtype is not case.dtype else np.dtype(dtype)
+            )
             return None if count is None else array
         if count is None:
             return None
@@ -240,35 +233,12 @@ def _peer(comm: Any, arguments: argparse.Namespace) -> Any:
         impossible = "mpi4py is not installed"
     elif arguments.dtype in ("float16", "bfloat16") or arguments.op == "avg":
         impossible = f"MPI has no {'avg' if arguments.op == 'avg' else arguments.dtype}"
-    elif comm.transport == "alone" or "TORCHELASTIC_RUN_ID" in os.environ:
+    elif comm.transport == "alone" or comm._link is None:
         impossible = "ranks were not started by MPI"
     if arguments.peer == "none" or (arguments.peer is None and impossible):
         return None
     if impossible:
-        sys.exit(f"--peer mpi4py: {impossible}")
+        raise InvalidArgument(f"--peer mpi4py: {impossible}")
     from mpi4py import MPI
 
     return MPI.COMM_WORLD
-
-
-def main(collective: Collective) -> None:
-    arguments = parse(collective)
-    bench = Bench(collective, arguments)
-    say = print if bench.comm.rank == 0 else lambda *_, **__: None
-    environment = environment_of(bench)
-    header(say, bench, environment)
-    results = []
-    failed = False
-    for size in arguments.sizes if collective.has_data else [0]:
-        result = bench.measure(size)
-        results.append(result)
-        say(row(result, bench), flush=True)
-        peer = result["peer"]
-        failed |= bool(result["wrong"]) or bool(peer and peer["wrong"])
-    if bench.comm.rank == 0 and arguments.json:
-        settings = {key: value for key, value in vars(arguments).items() if key != "json"}
-        document = {"schema": "pycoll-bench/1", "environment": environment, "settings": settings, "results": results}
-        write(arguments.json, document)
-    bench.comm.close()
-    if failed:
-        sys.exit("wrong results: see the column #wrong")

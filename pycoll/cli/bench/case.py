@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 CHECK_CHUNK = 1 << 19  # elements compared at a time
-DTYPES = ("float16", "bfloat16", "float32", "float64", "int8", "int16", "int32", "int64")
+DTYPES: tuple[str, ...] = ("float16", "bfloat16", "float32", "float64", "int8", "int16", "int32", "int64")
 DTYPES += ("uint8", "uint16", "uint32", "uint64")
 OPS = ("sum", "avg", "min", "max", "prod", "and", "or", "xor")
 # The floating types, and the largest relative error of rounding to each.
@@ -50,6 +50,20 @@ class Case:
     def share(self) -> int:
         """Elements a rank where `count` is that of all ranks together."""
         return self.count // self.size
+
+    @property
+    def next(self) -> int:
+        return (self.rank + 1) % self.size
+
+    @property
+    def prev(self) -> int:
+        return (self.rank - 1) % self.size
+
+    @property
+    def mpi_in_place(self) -> Any:
+        from mpi4py import MPI
+
+        return MPI.IN_PLACE
 
     @property
     def mpi_op(self) -> Any:
@@ -102,12 +116,13 @@ def expected(case: Case, begin: int, count: int) -> tuple[np.ndarray, np.ndarray
     """The reduction of all ranks' inputs, and how far rounding may carry a result from it, whatever the order."""
     parts = [inputs(case, rank, begin, count) for rank in range(case.size)]
     if case.dtype not in UNIT:
-        combine = {"sum": np.add, "avg": np.add, "min": np.minimum, "max": np.maximum, "prod": np.multiply}
-        combine |= {"and": np.bitwise_and, "or": np.bitwise_or, "xor": np.bitwise_xor}
+        combine: dict[str, np.ufunc] = {"sum": np.add, "avg": np.add, "min": np.minimum, "max": np.maximum}
+        combine |= {"prod": np.multiply, "and": np.bitwise_and, "or": np.bitwise_or, "xor": np.bitwise_xor}
         total = parts[0].copy()
         for part in parts[1:]:
             combine[case.op](total, part, out=total)  # wraps, as the integers of C do
-        return (total // case.size if case.op == "avg" else total), 0.0
+        # A mean is rounded toward zero.
+        return ((total - np.fmod(total, case.size)) // case.size if case.op == "avg" else total), 0.0
     wide = [part.astype(np.float64) for part in parts]
     if case.op in ("min", "max"):
         return (np.minimum if case.op == "min" else np.maximum).reduce(wide), 0.0
@@ -170,6 +185,3 @@ def _rounded(values: np.ndarray, dtype: str) -> np.ndarray:
         return values.astype(dtype)
     bits = values.astype(np.float32).view(np.uint32)
     return (bits & np.uint32(0xFFFF0000)).view(np.float32)  # any value of the type will do
-
-
-# Time.

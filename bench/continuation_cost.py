@@ -1,0 +1,94 @@
+"""What on_failure="continue" costs where nothing fails: a training step, and sums, beside those without it.
+
+    pycoll run -n 2 bench/continuation_cost.py --json out.json
+
+Two equal models take a step in turn, so that both see the same machine. Printed are medians of milliseconds, and the
+median of the ratios of steps that follow each other.
+
+JSON: {"schema": "pycoll-continuation-cost/1", "environment", "settings", "results": [{"what", "plain_ms", "ms",
+"ratio"}]}
+"""
+
+from __future__ import annotations
+
+import argparse
+import time
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+from document import environment, write
+
+import pycoll
+from pycoll.comm.continuing import ContinuingCommunicator
+
+
+def training(comm: pycoll.Communicator, kind: Any, width: int, samples: int, on_failure: Any) -> Callable[[], None]:
+    """A step of a network with about 3 * width^2 parameters. kind: DistributedOptimizer or ShardedOptimizer."""
+    torch.manual_seed(0)
+    layers = [torch.nn.Linear(width, width) for _ in range(3)]
+    model = torch.nn.Sequential(layers[0], torch.nn.ReLU(), layers[1], torch.nn.ReLU(), layers[2])
+    inner = torch.optim.AdamW(model.parameters(), 0.01)
+    optimizer = kind(inner, model.named_parameters(), comm, on_failure=on_failure)
+    x = torch.randn(samples, width)
+
+    def step() -> None:
+        optimizer.zero_grad()
+        model(x).square().mean().backward()
+        optimizer.step()
+
+    return step
+
+
+def compare(comm: pycoll.Communicator, plain: Callable[[], object], other: Callable[[], object], turns: int) -> Any:
+    """Milliseconds of both, turn by turn, of the slowest rank."""
+    seconds = np.empty((turns, 2))
+    for turn in range(-3, turns):
+        for i, act in enumerate((plain, other)):
+            comm.barrier()
+            begin = time.perf_counter()
+            act()
+            if turn >= 0:
+                seconds[turn, i] = time.perf_counter() - begin
+    return 1e3 * comm.allreduce(seconds, "max")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
+    parser.add_argument("--width", type=int, default=1024, help="of the network's layers (1024)")
+    parser.add_argument("--samples", type=int, default=256, help="that a rank has in a step (256)")
+    parser.add_argument("--turns", type=int, default=100)
+    parser.add_argument("--json", metavar="FILE", help="write results there as well")
+    args = parser.parse_args()
+    torch.set_num_threads(1)
+    with pycoll.init() as comm:
+        going = ContinuingCommunicator(comm.dup())
+        acts: dict[str, tuple[Callable[[], object], Callable[[], object]]] = {
+            f"a step of {3 * args.width**2 / 1e6:.1f} M parameters, {kind.__name__}": (
+                training(comm, kind, args.width, args.samples, "raise"),
+                training(comm, kind, args.width, args.samples, "continue"),
+            )
+            for kind in (pycoll.DistributedOptimizer, pycoll.ShardedOptimizer)
+        }
+        for count in (2, 1 << 20):
+            x = np.zeros(count, np.float32)
+            acts[f"allreduce of {4 * count} bytes"] = (
+                lambda x=x: comm.allreduce(x),  # type: ignore[misc]
+                lambda x=x: going.allreduce(x),  # type: ignore[misc]
+            )
+        results = []
+        for what, (plain, other) in acts.items():
+            ms = compare(comm, plain, other, args.turns)
+            (before, after), ratio = np.median(ms, axis=0), np.median(ms[:, 1] / ms[:, 0])
+            results.append({"what": what, "plain_ms": before, "ms": after, "ratio": ratio})
+            if comm.rank == 0:
+                print(f"{what}: {before:.3f} ms, continuing {after:.3f} ms: {ratio:.3f} times", flush=True)
+        if args.json and comm.rank == 0:
+            settings = {key: value for key, value in vars(args).items() if key != "json"} | {"ranks": comm.size}
+            head = {"schema": "pycoll-continuation-cost/1", "environment": environment(), "settings": settings}
+            write(args.json, {**head, "results": results})
+
+
+if __name__ == "__main__":
+    main()

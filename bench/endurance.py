@@ -1,0 +1,168 @@
+"""Training under one fault after the other: how fast it goes on, what it learns, and if each sample counts once.
+
+    sudo .venv/bin/python bench/endurance.py --model transformer --json out.json
+
+A rank on each host (tools/hosts) trains. Every `--every` seconds, in turn: one is killed; one is stopped; two hosts are
+parted from the others; a host's link has a tenth of its rate. The last three hold for two seconds. Who is lost is
+started again, and joins. The pace without faults is that of the same run, in the three seconds before each fault.
+Accuracy stands beside that of single processes with other seeds.
+
+JSON: {"schema": "pycoll-endurance/2", "environment", "settings", "results": {"faults", "steps", "throughput",
+"plain_throughput", "seconds_lost" (median, by kind), "seconds_a_step", "accuracy", "accuracy_alone", "epochs",
+"wrong_samples" (lost or repeated), "late_samples" (by an epoch), "split_brains", "errors"}}
+"""
+
+from __future__ import annotations
+
+import argparse
+import collections
+import json
+import os
+import random
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from document import environment, write
+from endurance_tasks import MODELS, X, accuracy_alone
+
+HERE = Path(__file__).resolve().parent
+sys.path.insert(0, str(HERE.parent / "tools" / "hosts"))
+
+from hosts import Hosts, missing  # noqa: E402
+
+KINDS = ("kill", "stop", "partition", "slow link")
+HOLD, CALM = 2.0, 3.0  # seconds: of a fault; before one, in which the usual pace is taken
+EPOCHS_ALONE = 40  # at most: accuracy has settled by then
+
+
+def inflict(kind: str, hosts: Hosts, folder: Path, victims: list[int]) -> None:
+    """Returns when the fault is over."""
+    pid = int((folder / f"member.{victims[0]}").read_text().split()[0])
+    if kind == "kill":
+        os.kill(pid, signal.SIGKILL)
+    elif kind == "stop":
+        os.kill(pid, signal.SIGSTOP)
+        time.sleep(HOLD)
+        os.kill(pid, signal.SIGCONT)
+    else:
+        with hosts.parted(victims) if kind == "partition" else hosts.slowed(victims[0], "100mbit"):
+            time.sleep(HOLD)
+
+
+def wait_for_members(folder: Path, count: int) -> None:
+    deadline = time.monotonic() + 150
+    while len(list(folder.glob("member.*"))) < count:
+        if errors := [file.read_text() for file in folder.glob("error.*")]:
+            raise RuntimeError("\n".join(errors))
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"not all {count} ranks have come")
+        time.sleep(0.1)
+
+
+def run(args: argparse.Namespace, folder: Path) -> list[tuple[str, float]]:
+    """The faults and their times."""
+    draw, faults = random.Random(args.seed), []
+    with Hosts(args.ranks, "1gbit") as hosts:
+        script = ["env", "OMP_NUM_THREADS=1", sys.executable, str(HERE / "endurance_rank.py"), str(folder), args.model]
+        agents = [subprocess.Popen(hosts.on(i, [*script, str(i), *hosts.names])) for i in range(args.ranks)]
+        wait_for_members(folder, args.ranks)
+        time.sleep(CALM + 2)
+        for i in range(round(60 * args.minutes / args.every)):
+            kind, begin = KINDS[i % len(KINDS)], time.monotonic()
+            faults.append((kind, begin))
+            inflict(kind, hosts, folder, draw.sample(range(args.ranks), min(2, (args.ranks - 1) // 2)))
+            time.sleep(max(0, begin + args.every - time.monotonic()))
+            wait_for_members(folder, args.ranks)
+        (folder / "end").touch()
+        for agent in agents:
+            agent.wait(60)
+    return faults
+
+
+def examine(folder: Path) -> tuple[np.ndarray, dict[str, Any]]:
+    """When each step ended, and what was wrong. A split brain is a step that ranks took with different members."""
+    taken: dict[tuple[int, int], Any] = {}  # step and member -> epoch and samples
+    members: dict[int, set[tuple[int, ...]]] = collections.defaultdict(set)
+    ends: dict[int, float] = {}
+    for file in folder.glob("rank.*"):
+        for line in file.read_text().splitlines():
+            what, step, *rest = json.loads(line)
+            if what == "takes":
+                taken[step, int(file.suffix[1:])] = rest
+            else:
+                members[step].add(tuple(rest[0]))
+                ends[step] = min(rest[1], ends.get(step, rest[1]))
+    counted: dict[int, collections.Counter[int]] = collections.defaultdict(collections.Counter)
+    for step, groups in members.items():
+        for member in max(groups, key=len):
+            epoch, samples = taken[step, member]
+            counted[epoch].update(samples)
+    complete = sorted(counted)[:-1]
+    # What an epoch owes of each sample at its end. Where that is too little for a batch, the next one makes up for it.
+    owed = np.cumsum([[1 - counted[epoch][i] for i in range(len(X))] for epoch in complete], axis=0)
+    return np.sort(list(ends.values())), {
+        "epochs": len(complete),
+        "wrong_samples": int(((owed < 0).any(axis=0) | (owed[-1] > 0)).sum()),
+        "late_samples": int((owed > 0).sum()),
+        "split_brains": sum(len(groups) > 1 for groups in members.values()),
+        "errors": [file.read_text() for file in folder.glob("error.*")],
+    }
+
+
+def pace(ends: np.ndarray, faults: list[tuple[str, float]]) -> dict[str, Any]:
+    """Time is lost in each second that has fewer steps than usual.
+
+    Fewer ranks are faster here, as they share the cores: from a fault until it is calm again, what a second has more
+    than usual is not counted in "throughput", so noise counts as lost. "plain_throughput" counts all steps.
+    """
+
+    def steps(moments: Any) -> np.ndarray:
+        return np.diff(np.interp(moments, ends, np.arange(len(ends))))
+
+    lost, paces = collections.defaultdict(list), []
+    for (kind, begin), end in zip(faults, [*(begin for _, begin in faults[1:]), ends[-1]], strict=True):
+        usual = (steps([begin - CALM, begin]) + steps([end - CALM, end])).item() / (2 * CALM)
+        lost[kind].append(np.maximum(0, 1 - steps(begin + np.arange(round(end - CALM - begin) + 1)) / usual).sum())
+        paces.append(usual)
+    return {
+        "throughput": 1 - sum(map(sum, lost.values())) / (ends[-1] - faults[0][1]),
+        "plain_throughput": (ends > faults[0][1]).sum() / (ends[-1] - faults[0][1]) / np.mean(paces),
+        "seconds_lost": {kind: round(float(np.median(seconds)), 2) for kind, seconds in lost.items()},
+        "seconds_a_step": 1 / np.mean(paces),
+    }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
+    parser.add_argument("--model", choices=MODELS, default=MODELS[0])
+    parser.add_argument("--minutes", type=float, default=10)
+    parser.add_argument("--ranks", type=int, choices=range(3, 17), default=8, metavar="3..16")
+    parser.add_argument("--every", type=float, default=10, help="seconds from one fault to the next (10)")
+    parser.add_argument("--seed", type=int, default=0, help="of the faults")
+    parser.add_argument("--json", metavar="FILE", help="write results there as well")
+    args = parser.parse_args()
+    if why := missing():
+        sys.exit(f"bench/endurance.py: {why}")
+    head = {"schema": "pycoll-endurance/2", "environment": environment()}
+    with tempfile.TemporaryDirectory(prefix="pycoll-endurance-") as name:
+        faults = run(args, Path(name))
+        ends, found = examine(Path(name))
+        (accuracy,) = {float(file.read_text()) for file in Path(name).glob("accuracy.*")}  # the same on all
+    alone = [accuracy_alone(args.model, seed, min(found["epochs"], EPOCHS_ALONE)) for seed in range(4)]
+    results = {"faults": len(faults), "steps": len(ends), **pace(ends, faults), **found}
+    results |= {"accuracy": accuracy, "accuracy_alone": alone}
+    print(*(f"{what:18}{value}" for what, value in results.items()), sep="\n")
+    if args.json:
+        settings = {name: value for name, value in vars(args).items() if name != "json"}
+        write(args.json, {**head, "settings": settings, "results": results})
+    sys.exit(bool(found["wrong_samples"] or found["split_brains"] or found["errors"]))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,110 @@
+"""How soon the ranks of other hosts know that one is lost, over TCP: killed, stopped, or cut off from the network.
+
+    sudo .venv/bin/python bench/hosts_lost.py --count 200 --json out.json
+    sudo .venv/bin/python bench/hosts_lost.py --calm 3600    # nobody is lost, all compute: is there a false alarm?
+
+Each time a rank on each of four hosts (tools/hosts) sums arrays of random lengths, until at a random moment one of them
+is lost. The others must raise PeerFailed and name it, shrink the group, and sum 4 MiB; every sum is checked. Printed
+for each kind: how often, what went wrong, and the milliseconds from the loss to when the last of the others, who share
+this machine's cores, knew, and had its sum.
+
+JSON: {"schema": "pycoll-hosts-lost/1", "environment", "settings", "results": [{"kind", "count", "silent" (nobody said
+anything for ten seconds), "wrong", "ms": [...], "sum_ms": [...]}]}
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import subprocess
+import sys
+import tempfile
+from collections import defaultdict
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from document import environment, write
+from hosts_lost_rank import KINDS, LIMIT
+
+ROOT = Path(__file__).resolve().parent.parent
+sys.path.insert(0, str(ROOT / "tools" / "hosts"))
+
+from hosts import Hosts, missing  # noqa: E402
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
+    parser.add_argument("--count", type=int, default=200, help="of each kind (200)")
+    parser.add_argument("--calm", type=float, metavar="SECONDS", help="lose none, but compute for so long")
+    parser.add_argument("--hosts", type=int, default=4)
+    parser.add_argument("--rate", default="1gbit")
+    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--json", metavar="FILE", help="write results there as well")
+    args = parser.parse_args()
+    if why := missing():
+        sys.exit(f"bench/hosts_lost.py: {why}")
+    with Hosts(args.hosts, args.rate) as hosts:
+        if args.calm:
+            rows = start(hosts, args.calm, "calm", str(args.calm))
+            alarms = [row["what"] for row in rows if row["what"] != "calm"]
+            print(f"{args.calm:g} s, {args.hosts} hosts: {len(alarms)} false alarms", *alarms)
+            sys.exit(bool(alarms))
+        times = args.count * len(KINDS)
+        rows = start(hosts, times * 3 * LIMIT, str(times), str(args.seed))
+    results = [summary(kind, rows) for kind in KINDS]
+    for row in results:
+        ms = row["ms"]
+        median, late = np.percentile(ms, [50, 99]) if ms else (0.0, 0.0)
+        print(
+            f"{row['kind']:8} {row['count']:4} times: {row['silent']} not noticed, {row['wrong']} wrong; known to all "
+            f"within {median:.1f} ms (median), {late:.1f} (p99), {max(ms, default=0):.1f} (most)"
+        )
+        median, late = np.percentile(row["sum_ms"], [50, 99]) if row["sum_ms"] else (0.0, 0.0)
+        print(f"{'':8} their next sum after {median:.1f} ms (median), {late:.1f} (p99)")
+    if args.json:
+        settings = {key: value for key, value in vars(args).items() if key != "json"}
+        head = {"schema": "pycoll-hosts-lost/1", "environment": environment(), "settings": settings}
+        write(args.json, {**head, "results": results})
+    sys.exit(any(row["silent"] or row["wrong"] or row["count"] != args.count for row in results))
+
+
+def start(hosts: Hosts, seconds: float, *how: str) -> list[dict[str, Any]]:
+    """What all ranks have said, who take no longer than so."""
+    script = [sys.executable, str(ROOT / "bench" / "hosts_lost_rank.py"), *how]
+    lines = [hosts.on(host, [*script, str(host), *hosts.names]) for host in range(hosts.count)]
+    with tempfile.TemporaryFile("a+") as said:  # a pipe would be full after some hundred losses, and hold up its host
+        agents = [subprocess.Popen(line, stdout=said) for line in lines]
+        for agent in agents:
+            agent.wait(seconds + 60)
+        said.seek(0)
+        rows = [json.loads(line) for line in said]
+    if any(agent.returncode for agent in agents):
+        sys.exit("bench/hosts_lost.py: a host's ranks could not be started")
+    return rows
+
+
+def summary(kind: str, rows: list[dict[str, Any]]) -> dict[str, Any]:
+    """Of each time: the moment of the loss, and what the others said."""
+    lost = {row["time"]: row for row in rows if row["what"] == kind}
+    others = defaultdict(list)
+    for row in rows:
+        if row["time"] in lost and row["what"] != kind:
+            others[row["time"]].append(row)
+    result: dict[str, Any] = {"kind": kind, "count": len(lost), "silent": 0, "wrong": 0, "ms": [], "sum_ms": []}
+    for time, victim in lost.items():
+        said = [row for row in others[time] if row["what"] == f"PeerFailed {victim['rank']}"]
+        summed = [row for row in others[time] if row["what"] == "went on"]
+        result["silent"] += any(row["what"] == "silent" for row in others[time])
+        result["wrong"] += any(row["what"] != "silent" and row not in said + summed for row in others[time])
+        if said:
+            result["ms"].append(1e3 * (max(row["clock"] for row in said) - victim["clock"]))
+        if len(summed) == len(said):
+            result["sum_ms"].append(1e3 * (max(row["clock"] for row in summed) - victim["clock"]))
+        else:
+            result["wrong"] += 1
+    return result
+
+
+if __name__ == "__main__":
+    main()

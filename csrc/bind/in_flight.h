@@ -1,0 +1,43 @@
+// Operations that the user's program has under way, so that it is warned when it gives their arrays to another one.
+// All of this needs the GIL.
+#pragma once
+#include <memory>
+#include <string>
+#include <vector>
+
+#include "comm/communicator.h"
+#include "core/work.h"
+
+namespace pycoll::bind {
+
+// Whether the program itself has called the communicator. pycoll's own systems count on the order of their calls.
+bool called_by_user();
+// A RuntimeWarning at the program's line. Raises where warnings are errors.
+void warn_user(const std::string& sentence);
+
+class InFlight {
+ public:
+  // Host memory that a call reads and writes; on a device, streams put calls in order.
+  struct Memory {
+    Memory(const Call& call, int rank);
+    std::vector<ConstBuffer> read, written;
+  };
+
+  // what: "allreduce f32[8] sum at train.py:3".
+  static void add(const std::shared_ptr<Work>& work, Memory memory, std::string what);
+  // Warns if the call writes what one under way uses, or uses what that writes.
+  static void check(const Call& call, const Communicator& communicator) {
+    if (!operations_.empty()) compare(call, communicator.rank());
+  }
+
+ private:
+  struct Operation {
+    std::weak_ptr<Work> work;
+    Memory memory;
+    std::string what;
+  };
+  static void compare(const Call& call, int rank);
+  static std::vector<Operation> operations_;
+};
+
+}  // namespace pycoll::bind

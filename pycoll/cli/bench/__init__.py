@@ -1,0 +1,5 @@
+"""`pycoll bench`."""
+
+from .bench import add_parser
+
+__all__ = ["add_parser"]

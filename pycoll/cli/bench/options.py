@@ -1,0 +1,88 @@
+"""The command line of a benchmark."""
+
+from __future__ import annotations
+
+import argparse
+import importlib.util
+import math
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from ...errors import InvalidArgument
+from ..machine import ranks_from
+from .case import DTYPES, OPS, UNIT
+from .collectives import COLLECTIVES
+
+
+def parse_bytes(text: str) -> int:
+    """ "64K" -> 65536."""
+    shift = {"K": 10, "M": 20, "G": 30}.get(text[-1:].upper(), 0)
+    return int(text[:-1] if shift else text) << shift
+
+
+def parse_sizes(text: str) -> list[int]:
+    """ "8:64M" doubles, "8:64M:8" multiplies by 8, "8,1K,1M" is a list."""
+    if ":" not in text:
+        return [parse_bytes(part) for part in text.split(",")]
+    first, last, *factor = text.split(":")
+    size, end, step = parse_bytes(first), parse_bytes(last), int(factor[0]) if factor else 2
+    if not 1 <= size <= end or step < 2:
+        raise argparse.ArgumentTypeError(f"sizes must start at 1 or more and grow by 2 or more, got {text}")
+    sizes = []
+    while size <= end:
+        sizes.append(size)
+        size *= step
+    return sizes
+
+
+def _iterations(text: str) -> str:
+    if text != "auto" and not (text.isdigit() and int(text) > 0):
+        raise argparse.ArgumentTypeError(f'iterations must be "auto" or a positive number, got {text}')
+    return text
+
+
+def add_to(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("collective", choices=COLLECTIVES)
+    add("-n", "--ranks", type=ranks_from(1), default=2, help="ranks to start where no launcher did (2)")
+    add("--sizes", type=parse_sizes, default="8:64M", help="bytes: 8:64M doubles, 8:64M:8, or 8,1K,1M (8:64M)")
+    add("--dtype", choices=DTYPES, default="float32")
+    add("--op", choices=OPS, default="sum", help="reductions only")
+    add("--algo", help="force an algorithm, for example ring")
+    add("--symmetric", action="store_true", help="pycoll's arrays from comm.empty(), read by peers in place")
+    add("--iterations", type=_iterations, default="auto", help="calls a size, or auto: as many as fit in --seconds")
+    add("--seconds", type=float, default=0.5, help="auto: seconds a size and contestant (0.5)")
+    add("--warmup", type=int, default=5, help="calls before anything is timed (5)")
+    add("--rounds", type=int, default=7, help="turns that pycoll and its peer take (7)")
+    add("--peer", choices=("mpi4py", "none"), help="run beside pycoll (mpi4py where the type and op allow it)")
+    add("--no-check", action="store_true", help="do not compare results with the oracle")
+    add("--json", type=Path, metavar="FILE", help="write results there as well")
+    add("--plot", type=Path, metavar="FILE", help="draw them there: .png, .svg or .pdf; needs matplotlib")
+
+
+def check(args: argparse.Namespace, *, writes: bool) -> None:
+    """Raises InvalidArgument before anything is measured. writes: this process is on the machine of the files."""
+    if args.op in ("and", "or", "xor") and args.dtype in UNIT:
+        raise InvalidArgument(f"--op {args.op} is for integers, --dtype is {args.dtype}")
+    if args.rounds < 1 or min(args.sizes) < 0:
+        raise InvalidArgument(f"--rounds {args.rounds}, --sizes {min(args.sizes)}: wanted at least 1 round, 0 bytes")
+    if not 0 <= args.seconds < math.inf:
+        raise InvalidArgument(f"--seconds {args.seconds}: wanted a finite number, at least 0")
+    if args.algo and args.collective in ("sendrecv", "barrier"):
+        raise InvalidArgument(f"--algo {args.algo}: {args.collective} has no choice of algorithms")
+    if args.plot and args.plot.suffix not in (".png", ".svg", ".pdf"):
+        raise InvalidArgument(f"--plot {args.plot}: wanted a name that ends with .png, .svg or .pdf")
+    if args.plot and not COLLECTIVES[args.collective].has_data:
+        raise InvalidArgument(f"--plot draws times against sizes, and {args.collective} has no size")
+    needs = [("--plot", "matplotlib")] * bool(args.plot and writes) + [("bfloat16", "torch")] * (
+        args.dtype == "bfloat16"
+    )
+    for what, package in needs:
+        if not importlib.util.find_spec(package):
+            raise InvalidArgument(f"{what} needs the package {package}: pip install {package}")
+    for file in filter(None, (args.json, args.plot) if writes else ()):
+        with suppress(OSError):
+            file.parent.mkdir(parents=True, exist_ok=True)
+        if file.is_dir() or not file.parent.is_dir() or not os.access(file.parent, os.W_OK):
+            raise InvalidArgument(f"{file} cannot be written")

@@ -1,0 +1,151 @@
+"""`pycoll check`: measures every rank and every link beside the others, and names the odd ones.
+
+    pycoll run -n 4 -m pycoll.cli check
+    mpirun -n 4 pycoll check --json figures.json
+
+Exit code 0: nothing is odd. 1: something is. docs/check.md says what is measured, and what counts as odd.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import statistics
+from collections.abc import Callable, Collection, Mapping, Sequence
+from itertools import chain
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from ...comm import init
+from ...comm.launcher import is_launched
+from ...elastic.links import Link, Pair, measure, side_by_side, tournament
+from ...elastic.odd_links import OddLink, odd_links
+from .. import machine
+from ..run.launch import LaunchError
+from ..table import table
+from . import ranks
+
+HOW = """started alone: ranks are compared with each other. Start it on those it is about:
+    pycoll run -n 4 -m pycoll.cli check
+    mpirun -n 4 pycoll check"""
+LOOKS = 4  # at what seems odd; the best counts, since others may use the machine or the network too
+LEAST, MOST = 0.02, 10.0  # seconds for a round of links, and for a look at all; many rounds take LEAST each
+CROWDED = 0.8  # of a core: ranks that had less measure whose turn it was, and not what lies between them
+SLOW_INSIDE = 0.25  # of the median: between the sockets of a host bytes take two or three times as long by nature
+
+
+class Kind(NamedTuple):
+    """Links that can be compared with each other. factor: of the median, below which one is odd; None: none is.
+    name: of an end."""
+
+    title: str
+    rounds: list[list[Pair]]
+    factor: float | None
+    name: Callable[[int], str]
+
+
+def add_parser(commands: argparse._SubParsersAction) -> None:
+    parser = commands.add_parser(
+        "check",
+        help="name the rank or link that is odd",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add = parser.add_argument
+    add("--seconds", type=float, default=0.3, help="time for one measurement, less where links are many (default 0.3)")
+    add("--json", type=Path, metavar="FILE", help="write all figures there")
+    parser.set_defaults(main=main)
+
+
+def main(args: argparse.Namespace) -> int:
+    if not is_launched():
+        raise LaunchError(HOW)
+    if not args.seconds > 0:
+        raise LaunchError(f"--seconds {args.seconds:g}: wanted more than 0")
+    with init() as comm:
+        figures, odd = look_at_ranks(comm, args.seconds)
+        links: dict[str, list[Link]] = {}
+        crowded = any(each.core < CROWDED for each in figures)
+        for kind in kinds_of_links(comm, None if crowded else SLOW_INSIDE):
+            links[kind.title], slow = look_at_links(comm, kind, args.seconds)
+            odd += slow
+        if comm.rank == 0:
+            show(figures, links, odd)
+            if crowded and links["inside hosts"]:
+                print("ranks shared cores: links inside hosts were measured, but not compared")
+            if args.json:
+                document = {
+                    "schema": "pycoll-check/1",
+                    "ranks": [
+                        {"rank": rank, "host": host, **each._asdict()}
+                        for rank, (host, each) in enumerate(zip(comm.hosts, figures, strict=True))
+                    ],
+                    "links": [link._asdict() for found in links.values() for link in found],
+                    "odd": odd,
+                }
+                args.json.write_text(json.dumps(document, indent=1) + "\n")
+        comm.barrier()  # launchers end all ranks as soon as one returns 1
+    return int(bool(odd))
+
+
+def look_at_ranks(comm: Any, seconds: float) -> tuple[list[ranks.Figures], list[str]]:
+    """Each rank's best figures, and sentences on what is odd. All look again as long as somebody seems slow."""
+    best = ranks.measure(comm, seconds)
+    for _ in range(LOOKS - 1):
+        if ranks.are_even(best):
+            break
+        best = [old.best(new) for old, new in zip(best, ranks.measure(comm, seconds), strict=True)]
+    return best, ranks.odd_ranks(best, comm.hosts)
+
+
+def look_at_links(comm: Any, kind: Kind, seconds: float) -> tuple[list[Link], list[str]]:
+    """The same of links; those that seem odd are measured again by themselves, for longer."""
+    rounds = kind.rounds
+    best: dict[Pair, Link] = {}
+    odd: list[OddLink] = []
+    for look in range(LOOKS):
+        for link in measure(comm, rounds, min(seconds * 2**look, max(LEAST, MOST / max(1, len(rounds))))):
+            pair = link.a, link.b
+            best[pair] = link.best(best.get(pair, link))
+        if kind.factor is None:
+            break
+        odd = odd_links(best.values(), kind.factor, kind.name)
+        again = frozenset(chain.from_iterable(each.pairs for each in odd))
+        rounds = [pairs for pairs in ([pair for pair in pairs if pair in again] for pairs in rounds) if pairs]
+        if not rounds:
+            break
+    return list(best.values()), [each.sentence for each in odd]
+
+
+def kinds_of_links(comm: Any, inside_factor: float | None) -> list[Kind]:
+    """Between hosts, each with its first rank; and between the ranks of each host."""
+    hosts: list[str] = comm.hosts
+    members: dict[str, list[int]] = {}
+    for rank, host in enumerate(hosts):
+        members.setdefault(host, []).append(rank)
+    cores = comm.allgather(np.array([len(machine.cores())])).tolist()
+    # A pair needs two cores. Where these are too few, the other pairs wait, or they would measure each other.
+    inside = side_by_side(tournament(own, max(1, cores[own[0]] // 2)) for own in members.values())
+    between = tournament([own[0] for own in members.values()])
+    return [
+        Kind("between hosts", list(between), ranks.SLOW, lambda rank: f"host {hosts[rank]}"),
+        Kind("inside hosts", list(inside), inside_factor, lambda rank: f"rank {rank} on host {hosts[rank]}"),
+    ]
+
+
+def show(figures: Sequence[ranks.Figures], links: Mapping[str, Collection[Link]], odd: Sequence[str]) -> None:
+    """The worst beside the median, for each thing that was measured, then what is odd."""
+    rows = [
+        ("compute", "GFLOP/s", [each.compute / 1e9 for each in figures]),
+        ("copying memory", "GB/s", [each.copy / 1e9 for each in figures]),
+    ]
+    for title, found in links.items():
+        rows.append((f"links {title}", "GB/s", [rate / 1e9 for link in found for rate in (link.there, link.back)]))
+    cells = [(title, f"{statistics.median(of):.3g}", f"{min(of):.3g}", unit) for title, unit, of in rows if of]
+    print(table(("", "median", "worst", ""), cells, "<>><"))
+    if len(figures) == 1:
+        print("one rank: there is nothing to compare it with")
+    else:
+        print("\n".join(odd) or "nothing odd")

@@ -1,0 +1,47 @@
+"""`pycoll doctor`: starts ranks as `pycoll run` does, so that it fails where that would."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Sequence
+
+from ...comm.launcher import is_launched
+from ...comm.settings import NAMES
+from .check import Check, fail, ok
+from .check_software import reinstall
+
+SECONDS = 30
+PROGRAM = "import numpy, pycoll; assert pycoll.init().allreduce(numpy.ones(1))[0] == 2"
+
+
+def everything() -> list[Check]:
+    if is_launched():  # by who starts ranks in another way
+        return []
+    if not (why := attempt()):
+        return [ok("pycoll run", "two ranks started, and their sum was right")]
+    return [fail("pycoll run", why, remedy())]
+
+
+def remedy() -> str:
+    """The least that makes ranks start, found by trying it."""
+    settings = [name for name in NAMES if name in os.environ]
+    for without in [[name] for name in settings] + [settings] * (len(settings) > 1):
+        if not attempt(without):
+            return f"unset {' '.join(without)}"
+    return reinstall() if attempt(launcher="env") else "pycoll run --launcher env ..."
+
+
+def attempt(without: Sequence[str] = (), launcher: str = "auto") -> str:
+    """What went wrong; "" if nothing did. without: variables of the environment."""
+    line = [sys.executable, "-m", "pycoll.cli", "run", "--launcher", launcher, "--grace", "1", sys.executable]
+    env = {name: value for name, value in os.environ.items() if name not in without}
+    try:
+        done = subprocess.run([*line, "-c", PROGRAM], env=env, capture_output=True, text=True, timeout=SECONDS)
+    except subprocess.TimeoutExpired:
+        return f"two ranks were not done within {SECONDS} s"
+    if not done.returncode:
+        return ""
+    said = [line for line in done.stderr.splitlines() if line.strip(" -")]
+    return said[-1].removeprefix("pycoll run: ") if said else f"it ended with exit code {done.returncode}"

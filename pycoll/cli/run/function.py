@@ -1,0 +1,112 @@
+"""`pycoll.launch(function, n)`: `pycoll run` for a function. Run as a module, this is one of its ranks."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+import cloudpickle
+
+from ...arguments import check_number, check_whole
+from ...comm import init
+from ...errors import Error, InvalidArgument
+from ...messages.agreement import describe
+from . import history
+from .summary import causes_first, summary
+from .supervise import die_with_parent
+
+T = TypeVar("T")
+_GRACE = 3  # seconds that ranks get to end once one has failed
+
+
+def launch(function: Callable[..., T], n: int, *arguments: Any, timeout: float | None = None) -> list[T]:
+    """Calls ``function(comm, *arguments)`` in `n` new processes of this machine, each a rank; from a notebook, too.
+
+    What ranks print appears here, with their number in front. An interrupt ends them all.
+
+    Args:
+        function: anything that cloudpickle takes: it is copied, with the global variables that it uses.
+        n: the number of ranks, at least 1.
+        arguments: copied to every rank.
+        timeout: deadline of every operation in seconds (300, or PYCOLL_TIMEOUT).
+
+    Returns:
+        What each call returned, in rank order.
+
+    Raises:
+        InvalidArgument: an argument is wrong, or cannot be pickled.
+        Error: a rank has died. If it raised an exception, that is raised instead.
+    """
+    options = ["--launcher", "env", "--tag", "--grace", str(_GRACE), "-n", str(check_whole("launch", "n", n, 1))]
+    if timeout is not None:
+        options += ["--timeout", str(check_number("launch", "timeout", timeout, above=0))]
+    if not callable(function):
+        raise InvalidArgument(f"launch: got {function!r}, wanted a function of a communicator")
+    try:
+        task = cloudpickle.dumps((function, arguments))
+    except Exception as error:
+        raise InvalidArgument(f"launch: the function or its arguments cannot be pickled: {describe(error)}") from error
+    with tempfile.TemporaryDirectory(prefix="pycoll-launch-") as name:
+        folder = Path(name)
+        (folder / "task").write_bytes(task)
+        _run([*options, "--history", str(folder / history.NAME), "-m", __name__, name])
+        results = [folder / f"result.{rank}" for rank in range(n)]
+        if not all(file.exists() for file in results):
+            raise _cause(folder)
+        return [pickle.loads(file.read_bytes()) for file in results]
+
+
+def _run(options: list[str]) -> None:
+    job = subprocess.Popen(
+        [sys.executable, "-m", "pycoll.cli", "run", *options],
+        env=os.environ | {"PYTHONPATH": os.pathsep.join(str(Path(each).absolute()) for each in sys.path)},
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        errors="replace",
+        start_new_session=True,
+        preexec_fn=die_with_parent,
+    )
+    try:
+        for line in job.stdout or ():  # a notebook shows only what passes through sys.stdout
+            print(line, end="", flush=True)
+    finally:
+        job.terminate()
+        job.communicate(timeout=_GRACE + 20)
+
+
+def _cause(folder: Path) -> BaseException:
+    events = history.read(folder) if (folder / history.NAME).exists() else []
+    ends = {event["rank"]: event["error"] or event["how"] for event in events if event["event"] == "rank ended"}
+    failed = events[-1].get("failed") if events else None  # by themselves: the others were ended because of them
+    ends = {rank: ends[rank] for rank in failed or ends if not (folder / f"result.{rank}").exists()}
+    whole = Error(f"launch: {'; '.join(summary(ends)) or 'the ranks could not be started'}")
+    try:
+        first = pickle.loads((folder / f"raised.{causes_first(ends)[0]}").read_bytes())
+    except Exception:  # it has raised nothing, or nothing that can be made again
+        return whole
+    first.__cause__ = whole
+    return first
+
+
+def _be_rank(folder: Path) -> None:
+    rank = os.environ["RANK"]
+    try:
+        function, arguments = pickle.loads((folder / "task").read_bytes())
+        (folder / f"draft.{rank}").write_bytes(cloudpickle.dumps(function(init(), *arguments)))
+        (folder / f"draft.{rank}").rename(folder / f"result.{rank}")
+    except Exception as error:
+        with suppress(Exception):
+            (folder / f"raised.{rank}").write_bytes(cloudpickle.dumps(error))
+        raise
+
+
+if __name__ == "__main__":
+    _be_rank(Path(sys.argv[1]))

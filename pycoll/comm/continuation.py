@@ -1,0 +1,49 @@
+"""What it takes to finish an operation when ranks are lost in it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from ..errors import PeerFailed, Timeout
+
+LOSSES = (PeerFailed, Timeout)
+
+
+class Continuation:
+    """Of rounds in which all ranks make one result: those that survive a failure either all have it, or none goes by it
+    and all repeat the round.
+
+    For nobody goes on before all ranks have said that they have the result. If one has gone on, all have it.
+
+    on_members: called with the members' numbers in the job after every change.
+    """
+
+    def __init__(self, on_members: Callable[[list[int]], object] | None = None) -> None:
+        self._on_members = on_members
+        self._rounds = 0  # that this rank knows to be over
+
+    def confirm(self, comm: Any) -> None:
+        """This rank has the round's result; returns once all have theirs. Collective."""
+        comm.barrier()
+        self._rounds += 1
+
+    def recover(self, comm: Any, complete: bool) -> tuple[Any, bool]:
+        """The survivors' communicator, and whether the result of the round under way holds. Collective over them.
+
+        complete: this rank has the result.
+        """
+        while True:
+            comm = comm.shrink()
+            try:
+                states = comm.allgather(np.array([self._rounds, complete], np.int64)).reshape(-1, 2)
+            except LOSSES:  # one more
+                continue
+            ahead = states[:, 0].max() > self._rounds
+            holds = bool(ahead or states[:, 1].all())
+            self._rounds += holds
+            if self._on_members:
+                self._on_members(comm.members)
+            return comm, holds

@@ -1,0 +1,239 @@
+"""A communicator whose sums are finished by those that survive a failure."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import time
+from collections.abc import Callable
+from concurrent import futures
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from ..errors import Error, PeerFailed, Timeout
+from .communicator import Communicator
+from .continuation import LOSSES, Continuation
+from .kept import Kept, overlap
+
+Result = TypeVar("Result")
+
+
+class ContinuingWork:
+    """An operation under way. `members`, once it is done: whose numbers are in the result, as numbers in the job."""
+
+    def __init__(self, future: Future[tuple[Any, list[int]]], name: str) -> None:
+        self._future, self._name, self._since = future, name, time.monotonic()
+
+    def __repr__(self) -> str:
+        state = "under way" if not self.done() else "failed" if self.exception() else "done"
+        return f"<pycoll.Work {self._name}: {state}, started {time.monotonic() - self._since:.3f} s ago>"
+
+    def done(self) -> bool:
+        """True once the operation has ended, well or not."""
+        return self._future.done()
+
+    def wait(self, timeout: float | None = None) -> None:
+        """Returns when the operation is done; raises what it raised, and Timeout after so many seconds, though the
+        operation goes on."""
+        if not futures.wait([self._future], timeout).done:
+            raise Timeout(f"wait: the operation was not done within {timeout:g} s; it goes on")
+        self._future.result()
+
+    def exception(self) -> BaseException | None:
+        """The error of an operation that has ended; None if there was none, or it goes on."""
+        return self._future.exception() if self.done() else None
+
+    def _when_done(self, call: Callable[[], None]) -> None:
+        self._future.add_done_callback(lambda _: call())
+
+    def result(self) -> Any:
+        """Waits; the array with the result."""
+        return self._future.result()[0]
+
+    @property
+    def members(self) -> list[int]:
+        """Waits; the ranks that the result is of."""
+        return self._future.result()[1]
+
+
+class ContinuingCommunicator:
+    """Stands in for a communicator, and for those that follow when ranks are lost. Made by
+    ``pycoll.init(on_failure="continue")``, or from any communicator, by all its ranks.
+
+    ::
+
+        comm = pycoll.init(on_failure="continue", on_members=print)
+        comm.allreduce(x)  # a rank dies: x is the sum of the others, to the bit what these get by themselves
+
+    allreduce, reduce, broadcast and barrier are repeated by the survivors over what they had given, which is kept until
+    all have the result: an operation in place costs a copy of its array, and each a barrier more. Those whose result
+    has a part for every rank (allgather, gather, scatter, reduce_scatter, alltoall) raise PeerFailed on all survivors,
+    with their arrays as they were, and can be called again at once for those that are left: `rank`, `size` and
+    `members` say who. A broadcast or reduce whose root is lost does the same.
+
+    All else is what the communicator of the moment does: a send or recv that fails is for its two ranks to repeat, and
+    groups split from it are ordinary ones.
+
+    comm: not used by itself any more. on_members: called after every change with the numbers in the job of those that
+    are left, on the thread that finds out.
+    """
+
+    def __init__(self, comm: Communicator, on_members: Callable[[list[int]], object] | None = None) -> None:
+        comm._expect_losses()
+        self._comm, self._on_members = comm, on_members
+        self._continuation = Continuation(on_members)
+        self._kept = Kept()
+        self._thread: ThreadPoolExecutor | None = None
+        self._last: Future[Any] | None = None  # that was given to the thread
+
+    @property
+    def current(self) -> Communicator:
+        """The communicator of the moment."""
+        return self._comm
+
+    @property
+    def timeout(self) -> float:
+        """Deadline of an operation, in seconds; of what survivors do after a loss, too."""
+        return self._comm.timeout
+
+    @timeout.setter
+    def timeout(self, seconds: float) -> None:
+        self._comm.timeout = seconds
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "_comm":
+            raise AttributeError(name)
+        return getattr(self._comm, name)
+
+    def __repr__(self) -> str:
+        return f"<pycoll.ContinuingCommunicator over {self._comm!r}>"
+
+    def grow(self) -> ContinuingCommunicator:
+        """Lets in who has knocked, and leaves out who was lost, as a communicator's grow() does; returns itself.
+        `generation` says whether members have changed."""
+        if self._last:
+            self._last.exception()  # what is under way comes first
+        self._follow(self._comm.grow())
+        return self
+
+    def _enter(self, learn: Callable[[Any], object]) -> None:
+        """As the communicator's."""
+        self._follow(self._comm._enter(learn))
+
+    def _move(self, comm: Communicator) -> None:
+        """To the ranks of another communicator. Collective over them."""
+        self._follow(self._comm._hand_on(comm.dup()))
+
+    def _follow(self, comm: Communicator) -> None:
+        """Its ranks are the members from now on."""
+        if comm is not self._comm:
+            self._comm = comm
+            self._continuation = Continuation(self._on_members)  # newcomers count from here, and so do all
+            if self._on_members:
+                self._on_members(comm.members)
+
+    def _repeat(self, work: Callable[[Communicator], Result]) -> Result:
+        """Until no rank is lost in it."""
+        if self._last:
+            self._last.exception()  # what is under way comes first
+        while True:
+            complete, result = False, None
+            try:
+                result = work(self._comm)
+                complete = True
+                self._continuation.confirm(self._comm)
+                return result
+            except LOSSES:
+                self._comm, holds = self._continuation.recover(self._comm, complete)
+                if holds:
+                    return result  # type: ignore[return-value]
+
+    def close(self) -> None:
+        """Waits for operations under way, then leaves."""
+        if self._thread:
+            self._thread.shutdown()
+        self._comm.close()
+
+    def __enter__(self) -> ContinuingCommunicator:
+        return self
+
+    def __exit__(self, kind: Any, error: Any, trace: Any) -> None:
+        if self._thread:
+            self._thread.shutdown(wait=error is None, cancel_futures=error is not None)
+        self._comm.__exit__(kind, error, trace)
+
+    def _run(self, name: str, *given: Any, wait: bool = True, **named: Any) -> Any:
+        """An operation, in the order of the calls."""
+        call = _SIGNATURES[name].bind(self._comm, *given, **named)
+        if wait and (self._last is None or self._last.done()):
+            return self._finish(name, call, self._chief(name, call))[0]
+        if self._thread is None:
+            self._thread = ThreadPoolExecutor(1, thread_name_prefix="pycoll-continue")
+        self._last = self._thread.submit(self._finish, name, call, self._chief(name, call))
+        return self._last.result()[0] if wait else ContinuingWork(self._last, name)
+
+    def _chief(self, name: str, call: inspect.BoundArguments) -> int | None:
+        """The root's number in the job, which does not change; None if there is none, or no such rank."""
+        parameter = _SIGNATURES[name].parameters.get("root")
+        root = call.arguments.get("root", parameter.default) if parameter else None
+        return self._comm.world_rank(root) if isinstance(root, int) and 0 <= root < self._comm.size else None
+
+    def _finish(self, name: str, call: inspect.BoundArguments, chief: int | None) -> tuple[Any, list[int]]:
+        """The operation from its beginning to its end; also the members that its result is of."""
+        with suppress(TypeError, ValueError):  # of what is no array; the operation says so on all ranks
+            self._kept.keep(_changed(name, call.arguments))
+        try:
+            while True:
+                comm, complete, result = self._comm, False, None
+                members = comm.members
+                if chief is not None:
+                    call.arguments["root"] = members.index(chief)
+                try:
+                    result = getattr(comm, name)(*call.args[1:], **call.kwargs)
+                    complete = True
+                    self._continuation.confirm(comm)
+                    return result, members
+                except LOSSES as error:
+                    self._comm, holds = self._continuation.recover(comm, complete)
+                    if holds:
+                        return result, members
+                    self._kept.restore()
+                    if name not in REPEATED or (chief is not None and chief not in self._comm.members):
+                        raise _unfinished(name, error, self._comm.size) from error
+        finally:
+            self._kept.release()
+
+
+def _unfinished(name: str, error: Error, left: int) -> PeerFailed:
+    who = (error.rank, error.host, error.operation) if isinstance(error, PeerFailed) else ()
+    return PeerFailed(f"{error}; the {left} ranks that are left can call {name} again", *who)
+
+
+def _changed(name: str, arguments: dict[str, Any]) -> list[Any]:
+    """What an operation that fails may have changed of what it was given."""
+    x, out, feedback = (arguments.get(what) for what in ("x", "out", "feedback"))
+    arrays = [] if feedback is None or feedback.residual is None else [feedback.residual]
+    if x is None or name not in ("allreduce", "reduce", "reduce_scatter"):
+        return arrays
+    parts = x if isinstance(x, (list, tuple)) else [x]
+    in_place = name != "reduce_scatter" if out is None else isinstance(out, (list, tuple)) or overlap(parts[0], out)
+    return [*parts, *arrays] if in_place else arrays
+
+
+def _continued(name: str) -> Callable[..., Any]:
+    method = getattr(Communicator, name)
+
+    @functools.wraps(method)
+    def operation(self: ContinuingCommunicator, *given: Any, **named: Any) -> Any:
+        return self._run(name, *given, **named)
+
+    return operation
+
+
+#: What survivors finish by themselves. The others' results have a part for every rank, and a caller who counts on it.
+REPEATED = ("allreduce", "reduce", "broadcast", "barrier", "broadcast_object", "allgather_object", "gather_object")
+RAISED = ("allgather", "gather", "scatter", "reduce_scatter", "alltoall", "scatter_object")
+_SIGNATURES = {name: inspect.signature(getattr(Communicator, name)) for name in REPEATED + RAISED}
+for _name in REPEATED + RAISED:
+    setattr(ContinuingCommunicator, _name, _continued(_name))

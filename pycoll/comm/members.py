@@ -1,0 +1,218 @@
+"""Groups whose members change: the lost are left out, and newcomers let in. See docs/membership.md."""
+
+from __future__ import annotations
+
+import socket
+import time
+import weakref
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from .. import _core
+from ..arguments import check_number
+from ..errors import Error, PeerFailed, TransportError
+from ..logger import log, set_rank
+from ..messages.agreement import agreement
+from . import launcher
+from .attendance import publish
+from .bootstrap import make_group
+from .continuation import LOSSES
+from .job import job_at
+from .lobby import Invitation, Lobby, knock
+from .settings import Settings
+from .survivors import Survivors
+from .tcp_rendezvous import TcpRendezvous
+
+if TYPE_CHECKING:
+    from .communicator import Communicator
+
+_MEETING_SECONDS = 5.0  # in which invited newcomers must come to each step of making the group
+
+
+class ChangingMembers(_core.Communicator):
+    """shrink and grow."""
+
+    _settings: Settings
+    _link: Any
+    _tcp_link: Any
+    _heap: Any
+    _survivors: Survivors | None = None  # where this group came from, if it lost ranks before
+    _successor: Communicator | None = None  # the latest, so that nothing keeps those in between, and their connections
+    _predecessors: Iterable[ChangingMembers] = ()
+    _lobby: Lobby | None = None
+    _first_generation = 0  # of the group that this one is what is left of
+    _highest = -1  # of the numbers that members have had
+    _outside = False  # alone until _enter()
+
+    @property
+    def generation(self) -> int:
+        """How often the members have changed since the job began."""
+        return self._first_generation + (self._survivors.generation if self._survivors else 0)
+
+    @property
+    def members(self) -> list[int]:
+        """Of every rank, what messages call it: its number in the job. Newcomers get numbers that nobody has had."""
+        return [self.world_rank(rank) for rank in range(self.size)]
+
+    @property
+    def join_address(self) -> str:
+        """ "host:port" of this rank for processes that want to join: with PYCOLL_JOIN set to it, their pycoll.init()
+        waits there for the members' next grow()."""
+        return self._open_lobby().address
+
+    def _open_lobby(self) -> Lobby:
+        if self._lobby is None:
+            self._lobby = Lobby(self._settings)
+            publish(self._lobby.address)
+        return self._lobby
+
+    def shrink(self, timeout: float | None = None) -> Communicator:
+        """The communicator of those that are left after a failure. Collective over them; this one is closed then.
+
+        ::
+
+            try:
+                comm.allreduce(x)
+            except pycoll.PeerFailed:
+                comm = comm.shrink()
+
+        Ranks keep their order. Whoever has not come after `timeout` seconds (none: the communicator's) is left out,
+        and so is who is stopped, or not heard by the others. Arrays of this one's `empty` stay what they are, but are
+        ordinary memory for the new one. Groups split from this one are not touched: those without a lost rank go on,
+        others have a shrink() of their own.
+
+        Raises PartitionLost if this rank is cut off among too few to go on; TransportError if ranks cannot make a
+        group. docs/membership.md says who goes on.
+        """
+        seconds = self.timeout if timeout is None else check_number("shrink", "timeout", timeout, above=0)
+        deadline = time.monotonic() + seconds
+        survivors = self._survivors or Survivors(self)
+        if self._survivors:
+            self._hand_over()
+        settings = replace(self._settings, timeout=self.timeout)
+        try:
+            while True:
+                survivors.agree(deadline)
+                if survivors.has_strays:  # who may be in the middle of an operation on arrays here
+                    self._heap.detach()
+                try:
+                    successor = self._like(make_group(survivors, settings, self._link, self._tcp_link))
+                    break
+                except PeerFailed as error:  # one more: the others hear of it, too
+                    log.info("%s", error)
+        except BaseException:
+            survivors.leave()
+            raise
+        launcher.note_loss()
+        successor._survivors, successor._first_generation = survivors, self._first_generation
+        successor._highest = max(self._highest, *self.members)
+        if successor.rank == 0:
+            late = survivors.dropped
+            log.info(
+                "%d of %d go on: %s; %d messages came too late", successor.size, self.size, successor.members, late
+            )
+        return self._hand_on(successor)
+
+    def grow(self) -> Communicator:
+        """The communicator of these ranks and of those that have asked to join since; this one, if there are none.
+        Collective, at a moment of one's choosing: the step of an epoch's end, for example.
+
+        Newcomers are the last ranks. They come out of their pycoll.init() now, and the members give them what they
+        need: an optimizer that all make anew on the new communicator starts them with rank 0's parameters and state.
+        Ranks that were lost meanwhile are left out, as shrink() does. When newcomers do not come to the end, the old
+        group goes on without them.
+        """
+        comm: Any = self
+        while True:
+            try:
+                return comm._hand_on(comm._let_in())
+            except PeerFailed as error:
+                log.info("grow: %s", error)
+                comm = comm.shrink()
+
+    def _let_in(self) -> Communicator:
+        comm: Any = self
+        with agreement(comm, "grow"):
+            lobby = self._open_lobby()
+        waiting = comm.allgather(np.array([lobby.look()])).tolist()
+        if not any(waiting):
+            return comm
+        size = self.size + sum(waiting)
+        place = comm.broadcast_object(_free_place(lobby.address) if self.rank == 0 else None)
+        members = self.members
+        newest = max(self._highest, *members)
+        numbers = [*members, *range(newest + 1, newest + 1 + sum(waiting))]
+        first = self.size + sum(waiting[: self.rank])
+        lobby.invite(
+            [Invitation(first + i, size, place, numbers, self.generation + 1) for i in range(waiting[self.rank])]
+        )
+        grown, all_there = None, False
+        try:
+            settings = replace(self._settings, timeout=self.timeout)
+            grown = meet(Invitation(self.rank, size, place, numbers, self.generation + 1), settings, type(comm))
+        except Error as error:
+            log.warning("grow: %d newcomers did not come to the end: %s", sum(waiting), error)
+        try:
+            all_there = bool(comm.allreduce(np.array([grown is not None]), "min")[0])
+        finally:
+            if grown is not None and not all_there:
+                grown.close()
+        return grown if all_there and grown is not None else comm
+
+    def _enter(self, learn: Callable[[Any], object]) -> Communicator:
+        """From outside: the communicator of those who let this process in at their grow(). learn: as knock() has it."""
+        return self._hand_on(join(self._settings, type(self), learn))  # type: ignore[arg-type]
+
+    def _like(self, group: Any) -> Any:
+        return type(self)(group)  # type: ignore[call-arg, arg-type]
+
+    def _hand_on(self, successor: Communicator) -> Communicator:
+        """The group is another one from now on."""
+        if successor is self:
+            return successor
+        successor._lobby, self._lobby = self._lobby, None
+        if not self.closed:
+            self.close()  # type: ignore[attr-defined]
+        successor._predecessors = weakref.WeakSet([*self._predecessors, self])
+        for each in successor._predecessors:
+            each._successor = successor
+        return successor
+
+
+def join(settings: Settings, kind: Any, learn: Callable[[Any], object] | None = None) -> Any:
+    """The communicator, of class `kind`, of a job that is under way, once its members let this process in."""
+    until = time.monotonic() + settings.timeout
+    while True:
+        invitation = knock(settings.join, replace(settings, timeout=max(until - time.monotonic(), 0)), learn)
+        set_rank(invitation.numbers[invitation.rank])
+        try:
+            return meet(invitation, settings, kind)
+        except (*LOSSES, TransportError) as error:  # a member was lost just then; the others let newcomers in again
+            log.warning("init: joining as rank %d was interrupted: %s", invitation.rank, error)
+
+
+def meet(invitation: Invitation, settings: Settings, kind: Any) -> Any:
+    """The communicator of all who have the same invitation, but for its rank. Collective over them."""
+    job = job_at(invitation.rank, invitation.size, invitation.address)
+    rendezvous = _Meeting(job, min(settings.timeout, _MEETING_SECONDS), settings.secret)
+    rendezvous.numbers = invitation.numbers
+    grown = kind(make_group(rendezvous, settings))
+    grown._first_generation, grown._highest = invitation.generation, invitation.numbers[-1]
+    return grown
+
+
+class _Meeting(TcpRendezvous):
+    numbers: list[int]
+
+    def world_rank(self, rank: int) -> int:
+        return self.numbers[rank]
+
+
+def _free_place(own: str) -> str:
+    """Where rank 0 will listen: at another port of its own address."""
+    with socket.socket() as probe:
+        probe.bind(("", 0))
+        return f"{own.rpartition(':')[0]}:{probe.getsockname()[1]}"

@@ -1,0 +1,263 @@
+"""Newcomers to a training that is under way get all that they have to know, while the others go on."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+
+from ..arguments import check_whole
+from ..comm import ContinuingCommunicator, init
+from ..data import Batches
+from ..errors import Error, InvalidArgument, MismatchError
+from ..logger import log
+from ..messages.agreement import agreement
+from ..optim import DistributedOptimizer
+from ..optim.wrapper import OptimizerWrapper
+from .difference import complete
+from .ownership import tell_apart
+from .random_state import RandomState
+from .staging import Staging
+from .state_fetch import StateFetch
+from .state_source import Image, StateSource
+from .state_tree import check_state, rebuild
+from .step_log import StepLog
+
+if TYPE_CHECKING:
+    from ..comm import Communicator
+
+__all__ = ["Handover"]
+
+
+class Handover:
+    """Lets processes join a training that is under way, and leaves out who was lost.
+
+    ::
+
+        comm = pycoll.init(on_failure="continue", wait=False)
+        optimizer = pycoll.DistributedOptimizer(optimizer, model.named_parameters(), comm, on_failure="continue")
+        batches = pycoll.data.Batches(len(dataset), 64, comm)
+        handover = pycoll.Handover(model, optimizer, batches, comm)
+        step = handover.grow(0)
+        while step < steps:
+            for mine in batches:
+                train(mine)
+                step = handover.grow(step + 1)
+
+    All processes run the same program. One that joins (``pycoll run --elastic`` starts it, or you with PYCOLL_JOIN)
+    makes model and optimizer by itself, and then its first :meth:`grow` waits until it has the state of the others'
+    last step. Most of it comes while they go on: a copy of the state at one step, from all of them at once, and then
+    the gradients of the steps since, which it takes by itself. They wait for what is different after that, which is
+    little.
+
+    Args:
+        model: a module, or None.
+        optimizer: one of pycoll's with ``on_failure="continue"``, one of torch's, whose gradients you average, or None.
+        data: a ``pycoll.data.Batches``, which is dealt out anew when ranks come or are lost, and is not read ahead by a
+            DataLoader's workers; or None. A batch has a sample for each rank that there may ever be.
+        comm: the ranks, by default ``pycoll.init(on_failure="continue", wait=False)``.
+        followers: what else has to be told which ranks there are: whatever has ``move(comm)``, a Snapshot for example.
+        others: anything else with ``state_dict()`` and ``load_state_dict()``, by a name of its own, a learning rate's
+            schedule for example.
+
+    Raises:
+        InvalidArgument: an argument is wrong; on all ranks.
+    """
+
+    def __init__(
+        self,
+        model: Any = None,
+        optimizer: Any = None,
+        data: Any = None,
+        comm: Communicator | ContinuingCommunicator | None = None,
+        *,
+        followers: Iterable[Any] = (),
+        **others: Any,
+    ) -> None:
+        comm = init(on_failure="continue", wait=False) if comm is None else comm
+        self._comm = comm if isinstance(comm, ContinuingCommunicator) else ContinuingCommunicator(comm)
+        given = {"model": model, "optimizer": optimizer, "data": data, **others}
+        self._things = {what: thing for what, thing in given.items() if thing is not None}
+        self._followers = list(followers)
+        with agreement(self._comm, "Handover") as facts:  # type: ignore[arg-type]
+            facts["what is handed over"] = ", ".join(self._things)
+            for what, thing in self._things.items():
+                check_state("Handover", what, thing)
+            if isinstance(optimizer, OptimizerWrapper) and not optimizer.goes_on:
+                raise InvalidArgument('Handover: the optimizer has on_failure="raise", wanted "continue"')
+        self._source: StateSource | None = None  # while somebody fetches the state
+        self._fetch: StateFetch | None = None  # of a newcomer
+        self._members = [] if self._comm._outside else self._comm.members  # that know the state
+        self._stats = {"fetched_bytes": 0, "fetch_seconds": 0.0, "steps_taken": 0, "different_bytes": 0, "seconds": 0.0}
+
+    @property
+    def comm(self) -> ContinuingCommunicator:
+        """The ranks that there are."""
+        return self._comm
+
+    def grow(self, step: int) -> int:
+        """To be called by all after each step: lets in who has asked, and leaves out who was lost. Collective.
+
+        step: how many steps are done. Returns that, and to newcomers what the others gave.
+
+        Raises:
+            InvalidArgument: step is no such number, or what the members have does not fit this newcomer's optimizer.
+        MismatchError: ranks are at different steps, on all of them.
+            PartitionLost: this rank may not go on.
+        """
+        if self._comm._outside:
+            self._comm._enter(self._learn)
+            return self._take_in(step, time.monotonic())
+        begin = time.monotonic()
+        members, asking, learning, waiting = self._look(step)
+        if self._source and (self._source.members != members or not (asking or learning or waiting)):
+            self._close_source()
+        if asking:
+            self._answer()
+        if waiting:
+            members = self._comm.grow().members
+        return self._take_in(step, begin) if members != self._members else step
+
+    def stats(self) -> dict[str, Any]:
+        """`serving`: whether somebody fetches the state from here now. `seconds`: how long this rank was in the last
+        grow() after which there were other ranks. Of a newcomer also `fetched_bytes` of the state in `fetch_seconds`,
+        `steps_taken` by itself after that, and `different_bytes`, which the others have waited for. And all that
+        ``comm.stats`` has."""
+        return {**self._comm.stats(), "serving": self._source is not None, **self._stats}
+
+    def close(self) -> None:
+        """Forgets what was kept for newcomers. Nothing else is closed."""
+        self._close_source()
+
+    # Members.
+
+    def _look(self, step: int) -> tuple[list[int], bool, bool, bool]:
+        """Who has looked, and whether somebody there asks, has been answered, or waits to be let in.
+
+        The same on all ranks, which comm.members is not: some may know of a loss since, and others not yet.
+        """
+        refusal = None
+        try:
+            check_whole("Handover.grow", "step", step, 0)
+        except InvalidArgument as wrong:
+            step, refusal = -1, wrong
+        lobby = self._comm._open_lobby()
+        waiting = lobby.look()
+        # 32 bytes, which travel in one cache line.
+        here = np.array([step, -step, lobby.asking, 2 * bool(waiting) + bool(lobby.learning)])
+        members, most = self._comm._repeat(lambda comm: (comm.members, comm.allreduce(here.copy(), "max")))
+        latest, earliest, asking, others = most.tolist()
+        if refusal:
+            raise refusal
+        if latest != -earliest:
+            raise MismatchError(f"Handover.grow: ranks are at steps {-earliest} to {latest}, wanted the same on all")
+        return members, asking > 0, others > 0, others > 1
+
+    def _answer(self) -> None:
+        """Says to those who ask where they can fetch the state as it is now, or was for the one who asked first."""
+        lobby, comm = self._comm._open_lobby(), self._comm
+        if not self._source:
+            image = self._image(comm.size)
+            copies = Staging().copy({**image.common, **image.others})
+            copy = Image(image.trees, {n: copies[n] for n in image.common}, {n: copies[n] for n in image.others})
+            nbytes = sum(tensor.nbytes for tensor in copies.values())
+            steps = StepLog(self._inner, comm.rank, comm.size, nbytes) if self._inner else None
+            self._source = StateSource(copy, steps, comm.members, lobby.host, comm._settings.secret, comm.timeout)
+        own = self._source.address
+        addresses = comm._repeat(lambda ranks: ranks.allgather_object(own))
+        lobby.tell(addresses)
+
+    def _close_source(self) -> None:
+        if self._source:
+            self._source.close()
+            self._source = None
+
+    @property
+    def _inner(self) -> torch.optim.Optimizer | None:
+        """Whose steps newcomers can take by themselves: all ranks give it the same gradients."""
+        optimizer = self._things.get("optimizer")
+        return optimizer.optimizer if isinstance(optimizer, DistributedOptimizer) else None
+
+    # A newcomer.
+
+    def _learn(self, addresses: list[str]) -> None:
+        """Before it is let in."""
+        if self._fetch:
+            self._fetch.close()
+        self._fetch = StateFetch(addresses, self._comm._settings.secret, self._comm.timeout)
+        begin = time.monotonic()
+        image = self._fetch.image()
+        self._stats["fetch_seconds"] = time.monotonic() - begin
+        self._stats["fetched_bytes"] = sum(t.nbytes for t in (*image.common.values(), *image.others.values()))
+        self._load(image)
+        self._follow()
+
+    def _follow(self) -> None:
+        """Takes the steps that the others have taken. Where they are not to be had, more is different later."""
+        if self._fetch and self._inner:
+            with suppress(OSError, ValueError):
+                self._fetch.follow(self._inner)
+            self._stats["steps_taken"] = self._fetch.steps
+
+    def _load(self, image: Image) -> None:
+        tensors = {**image.common, **image.others}
+
+        def tensor_of(name: str, strides: tuple[int, ...]) -> torch.Tensor:
+            found = tensors[f"{what}.{name}"]
+            if found.stride() == strides:
+                return found
+            return torch.empty_strided(found.shape, strides, dtype=found.dtype).copy_(found)
+
+        for what, thing in self._things.items():
+            load = getattr(thing, "load_common_state", thing.load_state_dict)
+            load(rebuild(image.trees[what], tensor_of))
+
+    # All.
+
+    def _image(self, size: int) -> Image:
+        states = {what: getattr(thing, "common_state", thing.state_dict)() for what, thing in self._things.items()}
+        return Image(*tell_apart(states, self._things, size))
+
+    def _take_in(self, step: int, begin: float) -> int:
+        """All that there is goes over to the ranks that there are now; newcomers get the state of the others."""
+        optimizer = self._things.get("optimizer")
+        counted = getattr(optimizer, "members", self._comm.members)  # whose part of the last step is in the state
+        self._members, step = self._comm._repeat(lambda comm: (comm.members, self._pass_on(comm, step, counted)))
+        self._close_source()
+        if self._fetch:
+            self._fetch.close()
+            self._fetch = None
+        self._stats["seconds"] = time.monotonic() - begin
+        if self._comm.rank == 0 or self._stats["fetched_bytes"]:
+            log.info("%s go on at step %d: %s", self._members, step, self._stats)
+        return step
+
+    def _pass_on(self, comm: Communicator, step: int, counted: list[int]) -> int:
+        members = np.flatnonzero(comm.allgather(np.array([bool(self._members)]))).tolist()
+        if not members:
+            raise Error("Handover: all ranks are lost that had the state; begin again from a snapshot")
+        if len(members) == comm.size:  # there were losses only, which optimizers have dealt with
+            for each in (self._things.get("data"), *self._followers):
+                _move(each, comm, counted)
+            return step
+        self._follow()
+        for each in (*self._things.values(), *self._followers):
+            _move(each, comm, counted)
+        random = RandomState()
+        step, seed = comm.broadcast_object((step, random.draw_seed()), root=members[0])
+        image, self._stats["different_bytes"] = complete(comm, self._image(comm.size), members)
+        if image:
+            self._load(image)
+            random.seed((seed + comm.members[comm.rank]) % (1 << 32))  # two ranks with the same numbers would be one
+        return step
+
+
+def _move(thing: Any, comm: Communicator, counted: list[int]) -> None:
+    if isinstance(thing, Batches):
+        thing.move(comm, counted)
+    elif hasattr(thing, "move"):
+        thing.move(comm)

@@ -1,0 +1,117 @@
+"""A snapshot that is complete, and what each rank takes of it, also where there were more of them or fewer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.distributed.checkpoint import DefaultLoadPlanner, FileSystemReader
+
+from ..errors import InvalidArgument
+from ..optim import DistributedOptimizer, ShardedOptimizer
+from ..optim.shard_state import by_parameter
+from ..optim.state_parts import Elements, assemble
+from .state_tree import rebuild, take_apart
+
+Prune = Callable[[Any], Any]
+
+
+class Saved:
+    """A snapshot in a folder that has all of its files."""
+
+    def __init__(self, path: Path, ranks: int) -> None:
+        self.ranks = ranks
+        self._reader = FileSystemReader(path)
+        self._metadata = self._reader.read_metadata()
+        self._reader.set_up_storage_reader(self._metadata, True)
+        self._table = self._metadata.state_dict_metadata
+
+    def has(self, what: str) -> bool:
+        return f"trees.{what}" in self._table
+
+    def read(self, what: str, rank: int, prune: Prune = lambda state: state) -> Any:
+        """What state_dict() of `what` gave on rank `rank` then, of which only what `prune` leaves is read."""
+        tree = self._empty(f"trees.{what}", rank)
+        self._fill(dict([tree]))
+        names: dict[int, str] = {}
+        kept = []  # an id holds as long as its tensor
+
+        def empty(name: str, strides: tuple[int, ...]) -> torch.Tensor:
+            key, tensor = self._empty(f"{what}.{name}", rank, strides)
+            names[id(tensor)] = key
+            kept.append(tensor)
+            return tensor
+
+        state = prune(rebuild(tree[1].numpy().tobytes(), empty))
+        self._fill({names[id(tensor)]: tensor for tensor in take_apart(state)[1].values()})
+        return state
+
+    def _empty(self, name: str, rank: int, strides: tuple[int, ...] | None = None) -> tuple[str, torch.Tensor]:
+        """The key of a tensor, and memory for it, which costs nothing as long as it is not filled."""
+        own = f"rank{rank}.{name}"
+        key = own if own in self._table else name
+        about = self._table[key]
+        if strides is None:
+            return key, torch.empty(about.size, dtype=about.properties.dtype)
+        return key, torch.empty_strided(about.size, strides, dtype=about.properties.dtype)
+
+    def _fill(self, tensors: dict[str, torch.Tensor]) -> None:
+        planner = DefaultLoadPlanner()
+        planner.set_up_planner(tensors, self._metadata, True)
+        plan = planner.finish_plan(planner.create_global_plan([planner.create_local_plan()])[0])
+        self._reader.read_data(plan, planner).wait()
+
+
+def state_for(saved: Saved, what: str, thing: Any, rank: int, size: int) -> Any:
+    """What `thing`, on rank `rank` of `size`, is to load: what the rank of that number saved.
+
+    Where there were fewer, ranks take turns with what there is. What was divided over ranks is divided anew.
+    """
+    own = rank % saved.ranks
+    if not isinstance(thing, torch.optim.Optimizer):
+        return saved.read(what, own)
+    if isinstance(thing, ShardedOptimizer):
+        mine = thing.state_dict()["shards"]
+        first = saved.read(what, 0, lambda state: _overlapping(state, mine))
+        if "shards" not in first:
+            return first
+        others = [saved.read(what, r, lambda state: _overlapping(state, mine)) for r in range(1, saved.ranks)]
+        return [first, *others]
+    state = saved.read(what, own)
+    if "shards" in state:
+        return _joined([state if r == own else saved.read(what, r) for r in range(saved.ranks)], thing)
+    if isinstance(thing, DistributedOptimizer) and "pycoll" in state and saved.ranks != size:
+        return [saved.read(what, r, lambda state: _residuals(state, rank, size)) for r in range(saved.ranks)]
+    return state
+
+
+def _overlapping(state: Any, mine: Mapping[int, tuple[int, int, Any]]) -> Any:
+    """Of a ShardedOptimizer's state, what has elements of this rank's parts."""
+    if "shards" not in state:
+        return state
+    shards = {
+        i: part for i, part in state["shards"].items() if i in mine and part[0] < mine[i][1] and mine[i][0] < part[1]
+    }
+    return {**state, "shards": shards}
+
+
+def _residuals(state: Any, rank: int, size: int) -> Any:
+    """Of a DistributedOptimizer's state, what `rank` takes over; that of rank 0 is needed for all the rest."""
+    saved = state["pycoll"]
+    if saved["rank"] == 0:
+        return state
+    if saved["rank"] % size != rank:
+        saved = {**saved, "residuals": {}, "velocities": {}}
+    return {"pycoll": saved}
+
+
+def _joined(states: list[Any], optimizer: torch.optim.Optimizer) -> dict[str, Any]:
+    """The state of an optimizer that is not sharded, from the parts of one that was."""
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    parts = by_parameter([state["shards"] for state in states])
+    if any(i >= len(parameters) for i in parts):
+        raise InvalidArgument(f"Snapshot: the optimizer has {len(parameters)} parameters, wanted {max(parts) + 1}")
+    state = {i: assemble(own, Elements(parameters[i]), 0, parameters[i].numel()) for i, own in parts.items()}
+    return {"state": state, "param_groups": states[0]["param_groups"]}

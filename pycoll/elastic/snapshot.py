@@ -1,0 +1,265 @@
+"""Snapshots of a training's state, taken while it goes on."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+import threading
+import time
+import weakref
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from ..arguments import check_number, check_whole
+from ..comm import init
+from ..comm.communicator import forked
+from ..errors import Error, InvalidArgument, MismatchError, PeerFailed, Timeout, error_context
+from ..logger import log
+from ..messages.agreement import agreement, describe
+from ..messages.requests import announce
+from ..messages.threads import start_thread
+from .folder import Folder, Refusal, name_of
+from .ownership import State, share_of, tell_apart
+from .peer_memory import peer_memory
+from .random_state import RandomState
+from .recovery import newest, recover
+from .saved import Saved, state_for
+from .staging import Staging
+from .state_tree import check_state
+from .writing import write
+
+if TYPE_CHECKING:
+    from ..comm import Communicator
+
+__all__ = ["Snapshot"]
+
+
+class Snapshot:
+    """Keeps what training needs to go on after a crash: in files, and in the memory of another node.
+
+    ::
+
+        snapshot = pycoll.Snapshot(model, optimizer, batches, "snapshots", scheduler=scheduler)
+        step = snapshot.load() or 0
+        while step < steps:
+            train()
+            step += 1
+            if step % 500 == 0:
+                snapshot.save(step)
+        snapshot.close()
+
+    :meth:`save` copies the state to host memory and returns; threads of the ranks write it, on a communicator of their
+    own. A snapshot has its name only once all ranks' parts are on disks, so that a crash at any moment leaves the last
+    complete one. It loads on any number of ranks. Construction is collective.
+
+    Args:
+        model: a module, or None.
+        optimizer: one of torch's or pycoll's, or None.
+        data: what says where the data are, a ``pycoll.data.Batches`` for example, or None.
+        directory: where snapshots are; the same path on all ranks, on one file system for all nodes or on each node's
+            own. It is made, but not the one that it is in.
+        comm: the ranks, by default ``pycoll.init()``.
+        keep: how many complete snapshots stay. An older one goes once a newer one is complete.
+        timeout: seconds that each operation between the ranks may take, and the writing of one snapshot in all; by
+            default the communicator's.
+        others: anything else with ``state_dict()`` and ``load_state_dict()``, by a name of its own.
+
+    Raises:
+        InvalidArgument: an argument is wrong, or the directory cannot be written on some rank; on all ranks.
+        MismatchError: ranks have different directories, or save different things.
+    """
+
+    def __init__(
+        self,
+        model: Any = None,
+        optimizer: Any = None,
+        data: Any = None,
+        directory: str | os.PathLike[str] = "snapshots",
+        comm: Communicator | None = None,
+        *,
+        keep: int = 2,
+        timeout: float | None = None,
+        **others: Any,
+    ) -> None:
+        comm = init() if comm is None else comm
+        given = {"model": model, "optimizer": optimizer, "data": data, **others}
+        self._things = {what: thing for what, thing in given.items() if thing is not None}
+        with agreement(comm, "Snapshot") as facts:
+            facts["what is saved"] = ", ".join(self._things)
+            facts["keep"] = check_whole("Snapshot", "keep", keep, 1)
+            if timeout is not None:
+                check_number("Snapshot", "timeout", timeout, above=0)
+            for what, thing in self._things.items():
+                check_state("Snapshot", what, thing)
+        self._things["random"] = RandomState()
+        self._path, self._keep, self._timeout = Path(directory).absolute(), keep, timeout
+        self._take_ranks(comm)
+        self._staging = Staging()
+        self._thread: threading.Thread | None = None
+        self._error: Exception | None = None
+        _live.add(self)
+
+    def move(self, comm: Communicator) -> None:
+        """Goes on over the ranks of another communicator, after a loss or ``comm.grow()``. Collective over them. What
+        is being written is waited for, and its errors are logged."""
+        try:
+            self.wait()
+        except Error as error:
+            log.warning("%s", error)
+        before = self._comm
+        self._take_ranks(comm)
+        before.close()
+
+    def _take_ranks(self, comm: Communicator) -> None:
+        self._comm = comm.dup()
+        self._comm.timeout = comm.timeout if self._timeout is None else self._timeout
+        try:
+            self._disk = Folder(self._comm, self._path, self._keep)
+            self._memory = peer_memory(self._comm, self._path)
+            self._number = newest(self._comm, self._folders)
+        except Exception:
+            self._comm.close()
+            raise
+
+    def save(self, step: int, *, batches: int | None = None) -> None:
+        """Begins a snapshot of the state as it is now. All ranks call it at the same step.
+
+        Returns once the state is copied; before that it waits for the last snapshot, if that is still being written.
+
+        Args:
+            step: what load() will return, at least 0.
+            batches: how many batches of the pass through `data` begun last are done, where a DataLoader's workers have
+                taken more of them already: ``data.state_dict(batches)`` is saved.
+
+        Raises:
+            Error: the last snapshot could not be completed; the sentence says which rank could not do what. The one
+                before is as it was, and the next call begins a new one.
+            PeerFailed, Timeout: a rank was lost, or did not come, while the last one was written. Nothing can be saved
+                any more by this object.
+        """
+        check_whole("Snapshot", "step", step, 0)
+        self.wait()
+        state = self._copy(int(step), batches)
+        self._number += 1
+        name = name_of(self._number, step)
+        self._thread = start_thread(f"Snapshot {name} of rank {self._comm.rank}", lambda: self._write(name, state))
+
+    def wait(self) -> None:
+        """Returns once the snapshot begun last is complete, and raises what save() would."""
+        thread = self._thread
+        if thread:
+            begin = time.monotonic()
+            thread.join(self._comm.timeout)
+            if thread.is_alive():
+                seconds = time.monotonic() - begin
+                raise Timeout(
+                    f"Snapshot: rank {self._comm.rank} has waited {seconds:.0f} s for a snapshot in {self._disk.path}, "
+                    "which is still being written; large ones want a longer timeout"
+                )
+            self._thread = None
+        error, self._error = self._error, None
+        if error:
+            raise error
+
+    @property
+    def writing(self) -> bool:
+        """True while the snapshot begun last is not complete; save() would wait."""
+        return self._thread is not None and self._thread.is_alive()
+
+    def load(self) -> int | None:
+        """Loads the last complete snapshot, and returns its step; None, and nothing has changed, if there is none.
+        Collective.
+
+        With as many ranks as saved it, each has what it had, random numbers too. With more or fewer, docs/snapshots.md
+        says who gets what. A damaged file is named in a warning, and taken from another node's memory, or else the
+        snapshot before is loaded.
+
+        Raises:
+            Error: there are snapshots, but none is whole.
+            InvalidArgument: something that is to be loaded was not saved.
+            Whatever load_state_dict() of the things raises where a state does not fit.
+        """
+        self.wait()
+        found = recover(self._comm, self._folders)
+        if not found:
+            return None
+        saved = Saved(found.path, found.manifest.ranks)
+        with agreement(self._comm, "Snapshot"):
+            for what in self._things:
+                if not saved.has(what):
+                    raise InvalidArgument(f"Snapshot: {found.path} has no '{what}'")
+            for what, thing in self._things.items():
+                # Two ranks with the same random numbers would be one: those that are new keep their own.
+                if what != "random" or self._comm.rank < saved.ranks:
+                    thing.load_state_dict(state_for(saved, what, thing, self._comm.rank, self._comm.size))
+        return found.manifest.step
+
+    def close(self) -> None:
+        """Waits for the snapshot under way, and leaves. Raises what wait() does.
+
+        Where all ranks come here, training has ended well: the memory of other nodes is given back, and files stay.
+        """
+        try:
+            self.wait()
+            if self._memory and not self._comm.failed:
+                with suppress(Error):  # whoever does not come may need it
+                    self._comm.barrier(timeout=_LAST_SECONDS)
+                    self._memory.clear()
+        finally:
+            _live.discard(self)
+            self._comm.close()
+
+    # Inside.
+
+    @property
+    def _folders(self) -> list[Folder]:
+        return [self._disk, self._memory] if self._memory else [self._disk]
+
+    def _copy(self, step: int, batches: int | None) -> State:
+        """The state in host memory. No rank waits for another one here."""
+        states = {
+            what: thing.state_dict(batches) if what == "data" and batches is not None else thing.state_dict()
+            for what, thing in self._things.items()
+        }
+        trees, common, others = tell_apart(states, self._things, self._comm.size)
+        for what, tree in trees.items():
+            others[f"trees.{what}"] = torch.frombuffer(bytearray(tree), dtype=torch.uint8)
+        names = list(common)
+        share = share_of(common, names, self._comm.rank, self._comm.size)
+        copies = self._staging.copy({**share, **others})
+        return State(step, names, {name: copies[name] for name in share}, {name: copies[name] for name in others})
+
+    def _write(self, name: str, state: State) -> None:
+        """In a thread of its own."""
+        what = f"Snapshot: step {state.step} was not saved, {self._disk.path} has what it had before"
+        try:
+            with error_context(what, (MismatchError, PeerFailed, Timeout)):
+                write(self._comm, self._disk, self._memory, name, state)
+        except Refusal as error:
+            self._error = Error(f"{what}: {error}")
+        except Error as error:
+            self._error = error
+        except Exception as error:  # of this rank alone: the others wait for it
+            announce(self._comm, error)
+            self._error = Error(f"{what}: rank {self._comm.rank} failed: {describe(error)}")
+            self._error.__cause__ = error
+
+
+_LAST_SECONDS = 10.0  # that ranks wait for each other once all is written
+
+#: Those of this process that may have something to write.
+_live: weakref.WeakSet[Snapshot] = weakref.WeakSet()
+
+
+@atexit.register
+def _finish() -> None:
+    """A program that ends well has its last snapshot."""
+    for snapshot in list(_live) if getattr(sys, "last_value", None) is None and not forked() else ():
+        try:
+            snapshot.close()
+        except Error as error:
+            log.warning("%s", error)

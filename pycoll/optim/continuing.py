@@ -1,0 +1,92 @@
+"""Data-parallel optimizers whose ranks go on when some are lost."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from ..arguments import check_name
+from ..comm.continuation import LOSSES, Continuation
+from .data_parallel import DataParallelOptimizer
+
+if TYPE_CHECKING:
+    from ..comm import Communicator
+
+Result = TypeVar("Result")
+
+
+class ContinuingOptimizer(DataParallelOptimizer):
+    """What ranks do together is repeated by those that are left, where that is wanted."""
+
+    _continuation: Continuation | None = None
+
+    def __init__(self, comm: Communicator) -> None:
+        super().__init__(comm)
+        if self._continuation:
+            self._keeps = True
+            self._comm._expect_losses()
+
+    @property
+    def members(self) -> list[int]:
+        """Whose gradients the last averages are of: numbers in the job."""
+        return self._averaged_over or self._comm.members
+
+    @property
+    def goes_on(self) -> bool:  # type: ignore[override]
+        return self._continuation is not None
+
+    def move(self, comm: Communicator) -> None:
+        """Averages over the ranks of another communicator from now on. Collective over them; newcomers
+        come from one that they were alone in, and take a common_state() then."""
+        self._go_over_to(comm)
+        self._take_ranks()
+
+    def _go_over_to(self, comm: Communicator) -> None:
+        if not self._continuation:
+            super().move(comm)  # which refuses
+        self._comm = self._comm._hand_on(comm.dup())
+        self._continuation = Continuation(self._on_members)  # newcomers count from here, and so do all
+        self._options.move(self._comm)
+        self._rounds, self._averaged_over = 0, []
+
+    def _take_continuation(self, on_failure: str, on_members: Callable[[list[int]], object] | None) -> str:
+        """Checks and keeps these arguments; says what must be the same on all ranks. Comes before __init__()."""
+        check_name(type(self).__name__, "on_failure", on_failure, ("raise", "continue"))
+        self._on_members = on_members
+        self._continuation = Continuation(on_members) if on_failure == "continue" else None
+        return on_failure
+
+    def _repeat(self, work: Callable[[], Result], restore: Callable[[], object]) -> Result:
+        """Until no rank is lost in it. restore: makes all as it was before."""
+        if not self._continuation:
+            return work()
+        while True:
+            complete, result = False, None
+            try:
+                result = work()
+                complete = True
+                self._continuation.confirm(self._comm)
+                return result
+            except LOSSES:
+                holds = self._recover(complete)
+            if not holds:
+                restore()
+            self._take_ranks()
+            if holds:
+                return result  # type: ignore[return-value]
+
+    def _recover(self, complete: bool) -> bool:
+        """After a loss: goes on with those that are left. Whether the result of what was under way holds."""
+        assert self._continuation
+        self._comm, holds = self._continuation.recover(self._comm, complete)
+        self._options.move(self._comm)
+        return holds
+
+    @abstractmethod
+    def _take_ranks(self) -> None:
+        """Makes all that belonged to the ranks there were belong to those that there are. Collective over them."""
+
+    def _mean_of(self, number: Any) -> None:
+        kept = number.clone()
+        self._repeat(lambda: super(ContinuingOptimizer, self)._mean_of(number), lambda: number.copy_(kept))

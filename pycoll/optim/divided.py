@@ -1,0 +1,293 @@
+"""What ShardedOptimizer divides over ranks: parameters, means of gradients, and state. Anew when ranks are lost."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+
+from ..comm.continuation import LOSSES
+from ..comm.keepers import keepers
+from ..errors import Error
+from .broadcast import on_host
+from .buckets import Named, plan
+from .continuing import ContinuingOptimizer
+from .shard_state import Shards
+from .sharded_bucket import BounceBuffers, Layout, Piece, ShardedBucket, bounce_buffers_of, by_elements, by_parameters
+from .state_parts import Elements, Part, State, assemble, missing
+
+if TYPE_CHECKING:
+    from ..comm import Communicator
+
+VALUES, MEANS = "pycoll.values", "pycoll.means"  # of a piece; they travel with its state
+
+
+@dataclass
+class Division:
+    """Of everything over `members`, whose numbers are those in the job."""
+
+    members: list[int]
+    buckets: list[ShardedBucket]
+    shards: Shards
+    states: dict[torch.Tensor, State]  # by what is stepped
+
+
+class DividedOptimizer(ContinuingOptimizer):
+    """Each rank updates its pieces. Where ranks go on when some are lost, it updates those of one other as well, with
+    the same means: so all state is there twice, and none of it travels."""
+
+    _buckets: list[ShardedBucket]  # type: ignore[assignment]
+    _split: str
+    _shards_gradients: bool
+    _shards: Shards
+
+    def __init__(self, comm: Any) -> None:
+        self._loads: list[int] = []  # bytes of each rank, where whole parameters are divided
+        self._members: list[int] = []  # that all is divided over
+        self._whole = False  # gradients are averages on every rank, not only this rank's pieces
+        self._unapplied = False  # pieces have means that they were not updated with
+        super().__init__(comm)
+
+    # Buckets.
+
+    def _make_buckets(self, trained: list[Named]) -> list[ShardedBucket]:  # type: ignore[override]
+        self._members = self._comm.members
+        self._loads = self._loads or [0] * self._comm.size
+        group_of = {id(p): g for g, group in enumerate(self.param_groups) for p in group["params"]}
+        planned = plan(trained, self._bucket_bytes, lambda p: (group_of[id(p)], p.dtype))
+        layouts = [self._layout_of([parameter for _, parameter in members]) for members in planned]
+        buffers_of = bounce_buffers_of(self._comm, planned, layouts) if self._shards_gradients else {}
+        buckets = [
+            self._make_bucket(members, layout, buffers_of.get(members[0][1].dtype))
+            for members, layout in zip(planned, layouts, strict=True)
+        ]
+        self._shards.add(buckets)
+        return buckets
+
+    def _layout_of(self, parameters: list[torch.Tensor]) -> Layout:
+        if self._split == "elements":
+            return by_elements(parameters, self._comm.size)
+        return by_parameters(parameters, self._loads)
+
+    def _make_bucket(self, members: list[Named], layout: Layout, buffers: BounceBuffers | None = None) -> ShardedBucket:
+        buffers = buffers or BounceBuffers(self._comm, layout.count, members[0][1], 1)
+        keeper_of = keepers(self._comm._node_of) if self._continuation and self._comm.size > 1 else []
+        return ShardedBucket(self._comm, members, layout, buffers, not self._shards_gradients, keeper_of)
+
+    # A step.
+
+    def _on_gradient(self, b: int, s: int) -> None:
+        if self._averaged and not self._whole:
+            raise Error("backward() between clip_grad_norm_() and step(): call step() or zero_grad() first")
+        super()._on_gradient(b, s)
+
+    def _finish(self) -> None:
+        rounds = self._rounds
+
+        def restore() -> None:
+            for bucket in self._buckets:
+                bucket.restore()
+            self._forget()
+            self._rounds, self._launched = rounds, 0
+
+        self._repeat(self._scatter, restore)
+        for bucket in self._buckets:
+            bucket.let_go()
+
+    def _scatter(self) -> None:
+        """Every rank gets the means of its pieces, and of those that it updates for another."""
+        self._launch_rest()
+        entries = [entry for bucket in self._buckets for entry in bucket.entries]
+        present = np.array([*(entry.present for entry in entries), self._shards.stale], np.uint8)
+        self._comm.allreduce(present, "max")
+        *somewhere, stale = present.tolist()
+        for entry, found in zip(entries, somewhere, strict=True):
+            entry.present = bool(found)
+        for bucket in self._buckets:
+            bucket.finish()
+        for work in [work for bucket in self._buckets for work in bucket.copy_means()]:
+            work.wait()
+        if stale and self._continuation:
+            self._refresh_copies()
+        self._whole, self._unapplied = False, True
+
+    @torch.no_grad()
+    def _step(self, closure: Callable[[], Any] | None) -> Any:
+        for bucket in self._buckets:
+            bucket.bring_home()
+        if self._whole:
+            self._take_back()
+        with self._shards.as_parameters():
+            result = self.optimizer.step() if closure is None else self.optimizer.step(closure)
+        self._unapplied = False
+        self._gather()
+        for bucket in self._buckets:
+            for entry in bucket.entries:
+                entry.parameter.grad = None
+        self._averaged = False
+        self._forget()
+        return result
+
+    def _gather(self) -> None:
+        """Every rank gets all parameters."""
+        if self._members != self._comm.members:  # others wait for this rank's step, to divide all anew
+            self._take_ranks()  # which brings the parameters, too
+            return
+        try:
+            for work in [bucket.gather() for bucket in self._buckets]:
+                work.wait()
+        except LOSSES:
+            if not self._continuation:
+                raise
+            self._recover(False)
+            self._take_ranks()
+
+    def _gather_gradients(self) -> None:
+        for bucket in self._buckets:
+            bucket.gather_gradients()
+
+    def _norm(self, kind: float) -> torch.Tensor:
+        """Of the means of all gradients; the same on every rank."""
+        means = [piece.own.grad for piece in self._shards if piece.own.grad is not None]
+        means = means or [bucket.entries[0].parameter.new_zeros(1) for bucket in self._buckets[:1]]  # of the same type
+        norm = torch.nn.utils.get_total_norm(means, kind)
+        norms = self._comm.allgather(norm.to(torch.float64).reshape(1))
+        return torch.linalg.vector_norm(norms, kind).to(norm.dtype)
+
+    def _take_back(self) -> None:
+        for bucket in self._buckets:
+            bucket.take_back()
+
+    def _forget(self) -> None:
+        """Pieces have no gradients."""
+        self._whole = self._unapplied = False
+        for piece in self._shards.all():
+            piece.own.grad = None
+
+    # When ranks are lost.
+
+    def move(self, comm: Communicator) -> None:
+        """Divides parameters and state over the ranks of another communicator. Collective over them; newcomers come
+        from one that they were alone in."""
+        before = self._comm.members[self._comm.rank]
+        if self._comm.size == 1 and comm.members[comm.rank] != before:
+            self._members = []  # nobody needs what a newcomer has
+        for bucket in self._buckets:
+            bucket.bring_home()
+        self._go_over_to(comm)
+        self._take_division(self._divide())
+
+    def common_state(self) -> Any:
+        """All but the groups' options comes by move()."""
+        return self._shards.groups()
+
+    def load_common_state(self, state: Any) -> None:
+        """The groups' options."""
+        for group, options in zip(self.param_groups, state, strict=True):
+            group.update({**options, "params": group["params"]})
+
+    def _take_ranks(self) -> None:
+        """Divides all anew, if members have changed. Where others have stepped and this rank has not, it does so first,
+        and comes here again."""
+        while self._members != self._comm.members:
+            complete = False
+            try:
+                if self._is_behind():
+                    return
+                division = self._divide()
+                complete = True
+                self._continuation.confirm(self._comm)  # type: ignore[union-attr]
+            except LOSSES:
+                if not self._recover(complete):
+                    for bucket in self._buckets:
+                        bucket.bring_home()
+                    continue
+            self._take_division(division)
+
+    def _take_division(self, division: Division) -> None:
+        self._buckets, self._shards, self._members = division.buckets, division.shards, division.members
+        self._shards.give(self._shards.groups(), division.states, copies=True)
+
+    def _is_behind(self) -> bool:
+        """Whether others wait for this rank's step. Returns when all are at the same."""
+        while True:
+            unapplied = self._comm.allgather(np.array([self._unapplied]))
+            if unapplied.all() or not unapplied.any():
+                return False
+            if self._unapplied:
+                return True
+
+    def _divide(self) -> Division:
+        """All pieces go to those that are left: of ranks that are lost, their copies do. Collective."""
+        self._loads = [0] * self._comm.size
+        lost = {rank for rank, member in enumerate(self._members) if member not in self._comm.members}
+        division = Division(self._comm.members, [], Shards(self.optimizer), {})
+        number = self._shards.numbers()
+        for bucket in self._buckets:
+            mine = [*bucket.pieces, *(piece for piece in bucket.copies if piece.rank in lost)]
+            parts = self._collect(mine if self._members else [])
+            for entry in bucket.entries:
+                parameter, its = entry.parameter, parts.get(number[id(entry.parameter)], [])
+                if missing(its, 0, parameter.numel()):
+                    who = ", ".join(str(self._members[rank]) for rank in sorted(lost))
+                    raise Error(
+                        f"{type(self).__name__}: ranks {who} are lost, and with them all that there was of the state "
+                        f"of parameter '{entry.name}'; begin again from a snapshot"
+                    )
+                values = [(begin, end, {VALUES: state[VALUES]}) for begin, end, state in its]
+                whole = assemble(values, Elements(parameter), 0, parameter.numel())
+                parameter.detach().copy_(whole[VALUES])
+            division.buckets.append(self._divide_bucket(bucket))
+            division.states.update(_states(division.buckets[-1], parts, number))
+        division.shards.add(division.buckets)
+        return division
+
+    def _divide_bucket(self, old: ShardedBucket) -> ShardedBucket:
+        """The same parameters in memory of those that are left, with gradients that all ranks have."""
+        members = [(entry.name, entry.parameter) for entry in old.entries]
+        bucket = self._make_bucket(members, self._layout_of([parameter for _, parameter in members]))
+        for entry, before in zip(bucket.entries, old.entries, strict=True):
+            entry.present = before.present
+            if entry.parameter.grad is before.view:
+                entry.parameter.grad = entry.view.copy_(before.view)
+        return bucket
+
+    def _collect(self, pieces: Iterable[Piece]) -> dict[int, list[Part]]:
+        """What all ranks have of such pieces, by the number of the parameter: values, state, and means that were not
+        applied. Collective."""
+        number, mine = self._shards.numbers(), []
+        for piece in pieces:
+            state = {VALUES: piece.own.detach(), **self.optimizer.state.get(piece.own, {})}
+            if self._unapplied and piece.own.grad is not None:
+                state[MEANS] = piece.own.grad
+            mine.append((number[id(piece.entry.parameter)], (piece.begin, piece.end, on_host(state))))
+        parts: dict[int, list[Part]] = {}
+        for index, part in (each for its in self._comm.allgather_object(mine) for each in its):
+            parts.setdefault(index, []).append(part)
+        return parts
+
+    def _refresh_copies(self) -> None:
+        """Copies get the state that their owners have, some of whom have loaded theirs. Collective."""
+        number = self._shards.numbers()
+        states = {piece.own: self.optimizer.state.get(piece.own, {}) for piece in self._shards}
+        for bucket in self._buckets:
+            parts = self._collect(bucket.pieces)
+            its = _states(bucket, parts, number)
+            states.update({piece.own: its[piece.own] for piece in bucket.copies})
+        self._shards.give(self._shards.groups(), states, copies=True)
+
+
+def _states(bucket: ShardedBucket, parts: dict[int, list[Part]], number: dict[int, int]) -> dict[torch.Tensor, State]:
+    """Of all pieces in a bucket; they get their means as well, where there are any."""
+    states = {}
+    for piece in (*bucket.pieces, *bucket.copies):
+        parameter = piece.entry.parameter
+        state = assemble(parts[number[id(parameter)]], Elements(parameter), piece.begin, piece.end)
+        del state[VALUES]
+        if MEANS in state:
+            piece.own.grad = piece.mean.copy_(state.pop(MEANS))
+        states[piece.own] = state
+    return states

@@ -1,0 +1,72 @@
+"""init_process_group(enable_reconfigure=True), from torch 2.14 on: a group whose members the caller names, and names
+anew after a failure."""
+
+from __future__ import annotations
+
+import uuid
+from typing import Any
+
+import torch.distributed as dist
+
+from ..comm import Communicator, bootstrap
+from ..comm.rendezvous import AloneRendezvous
+from ..comm.settings import Settings
+from ..comm.store_rendezvous import StoreRendezvous
+from ..errors import InvalidArgument
+from .group import ProcessGroup
+from .work import Done, Work, seconds_of
+
+
+class ReconfigurableGroup(ProcessGroup):
+    """Waits for nobody when it is made, and takes no operation before the first reconfigure().
+
+    rank, size: what it says of itself until then.
+    """
+
+    supports_reconfigure = True
+
+    def __init__(self, store: Any, rank: int, size: int, timeout: float, name: str) -> None:
+        alone = Communicator(bootstrap.make_group(AloneRendezvous(), Settings.from_environment(timeout)))
+        alone._abort("has a process group without members: call reconfigure first")
+        super().__init__(store, "", alone, name)
+        self._meeting_place, self._place = store, (rank, size)
+        self._handle = f"pycoll:{rank:08d}:{uuid.uuid4().hex}"  # a set of them is put in the order of the ranks
+        self._used: set[int] = set()
+
+    def rank(self) -> int:
+        return self._place[0]
+
+    def size(self) -> int:
+        return self._place[1]
+
+    getRank, getSize = rank, size  # as C++ asks
+
+    def get_reconfigure_handle(self) -> str:
+        """What names this process in reconfigure()."""
+        return self._handle
+
+    def reconfigure(self, opts: Any) -> Work:
+        """The processes of opts.handles are the group from now on. Collective over them, whatever has failed before.
+
+        Operations that are still under way raise PeerFailed. Raises InvalidArgument, and Timeout if some do not come:
+        the group is then as it was.
+        """
+        handles = opts.handles if isinstance(opts.handles, list) else sorted(opts.handles)
+        who = f"reconfigure: rank {self.rank()}"
+        if opts.uuid in self._used:
+            raise InvalidArgument(f"{who} got uuid {opts.uuid}, which is already used; wanted a new one each time")
+        if self._handle not in handles or len(set(handles)) < len(handles):
+            raise InvalidArgument(f"{who} got handles {handles}, wanted each once, and its own, {self._handle}")
+        self._used.add(opts.uuid)
+        # Only those meet who were given the same handles.
+        name = f"reconfigure/{opts.uuid}/{uuid.uuid5(uuid.NAMESPACE_OID, ' '.join(handles))}"
+        store, timeout = dist.PrefixStore(name, self._meeting_place), self._comm.timeout
+        place = handles.index(self._handle), len(handles)
+        rendezvous = StoreRendezvous(store, *place, seconds_of(opts.timeout) or timeout)
+        comm = Communicator(bootstrap.make_group(rendezvous, Settings.from_environment(timeout)))
+        if self._comm._under_way():
+            self._comm._abort("has reconfigured its process group")
+        self._comm.close()
+        self._place = place
+        self._adopt(store, rendezvous.session, comm)
+        return Done([])

@@ -1,0 +1,61 @@
+"""pycoll in torchft, whose Manager makes process groups anew when replicas come and go.
+
+manager = torchft.Manager(pg=pycoll.torchft.ProcessGroupPycoll(), ...)
+"""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any
+
+import torch.distributed as dist
+from torchft.process_group import ProcessGroupWrapper
+
+from .torch.group import ProcessGroup, make_group
+
+__all__ = ["ProcessGroupPycoll"]
+
+
+class ProcessGroupPycoll(ProcessGroupWrapper):
+    """A process group over pycoll that torchft configures. A replica that is lost is known to the others within
+    milliseconds: their operations raise PeerFailed, and errored() says so until the next configure().
+
+    Args:
+        timeout: of meeting, and of every operation.
+    """
+
+    def __init__(self, timeout: timedelta = timedelta(seconds=60)) -> None:
+        super().__init__(timeout)
+        self._pg: ProcessGroup | None = None
+
+    def getBackendName(self) -> str:
+        return "torchft-pycoll"
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        """Of what comes from now on."""
+        super().set_timeout(timeout)
+        if self._pg is not None:
+            self._pg.set_timeout(timeout)
+
+    def errored(self) -> Exception | None:
+        """What operations raise, if the group cannot be used any more."""
+        if self._pg is None or not self._pg.communicator.failed:
+            return None
+        return RuntimeError("pycoll: the group has lost a rank, and was aborted")
+
+    def shutdown(self) -> None:
+        """Leaves; the others' operations raise PeerFailed."""
+        if self._pg is not None:
+            self._pg.shutdown()
+        super().shutdown()
+
+    def _create_pg(self, store: Any, rank: int, world_size: int) -> ProcessGroup:
+        return make_group(store, rank, world_size, self._timeout.total_seconds(), "torchft")
+
+    def _opts_hook(self, opts: Any) -> Any:
+        """torchft gives a bare operation, too."""
+        if not isinstance(opts, (dist.ReduceOp, dist.ReduceOp.RedOpType)):
+            return opts
+        options = dist.AllreduceOptions()
+        options.reduceOp = opts
+        return options

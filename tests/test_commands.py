@@ -1,0 +1,116 @@
+"""pycoll.launch, the last lines of `pycoll run`, the doctor's advice, `pycoll bench`, and log lines."""
+
+import json
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+
+import numpy as np
+import pytest
+from test_cli import LAUNCHERS, PYCOLL, run
+
+import pycoll
+from pycoll.cli.bench.collectives import COLLECTIVES
+from pycoll.cli.doctor import check_mpi
+from pycoll.cli.run.mpirun import Mpi
+from pycoll.cli.run.summary import summary
+from pycoll.comm.mpi_library import Library, built_for
+
+
+def test_launch():
+    found = pycoll.launch(lambda comm, n: (os.getpid(), comm.rank, comm.allreduce(np.full(1, n))[0]), 3, 5)
+    assert [each[1:] for each in found] == [(0, 15), (1, 15), (2, 15)]
+    assert len({os.getpid(), *(each[0] for each in found)}) == 4
+
+
+def test_launch_raises_the_cause():
+    with pytest.raises(KeyError, match="absent") as caught:
+        pycoll.launch(lambda comm: {}["absent"] if comm.rank else comm.barrier(), 2)
+    assert str(caught.value.__cause__).startswith("launch: rank 1: KeyError: 'absent'; rank 0: PeerFailed")
+    with pytest.raises(pycoll.Error, match="launch: rank 1: was ended by SIGKILL"):
+        pycoll.launch(lambda comm: os.kill(os.getpid(), signal.SIGKILL) if comm.rank else comm.barrier(), 2)
+    with pytest.raises(pycoll.Timeout):  # and not that rank 1 had to be ended
+        pycoll.launch(lambda comm: time.sleep(60) if comm.rank else comm.barrier(timeout=0.1), 2)
+    with pytest.raises(pycoll.InvalidArgument, match="cannot be pickled"):
+        pycoll.launch(print, 2, threading.Lock())
+
+
+def test_summary():
+    ends = dict.fromkeys([5, 0, 1, 2], "PeerFailed: gone") | {3: "KeyError: 1"}
+    assert summary(ends) == ["rank 3: KeyError: 1", "ranks 0-2, 5: PeerFailed: gone"]
+
+
+@pytest.mark.parametrize("launcher", LAUNCHERS)
+def test_what_all_ranks_raise_is_said_once(launcher):
+    program = "import numpy, pycoll; comm = pycoll.init(); comm.allreduce(numpy.ones(1 + comm.rank // 2))"
+    done = run("--launcher", launcher, "-n", "3", sys.executable, "-c", program)
+    assert re.search(r"pycoll run: ranks 0-2: MismatchError: rank 2 called .*\n\Z", done.stderr), done.stderr
+
+
+@pytest.mark.parametrize(
+    ("setting", "wrong"),
+    [
+        ("PYCOLL_TIMEOUT=soon", {"pycoll run"}),
+        ("PYCOLL_SIMD=wide", {"SIMD", "pycoll run"}),
+        ("PYCOLL_LIBMPI=/absent.so", {"MPI transport", "pycoll run"}),
+        ("MPI4PY_RC_THREAD_LEVEL=single", {"MPI threads"}),
+    ],
+)
+def test_what_the_doctor_says_helps(setting, wrong):
+    def doctor(before):
+        line = ["bash", "-c", f'export {setting}; {before}; "$@" doctor --json', "-", *PYCOLL]
+        done = subprocess.run(line, capture_output=True, text=True, timeout=200)
+        return done.returncode, {check["fix"] for check in json.loads(done.stdout) if check["name"] in wrong}
+
+    code, (fix,) = doctor(":")
+    assert code == ("pycoll run" in wrong) and fix
+    assert doctor(fix) == (0, {""})
+
+
+def test_the_doctor_compares_versions(monkeypatch):
+    vendor = next(iter(built_for()))
+    monkeypatch.setattr(check_mpi, "load", lambda _: (None, Library("libmpi.so", vendor, "4.1.6")))
+    assert check_mpi.transport(Mpi("mpirun", vendor, (4, 1, 2))).status == "ok"
+    assert f"but mpirun is of {vendor} 5.0.1" in check_mpi.transport(Mpi("mpirun", vendor, (5, 0, 1))).found
+
+
+def test_bench(tmp_path):
+    program = f"""
+from pycoll.cli import main
+for name in {list(COLLECTIVES)}:
+    assert not main(["bench", name, "--sizes", "12,3K", "--iterations", "7", "--json", f"{tmp_path}/new/{{name}}"])
+    assert not main(["bench", name, *"--sizes 3K --iterations 7 --symmetric --dtype int8 --op avg".split()])"""
+    done = run("-n", "3", sys.executable, "-c", program, timeout=200)
+    assert done.returncode == 0 and re.search(r"size +count +type +redop +time +algbw +busbw +#wrong", done.stdout), (
+        done
+    )
+    for name in COLLECTIVES.keys() - {"barrier"}:
+        results = json.loads((tmp_path / "new" / name).read_text())["results"]
+        assert [(each["bytes"], each["wrong"], each["peer"]["wrong"]) for each in results] == [(12, 0, 0), (3072, 0, 0)]
+        assert all(each["checked"] >= each["count"] for each in results)
+
+
+@pytest.mark.parametrize("words", ["--op xor", "--rounds 0", "--json /proc/none/x", "--plot x.doc", "--seconds inf"])
+def test_bench_refuses_before_it_measures(words, capsys):
+    assert pycoll.cli.main(["bench", "allreduce", *words.split()]) == 2
+    assert words.split()[1] in capsys.readouterr().err
+
+
+def test_log_lines():
+    def lines(level, program="import logging, pycoll; pycoll.init(); assert not logging.root.handlers"):
+        done = run("--launcher", "env", "--env", f"PYCOLL_LOG={level}", sys.executable, "-c", program)
+        assert done.returncode == 0, done
+        return done.stderr.splitlines()
+
+    debug, head = (
+        lines("debug"),
+        rf"[-\d]+ [:\d,]+ pycoll rank (\d) on {re.escape(socket.gethostname())} (DEBUG|INFO): ",
+    )
+    assert {re.match(head, line)[1] for line in debug} == {"0", "1"} and len(debug) > len(lines("info"))
+    own = lines("info", "import logging, pycoll; logging.basicConfig(format='mine %(rank)s'); pycoll.init()")
+    assert own and set(own) <= {"mine 0", "mine 1"}

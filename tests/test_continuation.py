@@ -1,0 +1,119 @@
+"""Training with DistributedOptimizer(on_failure="continue"): from a death on, as in a fresh run of the survivors."""
+
+from __future__ import annotations
+
+import hashlib
+import importlib
+import json
+import os
+import signal
+from pathlib import Path
+from typing import Any
+
+import pytest
+from launch import run_forked
+from test_survivors import die_within, well
+
+import pycoll
+
+torch = pytest.importorskip("torch")
+importlib.import_module("torch._dynamo")  # a process's first optimizer does, for seconds: once for all children
+
+STEPS, FIRST = 24, 8
+CODECS: dict[str, Any] = {
+    "dense": None,
+    "int8": pycoll.Int8(),
+    "topk": pycoll.TopK(0.05),
+    "momentum": pycoll.Compression(pycoll.TopK(0.1), momentum=0.9),
+}
+
+
+class Training:
+    """Of a small model, whose gradients come in several buckets. member: whose data it sees."""
+
+    def __init__(self, comm: pycoll.Communicator, member: int, codec: Any, **options: Any) -> None:
+        torch.manual_seed(0)
+        self.member = member
+        self.model = torch.nn.Sequential(torch.nn.Linear(40, 90), torch.nn.Tanh(), torch.nn.Linear(90, 7))
+        inner = torch.optim.SGD(self.model.parameters(), 0.05)
+        named = self.model.named_parameters()
+        self.optimizer = pycoll.DistributedOptimizer(inner, named, comm, 8000, codec, **options)
+
+    def step(self, step: int) -> None:
+        data = torch.Generator().manual_seed(1000 * self.member + step)
+        x, y = torch.randn(16, 40, generator=data), torch.randn(16, 7, generator=data)
+        self.optimizer.zero_grad()
+        torch.nn.functional.mse_loss(self.model(x), y).backward()
+        self.update()
+
+    def update(self) -> None:
+        self.optimizer.step()
+
+    def save(self, file: Path) -> None:
+        torch.save([self.model.state_dict(), self.optimizer.state_dict()], file)
+
+    def load(self, file: Path, rank: int) -> None:
+        parameters, state = torch.load(file, weights_only=False)
+        if "pycoll" in state:
+            state["pycoll"]["rank"] = rank  # it keeps what was its own
+        self.model.load_state_dict(parameters)
+        self.optimizer.load_state_dict(state)
+
+    def hash(self) -> str:
+        parts = [p.detach().numpy().tobytes() for p in self.model.parameters()]
+        return hashlib.sha256(b"".join(parts)).hexdigest()
+
+
+@pytest.mark.parametrize("codec", CODECS)
+def test_survivors_train_on(codec: str, tmp_path: Path) -> None:
+    def train(comm: pycoll.Communicator) -> None:
+        me, changes = comm.rank, []
+        training = Training(comm, me, CODECS[codec], on_failure="continue", on_members=changes.append)
+        for step in range(STEPS):
+            if (me, step) == (1, FIRST):
+                die_within(0.004, FIRST)
+            if (me, step) == (0, 2 * FIRST):
+                os.kill(os.getpid(), signal.SIGKILL)
+            training.save(tmp_path / f"{me}.{step}")
+            before = len(changes)
+            training.step(step)
+            if len(changes) > before:
+                print(json.dumps([step, changes[-1]]))
+        print(json.dumps([training.hash()]))
+
+    one, other = well(run_forked(4, train, 60), {0, 1})
+    assert one == other
+    *changes, (result,) = [json.loads(line) for line in one.splitlines()]
+    assert [members for _, members in changes] == [[0, 2, 3], [2, 3]]
+    begin, members = changes[-1]
+
+    def fresh(comm: pycoll.Communicator) -> None:
+        me = members[comm.rank]
+        training = Training(comm, me, CODECS[codec])
+        training.load(tmp_path / f"{me}.{begin}", comm.rank)
+        for step in range(begin, STEPS):
+            training.step(step)
+        print(training.hash())
+
+    assert well(run_forked(2, fresh, 60), set()) == [f"{result}\n"] * 2
+
+
+def test_without_failures_all_is_as_ever() -> None:
+    def train(comm: pycoll.Communicator) -> None:
+        hashes = []
+        for options in ({}, {"on_failure": "continue"}):
+            training = Training(comm, comm.rank, None, **options)
+            for step in range(5):
+                training.step(step)
+            hashes.append(training.hash())
+        assert hashes[0] == hashes[1]
+
+    well(run_forked(2, train, 60), set())
+
+
+def test_on_failure_is_checked() -> None:
+    def body(comm: pycoll.Communicator) -> None:
+        with pytest.raises(pycoll.InvalidArgument, match=r"on_failure.*'ignore'.*raise or continue"):
+            Training(comm, 0, None, on_failure="ignore")
+
+    well(run_forked(1, body, 30), set())

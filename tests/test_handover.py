@@ -1,0 +1,237 @@
+"""Processes join a training that is under way, with pycoll.Handover."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import signal
+import threading
+import time
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import pytest
+from launch import run_forked
+from test_survivors import die_within, well
+
+torch = pytest.importorskip("torch")
+
+import pycoll  # noqa: E402
+from pycoll import gossip  # noqa: E402
+from pycoll.comm.bootstrap import make_group  # noqa: E402
+from pycoll.comm.rendezvous import AloneRendezvous  # noqa: E402
+from pycoll.comm.settings import Settings  # noqa: E402
+from pycoll.elastic import handover  # noqa: E402, F401 - imported once, before ranks are forked
+
+importlib.import_module("torch._dynamo")  # a process's first optimizer does, for seconds: once for all ranks
+
+
+def outside(addresses: Sequence[str], transport: str) -> pycoll.Communicator:
+    """What pycoll.init(wait=False) gives where PYCOLL_JOIN has these addresses."""
+    settings = Settings(20, transport=transport, join=tuple(addresses))
+    comm = pycoll.Communicator(make_group(AloneRendezvous(), settings))
+    comm._outside = True
+    return comm
+
+
+def run(old: int, new: int, body: Any, transport: str = "shm", lost: frozenset[int] = frozenset()) -> list[str]:
+    """body(comm, me, everybody) on `old` members and `new` processes that join them; `everybody` is a group of both."""
+
+    def rank(everybody: pycoll.Communicator) -> None:
+        part = everybody.split(0 if everybody.rank < old else None)
+        addresses = [each for each in everybody.allgather_object(part.join_address if part else None) if each]
+        body(part if part else outside(addresses, transport), everybody.rank, everybody)
+
+    return well(run_forked(old + new, rank, 60, transport=transport), set(lost))
+
+
+class Program:
+    """One for all: members and those who join run the same."""
+
+    def __init__(self, comm: pycoll.Communicator, kind: Any, width: int = 300, **options: Any) -> None:
+        torch.manual_seed(comm._outside)  # what a newcomer has at first is no good
+        self.model = torch.nn.Sequential(torch.nn.Linear(16, width), torch.nn.Tanh(), torch.nn.Linear(width, 4))
+        self.model.register_buffer("statistics", torch.zeros(100))  # which each rank has its own of
+        inner = torch.optim.AdamW(self.model.parameters(), 0.01)
+        self.comm = pycoll.ContinuingCommunicator(comm)
+        self.optimizer = kind(inner, self.model.named_parameters(), self.comm, on_failure="continue", **options)
+        self.schedule = torch.optim.lr_scheduler.StepLR(inner, 5)
+        self.batches = pycoll.data.Batches(120, 12, self.comm)
+        self.handover = pycoll.Handover(self.model, self.optimizer, self.batches, self.comm, schedule=self.schedule)
+        self.step = 0
+
+    def train(self, size: int, more: int = 10, lost: int = -1) -> None:
+        """Until there are so many ranks, without the lost one, and `more` steps after that."""
+        self.step, last = self.handover.grow(self.step), 1 << 30
+        while True:
+            for mine in self.batches:
+                if last > self.step and self.comm.size == size and lost not in self.comm.members:
+                    last = min(last, self.step + more)
+                if self.step == last:
+                    return
+                x = torch.from_numpy(np.random.default_rng(mine).standard_normal((len(mine), 16), np.float32))
+                self.optimizer.zero_grad()
+                self.model(x).square().mean().backward()
+                self.model.statistics += x.mean()
+                self.optimizer.step()
+                self.schedule.step()
+                self.step = self.handover.grow(self.step + 1)
+
+    def state(self) -> str:
+        """Of what all ranks have in common."""
+        if hasattr(self.optimizer, "average"):
+            self.optimizer.average()
+        elif isinstance(self.optimizer, pycoll.DiLoCo):
+            self.optimizer.synchronize()
+        total = sum(p.detach().double().sum().item() for p in self.model.parameters())
+        return f"{total!r} {self.schedule.last_epoch} {self.batches.state_dict()} {self.comm.members}"
+
+
+KINDS: list[tuple[Any, dict[str, Any]]] = [
+    (pycoll.DistributedOptimizer, {}),
+    (pycoll.DistributedOptimizer, {"codec": pycoll.TopK(0.1)}),
+    (pycoll.ShardedOptimizer, {}),
+    (pycoll.DiLoCo, {"sync_every": 4}),
+    (gossip.GossipOptimizer, {}),
+]
+
+
+@pytest.mark.parametrize("transport", ["shm", "tcp"])
+@pytest.mark.parametrize("kind", range(len(KINDS)))
+def test_a_newcomer_has_what_the_others_have(kind: int, transport: str) -> None:
+    what, options = KINDS[kind]
+
+    def body(comm: pycoll.Communicator, *_: Any) -> None:
+        program = Program(comm, what, **options)
+        program.train(4)
+        print(program.state())
+
+    assert len(set(run(2, 2, body, transport))) == 1
+
+
+def test_the_others_wait_for_what_is_different_only() -> None:
+    """A newcomer takes the steps by itself that were taken while it fetched the state, and comes to the same bits."""
+
+    def body(comm: pycoll.Communicator, me: int, everybody: pycoll.Communicator) -> None:
+        program = Program(comm, pycoll.DistributedOptimizer, 3000)
+        if me < 2:
+            program.train(2, 3)  # an optimizer has no state before its first step
+        everybody.barrier()
+        program.train(3)
+        stats = program.handover.stats()
+        if me == 2:
+            assert stats["steps_taken"] > 0 and stats["fetched_bytes"] > 3 * 4 * 20 * 3000, stats
+            assert stats["different_bytes"] <= 1 << 20, stats  # the piece with the statistics
+        assert not stats["serving"]
+        print(program.state())
+
+    assert len(set(run(2, 1, body, "tcp"))) == 1
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_ranks_are_lost_meanwhile(seed: int) -> None:
+    """A member, or one who is about to be, at any moment: the others go on, and those who are there have the same."""
+    victim = seed % 4
+
+    def body(comm: pycoll.Communicator, me: int, everybody: pycoll.Communicator) -> None:
+        program = Program(comm, pycoll.DistributedOptimizer, 1000)
+        everybody.barrier()
+        if me == victim:
+            die_within(0.15, seed)
+        program.train(3, 30, victim)
+        if me == victim:
+            time.sleep(10)
+        print(program.state())
+
+    left = run(3, 1, body, "tcp" if seed < 4 else "shm", frozenset({victim}))
+    assert len(set(left)) == 1, left
+
+
+def test_a_loss_that_only_some_see_in_grow() -> None:
+    """Rank 2 dies in the barrier that ends the look at step 2: rank 1 has passed it, and rank 0 has not."""
+
+    def body(comm: pycoll.Communicator, me: int, _: Any) -> None:
+        going = pycoll.ContinuingCommunicator(comm)
+        batches = pycoll.data.Batches(60, 6, going)
+        grow = pycoll.Handover(data=batches, comm=going).grow
+
+        def interrupted(ranks: pycoll.Communicator) -> None:
+            del going._continuation.confirm
+            ranks.barrier()
+            time.sleep(0.2)
+            if me == 2:
+                os.kill(os.getpid(), signal.SIGKILL)
+            raise pycoll.PeerFailed("rank 2")
+
+        counted = np.zeros(60)
+        for step, mine in enumerate(batches, 1):
+            counted += going.allreduce(np.bincount(mine, minlength=60))
+            if step == 2 and me != 1:
+                going._continuation.confirm = interrupted
+            grow(step)
+        assert going.members == [0, 1] and (counted == 1).all(), counted
+
+    run(3, 0, body, lost=frozenset({2}))
+
+
+def test_each_sample_counts_once() -> None:
+    """Of each epoch, whoever comes and goes in it: a parameter counts how often each was learnt from."""
+
+    def body(comm: pycoll.Communicator, me: int, _: Any) -> None:
+        going = pycoll.ContinuingCommunicator(comm)
+        model = torch.nn.ParameterList([torch.zeros(60)])
+        optimizer = pycoll.DistributedOptimizer(torch.optim.SGD(model, 1.0), comm=going, on_failure="continue")
+        batches = pycoll.data.Batches(60, 6, going)
+        grow = pycoll.Handover(model, optimizer, batches, going).grow
+        step = grow(0)
+        while batches.epoch < 6 or going.members != [0, 2, 3]:
+            for mine in batches:
+                if (me, step) == (1, 17):
+                    threading.Timer(0.001, os.kill, (os.getpid(), signal.SIGKILL)).start()
+                optimizer.zero_grad()
+                model[0][mine].sum().backward()
+                optimizer.synchronize()
+                model[0].grad *= len(optimizer.members)
+                optimizer.step()
+                step = grow(step + 1)
+        assert (model[0] == -batches.epoch).all(), (batches.epoch, model[0])
+
+    run(3, 1, body, lost=frozenset({1}))
+
+
+def test_what_does_not_fit() -> None:
+    """A newcomer with another model is told so, and the others go on."""
+
+    def body(comm: pycoll.Communicator, me: int, everybody: pycoll.Communicator) -> None:
+        program = Program(comm, pycoll.DistributedOptimizer, 30 if me == 2 else 20)
+        if me == 2:
+            with pytest.raises(RuntimeError, match=r"size mismatch for 0\.weight"):
+                program.train(3)
+            program.comm.close()
+        else:
+            program.train(2, 50)
+        everybody.barrier()
+
+    run(2, 1, body)
+
+
+def test_ranks_at_different_steps() -> None:
+    def body(comm: pycoll.Communicator) -> None:
+        with pytest.raises(pycoll.MismatchError, match="ranks are at steps 3 to 4, wanted the same on all"):
+            pycoll.Handover(comm=comm).grow(3 + comm.rank)
+
+    well(run_forked(2, body), set())
+
+
+def test_wrong_arguments() -> None:
+    model = torch.nn.Linear(2, 2)
+    optimizer = pycoll.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1))
+    with pytest.raises(pycoll.InvalidArgument, match='the optimizer has on_failure="raise", wanted "continue"'):
+        pycoll.Handover(model, optimizer)
+    with pytest.raises(pycoll.InvalidArgument, match="schedule is of type int, wanted something with state_dict"):
+        pycoll.Handover(model, schedule=3)
+    with pytest.raises(pycoll.InvalidArgument, match="step is -1, wanted a whole number of at least 0"):
+        pycoll.Handover(model).grow(-1)
+    with pytest.raises(pycoll.InvalidArgument, match='wanted an optimizer with on_failure="continue"'):
+        optimizer.move(pycoll.init())

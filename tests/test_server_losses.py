@@ -1,0 +1,84 @@
+"""A parameter server whose ranks are lost, and which goes on: no push that has returned is gone."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import signal
+import time
+from typing import Any
+
+import pytest
+from launch import run_forked
+from test_survivors import die_within, well
+
+import pycoll
+
+torch = pytest.importorskip("torch")
+importlib.import_module("torch._dynamo")  # a process's first optimizer does, for seconds: once for all children
+
+SIZE, PUSHES = 3000, 60
+MODES: dict[str, dict[str, Any]] = {
+    "sync": {"mode": "sync"},
+    "async": {"mode": "async"},
+    "pull codec": {"mode": "async", "pull_codec": pycoll.Int8()},
+    "servers of their own": {"mode": "async", "servers": [0, 1], "workers": [2, 3]},
+}
+
+
+def counting(comm: pycoll.Communicator, **options: Any) -> pycoll.ParameterServer:
+    """Every push of ones adds one to all parameters."""
+    named = [(name, torch.nn.Parameter(torch.zeros(SIZE))) for name in "abcd"]
+    optimizer = torch.optim.SGD([p for _, p in named], lr=1.0)
+    return pycoll.ParameterServer(optimizer, named, comm, on_failure="continue", piece_bytes=4000, **options)
+
+
+@pytest.mark.parametrize("how", MODES)
+@pytest.mark.parametrize("lost", [0, 1])
+def test_no_push_is_lost(how: str, lost: int) -> None:
+    """A server is killed at a random moment, while workers push; each count is what survivors have pushed, and what the
+    lost one had."""
+    options = MODES[how]
+    workers = options.get("workers", [0, 1, 2, 3])
+    least = PUSHES if how == "sync" else PUSHES * (len(workers) - (lost in workers))
+
+    def body(comm: pycoll.Communicator) -> None:
+        me, longest = comm.rank, 0.0
+        with counting(comm, **options) as ps:
+            if not ps.is_worker:
+                if me == lost:
+                    die_within(0.1, lost)
+                ps.serve()
+                return
+            for push in range(PUSHES):
+                if (me, push) == (lost, PUSHES // 3):
+                    die_within(0.01, lost)
+                begin = time.monotonic()
+                ps.push_pull({name: -torch.ones(SIZE) for name, _ in ps.named_parameters})
+                longest = max(longest, time.monotonic() - begin)
+            time.sleep(10 if me == lost else 0)
+            counts, end = [0.0], time.monotonic() + 10
+            while counts[0] < least and time.monotonic() < end:  # others may push still
+                ps.pull()
+                counts = sorted({count for _, p in ps.named_parameters for count in p.tolist()})
+        print(json.dumps([counts, longest]))
+
+    left = [json.loads(output) for output in well(run_forked(4, body, 60), {lost}) if output]
+    most = max(longest for _, longest in left)
+    assert len(left) == len(workers) - (lost in workers) and most < 5, left  # the timeout is 20
+    others = PUSHES if how != "sync" and lost in workers else 0  # of which each shard may have seen another number
+    assert all(least <= count <= least + others for counts, _ in left for count in counts), left
+
+
+def test_both_holders_are_lost() -> None:
+    def body(comm: pycoll.Communicator) -> None:
+        ps = counting(comm, servers=[0, 1], workers=[2, 3])
+        if comm.rank < 2:
+            time.sleep(0.1)
+            os.kill(os.getpid(), signal.SIGKILL)
+        with pytest.raises(pycoll.Error, match="ranks 0 and 1 are lost, and with them a shard"):
+            while True:
+                ps.push_pull({"a": torch.ones(SIZE)})
+
+    well(run_forked(4, body, 60), {0, 1})

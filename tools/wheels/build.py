@@ -1,0 +1,88 @@
+"""`make wheels`: dist/ gets the sdist, and a manylinux_2_28 wheel for each CPython from 3.10 to 3.14 that is found.
+
+Each wheel is audited, then tried in a fresh environment outside the checkout. Arguments name interpreters instead.
+"""
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+import zipfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import mpi_headers
+import toolchain
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[1]
+WORK, DIST = ROOT / "build" / "wheels", ROOT / "dist"
+PLATFORM = "manylinux_2_28_x86_64"
+
+
+def run(*words: object) -> str:
+    done = subprocess.run(list(map(str, words)), capture_output=True, text=True, timeout=3600)
+    if done.returncode:
+        sys.exit(f"{' '.join(map(str, words))}\n{done.stdout}{done.stderr}")
+    return done.stdout.strip()
+
+
+def interpreters() -> Iterator[str]:
+    """In PATH, or pyenv's."""
+    pyenv = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv"))
+    for name in (f"python3.{minor}" for minor in range(10, 15)):
+        for python in filter(None, (*pyenv.glob(f"versions/*/bin/{name}"), shutil.which(name))):
+            if not subprocess.run([python, "-c", ""], capture_output=True, timeout=60).returncode:
+                yield str(python)
+                break
+        else:
+            print(f"{name}: not found")
+
+
+def build_core() -> Path:
+    """libpycoll knows no Python, so it is compiled once."""
+    run("cmake", "-S", ROOT, "-B", WORK / "core", "-G", "Ninja", "-DPYCOLL_PYTHON=OFF", "-DPYCOLL_MPI=OFF")
+    run("cmake", "--build", WORK / "core", "--target", "pycoll")
+    run("strip", "--strip-unneeded", "-o", WORK / "libpycoll.so", WORK / "core" / "libpycoll.so")
+    return WORK / "libpycoll.so"
+
+
+def build_wheel(python: Path, folder: Path, **defines: object) -> Path:
+    settings = [f"--config-settings=cmake.define.{name}={value}" for name, value in defines.items()]
+    run(sys.executable, "-m", "pip", "--python", python, "wheel", "--no-deps", "-w", folder, *settings, ROOT)
+    (plain,) = folder.glob("*.whl")
+    run("wheel", "unpack", "-d", folder / "open", plain)
+    for library in (folder / "open").rglob("*.so"):  # this compiler adds a folder of its own
+        run("patchelf", "--set-rpath", "$ORIGIN", library)
+    run("wheel", "pack", "-d", folder, *(folder / "open").iterdir())
+    run("auditwheel", "repair", "--plat", PLATFORM, "--only-plat", "-w", folder / "done", plain)
+    (wheel,) = (folder / "done").iterdir()
+    if foreign := [name for name in zipfile.ZipFile(wheel).namelist() if ".libs/" in name and ".so" in name]:
+        sys.exit(f"{wheel.name} has libraries of others: {foreign}")
+    return wheel
+
+
+def main() -> None:
+    os.environ.update(toolchain.environment(WORK), PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+    headers = mpi_headers.fetch(WORK)
+    run(sys.executable, "-m", "build", "--sdist", "--no-isolation", "--outdir", DIST, ROOT)
+    begin = time.monotonic()
+    core = build_core()
+    print(f"libpycoll: {time.monotonic() - begin:.0f} s", flush=True)
+    for interpreter in sys.argv[1:] or interpreters():
+        with tempfile.TemporaryDirectory(prefix="pycoll-wheel-") as name:
+            python = Path(name, "venv", "bin", "python")
+            run(interpreter, "-m", "venv", python.parents[1])
+            begin = time.monotonic()
+            wheel = build_wheel(python, Path(name), PYCOLL_CORE=core, PYCOLL_MPI_HEADERS=headers)
+            print(f"{wheel.name}: {wheel.stat().st_size / 1e6:.1f} MB, {time.monotonic() - begin:.0f} s", flush=True)
+            run(python, "-m", "pip", "install", "--no-compile", wheel)
+            print(run(python, HERE / "try_installed.py"), flush=True)
+            shutil.copy(wheel, DIST)
+    print(run("twine", "--no-color", "check", "--strict", *sorted(DIST.iterdir())))
+
+
+if __name__ == "__main__":
+    main()

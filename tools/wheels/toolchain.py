@@ -1,0 +1,34 @@
+"""A compiler for manylinux_2_28 without a container, from conda-forge.
+
+As in manylinux's own images, programs are linked to glibc 2.28 and to a libstdc++ of its time; only what that lacks of
+C++20 is linked in.
+"""
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+TARGET = "x86_64-conda-linux-gnu"
+PACKAGES = {"compiler": ["gxx_impl_linux-64=12", "sysroot_linux-64=2.28"], "old": ["--no-deps", "libstdcxx-ng=7"]}
+
+
+def environment(folder: Path) -> dict[str, str]:
+    """Variables for CMake. Installs what `folder` does not have yet."""
+    for name, packages in PACKAGES.items():
+        if (folder / name).exists():
+            continue
+        conda = next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None)
+        if not conda:
+            sys.exit("make wheels needs micromamba, mamba or conda for its compiler; with Docker, run cibuildwheel")
+        create = [conda, "create", "--quiet", "--yes", "-c", "conda-forge", "-p", folder / name]
+        subprocess.run([*create, *packages], check=True, timeout=1800)
+    new = next((folder / "compiler").rglob("libstdc++.a"))
+    (folder / "link").mkdir(exist_ok=True)
+    (folder / "link" / "libstdc++.so").write_text(f'INPUT("{folder}/old/lib/libstdc++.so.6" "{new}")\n')
+    programs = folder / "compiler" / "bin" / TARGET
+    return {
+        "CC": f"{programs}-gcc",
+        "CXX": f"{programs}-g++",
+        "LDFLAGS": f"-L{folder}/link -pthread -Wl,--exclude-libs,libstdc++.a",
+    }
