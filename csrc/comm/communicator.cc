@@ -281,6 +281,7 @@ void Communicator::fail() {
   Failure failure = Failure::from(std::current_exception());
   if (failure.kind == Failure::Kind::none) {  // ranks can go on: all raise this
     peers_.complete();
+    if (const auto meanwhile = world_->peers().failure()) peers_.announce(*meanwhile);
     throw;
   }
   if (failure.kind == Failure::Kind::peer_failed && failure.rank < 0)

@@ -53,6 +53,14 @@ std::string text_of(const Call& call, const Signature& signature) {
   return text;
 }
 
+// A rank that raises may end the job at once, so none does before all know why.
+void wait_until_all_know(Net& net) {
+  try {
+    algo::dissemination_barrier(net);
+  } catch (const PeerFailed&) {  // one has passed it and ended: the next operation says so
+  }
+}
+
 }  // namespace
 
 void report_mismatch(Net& net, const Call& call, const Signature& signature) {
@@ -62,6 +70,7 @@ void report_mismatch(Net& net, const Call& call, const Signature& signature) {
   put(own + kTextBytes, kTextBytes, call.site && call.kind != Kind::none ? call.site() : "");
   Scratch scratch;
   algo::dissemination_allgather(net, texts, 2 * kTextBytes, scratch);
+  wait_until_all_know(net);
 
   std::vector<Group> groups;
   for (int rank = 0; rank < net.size(); ++rank) {
