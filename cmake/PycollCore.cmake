@@ -6,7 +6,7 @@ if(PYCOLL_CORE)
   target_link_libraries(pycoll INTERFACE Threads::Threads)
   return()
 endif()
-file(GLOB core_sources CONFIGURE_DEPENDS csrc/core/*.cc csrc/pattern/*.cc csrc/kernels/*.cc csrc/kernels/cpu/*.cc
+file(GLOB core_sources CONFIGURE_DEPENDS csrc/core/*.cc csrc/trace/*.cc csrc/pattern/*.cc csrc/kernels/*.cc csrc/kernels/cpu/*.cc
      csrc/transport/*.cc csrc/transport/shm/*.cc csrc/transport/tcp/*.cc csrc/codec/*.cc csrc/algo/*.cc csrc/device/*.cc csrc/comm/*.cc csrc/elastic/*.cc)
 list(FILTER core_sources EXCLUDE REGEX "transport/mpi|_cuda\\.cc$")
 add_library(pycoll SHARED ${core_sources})

@@ -14,7 +14,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from . import _core, codec
+from . import _core, codec, trace
 from ._build_info import VERSION as __version__
 from ._core import Work
 from .codec import Cast, Chain, Fp8, Identity, Int4, Int8, RandomK, SharedScale, Sign, TopK
@@ -125,4 +125,5 @@ __all__ = [
     "launch",
     "loopback",
     "mapreduce",
+    "trace",
 ]

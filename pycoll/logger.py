@@ -1,19 +1,25 @@
 """What pycoll logs: by the logger "pycoll", whose level PYCOLL_LOG sets.
 
-Lines go to stderr with time, rank and host, unless the program has set up logging of its own. Its formats may use
-``%(rank)s`` and ``%(host)s`` for pycoll's records.
+A record is a line on stderr, of text or of JSON (PYCOLL_LOG_FORMAT), with rank and generation in front; unless the
+program has set up logging of its own, whose formats may use ``%(rank)s``, ``%(generation)s`` and ``%(host)s``.
 """
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import socket
 import sys
+from collections.abc import Iterable
+from datetime import datetime
+from itertools import groupby
 
 log = logging.getLogger("pycoll")
 _RANKS = ("RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMIX_RANK", "SLURM_PROCID")
+FORMATS = ("text", "json")
 _rank: int | None = None
+_generation = 0
 
 
 def set_rank(rank: int) -> None:
@@ -22,15 +28,44 @@ def set_rank(rank: int) -> None:
     _rank = rank
 
 
+def set_generation(generation: int) -> None:
+    global _generation
+    _generation = generation
+
+
+def set_format(name: str) -> None:
+    """One of FORMATS."""
+    _handler.setFormatter(_Json() if name == "json" else _TEXT)
+
+
+def named_ranks(ranks: Iterable[int]) -> str:
+    """ "rank 3", "ranks 0-2, 5"."""
+    ordered = sorted(ranks)
+    runs = ([rank for _, rank in run] for _, run in groupby(enumerate(ordered), lambda at: at[1] - at[0]))
+    spans = ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
+    return f"rank{'s' * (len(ordered) > 1)} {spans}"
+
+
 def counted(number: int, noun: str) -> str:
     """ "1 node", "2 nodes"."""
     return f"{number} {noun}{'s' * (number != 1)}"
 
 
 def _add_origin(record: logging.LogRecord) -> bool:
-    record.rank = next((os.environ[name] for name in _RANKS if name in os.environ), 0) if _rank is None else _rank
-    record.host = socket.gethostname()
+    given = (int(os.environ[name]) for name in _RANKS if os.environ.get(name, "").isdecimal())
+    record.rank = next(given, 0) if _rank is None else _rank
+    record.generation, record.host = _generation, socket.gethostname()
     return True
+
+
+class _Json(logging.Formatter):
+    """A record may bring more as extra={"fields": ...}."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        origin = {name: getattr(record, name) for name in ("rank", "generation", "host")}
+        time = datetime.fromtimestamp(record.created).astimezone().isoformat("T", "milliseconds")
+        said = {"time": time, "level": record.levelname.lower(), "message": super().format(record)}
+        return json.dumps(origin | said | getattr(record, "fields", {}))
 
 
 class _Handler(logging.Handler):
@@ -38,13 +73,17 @@ class _Handler(logging.Handler):
         if len(log.handlers) > 1 or (log.propagate and logging.root.handlers):
             return
         try:
-            sys.stderr.write(self.format(record) + "\n")  # at once, so that lines of ranks do not mix
+            line = self.format(record).replace("\n", "\\n")
+            sys.stderr.write(line + "\n")  # at once, so that lines of ranks do not mix
             sys.stderr.flush()
         except Exception:
             self.handleError(record)
 
 
+_TEXT = logging.Formatter(
+    "pycoll rank %(rank)s generation %(generation)s on %(host)s %(asctime)s %(levelname)s: %(message)s"
+)
 _handler = _Handler()
-_handler.setFormatter(logging.Formatter("%(asctime)s pycoll rank %(rank)s on %(host)s %(levelname)s: %(message)s"))
+_handler.setFormatter(_TEXT)
 log.addFilter(_add_origin)
 log.addHandler(_handler)

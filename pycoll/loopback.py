@@ -12,6 +12,7 @@ from .comm.bootstrap import make_group
 from .comm.rendezvous import Rendezvous
 from .comm.settings import Settings
 from .errors import PeerFailed, Timeout
+from .trace.journal import begin_thread
 
 T = TypeVar("T")
 
@@ -58,6 +59,7 @@ def run(size: int, function: Callable[[Communicator], T], timeout: float | None 
     errors: list[BaseException] = []
 
     def be(rank: int) -> None:
+        begin_thread()
         try:
             with Communicator(make_group(ThreadRendezvous(rank, table, meeting), settings)) as comm:
                 results[rank] = function(comm)

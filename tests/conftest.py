@@ -13,6 +13,8 @@ os.environ.pop("PYTHONUNBUFFERED", None)
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 # Ranks are forked from this process, and a fork lacks the threads that OpenMP would have made here.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+# Ranks fail all the time here: their flight records are not to push the user's own out.
+os.environ["XDG_CACHE_HOME"] = str(Path(__file__).parents[1] / "build" / "cache")
 # In place of a GPU: from here on pycoll finds one, but ranks that a test starts do so only where the test says it.
 if not cuda_stand_in.why_not():
     cuda_stand_in.install()

@@ -13,7 +13,7 @@ import pytest
 import pycoll
 from pycoll.cli.advise import report, speeds, workload
 from pycoll.cli.advise.cost import Bucket, Group, Link, Speed, compressed, dense, exposed
-from pycoll.cli.run.launch import LaunchError
+from pycoll.cli.error import CommandError
 from pycoll.comm.mpi_library import find_mpirun
 
 ROOT = Path(__file__).parent.parent
@@ -112,7 +112,7 @@ def test_a_stream_tells_latency_and_bandwidth():
 def test_buckets():
     assert [b.count for b in workload.of_parameters(int(20e6))] == [6553600] * 3 + [339200]
     assert [b.count for b in workload.of_bytes([workload.number("25M"), 4])] == [6553600, 1]
-    with pytest.raises(LaunchError, match="--from nothing"):
+    with pytest.raises(CommandError, match="--from nothing"):
         workload.of_model("nothing.py:make")
 
 

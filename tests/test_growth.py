@@ -24,8 +24,8 @@ from pycoll.cli.run.elastic import PAUSE, TRIES, Elastic
 from pycoll.comm import lobby
 from pycoll.comm.lobby import knock
 from pycoll.comm.members import join
-from pycoll.comm.rendezvous_line import Line
 from pycoll.comm.settings import Settings
+from pycoll.messages.line import Line
 
 WORKER = Path(__file__).parent / "workers" / "elastic.py"
 EXAMPLE = Path(__file__).parent.parent / "examples" / "elastic_digits.py"
@@ -199,8 +199,10 @@ def test_status_says_who_is_waited_for(tmp_path: Path) -> None:
     script = tmp_path / "late.py"
     lines = ["import numpy, pycoll, time", "comm = pycoll.init()", "time.sleep(60 * (comm.rank == 1))"]
     script.write_text("\n".join([*lines, "comm.allreduce(numpy.ones(5))"]))
-    said = status_of("rank 1 is slow: it waits 0% of the time, the others 100%", "--launcher", "env", str(script))
-    assert "rank 1 is in no collective, at late.py:3" in said and said.count("is slow") == 1, said
+    said = status_of(
+        "rank 1 kept ranks 0, 2 waiting: it waits 0% of the time, the others 100%", "--launcher", "env", str(script)
+    )
+    assert "rank 1 is in no collective, at late.py:3" in said, said
     assert re.search(r"rank [02] is in allreduce f64\[5\] sum \(operation \d+\), at late.py:4", said), said
 
 

@@ -13,17 +13,18 @@ from pathlib import Path
 
 LAYERS: dict[str, set[str]] = {
     "core": set(),
+    "trace": {"core"},
     "pattern": {"core"},
-    "kernels": {"core"},
-    "transport": {"core", "pattern"},
+    "kernels": {"core", "trace"},
+    "transport": {"core", "trace", "pattern"},
     "codec": {"core", "kernels"},
     "records": {"core"},  # a library of its own
     "elastic": {"core", "transport"},
     "device": {"core", "kernels", "transport"},
-    "algo": {"core", "pattern", "kernels", "codec", "transport"},
-    "comm": {"core", "kernels", "codec", "transport", "device", "algo"},
-    "bind": {"core", "pattern", "kernels", "codec", "records", "transport", "device", "algo", "comm", "elastic"},
+    "algo": {"core", "trace", "pattern", "kernels", "codec", "transport"},
+    "comm": {"core", "trace", "kernels", "codec", "transport", "device", "algo"},
 }
+LAYERS["bind"] = set(LAYERS)
 # Algorithms and the communicator know transports by their interface only.
 INTERFACES = {
     "algo": {"transport/transport.h", "transport/net.h", "transport/shared_memory.h"},

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 # A room is a package or a module of pycoll/. What is compiled (_core, for example) is free to all.
 GROUND = {"errors", "arguments", "device_arrays", "logger"}
-TALK = GROUND | {"messages", "codec", "comm"}
+TALK = GROUND | {"messages", "codec", "trace", "comm"}
 SYSTEM = TALK | {"data", "optim"}  # not on each other
 LAYERS: dict[str, set[str]] = {
     "errors": set(),
@@ -24,7 +24,8 @@ LAYERS: dict[str, set[str]] = {
     "device_arrays": {"errors"},
     "messages": GROUND,
     "codec": GROUND | {"messages"},
-    "comm": GROUND | {"messages", "codec"},
+    "trace": GROUND | {"messages"},
+    "comm": GROUND | {"messages", "codec", "trace"},
     "loopback": TALK,
     "data": TALK,
     "optim": TALK | {"data"},

@@ -73,7 +73,7 @@ WORDS = [
     Word("everywhere", "intra_node"),
     Word("outer", "outer_optimizer", "pycoll/optim"),
     Word("settle", "warm_up, finish"),
-    Word("explain", "report_mismatch"),
+    Word("explain", "report_mismatch", "csrc"),
     Word("mend", "fix"),
 ]
 # Other libraries' names.

@@ -38,7 +38,7 @@ ConstBytes OneShot::encode(ConstBuffer in, int rank, const Compression& how) {
   if (feedback) copy_into(lost_, how.residual);
   const size_t written = how.payloads.encode(how.codec, in, lost_, {how.step, uint32_t(rank), 0}, payload_);
   std::memset(payload_.data() + written, 0, bytes - written);
-  how.feedback.report.encode = clock_.lap();
+  how.feedback.report.encode = clock_.lap(trace::Phase::encode);
   return payload_;
 }
 
@@ -58,7 +58,7 @@ void OneShot::decode(const Inputs& payloads, Buffer out, const Compression& how)
   const std::span result(reinterpret_cast<const float*>(out.data), out.count);
   report.sent = sparse ? own.parameter : out.count;
   report.kept = sparse ? out.count - size_t(std::count(result.begin(), result.end(), 0.0f)) : out.count;
-  report.decode = clock_.lap();
+  report.decode = clock_.lap(trace::Phase::decode);
 }
 
 void one_shot_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {

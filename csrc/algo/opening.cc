@@ -66,6 +66,7 @@ bool open_operation(Net& net, const Signature& signature, ConstBytes input, Head
     agreed &= opening.signature == signature;
     total += (opening.bytes + kAligned - 1) / kAligned * kAligned;
   }
+  net.all_came();
   // What follows is received also where ranks do not agree: the next message is found where it should be.
   std::byte* at = total ? scratch.get(total).data() : nullptr;
   inputs.assign(size_t(size), nullptr);

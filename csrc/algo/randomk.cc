@@ -14,11 +14,11 @@ void random_allreduce(Net& net, ConstBuffer in, Buffer out, const codec::RandomK
   const codec::Draw draw{codec.seed(), how.step};
   if (how.residual.data) add_residual(how.residual, in, how.residual);
   codec::take_random(draw, values, in, how.residual);
-  report.encode += clock.lap();
+  report.encode += clock.lap(trace::Phase::encode);
   dense_allreduce(net, how.algo, values, values, {ReduceOp::sum, how.divisor}, scratch);
   report.wire += clock.lap();
   codec::put_random(draw, out, values);
-  report.decode += clock.lap();
+  report.decode += clock.lap(trace::Phase::decode);
   report.sent = report.kept = values.count;
 }
 

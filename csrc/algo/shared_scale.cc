@@ -24,16 +24,16 @@ void shared_scale_allreduce(Net& net, ConstBuffer in, Buffer out, const codec::S
   const Buffer work = how.residual.data ? how.residual : out;
   add_residual(work, in, how.residual);
   codec::absmax_into(scales, work, codec.block());
-  report.encode += clock.lap();
+  report.encode += clock.lap(trace::Phase::encode);
   dense_allreduce(net, how.algo, scales, scales, {ReduceOp::max}, scratch);
   report.wire += clock.lap();
   kernels::divide(scales, largest);
   codec::snap(codes, work, scales, codec.block(), largest);
-  report.encode += clock.lap();
+  report.encode += clock.lap(trace::Phase::encode);
   dense_allreduce(net, how.algo, codes, codes, {ReduceOp::sum}, scratch);
   report.wire += clock.lap();
   codec::unsnap_into(out, codes, scales, codec.block(), how.divisor);
-  report.decode += clock.lap();
+  report.decode += clock.lap(trace::Phase::decode);
   report.sent = report.kept = in.count;
 }
 

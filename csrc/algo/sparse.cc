@@ -68,7 +68,7 @@ class Sparse {
     drop_zeros(index_.size());
     if (poisoned() && residual().data) codec::drop_non_finite(residual());
     report().sent = index_.size();
-    report().encode += clock_.lap();
+    report().encode += clock_.lap(trace::Phase::encode);
   }
 
   // Where fewer elements than asked for are not zero, the selection is filled up with zeros.
@@ -123,7 +123,7 @@ class Sparse {
     std::vector<std::vector<std::byte>> outgoing(ranks());
     for (int peer = 0; peer < net_.size(); ++peer)
       if (peer != rank()) outgoing[size_t(peer)] = encode(owned(peer), 1);
-    report().encode += clock_.lap();
+    report().encode += clock_.lap(trace::Phase::encode);
     const auto landed = alltoallv().run([&](int peer) -> ConstBytes { return outgoing[size_t(peer)]; });
     report().wire += clock_.lap();
     const Bytes memory = sums_.get(owned(rank()).count * sizeof(float));
@@ -137,7 +137,7 @@ class Sparse {
       }
       for (size_t i = mine.begin; i < mine.end(); ++i) sum_[index_[i] - bounds_[peer]] += value_[i];
     }
-    report().decode += clock_.lap();
+    report().decode += clock_.lap(trace::Phase::decode);
   }
 
   // No payload is longer than the whole array would be dense.
@@ -159,7 +159,7 @@ class Sparse {
     if (residual().data && own.count) keep_rest(residual()[own]);
     for (uint32_t& index : index_) index += uint32_t(own.begin);
     complete(buffer(std::span(value_)), how_.divisor);
-    report().encode += clock_.lap();
+    report().encode += clock_.lap(trace::Phase::encode);
   }
 
   // residual += sum_
@@ -179,7 +179,7 @@ class Sparse {
 
   void spread() {
     const std::vector<std::byte> mine = encode(owned(rank()), float(how_.divisor));
-    report().encode += clock_.lap();
+    report().encode += clock_.lap(trace::Phase::encode);
     const auto landed = alltoallv().run([&](int) -> ConstBytes { return mine; });
     report().wire += clock_.lap();
     codec::EntryList all;
@@ -196,7 +196,7 @@ class Sparse {
     }
     if (!on_host()) codec::put_entries(out_, all);
     wait_for_device();
-    report().decode += clock_.lap();
+    report().decode += clock_.lap(trace::Phase::decode);
   }
 
   Net net_;

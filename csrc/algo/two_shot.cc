@@ -80,7 +80,7 @@ class TwoShot {
     const auto sum = [&](size_t until) {
       report().wire += clock_.lap();
       for (; summed < until; ++summed) add(summed);
-      report().decode += clock_.lap();
+      report().decode += clock_.lap(trace::Phase::decode);
     };
     for (size_t i = 0; i < segments_ * peers; ++i) {
       sum(window.make_room() / peers);
@@ -99,7 +99,7 @@ class TwoShot {
     const Bytes wire = outgoing_.subspan(slot * most_, most_);
     const size_t bytes =
         how_.payloads.encode(how_.codec, in_[range], residual(range), {how_.step, uint32_t(rank()), range.begin}, wire);
-    report().encode += clock_.lap();
+    report().encode += clock_.lap(trace::Phase::encode);
     report().sent += range.count;
     assert(bytes == wire_bytes(range));
     return wire.first(bytes);
@@ -136,7 +136,7 @@ class TwoShot {
     // The stream of a sum is one that no rank has.
     const size_t bytes = how_.payloads.encode(how_.codec, sum, mine, {how_.step, ~0u, own.begin}, wire);
     if (mine.data && how_.divisor != 1) kernels::scale_into(mine, mine, how_.divisor);
-    report().encode += clock_.lap();
+    report().encode += clock_.lap(trace::Phase::encode);
     return wire.first(bytes);
   }
 
@@ -157,7 +157,7 @@ class TwoShot {
       for (; decoded < segment; ++decoded)
         for (int owner = 0; owner < net_.size(); ++owner)
           if (owner != rank()) decode(decoded, owner, landing(decoded, owner, owner));
-      report().decode += clock_.lap();
+      report().decode += clock_.lap(trace::Phase::decode);
     };
     ConstBytes mine;
     for (size_t i = 0; i < segments_ * peers; ++i) {

@@ -22,6 +22,7 @@ uint64_t checksum(const py::buffer& bytes) {
 
 void bind_kernels(py::module_& m) {
   m.def("simd", [] { return std::string(kernels::simd()); }, "The instruction set of the kernels in use.");
+  m.def("select_simd", &kernels::select_simd, py::arg("name"), "Another one from now on, to compare them.");
   m.def("checksum", &checksum, py::arg("bytes"), "64 bits, the same for the same bytes on any machine.");
   m.def("algorithms", [](const std::string& kind) { return algo::names_for(parse_kind(kind)); }, py::arg("kind"));
 }

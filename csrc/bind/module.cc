@@ -42,6 +42,7 @@ PYBIND11_MODULE(_core, m) {
   pycoll::bind::bind_device(m);
   pycoll::bind::bind_codec(m);
   pycoll::bind::bind_membership(m);
+  pycoll::bind::bind_trace(m);
   pycoll::bind::bind_communicator(m);
   pycoll::bind::bind_kernels(m);
 }

@@ -12,6 +12,7 @@
 #include "core/device_stream.h"
 #include "core/partition.h"
 #include "core/signature.h"
+#include "trace/trace.h"
 
 namespace pycoll {
 
@@ -94,6 +95,8 @@ struct Call {
   bool uneven = false;  // the user gave counts
   size_t largest = 0;   // alltoall: elements of the largest chunk of all ranks, once they have agreed
   Compression compression;
+  Ticks enqueued = 0;             // 0: it runs on the caller's thread
+  trace::Trace* trace = nullptr;  // of a collective that runs; null: it is not recorded
   // Where in the user's program; of kind none, what was wrong. Asked for only if ranks disagree.
   std::function<std::string()> site;
 };

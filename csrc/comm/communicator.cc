@@ -18,6 +18,12 @@ Planning planning_of(Transport& world, Transport* node, const Options& options) 
           world.round_trip()};
 }
 
+std::shared_ptr<trace::Trace> trace_of(const Peers& peers, const Options& options) {
+  int highest = 0;
+  for (int rank = 0; rank < peers.size(); ++rank) highest = std::max(highest, peers.world_rank(rank));
+  return std::make_shared<trace::Trace>(options.events, highest + 1);
+}
+
 }  // namespace
 
 Communicator::Communicator(std::shared_ptr<Transport> node, std::shared_ptr<Transport> world, Options options)
@@ -25,15 +31,17 @@ Communicator::Communicator(std::shared_ptr<Transport> node, std::shared_ptr<Tran
       world_(world ? std::move(world) : node_),
       peers_(node_ ? node_->peers() : world_->peers()),
       timeout_(options.timeout),
+      trace_(trace_of(world_->peers(), options)),
       on_host_(routes(), routes(), planning_of(*world_, node_.get(), options), node_of(options, world_->size()),
                nullptr),
       devices_(routes(), on_host_, node_of(options, world_->size())),
-      p2p_(*world_, timeout_),
+      p2p_(*world_, timeout_, *trace_),
       engine_(
           [this](Call& call, std::shared_ptr<Work> work) {
+            --trace_->queued;
             try {
               if (point_to_point(call.kind)) return start_message(call, work);
-              execute(call, on_host_.repeats(call));
+              execute(call, on_host_.repeats(call), work.get());
               work->finish(nullptr);
             } catch (...) {
               work->finish(std::current_exception());
@@ -83,6 +91,7 @@ void Communicator::finish() {
   devices_.finish(Deadline::after(timeout_));
   p2p_.fail(std::make_exception_ptr(Error("the communicator was closed before this operation was done")));
   world_->abandon();
+  trace_->closed = true;
 }
 
 std::shared_ptr<Transport> Communicator::hand_over() {
@@ -113,8 +122,7 @@ void Communicator::announce(const Failure& failure) {
 }
 
 Communicator::Stats Communicator::stats() const {
-  const uint64_t wire_bytes = world_->wire_bytes() + (node_ && node_ != world_ ? node_->wire_bytes() : 0);
-  return {operations_ + p2p_.finished(), wire_bytes, failures_ + p2p_.refused()};
+  return {operations_ + p2p_.finished(), wire_bytes(), failures_ + p2p_.refused()};
 }
 
 void Communicator::refuse(const std::string& sentence) {
@@ -127,6 +135,8 @@ void Communicator::refuse(const std::string& sentence) {
 // Where the system gives no thread, this rank's call is missing among the others', and no rank can go on.
 void Communicator::enqueue(Call call, std::shared_ptr<Work> work) {
   const Kind kind = call.kind;
+  call.enqueued = ticks();
+  ++trace_->queued;
   try {
     engine_.enqueue(std::move(call), std::move(work));
   } catch (const std::system_error& refused) {
@@ -159,7 +169,7 @@ void Communicator::run(Call& call) {
     try {
       const bool repeats = on_host_.repeats(call);
       if (closed_ || call.timeout != 0 || !repeats) validate(call);
-      execute(call, repeats);
+      execute(call, repeats, nullptr);
     } catch (...) {
       error = std::current_exception();
     }
@@ -247,6 +257,23 @@ void Communicator::collective(Call& call, bool repeats, Deadline deadline) {
   if (call.ordering->host_waits && peers_.failed()) peers_.failure()->raise();
 }
 
+void Communicator::traced(Call& call, bool repeats, Deadline deadline, const Work* work) {
+  call.trace = trace_->paused ? nullptr : trace_.get();
+  if (!call.trace) return collective(call, repeats, deadline);
+  const uint64_t before = wire_bytes();
+  const auto end = [&](trace::Outcome outcome) {
+    trace_->end(outcome, work ? work->blocked() : trace_->started(), wire_bytes() - before);
+  };
+  trace_->start(call.enqueued);
+  try {
+    collective(call, repeats, deadline);
+  } catch (...) {
+    end(trace::outcome_of(std::current_exception()));
+    throw;
+  }
+  end(trace::Outcome::done);
+}
+
 void Communicator::add_region(uint32_t id, Region region, Device device) {
   (device.is_host() ? on_host_.zero_copy() : devices_.at(device).zero_copy()).add_region(id, std::move(region));
 }
@@ -256,8 +283,8 @@ void Communicator::release_region(uint32_t id) {
   devices_.release_region(id);
 }
 
-// `repeats`: the call is like the last one.
-void Communicator::execute(Call& call, bool repeats) {
+// `repeats`: the call is like the last one. `work`: null on the caller's thread.
+void Communicator::execute(Call& call, bool repeats, const Work* work) {
   if (failure_) failure_->raise();
   const Deadline deadline = Deadline::after(call.timeout > 0 ? call.timeout : timeout_);
   try {
@@ -267,7 +294,7 @@ void Communicator::execute(Call& call, bool repeats) {
       peers_.call(signature_of(call));
       message(call, deadline);
     } else {
-      collective(call, repeats, deadline);
+      traced(call, repeats, deadline, work);
     }
     operations_.store(operations_.load(std::memory_order_relaxed) + 1, std::memory_order_relaxed);
   } catch (...) {
@@ -278,6 +305,7 @@ void Communicator::execute(Call& call, bool repeats) {
 // In a catch block: tells the peers if the group cannot go on, and raises again.
 void Communicator::fail() {
   failures_.fetch_add(1, std::memory_order_relaxed);
+  trace_->note_failure(std::current_exception());
   Failure failure = Failure::from(std::current_exception());
   if (failure.kind == Failure::Kind::none) {  // ranks can go on: all raise this
     peers_.complete();

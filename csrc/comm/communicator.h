@@ -23,6 +23,7 @@ struct Options {
   Algo algo = Algo::automatic;  // for kinds that it supports
   algo::Table table;
   std::vector<int> node_of;  // rank -> node, from 0 without gaps; empty: all on one
+  size_t events = 1000;      // that its trace keeps at least
 };
 
 class Communicator {
@@ -60,7 +61,6 @@ class Communicator {
   void abort(const std::string& why);
   // As of its peers.
   void leave_out_stopped(double seconds) { peers_.leave_out_stopped(seconds); }
-  std::string under_way() const { return closed() || failed() ? "" : peers_.under_way(); }
   bool closed() const { return closed_.load(); }
   // True in a fork of the rank, which is no rank: its operations raise, and it must not destroy the communicator, whose
   // threads stayed behind.
@@ -76,6 +76,7 @@ class Communicator {
     uint64_t operations, wire_bytes, failures;
   };
   Stats stats() const;
+  const std::shared_ptr<trace::Trace>& trace() const { return trace_; }
 
  private:
   CollectiveRunner::Routes routes() const { return {*world_, node_.get()}; }
@@ -86,9 +87,11 @@ class Communicator {
   void check_compression(const Call& call, DType dtype) const;
   void finish();
   void enqueue(Call call, std::shared_ptr<Work> work);
-  void execute(Call& call, bool repeats);
+  void execute(Call& call, bool repeats, const Work* work);
+  uint64_t wire_bytes() const { return world_->wire_bytes() + (node_ && node_ != world_ ? node_->wire_bytes() : 0); }
   void message(const Call& call, Deadline deadline);
   void start_message(const Call& call, std::shared_ptr<Work> work);
+  void traced(Call& call, bool repeats, Deadline deadline, const Work* work);
   void collective(Call& call, bool repeats, Deadline deadline);
   Failure own_failure(const std::string& why) const;
   void announce(const Failure& failure);
@@ -98,6 +101,7 @@ class Communicator {
   const std::shared_ptr<Transport> node_, world_;
   Peers& peers_;  // those who see what this rank is doing
   double timeout_;
+  const std::shared_ptr<trace::Trace> trace_;
   CollectiveRunner on_host_;
   Devices devices_;
   uint64_t encoded_ = 0;                               // operations with a codec

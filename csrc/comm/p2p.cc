@@ -13,8 +13,8 @@ Bytes bytes_of(MessageHeader& header) {
 }  // namespace
 
 void PointToPoint::start(const Call& call, Deadline deadline, std::shared_ptr<Work> work) {
-  operations_.push_back(
-      std::unique_ptr<Operation>(new Operation{{}, {}, deadline, std::move(work), call.kind, nullptr}));
+  operations_.push_back(std::unique_ptr<Operation>(
+      new Operation{{}, {}, deadline, std::move(work), call.kind, nullptr, call.enqueued, ticks()}));
   Operation& operation = *operations_.back();
   if (call.kind == Kind::recv || call.kind == Kind::sendrecv) {
     Direction& d = operation.receiving;
@@ -29,6 +29,7 @@ void PointToPoint::start(const Call& call, Deadline deadline, std::shared_ptr<Wo
     Direction& d = operation.sending;
     d.buffer = {const_cast<std::byte*>(call.in.data), call.in.count, call.in.dtype};
     d.peer = call.root;
+    d.sequence = ++inboxes_[size_t(d.peer)].sent;
     d.header.signature = {call.kind, call.in.dtype, ReduceOp::sum,           Algo::automatic,
                           call.root, call.in.count, call.passage != nullptr, call.tag};
     d.passage = call.passage;
@@ -103,6 +104,7 @@ void PointToPoint::listen(int peer) {
     inbox.listening = true;
     if (!transport_.test(inbox.ticket)) return;
     inbox.listening = false;
+    ++inbox.heard;
     PYCOLL_CHECK_AS(TransportError, inbox.header.magic == MessageHeader{}.magic && inbox.header.version == 1,
                     "recv: rank ", name(transport_.rank()), " got a damaged header from rank ", name(peer));
     const Signature& sent = inbox.header.signature;
@@ -115,7 +117,7 @@ void PointToPoint::listen(int peer) {
 
 // A message whose header has come, received beside every buffer.
 PointToPoint::Message PointToPoint::take(int peer, const Signature& sent) {
-  Message message{sent, std::vector<std::byte>(sent.count * size_of(sent.dtype)), {}};
+  Message message{sent, inboxes_[size_t(peer)].heard, std::vector<std::byte>(sent.count * size_of(sent.dtype)), {}};
   message.parts = receive_payload(peer, message.payload, sent);
   return message;
 }
@@ -123,6 +125,7 @@ PointToPoint::Message PointToPoint::take(int peer, const Signature& sent) {
 // Where the header has just come: the payload follows, into the buffer if it fits.
 void PointToPoint::begin_payload(Operation& operation, int peer, const Signature& sent) {
   Direction& d = operation.receiving;
+  d.sequence = inboxes_[size_t(peer)].heard;
   compare(operation, peer, sent);
   if (operation.error) {
     d.message.push_back(take(peer, sent));
@@ -144,6 +147,7 @@ void PointToPoint::adopt(Operation& operation) {
     if (found == aside.end()) continue;
     d.message.splice(d.message.end(), aside, found);
     d.state = Direction::State::aside;
+    d.sequence = d.message.front().sequence;
     compare(operation, peer, d.message.front().signature);
     return;
   }
@@ -153,6 +157,7 @@ void PointToPoint::adopt(Operation& operation) {
 void PointToPoint::compare(Operation& operation, int peer, const Signature& sent) {
   Direction& d = operation.receiving;
   d.peer = peer;
+  d.matched = ticks();
   if (operation.work) operation.work->set_source(peer);
   if (sent.count == d.buffer.count && sent.dtype == d.buffer.dtype) return;
   operation.error = std::make_exception_ptr(MismatchError(
@@ -190,6 +195,7 @@ void PointToPoint::look_around() {
   const auto now = Deadline::Clock::now();
   if (now - looked_ < std::chrono::milliseconds(20)) return;
   looked_ = now;
+  show_awaited();
   for (const auto& operation : operations_) {
     if (!operation->work) continue;  // the transport looks around for whoever waits
     for (const Direction* d : {&operation->receiving, &operation->sending})
@@ -233,6 +239,8 @@ bool PointToPoint::poll() {
       ++it;
     } else if (advance(operation)) {
       (operation.error ? refused_ : finished_).fetch_add(1, std::memory_order_relaxed);
+      record(operation, trace::outcome_of(operation.error));
+      if (operation.error) trace_.note_failure(operation.error);
       operation.work->finish(operation.error);
       it = operations_.erase(it);
     } else {
@@ -247,14 +255,18 @@ void PointToPoint::finish() {
   Operation* const operation = operations_.back().get();
   // It stays among the others, which may be done before it, for messages to find it.
   struct Removal {
-    std::deque<std::unique_ptr<Operation>>& operations;
+    PointToPoint& all;
     Operation* const own;
+    trace::Outcome outcome = trace::Outcome::failed;
     ~Removal() {
+      auto& operations = all.operations_;
       const auto found =
           std::find_if(operations.begin(), operations.end(), [&](const auto& each) { return each.get() == own; });
-      if (found != operations.end()) operations.erase(found);
+      if (found == operations.end()) return;
+      all.record(*own, outcome);
+      operations.erase(found);
     }
-  } const removal{operations_, operation};
+  } removal{*this, operation};
   while (!advance(*operation)) {
     const auto under_way = [](const Direction& d) {
       return d.state != Direction::State::done && d.state != Direction::State::absent;
@@ -263,12 +275,15 @@ void PointToPoint::finish() {
     // Both directions move while either is waited for.
     transport_.wait_until([&] { return advance(*operation) || !under_way(d); }, d.peer, operation->deadline);
   }
+  removal.outcome = trace::outcome_of(operation->error);
   if (operation->error) std::rethrow_exception(operation->error);
 }
 
 void PointToPoint::fail(const std::exception_ptr& error) {
-  for (const auto& operation : operations_)
+  for (const auto& operation : operations_) {
+    if (operation->blocked()) record(*operation, trace::Outcome::failed);  // others may only have been listening
     if (operation->work) operation->work->finish(error);
+  }
   operations_.clear();
 }
 

@@ -27,8 +27,8 @@ static_assert(sizeof(MessageHeader) == 32);
 class PointToPoint {
  public:
   // `patience`: seconds after which a peer that is stopped counts as failed, however long an operation may take.
-  PointToPoint(Transport& transport, const double& patience)
-      : transport_(transport), patience_(patience), inboxes_(size_t(transport.size())) {}
+  PointToPoint(Transport& transport, const double& patience, trace::Trace& trace)
+      : transport_(transport), patience_(patience), trace_(trace), inboxes_(size_t(transport.size())) {}
 
   // Starts a send, recv or sendrecv. `work` is finished by poll(); null: the caller completes it with finish().
   void start(const Call& call, Deadline deadline, std::shared_ptr<Work> work);
@@ -52,6 +52,7 @@ class PointToPoint {
   // One that has no place in a receive's buffer: it came before the receive, or does not fit it.
   struct Message {
     Signature signature;
+    uint64_t sequence;
     std::vector<std::byte> payload;
     Parts parts;
   };
@@ -60,7 +61,8 @@ class PointToPoint {
     MessageHeader header;
     Transport::Ticket ticket = 0;
     bool listening = false;
-    std::list<Message> aside;  // in the order sent
+    uint64_t sent = 0, heard = 0;  // messages to the peer, and headers from it
+    std::list<Message> aside;      // in the order sent
     // When it was last looked whether the peer's process is stopped, and since when it is; 0: it runs.
     Deadline::Clock::time_point looked{}, stopped{};
   };
@@ -73,6 +75,8 @@ class PointToPoint {
     Parts parts = {};              // sends post both at once
     Passage* passage = nullptr;    // of a buffer that is one
     uint64_t tag = 0;
+    uint64_t sequence = 0;       // among the messages between the two
+    Ticks matched = 0;           // when a receive had its header
     std::list<Message> message;  // of state aside
   };
   struct Operation {
@@ -81,6 +85,9 @@ class PointToPoint {
     std::shared_ptr<Work> work;
     Kind kind;
     std::exception_ptr error;
+    Ticks enqueued, started;
+
+    Ticks blocked() const { return work ? work->blocked() : started; }
   };
 
   // What messages call a rank.
@@ -101,9 +108,15 @@ class PointToPoint {
   void adopt(Operation& operation);
   void begin_payload(Operation& operation, int peer, const Signature& sent);
   void compare(Operation& operation, int peer, const Signature& sent);
+  // p2p_events.cc
+  trace::Event event_of(const Operation& operation, const Direction& d) const;
+  void record(const Operation& operation, trace::Outcome outcome);
+  void show_awaited();
 
   Transport& transport_;
   const double& patience_;
+  trace::Trace& trace_;
+  bool shown_ = false;  // the trace shows a message as under way
   std::vector<Inbox> inboxes_;
   std::deque<std::unique_ptr<Operation>> operations_;
   Deadline::Clock::time_point looked_{};

@@ -16,6 +16,8 @@ namespace {
 constexpr size_t kZeroCopyBytes = 8 << 10;
 // Scratch memory above this is given back after the operation that needed it.
 constexpr size_t kScratchKept = 16 << 20;
+// From here on an operation in shared memory takes so long that timing its phases does not show.
+constexpr size_t kTimedBytes = 32 << 10;
 
 }  // namespace
 
@@ -54,6 +56,15 @@ Call CollectiveRunner::prepare(const Call& call, bool widen) {
   return inner;
 }
 
+inline void CollectiveRunner::show(const Call& call, trace::Trace& trace) const {
+  if (memory_ && plan_.eager && plan_.bytes < kTimedBytes) return trace.show(plan_.signature, plan_.algo);
+  Signature shown = plan_.signature;
+  if (call.kind == Kind::alltoall) shown.count = total_of(call.layout);  // also where ranks differ in it
+  if (plan_.encoded) trace.set_codec(call.compression.codec->describe());
+  trace.show(shown, plan_.algo);
+  trace.time_phases();
+}
+
 // Packs lists, scales and widens where that is needed, runs, and puts the result where the user wants it.
 void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
   const bool packed = !call.pieces_in.empty();
@@ -63,6 +74,7 @@ void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
   }
   if (!repeats) plan_ = plan_of(call, planning_);
   peers_.start(plan_.signature);
+  if (call.trace) show(call, *call.trace);
   if (memory_ && !packed && !plan_.premul && !plan_.widen && !plan_.encoded) {
     run_sharing(call, call, plan_, deadline);
     if (!plan_.eager) dispatcher_.trim(kScratchKept);
@@ -114,6 +126,7 @@ void CollectiveRunner::open(const Call& inner, const Call& call, Deadline deadli
   const bool agreed = size() > algo::kMostOpening
                           ? algo::dissemination_equal(net, std::as_bytes(std::span(&plan_.signature, 1)))
                           : algo::open_operation(net, plan_.signature, shown, head_start_, inputs_, shown_);
+  net.all_came();
   if (!agreed) report_mismatch(net, call, plan_.signature);
   world_.peers().agree(plan_.signature);
   inputs_.resize(size_t(size()));
@@ -157,6 +170,7 @@ void CollectiveRunner::run_sharing(const Call& inner, const Call& call, const Pl
   }
   own.signature = plan.signature;
   host_->barrier(deadline);
+  if (call.trace) call.trace->all_came(host_->last_to_come());
   bool agreed = true;
   for (int peer = 0; peer < size(); ++peer) agreed &= arrivals[peer].signature == plan.signature;
   if (!agreed) {

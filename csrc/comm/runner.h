@@ -38,6 +38,7 @@ class CollectiveRunner {
   ZeroCopy& zero_copy() { return zero_copy_; }
 
  private:
+  void show(const Call& call, trace::Trace& trace) const;
   Call prepare(const Call& call, bool widen);
   void prepare_and_run(Call& call, Deadline deadline);
   void plan_head_start(const Net& net, const Call& call);

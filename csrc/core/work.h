@@ -12,6 +12,7 @@
 
 #include "core/device_stream.h"
 #include "core/interrupt.h"
+#include "core/ticks.h"
 
 namespace pycoll {
 
@@ -25,16 +26,22 @@ class Work {
   bool wait(double seconds) const {
     const auto until = std::chrono::steady_clock::now() + std::chrono::duration<double>(std::min(seconds, 3e8));
     std::unique_lock lock(mutex_);
+    blocked_.store(ticks(), std::memory_order_relaxed);
     while (!done_) {
       const auto look = std::chrono::steady_clock::now() + std::chrono::milliseconds(50);
       if (changed_.wait_until(lock, look, [&] { return done_; })) break;
-      if (std::chrono::steady_clock::now() >= until) return false;
+      if (std::chrono::steady_clock::now() >= until) {
+        blocked_.store(0, std::memory_order_relaxed);
+        return false;
+      }
       lock.unlock();
       poll_interrupt();
       lock.lock();
     }
     return true;
   }
+  // Since when somebody is in wait(); 0: nobody is.
+  Ticks blocked() const { return blocked_.load(std::memory_order_relaxed); }
   // Without looking for interrupts: for operations that are sure to end soon.
   void wait_to_end() const {
     std::unique_lock lock(mutex_);
@@ -84,6 +91,7 @@ class Work {
   mutable std::mutex mutex_;
   mutable std::condition_variable changed_;
   bool done_ = false;
+  mutable std::atomic<Ticks> blocked_{0};
   std::atomic<int> source_{-1};
   std::exception_ptr error_;
   std::shared_ptr<void> kept_;

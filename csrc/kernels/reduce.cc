@@ -11,6 +11,7 @@
 #include "kernels/cpu/reduce_table.h"
 #include "kernels/reduce_kinds.h"
 #include "kernels/simd.h"
+#include "trace/phases.h"
 
 namespace pycoll::kernels {
 namespace {
@@ -27,6 +28,7 @@ const Table& table() {
 void reduce_all(Buffer dst, std::span<const std::byte* const> srcs, ReduceOp op, int divisor) {
   assert(is_defined(op, dst.dtype) && !srcs.empty() && divisor >= 1);
   if (!dst.device.is_host()) return device_runtime().reduce_all(dst, srcs, op, divisor, current_stream());
+  const trace::Span span(trace::Phase::reduce);
   const Kernel kernel = kernel_of(op, dst.dtype);
   table().reduce[int(kernel.op)][int(kernel.dtype)](
       {dst.data, srcs.data(), srcs.size(), dst.count * kernel.parts, divisor});
@@ -38,6 +40,7 @@ void reduce_pair(Buffer dst, std::byte* also, const std::byte* a, const std::byt
     reduce_all(dst, std::array{a, b}, op, divisor);
     return copy_into({also, dst.count, dst.dtype, dst.device}, dst);
   }
+  const trace::Span span(trace::Phase::reduce);
   const Kernel kernel = kernel_of(op, dst.dtype);
   const auto sum_pair = table().sum_pair[int(kernel.dtype)];
   if (kernel.op == ReduceOp::sum && sum_pair)

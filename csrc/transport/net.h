@@ -3,6 +3,7 @@
 #include <cassert>
 #include <vector>
 
+#include "trace/phases.h"
 #include "transport/head_start.h"
 #include "transport/shared_memory.h"
 #include "transport/transport.h"
@@ -50,13 +51,23 @@ class Net {
       return head_start_->take();
     }
     transport_.account(out.size());
-    return or_abandon([&] { return transport_.post_send(global(to), out, Traffic::collective); });
+    const Transport::Ticket label = note_post(to, 0, out.size());
+    return label | or_abandon([&] { return transport_.post_send(global(to), out, Traffic::collective); });
   }
   Transport::Ticket post_recv(int from, Bytes in) {
-    return or_abandon([&] { return transport_.post_recv(global(from), in, Traffic::collective); });
+    const Transport::Ticket label = note_post(from, kIncoming, in.size());
+    return label | or_abandon([&] { return transport_.post_recv(global(from), in, Traffic::collective); });
   }
   void wait(Transport::Ticket ticket) {
-    or_abandon([&] { transport_.wait(ticket, deadline_); });
+    const int peer = int(ticket >> kPeerShift);
+    if (phases_) phases_->begin_wait(peer);
+    or_abandon([&] { transport_.wait(ticket & (kIncoming - 1), deadline_); });
+    if (phases_) phases_->end_wait(peer);
+    if (phases_ && (ticket & kIncoming)) phases_->received(peer);
+  }
+  // For the trace: all ranks are in the operation, and waits from now on are for their data.
+  void all_came() {
+    if (phases_) phases_->all_came();
   }
   // To be called before an exception while messages are under way.
   void abandon() { transport_.abandon(); }
@@ -75,6 +86,16 @@ class Net {
   Deadline deadline() const { return deadline_; }
 
  private:
+  // Above the transport's own number, a ticket has its direction and its peer for the trace.
+  static constexpr int kPeerShift = 40;
+  static constexpr Transport::Ticket kIncoming = Transport::Ticket(1) << (kPeerShift - 1);
+  Transport::Ticket note_post(int member, Transport::Ticket direction, size_t bytes) {
+    if (!phases_) return 0;
+    const int peer = world_rank(member);
+    phases_->posted(peer, direction == kIncoming, bytes);
+    return Transport::Ticket(peer) << kPeerShift | direction;
+  }
+
   template <class Step>
   auto or_abandon(Step&& step) -> decltype(step()) {
     try {
@@ -89,6 +110,7 @@ class Net {
   Transport& transport_;
   Deadline deadline_;
   HeadStart* head_start_;
+  trace::Phases* const phases_ = trace::Phases::current;
   int rank_;
   std::vector<int> members_;
 };

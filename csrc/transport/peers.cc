@@ -28,12 +28,6 @@ std::string Peers::current() const {
   return concat(describe(current_), " (operation ", operation_, ")");
 }
 
-std::string Peers::under_way() const {
-  const uint32_t started = own_->started.load(std::memory_order_acquire);
-  if (started == own_->completed.load(std::memory_order_acquire)) return "";
-  return concat(describe(own_->last_call()), " (operation ", started, ")");
-}
-
 std::optional<uint32_t> Peers::started(int rank) const {
   if (rank != rank_) return {};
   return own_->started.load(std::memory_order_acquire);

@@ -87,8 +87,6 @@ class Peers {
   virtual std::optional<uint32_t> started(int rank) const;
   // "allreduce f32[8] sum (operation 3)"
   virtual std::string current() const;
-  // The same for other threads; "" between two collectives.
-  std::string under_way() const;
   // Of an operation that is not counted.
   void call(const Signature& signature) {
     current_ = signature;

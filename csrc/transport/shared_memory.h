@@ -16,6 +16,7 @@ struct alignas(64) Arrival {
   // The transport's own.
   std::atomic<uint32_t> barrier;
   uint8_t can, chosen;
+  std::atomic<bool> waits;  // for others, and has for a while
   // The user's: written before a barrier, read after it.
   Signature signature;
   std::byte payload[32];
@@ -40,6 +41,8 @@ class SharedMemory {
   virtual void begin(Deadline deadline) { (void)deadline; }
   // Returns when every rank has called it; memory written before is visible after.
   virtual void barrier(Deadline deadline) = 0;
+  // Who came last to the last barrier, by its number in the job; -1: this rank did.
+  int last_to_come() const { return last_to_come_; }
   // Of the next barrier.
   Arrivals arrivals() const { return arrivals_of(barriers_ + 1); }
 
@@ -75,6 +78,7 @@ class SharedMemory {
 
   Arrival* arrivals_ = nullptr;  // two a rank, used in turn
   uint32_t barriers_ = 0;
+  int last_to_come_ = -1;
   size_t own_allocated_ = 0;
   size_t* allocated_ = &own_allocated_;  // of others too, where they share the buffers
 };

@@ -32,7 +32,7 @@ struct Pipeline {
 // count.
 class Transport {
  public:
-  using Ticket = uint64_t;
+  using Ticket = uint64_t;  // below 2^39
 
   Transport(int rank, int size) : rank_(rank), size_(size) {}
   Transport(const Transport&) = delete;

@@ -1,6 +1,6 @@
 """The `pycoll` command: `doctor` (what is wrong here), `run` (start ranks), `bench` (measure a collective), `tune`
 (choose algorithms for this machine), `advise` (whether compression pays), `check` (which rank or link is odd),
-`status` (what runs here)."""
+`status` (what runs here), `top` (watch it), `timeline` (where its time went), `explain` (why it failed)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ import sys
 from collections.abc import Sequence
 
 from .._build_info import VERSION
-from . import advise, bench, check, doctor, run, status, tune
+from . import advise, bench, check, doctor, explain, run, status, timeline, top, tune
+from .error import CommandError
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -17,7 +18,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="pycoll", description=__doc__)
     parser.add_argument("--version", action="version", version=f"pycoll {VERSION}")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    for command in (doctor, run, bench, tune, advise, check, status):
+    for command in (doctor, run, bench, tune, advise, check, status, top, timeline, explain):
         command.add_parser(commands)
     words = sys.argv[1:] if argv is None else list(argv)
     args = parser.parse_args(words, argparse.Namespace(words=words))  # for commands that start themselves as ranks
@@ -25,6 +26,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         return args.main(args)
     except BrokenPipeError:  # the reader of our output left, as `head` does
         return 0
-    except run.LaunchError as error:
+    except CommandError as error:
         print(f"pycoll {args.command}: {error}", file=sys.stderr)
         return 2

@@ -4,20 +4,19 @@ slow, and who was lost and when."""
 from __future__ import annotations
 
 import argparse
-import statistics
 import tempfile
-from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from ..comm.activity import Activity, ask
 from ..comm.attendance import join_addresses, said
 from .run.history import read
 from .run.supervise import states
+from .top.job import running_jobs
+from .top.view import View, views
 
 _STOPPED = "T"  # as Linux calls the state
-_SLOW = 0.3  # of the time: who waits so much less than the median of the others is who they wait for
 
 
 def add_parser(commands: argparse._SubParsersAction) -> None:
@@ -42,14 +41,13 @@ def describe(folder: Path) -> str:
         return ""
     begin = history[0]
     lines = [f"{' '.join(begin['program'])}: pid {begin['pid']}, since {_clock(begin)}"]
-    awake = sorted(rank for rank, state in running.items() if state != _STOPPED)
-    with ThreadPoolExecutor(len(running)) as threads:  # all watch the same second
-        answers = zip(awake, threads.map(lambda rank: ask(folder, rank), awake), strict=True)
-    activities = {rank: activity for rank, activity in answers if activity}
-    for rank in sorted(running):
-        known = (said(folder, rank) or "has begun") if rank in awake else "is stopped"
-        lines.append(f"  rank {rank} {_status_of(activities[rank]) if rank in activities else known}")
-    lines += _slow(activities)
+    view = _last_second(folder)
+    rows = {row["rank"]: row for row in view.get("ranks", ()) if "shares" in row}
+    for rank, state in sorted(running.items()):
+        known = "is stopped" if state == _STOPPED else said(folder, rank) or "has begun"
+        lines.append(f"  rank {rank} {_status_of(rows[rank]) if rank in rows else known}")
+    if view.get("verdict"):
+        lines.append(f"  {view['verdict']['sentence']}")
     for event in history:
         if event["event"] == "rank ended":
             words = event["last_words"]
@@ -60,18 +58,19 @@ def describe(folder: Path) -> str:
     return "\n".join(lines)
 
 
-def _status_of(activity: Activity) -> str:
-    now = f"is in {activity.collective}" if activity.collective else "is in no collective"
-    return f"{now}, at {activity.place}; {activity.waiting:.0%} of the last second in collectives"
+def _last_second(folder: Path) -> View:
+    """As `pycoll top` sees it; empty if no rank has a communicator."""
+    for job in running_jobs():
+        if job.run_dir == str(folder):
+            with closing(job):
+                return next(views(job, 1.0), {})
+    return {}
 
 
-def _slow(activities: dict[int, Activity]) -> list[str]:
-    lines = []
-    for rank, own in activities.items():
-        others = statistics.median([each.waiting for other, each in activities.items() if other != rank] or [0])
-        if others - own.waiting > _SLOW:
-            lines.append(f"  rank {rank} is slow: it waits {own.waiting:.0%} of the time, the others {others:.0%}")
-    return lines
+def _status_of(row: dict[str, Any]) -> str:
+    now = f"is in {row['operation']}" if row["state"] == "in" else "is in no collective"
+    place = f", at {row['place']}" if row["place"] else ""
+    return f"{now}{place}; {1 - row['shares']['compute']:.0%} of the last second in collectives"
 
 
 def _clock(event: dict[str, Any]) -> str:

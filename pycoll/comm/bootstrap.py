@@ -14,6 +14,8 @@ from typing import Any
 from .. import _core
 from ..errors import InvalidArgument, MismatchError, TransportError
 from ..logger import counted, log
+from ..trace.journal import journal
+from ..trace.observer import observer
 from . import tcp
 from .rendezvous import Rendezvous
 from .segment import share_segment
@@ -29,6 +31,8 @@ class Group:
     node_of: list[int]
     hosts: list[str]
     settings: Settings
+    id: str  # the same on all its ranks
+    job: str  # the id of the job's first group
     link: Any | None = None  # _mpi.Link that its ranks share
     link_ranks: tuple[int, ...] = ()  # of its members, in the link
     tcp_link: Any | None = None  # _core.TcpLink, where they have one
@@ -70,6 +74,7 @@ def make_group(
         trouble = f"init: rank {rendezvous.rank} cannot tell which ranks share its machine: {error}"
     except TransportError as error:
         trouble = f"init: rank {rendezvous.rank}: {error}"
+    watching = None if settings.refusal else observer(settings.trace)
     mine = {
         "host": socket.gethostname(),
         "node": node,
@@ -85,6 +90,9 @@ def make_group(
         "tcp": address,
         "tcp_links": tcp.known_links(),
         "job": secrets.token_hex(16),
+        "observer": watching and watching.card(),
+        "group": secrets.token_hex(4),
+        "first_group": journal().job,
         "devices": link is not None and (link.claims_devices if settings.cuda_mpi is None else settings.cuda_mpi),
     }
     facts = [json.loads(fact) for fact in rendezvous.allgather(json.dumps(mine).encode())]
@@ -95,6 +103,9 @@ def make_group(
     node_of = [keys.index(fact["node"]) for fact in facts]
     neighbours = [rank for rank in range(rendezvous.size) if node_of[rank] == node_of[rendezvous.rank]]
     transport = _choose(settings.transport, rendezvous.size, keys, link is not None)
+    if watching:
+        cards = {rendezvous.world_rank(rank): fact["observer"] for rank, fact in enumerate(facts) if fact["observer"]}
+        watching.introduce(cards, len(keys) > 1)
 
     members = [
         _core.Member(rendezvous.world_rank(rank), fact["host"], fact["pid"], fact["started"], fact["weight"])
@@ -144,7 +155,10 @@ def make_group(
             counted(cores, "core"),
         )
     link_ranks = tuple(fact["address"][0] for fact in facts) if link else ()
-    return Group(memory, world, node_of, [fact["host"] for fact in facts], chosen, link, link_ranks, tcp_link)
+    hosts, name = [fact["host"] for fact in facts], facts[0]["group"]
+    return Group(
+        memory, world, node_of, hosts, chosen, name, facts[0]["first_group"] or name, link, link_ranks, tcp_link
+    )
 
 
 def _choose(wanted: str, size: int, nodes: list[str], by_mpi: bool) -> str:

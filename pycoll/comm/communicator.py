@@ -18,7 +18,7 @@ from ..logger import log
 from ..messages.agreement import agreement
 from ..messages.objects import ObjectCollectives
 from ..messages.requests import announce
-from . import activity, launcher
+from . import launcher
 from .attendance import State, note
 from .bootstrap import Group, make_group
 from .device_memory import as_array, cuda_device
@@ -30,6 +30,7 @@ from .refusal import shares_refusals
 from .rendezvous import GroupRendezvous, MpiRendezvous
 from .settings import Settings
 from .symmetric import SymmetricHeap
+from .traced import Traced
 from .tuning import rules_over
 
 #: All that this process has, for who closes them at exit.
@@ -38,7 +39,7 @@ _pid = os.getpid()  # of the process that made the last one
 
 
 @shares_refusals
-class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, ChangingMembers):
+class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, ChangingMembers, Traced):
     """A group of ranks and the collectives between them. Made by `pycoll.init()`, `split`, `dup` or `from_mpi`.
 
     Calls of one communicator are made by all its ranks in the same order. Several threads of one process need a
@@ -50,7 +51,9 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         global _pid
         _pid = os.getpid()
         rules = rules_over((group.world or group.node).name, settings.rules)
-        super().__init__(group.node, group.world, settings.timeout, settings.algo, group.node_of, rules)
+        super().__init__(
+            group.node, group.world, settings.timeout, settings.algo, group.node_of, rules, settings.trace.events
+        )
         self._settings = settings
         self._hosts, self._node_of = group.hosts, group.node_of
         self._link, self._link_ranks, self._tcp_link = group.link, group.link_ranks, group.tcp_link
@@ -62,7 +65,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         if settings.expects_losses:
             self._leave_out_stopped(settings.heartbeat)
         live.add(self)
-        activity.serve(live)
+        self._begin_trace(group)
         note(State.MEMBER)
         found = self._warm_up()
         if self.node_size > 1 and self.node_rank == 0:
@@ -201,6 +204,8 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
             for comm in (self, *self._derived):
                 announce(comm, error)
         self.close()
+        if error is not None and self._observer and not forked():
+            self._observer.record_failure()  # a process that multiprocessing has forked runs nothing at exit
 
     def __repr__(self) -> str:
         return f"<pycoll.Communicator rank {self.rank} of {self.size} over {self.transport}>"

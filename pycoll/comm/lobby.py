@@ -18,8 +18,8 @@ from typing import Any
 from .. import _core
 from ..errors import InvalidArgument, Timeout
 from ..logger import log
+from ..messages.line import Line, listen
 from .attendance import State, note
-from .rendezvous_line import Line, listen
 from .settings import Settings
 
 _KNOCK = b"may I come in"

@@ -109,6 +109,7 @@ class ChangingMembers(_core.Communicator):
         launcher.note_loss()
         successor._survivors, successor._first_generation = survivors, self._first_generation
         successor._highest = max(self._highest, *self.members)
+        successor._note_generation(successor.generation, {*self.members} - {*successor.members})
         if successor.rank == 0:
             late = survivors.dropped
             log.info(
@@ -201,6 +202,7 @@ def meet(invitation: Invitation, settings: Settings, kind: Any) -> Any:
     rendezvous.numbers = invitation.numbers
     grown = kind(make_group(rendezvous, settings))
     grown._first_generation, grown._highest = invitation.generation, invitation.numbers[-1]
+    grown._note_generation(invitation.generation)
     return grown
 
 

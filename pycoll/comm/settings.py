@@ -3,38 +3,53 @@
 from __future__ import annotations
 
 import difflib
+import importlib.util
 import os
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from ..arguments import check_name, check_number
 from ..errors import InvalidArgument
-from ..logger import log
+from ..logger import FORMATS, log, set_format
+from ..trace.settings import TraceSettings
 from .tuning import Rule, load_rules
 
 #: What users may set. docs/transports.md says what each means; a test compares.
 NAMES = (
     "PYCOLL_ALGO",
     "PYCOLL_CUDA_MPI",
+    "PYCOLL_EVENTS",
+    "PYCOLL_FLIGHT_DIR",
+    "PYCOLL_FLIGHT_PREFIX",
     "PYCOLL_HEARTBEAT",
     "PYCOLL_INTERFACE",
     "PYCOLL_INTERFACES",
     "PYCOLL_JOIN",
     "PYCOLL_LIBMPI",
     "PYCOLL_LOG",
+    "PYCOLL_LOG_FORMAT",
+    "PYCOLL_METRICS",
     "PYCOLL_NCCL",  # read by csrc/device/nccl_library.cc
     "PYCOLL_SECRET",
     "PYCOLL_SILENCE",
     "PYCOLL_SIMD",  # read by csrc/kernels/simd.cc
     "PYCOLL_SINGLE_COPY",  # read by csrc/transport/shm/probe.cc, as is the next one
     "PYCOLL_STORES",
+    "PYCOLL_TIMELINE",
     "PYCOLL_TIMEOUT",
     "PYCOLL_TRANSPORT",
     "PYCOLL_TUNED",
     "PYCOLL_WEIGHT",
 )
 #: What the command `pycoll` tells the processes that it starts.
-FROM_COMMAND = ("PYCOLL_DOCTOR_GPU", "PYCOLL_RUN_DIR", "PYCOLL_RUN_LOGS", "PYCOLL_RUN_RANK", "PYCOLL_RUN_TAG")
+FROM_COMMAND = (
+    "PYCOLL_DOCTOR_GPU",
+    "PYCOLL_RUN_BREAKDOWN",
+    "PYCOLL_RUN_DIR",
+    "PYCOLL_RUN_LOGS",
+    "PYCOLL_RUN_RANK",
+    "PYCOLL_RUN_TAG",
+)
 
 _LEVELS = ("debug", "info", "warning", "error", "critical")
 
@@ -66,6 +81,7 @@ class Settings:
     interfaces: tuple[str, ...] = ()
     join: tuple[str, ...] = ()
     weight: int = 1
+    trace: TraceSettings = field(default_factory=TraceSettings)
     expects_losses: bool = False
 
     @staticmethod
@@ -80,6 +96,7 @@ class Settings:
     def _read(timeout: float | None, transport: str | None) -> Settings:
         if level := os.environ.get("PYCOLL_LOG"):
             log.setLevel(check_name("init", "PYCOLL_LOG", level.lower(), _LEVELS).upper())
+        set_format(check_name("init", "PYCOLL_LOG_FORMAT", os.environ.get("PYCOLL_LOG_FORMAT") or "text", FORMATS))
         if timeout is not None:
             seconds = _seconds("timeout", timeout)
         else:
@@ -108,15 +125,48 @@ class Settings:
             secret,
             interfaces,
             join,
-            _weight(),
+            _count("PYCOLL_WEIGHT", os.environ.get("PYCOLL_WEIGHT") or "1"),
+            _trace(interface or ",".join(interfaces), secret),
         )
 
 
-def _weight() -> int:
-    given = os.environ.get("PYCOLL_WEIGHT") or "1"
+def _count(name: str, given: str) -> int:
     if not given.isdecimal() or not 0 < int(given) <= 10**6:
-        raise InvalidArgument(f"init: PYCOLL_WEIGHT is {given!r}, wanted a whole number from 1 to 1000000")
+        raise InvalidArgument(f"init: {name} is {given!r}, wanted a whole number from 1 to 1000000")
     return int(given)
+
+
+def _trace(interface: str, secret: str) -> TraceSettings:
+    timeline = _path(os.environ.get("PYCOLL_TIMELINE"))
+    if timeline and timeline.is_dir():
+        raise InvalidArgument(f"init: PYCOLL_TIMELINE is the folder {timeline}, wanted a file such as out.json.gz")
+    events = 65000 if timeline else TraceSettings.events  # it is emptied twenty times a second
+    return TraceSettings(
+        _count("PYCOLL_EVENTS", os.environ.get("PYCOLL_EVENTS") or str(events)),
+        timeline,
+        _metrics(os.environ.get("PYCOLL_METRICS")),
+        _path(os.environ.get("PYCOLL_FLIGHT_DIR")),
+        (os.environ.get("PYCOLL_FLIGHT_PREFIX") or TraceSettings.flight_prefix).removesuffix(":"),
+        _path(os.environ.get("PYCOLL_RUN_DIR")),
+        os.environ.get("PYCOLL_RUN_BREAKDOWN") == "1",
+        interface,
+        secret,
+    )
+
+
+def _path(given: str | None) -> Path | None:
+    return Path(given).absolute() if given else None  # the program may change its directory
+
+
+def _metrics(given: str | None) -> tuple[str, int] | None:
+    if not given:
+        return None
+    host, _, port = given.rpartition(":")
+    if not port.isdecimal() or not 0 < int(port) < 1 << 16:
+        raise InvalidArgument(f'init: PYCOLL_METRICS is {given!r}, wanted ":port" or "host:port"')
+    if not importlib.util.find_spec("prometheus_client"):
+        raise InvalidArgument("init: PYCOLL_METRICS needs prometheus-client: pip install prometheus-client")
+    return host.strip("[]"), int(port)
 
 
 def _measured() -> list[Rule]:

@@ -1,7 +1,7 @@
 """Ranks that meet at rank 0, without MPI and without torch.
 
 Rank 0 listens until all have come; each of the others keeps one connection to it. In every round each sends its bytes,
-and gets those of all, as messages of rendezvous_line.py.
+and gets those of all, as messages of messages/line.py.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from typing import Any, NoReturn
 from .. import errors
 from ..errors import Error, Timeout, TransportError
 from ..logger import log
+from ..messages.line import Line
 from .attendance import State, note
 from .job import Job
 from .rendezvous import Rendezvous
-from .rendezvous_line import Line
 
 _PATIENCE = 10.0  # seconds between two warnings about ranks that have not come
 _GREETING_SECONDS = 5.0  # that a stranger may be silent

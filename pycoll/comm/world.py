@@ -14,6 +14,8 @@ from ..errors import Error, InvalidArgument
 from ..logger import log, set_rank
 from ..messages.agreement import describe
 from ..messages.requests import announce
+from ..trace.journal import journal
+from ..trace.observer import observer
 from . import launcher, tcp
 from .arrivals import meet as meet_by_mpi
 from .attendance import State, note, note_error
@@ -188,7 +190,8 @@ def _leave() -> None:
     error = getattr(sys, "last_value", None)
     if error is not None:
         name = type(error).__name__
-        note_error(f"{name}: {describe(error).removeprefix(f'{name}: ')}".partition("\n")[0].removesuffix(": "))
+        journal().error = f"{name}: {describe(error).removeprefix(f'{name}: ')}".partition("\n")[0].removesuffix(": ")
+        note_error(journal().error)
     healthy, failed = error is None, False
     for comm in list(live):
         try:
@@ -200,4 +203,6 @@ def _leave() -> None:
         except Error:
             healthy = False
     tcp.flush()
+    if watching := observer():
+        watching.end(healthy)
     launcher.finalize(healthy, failed)

@@ -16,7 +16,7 @@ import numpy as np
 import torch
 
 from .. import _core
-from ..comm.rendezvous_line import Line
+from ..messages.line import Line
 from ..messages.threads import start_thread
 from .pieces import BYTES, Pieces, bytes_of
 from .state_source import CHECKSUM, REQUEST, Image, Shapes

@@ -24,8 +24,8 @@ from functools import partial
 import torch
 
 from .. import _core
-from ..comm.rendezvous_line import Line, listen
 from ..logger import log
+from ..messages.line import Line, listen
 from ..messages.threads import start_thread
 from .pieces import Pieces, bytes_of
 from .step_log import StepLog

@@ -18,6 +18,7 @@ from ..errors import Error, InvalidArgument
 from ..logger import log
 from ..messages.agreement import agreement
 from ..messages.watchdog import Watchdog
+from ..trace import record
 from .groups import FREQUENT, Reducer, reduce_groups
 from .maps import Positions, Words
 from .memory import Memory
@@ -147,6 +148,7 @@ class Phases:
 
         self.watchdog.run("map", work, lambda: self._done, self._report("map", self._total), collector.stop)
         self.stats.records, self.stats.spilled, self.stats.runs = collector.records, collector.spilled, collector.runs
+        record(spilled_bytes=collector.spilled)
         self.stats.seconds["map"] = self.stats.seconds.get("map", 0) + time.perf_counter() - begin
 
     def _map_text(self, source: Text, split: Split, map: Words | Positions, collector: Collector) -> None:

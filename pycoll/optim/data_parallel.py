@@ -14,6 +14,7 @@ from torch.utils.hooks import RemovableHandle
 from ..arguments import check_whole
 from ..errors import Error, InvalidArgument
 from ..messages.agreement import agreement
+from ..trace.journal import journal
 from .broadcast import broadcast_tensors
 from .buckets import BucketBase, Named
 from .option_watch import OptionWatch
@@ -69,6 +70,7 @@ class DataParallelOptimizer(OptimizerWrapper):
         self._finalizer.atexit = False  # communicators know by themselves what an exit asks of them
         self._adopt(self._name_all(strict=False))
         self.broadcast_state()
+        journal().systems.add(self)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.optimizer!r}, ranks={self._comm.size}, buckets={len(self._buckets)})"

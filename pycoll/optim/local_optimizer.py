@@ -15,6 +15,7 @@ from ..codec.powersgd import PowerSGD
 from ..comm import ContinuingCommunicator, init
 from ..errors import InvalidArgument
 from ..messages.agreement import agreement
+from ..trace.journal import journal
 from .buckets import Named
 from .checkpoint import state_of, warn_of_residuals
 from .fragment import Fragment, OuterOptimizer, deal
@@ -89,6 +90,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
         except Exception:
             self._comm.close()
             raise
+        journal().systems.add(self)
 
     def _communicate(self) -> None:
         self._steps += 1

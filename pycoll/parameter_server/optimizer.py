@@ -14,6 +14,7 @@ from ..messages.agreement import agreement
 from ..optim.buckets import Named
 from ..optim.checkpoint import gather_states, states_of, warn_of_residuals
 from ..optim.wrapper import OptimizerWrapper, answer_scaler
+from ..trace.torch_hooks import note_step
 from .ending import Ending
 from .parameter_server import ParameterServer
 from .worker import Pending
@@ -99,6 +100,7 @@ class PSOptimizer(Ending, OptimizerWrapper):
         self._pending = pending
         if not self._delay:
             self.synchronize()
+        note_step(self)
         return loss
 
     def synchronize(self) -> None:

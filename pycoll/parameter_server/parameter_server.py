@@ -21,6 +21,7 @@ from ..messages.requests import announce
 from ..optim.broadcast import broadcast_state_dict, broadcast_tensors, group_facts
 from ..optim.buckets import Named
 from ..optim.parameters import describe
+from ..trace.journal import journal
 from .arguments import check_rebuilds, check_saved, named_of
 from .client import Client
 from .ending import Ending
@@ -137,6 +138,7 @@ class ParameterServer(Ending):
             if self._server is not None:
                 self._server.start()
         self._closed = False
+        journal().systems.add(self)
         atexit.register(self._end)
 
     @property

@@ -28,6 +28,7 @@ from ..optim.checkpoint import check_residuals, full_state, states_of
 from ..optim.compressed_mean import CompressedMean
 from ..optim.compression import Compression, compression_of
 from ..optim.feedback_state import inherited
+from ..trace.journal import journal
 from .group import make_group
 from .group_mean import GroupMean, agree_by_group, average, has_gpu_backend
 from .work import Done, Work
@@ -75,6 +76,13 @@ class HookState:
         self._residuals: dict[torch.Tensor, torch.Tensor] = {}  # by parameter: parts of the buckets' residuals
         self._buckets: dict[int, _Bucket] = {}  # by DDP's number
         self._step = 0  # backward passes
+        journal().systems.add(self)
+
+    def stats(self) -> dict[str, Any]:
+        """As ``comm.stats``; ``"buckets"`` has the ``residual_norm`` of each that has error feedback."""
+        residuals = [bucket.mean.residual for bucket in self._buckets.values() if bucket.mean]
+        norms = [float(torch.linalg.vector_norm(each, dtype=torch.float64)) for each in residuals if each is not None]
+        return {**self.communicator.stats(), "buckets": [{"residual_norm": norm} for norm in norms]}
 
     def state_dict(self) -> dict[str, Any]:
         """What this rank has not sent yet, by parameter name: it differs from rank to rank, so each saves its own."""

@@ -64,7 +64,7 @@ class ReconfigurableGroup(ProcessGroup):
         place = handles.index(self._handle), len(handles)
         rendezvous = StoreRendezvous(store, *place, seconds_of(opts.timeout) or timeout)
         comm = Communicator(bootstrap.make_group(rendezvous, Settings.from_environment(timeout)))
-        if self._comm._under_way():
+        if self._comm._trace.state()["under_way"]:
             self._comm._abort("has reconfigured its process group")
         self._comm.close()
         self._place = place

@@ -2,6 +2,8 @@
 
 #include <cstring>
 
+#include "trace/phases.h"
+
 namespace pycoll {
 namespace {
 
@@ -10,6 +12,8 @@ constexpr uint32_t kProbeBarriers = 2;
 
 // Looks within which peers come that come together; only a rank that waits longer runs the progress hook.
 constexpr int kFreeLooks = 50;
+// Looks after which a rank shows that it waits: fewer than any makes before it gives its core away.
+constexpr int kShownLooks = 18;
 
 // Seconds between probes, and at least, if cores seem to have moved. One takes 0.02 to 0.1 ms; where ranks share cores
 // they wait for each other in it.
@@ -53,6 +57,13 @@ void own_soon(const void* line) {
 #endif
 }
 
+// A rank that has slept finds all there at once, and knows only that `seen` was late. Who has not waited came last.
+int last_of(Arrivals arrivals, int seen, int size) {
+  for (int peer = seen; peer < size; ++peer)
+    if (!arrivals[peer].waits.load(std::memory_order_relaxed)) return peer;
+  return seen;
+}
+
 }  // namespace
 
 size_t ShmTransport::segment_bytes(int size) {
@@ -86,6 +97,7 @@ void ShmTransport::barrier(Deadline deadline) {
   Arrival& own = arrivals[rank()];
   own.can = uint8_t((reads_private_ ? shm::kReadsPrivate : 0) | (control_.reached() ? shm::kIsReached : 0));
   own.chosen = uint8_t(choices() | (asking_ ? shm::kProbe : 0));
+  own.waits.store(false, std::memory_order_relaxed);
   own.barrier.store(barrier, std::memory_order_release);
   const auto late = [&] {
     std::vector<int> ranks;
@@ -93,16 +105,24 @@ void ShmTransport::barrier(Deadline deadline) {
       if (arrivals[peer].barrier.load(std::memory_order_acquire) != barrier) ranks.push_back(peer);
     return ranks;
   };
+  trace::Phases* const phases = trace::Phases::current;
+  if (phases) phases->begin_wait(trace::kNobody);
+  int last = trace::kNobody;
   for (int peer = 0; peer < size(); ++peer) {
     const std::atomic<uint32_t>& arrived = arrivals[peer].barrier;
     int looks = 0;
     const auto ready = [&] {
       if (arrived.load(std::memory_order_acquire) == barrier) return true;
       if (++looks > kFreeLooks) run_progress_hook();
+      if (looks == kShownLooks && size() > 2) own.waits.store(true, std::memory_order_relaxed);
       return false;
     };
     control_.wait_for(ready, late, deadline);
+    if (looks) last = peer;
   }
+  if (own.waits.load(std::memory_order_relaxed)) last = last_of(arrivals, last, size());
+  last_to_come_ = last == trace::kNobody ? last : control_.world_rank(last);
+  if (phases) phases->end_wait(last_to_come_);
   // Nobody could go on before the last one came, and that one is here: it is soon enough to wake sleepers now, when the
   // fence that this takes no longer waits for the store above.
   control_.notify_all();

@@ -19,7 +19,7 @@ from ...codec import Codec, parse
 from ...comm import init
 from ...comm.launcher import is_launched
 from ...errors import InvalidArgument
-from ..run.launch import LaunchError
+from ..error import CommandError
 from . import report, speeds, verify, workload
 from .cost import Bucket, Group, Link
 
@@ -57,7 +57,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
 def main(args: argparse.Namespace) -> int:
     named = args.ranks is not None and args.bandwidth is not None and args.latency is not None
     if not (is_launched() or named):
-        raise LaunchError(HOW)
+        raise CommandError(HOW)
     check(args)
 
     codecs = codecs_of(args.codecs)
@@ -93,20 +93,20 @@ def main(args: argparse.Namespace) -> int:
 def check(args: argparse.Namespace) -> None:
     for name in ("parameters", "ranks", "bandwidth"):
         if getattr(args, name) is not None and not getattr(args, name) >= 1:
-            raise LaunchError(f"--{name}: wanted at least 1")
+            raise CommandError(f"--{name}: wanted at least 1")
     if min(args.latency or 0, args.compute) < 0 or not args.seconds > 0:
-        raise LaunchError("--latency, --compute, --seconds: wanted no negative numbers, and some seconds")
+        raise CommandError("--latency, --compute, --seconds: wanted no negative numbers, and some seconds")
     if args.verify and (args.ranks, args.bandwidth, args.latency) != (None, None, None):
-        raise LaunchError("--verify measures these ranks: it does not go with --ranks, --bandwidth or --latency")
+        raise CommandError("--verify measures these ranks: it does not go with --ranks, --bandwidth or --latency")
 
 
 def codecs_of(names: str) -> dict[str, Codec]:
     try:
         found = {name: parse(name) for name in names.split(",")}
     except InvalidArgument as error:
-        raise LaunchError(f"--codecs: {error}") from None
+        raise CommandError(f"--codecs: {error}") from None
     if None in found.values():
-        raise LaunchError("--codecs: none is no codec; the dense ones are always in the table")
+        raise CommandError("--codecs: none is no codec; the dense ones are always in the table")
     return {name: codec for name, codec in found.items() if codec}
 
 
@@ -128,7 +128,7 @@ def asked(args: argparse.Namespace, measured: Group) -> Group:
         measured.link.spread if args.bandwidth is None else args.bandwidth,
     )
     if math.isinf(link.bandwidth) and (args.ranks or 1) > 1:
-        raise LaunchError("one rank has no link to measure: give --bandwidth and --latency too, or start more ranks")
+        raise CommandError("one rank has no link to measure: give --bandwidth and --latency too, or start more ranks")
     if args.ranks is None and args.bandwidth is None:
         return replace(measured, link=link)
     return Group(link, args.ranks or measured.nodes)

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from ..run.launch import LaunchError
+from ..error import CommandError
 from .cost import Bucket
 
 BUCKET_BYTES = 25 << 20  # as in DistributedOptimizer
@@ -45,13 +45,13 @@ def of_model(where: str) -> list[Bucket]:
     """What a DistributedOptimizer would do with the model that script.py:function makes."""
     path, _, function = where.rpartition(":")
     if not path or not Path(path).is_file():
-        raise LaunchError(f"--from {where}: wanted script.py:function, and the script to be there")
+        raise CommandError(f"--from {where}: wanted script.py:function, and the script to be there")
     spec = importlib.util.spec_from_file_location("model_of_advise", path)
     assert spec and spec.loader
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     if not callable(getattr(module, function, None)):
-        raise LaunchError(f"--from {where}: {path} has no function {function}")
+        raise CommandError(f"--from {where}: {path} has no function {function}")
     return of_parameters_of(getattr(module, function)())
 
 

@@ -23,7 +23,7 @@ from ...comm.launcher import is_launched
 from ...elastic.links import Link, Pair, measure, side_by_side, tournament
 from ...elastic.odd_links import OddLink, odd_links
 from .. import machine
-from ..run.launch import LaunchError
+from ..error import CommandError
 from ..table import table
 from . import ranks
 
@@ -61,9 +61,9 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
 
 def main(args: argparse.Namespace) -> int:
     if not is_launched():
-        raise LaunchError(HOW)
+        raise CommandError(HOW)
     if not args.seconds > 0:
-        raise LaunchError(f"--seconds {args.seconds:g}: wanted more than 0")
+        raise CommandError(f"--seconds {args.seconds:g}: wanted more than 0")
     with init() as comm:
         figures, odd = look_at_ranks(comm, args.seconds)
         links: dict[str, list[Link]] = {}

@@ -22,7 +22,7 @@ def everything(hosts: str, ssh: str) -> list[Check]:
     if any(check.status == "fail" for check in checks):
         return checks
     where = ",".join(f"{name}:1" for name in names)
-    command = [sys.executable, "-m", "pycoll.cli", "run", "--ssh", ssh, "--hosts", where]
+    command = [sys.executable, "-m", "pycoll.cli", "run", "--quiet", "--ssh", ssh, "--hosts", where]
     try:
         done = subprocess.run(
             [*command, "-m", "pycoll.cli.doctor.hosts_rank"], capture_output=True, text=True, timeout=TIMEOUT

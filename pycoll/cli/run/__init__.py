@@ -1,5 +1,5 @@
 """`pycoll run`: starts ranks."""
 
-from .launch import LaunchError, add_parser
+from .launch import add_parser
 
-__all__ = ["LaunchError", "add_parser"]
+__all__ = ["add_parser"]

@@ -65,7 +65,7 @@ def launch(function: Callable[..., T], n: int, *arguments: Any, timeout: float |
 
 def _run(options: list[str]) -> None:
     job = subprocess.Popen(
-        [sys.executable, "-m", "pycoll.cli", "run", *options],
+        [sys.executable, "-m", "pycoll.cli", "run", "--quiet", *options],
         env=os.environ | {"PYTHONPATH": os.pathsep.join(str(Path(each).absolute()) for each in sys.path)},
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from itertools import groupby
+from collections.abc import Mapping
 
-_FOLLOWING = ("PeerFailed", "Timeout", "PartitionLost")
+from ...logger import named_ranks
+from ...trace.failures import FOLLOWING
 
 
 def causes_first(ends: Mapping[int, str]) -> list[int]:
     """The ranks. ends: of each that failed, in the order seen, "KeyError: 'x'" or "was ended by SIGKILL"."""
-    return sorted(ends, key=lambda rank: ends[rank].partition(":")[0] in _FOLLOWING)
+    return sorted(ends, key=lambda rank: ends[rank].partition(":")[0] in FOLLOWING)
 
 
 def summary(ends: Mapping[int, str]) -> list[str]:
@@ -18,9 +18,4 @@ def summary(ends: Mapping[int, str]) -> list[str]:
     said: dict[str, list[int]] = {}
     for rank in causes_first(ends):
         said.setdefault(ends[rank], []).append(rank)
-    return [f"rank{'s' * (len(ranks) > 1)} {_spans(ranks)}: {sentence}" for sentence, ranks in said.items()]
-
-
-def _spans(ranks: Iterable[int]) -> str:
-    runs = ([rank for _, rank in run] for _, run in groupby(enumerate(sorted(ranks)), lambda at: at[1] - at[0]))
-    return ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
+    return [f"{named_ranks(ranks)}: {sentence}" for sentence, ranks in said.items()]

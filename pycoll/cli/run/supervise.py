@@ -16,6 +16,7 @@ from pathlib import Path
 from ...comm.attendance import ended_early, error_of, only_joining
 from .elastic import Elastic
 from .history import History, LastWords
+from .outputs import last_lines
 from .summary import summary
 
 ENDING = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
@@ -174,6 +175,8 @@ class Job:
         finally:
             for number, handler in before.items():
                 signal.signal(number, handler)
+        for line in last_lines(self.folder, bool(self.code())):
+            say(line)
         if self.code() and not self.interrupted:
             for line in summary({rank: error_of(self.folder, rank) or fate(code) for rank, code in failed.items()}):
                 say(line)

@@ -1,4 +1,4 @@
-"""A connection between two ranks that meet without MPI or torch: messages that only who knows the secret can write.
+"""A connection between two processes, without MPI or torch: messages that only who knows the secret can write.
 
 First they greet each other:
 
@@ -25,7 +25,7 @@ from collections.abc import Callable
 _GREETING = struct.Struct("!6sHII16s")
 _MAGIC, _VERSION = b"pycoll", 1
 _HEAD = struct.Struct("!I32s")
-_MOST_BYTES = 1 << 28  # of a payload
+MOST_BYTES = 1 << 28  # of a payload
 
 
 class Line:
@@ -38,12 +38,23 @@ class Line:
         self.sends_first = False  # the one that has called
         self._session, self._sent, self._got = b"", 0, 0
         self._buffer = bytearray()
+        self.most_bytes = MOST_BYTES
 
     def greet(self, rank: int, size: int, wait: Callable[[Callable[[], bytes | None]], bytes]) -> None:
         """Who calls says who it is. wait: until what it is given gives something."""
-        nonce = secrets.token_bytes(16)
-        self.socket.sendall(_GREETING.pack(_MAGIC, _VERSION, rank, size, nonce))
-        self._session, self.sends_first = nonce + wait(lambda: self.take(16)), True
+        self.call(rank, size)
+        wait(self.take_answer)
+
+    def call(self, rank: int, size: int) -> None:
+        """The first half of greet()."""
+        self._session = secrets.token_bytes(16)
+        self.socket.sendall(_GREETING.pack(_MAGIC, _VERSION, rank, size, self._session))
+
+    def take_answer(self) -> bytes | None:
+        """The second half; None while the answer is not there."""
+        if answer := self.take(16):
+            self._session, self.sends_first = self._session + answer, True
+        return answer
 
     def is_greeted(self) -> bool:
         """Who is called answers the greeting once it is there; then `rank` and `size` are what the other says it is.
@@ -100,7 +111,7 @@ class Line:
         if len(self._buffer) < _HEAD.size:
             return None
         length, mac = _HEAD.unpack_from(self._buffer)
-        if length > _MOST_BYTES:
+        if length > self.most_bytes:
             raise ValueError(f"a message of {length} bytes")
         if len(self._buffer) < _HEAD.size + length:
             return None

@@ -1,0 +1,76 @@
+#include "trace/phases.h"
+
+#include <utility>
+
+namespace pycoll::trace {
+namespace {
+
+constexpr size_t kMostTransfers = 64;   // of a collective; those with further peers are not kept
+constexpr size_t kLeastTransfer = 256;  // bytes: less is what ranks need to agree
+
+}  // namespace
+
+constinit thread_local Phases* Phases::current = nullptr;
+
+void Phases::begin() {
+  met_ = longest_ = wait_begin_ = wait_end_ = 0;
+  transfers_.clear();
+  current = this;
+}
+
+const std::vector<Transfer>& Phases::end() {
+  current = nullptr;
+  if (wait_begin_ > wait_end_) end_wait(awaiting());  // it has raised
+  all_came();
+  std::erase_if(transfers_, [](const Transfer& each) { return each.bytes < kLeastTransfer || !each.ended; });
+  for (Transfer& each : transfers_) each.met = met_;
+  return transfers_;
+}
+
+void Phases::all_came() {
+  if (met_) return;
+  met_ = wait_end_ ? wait_end_ : event_.started;
+  event_[Phase::arrival] = std::exchange(event_[Phase::wait], 0);
+  event_.late = std::exchange(event_.awaited, kNobody);
+  longest_ = 0;
+  for (Transfer& each : transfers_) each.wait = 0;
+}
+
+Transfer* Phases::transfer(int peer, bool incoming) {
+  for (Transfer& each : transfers_)
+    if (each.peer == peer && each.incoming == incoming) return &each;
+  if (transfers_.size() == kMostTransfers) return nullptr;
+  transfers_.push_back({.sequence = event_.sequence, .peer = peer, .incoming = incoming});
+  return &transfers_.back();
+}
+
+void Phases::posted(int peer, bool incoming, size_t bytes) {
+  Transfer* const with = transfer(peer, incoming);
+  if (!with) return;
+  with->bytes += bytes;
+  if (!incoming) with->ended = ticks();
+}
+
+void Phases::begin_wait(int peer) {
+  awaiting_.store(peer, std::memory_order_relaxed);
+  wait_begin_ = ticks();
+}
+
+void Phases::end_wait(int peer) {
+  awaiting_.store(kNobody, std::memory_order_relaxed);
+  wait_end_ = ticks();
+  const Ticks span = wait_end_ - wait_begin_;
+  add(Phase::wait, span);
+  if (span <= longest_) return;
+  longest_ = span;
+  event_.awaited = peer;
+}
+
+void Phases::received(int peer) {
+  Transfer* const with = transfer(peer, true);
+  if (!with) return;
+  with->wait += wait_end_ - wait_begin_;
+  with->ended = wait_end_;
+}
+
+}  // namespace pycoll::trace

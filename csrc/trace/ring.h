@@ -1,0 +1,70 @@
+// The last records of one writer, who never waits; any thread may read them meanwhile.
+//
+// It is a sequence lock over the whole ring: a reader copies, looks again how far the writer is, and throws away what
+// may have been overwritten. Records are copied as relaxed atomic words, so that there is no data race.
+#pragma once
+#include <algorithm>
+#include <atomic>
+#include <bit>
+#include <cstdint>
+#include <cstring>
+#include <memory>
+#include <vector>
+
+namespace pycoll::trace {
+
+template <class Record>
+class Ring {
+ public:
+  // Keeps at least so many. Pages that were never written cost nothing.
+  explicit Ring(size_t capacity) : mask_(std::bit_ceil(capacity + 1) - 1), words_(new uint64_t[(mask_ + 1) * kWords]) {}
+
+  void push(const Record& record) {
+    const uint64_t index = written_.load(std::memory_order_relaxed);
+    uint64_t* const to = place(index);
+    std::atomic_thread_fence(std::memory_order_release);
+#pragma GCC unroll 16
+    for (size_t i = 0; i < kWords; ++i) {
+      uint64_t word;
+      std::memcpy(&word, reinterpret_cast<const char*>(&record) + i * sizeof word, sizeof word);
+      std::atomic_ref(to[i]).store(word, std::memory_order_relaxed);
+    }
+    written_.store(index + 1, std::memory_order_release);
+  }
+
+  uint64_t written() const { return written_.load(std::memory_order_acquire); }
+  // How many have been overwritten, or are about to be.
+  uint64_t dropped() const {
+    const uint64_t all = written();
+    return all - std::min(all, mask_);
+  }
+
+  struct Reading {
+    std::vector<Record> records;
+    uint64_t next;  // the index behind the last of them
+  };
+  // What is left of those from index `first` on; of these the last `most`.
+  Reading read(uint64_t first, uint64_t most) const {
+    const uint64_t end = written();
+    first = std::clamp(first, end - std::min({end, most, mask_}), end);
+    std::vector<Record> records(end - first);
+    for (uint64_t index = first; index < end; ++index) {
+      uint64_t words[kWords];
+      for (size_t i = 0; i < kWords; ++i) words[i] = std::atomic_ref(place(index)[i]).load(std::memory_order_relaxed);
+      std::memcpy(static_cast<void*>(&records[index - first]), words, sizeof words);
+    }
+    std::atomic_thread_fence(std::memory_order_acquire);
+    records.erase(records.begin(), records.begin() + ptrdiff_t(std::clamp(dropped(), first, end) - first));
+    return {std::move(records), end};
+  }
+
+ private:
+  static constexpr size_t kWords = sizeof(Record) / sizeof(uint64_t);
+  uint64_t* place(uint64_t index) const { return &words_[(index & mask_) * kWords]; }
+
+  const uint64_t mask_;
+  const std::unique_ptr<uint64_t[]> words_;
+  std::atomic<uint64_t> written_{0};
+};
+
+}  // namespace pycoll::trace

@@ -1,0 +1,68 @@
+"""`pycoll explain DIR`: reads flight records and says in one sentence who was late or wrong."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from pathlib import Path
+
+from ..logger import counted, named_ranks
+from ..trace import flight
+from ..trace.diagnosis import diagnose_records
+from ..trace.events import OUTCOMES, describe
+from ..trace.report import Report
+from ..trace.units import duration
+from ..trace.verdict import Verdict
+from .error import CommandError
+from .table import table
+
+
+def add_parser(commands: argparse._SubParsersAction) -> None:
+    parser = commands.add_parser("explain", help="who was late or wrong, from flight records", description=__doc__)
+    add = parser.add_argument
+    add("directory", nargs="?", type=Path, metavar="DIR", help="default: the newest in ~/.cache/pycoll/flight")
+    add("--last", type=int, default=0, metavar="N", help="list each rank's last N operations, too")
+    add("--json", action="store_true", help="kind, ranks, operation and sentence as JSON")
+    parser.set_defaults(main=main)
+
+
+def main(args: argparse.Namespace) -> int:
+    reports = read(args.directory or [flight.cache(), *flight.cached_jobs()][-1])
+    verdict = diagnose_records(reports) or _nothing(reports)
+    print(json.dumps(verdict._asdict()) if args.json else verdict.sentence)
+    if args.last > 0 and not args.json:
+        rows = [row for report in reports for row in _rows(report, args.last)]
+        print("\n" + table(["rank", "comm", "operation", "outcome", "took", "began before the record"], rows, "><<<>>"))
+    return 0
+
+
+def read(folder: Path) -> list[Report]:
+    """Of the newest job that has records there, by rank."""
+    reports = []
+    for path in sorted(folder.glob("rank_*")):
+        try:
+            reports.append(flight.read(path))
+        except (OSError, ValueError) as error:
+            print(f"pycoll explain: {path} is left out: {error}", file=sys.stderr)
+    if not reports:
+        raise CommandError(f"{folder} has no flight records: wanted a folder with files rank_0, rank_1, ...")
+    job = max(reports, key=lambda report: report.wall).job
+    return sorted((report for report in reports if report.job == job), key=lambda report: report.rank)
+
+
+def _nothing(reports: list[Report]) -> Verdict:
+    events = max(sum(len(group.events) for group in report.groups) for report in reports)
+    sentence = f"nobody was late or wrong in the last {counted(events, 'operation')} of "
+    sentence += named_ranks(report.rank for report in reports)
+    raised = [group.failure.sentence for report in reports for group in report.groups if group.failure.at]
+    return Verdict("none", [], "", sentence + (f", but this was raised: {raised[0]}" if raised else ""))
+
+
+def _rows(report: Report, most: int) -> list[list[object]]:
+    events = [(group.id, event) for group in report.groups for event in [*group.events[-most:], *group.under_way]]
+    rows = []
+    for name, event in sorted(events, key=lambda each: each[1]["started"])[-most:]:
+        times = [(event["ended"] or report.now) - event["started"], report.now - event["started"]]
+        rows.append([report.rank, name, describe(event), OUTCOMES[event["outcome"]], *map(duration, times)])
+    return rows

@@ -1,0 +1,43 @@
+"""What a job leaves behind: logs, a timeline, flight records, where its time went."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shlex
+from pathlib import Path
+
+from ..error import CommandError
+
+
+def outputs_of(args: argparse.Namespace) -> dict[str, str]:
+    """What ranks are told. Folders are made now, so that a wrong one is not found at the job's end."""
+    env = {"PYCOLL_RUN_BREAKDOWN": "0" if args.quiet else "1"}
+    if args.tag:
+        env["PYCOLL_RUN_TAG"] = "1"
+    if args.log_dir:
+        env["PYCOLL_RUN_LOGS"] = str(_folder("--log-dir", args.log_dir))
+    if args.flight_dir:
+        env["PYCOLL_FLIGHT_DIR"] = str(_folder("--flight-dir", args.flight_dir))
+    if args.timeline:
+        if args.timeline.is_dir():
+            raise CommandError(f"--timeline {args.timeline}: is a folder, wanted a file such as out.json.gz")
+        env["PYCOLL_TIMELINE"] = str(_folder("--timeline", args.timeline.parent) / args.timeline.name)
+    return env
+
+
+def _folder(option: str, path: Path) -> Path:
+    try:
+        path.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise CommandError(f"{option} {path}: {error.strerror}") from None
+    if not os.access(path, os.W_OK):
+        raise CommandError(f"{option} {path}: Permission denied")
+    return path.resolve()
+
+
+def last_lines(folder: Path, failed: bool) -> list[str]:
+    """Of what ranks have left in the job's folder."""
+    file = folder / ("flight" if failed else "breakdown")
+    text = file.read_text() if file.exists() else ""
+    return [f"what happened before: pycoll explain {shlex.quote(text)}"] if failed and text else text.splitlines()

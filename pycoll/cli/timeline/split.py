@@ -1,0 +1,35 @@
+"""A timeline as a file a rank, shaped like a trace of a GPU.
+
+The analyses of HTA and TraceLens look only at kernels on streams, and know communication by the name "nccl...Kernel".
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from pathlib import Path
+from typing import Any
+
+from ...trace.timeline import Slice, write
+
+
+def split(trace: dict[str, Any], folder: Path) -> list[Path]:
+    """The files. Raises OSError."""
+    by_rank: dict[int, list[Slice]] = defaultdict(list)
+    for number, event in enumerate(trace["traceEvents"]):
+        # HTA keeps only kernels that were launched within such a step.
+        if event.get("cat") != "flow" and not event["name"].startswith("ProfilerStep"):
+            by_rank[event["pid"]].append(_as_kernel(event, number))
+    files = []
+    for rank, events in by_rank.items():
+        files.append(folder / f"rank{rank}.json.gz")
+        about = {"schemaVersion": 1, "distributedInfo": trace["distributedInfo"] | {"rank": rank}}
+        write(about | {"traceEvents": events}, files[-1])
+    return files
+
+
+def _as_kernel(event: Slice, number: int) -> Slice:
+    if event.get("cat") not in ("compute", "communication"):
+        return event
+    name = f"ncclKernel_pycoll_{event['name']}" if event["cat"] == "communication" else event["name"]
+    args = event["args"] | {"stream": event["tid"], "correlation": number + 1, "External id": number + 1}
+    return event | {"cat": "kernel", "name": name, "args": args}

@@ -1,0 +1,99 @@
+"""A timeline in numbers: overlap, exposed communication, the slowest rank of each step, bytes by codec."""
+
+from __future__ import annotations
+
+import statistics
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from typing import Any
+
+import numpy as np
+
+from ...logger import counted, named_ranks
+from ...trace.timeline import Slice
+from ...trace.units import duration, size
+from ..table import table
+
+
+class _Cover:
+    """The time that some slices cover, each moment once."""
+
+    def __init__(self, slices: Iterable[Slice]) -> None:
+        edges = [0.0, 0.0]
+        for begin, end in sorted((each["ts"], each["ts"] + each["dur"]) for each in slices):
+            if begin > edges[-1]:
+                edges += [begin, end]
+            edges[-1] = max(edges[-1], end)
+        self.spans = np.reshape(edges, (-1, 2))
+        self._before = np.concatenate([[0], np.repeat(np.diff(self.spans).cumsum(), 2)[:-1]])  # each edge
+        self.seconds = float(self._before[-1]) / 1e6
+
+    def within(self, spans: Any) -> np.ndarray:
+        """Seconds of it in each [begin, end]."""
+        return np.diff(np.interp(np.reshape(spans, (-1, 2)), self.spans.ravel(), self._before)).ravel() / 1e6
+
+
+def summarize(trace: dict[str, Any]) -> dict[str, Any]:
+    """The slowest rank of a step is the one that computes longest in it."""
+    slices: dict[tuple[int, str], list[Slice]] = defaultdict(list)
+    for event in trace["traceEvents"]:
+        slices[event["pid"], event.get("cat")].append(event)
+    ranks = []
+    steps: dict[int, dict[int, float]] = defaultdict(dict)
+    codecs: dict[str, Counter[str]] = defaultdict(Counter)
+    for about in trace["pycoll"]["ranks"]:
+        rank = about["rank"]
+        compute, communication = _Cover(slices[rank, "compute"]), _Cover(slices[rank, "communication"])
+        hidden = float(compute.within(communication.spans).sum())
+        ranks.append(
+            about
+            | {"compute_seconds": compute.seconds, "communication_seconds": communication.seconds}
+            | {"exposed_seconds": communication.seconds - hidden, "overlap": hidden / (communication.seconds or 1)}
+        )
+        spans = [(step["ts"], step["ts"] + step["dur"]) for step in slices[rank, "step"]]
+        for step, seconds in zip(slices[rank, "step"], compute.within(spans).tolist(), strict=True):
+            steps[step["args"]["step"]][rank] = seconds
+        for args in (event["args"] for event in slices[rank, "communication"] if event["name"] != "recv"):
+            codecs[args["codec"]].update(operations=1, bytes=args["bytes"], wire_bytes=args["wire_bytes"])
+    return {
+        "ranks": ranks,
+        "missing_ranks": trace["pycoll"]["missing_ranks"],
+        "steps": [_step(number, seconds) for number, seconds in sorted(steps.items())],
+        "codecs": codecs,
+    }
+
+
+def _step(number: int, seconds: dict[int, float]) -> dict[str, Any]:
+    slowest = max(seconds, key=seconds.__getitem__)
+    lost = seconds[slowest] - statistics.median_low(seconds.values())
+    return {"step": number, "slowest": slowest, "compute_seconds": seconds[slowest], "lost_seconds": lost}
+
+
+def as_text(summary: dict[str, Any], most_steps: int) -> str:
+    slowest = Counter(step["slowest"] for step in summary["steps"])
+    names = ["rank", "host", "compute", "communication", "exposed", "overlap", "slowest in", "clock", "dropped"]
+    parts = [table(names, (_row(rank, slowest) for rank in summary["ranks"]), "><>>>>>>>")]
+    if summary["missing_ranks"]:
+        parts.append(f"nothing came from {named_ranks(summary['missing_ranks'])}")
+    worst = sorted(summary["steps"], key=lambda step: -step["lost_seconds"])[:most_steps]
+    steps = [[step["step"], step["slowest"], *_durations(step, "compute", "lost")] for step in worst]
+    if steps:
+        parts.append(table(["step", "slowest rank", "its compute", "more than the median"], sorted(steps), ">>>>"))
+    elif not summary["steps"]:
+        parts.append("no steps are marked: without a torch optimizer, call pycoll.trace.step() after each")
+    codecs = [
+        [codec, sums["operations"], size(sums["bytes"]), size(sums["wire_bytes"])]
+        for codec, sums in summary["codecs"].items()
+    ]
+    return "\n\n".join([*parts, table(["codec", "operations of all ranks", "bytes", "wire bytes"], codecs, "<>>>")])
+
+
+def _durations(of: dict[str, Any], *names: str) -> list[str]:
+    return [duration(of[f"{name}_seconds"] * 1e9) for name in names]
+
+
+def _row(rank: dict[str, Any], slowest: Counter[int]) -> list[object]:
+    doubt = rank["clock_uncertainty_us"]
+    clock = "not aligned" if doubt is None else f"± {duration(doubt * 1e3)}" if doubt else "exact"
+    times = [*_durations(rank, "compute", "communication", "exposed"), f"{rank['overlap']:.0%}"]
+    return [rank["rank"], rank["host"], *times, counted(slowest[rank["rank"]], "step"), clock, rank["dropped_events"]]

@@ -1,0 +1,78 @@
+"""`pycoll top`: a running job's ranks, live: operation, bandwidth, who waits for whom, who is slow or hangs.
+
+On any machine of the job, as the job's user; whatever has started the ranks."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import resource
+import sys
+from contextlib import closing, suppress
+from itertools import islice
+from pathlib import Path
+
+from ...comm.settings import Settings
+from ...logger import counted
+from ...trace import flight
+from ..error import CommandError
+from .job import RunningJob, running_jobs
+from .view import views
+
+
+def add_parser(commands: argparse._SubParsersAction) -> None:
+    parser = commands.add_parser("top", help="watch a running job", description=__doc__)
+    add = parser.add_argument
+    add("--job", metavar="ID", help="which one, by its id or a part of its command line (default: the newest)")
+    add("--interval", type=float, default=0.5, metavar="S", help="between two looks (0.5)")
+    add("--once", action="store_true", help="print one view and stop")
+    how = parser.add_mutually_exclusive_group().add_argument
+    how("--json", action="store_true", help="a line of JSON for each view")
+    how("--web", nargs="?", const="0", metavar="[HOST:]PORT", help="serve a page (default: 127.0.0.1, a free port)")
+    how("--record", type=Path, metavar="DIR", help="write the flight records of all ranks there, and stop")
+    parser.set_defaults(main=main)
+
+
+def main(args: argparse.Namespace) -> int:
+    if not 0.01 <= args.interval <= 3600:
+        raise CommandError(f"--interval {args.interval:g}: wanted 0.01 to 3600 seconds")
+    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    with suppress(ValueError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # a connection a rank
+    with closing(_choose(args.job)) as job, suppress(KeyboardInterrupt):
+        seen = islice(views(job, args.interval), 1 if args.once else None)
+        if args.record:
+            _record(job, args.record)
+        elif args.json:
+            for view in seen:
+                print(json.dumps(view), flush=True)
+        elif args.web is not None:
+            from .web import serve
+
+            serve(seen, args.web)
+        else:
+            from .terminal import show
+
+            show(seen, live=not args.once)
+    return 0
+
+
+def _choose(wanted: str | None) -> RunningJob:
+    jobs = [job for job in running_jobs() if not wanted or wanted == job.id or wanted in job.program]
+    if not jobs:
+        raise CommandError(f"no job of yours{f' like {wanted!r}' if wanted else ''} has a rank on this machine")
+    for other in jobs[1:]:
+        print(
+            f"pycoll top: --job {other.id} shows {other.program}, {counted(len(other.ranks), 'rank')}", file=sys.stderr
+        )
+    return jobs[0]
+
+
+def _record(job: RunningJob, folder: Path) -> None:
+    reports, prefix = job.records(), Settings.from_environment().trace.flight_prefix
+    try:
+        for report in reports:
+            flight.write(report, folder, prefix)
+    except OSError as error:
+        raise CommandError(f"--record {folder}: {error.strerror}") from None
+    print(f"records of {len(reports)} of {counted(len(job.ranks), 'rank')}: pycoll explain {folder}")

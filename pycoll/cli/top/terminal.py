@@ -1,0 +1,69 @@
+"""`pycoll top` in a terminal."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from rich.console import Console, Group
+from rich.live import Live
+from rich.table import Column, Table
+from rich.text import Text
+
+from ...logger import counted, named_ranks
+from ...trace.units import size
+from .view import View
+
+_SHARES = ("compute", "waiting", "wire", "codec")
+_COLUMNS = ("rank", "host", "step", "operation", "bandwidth", *_SHARES, "waiting for", "at")
+_NARROW, _WIDE = ("rank", "operation", "bandwidth", "waiting", "waiting for"), 130  # below so many characters
+_LEFT = ("host", "operation", "waiting for", "at")
+_HEAD = 7  # lines above the ranks, at most
+
+
+def show(views: Iterable[View], live: bool) -> None:
+    """live: each view takes the place of the last, if this is a terminal."""
+    console = Console(highlight=False)
+    if not console.is_terminal:
+        console.width = 400
+    if not live or not console.is_terminal:
+        for view in views:
+            console.print(_draw(view, console.width, len(view["ranks"])))
+        return
+    with Live(console=console, auto_refresh=False) as screen:
+        for view in views:
+            screen.update(_draw(view, console.width, max(console.height - _HEAD, 1)), refresh=True)
+    console.print("the job has ended")
+
+
+def _draw(view: View, width: int, most_rows: int) -> Group:
+    verdict, rows = view["verdict"], view["ranks"]
+    culprits = verdict["ranks"] if verdict else []
+    names = _COLUMNS if width >= _WIDE else _NARROW
+    columns = (
+        Column(name, justify="left" if name in _LEFT else "right", no_wrap=name != "operation") for name in names
+    )
+    table = Table(*columns, box=None, pad_edge=False)
+    shown = sorted(rows, key=lambda row: row["rank"] not in culprits)[:most_rows]
+    for row in sorted(shown, key=lambda row: row["rank"]):
+        cells = _cells(row)
+        texts = (Text(str(cells.get(name, "")), no_wrap=True, overflow="ellipsis") for name in names)
+        table.add_row(*texts, style="bold red" if row["rank"] in culprits else "")
+    head = f"job {view['job']}, {counted(len(rows), 'rank')}, generation {view['generation']}"
+    head += "" if view["slowest"] is None else f", slowest: rank {view['slowest']}"
+    said = Text(f"{verdict['kind']}: {verdict['sentence']}", "red") if verdict else Text("nobody is late", "green")
+    more = [f"and {len(rows) - len(shown)} more"] if len(rows) > len(shown) else []
+    return Group(Text(f"{head}: {view['program']}", "bold", no_wrap=True), said, table, *more)
+
+
+def _cells(row: dict[str, Any]) -> dict[str, Any]:
+    if "host" not in row:
+        return {"rank": row["rank"], "operation": row["state"]}
+    return {
+        **row,
+        **{name: f"{share:.0%}" for name, share in row["shares"].items()},
+        "operation": f"{row['state']} {row['operation']}",
+        "bandwidth": f"{size(row['bytes_per_second'])}/s",
+        "waiting for": named_ranks(row["waiting_for"]) if row["waiting_for"] else "",
+        "at": row["place"],
+    }

@@ -1,0 +1,108 @@
+"""What a communicator shows of itself: events, metrics, a timeline, a flight record. See docs/tracing.md."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from .. import _core
+from ..errors import InvalidArgument
+from ..logger import set_generation
+from ..messages.agreement import agreement
+from ..trace import flight, timeline, torch_hooks
+from ..trace.events import as_dicts
+from ..trace.group import TracedGroup
+from ..trace.journal import journal
+from ..trace.metrics import metrics_of
+from ..trace.observer import observer
+from ..trace.report import Report
+from .bootstrap import Group
+from .settings import Settings
+
+
+class Traced(_core.Communicator):
+    """events, metrics, timeline and flight_record."""
+
+    _settings: Settings
+
+    def _begin_trace(self, group: Group) -> None:
+        members = [self.world_rank(rank) for rank in range(self.size)]
+        self._traced = TracedGroup(self._trace, group.id, members, members[self.rank], self.transport)
+        self._journal, self._observer = journal(), observer()
+        self._journal.add(self._traced, group.job)
+        torch_hooks.install()
+        if self._observer:
+            self._observer.begin(self.node_rank)
+
+    def _note_generation(self, generation: int, lost: Collection[int] = ()) -> None:
+        self._journal.generation = max(generation, self._journal.generation)
+        if self._observer:
+            set_generation(self._journal.generation)
+            self._observer.forget(lost)
+
+    def events(self) -> list[dict[str, Any]]:
+        """This rank's last operations on this communicator in the order of their ends, then those under way.
+
+        Each has ``operation``, ``sequence``, ``dtype``, ``count``, ``bytes``, ``codec``, ``algorithm``, ``transport``,
+        ``wire_bytes`` and ``outcome``; the moments ``enqueued``, ``started``, ``blocked`` and ``ended``, in seconds of
+        ``time.CLOCK_MONOTONIC_RAW``; seconds by ``phases``; and the ranks ``late`` and ``awaited``. At least 4000 are
+        kept (PYCOLL_EVENTS). Any thread may ask, also after close().
+        """
+        report = self._traced.report()
+        return as_dicts(np.concatenate([report.events, report.under_way]), report.codecs, report.transport)
+
+    def metrics(self) -> dict[str, Any]:
+        """This rank's numbers over all its communicators, since optimizers have their own. Any thread may ask.
+
+        ``training_seconds``, ``communication_share``, ``parallel_efficiency``, ``dropped_events`` and more; under
+        ``values`` what :func:`pycoll.trace.record` was given, residual norms and staleness; under ``collectives``
+        calls, bytes, time and bus bandwidth by kind and size. docs/metrics.md has them all.
+        """
+        return metrics_of(self._journal)
+
+    def timeline(self, path: str | os.PathLike[str] | None = None, *, profile: Any = None) -> dict[str, Any] | None:
+        """The last events of all ranks as one Chrome trace: on rank 0 its JSON object, elsewhere None. Collective.
+
+        path: that rank 0 writes it to as well, compressed if it ends with .gz. profile: a torch.profiler.profile of
+        this rank that has ended, to be joined in.
+
+        Raises InvalidArgument on all ranks if an argument is wrong on one, or the file cannot be written.
+        """
+        comm: Any = self
+        with agreement(comm, "timeline"):
+            file, ranges = self._path("timeline", path), torch_hooks.ranges_of(profile)
+            if profile is not None and ranges is None:
+                raise InvalidArgument(f"timeline: rank {self.rank} got {profile!r}, wanted a profile that has ended")
+        if self._observer:
+            self._observer.sample_clock()
+        report = (self._observer or self._journal).history()
+        report.ranges = report.ranges or ranges or []
+        gathered, trace = comm.gather_object(report.pack()), None
+        with agreement(comm, "timeline"):
+            if gathered:
+                trace = timeline.chrome_trace([Report.unpack(packed) for packed in gathered])
+                trace["traceEvents"] = list(trace["traceEvents"])
+            if trace and file:
+                try:
+                    timeline.write(trace, file)
+                except OSError as error:
+                    raise InvalidArgument(f"timeline: rank 0 cannot write {file}: {error.strerror}") from None
+        return trace
+
+    def flight_record(self, directory: str | os.PathLike[str] | None = None) -> Path:
+        """Writes this rank's last events to ``directory/rank_N``, for ``pycoll explain``; that file. Not collective.
+
+        directory: none: PYCOLL_FLIGHT_DIR, or the job's folder in ~/.cache/pycoll/flight. Raises OSError.
+        """
+        how = self._settings.trace
+        folder = self._path("flight_record", directory) or how.flight_dir
+        return flight.write(self._journal.report(flight.EVENTS), folder, how.flight_prefix)
+
+    def _path(self, operation: str, given: Any) -> Path | None:
+        if given is not None and not isinstance(given, (str, os.PathLike)):
+            raise InvalidArgument(f"{operation}: rank {self.rank} got {given!r}, wanted a path")
+        return None if given is None else Path(given).absolute()

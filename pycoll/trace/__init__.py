@@ -1,0 +1,9 @@
+"""Seeing what a job does: steps and values of the program's own, and where metrics go. See docs/tracing.md.
+
+Events, metrics, timelines and flight records themselves come from a :class:`pycoll.Communicator`.
+"""
+
+from .exporters import OpenTelemetry, Prometheus, TensorBoard
+from .journal import record, step
+
+__all__ = ["OpenTelemetry", "Prometheus", "TensorBoard", "record", "step"]

@@ -1,0 +1,140 @@
+"""Asks the monitors of many ranks at once, on one thread: a rank that is stopped or cut off holds up no other."""
+
+from __future__ import annotations
+
+import os
+import selectors
+import socket
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+
+from ..messages.line import Line
+from . import clock
+from .monitor import CLOCK, HELLO, Address, user_of
+
+
+@dataclass(eq=False)
+class _Connection:
+    name: str
+    line: Line
+    trusted: bool = False  # it has answered the hello, so it is the one that was meant
+    round: int = 0  # of the request that it has not answered; 0: none
+
+
+class Client:
+    """Keeps its connections until close()."""
+
+    def __init__(self) -> None:
+        self._selector = selectors.DefaultSelector()
+        self._connections: dict[str, list[_Connection]] = {}  # several while it is not known which address works
+        self._round, self._request, self._deadline = 0, b"", 0.0
+        self._open: set[str] = set()
+        self._answers: dict[str, bytes] = {}
+        self.answered = 0.0  # time.monotonic() of the last answer
+
+    def ask(self, addresses: Iterable[Address], request: bytes, seconds: float) -> dict[str, bytes]:
+        """The answers that came in time, by the monitors' names."""
+        self._round, self._request, self._deadline = self._round + 1, request, time.monotonic() + seconds
+        self._answers, self._open = {}, set()
+        for address in addresses:
+            if not self._connections.get(address.name):
+                self._dial(address)
+            for connection in list(self._connections[address.name]):
+                self._open.add(address.name)
+                self._advance(connection, 0)
+        while self._open and (left := self._deadline - time.monotonic()) > 0:
+            for key, events in self._selector.select(left):
+                self._advance(key.data, events)
+        return self._answers
+
+    def has_ended(self, address: Address) -> bool:
+        """Of one that was asked: nothing is there, as against something that does not answer."""
+        return not self._connections.get(address.name)
+
+    def sample_clock(self, address: Address, seconds: float) -> clock.Sample | None:
+        """None if it does not answer."""
+        if not self.ask([address], CLOCK, seconds):
+            return None
+        (connection,) = self._connections[address.name]
+        try:
+            return clock.measure(connection.line.socket)
+        except OSError:
+            return None
+        finally:
+            self._drop(connection)
+
+    def close(self) -> None:
+        for connection in [each for several in self._connections.values() for each in several]:
+            self._drop(connection)
+        self._selector.close()
+
+    def _dial(self, address: Address) -> None:
+        self._connections[address.name] = []
+        if self._connect(address, socket.AF_UNIX, address.path):
+            return
+        for host in address.hosts:
+            with suppress(OSError):
+                family, *_, where = socket.getaddrinfo(host, address.port, flags=socket.AI_NUMERICHOST)[0]
+                self._connect(address, family, where)
+
+    def _connect(self, address: Address, family: int, where: str | tuple) -> bool:
+        near, connection = family == socket.AF_UNIX, socket.socket(family)
+        connection.setblocking(False)
+        refused = connection.connect_ex(where)
+        if not near:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        elif refused or os.geteuid() not in (0, user_of(connection)):
+            connection.close()
+            return False
+        new = _Connection(address.name, Line(connection, "" if near else address.key))
+        self._selector.register(connection, selectors.EVENT_WRITE, new)
+        self._connections[address.name].append(new)
+        return True
+
+    def _advance(self, connection: _Connection, events: int) -> None:
+        line = connection.line
+        try:
+            if events and not line.sends_first:
+                self._greet(connection, events)
+            elif events:
+                self._read(connection)
+            if connection.trusted and not connection.round and connection.name in self._open:
+                connection.round = self._round
+                line.send(self._request, max(self._deadline - time.monotonic(), 0.01))
+        except (OSError, ValueError):
+            self._drop(connection)
+
+    def _greet(self, connection: _Connection, events: int) -> None:
+        line = connection.line
+        if events & selectors.EVENT_WRITE:
+            line.call(0, 0)
+            self._selector.modify(line.socket, selectors.EVENT_READ, connection)
+        elif not line.fill(16):
+            raise ConnectionResetError
+        elif line.take_answer():
+            line.send(HELLO, 1)
+
+    def _read(self, connection: _Connection) -> None:
+        if not connection.line.fill(1 << 16):
+            raise ConnectionResetError
+        if (answer := connection.line.message()) is None:
+            return
+        if not connection.trusted:
+            connection.trusted = True
+            for other in set(self._connections[connection.name]) - {connection}:
+                self._drop(other)
+        elif connection.round == self._round:  # else it is too old
+            self._answers[connection.name], self.answered = answer, time.monotonic()
+            self._open.discard(connection.name)
+        connection.round = 0
+
+    def _drop(self, connection: _Connection) -> None:
+        several = self._connections[connection.name]
+        if connection in several:
+            several.remove(connection)
+            self._selector.unregister(connection.line.socket)
+            connection.line.socket.close()
+        if not several:
+            self._open.discard(connection.name)

@@ -1,0 +1,27 @@
+"""From the reports of ranks to one verdict. No rule needs aligned clocks: ranks compare durations and counts."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from .failures import failure_of
+from .report import Report
+from .slowdowns import slowdown_of
+from .stalls import stall_of
+from .verdict import Verdict
+
+
+def diagnose_live(reports: Sequence[Report]) -> Verdict | None:
+    """Of a job that runs. reports: Report.recent() of all ranks that answer."""
+    return failure_of(reports, past=False) or stall_of(reports, "does not answer") or slowdown_of(reports)
+
+
+def diagnose_records(reports: Sequence[Report]) -> Verdict | None:
+    """Of flight records: what was wrong at their end, or else before."""
+    return (
+        failure_of(reports, past=False)
+        or stall_of(reports, "has left no record")
+        or slowdown_of([report.recent() for report in reports])
+        or failure_of(reports, past=True)
+        or slowdown_of(reports)
+    )

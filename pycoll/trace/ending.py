@@ -1,0 +1,90 @@
+"""At a job's end the lowest rank that is left collects the others' reports: for the timeline, and for the breakdown.
+
+This is no collective, since ranks may have died or may hang. Each hands its report in as it ends; the collector fetches
+those of ranks that have not ended in time.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable, Mapping
+from contextlib import closing
+
+from ..logger import log
+from . import timeline
+from .breakdown import breakdown
+from .client import Client
+from .monitor import HELLO, Address
+from .report import Report
+from .settings import TraceSettings
+
+_REACH = 1.0  # seconds in which a rank that lives answers
+_TRANSFER = 60.0  # seconds for all the events of a timeline
+_OTHERS = 10.0  # seconds that the others get to end, for a timeline of a job that went well
+_CANDIDATES = 8  # lowest ranks, one of which collects
+
+
+class Ending:
+    """report: makes this rank's."""
+
+    def __init__(self, settings: TraceSettings, report: Callable[[], Report]) -> None:
+        self._settings, self._report = settings, report
+        self._seconds = _TRANSFER if settings.timeline else _REACH
+        self._handed_in: dict[int, Report] = {}
+        self._fetched = False
+
+    def answer(self, word: str, rest: bytes) -> bytes:
+        """On the monitor's thread. Raises ValueError for other requests."""
+        if word == "fetch":
+            self._fetched = True
+            return self._report().pack()
+        if word != "hand-in":
+            raise ValueError(f"no such request: {word}")
+        report = Report.unpack(rest)
+        self._handed_in[report.rank] = report
+        return b""
+
+    def run(self, rank: int, ranks: Mapping[int, Address], healthy: bool) -> None:
+        """healthy: the program has not raised."""
+        if not self._settings.timeline and not (self._settings.breakdown and healthy):
+            return
+        try:
+            with closing(Client()) as client:
+                own = self._report()
+                if not self._hand_in(client, own, [ranks[lower] for lower in sorted(ranks) if lower < rank]):
+                    others = {other: address for other, address in ranks.items() if other > rank}
+                    self._write([own, *self._collect(client, others, healthy)], healthy)
+        except OSError as error:
+            log.warning("the job's %s was not written: %s", "timeline" if self._settings.timeline else "time", error)
+
+    def _hand_in(self, client: Client, own: Report, lower: list[Address]) -> bool:
+        """False if this rank is the collector."""
+        for asked in (lower[:1], lower[1:_CANDIDATES]):
+            there = client.ask(asked, HELLO, _REACH) if not self._fetched else {}
+            for address in (each for each in asked if each.name in there):
+                if client.ask([address], b"hand-in " + own.pack(), self._seconds):
+                    return True
+        return self._fetched or len(lower) >= _CANDIDATES
+
+    def _collect(self, client: Client, others: Mapping[int, Address], healthy: bool) -> list[Report]:
+        until = time.monotonic() + (0 if not self._settings.timeline else _OTHERS if healthy else _REACH)
+        while True:
+            missing = [address for rank, address in others.items() if rank not in self._handed_in]
+            there = client.ask(missing, HELLO, _REACH)
+            if not there or time.monotonic() >= until:
+                break
+            time.sleep(0.05)
+        fetched = client.ask([address for address in missing if address.name in there], b"fetch", self._seconds)
+        reports = {report.rank: report for report in map(Report.unpack, fetched.values())} | self._handed_in
+        return [reports[rank] for rank in sorted(reports)]
+
+    def _write(self, reports: list[Report], healthy: bool) -> None:
+        if self._settings.breakdown and self._settings.run_dir and healthy:
+            lines = breakdown(reports)
+            try:
+                (self._settings.run_dir / "breakdown").write_text("\n".join(lines))
+            except OSError:  # it is on another machine
+                sys.stderr.write("".join(f"pycoll run: {line}\n" for line in lines))
+        if self._settings.timeline:
+            timeline.write(timeline.chrome_trace(reports), self._settings.timeline)

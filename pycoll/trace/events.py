@@ -1,0 +1,104 @@
+"""The records of csrc/trace/ as NumPy has them. Times are nanoseconds of clock.now(); ranks are numbers in the job."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from .. import _core
+
+#: Those that the core times; the rest of an operation is "wire".
+PHASES = ("meet", "encode", "wait", "reduce", "decode")
+OUTCOMES = ("under way", "done", "refused", "failed")
+UNDER_WAY, DONE, REFUSED, FAILED = range(4)
+SEND, RECV = _core.KINDS.index("send"), _core.KINDS.index("recv")  # collectives come before these
+_COUNT = (1 << 63) - 1  # the last bit says whether arrays are on a device
+
+
+def _layout(*runs: tuple[str, Sequence[str]]) -> np.dtype:
+    return np.dtype([(name, kind) for kind, names in runs for name in names])
+
+
+EVENT = _layout(
+    ("u1", ["kind", "dtype", "op", "asked"]),
+    ("<i4", ["root"]),
+    ("<i8", ["count", "detail", "sequence", "enqueued", "started", "blocked", "ended", *PHASES, "wire_bytes"]),
+    ("<i4", ["late", "awaited", "codec"]),
+    ("u1", ["algo", "outcome"]),
+    ("<u2", ["spare"]),
+)
+TRANSFER = _layout(("<i8", ["sequence", "bytes", "met", "ended", "wait"]), ("<i4", ["peer", "incoming"]))
+SUMS = ("calls", "bytes", "wire_bytes", "time", "exposed", *PHASES)
+SERIES = _layout(("<i4", ["codec"]), ("u1", ["kind", "algo"]), ("<u2", ["size_log2"]), ("<i8", SUMS))
+
+#: Bytes of an element, and its name in torch's traces.
+DTYPES = {
+    "f16": (2, "Half"),
+    "bf16": (2, "BFloat16"),
+    "f32": (4, "Float"),
+    "f64": (8, "Double"),
+    "i8": (1, "Char"),
+    "i16": (2, "Short"),
+    "i32": (4, "Int"),
+    "i64": (8, "Long"),
+    "u8": (1, "Byte"),
+    "u16": (2, "UInt16"),
+    "u32": (4, "UInt32"),
+    "u64": (8, "UInt64"),
+    "bool": (1, "Bool"),
+    "c64": (8, "ComplexFloat"),
+    "c128": (16, "ComplexDouble"),
+}
+
+
+def call_of(event: np.void) -> str:
+    """ "allreduce f32[8] sum", as errors have it."""
+    return _core.describe_event(event.tobytes())
+
+
+def describe(event: np.void) -> str:
+    """ "allreduce f32[8] sum (operation 3)"; messages have no such number."""
+    return call_of(event) + (f" (operation {event['sequence']})" if event["kind"] < SEND else "")
+
+
+def as_dicts(events: np.ndarray, codecs: Sequence[str], transport: str) -> list[dict[str, Any]]:
+    """As Communicator.events() gives them."""
+    return [_as_dict(dict(zip(EVENT.names or (), row, strict=True)), codecs, transport) for row in events.tolist()]
+
+
+def _as_dict(event: dict[str, int], codecs: Sequence[str], transport: str) -> dict[str, Any]:
+    dtype, count = _core.DTYPES[event["dtype"]], event["count"] & _COUNT
+    phases = {phase: event[phase] for phase in PHASES}
+    phases["wire"] = max(event["ended"] - event["started"] - sum(phases.values()), 0)
+    return {
+        "operation": _core.KINDS[event["kind"]],
+        "sequence": event["sequence"],
+        "dtype": dtype,
+        "count": count,
+        "bytes": count * DTYPES[dtype][0],
+        "codec": codecs[event["codec"]] or None,
+        "algorithm": _core.ALGOS[event["algo"]],
+        "transport": transport,
+        **{moment: event[moment] / 1e9 or None for moment in ("enqueued", "started", "blocked", "ended")},
+        "phases": {phase: spent / 1e9 for phase, spent in phases.items()},
+        **{who: event[who] if event[who] >= 0 else None for who in ("late", "awaited")},
+        "wire_bytes": event["wire_bytes"],
+        "outcome": OUTCOMES[event["outcome"]],
+    }
+
+
+def elements(operation: str, count: int, ranks: int) -> tuple[int, int]:
+    """Of a rank's input and of its output; where chunks are uneven, as if all were rounded up to the mean."""
+    chunk = -(-count // ranks)
+    if operation in ("allgather", "gather"):
+        return chunk, chunk * ranks
+    return (chunk * ranks, chunk) if operation in ("reduce_scatter", "scatter") else (count, count)
+
+
+def bus_factor(operation: str, ranks: int) -> float:
+    """From bytes / time to bus bandwidth, as in doc/PERFORMANCE.md of nccl-tests."""
+    if operation in ("broadcast", "reduce", "send", "recv"):
+        return 1.0
+    return (2 if operation == "allreduce" else 1) * (ranks - 1) / ranks

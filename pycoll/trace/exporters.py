@@ -1,0 +1,157 @@
+"""Where metrics go: Prometheus, OpenTelemetry, TensorBoard. Names and labels follow NCCL's Inspector."""
+
+from __future__ import annotations
+
+import importlib
+import socket
+from collections import defaultdict
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+from ..arguments import check_whole
+from ..errors import InvalidArgument
+from .journal import Journal, journal
+from .metrics import metrics_of
+
+#: Without "pycoll_" in front. Those that end with "_total" only grow.
+METRICS = {
+    "bus_bandwidth_gbs": "Mean bus bandwidth, GB/s",
+    "collective_exec_time_microseconds": "Mean time of an operation",
+    "collective_calls_total": "Operations",
+    "collective_bytes_total": "Bytes of their arrays",
+    "collective_wire_bytes_total": "Bytes sent",
+    "collective_seconds_total": "Time in operations",
+    "phase_seconds_total": "Time in operations, by phase",
+    "waited_seconds_total": "Time until a peer had come",
+    "exposed_seconds_total": "Time that the program waited for operations",
+    "steps_total": "Training steps",
+    "step_seconds": "Time of the last step",
+    "training_seconds": "Time since the first step",
+    "communication_share": "Part of the training time with an operation under way",
+    "parallel_efficiency": "Part of the training time in which the program waited for no operation",
+    "queue_length": "Asynchronous calls that have not started",
+    "dropped_events": "Events that the rings have overwritten",
+    "generation": "Changes of members",
+    "accuracy": "As the program has recorded it",
+    "loss": "As the program has recorded it",
+    "residual_norm": "Euclidean norm of what error feedback holds",
+    "staleness": "Mean number of pushes that a worker was ahead of the slowest",
+    "server_queue_length": "Requests that wait at this parameter server",
+    "spilled_bytes": "Written to disk by the last MapReduce job because memory was full",
+    "value": "Other values that the program has recorded",
+}
+_VALUES = ("accuracy", "loss", "residual_norm", "staleness", "server_queue_length", "spilled_bytes")
+_LABELS = ("comm", "collective", "size", "algo", "codec", "transport")
+
+
+def samples_of(own: Journal) -> dict[str, list[tuple[dict[str, str], float]]]:
+    """Labels and value, by the names of METRICS."""
+    metrics, found = metrics_of(own), defaultdict(list)
+    who = {"rank": own.rank, "host": socket.gethostname()}
+
+    def add(metric: str, value: float, **labels: object) -> None:
+        found[metric].append(({label: str(text) for label, text in (who | labels).items()}, value))
+
+    for metric in METRICS:
+        key = metric.removesuffix("_total")
+        if isinstance(metrics.get(key), (int, float)):
+            add(metric, metrics[key])
+        for series in metrics["collectives"]:
+            if (value := series.get(key.removeprefix("collective_"))) is not None:
+                add(metric, value, **{label: series[label] for label in _LABELS})
+    for key, label in (("phase_seconds", "phase"), ("waited_seconds", "peer")):
+        for which, seconds in metrics[key].items():
+            add(f"{key}_total", seconds, **{label: which})
+    for name, value in metrics["values"].items():
+        if name in _VALUES:
+            add(name, value)
+        else:
+            add("value", value, name=name)
+    return found
+
+
+def _library(module: str, package: str) -> Any:
+    try:
+        return importlib.import_module(module)
+    except ImportError:
+        raise ImportError(f"these metrics need {package}: pip install {package}") from None
+
+
+class Prometheus:
+    """This rank's metrics as a collector of prometheus_client. PYCOLL_METRICS=:9400 makes one, and serves it.
+
+    registry: that it is registered with; none: the library's own. Raises ImportError without the library.
+    """
+
+    def __init__(self, registry: Any = None) -> None:
+        self._client, self._journal = _library("prometheus_client", "prometheus-client"), journal()
+        (self._client.REGISTRY if registry is None else registry).register(self)
+
+    def collect(self) -> Iterator[Any]:
+        """The metric families, as they are now."""
+        for name, samples in samples_of(self._journal).items():
+            kind = "counter" if name.endswith("_total") else "gauge"
+            family = self._client.Metric(f"pycoll_{name.removesuffix('_total')}", METRICS[name], kind)
+            for labels, value in samples:
+                family.add_sample(f"pycoll_{name}", labels, value)
+            yield family
+
+
+def serve_prometheus(host: str, port: int) -> Any:
+    """The server, which has a thread. Raises OSError."""
+    client = _library("prometheus_client", "prometheus-client")
+    registry = client.CollectorRegistry()
+    Prometheus(registry)
+    return client.start_http_server(port, host or "0.0.0.0", registry)[0]
+
+
+class OpenTelemetry:
+    """This rank's metrics as observable instruments, with Prometheus' names. A program that has imported the metrics of
+    OpenTelemetry's SDK before its first communicator gets one on the global provider without asking.
+
+    meter_provider: none: the global one. Raises ImportError without opentelemetry-api.
+    """
+
+    def __init__(self, meter_provider: Any = None) -> None:
+        self._api, self._journal = _library("opentelemetry.metrics", "opentelemetry-api"), journal()
+        self._unread: dict[str, Any] = {}
+        meter = self._api.get_meter("pycoll", meter_provider=meter_provider)
+        for name, text in METRICS.items():
+            make = meter.create_observable_counter if name.endswith("_total") else meter.create_observable_gauge
+            make(f"pycoll_{name}", [partial(self._observe, name)], description=text)
+
+    def _observe(self, name: str, _options: Any) -> list[Any]:
+        if name not in self._unread:  # a new collection has begun
+            samples = samples_of(self._journal)
+            self._unread = {each: samples.get(each, []) for each in METRICS}
+        return [self._api.Observation(value, labels) for labels, value in self._unread.pop(name)]
+
+
+class TensorBoard:
+    """Writes this rank's metrics as scalars "pycoll/...", after every `every` steps and at write().
+
+    writer: a SummaryWriter, or anything with its add_scalar(); it stays the caller's. Raises InvalidArgument.
+    """
+
+    def __init__(self, writer: Any, every: int = 10) -> None:
+        if not callable(getattr(writer, "add_scalar", None)):
+            raise InvalidArgument(f"TensorBoard: got {writer!r}, wanted a SummaryWriter")
+        self._writer, self._every, self._journal = writer, check_whole("TensorBoard", "every", every, 1), journal()
+        self._journal.after_step.append(self._after_step)
+
+    def _after_step(self) -> None:
+        if self._journal.steps % self._every == 0:
+            self.write()
+
+    def write(self, step: int | None = None) -> None:
+        """Now. step: that the scalars are of; none: the number of steps so far."""
+        metrics = metrics_of(self._journal)
+        scalars = {name: value for name, value in metrics.items() if isinstance(value, (int, float)) and name != "rank"}
+        scalars |= {f"phase_seconds/{phase}": seconds for phase, seconds in metrics["phase_seconds"].items()}
+        for name, value in (scalars | metrics["values"]).items():
+            self._writer.add_scalar(f"pycoll/{name}", value, metrics["steps"] if step is None else step)
+
+    def close(self) -> None:
+        """Writes no more after steps. Idempotent."""
+        self._journal.after_step = [call for call in self._journal.after_step if call != self._after_step]

@@ -1,0 +1,81 @@
+"""Verdicts on what was raised: ranks that disagreed, died, or ended with an exception. Timeouts are stalls.py's."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from ..logger import named_ranks
+from .events import DONE, FAILED, REFUSED, SEND, call_of, describe
+from .report import NEWS, GroupReport, Report
+from .verdict import Verdict, Views, by_group
+
+FOLLOWING = ("PeerFailed", "Timeout", "PartitionLost")  # errors that somebody else has caused
+_SHARED = ("MismatchError", "InvalidArgument")
+
+
+def is_current(report: Report, group: GroupReport) -> bool:
+    """Whether the rank has not got over the group's failure."""
+    at = group.failure.at
+    return report.now - at < NEWS or not any(
+        ((each.events["started"] > at) & (each.events["outcome"] == DONE)).any() for each in report.groups
+    )
+
+
+def failure_of(reports: Sequence[Report], past: bool) -> Verdict | None:
+    """past: also of failures after which ranks went on."""
+    failed = [(r, g) for r in reports for g in r.groups if g.failure.at and (past or is_current(r, g))]
+    failed.sort(key=lambda each: each[0].now - each[1].failure.at)
+    ended = {report.rank: report for report in reports if report.error}
+    own = [report for report in ended.values() if not report.error.startswith(FOLLOWING + _SHARED)]
+    if own:
+        return _exception(own, failed)
+    for report, group in failed:
+        if group.failure.culprit >= 0 and group.failure.culprit not in ended:
+            culprit = group.failure.culprit
+            sentence = f"rank {culprit} was lost; rank {report.rank} saw: {group.failure.sentence}"
+            return Verdict("failure", [culprit], _interrupted(group), sentence)
+        if not group.failure.fatal:
+            return _mismatch(by_group(reports)[group.id], group)
+    shared = [report for report in ended.values() if report.error.startswith(_SHARED)]
+    return _exception(shared, failed) if shared else None
+
+
+def _interrupted(group: GroupReport) -> str:
+    events = group.events[group.events["outcome"] == FAILED]
+    return describe(events[0]) if len(events) else ""
+
+
+def _exception(ended: Sequence[Report], failed: Sequence[tuple[Report, GroupReport]]) -> Verdict:
+    error = min(ended, key=lambda report: report.wall).error
+    ranks = sorted(report.rank for report in ended if report.error == error)
+    waiting = {report.rank: operation for report, group in failed if (operation := _interrupted(group))}
+    operation = next(iter(waiting.values()), "")
+    evidence = f", while {named_ranks(waiting)} waited in {operation}" if waiting else ""
+    return Verdict("failure", ranks, operation, f"{named_ranks(ranks)} ended with {error}{evidence}")
+
+
+def _mismatch(views: Views, seen: GroupReport) -> Verdict:
+    refused = seen.events[seen.events["outcome"] == REFUSED]
+    if not len(refused):  # too much has happened since
+        return Verdict("mismatch", seen.members, "", f"ranks disagreed: {seen.failure.sentence}")
+    last = refused[-1]
+    if last["kind"] >= SEND:
+        return Verdict("mismatch", sorted([seen.rank, int(last["awaited"])]), describe(last), seen.failure.sentence)
+    parties: dict[tuple[str, int], list[int]] = {}
+    for rank, (_, group) in sorted(views.items()):
+        events = np.concatenate([group.events, group.under_way])
+        for event in events[(events["sequence"] == last["sequence"]) & (events["kind"] < SEND)][:1]:
+            parties.setdefault((call_of(event), int(event["detail"])), []).append(rank)
+    # Right is who has called something; then the larger party; then the one whose call had been made before.
+    usual = {(call_of(event), int(event["detail"])) for event in seen.events[seen.events["outcome"] == DONE][-100:]}
+    credit = {call: (call[0] != "nothing", len(ranks), call in usual) for call, ranks in parties.items()}
+    right = [call for call in parties if credit[call] == max(credit.values())]
+    operation = f"{right[0][0]} (operation {last['sequence']})"
+    if len(right) > 1 or len(parties) == 1:
+        sentence = f"ranks disagreed at operation {last['sequence']}: {seen.failure.sentence}"
+        return Verdict("mismatch", seen.members, operation, sentence)
+    wrong = sorted(rank for call, ranks in parties.items() if call != right[0] for rank in ranks)
+    sentence = f"{named_ranks(wrong)} made the wrong call at operation {last['sequence']}: {seen.failure.sentence}"
+    return Verdict("mismatch", wrong, operation, sentence)

@@ -1,0 +1,183 @@
+"""All that one rank knows of its own past: the traces of its communicators, its steps, the program's values."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import sys
+import sysconfig
+import threading
+import time
+import weakref
+from collections import Counter, deque
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from ..errors import InvalidArgument
+from ..logger import log
+from . import clock
+from .events import SUMS, as_dicts, describe
+from .group import ALL, TracedGroup
+from .report import RECENT_STEPS, GroupReport, Report
+
+_CLOSED = 8  # communicators whose events are kept after their end
+_STEPS = 100_000  # whose ends are kept
+_HISTORY_BYTES = 64 << 20  # of events, for a timeline
+_LIBRARIES = (f"{Path(__file__).parents[1]}/", sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "<frozen")
+
+
+class Journal:
+    """Any thread may use it."""
+
+    def __init__(self) -> None:
+        self.job, self.rank, self.size, self.generation = "", 0, 0, 0
+        self.error = ""  # that ends the rank
+        self.groups: list[TracedGroup] = []  # replaced, never changed
+        self.steps, self.step_ends = 0, deque[int](maxlen=_STEPS)
+        self.marks_steps = False  # the program does, so optimizers do not
+        self.after_step: list[Callable[[], None]] = []
+        self.values: dict[str, float] = {}
+        self.systems: weakref.WeakSet[Any] = weakref.WeakSet()  # whose stats() go into metrics
+        self.ranges: list[Any] = []  # of torch's profiler
+        self.keeps_history = False
+        self.began = clock.now()
+        self.before_training: dict[str, Any] | None = None  # sums() at the end of the first step
+        self._thread = threading.main_thread().ident or 0
+        self._lock = threading.RLock()
+        self._room = _HISTORY_BYTES
+        self._past: list[GroupReport] = []  # history of groups that are forgotten
+        self._sums, self._waited_for = Counter(dict.fromkeys(SUMS, 0)), Counter[int]()  # of these too
+
+    def add(self, group: TracedGroup, job: str) -> None:
+        """The rank goes by the job and the number that its largest communicator has given it."""
+        with self._lock:
+            if not self.groups:
+                self.began = clock.now()
+            if len(group.members) > self.size:
+                self.job, self.rank, self.size = job, group.rank, len(group.members)
+            if forgotten := [each for each in self.groups if each.trace.closed][:-_CLOSED]:
+                self.drain()
+            for each in forgotten:
+                each.add_to(self._sums, self._waited_for)
+                self._past += [each.history()] if self.keeps_history else []
+            self.groups = [*(each for each in self.groups if each not in forgotten), group]
+
+    def step(self) -> None:
+        """One has ended."""
+        self.step_ends.append(clock.now())
+        self.steps += 1
+        if self.before_training is None:
+            self.before_training = self.sums()
+        for call in self.after_step:
+            call()
+
+    def sums(self) -> dict[str, Any]:
+        """SUMS over all communicators; nanoseconds `elapsed` since the first; `waited_for`: pairs of rank and those."""
+        with self._lock:
+            sums, waited_for = self._sums.copy(), self._waited_for.copy()
+            for group in self.groups:
+                group.add_to(sums, waited_for)
+        return {**sums, "elapsed": clock.now() - self.began, "waited_for": list(waited_for.items())}
+
+    @property
+    def drains(self) -> bool:
+        """Whether somebody wants every event, so that drain() is to be called before rings are full."""
+        return self.keeps_history or log.level == logging.DEBUG
+
+    def drain(self) -> None:
+        """New events go into the history, and into the log."""
+        with self._lock:
+            for group in self.groups if self.drains else ():
+                new = group.drain(self.keeps_history and self._room > 0)
+                self._room -= new.events.nbytes + new.transfers.nbytes
+                if log.level == logging.DEBUG:
+                    _log(new)
+
+    def report(self, most: int = ALL) -> Report:
+        """With at most so many events of each communicator."""
+        return self._report([group.report(most) for group in self.groups], RECENT_STEPS + 1)
+
+    def history(self) -> Report:
+        """With all events that there are: those that were kept, or else those of the rings."""
+        with self._lock:
+            self.drain()
+            groups = [group.history() if self.keeps_history else group.report() for group in self.groups]
+        report = self._report([*self._past, *groups], ALL)
+        report.clock, report.ranges = clock.identity(), list(self.ranges)
+        return report
+
+    def _report(self, groups: list[GroupReport], steps: int) -> Report:
+        ends = self.step_ends
+        last = list(ends) if steps >= len(ends) else [ends[i] for i in range(-steps, 0)]
+        who = self.job, self.rank, socket.gethostname(), os.getpid(), self.generation
+        moment = clock.now(), time.time_ns()
+        return Report(*who, *moment, self._place(), self.error, self.steps, last, self.sums(), groups)
+
+    def _place(self) -> str:
+        """The innermost line of the rank's thread outside libraries; "" at its end."""
+        frame = sys._current_frames().get(self._thread)
+        while frame and frame.f_code.co_filename.startswith(_LIBRARIES):
+            frame = frame.f_back
+        return f"{frame.f_code.co_filename.rpartition('/')[2]}:{frame.f_lineno}" if frame else ""
+
+
+def _log(group: GroupReport) -> None:
+    for event, fields in zip(group.events, as_dicts(group.events, group.codecs, group.transport), strict=True):
+        took = (fields["ended"] - fields["started"]) * 1e6
+        more = {"fields": {"comm": group.id, **fields}}
+        log.debug("%s: %s in %.0f µs on %s", describe(event), fields["outcome"], took, group.id, extra=more)
+
+
+_threads = threading.local()
+_process = Journal()
+
+
+def journal() -> Journal:
+    """Of the rank that calls."""
+    return getattr(_threads, "journal", _process)
+
+
+def is_thread() -> bool:
+    """Whether the rank that calls is a thread, and not the process."""
+    return hasattr(_threads, "journal")
+
+
+def begin_thread() -> None:
+    """The calling thread is a rank of its own."""
+    _threads.journal = Journal()
+    _threads.journal._thread = threading.get_ident()
+
+
+def _forget() -> None:
+    global _process
+    _process = Journal()
+
+
+os.register_at_fork(after_in_child=_forget)
+
+
+def record(**values: Any) -> None:
+    """Numbers of the program's own for this rank's metrics: ``record(accuracy=0.97)``. Each counts until the next.
+
+    Raises InvalidArgument for what is neither a number nor an array of one.
+    """
+    for name, value in values.items():
+        try:
+            journal().values[name] = float(value.item() if hasattr(value, "item") else value)
+        except (TypeError, ValueError, RuntimeError):
+            raise InvalidArgument(f"record: rank {journal().rank} got {name}={value!r}, wanted one number") from None
+
+
+def step(**values: Any) -> None:
+    """Says that a training step has ended on this rank. values: as for :func:`record`.
+
+    Without it the steps of torch's optimizer count; after the first call they do not.
+    """
+    record(**values)
+    own = journal()
+    counted = own.steps == 1 and not own.marks_steps  # by an optimizer, just before
+    own.marks_steps = True
+    if not counted:
+        own.step()

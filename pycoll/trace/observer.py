@@ -1,0 +1,254 @@
+"""What a process does so that it can be seen: it answers, writes flight records, and has a part in the job's end.
+
+None of this may fail a job: where the system gives no socket, thread or file, less is seen.
+"""
+
+from __future__ import annotations
+
+import hmac
+import json
+import os
+import secrets
+import socket
+import sys
+import threading
+import time
+from collections.abc import Collection
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+from .. import _core
+from ..errors import Error
+from ..logger import log
+from ..messages.threads import start_thread
+from . import clock, flight
+from .client import Client
+from .ending import Ending
+from .exporters import OpenTelemetry, serve_prometheus
+from .journal import is_thread, journal
+from .monitor import Address, Monitor
+from .report import Report
+from .settings import TraceSettings
+
+_LOOK_EVENTS = 512  # of a communicator, at most, for who looks on
+_DRAIN = 0.05  # seconds between two
+_AFTER_FAILURE = 0.3  # seconds until the record is written: survivors have better things to do first
+_BETWEEN_RECORDS = 5.0  # seconds, for programs that fail and go on all the time
+_ANSWER = 0.3  # seconds that a rank gets to write its record
+_ASKED = 32  # ranks that a failing one asks for theirs
+_SIGNAL = b"s"  # csrc/trace/alarm.h
+
+
+class Observer:
+    """One a process."""
+
+    def __init__(self, settings: TraceSettings) -> None:
+        self._settings, self._journal = settings, journal()
+        self._journal.keeps_history = settings.timeline is not None
+        self._peers: dict[int, Address] = {}  # by number in the job; replaced, never changed
+        self._token, self._clock = secrets.token_hex(16), clock.identity()
+        self._reference: tuple[str, Address] | None = None  # whose clock the timeline has
+        self._samples: list[clock.Sample] = []
+        self._lock = threading.Lock()
+        self._recorded: object = None  # how far the rank was at its last flight record
+        self._asked_after = 0  # the moment of the last failure that others were asked about
+        self._exports = False
+        self._prometheus: Any = None
+        self._ending = Ending(settings, self._last_report)
+        self._alarm, self._ringer = socket.socketpair()
+        hosts = []
+        with suppress(Error):  # the transport says what is wrong with the interface
+            hosts = _core.own_hosts(settings.interface)
+        self._monitor = Monitor(self._answer, hosts, self._key(self._token))
+        start_thread("pycoll flight recorder", self._watch)
+        _core.set_alarm(self._ringer.fileno())
+
+    # ---- Who is in the job
+
+    def card(self) -> list[Any]:
+        """What the other ranks of a new group are told."""
+        return [*self._monitor.address[:3], self._token, self._clock]
+
+    def introduce(self, cards: dict[int, list[Any]], spans_nodes: bool) -> None:
+        """cards: of a new group's members, by their numbers."""
+        if spans_nodes:
+            self._monitor.open_port()
+        known = {address.name for address in self._peers.values()}
+        if len(cards) < 2 or all(card[0] in known for card in cards.values()):
+            return
+        new = {
+            rank: Address(name, hosts if spans_nodes else [], port, self._key(token))
+            for rank, (name, hosts, port, token, _) in cards.items()
+        }
+        names = {address.name for address in new.values()}
+        self._peers = {rank: address for rank, address in self._peers.items() if address.name not in names} | new
+        self._reference = self._reference or (cards[min(cards)][-1], new[min(cards)])
+
+    def forget(self, lost: Collection[int]) -> None:
+        self._peers = {rank: address for rank, address in self._peers.items() if rank not in lost}
+
+    def begin(self, node_rank: int) -> None:
+        """A communicator has been made."""
+        with suppress(OSError):
+            self._ringer.send(b" ", socket.MSG_DONTWAIT)  # there may be a clock to compare with now
+        if self._exports:
+            return
+        self._exports = True
+        if "opentelemetry.sdk.metrics" in sys.modules:
+            OpenTelemetry()
+        if self._settings.metrics:
+            host, first = self._settings.metrics
+            try:
+                self._prometheus = serve_prometheus(host, first + node_rank)
+            except (OSError, OverflowError) as error:
+                log.warning("init: no metrics are served at %s:%d: %s", host, first + node_rank, error)
+
+    def _key(self, token: str) -> str:
+        """Tokens cross the network as they are; with a secret, who has seen one has nothing."""
+        return hmac.new(self._settings.secret.encode(), token.encode(), "sha256").hexdigest()
+
+    def _everybody(self) -> dict[int, Address]:
+        return self._peers or {self._journal.rank: self._monitor.address}
+
+    # ---- Answers
+
+    def _answer(self, word: str, rest: bytes) -> bytes:
+        own = self._journal
+        if word == "look":
+            return own.report(_LOOK_EVENTS).recent().pack()
+        if word == "report":
+            return own.report(flight.EVENTS).pack()
+        if word == "record":
+            self._record()
+            return b""
+        if word == "job":
+            about = {"id": own.job, "program": " ".join(sys.argv), "seconds": (clock.now() - own.began) / 1e9}
+            about |= {"run_dir": str(self._settings.run_dir or ""), "ranks": list(self._everybody().items())}
+            return json.dumps(about).encode()
+        return self._ending.answer(word, rest)
+
+    def history(self) -> Report:
+        """The journal's, with what is known of the clock."""
+        report = self._journal.history()
+        report.reference, report.samples = self._reference[0] if self._reference else self._clock, list(self._samples)
+        return report
+
+    def _last_report(self) -> Report:
+        return self.history() if self._settings.timeline else self._journal.report(0)
+
+    def sample_clock(self) -> None:
+        if self._reference and self._reference[0] != self._clock:
+            with suppress(OSError), closing(Client()) as client:
+                self._samples += filter(None, [client.sample_clock(self._reference[1], 1.0)])
+
+    # ---- Flight records
+
+    def _watch(self) -> None:
+        due, earliest, next_sample = float("inf"), 0.0, 0.0
+        with suppress(OSError):  # the program has closed all its descriptors
+            while True:
+                reasons = b""
+                self._alarm.settimeout(_DRAIN if self._journal.drains or due < float("inf") else None)
+                with suppress(TimeoutError):
+                    if not (reasons := self._alarm.recv(4096)):
+                        return
+                now = time.monotonic()
+                if _SIGNAL in reasons and (file := self._record(again=True)):
+                    log.warning("SIGUSR1: the flight record is in %s", file)
+                    self._ask_for_records()
+                if reasons and self._has_news():
+                    due = min(due, max(now + _AFTER_FAILURE, earliest))
+                if now >= due:
+                    due, earliest = float("inf"), now + _BETWEEN_RECORDS
+                    self.record_failure()
+                self._journal.drain()
+                if self._reference and now >= next_sample:
+                    self.sample_clock()  # the reference is asked eight times a second at most, by all together
+                    next_sample = now + max(1, len(self._peers) / 8) if self._settings.timeline else float("inf")
+
+    def _last_failure(self) -> int:
+        return max((group.report(0).failure.at for group in self._journal.groups), default=0)
+
+    def _has_news(self) -> bool:
+        return self._last_failure() > self._asked_after
+
+    def record_failure(self) -> None:
+        """If there was one since the last call. Ranks that hang know of none, so they are asked."""
+        if (self._has_news() or self._journal.error) and (self._peers or self._settings.flight_dir):
+            failure = self._last_failure()
+            self._record()
+            self._ask_for_records()
+            self._asked_after = failure
+
+    def _record(self, again: bool = False) -> Path | None:
+        """again: also if nothing has happened since the last one."""
+        with self._lock:
+            report = self._journal.report(flight.EVENTS)
+            progress = report.error, report.now // 10**9, [(group.begun, group.failure.at) for group in report.groups]
+            if progress == self._recorded and not again:
+                return None
+            self._recorded = progress
+            try:
+                file = flight.write(report, self._settings.flight_dir, self._settings.flight_prefix)
+            except OSError as error:
+                log.warning("no flight record was written: %s", error)
+                return None
+            if self._settings.run_dir:
+                with suppress(OSError):  # it is on another machine
+                    (self._settings.run_dir / "flight").write_text(str(file.parent))
+            return file
+
+    def _ask_for_records(self) -> None:
+        own, peers = self._journal.rank, self._peers
+        following = sorted(peers.keys() - {own}, key=lambda rank: (rank < own, rank))[:_ASKED]
+        with suppress(OSError), closing(Client()) as client:
+            client.ask([peers[rank] for rank in following], b"record", _ANSWER)
+
+    # ---- The end
+
+    def end(self, healthy: bool) -> None:
+        """Of the process, after its communicators'."""
+        self.record_failure()
+        self._journal.drain()
+        if self._settings.timeline:
+            self.sample_clock()
+        alone_among_others = not self._peers and os.environ.get("WORLD_SIZE", "1") != "1"
+        if self._journal.groups and not alone_among_others:
+            self._ending.run(self._journal.rank, self._everybody(), healthy)
+
+    def abandon(self) -> None:
+        """In a fork."""
+        _core.set_alarm(-1)
+        self._monitor.abandon()
+        for each in (self._alarm, self._ringer, *([self._prometheus.socket] if self._prometheus else [])):
+            each.close()
+
+
+_observer: Observer | None = None
+_starting = threading.Lock()
+
+
+def observer(settings: TraceSettings | None = None) -> Observer | None:
+    """Of the rank that calls, unless that is a thread. It is started by the first call that has settings."""
+    global _observer
+    if is_thread():
+        return None
+    with _starting:
+        if _observer is None and settings is not None:
+            try:
+                _observer = Observer(settings)
+            except (OSError, Error) as error:
+                log.info("init: this rank cannot be looked at while it runs: %s", error)
+    return _observer
+
+
+def _forget() -> None:
+    global _observer, _starting
+    if _observer:
+        with suppress(OSError):
+            _observer.abandon()
+    _observer, _starting = None, threading.Lock()
+
+
+os.register_at_fork(after_in_child=_forget)

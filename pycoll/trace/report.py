@@ -1,0 +1,110 @@
+"""What a rank says of itself at one moment: to `pycoll top`, in a flight record, for a timeline."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from .events import EVENT, TRANSFER
+
+RECENT_STEPS, _RECENT_EVENTS, _RECENT = 3, 8, 100_000_000  # events count where steps are not known; nanoseconds
+NEWS = 1_000_000_000  # nanoseconds for which a failure is recent, though the program has gone on
+_ARRAYS = {"events": EVENT, "under_way": EVENT, "transfers": TRANSFER}
+
+
+class Failure(NamedTuple):
+    """A communicator's last. culprit: -1 if none was named. at: 0 if there was no failure."""
+
+    sentence: str
+    culprit: int
+    fatal: bool
+    at: int
+
+
+@dataclass
+class GroupReport:
+    """Of one communicator. id: the same on all its ranks. rank: this one among `members`. begun: collectives so far.
+    dropped: events that are lost."""
+
+    id: str
+    members: list[int]
+    rank: int
+    transport: str
+    closed: bool
+    begun: int
+    dropped: int
+    queued: int
+    codecs: list[str]
+    failure: Failure
+    events: np.ndarray
+    under_way: np.ndarray
+    transfers: np.ndarray
+
+
+@dataclass
+class Report:
+    """now, wall: clock.now(), and nanoseconds since 1970. place: of the main thread, "train.py:88". error: that ends
+    the rank. steps: how many there were; step_ends: of the last ones. sums: Journal.sums(). clock: clock.identity().
+    reference: the clock that `samples` compare this one with. ranges: what torch's profiler has seen."""
+
+    job: str
+    rank: int
+    host: str
+    pid: int
+    generation: int
+    now: int
+    wall: int
+    place: str
+    error: str
+    steps: int
+    step_ends: list[int]
+    sums: dict[str, Any]
+    groups: list[GroupReport]
+    clock: str = ""
+    reference: str = ""
+    samples: list[Any] = field(default_factory=list)
+    ranges: list[Any] = field(default_factory=list)
+
+    def recent(self) -> Report:
+        """With the events of the last three steps, or of 0.1 s if that is more; and of a recent failure."""
+        ends = [group.events["ended"] for group in self.groups]
+        last = sorted(end for each in ends for end in each[-_RECENT_EVENTS:].tolist())[-_RECENT_EVENTS:]
+        if not last:
+            return self
+        marks = self.step_ends[-RECENT_STEPS - 1 :]
+        since = min(marks[0] if len(marks) > RECENT_STEPS else last[0], last[-1] - _RECENT)
+        if failures := [group.failure.at for group in self.groups if self.now - group.failure.at < NEWS]:
+            since = min(since, min(failures) - _RECENT)
+        groups = [
+            replace(
+                group,
+                events=group.events[ended.searchsorted(since) :],
+                transfers=group.transfers[group.transfers["met"].searchsorted(since) :],
+            )
+            for group, ended in zip(self.groups, ends, strict=True)
+        ]
+        return replace(self, groups=groups)
+
+    def pack(self) -> bytes:
+        """A line of JSON, then the arrays. Nothing in it is ever run."""
+        groups = [vars(group) | {name: len(getattr(group, name)) for name in _ARRAYS} for group in self.groups]
+        arrays = [getattr(group, name).tobytes() for group in self.groups for name in _ARRAYS]
+        return b"".join([json.dumps(vars(self) | {"groups": groups}).encode(), b"\n", *arrays])
+
+    @staticmethod
+    def unpack(packed: bytes) -> Report:
+        """Raises ValueError if it is no report."""
+        at = packed.index(b"\n") + 1
+        try:
+            fields = json.loads(packed[:at].decode())
+            for group in fields["groups"]:
+                group["failure"] = Failure(*group["failure"])
+                for name, layout in _ARRAYS.items():
+                    group[name] = np.frombuffer(packed, layout, group[name], at)
+                    at += group[name].nbytes
+            return Report(**fields | {"groups": [GroupReport(**group) for group in fields["groups"]]})
+        except (KeyError, TypeError) as error:
+            raise ValueError(f"a report of another version: {error}") from None

@@ -1,0 +1,152 @@
+"""Verdicts on jobs that go on, but slowly: a rank that comes late, a codec that takes long, a link that is narrow.
+
+Each rule says how much time its suspect has cost beyond what the median rank or link takes; the highest cost wins. The
+worst operation is left out of a cost unless it is long, since any rank loses its core now and then.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from .events import EVENT, SEND, describe
+from .report import Report
+from .units import duration
+from .verdict import Verdict, Views, by_group
+
+_LEAST, _LEAST_SHARE = 10_000_000, 0.1  # of a cost that is named: nanoseconds, and of the time that is looked at
+_LONG = 100_000_000  # nanoseconds that count though they were lost only once
+_CODEC_FACTOR, _LINK_FACTOR = 2, 4  # times the median
+_LEAST_TRANSIT = 5_000_000  # nanoseconds
+
+Finding = tuple[int, Verdict]  # with its cost
+
+
+def slowdown_of(reports: Sequence[Report]) -> Verdict | None:
+    findings: list[Finding] = []
+    for views in by_group(reports).values():
+        if len(views) > 1 and (table := _common(views)) is not None:
+            least = max(_LEAST, _LEAST_SHARE * int(table["ended"][0, -1] - table["started"][0, 0]))
+            findings += [*_straggler(views, table, least), *_codec(views, table, least), *_link(views, table)]
+    return max(findings)[1] if findings else None
+
+
+def _common(views: Views) -> np.ndarray | None:
+    """[rank, collective]: the events that all have."""
+    parts = [group.events.tobytes() for _, group in views.values()]
+    if not all(parts):
+        return None
+    events = np.frombuffer(b"".join(parts), EVENT)
+    sequences = np.where(events["kind"] < SEND, events["sequence"], 0)
+    starts = np.cumsum([0, *map(len, parts[:-1])]) // EVENT.itemsize
+    last = np.maximum.reduceat(sequences, starts).min()
+    first = np.minimum.reduceat(np.where(sequences, sequences, last + 1), starts).max()
+    if first > last:
+        return None
+    return events.compress((sequences >= first) & (sequences <= last)).reshape(len(views), -1)
+
+
+def _cost(losses: np.ndarray) -> np.ndarray:
+    """Over the last axis."""
+    worst = losses.max(-1)
+    return losses.sum(-1) - worst * (worst < _LONG)
+
+
+def _median_high(values: np.ndarray) -> np.ndarray:
+    """Over ranks."""
+    return np.sort(values, 0)[len(values) // 2]
+
+
+def _straggler(views: Views, table: np.ndarray, least: float) -> Iterator[Finding]:
+    """Who comes last waits least. But not who was held up in the operation before, or in another communicator."""
+    late = _median_high(table["meet"]) - table["meet"]
+    costs = _cost(late)
+    costs -= np.sort(costs)[(len(costs) - 1) // 2].clip(0)  # ranks may take turns
+    if costs.max() < least:
+        return
+    busy = np.array([_busy(report, row) for (report, _), row in zip(views.values(), table, strict=True)])
+    costs = np.minimum(costs, _median_high(busy) - busy)
+    i = int(costs.argmax())
+    if costs[i] < least:
+        return
+    rank, worst = list(views)[i], table[i, late[i].argmax()]
+    times = late[i][late[i] >= late[i].max() / 4]
+    sentence = (
+        f"rank {rank} on {views[rank][0].host} is slow: it came late to {len(times)} of the last {table.shape[1]} "
+        f"operations, by {duration(times.mean())} on average and {duration(times.max())} to {describe(worst)}"
+    )
+    yield int(costs[i]), Verdict("straggler", [rank], describe(worst), sentence)
+
+
+def _busy(report: Report, row: np.ndarray) -> int:
+    """Nanoseconds in collectives of any communicator, from the first of these to the last."""
+    total = 0
+    for group in report.groups:
+        events = group.events[group.events["kind"] < SEND]
+        spans = np.minimum(events["ended"], row["ended"][-1]) - np.maximum(events["started"], row["started"][0])
+        total += int(spans.clip(0).sum())
+    return total
+
+
+def _codec(views: Views, table: np.ndarray, least: float) -> Iterator[Finding]:
+    spent = table["encode"] + table["decode"]
+    if not spent.any():
+        return
+    usual = -_median_high(-spent)
+    costs = _cost(spent - usual)
+    i = int(costs.argmax())
+    if costs[i] < max(least, (_CODEC_FACTOR - 1) * usual.sum()):
+        return
+    rank, worst, count = list(views)[i], table[i, (spent[i] - usual).argmax()], np.count_nonzero(spent[i])
+    report, group = views[rank]
+    sentence = (
+        f"rank {rank} on {report.host} has a slow codec: {group.codecs[worst['codec']]} took "
+        f"{duration(spent[i].sum() / count)} there and {duration(usual.sum() / count)} on the others, on average over "
+        f"{count} operations such as {describe(worst)}"
+    )
+    yield int(costs[i]), Verdict("slow codec", [rank], describe(worst), sentence)
+
+
+def _transits(views: Views, table: np.ndarray) -> dict[tuple[int, int], np.ndarray]:
+    """By sender and receiver on two hosts, for each collective: how long the receiver still waited once the sender had
+    posted its last message. Both count from the moment when all had met. -1: nothing went that way."""
+    first, count = int(table["sequence"][0, 0]), table.shape[1]
+    posted, came = {}, {}
+    for rank, (report, group) in views.items():
+        for sequence, _, met, ended, wait, peer, incoming in group.transfers.tolist():
+            if not 0 <= sequence - first < count or peer not in views or views[peer][0].host == report.host:
+                continue
+            if incoming:
+                came[peer, rank, sequence] = ended - met, wait
+            else:
+                posted[rank, peer, sequence] = ended - met
+    transits: dict[tuple[int, int], np.ndarray] = {}
+    for key in came.keys() & posted.keys():
+        if key[:2] not in transits:
+            transits[key[:2]] = np.full(count, -1)
+        transits[key[:2]][key[2] - first] = max(min(came[key][0] - posted[key], came[key][1]), 0)
+    return transits
+
+
+def _link(views: Views, table: np.ndarray) -> Iterator[Finding]:
+    if len({report.host for report, _ in views.values()}) < 2 or len(transits := _transits(views, table)) < 2:
+        return
+    costs = {link: int(_cost(each.clip(0))) for link, each in transits.items()}
+    sender, receiver = worst = max(costs, key=costs.__getitem__)
+    usual = statistics.median_low(costs.values())
+    long = transits[worst][transits[worst] >= max(_LEAST_TRANSIT, transits[worst].max() / 4)]
+    if not len(long) or _cost(long) < max(_LEAST, _LINK_FACTOR * usual):
+        return
+    # The end that has more of the delay; a single link goes by its receiver.
+    odd = {link: cost for link, cost in costs.items() if cost > max(_LINK_FACTOR * usual, costs[worst] / 4)}
+    culprit = max((receiver, sender), key=lambda rank: sum(cost for link, cost in odd.items() if rank in link))
+    event = table[0, transits[worst].argmax()]
+    typical = statistics.median_low(int(each[transits[worst].argmax()].clip(0)) for each in transits.values())
+    sentence = (
+        f"rank {culprit} on {views[culprit][0].host} has a slow link: what rank {sender} sent took "
+        f"{duration(long.max())} to reach rank {receiver} in {describe(event)}, against {duration(typical)} on the "
+        f"median link; {len(long)} of the last {table.shape[1]} operations were like that"
+    )
+    yield costs[worst] - usual, Verdict("slow link", [culprit], describe(event), sentence)

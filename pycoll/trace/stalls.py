@@ -1,0 +1,122 @@
+"""Verdicts on ranks that wait and wait: follows who waits for whom, over all communicators, to who waits for nobody."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from ..logger import named_ranks
+from .events import FAILED, RECV, SEND, describe
+from .failures import is_current
+from .report import GroupReport, Report
+from .units import duration
+from .verdict import Verdict, Views, by_group
+
+_LONG = 300_000_000  # nanoseconds
+_ANY = -1
+
+
+class Wait(NamedTuple):
+    """Of a rank, in an operation that is under way or has failed."""
+
+    event: np.void
+    nanoseconds: int
+    awaited: list[int]
+
+
+def waits_of(reports: Sequence[Report], least: int = 0) -> dict[int, Wait]:
+    """By rank, those of at least so many nanoseconds; a collective's before a message's."""
+    waits: dict[int, Wait] = {}
+    for views in by_group(reports).values():
+        absent: dict[int, list[int]] = {}  # by sequence
+        for rank, (report, group) in views.items():
+            for event, spent in _unfinished(report, group, least):
+                sequence, peer = int(event["sequence"]), int(event["awaited"])
+                if event["kind"] < SEND:
+                    if sequence not in absent:
+                        absent[sequence] = _absent(views, group.members, sequence)
+                    if rank not in absent[sequence]:
+                        waits[rank] = Wait(event, spent, absent[sequence])
+                elif not _goes_on(report, event):
+                    waits.setdefault(rank, Wait(event, spent, [peer]))
+    return waits
+
+
+def stall_of(reports: Sequence[Report], silent: str) -> Verdict | None:
+    """silent: what is said of a rank that has no report."""
+    waits = waits_of(reports, _LONG)
+    stuck = {rank: wait for rank, wait in waits.items() if wait.awaited not in ([], [_ANY])}
+    for wait in sorted(stuck.values(), key=lambda wait: (wait.event["kind"] >= SEND, -wait.nanoseconds)):
+        if culprits := [rank for rank in wait.awaited if rank not in waits]:
+            waiting = [rank for rank, other in stuck.items() if culprits[0] in other.awaited]
+            operation, report = describe(wait.event), next((r for r in reports if r.rank == culprits[0]), None)
+            sentence = (
+                f"{named_ranks(culprits)} kept {named_ranks(waiting)} waiting for {duration(wait.nanoseconds)} in "
+                f"{operation}: rank {culprits[0]} {_whereabouts(report) if report else silent}"
+            )
+            return Verdict("hang", culprits, operation, sentence)
+    return _deadlock(stuck)
+
+
+def _unfinished(report: Report, group: GroupReport, least: int) -> Iterator[tuple[np.void, int]]:
+    for i, started in enumerate(group.under_way["started"].tolist()):
+        if report.now - started >= least:
+            yield group.under_way[i], report.now - started
+    if group.failure.fatal and is_current(report, group):
+        for event in group.events[group.events["outcome"] == FAILED]:
+            yield event, int(event["ended"] - event["started"])
+
+
+def _goes_on(report: Report, message: np.void) -> bool:
+    """Then it is some thread in the background that waits for the message."""
+    return any(len(group.events) and group.events["started"][-1] > message["started"] for group in report.groups)
+
+
+def _absent(views: Views, members: list[int], sequence: int) -> list[int]:
+    """Who has not come to a collective; or else came when it had failed; or else says nothing."""
+    if behind := sorted(rank for rank, (_, group) in views.items() if group.begun < sequence):
+        return behind
+    silent = [rank for rank in members if rank not in views]
+    if not any(group.failure.fatal for _, group in views.values()):
+        return silent
+    there = {
+        rank: event
+        for rank, (_, group) in views.items()
+        for event in group.events[(group.events["sequence"] == sequence) & (group.events["kind"] < SEND)]
+    }
+    if silent:  # whose files may just be elsewhere
+        return (
+            sorted({int(event[who]) for event in there.values() for who in ("late", "awaited")} & {*silent}) or silent
+        )
+    spent = {rank: event["ended"] - event["started"] for rank, event in there.items()}
+    return sorted(rank for rank in spent if spent[rank] < max(spent.values()) / 10)
+
+
+def _whereabouts(report: Report) -> str:
+    where = f"is at {report.place} on {report.host}" if report.place else f"is on {report.host}"
+    ends = [group.events[-1] for group in report.groups if len(group.events)]
+    if not ends:
+        return f"{where} and has called nothing yet"
+    last = max(ends, key=lambda event: event["ended"])
+    return f"{where}, {duration(report.now - int(last['ended']))} after its last call, {describe(last)}"
+
+
+def _deadlock(stuck: dict[int, Wait]) -> Verdict | None:
+    """Ranks that wait for each other in a circle. The fewest that do the same are the culprits."""
+    while free := [rank for rank, wait in stuck.items() if not stuck.keys() & wait.awaited]:
+        stuck = {rank: wait for rank, wait in stuck.items() if rank not in free}
+    parties: dict[tuple[str, str], list[int]] = {}
+    for rank, wait in sorted(stuck.items()):
+        partner = stuck.get(wait.awaited[0], wait)
+        if {int(wait.event["kind"]), int(partner.event["kind"])} == {SEND, RECV} and partner.awaited == [rank]:
+            return None  # a long message on its way
+        parties.setdefault((describe(wait.event), named_ranks(wait.awaited)), []).append(rank)
+    if not parties:
+        return None
+    order = sorted(parties.items(), key=lambda party: len(party[1]))
+    culprits = sorted(rank for _, ranks in order if len(ranks) == len(order[0][1]) for rank in ranks)
+    evidence = "; ".join(f"{named_ranks(ranks)} for {whom} in {call}" for (call, whom), ranks in order[:4])
+    since = duration(min(wait.nanoseconds for wait in stuck.values()))
+    return Verdict("deadlock", culprits, order[0][0][0], f"ranks have waited for each other for {since}: {evidence}")

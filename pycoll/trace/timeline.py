@@ -1,0 +1,233 @@
+"""The events of all ranks as one trace in Chrome's format, with the names that Kineto gives to arguments.
+
+A rank is a process. Its rows: steps, compute, torch's threads, and for each communicator communication and codec.
+"""
+
+from __future__ import annotations
+
+import gzip
+import json
+import os
+from collections.abc import Iterator, Sequence
+from itertools import chain, pairwise
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from .clock import Alignment, Sample, align
+from .events import DTYPES, as_dicts, elements
+from .report import GroupReport, Report
+
+Slice = dict[str, Any]
+#: Phases take turns, segment by segment; what is drawn is their sums, in this order.
+_ORDER = ("meet", "encode", "wire", "wait", "reduce", "decode")
+
+
+def chrome_trace(reports: Sequence[Report]) -> dict[str, Any]:
+    """reports: as Observer.history() gives them. "traceEvents" is an iterator; times are microseconds."""
+    alignments = [_alignment(report, reports[0]) for report in reports]
+    origin = min(int(shift(np.array(_begin(report)))) for report, shift in zip(reports, alignments, strict=True))
+    arrows = _Arrows()
+    ranks = [_Rank(report, shift, origin, arrows) for report, shift in zip(reports, alignments, strict=True)]
+    members = {member for report in reports for group in report.groups for member in group.members}
+    return {
+        "schemaVersion": 1,
+        "distributedInfo": {"backend": "pycoll", "rank": reports[0].rank, "world_size": len(members)},
+        "displayTimeUnit": "ms",
+        "pycoll": {
+            "ranks": [rank.about() for rank in ranks],
+            "missing_ranks": sorted(members - {report.rank for report in reports}),
+        },
+        "traceEvents": chain(*(rank.events() for rank in ranks), arrows.events()),
+    }
+
+
+def write(trace: dict[str, Any], path: Path) -> None:
+    """An event a line; compressed if the name ends with .gz. The file is whole or as it was. Raises OSError."""
+    head = json.dumps({key: value for key, value in trace.items() if key != "traceEvents"})
+    path.parent.mkdir(parents=True, exist_ok=True)
+    draft = path.with_name(f".{path.name}.{os.getpid()}")
+    try:
+        with gzip.open(draft, "wt", 3) if path.suffix == ".gz" else draft.open("w") as file:
+            file.write(head[:-1] + ', "traceEvents": [')
+            for i, event in enumerate(trace["traceEvents"]):
+                file.write((",\n" if i else "\n") + json.dumps(event))
+            file.write("\n]}\n")
+        draft.replace(path)
+    finally:
+        draft.unlink(missing_ok=True)
+
+
+def _begin(report: Report) -> int:
+    """Of the time that is known: before it, events may have been overwritten."""
+    cut = [int(group.events["started"][0]) for group in report.groups if group.dropped and len(group.events)]
+    return max(cut, default=report.now - report.sums["elapsed"])
+
+
+def _alignment(report: Report, first: Report) -> Alignment:
+    """With the clock that the first rank goes by."""
+    reference = first.reference if first.samples else first.clock
+    if report.clock == reference:
+        return Alignment([0], [0], 0)
+    if report.samples and report.reference == reference:
+        return align([Sample(*sample) for sample in report.samples], _begin(report), report.now)
+    first_now = int(_alignment(first, first)(np.array(first.now)))
+    return Alignment([0], [first_now + report.wall - first.wall - report.now], None)  # by the time of day
+
+
+class _Arrows:
+    """From where something was sent to where it had come. Only those that have both ends are drawn."""
+
+    def __init__(self) -> None:
+        self.tails: dict[tuple, tuple[int, int, float]] = {}  # rank, row and time
+        self.heads: list[tuple[tuple, tuple[int, int, float]]] = []
+
+    def events(self) -> Iterator[Slice]:
+        for number, (key, head) in enumerate(self.heads):
+            if key in self.tails and self.tails[key][2] <= head[2]:
+                for phase, (rank, row, at) in (("s", self.tails[key]), ("f", head)):
+                    yield {
+                        "ph": phase,
+                        "cat": "flow",
+                        "name": key[0],
+                        "id": number,
+                        "pid": rank,
+                        "tid": row,
+                        "ts": at,
+                        "bp": "e",
+                    }
+
+
+class _Rank:
+    def __init__(self, report: Report, shift: Alignment, origin: int, arrows: _Arrows) -> None:
+        self._report, self._shift, self._origin, self._arrows = report, shift, origin, arrows
+        self._begin, self._end = self._times([_begin(report), report.now])
+        self._rows: dict[str, int] = {}
+
+    def about(self) -> dict[str, Any]:
+        report, doubt = self._report, self._shift.uncertainty
+        return {
+            "rank": report.rank,
+            "host": report.host,
+            "clock_offset_us": self._shift.offsets[-1] / 1e3,
+            "clock_uncertainty_us": None if doubt is None else doubt / 1e3,
+            "dropped_events": sum(group.dropped for group in report.groups),
+        }
+
+    def events(self) -> Iterator[Slice]:
+        report = self._report
+        first = report.steps - len(report.step_ends) + 1
+        for number, (begin, end) in enumerate(pairwise([self._begin, *self._times(report.step_ends)]), first):
+            if self._begin <= begin < end:
+                yield self._slice("steps", "step", "step", begin, end, {"step": number})
+        yield from self._compute()
+        for name, category, row, *moments in report.ranges:
+            begin, end = self._times(moments)
+            if begin >= self._begin:
+                yield self._slice(f"torch {row}", category, name, begin, end, {})
+        for group in report.groups:
+            yield from self._operations(group)
+        doubt = self.about()["clock_uncertainty_us"]
+        clock = " (clock not aligned)" if doubt is None else f" (clock ± {doubt:.0f} µs)" if doubt else ""
+        yield self._about("process_name", 0, name=f"rank {report.rank} on {report.host}{clock}")
+        yield self._about("process_sort_index", 0, sort_index=report.rank)
+        for name, row in self._rows.items():
+            yield self._about("thread_name", row, name=name)
+
+    def _times(self, moments: Any) -> list[float]:
+        """In eighths of microseconds, whose sums are exact: viewers mind a slice that outlasts its parent."""
+        return ((self._shift(np.asarray(moments, np.int64)) - self._origin) // 125 / 8).tolist()
+
+    def _row(self, name: str) -> int:
+        """Perfetto takes rows of one number for one thread, whatever their process."""
+        return self._rows.setdefault(name, 10_000 * (self._report.rank + 1) + len(self._rows))
+
+    def _about(self, what: str, row: int, **args: Any) -> Slice:
+        return {"ph": "M", "name": what, "pid": self._report.rank, "tid": row, "ts": 0, "args": args}
+
+    def _slice(self, row: str, category: str, name: str, begin: float, end: float, args: dict[str, Any]) -> Slice:
+        where = {"pid": self._report.rank, "tid": self._row(row), "ts": begin, "dur": max(end - begin, 0)}
+        return {"ph": "X", "cat": category, "name": name, **where, "args": args}
+
+    def _events_of(self, group: GroupReport) -> np.ndarray:
+        unfinished = group.under_way.copy()
+        unfinished["blocked"], unfinished["ended"] = unfinished["started"], self._report.now
+        events = np.concatenate([group.events, unfinished])
+        events = events[events["started"] >= _begin(self._report)]
+        return events[events["started"].argsort(kind="stable")]
+
+    def _compute(self) -> Iterator[Slice]:
+        """All the time in which the program has waited for no operation."""
+        events = np.concatenate([self._events_of(group) for group in self._report.groups])
+        events = events[events["blocked"] > 0]
+        waits = sorted(zip(self._times(events["blocked"]), self._times(events["ended"]), strict=True))
+        at = self._begin
+        for begin, end in [*waits, (self._end, self._end)]:
+            if begin > at:
+                yield self._slice("compute", "compute", "compute", at, begin, {})
+            at = max(at, end)
+
+    def _operations(self, group: GroupReport) -> Iterator[Slice]:
+        events = self._events_of(group)
+        times = zip(self._times(events["started"]), self._times(events["ended"]), strict=True)
+        free: list[float] = []  # from when each row of messages is
+        for event, (begin, end) in zip(as_dicts(events, group.codecs, group.transport), times, strict=True):
+            name, row = event["operation"], f"communication {group.id}"
+            if name in ("send", "recv"):
+                place = next((i for i, since in enumerate(free) if since <= begin), len(free))
+                free[place : place + 1] = [end]
+                row = f"messages {group.id}" + (f" ({place + 1})" if place else "")
+            yield self._slice(row, "communication", name, begin, end, _arguments(event, group))
+            yield from self._phases(event, row, f"codec {group.id}", begin, end)
+            self._note_arrows(event, group, self._row(row), begin, end)
+        transfers = group.transfers[group.transfers["met"] >= _begin(self._report)]
+        for (sequence, *_, peer, incoming), at in zip(transfers.tolist(), self._times(transfers["ended"]), strict=True):
+            here = self._report.rank, self._row(f"communication {group.id}"), at - 1 / 8
+            if incoming:
+                self._arrows.heads.append((("data", group.id, sequence, peer, group.rank), here))
+            else:
+                self._arrows.tails["data", group.id, sequence, group.rank, peer] = here
+
+    def _phases(self, event: dict[str, Any], row: str, codec_row: str, at: float, end: float) -> Iterator[Slice]:
+        for phase in _ORDER if event["outcome"] != "under way" else ():
+            begin, at = at, min(at + int(event["phases"][phase] * 8e6) / 8, end)
+            whom = {"meet": event["late"], "wait": event["awaited"]}.get(phase)
+            if at > begin and phase in ("encode", "decode"):
+                yield self._slice(codec_row, "codec", phase, begin, at, {"codec": event["codec"]})
+            elif at > begin:
+                yield self._slice(row, "phase", phase if whom is None else f"{phase}: rank {whom}", begin, at, {})
+
+    def _note_arrows(self, event: dict[str, Any], group: GroupReport, row: int, begin: float, end: float) -> None:
+        rank, which = self._report.rank, (group.id, event["sequence"])
+        last = max(end - 1 / 8, begin)
+        if event["operation"] == "send":
+            self._arrows.tails[("message", *which, group.rank, event["awaited"])] = rank, row, begin
+        elif event["operation"] == "recv":
+            self._arrows.heads.append((("message", *which, event["awaited"], group.rank), (rank, row, last)))
+        else:
+            self._arrows.tails[("arrival", *which, group.rank)] = rank, row, begin
+            met = min(begin + int(event["phases"]["meet"] * 8e6) / 8, last)
+            self._arrows.heads.append((("arrival", *which, event["late"]), (rank, row, met)))
+
+
+def _arguments(event: dict[str, Any], group: GroupReport) -> dict[str, Any]:
+    given, got = elements(event["operation"], event["count"], len(group.members))
+    peer = {"send": "Dst Rank", "recv": "Src Rank"}.get(event["operation"])
+    return {
+        "Collective name": event["operation"],
+        "In msg nelems": given,
+        "Out msg nelems": got,
+        "In split size": "[]",
+        "Out split size": "[]",
+        "Group size": len(group.members),
+        "dtype": DTYPES[event["dtype"]][1],
+        "Process Group Name": group.id,
+        "Process Group Description": "pycoll",
+        "Process Group Ranks": str(group.members),
+        "Seq": event["sequence"],
+        **({peer: event["awaited"]} if peer else {}),
+        **{name: event[name] for name in ("bytes", "wire_bytes", "algorithm", "transport", "outcome")},
+        "codec": event["codec"] or "none",
+        "queued_us": round((event["started"] - event["enqueued"]) * 1e6, 3),
+    }

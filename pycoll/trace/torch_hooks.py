@@ -1,0 +1,82 @@
+"""What is learned from torch, if the program uses it: when steps end, and what its profiler has seen."""
+
+from __future__ import annotations
+
+import functools
+import sys
+import threading
+import time
+from typing import Any
+
+from . import clock
+from .journal import journal
+
+_OTHERS = 8  # steps of other optimizers in a row, after which the one that counted is taken to be out of use
+_counting = threading.local()
+
+
+def install() -> None:
+    """May be called again and again. Imports nothing."""
+    if "torch.optim.optimizer" in sys.modules:
+        _count_steps()
+        if journal().keeps_history:
+            _join_profiler()
+
+
+def note_step(optimizer: object, *_: Any) -> None:
+    """Of several optimizers the first one counts."""
+    if getattr(sys.modules["torch"].compiler, "is_compiling", bool)():
+        return
+    if journal().marks_steps or getattr(_counting, "never", False):
+        return
+    if id(optimizer) != getattr(_counting, "optimizer", id(optimizer)) and _counting.others < _OTHERS:
+        _counting.others += 1
+        return
+    _counting.optimizer, _counting.others = id(optimizer), 0
+    journal().step()
+
+
+def leave_thread_out() -> None:
+    """What optimizers do on this thread is no step of the rank's."""
+    _counting.never = True
+
+
+@functools.cache
+def _count_steps() -> None:
+    sys.modules["torch.optim.optimizer"].register_optimizer_step_post_hook(note_step)
+
+
+@functools.cache
+def _join_profiler() -> None:
+    """torch has no hook for the end of a profile that somebody else has made."""
+    profile = sys.modules["torch.autograd.profiler"].profile
+    leave = profile.__exit__
+
+    @functools.wraps(leave)
+    def leave_and_join(self: Any, *error: Any) -> Any:
+        result = leave(self, *error)
+        journal().ranges += ranges_of(self) or []
+        return result
+
+    profile.__exit__ = leave_and_join
+
+
+def ranges_of(profile: Any) -> list[Any] | None:
+    """[name, category, row, begin, end] of all that a profile has, by clock.now(); None unless it is one that has
+    ended."""
+    results = getattr(getattr(profile, "profiler", profile), "kineto_results", None)
+    if results is None:
+        return None
+    shift = clock.now() - time.time_ns()
+    ranges = []
+    for event in results.events():
+        if event.is_async() or event.name().startswith("pycoll:") or not hasattr(event, "start_ns"):
+            continue  # they nest in no row; the core has them; an old torch
+        if event.device_type().name == "CPU":
+            category = "user_annotation" if event.is_user_annotation() else "cpu_op"
+            row = f"thread {event.start_thread_id()}"
+        else:
+            category, row = "kernel", f"device {event.device_index()} stream {event.device_resource_id()}"
+        begin = event.start_ns() + shift
+        ranges.append([event.name(), category, row, begin, begin + event.duration_ns()])
+    return ranges

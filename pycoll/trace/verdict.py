@@ -1,0 +1,29 @@
+"""Who is late or wrong, and in what."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from .report import GroupReport, Report
+
+#: A communicator as its members see it, by their numbers.
+Views = dict[int, tuple[Report, GroupReport]]
+
+
+class Verdict(NamedTuple):
+    """kind: "mismatch", "failure", "hang", "deadlock", "straggler", "slow codec" or "slow link". ranks: the culprits.
+    operation: "allreduce f32[8] sum (operation 3)"; "" if there was none. sentence: all of it, with the evidence."""
+
+    kind: str
+    ranks: list[int]
+    operation: str
+    sentence: str
+
+
+def by_group(reports: Iterable[Report]) -> dict[str, Views]:
+    groups: dict[str, Views] = {}
+    for report in reports:
+        for group in report.groups:
+            groups.setdefault(group.id, {})[group.rank] = report, group
+    return groups
