@@ -20,6 +20,7 @@ torch = pytest.importorskip("torch")
 import pycoll  # noqa: E402
 from pycoll import gossip  # noqa: E402
 from pycoll.comm.bootstrap import make_group  # noqa: E402
+from pycoll.comm.confirmation import confirm  # noqa: E402
 from pycoll.comm.rendezvous import AloneRendezvous  # noqa: E402
 from pycoll.comm.settings import Settings  # noqa: E402
 from pycoll.elastic import handover  # noqa: E402, F401 - imported once, before ranks are forked
@@ -149,7 +150,7 @@ def test_ranks_are_lost_meanwhile(seed: int) -> None:
 
 
 def test_a_loss_that_only_some_see_in_grow() -> None:
-    """Rank 2 dies in the barrier that ends the look at step 2: rank 1 has passed it, and rank 0 has not."""
+    """Rank 2 dies at the end of the look at step 2. Rank 1 goes on; rank 0 does not, as if it had not been heard."""
 
     def body(comm: pycoll.Communicator, me: int, _: Any) -> None:
         going = pycoll.ContinuingCommunicator(comm)
@@ -158,7 +159,7 @@ def test_a_loss_that_only_some_see_in_grow() -> None:
 
         def interrupted(ranks: pycoll.Communicator) -> None:
             del going._continuation.confirm
-            ranks.barrier()
+            confirm(ranks)
             time.sleep(0.2)
             if me == 2:
                 os.kill(os.getpid(), signal.SIGKILL)

@@ -21,6 +21,7 @@ from ..messages.requests import announce
 from . import launcher
 from .attendance import State, note
 from .bootstrap import Group, make_group
+from .confirmation import give_up_spare
 from .device_memory import as_array, cuda_device
 from .exchanges import Exchanges
 from .members import ChangingMembers
@@ -183,6 +184,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         self._close()
         if forked():
             return
+        give_up_spare(self)
         if self._survivors:
             self._survivors.leave()
         if self._lobby:

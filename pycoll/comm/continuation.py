@@ -7,16 +7,14 @@ from typing import Any
 
 import numpy as np
 
-from ..errors import PeerFailed, Timeout
-
-LOSSES = (PeerFailed, Timeout)
+from .confirmation import LOSSES, confirm
 
 
 class Continuation:
     """Of rounds in which all ranks make one result: those that survive a failure either all have it, or none goes by it
     and all repeat the round.
 
-    For nobody goes on before all ranks have said that they have the result. If one has gone on, all have it.
+    For nobody goes on before all ranks have said that they have the result. If one goes on, all do.
 
     on_members: called with the members' numbers in the job after every change.
     """
@@ -26,8 +24,8 @@ class Continuation:
         self._rounds = 0  # that this rank knows to be over
 
     def confirm(self, comm: Any) -> None:
-        """This rank has the round's result; returns once all have theirs. Collective."""
-        comm.barrier()
+        """This rank has the round's result; returns once all have theirs, on all survivors or on none. Collective."""
+        confirm(comm)
         self._rounds += 1
 
     def recover(self, comm: Any, complete: bool) -> tuple[Any, bool]:
@@ -39,10 +37,12 @@ class Continuation:
             comm = comm.shrink()
             try:
                 states = comm.allgather(np.array([self._rounds, complete], np.int64)).reshape(-1, 2)
+                confirm(comm)
             except LOSSES:  # one more
                 continue
+            # Ranks are in different rounds only if one was not heard while a confirmation was decided, and is again.
             ahead = states[:, 0].max() > self._rounds
-            holds = bool(ahead or states[:, 1].all())
+            holds = bool(ahead or states.sum(axis=1).min() > self._rounds)
             self._rounds += holds
             if self._on_members:
                 self._on_members(comm.members)

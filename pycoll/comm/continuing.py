@@ -13,7 +13,8 @@ from typing import Any, TypeVar
 
 from ..errors import Error, PeerFailed, Timeout
 from .communicator import Communicator
-from .continuation import LOSSES, Continuation
+from .confirmation import LOSSES
+from .continuation import Continuation
 from .kept import Kept, overlap
 
 Result = TypeVar("Result")
@@ -67,7 +68,7 @@ class ContinuingCommunicator:
         comm.allreduce(x)  # a rank dies: x is the sum of the others, to the bit what these get by themselves
 
     allreduce, reduce, broadcast and barrier are repeated by the survivors over what they had given, which is kept until
-    all have the result: an operation in place costs a copy of its array, and each a barrier more. Those whose result
+    all have the result: an operation in place costs a copy of its array, and each two barriers. Those whose result
     has a part for every rank (allgather, gather, scatter, reduce_scatter, alltoall) raise PeerFailed on all survivors,
     with their arrays as they were, and can be called again at once for those that are left: `rank`, `size` and
     `members` say who. A broadcast or reduce whose root is lost does the same.

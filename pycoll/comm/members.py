@@ -19,7 +19,7 @@ from ..messages.agreement import agreement
 from . import launcher
 from .attendance import publish
 from .bootstrap import make_group
-from .continuation import LOSSES
+from .confirmation import LOSSES, confirm, give_up_spares
 from .job import job_at
 from .lobby import Invitation, Lobby, knock
 from .settings import Settings
@@ -89,6 +89,7 @@ class ChangingMembers(_core.Communicator):
         """
         seconds = self.timeout if timeout is None else check_number("shrink", "timeout", timeout, above=0)
         deadline = time.monotonic() + seconds
+        give_up_spares()  # others may come here only when they have stopped waiting for this rank there
         survivors = self._survivors or Survivors(self)
         if self._survivors:
             self._hand_over()
@@ -106,6 +107,7 @@ class ChangingMembers(_core.Communicator):
         except BaseException:
             survivors.leave()
             raise
+        give_up_spares()  # of confirmations that other threads have ended meanwhile
         launcher.note_loss()
         successor._survivors, successor._first_generation = survivors, self._first_generation
         successor._highest = max(self._highest, *self.members)
@@ -140,6 +142,7 @@ class ChangingMembers(_core.Communicator):
             lobby = self._open_lobby()
         waiting = comm.allgather(np.array([lobby.look()])).tolist()
         if not any(waiting):
+            confirm(comm)
             return comm
         size = self.size + sum(waiting)
         place = comm.broadcast_object(_free_place(lobby.address) if self.rank == 0 else None)
@@ -157,7 +160,9 @@ class ChangingMembers(_core.Communicator):
         except Error as error:
             log.warning("grow: %d newcomers did not come to the end: %s", sum(waiting), error)
         try:
-            all_there = bool(comm.allreduce(np.array([grown is not None]), "min")[0])
+            met = comm.allreduce(np.array([grown is not None]), "min")[0]
+            confirm(comm)  # else some might go on in the new group, and others in what is left of this one
+            all_there = bool(met)
         finally:
             if grown is not None and not all_there:
                 grown.close()

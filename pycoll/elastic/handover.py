@@ -89,6 +89,8 @@ class Handover:
                 check_state("Handover", what, thing)
             if isinstance(optimizer, OptimizerWrapper) and not optimizer.goes_on:
                 raise InvalidArgument('Handover: the optimizer has on_failure="raise", wanted "continue"')
+        if isinstance(optimizer, OptimizerWrapper):
+            optimizer._in_step = True
         self._source: StateSource | None = None  # while somebody fetches the state
         self._fetch: StateFetch | None = None  # of a newcomer
         self._members = [] if self._comm._outside else self._comm.members  # that know the state
@@ -106,7 +108,7 @@ class Handover:
 
         Raises:
             InvalidArgument: step is no such number, or what the members have does not fit this newcomer's optimizer.
-        MismatchError: ranks are at different steps, on all of them.
+            MismatchError: ranks are at different steps, on all of them.
             PartitionLost: this rank may not go on.
         """
         if self._comm._outside:
@@ -136,10 +138,7 @@ class Handover:
     # Members.
 
     def _look(self, step: int) -> tuple[list[int], bool, bool, bool]:
-        """Who has looked, and whether somebody there asks, has been answered, or waits to be let in.
-
-        The same on all ranks, which comm.members is not: some may know of a loss since, and others not yet.
-        """
+        """Who has looked, and whether somebody there asks, has been answered, or waits to be let in."""
         refusal = None
         try:
             check_whole("Handover.grow", "step", step, 0)

@@ -12,7 +12,7 @@ import numpy as np
 
 from ..arguments import check_name, check_whole
 from ..comm import init
-from ..comm.continuation import LOSSES
+from ..comm.confirmation import LOSSES
 from ..comm.deprecated import comm_was_first
 from ..errors import Error, InvalidArgument
 from ..logger import log

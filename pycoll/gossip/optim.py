@@ -12,7 +12,7 @@ from ..arguments import check_flag, check_name, check_whole
 from ..codec import Codec
 from ..codec.parse import named
 from ..comm import init
-from ..comm.continuation import LOSSES
+from ..comm.confirmation import LOSSES, confirm
 from ..errors import InvalidArgument
 from ..logger import log
 from ..messages.agreement import agreement
@@ -102,7 +102,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
     def _communicate(self) -> None:
         self._steps += 1
         if self._steps % self._sync_every == 0:
-            self._repeat(self._mix, self._steps)
+            self._repeat(self._mix, self._steps, confirmed=self._in_step)
 
     def _mix(self) -> None:
         x = self._flat.read()
@@ -126,12 +126,15 @@ class GossipOptimizer(ModelAveragingOptimizer):
 
         self._repeat(average, self._steps + 1)
 
-    def _repeat(self, work: Callable[[], Any], step: int) -> Any:
+    def _repeat(self, work: Callable[[], Any], step: int, confirmed: bool = True) -> Any:
         """Until no rank is lost in it. step: what it belongs to; it is left out if the others have done it without
-        this rank."""
+        this rank. confirmed: no survivor goes on while another one needs it to regroup."""
         while step >= self._resume:
             try:
-                return work()
+                result = work()
+                if confirmed and self.goes_on:
+                    confirm(self._comm)
+                return result
             except LOSSES:
                 if not self.goes_on:
                     raise
@@ -140,13 +143,14 @@ class GossipOptimizer(ModelAveragingOptimizer):
 
     def _regroup(self, step: int) -> None:
         """Those that are left gossip on from the latest step that one of them has come to."""
-        self.gossip.close()  # whose neighbours hear of the loss, if they have not yet
         while True:
+            self.gossip.close()  # whose neighbours hear of the loss, if they have not yet
             self._comm = self._comm.shrink()
             self._options.move(self._comm)
             try:
                 self._resume = int(self._comm.allreduce(np.array([step]), "max")[0])
                 self.gossip = Gossip(_fitting(self.gossip.topology, self._comm.size), comm=self._comm, **self._how)
+                confirm(self._comm)
                 break
             except LOSSES:  # one more
                 continue

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from ..arguments import check_name
 from ..comm import init
-from ..comm.continuation import LOSSES, Continuation
+from ..comm.confirmation import LOSSES
+from ..comm.continuation import Continuation
 from ..errors import error_context
 from ..messages.agreement import agreement
 from .arguments import FOLDS, check, facts

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from .._records import Collector, Merge, RecordLog, Segments
-from ..comm.continuation import LOSSES
+from ..comm.confirmation import LOSSES
 from ..errors import Error, InvalidArgument
 from ..logger import log
 from ..messages.agreement import agreement

@@ -7,7 +7,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ..arguments import check_name
-from ..comm.continuation import LOSSES, Continuation
+from ..comm.confirmation import LOSSES
+from ..comm.continuation import Continuation
 from .data_parallel import DataParallelOptimizer
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from ..comm.continuation import LOSSES
+from ..comm.confirmation import LOSSES, confirm
 from ..comm.keepers import keepers
 from ..errors import Error
 from .broadcast import on_host
@@ -139,6 +139,8 @@ class DividedOptimizer(ContinuingOptimizer):
         try:
             for work in [bucket.gather() for bucket in self._buckets]:
                 work.wait()
+            if self._continuation:
+                confirm(self._comm)  # who lacks parameters needs the others here
         except LOSSES:
             if not self._continuation:
                 raise

@@ -30,6 +30,8 @@ class OptimizerWrapper(torch.optim.Optimizer):
     goes_on = False
     """Whether ranks may be lost, and come, in training."""
 
+    _in_step = False  # all ranks meet after each step, on another communicator
+
     def move(self, comm: Communicator) -> None:
         """Goes on over the ranks of another communicator. Collective over them; newcomers come from one that they were
         alone in, and take a common_state() then."""

@@ -8,7 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from ..comm.continuation import LOSSES, Continuation
+from ..comm.confirmation import LOSSES
+from ..comm.continuation import Continuation
 from ..errors import Error
 from ..messages.pickling import dumps, loads
 from .dispatcher import Dispatcher
