@@ -1,0 +1,183 @@
+"""A rank is lost at the very end of an operation: one survivor is through with it, and another one is not."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import signal
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+import pytest
+from launch import run_forked
+from test_handover import Program, run
+from test_survivors import well
+
+import pycoll
+from pycoll import gossip
+from pycoll.comm.survivors import Survivors
+
+
+def split_at(thing: Any, method: str, comm: Any, line: pycoll.Communicator, skip: int = 0) -> None:
+    """The last rank dies in a call of the method, the next but `skip`: it fails on rank 0, and on no other.
+
+    comm: that the call is on. line: of the same ranks, for nothing else.
+    """
+    real, victim, calls = getattr(thing, method), line.size - 1, itertools.count()
+
+    def call(*given: Any, **named: Any) -> Any:
+        result = real(*given, **named)
+        if next(calls) != skip:
+            return result
+        if named.get("wait") is False:
+            result.wait()
+        if line.rank == victim:
+            for rank in range(victim):
+                line.recv(np.zeros(1), rank)
+            os.kill(os.getpid(), signal.SIGKILL)
+        with suppress(pycoll.PeerFailed):
+            line.send(np.zeros(1), victim)
+        if line.rank == 0:
+            comm.recv(np.zeros(1), victim, tag=99)  # which raises
+        return result
+
+    setattr(thing, method, call)
+
+
+def alike(body: Callable[[pycoll.Communicator], None], transport: str = "auto") -> str:
+    """What both survivors of three ranks have printed."""
+    one, other = well(run_forked(3, body, 60, transport=transport), {2})
+    assert one == other
+    return one.strip()
+
+
+@pytest.mark.parametrize("transport", ["shm", "tcp"])
+@pytest.mark.parametrize("method", ["allreduce", "barrier"])  # the two halves of a confirmation
+@pytest.mark.parametrize("then", ["grow", "allgather", "another"])
+def test_what_follows_an_operation(then: str, method: str, transport: str) -> None:
+    def body(comm: pycoll.Communicator) -> None:
+        line, another, going = comm.dup(), comm.dup(), pycoll.ContinuingCommunicator(comm)
+        going.barrier()
+        split_at(comm, method, comm, line)
+        print(going.broadcast(np.array([comm.rank]), root=2), going.members)
+        if then == "grow":
+            going.grow()
+        elif then == "allgather":
+            with pytest.raises(pycoll.PeerFailed):
+                going.allgather(np.ones(1))
+        else:
+            assert another.shrink().members == [0, 1]
+        print(going.allreduce(np.array([1])), going.members)
+
+    assert alike(body, transport) == "[2] [0, 1, 2]\n[2] [0, 1]"
+
+
+@pytest.mark.parametrize("letters", [0, 1, 2])
+def test_another_one_is_lost_while_they_ask_each_other(letters: int) -> None:
+    """Rank 2 of four, after so many exchanges."""
+
+    def body(comm: pycoll.Communicator) -> None:
+        line, another, going = comm.dup(), comm.dup(), pycoll.ContinuingCommunicator(comm)
+        going.barrier()
+        split_at(comm, "allreduce", comm, line)
+        real = Survivors.allgather
+
+        def last_words(survivors: Survivors, mine: bytes) -> None:
+            for _ in range(letters):
+                real(survivors, mine)
+            os.kill(os.getpid(), signal.SIGKILL)
+
+        if comm.rank == 2:
+            Survivors.allgather = last_words
+        assert going.allgather(np.array([comm.rank])).tolist() == going.members == [0, 1, 2, 3]
+        assert another.shrink().members == [0, 1]
+        assert going.allreduce(np.array([1]))[0] == 2
+
+    well(run_forked(4, body, 60), {2, 3})
+
+
+@pytest.mark.parametrize("kind", ["DistributedOptimizer", "ShardedOptimizer", "LocalSGD", "DiLoCo"])
+def test_a_step_and_then_the_programs_communicator(kind: str) -> None:
+    options = {"LocalSGD": {"sync_every": 2}, "DiLoCo": {"sync_every": 3, "delay": 2}}.get(kind, {})
+
+    def body(comm: pycoll.Communicator) -> None:
+        line, program = comm.dup(), Program(comm, getattr(pycoll, kind), 8, **options)
+        program.train(3, 8)
+        own = getattr(program.optimizer._comm, "current", program.optimizer._comm)
+        split_at(own, "barrier", own, line, skip=0 if kind == "DistributedOptimizer" else 1)  # the step's last
+        program.train(2, 6)
+        program.optimizer.synchronize()
+        print(program.state())
+
+    alike(body)
+
+
+def test_the_programs_communicator_and_then_a_step() -> None:
+    def body(comm: pycoll.Communicator) -> None:
+        line, program = comm.dup(), Program(comm, pycoll.DistributedOptimizer, 8)
+        program.train(3, 2)
+        split_at(comm, "barrier", comm, line)
+        program.train(2, 2)
+        print(program.state())
+
+    alike(body)
+
+
+def test_only_some_get_the_sharded_parameters() -> None:
+    def body(comm: pycoll.Communicator) -> None:
+        line, program = comm.dup(), Program(comm, pycoll.ShardedOptimizer, 8)
+        program.train(3, 2)
+        split_at(program.optimizer._comm, "allgather", program.optimizer._comm, line)
+        program.train(2, 2)
+        print(program.state())
+
+    alike(body)
+
+
+def test_only_some_hear_their_neighbours() -> None:
+    def body(comm: pycoll.Communicator) -> None:
+        line, program = comm.dup(), Program(comm, gossip.GossipOptimizer, 8, on_members=print)
+        program.train(3, 2)
+        split_at(program.optimizer, "_mix", program.optimizer._comm, line)
+        program.train(2, 2)
+        print(program.state())
+
+    assert alike(body).startswith("[0, 1]\n")
+
+
+def test_a_step_and_then_a_comparison_of_speeds() -> None:
+    def body(comm: pycoll.Communicator) -> None:
+        line, program = comm.dup(), Program(comm, pycoll.DistributedOptimizer, 8)
+        optimizer = program.optimizer
+        watch = pycoll.SlownessWatch(optimizer, comm, window=3)
+        for step in range(7):
+            if step == 3:  # with which a window ends
+                split_at(optimizer._comm, "barrier", optimizer._comm, line)
+            sum(p.sum() for p in program.model.parameters()).backward()
+            optimizer.step()
+        print(watch._members)
+
+    assert alike(body) == "[0, 1]"
+
+
+@pytest.mark.parametrize(("method", "skip"), [("allreduce", 1), ("barrier", 0)])
+def test_the_end_of_grow(method: str, skip: int) -> None:
+    """Both survivors are in the group with the newcomer then, or both in one without it."""
+
+    def body(comm: pycoll.Communicator, me: int, _: Any) -> None:
+        going = pycoll.ContinuingCommunicator(comm)
+        if me == 3:
+            going._enter(lambda _: None)
+        else:
+            line, lobby = comm.dup(), comm._open_lobby()
+            while not going.allreduce(np.array([lobby.look()]))[0]:
+                lobby.tell([])
+            split_at(comm, method, comm, line, skip)
+            going.grow()
+        going.barrier()
+        print(going.members)
+
+    one, other, _ = run(3, 1, body, lost=frozenset({2}))
+    assert one == other == ("[0, 1, 3]\n" if method == "barrier" else "[0, 1]\n")
