@@ -48,7 +48,7 @@ def main() -> None:
                     dense[:] = 1
                     assert comm.allreduce(dense[shorter:])[-1] == comm.size
                 elif call == 1:
-                    comm.allreduce(gradients[shorter:], out=mean[shorter:], codec=pycoll.Int4(stochastic=True))
+                    comm.allreduce(gradients[shorter:], out=mean[shorter:], codec=pycoll.Int4(rounding="stochastic"))
                 else:
                     small[0] = kind
                     comm.broadcast(small[shorter:])

@@ -262,9 +262,8 @@ void Communicator::traced(Call& call, bool repeats, Deadline deadline, const Wor
   if (!call.trace) return collective(call, repeats, deadline);
   const uint64_t before = wire_bytes();
   const auto end = [&](trace::Outcome outcome) {
-    trace_->end(outcome, work ? work->blocked() : trace_->started(), wire_bytes() - before);
+    trace_->end(outcome, call.enqueued, work ? work->blocked() : 0, wire_bytes() - before);
   };
-  trace_->start(call.enqueued);
   try {
     collective(call, repeats, deadline);
   } catch (...) {

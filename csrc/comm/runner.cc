@@ -56,26 +56,27 @@ Call CollectiveRunner::prepare(const Call& call, bool widen) {
   return inner;
 }
 
-inline void CollectiveRunner::show(const Call& call, trace::Trace& trace) const {
-  if (memory_ && plan_.eager && plan_.bytes < kTimedBytes) return trace.show(plan_.signature, plan_.algo);
+void CollectiveRunner::begin_timed(const Call& call, Ticks started) const {
   Signature shown = plan_.signature;
   if (call.kind == Kind::alltoall) shown.count = total_of(call.layout);  // also where ranks differ in it
-  if (plan_.encoded) trace.set_codec(call.compression.codec->describe());
-  trace.show(shown, plan_.algo);
-  trace.time_phases();
+  call.trace->begin(shown, started);
+  call.trace->time_phases(plan_.algo, plan_.encoded ? call.compression.codec->describe() : "");
 }
 
 // Packs lists, scales and widens where that is needed, runs, and puts the result where the user wants it.
 void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
   const bool packed = !call.pieces_in.empty();
+  const Ticks before_packing = packed ? ticks() : 0;
   if (packed) {
     call.in = pack(call.pieces_in, pack_);
     call.out = {const_cast<std::byte*>(call.in.data), call.in.count, call.in.dtype, call.in.device};
   }
   if (!repeats) plan_ = plan_of(call, planning_);
   peers_.start(plan_.signature);
-  if (call.trace) show(call, *call.trace);
-  if (memory_ && !packed && !plan_.premul && !plan_.widen && !plan_.encoded) {
+  const bool plain = memory_ && !packed && !plan_.premul && !plan_.widen && !plan_.encoded;
+  is_short_ = plain && plan_.eager && plan_.bytes < kTimedBytes;
+  if (call.trace && !is_short_) begin_timed(call, packed ? before_packing : ticks());
+  if (plain) {
     run_sharing(call, call, plan_, deadline);
     if (!plan_.eager) dispatcher_.trim(kScratchKept);
   } else {
@@ -169,6 +170,8 @@ void CollectiveRunner::run_sharing(const Call& inner, const Call& call, const Pl
     if (placed || devices_) std::memcpy(own.payload, &place, sizeof place);
   }
   own.signature = plan.signature;
+  host_->arrive();
+  if (call.trace && is_short_) call.trace->begin(plan.signature, ticks());  // while the line travels: for nothing
   host_->barrier(deadline);
   if (call.trace) call.trace->all_came(host_->last_to_come());
   bool agreed = true;

@@ -38,7 +38,7 @@ class CollectiveRunner {
   ZeroCopy& zero_copy() { return zero_copy_; }
 
  private:
-  void show(const Call& call, trace::Trace& trace) const;
+  void begin_timed(const Call& call, Ticks started) const;
   Call prepare(const Call& call, bool widen);
   void prepare_and_run(Call& call, Deadline deadline);
   void plan_head_start(const Net& net, const Call& call);
@@ -55,7 +55,8 @@ class CollectiveRunner {
   SharedMemory* const memory_;   // the same for arrays
   DeviceBounce* const devices_;  // `memory_`, where devices have them
   Planning planning_;
-  Plan plan_;  // of the last collective
+  Plan plan_;              // of the last collective
+  bool is_short_ = false;  // its phases are not timed
   Dispatcher dispatcher_;
   ZeroCopy zero_copy_;
   Scratch pack_, wide_in_, wide_out_;

@@ -38,7 +38,8 @@ class Totals {
     increase(sums[Series::wire_bytes], int64_t(event.wire_bytes));
     increase(sums[Series::time], event.ended - event.started);
     if (event.blocked) increase(sums[Series::exposed], event.ended - event.blocked);
-    for (size_t phase = 0; phase < kPhases; ++phase) increase(sums[Series::first_phase + phase], event.phases[phase]);
+    for (size_t phase = 0; phase < kPhases; ++phase)
+      if (event.phases[phase]) increase(sums[Series::first_phase + phase], event.phases[phase]);
     if (event.late != kNobody) increase(waited_for_[size_t(event.late)], event.phases[size_t(Phase::arrival)]);
   }
 
@@ -52,7 +53,7 @@ class Totals {
   static void increase(Sum& sum, int64_t by) {
     sum.store(sum.load(std::memory_order_relaxed) + by, std::memory_order_relaxed);
   }
-  void select(uint64_t key);
+  [[gnu::noinline]] void select(uint64_t key);
 
   uint64_t key_ = ~uint64_t(0);  // of the last event
   Sums* sums_ = nullptr;

@@ -5,35 +5,56 @@
 
 namespace pycoll::trace {
 
-void Trace::set_codec(const std::string& description) {
+uint32_t Trace::index_of(const std::string& codec) {
+  const auto found = std::find(codecs_.begin(), codecs_.end(), codec);
+  if (found != codecs_.end()) return uint32_t(found - codecs_.begin());
   // A schedule may make a new one for every step: then they go by their first word.
   constexpr size_t kMostCodecs = 32;
-  const auto index_of = [&](const std::string& name) {
-    return uint32_t(std::find(codecs_.begin(), codecs_.end(), name) - codecs_.begin());
-  };
-  if ((event_.codec = index_of(description)) < codecs_.size()) return;
-  const std::string name = codecs_.size() < kMostCodecs ? description : description.substr(0, description.find(' '));
-  if ((event_.codec = index_of(name)) < codecs_.size()) return;
+  const size_t space = codec.find(' ');
+  if (codecs_.size() >= kMostCodecs && space != codec.npos) return index_of(codec.substr(0, space));
   const std::lock_guard lock(mutex_);
-  codecs_.push_back(name);
+  codecs_.push_back(codec);
+  return uint32_t(codecs_.size() - 1);
 }
 
-void Trace::end(Outcome outcome, Ticks blocked, uint64_t wire_bytes) {
-  if (event_.outcome != Outcome::under_way) return;  // it was never shown
-  if (timed_)
-    for (const Transfer& transfer : phases_.end()) transfers_.push(transfer);
-  event_.ended = ticks();
-  if (!timed_) event_[Phase::arrival] = event_.ended - event_.started;
-  event_.blocked = blocked;
-  event_.wire_bytes = wire_bytes;
-  event_.outcome = outcome;
-  events_.push(event_);
-  totals_.add(event_);
-  ended_.store(event_.sequence, std::memory_order_release);
+void Trace::time_phases(Algo algo, const std::string& codec) {
+  const auto& [signature, sequence, started] = beginning_;
+  event_ = {.signature = signature, .sequence = sequence, .started = started, .codec = index_of(codec), .algo = algo};
+  timed_ = true;
+  phases_.begin();
+}
+
+// Flattened, so that a short collective's event goes from registers into the ring, and its zeros cost nothing.
+[[gnu::flatten]] void Trace::end(Outcome outcome, Ticks enqueued, Ticks blocked, uint64_t wire_bytes) {
+  if (beginning_.sequence == ended_.load(std::memory_order_relaxed)) return;
+  const auto finish = [&](Event event, Ticks now) {
+    event.enqueued = enqueued ? enqueued : event.started;
+    event.blocked = enqueued ? blocked : event.started;
+    event.ended = now;
+    event.wire_bytes = wire_bytes;
+    event.outcome = outcome;
+    events_.push(event);
+    totals_.add(event);
+    ended_.store(event.sequence, std::memory_order_release);
+  };
+  if (timed_) {
+    end_phases();
+    return finish(event_, ticks());
+  }
+  const auto& [signature, sequence, started] = beginning_;
+  const Ticks now = ticks();
+  finish({.signature = signature,
+          .sequence = sequence,
+          .started = started,
+          .phases = {now - started},
+          .late = late_,
+          .algo = Algo::direct},
+         now);
+}
+
+[[gnu::noinline]] void Trace::end_phases() {
   timed_ = false;
-  event_.phases = {};
-  event_.late = event_.awaited = kNobody;
-  event_.codec = 0;
+  for (const Transfer& transfer : phases_.end()) transfers_.push(transfer);
 }
 
 void Trace::add_message(const Event& event) {

@@ -19,30 +19,22 @@ class Trace {
 
   // ---- A collective, in this order
 
-  // enqueued: 0 if the program waits for it from the start.
-  void start(Ticks enqueued) {
-    event_.started = ticks();
-    event_.enqueued = enqueued ? enqueued : event_.started;
-  }
-  void set_codec(const std::string& description);
   // From here on it counts, and others see it.
-  void show(const Signature& signature, Algo algo) {
-    event_.signature = signature;
-    event_.algo = algo;
-    event_.outcome = Outcome::under_way;
-    begun_.push({signature, ++event_.sequence, event_.started});
+  void begin(const Signature& signature, Ticks started) {
+    beginning_ = {signature, beginning_.sequence + 1, started};
+    begun_.push(beginning_);
+    late_ = kNobody;
   }
-  // Unless it is short.
-  void time_phases() {
-    timed_ = true;
-    phases_.begin();
-  }
+  // Unless it is short. codec: "" if it has none.
+  void time_phases(Algo algo, const std::string& codec);
   void all_came(int last) {
-    if (timed_) phases_.all_came();
+    late_ = last;
+    if (!timed_) return;
+    phases_.all_came();
     event_.late = last;
   }
-  void end(Outcome outcome, Ticks blocked, uint64_t wire_bytes);
-  Ticks started() const { return event_.started; }
+  // Does nothing unless one has begun. enqueued: 0 if it has run on the program's thread, which was blocked all along.
+  void end(Outcome outcome, Ticks enqueued, Ticks blocked, uint64_t wire_bytes);
 
   // ---- All else
 
@@ -83,8 +75,15 @@ class Trace {
     Ticks started;
   };
 
-  Event event_{.signature = {}, .outcome = Outcome::done};  // of the collective under way
+  uint32_t index_of(const std::string& codec);
+  void end_phases();
+
+  // Of the collective under way.
+  Beginning beginning_{};
+  int late_ = kNobody;
   bool timed_ = false;
+  Event event_;  // if it is timed
+
   std::atomic<uint64_t> ended_{0};  // collectives
   Ring<Beginning> begun_{3};
   Ring<Event> events_, message_{3};

@@ -82,7 +82,8 @@ class HookState:
         """As ``comm.stats``; ``"buckets"`` has the ``residual_norm`` of each that has error feedback."""
         residuals = [bucket.mean.residual for bucket in self._buckets.values() if bucket.mean]
         norms = [float(torch.linalg.vector_norm(each, dtype=torch.float64)) for each in residuals if each is not None]
-        return {**self.communicator.stats(), "buckets": [{"residual_norm": norm} for norm in norms]}
+        counts = self.communicator.stats() if self.communicator else {}
+        return {**counts, "buckets": [{"residual_norm": norm} for norm in norms]}
 
     def state_dict(self) -> dict[str, Any]:
         """What this rank has not sent yet, by parameter name: it differs from rank to rank, so each saves its own."""

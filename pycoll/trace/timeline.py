@@ -202,13 +202,13 @@ class _Rank:
         rank, which = self._report.rank, (group.id, event["sequence"])
         last = max(end - 1 / 8, begin)
         if event["operation"] == "send":
-            self._arrows.tails[("message", *which, group.rank, event["awaited"])] = rank, row, begin
+            self._arrows.tails[("message", which, group.rank, event["awaited"])] = rank, row, begin
         elif event["operation"] == "recv":
-            self._arrows.heads.append((("message", *which, event["awaited"], group.rank), (rank, row, last)))
+            self._arrows.heads.append((("message", which, event["awaited"], group.rank), (rank, row, last)))
         else:
-            self._arrows.tails[("arrival", *which, group.rank)] = rank, row, begin
+            self._arrows.tails[("arrival", which, group.rank)] = rank, row, begin
             met = min(begin + int(event["phases"]["meet"] * 8e6) / 8, last)
-            self._arrows.heads.append((("arrival", *which, event["late"]), (rank, row, met)))
+            self._arrows.heads.append((("arrival", which, event["late"]), (rank, row, met)))
 
 
 def _arguments(event: dict[str, Any], group: GroupReport) -> dict[str, Any]:

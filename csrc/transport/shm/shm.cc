@@ -91,14 +91,21 @@ ShmTransport::ShmTransport(std::shared_ptr<Segment> segment, int rank, std::vect
   read_environment();
 }
 
-void ShmTransport::barrier(Deadline deadline) {
-  const uint32_t barrier = ++barriers_;
-  const Arrivals arrivals = arrivals_of(barrier);
-  Arrival& own = arrivals[rank()];
+void ShmTransport::arrive() {
+  Arrival& own = arrivals()[rank()];
   own.can = uint8_t((reads_private_ ? shm::kReadsPrivate : 0) | (control_.reached() ? shm::kIsReached : 0));
   own.chosen = uint8_t(choices() | (asking_ ? shm::kProbe : 0));
   own.waits.store(false, std::memory_order_relaxed);
-  own.barrier.store(barrier, std::memory_order_release);
+  own.barrier.store(barriers_ + 1, std::memory_order_release);
+  arrived_ = true;
+}
+
+void ShmTransport::barrier(Deadline deadline) {
+  if (!arrived_) arrive();
+  arrived_ = false;
+  const uint32_t barrier = ++barriers_;
+  const Arrivals arrivals = arrivals_of(barrier);
+  Arrival& own = arrivals[rank()];
   const auto late = [&] {
     std::vector<int> ranks;
     for (int peer = 0; peer < size(); ++peer)
@@ -120,7 +127,7 @@ void ShmTransport::barrier(Deadline deadline) {
     control_.wait_for(ready, late, deadline);
     if (looks) last = peer;
   }
-  if (own.waits.load(std::memory_order_relaxed)) last = last_of(arrivals, last, size());
+  if (size() > 2 && own.waits.load(std::memory_order_relaxed)) last = last_of(arrivals, last, size());
   last_to_come_ = last == trace::kNobody ? last : control_.world_rank(last);
   if (phases) phases->end_wait(last_to_come_);
   // Nobody could go on before the last one came, and that one is here: it is soon enough to wake sleepers now, when the
