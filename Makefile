@@ -28,7 +28,7 @@ PYTEST = $(1)/bin/pytest tests -n 2 --dist loadfile --no-loadscope-reorder
 OPENMPI := .venv/.stamps
 MPICH := .venv-mpich/.stamps
 
-.PHONY: help demo check test cpp-test stand-in mutations py-test mpich-test tcp-test faults model-check wheel-test wheels site torch-suite bench bench-codec bench-accuracy bench-hosts bench-mapreduce bench-pool gpu gpu-package lint format asan tsan docs clean distclean
+.PHONY: help demo check test cpp-test stand-in mutations py-test mpich-test tcp-test faults model-check wheel-test wheels site torch-suite bench bench-codec bench-accuracy bench-hosts bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -65,7 +65,7 @@ mutations: $(OPENMPI)/build $(OPENMPI)/test stand-in ## what the tests of CUDA f
 	mkdir -p out
 	.venv/bin/python tests/cuda_stand_in/mutations.py $(ONLY) | tee out/mutations.txt
 
-py-test: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test $(OPENMPI)/frameworks stand-in
+py-test: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test $(OPENMPI)/frameworks $(OPENMPI)/viewers stand-in
 	$(call PYTEST,.venv) $(PYTEST_ARGS)
 
 # What ranks do in shared memory does not depend on who started them, but for the starting itself; nor does Python.
@@ -108,7 +108,7 @@ asan: $(OPENMPI)/setup | build ## the C++ tests under the address and undefined-
 # Only the tests that have threads. Without address randomization: the thread sanitizer of older compilers cannot map its
 # shadow on some kernels otherwise.
 tsan: $(OPENMPI)/setup | build ## the C++ tests under the thread sanitizer
-	$(call cpp_tests,tsan,thread,PYCOLL_TEST_QUICK=1 TSAN_OPTIONS=halt_on_error=1:second_deadlock_stack=1 $(NO_ASLR),-R "^test_(collectives|choices|device_collectives|meeting_order|messages|tcp)$$",test_collectives test_choices test_device_collectives test_meeting_order test_messages test_tcp)
+	$(call cpp_tests,tsan,thread,PYCOLL_TEST_QUICK=1 TSAN_OPTIONS=halt_on_error=1:second_deadlock_stack=1 $(NO_ASLR),-R "^test_(collectives|choices|device_collectives|meeting_order|messages|tcp|trace)$$",test_collectives test_choices test_device_collectives test_meeting_order test_messages test_tcp test_trace)
 NO_ASLR := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 comma := ,
 
@@ -144,6 +144,12 @@ bench-mapreduce: $(OPENMPI)/build $(OPENMPI)/test .venv-spark/.stamps/setup ## w
 bench-pool: $(OPENMPI)/build ## tiny tasks a second by TaskPool, beside mpi4py.futures
 	mkdir -p out
 	.venv/bin/pycoll run --launcher mpi -n 3 bench/task_pool.py --json out/task-pool.json
+
+bench-trace: $(OPENMPI)/build ## what events and pycoll top cost, clocks, 500 culprits; root, 20 minutes
+	.venv/bin/pycoll run -q -n 2 bench/trace_cost.py --json out/trace-cost.json
+	.venv/bin/pycoll run -q -n 16 bench/top_cost.py --json out/top-cost.json
+	.venv/bin/python bench/clocks.py --json out/clocks.json
+	.venv/bin/python bench/culprits.py --json out/culprits.json
 
 # It needs none of the environments above: an image with nvcc and Python is enough.
 GPU_SECONDS ?= 480
@@ -230,6 +236,12 @@ $(1)/.stamps/demo $(1)/.stamps/test $(1)/.stamps/lint $(1)/.stamps/site $(1)/.st
 # What two examples run in; where it cannot be had, they are skipped.
 $(1)/.stamps/frameworks: requirements/frameworks.txt | $(1)/.stamps/setup
 	if $$(call INSTALL,$(1)) -r $$<; then touch $$@; else echo "$$<: not installed, its examples are not tested"; fi
+
+# What reads timelines and metrics; the same. HTA would bring all of JupyterLab, and speedscope is a page from npm.
+$(1)/.stamps/viewers: requirements/viewers.txt | $(1)/.stamps/setup
+	if $$(call INSTALL,$(1)) -r $$< && $$(call INSTALL,$(1)) --no-deps HolisticTraceAnalysis==0.5.0; then touch $$@; \
+	  else echo "$$<: not installed, timelines are not tried in other tools"; fi
+	timeout 60 npm install --silent --ignore-scripts --prefix $(1) speedscope@1 || echo "no speedscope: its test is skipped"
 
 # Editable: the checkout's own pycoll/ is found first by anything started in it, and must be whole there.
 # The build folder is kept, so that a change compiles only what it touches. The tests under MPICH need neither CUDA nor

@@ -17,6 +17,7 @@ from test_survivors import well
 
 import pycoll
 from pycoll import gossip
+from pycoll.comm.rendezvous import GroupRendezvous
 from pycoll.comm.survivors import Survivors
 
 
@@ -181,3 +182,21 @@ def test_the_end_of_grow(method: str, skip: int) -> None:
 
     one, other, _ = run(3, 1, body, lost=frozenset({2}))
     assert one == other == ("[0, 1, 3]\n" if method == "barrier" else "[0, 1]\n")
+
+
+def test_nobody_waits_in_a_group_that_a_neighbour_could_not_finish(monkeypatch) -> None:
+    def body(comm):
+        allgather, calls = GroupRendezvous.allgather, itertools.count(1)
+
+        def interrupted(self, mine):
+            gathered = allgather(self, mine)
+            if next(calls) == 3 and comm.rank == 1:
+                raise pycoll.PeerFailed("a rank of another node has died")
+            return gathered
+
+        monkeypatch.setattr(GroupRendezvous, "allgather", interrupted)
+        with pytest.raises(pycoll.PeerFailed):
+            comm.dup()
+        comm.barrier()
+
+    well(run_forked(2, body), set())

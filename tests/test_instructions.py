@@ -30,7 +30,8 @@ TOLERANCE = 0.1
 # The interpreter's own instructions are in the count, so a record is of these versions. The parts are what was retired
 # in libpycoll, in its bindings, and in all else: Python, NumPy, the C library.
 VERSIONS = {"Python": "3.11", "NumPy": "2.4", "compiler": "GNU 12"}
-RECORDED = {"core": 764, "binding": 597, "rest": 1561}
+RECORDED = {"core": 1078, "binding": 619, "rest": 1530}
+EVENTS = 190  # of the core's, at most, that are saved where no event is written
 
 pytestmark = [
     pytest.mark.mpi,
@@ -79,12 +80,16 @@ def test_allreduce_of_8_bytes_from_python(tmp_path):
     assert Path(f"{out}.{CALLS}").exists(), f"not every call went through {ENTRY}"
     # Profile i is of the time before call i entered the core, 1 the first: there is none of the last one's return.
     profiles = [read(Path(f"{out}.{i}")) for i in range(WARM, CALLS + 1)]
+    paused = [read(Path(f"{out}.{i}")) for i in range(CALLS + 2, 2 * CALLS + 1)]
+    events = min(p["core"] for p in profiles) - min(p["core"] for p in paused)
     measured = {part: round(statistics.median(p[part] for p in profiles)) for part in RECORDED}
     totals = [sum(p.values()) for p in profiles]
     said = f"{statistics.median(totals):.0f} instructions ({min(totals)} to {max(totals)}), of them {measured}"
+    said += f"; {events} for the event"
     print(said)
     if versions() != VERSIONS:
         pytest.skip(f"measured {said} with {versions()}; the record is of {VERSIONS}")
     for part, count in RECORDED.items():
         change = measured[part] / count - 1
         assert abs(change) <= TOLERANCE, f"{part}: {change:+.0%} against the record {RECORDED}; measured {said}"
+    assert 0 < events <= EVENTS, said

@@ -257,20 +257,18 @@ void Communicator::collective(Call& call, bool repeats, Deadline deadline) {
   if (call.ordering->host_waits && peers_.failed()) peers_.failure()->raise();
 }
 
-void Communicator::traced(Call& call, bool repeats, Deadline deadline, const Work* work) {
+inline void Communicator::traced(Call& call, bool repeats, Deadline deadline, const Work* work) {
   call.trace = trace_->paused ? nullptr : trace_.get();
   if (!call.trace) return collective(call, repeats, deadline);
   const uint64_t before = wire_bytes();
-  const auto end = [&](trace::Outcome outcome) {
-    trace_->end(outcome, call.enqueued, work ? work->blocked() : 0, wire_bytes() - before);
-  };
+  const auto blocked = [work] { return work ? work->blocked() : 0; };
   try {
     collective(call, repeats, deadline);
   } catch (...) {
-    end(trace::outcome_of(std::current_exception()));
+    trace_->end(trace::outcome_of(std::current_exception()), call.enqueued, blocked(), wire_bytes() - before);
     throw;
   }
-  end(trace::Outcome::done);
+  trace_->end(trace::Outcome::done, call.enqueued, blocked(), wire_bytes() - before);
 }
 
 void Communicator::add_region(uint32_t id, Region region, Device device) {

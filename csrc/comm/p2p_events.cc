@@ -31,7 +31,7 @@ void PointToPoint::record(const Operation& operation, trace::Outcome outcome) {
     event.outcome = sending.state == Direction::State::done ? trace::Outcome::done : outcome;
     event.ended = receives ? event.started : ticks();  // the time of both is the receive's
     if (receives) event.blocked = 0;
-    trace_.add_message(event);
+    trace_.add(event);
   }
   if (!receives) return;
   trace::Event event = event_of(operation, receiving);
@@ -42,7 +42,7 @@ void PointToPoint::record(const Operation& operation, trace::Outcome outcome) {
   event.started = event.blocked ? std::clamp(event.blocked, event.started, matched) : matched;
   event[trace::Phase::arrival] = matched - event.started;
   event.late = event.awaited;
-  trace_.add_message(event);
+  trace_.add(event);
 }
 
 void PointToPoint::show_awaited() {

@@ -74,8 +74,10 @@ void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
   if (!repeats) plan_ = plan_of(call, planning_);
   peers_.start(plan_.signature);
   const bool plain = memory_ && !packed && !plan_.premul && !plan_.widen && !plan_.encoded;
-  is_short_ = plain && plan_.eager && plan_.bytes < kTimedBytes;
-  if (call.trace && !is_short_) begin_timed(call, packed ? before_packing : ticks());
+  if (call.trace && plain && plan_.eager && plan_.bytes < kTimedBytes)
+    call.trace->begin(plan_.signature, ticks());
+  else if (call.trace)
+    begin_timed(call, packed ? before_packing : ticks());
   if (plain) {
     run_sharing(call, call, plan_, deadline);
     if (!plan_.eager) dispatcher_.trim(kScratchKept);
@@ -170,8 +172,6 @@ void CollectiveRunner::run_sharing(const Call& inner, const Call& call, const Pl
     if (placed || devices_) std::memcpy(own.payload, &place, sizeof place);
   }
   own.signature = plan.signature;
-  host_->arrive();
-  if (call.trace && is_short_) call.trace->begin(plan.signature, ticks());  // while the line travels: for nothing
   host_->barrier(deadline);
   if (call.trace) call.trace->all_came(host_->last_to_come());
   bool agreed = true;

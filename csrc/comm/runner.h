@@ -55,8 +55,7 @@ class CollectiveRunner {
   SharedMemory* const memory_;   // the same for arrays
   DeviceBounce* const devices_;  // `memory_`, where devices have them
   Planning planning_;
-  Plan plan_;              // of the last collective
-  bool is_short_ = false;  // its phases are not timed
+  Plan plan_;  // of the last collective
   Dispatcher dispatcher_;
   ZeroCopy zero_copy_;
   Scratch pack_, wide_in_, wide_out_;

@@ -1,6 +1,7 @@
 // What is kept of an operation. pycoll/trace/events.py has the same layouts. Ranks are numbers in the job.
 #pragma once
 #include <array>
+#include <bit>
 
 #include "core/signature.h"
 #include "core/ticks.h"
@@ -16,6 +17,7 @@ inline constexpr size_t kPhases = 5;
 enum class Outcome : uint8_t { under_way, done, refused, failed };
 
 inline constexpr int32_t kNobody = -1;
+using SignatureWords = std::array<uint64_t, 3>;
 
 struct Event {
   Signature signature;
@@ -34,13 +36,21 @@ struct Event {
   uint16_t spare = 0;
 
   Ticks& operator[](Phase phase) { return phases[size_t(phase)]; }
-  uint64_t bytes() const { return signature.count * size_of(signature.dtype); }
   void convert(const TickScale& scale) {
     for (Ticks* at : {&enqueued, &started, &blocked, &ended}) *at = scale.moment(*at);
     for (Ticks& span : phases) span = scale.duration(span);
   }
 };
 static_assert(sizeof(Event) == 128);
+
+// The word of an Event that has `late` and `awaited`; the one that has `codec` and what follows.
+static_assert(std::endian::native == std::endian::little);
+constexpr uint64_t peers_word(int32_t late, int32_t awaited) {
+  return uint32_t(late) | uint64_t(uint32_t(awaited)) << 32;
+}
+constexpr uint64_t last_word(uint32_t codec, Algo algo, Outcome outcome) {
+  return codec | uint64_t(algo) << 32 | uint64_t(outcome) << 40;
+}
 
 // All messages of one collective that went to one peer, or came from it.
 struct Transfer {

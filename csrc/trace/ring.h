@@ -4,11 +4,13 @@
 // may have been overwritten. Records are copied as relaxed atomic words, so that there is no data race.
 #pragma once
 #include <algorithm>
+#include <array>
 #include <atomic>
 #include <bit>
 #include <cstdint>
 #include <cstring>
 #include <memory>
+#include <tuple>
 #include <vector>
 
 namespace pycoll::trace {
@@ -20,15 +22,16 @@ class Ring {
   explicit Ring(size_t capacity) : mask_(std::bit_ceil(capacity + 1) - 1), words_(new uint64_t[(mask_ + 1) * kWords]) {}
 
   void push(const Record& record) {
+    std::apply([this](auto... words) { push_words(words...); }, std::bit_cast<std::array<uint64_t, kWords>>(record));
+  }
+  // The same from registers: a record that is put together in memory first takes twice as long.
+  template <class... Words>
+  [[gnu::always_inline]] void push_words(Words... words) {
+    static_assert(sizeof...(Words) == kWords);
     const uint64_t index = written_.load(std::memory_order_relaxed);
-    uint64_t* const to = place(index);
+    uint64_t* to = place(index);
     std::atomic_thread_fence(std::memory_order_release);
-#pragma GCC unroll 16
-    for (size_t i = 0; i < kWords; ++i) {
-      uint64_t word;
-      std::memcpy(&word, reinterpret_cast<const char*>(&record) + i * sizeof word, sizeof word);
-      std::atomic_ref(to[i]).store(word, std::memory_order_relaxed);
-    }
+    (std::atomic_ref(*to++).store(uint64_t(words), std::memory_order_relaxed), ...);
     written_.store(index + 1, std::memory_order_release);
   }
 

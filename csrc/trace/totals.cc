@@ -2,13 +2,27 @@
 
 namespace pycoll::trace {
 
-void Totals::select(uint64_t key) {
+void Totals::add(const Event& event) {
+  select(std::bit_cast<SignatureWords>(event.signature), event.codec, event.algo);
+  add_call(event.wire_bytes, event.ended - event.started, event.blocked ? event.ended - event.blocked : 0);
+  add_arrival(event.late, event.phases[0]);
+  for (size_t phase = 1; phase < kPhases; ++phase) increase((*sums_)[Series::first_phase + phase], event.phases[phase]);
+}
+
+void Totals::find(const SignatureWords& signature, uint32_t codec, Algo algo) {
+  const auto call = std::bit_cast<Signature>(signature);
+  const uint64_t bytes = call.count * size_of(call.dtype);
+  const auto key =
+      std::bit_cast<uint64_t>(Series::Key{codec, call.kind, algo, uint16_t(std::bit_width(bytes | 1) - 1)});
   auto found = all_.find(key);
   if (found == all_.end()) {
     const std::lock_guard lock(mutex_);
     found = all_.try_emplace(key).first;
   }
-  key_ = key;
+  signature_ = signature;
+  codec_ = codec;
+  algo_ = algo;
+  bytes_ = int64_t(bytes);
   sums_ = &found->second;
 }
 
@@ -28,7 +42,7 @@ std::vector<Series> Totals::series() const {
 std::vector<int64_t> Totals::waited_for() const {
   const TickScale scale;
   std::vector<int64_t> all;
-  for (const Sum& sum : waited_for_) all.push_back(scale.duration(sum));
+  for (size_t i = 1; i < waited_for_.size(); ++i) all.push_back(scale.duration(waited_for_[i]));
   return all;
 }
 

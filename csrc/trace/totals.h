@@ -26,21 +26,25 @@ struct Series {
 class Totals {
  public:
   // ranks: more than any member's number in the job.
-  explicit Totals(size_t ranks) : waited_for_(ranks) {}
+  explicit Totals(size_t ranks) : waited_for_(ranks + 1) {}
 
-  void add(const Event& event) {
-    const auto key = std::bit_cast<uint64_t>(
-        Series::Key{event.codec, event.signature.kind, event.algo, uint16_t(std::bit_width(event.bytes() | 1) - 1)});
-    if (key != key_) select(key);
+  void add(const Event& event);
+  // The same in parts, for a short collective. Those that follow go to the series that is selected.
+  void select(const SignatureWords& signature, uint32_t codec, Algo algo) {
+    if (signature[0] != signature_[0] || signature[1] != signature_[1] || codec != codec_ || algo != algo_ || !sums_)
+      find(signature, codec, algo);
+  }
+  void add_call(uint64_t wire_bytes, Ticks time, Ticks exposed) {
     Sums& sums = *sums_;
     increase(sums[Series::calls], 1);
-    increase(sums[Series::bytes], int64_t(event.bytes()));
-    increase(sums[Series::wire_bytes], int64_t(event.wire_bytes));
-    increase(sums[Series::time], event.ended - event.started);
-    if (event.blocked) increase(sums[Series::exposed], event.ended - event.blocked);
-    for (size_t phase = 0; phase < kPhases; ++phase)
-      if (event.phases[phase]) increase(sums[Series::first_phase + phase], event.phases[phase]);
-    if (event.late != kNobody) increase(waited_for_[size_t(event.late)], event.phases[size_t(Phase::arrival)]);
+    increase(sums[Series::bytes], bytes_);
+    increase(sums[Series::wire_bytes], int64_t(wire_bytes));
+    increase(sums[Series::time], time);
+    increase(sums[Series::exposed], exposed);
+  }
+  void add_arrival(int late, Ticks span) {
+    increase((*sums_)[Series::first_phase], span);
+    increase(waited_for_[size_t(late - kNobody)], span);  // no branch: who comes last is a matter of chance
   }
 
   std::vector<Series> series() const;
@@ -53,12 +57,17 @@ class Totals {
   static void increase(Sum& sum, int64_t by) {
     sum.store(sum.load(std::memory_order_relaxed) + by, std::memory_order_relaxed);
   }
-  [[gnu::noinline]] void select(uint64_t key);
+  void find(const SignatureWords& signature, uint32_t codec, Algo algo);
 
-  uint64_t key_ = ~uint64_t(0);  // of the last event
+  // What is selected.
+  SignatureWords signature_{};
+  uint32_t codec_ = 0;
+  Algo algo_ = Algo::automatic;
+  int64_t bytes_ = 0;
   Sums* sums_ = nullptr;
-  std::vector<Sum> waited_for_;
-  mutable std::mutex mutex_;  // for a new series, and for readers
+
+  std::vector<Sum> waited_for_;  // nobody first
+  mutable std::mutex mutex_;     // for a new series, and for readers
   std::map<uint64_t, Sums> all_;
 };
 

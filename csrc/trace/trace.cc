@@ -18,46 +18,27 @@ uint32_t Trace::index_of(const std::string& codec) {
 }
 
 void Trace::time_phases(Algo algo, const std::string& codec) {
-  const auto& [signature, sequence, started] = beginning_;
-  event_ = {.signature = signature, .sequence = sequence, .started = started, .codec = index_of(codec), .algo = algo};
+  event_ = {.signature = std::bit_cast<Signature>(signature_),
+            .sequence = begun(),
+            .started = started_,
+            .codec = index_of(codec),
+            .algo = algo};
   timed_ = true;
   phases_.begin();
 }
 
-// Flattened, so that a short collective's event goes from registers into the ring, and its zeros cost nothing.
-[[gnu::flatten]] void Trace::end(Outcome outcome, Ticks enqueued, Ticks blocked, uint64_t wire_bytes) {
-  if (beginning_.sequence == ended_.load(std::memory_order_relaxed)) return;
-  const auto finish = [&](Event event, Ticks now) {
-    event.enqueued = enqueued ? enqueued : event.started;
-    event.blocked = enqueued ? blocked : event.started;
-    event.ended = now;
-    event.wire_bytes = wire_bytes;
-    event.outcome = outcome;
-    events_.push(event);
-    totals_.add(event);
-    ended_.store(event.sequence, std::memory_order_release);
-  };
-  if (timed_) {
-    end_phases();
-    return finish(event_, ticks());
-  }
-  const auto& [signature, sequence, started] = beginning_;
-  const Ticks now = ticks();
-  finish({.signature = signature,
-          .sequence = sequence,
-          .started = started,
-          .phases = {now - started},
-          .late = late_,
-          .algo = Algo::direct},
-         now);
-}
-
-[[gnu::noinline]] void Trace::end_phases() {
+void Trace::end_timed(Outcome outcome, Ticks enqueued, Ticks blocked, uint64_t wire_bytes) {
   timed_ = false;
   for (const Transfer& transfer : phases_.end()) transfers_.push(transfer);
+  event_.outcome = outcome;
+  event_.enqueued = enqueued;
+  event_.blocked = blocked;
+  event_.wire_bytes = wire_bytes;
+  event_.ended = ticks();
+  add(event_);
 }
 
-void Trace::add_message(const Event& event) {
+void Trace::add(const Event& event) {
   events_.push(event);
   totals_.add(event);
 }
@@ -76,9 +57,10 @@ void Trace::note_failure(const std::exception_ptr& error) {
 
 std::vector<Event> Trace::under_way() const {
   std::vector<Event> found;
-  for (const Beginning& last : begun_.read(ended_.load(std::memory_order_acquire), 1).records)
+  const auto open = begun_.read(ended_.load(std::memory_order_acquire), 1);
+  for (const Beginning& last : open.records)
     found.push_back({.signature = last.signature,
-                     .sequence = last.sequence,
+                     .sequence = open.next,
                      .enqueued = last.started,
                      .started = last.started,
                      .awaited = phases_.awaiting()});

@@ -21,8 +21,9 @@ class Trace {
 
   // From here on it counts, and others see it.
   void begin(const Signature& signature, Ticks started) {
-    beginning_ = {signature, beginning_.sequence + 1, started};
-    begun_.push(beginning_);
+    signature_ = std::bit_cast<SignatureWords>(signature);
+    started_ = started;
+    begun_.push_words(signature_[0], signature_[1], signature_[2], started);
     late_ = kNobody;
   }
   // Unless it is short. codec: "" if it has none.
@@ -34,12 +35,27 @@ class Trace {
     event_.late = last;
   }
   // Does nothing unless one has begun. enqueued: 0 if it has run on the program's thread, which was blocked all along.
-  void end(Outcome outcome, Ticks enqueued, Ticks blocked, uint64_t wire_bytes);
+  [[gnu::always_inline]] void end(Outcome outcome, Ticks enqueued, Ticks blocked, uint64_t wire_bytes) {
+    const uint64_t sequence = begun();
+    if (sequence == ended_.load(std::memory_order_relaxed)) return;
+    if (!enqueued) enqueued = blocked = started_;
+    if (timed_) {
+      end_timed(outcome, enqueued, blocked, wire_bytes);
+    } else {
+      const Ticks ended = ticks(), time = ended - started_;
+      events_.push_words(signature_[0], signature_[1], signature_[2], sequence, enqueued, started_, blocked, ended,
+                         time, 0, 0, 0, 0, wire_bytes, peers_word(late_, kNobody), last_word(0, Algo::direct, outcome));
+      totals_.select(signature_, 0, Algo::direct);
+      totals_.add_call(wire_bytes, time, blocked ? ended - blocked : 0);
+      totals_.add_arrival(late_, time);
+    }
+    ended_.store(sequence, std::memory_order_release);
+  }
 
   // ---- All else
 
   // A send or receive that has ended.
-  void add_message(const Event& event);
+  void add(const Event& event);
   // One that the program has been waiting for a while; an Event of no kind: there is none any more.
   void show_message(const Event& event) { message_.push(event); }
   // Keeps the sentence, and rings the alarm.
@@ -71,15 +87,15 @@ class Trace {
  private:
   struct Beginning {
     Signature signature;
-    uint64_t sequence;
     Ticks started;
   };
 
   uint32_t index_of(const std::string& codec);
-  void end_phases();
+  void end_timed(Outcome outcome, Ticks enqueued, Ticks blocked, uint64_t wire_bytes);
 
   // Of the collective under way.
-  Beginning beginning_{};
+  SignatureWords signature_{};
+  Ticks started_ = 0;
   int late_ = kNobody;
   bool timed_ = false;
   Event event_;  // if it is timed

@@ -41,8 +41,6 @@ class SharedMemory {
   virtual void begin(Deadline deadline) { (void)deadline; }
   // Returns when every rank has called it; memory written before is visible after.
   virtual void barrier(Deadline deadline) = 0;
-  // May come just before barrier(): shows the others already that this rank has come.
-  virtual void arrive() {}
   // Who came last to the last barrier, by its number in the job; -1: this rank did.
   int last_to_come() const { return last_to_come_; }
   // Of the next barrier.

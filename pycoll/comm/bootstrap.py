@@ -112,11 +112,14 @@ def make_group(
         for rank, fact in enumerate(facts)
     ]
     nbytes = _core.ShmTransport.segment_bytes(len(neighbours))
-    segment = share_segment("init", rendezvous.allgather, rendezvous.rank, neighbours[0], nbytes)
     cores = len(set().union(*(facts[rank]["cores"] for rank in neighbours)))
-    memory = _core.ShmTransport(
-        segment, neighbours.index(rendezvous.rank), [members[rank] for rank in neighbours], cores
-    )
+
+    def on_node(segment: Any) -> Any:
+        """When it is dropped, the others see this rank leave."""
+        here = [members[rank] for rank in neighbours]
+        return _core.ShmTransport(segment, neighbours.index(rendezvous.rank), here, cores)
+
+    memory = on_node(share_segment("init", rendezvous.allgather, rendezvous.rank, neighbours[0], nbytes, on_node))
 
     if link:
         for rank, fact in enumerate(facts):

@@ -12,11 +12,17 @@ from ..errors import Error, TransportError
 
 
 def share_segment(
-    operation: str, allgather: Callable[[bytes], list[bytes]], rank: int, leader: int, nbytes: int
+    operation: str,
+    allgather: Callable[[bytes], list[bytes]],
+    rank: int,
+    leader: int,
+    nbytes: int,
+    leave: Callable[[Any], object] | None = None,
 ) -> Any:
     """A segment of `nbytes` bytes, the same one for all ranks that name the same leader, which creates it.
 
     Two calls of `allgather`, whose ranks `rank` and `leader` are. What one rank could not do all raise.
+    leave: is given the segment if the second call fails, which others may have got through.
     """
     segment, fd, error = None, -1, ""
     if rank == leader:
@@ -32,7 +38,13 @@ def share_segment(
             segment = _core.Segment.open(offer["pid"], offer["fd"], nbytes)
         except Error as failure:
             error = str(failure)
-    for member, outcome in enumerate(allgather(error.encode())):
+    try:
+        outcomes = allgather(error.encode())
+    except Error:
+        if leave and segment is not None:
+            leave(segment)
+        raise
+    for member, outcome in enumerate(outcomes):
         if outcome:
             raise TransportError(f"{operation}: rank {member}: {outcome.decode()}")
     assert segment is not None

@@ -19,7 +19,7 @@ _ANY = -1
 
 
 class Wait(NamedTuple):
-    """Of a rank, in an operation that is under way or has failed."""
+    """Of a rank, in an operation that is under way or has failed. Ranks in one collective share `awaited`."""
 
     event: np.void
     nanoseconds: int
@@ -48,9 +48,10 @@ def stall_of(reports: Sequence[Report], silent: str) -> Verdict | None:
     """silent: what is said of a rank that has no report."""
     waits = waits_of(reports, _LONG)
     stuck = {rank: wait for rank, wait in waits.items() if wait.awaited not in ([], [_ANY])}
-    for wait in sorted(stuck.values(), key=lambda wait: (wait.event["kind"] >= SEND, -wait.nanoseconds)):
+    # Where fewest are missing, the cause is nearest.
+    for wait in sorted(stuck.values(), key=lambda w: (w.event["kind"] >= SEND, len(w.awaited), -w.nanoseconds)):
         if culprits := [rank for rank in wait.awaited if rank not in waits]:
-            waiting = [rank for rank, other in stuck.items() if culprits[0] in other.awaited]
+            waiting = [rank for rank, other in stuck.items() if other.awaited is wait.awaited]
             operation, report = describe(wait.event), next((r for r in reports if r.rank == culprits[0]), None)
             sentence = (
                 f"{named_ranks(culprits)} kept {named_ranks(waiting)} waiting for {duration(wait.nanoseconds)} in "

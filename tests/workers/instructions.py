@@ -16,8 +16,10 @@ def main(calls: int) -> None:
 
     with pycoll.init(timeout=60) as comm:
         x = np.ones(2, np.float32)
-        for _ in range(calls):
-            comm.allreduce(x)
+        for paused in (False, True):
+            comm._trace.paused = paused
+            for _ in range(calls):
+                comm.allreduce(x)
 
 
 if __name__ == "__main__":

@@ -91,21 +91,14 @@ ShmTransport::ShmTransport(std::shared_ptr<Segment> segment, int rank, std::vect
   read_environment();
 }
 
-void ShmTransport::arrive() {
-  Arrival& own = arrivals()[rank()];
-  own.can = uint8_t((reads_private_ ? shm::kReadsPrivate : 0) | (control_.reached() ? shm::kIsReached : 0));
-  own.chosen = uint8_t(choices() | (asking_ ? shm::kProbe : 0));
-  own.waits.store(false, std::memory_order_relaxed);
-  own.barrier.store(barriers_ + 1, std::memory_order_release);
-  arrived_ = true;
-}
-
 void ShmTransport::barrier(Deadline deadline) {
-  if (!arrived_) arrive();
-  arrived_ = false;
   const uint32_t barrier = ++barriers_;
   const Arrivals arrivals = arrivals_of(barrier);
   Arrival& own = arrivals[rank()];
+  own.can = uint8_t((reads_private_ ? shm::kReadsPrivate : 0) | (control_.reached() ? shm::kIsReached : 0));
+  own.chosen = uint8_t(choices() | (asking_ ? shm::kProbe : 0));
+  own.waits.store(false, std::memory_order_relaxed);
+  own.barrier.store(barrier, std::memory_order_release);
   const auto late = [&] {
     std::vector<int> ranks;
     for (int peer = 0; peer < size(); ++peer)

@@ -83,7 +83,6 @@ class ShmTransport final : public Transport, public SharedMemory {
   SharedMemory* shared() override { return this; }
   // Probes the machine if rank 0 asked for it.
   void barrier(Deadline deadline) override;
-  void arrive() override;
   size_t allocate(size_t bytes) override;
   std::byte* bounce(int peer, size_t place) override { return bounce_ + size_t(peer) * shm::kBounceBytes + place; }
   size_t bounce_bytes() const override { return shm::kAllocationMost; }
@@ -136,7 +135,7 @@ class ShmTransport final : public Transport, public SharedMemory {
   const shm::Slots slots_;  // of all other messages
   const bool crowded_;      // more ranks than cores
   uint8_t chosen_ = 0;
-  bool asking_ = false, arrived_ = false;
+  bool asking_ = false;
   int forced_stores_ = -1, forced_single_copy_ = -1;  // by the user: 0 or 1
   Findings findings_;  // of rank 0; on others, what it found is known by its choices alone
   Pace pace_;          // of probes

@@ -1,0 +1,100 @@
+"""Flight records: who writes them and when, and what `pycoll explain` and torch's fr_trace make of them."""
+
+import json
+import os
+import pickle
+import signal
+import subprocess
+import sys
+import time
+
+import numpy as np
+import pytest
+from watching import CULPRIT, command, faulty_job
+
+import pycoll
+
+HERE = next(f"culprit.py:{i}" for i, line in enumerate(CULPRIT.read_text().splitlines(), 1) if "# here" in line)
+
+
+def verdict_of(folder):
+    done = command("explain", "--json", folder)
+    assert done.returncode == 0, done
+    return json.loads(done.stdout)
+
+
+def fail(how, folder, transport="shm"):
+    options = ["--launcher", "env", "--transport", transport, "--grace", 2, "--env", "PYCOLL_HEARTBEAT=5"]
+    done = command("run", "-n", 4, *options, "--flight-dir", folder, CULPRIT, how)
+    assert done.returncode and f"pycoll explain {folder}\n" in done.stderr and "time went" not in done.stderr, done
+
+
+@pytest.mark.parametrize("transport", ["shm", "tcp"])
+@pytest.mark.parametrize(
+    ("how", "kind", "evidence"),
+    [
+        ("mismatch", "mismatch", "rank 2 called allreduce f32[49999] sum at "),
+        ("timeout", "hang", f": rank 2 is at {HERE}"),
+        ("SIGKILL", "failure", "killed"),
+        ("exception", "failure", "rank 2 ended with KeyError: 'label'"),
+    ],
+)
+def test_a_failure_is_explained(how, kind, evidence, transport, tmp_path):
+    fail(how, tmp_path, transport)
+    assert len(list(tmp_path.glob("rank_*"))) == 4 - (how == "SIGKILL")
+    verdict = verdict_of(tmp_path)
+    assert (verdict["kind"], verdict["ranks"]) == (kind, [2]) and evidence in verdict["sentence"], verdict
+
+
+def test_fr_trace_finds_the_mismatch(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYCOLL_FLIGHT_PREFIX", "nccl")
+    fail("mismatch", tmp_path)
+    line = [sys.executable, "-m", "torch.distributed.flight_recorder.fr_trace", tmp_path]
+    done = subprocess.run(line, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0 and "SIZE_OR_SYNTAX_MISMATCH" in done.stderr and "nccl:all_reduce" in done.stderr, done
+
+
+@pytest.mark.parametrize(("how", "ranks"), [("hang", [2]), ("deadlock", [3])])
+def test_sigusr1_writes_records_and_the_job_goes_on(how, ranks, tmp_path):
+    with faulty_job(how, "--flight-dir", tmp_path) as (job, _):
+        time.sleep(1)
+        job.send_signal(signal.SIGUSR1)
+        deadline = time.monotonic() + 20
+        while len(list(tmp_path.glob("rank_*"))) < 4 and time.monotonic() < deadline:
+            time.sleep(0.05)
+        verdict = verdict_of(tmp_path)
+        assert (verdict["kind"], verdict["ranks"]) == (how, ranks) and job.poll() is None, verdict
+
+
+def test_the_programs_own_handler_still_runs(tmp_path):
+    program = """import os, signal, pycoll
+signal.signal(signal.SIGUSR1, lambda *_: print("mine"))
+pycoll.init()
+os.kill(os.getpid(), signal.SIGUSR1)"""
+    assert subprocess.check_output([sys.executable, "-c", program], timeout=60) == b"mine\n"
+
+
+def test_on_demand(tmp_path):
+    def body(comm):
+        for step in range(20):
+            time.sleep(0.5 * (comm.rank == 1 and step == 3))
+            comm.allreduce(np.ones(4))
+        return comm.flight_record(tmp_path)
+
+    pycoll.loopback.run(4, lambda comm: comm.flight_record(tmp_path))  # an earlier job's rank_3 stays
+    assert command("explain", tmp_path).stdout.startswith("nobody was late or wrong")
+    assert pycoll.loopback.run(3, body) == [tmp_path / f"rank_{rank}" for rank in range(3)]
+    verdict = verdict_of(tmp_path)
+    assert (verdict["ranks"], verdict["operation"]) == ([1], "allreduce f64[4] sum (operation 4)"), verdict
+    assert command("explain", "--last", 2, tmp_path).stdout.count("(operation 20)") == 3
+
+
+def test_nothing_in_a_record_is_run(tmp_path):
+    class Harmful:
+        def __reduce__(self):
+            return os.mkdir, (str(tmp_path / "harm"),)
+
+    (tmp_path / "rank_0").write_bytes(pickle.dumps({"pycoll": Harmful()}))
+    (tmp_path / "rank_1").write_bytes(b"")
+    done = command("explain", tmp_path)
+    assert done.returncode == 2 and done.stderr.count("is left out") == 2 and not (tmp_path / "harm").exists(), done
