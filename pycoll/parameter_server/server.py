@@ -14,7 +14,6 @@ from ..errors import PeerFailed, Timeout
 from ..messages.pickling import dumps, loads
 from ..messages.requests import Message, Requester, Responder, announce
 from ..messages.threads import start_thread
-from ..trace.torch_hooks import leave_thread_out
 from .copies import Copies
 from .dispatcher import Dispatcher
 from .holders import Holders
@@ -57,7 +56,6 @@ class Server:
         """Runs in a thread, beside this process's worker."""
 
         def serve() -> None:
-            leave_thread_out()
             with suppress(Exception):  # join() raises it
                 self.run()
 

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 
 from ..codec import Codec, decode, encode
+from ..trace.torch_hooks import uncounted
 from .optimizer_state import cut_state, options_of
 from .partition import Piece, as_rows
 from .protocol import Entry, Loaded
@@ -37,6 +38,7 @@ class Shard:
             for i, piece in self.pieces.items()
         }
         self._optimizer = self._rebuild(optimizer, parameters)
+        uncounted.add(self._optimizer)
         encoded = [i for i, piece in self.pieces.items() if codec is not None and piece.compressed]
         self._held = {worker: {i: self._rows(i, None).copy() for i in encoded} for worker in workers}
         self._pulls = dict.fromkeys(self._held, -1)

@@ -57,8 +57,18 @@ def stall_of(reports: Sequence[Report], silent: str) -> Verdict | None:
                 f"{named_ranks(culprits)} kept {named_ranks(waiting)} waiting for {duration(wait.nanoseconds)} in "
                 f"{operation}: rank {culprits[0]} {_whereabouts(report) if report else silent}"
             )
-            return Verdict("hang", culprits, operation, sentence)
+            return Verdict(
+                "straggler" if _is_habit(reports, culprits[0], wait) else "hang", culprits, operation, sentence
+            )
     return _deadlock(stuck)
+
+
+def _is_habit(reports: Sequence[Report], culprit: int, wait: Wait) -> bool:
+    """Whether it has lately been about as late, twice, and has come after all."""
+    recent = (group.events for report in reports for group in report.recent().groups)
+    return wait.event["outcome"] != FAILED and any(
+        np.count_nonzero((events["late"] == culprit) & (events["meet"] > wait.nanoseconds / 2)) > 1 for events in recent
+    )
 
 
 def _unfinished(report: Report, group: GroupReport, least: int) -> Iterator[tuple[np.void, int]]:

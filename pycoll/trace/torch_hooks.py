@@ -6,6 +6,7 @@ import functools
 import sys
 import threading
 import time
+import weakref
 from typing import Any
 
 from . import clock
@@ -13,6 +14,8 @@ from .journal import journal
 
 _OTHERS = 8  # steps of other optimizers in a row, after which the one that counted is taken to be out of use
 _counting = threading.local()
+#: Optimizers whose steps are not the rank's.
+uncounted: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def install() -> None:
@@ -27,18 +30,13 @@ def note_step(optimizer: object, *_: Any) -> None:
     """Of several optimizers the first one counts."""
     if getattr(sys.modules["torch"].compiler, "is_compiling", bool)():
         return
-    if journal().marks_steps or getattr(_counting, "never", False):
+    if journal().marks_steps or optimizer in uncounted:
         return
     if id(optimizer) != getattr(_counting, "optimizer", id(optimizer)) and _counting.others < _OTHERS:
         _counting.others += 1
         return
     _counting.optimizer, _counting.others = id(optimizer), 0
     journal().step()
-
-
-def leave_thread_out() -> None:
-    """What optimizers do on this thread is no step of the rank's."""
-    _counting.never = True
 
 
 @functools.cache
