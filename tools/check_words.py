@@ -49,7 +49,7 @@ WORDS = [
     Word("obey", "handle_request"),
     Word("pulse", "heartbeat"),
     Word("farewell", "leave"),
-    Word("board", "control_block"),
+    Word("board", "control_block", "csrc"),
     Word("doing", "status"),
     Word("beside", "background, progress hook"),
     Word("bell", "wakeup"),
