@@ -44,11 +44,27 @@ struct PartitionLost : Error {
   using Error::Error;
 };
 
+// Anything that a stream prints, without its type: so each of the many sentences is a table, and not code of its own.
+struct Printable {
+  Printable(const char* text) : value(text), print(print_text) {}
+  template <class T>
+  Printable(const T& part)
+      : value(&part), print([](std::ostream& out, const void* at) { out << *static_cast<const T*>(at); }) {}
+  static void print_text(std::ostream& out, const void* text) { out << static_cast<const char*>(text); }
+
+  const void* value;
+  void (*print)(std::ostream&, const void*);
+};
+
+[[gnu::noinline]] inline std::string print_all(std::initializer_list<Printable> parts) {
+  std::ostringstream out;
+  for (const Printable& part : parts) part.print(out, part.value);
+  return out.str();
+}
+
 template <class... Parts>
 std::string concat(const Parts&... parts) {
-  std::ostringstream out;
-  (out << ... << parts);
-  return out.str();
+  return print_all({Printable(parts)...});
 }
 
 }  // namespace pycoll
