@@ -3,8 +3,9 @@
     .venv/bin/python bench/survivors_ulfm.py --ranks 4 --count 50 --json out.json
 
 mpi4py calls it. Open MPI's default collectives hang after a death, so the basic ones are used, as its manual says.
+With --pycoll it is pycoll that goes on, over its MPI transport.
 
-JSON: as bench/survivors.py, "transport" being "ulfm".
+JSON: as bench/survivors.py, "transport" being "ulfm" or "mpi".
 """
 
 from __future__ import annotations
@@ -52,6 +53,24 @@ def rank(victim: int, after: float) -> None:
     os._exit(0)
 
 
+def pycoll_rank(victim: int, after: float) -> None:
+    import pycoll
+
+    comm = pycoll.init(LIMIT / 2, "mpi", on_failure="continue")
+    x, total = np.full(COUNT, comm.rank + 1, np.float32), np.empty(COUNT, np.float32)
+    if comm.rank == victim:
+        threading.Timer(after, die).start()
+    while True:
+        members = comm.allreduce(x, out=total, wait=False).members
+        if not (total == sum(members) + len(members)).all():
+            say("wrong")
+        if victim not in members:
+            break
+    say(time.monotonic())
+    comm.barrier()
+    os._exit(0)
+
+
 def die() -> None:
     say(time.monotonic())
     os.kill(os.getpid(), signal.SIGKILL)
@@ -63,7 +82,7 @@ def say(what: object) -> None:
 
 def once(size: int, draw: random.Random) -> tuple[str, float]:
     """ "hung", "wrong" or "", and the milliseconds."""
-    script = [sys.executable, __file__, "--rank", str(draw.randrange(size)), str(draw.uniform(0, 0.1))]
+    script = [sys.executable, *sys.argv, "--rank", str(draw.randrange(size)), str(draw.uniform(0, 0.1))]
     allowed = {f"{name}_ALLOW_RUN_AS_ROOT{end}": "1" for name in ("OMPI", "PRTE") for end in ("", "_CONFIRM")}
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     line = [*LINE.split(), "-n", str(size), *script]
@@ -83,14 +102,21 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--count", type=int, default=50, help="of deaths (50)")
     parser.add_argument("--ranks", type=int, default=4)
+    parser.add_argument("--pycoll", action="store_true")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--json", metavar="FILE", help="write results there as well")
     parser.add_argument("--rank", nargs=2, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.rank:
-        rank(int(args.rank[0]), float(args.rank[1]))
+        (pycoll_rank if args.pycoll else rank)(int(args.rank[0]), float(args.rank[1]))
     draw, ms = random.Random(args.seed), []
-    row = {"transport": "ulfm", "ranks": args.ranks, "count": args.count, "hung": 0, "wrong": 0}
+    row = {
+        "transport": "mpi" if args.pycoll else "ulfm",
+        "ranks": args.ranks,
+        "count": args.count,
+        "hung": 0,
+        "wrong": 0,
+    }
     for _ in range(args.count):
         trouble, taken = once(args.ranks, draw)
         if trouble:
@@ -99,8 +125,8 @@ def main() -> None:
             ms.append(taken)
     median, late = np.percentile(ms, [50, 99]) if ms else (0.0, 0.0)
     print(
-        f"ULFM, {args.ranks} ranks, {args.count} deaths: {row['hung']} hung, {row['wrong']} wrong; next sum after "
-        f"{median:.1f} ms (median), {late:.1f} (p99), {max(ms, default=0):.1f} (most)"
+        f"{row['transport']}, {args.ranks} ranks, {args.count} deaths: {row['hung']} hung, {row['wrong']} wrong; "
+        f"next sum after {median:.1f} ms (median), {late:.1f} (p99), {max(ms, default=0):.1f} (most)"
     )
     if args.json:
         settings = {key: value for key, value in vars(args).items() if key not in ("json", "rank")}

@@ -103,7 +103,7 @@ def test_bench_refuses_before_it_measures(words, capsys):
 
 def test_log_lines():
     def lines(level, program="import logging, pycoll; pycoll.init(); assert not logging.root.handlers"):
-        done = run("--launcher", "env", "--env", f"PYCOLL_LOG={level}", sys.executable, "-c", program)
+        done = run("-q", "--launcher", "env", "--env", f"PYCOLL_LOG={level}", sys.executable, "-c", program)
         assert done.returncode == 0, done
         return done.stderr.splitlines()
 

@@ -37,7 +37,7 @@ def ring_job(compute=(), encode=(), transit=()):
     for rank, now in enumerate((clocks + ended).tolist()):
         rings = events[rank], events[rank, :0], transfers[rank].ravel()
         group = GroupReport(
-            "g", [*range(RANKS)], rank, "tcp", False, STEPS, 0, 0, ["int8"], Failure("", -1, False, 0), *rings
+            "g", [*range(RANKS)], rank, "tcp", 0, STEPS, 0, 0, ["int8"], Failure("", -1, False, 0), *rings
         )
         reports.append(
             Report.unpack(Report("job", rank, f"host{rank}", 1, 0, now, 0, "", "", 0, [], {}, [group]).pack())

@@ -6,6 +6,7 @@ import os
 import socket
 import subprocess
 import sys
+import threading
 import time
 import urllib.request
 from pathlib import Path
@@ -93,6 +94,24 @@ def test_dropped_events_are_counted_and_totals_lose_none(monkeypatch):
 
     monkeypatch.setenv("PYCOLL_EVENTS", "10")
     pycoll.loopback.run(3, body)
+
+
+def test_an_operation_under_way_says_whether_it_is_waited_for():
+    def body(comm):
+        if comm.rank == 0:
+            first.append(comm)
+            work = comm.barrier(wait=False)
+            seen.wait(20)
+            return work.wait()
+        for blocked in (False, True):
+            deadline = time.monotonic() + 20
+            while [bool(event["blocked"]) for each in first for event in each.events()] != [blocked]:
+                assert time.monotonic() < deadline
+            seen.set()
+        return comm.barrier()
+
+    first, seen = [], threading.Event()
+    pycoll.loopback.run(2, body)
 
 
 def test_what_nobody_waits_for_is_not_exposed():

@@ -13,6 +13,7 @@ import pytest
 from watching import CULPRIT, command, faulty_job
 
 import pycoll
+from pycoll.cli.run.launch import free_port
 
 HERE = next(f"culprit.py:{i}" for i, line in enumerate(CULPRIT.read_text().splitlines(), 1) if "# here" in line)
 
@@ -54,16 +55,18 @@ def test_fr_trace_finds_the_mismatch(tmp_path, monkeypatch):
     assert done.returncode == 0 and "SIZE_OR_SYNTAX_MISMATCH" in done.stderr and "nccl:all_reduce" in done.stderr, done
 
 
-@pytest.mark.parametrize(("how", "ranks"), [("hang", [2]), ("deadlock", [3])])
+@pytest.mark.parametrize(("how", "ranks"), [("hang", [2]), ("message", [2]), ("deadlock", [3])])
 def test_sigusr1_writes_records_and_the_job_goes_on(how, ranks, tmp_path):
     with faulty_job(how, "--flight-dir", tmp_path) as (job, _):
-        time.sleep(1)
+        time.sleep(1.5)
         job.send_signal(signal.SIGUSR1)
         deadline = time.monotonic() + 20
         while len(list(tmp_path.glob("rank_*"))) < 4 and time.monotonic() < deadline:
             time.sleep(0.05)
         verdict = verdict_of(tmp_path)
-        assert (verdict["kind"], verdict["ranks"]) == (how, ranks) and job.poll() is None, verdict
+        assert (verdict["kind"], verdict["ranks"]) == (how.replace("message", "hang"), ranks) and job.poll() is None, (
+            verdict
+        )
 
 
 def test_the_programs_own_handler_still_runs(tmp_path):
@@ -72,6 +75,16 @@ signal.signal(signal.SIGUSR1, lambda *_: print("mine"))
 pycoll.init()
 os.kill(os.getpid(), signal.SIGUSR1)"""
     assert subprocess.check_output([sys.executable, "-c", program], timeout=60) == b"mine\n"
+
+
+def test_children_of_multiprocessing_write_theirs(tmp_path):
+    program = f"""import multiprocessing, numpy, pycoll
+def be(rank):
+    pycoll.init(30, rank=rank, size=2, address="127.0.0.1:{free_port()}").allreduce(numpy.ones(1 + rank))
+for rank in range(2):
+    multiprocessing.get_context("fork").Process(target=be, args=(rank,)).start()"""
+    subprocess.run([sys.executable, "-c", program], env=os.environ | {"PYCOLL_FLIGHT_DIR": str(tmp_path)}, timeout=60)
+    assert verdict_of(tmp_path)["kind"] == "mismatch"
 
 
 def test_on_demand(tmp_path):

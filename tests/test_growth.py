@@ -199,9 +199,7 @@ def test_status_says_who_is_waited_for(tmp_path: Path) -> None:
     script = tmp_path / "late.py"
     lines = ["import numpy, pycoll, time", "comm = pycoll.init()", "time.sleep(60 * (comm.rank == 1))"]
     script.write_text("\n".join([*lines, "comm.allreduce(numpy.ones(5))"]))
-    said = status_of(
-        "rank 1 kept ranks 0, 2 waiting: it waits 0% of the time, the others 100%", "--launcher", "env", str(script)
-    )
+    said = status_of("rank 1 kept ranks 0, 2 waiting", "--launcher", "env", str(script))
     assert "rank 1 is in no collective, at late.py:3" in said, said
     assert re.search(r"rank [02] is in allreduce f64\[5\] sum \(operation \d+\), at late.py:4", said), said
 

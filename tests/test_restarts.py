@@ -21,11 +21,11 @@ def test_a_rank_is_killed(tmp_path: Path) -> None:
 
 
 def test_a_node_is_lost(tmp_path: Path) -> None:
-    """The other one goes on alone, as --nnodes=1:2 allows."""
+    """The other one goes on alone, as --nnodes=1:4 allows."""
     with socket.socket() as probe:
         probe.bind(("localhost", 0))
         port = probe.getsockname()[1]
-    how = ["--nnodes=1:2", "--nproc-per-node=1", "--rdzv-backend=c10d", f"--rdzv-endpoint=localhost:{port}"]
+    how = ["--nnodes=1:4", "--nproc-per-node=1", "--rdzv-backend=c10d", f"--rdzv-endpoint=localhost:{port}"]
 
     def node(who: str) -> Run:
         store = f"is_host={who == 'nobody'}"  # who has the store where all meet must not be lost

@@ -116,6 +116,7 @@ COLLECTIVES = {
     ),
     "scatter_object": Entry(method("scatter_object"), {"things": "abc"}, {"root": 3}, {"root": 1}),
     "split": Entry(method("split"), {"color": 0}, {"color": -5}, None),
+    "timeline": Entry(method("timeline"), {}, {"path": 3}, None),
 }
 TABLE = CONSTRUCTORS | COLLECTIVES
 
@@ -123,6 +124,7 @@ TABLE = CONSTRUCTORS | COLLECTIVES
 OWN = {"pycoll.ContinuingCommunicator", "pycoll.data.measured_speeds", "pycoll.data.scale"}
 #: What a communicator has beside collectives with arguments that ranks share.
 NOT_COLLECTIVE = {
+    *("events", "flight_record", "metrics"),
     *("generation", "grow", "join_address", "members", "shrink"),
     *("close", "closed", "dup", "failed", "from_mpi", "hosts", "mpi", "node_rank", "node_size", "rank", "recv"),
     *("send", "sendrecv", "size", "stats", "timeout", "transport", "world_rank"),

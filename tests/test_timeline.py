@@ -1,6 +1,7 @@
 """Timelines: what is in them, what `pycoll timeline` says of them, and that other tools open them."""
 
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -93,6 +94,30 @@ def test_a_job_that_fails_has_one_too(tmp_path):
     assert "nothing came from rank 2\n" in command("timeline", "summary", tmp_path / "t.json").stdout
 
 
+@pytest.mark.parametrize("launcher", ["env", "auto"])
+def test_and_one_whose_first_rank_hangs(launcher, tmp_path):
+    program = "import time, pycoll; c = pycoll.init(); time.sleep(60 * (c.rank == 0)); c.barrier(timeout=0.2)"
+    command(
+        "run", "--launcher", launcher, "--grace", 0, "--timeline", tmp_path / "t.json", sys.executable, "-c", program
+    )
+    assert [e["args"]["outcome"] for e in read(tmp_path / "t.json")["traceEvents"] if e["name"] == "barrier"] == [
+        "failed"
+    ]
+
+
+def test_drops_are_marked_and_cost_no_other_communicator_anything(monkeypatch):
+    def body(comm):
+        comm.broadcast(np.ones(1))
+        with comm.dup() as busy:
+            for _ in range(100):
+                busy.barrier()
+        return comm.timeline()
+
+    monkeypatch.setenv("PYCOLL_EVENTS", "31")
+    names = Counter(event["name"] for event in pycoll.loopback.run(1, body)[0]["traceEvents"])
+    assert (names["broadcast"], names["barrier"], names["events were dropped"]) == (1, 31, 1)
+
+
 def test_on_demand_with_a_profile(tmp_path):
     def body(comm):
         with torch.profiler.profile() as profile, torch.profiler.record_function("around"):
@@ -111,6 +136,8 @@ def test_on_demand_with_a_profile(tmp_path):
 def test_wrong_files_get_a_sentence(job, tmp_path):
     for name, content in (("cut.gz", job[0].read_bytes()[:999]), ("other.json", b"[]")):
         (tmp_path / name).write_bytes(content)
+    os.mkfifo(tmp_path / "pipe")
+    assert "wanted a regular file" in command("run", "--timeline", tmp_path / "pipe", "true").stderr
     for name in ("cut.gz", "other.json", "none"):
         done = command("timeline", "summary", tmp_path / name)
         assert done.returncode == 2 and re.fullmatch(f"pycoll timeline: .*{name}: .*\n", done.stderr), done

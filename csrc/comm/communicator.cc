@@ -41,6 +41,7 @@ Communicator::Communicator(std::shared_ptr<Transport> node, std::shared_ptr<Tran
             --trace_->queued;
             try {
               if (point_to_point(call.kind)) return start_message(call, work);
+              trace_->asynchronous = trace_->begun() + 1;
               execute(call, on_host_.repeats(call), work.get());
               work->finish(nullptr);
             } catch (...) {
@@ -137,6 +138,7 @@ void Communicator::enqueue(Call call, std::shared_ptr<Work> work) {
   const Kind kind = call.kind;
   call.enqueued = ticks();
   ++trace_->queued;
+  work->show_blocked_at({trace_, &trace_->blocked_since});
   try {
     engine_.enqueue(std::move(call), std::move(work));
   } catch (const std::system_error& refused) {

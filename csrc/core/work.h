@@ -26,12 +26,12 @@ class Work {
   bool wait(double seconds) const {
     const auto until = std::chrono::steady_clock::now() + std::chrono::duration<double>(std::min(seconds, 3e8));
     std::unique_lock lock(mutex_);
-    blocked_.store(ticks(), std::memory_order_relaxed);
+    if (!done_) set_blocked(ticks());
     while (!done_) {
       const auto look = std::chrono::steady_clock::now() + std::chrono::milliseconds(50);
       if (changed_.wait_until(lock, look, [&] { return done_; })) break;
       if (std::chrono::steady_clock::now() >= until) {
-        blocked_.store(0, std::memory_order_relaxed);
+        set_blocked(0);
         return false;
       }
       lock.unlock();
@@ -42,6 +42,8 @@ class Work {
   }
   // Since when somebody is in wait(); 0: nobody is.
   Ticks blocked() const { return blocked_.load(std::memory_order_relaxed); }
+  // The same is kept there for as long as it waits. To be set before the operation starts.
+  void show_blocked_at(std::shared_ptr<std::atomic<Ticks>> shown) { shown_ = std::move(shown); }
   // Without looking for interrupts: for operations that are sure to end soon.
   void wait_to_end() const {
     std::unique_lock lock(mutex_);
@@ -66,6 +68,7 @@ class Work {
     {
       std::lock_guard lock(mutex_);
       done_ = true;
+      if (blocked()) set_blocked(0);
       error_ = std::move(error);
       kept = std::move(kept_);
       calls = std::move(calls_);
@@ -88,10 +91,16 @@ class Work {
   void keep(std::shared_ptr<void> kept) { kept_ = std::move(kept); }
 
  private:
+  void set_blocked(Ticks since) const {
+    blocked_.store(since, std::memory_order_relaxed);
+    if (shown_) shown_->store(since, std::memory_order_relaxed);
+  }
+
   mutable std::mutex mutex_;
   mutable std::condition_variable changed_;
   bool done_ = false;
   mutable std::atomic<Ticks> blocked_{0};
+  std::shared_ptr<std::atomic<Ticks>> shown_;
   std::atomic<int> source_{-1};
   std::exception_ptr error_;
   std::shared_ptr<void> kept_;

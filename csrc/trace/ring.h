@@ -33,6 +33,8 @@ class Ring {
     std::atomic_thread_fence(std::memory_order_release);
     (std::atomic_ref(*to++).store(uint64_t(words), std::memory_order_relaxed), ...);
     written_.store(index + 1, std::memory_order_release);
+    // A store that misses the cache would hold up those behind it, which peers wait for.
+    for (size_t word = 7; word < kWords; word += 8) __builtin_prefetch(place(index + 2) + word, 1);
   }
 
   uint64_t written() const { return written_.load(std::memory_order_acquire); }

@@ -63,6 +63,7 @@ std::vector<Event> Trace::under_way() const {
                      .sequence = open.next,
                      .enqueued = last.started,
                      .started = last.started,
+                     .blocked = asynchronous == open.next ? blocked_since.load() : last.started,
                      .awaited = phases_.awaiting()});
   for (const Event& message : message_.read(0, 1).records)
     if (message.signature.kind != Kind::none) found.push_back(message);

@@ -61,7 +61,9 @@ class Trace {
   // Keeps the sentence, and rings the alarm.
   void note_failure(const std::exception_ptr& error);
 
-  std::atomic<int> queued{0};  // calls that wait for the engine's thread
+  std::atomic<int> queued{0};             // calls that wait for the engine's thread
+  std::atomic<uint64_t> asynchronous{0};  // the sequence of the last collective on that thread
+  std::atomic<Ticks> blocked_since{0};    // the program waits for one of these calls; 0: it does not
   std::atomic<bool> closed{false};
   bool paused = false;  // collectives are left out: for measuring what all this costs
 

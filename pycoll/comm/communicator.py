@@ -206,8 +206,6 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
             for comm in (self, *self._derived):
                 announce(comm, error)
         self.close()
-        if error is not None and self._observer and not forked():
-            self._observer.record_failure()  # a process that multiprocessing has forked runs nothing at exit
 
     def __repr__(self) -> str:
         return f"<pycoll.Communicator rank {self.rank} of {self.size} over {self.transport}>"

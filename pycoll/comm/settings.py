@@ -138,8 +138,8 @@ def _count(name: str, given: str) -> int:
 
 def _trace(interface: str, secret: str) -> TraceSettings:
     timeline = _path(os.environ.get("PYCOLL_TIMELINE"))
-    if timeline and timeline.is_dir():
-        raise InvalidArgument(f"init: PYCOLL_TIMELINE is the folder {timeline}, wanted a file such as out.json.gz")
+    if timeline and timeline.exists() and not timeline.is_file():
+        raise InvalidArgument(f"init: PYCOLL_TIMELINE is {timeline}, wanted a regular file such as out.json.gz")
     events = 65000 if timeline else TraceSettings.events  # it is emptied twenty times a second
     return TraceSettings(
         _count("PYCOLL_EVENTS", os.environ.get("PYCOLL_EVENTS") or str(events)),

@@ -12,7 +12,7 @@ from typing import Literal, overload
 from ..arguments import check_name
 from ..errors import Error, InvalidArgument
 from ..logger import log, set_rank
-from ..messages.agreement import describe
+from ..messages.agreement import headline
 from ..messages.requests import announce
 from ..trace.journal import journal
 from ..trace.observer import observer
@@ -189,8 +189,7 @@ def _leave() -> None:
         return
     error = getattr(sys, "last_value", None)
     if error is not None:
-        name = type(error).__name__
-        journal().error = f"{name}: {describe(error).removeprefix(f'{name}: ')}".partition("\n")[0].removesuffix(": ")
+        journal().error = headline(error)
         note_error(journal().error)
     healthy, failed = error is None, False
     for comm in list(live):

@@ -143,6 +143,12 @@ def describe(error: BaseException) -> str:
         return f"{type(error).__name__}, whose text cannot be had: {type(another).__name__}"
 
 
+def headline(error: BaseException) -> str:
+    """ "KeyError: 'x'": its class, and the first line of what it says."""
+    name = type(error).__name__
+    return f"{name}: {describe(error).removeprefix(f'{name}: ')}".partition("\n")[0].removesuffix(": ")
+
+
 def _text(fact: object) -> str:
     return fact if isinstance(fact, str) else fingerprint(fact)
 

@@ -6,10 +6,11 @@ those of ranks that have not ended in time.
 
 from __future__ import annotations
 
+import os
 import sys
 import time
-from collections.abc import Callable, Mapping
-from contextlib import closing
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 from ..logger import log
 from . import timeline
@@ -22,7 +23,8 @@ from .settings import TraceSettings
 _REACH = 1.0  # seconds in which a rank that lives answers
 _TRANSFER = 60.0  # seconds for all the events of a timeline
 _OTHERS = 10.0  # seconds that the others get to end, for a timeline of a job that went well
-_CANDIDATES = 8  # lowest ranks, one of which collects
+_MANY = 100_000  # events, which take seconds to write
+_CANDIDATES = 64  # lowest ranks, one of which collects
 
 
 class Ending:
@@ -50,13 +52,24 @@ class Ending:
         if not self._settings.timeline and not (self._settings.breakdown and healthy):
             return
         try:
-            with closing(Client()) as client:
+            with self._protected(), closing(Client()) as client:
                 own = self._report()
                 if not self._hand_in(client, own, [ranks[lower] for lower in sorted(ranks) if lower < rank]):
                     others = {other: address for other, address in ranks.items() if other > rank}
                     self._write([own, *self._collect(client, others, healthy)], healthy)
         except OSError as error:
             log.warning("the job's %s was not written: %s", "timeline" if self._settings.timeline else "time", error)
+
+    @contextmanager
+    def _protected(self) -> Iterator[None]:
+        """`pycoll run` waits for a process that has this file."""
+        with ExitStack() as stack:
+            if self._settings.run_dir:
+                file = self._settings.run_dir / f"writing.{os.getpid()}"
+                with suppress(OSError):  # it is on another machine
+                    file.touch()
+                    stack.callback(file.unlink, missing_ok=True)
+            yield
 
     def _hand_in(self, client: Client, own: Report, lower: list[Address]) -> bool:
         """False if this rank is the collector."""
@@ -87,4 +100,6 @@ class Ending:
             except OSError:  # it is on another machine
                 sys.stderr.write("".join(f"pycoll run: {line}\n" for line in lines))
         if self._settings.timeline:
+            if (count := sum(len(group.events) for report in reports for group in report.groups)) > _MANY:
+                log.warning("writing a timeline of %d operations takes a while", count)
             timeline.write(timeline.chrome_trace(reports), self._settings.timeline)

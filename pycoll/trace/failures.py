@@ -23,9 +23,15 @@ def is_current(report: Report, group: GroupReport) -> bool:
     )
 
 
+def _counts(report: Report, group: GroupReport) -> bool:
+    """A mismatch that was caught is soon history."""
+    caught = not group.failure.fatal and not report.error
+    return report.now - group.failure.at < NEWS if caught else is_current(report, group)
+
+
 def failure_of(reports: Sequence[Report], past: bool) -> Verdict | None:
     """past: also of failures after which ranks went on."""
-    failed = [(r, g) for r in reports for g in r.groups if g.failure.at and (past or is_current(r, g))]
+    failed = [(r, g) for r in reports for g in r.groups if g.failure.at and (past or _counts(r, g))]
     failed.sort(key=lambda each: each[0].now - each[1].failure.at)
     ended = {report.rank: report for report in reports if report.error}
     own = [report for report in ended.values() if not report.error.startswith(FOLLOWING + _SHARED)]

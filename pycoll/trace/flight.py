@@ -8,13 +8,13 @@ from __future__ import annotations
 import os
 import pickle
 import shutil
-import tempfile
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from .draft import replacing
 from .events import DTYPES, SEND, as_dicts, elements
 from .report import GroupReport, Report
 
@@ -44,14 +44,10 @@ def write(report: Report, folder: Path | None, prefix: str) -> Path:
         with suppress(OSError):  # other ranks do the same
             for old in cached_jobs()[:-_JOBS] if not folder.exists() else ():
                 shutil.rmtree(old)
-    folder.mkdir(parents=True, exist_ok=True)
-    descriptor, draft = tempfile.mkstemp(".draft", ".", folder)
-    try:
-        with os.fdopen(descriptor, "wb") as file:
-            pickle.dump(_dump(report, prefix), file, 4)
-        return Path(draft).replace(folder / f"rank_{report.rank}")
-    finally:
-        Path(draft).unlink(missing_ok=True)
+    file = folder / f"rank_{report.rank}"
+    with replacing(file) as draft:
+        draft.write_bytes(pickle.dumps(_dump(report, prefix), 4))
+    return file
 
 
 class _Data(pickle.Unpickler):

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from .. import _core
+from . import clock
 from .events import EVENT, SERIES, SUMS, TRANSFER
 from .report import Failure, GroupReport
 
@@ -25,6 +26,7 @@ class TracedGroup:
     members: list[int]
     rank: int
     transport: str
+    made: int = field(default_factory=clock.now)
     _next: tuple[int, int] = (0, 0)  # event and transfer that drain() comes to
     _kept: tuple[bytearray, bytearray] = field(default_factory=lambda: (bytearray(), bytearray()))
 
@@ -52,7 +54,7 @@ class TracedGroup:
         state = self.trace.state()  # behind the events, so that it knows their codecs
         state.update(failure=Failure(*state["failure"]), under_way=np.frombuffer(state["under_way"], EVENT))
         state.update(events=np.frombuffer(events, EVENT), transfers=np.frombuffer(transfers, TRANSFER))
-        return GroupReport(self.id, self.members, self.rank, self.transport, self.trace.closed, **state)
+        return GroupReport(self.id, self.members, self.rank, self.transport, self.made, **state)
 
     def series(self) -> np.ndarray:
         """Of layout SERIES."""

@@ -24,7 +24,7 @@ from .report import RECENT_STEPS, GroupReport, Report
 
 _CLOSED = 8  # communicators whose events are kept after their end
 _STEPS = 100_000  # whose ends are kept
-_HISTORY_BYTES = 64 << 20  # of events, for a timeline
+_HISTORY_BYTES = 32 << 20  # of events, for a timeline
 _LIBRARIES = (f"{Path(__file__).parents[1]}/", sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "<frozen")
 
 
@@ -54,14 +54,14 @@ class Journal:
         """The rank goes by the job and the number that its largest communicator has given it."""
         with self._lock:
             if not self.groups:
-                self.began = clock.now()
+                self.began = group.made
             if len(group.members) > self.size:
                 self.job, self.rank, self.size = job, group.rank, len(group.members)
             if forgotten := [each for each in self.groups if each.trace.closed][:-_CLOSED]:
                 self.drain()
             for each in forgotten:
                 each.add_to(self._sums, self._waited_for)
-                self._past += [each.history()] if self.keeps_history else []
+                self._past += [each.history()] if self.keeps_history and self._room > 0 else []
             self.groups = [*(each for each in self.groups if each not in forgotten), group]
 
     def step(self) -> None:

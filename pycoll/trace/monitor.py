@@ -18,6 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from ..logger import log
 from ..messages.line import MOST_BYTES, Line
 from ..messages.threads import start_thread
 from . import clock
@@ -131,7 +132,8 @@ class Monitor:
                 if word == CLOCK:
                     self._timing.add(line)
                 line.send(b"" if word in (HELLO, CLOCK) else self._answer(word.decode(), rest), _PATIENCE)
-        except (OSError, ValueError):
+        except Exception as error:  # whatever one has sent, the others are answered
+            log.debug("monitor: a connection is closed: %r", error)
             return False
         return True
 

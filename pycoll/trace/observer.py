@@ -9,6 +9,7 @@ import hmac
 import json
 import os
 import secrets
+import signal
 import socket
 import sys
 import threading
@@ -21,6 +22,7 @@ from typing import Any
 from .. import _core
 from ..errors import Error
 from ..logger import log
+from ..messages.agreement import headline
 from ..messages.threads import start_thread
 from . import clock, flight
 from .client import Client
@@ -53,7 +55,7 @@ class Observer:
         self._lock = threading.Lock()
         self._recorded: object = None  # how far the rank was at its last flight record
         self._asked_after = 0  # the moment of the last failure that others were asked about
-        self._exports = False
+        self._exports = self._ended = False
         self._prometheus: Any = None
         self._ending = Ending(settings, self._last_report)
         self._alarm, self._ringer = socket.socketpair()
@@ -63,6 +65,8 @@ class Observer:
         self._monitor = Monitor(self._answer, hosts, self._key(self._token))
         start_thread("pycoll flight recorder", self._watch)
         _core.set_alarm(self._ringer.fileno())
+        if "multiprocessing.util" in sys.modules and sys.modules["multiprocessing"].parent_process():
+            sys.modules["multiprocessing.util"].Finalize(None, self._end_child, exitpriority=0)
 
     # ---- Who is in the job
 
@@ -92,6 +96,9 @@ class Observer:
         """A communicator has been made."""
         with suppress(OSError):
             self._ringer.send(b" ", socket.MSG_DONTWAIT)  # there may be a clock to compare with now
+        if self._settings.timeline and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+            with suppress(ValueError):  # not on the main thread
+                signal.signal(signal.SIGTERM, self._terminate)
         if self._exports:
             return
         self._exports = True
@@ -165,7 +172,8 @@ class Observer:
                 self._journal.drain()
                 if self._reference and now >= next_sample:
                     self.sample_clock()  # the reference is asked eight times a second at most, by all together
-                    next_sample = now + max(1, len(self._peers) / 8) if self._settings.timeline else float("inf")
+                    again = self._settings.timeline and self._samples
+                    next_sample = now + max(1, len(self._peers) / 8) if again else float("inf")
 
     def _last_failure(self) -> int:
         return max((group.report(0).failure.at for group in self._journal.groups), default=0)
@@ -209,6 +217,9 @@ class Observer:
 
     def end(self, healthy: bool) -> None:
         """Of the process, after its communicators'."""
+        if self._ended:
+            return
+        self._ended = True
         self.record_failure()
         self._journal.drain()
         if self._settings.timeline:
@@ -217,9 +228,22 @@ class Observer:
         if self._journal.groups and not alone_among_others:
             self._ending.run(self._journal.rank, self._everybody(), healthy)
 
+    def _terminate(self, number: int, _frame: object) -> None:
+        """The process ends by way of end(), unless it is on that way."""
+        if threading.main_thread().is_alive() and not self._ended:
+            raise SystemExit(128 + number)
+
+    def _end_child(self) -> None:
+        """multiprocessing keeps a child's exception to itself, and lets a forked one run nothing at exit."""
+        if isinstance(error := sys.exc_info()[1], Exception):
+            self._journal.error = headline(error)
+        self.end(not self._journal.error)
+
     def abandon(self) -> None:
         """In a fork."""
         _core.set_alarm(-1)
+        if signal.getsignal(signal.SIGTERM) == self._terminate:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
         self._monitor.abandon()
         for each in (self._alarm, self._ringer, *([self._prometheus.socket] if self._prometheus else [])):
             each.close()

@@ -27,13 +27,13 @@ class Failure(NamedTuple):
 @dataclass
 class GroupReport:
     """Of one communicator. id: the same on all its ranks. rank: this one among `members`. begun: collectives so far.
-    dropped: events that are lost."""
+    made: when. dropped: events that are lost."""
 
     id: str
     members: list[int]
     rank: int
     transport: str
-    closed: bool
+    made: int
     begun: int
     dropped: int
     queued: int

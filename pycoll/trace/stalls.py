@@ -10,11 +10,12 @@ import numpy as np
 from ..logger import named_ranks
 from .events import FAILED, RECV, SEND, describe
 from .failures import is_current
-from .report import GroupReport, Report
+from .report import NEWS, GroupReport, Report
 from .units import duration
 from .verdict import Verdict, Views, by_group
 
 _LONG = 300_000_000  # nanoseconds
+_LONG_UNHEEDED = 5_000_000_000  # of an operation that the program has not waited for; it may be polling
 _ANY = -1
 
 
@@ -73,7 +74,7 @@ def _is_habit(reports: Sequence[Report], culprit: int, wait: Wait) -> bool:
 
 def _unfinished(report: Report, group: GroupReport, least: int) -> Iterator[tuple[np.void, int]]:
     for i, started in enumerate(group.under_way["started"].tolist()):
-        if report.now - started >= least:
+        if report.now - started >= (_LONG_UNHEEDED if least and not group.under_way["blocked"][i] else least):
             yield group.under_way[i], report.now - started
     if group.failure.fatal and is_current(report, group):
         for event in group.events[group.events["outcome"] == FAILED]:
@@ -81,8 +82,9 @@ def _unfinished(report: Report, group: GroupReport, least: int) -> Iterator[tupl
 
 
 def _goes_on(report: Report, message: np.void) -> bool:
-    """Then it is some thread in the background that waits for the message."""
-    return any(len(group.events) and group.events["started"][-1] > message["started"] for group in report.groups)
+    """Whether the rank makes other calls: then it is some thread in the background that waits for the message."""
+    lately = max(message["started"] + _LONG // 3, report.now - NEWS)
+    return any(len(group.events) and group.events["enqueued"][-1] > lately for group in report.groups)
 
 
 def _absent(views: Views, members: list[int], sequence: int) -> list[int]:

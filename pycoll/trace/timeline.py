@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import gzip
 import json
-import os
 from collections.abc import Iterator, Sequence
 from itertools import chain, pairwise
 from pathlib import Path
@@ -16,7 +15,8 @@ from typing import Any
 import numpy as np
 
 from .clock import Alignment, Sample, align
-from .events import DTYPES, as_dicts, elements
+from .draft import replacing
+from .events import DTYPES, SEND, as_dicts, elements
 from .report import GroupReport, Report
 
 Slice = dict[str, Any]
@@ -46,23 +46,24 @@ def chrome_trace(reports: Sequence[Report]) -> dict[str, Any]:
 def write(trace: dict[str, Any], path: Path) -> None:
     """An event a line; compressed if the name ends with .gz. The file is whole or as it was. Raises OSError."""
     head = json.dumps({key: value for key, value in trace.items() if key != "traceEvents"})
-    path.parent.mkdir(parents=True, exist_ok=True)
-    draft = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        with gzip.open(draft, "wt", 3) if path.suffix == ".gz" else draft.open("w") as file:
-            file.write(head[:-1] + ', "traceEvents": [')
-            for i, event in enumerate(trace["traceEvents"]):
-                file.write((",\n" if i else "\n") + json.dumps(event))
-            file.write("\n]}\n")
-        draft.replace(path)
-    finally:
-        draft.unlink(missing_ok=True)
+    with replacing(path) as draft, gzip.open(draft, "wt", 3) if path.suffix == ".gz" else draft.open("w") as file:
+        file.write(head[:-1] + ', "traceEvents": [')
+        for i, event in enumerate(trace["traceEvents"]):
+            file.write((",\n" if i else "\n") + json.dumps(event))
+        file.write("\n]}\n")
 
 
 def _begin(report: Report) -> int:
-    """Of the time that is known: before it, events may have been overwritten."""
-    cut = [int(group.events["started"][0]) for group in report.groups if group.dropped and len(group.events)]
-    return max(cut, default=report.now - report.sums["elapsed"])
+    return report.now - report.sums["elapsed"]
+
+
+def _gaps(group: GroupReport, now: int) -> list[tuple[int, int]]:
+    """From when to when its collectives were dropped."""
+    events = np.concatenate([group.events, group.under_way])
+    events = events[events["kind"] < SEND]
+    lacking = np.diff(events["sequence"], prepend=0, append=group.begun + 1) > 1
+    begins, ends = np.append(group.made, events["ended"])[lacking], np.append(events["started"], now)[lacking]
+    return [(begin, end) for begin, end in zip(begins, ends, strict=True) if begin and group.dropped]
 
 
 def _alignment(report: Report, first: Report) -> Alignment:
@@ -152,18 +153,21 @@ class _Rank:
 
     def _events_of(self, group: GroupReport) -> np.ndarray:
         unfinished = group.under_way.copy()
-        unfinished["blocked"], unfinished["ended"] = unfinished["started"], self._report.now
+        unfinished["ended"] = self._report.now
         events = np.concatenate([group.events, unfinished])
-        events = events[events["started"] >= _begin(self._report)]
         return events[events["started"].argsort(kind="stable")]
 
     def _compute(self) -> Iterator[Slice]:
-        """All the time in which the program has waited for no operation."""
+        """All the time in which the program is known to have waited for no operation."""
         events = np.concatenate([self._events_of(group) for group in self._report.groups])
         events = events[events["blocked"] > 0]
-        waits = sorted(zip(self._times(events["blocked"]), self._times(events["ended"]), strict=True))
+        waits = list(zip(self._times(events["blocked"]), self._times(events["ended"]), strict=True))
+        for group in self._report.groups:
+            for begin, end in map(self._times, _gaps(group, self._report.now)):
+                waits.append((begin, end))
+                yield self._slice(f"dropped {group.id}", "dropped", "events were dropped", begin, end, {})
         at = self._begin
-        for begin, end in [*waits, (self._end, self._end)]:
+        for begin, end in [*sorted(waits), (self._end, self._end)]:
             if begin > at:
                 yield self._slice("compute", "compute", "compute", at, begin, {})
             at = max(at, end)
@@ -181,7 +185,7 @@ class _Rank:
             yield self._slice(row, "communication", name, begin, end, _arguments(event, group))
             yield from self._phases(event, row, f"codec {group.id}", begin, end)
             self._note_arrows(event, group, self._row(row), begin, end)
-        transfers = group.transfers[group.transfers["met"] >= _begin(self._report)]
+        transfers = group.transfers
         for (sequence, *_, peer, incoming), at in zip(transfers.tolist(), self._times(transfers["ended"]), strict=True):
             here = self._report.rank, self._row(f"communication {group.id}"), at - 1 / 8
             if incoming:

@@ -13,6 +13,7 @@ from . import clock
 from .journal import journal
 
 _OTHERS = 8  # steps of other optimizers in a row, after which the one that counted is taken to be out of use
+_MOST_RANGES = 1_000_000  # after which no further profile is joined
 _counting = threading.local()
 #: Optimizers whose steps are not the rank's.
 uncounted: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -53,7 +54,8 @@ def _join_profiler() -> None:
     @functools.wraps(leave)
     def leave_and_join(self: Any, *error: Any) -> Any:
         result = leave(self, *error)
-        journal().ranges += ranges_of(self) or []
+        if len(journal().ranges) < _MOST_RANGES:
+            journal().ranges += ranges_of(self) or []
         return result
 
     profile.__exit__ = leave_and_join

@@ -20,11 +20,16 @@ for step in itertools.count():
         comm.timeout = pair.timeout = 1 if how == "timeout" else 60
         if comm.rank == 0:
             print("now", flush=True)
-    time.sleep({"hang": 60, "timeout": 60, "straggler": 0.15}.get(fault, 0.01))  # here
+    time.sleep({"hang": 60, "timeout": 60, "message": 60, "straggler": 0.15}.get(fault, 0.01))  # here
     if fault in ("SIGKILL", "SIGSTOP"):
         os.kill(os.getpid(), getattr(signal, fault))
     if fault == "exception":
         raise KeyError("label")
+    if how == "message":
+        sending = pair.send(x[:1], 1 - pair.rank, wait=False)
+        pair.recv(x[1:2], 1 - pair.rank)
+        sending.wait()
+        continue
     if how != "straggler" and fault != "deadlock":
         pair.barrier()  # so rank 3 is as late for the others as rank 2
     comm.allreduce(x[1:] if fault == "mismatch" else x)

@@ -106,7 +106,7 @@ def main(args: argparse.Namespace) -> int:
         job = start_mpi(line, Path(folder)) if mpi else start_ranks(program, env, at, Path(folder), part, listens)
         job.history = history
         job.history.note("started", program=program, ranks=args.ranks, pid=os.getpid())
-        job.grace = args.grace
+        job.grace, job.has_timeline = args.grace, bool((os.environ | env).get("PYCOLL_TIMELINE"))
         if args.elastic:
             job.elastic = replace(args.elastic, start=job.elastic.start)
         if args.part:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import argparse
-import os
 import shlex
+import tempfile
 from pathlib import Path
 
 from ..error import CommandError
@@ -20,8 +20,8 @@ def outputs_of(args: argparse.Namespace) -> dict[str, str]:
     if args.flight_dir:
         env["PYCOLL_FLIGHT_DIR"] = str(_folder("--flight-dir", args.flight_dir))
     if args.timeline:
-        if args.timeline.is_dir():
-            raise CommandError(f"--timeline {args.timeline}: is a folder, wanted a file such as out.json.gz")
+        if args.timeline.exists() and not args.timeline.is_file():
+            raise CommandError(f"--timeline {args.timeline}: wanted a regular file such as out.json.gz")
         env["PYCOLL_TIMELINE"] = str(_folder("--timeline", args.timeline.parent) / args.timeline.name)
     return env
 
@@ -29,10 +29,9 @@ def outputs_of(args: argparse.Namespace) -> dict[str, str]:
 def _folder(option: str, path: Path) -> Path:
     try:
         path.mkdir(parents=True, exist_ok=True)
+        tempfile.TemporaryFile(dir=path).close()
     except OSError as error:
         raise CommandError(f"{option} {path}: {error.strerror}") from None
-    if not os.access(path, os.W_OK):
-        raise CommandError(f"{option} {path}: Permission denied")
     return path.resolve()
 
 

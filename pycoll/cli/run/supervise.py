@@ -22,6 +22,7 @@ from .summary import summary
 ENDING = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
 FORWARDED = ENDING | {signal.SIGUSR1, signal.SIGUSR2}
 _libc = ctypes.CDLL(None)
+_WRITING = 600.0  # seconds that a timeline may take
 _MOMENT = 1.0  # seconds between two looks at a rank that ended well; those that end together are less apart
 
 
@@ -63,6 +64,7 @@ class Job:
     others_ended: bool = False  # those on other machines
     interrupted: int = 0  # the ending signal that we were sent
     give_up: float | None = None  # when everything is ended
+    has_timeline: bool = False
     cut_short: bool = False  # ranks had to be ended
 
     def look(self) -> None:
@@ -170,6 +172,8 @@ class Job:
                 time.sleep(0.05)
             self.look()
             failed = dict(self.deaths)  # by themselves
+            if self.has_timeline and self.cut_short:
+                self.wait_for_timeline()
             self.end()
             self.look()
         finally:
@@ -182,6 +186,18 @@ class Job:
                 say(line)
         self.history.note("ended", code=self.code(), failed=list(failed))
         return self.code()
+
+    def wait_for_timeline(self) -> None:
+        """Ranks write it when they get SIGTERM, and an MPI's launcher would not leave them the time."""
+        for pid, rank in members(self.folder).items():
+            if rank is not None:
+                kill(pid, signal.SIGTERM)
+        begin = time.monotonic()
+        self.give_up = begin + _WRITING  # a signal shortens it
+        while time.monotonic() < self.give_up and (left := members(self.folder)):
+            if time.monotonic() > begin + 3 and not any((self.folder / f"writing.{pid}").exists() for pid in left):
+                return
+            time.sleep(0.1)
 
     def end(self) -> None:
         """SIGTERM, a moment, SIGKILL: to the launcher and to whatever the ranks left behind."""

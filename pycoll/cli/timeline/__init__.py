@@ -34,7 +34,7 @@ def read(path: Path) -> dict[str, Any]:
         trace = json.loads(gzip.decompress(data) if data.startswith(b"\x1f\x8b") else data)
     except (OSError, ValueError, EOFError, zlib.error) as error:
         raise CommandError(f"{path}: {getattr(error, 'strerror', None) or f'damaged, or no JSON ({error})'}") from None
-    if not isinstance(trace, dict) or not {"pycoll", "traceEvents"} <= trace.keys():
+    if not isinstance(trace, dict) or not all(map(trace.get, ("pycoll", "distributedInfo", "traceEvents"))):
         raise CommandError(f"{path}: wanted a timeline that pycoll has written")
     return trace
 

@@ -33,9 +33,9 @@ def views(job: RunningJob, interval: float) -> Iterator[View]:
 
 
 def _with_sums(reports: dict[int, Report]) -> dict[int, Report]:
-    """The totals know of an operation only at its end: until then it counts as waiting."""
+    """The totals know of an operation only at its end: until then, what the program waits for counts as waiting."""
     for report in reports.values():
-        begins = [begin for group in report.groups for begin in group.under_way["started"].tolist()]
+        begins = [begin for group in report.groups for begin in group.under_way["blocked"].tolist() if begin]
         for name in ("time", "exposed", "meet") if begins else ():
             report.sums[name] += report.now - min(begins)
     return reports
