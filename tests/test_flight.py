@@ -87,6 +87,7 @@ for rank in range(2):
     assert verdict_of(tmp_path)["kind"] == "mismatch"
 
 
+@pytest.mark.speed
 def test_on_demand(tmp_path):
     def body(comm):
         for step in range(20):
