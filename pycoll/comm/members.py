@@ -6,6 +6,7 @@ import socket
 import time
 import weakref
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -166,7 +167,11 @@ class ChangingMembers(_core.Communicator):
         finally:
             if grown is not None and not all_there:
                 grown.close()
-        return grown if all_there and grown is not None else comm
+        if grown is None or not all_there:
+            return comm
+        with suppress(*LOSSES):  # its next operation raises that
+            grown.barrier()  # newcomers wait there for this decision
+        return grown
 
     def _enter(self, learn: Callable[[Any], object]) -> Communicator:
         """From outside: the communicator of those who let this process in at their grow(). learn: as knock() has it."""
@@ -194,10 +199,15 @@ def join(settings: Settings, kind: Any, learn: Callable[[Any], object] | None = 
     while True:
         invitation = knock(settings.join, replace(settings, timeout=max(until - time.monotonic(), 0)), learn)
         set_rank(invitation.numbers[invitation.rank])
+        grown = None
         try:
-            return meet(invitation, settings, kind)
+            grown = meet(invitation, settings, kind)
+            grown.barrier()  # members come to it only if they go on in this group
+            return grown
         except (*LOSSES, TransportError) as error:  # a member was lost just then; the others let newcomers in again
             log.warning("init: joining as rank %d was interrupted: %s", invitation.rank, error)
+            if grown is not None:
+                grown.close()
 
 
 def meet(invitation: Invitation, settings: Settings, kind: Any) -> Any:

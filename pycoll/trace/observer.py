@@ -162,7 +162,7 @@ class Observer:
                         return
                 now = time.monotonic()
                 if _SIGNAL in reasons and (file := self._record(again=True)):
-                    log.warning("SIGUSR1: the flight record is in %s", file)
+                    log.info("SIGUSR1: the flight record is in %s", file)  # MPICH sends it whenever a rank ends early
                     self._ask_for_records()
                 if reasons and self._has_news():
                     due = min(due, max(now + _AFTER_FAILURE, earliest))
