@@ -165,23 +165,26 @@ def test_a_step_and_then_a_comparison_of_speeds() -> None:
 
 @pytest.mark.parametrize(("method", "skip"), [("allreduce", 1), ("barrier", 0)])
 def test_the_end_of_grow(method: str, skip: int) -> None:
-    """Both survivors are in the group with the newcomer then, or both in one without it."""
+    """Both survivors go on in the same group, and the newcomer asks again until it is in it."""
 
     def body(comm: pycoll.Communicator, me: int, _: Any) -> None:
         going = pycoll.ContinuingCommunicator(comm)
         if me == 3:
             going._enter(lambda _: None)
+            going.allreduce(np.ones(1))
         else:
             line, lobby = comm.dup(), comm._open_lobby()
             while not going.allreduce(np.array([lobby.look()]))[0]:
                 lobby.tell([])
             split_at(comm, method, comm, line, skip)
             going.grow()
-        going.barrier()
-        print(going.members)
+            while going.allreduce(np.ones(1))[0] < 3:
+                lobby.tell([])
+                going.grow()
+        print(going.size, going.members)
 
-    one, other, _ = run(3, 1, body, lost=frozenset({2}))
-    assert one == other == ("[0, 1, 3]\n" if method == "barrier" else "[0, 1]\n")
+    (said,) = set(run(3, 1, body, lost=frozenset({2})))
+    assert said.startswith("3 [0, 1, ")
 
 
 def test_nobody_waits_in_a_group_that_a_neighbour_could_not_finish(monkeypatch) -> None:
