@@ -15,11 +15,11 @@ class RemotePeers;
 
 // What one process tells another about a group. See docs/wire.md.
 struct Note {
-  enum class Kind : uint32_t { question, answer, failure };
+  enum class Kind : uint32_t { question, answer, failure, abandoned };
   Kind kind;
   uint32_t inbox;     // the group, as the receiver numbers it
   uint32_t reply_to;  // of a question: the group, as the sender numbers it
-  int32_t member;     // of a question and its answer: the rank in the group of the one who is asked
+  int32_t member;     // the rank in the group that is asked, or answers, or has abandoned its receives
   uint32_t left;      // of an answer: 1 if it takes part in the group no more
   uint32_t started;   // of an answer: how many collective operations it has begun
   char status[256];   // of an answer: what it last called

@@ -49,14 +49,6 @@ bool peer_lost(int code) {
 constexpr double kDying = 1.5;   // seconds that a peer gets to be seen dying, after an error of MPI's
 constexpr double kMoment = 0.3;  // seconds that abandoned requests get
 
-// True if the request ended in time, well or not.
-bool end(MPI_Request& request, Deadline deadline) {
-  for (int done = 0;; sched_yield()) {
-    if (poll_request(&request, &done, MPI_STATUS_IGNORE) != MPI_SUCCESS || done) return true;
-    if (deadline.passed()) return false;
-  }
-}
-
 }  // namespace
 
 MpiTransport::MpiTransport(MpiLink& link, int rank, std::vector<Member> members, std::vector<LinkAddress> addresses,
@@ -166,22 +158,40 @@ void MpiTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
   }
 }
 
-// Memory of an operation that failed belongs to the user again: receives are cancelled, and what a peer has begun to
-// send gets a moment to end. What is under way after that is with a peer that is gone.
+// Memory of an operation that failed belongs to the user again. Receives are cancelled, and what a peer has begun to
+// send gets a moment to end. MPI cannot cancel a send: each gets the same moment, unless nobody will read it.
 void MpiTransport::abandon() {
   int finalized = 0;
   MPI_Finalized(&finalized);
   if (finalized) return;
-  const std::lock_guard lock(link_.mutex());
   const Deadline deadline = Deadline::after(kMoment);
-  for (Transfer& transfer : transfers_) {
-    for (MPI_Request& request : transfer.requests) {
-      if (request == MPI_REQUEST_NULL) continue;
-      if (transfer.receiving) MPI_Cancel(&request);
-      if (!end(request, deadline)) MPI_Request_free(&request);
+  for (Transfer& transfer : transfers_)
+    if (transfer.receiving) abandon(transfer, deadline);
+  if (survives_deaths()) peers_.announce_abandoned();
+  for (Transfer& transfer : transfers_) abandon(transfer, deadline);
+}
+
+void MpiTransport::abandon(Transfer& transfer, Deadline deadline) {
+  for (MPI_Request& request : transfer.requests) {
+    for (bool first = true; request != MPI_REQUEST_NULL; first = false) {
+      if (!first) sched_yield();
+      const bool last = deadline.passed() || (!transfer.receiving && reads_no_more(transfer.peer));
+      const std::lock_guard lock(link_.mutex());
+      if (first && transfer.receiving) MPI_Cancel(&request);
+      int done = 0;
+      poll_request(&request, &done, MPI_STATUS_IGNORE);
+      if (!last) continue;
+      if (request != MPI_REQUEST_NULL) MPI_Request_free(&request);
+      break;
     }
-    transfer.requests.clear();
   }
+  transfer.requests.clear();
+}
+
+// A note arrives behind the short messages sent before it, so none of these still waits in a queue here.
+bool MpiTransport::reads_no_more(int peer) {
+  return survives_deaths() && (peers_.has_died(peer) ||
+                               (peers_.has_abandoned(peer) && link_.has_delivered(peers_.address(peer).rank)));
 }
 
 // What MPI's error means: the peer's end, or something else.

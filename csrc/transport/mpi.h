@@ -42,6 +42,8 @@ class MpiTransport final : public Transport, public DeviceMemory {
 
   Ticket post(int peer, std::byte* data, size_t bytes, Traffic traffic, bool receiving);
   bool complete(Transfer& transfer);
+  void abandon(Transfer& transfer, Deadline deadline);
+  bool reads_no_more(int peer);
   [[noreturn]] void fail(int peer, int code, const char* what);
 
   MpiLink& link_;

@@ -116,8 +116,13 @@ void MpiLink::flush() {
   }
 }
 
+bool MpiLink::has_delivered(int rank) {
+  const std::lock_guard lock(mutex_);
+  return std::none_of(outgoing_.begin(), outgoing_.end(), [&](const Outgoing& sent) { return sent.to == rank; });
+}
+
 void MpiLink::send(int rank, const Note& note) {
-  Outgoing& sent = outgoing_.emplace_back(Outgoing{note, MPI_REQUEST_NULL});
+  Outgoing& sent = outgoing_.emplace_back(Outgoing{rank, note, MPI_REQUEST_NULL});
   // Synchronous: done when it has arrived. Of others MPI says so while they still wait for a connection.
   if (MPI_Issend(&sent.note, int(sizeof sent.note), MPI_BYTE, rank, kNoteTag, comm_, &sent.request) != MPI_SUCCESS)
     outgoing_.pop_back();  // it has died

@@ -35,6 +35,8 @@ class MpiLink final : public Link {
   void introduce(int rank, ProcessId process) override;
   void tell(int rank, const Note& note) override;
   void flush() override;
+  // Whether the rank had all notes from here at the last poll().
+  bool has_delivered(int rank);
   Life look_at(int rank, const Note& question) override;
   int first_gone(const std::vector<int>& ranks) override;
   void heard(int rank) override;
@@ -56,6 +58,7 @@ class MpiLink final : public Link {
     double last_asked = -1;
   };
   struct Outgoing {
+    int to;
     Note note;
     MPI_Request request;
   };

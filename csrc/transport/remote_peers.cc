@@ -62,8 +62,8 @@ bool RemotePeers::stopped(int rank) const {
 }
 
 Life RemotePeers::life(int rank) {
-  if (on_this_node(rank)) return node_->life(node_rank_[size_t(rank)]);
   link_.poll();
+  if (on_this_node(rank)) return node_->life(node_rank_[size_t(rank)]);
   if (has_left(rank)) return Life::gone;
   const int other = address(rank).rank;
   const Life life = rank == this->rank() ? Life::alive : link_.look_at(other, question_to(rank));
@@ -90,9 +90,11 @@ bool RemotePeers::has_left(int rank) const {
 
 void RemotePeers::hear(const Note& note) {
   if (note.failure.kind) record(note.failure.read());
-  if (note.kind != Note::Kind::answer || note.member < 0 || note.member >= size()) return;
+  if (note.kind == Note::Kind::failure || note.member < 0 || note.member >= size()) return;
   const std::lock_guard lock(mutex_);
   Word& word = words_[size_t(note.member)];
+  word.abandoned |= note.kind == Note::Kind::abandoned;
+  if (note.kind != Note::Kind::answer) return;
   if (note.left && !word.left) word.since = Deadline::Clock::now();
   word.left = note.left;
   if (note.status[0]) word.status = note.status;
@@ -214,6 +216,23 @@ void RemotePeers::announce(const Failure& failure) {
   note.failure.write(failure);
   tell_others(note);
   link_.flush();  // this process may end at once
+}
+
+void RemotePeers::announce_abandoned() {
+  if (has_abandoned(rank()) || !(failed() || (node_ && node_->failed()))) return;
+  Note note{};
+  note.kind = Note::Kind::abandoned;
+  note.member = rank();
+  hear(note);
+  for (int peer = 0; peer < size(); ++peer) {
+    note.inbox = address(peer).inbox;
+    if (peer != rank() && !has_died(peer)) link_.tell(address(peer).rank, note);
+  }
+}
+
+bool RemotePeers::has_abandoned(int rank) const {
+  const std::lock_guard lock(mutex_);
+  return words_[size_t(rank)].abandoned;
 }
 
 // Ranks that have not come to the collective under way, or do not say: whoever is waited for may wait for them.

@@ -53,6 +53,11 @@ class RemotePeers final : public Peers {
   // Something has come from the rank.
   void heard(int rank) { link_.heard(address(rank).rank); }
 
+  // After a failure: tells the others, once, that this rank receives nothing more of what was under way.
+  void announce_abandoned();
+  bool has_abandoned(int rank) const;
+  bool has_died(int rank) { return link_.look_at(address(rank).rank, question_to(rank)) == Life::gone; }
+
   // For the link, on any thread: what a peer tells, and what one that asks is told.
   void hear(const Note& note);
   void answer(Note& note) const;
@@ -60,7 +65,7 @@ class RemotePeers final : public Peers {
  private:
   // What a rank on another host said of itself.
   struct Word {
-    bool left = false;
+    bool left = false, abandoned = false;
     Deadline::Clock::time_point since;  // it has left
     std::string status;
     std::optional<uint32_t> started;  // null until it answers

@@ -59,6 +59,12 @@ class ChangingMembers(_core.Communicator):
         return [self.world_rank(rank) for rank in range(self.size)]
 
     @property
+    def dropped_messages(self) -> int:
+        """How many messages of older generations this rank has dropped while survivors agreed, since the last grow()
+        that let somebody in."""
+        return self._survivors.dropped if self._survivors else 0
+
+    @property
     def join_address(self) -> str:
         """ "host:port" of this rank for processes that want to join: with PYCOLL_JOIN set to it, their pycoll.init()
         waits there for the members' next grow()."""
@@ -114,10 +120,7 @@ class ChangingMembers(_core.Communicator):
         successor._highest = max(self._highest, *self.members)
         successor._note_generation(successor.generation, {*self.members} - {*successor.members})
         if successor.rank == 0:
-            late = survivors.dropped
-            log.info(
-                "%d of %d go on: %s; %d messages came too late", successor.size, self.size, successor.members, late
-            )
+            log.info("%d of %d go on: %s", successor.size, self.size, successor.members)
         return self._hand_on(successor)
 
     def grow(self) -> Communicator:
