@@ -111,6 +111,20 @@ def test_a_newcomer_has_what_the_others_have(kind: int, transport: str) -> None:
     assert len(set(run(2, 2, body, transport))) == 1
 
 
+@pytest.mark.parametrize(("kind", "options"), [(pycoll.DistributedOptimizer, {}), (pycoll.DiLoCo, {"sync_every": 2})])
+def test_a_newcomer_gets_the_mean_of_the_residuals(kind: Any, options: dict[str, Any]) -> None:
+    def body(comm: pycoll.Communicator, me: int, everybody: pycoll.Communicator) -> None:
+        program = Program(comm, kind, codec=pycoll.TopK(0.1), **options)
+        if me < 2:
+            program.train(2, 4)
+        everybody.barrier()
+        program.train(3, 0)
+        first, second, new = everybody.allgather(torch.cat(program.optimizer.residuals())).reshape(3, -1)
+        assert not torch.equal(first, second) and torch.equal(new, (first + second) / 2)
+
+    run(2, 1, body)
+
+
 def test_the_others_wait_for_what_is_different_only() -> None:
     """A newcomer takes the steps by itself that were taken while it fetched the state, and comes to the same bits."""
 

@@ -33,6 +33,19 @@ def complete(comm: Communicator, mine: Image, members: Sequence[int]) -> tuple[I
     return mine if is_new else None, came
 
 
+def share_residuals(comm: Communicator, residuals: Sequence[torch.Tensor], members: Sequence[int]) -> None:
+    """Gives newcomers the mean of the members' residuals. Collective.
+
+    The mean over all ranks is what error feedback still owes the model, and so it stays what it was.
+    """
+    is_new = comm.rank not in members
+    for residual in residuals:
+        total = torch.zeros(residual.shape, dtype=torch.float32) if is_new else residual.to("cpu", torch.float32, copy=True)
+        comm.allreduce(total)
+        if is_new:
+            residual.copy_(total.div_(len(members)))
+
+
 def _send_differences(
     comm: Communicator, tensors: Mapping[str, torch.Tensor], shapes: Shapes, owners: Sequence[int], is_new: bool
 ) -> int:

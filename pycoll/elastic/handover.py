@@ -18,7 +18,7 @@ from ..logger import log
 from ..messages.agreement import agreement
 from ..optim import DistributedOptimizer
 from ..optim.wrapper import OptimizerWrapper
-from .difference import complete
+from .difference import complete, share_residuals
 from .ownership import tell_apart
 from .random_state import RandomState
 from .staging import Staging
@@ -52,7 +52,7 @@ class Handover:
     makes model and optimizer by itself, and then its first :meth:`grow` waits until it has the state of the others'
     last step. Most of it comes while they go on: a copy of the state at one step, from all of them at once, and then
     the gradients of the steps since, which it takes by itself. They wait for what is different after that, which is
-    little.
+    little, and for the residuals of a codec: the newcomer gets the mean of theirs.
 
     Args:
         model: a module, or None.
@@ -252,6 +252,8 @@ class Handover:
         if image:
             self._load(image)
             random.seed((seed + comm.members[comm.rank]) % (1 << 32))  # two ranks with the same numbers would be one
+        if isinstance(optimizer := self._things.get("optimizer"), OptimizerWrapper):
+            share_residuals(comm, optimizer.residuals(), members)
         return step
 
 

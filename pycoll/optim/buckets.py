@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from ..comm.kept import Kept
 from ..errors import Error
 
 if TYPE_CHECKING:
@@ -87,7 +88,8 @@ class BucketBase:
 
     def __init__(self) -> None:
         self.arrivals = Arrivals()
-        self._kept: list[torch.Tensor] = []
+        self._kept = Kept()
+        self._held: list[tuple[Entry, torch.Tensor]] = []
 
     def receive(self, entry: Entry) -> None:
         """Takes this round's gradient of one entry."""
@@ -121,21 +123,32 @@ class BucketBase:
 
     # For rounds that are repeated.
 
+    def hold(self, entry: Entry) -> None:
+        """Holds on to the tensor that a gradient came in, before receive(): that saves keep() a copy."""
+        grad = entry.parameter.grad
+        if grad is not None and grad is not entry.view and not grad.is_sparse:
+            self._held.append((entry, grad))
+
     def keep(self) -> None:
         """Remembers all that launch() and what follows change, to be called before it."""
-        tensors = self._changed()
-        if not self._kept:
-            self._kept = [torch.empty_like(tensor) for tensor in tensors]
-        for kept, tensor in zip(self._kept, tensors, strict=True):
-            kept.copy_(tensor)
+        if len(self._held) < len(self.entries):
+            self._held = []
+        self._kept.keep([*self.residuals(), *([] if self._held else [self._memory])])
 
     def restore(self) -> None:
         """Makes it as it was at keep()."""
-        for kept, tensor in zip(self._kept, self._changed(), strict=True):
-            tensor.copy_(kept)
+        self._kept.restore()
+        for entry, grad in self._held:
+            entry.view.copy_(grad)
 
-    def _changed(self) -> list[torch.Tensor]:
-        return [self._memory]
+    def let_go(self) -> None:
+        """The round will not be repeated."""
+        self._held = []
+        self._kept.release()
+
+    def residuals(self) -> list[torch.Tensor]:
+        """What this rank has not sent yet, and its momentum."""
+        return []
 
     def move(self, comm: Communicator) -> None:
         """Averages over other ranks from now on. Collective over them."""

@@ -56,8 +56,8 @@ class CompressedBucket(BucketBase):
         self._work = self._mean.start(self._comm, self._memory, self._matrices, self.step)
         self.step += 1
 
-    def _changed(self) -> list[torch.Tensor]:
-        return [tensor for tensor in (self._memory, self.residual, self.velocity) if tensor is not None]
+    def residuals(self) -> list[torch.Tensor]:
+        return [tensor for tensor in (self.residual, self.velocity) if tensor is not None]
 
     def restore(self) -> None:
         """Makes all as it was at keep(), which was before the last launch()."""

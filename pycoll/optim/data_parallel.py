@@ -155,7 +155,7 @@ class DataParallelOptimizer(OptimizerWrapper):
     def _finish(self) -> None:
         """Starts the buckets that are left, and waits for all."""
 
-    def _holds(self) -> bool:
+    def _waits_for_all(self) -> bool:
         """True if no bucket may start before all gradients are there."""
         return False
 
@@ -183,6 +183,8 @@ class DataParallelOptimizer(OptimizerWrapper):
     def _end_round(self) -> None:
         with torch.no_grad():
             self._finish()
+        for bucket in self._buckets:
+            bucket.let_go()
         self._launched = 0
         self._started = False
         self._averaged = True
@@ -241,9 +243,11 @@ class DataParallelOptimizer(OptimizerWrapper):
         if not self._syncing:
             return
         self._started = True
+        if self._keeps and not self._waits_for_all():  # else gradients are still to be clipped, in the bucket
+            bucket.hold(entry)
         bucket.receive(entry)
         bucket.arrivals.note(entry)
-        if self._holds():
+        if self._waits_for_all():
             return
         while self._launched < len(self._buckets) and self._buckets[self._launched].waiting == 0:
             self._launch_next()

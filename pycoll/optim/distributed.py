@@ -71,8 +71,8 @@ class DistributedOptimizer(ContinuingOptimizer):
             Small parameters, biases and normalisation stay dense. A :class:`pycoll.Compression` can change all that,
             clip, and correct momentum.
         on_failure: "continue": when ranks are lost, the others repeat the step's averaging over the gradients that they
-            have, and go on by themselves; a step is then a mean over fewer. Costs a copy of all gradients (and of
-            residuals), and a barrier a step. A rank that may not go on raises PartitionLost.
+            have, and go on by themselves; a step is then a mean over fewer. Keeps all gradients (and
+            residuals) twice, and costs two barriers a step. A rank that may not go on raises PartitionLost.
         on_members: called after every such change with the numbers in the job of those that are left.
 
     Raises:
@@ -120,8 +120,12 @@ class DistributedOptimizer(ContinuingOptimizer):
         """The state_dict with the residuals of all ranks, on rank `root`; None on the others. Collective."""
         return gather_states(self._comm, self.state_dict(), ["pycoll"], root)
 
+    def residuals(self) -> list[torch.Tensor]:
+        """What error feedback has not sent yet on this rank, and its momentum: flat tensors, not copies."""
+        return [tensor for bucket in self._buckets for tensor in bucket.residuals()]
+
     def common_state(self) -> Any:
-        """What ranks have not sent yet stays with them: a newcomer begins without residuals."""
+        """The state_dict without residuals, which differ from rank to rank."""
         if not self._compression:
             return self.optimizer.state_dict()
         own = save_feedback(self._comm, self._buckets, common=True)
@@ -217,7 +221,7 @@ class DistributedOptimizer(ContinuingOptimizer):
                 buckets.append(Bucket(self._comm, members, how.momentum if how else 0.0))
         return buckets
 
-    def _holds(self) -> bool:
+    def _waits_for_all(self) -> bool:
         return self._clips("before")  # the norm is known when all gradients are
 
     def _finish(self) -> None:

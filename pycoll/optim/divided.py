@@ -94,8 +94,6 @@ class DividedOptimizer(ContinuingOptimizer):
             self._rounds, self._launched = rounds, 0
 
         self._repeat(self._scatter, restore)
-        for bucket in self._buckets:
-            bucket.let_go()
 
     def _scatter(self) -> None:
         """Every rank gets the means of its pieces, and of those that it updates for another."""

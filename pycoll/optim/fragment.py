@@ -37,7 +37,7 @@ class Fragment:
         self._outer_optimizer = outer_optimizer([self.shared])
         compression = Compression(codec, feedback) if codec else None
         self._compressed = CompressedMean(compression, self._flat.count, self.shared.device) if compression else None
-        self._residual = self._compressed.residual if self._compressed else None
+        self.residual = self._compressed.residual if self._compressed else None
         self._mean: torch.Tensor | None = None  # of pseudo-gradients, once the work is done
         self._work: Any = None
         self._rounds = 0
@@ -86,7 +86,7 @@ class Fragment:
     def state_dict(self) -> dict[str, Any]:
         """Of this rank; waits for a pseudo-gradient under way."""
         self.wait()
-        kept = {"shared": self.shared.detach(), "mean": self._mean, "residual": self._residual}
+        kept = {"shared": self.shared.detach(), "mean": self._mean, "residual": self.residual}
         copies = {what: None if tensor is None else tensor.clone() for what, tensor in kept.items()}
         return {
             **copies,
@@ -103,15 +103,15 @@ class Fragment:
         self._mean = None if state["mean"] is None else state["mean"].to(self.shared.device, copy=True)
         self._outer_optimizer.load_state_dict(state["outer_optimizer"])
         self._rounds, self.differs = state["rounds"], state["differs"]
-        if self._residual is not None:
+        if self.residual is not None:
             if same and state["residual"] is not None:
-                self._residual.copy_(state["residual"])
+                self.residual.copy_(state["residual"])
             else:
-                self._residual.zero_()
+                self.residual.zero_()
 
     def stats(self) -> dict[str, Any]:
         """Elements, rounds so far, and the norm of what error feedback holds."""
-        norm = 0.0 if self._residual is None else float(torch.linalg.vector_norm(self._residual))
+        norm = 0.0 if self.residual is None else float(torch.linalg.vector_norm(self.residual))
         return {"elements": self._flat.count, "rounds": self._rounds, "residual_norm": norm}
 
     def wait(self) -> None:

@@ -141,8 +141,12 @@ class LocalOptimizer(ModelAveragingOptimizer):
         ranks._move(comm)
         return None
 
+    def residuals(self) -> list[torch.Tensor]:
+        """What error feedback has not sent yet on this rank: a flat tensor for each fragment, not a copy."""
+        return [fragment.residual for fragment in self._fragments if fragment.residual is not None]
+
     def common_state(self) -> Any:
-        """What ranks have not sent yet stays with them: a newcomer begins without residuals."""
+        """The state_dict without residuals, which differ from rank to rank."""
         state = self.state_dict()
         for fragment in state["pycoll"]["fragments"]:
             fragment["residual"] = None

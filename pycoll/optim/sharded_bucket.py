@@ -221,6 +221,7 @@ class ShardedBucket(BucketBase):
 
     def let_go(self) -> None:
         """They are not needed any more."""
+        super().let_go()
         self._before = []
 
     def gather_gradients(self) -> None:

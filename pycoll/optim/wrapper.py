@@ -45,6 +45,10 @@ class OptimizerWrapper(torch.optim.Optimizer):
         """Takes what another rank's common_state() gave."""
         self.load_state_dict(state)
 
+    def residuals(self) -> list[torch.Tensor]:
+        """What error feedback has not sent yet on this rank, and its momentum: flat tensors, not copies."""
+        return []
+
     # What the wrapped one has.
 
     @property
