@@ -25,11 +25,15 @@ CODECS: dict[str, Any] = {
     "int8": pycoll.Int8(),
     "topk": pycoll.TopK(0.05),
     "momentum": pycoll.Compression(pycoll.TopK(0.1), momentum=0.9),
+    "clipped": pycoll.Compression(pycoll.Int8(), clip_norm=0.01, clip="before"),
+    "accumulated": None,  # into the buckets themselves
 }
 
 
 class Training:
     """Of a small model, whose gradients come in several buckets. member: whose data it sees."""
+
+    set_to_none = True
 
     def __init__(self, comm: pycoll.Communicator, member: int, codec: Any, **options: Any) -> None:
         torch.manual_seed(0)
@@ -42,7 +46,7 @@ class Training:
     def step(self, step: int) -> None:
         data = torch.Generator().manual_seed(1000 * self.member + step)
         x, y = torch.randn(16, 40, generator=data), torch.randn(16, 7, generator=data)
-        self.optimizer.zero_grad()
+        self.optimizer.zero_grad(self.set_to_none)
         torch.nn.functional.mse_loss(self.model(x), y).backward()
         self.update()
 
@@ -69,6 +73,7 @@ def test_survivors_train_on(codec: str, tmp_path: Path) -> None:
     def train(comm: pycoll.Communicator) -> None:
         me, changes = comm.rank, []
         training = Training(comm, me, CODECS[codec], on_failure="continue", on_members=changes.append)
+        training.set_to_none = codec != "accumulated"
         for step in range(STEPS):
             if (me, step) == (1, FIRST):
                 die_within(0.004, FIRST)

@@ -23,7 +23,7 @@ from pycoll.comm.bootstrap import make_group  # noqa: E402
 from pycoll.comm.confirmation import confirm  # noqa: E402
 from pycoll.comm.rendezvous import AloneRendezvous  # noqa: E402
 from pycoll.comm.settings import Settings  # noqa: E402
-from pycoll.elastic import handover  # noqa: E402, F401 - imported once, before ranks are forked
+from pycoll.elastic import handover, step_log  # noqa: E402, F401 - imported once, before ranks are forked
 
 importlib.import_module("torch._dynamo")  # a process's first optimizer does, for seconds: once for all ranks
 
@@ -125,11 +125,23 @@ def test_a_newcomer_gets_the_mean_of_the_residuals(kind: Any, options: dict[str,
     run(2, 1, body)
 
 
-def test_the_others_wait_for_what_is_different_only() -> None:
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.complex128])
+@pytest.mark.parametrize("nonzero", [0, 9, 999])
+def test_logged_gradients_keep_their_bits(dtype: torch.dtype, nonzero: int) -> None:
+    gradient, copy = torch.zeros(1000, dtype=dtype)[1:], torch.ones(999, dtype=dtype)
+    gradient[torch.randperm(999)[:nonzero]] = torch.tensor([-0.0, torch.nan, 3], dtype=dtype).repeat(nonzero // 3)
+    packed = step_log.pack(gradient)
+    step_log.unpack(packed, copy)
+    assert torch.equal(copy.view(torch.uint8), gradient.view(torch.uint8))
+    assert packed.nbytes <= min(gradient.nbytes, 2 * nonzero * dtype.itemsize)
+
+
+@pytest.mark.parametrize("codec", [None, "topk:0.01"])
+def test_the_others_wait_for_what_is_different_only(codec: str | None) -> None:
     """A newcomer takes the steps by itself that were taken while it fetched the state, and comes to the same bits."""
 
     def body(comm: pycoll.Communicator, me: int, everybody: pycoll.Communicator) -> None:
-        program = Program(comm, pycoll.DistributedOptimizer, 3000)
+        program = Program(comm, pycoll.DistributedOptimizer, 3000, codec=codec)
         if me < 2:
             program.train(2, 3)  # an optimizer has no state before its first step
         everybody.barrier()

@@ -18,9 +18,9 @@ import torch
 from .. import _core
 from ..messages.line import Line
 from ..messages.threads import start_thread
-from .pieces import BYTES, Pieces, bytes_of
+from .pieces import BYTES, Pieces
 from .state_source import CHECKSUM, REQUEST, Image, Shapes
-from .step_log import parameters_of, share_of, take_step
+from .step_log import parameters_of, share_of, take_step, unpack
 
 _AHEAD = 2  # requests to a member that are not answered yet, so that its link does not rest
 _LATE = 4.0  # times what a piece took here: who has waited so long asks for another member's piece as well
@@ -69,8 +69,10 @@ class StateFetch:
                     _like(p) if has else None for p, has in zip(parameters_of(optimizer), step.has, strict=True)
                 ]
             given = [gradient for gradient in gradients if gradient is not None]
-            for part in share_of(given, rank, len(self._lines)):
-                line.receive_into(bytes_of(part))
+            for part, length in zip(share_of(given, rank, len(self._lines)), step.lengths, strict=True):
+                packed = np.empty(length, np.uint8)
+                line.receive_into(packed)
+                unpack(packed, part)
         if taken and gradients is not None:
             take_step(optimizer, step.options, gradients)
         return taken

@@ -6,7 +6,7 @@ and, behind it, bytes:
     request         message                                    bytes
     "a" 0           pickle of an Outline                       none
     "c" or "o", i   their checksum                             piece i of the tensors that are common, or others
-    "s", i          pickle of Step i, or nothing               its share of the gradients
+    "s", i          pickle of Step i, or nothing               its share of the gradients, packed
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from .. import _core
 from ..logger import log
 from ..messages.line import Line, listen
 from ..messages.threads import start_thread
-from .pieces import Pieces, bytes_of
+from .pieces import Pieces
 from .step_log import StepLog
 
 REQUEST, CHECKSUM = struct.Struct("!cQ"), struct.Struct("!Q")
@@ -128,7 +128,7 @@ class StateSource:
             step = self._steps.step(number)
             line.send(pickle.dumps(replace(step, share=[])) if step else b"", self._timeout)
             for part in step.share if step else ():
-                line.socket.sendall(bytes_of(part).data)
+                line.socket.sendall(part.data)
         else:
             content = self._pieces[kind].read(number)
             line.send(CHECKSUM.pack(_core.checksum(content)), self._timeout)

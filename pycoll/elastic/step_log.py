@@ -9,19 +9,22 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 import torch
 
 from ..data import by_index
+from .pieces import bytes_of
 
 
 @dataclass(frozen=True)
 class Step:
     """options: of each parameter group. has: whether each parameter had a gradient. share: this rank's part of all
-    gradients, in host memory."""
+    gradients, each as pack() gives it. lengths: of these, in bytes."""
 
     options: list[dict[str, Any]]
     has: list[bool]
-    share: list[torch.Tensor]
+    lengths: list[int]
+    share: list[np.ndarray]
 
 
 class StepLog:
@@ -52,7 +55,7 @@ class StepLog:
     @torch.no_grad()
     def _note(self, optimizer: torch.optim.Optimizer, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
         gradients = [p.grad for p in parameters_of(optimizer)]
-        mine = share_of([g for g in gradients if g is not None], self._rank, self._ranks)
+        mine = [pack(part) for part in share_of([g for g in gradients if g is not None], self._rank, self._ranks)]
         self._left -= sum(part.nbytes for part in mine)
         if self._steps is None or self._left < 0 or len(arguments) > 1 or named.get("closure"):
             self.give_up()
@@ -60,9 +63,41 @@ class StepLog:
         options = [
             {name: copy.deepcopy(v) for name, v in g.items() if name != "params"} for g in optimizer.param_groups
         ]
-        step = Step(options, [g is not None for g in gradients], [part.to("cpu", copy=True) for part in mine])
+        step = Step(options, [g is not None for g in gradients], [part.nbytes for part in mine], mine)
         with self._lock:
             self._steps.append(step)
+
+
+def pack(gradient: torch.Tensor) -> np.ndarray:
+    """A copy of a flat tensor, uint8[bytes]. Where most elements are zero, as after top-k, it is shorter than the
+    tensor: the positions of the others, and their bits."""
+    words = _words(gradient.cpu().contiguous())
+    nonzero, entry = words != 0, _entry(words)
+    if 2 * np.count_nonzero(nonzero) * entry.itemsize >= words.nbytes:
+        return words.copy().view(np.uint8)
+    positions = np.flatnonzero(nonzero)
+    entries = np.empty(len(positions), entry)
+    entries["position"], entries["word"] = positions, words[positions]
+    return entries.view(np.uint8)
+
+
+def unpack(packed: np.ndarray, gradient: torch.Tensor) -> None:
+    """Fills a flat tensor in host memory with what pack() was given."""
+    words = _words(gradient)
+    if packed.nbytes == words.nbytes:
+        words[:] = packed.view(words.dtype)
+    else:
+        entries = packed.view(_entry(words))
+        words[:] = 0
+        words[entries["position"]] = entries["word"]
+
+
+def _words(tensor: torch.Tensor) -> np.ndarray:
+    return bytes_of(tensor).view(f"u{min(tensor.itemsize, 8)}")
+
+
+def _entry(words: np.ndarray) -> np.dtype:
+    return np.dtype([("position", np.min_scalar_type(len(words))), ("word", words.dtype)])
 
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
