@@ -3,10 +3,10 @@
     pycoll run -n 2 bench/continuation_cost.py --json out.json
 
 Two equal models take a step in turn, so that both see the same machine. Printed are medians of milliseconds, and the
-median of the ratios of steps that follow each other.
+median of the ratios of steps that follow each other, with its 95 % interval.
 
 JSON: {"schema": "pycoll-continuation-cost/1", "environment", "settings", "results": [{"what", "plain_ms", "ms",
-"ratio"}]}
+"ratio", "interval"}]}
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ def compare(comm: pycoll.Communicator, plain: Callable[[], object], other: Calla
     """Milliseconds of both, turn by turn, of the slowest rank."""
     seconds = np.empty((turns, 2))
     for turn in range(-3, turns):
-        for i, act in enumerate((plain, other)):
+        for i in (turn % 2, 1 - turn % 2):
             comm.barrier()
             begin = time.perf_counter()
-            act()
+            (plain, other)[i]()
             if turn >= 0:
                 seconds[turn, i] = time.perf_counter() - begin
     return 1e3 * comm.allreduce(seconds, "max")
@@ -58,7 +58,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--width", type=int, default=1024, help="of the network's layers (1024)")
     parser.add_argument("--samples", type=int, default=256, help="that a rank has in a step (256)")
-    parser.add_argument("--turns", type=int, default=100)
+    parser.add_argument("--turns", type=int, default=200)
     parser.add_argument("--json", metavar="FILE", help="write results there as well")
     args = parser.parse_args()
     torch.set_num_threads(1)
@@ -81,9 +81,13 @@ def main() -> None:
         for what, (plain, other) in acts.items():
             ms = compare(comm, plain, other, args.turns)
             (before, after), ratio = np.median(ms, axis=0), np.median(ms[:, 1] / ms[:, 0])
-            results.append({"what": what, "plain_ms": before, "ms": after, "ratio": ratio})
+            reach = min(0.5, 0.98 / args.turns**0.5)
+            low, high = np.quantile(ms[:, 1] / ms[:, 0], [0.5 - reach, 0.5 + reach])
+            results.append({"what": what, "plain_ms": before, "ms": after, "ratio": ratio, "interval": [low, high]})
             if comm.rank == 0:
-                print(f"{what}: {before:.3f} ms, continuing {after:.3f} ms: {ratio:.3f} times", flush=True)
+                print(
+                    f"{what}: {before:.3f} ms, continuing {ratio:.3f} times that ({low:.3f} to {high:.3f})", flush=True
+                )
         if args.json and comm.rank == 0:
             settings = {key: value for key, value in vars(args).items() if key != "json"} | {"ranks": comm.size}
             head = {"schema": "pycoll-continuation-cost/1", "environment": environment(), "settings": settings}

@@ -14,16 +14,14 @@ from __future__ import annotations
 
 import argparse
 import os
-import random
 import signal
 import socket
 import sys
 import threading
 import time
-from typing import Any
 
 import numpy as np
-from document import environment, write
+from deaths import measure, parser_of
 
 import pycoll
 from pycoll.comm.continuing import ContinuingCommunicator
@@ -61,17 +59,15 @@ def die(out: int) -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def once(size: int, transport: str, draw: random.Random) -> tuple[str, float]:
-    """ "hung", "wrong" or "", and the milliseconds."""
+def once(args: argparse.Namespace, size: int, victim: int, after: float) -> float | str:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
-    victim, after = draw.randrange(size), draw.uniform(0, 0.1)
     pipes, children = [os.pipe() for _ in range(size)], []
     for number in range(size):
         child = os.fork()
         if not child:
-            rank(number, size, port, transport, victim, after, pipes[number][1])
+            rank(number, size, port, args.transport, victim, after, pipes[number][1])
         children.append(child)
     guard = threading.Timer(LIMIT, lambda: [os.kill(child, signal.SIGKILL) for child in children])
     guard.start()
@@ -86,45 +82,20 @@ def once(size: int, transport: str, draw: random.Random) -> tuple[str, float]:
         with os.fdopen(reader) as file:
             said.append(file.read().split())
     if any(len(words) != 1 for words in said):
-        return ("wrong" if any("wrong" in words for words in said) else "hung"), 0.0
+        return "wrong" if any("wrong" in words for words in said) else "hung"
     try:
         clocks = [float(words[0]) for words in said]
     except ValueError:
-        return f"wrong: {said}", 0.0
-    return "", 1e3 * (max(clocks) - clocks[victim])
+        print(said, file=sys.stderr)
+        return "wrong"
+    return 1e3 * (max(clocks) - clocks[victim])
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--count", type=int, default=200, help="of deaths, for each number of ranks (200)")
-    parser.add_argument("--ranks", type=int, nargs="+", default=[4, 8])
+    parser = parser_of(__doc__)
     parser.add_argument("--transport", choices=("shm", "tcp"), default="shm")
-    parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--json", metavar="FILE", help="write results there as well")
     args = parser.parse_args()
-    results: list[dict[str, Any]] = []
-    for size in args.ranks:
-        draw, row = random.Random(f"{args.seed}:{size}"), {"hung": 0, "wrong": 0}
-        ms: list[float] = []
-        for _ in range(args.count):
-            trouble, taken = once(size, args.transport, draw)
-            if trouble:
-                row["hung" if trouble == "hung" else "wrong"] += 1
-                print(trouble, file=sys.stderr)
-            else:
-                ms.append(taken)
-        median, late = np.percentile(ms, [50, 99]) if ms else (0.0, 0.0)
-        print(
-            f"{args.transport}, {size} ranks, {args.count} deaths: {row['hung']} hung, {row['wrong']} wrong; next sum "
-            f"after {median:.1f} ms (median), {late:.1f} (p99), {max(ms, default=0):.1f} (most)",
-            flush=True,
-        )
-        results.append({"transport": args.transport, "ranks": size, "count": args.count, **row, "ms": ms})
-    if args.json:
-        settings = {key: value for key, value in vars(args).items() if key != "json"}
-        head = {"schema": "pycoll-survivors/1", "environment": environment(), "settings": settings}
-        write(args.json, {**head, "results": results})
-    sys.exit(any(row["hung"] or row["wrong"] for row in results))
+    measure(args, args.transport, once)
 
 
 if __name__ == "__main__":

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import random
 import signal
 import subprocess
 import sys
@@ -21,7 +20,7 @@ import time
 from pathlib import Path
 
 import numpy as np
-from document import environment, write
+from deaths import measure, parser_of
 
 COUNT, LIMIT = 1 << 20, 20  # of the array; seconds that one time may take
 LINE = "mpirun --with-ft ulfm --mca coll basic,libnbc,self,inter,sync,ftagree --map-by :OVERSUBSCRIBE --bind-to none"
@@ -80,9 +79,8 @@ def say(what: object) -> None:
     os.write(1, f"{what}\n".encode())
 
 
-def once(size: int, draw: random.Random) -> tuple[str, float]:
-    """ "hung", "wrong" or "", and the milliseconds."""
-    script = [sys.executable, *sys.argv, "--rank", str(draw.randrange(size)), str(draw.uniform(0, 0.1))]
+def once(args: argparse.Namespace, size: int, victim: int, after: float) -> float | str:
+    script = [sys.executable, *sys.argv, "--rank", str(victim), str(after)]
     allowed = {f"{name}_ALLOW_RUN_AS_ROOT{end}": "1" for name in ("OMPI", "PRTE") for end in ("", "_CONFIRM")}
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     line = [*LINE.split(), "-n", str(size), *script]
@@ -91,47 +89,21 @@ def once(size: int, draw: random.Random) -> tuple[str, float]:
             said = job.communicate(timeout=LIMIT)[0].split()
         except subprocess.TimeoutExpired:
             job.terminate()
-            return "hung", 0.0
+            return "hung"
     if "wrong" in said:
-        return "wrong", 0.0
+        return "wrong"
     clocks = sorted(map(float, said))
-    return ("", 1e3 * (clocks[-1] - clocks[0])) if len(clocks) == size else ("hung", 0.0)
+    return 1e3 * (clocks[-1] - clocks[0]) if len(clocks) == size else "hung"
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--count", type=int, default=50, help="of deaths (50)")
-    parser.add_argument("--ranks", type=int, default=4)
+    parser = parser_of(__doc__)
     parser.add_argument("--pycoll", action="store_true")
-    parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--json", metavar="FILE", help="write results there as well")
     parser.add_argument("--rank", nargs=2, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.rank:
         (pycoll_rank if args.pycoll else rank)(int(args.rank[0]), float(args.rank[1]))
-    draw, ms = random.Random(args.seed), []
-    row = {
-        "transport": "mpi" if args.pycoll else "ulfm",
-        "ranks": args.ranks,
-        "count": args.count,
-        "hung": 0,
-        "wrong": 0,
-    }
-    for _ in range(args.count):
-        trouble, taken = once(args.ranks, draw)
-        if trouble:
-            row[trouble] += 1  # type: ignore[operator]
-        else:
-            ms.append(taken)
-    median, late = np.percentile(ms, [50, 99]) if ms else (0.0, 0.0)
-    print(
-        f"{row['transport']}, {args.ranks} ranks, {args.count} deaths: {row['hung']} hung, {row['wrong']} wrong; "
-        f"next sum after {median:.1f} ms (median), {late:.1f} (p99), {max(ms, default=0):.1f} (most)"
-    )
-    if args.json:
-        settings = {key: value for key, value in vars(args).items() if key not in ("json", "rank")}
-        head = {"schema": "pycoll-survivors/1", "environment": environment(), "settings": settings}
-        write(args.json, {**head, "results": [{**row, "ms": ms}]})
+    measure(args, "mpi" if args.pycoll else "ulfm", once)
 
 
 if __name__ == "__main__":

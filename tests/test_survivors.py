@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from launch import Outcome, run_forked
+from launch import Outcome, mpi_kind, run_forked, run_ranks
 
 import pycoll
 from pycoll import _core
@@ -113,6 +113,31 @@ def test_who_does_not_come_is_left_out() -> None:
         assert comm.shrink(timeout=0.3).members == [0, 1]
 
     well(run_forked(3, body, 30), set())
+
+
+def test_messages_of_older_generations_are_dropped_and_counted() -> None:
+    def body(everybody: pycoll.Communicator) -> None:
+        comm = everybody.dup()
+        if everybody.rank < 2:
+            comm = comm.shrink(timeout=1)
+        before = comm.dropped_messages
+        everybody.barrier()
+        if everybody.rank == 2:
+            with pytest.raises(pycoll.PartitionLost):
+                comm.shrink(timeout=0.3)
+        everybody.barrier()
+        if everybody.rank < 2:
+            comm = comm.shrink()
+            assert comm.members == [0, 1] and comm.dropped_messages > before
+
+    well(run_forked(3, body, 30), set())
+
+
+@pytest.mark.skipif(mpi_kind() != "openmpi", reason="needs Open MPI's ULFM")
+def test_sums_are_finished_over_ulfm() -> None:
+    script = Path(__file__).parent.parent / "bench" / "survivors_ulfm.py"
+    run = run_ranks(script, 1, "python", ["--pycoll", "--ranks", "4", "--count", "2"])
+    assert run.ok and "2 deaths: 0 hung, 0 wrong" in run.stdout, run
 
 
 def test_who_was_left_out_reaches_no_memory() -> None:

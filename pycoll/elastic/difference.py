@@ -40,7 +40,9 @@ def share_residuals(comm: Communicator, residuals: Sequence[torch.Tensor], membe
     """
     is_new = comm.rank not in members
     for residual in residuals:
-        total = torch.zeros(residual.shape, dtype=torch.float32) if is_new else residual.to("cpu", torch.float32, copy=True)
+        total = (
+            torch.zeros(residual.shape, dtype=torch.float32) if is_new else residual.to("cpu", torch.float32, copy=True)
+        )
         comm.allreduce(total)
         if is_new:
             residual.copy_(total.div_(len(members)))
