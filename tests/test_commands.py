@@ -40,6 +40,24 @@ def test_launch_raises_the_cause():
         pycoll.launch(print, 2, threading.Lock())
 
 
+def test_run_has_a_version():
+    assert run("--version").stdout == f"pycoll {pycoll.__version__}\n"
+
+
+def test_localhost_needs_no_ssh(tmp_path):
+    (tmp_path / "hosts").write_text("localhost slots=2\n")
+    program = "import pycoll; print(pycoll.init().size)"
+    done = run("--ssh", "false", "--hostfile", str(tmp_path / "hosts"), sys.executable, "-c", program)
+    assert done.returncode == 0 and sorted(done.stdout.splitlines()) == ["[0] 2", "[1] 2"], done
+
+
+@pytest.mark.skipif("Open MPI" not in built_for(), reason="sets a variable of Open MPI")
+def test_an_mpi_that_misses_its_launcher_is_not_silently_alone():
+    line, env = [sys.executable, "-c", "import pycoll; pycoll.init()"], os.environ | {"OMPI_COMM_WORLD_SIZE": "2"}
+    done = subprocess.run(line, env=env, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 1 and "TransportError: init: OMPI_COMM_WORLD_SIZE is 2, but" in done.stderr, done
+
+
 def test_summary():
     ends = dict.fromkeys([5, 0, 1, 2], "PeerFailed: gone") | {3: "KeyError: 1"}
     assert summary(ends) == ["rank 3: KeyError: 1", "ranks 0-2, 5: PeerFailed: gone"]

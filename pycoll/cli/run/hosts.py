@@ -94,7 +94,8 @@ def commands(
         if elastic:  # a host goes on while it has a rank, and may start as many again as it had
             run += ["--elastic", f"1:{host.ranks}" if elastic.most else "1"]
         run += ["--part", str(Part(first, total, master, port)), *options, *program]
-        lines.append([*shlex.split(ssh), host.name, f"cd {shlex.quote(str(Path.cwd()))} && exec {shlex.join(run)}"])
+        shell = ["sh", "-c"] if host.name in ("localhost", "127.0.0.1") else [*shlex.split(ssh), host.name]
+        lines.append([*shell, f"cd {shlex.quote(str(Path.cwd()))} && exec {shlex.join(run)}"])
         first += host.ranks
     return lines
 

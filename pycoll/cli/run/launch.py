@@ -15,6 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import IO
 
+from ..._build_info import VERSION
 from ...comm.mpi_library import built_for, find_mpirun
 from .. import machine
 from ..error import CommandError
@@ -55,6 +56,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
     add("--tag", action="store_true", help="prefix each line with the rank that wrote it")
     add("--verbose", "-v", action="store_true", help="print the command before running it")
     add("--dry-run", action="store_true", help="print the command and stop")
+    add("--version", action="version", version=f"pycoll {VERSION}")
     add("--part", type=Part.parse, help=argparse.SUPPRESS)  # of a job on several hosts
     add("-m", dest="module", action="store_true", help="the program is a Python module")
     add("program", help="a Python script, a module (with -m), or any program")
