@@ -3,6 +3,7 @@
 A block of Python whose first line is "# NAME.py" is a file to save; any other is a fragment of a program. A block
 of sh is typed. A block of text right behind it has lines that must be among what it prints, where "..." is anything.
 A comment before a block says that it is run elsewhere, or why not at all: <!-- not run: REASON -->.
+<!-- run with: OPTIONS --> adds options to each command, to shorten a measurement. C++ is quoted from compiled sources.
 """
 
 from __future__ import annotations

@@ -19,6 +19,7 @@ from workers import fragments
 
 from pycoll import __version__
 from pycoll.cli.run.launch import free_port
+from pycoll.cli.run.mpirun import AS_ROOT
 
 BLOCKS = all_blocks()
 PLAIN = [block for block in BLOCKS if not block.remark]
@@ -30,7 +31,46 @@ ENV = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}
 def test_no_block_is_overlooked():
     for block in BLOCKS:
         assert re.fullmatch(r"python|sh|text|cpp|json|\{.*", block.language), block
-        assert re.fullmatch(r"|not run: .+|run (by the newcomer|in a kernel|on a device)", block.remark), block
+        remarks = r"|(not run|run with|run in parts): .+|run (by the newcomer|in a kernel|on a device)"
+        assert re.fullmatch(remarks, block.remark), block
+
+
+@pytest.mark.parametrize("block", [each for each in BLOCKS if each.language == "cpp"], ids=str)
+def test_cpp_is_quoted_from_what_the_tests_compile(block):
+    pattern = ".*".join(r"\s+".join(map(re.escape, part.split())) for part in block.code.split("..."))
+    sources = [*ROOT.glob("csrc/algo/*.cc"), *ROOT.glob("tests/cpp/*.cc")]
+    assert any(re.search(pattern, source.read_text(), re.DOTALL) for source in sources)
+
+
+def test_commands_name_targets_and_scripts_that_exist():
+    commands = "".join(block.code for block in BLOCKS if block.language == "sh")
+    for target in re.findall(r"^make (\S+)", commands, re.MULTILINE):
+        assert f"\n{target}:" in (ROOT / "Makefile").read_text()
+    for script in re.findall(r" ((?:bench|examples)/\S+\.py)", commands):
+        assert (ROOT / script).exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("block", [each for each in BLOCKS if each.remark.startswith("run with: ")], ids=str)
+def test_shortened_measurement(block, tmp_path):
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    (tmp_path / "train.py").write_text("import torch\ndef make_model(): return torch.nn.Linear(256, 256)\n")
+    env = ENV | AS_ROOT | {"PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe"}
+    for line in block.code.splitlines():
+        code, output = line.partition("#")[0] + block.remark.removeprefix("run with:"), ""
+        if block.page.stem == "check":  # on a busy machine it rightly finds a slow rank
+            code, output = f"{code} || test $? = 1", "compute ... GFLOP/s"
+        assert "Traceback" not in follow([block._replace(code=code, output=output)], tmp_path, env)
+
+
+@pytest.mark.slow
+def test_make_demo(tmp_path):
+    """Its recipe, without the build before it."""
+    recipe = re.search(r"^demo:.*\n((?:\t.*\n)+)", (ROOT / "Makefile").read_text(), re.MULTILINE)[1]
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    commands = recipe.replace(".venv/bin/", "").replace("--plot", "--epochs 1 --plot")
+    subprocess.run(shell(commands), cwd=tmp_path, env=ENV, check=True)
+    assert {file.name for file in tmp_path.glob("out/*.png")} == {"demo.png", "codecs.png"}
 
 
 @pytest.mark.parametrize("block", [each for each in PLAIN if each.language == "python" and not each.file], ids=str)
