@@ -134,6 +134,20 @@ def test_residuals_that_fewer_ranks_cannot_take_are_warned_of(kind, tmp_path):
     well(run_forked(1, load), set())
 
 
+def test_the_full_state_of_gossip_over_an_array():
+    def body(comm):
+        first, second = (pycoll.gossip.Gossip(pycoll.gossip.Ring(), codec="topk:0.1") for _ in range(2))
+        x = torch.arange(100.0) * (1 + comm.rank)
+        first.mix(x)
+        second.load_state_dict(by_file(comm, first.full_state_dict()))
+        y = x.clone()
+        first.mix(x)
+        second.mix(y)
+        assert torch.equal(x, y)
+
+    well(run_forked(2, body), set())
+
+
 def test_the_full_state_of_a_hook(tmp_path):
     def body(comm):
         dist.init_process_group("pycoll", f"file://{tmp_path}/store", rank=comm.rank, world_size=2)

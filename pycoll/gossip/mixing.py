@@ -170,8 +170,18 @@ class Gossip:
         who = {"rank": self._comm.rank, "ranks": self._comm.size}
         return {**who, "step": self.step, "weight": self.weight, "arrays": arrays, "pending": pending}
 
+    def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
+        """The states of all ranks, on rank `root`; None on the others. Collective."""
+        states = self._comm.gather_object(self.state_dict(), root)
+        return None if states is None else {"states": states}
+
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Takes what state_dict() gave on the same rank of as many ranks. Raises InvalidArgument for another's."""
+        """Takes this rank's state_dict(), or a full_state_dict().
+
+        Raises InvalidArgument for the state of another rank, or of another number of ranks.
+        """
+        states = state.get("states", [state])
+        state = states[self._comm.rank % len(states)]
         who = state["rank"], state["ranks"]
         if who != (self._comm.rank, self._comm.size):
             raise InvalidArgument(
