@@ -7,7 +7,7 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -64,10 +64,13 @@ class Program:
 
     def train(self, size: int, more: int = 10, lost: int = -1) -> None:
         """Until there are so many ranks, without the lost one, and `more` steps after that."""
+        self.train_until(lambda: self.comm.size == size and lost not in self.comm.members, more)
+
+    def train_until(self, reached: Callable[[], bool], more: int) -> None:
         self.step, last = self.handover.grow(self.step), 1 << 30
         while True:
             for mine in self.batches:
-                if last > self.step and self.comm.size == size and lost not in self.comm.members:
+                if last > self.step and reached():
                     last = min(last, self.step + more)
                 if self.step == last:
                     return

@@ -94,6 +94,7 @@ class Handover:
         self._source: StateSource | None = None  # while somebody fetches the state
         self._fetch: StateFetch | None = None  # of a newcomer
         self._members = [] if self._comm._outside else self._comm.members  # that know the state
+        self._moving = False  # things have begun to move, and have to arrive even if the newcomers are lost
         self._stats = {"fetched_bytes": 0, "fetch_seconds": 0.0, "steps_taken": 0, "different_bytes": 0, "seconds": 0.0}
 
     @property
@@ -226,6 +227,7 @@ class Handover:
         optimizer = self._things.get("optimizer")
         counted = getattr(optimizer, "members", self._comm.members)  # whose part of the last step is in the state
         self._members, step = self._comm._repeat(lambda comm: (comm.members, self._pass_on(comm, step, counted)))
+        self._moving = False
         self._close_source()
         if self._fetch:
             self._fetch.close()
@@ -236,13 +238,15 @@ class Handover:
         return step
 
     def _pass_on(self, comm: Communicator, step: int, counted: list[int]) -> int:
-        members = np.flatnonzero(comm.allgather(np.array([bool(self._members)]))).tolist()
+        knows, moving = comm.allgather(np.array([bool(self._members), self._moving])).reshape(-1, 2).T
+        members = np.flatnonzero(knows).tolist()
         if not members:
             raise Error("Handover: all ranks are lost that had the state; begin again from a snapshot")
-        if len(members) == comm.size:  # there were losses only, which optimizers have dealt with
+        if knows.all() and not moving.any():  # there were losses only, which optimizers have dealt with
             for each in (self._things.get("data"), *self._followers):
                 _move(each, comm, counted)
             return step
+        self._moving = True
         self._follow()
         for each in (*self._things.values(), *self._followers):
             _move(each, comm, counted)

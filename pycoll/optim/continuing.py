@@ -37,12 +37,6 @@ class ContinuingOptimizer(DataParallelOptimizer):
     def goes_on(self) -> bool:  # type: ignore[override]
         return self._continuation is not None
 
-    def move(self, comm: Communicator) -> None:
-        """Averages over the ranks of another communicator from now on. Collective over them; newcomers
-        come from one that they were alone in, and take a common_state() then."""
-        self._go_over_to(comm)
-        self._take_ranks()
-
     def _go_over_to(self, comm: Communicator) -> None:
         if not self._continuation:
             super().move(comm)  # which refuses
@@ -86,7 +80,8 @@ class ContinuingOptimizer(DataParallelOptimizer):
 
     @abstractmethod
     def _take_ranks(self) -> None:
-        """Makes all that belonged to the ranks there were belong to those that there are. Collective over them."""
+        """Makes all that belonged to the ranks there were belong to those that there are, also if more are
+        lost meanwhile. Collective over them."""
 
     def _mean_of(self, number: Any) -> None:
         kept = number.clone()

@@ -9,6 +9,7 @@ import torch
 
 from ..codec import Codec
 from ..comm import init
+from ..comm.confirmation import LOSSES, confirm
 from ..messages.agreement import agreement
 from .broadcast import broadcast_state_dict
 from .buckets import Bucket, Named, plan
@@ -119,6 +120,12 @@ class DistributedOptimizer(ContinuingOptimizer):
     def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
         """The state_dict with the residuals of all ranks, on rank `root`; None on the others. Collective."""
         return gather_states(self._comm, self.state_dict(), ["pycoll"], root)
+
+    def move(self, comm: Communicator) -> None:
+        """Averages over the ranks of another communicator from now on. Collective over them; newcomers come from one
+        that they were alone in, and take a common_state() then. After a PeerFailed, the survivors call it again."""
+        self._go_over_to(comm)
+        self._move_buckets()
 
     def residuals(self) -> list[torch.Tensor]:
         """What error feedback has not sent yet on this rank, and its momentum: flat tensors, not copies."""
@@ -253,6 +260,15 @@ class DistributedOptimizer(ContinuingOptimizer):
         return [*self._buckets, *([self._used] if self._used else [])]
 
     def _take_ranks(self) -> None:
+        while True:
+            try:
+                self._move_buckets()
+                confirm(self._comm)
+                return
+            except LOSSES:  # one more
+                self._recover(False)
+
+    def _move_buckets(self) -> None:
         for each in self._averaging():
             each.move(self._comm)
 

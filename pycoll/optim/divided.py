@@ -171,14 +171,16 @@ class DividedOptimizer(ContinuingOptimizer):
 
     def move(self, comm: Communicator) -> None:
         """Divides parameters and state over the ranks of another communicator. Collective over them; newcomers come
-        from one that they were alone in."""
+        from one that they were alone in. After a PeerFailed, the survivors call it again."""
         before = self._comm.members[self._comm.rank]
         if self._comm.size == 1 and comm.members[comm.rank] != before:
             self._members = []  # nobody needs what a newcomer has
         for bucket in self._buckets:
             bucket.bring_home()
         self._go_over_to(comm)
-        self._take_division(self._divide())
+        division = self._divide()
+        confirm(self._comm)  # else survivors of a loss might have parts of two divisions
+        self._take_division(division)
 
     def common_state(self) -> Any:
         """All but the groups' options comes by move()."""
