@@ -6,15 +6,22 @@ Random moments seldom hit these short phases. PYCOLL_TEST_FULL=1 tries every n, 
 from __future__ import annotations
 
 import itertools
+import json
 import os
 import signal
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
-from test_handover import KINDS, Program, run
+from launch import run_forked
+from test_handover import KINDS, Program, run, torch
+from test_server_losses import counting
+from test_survivors import well
 
 import pycoll
+from pycoll import mapreduce
+from pycoll.mapreduce.phases import Phases
 
 CALLS = 60  # about as many as the longest of these phases has
 POINTS = range(CALLS) if os.environ.get("PYCOLL_TEST_FULL") else range(2, CALLS, 11)
@@ -74,3 +81,70 @@ def test_in_a_recovery(kind: int, point: int) -> None:
         finish(program, [1, 3])
 
     assert len(set(run(4, 0, body, lost=frozenset({0, 2})))) == 1
+
+
+@pytest.mark.parametrize("point", POINTS)
+@pytest.mark.parametrize("second", [False, True], ids=["first death", "second death"])
+def test_in_mapreduce(tmp_path: Path, second: bool, point: int) -> None:
+    for i in range(8):
+        (tmp_path / f"{i}.txt").write_text(f"all own{i} all")
+
+    def body(comm: pycoll.Communicator) -> None:
+        if comm.rank == 2 and second:
+            before(Phases, "reduce", die)
+        if comm.rank == 0:
+            die_at(point, *((pycoll.Communicator, "shrink") if second else (Phases, "prepare")))
+        source, output = mapreduce.text(f"{tmp_path}/*.txt"), str(tmp_path / "counts")
+        mapreduce.run(source, mapreduce.Words(), "sum", output=output, format="jsonl", on_failure="continue")
+        if comm.rank == 0:
+            die()
+
+    well(run_forked(4, body, 60), {0, 2} if second else {0})
+    counts = [json.loads(line) for file in (tmp_path / "counts").iterdir() for line in file.read_text().splitlines()]
+    assert sorted(counts) == [["all", 16], *([f"own{i}", 1] for i in range(8))]
+
+
+@pytest.mark.parametrize("point", POINTS)
+def test_in_the_recovery_of_a_parameter_server(point: int) -> None:
+    def body(comm: pycoll.Communicator) -> None:
+        with counting(comm, mode="sync") as server:
+            if comm.rank == 0:
+                die_at(point, pycoll.Communicator, "shrink")
+            for push in range(9):
+                if (comm.rank, push) in ((2, 3), (0, 6)):
+                    die()
+                server.push_pull({name: -torch.ones_like(p) for name, p in server.named_parameters})
+            assert all((p == 9).all() for _, p in server.named_parameters)
+
+    well(run_forked(4, body, 60), {0, 2})
+
+
+@pytest.mark.parametrize("point", POINTS)
+@pytest.mark.parametrize("victim", [0, 2], ids=["member", "newcomer"])
+def test_samples_and_snapshots_in_a_handover(tmp_path: Path, victim: int, point: int) -> None:
+    """A parameter counts how often each sample was learnt from."""
+
+    def body(comm: pycoll.Communicator, me: int, _: Any) -> None:
+        going, model = pycoll.ContinuingCommunicator(comm), torch.nn.ParameterList([torch.zeros(60)])
+        optimizer = pycoll.DistributedOptimizer(torch.optim.SGD(model, 1.0), comm=going, on_failure="continue")
+        batches = pycoll.data.Batches(60, 6, going)
+        snapshot = pycoll.Snapshot(model, directory=tmp_path, comm=going)
+        grow = pycoll.Handover(model, optimizer, batches, going, followers=[snapshot]).grow
+        if me == victim:
+            die_at(point, pycoll.Handover, "_take_in")
+        step = grow(0)
+        while going.generation < 2 or batches.state_dict()["done"]:
+            for mine in batches:
+                optimizer.zero_grad()
+                model[0][mine].sum().backward()
+                optimizer.synchronize()
+                model[0].grad *= len(optimizer.members)
+                optimizer.step()
+                step = grow(step + 1)
+        assert (model[0] == -batches.epoch).all(), (batches.epoch, model[0])
+        snapshot.save(step)
+        snapshot.wait()
+        assert snapshot.load() == step
+        snapshot.close()
+
+    run(2, 1, body, lost=frozenset({victim}))
