@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import random
+import socket
 import sys
 from collections.abc import Callable
 
@@ -12,6 +13,12 @@ from document import environment, write
 
 #: once(args, ranks, victim, seconds until it dies): milliseconds until all others have their sum, "hung" or "wrong".
 Once = Callable[[argparse.Namespace, int, int, float], float | str]
+
+
+def free_address() -> str:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return f"127.0.0.1:{probe.getsockname()[1]}"
 
 
 def parser_of(doc: str | None) -> argparse.ArgumentParser:

@@ -15,13 +15,12 @@ from __future__ import annotations
 import argparse
 import os
 import signal
-import socket
 import sys
 import threading
 import time
 
 import numpy as np
-from deaths import measure, parser_of
+from deaths import free_address, measure, parser_of
 
 import pycoll
 from pycoll.comm.continuing import ContinuingCommunicator
@@ -30,10 +29,10 @@ COUNT = 1 << 20
 LIMIT = 20  # seconds that one time may take
 
 
-def rank(number: int, size: int, port: int, transport: str, victim: int, after: float, out: int) -> None:
+def rank(number: int, size: int, address: str, transport: str, victim: int, after: float, out: int) -> None:
     """Writes "CLOCK" when it dies, and when it has the first sum of fewer."""
     try:
-        world = pycoll.init(LIMIT / 2, transport, rank=number, size=size, address=f"127.0.0.1:{port}")
+        world = pycoll.init(LIMIT / 2, transport, rank=number, size=size, address=address)
         comm = ContinuingCommunicator(world)
         x = np.empty(COUNT, np.float32)
         if number == victim:
@@ -60,14 +59,12 @@ def die(out: int) -> None:
 
 
 def once(args: argparse.Namespace, size: int, victim: int, after: float) -> float | str:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    address = free_address()
     pipes, children = [os.pipe() for _ in range(size)], []
     for number in range(size):
         child = os.fork()
         if not child:
-            rank(number, size, port, args.transport, victim, after, pipes[number][1])
+            rank(number, size, address, args.transport, victim, after, pipes[number][1])
         children.append(child)
     guard = threading.Timer(LIMIT, lambda: [os.kill(child, signal.SIGKILL) for child in children])
     guard.start()

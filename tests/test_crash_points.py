@@ -9,6 +9,7 @@ import itertools
 import json
 import os
 import signal
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -24,11 +25,17 @@ from pycoll import mapreduce
 from pycoll.mapreduce.phases import Phases
 
 CALLS = 60  # about as many as the longest of these phases has
-POINTS = range(CALLS) if os.environ.get("PYCOLL_TEST_FULL") else range(2, CALLS, 11)
+POINTS = range(CALLS) if os.environ.get("PYCOLL_TEST_FULL") else (2, 13, 24)
 
 
 def die() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
+
+
+def stop() -> None:
+    """Until all others have ended."""
+    os.kill(os.getpid(), signal.SIGSTOP)
+    die()
 
 
 def before(owner: type, name: str, act: Callable[[], object]) -> None:
@@ -41,12 +48,12 @@ def before(owner: type, name: str, act: Callable[[], object]) -> None:
     setattr(owner, name, both)
 
 
-def die_at(point: int, owner: type, name: str) -> None:
+def die_at(point: int, owner: type, name: str, end: Callable[[], None] = die) -> None:
     """At so many collectives after the method is first called."""
     begun, calls = [], itertools.count()
     before(owner, name, lambda: begun.append(True))
     for collective in ("allreduce", "allgather", "barrier", "broadcast", "reduce_scatter", "alltoall"):
-        before(pycoll.Communicator, collective, lambda: begun and next(calls) == point and die())
+        before(pycoll.Communicator, collective, lambda: begun and next(calls) == point and end())
 
 
 def finish(program: Program, members: list[int]) -> None:
@@ -104,14 +111,16 @@ def test_in_mapreduce(tmp_path: Path, second: bool, point: int) -> None:
     assert sorted(counts) == [["all", 16], *([f"own{i}", 1] for i in range(8))]
 
 
-@pytest.mark.parametrize("point", POINTS)
-def test_in_the_recovery_of_a_parameter_server(point: int) -> None:
+@pytest.mark.parametrize(("first", "point"), [(stop, CALLS), *((die, point) for point in POINTS)])
+def test_in_the_recovery_of_a_parameter_server(first: Callable[[], None], point: int) -> None:
     def body(comm: pycoll.Communicator) -> None:
         with counting(comm, mode="sync") as server:
             if comm.rank == 0:
                 die_at(point, pycoll.Communicator, "shrink")
             for push in range(9):
-                if (comm.rank, push) in ((2, 3), (0, 6)):
+                if (comm.rank, push) == (2, 3):
+                    first()
+                if (comm.rank, push) == (0, 6):
                     die()
                 server.push_pull({name: -torch.ones_like(p) for name, p in server.named_parameters})
             assert all((p == 9).all() for _, p in server.named_parameters)
@@ -148,3 +157,14 @@ def test_samples_and_snapshots_in_a_handover(tmp_path: Path, victim: int, point:
         snapshot.close()
 
     run(2, 1, body, lost=frozenset({victim}))
+
+
+def test_nobody_waits_long_for_a_member_that_stops_in_a_handover() -> None:
+    def body(comm: pycoll.Communicator, me: int, _: Any) -> None:
+        program, begin = Program(comm, pycoll.DistributedOptimizer), time.monotonic()
+        if me == 0:
+            die_at(9, pycoll.Handover, "_take_in", stop)
+        finish(program, [1, 2])
+        assert time.monotonic() - begin < program.comm.timeout
+
+    assert len(set(run(2, 1, body, lost=frozenset({0})))) == 1

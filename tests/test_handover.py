@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from launch import run_forked
+from launch import OVER, run_forked
 from test_survivors import die_within, well
 
 torch = pytest.importorskip("torch")
@@ -30,7 +30,7 @@ importlib.import_module("torch._dynamo")  # a process's first optimizer does, fo
 
 def outside(addresses: Sequence[str], transport: str) -> pycoll.Communicator:
     """What pycoll.init(wait=False) gives where PYCOLL_JOIN has these addresses."""
-    settings = Settings(20, transport=transport, join=tuple(addresses))
+    settings = Settings(20, transport=OVER or transport, join=tuple(addresses))
     comm = pycoll.Communicator(make_group(AloneRendezvous(), settings))
     comm._outside = True
     return comm

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -186,9 +185,8 @@ class Handover:
 
     def _learn(self, addresses: list[str]) -> None:
         """Before it is let in."""
-        if self._fetch:
-            self._fetch.close()
-        self._fetch = StateFetch(addresses, self._comm._settings.secret, self._comm.timeout)
+        self._close_fetch()
+        self._fetch = StateFetch(addresses, self._comm._settings.secret)
         begin = time.monotonic()
         image = self._fetch.image()
         self._stats["fetch_seconds"] = time.monotonic() - begin
@@ -198,10 +196,17 @@ class Handover:
 
     def _follow(self) -> None:
         """Takes the steps that the others have taken. Where they are not to be had, more is different later."""
-        if self._fetch and self._inner:
-            with suppress(OSError, ValueError):
-                self._fetch.follow(self._inner)
-            self._stats["steps_taken"] = self._fetch.steps
+        if (fetch := self._fetch) and self._inner:
+            try:
+                fetch.follow(self._inner)
+            except (OSError, ValueError):
+                self._close_fetch()
+            self._stats["steps_taken"] = fetch.steps
+
+    def _close_fetch(self) -> None:
+        if self._fetch:
+            self._fetch.close()
+            self._fetch = None
 
     def _load(self, image: Image) -> None:
         tensors = {**image.common, **image.others}
@@ -229,9 +234,7 @@ class Handover:
         self._members, step = self._comm._repeat(lambda comm: (comm.members, self._pass_on(comm, step, counted)))
         self._moving = False
         self._close_source()
-        if self._fetch:
-            self._fetch.close()
-            self._fetch = None
+        self._close_fetch()
         self._stats["seconds"] = time.monotonic() - begin
         if self._comm.rank == 0 or self._stats["fetched_bytes"]:
             log.info("%s go on at step %d: %s", self._members, step, self._stats)

@@ -24,16 +24,18 @@ from .step_log import parameters_of, share_of, take_step, unpack
 
 _AHEAD = 2  # requests to a member that are not answered yet, so that its link does not rest
 _LATE = 4.0  # times what a piece took here: who has waited so long asks for another member's piece as well
+# Seconds without a byte after which a member counts as gone: for the state, and for steps, which all may wait for.
+_SILENCE, _STEP_SILENCE = 10.0, 2.0
 
 
 class StateFetch:
-    """From the StateSources at `addresses`, in the order of the members. timeout: seconds without a byte.
+    """From the StateSources at `addresses`, in the order of the members.
 
     Its methods raise OSError where a member has gone that is needed.
     """
 
-    def __init__(self, addresses: Sequence[str], secret: str, timeout: float) -> None:
-        self._addresses, self._secret, self._timeout = addresses, secret, timeout
+    def __init__(self, addresses: Sequence[str], secret: str) -> None:
+        self._addresses, self._secret = addresses, secret
         self.steps = 0  # taken, of those in the log
         self._lines: list[SourceLine] = []
 
@@ -50,7 +52,7 @@ class StateFetch:
     def follow(self, optimizer: torch.optim.Optimizer) -> None:
         """Takes the steps that the members have taken since, until there are no more. Raises OSError also where they
         have given up their log."""
-        self._lines = self._lines or [self._call(address) for address in self._addresses]
+        self._lines = self._lines or [self._call(address, _STEP_SILENCE) for address in self._addresses]
         while self._take_step(optimizer):
             self.steps += 1
 
@@ -60,7 +62,7 @@ class StateFetch:
             line.send_request(b"s", self.steps)
         taken, gradients = True, None
         for rank, line in enumerate(self._lines):
-            if not (text := line.receive(self._timeout)):
+            if not (text := line.receive(_STEP_SILENCE)):
                 taken = False
                 continue
             step = pickle.loads(text)
@@ -82,10 +84,10 @@ class StateFetch:
             line.socket.close()
         self._lines = []
 
-    def _call(self, address: str) -> SourceLine:
+    def _call(self, address: str, silence: float = _SILENCE) -> SourceLine:
         host, _, port = address.rpartition(":")
-        connection = socket.create_connection((host.strip("[]"), int(port)), self._timeout)
-        return SourceLine(connection, self._secret, self._timeout)
+        connection = socket.create_connection((host.strip("[]"), int(port)), silence)
+        return SourceLine(connection, self._secret, silence)
 
 
 class SourceLine(Line):
@@ -138,7 +140,7 @@ class _Download:
         self._callers = len(addresses)
         for address in addresses if self._lacking else ():
             start_thread(f"StateFetch from {address}", partial(self._work, address))
-        with self._change:  # it ends, as each caller gives up after `timeout` seconds without a byte
+        with self._change:  # it ends, as each caller gives up on a member that is silent
             self._change.wait_for(lambda: not self._lacking or not self._callers)
             if self._lacking:
                 raise ConnectionError(f"no member is left that has the state: {self._why}")

@@ -54,7 +54,7 @@ class Phases:
         self.folder, self.progress = folder or tempfile.gettempdir(), progress
         self.stats = Stats()
         self.continues = continues
-        self.watchdog = Watchdog(comm, "mapreduce", continues)
+        self.watchdog = Watchdog(self.comm, "mapreduce", continues)
         self._dealt: dict[int, list[Split]] = {}  # which member has mapped what, or is to
         self._splits: list[Split] = []  # that this rank is to map
         self._total = 0  # bytes of all splits

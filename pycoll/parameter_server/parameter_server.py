@@ -127,6 +127,7 @@ class ParameterServer(Ending):
         self._server: Server | None = None
         survival = None
         if on_failure == "continue":
+            comm._expect_losses()
             survival = Survival(self._holders, Continuation(on_members), self._settings.workers, self._follow)
         if self.is_server:
             mine = first_shards(self._holders, self._settings, pieces, optimizer, parameters)

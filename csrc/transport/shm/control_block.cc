@@ -140,9 +140,12 @@ void ControlBlock::check(const std::vector<int>& awaited, const std::function<bo
 }
 
 void ControlBlock::check_deaths(const std::function<bool()>& ready) {
+  const double patience = patience_.load(std::memory_order_relaxed);
   for (int peer = 0; peer < size(); ++peer) {
     if (peer == rank() || has_left(peer)) continue;
-    const char* const how = processes_[size_t(peer)].end();
+    Process& process = processes_[size_t(peer)];
+    const char* how = process.end();
+    if (!how && patience >= 0 && process.stopped_for(patience)) how = kStopped;
     if (!how || has_left(peer) || ready()) continue;  // it may have left just before its process ended
     if (const auto known = failure()) known->raise();
     fail(end_of(peer, how));
