@@ -62,6 +62,7 @@ def test_alone_in_the_environment_of_one_rank():
             {"SLURM_NTASKS": "4", "SLURM_PROCID": "1"},
             "SLURM_NTASKS is 4, but nothing says how the ranks find each other",
         ),
+        ({"RANK": "1"}, "RANK is 1, but nothing"),
         ({"MV2_COMM_WORLD_SIZE": "2"}, "MV2_COMM_WORLD_SIZE is 2, but nothing"),
         ({"WORLD_SIZE": "2", "RANK": "0"}, "WORLD_SIZE is 2, but there is no MASTER_ADDR and no MASTER_PORT"),
     ],

@@ -83,11 +83,17 @@ _SIZES = (
 )
 
 
+def later_rank(names: tuple[str, ...] = ("RANK", "PMIX_RANK", "PMI_RANK")) -> str | None:
+    """The first of these variables that gives this process a rank above 0."""
+    return next((name for name in names if os.environ.get(name, "").lstrip("0").isdigit()), None)
+
+
 def refuse_to_be_alone() -> None:
     """Raises TransportError if the environment speaks of other ranks. WORLD_SIZE=1 says that there are none."""
     if os.environ.get("WORLD_SIZE") == "1":
         return
     found = next((name for name in _SIZES if os.environ.get(name, "1") not in ("", "0", "1")), None)
+    found = found or later_rank()
     if found is None:
         return
     torchrun = ("RANK", "MASTER_ADDR", "MASTER_PORT")

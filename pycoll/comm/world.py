@@ -168,7 +168,8 @@ def _make_mpi_world(settings: Settings) -> Communicator:
 
     def start() -> Group:
         link = launcher.world_link(mpi, settings)
-        if link.size == 1 < (launcher.mpi_size() or 1):  # an MPI that cannot reach its launcher starts alone
+        several = (launcher.mpi_size() or 1) > 1 or launcher.later_rank(("PMIX_RANK", "PMI_RANK"))
+        if link.size == 1 and several:  # an MPI that cannot reach its launcher starts alone
             launcher.refuse_to_be_alone()
         if link.rank == 0:
             warn_of_unknown()
