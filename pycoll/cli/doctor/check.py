@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 
 
@@ -27,6 +28,11 @@ def warn(name: str, found: str, fix: str) -> Check:
 def fail(name: str, found: str, fix: str) -> Check:
     """Does not work."""
     return Check(name, "fail", found, fix)
+
+
+def as_root(command: str) -> str:
+    """Root needs no sudo, and in a container seldom has one."""
+    return f"sudo {command}" if os.geteuid() else command
 
 
 def gigabytes(count: float) -> str:

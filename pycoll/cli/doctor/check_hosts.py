@@ -9,7 +9,7 @@ import subprocess
 import sys
 from typing import Any
 
-from .check import Check, fail, ok, warn
+from .check import Check, as_root, fail, ok, warn
 
 TIMEOUT = 300.0  # seconds for all of it
 SLOW = 0.5  # a host is slow whose speed is below so much of what the others have
@@ -63,11 +63,13 @@ def line_of(first: dict[str, Any], rank: dict[str, Any], usual: float) -> Check:
         way = "from" if rank["back"] <= rank["there"] else "to"
         return warn(name, f"{found}: slow {way} {rank['host']}", f"ethtool, and the cable, of {rank['host']}")
     if rank["mtu"] != first["mtu"]:
-        return warn(name, f"{found}, but {first['mtu']} at {first['host']}", "ip link set DEVICE mtu NUMBER")
+        fix = as_root("ip link set DEVICE mtu NUMBER")
+        return warn(name, f"{found}, but {first['mtu']} at {first['host']}", fix)
     wanted = int(slower / 8 * 2 * rank["latency"])
     if wanted > min(rank["buffers"], first["buffers"]):
         limits = f"net.ipv4.tcp_rmem='4096 131072 {2 * wanted}' net.ipv4.tcp_wmem='4096 16384 {2 * wanted}'"
-        return warn(name, f"{found}; connections may not have that much under way", f"sysctl -w {limits}")
+        fix = as_root(f"sysctl -w {limits}  # on both")
+        return warn(name, f"{found}; connections may not have that much under way", fix)
     if abs(rank["offset"]) > 1:
-        return warn(name, f"{found}: clocks differ, and so will times in logs", "chronyc makestep")
+        return warn(name, f"{found}: clocks differ, and so will times in logs", as_root("chronyc makestep"))
     return ok(name, found)

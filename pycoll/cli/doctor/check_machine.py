@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
 
 from .. import machine
-from .check import Check, fail, gigabytes, ok, warn
+from .check import Check, as_root, fail, gigabytes, ok, warn
 
 THP = Path("/sys/kernel/mm/transparent_hugepage")
 NET = Path("/sys/class/net")
@@ -61,6 +62,13 @@ def chosen(setting: Path) -> str:
     return next((word.strip("[]") for word in machine.read_if_there(setting).split() if word.startswith("[")), "")
 
 
+def huge_pages_fix(setting: str) -> str:
+    wanted = "madvise" if setting == "enabled" else "advise"
+    if os.statvfs(THP).f_flag & os.ST_RDONLY:
+        return f"echo {wanted} | sudo tee {THP / setting}  # on the host of this container"
+    return f"echo {wanted} | {as_root('tee')} {THP / setting}"
+
+
 def huge_pages() -> list[Check]:
     private, shared = chosen(THP / "enabled"), chosen(THP / "shmem_enabled")
     reserved, free = machine.meminfo("HugePages_Total"), machine.meminfo("HugePages_Free")
@@ -75,8 +83,7 @@ def huge_pages() -> list[Check]:
         elif name.endswith("shared") and free:
             checks.append(ok(name, f"transparent: {value or 'none'}; hugetlbfs: {free} pages free"))
         else:
-            value_wanted = "madvise" if setting == "enabled" else "advise"
-            fix = f"echo {value_wanted} | sudo tee {THP / setting}"
+            fix = huge_pages_fix(setting) if value else "boot a kernel that has CONFIG_TRANSPARENT_HUGEPAGE"
             checks.append(warn(name, f"transparent: {value or 'not in this kernel'}; large arrays are slower", fix))
     if reserved:
         checks.append(ok("hugetlbfs", f"{free} of {reserved} pages free, mounted at {', '.join(mounts) or 'nothing'}"))
@@ -110,7 +117,7 @@ def network() -> list[Check]:
         if state in ("up", "unknown"):
             checks.append(ok(f"network {name}", f"up{rate}"))
         else:
-            checks.append(warn(f"network {name}", state or "no state", f"sudo ip link set {name} up"))
+            checks.append(warn(f"network {name}", state or "no state", as_root(f"ip link set {name} up")))
     return checks or [ok("network", "loopback only: ranks on this machine")]
 
 
