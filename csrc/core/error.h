@@ -67,10 +67,16 @@ std::string concat(const Parts&... parts) {
   return print_all({Printable(parts)...});
 }
 
+// Out of line, so that a check leaves no string and no exception to be cleaned up where it stands.
+template <class Kind>
+[[noreturn, gnu::cold, gnu::noinline]] void throw_all(std::initializer_list<Printable> parts) {
+  throw Kind(print_all(parts));
+}
+
 }  // namespace pycoll
 
-#define PYCOLL_CHECK_AS(Kind, condition, ...)                              \
-  do {                                                                     \
-    if (!(condition)) throw ::pycoll::Kind(::pycoll::concat(__VA_ARGS__)); \
+#define PYCOLL_CHECK_AS(Kind, condition, ...)                             \
+  do {                                                                    \
+    if (!(condition)) ::pycoll::throw_all<::pycoll::Kind>({__VA_ARGS__}); \
   } while (0)
 #define PYCOLL_CHECK(condition, ...) PYCOLL_CHECK_AS(InvalidArgument, condition, __VA_ARGS__)

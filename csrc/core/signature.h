@@ -82,7 +82,7 @@ struct Signature {
 static_assert(sizeof(Signature) == 24);
 
 // "allreduce f32[1024] sum", "broadcast i64[3] root 2", "barrier".
-inline std::string describe(const Signature& s) {
+[[gnu::cold]] inline std::string describe(const Signature& s) {
   std::string text(name_of(s.kind));
   if (s.kind == Kind::none || s.kind == Kind::barrier) return text;
   text += concat(" ", name_of(s.dtype), "[", s.count, "]");

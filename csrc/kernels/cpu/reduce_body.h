@@ -108,7 +108,7 @@ inline void opaque(size_t& i) {
 
 // dst[i] = a[i] op b[i]. All of an element is read before it is written, so dst may be a or b.
 template <class Op, class Dst, class A, class B>
-void combine(std::byte* dst, const std::byte* a, const std::byte* b, size_t count) {
+[[gnu::noinline]] void combine(std::byte* dst, const std::byte* a, const std::byte* b, size_t count) {
   using Vector = typename Dst::Vector;
   using Traffic = typename Dst::Traffic;
   size_t i = 0;
@@ -139,7 +139,7 @@ void map(std::byte* dst, const std::byte* src, size_t count, Change change) {
 
 // dst[i] = src[i] / divisor.
 template <class Dst, class Src>
-void finish(std::byte* dst, const std::byte* src, size_t count, int divisor) {
+[[gnu::noinline]] void finish(std::byte* dst, const std::byte* src, size_t count, int divisor) {
   using Vector = typename Dst::Vector;
   using Dividend = std::conditional_t<Dst::divides_vectors, Vector, typename Dst::Traffic>;
   if (divisor == 1) {
@@ -151,27 +151,43 @@ void finish(std::byte* dst, const std::byte* src, size_t count, int divisor) {
 
 inline constexpr size_t kBlockBytes = 4096;  // of partial results: a small part of L1, long enough for the prefetchers
 
+// The loops of one operator on one element type, so that what calls them block by block is compiled once.
+struct Loops {
+  using Combine = void (*)(std::byte*, const std::byte*, const std::byte*, size_t);
+  Combine first, next, last;  // two sources to a partial result; that and a source to another; or to the result
+  void (*finish)(std::byte*, const std::byte*, size_t, int);
+  size_t bytes, block;  // of an element; elements in kBlockBytes of partial results
+};
+
+[[gnu::noinline]] inline void reduce_by_blocks(const Reduction& job, const Loops& loops) {
+  alignas(64) std::byte partial[kBlockBytes];
+  const std::byte* const* srcs = job.srcs;
+  const size_t kept = job.divisor == 1 ? job.sources - 1 : job.sources;
+  for (size_t begin = 0; begin < job.count; begin += loops.block) {
+    const size_t count = job.count - begin < loops.block ? job.count - begin : loops.block, at = begin * loops.bytes;
+    loops.first(partial, srcs[0] + at, srcs[1] + at, count);
+    // partial holds sources 0 to s - 1.
+    for (size_t s = 2; s < kept; ++s) loops.next(partial, partial, srcs[s] + at, count);
+    if (job.divisor == 1) {
+      loops.last(job.dst + at, partial, srcs[kept] + at, count);
+    } else {
+      loops.finish(job.dst + at, partial, count, job.divisor);
+    }
+  }
+}
+
 template <class E, class Op>
 void reduce(const Reduction& job) {
   using Partial = typename E::Partial;
-  constexpr size_t block = kBlockBytes / Partial::bytes;
-  const std::byte* const* srcs = job.srcs;
-  if (job.sources == 1) return finish<E, E>(job.dst, srcs[0], job.count, job.divisor);
-  if (job.sources == 2 && job.divisor == 1) return combine<Op, E, E, E>(job.dst, srcs[0], srcs[1], job.count);
-
-  alignas(64) std::byte partial[kBlockBytes];
-  const size_t kept = job.divisor == 1 ? job.sources - 1 : job.sources;
-  for (size_t begin = 0; begin < job.count; begin += block) {
-    const size_t count = job.count - begin < block ? job.count - begin : block, at = begin * E::bytes;
-    combine<Op, Partial, E, E>(partial, srcs[0] + at, srcs[1] + at, count);
-    // partial holds sources 0 to s - 1.
-    for (size_t s = 2; s < kept; ++s) combine<Op, Partial, Partial, E>(partial, partial, srcs[s] + at, count);
-    if (job.divisor == 1) {
-      combine<Op, E, Partial, E>(job.dst + at, partial, srcs[kept] + at, count);
-    } else {
-      finish<E, Partial>(job.dst + at, partial, count, job.divisor);
-    }
-  }
+  static constexpr Loops loops = {combine<Op, Partial, E, E>,
+                                  combine<Op, Partial, Partial, E>,
+                                  combine<Op, E, Partial, E>,
+                                  finish<E, Partial>,
+                                  E::bytes,
+                                  kBlockBytes / Partial::bytes};
+  if (job.sources == 1) return finish<E, E>(job.dst, job.srcs[0], job.count, job.divisor);
+  if (job.sources == 2 && job.divisor == 1) return combine<Op, E, E, E>(job.dst, job.srcs[0], job.srcs[1], job.count);
+  reduce_by_blocks(job, loops);
 }
 
 template <class E, class V, class Change>
