@@ -31,6 +31,8 @@ find_package(Threads REQUIRED)
 
 add_library(pycoll_flags INTERFACE)
 target_compile_options(pycoll_flags INTERFACE -Wall -Wextra -ffp-contract=off)
+# GCC collects its garbage from 1 GB on, and not from 128 MB.
+target_compile_options(pycoll_flags INTERFACE $<$<COMPILE_LANG_AND_ID:CXX,GNU>:--param=ggc-min-heapsize=1000000>)
 if(PYCOLL_WERROR)
   target_compile_options(pycoll_flags INTERFACE -Werror)
 endif()
@@ -44,7 +46,8 @@ if(PYCOLL_SANITIZE)
   endif()
 endif()
 
-# A target's files are compiled `files` at a time: names that one of them keeps to itself must differ from the others'.
+# A target's files are compiled `files` at a time, or all at once if that is 0:
+# names that one of them keeps to itself must differ from the others'.
 function(pycoll_compile_together target files)
   set_target_properties(${target} PROPERTIES UNITY_BUILD ${PYCOLL_UNITY} UNITY_BUILD_BATCH_SIZE ${files})
   if(PYCOLL_UNITY AND CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
@@ -52,6 +55,16 @@ function(pycoll_compile_together target files)
     target_compile_options(${target} PRIVATE $<$<COMPILE_LANGUAGE:CXX>:-Wno-subobject-linkage;--param=large-unit-insns=1000000>)
   endif()
 endfunction()
+
+# What a release by GCC takes in place of -O3 outside the loops over elements: `often` for what runs in every operation,
+# `seldom` for the rest. Of an inline function the linker keeps the first copy, so what runs seldom is linked last.
+if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_BUILD_TYPE STREQUAL "Release" AND CMAKE_CXX_FLAGS_RELEASE MATCHES "-O3"
+   AND NOT PYCOLL_SANITIZE)
+  # These passes are a sixth of the time.
+  set(often -O2 -fno-schedule-insns2 -fno-gcse -fno-ipa-icf -fno-expensive-optimizations -fno-rerun-cse-after-loop
+            -fno-devirtualize-speculatively -fno-inline-functions)
+  set(seldom -Og -Wno-maybe-uninitialized) # which warns wrongly at this level
+endif()
 
 include(PycollCore)
 include(PycollRecords)

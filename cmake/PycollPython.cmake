@@ -1,17 +1,24 @@
 # The Python modules: _core and _records always, _mpi_openmpi and _mpi_mpich where their headers were found.
 find_package(pybind11 CONFIG REQUIRED)
 
-# What several modules have in common; each gets a copy, with a state of its own.
-set(common_sources csrc/bind/array_facts.cc csrc/bind/borrow.cc csrc/bind/device_array.cc csrc/bind/errors.cc)
-add_library(pycoll_bindings STATIC ${common_sources})
-target_link_libraries(pycoll_bindings PUBLIC pycoll PRIVATE pycoll_flags pybind11::module)
-target_precompile_headers(pycoll_bindings PRIVATE <pybind11/numpy.h> <pybind11/stl.h>)
-pycoll_compile_together(pycoll_bindings 4)
-
+# Every optimized unit pays ten seconds for pybind11 itself, so there is one: what several modules have in common, what
+# every call goes through, and _records. Each module gets a copy of what it uses, with a state of its own.
+set(common_files "/(array_facts|borrow|device_array|errors|bind_call|bind_work|in_flight|py_[a-z]+|records_module|short_call)\\.cc$")
 file(GLOB bind_sources CONFIGURE_DEPENDS csrc/bind/*.cc)
-list(FILTER bind_sources EXCLUDE REGEX "mpi_module|records|cuda_|array_facts|borrow|device_array|errors")
+set(common_sources ${bind_sources})
+list(FILTER common_sources INCLUDE REGEX "${common_files}")
+add_library(pycoll_bindings STATIC ${common_sources})
+target_link_libraries(pycoll_bindings PUBLIC pycoll PRIVATE pycoll_records pycoll_flags pybind11::module)
+target_compile_options(pycoll_bindings PRIVATE ${often} -ffunction-sections -fdata-sections)
+# In front of a module's own objects, so that pybind11's functions are the optimized ones.
+target_link_options(pycoll_bindings INTERFACE "LINKER:--gc-sections,--exclude-libs,ALL"
+                    "LINKER:--whole-archive,$<TARGET_FILE:pycoll_bindings>,--no-whole-archive")
+pycoll_compile_together(pycoll_bindings 0)
+
+list(FILTER bind_sources EXCLUDE REGEX "mpi_module|cuda_|${common_files}")
 pybind11_add_module(_core ${bind_sources})
 target_link_libraries(_core PRIVATE pycoll_bindings pycoll_flags)
+target_compile_options(_core PRIVATE ${seldom})
 set_target_properties(_core PROPERTIES INSTALL_RPATH "$ORIGIN")
 install(TARGETS _core DESTINATION pycoll)
 if(PYCOLL_CORE)
@@ -20,8 +27,9 @@ else()
   install(TARGETS pycoll DESTINATION pycoll)
 endif()
 
-pybind11_add_module(_records csrc/bind/records_module.cc csrc/bind/py_records.cc)
-target_link_libraries(_records PRIVATE pycoll_records pycoll_bindings pycoll_flags)
+pybind11_add_module(_records $<TARGET_OBJECTS:pycoll_bindings>)
+target_link_libraries(_records PRIVATE pycoll_records pycoll_flags)
+target_link_options(_records PRIVATE LINKER:--gc-sections)
 set_target_properties(_records PROPERTIES INSTALL_RPATH "$ORIGIN")
 install(TARGETS _records DESTINATION pycoll)
 
@@ -31,15 +39,14 @@ foreach(abi IN LISTS PYCOLL_MPIS)
   target_include_directories(_mpi_${abi} SYSTEM PRIVATE ${PYCOLL_MPI_HEADER_${abi}})
   target_compile_definitions(_mpi_${abi} PRIVATE PYCOLL_MODULE=_mpi_${abi} OMPI_SKIP_MPICXX MPICH_SKIP_MPICXX)
   target_link_libraries(_mpi_${abi} PRIVATE pycoll_bindings pycoll_flags)
+  target_compile_options(_mpi_${abi} PRIVATE ${often})
   set_target_properties(_mpi_${abi} PROPERTIES INSTALL_RPATH "$ORIGIN")
   install(TARGETS _mpi_${abi} DESTINATION pycoll)
 endforeach()
 
-# The header that takes the longest is compiled once for all modules, and what the files of one make of its templates, too.
-foreach(module IN ITEMS _core _records _mpi_openmpi _mpi_mpich _cuda)
+# No header is precompiled: it would bring the optimization that it was made with into units that have another one.
+foreach(module IN ITEMS _core _mpi_openmpi _mpi_mpich _cuda)
   if(TARGET ${module})
-    set_target_properties(${module} PROPERTIES DEFINE_SYMBOL "") # which would make it another header
-    target_precompile_headers(${module} REUSE_FROM pycoll_bindings)
     pycoll_compile_together(${module} 16)
   endif()
 endforeach()

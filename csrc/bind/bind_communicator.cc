@@ -1,3 +1,5 @@
+#include <pybind11/stl.h>
+
 #include "bind/bind.h"
 #include "bind/parse.h"
 #include "bind/short_call.h"

@@ -16,7 +16,7 @@ using records::Number;
 
 namespace {
 
-std::string type_of(py::handle object) {
+std::string class_name(py::handle object) {
   return Py_TYPE(object.ptr())->tp_name;
 }
 
@@ -88,7 +88,7 @@ Key key_from(py::handle object, std::string& room) {
   }
   const py::object number =
       PyFloat_Check(p) || PyLong_Check(p) ? py::reinterpret_borrow<py::object>(object) : plain_number(object);
-  PYCOLL_CHECK(number, "mapreduce: got a key of type ", type_of(object),
+  PYCOLL_CHECK(number, "mapreduce: got a key of type ", class_name(object),
                ", wanted str, bytes, int, float or a tuple of these");
   if (PyFloat_Check(number.ptr())) {
     records::put_real_key(room, PyFloat_AS_DOUBLE(number.ptr()));
@@ -122,7 +122,7 @@ Number number_from(py::handle object, const Key& key) {
   const py::object number = PyFloat_Check(object.ptr()) || PyLong_Check(object.ptr())
                                 ? py::reinterpret_borrow<py::object>(object)
                                 : plain_number(object);
-  PYCOLL_CHECK(number, "mapreduce: the value of key ", shown(key), " is of type ", type_of(object),
+  PYCOLL_CHECK(number, "mapreduce: the value of key ", shown(key), " is of type ", class_name(object),
                ", wanted a number");
   if (PyFloat_Check(number.ptr())) return Number::of(PyFloat_AS_DOUBLE(number.ptr()));
   int64_t x;

@@ -8,7 +8,9 @@ foreach(source IN LISTS test_sources)
   target_link_libraries(${name} PRIVATE pycoll pycoll_flags)
   if(NOT first_test)
     set(first_test ${name})
-    target_precompile_headers(${name} PRIVATE ${precompiled_headers} <random> <cmath> ${CMAKE_CURRENT_SOURCE_DIR}/check.h)
+    target_precompile_headers(${name} PRIVATE <algorithm> <array> <atomic> <bit> <chrono> <cmath> <condition_variable>
+                              <functional> <map> <memory> <mutex> <optional> <random> <span> <sstream> <string> <thread>
+                              <vector> ${CMAKE_CURRENT_SOURCE_DIR}/check.h)
   else()
     target_precompile_headers(${name} REUSE_FROM ${first_test})
   endif()

@@ -14,11 +14,11 @@
 namespace pycoll {
 namespace {
 
-constexpr int kSpins = 200;          // looks before the first sleep: what is near comes sooner than a sleeper wakes
-constexpr double kGreeting = 4;      // round trips in which connections are made
-constexpr double kAgain = 0.005;     // seconds between two looks at what goes to far peers
-constexpr double kLook = 0.02;       // seconds between two looks around
-constexpr double kLastNews = 0.005;  // that a peer whose connection broke gets to be known as dead, or as gone on
+constexpr int kSpins = 200;            // looks before the first sleep: what is near comes sooner than a sleeper wakes
+constexpr double kGreeting = 4;        // round trips in which connections are made
+constexpr double kAgain = 0.005;       // seconds between two looks at what goes to far peers
+constexpr double kLookAtPeers = 0.02;  // seconds between two looks around
+constexpr double kLastNews = 0.005;    // that a peer whose connection broke gets to be known as dead, or as gone on
 
 // What epoll calls the link's news, and a stream of a channel.
 constexpr uint64_t kNews = ~0ull;
@@ -222,12 +222,12 @@ void TcpTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
   auto looked = Deadline::Clock::now();
   while (!ready()) {
     run_progress_hook();
-    poll(std::min(shares_ ? kAgain : kLook, deadline.left()));
+    poll(std::min(shares_ ? kAgain : kLookAtPeers, deadline.left()));
     if (ready()) return;
     if (shares_)
       for (Channel& channel : channels_) channel.outgoing.write();  // what takes long, over another connection
     const auto now = Deadline::Clock::now();
-    if (!news_ && now - looked < Deadline::Seconds(kLook)) continue;
+    if (!news_ && now - looked < Deadline::Seconds(kLookAtPeers)) continue;
     looked = now;
     look_around(ready, peer, deadline);
   }
