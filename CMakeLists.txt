@@ -30,7 +30,10 @@ list(APPEND CMAKE_MODULE_PATH "${CMAKE_CURRENT_SOURCE_DIR}/cmake")
 find_package(Threads REQUIRED)
 
 add_library(pycoll_flags INTERFACE)
-target_compile_options(pycoll_flags INTERFACE -Wall -Wextra -ffp-contract=off)
+target_compile_options(pycoll_flags INTERFACE -ffp-contract=off)
+if(PYCOLL_WERROR OR NOT SKBUILD_STATE STREQUAL "wheel") # pip shows no warnings, and looking for them takes time
+  target_compile_options(pycoll_flags INTERFACE -Wall -Wextra)
+endif()
 # GCC collects its garbage from 1 GB on, and not from 128 MB.
 target_compile_options(pycoll_flags INTERFACE $<$<COMPILE_LANG_AND_ID:CXX,GNU>:--param=ggc-min-heapsize=1000000>)
 if(PYCOLL_WERROR)
@@ -60,7 +63,7 @@ endfunction()
 # `seldom` for the rest. Of an inline function the linker keeps the first copy, so what runs seldom is linked last.
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_BUILD_TYPE STREQUAL "Release" AND CMAKE_CXX_FLAGS_RELEASE MATCHES "-O3"
    AND NOT PYCOLL_SANITIZE)
-  # These passes are a sixth of the time.
+  # These passes take time, and save a call hardly an instruction.
   set(often -O2 -fno-schedule-insns2 -fno-gcse -fno-ipa-icf -fno-expensive-optimizations -fno-rerun-cse-after-loop
             -fno-devirtualize-speculatively -fno-inline-functions)
   set(seldom -Og -Wno-maybe-uninitialized) # which warns wrongly at this level

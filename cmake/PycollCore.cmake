@@ -25,6 +25,12 @@ function(pycoll_part name pattern)
   pycoll_compile_together(${name} 0)
 endfunction()
 
+if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
+  set(avx2 -mavx2 -mf16c -O3) # a sanitizer's -Og comes later, and counts
+  set(avx512 ${avx2} -mavx512f -mavx512bw -mavx512vl -mavx512dq -mprefer-vector-width=512)
+endif()
+pycoll_part(pycoll_avx2 "kernels/cpu/.*_avx2" ${avx2})
+pycoll_part(pycoll_avx512 "kernels/cpu/.*_avx512" ${avx512})
 # Meeting, parting and failing.
 string(JOIN "|" seldom_files elastic/ comm/mismatch "device/(descriptors|nccl_library|node_memory)"
        "transport/(process|recorder)" "transport/tcp/(address|dial|visitors)")
@@ -33,18 +39,7 @@ pycoll_part(pycoll_elements "core/|kernels/|codec/")
 pycoll_part(pycoll_transports "transport/|trace/" ${often})
 pycoll_part(pycoll_calls ".*" ${often})
 add_library(pycoll SHARED $<TARGET_OBJECTS:pycoll_elements> $<TARGET_OBJECTS:pycoll_transports>
-                          $<TARGET_OBJECTS:pycoll_calls> $<TARGET_OBJECTS:pycoll_seldom>)
+                          $<TARGET_OBJECTS:pycoll_calls> $<TARGET_OBJECTS:pycoll_seldom>
+                          $<TARGET_OBJECTS:pycoll_avx2> $<TARGET_OBJECTS:pycoll_avx512>)
 target_include_directories(pycoll PUBLIC csrc)
 target_link_libraries(pycoll PRIVATE pycoll_flags ${CMAKE_DL_LIBS} PUBLIC Threads::Threads)
-if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
-  set(kernel_optimization -O3)
-  if(PYCOLL_SANITIZE)
-    set(kernel_optimization -Og) # as all else
-  endif()
-  file(GLOB avx2_sources CONFIGURE_DEPENDS csrc/kernels/cpu/*_avx2.cc)
-  file(GLOB avx512_sources CONFIGURE_DEPENDS csrc/kernels/cpu/*_avx512.cc)
-  set_source_files_properties(${avx2_sources} PROPERTIES COMPILE_OPTIONS "-mavx2;-mf16c;${kernel_optimization}")
-  set_source_files_properties(
-    ${avx512_sources} PROPERTIES COMPILE_OPTIONS
-                                 "-mavx512f;-mavx512bw;-mavx512vl;-mavx512dq;-mavx2;-mf16c;-mprefer-vector-width=512;${kernel_optimization}")
-endif()

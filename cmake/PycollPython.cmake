@@ -1,7 +1,7 @@
 # The Python modules: _core and _records always, _mpi_openmpi and _mpi_mpich where their headers were found.
 find_package(pybind11 CONFIG REQUIRED)
 
-# Every optimized unit pays ten seconds for pybind11 itself, so there is one: what several modules have in common, what
+# Every optimized unit pays again for pybind11 itself, so there is one: what several modules have in common, what
 # every call goes through, and _records. Each module gets a copy of what it uses, with a state of its own.
 set(common_files "/(array_facts|borrow|device_array|errors|bind_call|bind_work|in_flight|py_[a-z]+|records_module|short_call)\\.cc$")
 file(GLOB bind_sources CONFIGURE_DEPENDS csrc/bind/*.cc)
