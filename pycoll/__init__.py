@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 
 def algorithms(kind: str = "allreduce") -> list[str]:
-    """Names that `algo=` takes for a collective. "direct" needs memory shared by all ranks."""
+    """Returns the names that `algo=` accepts for a collective. "direct" needs memory shared by all ranks."""
     return _core.algorithms(kind)
 
 

@@ -11,22 +11,22 @@ class Error(RuntimeError):
 
 
 class InvalidArgument(Error, ValueError):
-    """An argument is wrong; no array was sent, and the communicator can be used on.
+    """An argument is invalid. No array was sent, and the communicator remains usable.
 
-    `shared` is True where the other ranks that came to the call raise the same.
+    `shared` is True if the other ranks that made the call raise the same error.
     """
 
     shared = False
 
 
 class MismatchError(Error):
-    """Ranks called different operations, or the same one with different arguments; all raise the same sentence."""
+    """Ranks called different operations, or the same one with different arguments; all raise the same message."""
 
 
 class PeerFailed(Error):
-    """A rank exited, was killed, or is stopped. The communicator cannot be used on.
+    """A rank exited, was killed, or is stopped. The communicator is no longer usable.
 
-    Attributes: `rank` (int), `host` (str), `operation` (str: the last one that it took part in).
+    Attributes: `rank` (int), `host` (str), `operation` (str: the last operation that the rank took part in).
     """
 
     def __init__(self, message: str, rank: int = -1, host: str = "", operation: str = "") -> None:
@@ -40,16 +40,16 @@ class PeerFailed(Error):
 
 
 class Timeout(Error, TimeoutError):
-    """A deadline passed while peers that are alive had not arrived. The communicator cannot be used on."""
+    """A deadline passed before all live peers reached the operation. The communicator is no longer usable."""
 
 
 class PartitionLost(Error):
-    """This rank is cut off among too few that hear each other: the others may go on, and it may not. See
+    """This rank is in a network partition with too few ranks. The others may continue, but this rank must not. See
     docs/membership.md."""
 
 
 class TransportError(Error):
-    """Shared memory or MPI failed, or is not what was asked for."""
+    """Shared memory or MPI failed, or is not the requested transport."""
 
 
 class DeviceError(Error):

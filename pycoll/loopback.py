@@ -36,17 +36,17 @@ class ThreadRendezvous(Rendezvous):
 
 
 def run(size: int, function: Callable[[Communicator], T], timeout: float | None = None) -> list[T]:
-    """Calls ``function(comm)`` in `size` threads, each a rank with a communicator of its own; what they return.
+    """Calls ``function(comm)`` in `size` threads, each a rank with its own communicator.
 
-    The ranks share memory as those of a node do, by the very same code. Python runs one of them at a time; inside
-    pycoll's calls they run side by side.
+    The ranks use the same shared-memory code as the ranks of a node. Python runs one thread at a time, but they run in
+    parallel inside pycoll's calls.
 
     Args:
         size: at least 1.
         timeout: deadline of every operation in seconds (300, or PYCOLL_TIMEOUT).
 
     Returns:
-        What each call returned, in rank order.
+        The return value of each call, in rank order.
 
     Raises:
         Whatever a rank's call raised first; the other ranks' operations then raise PeerFailed, on communicators split

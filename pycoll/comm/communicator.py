@@ -41,10 +41,10 @@ _pid = os.getpid()  # of the process that made the last one
 
 @shares_refusals
 class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, ChangingMembers, Traced):
-    """A group of ranks and the collectives between them. Made by `pycoll.init()`, `split`, `dup` or `from_mpi`.
+    """A group of ranks and the collectives between them. Created by `pycoll.init()`, `split`, `dup` or `from_mpi`.
 
-    Calls of one communicator are made by all its ranks in the same order. Several threads of one process need a
-    communicator each (`dup`).
+    All ranks of a communicator must make its calls in the same order. Threads that make calls each need their own
+    communicator (`dup`).
     """
 
     def __init__(self, group: Group, mpi_handle: int = 0) -> None:
@@ -76,7 +76,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
 
     @staticmethod
     def from_mpi(comm: Any, timeout: float | None = None, transport: str | None = None) -> Communicator:
-        """A communicator over the ranks of mpi4py's `comm`. Collective over it."""
+        """Creates a communicator over the ranks of the mpi4py communicator `comm`. Collective over `comm`."""
         settings = Settings.from_environment(timeout, transport)
         mpi = launcher.load_mpi()
         launcher.initialize(mpi)
@@ -86,7 +86,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
 
     @property
     def mpi(self) -> Any:
-        """The mpi4py communicator of the same ranks. Collective at its first use where `split` or `dup` made the group.
+        """The mpi4py communicator of the same ranks. The first use is collective if `split` or `dup` made the group.
 
         Raises TransportError if the ranks were not started by MPI.
         """
@@ -106,9 +106,9 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         return list(self._hosts)
 
     def split(self, color: int | None, key: int = 0) -> Communicator | None:
-        """One new communicator for each color, ranks in it ordered by (key, rank here). Collective; None gets none.
+        """Creates one communicator per color, with ranks ordered by (key, current rank). Collective.
 
-        color: at least 0, or None. The new ones have this one's timeout.
+        color: at least 0, or None to get no communicator. The new communicators inherit the timeout.
         """
         with agreement(self, "split"):
             wanted = -1 if color is None else _whole(color, "color", self.rank)
@@ -131,7 +131,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         return part
 
     def dup(self) -> Communicator:
-        """A communicator of the same ranks whose operations are apart from this one's. Collective."""
+        """Creates a communicator of the same ranks whose operations are independent of this one's. Collective."""
         duplicate = self.split(0, self.rank)
         assert duplicate is not None
         return duplicate
@@ -144,12 +144,13 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
     # ---- Symmetric memory
 
     def empty(self, shape: int | Sequence[int], dtype: Any = np.float32, *, device: Any = None) -> Any:
-        """A new array that the other ranks of the node can reach: collectives over it copy nothing. Collective.
+        """Allocates an array in symmetric memory, which the node's other ranks access without a copy. Collective.
 
         shape: the same number of bytes on every rank. dtype: a NumPy dtype gives a NumPy array, a torch dtype a torch
-        tensor. Contents are zero. Lives as any array does; memory goes when all ranks have dropped theirs.
-        device: "cuda", "cuda:1" or a torch.device; none: the host. Each rank names its own; the array is then a torch
-        tensor, a CuPy array, or where there is no CuPy, one that has a __cuda_array_interface__.
+        tensor. The array is zeroed and has an ordinary lifetime; the memory is freed when all ranks have dropped their
+        arrays.
+        device: "cuda", "cuda:1" or a torch.device; default: the host. Each rank names its own device; the array is then
+        a torch tensor, a CuPy array, or, without CuPy, an object with a __cuda_array_interface__.
         """
         with agreement(self, "empty") as facts:
             dims = (shape,) if isinstance(shape, int) else tuple(int(n) for n in shape)
@@ -175,9 +176,9 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
     # ---- Beginning and end
 
     def close(self) -> None:
-        """Waits for operations under way, then leaves: peers that still call raise PeerFailed. Idempotent.
+        """Waits for pending operations, then leaves the group. Later calls by peers raise PeerFailed. Idempotent.
 
-        The one that followed it, if its members changed, is closed as well.
+        If the membership has changed, the successor communicator is closed as well.
         """
         if self._successor is not None:
             self._successor.close()

@@ -59,7 +59,7 @@ class ContinuingWork:
 
 
 class ContinuingCommunicator:
-    """Stands in for a communicator, and for those that follow when ranks are lost. Made by
+    """Wraps a communicator and replaces it with its successor when ranks are lost. Created by
     ``pycoll.init(on_failure="continue")``, or from any communicator, by all its ranks.
 
     ::
@@ -67,17 +67,17 @@ class ContinuingCommunicator:
         comm = pycoll.init(on_failure="continue", on_members=print)
         comm.allreduce(x)  # a rank dies: x is the sum of the others, to the bit what these get by themselves
 
-    allreduce, reduce, broadcast and barrier are repeated by the survivors over what they had given, which is kept until
-    all have the result: an operation in place costs a copy of its array, and each two barriers. Those whose result
-    has a part for every rank (allgather, gather, scatter, reduce_scatter, alltoall) raise PeerFailed on all survivors,
-    with their arrays as they were, and can be called again at once for those that are left: `rank`, `size` and
-    `members` say who. A broadcast or reduce whose root is lost does the same.
+    The survivors repeat an interrupted allreduce, reduce, broadcast or barrier. Inputs are kept until all ranks have
+    the result, so every operation costs two barriers, and an in-place one also a copy of its array. Operations whose
+    result has a part for every rank (allgather, gather, scatter, reduce_scatter, alltoall) raise PeerFailed on all
+    survivors, leave their arrays unchanged, and may be called again at once; `rank`, `size` and `members` describe the
+    new group. The same applies to a broadcast or reduce whose root is lost.
 
-    All else is what the communicator of the moment does: a send or recv that fails is for its two ranks to repeat, and
-    groups split from it are ordinary ones.
+    Everything else is delegated to the current communicator: a failed send or recv must be repeated by its two ranks,
+    and groups split from it are ordinary communicators.
 
-    comm: not used by itself any more. on_members: called after every change with the numbers in the job of those that
-    are left, on the thread that finds out.
+    comm: must not be used directly afterwards. on_members: called after each membership change with the survivors'
+    member numbers, on the thread that detects the change.
     """
 
     def __init__(self, comm: Communicator, on_members: Callable[[list[int]], object] | None = None) -> None:
@@ -90,12 +90,12 @@ class ContinuingCommunicator:
 
     @property
     def current(self) -> Communicator:
-        """The communicator of the moment."""
+        """The current underlying communicator."""
         return self._comm
 
     @property
     def timeout(self) -> float:
-        """Deadline of an operation, in seconds; of what survivors do after a loss, too."""
+        """The deadline of an operation in seconds. It also applies to recovery after a rank is lost."""
         return self._comm.timeout
 
     @timeout.setter
@@ -111,8 +111,8 @@ class ContinuingCommunicator:
         return f"<pycoll.ContinuingCommunicator over {self._comm!r}>"
 
     def grow(self) -> ContinuingCommunicator:
-        """Lets in who has knocked, and leaves out who was lost, as a communicator's grow() does; returns itself.
-        `generation` says whether members have changed."""
+        """Admits processes that have asked to join and removes lost ranks, like Communicator.grow(). Returns self;
+        `generation` shows whether the membership has changed."""
         if self._last:
             self._last.exception()  # what is under way comes first
         self._follow(self._comm.grow())
@@ -151,7 +151,7 @@ class ContinuingCommunicator:
                     return result  # type: ignore[return-value]
 
     def close(self) -> None:
-        """Waits for operations under way, then leaves."""
+        """Waits for pending operations, then leaves the group."""
         if self._thread:
             self._thread.shutdown()
         self._comm.close()

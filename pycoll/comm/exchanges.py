@@ -73,7 +73,7 @@ class Exchanges(_core.Communicator):
     ) -> Array | Work:
         """Puts every rank's `x` into `out`, in rank order.
 
-        counts: elements of each, if they differ. out: none makes a new array.
+        counts: the element count of each rank, if they differ. out: by default a new array.
         """
         sizes = whole_counts("allgather: counts", counts)
         if out is None:
@@ -158,9 +158,10 @@ class Exchanges(_core.Communicator):
         timeout: float | None = None,
         wait: bool = True,
     ) -> Array | Work:
-        """Gives chunk r of root's `x` to rank r, in `out`.
+        """Sends chunk r of root's `x` to rank r, in `out`.
 
-        x is looked at on root alone; out is needed on the others. counts: elements of each chunk; none: they are equal.
+        x is read only on root; out is required on the other ranks. counts: elements of each chunk; default: equal
+        chunks.
         """
         sizes = whole_counts("scatter: counts", counts)
         if self.rank != root:
@@ -204,10 +205,10 @@ class Exchanges(_core.Communicator):
         timeout: float | None = None,
         wait: bool = True,
     ) -> Array | Work:
-        """Chunk p of `x` goes to rank p; what rank p sent is chunk p of `out`.
+        """Sends chunk p of `x` to rank p, and receives chunk p of `out` from rank p.
 
-        send_counts, recv_counts: elements to and from each rank, if they differ; what one sends the other must expect.
-        out: none makes a new array.
+        send_counts, recv_counts: elements to and from each rank, if they differ; sender and receiver must agree.
+        out: by default a new array.
         """
         sent = whole_counts("alltoall: send_counts", send_counts)
         received = whole_counts("alltoall: recv_counts", recv_counts)

@@ -50,24 +50,24 @@ class ChangingMembers(_core.Communicator):
 
     @property
     def generation(self) -> int:
-        """How often the members have changed since the job began."""
+        """The number of membership changes since the job started."""
         return self._first_generation + (self._survivors.generation if self._survivors else 0)
 
     @property
     def members(self) -> list[int]:
-        """Of every rank, what messages call it: its number in the job. Newcomers get numbers that nobody has had."""
+        """Each rank's member number in the job, as used in messages. Newcomers get numbers never used before."""
         return [self.world_rank(rank) for rank in range(self.size)]
 
     @property
     def dropped_messages(self) -> int:
-        """How many messages of older generations this rank has dropped while survivors agreed, since the last grow()
-        that let somebody in."""
+        """The number of messages from older generations that this rank dropped during agreement among survivors, since
+        the last grow() that admitted a process."""
         return self._survivors.dropped if self._survivors else 0
 
     @property
     def join_address(self) -> str:
-        """ "host:port" of this rank for processes that want to join: with PYCOLL_JOIN set to it, their pycoll.init()
-        waits there for the members' next grow()."""
+        """The ``host:port`` where this rank accepts join requests. In a process with PYCOLL_JOIN set to this address,
+        pycoll.init() waits for the members' next grow()."""
         return self._open_lobby().address
 
     def _open_lobby(self) -> Lobby:
@@ -77,7 +77,7 @@ class ChangingMembers(_core.Communicator):
         return self._lobby
 
     def shrink(self, timeout: float | None = None) -> Communicator:
-        """The communicator of those that are left after a failure. Collective over them; this one is closed then.
+        """Returns a communicator of the survivors of a failure, and closes this one. Collective over the survivors.
 
         ::
 
@@ -86,13 +86,13 @@ class ChangingMembers(_core.Communicator):
             except pycoll.PeerFailed:
                 comm = comm.shrink()
 
-        Ranks keep their order. Whoever has not come after `timeout` seconds (none: the communicator's) is left out,
-        and so is who is stopped, or not heard by the others. Arrays of this one's `empty` stay what they are, but are
-        ordinary memory for the new one. Groups split from this one are not touched: those without a lost rank go on,
-        others have a shrink() of their own.
+        Ranks keep their order. A rank is removed if it is stopped, is unreachable, or has not called within `timeout`
+        seconds (default: the communicator's). Arrays from `empty` keep their contents, but the new communicator treats
+        them as ordinary memory. Groups split from this one are unaffected: those without a lost rank continue, and the
+        others need their own shrink().
 
-        Raises PartitionLost if this rank is cut off among too few to go on; TransportError if ranks cannot make a
-        group. docs/membership.md says who goes on.
+        Raises PartitionLost if this rank is in a partition too small to continue; TransportError if the ranks cannot
+        form a group. docs/membership.md explains which ranks continue.
         """
         seconds = self.timeout if timeout is None else check_number("shrink", "timeout", timeout, above=0)
         deadline = time.monotonic() + seconds
@@ -124,13 +124,13 @@ class ChangingMembers(_core.Communicator):
         return self._hand_on(successor)
 
     def grow(self) -> Communicator:
-        """The communicator of these ranks and of those that have asked to join since; this one, if there are none.
-        Collective, at a moment of one's choosing: the step of an epoch's end, for example.
+        """Admits processes that have asked to join and returns the new communicator, or this one if there are none.
+        Collective; call it at a point of your choice, such as the end of an epoch.
 
-        Newcomers are the last ranks. They come out of their pycoll.init() now, and the members give them what they
-        need: an optimizer that all make anew on the new communicator starts them with rank 0's parameters and state.
-        Ranks that were lost meanwhile are left out, as shrink() does. When newcomers do not come to the end, the old
-        group goes on without them.
+        Newcomers get the highest ranks. Their pycoll.init() now returns, and the members must send them any state they
+        need: an optimizer that all ranks recreate on the new communicator gives them rank 0's parameters and state.
+        Lost ranks are removed, as in shrink(). If newcomers fail to finish joining, the old group continues without
+        them.
         """
         comm: Any = self
         while True:

@@ -13,7 +13,7 @@ ANY_SOURCE = -1  # in csrc/core/signature.h
 
 
 class PointToPoint(_core.Communicator):
-    """send, recv and sendrecv. They never wait for collectives, nor these for them."""
+    """send, recv and sendrecv. These calls and collectives never block each other."""
 
     @overload
     def send(
@@ -22,7 +22,7 @@ class PointToPoint(_core.Communicator):
     @overload
     def send(self, x: Array, to: int, *, tag: int = 0, timeout: float | None = None, wait: Literal[False]) -> Work: ...
     def send(self, x: Array, to: int, *, tag: int = 0, timeout: float | None = None, wait: bool = True) -> Array | Work:
-        """Sends `x` to rank `to`, which calls recv with as many elements of the same type, and the same tag."""
+        """Sends `x` to rank `to`, which must call recv with the same element count, element type and tag."""
         return self._call("send", x, None, x, wait, root=to, tag=tag, timeout=timeout)
 
     @overload
@@ -38,8 +38,8 @@ class PointToPoint(_core.Communicator):
     ) -> Array | Work:
         """Receives into `x` from rank `source`.
 
-        Messages of one rank and one tag arrive in the order sent; those of other tags wait for their receives.
-        source: None takes a message from any rank; only with wait=False, whose Work says who sent it.
+        Messages with the same source and tag arrive in order; messages with other tags wait for a matching recv.
+        source: None receives from any rank. This requires wait=False; the returned Work identifies the sender.
         """
         if source is None and wait:
             raise InvalidArgument(

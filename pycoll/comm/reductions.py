@@ -66,18 +66,21 @@ class Reductions(_core.Communicator):
         step: int | None = None,
         intra_node: bool = False,
     ) -> Array | Work:
-        """Combines `x` of all ranks element by element; every rank gets the result, the same bits on each.
+        """Reduces `x` elementwise over all ranks. Every rank gets a bitwise identical result.
 
         x: the same element type and count on every rank, writable unless `out` is given. Or a list of arrays of one
-        element type: one operation for all.
+        element type, reduced in one operation.
         op: "premul_sum" adds x * factor (floating types).
-        out: where the result goes; none: in place, into x.
-        algo: see pycoll.algorithms("allreduce"); none: by measurement. timeout: seconds; none: the communicator's.
-        wait: False returns a Work at once; x must then be left alone until it is done.
-        codec: how numbers are encoded on their way, pycoll.Int8() or its name, "int8" (f32, f16 or bf16; sum, avg or
-        premul_sum); alike on all ranks. Where nodes have several ranks, only between nodes, unless `intra_node`.
-        feedback: of as many elements; it adds to x what was lost before and keeps what is lost now.
-        step: number of the operation that random numbers depend on, alike on all ranks; none: the communicator counts.
+        out: the output array; default: in place, into x.
+        algo: see pycoll.algorithms("allreduce"); default: chosen by measurement. timeout: seconds; default: the
+        communicator's.
+        wait: False returns a Work at once; x must then not be accessed until the Work is done.
+        codec: the compression, such as pycoll.Int8() or its name, "int8" (f32, f16 or bf16; sum, avg or premul_sum);
+        the same on all ranks. If nodes have several ranks, only traffic between nodes is compressed, unless
+        `intra_node` is set.
+        feedback: error feedback with as many elements as x; adds its residual to x and stores the new error.
+        step: the operation number used to seed random numbers, the same on all ranks; default: the communicator's
+        counter.
 
         Returns the array with the result, or the Work. float16 and bfloat16 are summed in float32 and rounded once.
         Raises InvalidArgument, MismatchError (ranks called different operations), PeerFailed, Timeout, TransportError.
@@ -145,7 +148,7 @@ class Reductions(_core.Communicator):
         timeout: float | None = None,
         wait: bool = True,
     ) -> Array | Work:
-        """Like allreduce, but only `root` gets the result: in `out`, or in place. Other ranks' x is left as it is."""
+        """Like allreduce, but only `root` gets the result: in `out`, or in place. Other ranks' x is unchanged."""
         _check_factor("reduce", op, factor)
         result = x if out is None else out
         into = result if self.rank == root else None
@@ -189,9 +192,9 @@ class Reductions(_core.Communicator):
         timeout: float | None = None,
         wait: bool = True,
     ) -> Array | Work:
-        """Combines `x`, made of one chunk a rank in rank order; rank r gets chunk r in `out`.
+        """Reduces `x`, which holds one chunk per rank in rank order; rank r gets chunk r in `out`.
 
-        counts: elements of each chunk, alike on all ranks; none: chunks are equal. out: none makes a new array.
+        counts: elements of each chunk, the same on all ranks; default: equal chunks. out: by default a new array.
         Otherwise like allreduce.
         """
         _check_factor("reduce_scatter", op, factor)

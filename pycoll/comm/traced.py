@@ -45,32 +45,32 @@ class Traced(_core.Communicator):
             self._observer.forget(lost)
 
     def events(self) -> list[dict[str, Any]]:
-        """This rank's last operations on this communicator in the order of their ends, then those under way.
+        """Returns this rank's recent operations on this communicator in order of completion, then the pending ones.
 
         Each has ``operation``, ``sequence``, ``dtype``, ``count``, ``bytes``, ``codec``, ``algorithm``, ``transport``,
-        ``wire_bytes`` and ``outcome``; the moments ``enqueued``, ``started``, ``blocked`` and ``ended``, in seconds of
-        ``time.CLOCK_MONOTONIC_RAW``; seconds by ``phases``; and the ranks ``late`` and ``awaited``. At least 4000 are
-        kept (PYCOLL_EVENTS). Any thread may ask, also after close().
+        ``wire_bytes`` and ``outcome``; the timestamps ``enqueued``, ``started``, ``blocked`` and ``ended``, in seconds
+        of ``time.CLOCK_MONOTONIC_RAW``; seconds per phase in ``phases``; and the ranks ``late`` and ``awaited``. At
+        least 4000 are kept (PYCOLL_EVENTS). Any thread may call this, even after close().
         """
         report = self._traced.report()
         return as_dicts(np.concatenate([report.events, report.under_way]), report.codecs, report.transport)
 
     def metrics(self) -> dict[str, Any]:
-        """This rank's numbers over all its communicators, since optimizers have their own. Any thread may ask.
+        """Returns this rank's metrics over all its communicators (optimizers have their own). Thread-safe.
 
-        ``training_seconds``, ``communication_share``, ``parallel_efficiency``, ``dropped_events`` and more; under
-        ``values`` what :func:`pycoll.trace.record` was given, residual norms and staleness; under ``collectives``
-        calls, bytes, time and bus bandwidth by kind and size. docs/metrics.md has them all.
+        The keys are ``training_seconds``, ``communication_share``, ``parallel_efficiency``, ``dropped_events`` and
+        more. ``values`` holds the values passed to :func:`pycoll.trace.record`, residual norms and staleness.
+        ``collectives`` holds calls, bytes, time and bus bandwidth by kind and size. docs/metrics.md lists all metrics.
         """
         return metrics_of(self._journal)
 
     def timeline(self, path: str | os.PathLike[str] | None = None, *, profile: Any = None) -> dict[str, Any] | None:
-        """The last events of all ranks as one Chrome trace: on rank 0 its JSON object, elsewhere None. Collective.
+        """Returns all ranks' recent events as a Chrome trace: a JSON object on rank 0, None elsewhere. Collective.
 
-        path: that rank 0 writes it to as well, compressed if it ends with .gz. profile: a torch.profiler.profile of
-        this rank that has ended, to be joined in.
+        path: a file to which rank 0 also writes the trace, compressed if it ends with .gz. profile: a finished
+        torch.profiler.profile of this rank, to merge into the trace.
 
-        Raises InvalidArgument on all ranks if an argument is wrong on one, or the file cannot be written.
+        Raises InvalidArgument on all ranks if an argument is invalid on one, or the file cannot be written.
         """
         comm: Any = self
         with agreement(comm, "timeline"):
@@ -94,9 +94,10 @@ class Traced(_core.Communicator):
         return trace
 
     def flight_record(self, directory: str | os.PathLike[str] | None = None) -> Path:
-        """Writes this rank's last events to ``directory/rank_N``, for ``pycoll explain``; that file. Not collective.
+        """Writes this rank's recent events to ``directory/rank_N`` for ``pycoll explain``, and returns that path.
 
-        directory: none: PYCOLL_FLIGHT_DIR, or the job's folder in ~/.cache/pycoll/flight. Raises OSError.
+        Not collective. directory: by default PYCOLL_FLIGHT_DIR, or the job's folder in ~/.cache/pycoll/flight. Raises
+        OSError.
         """
         how = self._settings.trace
         folder = self._path("flight_record", directory) or how.flight_dir

@@ -68,23 +68,24 @@ def init(
     on_failure: Literal["raise", "continue"] = "raise",
     on_members: Callable[[list[int]], object] | None = None,
 ) -> Communicator | ContinuingCommunicator:
-    """The communicator of all ranks; the same one at every call. Collective at the first.
+    """Returns the communicator of all ranks, the same one on every call. The first call is collective.
 
-    Finds out how the process was started: by an MPI's launcher (mpirun, srun), by torchrun, `pycoll run`, Slurm,
-    Kubernetes or torch.multiprocessing (docs/launching.md), or alone (one rank). Where torch.distributed has its
-    default group already, the ranks of that are the world.
+    Detects how the process was started: by an MPI launcher (mpirun, srun), by torchrun, `pycoll run`, Slurm, Kubernetes
+    or torch.multiprocessing (docs/launching.md), or alone (one rank). If torch.distributed already has a default group,
+    its ranks are the world.
 
     timeout: deadline of every operation in seconds (300, or PYCOLL_TIMEOUT). transport: "shm", "mpi", "tcp" or "auto"
     (shared memory on one node; between nodes MPI if that started the ranks, else TCP; PYCOLL_TRANSPORT). rank, size,
-    address: for whoever starts ranks on his own: this one's number, how many there are, and "host:port" where rank 0
-    can be reached and listens until all have come. All are of the first call; a later one that asks for something else
-    raises InvalidArgument.
+    address: for starting ranks yourself: this process's rank, the number of ranks, and the "host:port" where rank 0
+    listens until all have connected. The first call fixes these settings; a later call with different ones raises
+    InvalidArgument.
 
-    on_failure: "continue" gives a ContinuingCommunicator, whose sums the survivors of a failure finish. on_members: is
-    called after every such change with the numbers in the job of those that are left. Both are of this call alone.
+    on_failure: "continue" gives a ContinuingCommunicator, on which the survivors of a failure finish interrupted
+    reductions. on_members: called after each membership change with the survivors' member numbers. Both apply to this
+    call only.
 
-    With PYCOLL_JOIN="host:port" this process joins a job that is under way: it waits for the members' next grow(). With
-    wait=False it does not wait here: it is alone until its :class:`pycoll.Handover` has brought it in.
+    With PYCOLL_JOIN="host:port" this process joins a running job: it waits for the members' next grow(). With
+    wait=False the call does not wait, and the process runs alone until its :class:`pycoll.Handover` joins the job.
     """
     global _going
     check_name("init", "on_failure", on_failure, ("raise", "continue"))

@@ -18,14 +18,14 @@ else:
 
 
 class ObjectCollectives(Arrays):
-    """What a communicator does with objects that pickle takes. The memory of arrays and tensors in them is not pickled.
+    """Collectives on picklable objects. The data of arrays and tensors inside them is sent without pickling.
 
-    Where one rank's object cannot be pickled, that rank raises what pickle raised, all others InvalidArgument.
-    timeout: seconds that each of the operations inside may take; None: the communicator's.
+    If a rank's object cannot be pickled, that rank raises pickle's exception and the others raise InvalidArgument.
+    timeout: seconds that each underlying operation may take; None: the communicator's.
     """
 
     def broadcast_object(self, thing: Any = None, root: int = 0, *, timeout: float | None = None) -> Any:
-        """Rank `root`'s object, on every rank; what others pass is ignored. Collective."""
+        """Returns rank `root`'s object on every rank. The other ranks' `thing` is ignored. Collective."""
         packed = _Packed(self, "broadcast_object", lambda: dumps(thing)) if self.rank == root else None
         size = np.array([packed.size if packed else 0], np.int64)
         self.broadcast(size, root, timeout=timeout)
@@ -35,13 +35,13 @@ class ObjectCollectives(Arrays):
         return thing if packed else loads(message)
 
     def allgather_object(self, thing: Any, *, timeout: float | None = None) -> list[Any]:
-        """Every rank's object, in rank order, on every rank. Collective."""
+        """Returns every rank's object, in rank order, on every rank. Collective."""
         packed = _Packed(self, "allgather_object", lambda: dumps(thing))
         counts = self._sizes(packed, timeout)
         return _unpacked(self.allgather(packed.message, counts=counts, timeout=timeout), counts)
 
     def gather_object(self, thing: Any, root: int = 0, *, timeout: float | None = None) -> list[Any] | None:
-        """Every rank's object, in rank order, on rank `root`; None on the others. Collective."""
+        """Returns every rank's object, in rank order, on rank `root`; None on the others. Collective."""
         packed = _Packed(self, "gather_object", lambda: dumps(thing))
         counts = self._sizes(packed, timeout)
         everything = self.gather(packed.message, root=root, counts=counts, timeout=timeout)
@@ -50,7 +50,7 @@ class ObjectCollectives(Arrays):
     def scatter_object(
         self, things: Sequence[Any] | None = None, root: int = 0, *, timeout: float | None = None
     ) -> Any:
-        """Object r of rank `root`'s `things` (one a rank), on rank r; what others pass is ignored. Collective."""
+        """Returns item r of `root`'s `things` (one per rank) on rank r. Others' `things` are ignored. Collective."""
         messages: list[np.ndarray] = []
 
         def pack() -> np.ndarray:
