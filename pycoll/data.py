@@ -1,4 +1,4 @@
-"""Which rank has which samples: shards of a data set, and batches that all ranks go through in step."""
+"""Divides samples among ranks: shards of a data set, and batches that all ranks iterate over in lockstep."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 
 
 def by_index(count: int, parts: int, weights: Sequence[float] | None = None) -> list[range]:
-    """Consecutive indices, equally many for each part or in proportion to `weights`; none is more than one off.
+    """Returns consecutive indices for each part. Sizes are equal or proportional to `weights`, to within one.
 
-    count: samples, at least 0. weights: one positive number a part, a rank's speed for example.
+    count: samples, at least 0. weights: one positive number per part, a rank's speed for example.
     """
     check_whole("by_index", "count", count, 0)
     check_whole("by_index", "parts", parts, 1)
@@ -36,9 +36,9 @@ def by_index(count: int, parts: int, weights: Sequence[float] | None = None) -> 
 
 
 def by_hash(keys: Iterable[str | bytes | int], parts: int) -> list[list[int]]:
-    """Positions of the keys in each part. A key's part depends on the key and on `parts` alone, in any process.
+    """Returns the indices of each part's keys. A key's part depends only on the key and `parts`, in any process.
 
-    With one part more, only the keys of the new one move: the part with the highest hash of (key, part) has the key
+    Adding a part moves keys only to the new part: a key belongs to the part with the highest hash of (key, part)
     (rendezvous hashing, Thaler and Ravishankar, 1998).
     """
     check_whole("by_hash", "parts", parts, 1)
@@ -50,10 +50,10 @@ def by_hash(keys: Iterable[str | bytes | int], parts: int) -> list[list[int]]:
 
 
 def by_size(sizes: Sequence[float], parts: int, weights: Sequence[float] | None = None) -> list[list[int]]:
-    """Positions of the sizes (bytes of files, for example) in each part, so that the sums are even.
+    """Returns each part's indices into `sizes` (file sizes, for example), so that the parts' totals are balanced.
 
-    The largest goes first, each to the part that would have the least for its weight: the fullest part has at most 4/3
-    of what is possible at equal weights (Graham, 1969).
+    Items are assigned largest first, each to the part that would have the smallest total for its weight. With equal
+    weights, the largest total is at most 4/3 of the optimum (Graham, 1969).
     """
     check_whole("by_size", "parts", parts, 1)
     if any(not size >= 0 for size in sizes):
@@ -77,7 +77,7 @@ def by_size(sizes: Sequence[float], parts: int, weights: Sequence[float] | None 
 
 @comm_was_first
 def measured_speeds(work: Callable[[], Any], comm: Communicator | None = None, *, seconds: float = 0.2) -> list[float]:
-    """Calls of `work` a second on each rank, all at once, as weights for the functions above and for Batches.
+    """Measures calls of `work` per second on all ranks at once, as weights for the functions above and for Batches.
 
     Collective. Every rank calls `work` (a training step without communication, for example) once to warm up, then for
     `seconds`, at least three times.
@@ -96,7 +96,7 @@ def measured_speeds(work: Callable[[], Any], comm: Communicator | None = None, *
 
 
 class Batches:
-    """Indices of this rank's share of each global batch, for every epoch anew: a torch batch sampler, or for NumPy.
+    """Yields the indices of this rank's share of each global batch. Use it as a torch batch sampler, or with NumPy.
 
     ::
 
@@ -105,25 +105,25 @@ class Batches:
             for x, y in DataLoader(dataset, batch_sampler=batches):
                 loss = pycoll.data.scale(len(y), comm=comm) * mean_loss(model(x), y)
 
-    All ranks take equally many steps, and each has a sample in every one, so that none waits for a rank that has
-    stopped. Each pass goes on to the next epoch. The order of the samples depends on seed and epoch alone, not on the
-    number of ranks: a checkpoint goes on with the next sample on any number of ranks. Where fewer samples than ranks
-    are left of its epoch, "keep" takes the missing ones from the epoch's begin.
+    All ranks take the same number of steps, with at least one sample in each, so none waits for a rank that has
+    finished. Each pass advances the epoch. The sample order depends only on seed and epoch, so a checkpoint resumes at
+    the next sample on any number of ranks. If fewer samples than ranks remain in its epoch, "keep" takes the missing
+    ones from the start of the epoch.
 
     Construction is collective: ranks compare the arguments, all of which must be the same.
 
     Args:
         count: samples in the data set.
-        batch: samples a step, of all ranks together; at least one a rank.
-        comm: the ranks, by default ``pycoll.init()``.
+        batch: the global batch size; at least one sample per rank.
+        comm: the communicator, by default ``pycoll.init()``.
         shuffle: a new order in every epoch; else 0, 1, 2, ...
-        seed: of the order.
-        weights: in proportion to which the ranks share a batch, ``measured_speeds()`` for example.
-        last: what becomes of a last batch that is smaller: "keep" it (what is too little to give each rank a sample
-            joins the batch before), "drop" it, or "wrap": fill it up from the epoch's begin.
+        seed: the seed for shuffling.
+        weights: the ranks' relative shares of a batch, ``measured_speeds()`` for example.
+        last: how to handle a smaller last batch: "keep" it (merged into the previous batch if it has fewer samples than
+            ranks), "drop" it, or "wrap": fill it from the start of the epoch.
 
     Raises:
-        InvalidArgument: names what is wrong, on all ranks.
+        InvalidArgument: raised on all ranks; names the invalid argument.
         MismatchError: ranks have different arguments.
     """
 
@@ -159,15 +159,17 @@ class Batches:
         return self._batches()
 
     def set_epoch(self, epoch: int) -> None:
-        """Starts epoch `epoch` from its begin."""
+        """Starts epoch `epoch` from its first batch."""
         self._begin(epoch, 0)
 
     def state_dict(self, steps: int | None = None, members: Collection[int] | None = None) -> dict[str, Any]:
-        """Where this is. steps: how many batches of the pass begun last are done, where a DataLoader's workers have
-        taken more of them already, maybe all; by default as many as were taken. After the last one, the state is the
-        next epoch's begin. members: whose part of the last batch counts, `optimizer.members` where ranks may be lost;
-        what the others had, of this batch and of those for which that was said before, comes again at the end of the
-        epoch."""
+        """Returns the current position. After the last batch, this is the start of the next epoch.
+
+        steps: the batches completed in the latest pass, if DataLoader workers have prefetched more (possibly all); by
+        default the number yielded. members: the members whose share of the last batch counts; pass `optimizer.members`
+        if ranks may be lost. The other members' samples, from this batch and from batches reported earlier, are
+        repeated at the end of the epoch.
+        """
         if steps is not None:
             check_whole("Batches", "steps", steps, 0, len(self._ends) - 1)
         steps = self._taken if steps is None else steps
@@ -177,12 +179,11 @@ class Batches:
         return {"epoch": epoch, "done": done, "count": self._count, "seed": self._seed, "again": again}
 
     def move(self, comm: Communicator, members: Collection[int] | None = None) -> None:
-        """Deals out what is left of the epoch to other ranks, after a loss or ``comm.grow()``: a ``for`` loop that is
-        under way goes on with it. Not for a DataLoader with workers, which have taken batches ahead: leave that loop,
-        load a state_dict(steps), and begin another.
+        """Redistributes the rest of the epoch after a lost rank or ``comm.grow()``; a running ``for`` loop continues.
+        If DataLoader workers prefetch batches, instead leave the loop, load a state_dict(steps), and start a new loop.
 
-        comm: all of its ranks call this, after the same batch. members: as state_dict() has them. Weights are forgotten
-        where there are not as many ranks as before.
+        comm: all of its ranks call this after the same batch. members: as in state_dict(). Weights are discarded if the
+        number of ranks changes.
         """
         if comm.size > self._batch:
             raise InvalidArgument(
@@ -205,7 +206,7 @@ class Batches:
         return [self._at(place) for place in places if place < self._total]
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Goes on where `state` was taken, also with other ranks, weights or batches."""
+        """Resumes from `state`, even with different ranks, weights or batch size."""
         for what, mine in (("count", self._count), ("seed", self._seed)):
             if state[what] != mine:
                 raise InvalidArgument(f"Batches: the checkpoint's {what} is {state[what]}, this one's {mine}")
@@ -287,7 +288,8 @@ class Batches:
 
 @comm_was_first
 def scale(samples: int, comm: Communicator | None = None) -> float:
-    """What to multiply this rank's mean loss over `samples` samples by, so that the ranks' mean is that of all samples.
+    """Returns the factor for this rank's mean loss over `samples` samples that makes the mean over ranks equal the mean
+    over all samples.
 
     Collective; `samples` may be 0 on some ranks.
     """

@@ -1,9 +1,9 @@
-"""Codecs: how an allreduce shrinks its numbers on the way. Each is a few parameters, the same on all ranks.
+"""Codecs compress the data that an allreduce sends. A codec's parameters must be the same on all ranks.
 
     comm.allreduce(x, codec=pycoll.Int8())
     pycoll.DistributedOptimizer(optimizer, model.named_parameters(), codec=pycoll.TopK(ratio=0.01))
 
-docs/codecs.md says what each does to NaN, infinities and zeros, and which pays where; docs/wire.md has the bytes.
+docs/codecs.md covers NaN, infinities, zeros and which codec to choose; docs/wire.md describes the wire format.
 """
 
 from .base import Codec

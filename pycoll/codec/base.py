@@ -10,12 +10,12 @@ from ..errors import InvalidArgument
 
 
 class Codec:
-    """What all codecs have in common. Use one of its subclasses."""
+    """Base class of all codecs. Use one of its subclasses."""
 
     core: _core.Encoder
 
     def at(self, step: int) -> Codec:
-        """The codec of a step: another one where a parameter follows a schedule, else itself."""
+        """Returns the codec to use at `step`; this is self unless a parameter follows a schedule."""
         return self
 
     def scheduled(self) -> bool:

@@ -14,7 +14,7 @@ from .schedule import Schedule
 
 @dataclass(frozen=True)
 class Identity(Codec):
-    """float32 as it is, summed in rank order: what the others are compared with."""
+    """Uncompressed float32, summed in rank order: the baseline for the other codecs."""
 
     core: _core.Encoder = field(init=False, repr=False, compare=False)
 
@@ -24,7 +24,7 @@ class Identity(Codec):
 
 @dataclass(frozen=True)
 class Cast(Codec):
-    """Half precision: 2 bytes an element, rounded to nearest even. to: "bf16" or "fp16"."""
+    """Half precision: 2 bytes per element, rounded to nearest even. to: "bf16" or "fp16"."""
 
     to: str = "bf16"
     core: _core.Encoder = field(init=False, repr=False, compare=False)
@@ -35,9 +35,10 @@ class Cast(Codec):
 
 @dataclass(frozen=True)
 class Int8(Codec):
-    """8-bit integers with one float32 scale (largest magnitude / 127) for each `block` elements: 1.02 bytes an element.
+    """8-bit integers with one float32 scale (largest magnitude / 127) per `block` elements: 1.02 bytes per element.
 
-    block: a power of two, 32 to 4096. rounding: "nearest" (even) or "stochastic", by Philox of seed, step and index.
+    block: a power of two, 32 to 4096. rounding: "nearest" (even) or "stochastic", using Philox with seed, step and
+    index.
     """
 
     block: int = 256
@@ -51,7 +52,7 @@ class Int8(Codec):
 
 @dataclass(frozen=True)
 class Int4(Codec):
-    """4-bit integers, -7 to 7, with one float32 scale (largest magnitude / 7) a block: 0.53 bytes an element.
+    """4-bit integers, -7 to 7, with one float32 scale (largest magnitude / 7) per block: 0.53 bytes per element.
 
     Parameters as in Int8.
     """
@@ -67,7 +68,7 @@ class Int4(Codec):
 
 @dataclass(frozen=True)
 class Fp8(Codec):
-    """8-bit floats of the Open Compute Project with one float32 scale a block. format: "e4m3" or "e5m2"."""
+    """8-bit floats of the Open Compute Project with one float32 scale per block. format: "e4m3" or "e5m2"."""
 
     format: str = "e4m3"
     block: int = 128
@@ -80,7 +81,7 @@ class Fp8(Codec):
 
 @dataclass(frozen=True)
 class Sign(Codec):
-    """One bit an element, its sign, times the block's mean magnitude (1-bit SGD, Seide et al. 2014)."""
+    """One bit per element, its sign, times the block's mean magnitude (1-bit SGD, Seide et al. 2014)."""
 
     block: int = 256
     core: _core.Encoder = field(init=False, repr=False, compare=False)
@@ -91,11 +92,11 @@ class Sign(Codec):
 
 @dataclass(frozen=True)
 class TopK(Codec):
-    """The elements of largest magnitude, and 2 bytes for the index of each; all others wait in the feedback.
+    """Sends the elements of largest magnitude, with a 2-byte index each; the rest stay in the feedback's residual.
 
-    ratio: part of the elements, above 0 and at most 1, or a schedule (pycoll.Warmup); or k: their number.
-    exact: exactly that many, lower index first among equals; else nearly as many, which is faster.
-    values: "fp32", "bf16", "fp16", "int8" or "int4" (with one scale for 256 or 128 of them).
+    ratio: fraction of the elements, above 0 and at most 1, or a schedule (pycoll.Warmup); or k: their number.
+    exact: selects exactly that many, with ties going to the lower index; otherwise nearly that many, which is faster.
+    values: "fp32", "bf16", "fp16", "int8" or "int4" (with one scale per 256 or 128 values).
     """
 
     ratio: float | Schedule = 0.0
@@ -110,7 +111,7 @@ class TopK(Codec):
 
     @property
     def core(self) -> _core.Encoder:  # type: ignore[override]
-        """What the compiled core encodes with; of a schedule, ask at(step) for it."""
+        """The codec object of the compiled core. With a schedule, get it from at(step)."""
         if isinstance(self.ratio, Schedule):
             raise InvalidArgument(
                 "TopK: its ratio follows a schedule; give it to DistributedOptimizer, or call at(step)"
@@ -120,7 +121,7 @@ class TopK(Codec):
         return _core.Encoder.topk(ratio, k, bool(self.exact), values)
 
     def at(self, step: int) -> TopK:
-        """The codec of a step, where the ratio follows a schedule."""
+        """Returns the codec to use at `step` if the ratio follows a schedule."""
         return TopK(self.ratio.at(step), 0, self.exact, self.values) if isinstance(self.ratio, Schedule) else self
 
     def scheduled(self) -> bool:
@@ -130,7 +131,7 @@ class TopK(Codec):
 
 @dataclass(frozen=True)
 class RandomK(Codec):
-    """Elements chosen by random numbers of seed and step, the same on all ranks: no index travels, sums are dense.
+    """Random elements, chosen from seed and step identically on all ranks: no indices are sent, and sums are dense.
 
     ratio, or k: as in TopK.
     """
@@ -147,9 +148,9 @@ class RandomK(Codec):
 
 @dataclass(frozen=True)
 class SharedScale(Codec):
-    """Integers of 8 or 16 bits whose scales all ranks share, so that their sum is exact: the same bits in any order.
+    """8-bit or 16-bit integers with scales shared by all ranks, so their sum is exact and independent of order.
 
-    bits: room for the sum; P ranks leave (2^(bits-1) - 1) // P steps for each one's largest magnitude.
+    bits: the width of the sum; with P ranks, each rank's largest magnitude gets (2^(bits-1) - 1) // P levels.
     block: elements that share a scale.
     """
 
@@ -165,7 +166,7 @@ class SharedScale(Codec):
 def Chain(sparse: TopK, values: Codec) -> TopK:
     """A sparse codec whose values are encoded by another: Chain(TopK(0.01), Int8()). values: Int8, Int4 or Cast.
 
-    Values have one scale for 256 (Int8) or 128 (Int4) of them, and are rounded to nearest.
+    Each block of 256 (Int8) or 128 (Int4) values shares one scale. Values are rounded to nearest.
     """
     if not isinstance(sparse, TopK):
         raise InvalidArgument(f"Chain: the first codec is {sparse!r}, wanted a TopK")

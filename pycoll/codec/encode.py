@@ -24,20 +24,20 @@ def encode(
     index: int = 0,
     wire: Any = None,
 ) -> Any:
-    """Header and payload of `x` as uint8[bytes]: what a rank would send. docs/wire.md has the layout.
+    """Encodes `x` into the header and payload that a rank would send, uint8[bytes]. docs/wire.md has the layout.
 
     x: float32, any shape, C-contiguous; NumPy, torch, CuPy, or anything with the buffer protocol, DLPack or a
     __cuda_array_interface__. codec: any but SharedScale and PowerSGD, which need the other ranks. residual: float32 as
-    long as x: x + residual is encoded, and residual becomes what the payload lacks of it. step, stream, index: what
-    random numbers depend on besides the codec's seed: number of the operation, of the rank, and of x's first element
-    in a longer array. wire: uint8[most_bytes(codec, count)] or longer, whose begin is returned; none: a new array.
+    long as x: x + residual is encoded, and residual becomes the compression error. step, stream, index: inputs to the
+    random numbers besides the codec's seed: the operation number, the rank, and the offset of x in a longer array.
+    wire: uint8[most_bytes(codec, count)] or longer, of which a prefix is returned; default: a new array.
 
-    Of an array on a CUDA device all others must be on that device, the wire is, and the bytes are those that the CPU
-    writes. The kernels are enqueued on the current stream of torch or CuPy, or on the one that the array's interface
-    names; only TopK(exact=False) waits for it, to know how many bytes there are. Without a `wire`, arrays of other
-    libraries than torch and CuPy are refused.
+    If x is on a CUDA device, all other arrays must be on that device, as is the result. The bytes are the same as on
+    the CPU. The kernels are enqueued on the current stream of torch or CuPy, or on the one that the array's interface
+    names; only TopK(exact=False) waits for the stream, to get the byte count. Without a `wire`, arrays from libraries
+    other than torch and CuPy are rejected.
 
-    Raises InvalidArgument, and DeviceError where there are no CUDA kernels or no device.
+    Raises InvalidArgument, and DeviceError if there are no CUDA kernels or no device.
     """
     core = encoder_of(named(codec))
     for what, number, most in (("step", step, U64), ("stream", stream, U32), ("index", index, U64)):
@@ -50,20 +50,20 @@ def encode(
 
 
 def most_bytes(codec: Codec | str, count: int) -> int:
-    """Bytes that header and payload of `count` elements take at most."""
+    """Returns the maximum size in bytes of the header and payload for `count` elements."""
     return encoder_of(named(codec)).most_bytes(check_whole("most_bytes", "count", count, 0, U64))
 
 
 def decode(wire: Any, out: Any = None, *, add: bool = False) -> Any:
-    """The numbers of a `wire` that encode() made, float32[count]; any codec's, for the header says which.
+    """Decodes a `wire` from encode() into float32[count]. The header identifies the codec.
 
-    wire: uint8. out: float32 with as many elements as were encoded; none: a new array, of torch or CuPy where the wire
-    is one on a CUDA device, else of NumPy. add: adds to `out`.
+    wire: uint8. out: float32 with as many elements as were encoded; default: a new array (torch or CuPy if `wire` is
+    such an array on a CUDA device, otherwise NumPy). add: adds to `out`.
 
-    On a CUDA device, where both must be, it runs on the stream that encode() would use, and waits for it before
-    anything is written: a wire is believed when it has been checked.
+    With CUDA, both arrays must be on the device. Decoding runs on the stream that encode() would use, and waits for
+    that stream so that `wire` is validated before anything is written.
 
-    Raises TransportError if the wire is cut off, corrupted, or holds another number of elements; InvalidArgument;
+    Raises TransportError if the wire is truncated, corrupted, or holds a different number of elements; InvalidArgument;
     DeviceError.
     """
     if out is None and add:

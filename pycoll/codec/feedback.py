@@ -13,7 +13,7 @@ from ..errors import InvalidArgument
 
 
 class Feedback(_core.Feedback):
-    """Error feedback of one array, or of one list of arrays: what is lost in a step is added in the next one.
+    """Error feedback for one array or list of arrays: each step's compression error is added in the next step.
 
     ::
 
@@ -22,13 +22,14 @@ class Feedback(_core.Feedback):
             comm.allreduce(x, codec=pycoll.TopK(0.01), feedback=feedback)
 
     like: an array with as many elements as will be reduced, or their number. A torch tensor or CuPy array gets a
-    residual of its library, on its device; anything else a NumPy one. One in host memory serves arrays on a CUDA device
-    too, but is copied there and back each time. dtype: "fp32", or "bf16" (torch only) for half the memory, rounded at
-    each step.
-    residual: the residual itself, float32 or bfloat16, used in place; then `like` is not looked at.
+    residual of its library, on its device; anything else a NumPy one. A residual in host memory works for arrays on a
+    CUDA device too, but is copied there and back each time. dtype: "fp32", or "bf16" (torch only) for half the memory,
+    rounded at each step.
+    residual: the residual itself, float32 or bfloat16, used in place; then `like` is ignored.
 
-    `residual` may be read and changed between operations. `report` says how the last one went: seconds in encode, wire
-    and decode (on a CUDA device: of the host), wire bytes sent, elements `sent` by this rank and `kept` in the result.
+    `residual` may be read and changed between operations. `report` describes the last operation: seconds in encode,
+    wire and decode (on a CUDA device: host time), wire bytes sent, elements `sent` by this rank and `kept` in the
+    result.
     """
 
     def __init__(self, like: Any = None, *, residual: Any = None, dtype: str = "fp32") -> None:
@@ -39,11 +40,11 @@ class Feedback(_core.Feedback):
 
     @property
     def report(self) -> dict[str, Any]:
-        """How the last operation went on this rank."""
+        """Statistics of the last operation on this rank."""
         return dict(super().report) if self._noted is None else dict(self._noted)
 
     def note(self, report: dict[str, Any]) -> None:
-        """Used by codecs that are not the core's."""
+        """Records a report. Used by codecs implemented outside the compiled core."""
         self._noted = report
 
 

@@ -17,7 +17,7 @@ def named(codec: Any) -> Any:
 
 
 def parse(text: str) -> Codec | None:
-    """A codec from the name that command lines take; None for "none".
+    """Creates a codec from its command-line name. Returns None for "none".
 
     "bf16", "fp16", "int8", "int4", "fp8", "e5m2", "sign", "shared", "topk:0.01", "topk:0.01+int8", "randomk:0.01",
     "powersgd:4".

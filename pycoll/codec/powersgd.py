@@ -20,15 +20,16 @@ from .feedback import Feedback
 
 @dataclass(frozen=True)
 class PowerSGD(Codec):
-    """Each matrix M (n, m) as P (n, rank) times Q (m, rank) transposed: two dense allreduces of their factors.
+    """Approximates each matrix M (n, m) as P (n, rank) times Q (m, rank) transposed, using two dense allreduces.
 
-    One step of power iteration from the last step's Q, which lives in the feedback (without one, from random numbers of
-    `seed`). Arrays of more than two dimensions count as (first, product of the rest). What has fewer, or would not
-    shrink, is summed as it is, with the first factors.
+    Runs one step of power iteration from the previous Q, which is stored in the feedback (without feedback, from a
+    random Q based on `seed`). Arrays of more than two dimensions count as (first, product of the rest). Arrays with
+    fewer than two, or that would not shrink, are summed uncompressed together with the first factors.
 
-    Give it a list of matrices, with one feedback for all of them, so that their factors travel together; or a
-    DistributedOptimizer. Arrays are float32; NumPy, or torch on the CPU or a CUDA device, which then multiplies. Ranks
-    agree to the bit if their processors and libraries are the same, since every rank multiplies the factors itself.
+    Use it with a list of matrices, with one feedback for all of them, so that their factors are sent together; or with
+    a DistributedOptimizer. Arrays are float32; NumPy, or torch on the CPU or a CUDA device, which then computes the
+    products. Ranks agree bit for bit if their processors and libraries are the same, since every rank multiplies the
+    factors itself.
     """
 
     rank: int = 4
@@ -39,13 +40,13 @@ class PowerSGD(Codec):
 
     @property
     def core(self) -> _core.Encoder:  # type: ignore[override]
-        """There is none: raises InvalidArgument."""
+        """Raises InvalidArgument, because the compiled core does not implement this codec."""
         raise InvalidArgument("PowerSGD: does not encode one rank's array by itself: its factors are made by all ranks")
 
     def allreduce(self, comm: Any, x: Any, out: Any, feedback: Feedback | None, wait: bool, **options: Any) -> Any:
-        """What Communicator.allreduce does with this codec. options: op, algo and timeout, for each of its allreduces.
+        """Implements Communicator.allreduce for this codec. options: op, algo and timeout, for each of its allreduces.
 
-        Returns `out`, which may be x; without `wait` what is used like a Work.
+        Returns `out`, which may be x; if `wait` is False, a Work-like object.
         """
         if options["op"] not in ("sum", "avg"):
             raise InvalidArgument(f"allreduce: rank {comm.rank} got PowerSGD and op {options['op']}, wanted sum or avg")
@@ -53,7 +54,7 @@ class PowerSGD(Codec):
         return run.result() if wait else run
 
     def compresses(self, shape: tuple[int, ...]) -> bool:
-        """True if an array of this shape has fewer numbers in its factors."""
+        """True if the factors of an array of this shape have fewer elements than the array."""
         n, m = _sides(shape)
         return len(shape) >= 2 and self.rank * (n + m) < n * m
 

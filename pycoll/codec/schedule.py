@@ -10,18 +10,18 @@ from ..errors import InvalidArgument
 
 
 class Schedule:
-    """A number for each step, from 0."""
+    """A value for each step, counting from 0."""
 
     def at(self, step: int) -> float:
-        """The number of step `step`."""
+        """The value at step `step`."""
         raise NotImplementedError
 
 
 @dataclass(frozen=True)
 class Warmup(Schedule):
-    """The ratio of a sparse codec in the first steps, when gradients are large and change fast.
+    """A schedule for the ratio of a sparse codec in the first steps, when gradients are large and change fast.
 
-    ratio: where it ends. steps: how many each stage before that lasts. stages: the ratios before; by default those of
+    ratio: the final ratio. steps: the length of each warm-up stage. stages: the warm-up ratios; by default those of
     Deep Gradient Compression (Lin et al., arXiv 1712.01887, 3.3): 25 %, 6.25 %, 1.56 %, 0.4 %, as far as they are above
     `ratio`.
     """

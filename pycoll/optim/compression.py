@@ -17,18 +17,18 @@ from ..errors import InvalidArgument
 
 @dataclass(frozen=True)
 class Compression:
-    """A codec, and what a DistributedOptimizer does around it.
+    """A codec, and the options with which a DistributedOptimizer applies it.
 
-    codec: one of pycoll.codec. feedback: error feedback; what a step leaves out is added to the next one. residual:
-    "fp32", or "bf16" for half its memory. intra_node: encodes inside nodes too, not only between them.
+    codec: one of pycoll.codec. feedback: error feedback; a step's compression error is added to the next step.
+    residual: "fp32", or "bf16" for half its memory. intra_node: encodes inside nodes too, not only between them.
 
     dense_below: parameters of fewer bytes stay dense, and so do those with fewer than two dimensions (biases and
     normalisation) unless dense_vectors is False, and all that are not float32, float16 or bfloat16.
 
-    momentum: above 0, momentum correction (Deep Gradient Compression, Lin et al., arXiv 1712.01887, 3.1): momentum
-    is gathered on each rank before compression, velocity = momentum * velocity + gradient, and velocities are sent; for
-    what stays dense, after averaging. The wrapped optimizer then must not have momentum of its own. masking: velocity
-    is cleared where it was sent (3.2).
+    momentum: above 0, momentum correction (Deep Gradient Compression, Lin et al., arXiv 1712.01887, 3.1): momentum is
+    accumulated on each rank before compression, velocity = momentum * velocity + gradient, and velocities are sent; for
+    dense parameters, it is accumulated after averaging. The wrapped optimizer then must not have momentum of its own.
+    masking: velocity is cleared where it was sent (3.2).
 
     clip_norm: above 0, gradients are clipped by their global norm over all parameters, compressed or not. clip:
     "before" clips each rank's own gradient before the residual is added (all buckets then start in step()); "after"

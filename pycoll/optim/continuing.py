@@ -18,7 +18,7 @@ Result = TypeVar("Result")
 
 
 class ContinuingOptimizer(DataParallelOptimizer):
-    """What ranks do together is repeated by those that are left, where that is wanted."""
+    """Optionally lets the survivors of a failure repeat the interrupted collective work."""
 
     _continuation: Continuation | None = None
 
@@ -30,7 +30,7 @@ class ContinuingOptimizer(DataParallelOptimizer):
 
     @property
     def members(self) -> list[int]:
-        """Whose gradients the last averages are of: numbers in the job."""
+        """The member numbers of the ranks whose gradients contributed to the last average."""
         return self._averaged_over or self._comm.members
 
     @property

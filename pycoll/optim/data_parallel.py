@@ -32,7 +32,7 @@ _owners: dict[int, weakref.ref[DataParallelOptimizer]] = {}
 
 class DataParallelOptimizer(OptimizerWrapper):
     """Hooks on parameters count gradients, complete buckets start in the same order on every rank, a step waits for
-    them. What a bucket does when it starts is the subclass's."""
+    them. Subclasses define the operation that a bucket starts."""
 
     def _take(
         self, optimizer: torch.optim.Optimizer, named_parameters: Iterable[Named] | None, bucket_bytes: int
@@ -79,7 +79,7 @@ class DataParallelOptimizer(OptimizerWrapper):
         raise TypeError(f"a {type(self).__name__} cannot be pickled or copied; save its state_dict()")
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Clears gradients. Collective after a backward pass whose step was skipped: what is under way is finished."""
+        """Clears gradients. Collective after a backward pass whose step was skipped: finishes pending operations."""
         if self._started:
             self._end_round()
         self.optimizer.zero_grad(set_to_none=set_to_none)
@@ -104,8 +104,8 @@ class DataParallelOptimizer(OptimizerWrapper):
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Gradients of backward passes inside add up on this rank and are averaged with the next pass outside, or in
-        ``step()``. For accumulation over micro-batches, and for models that reach a parameter in several passes."""
+        """Accumulates gradients locally inside the context. They are averaged with the next backward pass outside it,
+        or in ``step()``. Use it for micro-batches, and for models that reach a parameter in several passes."""
         before, self._syncing = self._syncing, False
         try:
             yield
@@ -118,10 +118,10 @@ class DataParallelOptimizer(OptimizerWrapper):
 
     @abstractmethod
     def broadcast_state(self, root: int = 0) -> None:
-        """Gives all ranks what rank `root` has. Collective."""
+        """Broadcasts rank `root`'s state to all ranks. Collective."""
 
     def stats(self) -> dict[str, Any]:
-        """What the gradients' communicator has done on this rank, bytes on the wire among them: see ``comm.stats``."""
+        """This rank's statistics for the gradient communicator, including wire bytes. See ``comm.stats``."""
         return dict(self._comm.stats())
 
     def close(self) -> None:

@@ -39,23 +39,24 @@ class DistributedOptimizer(ContinuingOptimizer):
             loss(model(x), y).backward()
             optimizer.step()
 
-    Gradients lie in symmetric buckets (``comm.empty``) of one dtype each, filled in reverse parameter order;
+    Gradients are stored in symmetric buckets (``comm.empty``) of one dtype each, filled in reverse parameter order;
     ``parameter.grad`` is a view of its bucket. A hook on each parameter counts gradients as the backward pass produces
-    them, and a complete bucket is averaged in the background while the pass goes on. Buckets start in the same order on
-    every rank, whatever the order of the hooks. ``step()`` starts what is left, waits for all, then steps.
+    them, and a complete bucket is averaged in the background while the pass continues. Buckets start in the same order
+    on every rank, whatever the order of the hooks. ``step()`` starts the remaining buckets, waits for all of them, then
+    steps.
 
-    A parameter that gets a gradient on some ranks only counts as zero on the others. One that gets it nowhere keeps
-    ``grad=None``, so that the wrapped optimizer skips it, as in a single process.
+    A parameter that gets a gradient on some ranks only counts as zero on the others. A parameter with no gradient on
+    any rank keeps ``grad=None``, so that the wrapped optimizer skips it, as in a single process.
 
-    If each rank's loss is a mean over equally many samples, the result is that of a single process with the joined
-    batch, but for the order of summation. For uneven shares, scale each rank's sum by ranks / samples in total.
+    If each rank's loss is a mean over equally many samples, the result is that of a single process with the combined
+    batch, except for the order of summation. For uneven shares, scale each rank's sum by ranks / samples in total.
 
     Construction is collective: it checks that ranks have the same model, then broadcasts parameters and optimizer state
-    from rank 0. Buffers (running statistics) are not the optimizer's: ``optimizer.broadcast(model.buffers())``.
+    from rank 0. Buffers (running statistics) are not included; use ``optimizer.broadcast(model.buffers())``.
 
-    Works as any ``torch.optim.Optimizer`` does: learning-rate schedulers, ``state_dict``, closures. The wrapped one is
-    ``optimizer.optimizer``. Gradients must not be read or changed between ``backward()`` and ``step()`` without a call
-    of :meth:`synchronize` first; this is so for clipping and for ``torch.amp.GradScaler``.
+    Like any ``torch.optim.Optimizer``, it supports learning-rate schedulers, ``state_dict`` and closures. The wrapped
+    optimizer is ``optimizer.optimizer``. Call :meth:`synchronize` before reading or changing gradients between
+    ``backward()`` and ``step()``, for example for clipping or ``torch.amp.GradScaler``.
 
     ``zero_grad(set_to_none=False)`` lets the backward pass accumulate straight into the bucket; after the default,
     ``None``, each new gradient is copied there.
@@ -64,21 +65,21 @@ class DistributedOptimizer(ContinuingOptimizer):
         optimizer: the optimizer to wrap. Its parameters are all on the CPU, or all on one CUDA device.
         named_parameters: ``model.named_parameters()``: names for messages; parameters among them that the optimizer
             does not have (frozen ones) are broadcast as well. Without it, names are ``group0.0``, ``group0.1``, ...
-        comm: the ranks to average over, by default ``pycoll.init()``. Gradients travel on a duplicate of it, so that
-            your own collectives cannot get between.
-        bucket_bytes: at most this many bytes share a bucket (a larger parameter has one to itself).
-        codec: how gradients are encoded on their way, ``pycoll.TopK(ratio=0.01)`` for example; the same on all
-            ranks. It comes with error feedback, whose residuals are kept by parameter and saved by ``state_dict()``.
-            Small parameters, biases and normalisation stay dense. A :class:`pycoll.Compression` can change all that,
-            clip, and correct momentum.
-        on_failure: "continue": when ranks are lost, the others repeat the step's averaging over the gradients that they
-            have, and go on by themselves; a step is then a mean over fewer. Keeps all gradients (and
-            residuals) twice, and costs two barriers a step. A rank that may not go on raises PartitionLost.
-        on_members: called after every such change with the numbers in the job of those that are left.
+        comm: the ranks to average over, by default ``pycoll.init()``. Gradients are sent on a duplicate of it, so that
+            your own collectives cannot interleave with them.
+        bucket_bytes: the maximum size of a bucket (a larger parameter gets its own).
+        codec: how gradients are compressed, ``pycoll.TopK(ratio=0.01)`` for example; the same on all ranks. Error
+            feedback is enabled; its residuals are kept per parameter and saved by ``state_dict()``. Small parameters,
+            biases and normalisation stay dense. A :class:`pycoll.Compression` can change these defaults, and add
+            clipping and momentum correction.
+        on_failure: with "continue", when ranks are lost, the survivors average their gradients of the current step
+            again and continue with fewer ranks. This keeps a second copy of all gradients (and residuals), and costs
+            two barriers per step. A rank that is not allowed to continue raises PartitionLost.
+        on_members: called after each membership change with the survivors' member numbers.
 
     Raises:
-        InvalidArgument: an argument is wrong; the sentence says which.
-        MismatchError: ranks have different models, on every rank; names the first difference.
+        InvalidArgument: an argument is invalid; the message names it.
+        MismatchError: ranks have different models. Raised on every rank; names the first difference.
     """
 
     _buckets: list[Bucket | CompressedBucket]  # type: ignore[assignment]
@@ -105,11 +106,10 @@ class DistributedOptimizer(ContinuingOptimizer):
         super().__init__(comm)
 
     def state_dict(self) -> dict[str, Any]:
-        """The wrapped optimizer's state: a checkpoint loads with or without pycoll, on any number of ranks.
+        """Returns the wrapped optimizer's state, which loads with or without pycoll, on any number of ranks.
 
-        With a codec, the key ``"pycoll"`` holds what this rank's error feedback has not sent yet, by parameter name: it
-        differs from rank to rank, so each rank saves its own. Training goes on to the bit, but for PowerSGD, whose
-        factors are estimated anew.
+        With a codec, the key ``"pycoll"`` holds this rank's residuals by parameter name. They differ between ranks, so
+        each rank saves its own. Training resumes bit for bit, except with PowerSGD, whose factors are re-estimated.
         """
         state = self.optimizer.state_dict()
         if not self._compression:
@@ -118,32 +118,32 @@ class DistributedOptimizer(ContinuingOptimizer):
         return {**state, "pycoll": {**save_feedback(self._comm, self._buckets), "seen": seen}}
 
     def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
-        """The state_dict with the residuals of all ranks, on rank `root`; None on the others. Collective."""
+        """Returns the state_dict with the residuals of all ranks, on rank `root`; None on the others. Collective."""
         return gather_states(self._comm, self.state_dict(), ["pycoll"], root)
 
     def move(self, comm: Communicator) -> None:
-        """Averages over the ranks of another communicator from now on. Collective over them; newcomers come from one
-        that they were alone in, and take a common_state() then. After a PeerFailed, the survivors call it again."""
+        """Switches to the communicator `comm`. Collective over `comm`. Newcomers switch from a single-rank
+        communicator, then load a common_state(). After a PeerFailed, the survivors call this again."""
         self._go_over_to(comm)
         self._move_buckets()
 
     def residuals(self) -> list[torch.Tensor]:
-        """What error feedback has not sent yet on this rank, and its momentum: flat tensors, not copies."""
+        """This rank's error feedback residuals and their momentum, as flat tensors (not copies)."""
         return [tensor for bucket in self._buckets for tensor in bucket.residuals()]
 
     def common_state(self) -> Any:
-        """The state_dict without residuals, which differ from rank to rank."""
+        """Returns the state_dict without residuals, which differ between ranks."""
         if not self._compression:
             return self.optimizer.state_dict()
         own = save_feedback(self._comm, self._buckets, common=True)
         return {**self.optimizer.state_dict(), "pycoll": {**own, "seen": self._used.seen() if self._used else []}}
 
     def load_state_dict(self, state_dict: dict[str, Any] | Sequence[dict[str, Any]]) -> None:  # type: ignore[override]
-        """Loads on this rank. If only rank 0 has the checkpoint, call :meth:`broadcast_state` everywhere after.
+        """Loads on this rank. If only rank 0 has the checkpoint, call :meth:`broadcast_state` on all ranks afterwards.
 
-        state_dict: this rank's; or a full one, or a list with every rank's, also if there were more ranks or fewer: the
-        residuals of ranks that are gone are added to those of the ranks that are there. A single rank's residuals are
-        taken by the rank that saved them; the others warn (RuntimeWarning) that theirs are lost.
+        state_dict: this rank's state, a full state, or a list of every rank's state. The last two may come from a
+        different number of ranks: residuals of removed ranks are added to those of the current ranks. A single rank's
+        residuals are loaded by the rank that saved them; the others warn (RuntimeWarning) that theirs are lost.
         """
         states = states_of(state_dict)
         self.optimizer.load_state_dict(states[0])
@@ -154,11 +154,11 @@ class DistributedOptimizer(ContinuingOptimizer):
             self._used.note({name for state in saved for name in state["seen"]})
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
-        """Averages what is not averaged yet, then lets the wrapped optimizer step. Collective.
+        """Averages the remaining gradients, then steps the wrapped optimizer. Collective.
 
         Args:
             closure: evaluates the model again and returns the loss. The loss is averaged over ranks as well, so that
-                line searches (LBFGS) decide the same everywhere.
+                line searches (LBFGS) make the same decisions on all ranks.
 
         Returns:
             What the wrapped optimizer returns: the (averaged) loss of the closure, or None.
@@ -195,10 +195,10 @@ class DistributedOptimizer(ContinuingOptimizer):
             broadcast_feedback(self._comm, self._buckets, root)
 
     def stats(self) -> dict[str, Any]:
-        """What the gradients' communicator has done on this rank, bytes on the wire among them: see ``comm.stats``.
+        """This rank's statistics for the gradient communicator, including wire bytes. See ``comm.stats``.
 
-        With a codec, ``"buckets"`` says of each compressed bucket's last operation: ``parameters`` (names),
-        ``elements``, ``density`` (part of the elements that the result carries), ``residual_norm``, ``wire_bytes``
+        With a codec, ``"buckets"`` describes each compressed bucket's last operation: ``parameters`` (names),
+        ``elements``, ``density`` (fraction of the elements present in the result), ``residual_norm``, ``wire_bytes``
         sent, and ``encode_seconds``, ``wire_seconds`` and ``decode_seconds``.
         """
         stats: dict[str, Any] = dict(self._comm.stats())

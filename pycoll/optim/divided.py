@@ -36,8 +36,8 @@ class Division:
 
 
 class DividedOptimizer(ContinuingOptimizer):
-    """Each rank updates its pieces. Where ranks go on when some are lost, it updates those of one other as well, with
-    the same means: so all state is there twice, and none of it travels."""
+    """Each rank updates its own shard. To survive failures, it can also update a replica of another rank's shard from
+    the same averaged gradients, so that all state is replicated without being sent."""
 
     _buckets: list[ShardedBucket]  # type: ignore[assignment]
     _split: str
@@ -170,8 +170,8 @@ class DividedOptimizer(ContinuingOptimizer):
     # When ranks are lost.
 
     def move(self, comm: Communicator) -> None:
-        """Divides parameters and state over the ranks of another communicator. Collective over them; newcomers come
-        from one that they were alone in. After a PeerFailed, the survivors call it again."""
+        """Reshards parameters and state over the communicator `comm`. Collective over `comm`. Newcomers switch from a
+        single-rank communicator. After a PeerFailed, the survivors call this again."""
         before = self._comm.members[self._comm.rank]
         if self._comm.size == 1 and comm.members[comm.rank] != before:
             self._members = []  # nobody needs what a newcomer has
@@ -183,11 +183,11 @@ class DividedOptimizer(ContinuingOptimizer):
         self._take_division(division)
 
     def common_state(self) -> Any:
-        """All but the groups' options comes by move()."""
+        """Returns the parameter group options; move() transfers all other state."""
         return self._shards.groups()
 
     def load_common_state(self, state: Any) -> None:
-        """The groups' options."""
+        """Loads the parameter group options."""
         for group, options in zip(self.param_groups, state, strict=True):
             group.update({**options, "params": group["params"]})
 

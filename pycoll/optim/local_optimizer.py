@@ -56,7 +56,7 @@ class Rounds:
 
 
 class LocalOptimizer(ModelAveragingOptimizer):
-    """Each rank takes `sync_every` steps alone, then an outer optimizer takes the mean of how far they went."""
+    """Each rank takes `sync_every` local steps, then an outer optimizer applies the mean parameter change."""
 
     def __init__(
         self,
@@ -108,12 +108,12 @@ class LocalOptimizer(ModelAveragingOptimizer):
             self._options.wait()
 
     def synchronize(self) -> None:
-        """Agrees on all parameters now, and waits: afterwards all ranks have the same, and a round begins. Collective.
+        """Synchronizes all parameters and waits. All ranks then have the same model, and a round begins. Collective.
 
-        Where ranks have taken steps since they agreed last, this is a round cut short, an outer step as others are:
-        training goes on otherwise than without it. Where they have not (after each `sync_every` steps, without
-        fragments, delay and alpha, or after another synchronize()), ranks have the same already, and nothing changes:
-        evaluate there.
+        If ranks have stepped since the last synchronization, this ends the round early with a regular outer step, which
+        changes the course of training. Otherwise the models are already identical and nothing changes, so evaluate at
+        those points: after every `sync_every` steps (without fragments, delay and alpha), or after another
+        synchronize().
         """
         for fragment in self._fragments:
             if fragment.under_way:
@@ -130,8 +130,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
         self._options.wait()
 
     def move(self, comm: Communicator) -> None:
-        """Agrees with the ranks of another communicator from now on. Collective over them; a newcomer takes a
-        common_state() then."""
+        """Switches to the communicator `comm`. Collective over `comm`; a newcomer then loads a common_state()."""
         ranks = self._comm
         if not isinstance(ranks, ContinuingCommunicator):
             return super().move(comm)  # which refuses
@@ -142,20 +141,20 @@ class LocalOptimizer(ModelAveragingOptimizer):
         return None
 
     def residuals(self) -> list[torch.Tensor]:
-        """What error feedback has not sent yet on this rank: a flat tensor for each fragment, not a copy."""
+        """This rank's error feedback residuals, as one flat tensor per fragment (not copies)."""
         return [fragment.residual for fragment in self._fragments if fragment.residual is not None]
 
     def common_state(self) -> Any:
-        """The state_dict without residuals, which differ from rank to rank."""
+        """Returns the state_dict without residuals, which differ between ranks."""
         state = self.state_dict()
         for fragment in state["pycoll"]["fragments"]:
             fragment["residual"] = None
         return state
 
     def state_dict(self) -> dict[str, Any]:
-        """The wrapped optimizer's state, and under the key ``"pycoll"`` the common parameters, the outer optimizers'
-        state, and what error feedback holds. Differs from rank to rank, so each rank saves its own; fragments under way
-        are waited for, and go on from there after loading."""
+        """Returns the wrapped optimizer's state and, under the key ``"pycoll"``, the global parameters, the outer
+        optimizers' state and the residuals. It differs between ranks, so each rank saves its own. Waits for fragments
+        in flight, which resume from that point after loading."""
         own = {"rank": self._comm.rank, "ranks": self._comm.size, "steps": self._steps}
         return {
             **self.optimizer.state_dict(),
@@ -163,9 +162,9 @@ class LocalOptimizer(ModelAveragingOptimizer):
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Takes what state_dict() or full_state_dict() gave. Parameters are loaded by you. Of another rank, or another
-        number of ranks, it takes everything but what error feedback holds. Raises InvalidArgument for other fragments,
-        and for a plain optimizer's."""
+        """Loads a state_dict() or full_state_dict(); load the model parameters yourself. Residuals from another rank or
+        a different number of ranks are skipped. Raises InvalidArgument if the fragments differ, or if the state is from
+        a plain optimizer."""
         state_dict = state_of(state_dict, self._comm.rank)
         own = self._own(state_dict, "fragments")
         counts = [saved["shared"].numel() for saved in own["fragments"]]
@@ -184,6 +183,6 @@ class LocalOptimizer(ModelAveragingOptimizer):
             fragment.load_state_dict(saved, same)
 
     def stats(self) -> dict[str, Any]:
-        """What the pseudo-gradients' communicator has done on this rank, bytes on the wire among them: see
-        ``comm.stats``. ``"fragments"`` says of each its ``elements``, ``rounds`` and ``residual_norm``."""
+        """This rank's statistics for the pseudo-gradient communicator, including wire bytes (see ``comm.stats``).
+        ``"fragments"`` lists each fragment's ``elements``, ``rounds`` and ``residual_norm``."""
         return {**super().stats(), "fragments": [fragment.stats() for fragment in self._fragments]}

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 
 
 class DiLoCo(LocalOptimizer):
-    """Wraps a torch optimizer: each rank takes `sync_every` steps alone, then an outer optimizer takes the mean of how
-    far they went for a gradient (Douillard et al., arXiv 2311.08105).
+    """Wraps a torch optimizer: each rank takes `sync_every` local steps, then an outer optimizer uses the mean
+    parameter change as a pseudo-gradient (Douillard et al., arXiv 2311.08105).
 
     ::
 
@@ -28,32 +28,32 @@ class DiLoCo(LocalOptimizer):
         optimizer.synchronize()  # now all ranks have the same model
 
     With `fragments` and `delay` it is Streaming DiLoCo (Douillard et al., arXiv 2501.18512): parts of the model are
-    agreed on in turn, and each travels while the ranks go on. Inner optimizer state and buffers (running statistics)
-    stay with their rank.
+    synchronized in turn, each while training continues. Inner optimizer state and buffers (running statistics) stay
+    local.
 
     Args:
-        optimizer: the inner optimizer. Its parameters are real, and all on the CPU or on one CUDA device.
+        optimizer: the inner optimizer. Its parameters are real-valued, and all on the CPU or on one CUDA device.
         named_parameters: ``model.named_parameters()``, for the names in messages.
-        comm: the ranks, by default ``pycoll.init()``. Pseudo-gradients travel on a duplicate of it.
-        sync_every: steps from one agreement on a parameter to the next.
-        outer_optimizer: makes the outer optimizer of a list of parameters; the same on all ranks. By default SGD with a
-            learning rate of 0.7 and Nesterov momentum of 0.9.
+        comm: the communicator, by default ``pycoll.init()``. Pseudo-gradients are sent on a duplicate of it.
+        sync_every: steps between synchronizations of a parameter.
+        outer_optimizer: creates the outer optimizer from a list of parameters; the same on all ranks. By default SGD
+            with a learning rate of 0.7 and Nesterov momentum of 0.9.
         codec: how pseudo-gradients are encoded, ``pycoll.Int4()`` for example; any but PowerSGD.
-        feedback: error feedback; what a codec leaves out is added to the next pseudo-gradient.
-        fragments: parts of the model, of about as many elements each, that take turns: sync_every / fragments steps
-            apart.
-        delay: steps between the start of a fragment's allreduce and its use; below `sync_every`. Only what the network
-            does not manage in that time is waited for.
-        alpha: part of its own parameters that a rank keeps when it takes the common ones, 0 to 1. By default 0 without
-            a delay, so that ranks are the same to the bit after each agreement; else 0.5, as what was learnt during the
-            delay is in the rank's own parameters only.
-        on_failure: "continue": when ranks are lost, the others agree among themselves, and go on. What a lost rank
-            learnt since the last agreement is gone with it.
-        on_members: called after every such change with the numbers in the job of those that are left, in a thread.
+        feedback: error feedback; the compression error is added to the next pseudo-gradient.
+        fragments: the number of roughly equal parts of the model. They are synchronized in turn, sync_every / fragments
+            steps apart.
+        delay: steps between the start of a fragment's allreduce and its use; below `sync_every`. Ranks wait only if the
+            transfer takes longer.
+        alpha: the fraction of its local parameters that a rank keeps when it merges the global ones, 0 to 1. By default
+            0 without a delay, so that ranks are bitwise identical after each synchronization; otherwise 0.5, because
+            progress made during the delay exists only in the local parameters.
+        on_failure: with "continue", when ranks are lost, the survivors synchronize and continue. A lost rank's progress
+            since the last synchronization is gone.
+        on_members: called after each membership change with the survivors' member numbers, in a thread.
 
     Raises:
-        InvalidArgument: an argument is wrong; the sentence says which.
-        MismatchError: ranks have different models or arguments, on every rank.
+        InvalidArgument: an argument is invalid; the message names it.
+        MismatchError: ranks have different models or arguments. Raised on every rank.
     """
 
     def __init__(
@@ -79,10 +79,10 @@ class DiLoCo(LocalOptimizer):
 
 
 class LocalSGD(LocalOptimizer):
-    """Wraps a torch optimizer: each rank takes `sync_every` steps alone, then parameters are averaged (Stich, arXiv
-    1805.09767; with any optimizer, not SGD alone).
+    """Wraps a torch optimizer: each rank takes `sync_every` local steps, then parameters are averaged (Stich, arXiv
+    1805.09767; with any optimizer, not only SGD).
 
-    It is DiLoCo whose outer optimizer goes all the way: arguments and methods are DiLoCo's.
+    This is DiLoCo with an outer step that moves directly to the mean. See DiLoCo for arguments and methods.
     """
 
     def __init__(

@@ -97,13 +97,13 @@ class ModelAveragingOptimizer(OptimizerWrapper):
         self.optimizer.zero_grad(set_to_none=set_to_none)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Refused: what travels is fixed at the start."""
+        """Not supported: the set of exchanged parameters is fixed at construction."""
         raise InvalidArgument(
             f"add_param_group: a {type(self).__name__} has its parameters from the start; close() it and build another"
         )
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
-        """The wrapped optimizer's step, of this rank alone; then what the ranks do together. Collective.
+        """Steps the wrapped optimizer locally, then performs any communication that is due. Collective.
 
         Returns what the wrapped optimizer returns.
         """
@@ -130,12 +130,12 @@ class ModelAveragingOptimizer(OptimizerWrapper):
         return own
 
     def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
-        """The state_dicts of all ranks as one, on rank `root`; None on the others. Collective."""
+        """Returns the combined state_dicts of all ranks on rank `root`; None on the others. Collective."""
         state = self.state_dict()
         return gather_states(self._comm, state, state, root)
 
     def stats(self) -> dict[str, Any]:
-        """What the parameters' communicator has done on this rank, bytes on the wire among them: see ``comm.stats``."""
+        """This rank's statistics for the parameter communicator, including wire bytes. See ``comm.stats``."""
         return dict(self._comm.stats())
 
     def close(self) -> None:

@@ -44,34 +44,35 @@ class ShardedOptimizer(DividedOptimizer):
             optimizer.clip_grad_norm_(1.0)
             optimizer.step()
 
-    During the backward pass means of gradients are scattered over ranks; ``step()`` steps this rank's part of the
-    parameters, and gathers the parameters of all. Every rank ends with the same model, which is DistributedOptimizer's.
+    The backward pass reduce-scatters the averaged gradients; ``step()`` updates this rank's shard of the parameters and
+    gathers all shards. Every rank ends with the same model as with DistributedOptimizer.
 
-    Differences that can be seen: parameters become views of memory that ranks share. Gradients are None from when their
-    bucket is complete, and after ``step()``: to accumulate, use :meth:`no_sync`. To clip, use :meth:`clip_grad_norm_`.
-    :meth:`synchronize` makes gradients whole, for anything else that has to read or change them, and for
-    ``torch.amp.GradScaler``. The keys of ``state`` are this rank's parts of parameters.
+    Visible differences: parameters become views of shared memory. Gradients are None once their bucket is complete, and
+    after ``step()``: to accumulate, use :meth:`no_sync`. To clip, use :meth:`clip_grad_norm_`. :meth:`synchronize`
+    gathers the full gradients, for anything else that has to read or change them, and for ``torch.amp.GradScaler``. The
+    keys of ``state`` are this rank's parameter shards.
 
-    As there, a parameter that gets a gradient on no rank is skipped, a closure's loss is averaged, construction checks
-    that ranks have the same model, and rank 0's parameters and state are taken. A closure is evaluated once a step.
+    As in DistributedOptimizer, a parameter that gets a gradient on no rank is skipped, a closure's loss is averaged,
+    construction checks that ranks have the same model, and rank 0's parameters and state are used. A closure is
+    evaluated once per step.
 
     Args:
-        optimizer: the optimizer to wrap. It may have state, which is divided.
+        optimizer: the optimizer to wrap. Any existing state is sharded.
         named_parameters, comm, bucket_bytes: as DistributedOptimizer's.
-        shard_gradients: gradients of a bucket leave once they are averaged, and each rank keeps 1/ranks of the means.
-            There is no :meth:`synchronize` then.
-        on_failure, on_members: as DistributedOptimizer's. With "continue" each rank updates the part of one other as
-            well (on another node, if there is one): memory for state and the time of updates double, and gradients are
-            kept until all ranks have their means, so not with `shard_gradients`. A rank and the one that updates its
-            part as well must not be lost at the same moment.
-        split: "elements" gives every rank as many elements of each bucket, wherever that cuts parameters; "parameters"
-            gives whole ones, balanced by bytes. "auto" is the first for optimizers of torch that treat every element by
-            itself (SGD, Adam, AdamW, Adagrad, RMSprop and their kin), and the second for all others (Muon, Adafactor,
-            your own). One that looks across parameters (LBFGS) cannot be sharded.
+        shard_gradients: frees a bucket's gradients once they are averaged; each rank keeps 1/ranks of the result.
+            :meth:`synchronize` is then unavailable.
+        on_failure, on_members: as DistributedOptimizer's. With "continue" each rank also updates a replica of another
+            rank's shard (from another node, if there is one). State memory and update time double. Gradients are kept
+            until all ranks have their averages, which rules out `shard_gradients`. A rank and its replica must not be
+            lost together.
+        split: "elements" gives every rank an equal share of each bucket, ignoring parameter boundaries; "parameters"
+            assigns whole parameters, balanced by bytes. "auto" means "elements" for torch's elementwise optimizers
+            (SGD, Adam, AdamW, Adagrad, RMSprop and similar), and "parameters" for all others (Muon, Adafactor, your
+            own). An optimizer that couples parameters (LBFGS) cannot be sharded.
 
     Raises:
-        InvalidArgument: an argument is wrong; the sentence says which.
-        MismatchError: ranks have different models, on every rank; names the first difference.
+        InvalidArgument: an argument is invalid; the message names it.
+        MismatchError: ranks have different models. Raised on every rank; names the first difference.
     """
 
     def __init__(
@@ -112,7 +113,7 @@ class ShardedOptimizer(DividedOptimizer):
     # What any optimizer has.
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
-        """Averages what is not averaged yet, steps this rank's part of the parameters, gathers them. Collective.
+        """Averages the remaining gradients, updates this rank's shard, and gathers the parameters. Collective.
 
         Returns:
             What the wrapped optimizer returns: the loss of the closure, averaged over ranks, or None.
@@ -131,7 +132,7 @@ class ShardedOptimizer(DividedOptimizer):
         return self._step(evaluated)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Clears gradients. Collective after a backward pass whose step was skipped: what is under way is finished."""
+        """Clears gradients. Collective after a backward pass whose step was skipped: finishes pending operations."""
         super().zero_grad(set_to_none)
         self._forget()
 
@@ -141,9 +142,9 @@ class ShardedOptimizer(DividedOptimizer):
         self._shards.cut_state()
 
     def state_dict(self) -> dict[str, Any]:
-        """This rank's part of the state. Load it on the same rank, or the list of all ranks' on any number of ranks.
+        """Returns this rank's state shard. Load it on the same rank, or a list of all shards on any number of ranks.
 
-        An optimizer that is not sharded takes :meth:`full_state_dict` only.
+        An unsharded optimizer can load only a :meth:`full_state_dict`.
         """
         return {
             "param_groups": self._shards.groups(),
@@ -153,9 +154,9 @@ class ShardedOptimizer(DividedOptimizer):
         }
 
     def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
-        """The state_dict of the wrapped optimizer without pycoll, on rank `root`; None on the others. Collective.
+        """Returns the wrapped optimizer's plain, unsharded state_dict on rank `root`; None on the others. Collective.
 
-        State travels bucket by bucket, so that only `root` has more than its own and one bucket's at a time.
+        State is sent bucket by bucket, so only `root` ever holds more than its own shard and one bucket's state.
         """
         self._check_open()
         state, number = {}, self._shards.numbers()
@@ -170,10 +171,10 @@ class ShardedOptimizer(DividedOptimizer):
         return {"state": state, "param_groups": copy.deepcopy(self._shards.groups())}
 
     def load_state_dict(self, state_dict: dict[str, Any] | Sequence[dict[str, Any]]) -> None:  # type: ignore[override]
-        """Takes this rank's part. Not collective.
+        """Loads this rank's shard. Not collective.
 
-        state_dict: this rank's; or a list of every rank's, in rank order, also if there were more ranks or fewer; or a
-        full one, of the optimizer without pycoll too.
+        state_dict: this rank's shard; a list of all shards in rank order, from any number of ranks; or a full
+        state_dict, including one saved without pycoll.
         """
         states = [state_dict] if isinstance(state_dict, dict) else list(state_dict)
         check_saved(states, self.state_dict())
@@ -182,8 +183,8 @@ class ShardedOptimizer(DividedOptimizer):
     # What this one adds.
 
     def synchronize(self) -> None:
-        """Makes gradients whole averages on every rank, so that they may be read or changed before ``step()``.
-        Collective. It takes an allgather more, without which :meth:`clip_grad_norm_` does."""
+        """Gathers the full averaged gradients on every rank, so that they may be read or changed before ``step()``.
+        Collective. Costs an extra allgather, which :meth:`clip_grad_norm_` does not need."""
         if self._shards_gradients:
             raise InvalidArgument(
                 "synchronize: no rank has whole gradients with shard_gradients=True; to clip, call clip_grad_norm_()"
@@ -197,10 +198,10 @@ class ShardedOptimizer(DividedOptimizer):
     def clip_grad_norm_(
         self, max_norm: float, norm_type: float = 2.0, error_if_nonfinite: bool = False
     ) -> torch.Tensor:
-        """As `torch.nn.utils.clip_grad_norm_`, of the averages of all parameters here, before ``step()``. Collective.
+        """Like `torch.nn.utils.clip_grad_norm_`, on all averaged gradients. Call it before ``step()``. Collective.
 
         Returns:
-            The norm before clipping, the same on every rank: a tensor without dimensions.
+            The norm before clipping, the same on every rank: a scalar tensor.
         """
         self._average()
         if self._whole:
@@ -212,7 +213,7 @@ class ShardedOptimizer(DividedOptimizer):
         return total
 
     def broadcast_state(self, root: int = 0) -> None:
-        """Overwrites parameters and hyperparameters with rank `root`'s; every rank keeps its part of the state.
+        """Overwrites parameters and hyperparameters with rank `root`'s; every rank keeps its shard of the state.
         Collective."""
         if self._comm.size == 1:
             return
@@ -223,7 +224,8 @@ class ShardedOptimizer(DividedOptimizer):
 
     def close(self) -> None:
         """Removes the hooks, gives parameters memory of their own, and closes the gradients' communicator. The wrapped
-        optimizer has only this rank's state: to go on without pycoll, load a :meth:`full_state_dict` into a new one."""
+        optimizer has only this rank's shard: to continue without pycoll, load a :meth:`full_state_dict` into a new
+        one."""
         for bucket in self._buckets:
             bucket.release()
         super().close()

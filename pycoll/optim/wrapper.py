@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class OptimizerWrapper(torch.optim.Optimizer):
-    """What any optimizer has is that of `optimizer`: groups, state and hooks live there alone.
+    """Delegates to `optimizer`, which alone holds the parameter groups, state and hooks.
 
     Optimizer.__init__ is not called.
     """
@@ -33,20 +33,20 @@ class OptimizerWrapper(torch.optim.Optimizer):
     _in_step = False  # all ranks meet after each step, on another communicator
 
     def move(self, comm: Communicator) -> None:
-        """Goes on over the ranks of another communicator. Collective over them; newcomers come from one that they were
-        alone in, and take a common_state() then."""
+        """Switches to the communicator `comm`. Collective over `comm`. Newcomers switch from a single-rank
+        communicator, then load a common_state()."""
         raise InvalidArgument(f'{type(self).__name__}.move: wanted an optimizer with on_failure="continue"')
 
     def common_state(self) -> Any:
-        """What a newcomer has to know that move() does not tell it; any rank's will do."""
+        """Returns the state that a newcomer needs in addition to move(). Any rank can supply it."""
         return self.state_dict()
 
     def load_common_state(self, state: Any) -> None:
-        """Takes what another rank's common_state() gave."""
+        """Loads the result of another rank's common_state()."""
         self.load_state_dict(state)
 
     def residuals(self) -> list[torch.Tensor]:
-        """What error feedback has not sent yet on this rank, and its momentum: flat tensors, not copies."""
+        """This rank's error feedback residuals and their momentum, as flat tensors (not copies)."""
         return []
 
     # What the wrapped one has.
