@@ -10,7 +10,7 @@ from typing import Any
 
 
 def register() -> None:
-    """Makes "pycoll" a backend of torch.distributed, and "mpi://" a way to meet. A second call does nothing."""
+    """Registers the "pycoll" backend and the "mpi://" rendezvous with torch.distributed. Idempotent."""
     import torch.distributed as dist
 
     if not dist.is_available() or "PYCOLL" in dist.Backend._plugins:

@@ -33,7 +33,7 @@ __all__ = ["Handover"]
 
 
 class Handover:
-    """Lets processes join a training that is under way, and leaves out who was lost.
+    """Admits new processes to a running training job, and removes lost ranks.
 
     ::
 
@@ -47,24 +47,25 @@ class Handover:
                 train(mine)
                 step = handover.grow(step + 1)
 
-    All processes run the same program. One that joins (``pycoll run --elastic`` starts it, or you with PYCOLL_JOIN)
-    makes model and optimizer by itself, and then its first :meth:`grow` waits until it has the state of the others'
-    last step. Most of it comes while they go on: a copy of the state at one step, from all of them at once, and then
-    the gradients of the steps since, which it takes by itself. They wait for what is different after that, which is
-    little, and for the residuals of a codec: the newcomer gets the mean of theirs.
+    All processes run the same program. A newcomer (started by ``pycoll run --elastic``, or by you with PYCOLL_JOIN)
+    builds its own model and optimizer; its first :meth:`grow` then waits until it has the state of the members' latest
+    step. Most of the transfer overlaps with training: the newcomer fetches one step's state from all members in
+    parallel, then replays the gradients of later steps. The members wait only for the small remaining difference and
+    for a codec's residuals, of which the newcomer gets the mean.
 
     Args:
         model: a module, or None.
-        optimizer: one of pycoll's with ``on_failure="continue"``, one of torch's, whose gradients you average, or None.
-        data: a ``pycoll.data.Batches``, which is dealt out anew when ranks come or are lost, and is not read ahead by a
-            DataLoader's workers; or None. A batch has a sample for each rank that there may ever be.
-        comm: the ranks, by default ``pycoll.init(on_failure="continue", wait=False)``.
-        followers: what else has to be told which ranks there are: whatever has ``move(comm)``, a Snapshot for example.
-        others: anything else with ``state_dict()`` and ``load_state_dict()``, by a name of its own, a learning rate's
-            schedule for example.
+        optimizer: a pycoll optimizer with ``on_failure="continue"``, a torch optimizer whose gradients you average, or
+            None.
+        data: a ``pycoll.data.Batches``, or None. It is redistributed when the membership changes, and DataLoader
+            workers must not prefetch from it. The batch size must be at least the largest possible number of ranks.
+        comm: the communicator, by default ``pycoll.init(on_failure="continue", wait=False)``.
+        followers: other objects to notify of membership changes: anything with ``move(comm)``, a Snapshot for example.
+        others: other objects with ``state_dict()`` and ``load_state_dict()``, passed by keyword, a learning-rate
+            scheduler for example.
 
     Raises:
-        InvalidArgument: an argument is wrong; on all ranks.
+        InvalidArgument: an argument is invalid. Raised on all ranks.
     """
 
     def __init__(
@@ -98,18 +99,18 @@ class Handover:
 
     @property
     def comm(self) -> ContinuingCommunicator:
-        """The ranks that there are."""
+        """The communicator of the current members."""
         return self._comm
 
     def grow(self, step: int) -> int:
-        """To be called by all after each step: lets in who has asked, and leaves out who was lost. Collective.
+        """Admits processes that have asked to join, and removes lost ranks. Collective; call it after each step.
 
-        step: how many steps are done. Returns that, and to newcomers what the others gave.
+        step: the number of completed steps. Returns `step`; on a newcomer, the members' step.
 
         Raises:
-            InvalidArgument: step is no such number, or what the members have does not fit this newcomer's optimizer.
-            MismatchError: ranks are at different steps, on all of them.
-            PartitionLost: this rank may not go on.
+            InvalidArgument: step is invalid, or the members' state does not match this newcomer's optimizer.
+            MismatchError: ranks are at different steps. Raised on all ranks.
+            PartitionLost: this rank is not allowed to continue.
         """
         if self._comm._outside:
             self._comm._enter(self._learn)
@@ -125,14 +126,16 @@ class Handover:
         return self._take_in(step, begin) if members != self._members else step
 
     def stats(self) -> dict[str, Any]:
-        """`serving`: whether somebody fetches the state from here now. `seconds`: how long this rank was in the last
-        grow() after which there were other ranks. Of a newcomer also `fetched_bytes` of the state in `fetch_seconds`,
-        `steps_taken` by itself after that, and `different_bytes`, which the others have waited for. And all that
-        ``comm.stats`` has."""
+        """Everything in ``comm.stats``, plus handover statistics.
+
+        `serving`: whether a newcomer is fetching state from this rank. `seconds`: this rank's time in the last grow()
+        that changed the membership. On a newcomer also `fetched_bytes` of state in `fetch_seconds`, `steps_taken`
+        (replayed afterwards), and `different_bytes` (the remaining difference, which the members waited for).
+        """
         return {**self._comm.stats(), "serving": self._source is not None, **self._stats}
 
     def close(self) -> None:
-        """Forgets what was kept for newcomers. Nothing else is closed."""
+        """Releases the state kept for newcomers. Nothing else is closed."""
         self._close_source()
 
     # Members.

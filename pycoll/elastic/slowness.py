@@ -30,7 +30,7 @@ LOOKING = 1.0  # seconds, about, for a look at all links between hosts
 
 
 class SlownessWatch:
-    """Compares the ranks of synchronous training every few steps, and says who has become slow, and who recovered.
+    """Compares the ranks of synchronous training every few steps, and reports which became slow or recovered.
 
     ::
 
@@ -38,8 +38,8 @@ class SlownessWatch:
         pycoll.SlownessWatch(optimizer, comm=comm)  # all it takes
 
     It works for any torch optimizer of parameters on the CPU, under DistributedDataParallel as well: a rank is busy
-    from where all have met to its last gradient, and waits from there until the optimizer may step. Elsewhere say what
-    is waiting, and where a step ends::
+    from the last synchronization point to its last gradient, and then waits until the optimizer can step. In other
+    programs, mark the waiting and the end of each step yourself::
 
         watch = pycoll.SlownessWatch(comm=comm)
         for x, y in batches:
@@ -48,23 +48,23 @@ class SlownessWatch:
                 comm.allreduce(gradient)
             watch.step()
 
-    A rank is slow if its median over a window of steps is far from the median of the ranks, by median absolute
+    A rank is slow if its median over a window of steps is far from the median of the ranks, measured in median absolute
     deviations, in two windows in a row. Links between hosts are measured at the beginning, for a second at most, and
-    again when communication takes much longer than in the windows before: those that carry less are named. Rank 0 logs
-    the sentence by the logger "pycoll", as a warning; a recovery, too.
+    again when communication takes much longer than in the windows before: links with lower bandwidth are reported. Rank
+    0 logs slowdowns and recoveries as warnings to the logger "pycoll".
 
     Construction is collective, and so is every `window`-th step: an allgather of 24 bytes on a communicator of its own.
 
     Args:
-        optimizer: whose steps are watched; it keeps the watch alive.
+        optimizer: the optimizer to monitor; it keeps the watch alive.
         comm: the ranks, which take equally many steps; by default ``pycoll.init()``.
         window: steps from one comparison to the next, at least 3.
-        on_slow: what is done with a slow rank: "warn", or "evict": it raises an Error out of its step, and the others
-            go on without it, as after a loss. That takes an optimizer with ``on_failure="continue"``.
+        on_slow: "warn", or "evict": the slow rank's step raises an Error, and the others continue as if it were lost.
+            Eviction requires an optimizer with ``on_failure="continue"``.
         callback: called on every rank with a :class:`Slowness` each time that something has changed.
 
     Raises:
-        InvalidArgument: an argument is wrong. A step does if nobody ever said what is waiting.
+        InvalidArgument: an argument is invalid. A step raises it if no waiting was ever marked.
         MismatchError: ranks have different windows.
     """
 
@@ -113,7 +113,7 @@ class SlownessWatch:
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """Around calls in which this rank waits for others: their time is not its own."""
+        """Context manager for calls in which this rank waits for others. Their time does not count as busy time."""
         begin = time.perf_counter()
         try:
             yield
@@ -121,7 +121,7 @@ class SlownessWatch:
             self._waited += time.perf_counter() - begin
 
     def step(self) -> None:
-        """Ends a step of this rank. Collective at the end of a window. Called by the optimizer, where there is one."""
+        """Ends a step of this rank. Collective at the end of a window. Called by the optimizer, if there is one."""
         now = time.perf_counter()
         if self._begin is not None:  # what came before the first one is no step
             self._busy.append(now - self._begin - self._waited)
@@ -132,7 +132,7 @@ class SlownessWatch:
         self._begin, self._waited = now, 0.0
 
     def close(self) -> None:
-        """Watches no longer. Idempotent; collective, as closing a communicator is."""
+        """Stops monitoring. Idempotent; collective in the same way as closing a communicator."""
         for handle in self._handles:
             handle.remove()
         self._handles.clear()

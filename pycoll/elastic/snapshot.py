@@ -39,7 +39,7 @@ __all__ = ["Snapshot"]
 
 
 class Snapshot:
-    """Keeps what training needs to go on after a crash: in files, and in the memory of another node.
+    """Saves the training state to files and to another node's memory, so that training can resume after a crash.
 
     ::
 
@@ -52,25 +52,25 @@ class Snapshot:
                 snapshot.save(step)
         snapshot.close()
 
-    :meth:`save` copies the state to host memory and returns; threads of the ranks write it, on a communicator of their
-    own. A snapshot has its name only once all ranks' parts are on disks, so that a crash at any moment leaves the last
-    complete one. It loads on any number of ranks. Construction is collective.
+    :meth:`save` copies the state to host memory and returns; background threads write it, using their own communicator.
+    A snapshot gets its final name only when all ranks' parts are on disk, so a crash at any moment leaves the last
+    complete one intact. It loads on any number of ranks. Construction is collective.
 
     Args:
         model: a module, or None.
-        optimizer: one of torch's or pycoll's, or None.
-        data: what says where the data are, a ``pycoll.data.Batches`` for example, or None.
-        directory: where snapshots are; the same path on all ranks, on one file system for all nodes or on each node's
-            own. It is made, but not the one that it is in.
-        comm: the ranks, by default ``pycoll.init()``.
-        keep: how many complete snapshots stay. An older one goes once a newer one is complete.
-        timeout: seconds that each operation between the ranks may take, and the writing of one snapshot in all; by
-            default the communicator's.
-        others: anything else with ``state_dict()`` and ``load_state_dict()``, by a name of its own.
+        optimizer: a torch or pycoll optimizer, or None.
+        data: an object that tracks the position in the data, a ``pycoll.data.Batches`` for example, or None.
+        directory: the same path on all ranks, on a shared or a node-local file system. It is created if needed, but its
+            parent must exist.
+        comm: the communicator, by default ``pycoll.init()``.
+        keep: the number of complete snapshots to keep. An older one is deleted once a newer one is complete.
+        timeout: deadline in seconds for each operation between ranks, and for writing a whole snapshot; by default the
+            communicator's.
+        others: other objects with ``state_dict()`` and ``load_state_dict()``, passed by keyword.
 
     Raises:
-        InvalidArgument: an argument is wrong, or the directory cannot be written on some rank; on all ranks.
-        MismatchError: ranks have different directories, or save different things.
+        InvalidArgument: an argument is invalid, or the directory is not writable on some rank. Raised on all ranks.
+        MismatchError: ranks have different directories, or save different objects.
     """
 
     def __init__(
@@ -104,8 +104,8 @@ class Snapshot:
         _live.add(self)
 
     def move(self, comm: Communicator) -> None:
-        """Goes on over the ranks of another communicator, after a loss or ``comm.grow()``. Collective over them. What
-        is being written is waited for, and its errors are logged."""
+        """Switches to the communicator `comm` after a lost rank or ``comm.grow()``. Collective over `comm`. Waits for a
+        snapshot in progress and logs its errors."""
         try:
             self.wait()
         except Error as error:
@@ -126,20 +126,20 @@ class Snapshot:
             raise
 
     def save(self, step: int, *, batches: int | None = None) -> None:
-        """Begins a snapshot of the state as it is now. All ranks call it at the same step.
+        """Starts a snapshot of the current state. All ranks call it at the same step.
 
-        Returns once the state is copied; before that it waits for the last snapshot, if that is still being written.
+        Returns once the state is copied. If the previous snapshot is still being written, waits for it first.
 
         Args:
             step: what load() will return, at least 0.
-            batches: how many batches of the pass through `data` begun last are done, where a DataLoader's workers have
-                taken more of them already: ``data.state_dict(batches)`` is saved.
+            batches: the batches completed in the latest pass through `data`, if DataLoader workers have prefetched
+                more; ``data.state_dict(batches)`` is saved.
 
         Raises:
-            Error: the last snapshot could not be completed; the sentence says which rank could not do what. The one
-                before is as it was, and the next call begins a new one.
-            PeerFailed, Timeout: a rank was lost, or did not come, while the last one was written. Nothing can be saved
-                any more by this object.
+            Error: the previous snapshot failed; the message names the rank and the cause. The snapshot before it is
+                intact, and the next call starts a new one.
+            PeerFailed, Timeout: a rank was lost or did not arrive while the previous snapshot was being written. This
+                object cannot save any more.
         """
         check_whole("Snapshot", "step", step, 0)
         self.wait()
@@ -149,7 +149,7 @@ class Snapshot:
         self._thread = start_thread(f"Snapshot {name} of rank {self._comm.rank}", lambda: self._write(name, state))
 
     def wait(self) -> None:
-        """Returns once the snapshot begun last is complete, and raises what save() would."""
+        """Waits until the latest snapshot is complete. Raises the same errors as save()."""
         thread = self._thread
         if thread:
             begin = time.monotonic()
@@ -167,21 +167,21 @@ class Snapshot:
 
     @property
     def writing(self) -> bool:
-        """True while the snapshot begun last is not complete; save() would wait."""
+        """True while the latest snapshot is being written; save() would wait."""
         return self._thread is not None and self._thread.is_alive()
 
     def load(self) -> int | None:
-        """Loads the last complete snapshot, and returns its step; None, and nothing has changed, if there is none.
+        """Loads the last complete snapshot and returns its step. If there is none, returns None and changes nothing.
         Collective.
 
-        With as many ranks as saved it, each has what it had, random numbers too. With more or fewer, docs/snapshots.md
-        says who gets what. A damaged file is named in a warning, and taken from another node's memory, or else the
-        snapshot before is loaded.
+        With the same number of ranks, each rank restores its own state, including the random state; for a different
+        number, see docs/snapshots.md. A damaged file is named in a warning and recovered from another node's memory;
+        failing that, the previous snapshot is loaded.
 
         Raises:
-            Error: there are snapshots, but none is whole.
-            InvalidArgument: something that is to be loaded was not saved.
-            Whatever load_state_dict() of the things raises where a state does not fit.
+            Error: there are snapshots, but none is intact.
+            InvalidArgument: an object to be loaded was not saved.
+            Any exception from an object's load_state_dict() if its state does not match.
         """
         self.wait()
         found = recover(self._comm, self._folders)
@@ -199,9 +199,9 @@ class Snapshot:
         return found.manifest.step
 
     def close(self) -> None:
-        """Waits for the snapshot under way, and leaves. Raises what wait() does.
+        """Waits for a snapshot in progress, then closes. Raises the same errors as wait().
 
-        Where all ranks come here, training has ended well: the memory of other nodes is given back, and files stay.
+        If all ranks call this, training has succeeded: the copies in other nodes' memory are freed, and files remain.
         """
         try:
             self.wait()

@@ -3,7 +3,7 @@
     import pycoll.torch  # not needed where pycoll is installed: torch finds the backend by an entry point
     dist.init_process_group("pycoll")
 
-Then torch.distributed's functions, DistributedDataParallel, FSDP2 and DeviceMesh, as they are. See docs/torch.md.
+torch.distributed's functions, DistributedDataParallel, FSDP2 and DeviceMesh then work unchanged. See docs/torch.md.
 """
 
 from __future__ import annotations

@@ -43,7 +43,7 @@ class _Bucket:
 
 
 class HookState:
-    """What compress_hook goes by, and what each parameter has not sent yet. Made by :func:`state`."""
+    """The settings of compress_hook, and each parameter's residual. Created by :func:`state`."""
 
     def __init__(
         self,
@@ -79,14 +79,14 @@ class HookState:
         journal().systems.add(self)
 
     def stats(self) -> dict[str, Any]:
-        """As ``comm.stats``; ``"buckets"`` has the ``residual_norm`` of each that has error feedback."""
+        """As ``comm.stats``; ``"buckets"`` has the ``residual_norm`` of each bucket with error feedback."""
         residuals = [bucket.mean.residual for bucket in self._buckets.values() if bucket.mean]
         norms = [float(torch.linalg.vector_norm(each, dtype=torch.float64)) for each in residuals if each is not None]
         counts = self.communicator.stats() if self.communicator else {}
         return {**counts, "buckets": [{"residual_norm": norm} for norm in norms]}
 
     def state_dict(self) -> dict[str, Any]:
-        """What this rank has not sent yet, by parameter name: it differs from rank to rank, so each saves its own."""
+        """Returns this rank's residuals by parameter name. They differ between ranks, so each rank saves its own."""
         self._want_names()
         residuals = {
             name: self._residuals[parameter].detach().to("cpu", copy=True).view(parameter.shape)
@@ -96,7 +96,7 @@ class HookState:
         return {"rank": self._rank, "ranks": self._ranks, "step": self._step, "residuals": residuals}
 
     def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
-        """The state_dicts of all ranks as one, on rank `root` of the group; None on the others. Collective."""
+        """Returns the combined state_dicts of all ranks on rank `root` of the group; None on the others. Collective."""
         state = self.state_dict()
         if self.communicator:
             return full_state(state, self.communicator.gather_object(state, root))
@@ -105,8 +105,8 @@ class HookState:
         return full_state(state, every)
 
     def load_state_dict(self, states: dict[str, Any] | Sequence[dict[str, Any]]) -> None:
-        """Takes this rank's state, or those of all ranks that there were: what ranks that are gone have not sent is
-        added to what those that are there have not."""
+        """Loads this rank's state, or the states of all former ranks. Residuals of ranks that no longer exist are added
+        to those of the current ranks."""
         self._want_names()
         saved = states_of(states)
         check_residuals("state", self._rank, self._ranks, saved)
@@ -185,19 +185,21 @@ def _compression_of(codec: Any) -> Compression:
 
 
 def state(codec: Codec | Compression | str | None, **settings: Any) -> HookState:
-    """The state for compress_hook. Collective over the process group, which compares codecs.
+    """Creates the state for compress_hook. Collective over the process group, which compares codecs.
 
     Args:
-        codec: one of pycoll.codec, or a pycoll.Compression that says more: feedback, residual, intra_node, what stays
-            dense. Momentum and clipping need all buckets at once, and are refused; so are PowerSGD and SharedScale
-            where the group carries the payloads. None: all stay dense, where the group does not carry them.
+        codec: one of pycoll.codec, or a pycoll.Compression for more options: feedback, residual, intra_node, and which
+            parameters stay dense. Momentum and clipping need all buckets at once, and are rejected. None leaves all
+            gradients dense. None, PowerSGD and SharedScale are unavailable if the process group itself transports the
+            payloads (NCCL with CUDA tensors, for example).
         named_parameters: the model's, for state_dict() and load_state_dict(): residuals are kept by parameter, and
             saved by name. Optional.
-        process_group: DDP's, of any backend; the default group if none is given.
-        timeout: seconds, of every operation.
-        on_failure: "continue": when ranks are lost, the others average among themselves, and go on. The process group
-            does not, so the model must not use it: give DistributedDataParallel broadcast_buffers=False.
-        on_members: called after every such change with the numbers of those that are left, in a thread.
+        process_group: DDP's group, of any backend; the default group if none is given.
+        timeout: deadline of every operation in seconds.
+        on_failure: with "continue", when ranks are lost, the survivors average their gradients and continue. The
+            process group does not recover, so the model must not use it: give DistributedDataParallel
+            broadcast_buffers=False.
+        on_members: called after each membership change with the survivors' numbers, in a thread.
     """
     return HookState(codec, **settings)
 
@@ -205,6 +207,6 @@ def state(codec: Codec | Compression | str | None, **settings: Any) -> HookState
 def compress_hook(state: HookState, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
     """A hook for DistributedDataParallel.register_comm_hook(): averages gradients over ranks, compressed.
 
-    What is left out stays on this rank, by parameter, also when DDP makes its buckets anew, and is added the next time.
+    Residuals are kept per parameter on this rank, even when DDP rebuilds its buckets, and are added in the next step.
     """
     return state._start(bucket)

@@ -17,9 +17,9 @@ from .p2p import Messages
 
 
 class ProcessGroup(Messages, dist.ProcessGroup):
-    """A group of ranks over pycoll. Made by dist.init_process_group("pycoll") and dist.new_group().
+    """A group of ranks over pycoll. Created by dist.init_process_group("pycoll") and dist.new_group().
 
-    session: a name that no other group has had, nor will have; what this one writes into the store lies under it.
+    session: a name unique among all past and future groups; the prefix of this group's keys in the store.
     """
 
     def __init__(self, store: Any, session: str, comm: Communicator, name: str = "") -> None:
@@ -34,7 +34,8 @@ class ProcessGroup(Messages, dist.ProcessGroup):
 
     @property
     def communicator(self) -> Communicator:
-        """pycoll's own interface to the same ranks: codecs, symmetric memory. Calls have one order with torch's."""
+        """The pycoll communicator of the same ranks, for codecs and symmetric memory. Its calls and torch's share one
+        order."""
         return self._comm
 
     # ---- Names, which C++ asks for in its own spelling
@@ -65,7 +66,7 @@ class ProcessGroup(Messages, dist.ProcessGroup):
         return self._get_backend(device)
 
     def get_error(self) -> Any:
-        """torch's ErrorType: whether an operation has failed so that the group cannot go on."""
+        """torch's ErrorType: whether an operation has failed so that the group cannot continue."""
         kinds = torch._C._distributed_c10d.ErrorType
         return kinds.COMM_ERROR if self._comm.failed else kinds.SUCCESS
 
@@ -97,7 +98,7 @@ class ProcessGroup(Messages, dist.ProcessGroup):
         group_desc: str | None = None,
         device_types: Any = None,
     ) -> ProcessGroup | None:
-        """A group of some of these ranks, in the order given. Called by them all; others get None."""
+        """Creates a subgroup of `ranks`, in the given order. All of them must call it; other ranks get None."""
         self._splits += 1
         if self._comm.rank not in ranks:
             return None
@@ -116,11 +117,11 @@ class ProcessGroup(Messages, dist.ProcessGroup):
     # ---- Time
 
     def set_timeout(self, timeout: timedelta) -> None:
-        """Of every operation from now on that has none of its own."""
+        """Sets the timeout of all later operations that do not specify their own."""
         self._comm.timeout = timeout.total_seconds()
 
     def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
-        """A barrier that names, on rank 0, ranks that did not come. The group can be used on after it failed."""
+        """A barrier that reports missing ranks on rank 0. The group remains usable after the barrier fails."""
         self._barriers += 1
         store = dist.PrefixStore(f"monitored/{self._barriers}", self._store)
         if timeout is None:
@@ -130,11 +131,11 @@ class ProcessGroup(Messages, dist.ProcessGroup):
     # ---- End
 
     def shutdown(self) -> None:
-        """Waits for what is under way, then leaves. Idempotent."""
+        """Waits for pending operations, then leaves the group. Idempotent."""
         self._comm.close()
 
     def abort(self) -> None:
-        """Leaves at once; the peers' operations raise PeerFailed."""
+        """Leaves the group at once; the peers' operations raise PeerFailed."""
         self._comm._abort("aborted its process group")
         self._comm.close()
 

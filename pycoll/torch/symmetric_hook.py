@@ -17,9 +17,9 @@ from .staging import can_reach
 
 
 class SharedBuckets:
-    """The state of allreduce_hook, one for each DDP model: which of its buckets lie in symmetric memory.
+    """The state of allreduce_hook, one for each DDP model: which of its buckets are in symmetric memory.
 
-    process_group: DDP's, over pycoll; the default group if none is given.
+    process_group: DDP's group, with the pycoll backend; the default group if none is given.
     """
 
     def __init__(self, process_group: Any = None) -> None:
@@ -66,5 +66,5 @@ def _swap_memory(a: torch.Tensor, b: torch.Tensor) -> None:
 
 
 def allreduce_hook(state: SharedBuckets, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
-    """A hook for DistributedDataParallel.register_comm_hook(): averages gradients over ranks where they lie."""
+    """A hook for DistributedDataParallel.register_comm_hook(): averages gradients over ranks in place."""
     return state._start(bucket)
