@@ -1,10 +1,10 @@
-"""Federated learning: a server and its clients over the ranks of a communicator, many virtual clients to a rank.
+"""Federated learning: a server and its clients over the ranks of a communicator, many virtual clients per rank.
 
     clients = federated.TorchClients(model, cross_entropy, data)
     federation = federated.Federation(clients, federated.Method(optimizer=federated.FedAvgM(lr=0.5)), comm=comm)
     federation.run(rounds=50)
 
-docs/federated.md has the methods, the threat model of secure aggregation, and what the accounts of privacy count.
+docs/federated.md has the methods, the threat model of secure aggregation, and what privacy accounting covers.
 """
 
 from . import partition

@@ -12,11 +12,11 @@ from ..errors import InvalidArgument
 
 
 class TooFewUpdates(InvalidArgument):
-    """What an aggregate raises that cannot hold what it promises with so few: the round is void."""
+    """Raised by an aggregation rule that has too few updates to meet its guarantee. The round is discarded."""
 
 
 class Aggregate:
-    """What all of them have in common. Use one of the subclasses."""
+    """Base class of the aggregation rules. Use one of the subclasses."""
 
     def __call__(self, updates: np.ndarray, weights: np.ndarray) -> np.ndarray:
         """float64[count] of updates[clients, count], in order of the clients' numbers, and their weights[clients].
@@ -28,7 +28,7 @@ class Aggregate:
 
 @dataclass(frozen=True)
 class Mean(Aggregate):
-    """The mean, weighted by samples (FedAvg, McMahan et al. 2017). One client can move it anywhere."""
+    """The mean, weighted by samples (FedAvg, McMahan et al. 2017). One client can shift it arbitrarily."""
 
     def __call__(self, updates: np.ndarray, weights: np.ndarray) -> np.ndarray:
         total = np.zeros(updates.shape[1])
@@ -39,7 +39,7 @@ class Mean(Aggregate):
 
 @dataclass(frozen=True)
 class Median(Aggregate):
-    """Each coordinate's median; no weights (Yin et al. 2018). Holds against fewer than half of the clients."""
+    """The coordinate-wise median; unweighted (Yin et al. 2018). Robust if fewer than half the clients are faulty."""
 
     def __call__(self, updates: np.ndarray, weights: np.ndarray) -> np.ndarray:
         return np.median(updates, axis=0).astype(np.float64)
@@ -47,9 +47,9 @@ class Median(Aggregate):
 
 @dataclass(frozen=True)
 class TrimmedMean(Aggregate):
-    """Each coordinate's mean without its largest and smallest, a part `trim` of each; no weights (Yin et al. 2018).
+    """The unweighted coordinate-wise mean after trimming a fraction `trim` at each end (Yin et al. 2018).
 
-    It takes at least 1 / trim clients, of whom it leaves out one on either side.
+    Needs at least 1 / trim clients; with that many, one value is dropped at each end.
     """
 
     trim: float = 0.1
@@ -71,9 +71,9 @@ class TrimmedMean(Aggregate):
 
 @dataclass(frozen=True)
 class Krum(Aggregate):
-    """The mean of the `keep` updates that lie closest to their neighbours; no weights (Blanchard et al. 2017).
+    """The mean of the `keep` updates that lie closest to their neighbours; unweighted (Blanchard et al. 2017).
 
-    faulty: how many clients of a round may be wrong; their number must be at least 2 * faulty + 3. keep: 1 is Krum,
+    faulty: the faulty clients tolerated per round; the round's size must be at least 2 * faulty + 3. keep: 1 is Krum,
     more is Multi-Krum.
     """
 

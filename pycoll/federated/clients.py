@@ -21,25 +21,26 @@ class Clients(Protocol):
     def __len__(self) -> int: ...
 
     def parameters(self) -> np.ndarray:
-        """What training starts from: float32[count] or float64[count]."""
+        """Returns the initial parameters: float32[count] or float64[count]."""
 
     def samples(self, client: int) -> int:
         """How many samples the client has: its weight in the mean."""
 
     def train(self, client: int, parameters: np.ndarray, round: int) -> np.ndarray:
-        """The parameters after the client's own training, like `parameters`, which is the client's own copy."""
+        """Returns the parameters after local training, in the same form as `parameters` (the client's own copy)."""
 
 
 @dataclass
 class TorchClients:
     """SGD over each client's samples, `epochs` times, in batches of `batch`; with `proximal` above 0, FedProx.
 
-    data[client]: (inputs, targets), tensors of as many rows; a rank needs those of the clients that it hosts. loss:
-    f(model(inputs), targets), the mean over a batch. proximal: mu of `mu/2 |w - w_received|^2` added to the loss (Li et
-    al. 2020). Batches are cut, for each epoch in turn, from a permutation of
+    data[client]: (inputs, targets), tensors with the same number of rows; a rank needs those of the clients that it
+    hosts. loss: f(model(inputs), targets), the mean over a batch. proximal: mu of `mu/2 |w - w_received|^2` added to
+    the loss (Li et al. 2020). Batches are cut, for each epoch in turn, from a permutation of
     ``numpy.random.default_rng([seed, round, client])``.
 
-    Only parameters are exchanged: a model with running statistics (BatchNorm) is refused, GroupNorm and LayerNorm work.
+    Only parameters are exchanged: a model with running statistics (BatchNorm) is rejected; GroupNorm and LayerNorm
+    work.
     """
 
     model: torch.nn.Module

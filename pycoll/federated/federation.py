@@ -30,7 +30,7 @@ from .protocol import NOTHING, REFUSED, Kind, Reply, Request
 
 @dataclass
 class Report:
-    """What a round was like, at the server."""
+    """The server's summary of a round."""
 
     round: int
     asked: list[int]  # the clients that were sampled
@@ -53,12 +53,13 @@ class Federation:
         federation = federated.Federation(clients, federated.Method(sample=federated.Uniform(20)), comm=comm)
         reports = federation.run(rounds=50, on_round=lambda report: print(report.round, report.norm))
 
-    All ranks make it with the same `method` and number of clients; `clients` gives the server the first parameters.
-    Client c is hosted by rank c % (size - 1) of those that are not the server; a single rank is both. Server arithmetic
-    is float64 and in the order of the clients' numbers: the result does not depend on the number of ranks.
+    All ranks construct it with the same `method` and number of clients; `clients` gives the server the initial
+    parameters. Client c is hosted by rank c % (size - 1) of those that are not the server; a single rank is both server
+    and host. Server arithmetic is float64 and in the order of the clients' numbers: the result does not depend on the
+    number of ranks.
 
-    Raises MismatchError where ranks disagree. The death of a rank ends run() with PeerFailed, as everywhere in pycoll;
-    `state_dict` is what to go on from.
+    Raises MismatchError if ranks disagree. The death of a rank ends run() with PeerFailed, as everywhere in pycoll;
+    resume from a `state_dict`.
     """
 
     @comm_was_first
@@ -87,10 +88,10 @@ class Federation:
         self._exact = self.parameters.astype(np.float64)
 
     def run(self, rounds: int, on_round: Callable[[Report], Any] | None = None) -> list[Report]:
-        """Trains for `rounds` more rounds. Collective. The server's reports; other ranks get none.
+        """Trains for `rounds` more rounds. Collective. Returns the reports on the server; other ranks get none.
 
-        on_round: called by the server after each round, when `parameters` are its own. What it raises, or a client's
-        training, ends the run on all ranks.
+        on_round: called by the server after each round, when `parameters` holds that round's result. An exception in
+        it, or in a client's training, ends the run on all ranks.
         """
         check_whole("Federation.run", "rounds", rounds, 0)
         try:
@@ -105,9 +106,9 @@ class Federation:
             raise
 
     def epsilon(self, delta: float) -> float:
-        """What was spent of privacy up to now, at the server: of (epsilon, delta), epsilon.
+        """Returns the privacy budget spent so far, as the epsilon of (epsilon, delta). Call it on the server.
 
-        Under Central of every client; under Local of the one that was asked most often.
+        With Central it applies to every client; with Local, to the client that was selected most often.
         """
         privacy = self.method.privacy
         if privacy is None:
@@ -120,15 +121,15 @@ class Federation:
         return privacy.epsilon(delta, self.method.sample.rate(self._clients), rounds)
 
     def stats(self) -> dict[str, int]:
-        """What the communicator has done on this rank: see ``comm.stats``. A round's Report says more."""
+        """This rank's communicator statistics (see ``comm.stats``). A round's Report has more detail."""
         return self._comm.stats()
 
     def full_state_dict(self) -> dict[str, Any] | None:
-        """state_dict() on the server, which has all of it; None on the others."""
+        """Returns state_dict() on the server, which holds the full state; None on the other ranks."""
         return self.state_dict() if self.is_server else None
 
     def state_dict(self) -> dict[str, Any]:
-        """The server's state between rounds, for load_state_dict(). What clients keep is not in it (feedback)."""
+        """The server's state between rounds, for load_state_dict(). Client state (error feedback) is not included."""
         return {
             "round": self.round,
             "parameters": self._exact.copy(),
@@ -137,7 +138,7 @@ class Federation:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Goes on where state_dict() was taken. By the server; other ranks get what they need with the first round."""
+        """Resumes from a state_dict(). Call it on the server; other ranks get what they need in the first round."""
         parameters = np.array(state["parameters"], np.float64)
         if parameters.shape != self._exact.shape:
             raise InvalidArgument(

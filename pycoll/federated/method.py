@@ -20,9 +20,10 @@ from .sampling import Dropout, Everyone, Poisson, Sample
 class Secure:
     """Secure aggregation (pycoll.federated.secure); needs the package `cryptography`.
 
-    survivors: the part of a round's clients that must stay to the end; more than the others could collude with the
-    server before it learned a vector. bits: 32 or 64, of the integers that travel. range: the largest magnitude that
-    an element of update * samples may have (of update alone, under `privacy`): the smaller, the finer the steps.
+    survivors: the fraction of a round's clients that must stay to the end; the larger it is, the more clients must
+    collude with the server to reveal an update. bits: the width of the transmitted integers, 32 or 64. range: the
+    largest magnitude that an element of update * samples may have (of update alone, under `privacy`); a smaller range
+    gives finer quantization.
     """
 
     survivors: float = 2 / 3
@@ -37,7 +38,7 @@ class Secure:
             )
 
     def check(self, clients: int) -> None:
-        """Raises InvalidArgument where so many clients leave too few bits for the numbers' fraction."""
+        """Raises InvalidArgument if this many clients leave too few fractional bits."""
         from .secure import FixedPoint
 
         FixedPoint(self.bits, self.range, clients)
@@ -47,16 +48,16 @@ class Secure:
 class Method:
     """The algorithm of a federation. The defaults are FedAvg over all clients.
 
-    aggregate, optimizer: how updates become one, and what the server does with it. sample: whom a round asks. dropout:
-    f(round, client), True where a client leaves the round after it was asked (to try out how that ends). deadline:
-    seconds that a round, or each step of a secure one, waits for answers; later ones are not used. None: the
-    communicator's timeout, and then it is an error.
+    aggregate, optimizer: how updates are combined, and how the server applies the result. sample: how a round selects
+    clients. dropout: f(round, client), True if a selected client leaves the round (to simulate dropouts). deadline:
+    seconds that a round, or each step of a secure round, waits for answers; later answers are ignored. With None, the
+    communicator's timeout applies, and exceeding it is an error.
 
-    codec: encodes updates (docs/codecs.md); feedback: what it loses is kept where the client is and added to its next
-    update. secure, privacy: see there; under privacy clients weigh the same.
+    codec: encodes updates (docs/codecs.md); feedback: the compression error is stored with the client and added to its
+    next update. secure, privacy: see their classes; with privacy, all clients have equal weight.
 
-    seed: of the choice of clients, which the server alone makes; the same seed gives the same choices. None: 0, and
-    under privacy a number from the system's entropy, because accounts suppose that the choice is secret.
+    seed: seeds client selection, which only the server performs; the same seed gives the same selection. None means 0,
+    or with privacy a seed from the system's entropy, because privacy accounting assumes a secret selection.
     """
 
     aggregate: Aggregate = field(default_factory=Mean)
@@ -90,7 +91,7 @@ class Method:
             check_number("Method", "deadline", self.deadline, above=0)
 
     def facts(self) -> dict[str, str]:
-        """What ranks must agree upon: all but what is a function, and what the server alone needs and may hide."""
+        """The settings that ranks must agree on, excluding functions and server-only settings that may be secret."""
         return {f.name: fingerprint(getattr(self, f.name)) for f in fields(self) if f.name not in ("dropout", "seed")}
 
     def _check_types(self) -> None:

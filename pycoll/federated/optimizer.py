@@ -24,11 +24,11 @@ class FedAvg:
         self._check("lr", self.lr, 0 < self.lr < math.inf, "a finite number above 0")
 
     def step(self, parameters: np.ndarray, update: np.ndarray) -> np.ndarray:
-        """The next parameters, float64[count]. Nothing is changed in place but `state`."""
+        """Returns the next parameters, float64[count]. Only `state` is modified in place."""
         return parameters + self.lr * self.direction(update)
 
     def direction(self, update: np.ndarray) -> np.ndarray:
-        """Where the parameters go, before the learning rate, given the round's aggregated update."""
+        """Returns the step direction for the round's aggregated update, before the learning rate is applied."""
         return update
 
     def _check(self, what: str, got: object, right: bool, wanted: str) -> None:
@@ -59,7 +59,7 @@ class FedAvgM(FedAvg):
 
 @dataclass
 class FedAdam(FedAvg):
-    """m and v as in Adam, without correction of the start; parameters += lr * m / (sqrt(v) + tau)."""
+    """m and v as in Adam, without bias correction; parameters += lr * m / (sqrt(v) + tau)."""
 
     lr: float = 0.01
     betas: tuple[float, float] = (0.9, 0.99)

@@ -1,6 +1,6 @@
-"""Who has which samples: even and uneven, label-skewed partitions of a data set over clients.
+"""Even and uneven, label-skewed partitions of a data set over clients.
 
-Each function returns one array of indices a client, sorted; together they are every index exactly once.
+Each function returns one sorted array of indices per client; every index appears exactly once.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ Partition = list[np.ndarray]
 
 
 def iid(count: int, clients: int, seed: int = 0) -> Partition:
-    """`count` samples dealt out at random; numbers differ by at most one."""
+    """Assigns `count` samples at random; the clients' sample counts differ by at most one."""
     _at_least("iid", clients, count)
     return _sorted(np.array_split(np.random.default_rng(seed).permutation(count), clients))
 
@@ -24,7 +24,7 @@ def dirichlet(labels: Any, clients: int, alpha: float, seed: int = 0, least: int
     """Each label's samples in shares drawn from Dirichlet(alpha): the smaller alpha, the fewer labels a client has.
 
     (Yurochkin et al. 2019, "Bayesian nonparametric federated learning", section 4.) Clients that would have fewer than
-    `least` samples get theirs from the one that has most.
+    `least` samples get the missing ones from the client with the most.
 
     labels: integers[count]. alpha: above 0, finite.
     """
@@ -55,7 +55,7 @@ def by_label(labels: Any, clients: int, each: int = 2, seed: int = 0) -> Partiti
 
 
 def by_quantity(count: int, clients: int, alpha: float, seed: int = 0, least: int = 1) -> Partition:
-    """Labels as they come, but numbers of samples in shares drawn from Dirichlet(alpha)."""
+    """Assigns samples regardless of label, with the clients' shares drawn from Dirichlet(alpha)."""
     _at_least("by_quantity", clients, count, least)
     _check_alpha("by_quantity", alpha, clients)
     random = np.random.default_rng(seed)

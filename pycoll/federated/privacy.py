@@ -20,7 +20,7 @@ from ..arguments import check_number
 class Privacy:
     """Use one of the subclasses. clip: largest L2 norm of a client's update. noise: standard deviation / clip.
 
-    seed: only for tests: who knows it can take the noise off again. None draws it from the system's entropy.
+    seed: only for tests: anyone who knows it can remove the noise. None draws it from the system's entropy.
     """
 
     clip: float
@@ -32,22 +32,25 @@ class Privacy:
         check_number(type(self).__name__, "noise", self.noise, least=0)
 
     def clipped(self, update: np.ndarray) -> np.ndarray:
-        """The update, made shorter where its norm is above `clip`."""
+        """Returns the update, scaled down if its norm exceeds `clip`."""
         norm = float(np.linalg.norm(update.astype(np.float64)))
         return update if norm <= self.clip else update * update.dtype.type(self.clip / norm)
 
     def noisy(self, update: np.ndarray, *numbers: int) -> np.ndarray:
-        """The update plus noise. numbers: what the noise depends on besides a given seed."""
+        """Returns the update plus noise. numbers: further inputs to the random generator if a seed is given."""
         random = np.random.default_rng(None if self.seed is None else [self.seed, *numbers])
         return update + random.normal(0.0, self.noise * self.clip, update.shape).astype(update.dtype)
 
     def epsilon(self, delta: float, rate: float, rounds: int) -> float:
-        """Of a client's whole data, after `rounds` rounds that asked each client with probability `rate`."""
+        """Returns the client-level epsilon after `rounds` rounds that sampled each client with probability `rate`."""
         raise NotImplementedError
 
 
 class Central(Privacy):
-    """Noise on the sum of the clipped updates. A client is added or removed; rounds ask by Poisson sampling."""
+    """Central differential privacy: adds noise to the sum of the clipped updates.
+
+    Adjacent data sets differ by adding or removing a client. Rounds use Poisson sampling.
+    """
 
     def epsilon(self, delta: float, rate: float, rounds: int) -> float:
         accounting = _accounting()
@@ -58,9 +61,10 @@ class Central(Privacy):
 
 
 class Local(Privacy):
-    """Noise on each clipped update. A client's data are replaced by any other: that moves an update by 2 * clip.
+    """Local differential privacy: adds noise to each clipped update.
 
-    `rounds` are those in which the client answered; who observes the messages knows them, so sampling hides nothing.
+    Adjacent data sets differ by replacing a client's data, so the sensitivity is 2 * clip. `rounds` counts the rounds
+    in which the client answered. An observer of the messages knows these rounds, so sampling adds no privacy.
     """
 
     def epsilon(self, delta: float, rate: float, rounds: int) -> float:

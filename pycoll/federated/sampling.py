@@ -12,24 +12,24 @@ from ..errors import InvalidArgument
 
 
 class Sample:
-    """What all of them have in common. Use one of the subclasses."""
+    """Base class of the client sampling strategies. Use one of the subclasses."""
 
     def draw(self, random: np.random.Generator, clients: int) -> list[int]:
-        """Numbers of the clients of a round, ascending."""
+        """Returns the client numbers selected for a round, in ascending order."""
         raise NotImplementedError
 
     def rate(self, clients: int) -> float:
-        """The part of the clients that a round asks, on average."""
+        """The expected fraction of clients selected per round."""
         raise NotImplementedError
 
     def most(self, clients: int) -> int:
-        """As many clients as a round may ask."""
+        """The maximum number of clients selected per round."""
         return clients
 
 
 @dataclass(frozen=True)
 class Everyone(Sample):
-    """Every client, every round."""
+    """Selects every client in every round."""
 
     def draw(self, random: np.random.Generator, clients: int) -> list[int]:
         return list(range(clients))
@@ -40,7 +40,7 @@ class Everyone(Sample):
 
 @dataclass(frozen=True)
 class Uniform(Sample):
-    """`count` clients, any of them as likely."""
+    """Selects `count` clients uniformly at random."""
 
     count: int
 
@@ -59,7 +59,7 @@ class Uniform(Sample):
 
 @dataclass(frozen=True)
 class Poisson(Sample):
-    """Each client with `probability`, independent of the others: what accounts of privacy suppose."""
+    """Selects each client independently with `probability`, as privacy accounting assumes."""
 
     probability: float
 
@@ -80,7 +80,7 @@ Dropout = Callable[[int, int], bool]
 
 @dataclass(frozen=True)
 class RandomDropout:
-    """Each client of a round drops out with `probability`, by the seed's choice."""
+    """Each client of a round drops out with `probability`, as determined by the seed."""
 
     probability: float
     seed: int = 0

@@ -1,9 +1,9 @@
-"""Decentralised averaging and training: every rank talks to a few neighbours, and there is no centre.
+"""Decentralised averaging and training: every rank talks to a few neighbours, and there is no central server.
 
     gossip = pycoll.gossip.Gossip(pycoll.gossip.Ring(), comm=comm)          # arrays
     optimizer = pycoll.gossip.GossipOptimizer(optimizer, model.named_parameters(), topology=pycoll.gossip.Ring())
 
-docs/gossip.md says which topology pays where, and what compression does to consensus.
+docs/gossip.md explains which topology to choose, and how compression affects consensus.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ _HEADER = 32  # bytes of a message before its elements: docs/wire.md
 
 
 class Gossip:
-    """Brings an array of each rank to the mean of all of them, a few neighbours at a time.
+    """Moves each rank's array towards the mean over all ranks, by exchanges with a few neighbours at a time.
 
     ::
 
@@ -35,30 +35,30 @@ class Gossip:
             x -= rate * gradient(x)
             gossip.mix(x)
 
-    Three ways, of one array a Gossip:
+    Each Gossip object handles one array, in one of three modes:
 
     - plain: x becomes W x (Lian et al., arXiv 1705.09056);
-    - ``push_sum=True``: a weight travels with the array and is divided out (Kempe et al., FOCS 2003; for training
-      Assran et al., arXiv 1811.10792), so that topologies that are not balanced come to the mean as well. What is added
-      to x between exchanges counts by the rank's weight at that time; weights are 1 in the mean over ranks;
-    - ``codec=``: CHOCO (Koloskova et al., arXiv 1902.00340). Ranks send what an array differs from that which their
-      neighbours know of it, encoded; what a codec leaves out is in the next difference, which is error feedback. Each
-      rank keeps two arrays for that, however many neighbours it has.
+    - ``push_sum=True``: a weight is sent with the array and is divided out (Kempe et al., FOCS 2003; for training
+      Assran et al., arXiv 1811.10792), so that unbalanced topologies also converge to the mean. Changes to x between
+      exchanges are weighted by the rank's current weight; the weights average 1 over ranks;
+    - ``codec=``: CHOCO (Koloskova et al., arXiv 1902.00340). Ranks send the encoded difference between the array and
+      their neighbours' estimate of it; the compression error is part of the next difference, which is error feedback.
+      Each rank keeps two arrays for that, however many neighbours it has.
 
-    Construction is collective, and so is a first call of mix() or start(). Messages travel on a duplicate of `comm`.
+    Construction is collective, and so is a first call of mix() or start(). Messages are sent on a duplicate of `comm`.
 
     Args:
         comm: the ranks.
         topology: one of pycoll.gossip, the same on all ranks; with a codec it must be static and balanced.
         codec: any of pycoll.codec but SharedScale and PowerSGD, which need all ranks. Arrays are float32 then.
-        gamma: part of the way to go towards the neighbours, above 0 and at most 1. By default 1 without a codec; 0.8
-            for dense ones, 0.05 for Sign, 2 · ratio (at most 0.8) for TopK and ratio / 2 for RandomK. Too large a gamma
-            lets what codecs leave out grow without end; docs/gossip.md has what was found.
+        gamma: the step size towards the neighbours, above 0 and at most 1. By default 1 without a codec; 0.8 for dense
+            ones, 0.05 for Sign, 2 · ratio (at most 0.8) for TopK and ratio / 2 for RandomK. Too large a gamma lets the
+            compression error grow without bound; see docs/gossip.md for measurements.
         push_sum: for topologies that are not balanced.
 
     Raises:
-        InvalidArgument: an argument is wrong, or the topology has no such number of ranks.
-        MismatchError: ranks called with different ones, on every rank.
+        InvalidArgument: an argument is invalid, or the topology does not support this number of ranks.
+        MismatchError: ranks passed different arguments. Raised on every rank.
     """
 
     @comm_was_first
@@ -98,8 +98,8 @@ class Gossip:
         return self.finish(x)
 
     def start(self, x: Any) -> None:
-        """Sends x to the neighbours and returns. x may be changed until finish(): it will get what mix() would have
-        added to it as it is now."""
+        """Sends x to the neighbours without waiting. x may be changed before finish(), which adds the correction that
+        mix() would have applied to the current x."""
         values = self._values(x)
         if self._sent is not None:
             raise self._invalid(f"start() before exchange {self.step} was finished, wanted finish()")
@@ -116,7 +116,7 @@ class Gossip:
         self._wire_bytes += len(self._sending) * (message.nbytes + _HEADER)
 
     def finish(self, x: Any) -> Any:
-        """Waits for the neighbours' and adds what they make of the difference; returns x."""
+        """Waits for the neighbours' arrays and adds the resulting correction to x; returns x."""
         values = self._values(x)
         self._receive()
         if self._correction is None:
@@ -134,11 +134,11 @@ class Gossip:
 
     @property
     def spectral_gap(self) -> float:
-        """How fast plain exchanges come to consensus: see Topology.spectral_gap."""
+        """The rate at which plain exchanges converge to consensus. See Topology.spectral_gap."""
         return self.topology.spectral_gap(self._comm.size)
 
     def average(self, x: Any) -> Any:
-        """Sets x to that to which exchanges would bring it, exactly, on all ranks; returns x. Collective."""
+        """Sets x on all ranks to the exact value that exchanges would converge to; returns x. Collective."""
         values = self._values(x)
         if self._sent is not None:
             self.finish(x)
@@ -154,7 +154,7 @@ class Gossip:
         return self._sent is not None or self._correction is not None
 
     def stats(self) -> dict[str, int]:
-        """As ``comm.stats``, and exchanges and messages sent by this rank; wire_bytes are these with their headers."""
+        """``comm.stats``, plus this rank's exchanges and sent messages; wire_bytes includes the message headers."""
         return {
             **self._comm.stats(),
             "exchanges": self.step,
@@ -163,7 +163,7 @@ class Gossip:
         }
 
     def state_dict(self) -> dict[str, Any]:
-        """This rank's state; differs from rank to rank. Waits for the neighbours of an exchange under way."""
+        """Returns this rank's state, which differs between ranks. Waits for a pending exchange."""
         self._receive()
         arrays = {name: array.copy() for name, array in self._state.items()}
         pending = None if self._correction is None else self._correction.copy()
@@ -176,7 +176,7 @@ class Gossip:
         return None if states is None else {"states": states}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Takes this rank's state_dict(), or a full_state_dict().
+        """Loads this rank's state_dict(), or a full_state_dict().
 
         Raises InvalidArgument for the state of another rank, or of another number of ranks.
         """

@@ -30,7 +30,7 @@ _EXCHANGES = 32  # from one comparison of options to the next
 
 
 class GossipOptimizer(ModelAveragingOptimizer):
-    """Wraps a torch optimizer: every step is this rank's own, and then parameters are averaged with the neighbours'.
+    """Wraps a torch optimizer: each rank steps locally, and then parameters are averaged with the neighbours'.
 
     ::
 
@@ -39,26 +39,26 @@ class GossipOptimizer(ModelAveragingOptimizer):
         ...  # train as ever
         optimizer.average()  # now all ranks have the same model
 
-    Ranks' models are near each other, never the same; how near says :meth:`consensus_distance`. Momentum and other
-    optimizer state stay with their rank, and so do buffers (running statistics).
+    Ranks' models are close but never identical; :meth:`consensus_distance` measures how close. Momentum and other
+    optimizer state stay local, and so do buffers (running statistics).
 
     Args:
-        optimizer: the optimizer to wrap. Its parameters are real CPU tensors.
+        optimizer: the optimizer to wrap. Its parameters are real-valued CPU tensors.
         named_parameters: ``model.named_parameters()``, for the names in messages.
-        comm: the ranks, by default ``pycoll.init()``. Messages travel on a duplicate of it.
-        topology: who gossips with whom.
-        codec, gamma, push_sum: as of :class:`pycoll.gossip.Gossip`. With a codec no parameter may be float64.
-        overlap: neighbours' parameters travel while the next step is computed, and come in at its end
-            (x(t + 1) = W x(t) - update(x(t)), decentralised SGD of Lian et al., arXiv 1705.09056); else a step ends
-            when they are in (x(t + 1) = W (x(t) - update(x(t)))).
-        sync_every: exchanges at every so many steps.
-        on_failure: "continue": when ranks are lost, the others gossip among themselves, in the same topology if there
-            is one for so many, else in Exponential. Whoever is some steps behind the others takes these alone.
-        on_members: called after every such change with the numbers in the job of those that are left.
+        comm: the communicator, by default ``pycoll.init()``. Messages are sent on a duplicate of it.
+        topology: defines each rank's neighbours.
+        codec, gamma, push_sum: as in :class:`pycoll.gossip.Gossip`. With a codec no parameter may be float64.
+        overlap: neighbours' parameters are transferred while the next step is computed, and are mixed in at its end
+            (x(t + 1) = W x(t) - update(x(t)), decentralised SGD of Lian et al., arXiv 1705.09056); otherwise each step
+            waits for them (x(t + 1) = W (x(t) - update(x(t)))).
+        sync_every: the number of steps between exchanges.
+        on_failure: with "continue", when ranks are lost, the survivors rebuild the topology, or use Exponential if it
+            does not support their number. A rank that is some steps behind takes those steps without mixing.
+        on_members: called after each membership change with the survivors' member numbers.
 
     Raises:
-        InvalidArgument: an argument is wrong; the sentence says which.
-        MismatchError: ranks have different models or arguments, on every rank.
+        InvalidArgument: an argument is invalid; the message names it.
+        MismatchError: ranks have different models or arguments. Raised on every rank.
     """
 
     def __init__(
@@ -158,8 +158,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
             self._on_members(self._comm.members)
 
     def move(self, comm: Communicator) -> None:
-        """Gossips with the ranks of another communicator from now on. Collective over them; a newcomer takes a
-        common_state() then."""
+        """Switches to the communicator `comm`. Collective over `comm`; a newcomer then loads a common_state()."""
         if not self.goes_on:
             super().move(comm)  # which refuses
         self.gossip.close()
@@ -173,7 +172,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
         return {**self.optimizer.state_dict(), "steps": self._steps}
 
     def load_common_state(self, state: Any) -> None:
-        """Takes what another rank's common_state() gave."""
+        """Loads the result of another rank's common_state()."""
         self._steps = state["steps"]
         self.optimizer.load_state_dict({name: value for name, value in state.items() if name != "steps"})
 
@@ -184,7 +183,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
 
     @property
     def spectral_gap(self) -> float:
-        """How fast exchanges alone come to consensus: see Topology.spectral_gap."""
+        """The rate at which plain exchanges converge to consensus. See Topology.spectral_gap."""
         return self.gossip.spectral_gap
 
     def state_dict(self) -> dict[str, Any]:
@@ -193,8 +192,8 @@ class GossipOptimizer(ModelAveragingOptimizer):
         return {**self.optimizer.state_dict(), "pycoll": {"steps": self._steps, "gossip": self.gossip.state_dict()}}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Takes what state_dict() gave on the same rank of as many ranks, or full_state_dict(). Parameters are loaded
-        by you, each rank's own. Raises InvalidArgument for another rank's, and for a plain optimizer's."""
+        """Loads a full_state_dict(), or a state_dict() saved by this rank with the same number of ranks. Load each
+        rank's parameters yourself. Raises InvalidArgument for the state of another rank or of a plain optimizer."""
         state_dict = state_of(state_dict, self._comm.rank)
         own = self._own(state_dict, "gossip")
         self.gossip.load_state_dict(own["gossip"])

@@ -22,10 +22,10 @@ from ..errors import InvalidArgument
 
 
 class Topology:
-    """What all topologies have in common. One of your own overrides `peers`; the three marks say what is true of it.
+    """Base class of all topologies. A custom topology overrides `peers` and declares its properties.
 
-    balanced: as many ranks send to a rank as it sends to, all of them equally many. static: the same at every step.
-    Ranks compare its fields, so these are the same on all of them; the first exchange of a step checks its peers.
+    balanced: all ranks have the same in-degree and out-degree. static: the peers are the same at every step. Ranks
+    compare the topology's fields, which must be equal; the first exchange of a step validates its peers.
     """
 
     balanced: ClassVar[bool] = True
@@ -36,14 +36,14 @@ class Topology:
         raise NotImplementedError
 
     def period(self, size: int) -> int | None:
-        """After how many steps it begins anew; None: never."""
+        """The number of steps after which the topology repeats, or None if it never does."""
         return 1 if self.static else None
 
     def check(self, size: int) -> None:
-        """Raises InvalidArgument if there is none for so many ranks."""
+        """Raises InvalidArgument if the topology does not support `size` ranks."""
 
     def matrix(self, size: int, step: int = 0) -> np.ndarray:
-        """W of a step, float64[size, size]: row i says how rank i weighs what it receives."""
+        """The mixing matrix W of a step, float64[size, size]. Row i holds rank i's weights for incoming arrays."""
         matrix = np.zeros((size, size))
         for rank in range(size):
             peers = self.peers(rank, size, step)
@@ -51,11 +51,11 @@ class Topology:
         return matrix
 
     def spectral_gap(self, size: int) -> float:
-        """1 - the factor by which the distance from consensus shrinks in a step, in the long run; 0 to 1.
+        """1 - the factor by which the distance from consensus shrinks per step, asymptotically; 0 to 1.
 
-        Where the topology repeats, by the second largest eigenvalue of W, or of the product of a period's. Where it is
-        drawn anew, by that of the mean of W^T W over 1000 steps (Boyd et al., IEEE Trans. Inf. Theory 52(6), 2006): the
-        factor of the root mean square distance, of which single runs are often a little better.
+        A periodic topology uses the second largest eigenvalue of W, or of the product over one period. A random
+        topology uses that of the mean of W^T W over 1000 steps (Boyd et al., IEEE Trans. Inf. Theory 52(6), 2006). This
+        gives the factor for the root mean square distance; single runs often converge slightly faster.
         """
         self.check(size)
         if size == 1:
@@ -72,7 +72,7 @@ class Topology:
         return float(1 - (largest if largest > size * 1e-12 else 0.0) ** (1 / period))
 
     def mean_square(self, size: int, steps: int = 1000) -> float:
-        """The largest eigenvalue of the mean of W^T W over vectors that sum to zero, which W leaves such."""
+        """The largest eigenvalue of the mean of W^T W over zero-sum vectors, a subspace that W preserves."""
         centred = np.eye(size) - 1 / size
         matrices = (self.matrix(size, step) @ centred for step in range(steps))
         return float(np.linalg.eigvalsh(sum(matrix.T @ matrix for matrix in matrices) / steps)[-1])
@@ -80,7 +80,7 @@ class Topology:
 
 @dataclass(frozen=True)
 class Ring(Topology):
-    """To the next and the previous rank. Any number of ranks; the gap falls as 1 / ranks²."""
+    """Sends to the next and the previous rank. Any number of ranks; the spectral gap falls as 1 / ranks²."""
 
     def peers(self, rank: int, size: int, step: int) -> Sequence[int]:
         return _others(rank, ((rank + 1) % size, (rank - 1) % size))
@@ -88,9 +88,9 @@ class Ring(Topology):
 
 @dataclass(frozen=True)
 class Torus(Topology):
-    """To the four neighbours on a grid whose edges meet; the gap falls as 1 / ranks.
+    """Sends to the four neighbours on a grid that wraps around; the spectral gap falls as 1 / ranks.
 
-    rows: divides the number of ranks; 0: the divisor nearest to its root, which a prime number does not have.
+    rows: a divisor of the number of ranks. 0 picks the one nearest its square root, and fails for a prime number.
     """
 
     rows: int = 0
@@ -114,9 +114,9 @@ class Torus(Topology):
 
 @dataclass(frozen=True)
 class Exponential(Topology):
-    """To the ranks 1, 2, 4, 8, ... further (Ying et al., arXiv 2110.13363); the gap falls as 1 / log ranks.
+    """Sends to the ranks 1, 2, 4, 8, ... ahead (Ying et al., arXiv 2110.13363).
 
-    Of one direction, and yet balanced.
+    Directed, but balanced. The spectral gap falls as 1 / log ranks.
     """
 
     def peers(self, rank: int, size: int, step: int) -> Sequence[int]:
@@ -125,8 +125,8 @@ class Exponential(Topology):
 
 @dataclass(frozen=True)
 class OnePeerExponential(Topology):
-    """To one rank a step: 1 further, then 2, 4, 8, ... Where ranks are a power of two, log2(ranks) steps average
-    exactly: the gap is 1."""
+    """Sends to one rank per step: 1 ahead, then 2, 4, 8, ... If the number of ranks is a power of two, log2(ranks)
+    steps give the exact mean, and the spectral gap is 1."""
 
     static: ClassVar[bool] = False
 
@@ -139,7 +139,7 @@ class OnePeerExponential(Topology):
 
 @dataclass(frozen=True)
 class RandomMatching(Topology):
-    """Pairs, drawn anew at every step by seed and step; of an odd number, one rank stays alone."""
+    """Pairs ranks at random in every step, based on seed and step. With an odd number, one rank is unpaired."""
 
     seed: int = 0
     static: ClassVar[bool] = False
@@ -157,9 +157,9 @@ class RandomMatching(Topology):
 
 @dataclass(frozen=True)
 class RandomPeer(Topology):
-    """Every rank draws one other at every step and sends to it: some get several messages, some none.
+    """Every rank sends to one random peer per step, so some ranks get several messages, some none.
 
-    Not balanced: only push-sum finds the mean.
+    Not balanced: only push-sum converges to the mean.
     """
 
     seed: int = 0

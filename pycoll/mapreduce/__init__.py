@@ -1,4 +1,4 @@
-"""MapReduce over ranks: data of any size in memory of a bounded one."""
+"""MapReduce over ranks: processes data of any size in bounded memory."""
 
 from __future__ import annotations
 

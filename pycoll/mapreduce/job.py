@@ -50,36 +50,39 @@ def run(
         counts = mapreduce.run(mapreduce.text("books/*.txt"), mapreduce.Words(), "sum", output="counts", memory="256MB")
 
     Args:
-        source: `text`, `jsonl`, `csv`, `parquet` or `libsvm` of the same files on all ranks, which share them out;
-            or this rank's own records, an iterable.
-        map: ``map(record)`` gives pairs (key, value). Keys are str, bytes, int, float or tuples of these, of one type
-            in a job; values are what pickle takes.
-        reduce: "sum", "min" or "max" of numbers, "count" of values, "set": whole numbers from 0 on, distinct and
+        source: `text`, `jsonl`, `csv`, `parquet` or `libsvm` of the same files on all ranks, which divide them; or this
+            rank's own records, an iterable.
+        map: ``map(record)`` yields (key, value) pairs. Keys are str, bytes, int, float or tuples of these, of one type
+            in a job; values must be picklable.
+        reduce: "sum", "min" or "max" of numbers, "count" of values, "set": non-negative integers, distinct and
             ascending, as an int64 array. Or a function of (key, values), where values is an iterator: it returns the
-            key's result, or, a generator function, yields pairs. "min" and "max" of numbers with a NaN among them are
+            key's result, or, if it is a generator, yields pairs. "min" and "max" of numbers with a NaN among them are
             NaN.
-        combine: folds two values of a key into one, before they are sent; without `reduce` it is all that is done.
+        combine: folds two values of a key into one, before they are sent; without `reduce` it is the only reduction.
         partition: "hash", or "range": keys are sorted, rank 0 has the first ones.
-        output: folder, a path or fsspec URL, for one file a rank; by default the Result keeps the results.
-        format: of the files: "tsv", "jsonl" (lines of [key, value]) or "parquet" (columns key and value).
-        overwrite: shards that are in `output` already are replaced, once the job has ended well on all ranks.
-        storage_options: of the file system of `output`, as fsspec takes them.
-        memory: of this rank's process, all that it has before the call among it; bytes, or text such as "256MB".
-        folder: where records lie that do not fit, by default the system's for temporary files. Files have no name.
-        comm: the ranks, by default ``pycoll.init()``.
+        output: folder, a path or fsspec URL, for one file per rank; by default the Result keeps the results.
+        format: the file format: "tsv", "jsonl" (lines of [key, value]) or "parquet" (columns key and value).
+        overwrite: replaces existing shards in `output` once the job has succeeded on all ranks.
+        storage_options: fsspec options for the file system of `output`.
+        memory: the limit for this rank's process, including memory already in use; bytes, or text such as "256MB".
+        folder: where records that do not fit spill to unnamed files; by default the system's temporary directory.
+        comm: the communicator, by default ``pycoll.init()``.
         progress: called as progress(phase, done, all) about 20 times a second, in a thread, phase being "map" (bytes)
             or "reduce" (bytes).
-        on_failure: "continue": when ranks are lost once all have come to this call, the others map again what these had
-            mapped, keep what they have mapped themselves, and go on from the shuffle. Records that ranks have
-            themselves cannot be mapped again.
+        on_failure: with "continue", if ranks are lost after all have entered this call, the survivors map the lost
+            ranks' splits again, keep their own map output, and resume from the shuffle. Rank-local records cannot be
+            mapped again.
 
     Returns:
         This rank's Result.
 
     Raises:
-        InvalidArgument: an argument is wrong, on all ranks. What `map`, `reduce` or `progress` raises, where it does;
-        Error that names the rank and says what it was, on the others. PeerFailed or Timeout that names the phase. No
-        file has its name then.
+        InvalidArgument: an argument is invalid. Raised on all ranks.
+        Error: `map`, `reduce` or `progress` failed on another rank; names the rank and the exception. That rank raises
+            the original exception.
+        PeerFailed, Timeout: the message names the phase.
+
+    After any of these errors, no output file has its final name.
     """
     comm = init() if comm is None else comm
     source = source if isinstance(source, Source) else Records(source)

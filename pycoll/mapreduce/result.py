@@ -13,7 +13,7 @@ _PIECE = 256 << 10  # bytes of results at a time
 
 @dataclass
 class Stats:
-    """Of this rank, unless it says "all". Bytes and seconds."""
+    """Job statistics in bytes and seconds, for this rank unless marked "all"."""
 
     records: int = 0  # emitted by map
     spilled: int = 0  # bytes written because memory was full
@@ -30,11 +30,11 @@ class Stats:
 
 
 class Result:
-    """Results of `run`. Iterating gives this rank's as (key, value), as often as wanted, if no output was named.
+    """Results of `run`. If no output was given, iterating yields this rank's (key, value) pairs, repeatably.
 
     Attributes:
         files: URLs of all ranks' shards, in rank order; empty if no output was named.
-        stats: what the job took.
+        stats: the job's statistics.
     """
 
     def __init__(self, record_log: RecordLog | None, files: list[str], stats: Stats) -> None:

@@ -9,10 +9,10 @@ Self = TypeVar("Self", bound="Ending")
 
 
 class Ending:
-    """Leaving the block closes; with an exception, the other ranks learn of it."""
+    """Closes on leaving the block; the other ranks are notified of an exception."""
 
     def close(self) -> None:
-        """Has finished."""
+        """Signals that this rank has finished."""
         raise NotImplementedError
 
     def _fail(self, error: BaseException) -> None:

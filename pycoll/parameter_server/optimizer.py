@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class PSOptimizer(Ending, OptimizerWrapper):
-    """Wraps a torch optimizer so that the servers of a :class:`ParameterServer` make its steps.
+    """Wraps a torch optimizer so that the servers of a :class:`ParameterServer` perform its steps.
 
     ::
 
@@ -38,14 +38,15 @@ class PSOptimizer(Ending, OptimizerWrapper):
                     loss(model(x), y).backward()
                     optimizer.step()
 
-    By default every rank is both a worker and a server, and the script is that of :class:`DistributedOptimizer`; in
-    mode "sync" so are the parameters, within the rounding of sums. Learning-rate schedulers work: servers take the
-    options of the first worker's groups. Leave by ``close()`` or the ``with`` block.
+    By default every rank is both a worker and a server, and the script is the same as with
+    :class:`DistributedOptimizer`. In mode "sync" the resulting parameters are also the same, up to rounding in sums.
+    Learning-rate schedulers work: servers use the first worker's parameter group options. Finish with ``close()`` or
+    the ``with`` block.
 
     Args:
-        delay: 0: step() returns with the parameters that follow from this push. 1: step() returns at once, with those
-            that followed from the push before: communication hides behind the next forward and backward pass, and
-            gradients lag one more update.
+        delay: 0: step() returns with the parameters that result from this push. 1: step() returns at once, with those
+            from the previous push: communication overlaps with the next forward and backward pass, and gradients lag
+            one more update.
         optimizer, named_parameters, comm, others: as in :class:`ParameterServer`.
     """
 
@@ -78,13 +79,13 @@ class PSOptimizer(Ending, OptimizerWrapper):
         return self.server.is_worker
 
     def serve(self) -> None:
-        """On a rank that is a server only: see :meth:`ParameterServer.serve`."""
+        """Serves requests on a server-only rank: see :meth:`ParameterServer.serve`."""
         self.server.serve()
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
-        """Pushes the gradients and pulls the parameters. In mode "sync" all workers call as often.
+        """Pushes the gradients and pulls the parameters. In mode "sync" all workers must call it equally often.
 
-        closure: computes the loss and its gradients; once.
+        closure: computes the loss and its gradients; called once.
         """
         loss = None
         if closure is not None:
@@ -104,16 +105,16 @@ class PSOptimizer(Ending, OptimizerWrapper):
         return loss
 
     def synchronize(self) -> None:
-        """Waits for the pull under way, so that the parameters are those after the last step()."""
+        """Waits for the pending pull, so that the parameters are those after the last step()."""
         if self._pending is not None:
             pending, self._pending = self._pending, None
             pending.wait()
 
     def state_dict(self) -> dict[str, Any]:
-        """The wrapped optimizer's, with the servers' state: a checkpoint loads with or without a parameter server.
+        """Returns the wrapped optimizer's state_dict with the servers' state. It loads with or without servers.
 
-        On workers. "pycoll" in it has what this worker's error feedback has not sent, and the servers' numbers of
-        parameters that workers have in 16 bits or by way of `pull_codec`.
+        Call it on workers. The key "pycoll" holds this worker's residuals, and the servers' values of parameters that
+        workers store in 16 bits or receive through `pull_codec`.
         """
         self.synchronize()
         state, saved = self.server.checkpoint()
@@ -122,17 +123,18 @@ class PSOptimizer(Ending, OptimizerWrapper):
         return {**self.optimizer.state_dict(), "pycoll": saved}
 
     def full_state_dict(self) -> dict[str, Any] | None:
-        """The state_dict with the residuals of all workers, on the lowest of them; None on the others. All call it."""
+        """Returns the state_dict with all workers' residuals on the lowest-ranked worker; None on the others. All
+        workers call it."""
         state = self.state_dict()
         if self._workers:
             return gather_states(self._workers, state, ["pycoll"], 0)
         return state if self._rank == self._first else None
 
     def load_state_dict(self, state_dict: Any) -> None:
-        """Goes on from a state_dict, a full one, or the wrapped optimizer's; load the model first. All workers call it.
+        """Loads a state_dict, a full one, or the wrapped optimizer's; load the model first. All workers call it.
 
-        Servers take parameters and state from the lowest worker. What error feedback had not sent is taken by the rank
-        that saved it, and by no other. What `pull_codec` had left out arrives at once.
+        Servers take parameters and state from the lowest-ranked worker. Residuals are loaded only by the rank that
+        saved them. The remaining compression error of `pull_codec` is delivered at once.
         """
         self.synchronize()
         states = states_of(state_dict)
@@ -155,7 +157,7 @@ class PSOptimizer(Ending, OptimizerWrapper):
         return answer_scaler(self, self._ranks)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Not possible: parameters are dealt out to servers once."""
+        """Not supported: parameters are assigned to servers only once."""
         raise InvalidArgument("PSOptimizer: add groups to the optimizer before wrapping it")
 
     def stats(self) -> dict[str, Any]:
@@ -163,7 +165,7 @@ class PSOptimizer(Ending, OptimizerWrapper):
         return self.server.stats()
 
     def close(self) -> None:
-        """Waits for the last pull, then leaves: see :meth:`ParameterServer.close`."""
+        """Waits for the last pull, then closes: see :meth:`ParameterServer.close`."""
         try:
             self.synchronize()
         finally:

@@ -53,35 +53,37 @@ class ParameterServer(Ending):
                 ps.serve()
 
     A rank may be both: then its server runs in a thread beside its worker. :class:`PSOptimizer` does the pushing and
-    pulling in an optimizer's step. Parameters are cut into pieces of rows, which consistent hashing deals out to the
+    pulling in an optimizer's step. Parameters are cut into pieces of rows, which consistent hashing assigns to the
     servers, balanced by bytes. Servers keep them in float32, and the optimizer's state with them; an optimizer whose
     update of an element depends on others of its tensor (LAMB, Muon) sees pieces instead of tensors.
 
     Construction is collective: it checks that ranks agree, then broadcasts parameters and the optimizer's state from
-    rank 0. ``close()``, or leaving the ``with`` block, says that this worker has finished.
+    rank 0. ``close()``, or leaving the ``with`` block, signals that this worker has finished.
 
     Args:
         optimizer: any of torch.optim, over CPU parameters of float32, float16 or bfloat16, the same on every rank; each
-            server builds one of its class for its pieces. It is not stepped itself. Of other classes, one whose
-            constructor needs the parameters alone and keeps all else in their groups, and whose step() needs no
+            server builds one of its class for its pieces. It is not stepped itself. Another class works if its
+            constructor needs only the parameters, it keeps all options in the parameter groups, and its step() needs no
             closure.
         named_parameters: ``model.named_parameters()``.
-        comm: the ranks, by default ``pycoll.init()``. Messages travel on a duplicate.
+        comm: the communicator, by default ``pycoll.init()``. Messages are sent on a duplicate.
         servers, workers: ranks; by default all are both. Each rank is at least one of them.
-        mode: "sync": an update is the mean of one push of every worker, and a pull has all updates that its worker had
-            a part in. "async": each push is an update, and nobody waits. ``pycoll.parameter_server.bounded(s)``: each
-            push is an update, but a worker that is more than `s` pushes ahead of the slowest waits.
+        mode: "sync": an update is the mean of one push from every worker, and a pull includes all updates that its
+            worker contributed to. "async": each push is an update, and no worker waits.
+            ``pycoll.parameter_server.bounded(s)``: each push is an update, but a worker that is more than `s` pushes
+            ahead of the slowest waits.
         codec: how gradients are encoded, with error feedback kept by the worker. Vectors and parameters below 4 KiB
             stay float32.
-        pull_codec: how parameters are encoded on the way back, as differences from what the worker has; each server
-            then keeps what each worker has.
-        piece_bytes: most bytes of a piece; by default a sixteenth of a server's even share, 4 KiB to 4 MiB.
-        on_failure: "continue": when ranks are lost, the others go on. Each shard is on two servers then, if there are
-            two: no push that has returned is lost, but by the loss of both at the same moment.
-        on_members: called after every such change with the numbers in the job of those that are left, in a thread.
+        pull_codec: how pulled parameters are encoded, as differences from the worker's copy; each server then tracks
+            every worker's copy.
+        piece_bytes: the maximum size of a piece; by default a sixteenth of a server's even share, 4 KiB to 4 MiB.
+        on_failure: with "continue", the survivors continue when ranks are lost. Each shard is then on two servers, if
+            there are at least two: no acknowledged push is lost unless both are lost together.
+        on_members: called after each membership change with the survivors' member numbers, in a thread.
 
     Raises:
-        InvalidArgument: an argument is wrong on some rank. MismatchError: ranks disagree. Both on every rank.
+        InvalidArgument: an argument is invalid on some rank. MismatchError: ranks disagree. Both are raised on every
+            rank.
     """
 
     def __init__(
@@ -158,10 +160,10 @@ class ParameterServer(Ending):
         return self._rank in self._settings.workers
 
     def serve(self) -> None:
-        """On a rank that is a server only: serves until all workers have closed.
+        """Serves requests until all workers have closed. Call it on server-only ranks.
 
-        Raises Timeout if workers wait for another, or none calls, for longer than the communicator's timeout;
-        MismatchError if in mode sync a worker left after fewer pushes than another made; PeerFailed.
+        Raises Timeout if workers wait for another worker, or no request arrives, for longer than the communicator's
+        timeout; MismatchError if in mode sync a worker left after fewer pushes than another made; PeerFailed.
         """
         if self._server is None or self.is_worker:
             raise InvalidArgument(f"serve: rank {self._rank} is a worker; its server, if any, runs in a thread")
@@ -169,10 +171,10 @@ class ParameterServer(Ending):
             self._server.run()
 
     def push(self, gradients: Mapping[str, torch.Tensor | None], wait: bool = True) -> Pending | None:
-        """Sends gradients by name; a sparse one (COO, of rows, as of ``nn.Embedding(sparse=True)``) as rows.
+        """Sends gradients by name. Sparse ones (row-wise COO, as from ``nn.Embedding(sparse=True)``) are sent as rows.
 
-        wait=False returns a Pending at once; the gradients must not be changed until it is done. Those that are missing
-        or None count as zero beside other workers' gradients, and leave a parameter alone if nobody has one.
+        wait=False returns a Pending at once; the gradients must not be changed until it is done. A missing or None
+        gradient counts as zero if another worker has one; if no worker does, the parameter is unchanged.
         """
         return _wait(self._working("push").start("push", gradients, None), wait)
 
@@ -184,8 +186,8 @@ class ParameterServer(Ending):
     ) -> Pending | None:
         """Overwrites this worker's parameters with the servers'.
 
-        names: all, by default; of these, rows[name] (whole numbers, one dimension) limits it to some rows. wait=False
-        returns a Pending at once; its wait() writes the parameters.
+        names: the parameters to pull, by default all. rows[name] (one-dimensional, integers) selects rows of a
+        parameter. wait=False returns a Pending at once; its wait() writes the parameters.
         """
         worker = self._working("pull")
         return _wait(worker.start("pull", None, worker.wanted(names, rows)), wait)
@@ -201,11 +203,11 @@ class ParameterServer(Ending):
         return _wait(worker.start("push_pull", gradients, worker.wanted(None, rows)), wait)
 
     def optimizer_state(self) -> dict[torch.Tensor, dict[str, Any]]:
-        """The servers' optimizer state of each parameter, as the optimizer over whole parameters would have it."""
+        """Returns the servers' optimizer state for each parameter, in the form an unsharded optimizer would have."""
         return self._working("optimizer_state").optimizer_state()
 
     def checkpoint(self) -> tuple[dict[torch.Tensor, dict[str, Any]], dict[str, Any]]:
-        """optimizer_state(), and for restore() what else this worker and the servers have."""
+        """Returns optimizer_state(), and the other worker and server state that restore() needs."""
         state, saved = self._working("checkpoint").state()
         return state, {"rank": self._rank, **saved}
 
@@ -215,21 +217,21 @@ class ParameterServer(Ending):
         state: Mapping[torch.Tensor, dict[str, Any]],
         saved: dict[str, Any] | None = None,
     ) -> None:
-        """Brings servers and workers to the parameters' values, the state of each and the groups' options.
+        """Restores parameter values, per-parameter state and group options on servers and workers.
 
-        All workers call it, between two updates; the lowest rank's hold. saved: from checkpoint(), or None; the
-        residuals in it are taken by the rank that saved them, and by no other.
+        All workers call it between two updates; the lowest rank's values are used. saved: from checkpoint(), or None;
+        its residuals are loaded only by the rank that saved them.
         """
         saved = check_saved(saved, self._rank)
         self._working("restore").load(optimizer, state, saved)
 
     def stats(self) -> dict[str, Any]:
-        """What this rank has seen: all that ``comm.stats`` has, and more.
+        """This rank's statistics, including everything in ``comm.stats``.
 
         On workers ``sent_bytes`` and ``received_bytes``, to and from other ranks. On servers ``"server"``: the same,
-        and ``shard_bytes``; ``staleness``, how often a worker that pulled was so many pushes ahead of the slowest;
-        ``lag``, how often a gradient was computed from parameters that lacked so many of the shard's updates;
-        ``queue``, how often a request met so many waiting ones; and ``queue_length``, how many wait now.
+        and ``shard_bytes``; ``staleness``, a histogram of how many pushes a pulling worker was ahead of the slowest;
+        ``lag``, a histogram of how many shard updates the parameters behind a gradient were missing; ``queue``, a
+        histogram of the queue length when a request arrived; and ``queue_length``, the current length.
         """
         stats: dict[str, Any] = {**self._holders.comm.stats(), **(self._worker.stats() if self._worker else {})}
         if self._server is not None:
@@ -237,9 +239,9 @@ class ParameterServer(Ending):
         return stats
 
     def close(self) -> None:
-        """This worker has finished; waits for what it pushed, and where it serves as well for the other workers.
+        """Finishes this worker and waits for its pushes. A rank that also serves waits for the other workers too.
 
-        Raises what went wrong.
+        Raises any error that occurred.
         """
         if self._closed:
             return

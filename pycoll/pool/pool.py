@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class TaskPool(Executor):
-    """Calls functions on the other ranks. Construction is collective; rank 0 is the master, all others work.
+    """Calls functions on the other ranks. Construction is collective; rank 0 is the master, the rest are workers.
 
     ::
 
@@ -32,28 +32,29 @@ class TaskPool(Executor):
             if pool:  # rank 0; the others come here when all is done, with None
                 total = sum(pool.map(simulate, range(100_000)))
 
-    A rank that is free gets the next tasks, so many at once as take about two milliseconds, and the next ones before it
-    has answered; what it has not begun after 25 ms goes back. Functions and arguments are pickled; the memory of NumPy
-    arrays and torch tensors (dense, on the CPU) in them, and in results, travels as it is. A rank that is alone calls
-    functions where they are submitted.
+    An idle worker gets a batch of about two milliseconds of tasks, and the next batch before it has answered; tasks not
+    started within 25 ms are handed back. Functions and arguments are pickled, but the data of NumPy arrays and torch
+    tensors (dense, on the CPU) in them and in results is sent directly. With a single rank, functions run where they
+    are submitted.
 
-    A task may take as long as it likes. When a worker dies, what it had not answered goes to another one; no task is
-    repeated whose result had come. The launcher must let the others live: ``mpirun --enable-recovery`` (Open MPI),
+    Tasks have no time limit. When a worker dies, its unanswered tasks go to another worker; a task whose result has
+    arrived is never repeated. The launcher must keep the survivors running: ``mpirun --enable-recovery`` (Open MPI),
     ``-disable-auto-cleanup`` (MPICH). When the master dies, the workers raise PeerFailed.
 
     Args:
-        comm: the ranks, by default ``pycoll.init()``.
-        retries: how often a task is tried again whose worker died, or that raised one of `retry_on`.
-        retry_on: exceptions after which its worker tries a task again.
-        waiting: `submit` waits while so many tasks do, but for a future's callback.
-        timeout: seconds after which a worker counts as dead whose process is stopped; on another node also one whose
-            task keeps Python's lock, because heartbeats come from a thread there. By default comm's.
+        comm: the communicator, by default ``pycoll.init()``.
+        retries: how many times a task is retried if its worker died or it raised one of `retry_on`.
+        retry_on: exceptions after which the same worker retries a task.
+        waiting: `submit` blocks while this many tasks are queued, except in a future's callback.
+        timeout: seconds after which a stopped worker process counts as dead. On another node this also applies to a
+            task that holds the GIL, because heartbeats come from a thread there. By default comm's.
 
     Raises:
-        InvalidArgument: an argument is wrong on some rank. MismatchError: ranks got different ones. Both on every rank.
+        InvalidArgument: an argument is invalid on some rank. MismatchError: ranks passed different arguments. Both are
+            raised on every rank.
 
-    A future raises what its task raised, SystemExit as well, with the traceback on its rank as the cause; PeerFailed if
-    its workers died once more than `retries`, or none is left.
+    A future raises its task's exception, including SystemExit, with the remote traceback as the cause. It raises
+    PeerFailed if the task's workers died more than `retries` times, or if no worker is left.
     """
 
     def __init__(
@@ -91,7 +92,7 @@ class TaskPool(Executor):
                 self._worker = Worker(pair)
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """A future of ``function(*args, **kwargs)``, called on some rank."""
+        """Returns a future for ``function(*args, **kwargs)``, called on some rank."""
         return self._put((function, args, kwargs)).future
 
     def _put(self, call: Call) -> Task:
@@ -117,12 +118,12 @@ class TaskPool(Executor):
         chunksize: int = 0,
         ordered: bool = True,
     ) -> Iterator[Any]:
-        """Results of `function` for each tuple of the iterables' elements, which are taken as workers need them.
+        """Yields `function`'s result for each tuple of the iterables' elements, which are consumed on demand.
 
-        Calls are made as results are taken, four chunks a worker ahead, so that inputs may be endless; without a look
-        at its results none is made. timeout: seconds from now until a result must be there, else TimeoutError.
-        chunksize: calls a task; 0: as many as take about two milliseconds. ordered: in the inputs' order, else as they
-        come. Raises what a call raised where its result would be.
+        Calls are submitted as results are consumed, four chunks per worker ahead, so inputs may be infinite; nothing
+        runs until results are requested. timeout: seconds from now after which a missing result raises TimeoutError.
+        chunksize: calls per task; 0 aims for about two milliseconds. ordered: yields in input order, otherwise in
+        completion order. A call's exception is raised in place of its result.
         """
         check_whole("TaskPool.map", "chunksize", chunksize, 0)
         mapping = Mapping(
@@ -138,9 +139,9 @@ class TaskPool(Executor):
         return mapping.results(None if timeout is None else time.monotonic() + timeout)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Lets workers go once all tasks are done. cancel_futures: those that wait are cancelled.
+        """Releases the workers once all tasks are done. cancel_futures: cancels the queued tasks.
 
-        Raises RuntimeError in a future's callback, which runs in a thread that it would wait for; wait=False does not.
+        Unless wait=False, raises RuntimeError in a future's callback, where it would wait for its own thread.
         """
         self._tasks.close(cancel_futures)
         if wait and threading.current_thread() in [worker.thread for worker in self._workers.values()]:
@@ -150,7 +151,7 @@ class TaskPool(Executor):
                 worker.thread.join()
 
     def stats(self) -> dict[str, Any]:
-        """As ``comm.stats``, and ``"tasks"``: how many each worker has answered; a chunk of `map` is one."""
+        """``comm.stats``, plus ``"tasks"``, the number each worker has answered. A chunk of `map` counts as one."""
         every = [pair.stats() for pair in self._pairs]
         sums = {what: sum(each[what] for each in every) for what in ("operations", "wire_bytes", "failures")}
         return {**sums, "tasks": {rank: worker.done for rank, worker in self._workers.items()}}
@@ -162,7 +163,7 @@ class TaskPool(Executor):
         return self
 
     def serve(self) -> None:
-        """Works until the master shuts the pool down. For ranks other than 0; ``with`` does it."""
+        """Runs tasks until the master shuts the pool down. For ranks other than 0; ``with`` calls it automatically."""
         if not self._worker:
             raise InvalidArgument(f"TaskPool: rank {self.rank} is the master, which does not serve")
         self._worker.serve()

@@ -1,4 +1,4 @@
-"""Seeing what a job does: steps and values of the program's own, and where metrics go. See docs/tracing.md.
+"""Job monitoring: marking steps, recording custom values, and exporting metrics. See docs/tracing.md.
 
 Events, metrics, timelines and flight records themselves come from a :class:`pycoll.Communicator`.
 """

@@ -81,7 +81,7 @@ def _library(module: str, package: str) -> Any:
 class Prometheus:
     """This rank's metrics as a collector of prometheus_client. PYCOLL_METRICS=:9400 makes one, and serves it.
 
-    registry: that it is registered with; none: the library's own. Raises ImportError without the library.
+    registry: the registry to register with, by default the library's. Raises ImportError without the library.
     """
 
     def __init__(self, registry: Any = None) -> None:
@@ -89,7 +89,7 @@ class Prometheus:
         (self._client.REGISTRY if registry is None else registry).register(self)
 
     def collect(self) -> Iterator[Any]:
-        """The metric families, as they are now."""
+        """The current metric families."""
         for name, samples in samples_of(self._journal).items():
             kind = "counter" if name.endswith("_total") else "gauge"
             family = self._client.Metric(f"pycoll_{name.removesuffix('_total')}", METRICS[name], kind)
@@ -108,9 +108,9 @@ def serve_prometheus(host: str, port: int) -> Any:
 
 class OpenTelemetry:
     """This rank's metrics as observable instruments, with Prometheus' names. A program that has imported the metrics of
-    OpenTelemetry's SDK before its first communicator gets one on the global provider without asking.
+    OpenTelemetry's SDK before its first communicator gets one on the global provider automatically.
 
-    meter_provider: none: the global one. Raises ImportError without opentelemetry-api.
+    meter_provider: by default the global provider. Raises ImportError without opentelemetry-api.
     """
 
     def __init__(self, meter_provider: Any = None) -> None:
@@ -131,7 +131,7 @@ class OpenTelemetry:
 class TensorBoard:
     """Writes this rank's metrics as scalars "pycoll/...", after every `every` steps and at write().
 
-    writer: a SummaryWriter, or anything with its add_scalar(); it stays the caller's. Raises InvalidArgument.
+    writer: a SummaryWriter, or anything with its add_scalar(); the caller keeps ownership. Raises InvalidArgument.
     """
 
     def __init__(self, writer: Any, every: int = 10) -> None:
@@ -145,7 +145,7 @@ class TensorBoard:
             self.write()
 
     def write(self, step: int | None = None) -> None:
-        """Now. step: that the scalars are of; none: the number of steps so far."""
+        """Writes the metrics now. step: the step to log them at, by default the number of steps so far."""
         metrics = metrics_of(self._journal)
         scalars = {name: value for name, value in metrics.items() if isinstance(value, (int, float)) and name != "rank"}
         scalars |= {f"phase_seconds/{phase}": seconds for phase, seconds in metrics["phase_seconds"].items()}
@@ -153,5 +153,5 @@ class TensorBoard:
             self._writer.add_scalar(f"pycoll/{name}", value, metrics["steps"] if step is None else step)
 
     def close(self) -> None:
-        """Writes no more after steps. Idempotent."""
+        """Stops writing after steps. Idempotent."""
         self._journal.after_step = [call for call in self._journal.after_step if call != self._after_step]

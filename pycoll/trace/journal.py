@@ -159,9 +159,9 @@ os.register_at_fork(after_in_child=_forget)
 
 
 def record(**values: Any) -> None:
-    """Numbers of the program's own for this rank's metrics: ``record(accuracy=0.97)``. Each counts until the next.
+    """Adds custom values to this rank's metrics: ``record(accuracy=0.97)``. Each is kept until recorded again.
 
-    Raises InvalidArgument for what is neither a number nor an array of one.
+    Raises InvalidArgument if a value is neither a number nor a one-element array.
     """
     for name, value in values.items():
         try:
@@ -171,9 +171,9 @@ def record(**values: Any) -> None:
 
 
 def step(**values: Any) -> None:
-    """Says that a training step has ended on this rank. values: as for :func:`record`.
+    """Marks the end of a training step on this rank. values: as for :func:`record`.
 
-    Without it the steps of torch's optimizer count; after the first call they do not.
+    Steps of the torch optimizer are counted automatically until this function is first called.
     """
     record(**values)
     own = journal()

@@ -48,20 +48,20 @@ class Split:
 
 
 class Source:
-    """What a job reads. `splits` is called on rank 0 alone, `read` where a split went.
+    """The input of a job. `splits` is called only on rank 0, `read` on the rank to which a split is assigned.
 
-    Attributes: `kind` (str, for messages), `files` (None where a rank's records come from elsewhere).
+    Attributes: `kind` (str, for messages), `files` (None if a rank's records come from elsewhere).
     """
 
     kind = "records"
     files: Files | None = None
 
     def splits(self) -> list[Split]:
-        """All parts, in order."""
+        """Returns all splits, in order."""
         raise NotImplementedError
 
     def read(self, split: Split, block: int, most: int) -> Iterator[Iterable[Any]]:
-        """Its records, some at a time: as many as about `block` bytes of input hold.
+        """Yields the split's records in batches of about `block` input bytes.
 
         Raises InvalidArgument for a record of more than `most` bytes.
         """
@@ -77,7 +77,7 @@ class Records(Source):
 
 
 def records(iterable: Iterable[Any]) -> Source:
-    """Records that this rank has itself: each rank passes its own, the Result of another job for example."""
+    """Rank-local records: each rank passes its own, the Result of another job for example."""
     return Records(iterable)
 
 

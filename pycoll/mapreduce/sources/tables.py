@@ -150,10 +150,10 @@ class Parquet(Source):
 def csv(
     urls: Urls, encoding: str = "utf-8", *, storage_options: dict[str, Any] | None = None, **options: Any
 ) -> Source:
-    """Rows of CSV files with a header, as dicts of str. A file is one rank's.
+    """Rows of CSV files with a header, as dicts of str. Each file is read by one rank.
 
-    urls, storage_options: as of `text`. encoding: any that Python knows. options: of Python's csv.reader, delimiter for
-    example.
+    urls, storage_options: as in `text`. encoding: any that Python supports. options: passed to Python's csv.reader,
+    delimiter for example.
     """
     return Csv(urls, encoding, storage_options, options)
 
@@ -161,9 +161,9 @@ def csv(
 def parquet(
     urls: Urls, columns: Sequence[str] | None = None, *, storage_options: dict[str, Any] | None = None
 ) -> Source:
-    """Rows of Parquet files as dicts, of `columns` only, by default of all. Ranks share out row groups.
+    """Rows of Parquet files as dicts, limited to `columns` (default: all). Row groups are divided among ranks.
 
-    urls, storage_options: as of `text`. Needs pyarrow.
+    urls, storage_options: as in `text`. Needs pyarrow.
     """
     return Parquet(urls, columns, storage_options)
 

@@ -133,27 +133,27 @@ def check_positions(source: Source, splits: list[Split]) -> None:
 
 
 def text(urls: Urls, encoding: str = "utf-8", *, storage_options: dict[str, Any] | None = None) -> Source:
-    """Lines of text files, as str without their end.
+    """Lines of text files, as str without line endings.
 
     Args:
-        urls: paths or fsspec URLs, of files, folders, or with * in them; those that end with .gz and the like are
-            decompressed, and those in folders, or found by `*`, whose names begin with _ or . are left out. Large files
-            are shared out in splits of 32 MiB, compressed ones are one split each.
-        encoding: of the text, one whose lines end with the byte 10.
-        storage_options: of the file system, as fsspec takes them: credentials for example.
+        urls: paths or fsspec URLs of files or folders, or patterns with `*`. Files ending in .gz and the like are
+            decompressed. In folders and pattern matches, names that begin with _ or . are skipped. Large files are
+            divided into splits of 32 MiB; a compressed file is one split.
+        encoding: the text encoding; it must end lines with the byte 10.
+        storage_options: fsspec options for the file system, such as credentials.
     """
     return Text("text", urls, None, encoding, storage_options)
 
 
 def jsonl(urls: Urls, encoding: str = "utf-8", *, storage_options: dict[str, Any] | None = None) -> Source:
-    """What each line of JSON lines says, empty lines left out. Arguments: as of `text`."""
+    """The parsed value of each line of JSON Lines files; empty lines are skipped. Arguments: as in `text`."""
     return Text("jsonl", urls, lambda line: json.loads(line) if line.strip() else None, encoding, storage_options)
 
 
 def libsvm(urls: Urls, encoding: str = "utf-8", *, storage_options: dict[str, Any] | None = None) -> Source:
-    """Samples of libsvm files as (label, indices, values): float, int64 array, float64 array. Arguments: as of `text`.
+    """Samples of libsvm files as (label, indices, values): float, int64 array, float64 array. Arguments: as in `text`.
 
-    Indices are those of the file. Comments behind # and qid are left out.
+    Indices are those of the file. Comments after # and qid fields are ignored.
     """
     return Text("libsvm", urls, _sample, encoding, storage_options)
 
