@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import subprocess
 import sys
 import tempfile
@@ -37,6 +38,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--count", type=int, default=200, help="of each kind (200)")
     parser.add_argument("--calm", type=float, metavar="SECONDS", help="lose none, but compute for so long")
+    parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS)
     parser.add_argument("--hosts", type=int, default=4)
     parser.add_argument("--rate", default="1gbit")
     parser.add_argument("--seed", type=int, default=0)
@@ -50,9 +52,10 @@ def main() -> None:
             alarms = [row["what"] for row in rows if row["what"] != "calm"]
             print(f"{args.calm:g} s, {args.hosts} hosts: {len(alarms)} false alarms", *alarms)
             sys.exit(bool(alarms))
-        times = args.count * len(KINDS)
+        os.environ["LOSSES"] = ",".join(args.kinds)
+        times = args.count * len(args.kinds)
         rows = start(hosts, times * 3 * LIMIT, str(times), str(args.seed))
-    results = [summary(kind, rows) for kind in KINDS]
+    results = [summary(kind, rows) for kind in args.kinds]
     for row in results:
         ms = row["ms"]
         median, late = np.percentile(ms, [50, 99]) if ms else (0.0, 0.0)

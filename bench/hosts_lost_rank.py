@@ -53,7 +53,8 @@ def say(i: int, what: str, rank: int) -> None:
 
 
 def rank(i: int, draw: random.Random, host: int, names: list[str]) -> None:
-    victim, kind, after = draw.randrange(len(names)), KINDS[i % len(KINDS)], draw.uniform(0, 0.1)
+    kinds = os.environ["LOSSES"].split(",")
+    victim, kind, after = draw.randrange(len(names)), kinds[i % len(kinds)], draw.uniform(0, 0.1)
     try:
         comm = pycoll.init(rank=host, size=len(names), address=f"{names[0]}:{20000 + i}", timeout=LIMIT)
         x = np.empty(1 << 18, np.float32)

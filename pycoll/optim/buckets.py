@@ -33,6 +33,7 @@ class Entry:
     present: bool = False  # it came with the last round, on some rank
     densified: bool = False  # a sparse gradient has been seen
     version: int = 0  # of the gradient when it came
+    original: torch.Tensor | None = None  # the tensor that it came in, where a round may be repeated
 
     def fill(self) -> bool:
         """Brings the gradient into the bucket; False (and zeros) where the parameter has none."""
@@ -89,7 +90,7 @@ class BucketBase:
     def __init__(self) -> None:
         self.arrivals = Arrivals()
         self._kept = Kept()
-        self._held: list[tuple[Entry, torch.Tensor]] = []
+        self._held = 0  # entries whose original is of this round
 
     def receive(self, entry: Entry) -> None:
         """Takes this round's gradient of one entry."""
@@ -124,26 +125,31 @@ class BucketBase:
     # For rounds that are repeated.
 
     def hold(self, entry: Entry) -> None:
-        """Holds on to the tensor that a gradient came in, before receive(): that saves keep() a copy."""
+        """Holds on to the tensor that a gradient came in, before receive(): that saves keep() a copy.
+
+        It stays until the next one replaces it. Freed all at once, their pages would go back to the system each step.
+        """
         grad = entry.parameter.grad
         if grad is not None and grad is not entry.view and not grad.is_sparse:
-            self._held.append((entry, grad))
+            entry.original = grad.detach()
+            self._held += 1
 
     def keep(self) -> None:
         """Remembers all that launch() and what follows change, to be called before it."""
-        if len(self._held) < len(self.entries):
-            self._held = []
+        if self._held < len(self.entries):
+            self._held = 0
         self._kept.keep([*self.residuals(), *([] if self._held else [self._memory])])
 
     def restore(self) -> None:
         """Makes it as it was at keep()."""
         self._kept.restore()
-        for entry, grad in self._held:
-            entry.view.copy_(grad)
+        for entry in self.entries:
+            if self._held and entry.original is not None:
+                entry.view.copy_(entry.original)
 
     def let_go(self) -> None:
         """The round will not be repeated."""
-        self._held = []
+        self._held = 0
         self._kept.release()
 
     def residuals(self) -> list[torch.Tensor]:

@@ -209,6 +209,9 @@ class ShardedBucket(BucketBase):
         works = [self._comm.recv(self._gradients[rank], rank, wait=False) for rank in self._kept_for]
         return works if self._keeper is None else [*works, self._comm.send(self._means, self._keeper, wait=False)]
 
+    def hold(self, entry: Entry) -> None:
+        pass  # gradients stay where they came until launch()
+
     def keep(self) -> None:
         """Holds on to the gradients that launch() takes."""
         grads = [(entry, entry.parameter.grad) for entry in self.entries]
@@ -221,7 +224,6 @@ class ShardedBucket(BucketBase):
 
     def let_go(self) -> None:
         """They are not needed any more."""
-        super().let_go()
         self._before = []
 
     def gather_gradients(self) -> None:
