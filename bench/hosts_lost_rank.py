@@ -1,6 +1,6 @@
 """One host of hosts_lost.py: forks a rank for each time.
 
-hosts_lost_rank.py TIMES SEED HOST NAMES...
+hosts_lost_rank.py TIMES SEED HOST NAMES...      the variable LOSSES has the kinds, with commas
 hosts_lost_rank.py calm SECONDS HOST NAMES...    is a rank itself, which computes and sums
 """
 

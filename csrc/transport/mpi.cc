@@ -190,8 +190,8 @@ void MpiTransport::abandon(Transfer& transfer, Deadline deadline) {
 
 // A note arrives behind the short messages sent before it, so none of these still waits in a queue here.
 bool MpiTransport::reads_no_more(int peer) {
-  return survives_deaths() && (peers_.has_died(peer) ||
-                               (peers_.has_abandoned(peer) && link_.has_delivered(peers_.address(peer).rank)));
+  return survives_deaths() &&
+         (peers_.has_died(peer) || (peers_.has_abandoned(peer) && link_.has_delivered(peers_.address(peer).rank)));
 }
 
 // What MPI's error means: the peer's end, or something else.
