@@ -67,9 +67,10 @@ def test_a_rank_that_is_lost_over_tcp(end, words, least, most):
     [
         (["cut"], ["0 goes on with [0, 1]", "1 goes on with [0, 1]", "2 stops"]),
         (["cut", "3"], ["0 stops", "1 stops", "2 goes on with [2]"]),
+        (["healed"], ["0 goes on with [0, 1]", "1 goes on with [0, 1]", "2 stops"]),
         (["paused"], ["0 goes on with [0, 1]", "1 goes on with [0, 1]", "2 stops"]),
     ],
-    ids=["the majority", "a witness", "who comes back late"],
+    ids=["the majority", "a witness", "healed", "who comes back late"],
 )
 def test_one_side_of_a_partition_goes_on(how, fates):
     with Hosts(3) as hosts:

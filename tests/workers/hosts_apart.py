@@ -1,6 +1,7 @@
 """One rank on each of three hosts, of which the last is cut off: hosts_apart.py HOW [ITS WEIGHT].
 
 cut: while all sum. paused: as a virtual machine is, until the others have gone on and made another group.
+healed: as cut, but then the link comes back, and with it what that rank has said of the others.
 """
 
 import gc
@@ -28,8 +29,14 @@ if me == 2:
         os.kill(os.getpid(), signal.SIGSTOP)
 try:
     comm.allreduce(np.ones(1))
+    for _ in range(45 if how == "healed" else 0):
+        time.sleep(0.1 * me)
+        comm.barrier()
 except pycoll.PartitionLost:
     print(f"{me} stops", flush=True)
+    if how == "healed":
+        subprocess.run(["ip", "link", "set", "eth0", "up"], check=True)
+        time.sleep(3)
     os._exit(0)
 print(f"{me} goes on with {comm.members}", flush=True)
 if how == "paused" and me != 2:

@@ -118,7 +118,9 @@ void TcpLink::hear(int rank) {
       joined_.notify_all();
     }
     other.heartbeat.heard(Deadline::now());
-    if (word.kind == tcp::Word::Kind::lost && word.rank >= 0 && word.rank < size() && word.rank != rank_)
+    // A rank that was cut off has found all others silent, and its reports arrive when the partition heals.
+    if (word.kind == tcp::Word::Kind::lost && !other.silent && word.rank >= 0 && word.rank < size() &&
+        word.rank != rank_)
       lose(word.rank, true);
     if (word.kind != tcp::Word::Kind::note) return;
     if (Note answer; take(note, answer)) other.tell(answer);
