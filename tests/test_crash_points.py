@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 from launch import run_forked
-from test_handover import KINDS, Program, run, torch
+from test_handover import KINDS, Program, count_samples, run, torch
 from test_server_losses import counting
 from test_survivors import well
 
@@ -144,11 +144,7 @@ def test_samples_and_snapshots_in_a_handover(tmp_path: Path, victim: int, point:
         step = grow(0)
         while going.generation < 2 or batches.state_dict()["done"]:
             for mine in batches:
-                optimizer.zero_grad()
-                model[0][mine].sum().backward()
-                optimizer.synchronize()
-                model[0].grad *= len(optimizer.members)
-                optimizer.step()
+                count_samples(model[0], optimizer, mine)
                 step = grow(step + 1)
         assert (model[0] == -batches.epoch).all(), (batches.epoch, model[0])
         snapshot.save(step)

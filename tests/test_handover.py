@@ -205,6 +205,15 @@ def test_a_loss_that_only_some_see_in_grow() -> None:
     run(3, 0, body, lost=frozenset({2}))
 
 
+def count_samples(counts: Any, optimizer: pycoll.DistributedOptimizer, mine: list[int]) -> None:
+    """A step that takes one from the count of every sample that some rank has learnt from."""
+    optimizer.zero_grad()
+    counts[mine].sum().backward()
+    optimizer.synchronize()
+    counts.grad *= len(optimizer.members)
+    optimizer.step()
+
+
 def test_each_sample_counts_once() -> None:
     """Of each epoch, whoever comes and goes in it: a parameter counts how often each was learnt from."""
 
@@ -219,11 +228,7 @@ def test_each_sample_counts_once() -> None:
             for mine in batches:
                 if (me, step) == (1, 17):
                     threading.Timer(0.001, os.kill, (os.getpid(), signal.SIGKILL)).start()
-                optimizer.zero_grad()
-                model[0][mine].sum().backward()
-                optimizer.synchronize()
-                model[0].grad *= len(optimizer.members)
-                optimizer.step()
+                count_samples(model[0], optimizer, mine)
                 step = grow(step + 1)
         assert (model[0] == -batches.epoch).all(), (batches.epoch, model[0])
 
