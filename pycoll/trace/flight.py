@@ -19,6 +19,7 @@ from .events import DTYPES, SEND, as_dicts, elements
 from .report import GroupReport, Report
 
 EVENTS = 1024  # of a communicator
+FEW_EVENTS = 16  # the same, after a loss that the rank has survived
 _BLOCK = 256  # torch's entries begin behind a multiple of it, so that ranks begin alike though some are further
 _JOBS = 20  # whose records stay in the user's cache
 _NAMES = {"allreduce": "all_reduce", "allgather": "all_gather", "alltoall": "all_to_all", "nothing": "barrier"}

@@ -55,6 +55,8 @@ class Observer:
         self._lock = threading.Lock()
         self._recorded: object = None  # how far the rank was at its last flight record
         self._asked_after = 0  # the moment of the last failure that others were asked about
+        self._lost: set[int] = set()  # ranks that this one has gone on without
+        self._survived = 0  # the last moment at which it did
         self._exports = self._ended = False
         self._prometheus: Any = None
         self._ending = Ending(settings, self._last_report)
@@ -85,11 +87,14 @@ class Observer:
             rank: Address(name, hosts if spans_nodes else [], port, self._key(token))
             for rank, (name, hosts, port, token, _) in cards.items()
         }
+        self._lost = self._lost.difference(new)  # a later job of this process has the same numbers
         names = {address.name for address in new.values()}
         self._peers = {rank: address for rank, address in self._peers.items() if address.name not in names} | new
         self._reference = self._reference or (cards[min(cards)][-1], new[min(cards)])
 
     def forget(self, lost: Collection[int]) -> None:
+        """This rank goes on without these."""
+        self._survived, self._lost = clock.now(), self._lost.union(lost)
         self._peers = {rank: address for rank, address in self._peers.items() if rank not in lost}
 
     def begin(self, node_rank: int) -> None:
@@ -127,7 +132,8 @@ class Observer:
         if word == "report":
             return own.report(flight.EVENTS).pack()
         if word == "record":
-            self._record()
+            if int(rest) not in self._lost:  # such a rank fails when it comes back, which is no news
+                self._record()
             return b""
         if word == "job":
             about = {"id": own.job, "program": " ".join(sys.argv), "seconds": (clock.now() - own.began) / 1e9}
@@ -182,18 +188,25 @@ class Observer:
         return self._last_failure() > self._asked_after
 
     def record_failure(self) -> None:
-        """If there was one since the last call. Ranks that hang know of none, so they are asked."""
+        """If there was one since the last call. Ranks that hang know of none, so they are asked.
+
+        A loss that was survived gets a short record: all survivors know of it, and they are training again.
+        """
         if (self._has_news() or self._journal.error) and (self._peers or self._settings.flight_dir):
             failure = self._last_failure()
-            self._record()
-            self._ask_for_records()
+            if failure < self._survived and not self._journal.error:
+                self._record(flight.FEW_EVENTS)
+            else:
+                self._record()
+                self._ask_for_records()
             self._asked_after = failure
 
-    def _record(self, again: bool = False) -> Path | None:
-        """again: also if nothing has happened since the last one."""
+    def _record(self, events: int = flight.EVENTS, again: bool = False) -> Path | None:
+        """events: of each communicator. again: also if nothing has happened since the last one."""
         with self._lock:
-            report = self._journal.report(flight.EVENTS)
-            progress = report.error, report.now // 10**9, [(group.begun, group.failure.at) for group in report.groups]
+            report = self._journal.report(events)
+            groups = [(group.begun, group.failure.at) for group in report.groups]
+            progress = events, report.error, report.now // 10**9, groups
             if progress == self._recorded and not again:
                 return None
             self._recorded = progress
@@ -211,7 +224,7 @@ class Observer:
         own, peers = self._journal.rank, self._peers
         following = sorted(peers.keys() - {own}, key=lambda rank: (rank < own, rank))[:_ASKED]
         with suppress(OSError), closing(Client()) as client:
-            client.ask([peers[rank] for rank in following], b"record", _ANSWER)
+            client.ask([peers[rank] for rank in following], b"record %d" % own, _ANSWER)
 
     # ---- The end
 
