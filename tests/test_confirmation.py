@@ -193,7 +193,7 @@ def test_nobody_waits_in_a_group_that_a_neighbour_could_not_finish(monkeypatch) 
 
         def interrupted(self, mine):
             gathered = allgather(self, mine)
-            if next(calls) == 3 and comm.rank == 1:
+            if next(calls) == 2 and comm.rank == 1:
                 raise pycoll.PeerFailed("a rank of another node has died")
             return gathered
 

@@ -20,7 +20,7 @@ from ..messages.objects import ObjectCollectives
 from ..messages.requests import announce
 from . import launcher
 from .attendance import State, note
-from .bootstrap import Group, make_group
+from .bootstrap import Group, connect, make_group
 from .confirmation import give_up_spare
 from .device_memory import as_array, cuda_device
 from .exchanges import Exchanges
@@ -29,6 +29,7 @@ from .point_to_point import PointToPoint
 from .reductions import Reductions
 from .refusal import shares_refusals
 from .rendezvous import GroupRendezvous, MpiRendezvous
+from .segment import skip_segment
 from .settings import Settings
 from .symmetric import SymmetricHeap
 from .traced import Traced
@@ -52,12 +53,11 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         global _pid
         _pid = os.getpid()
         rules = rules_over((group.world or group.node).name, settings.rules)
+        self._roster, self._node_of, self._link = group.roster, group.roster.node_of(), group.roster.link
         super().__init__(
-            group.node, group.world, settings.timeout, settings.algo, group.node_of, rules, settings.trace.events
+            group.node, group.world, settings.timeout, settings.algo, self._node_of, rules, settings.trace.events
         )
         self._settings = settings
-        self._hosts, self._node_of = group.hosts, group.node_of
-        self._link, self._link_ranks, self._tcp_link = group.link, group.link_ranks, group.tcp_link
         self._mpi_handle, self._owns_mpi_handle = mpi_handle, False
         self._heap = SymmetricHeap(self)
         self._derived: weakref.WeakSet[Communicator] = weakref.WeakSet()  # split from it, and from these in turn
@@ -70,7 +70,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         note(State.MEMBER)
         found = self._warm_up()
         if self.node_size > 1 and self.node_rank == 0:
-            log.info("%d ranks on %s: %s", self.node_size, self._hosts[self.rank], found)
+            log.info("%d ranks on %s: %s", self.node_size, self.hosts[self.rank], found)
 
     # ---- Groups
 
@@ -96,14 +96,15 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
 
         if not self._mpi_handle:
             mpi = launcher.load_mpi()
-            self._mpi_handle = mpi.create_group(self._link.handle, list(self._link_ranks), 0, self.timeout)
+            ranks = [peer.mpi_rank for peer in self._roster.peers]
+            self._mpi_handle = mpi.create_group(self._link.handle, ranks, 0, self.timeout)
             self._owns_mpi_handle = True
         return MPI.Comm.fromhandle(self._mpi_handle)
 
     @property
     def hosts(self) -> list[str]:
         """Host name of every rank, in rank order."""
-        return list(self._hosts)
+        return [peer.host for peer in self._roster.peers]
 
     def split(self, color: int | None, key: int = 0) -> Communicator | None:
         """Creates one communicator per color, with ranks ordered by (key, current rank). Collective.
@@ -119,22 +120,25 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         members = sorted(
             (rank for rank in range(self.size) if table[rank, 0] == wanted), key=lambda r: (table[r, 1], r)
         )
-        rendezvous = GroupRendezvous(self, members)
         if color is None:
-            _follow(rendezvous)
+            skip_segment(GroupRendezvous(self, members).allgather, self._roster.shares_memory())
             return None
-        settings = replace(self._settings, timeout=self.timeout)
-        part = Communicator(make_group(rendezvous, settings, self._link, self._tcp_link))
+        return self._derive(members)
+
+    def dup(self) -> Communicator:
+        """Creates a communicator of the same ranks whose operations are independent of this one's. Collective."""
+        with agreement(self, "dup"):
+            pass
+        return self._derive(range(self.size))
+
+    def _derive(self, ranks: Sequence[int]) -> Communicator:
+        """The communicator of these ranks. Collective over all, whichever groups they are making."""
+        rendezvous, settings = GroupRendezvous(self, ranks), replace(self._settings, timeout=self.timeout)
+        part = Communicator(connect(rendezvous, settings, self._roster.only(ranks), self._roster.shares_memory()))
         part._within = (*self._within, part._derived)
         for derived in self._within:
             derived.add(part)
         return part
-
-    def dup(self) -> Communicator:
-        """Creates a communicator of the same ranks whose operations are independent of this one's. Collective."""
-        duplicate = self.split(0, self.rank)
-        assert duplicate is not None
-        return duplicate
 
     def _expect_losses(self) -> None:
         """Survivors of a failure go on here, and in all that comes from this communicator: Settings.expects_losses."""
@@ -210,12 +214,6 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
 
     def __repr__(self) -> str:
         return f"<pycoll.Communicator rank {self.rank} of {self.size} over {self.transport}>"
-
-
-def _follow(rendezvous: GroupRendezvous) -> None:
-    """The steps of make_group, by ranks that get no communicator: the exchanges are collective over the parent."""
-    for _ in range(3):
-        rendezvous.allgather(b"")
 
 
 def _whole(number: Any, name: str, rank: int) -> int:

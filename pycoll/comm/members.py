@@ -19,10 +19,11 @@ from ..logger import log, set_rank
 from ..messages.agreement import agreement
 from . import launcher
 from .attendance import publish
-from .bootstrap import make_group
+from .bootstrap import connect, make_group
 from .confirmation import LOSSES, confirm, give_up_spares
 from .job import job_at
 from .lobby import Invitation, Lobby, knock
+from .roster import Roster
 from .settings import Settings
 from .survivors import Survivors
 from .tcp_rendezvous import TcpRendezvous
@@ -37,8 +38,7 @@ class ChangingMembers(_core.Communicator):
     """shrink and grow."""
 
     _settings: Settings
-    _link: Any
-    _tcp_link: Any
+    _roster: Roster
     _heap: Any
     _survivors: Survivors | None = None  # where this group came from, if it lost ranks before
     _successor: Communicator | None = None  # the latest, so that nothing keeps those in between, and their connections
@@ -101,13 +101,15 @@ class ChangingMembers(_core.Communicator):
         if self._survivors:
             self._hand_over()
         settings = replace(self._settings, timeout=self.timeout)
+        rank_of = {member: rank for rank, member in enumerate(self.members)}
         try:
             while True:
                 survivors.agree(deadline)
                 if survivors.has_strays:  # who may be in the middle of an operation on arrays here
                     self._heap.detach()
+                roster = self._roster.only(rank_of[survivors.world_rank(rank)] for rank in range(survivors.size))
                 try:
-                    successor = self._like(make_group(survivors, settings, self._link, self._tcp_link))
+                    successor = self._like(connect(survivors, settings, roster, roster.shares_memory()))
                     break
                 except PeerFailed as error:  # one more: the others hear of it, too
                     log.info("%s", error)

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Sequence
 from typing import Any, Protocol
 
 import numpy as np
+
+_SHORT = 120  # bytes that travel with their count
+_HEAD = struct.Struct(f"<Q{_SHORT}s")
 
 
 class Rendezvous(Protocol):
@@ -73,8 +77,10 @@ class GroupRendezvous(Rendezvous):
 
 
 def allgather_bytes(comm: Any, mine: bytes) -> list[bytes]:
-    """Every rank's bytes over a communicator."""
-    counts = comm.allgather(np.array([len(mine)], dtype=np.int64))
-    gathered = comm.allgather(np.frombuffer(mine, dtype=np.uint8), counts=counts.tolist())
-    ends = np.cumsum(counts)
-    return [gathered[end - count : end].tobytes() for end, count in zip(ends, counts, strict=True)]
+    """Every rank's bytes over a communicator: one allgather if all are short, else two."""
+    heads = list(_HEAD.iter_unpack(comm.allgather(np.frombuffer(_HEAD.pack(len(mine), mine), np.uint8))))
+    counts = [count for count, _ in heads]
+    if max(counts) <= _SHORT:
+        return [head[:count] for count, head in heads]
+    gathered = comm.allgather(np.frombuffer(mine, np.uint8), counts=counts)
+    return [part.tobytes() for part in np.split(gathered, np.cumsum(counts[:-1], dtype=np.int64))]

@@ -4,49 +4,79 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from .. import _core
 from ..errors import Error, TransportError
 
 
-def share_segment(
-    operation: str,
-    allgather: Callable[[bytes], list[bytes]],
-    rank: int,
-    leader: int,
-    nbytes: int,
-    leave: Callable[[Any], object] | None = None,
-) -> Any:
+class SharedSegment:
     """A segment of `nbytes` bytes, the same one for all ranks that name the same leader, which creates it.
 
-    Two calls of `allgather`, whose ranks `rank` and `leader` are. What one rank could not do all raise.
-    leave: is given the segment if the second call fails, which others may have got through.
+    All ranks of `allgather` call offer(), then open(). What one rank could not do, open() raises on all.
+    shares_memory: whether any of them has a leader other than itself. If not, open() needs no exchange.
     """
-    segment, fd, error = None, -1, ""
-    if rank == leader:
+
+    def __init__(
+        self,
+        operation: str,
+        allgather: Callable[[bytes], list[bytes]],
+        rank: int,
+        leader: int,
+        nbytes: int,
+        shares_memory: bool,
+    ) -> None:
+        self._operation, self._allgather, self._shares_memory = operation, allgather, shares_memory
+        self._rank, self._leader, self._nbytes = rank, leader, nbytes
+        self._segment: Any = None
+        self._error = ""  # this rank's
+        self._errors: list[str] = []  # every rank's, at the last exchange
+
+    @contextmanager
+    def collecting_errors(self) -> Iterator[None]:
+        """Keeps the block's error for the next exchange."""
         try:
-            segment = _core.Segment.create(nbytes)
-            fd = segment.fd
+            yield
         except Error as failure:
-            error = str(failure)
-    offer = json.loads(allgather(json.dumps({"pid": os.getpid(), "fd": fd, "error": error}).encode())[leader])
-    error = offer["error"]
-    if rank != leader and not error:
+            self._error = str(failure)
+
+    def offer(self, note: Any = None) -> list[Any]:
+        """Leaders say where their segments are. Returns every rank's note, which is anything that JSON can hold."""
+        place = None
+        if self._rank == self._leader:
+            with self.collecting_errors():
+                self._segment = _core.Segment.create(self._nbytes)
+                place = os.getpid(), self._segment.fd
+        offers = self._allgather(json.dumps([place, self._error, note]).encode())
+        places, self._errors, notes = map(list, zip(*json.loads(b"[%b]" % b",".join(offers)), strict=True))
+        if self._rank != self._leader and places[self._leader]:
+            pid, fd = places[self._leader]
+            with self.collecting_errors():
+                self._segment = _core.Segment.open(pid, fd, self._nbytes)
+        return notes
+
+    def open(self, leave: Callable[[Any], object] | None = None) -> Any:
+        """Returns the segment once all ranks have theirs.
+
+        leave: is given the segment if the exchange fails, which others may have got through.
+        """
         try:
-            segment = _core.Segment.open(offer["pid"], offer["fd"], nbytes)
-        except Error as failure:
-            error = str(failure)
-    try:
-        outcomes = allgather(error.encode())
-    except Error:
-        if leave and segment is not None:
-            leave(segment)
-        raise
-    for member, outcome in enumerate(outcomes):
-        if outcome:
-            raise TransportError(f"{operation}: rank {member}: {outcome.decode()}")
-    assert segment is not None
-    segment.close_fd()  # all have it open: from here on it lives exactly as long as they do
-    return segment
+            if self._shares_memory:
+                self._errors = [error.decode() for error in self._allgather(self._error.encode())]
+        except Error:
+            if leave and self._segment is not None:
+                leave(self._segment)
+            raise
+        for rank, error in enumerate(self._errors):
+            if error:
+                raise TransportError(f"{self._operation}: rank {rank}: {error}")
+        self._segment.close_fd()  # from here on it lives exactly as long as its ranks do
+        return self._segment
+
+
+def skip_segment(allgather: Callable[[bytes], list[bytes]], shares_memory: bool) -> None:
+    """The exchanges of a SharedSegment, for a rank that must take part in them but gets no segment."""
+    for _ in range(1 + shares_memory):
+        allgather(b"")

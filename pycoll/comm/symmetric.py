@@ -13,7 +13,7 @@ from ..logger import log
 from ..messages.agreement import agreement
 from .device_memory import DeviceMemory
 from .rendezvous import allgather_bytes
-from .segment import share_segment
+from .segment import SharedSegment
 
 _PAGE = 4096
 
@@ -74,7 +74,7 @@ class SymmetricHeap:
         except DeviceError as failure:
             offer, error = b"", str(failure)
         offers = allgather_bytes(comm, offer)
-        here = [offers[rank] for rank in self._node()]
+        here = [offers[rank] for rank in comm._roster.neighbours(comm.rank)]
         if all(here):
             try:
                 memory.open(here)
@@ -91,14 +91,12 @@ class SymmetricHeap:
         log.info("ranks do not reach each other's devices %s: %s", how, next(filter(None, errors)).decode())
         return None
 
-    def _node(self) -> list[int]:
-        """The ranks of this one's node."""
-        comm = self._comm
-        return [rank for rank in range(comm.size) if comm._node_of[rank] == comm._node_of[comm.rank]]
-
     def _share(self, nbytes: int) -> Any:
-        comm = self._comm
-        return share_segment("empty", partial(allgather_bytes, comm), comm.rank, self._node()[0], nbytes)
+        comm, roster = self._comm, self._comm._roster
+        allgather, leader = partial(allgather_bytes, comm), roster.neighbours(comm.rank)[0]
+        shared = SharedSegment("empty", allgather, comm.rank, leader, nbytes, roster.shares_memory())
+        shared.offer()
+        return shared.open()
 
     def _prune(self) -> None:
         size = self._comm.node_size

@@ -20,18 +20,16 @@ def known_links() -> dict[str, int]:
     return {job: link.rank for job, link in _links.items()}
 
 
-def join(
-    rendezvous: Rendezvous, settings: Settings, known: list[dict[str, int]], job: str
-) -> tuple[Any, list[list[Any]]]:
-    """A link that has the ranks of a group, and of each rank what address_of() says. Collective.
+def join(rendezvous: Rendezvous, settings: Settings, known: list[dict[str, int]], job: str) -> tuple[Any, list[int]]:
+    """A link that has the ranks of a group, and the rank of each in it. Collective.
 
     known: every rank's known_links(). job: 32 hexadecimal digits, the same on all ranks, for a new link where they have
     none in common.
     """
     common = next((each for each in known[0] if all(each in links for links in known)), None)
-    link = _links[common] if common else _make_link(rendezvous, settings, job)
-    mine = address_of(link, link.new_inbox())
-    return link, [json.loads(address) for address in rendezvous.allgather(json.dumps(mine).encode())]
+    if common:
+        return _links[common], [links[common] for links in known]
+    return _make_link(rendezvous, settings, job), list(range(rendezvous.size))
 
 
 def _make_link(rendezvous: Rendezvous, settings: Settings, job: str) -> Any:
@@ -53,11 +51,6 @@ def _make_link(rendezvous: Rendezvous, settings: Settings, job: str) -> Any:
     link.connect([tuple(place) for place, _ in facts], settings.interfaces, settings.timeout)
     _links[job] = link
     return link
-
-
-def address_of(link: Any, inbox: int) -> list[Any]:
-    """This process's rank in the link, its inbox, and the round trip to the farthest rank in seconds."""
-    return [link.rank, inbox, link.round_trip]
 
 
 def flush() -> None:

@@ -27,7 +27,7 @@ from .rendezvous import Rendezvous
 
 _PATIENCE = 10.0  # seconds between two warnings about ranks that have not come
 _GREETING_SECONDS = 5.0  # that a stranger may be silent
-_PAUSE = 0.02  # seconds between two attempts to reach rank 0
+_PAUSE = 0.02  # seconds between two attempts to reach rank 0, at most
 _LOOK = 0.2  # seconds after which a wait looks at the time
 
 
@@ -200,7 +200,7 @@ class TcpRendezvous(Rendezvous):
             if time.monotonic() > warning:
                 log.warning("init: rank %d finds nobody at %s, where rank 0 is to listen: %s", self.rank, place, why)
                 warning = time.monotonic() + _PATIENCE
-            time.sleep(_PAUSE)
+            time.sleep(min(_PAUSE, time.monotonic() - self._begin))  # rank 0 is often about to listen
         raise Timeout(f"init: rank {self.rank} found no rank 0 at {place} within {self._timeout:g} s: {why}")
 
     def _ask(self, mine: bytes) -> list[bytes]:

@@ -33,7 +33,7 @@ class Traced(_core.Communicator):
         members = [self.world_rank(rank) for rank in range(self.size)]
         self._traced = TracedGroup(self._trace, group.id, members, members[self.rank], self.transport)
         self._journal, self._observer = journal(), observer()
-        self._journal.add(self._traced, group.job)
+        self._journal.add(self._traced, group.roster.job)
         torch_hooks.install()
         if self._observer:
             self._observer.begin(self.node_rank)
@@ -42,7 +42,8 @@ class Traced(_core.Communicator):
         self._journal.generation = max(generation, self._journal.generation)
         if self._observer:
             set_generation(self._journal.generation)
-            self._observer.forget(lost)
+            if lost:
+                self._observer.forget(lost)
 
     def events(self) -> list[dict[str, Any]]:
         """Returns this rank's recent operations on this communicator in order of completion, then the pending ones.

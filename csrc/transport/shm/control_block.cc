@@ -101,15 +101,16 @@ void ControlBlock::notify() {
 
 void ControlBlock::wait_long(const std::function<bool()>& ready, const std::function<std::vector<int>()>& awaited,
                              Deadline deadline) {
+  const double look = patience_.load(std::memory_order_relaxed) < 0 ? kLook : kLookForLosses;
   // Where others want this core, each yield gives it away for a whole slice of time, and many would be seconds.
-  const Deadline first_look = Deadline::after(kLook);
+  const Deadline first_look = Deadline::after(look);
   for (int i = in_background() ? yields_ : 0; i < yields_; ++i) {
     if (ready()) return;
     if (i % kFewYields == 0 && first_look.passed()) break;
     sched_yield();
   }
   while (!ready()) {
-    doze(ready, std::min(patience_.load(std::memory_order_relaxed) < 0 ? kLook : kLookForLosses, deadline.left()));
+    doze(ready, std::min(look, deadline.left()));
     if (ready()) return;
     check(awaited(), ready);
     poll_interrupt();

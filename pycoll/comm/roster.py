@@ -1,0 +1,67 @@
+"""What the ranks of a group know of each other. Groups made from it inherit this instead of exchanging it again."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from typing import Any
+
+from ..errors import TransportError
+
+
+@dataclass(frozen=True)
+class Peer:
+    """What does not change while a rank lives."""
+
+    member: Any  # _core.Member
+    host: str
+    node: str  # equal for ranks that can share memory
+    mpi_rank: int | None  # in the roster's link
+    mpi_devices: bool  # its MPI takes device memory
+
+
+@dataclass(frozen=True)
+class Roster:
+    """The ranks of a group, in order, and the links between them."""
+
+    peers: list[Peer]
+    job: str  # the id of the job's first group; "" until that is made
+    link: Any | None  # _mpi.Link, if MPI has started the ranks
+    tcp_link: Any | None = None  # _core.TcpLink, if they need one
+
+    def only(self, ranks: Iterable[int]) -> Roster:
+        """The roster of some of the ranks, in the given order."""
+        return replace(self, peers=[self.peers[rank] for rank in ranks])
+
+    def nodes(self) -> dict[str, int]:
+        """The number of each node, in the order of their first ranks."""
+        return {node: number for number, node in enumerate(dict.fromkeys(peer.node for peer in self.peers))}
+
+    def node_of(self) -> list[int]:
+        """The number of each rank's node."""
+        nodes = self.nodes()
+        return [nodes[peer.node] for peer in self.peers]
+
+    def neighbours(self, rank: int) -> list[int]:
+        """The ranks on the node of `rank`, itself included."""
+        return [other for other, peer in enumerate(self.peers) if peer.node == self.peers[rank].node]
+
+    def shares_memory(self) -> bool:
+        """Whether any node has more than one rank."""
+        return len(self.nodes()) < len(self.peers)
+
+    def transport(self, wanted: str) -> str:
+        """What carries messages between all ranks: "mpi", "tcp", or "shm", where they need none."""
+        nodes = self.nodes()
+        if len(nodes) > 1 and wanted == "shm":
+            raise TransportError(
+                f"init: ranks are on {len(nodes)} nodes ({', '.join(node.split()[0] for node in nodes)}), but "
+                "transport is shm, and memory is shared inside one node only: leave the transport at auto"
+            )
+        if len(self.peers) == 1 or wanted == "shm" or (wanted == "auto" and len(nodes) == 1):
+            return "shm"
+        if wanted == "mpi" and not self.link:
+            raise TransportError(
+                "init: transport is mpi, but this process was not started by MPI; start it with mpirun or srun"
+            )
+        return ("mpi" if self.link else "tcp") if wanted == "auto" else wanted
