@@ -108,7 +108,8 @@ def test_who_is_slow_to_knock_is_heard_at_the_next_look(monkeypatch: pytest.Monk
         line = Line(connection, "")
 
         def wait(ready: Any) -> bytes:
-            assert place.look() == 0
+            place.look()
+            assert place.waiting == 0
             while (found := ready()) is None:
                 assert line.fill()
             return found
@@ -116,7 +117,8 @@ def test_who_is_slow_to_knock_is_heard_at_the_next_look(monkeypatch: pytest.Monk
         line.greet(0, 0, wait)
         line.send(lobby._KNOCK, 5)
         time.sleep(0.2)
-        assert place.look() == 1
+        place.look()
+        assert place.waiting == 1
     place.close()
 
 

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 from launch import OVER, run_forked
+from test_rejoin import stop_for
 from test_survivors import die_within, well
 
 torch = pytest.importorskip("torch")
@@ -270,3 +271,18 @@ def test_wrong_arguments() -> None:
         pycoll.Handover(model).grow(-1)
     with pytest.raises(pycoll.InvalidArgument, match='wanted an optimizer with on_failure="continue"'):
         optimizer.move(pycoll.init())
+
+
+def test_a_rank_that_was_left_out_trains_again() -> None:
+    def body(comm: pycoll.Communicator, me: int, _: Any) -> None:
+        program = Program(comm, pycoll.DistributedOptimizer, codec=pycoll.TopK(0.1))
+        program.train(3, 3)
+        if me == 1:
+            stop_for(1)
+            with pytest.raises(pycoll.PartitionLost):
+                program.train(3, lost=1)
+            program = Program(program.comm.rejoin(wait=False).current, pycoll.DistributedOptimizer, codec="topk:0.1")
+        program.train(3, lost=1)
+        print(program.state())
+
+    assert len({output.splitlines()[-1] for output in run(3, 0, body, "tcp")}) == 1

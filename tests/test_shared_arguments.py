@@ -125,7 +125,7 @@ OWN = {"pycoll.ContinuingCommunicator", "pycoll.data.measured_speeds", "pycoll.d
 #: What a communicator has beside collectives with arguments that ranks share.
 NOT_COLLECTIVE = {
     *("events", "flight_record", "metrics"),
-    *("dropped_messages", "generation", "grow", "join_address", "members", "shrink"),
+    *("dropped_messages", "generation", "grow", "join_address", "members", "rejoin", "shrink"),
     *("close", "closed", "dup", "failed", "from_mpi", "hosts", "mpi", "node_rank", "node_size", "rank", "recv"),
     *("send", "sendrecv", "size", "stats", "timeout", "transport", "world_rank"),
 }

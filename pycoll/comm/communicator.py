@@ -133,7 +133,8 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
 
     def _derive(self, ranks: Sequence[int]) -> Communicator:
         """The communicator of these ranks. Collective over all, whichever groups they are making."""
-        rendezvous, settings = GroupRendezvous(self, ranks), replace(self._settings, timeout=self.timeout)
+        job = self._settings.job if len(ranks) == self.size else None  # restarted ranks must not be led to a part
+        rendezvous, settings = GroupRendezvous(self, ranks), replace(self._settings, timeout=self.timeout, job=job)
         part = Communicator(connect(rendezvous, settings, self._roster.only(ranks), self._roster.shares_memory()))
         part._within = (*self._within, part._derived)
         for derived in self._within:

@@ -118,6 +118,13 @@ class ContinuingCommunicator:
         self._follow(self._comm.grow())
         return self
 
+    def rejoin(self, wait: bool = True) -> ContinuingCommunicator:
+        """After PartitionLost, asks to be admitted again, like Communicator.rejoin(). Returns self."""
+        if self._last:
+            self._last.exception()  # what is under way comes first
+        self._follow(self._comm.rejoin(wait))
+        return self
+
     def _enter(self, learn: Callable[[Any], object]) -> None:
         """As the communicator's."""
         self._follow(self._comm._enter(learn))

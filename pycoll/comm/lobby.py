@@ -7,12 +7,10 @@ Invitation. Before that they may ask what they have to know, and take their time
 from __future__ import annotations
 
 import json
-import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
-from functools import partial
 from typing import Any
 
 from .. import _core
@@ -20,13 +18,16 @@ from ..errors import InvalidArgument, Timeout
 from ..logger import log
 from ..messages.line import Line, listen
 from .attendance import State, note
+from .dial import first_to_answer
 from .settings import Settings
+from .signpost import Signpost
 
 _KNOCK = b"may I come in"
 _ASK = b"what do I have to know"
 _GREETING_SECONDS = 5.0  # that a visitor may take to say what he wants
 _MOMENT = 0.05  # seconds that the members wait for one who is about to
 _PAUSE = 0.1  # seconds between two attempts
+_DIRECTIONS = 32  # addresses that a signpost gives, at most
 
 
 @dataclass(frozen=True)
@@ -45,11 +46,13 @@ class Lobby:
     """Of one member. Nobody looks into it but the member's grow(): visitors wait until the next one."""
 
     def __init__(self, settings: Settings) -> None:
-        self._secret = settings.secret
+        self._secret, self._job = settings.secret, settings.job
         self._listener = listen()
         self._listener.setblocking(False)
         self.host = _core.own_hosts(settings.interface or ",".join(settings.interfaces))[0]
         self.address = f"{self.host}:{self._listener.getsockname()[1]}"
+        self.of_members: dict[int, str] = {}  # the addresses of all lobbies, by member number, when last compared
+        self._signpost: Signpost | None = None
         self._greeting: list[Line] = []
         self._asking: list[Line] = []
         self._learning: list[Line] = []
@@ -65,8 +68,33 @@ class Lobby:
         """How many, at the last look(), were told, and have not knocked yet."""
         return len(self._learning)
 
-    def look(self) -> int:
-        """How many wait to be let in."""
+    @property
+    def waiting(self) -> int:
+        """How many, at the last look(), wait to be let in."""
+        return len(self._waiting)
+
+    def knows(self, members: Sequence[int]) -> bool:
+        """Whether it has the addresses of all these."""
+        return all(member in self.of_members for member in members)
+
+    def advertise(self, members: Sequence[int]) -> None:
+        """While the job has fewer members than it began with, its rendezvous address leads to their lobbies."""
+        self.of_members = {member: self.of_members[member] for member in members if member in self.of_members}
+        if self._job and len(members) < self._job.size:
+            self._signpost = self._signpost or Signpost(self._job, self._secret, self._directions)
+        else:
+            self._close_signpost()
+
+    def _directions(self) -> list[str]:
+        return list(dict.fromkeys([self.address, *self.of_members.values()]))[:_DIRECTIONS]
+
+    def _close_signpost(self) -> None:
+        if self._signpost:
+            self._signpost.close()
+            self._signpost = None
+
+    def look(self) -> None:
+        """Hears who has come, and forgets who has gone."""
         until = time.monotonic() + _MOMENT
         while True:
             with suppress(OSError):
@@ -81,7 +109,6 @@ class Lobby:
         self._learning = [line for line in self._learning if self._is_silent(line)]
         self._asking = [line for line in self._asking if _is_there(line)]
         self._waiting = [line for line in self._waiting if _is_there(line)]
-        return len(self._waiting)
 
     def _has_time(self, line: Line) -> bool:
         return time.monotonic() < line.opened + _GREETING_SECONDS
@@ -123,6 +150,7 @@ class Lobby:
         for line in (*self._greeting, *self._asking, *self._learning, *self._waiting):
             line.socket.close()
         self._listener.close()
+        self._close_signpost()
 
 
 def _is_there(line: Line) -> bool:
@@ -162,7 +190,7 @@ class _Patience:
 
 
 def knock(addresses: Sequence[str], settings: Settings, learn: Callable[[Any], object] | None = None) -> Invitation:
-    """Waits at one lobby after the other until it is let in. Raises Timeout.
+    """Waits at the first of these lobbies that answers, until it is let in. Raises Timeout.
 
     learn: is given what members tell those who ask, before they are let in; where it raises an OSError, all begins
     anew.
@@ -171,21 +199,19 @@ def knock(addresses: Sequence[str], settings: Settings, learn: Callable[[Any], o
     note(State.JOINING)
     log.info("init: waits to be let in at %s", " or ".join(addresses))
     while patience.left > 0:
-        for address in addresses:
-            host, _, port = address.rpartition(":")
-            try:
-                with socket.create_connection((host.strip("[]"), int(port)), min(patience.left, 5)) as connection:
-                    return _ask(Line(connection, settings.secret), patience, learn)
-            except InvalidArgument:  # what it was told does not fit
-                raise
-            except (OSError, ValueError) as error:
-                why = str(error)
+        try:
+            line = first_to_answer(addresses, settings.secret, patience.left)
+            with line.socket:
+                return _ask(line, patience, learn)
+        except InvalidArgument:  # what it was told does not fit
+            raise
+        except (OSError, ValueError) as error:
+            why = str(error)
         time.sleep(_PAUSE)
     raise Timeout(f"init: was not let in at {' or '.join(addresses)} within {settings.timeout:g} s: {why}")
 
 
 def _ask(line: Line, patience: _Patience, learn: Callable[[Any], object] | None) -> Invitation:
-    line.greet(0, 0, partial(patience.wait, line))  # which rank it will be the answer says
     if learn:
         line.send(_ASK, _GREETING_SECONDS)
         answer = patience.wait(line, line.message)

@@ -14,15 +14,16 @@ import numpy as np
 
 from .. import _core
 from ..arguments import check_number
-from ..errors import Error, PeerFailed, TransportError
+from ..errors import Error, InvalidArgument, PeerFailed, TransportError
 from ..logger import log, set_rank
 from ..messages.agreement import agreement
-from . import launcher
+from . import launcher, tcp
 from .attendance import publish
 from .bootstrap import connect, make_group
 from .confirmation import LOSSES, confirm, give_up_spares
 from .job import job_at
 from .lobby import Invitation, Lobby, knock
+from .rendezvous import AloneRendezvous, allgather_bytes
 from .roster import Roster
 from .settings import Settings
 from .survivors import Survivors
@@ -35,7 +36,7 @@ _MEETING_SECONDS = 5.0  # in which invited newcomers must come to each step of m
 
 
 class ChangingMembers(_core.Communicator):
-    """shrink and grow."""
+    """shrink, grow and rejoin."""
 
     _settings: Settings
     _roster: Roster
@@ -142,17 +143,58 @@ class ChangingMembers(_core.Communicator):
                 log.info("grow: %s", error)
                 comm = comm.shrink()
 
+    def rejoin(self, wait: bool = True) -> Communicator:
+        """Asks the members that this rank knew to admit it again, and closes this communicator. Not collective.
+
+        ::
+
+            except pycoll.PartitionLost:
+                comm = comm.rejoin()
+
+        Returns what ``pycoll.init()`` gives a newcomer: after the members' next grow(), a communicator in which this
+        process has a new member number. With wait=False it is alone until a :class:`pycoll.Handover` joins the job.
+        Optimizers and groups made from the old communicator must be made again.
+
+        Raises InvalidArgument if this rank knows no member's address (they are compared in grow()); Timeout if it is
+        not admitted within the communicator's timeout. After a Timeout it may be called again.
+        """
+        last = self._successor or self
+        if last._lobby:
+            own = last._lobby.address
+            known = tuple(address for address in last._lobby.of_members.values() if address != own)
+            last._settings = replace(last._settings, join=known or last._settings.join)
+        if not last._settings.join:
+            raise InvalidArgument(f"rejoin: rank {self.rank} knows no member's address, wanted an earlier grow()")
+        settings = replace(last._settings, timeout=last.timeout)
+        last._leave_job()  # type: ignore[attr-defined]
+        last.close()  # type: ignore[attr-defined]
+        tcp.forget_links()
+        return last._hand_on(enter(settings, type(self), wait))
+
+    def _look_into_lobby(self) -> Lobby:
+        lobby = self._open_lobby()
+        lobby.advertise(self.members)
+        lobby.look()
+        return lobby
+
+    def _compare_lobbies(self, lobby: Lobby) -> None:
+        """Every rank learns where all others let newcomers in. Collective, and a barrier."""
+        addresses = allgather_bytes(self, lobby.address.encode())
+        lobby.of_members = dict(zip(self.members, map(bytes.decode, addresses), strict=True))
+
     def _let_in(self) -> Communicator:
         comm: Any = self
         with agreement(comm, "grow"):
-            lobby = self._open_lobby()
-        waiting = comm.allgather(np.array([lobby.look()])).tolist()
+            lobby = self._look_into_lobby()
+        members = self.members
+        waiting, knows = comm.allgather(np.array([lobby.waiting, lobby.knows(members)])).reshape(-1, 2).T.tolist()
+        if not all(knows):
+            self._compare_lobbies(lobby)
         if not any(waiting):
             confirm(comm)
             return comm
         size = self.size + sum(waiting)
         place = comm.broadcast_object(_free_place(lobby.address) if self.rank == 0 else None)
-        members = self.members
         newest = max(self._highest, *members)
         numbers = [*members, *range(newest + 1, newest + 1 + sum(waiting))]
         first = self.size + sum(waiting[: self.rank])
@@ -175,7 +217,7 @@ class ChangingMembers(_core.Communicator):
         if grown is None or not all_there:
             return comm
         with suppress(*LOSSES):  # its next operation raises that
-            grown.barrier()  # newcomers wait there for this decision
+            grown._compare_lobbies(lobby)  # newcomers wait there for this decision
         return grown
 
     def _enter(self, learn: Callable[[Any], object]) -> Communicator:
@@ -189,13 +231,23 @@ class ChangingMembers(_core.Communicator):
         """The group is another one from now on."""
         if successor is self:
             return successor
-        successor._lobby, self._lobby = self._lobby, None
+        if self._lobby and not successor._lobby:
+            successor._lobby, self._lobby = self._lobby, None
         if not self.closed:
             self.close()  # type: ignore[attr-defined]
         successor._predecessors = weakref.WeakSet([*self._predecessors, self])
         for each in successor._predecessors:
             each._successor = successor
         return successor
+
+
+def enter(settings: Settings, kind: Any, wait: bool) -> Any:
+    """As join(), or without `wait` a communicator of this process alone, until a Handover brings it in."""
+    if wait:
+        return join(settings, kind)
+    alone = kind(make_group(AloneRendezvous(), settings))
+    alone._outside = True
+    return alone
 
 
 def join(settings: Settings, kind: Any, learn: Callable[[Any], object] | None = None) -> Any:
@@ -207,7 +259,7 @@ def join(settings: Settings, kind: Any, learn: Callable[[Any], object] | None = 
         grown = None
         try:
             grown = meet(invitation, settings, kind)
-            grown.barrier()  # members come to it only if they go on in this group
+            grown._compare_lobbies(grown._open_lobby())  # members come to it only if they go on in this group
             return grown
         except (*LOSSES, TransportError) as error:  # a member was lost just then; the others let newcomers in again
             log.warning("init: joining as rank %d was interrupted: %s", invitation.rank, error)

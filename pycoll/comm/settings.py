@@ -12,6 +12,7 @@ from ..arguments import check_name, check_number
 from ..errors import InvalidArgument
 from ..logger import FORMATS, log, set_format
 from ..trace.settings import TraceSettings
+from .job import Job
 from .tuning import Rule, load_rules
 
 #: What users may set. docs/transports.md says what each means; a test compares.
@@ -62,7 +63,7 @@ class Settings:
     without an answer over MPI. heartbeat: seconds that it may give no sign of life. interface: names of the
     network interfaces for TCP, with commas; "": any. interfaces: that data take at the same time. secret: that ranks
     know who meet without MPI or torch. join: addresses of members of a job under way, one of whom lets this process in.
-    weight: this rank's votes on which side of a partition goes on.
+    weight: this rank's votes on which side of a partition goes on. job: where ranks come that are started again.
     expects_losses: ranks go on when one is lost, so one that is stopped is lost after `heartbeat` on this node, too.
     cuda_mpi: whether MPI is tried with the memory of CUDA devices; None: if it says that it takes that. refusal: a
     sentence that says what was wrong with all this, or "": make_group() raises it on all ranks.
@@ -83,6 +84,7 @@ class Settings:
     weight: int = 1
     trace: TraceSettings = field(default_factory=TraceSettings)
     expects_losses: bool = False
+    job: Job | None = None
 
     @staticmethod
     def from_environment(timeout: float | None = None, transport: str | None = None) -> Settings:

@@ -53,6 +53,11 @@ def _make_link(rendezvous: Rendezvous, settings: Settings, job: str) -> Any:
     return link
 
 
+def forget_links() -> None:
+    """The next group makes a new link: in those that there are, the others count this process as lost."""
+    _links.clear()
+
+
 def flush() -> None:
     """At exit: until what this process has told others has arrived; not for long."""
     for link in list(_links.values()):

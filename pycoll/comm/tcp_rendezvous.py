@@ -1,7 +1,8 @@
 """Ranks that meet at rank 0, without MPI and without torch.
 
 Rank 0 listens until all have come; each of the others keeps one connection to it. In every round each sends its bytes,
-and gets those of all, as messages of messages/line.py.
+and gets those of all, as messages of messages/line.py. A rank that comes when the job is under way gets directions
+instead (signpost.py).
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import socket
 import struct
 import time
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
@@ -29,6 +30,32 @@ _PATIENCE = 10.0  # seconds between two warnings about ranks that have not come
 _GREETING_SECONDS = 5.0  # that a stranger may be silent
 _PAUSE = 0.02  # seconds between two attempts to reach rank 0, at most
 _LOOK = 0.2  # seconds after which a wait looks at the time
+_DIRECTIONS = b">"
+
+
+class UnderWay(TransportError):
+    """The job has begun long ago. lobbies: where its members let others in."""
+
+    def __init__(self, directions: bytes) -> None:
+        self.lobbies = tuple(directions.removeprefix(_DIRECTIONS).decode().split(","))
+        super().__init__(f"init: the job is under way, and lets others in at {' or '.join(self.lobbies)}")
+
+
+def directions(lobbies: Sequence[str]) -> bytes:
+    """The message that makes a rendezvous raise UnderWay."""
+    return _DIRECTIONS + ",".join(lobbies).encode()
+
+
+def listen_at(job: Job) -> socket.socket:
+    """At the port where ranks look for rank 0. Raises OSError."""
+    local = {"localhost": "127.0.0.1"}.get(job.host, job.host)
+    options: dict[str, Any] = {"backlog": 4096}
+    if local not in ("127.0.0.1", "::1"):  # others come by any interface
+        local = ""
+        options["dualstack_ipv6"] = socket.has_dualstack_ipv6()
+    if ":" in local or options.get("dualstack_ipv6"):
+        options["family"] = socket.AF_INET6
+    return socket.create_server((local, job.port), **options)
 
 
 class TcpRendezvous(Rendezvous):
@@ -67,16 +94,9 @@ class TcpRendezvous(Rendezvous):
     # ---- Rank 0
 
     def _listen(self) -> socket.socket:
-        local = {"localhost": "127.0.0.1"}.get(self._job.host, self._job.host)
-        options: dict[str, Any] = {"backlog": 4096}
-        if local not in ("127.0.0.1", "::1"):  # others come by any interface
-            local = ""
-            options["dualstack_ipv6"] = socket.has_dualstack_ipv6()
-        if ":" in local or options.get("dualstack_ipv6"):
-            options["family"] = socket.AF_INET6
         while True:
             try:
-                listener = socket.create_server((local, self._job.port), **options)
+                listener = listen_at(self._job)
                 listener.setblocking(False)
                 return listener
             except OSError as error:  # perhaps of a job that is about to end
@@ -150,6 +170,11 @@ class TcpRendezvous(Rendezvous):
             log.warning("init: rank 0 refused somebody who says to be rank %d: %s", line.rank, strange)
             line.rank = -1
             return False
+        if message is not None and line.rank == line.size:  # a member of a job that is under way
+            if line.size == self.size:
+                self._end_with(message)
+                raise UnderWay(message)
+            return False
         if message is not None:
             self._admit(line)
             gathered[line.rank] = message
@@ -174,14 +199,16 @@ class TcpRendezvous(Rendezvous):
         self._lines[line.rank] = line
 
     def _fail(self, error: Error, *more: Line) -> NoReturn:
-        """Tells all who have come."""
-        word = f"-{type(error).__name__} {error}".encode()
-        for line in (*self._lines.values(), *more):
-            try:
-                line.send(word, 1)
-            except OSError:
-                pass
+        self._end_with(f"-{type(error).__name__} {error}".encode(), *more)
         raise error
+
+    def _end_with(self, word: bytes, *more: Line) -> None:
+        """Tells all who have come, and frees the port."""
+        if self._listener:
+            self._listener.close()
+        for line in (*self._lines.values(), *more):
+            with suppress(OSError):
+                line.send(word, 1)
 
     # ---- The others
 
@@ -210,6 +237,8 @@ class TcpRendezvous(Rendezvous):
             answer = self._wait(line, line.message)
         except ValueError as strange:
             raise TransportError(f"init: rank {self.rank} did not understand rank 0: {strange}") from None
+        if answer[:1] == _DIRECTIONS:
+            raise UnderWay(answer)
         if answer[:1] != b"+":
             name, _, sentence = answer[1:].decode().partition(" ")
             raise getattr(errors, name, TransportError)(sentence)

@@ -45,6 +45,12 @@ class Traced(_core.Communicator):
             if lost:
                 self._observer.forget(lost)
 
+    def _leave_job(self) -> None:
+        """The process gets its number, and its peers, from the next group that it joins."""
+        self._journal.size = 0
+        if self._observer:
+            self._observer.forget([self.world_rank(rank) for rank in range(self.size)])
+
     def events(self) -> list[dict[str, Any]]:
         """Returns this rank's recent operations on this communicator in order of completion, then the pending ones.
 

@@ -18,16 +18,16 @@ from ..trace.journal import journal
 from ..trace.observer import observer
 from . import launcher, tcp
 from .arrivals import meet as meet_by_mpi
-from .attendance import State, note, note_error
+from .attendance import State, note, note_error, own_file
 from .bootstrap import Group, make_group
 from .communicator import Communicator, forked, live
 from .continuing import ContinuingCommunicator
-from .job import find_job, job_at
-from .members import join
+from .job import Job, find_job, job_at
+from .members import enter
 from .rendezvous import AloneRendezvous, MpiRendezvous, Rendezvous, TorchRendezvous
 from .settings import Settings, warn_of_unknown
 from .store_rendezvous import at_environments_store
-from .tcp_rendezvous import TcpRendezvous
+from .tcp_rendezvous import TcpRendezvous, UnderWay
 
 _world: Communicator | None = None
 _going: ContinuingCommunicator | None = None  # that stands in for it
@@ -84,8 +84,9 @@ def init(
     reductions. on_members: called after each membership change with the survivors' member numbers. Both apply to this
     call only.
 
-    With PYCOLL_JOIN="host:port" this process joins a running job: it waits for the members' next grow(). With
-    wait=False the call does not wait, and the process runs alone until its :class:`pycoll.Handover` joins the job.
+    With PYCOLL_JOIN="host:port" this process joins a running job: it waits for the members' next grow(). So does a
+    lost rank that is started again with its old rank, size and address. With wait=False the call does not wait, and
+    the process runs alone until its :class:`pycoll.Handover` joins the job.
     """
     global _going
     check_name("init", "on_failure", on_failure, ("raise", "continue"))
@@ -120,26 +121,33 @@ def _init(
             set_rank(rank)
         log.debug("init: %s", replace(settings, rules=[]))
         if settings.join:
-            _world = join(settings, Communicator) if wait else _stay_outside(settings)
+            _world = enter(settings, Communicator, wait)
         elif rank is None and size is None and address is None:
-            _world = _make_world(settings)
+            _world = _make_world(settings, wait)
         elif rank is None or size is None or address is None:
             raise InvalidArgument("init: rank, size and address are given together, or none of them")
         else:
-            rendezvous = TcpRendezvous(job_at(rank, size, address), settings.timeout, settings.secret)
-            _world = Communicator(make_group(rendezvous, settings))
+            _world = _meet_at_rank_0(job_at(rank, size, address), settings, wait)
         set_rank(_world.world_rank(_world.rank))
         return _world
 
 
-def _stay_outside(settings: Settings) -> Communicator:
-    """Alone, until a Handover brings this process in."""
-    world = Communicator(make_group(AloneRendezvous(), settings))
-    world._outside = True
-    return world
+def _meet_at_rank_0(job: Job, settings: Settings, wait: bool) -> Communicator:
+    """Or joins, if this rank was started again while the others went on."""
+    if not own_file("join"):  # `pycoll run` says where to join
+        settings = replace(settings, job=job)
+    try:
+        # What ranks meet at ends before they meet in the constructor: none can take it for the next world's.
+        group = make_group(TcpRendezvous(job, settings.timeout, settings.secret), settings)
+    except UnderWay as directions:
+        log.warning("init: the job at %s:%d is under way, so rank %d joins it", job.host, job.port, job.rank)
+        settings = replace(settings, join=directions.lobbies)
+    else:
+        return Communicator(group)
+    return enter(settings, Communicator, wait)
 
 
-def _make_world(settings: Settings) -> Communicator:
+def _make_world(settings: Settings, wait: bool) -> Communicator:
     job = find_job()
     several = job is not None and job.size > 1
     # A library that imports mpi4py does not make ranks that torchrun started into MPI's.
@@ -151,7 +159,9 @@ def _make_world(settings: Settings) -> Communicator:
         rendezvous = TorchRendezvous(torch_group)
     elif several:
         assert job is not None
-        rendezvous = TcpRendezvous(job, settings.timeout, settings.secret)
+        if job.rank == 0:
+            warn_of_unknown()
+        return _meet_at_rank_0(job, settings, wait)
     else:
         launcher.refuse_to_be_alone()
         rendezvous = AloneRendezvous()

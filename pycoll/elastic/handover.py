@@ -147,8 +147,8 @@ class Handover:
             check_whole("Handover.grow", "step", step, 0)
         except InvalidArgument as wrong:
             step, refusal = -1, wrong
-        lobby = self._comm._open_lobby()
-        waiting = lobby.look()
+        lobby = self._comm._look_into_lobby()
+        waiting = lobby.waiting or not lobby.knows(self._comm.members)  # the communicator's grow() sees to both
         # 32 bytes, which travel in one cache line.
         here = np.array([step, -step, lobby.asking, 2 * bool(waiting) + bool(lobby.learning)])
         members, most = self._comm._repeat(lambda comm: (comm.members, comm.allreduce(here.copy(), "max")))
