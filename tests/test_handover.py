@@ -24,7 +24,7 @@ from pycoll.comm.bootstrap import make_group  # noqa: E402
 from pycoll.comm.confirmation import confirm  # noqa: E402
 from pycoll.comm.rendezvous import AloneRendezvous  # noqa: E402
 from pycoll.comm.settings import Settings  # noqa: E402
-from pycoll.elastic import handover, step_log  # noqa: E402, F401 - imported once, before ranks are forked
+from pycoll.elastic import background_copy, handover, step_log  # noqa: E402, F401 - imported once, before ranks are forked
 
 importlib.import_module("torch._dynamo")  # a process's first optimizer does, for seconds: once for all ranks
 
@@ -138,6 +138,29 @@ def test_logged_gradients_keep_their_bits(dtype: torch.dtype, nonzero: int) -> N
     step_log.unpack(packed, copy)
     assert torch.equal(copy.view(torch.uint8), gradient.view(torch.uint8))
     assert packed.nbytes <= min(gradient.nbytes, 2 * nonzero * dtype.itemsize)
+
+
+def test_a_log_is_given_up_beside_other_hooks() -> None:
+    parameter = torch.nn.Parameter(torch.zeros(100))
+    parameter.grad, optimizer = torch.ones(100), torch.optim.SGD([parameter], 1.0)
+    log = step_log.StepLog(optimizer, 0, 1, most_bytes=500)
+    optimizer.register_step_pre_hook(lambda *_: None)
+    optimizer.step()
+    assert log.step(0) and log.step(1) is None
+    optimizer.step()
+    with pytest.raises(LookupError, match="given up"):
+        log.step(0)
+
+
+def test_a_step_waits_for_the_background_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(background_copy, "start_thread", lambda *_: None)  # as if it never got a core
+    before = torch.rand(700_001)
+    parameter = torch.nn.Parameter(before.clone())
+    parameter.grad, optimizer = torch.ones_like(before), torch.optim.SGD([parameter], 1.0)
+    copy = background_copy.BackgroundCopy([parameter], optimizer)
+    copy.read(1)
+    optimizer.step()
+    assert np.concatenate([copy.read(number) for number in range(3)]).tobytes() == before.numpy().tobytes()
 
 
 @pytest.mark.parametrize("codec", [None, "topk:0.01"])

@@ -20,7 +20,6 @@ from ..optim.wrapper import OptimizerWrapper
 from .difference import complete, share_residuals
 from .ownership import tell_apart
 from .random_state import RandomState
-from .staging import Staging
 from .state_fetch import StateFetch
 from .state_source import Image, StateSource
 from .state_tree import check_state, rebuild
@@ -164,11 +163,12 @@ class Handover:
         lobby, comm = self._comm._open_lobby(), self._comm
         if not self._source:
             image = self._image(comm.size)
-            copies = Staging().copy({**image.common, **image.others})
-            copy = Image(image.trees, {n: copies[n] for n in image.common}, {n: copies[n] for n in image.others})
-            nbytes = sum(tensor.nbytes for tensor in copies.values())
+            nbytes = sum(tensor.nbytes for tensor in (*image.common.values(), *image.others.values()))
             steps = StepLog(self._inner, comm.rank, comm.size, nbytes) if self._inner else None
-            self._source = StateSource(copy, steps, comm.members, lobby.host, comm._settings.secret, comm.timeout)
+            stepping = getattr(self._things.get("optimizer"), "optimizer", None)
+            self._source = StateSource(
+                image, stepping, steps, comm.members, lobby.host, comm._settings.secret, comm.timeout
+            )
         own = self._source.address
         addresses = comm._repeat(lambda ranks: ranks.allgather_object(own))
         lobby.tell(addresses)

@@ -27,7 +27,9 @@ from .. import _core
 from ..logger import log
 from ..messages.line import Line, listen
 from ..messages.threads import start_thread
+from .background_copy import BackgroundCopy
 from .pieces import Pieces
+from .staging import Staging
 from .step_log import StepLog
 
 REQUEST, CHECKSUM = struct.Struct("!cQ"), struct.Struct("!Q")
@@ -63,15 +65,28 @@ def shapes_of(tensors: dict[str, torch.Tensor]) -> Shapes:
 class StateSource:
     """Of one member, in threads of its own. Its address is where newcomers call.
 
-    image: in host memory that does not change any more. members: that have one each.
+    image: is copied. optimizer: the only one that changes what is common, if there is one. steps: its log.
+    members: that have a source each.
     """
 
     def __init__(
-        self, image: Image, steps: StepLog | None, members: Sequence[int], host: str, secret: str, timeout: float
+        self,
+        image: Image,
+        optimizer: torch.optim.Optimizer | None,
+        steps: StepLog | None,
+        members: Sequence[int],
+        host: str,
+        secret: str,
+        timeout: float,
     ) -> None:
-        self.members, self._steps, self._image = members, steps, image
+        self.members, self._steps, self._outline = members, steps, image.outline()
         self._secret, self._timeout = secret, timeout
-        self._pieces = {b"c": Pieces(image.common.values()), b"o": Pieces(image.others.values())}
+        self._common: BackgroundCopy | Pieces
+        if optimizer and BackgroundCopy.takes(image.common.values()):
+            self._common = BackgroundCopy(image.common.values(), optimizer)
+        else:
+            self._common = Pieces(Staging().copy(image.common).values())
+        self._others = Pieces(Staging().copy(image.others).values())
         self._listener = listen()
         self.address = f"{host}:{self._listener.getsockname()[1]}"
         self._lines: list[Line] = []
@@ -82,7 +97,9 @@ class StateSource:
         """Ends all connections, and forgets the state."""
         self._closed.set()
         if self._steps is not None:
-            self._steps.give_up()
+            self._steps.close()
+        if isinstance(self._common, BackgroundCopy):
+            self._common.close()
         with suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)  # which wakes the thread
         self._listener.close()
@@ -121,7 +138,7 @@ class StateSource:
     def _answer(self, line: Line, kind: bytes, number: int) -> None:
         """Raises LookupError for what there is not."""
         if kind == b"a":
-            line.send(pickle.dumps(self._image.outline()), self._timeout)
+            line.send(pickle.dumps(self._outline), self._timeout)
         elif kind == b"s":
             if self._steps is None:
                 raise LookupError("there is no log")
@@ -130,6 +147,6 @@ class StateSource:
             for part in step.share if step else ():
                 line.socket.sendall(part.data)
         else:
-            content = self._pieces[kind].read(number)
+            content = {b"c": self._common, b"o": self._others}[kind].read(number)
             line.send(CHECKSUM.pack(_core.checksum(content)), self._timeout)
             line.socket.sendall(content.data)

@@ -46,19 +46,24 @@ class StepLog:
                 raise LookupError("the log was given up")
             return self._steps[number] if number < len(self._steps) else None
 
-    def give_up(self) -> None:
-        """Lets go of the steps, and of the optimizer."""
+    def close(self) -> None:
+        """Lets go of the steps, and of the optimizer. Not during a step: torch is going through its hooks then."""
         self._handle.remove()
+        self._give_up()
+
+    def _give_up(self) -> None:
         with self._lock:
             self._steps = None
 
     @torch.no_grad()
     def _note(self, optimizer: torch.optim.Optimizer, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
+        if self._steps is None:
+            return
         gradients = [p.grad for p in parameters_of(optimizer)]
         mine = [pack(part) for part in share_of([g for g in gradients if g is not None], self._rank, self._ranks)]
         self._left -= sum(part.nbytes for part in mine)
-        if self._steps is None or self._left < 0 or len(arguments) > 1 or named.get("closure"):
-            self.give_up()
+        if self._left < 0 or len(arguments) > 1 or named.get("closure"):
+            self._give_up()
             return
         options = [
             {name: copy.deepcopy(v) for name, v in g.items() if name != "params"} for g in optimizer.param_groups

@@ -181,6 +181,7 @@ class Bucket(BucketBase):
             count += math.ceil(parameter.numel() / step) * step
         self._memory: torch.Tensor = comm.empty(count + len(named), dtype, device=device)
         self._memory.zero_()  # the gaps between gradients are averaged too
+        self._shared = comm.node_size > 1  # other ranks have mapped the memory
         self._present = self._memory[count:]
         self._comm = comm
         self._work: Any = None
@@ -197,7 +198,13 @@ class Bucket(BucketBase):
         """Averages over other ranks from now on, in memory that these reach. Collective over them."""
         super().move(comm)
         old = self._memory
-        self._memory = comm.empty(old.numel(), old.dtype, device=old.device).copy_(old)
+        if comm._roster.shares_memory() or old.is_cuda:
+            self._memory = comm.empty(old.numel(), old.dtype, device=old.device).copy_(old)
+        elif self._shared:
+            self._memory = old.clone()
+        else:
+            return  # no other rank has reached it, or will
+        self._shared = comm.node_size > 1
         self._present = self._memory[old.numel() - len(self.entries) :]
         for entry, begin in zip(self.entries, self._begins, strict=True):
             view, entry.view = entry.view, view_of(self._memory, begin, entry.parameter)
