@@ -172,6 +172,18 @@ TEST("signs of life as datagrams") {
 }
 
 // Whatever a stranger sends, it is refused, and the job goes on.
+TEST("notes are flushed while later heartbeats are not") {
+  const tcp::Socket listener = tcp::Socket::listen();
+  tcp::NoteStream stream(tcp::Socket::connect({"127.0.0.1", listener.own_address().port()}));
+  const Note note{};
+  stream.send({tcp::Word::Kind::note, 0}, &note);
+  for (int i = 0; i < 10'000'000 && stream.socket().unanswered() < 100'000; ++i)  // nobody reads
+    stream.send({tcp::Word::Kind::heartbeat, 0});
+  PYCOLL_CHECK_AS(Error, stream.socket().unanswered() > 0 && stream.flushed(), "heartbeats are waited for");
+  stream.send({tcp::Word::Kind::note, 0}, &note);
+  PYCOLL_CHECK_AS(Error, !stream.flushed(), "a note that cannot arrive is not waited for");
+}
+
 TEST("strangers") {
   Job job(2);
   const auto comms = job.communicators();

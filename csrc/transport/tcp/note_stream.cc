@@ -16,6 +16,7 @@ void NoteStream::send(const Word& word, const Note* note) {
   if (!socket_ || out_.size() > kMostKept) return;
   append(out_, &word, sizeof word);
   if (note) append(out_, note, sizeof *note);
+  heartbeat_bytes_ = word.kind == Word::Kind::heartbeat ? heartbeat_bytes_ + sizeof word : 0;
   write();
 }
 
@@ -35,7 +36,7 @@ void NoteStream::write() {
 }
 
 bool NoteStream::flushed() const {
-  return !socket_ || (out_.empty() && socket_.unanswered() == 0);
+  return !socket_ || out_.size() + socket_.unanswered() <= heartbeat_bytes_;
 }
 
 bool NoteStream::receive() {

@@ -27,7 +27,7 @@ class NoteStream {
   // Sends at once what the system takes, and the rest when write() is called. Who does not read loses what is too much.
   void send(const Word& word, const Note* note = nullptr);
   void write();
-  // Whether the other's system has all of it.
+  // Whether the other's system has all of it, but for heartbeats: of those one is nearly always unacknowledged.
   bool flushed() const;
 
   // Calls take(word, note) for all that has come; false at the end, and after what nobody sends who knows better.
@@ -35,6 +35,7 @@ class NoteStream {
   bool read(Take&& take) {
     const bool open = receive();
     size_t at = 0;
+    bool awaited = false;  // the sender may wait until it is flushed
     for (Word word; in_.size() - at >= sizeof word;) {
       std::memcpy(&word, in_.data() + at, sizeof word);
       if (word.kind > Word::Kind::lost) return false;
@@ -46,8 +47,10 @@ class NoteStream {
         terminate(note);
       }
       at += bytes;
+      awaited |= word.kind != Word::Kind::heartbeat;
       take(word, note);
     }
+    if (awaited) socket_.acknowledge();
     in_.erase(in_.begin(), in_.begin() + ptrdiff_t(at));
     return open;
   }
@@ -59,6 +62,7 @@ class NoteStream {
 
   Socket socket_;
   std::vector<std::byte> in_, out_;
+  size_t heartbeat_bytes_ = 0;  // sent since the last other word
 };
 
 }  // namespace pycoll::tcp

@@ -145,6 +145,10 @@ size_t Socket::unanswered() const {
   return ioctl(fd_, SIOCOUTQ, &bytes) == 0 ? size_t(bytes) : 0;
 }
 
+void Socket::acknowledge() {
+  set(fd_, IPPROTO_TCP, TCP_QUICKACK, 1);
+}
+
 Progress Socket::progress() const {
   const tcp_info now = info(fd_);
   const double round_trip = now.tcpi_rtt * 1e-6, window = double(now.tcpi_snd_cwnd) * now.tcpi_snd_mss;

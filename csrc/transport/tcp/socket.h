@@ -47,6 +47,8 @@ class Socket {
   double patience() const;
   // Bytes written that have not arrived, as far as this side knows.
   size_t unanswered() const;
+  // Acknowledges what has come now, where the system would wait up to 40 ms for data to send that with.
+  void acknowledge();
   Progress progress() const;
   // For a connection over which much is under way at once: it sends at a steady pace, since the answers to a burst come
   // as one, and stand behind the bursts of the other direction. True if its speed follows what arrives and not what is
