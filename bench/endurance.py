@@ -3,13 +3,13 @@
     sudo .venv/bin/python bench/endurance.py --model transformer --json out.json
 
 A rank on each host (tools/hosts) trains. Every `--every` seconds, in turn: one is killed; one is stopped; two hosts are
-parted from the others; a host's link has a tenth of its rate. The last three hold for two seconds. Who is lost is
-started again, and joins. The pace without faults is that of the same run, in the three seconds before each fault.
-Accuracy stands beside that of single processes with other seeds.
+parted from the others; a host's link has a tenth of its rate. The last three hold for two seconds. A killed rank is
+started again, and one that was cut off rejoins by itself. Accuracy stands beside that of single processes with other
+seeds.
 
-JSON: {"schema": "pycoll-endurance/2", "environment", "settings", "results": {"faults", "steps", "throughput",
-"plain_throughput", "seconds_lost" (median, by kind), "seconds_a_step", "accuracy", "accuracy_alone", "epochs",
-"wrong_samples" (lost or repeated), "late_samples" (by an epoch), "split_brains", "errors"}}
+JSON: {"schema": "pycoll-endurance/3", "environment", "settings", "results": {"faults", "steps", "throughput",
+"throughput_error", "least_throughput", "seconds_lost" (mean, by kind), "seconds_a_step", "accuracy", "accuracy_alone",
+"epochs", "wrong_samples" (lost or repeated), "late_samples" (by an epoch), "split_brains", "errors"}}
 """
 
 from __future__ import annotations
@@ -85,8 +85,11 @@ def run(args: argparse.Namespace, folder: Path) -> list[tuple[str, float]]:
     return faults
 
 
-def examine(folder: Path) -> tuple[np.ndarray, dict[str, Any]]:
-    """When each step ended, and what was wrong. A split brain is a step that ranks took with different members."""
+def examine(folder: Path) -> tuple[np.ndarray, np.ndarray, dict[str, Any]]:
+    """When each step ended, how many members it had, and what was wrong.
+
+    A split brain is a step that ranks took with different members.
+    """
     taken: dict[tuple[int, int], Any] = {}  # step and member -> epoch and samples
     members: dict[int, set[tuple[int, ...]]] = collections.defaultdict(set)
     ends: dict[int, float] = {}
@@ -106,35 +109,54 @@ def examine(folder: Path) -> tuple[np.ndarray, dict[str, Any]]:
     complete = sorted(counted)[:-1]
     # What an epoch owes of each sample at its end. Where that is too little for a batch, the next one makes up for it.
     owed = np.cumsum([[1 - counted[epoch][i] for i in range(len(X))] for epoch in complete], axis=0)
-    return np.sort(list(ends.values())), {
-        "epochs": len(complete),
-        "wrong_samples": int(((owed < 0).any(axis=0) | (owed[-1] > 0)).sum()),
-        "late_samples": int((owed > 0).sum()),
-        "split_brains": sum(len(groups) > 1 for groups in members.values()),
-        "errors": [file.read_text() for file in folder.glob("error.*")],
-    }
+    when, sizes = np.array(sorted((end, max(map(len, members[step]))) for step, end in ends.items())).T
+    return (
+        when,
+        sizes,
+        {
+            "epochs": len(complete),
+            "wrong_samples": int(((owed < 0).any(axis=0) | (owed[-1] > 0)).sum()),
+            "late_samples": int((owed > 0).sum()),
+            "split_brains": sum(len(groups) > 1 for groups in members.values()),
+            "errors": [file.read_text() for file in folder.glob("error.*")],
+        },
+    )
 
 
-def pace(ends: np.ndarray, faults: list[tuple[str, float]]) -> dict[str, Any]:
-    """Time is lost in each second that has fewer steps than usual.
+def pace(ends: np.ndarray, sizes: np.ndarray, faults: list[tuple[str, float]]) -> dict[str, Any]:
+    """Throughput: the time that the steps would have taken their members without faults, over the time they took.
 
-    Fewer ranks are faster here, as they share the cores: from a fault until it is calm again, what a second has more
-    than usual is not counted in "throughput", so noise counts as lost. "plain_throughput" counts all steps.
+    The machine's speed drifts, so a fault's usual step is the mean of the calm seconds before it and before the next.
+    Fewer ranks are faster here, as they share the cores: their usual step is shorter by the ratio of the medians.
+    "throughput_error" is the standard error over faults. "least_throughput" counts every second that has fewer steps
+    than usual as lost, and none as gained, so it includes the machine's noise.
     """
 
     def steps(moments: Any) -> np.ndarray:
         return np.diff(np.interp(moments, ends, np.arange(len(ends))))
 
-    lost, paces = collections.defaultdict(list), []
-    for (kind, begin), end in zip(faults, [*(begin for _, begin in faults[1:]), ends[-1]], strict=True):
-        usual = (steps([begin - CALM, begin]) + steps([end - CALM, end])).item() / (2 * CALM)
-        lost[kind].append(np.maximum(0, 1 - steps(begin + np.arange(round(end - CALM - begin) + 1)) / usual).sum())
-        paces.append(usual)
+    begins = np.array([begin for _, begin in faults])
+    stops = np.append(begins[1:], ends[-1])
+    calm = np.array([steps([moment - CALM, moment]).item() for moment in (*begins, ends[-1])])
+    usual = 2 * CALM / (calm[:-1] + calm[1:])
+    first = np.searchsorted(ends, begins[0])
+    fault = np.searchsorted(begins, ends[first:], "right") - 1  # that each step follows
+    took, size = np.diff(ends[first - 1 :]), sizes[first:]
+    relative = took / usual[fault]
+    of_all = np.median(relative[ends[first:] > stops[fault] - CALM])
+    ratio = {n: min(1, np.median(relative[size == n]) / of_all) for n in set(size)} | {size.max(): 1}
+    lost = np.bincount(fault, took - usual[fault] * [ratio[n] for n in size])
+    slow = sum(
+        np.maximum(0, 1 - steps(begin + np.arange(round(stop - CALM - begin) + 1)) * step).sum()
+        for begin, stop, step in zip(begins, stops, usual, strict=True)
+    )
+    kinds = np.array([kind for kind, _ in faults])
     return {
-        "throughput": 1 - sum(map(sum, lost.values())) / (ends[-1] - faults[0][1]),
-        "plain_throughput": (ends > faults[0][1]).sum() / (ends[-1] - faults[0][1]) / np.mean(paces),
-        "seconds_lost": {kind: round(float(np.median(seconds)), 2) for kind, seconds in lost.items()},
-        "seconds_a_step": 1 / np.mean(paces),
+        "throughput": 1 - lost.sum() / took.sum(),
+        "throughput_error": lost.std() * len(lost) ** 0.5 / took.sum(),
+        "least_throughput": 1 - slow / took.sum(),
+        "seconds_lost": {kind: round(float(lost[kinds == kind].mean()), 2) for kind in KINDS if kind in kinds},
+        "seconds_a_step": usual.mean(),
     }
 
 
@@ -149,13 +171,13 @@ def main() -> None:
     args = parser.parse_args()
     if why := missing():
         sys.exit(f"bench/endurance.py: {why}")
-    head = {"schema": "pycoll-endurance/2", "environment": environment()}
+    head = {"schema": "pycoll-endurance/3", "environment": environment()}
     with tempfile.TemporaryDirectory(prefix="pycoll-endurance-") as name:
         faults = run(args, Path(name))
-        ends, found = examine(Path(name))
+        ends, sizes, found = examine(Path(name))
         (accuracy,) = {float(file.read_text()) for file in Path(name).glob("accuracy.*")}  # the same on all
     alone = [accuracy_alone(args.model, seed, min(found["epochs"], EPOCHS_ALONE)) for seed in range(4)]
-    results = {"faults": len(faults), "steps": len(ends), **pace(ends, faults), **found}
+    results = {"faults": len(faults), "steps": len(ends), **pace(ends, sizes, faults), **found}
     results |= {"accuracy": accuracy, "accuracy_alone": alone}
     print(*(f"{what:18}{value}" for what, value in results.items()), sep="\n")
     if args.json:

@@ -1,4 +1,4 @@
-"""One host of endurance.py: forks a rank, and another one whenever that is lost.
+"""One host of endurance.py: forks a rank, and another one whenever that is killed.
 
 endurance_rank.py FOLDER MODEL HOST NAMES...
 
@@ -24,11 +24,20 @@ LOOK = 10  # steps from one look for the file "end" to the next
 TIMEOUT = 120
 
 
-def train(folder: Path, name: str, host: int, names: list[str]) -> None:
-    """Writes two lines a step: its epoch and this rank's samples; the members whose gradients count, and the time."""
-    model, inner = build(name, 0)
+def run_rank(folder: Path, name: str, host: int, names: list[str]) -> None:
     place = {} if "PYCOLL_JOIN" in os.environ else {"rank": host, "size": len(names), "address": names[0]}
     comm = pycoll.init(TIMEOUT, on_failure="continue", wait=False, **place)
+    while True:
+        try:
+            return train(folder, name, host, comm)
+        except pycoll.PartitionLost:
+            (folder / f"member.{host}").unlink(missing_ok=True)
+            comm.rejoin(wait=False)
+
+
+def train(folder: Path, name: str, host: int, comm: pycoll.ContinuingCommunicator) -> None:
+    """Writes two lines a step: its epoch and this rank's samples; the members whose gradients count, and the time."""
+    model, inner = build(name, 0)
     optimizer = pycoll.DistributedOptimizer(inner, model.named_parameters(), comm, on_failure="continue")
     batches = pycoll.data.Batches(len(X), BATCH, comm)
     handover = pycoll.Handover(model, optimizer, batches, comm)
@@ -57,9 +66,7 @@ def main() -> None:
     while not (folder / "end").exists():
         if not (child := os.fork()):
             try:
-                train(folder, name, host, names)
-            except pycoll.PartitionLost:
-                pass
+                run_rank(folder, name, host, names)
             except BaseException:
                 (folder / f"error.{os.getpid()}").write_text(traceback.format_exc())
             os._exit(0)
