@@ -121,6 +121,8 @@ class Lobby:
                     return False
             if not line.is_greeted() or (message := line.message()) is None:
                 return True
+        except ConnectionError:  # another member has answered first
+            return False
         except (OSError, ValueError) as strange:
             log.warning("grow: somebody who called at %s was refused: %s", self.address, strange)
             return False

@@ -38,6 +38,7 @@ def given(comm, code):
         **{"vocabulary": 1000, "my_batches": [torch.arange(5)], "folder": Path(), "ranks_then": comm.size},
         **{"simulate": simulate, "inputs": range(5), "mapreduce": pycoll.mapreduce},
         "train": lambda optimizer: optimizer.step(lambda: loss(model(x), y).backward()),
+        "run": lambda comm: comm.grow(),
         "scaler": torch.amp.GradScaler("cpu"),
         "scheduler": torch.optim.lr_scheduler.StepLR(optimizer, 10),
         "DistributedDataParallel": torch.nn.parallel.DistributedDataParallel,
