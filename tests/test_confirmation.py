@@ -174,7 +174,7 @@ def test_the_end_of_grow(method: str, skip: int) -> None:
             going.allreduce(np.ones(1))
         else:
             line, lobby = comm.dup(), comm._open_lobby()
-            while not going.allreduce(np.array([lobby.look()]))[0]:
+            while not going.allreduce(np.array([comm._look_into_lobby().waiting]))[0]:
                 lobby.tell([])
             split_at(comm, method, comm, line, skip)
             going.grow()

@@ -22,9 +22,9 @@ from test_survivors import well
 import pycoll
 from pycoll.cli.run.elastic import PAUSE, TRIES, Elastic
 from pycoll.comm import lobby
-from pycoll.comm.lobby import knock
 from pycoll.comm.members import join
 from pycoll.comm.settings import Settings
+from pycoll.comm.visitor import knock
 from pycoll.messages.line import Line
 
 WORKER = Path(__file__).parent / "workers" / "elastic.py"
@@ -115,7 +115,7 @@ def test_who_is_slow_to_knock_is_heard_at_the_next_look(monkeypatch: pytest.Monk
             return found
 
         line.greet(0, 0, wait)
-        line.send(lobby._KNOCK, 5)
+        line.send(lobby.KNOCK, 5)
         time.sleep(0.2)
         place.look()
         assert place.waiting == 1

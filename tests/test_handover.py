@@ -304,8 +304,30 @@ def test_a_rank_that_was_left_out_trains_again() -> None:
             stop_for(1)
             with pytest.raises(pycoll.PartitionLost):
                 program.train(3, lost=1)
-            program = Program(program.comm.rejoin(wait=False).current, pycoll.DistributedOptimizer, codec="topk:0.1")
+            with pytest.raises(pycoll.InvalidArgument, match="got wait=True, wanted wait=False"):
+                program.comm.rejoin()
+            alone = program.comm.rejoin(wait=False)
+            with pytest.raises(pycoll.InvalidArgument, match=r"Handover.grow: it was made before comm.rejoin\(\)"):
+                program.handover.grow(0)
+            with pytest.raises(pycoll.InvalidArgument, match="the optimizer was made before"):
+                pycoll.Handover(program.model, program.optimizer, comm=alone)
+            program = Program(alone.current, pycoll.DistributedOptimizer, codec="topk:0.1")
         program.train(3, lost=1)
         print(program.state())
 
     assert len({output.splitlines()[-1] for output in run(3, 0, body, "tcp")}) == 1
+
+
+@pytest.mark.parametrize("kind", [pycoll.DistributedOptimizer, pycoll.ShardedOptimizer])
+def test_a_slowness_watch_takes_newcomers_in(kind: Any) -> None:
+    def body(comm: pycoll.Communicator, me: int, everybody: pycoll.Communicator) -> None:
+        program = Program(comm, kind, 20)
+        watch = pycoll.SlownessWatch(program.optimizer, program.comm, window=7)
+        if me < 2:
+            program.train(2, 3)  # their windows are out of step with the newcomer's
+        everybody.barrier()
+        program.train(3, 30)
+        assert watch._members == [0, 1, 2] and program.optimizer._comm.generation == 0
+        assert len(set(program.comm.allgather_object(len(watch._busy)))) == 1
+
+    run(2, 1, body)

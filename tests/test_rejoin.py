@@ -8,6 +8,8 @@ import socket
 import subprocess
 import sys
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
@@ -16,12 +18,15 @@ from launch import run_forked
 from test_survivors import well
 
 import pycoll
+from pycoll.comm import visitor
 from pycoll.comm.dial import first_to_answer
+from pycoll.comm.directions import Directions, UnderWay, program
+from pycoll.comm.directory import Directory
 from pycoll.comm.job import job_at
-from pycoll.comm.lobby import Lobby
+from pycoll.comm.lobby import Invitation, Lobby
 from pycoll.comm.settings import Settings
 from pycoll.comm.signpost import Signpost
-from pycoll.comm.tcp_rendezvous import TcpRendezvous, UnderWay
+from pycoll.comm.tcp_rendezvous import TcpRendezvous
 from pycoll.trace.journal import journal
 
 WORKER = Path(__file__).parent / "workers" / "restarted.py"
@@ -57,6 +62,21 @@ def test_a_rank_that_was_left_out_comes_back_twice(transport: str, victim: int) 
         assert comm.allreduce(np.array([10**me]))[0] == 111
 
     well(run_forked(3, body, 40, transport=transport), set())
+
+
+def test_nobody_waits_for_it_in_its_other_communicators() -> None:
+    def body(comm: pycoll.Communicator) -> None:
+        comm = comm.grow()
+        other, first = comm.dup(), comm.rank == 0
+        if first:
+            with pytest.raises(pycoll.PeerFailed, match="has left the job"):
+                other.barrier()
+            assert other.shrink().members == [0]
+        comm = comm if first else comm.rejoin()
+        while comm.members != [0, 2]:
+            comm = comm.grow()
+
+    well(run_forked(2, body, 15), set())
 
 
 def test_a_rank_that_knows_nobody() -> None:
@@ -99,40 +119,91 @@ def test_members_that_do_not_answer_delay_nobody() -> None:
         answering.close()
 
 
-@pytest.mark.parametrize("victims", ["0", "2", "0,1"])
-def test_restarted_ranks_join_by_the_rendezvous_address(victims: str) -> None:
-    """As the pods of a Kubernetes Job are restarted: with the variables that they had."""
-    port = free_address().rpartition(":")[2]
+def test_a_member_that_falls_silent_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first one has heard the knock, and is stopped; the other one goes on."""
+    monkeypatch.setattr(visitor, "_SILENCE", 0.1)
+    first, other = Lobby(Settings()), Lobby(Settings())
+    invitation = Invitation(1, 2, "a:1", [0, 1], 1)
+    with ThreadPoolExecutor(1) as thread:
+        asked = thread.submit(visitor.knock, [first.address, other.address], Settings(10))
+        for lobby in (first, other):
+            while not (lobby.waiting or asked.done()):
+                lobby.look()
+                time.sleep(0.01)
+        other.invite([invitation])
+        assert asked.result() == invitation
+    first.close()
+    other.close()
 
-    def start(rank: int) -> subprocess.Popen[str]:
-        job = {"RANK": str(rank), "WORLD_SIZE": "3", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}
-        line = [sys.executable, str(WORKER), victims]
-        return subprocess.Popen(line, env={**os.environ, **job}, stdout=subprocess.PIPE, text=True)
+
+def test_a_rank_keeps_its_address() -> None:
+    """Others who were cut off meanwhile know no other one."""
+
+    def body(comm: pycoll.Communicator) -> None:
+        address, first = comm.grow().join_address, comm.rank == 0
+        comm = comm if first else comm.rejoin()
+        while comm.members != [0, 2]:
+            comm = comm.grow()
+        assert comm.join_address == address
+
+    well(run_forked(2, body), set())
+
+
+@pytest.mark.parametrize(("victims", "joiners"), [("0", 0), ("0,1", 0), ("2", 1)])
+def test_restarted_ranks_join_by_the_rendezvous_address(victims: str, joiners: int) -> None:
+    """As the pods of a Kubernetes Job are restarted: with the variables that they had."""
+    job = {"WORLD_SIZE": "3", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_address().rpartition(":")[2]}
+
+    def start(rank: int, **more: str) -> subprocess.Popen[str]:
+        line, env = [sys.executable, str(WORKER), victims, str(3 + joiners)], {**os.environ, **job, **more}
+        return subprocess.Popen(line, env={**env, "RANK": str(rank)}, stdout=subprocess.PIPE, text=True)
 
     ranks = [start(rank) for rank in range(3)]
     try:
+        assert ranks[0].stdout
+        address = ranks[0].stdout.readline().strip()
+        ranks += [start(3, PYCOLL_JOIN=address) for _ in range(joiners)]
         for rank in map(int, victims.split(",")):
             ranks[rank].communicate(timeout=30)
             assert ranks[rank].returncode == -signal.SIGKILL
             ranks[rank] = start(rank)
-        assert [rank.communicate(timeout=30)[0] for rank in ranks] == ["111\n"] * 3
+        assert {rank.communicate(timeout=30)[0].split()[-1] for rank in ranks} == {"1" * len(ranks)}
     finally:
         for rank in ranks:
             rank.kill()
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_only_ranks_of_the_job_get_directions(rank: int) -> None:
-    address = free_address()
-    signpost = Signpost(job_at(1 - rank, 2, address), "ours", lambda: ["a:1", "b:2"])
+def test_only_ranks_that_are_missed_follow_directions(rank: int) -> None:
+    port = int(free_address().rpartition(":")[2])
+    directions = Directions(["a:1", "b:2"], {})
+    signpost = Signpost("127.0.0.1", port, 2, rank != 0, "ours", lambda: directions)
+
+    def is_directed(size: int, secret: str, seconds: float) -> bool:
+        with pytest.raises(pycoll.Error) as raised:
+            TcpRendezvous(job_at(rank, size, f"127.0.0.1:{port}"), seconds, secret).allgather(b"")
+        return isinstance(raised.value, UnderWay) and raised.value.directions.are_for(rank)
+
     try:
-        for size, secret in ((3, "ours"), (2, "theirs")):
-            with pytest.raises(pycoll.Error) as raised:
-                TcpRendezvous(job_at(rank, size, address), 1.2, secret).allgather(b"")
-            assert raised.type is not UnderWay
-            del raised  # and with it the rendezvous, which has the port
-        with pytest.raises(UnderWay) as raised:
-            TcpRendezvous(job_at(rank, 2, address), 10, "ours").allgather(b"")
-        assert raised.value.lobbies == ("a:1", "b:2")
+        assert not is_directed(2, "ours", 1.2)
+        directions.vacancies[rank] = "another program"
+        assert not is_directed(2, "ours", 1.2)
+        directions.vacancies[rank] = program()
+        assert not is_directed(3, "ours", 1.2) and not is_directed(2, "theirs", 1.2)
+        assert is_directed(2, "ours", 10)
     finally:
         signpost.close()
+
+
+def test_those_who_joined_call_for_rank_0() -> None:
+    """They have the rendezvous address from the first ranks."""
+    job = job_at(0, 2, free_address())
+    first, joined = Directory("a:1", job, ""), Directory("b:2", None, "")
+    joined.learn({0: first.card(), 1: joined.card()})
+    joined.update([1])
+    try:
+        with pytest.raises(UnderWay) as raised:
+            TcpRendezvous(job, 10).allgather(b"")
+        assert raised.value.directions == Directions(["b:2"], {0: program(), 1: ""})
+    finally:
+        joined.close()

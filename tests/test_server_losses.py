@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import json
 import os
@@ -11,6 +12,7 @@ from typing import Any
 
 import pytest
 from launch import run_forked
+from test_rejoin import stop_for
 from test_survivors import die_within, well
 
 import pycoll
@@ -82,3 +84,21 @@ def test_both_holders_are_lost() -> None:
                 ps.push_pull({"a": torch.ones(SIZE)})
 
     well(run_forked(4, body, 60), {0, 1})
+
+
+def test_a_rank_that_is_left_out_between_pushes_raises() -> None:
+    def push(comm: pycoll.Communicator) -> None:
+        me = comm.rank
+        with counting(comm, mode="async") as ps:
+            for number in range(60):
+                if (me, number) == (0, 20):
+                    stop_for(1)
+                    time.sleep(1.5)  # its idle threads find out by themselves
+                ps.push_pull({name: -torch.ones(SIZE) for name, _ in ps.named_parameters})
+                time.sleep(0.05)
+
+    def body(comm: pycoll.Communicator) -> None:
+        with pytest.raises(pycoll.PartitionLost) if comm.rank == 0 else contextlib.nullcontext():
+            push(comm)
+
+    well(run_forked(3, body, 30), set())

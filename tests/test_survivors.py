@@ -325,3 +325,17 @@ def test_a_lost_root_is_an_error_and_arrays_stay() -> None:
             going.broadcast(x, root=2)
 
     well(run_forked(3, body, 30), {2})
+
+
+def test_an_operation_that_never_ends_is_not_repeated_for_ever() -> None:
+    def body(comm: pycoll.Communicator) -> None:
+        going = ContinuingCommunicator(comm)
+        going.timeout = 5
+
+        def deadlock(ranks: pycoll.Communicator) -> None:
+            ranks.recv(np.empty(1), 1 - ranks.rank, timeout=0.1)
+
+        with pytest.raises(pycoll.Timeout, match="interrupted 3 times in one operation although all 2 ranks are there"):
+            going._repeat(deadlock)
+
+    well(run_forked(2, body, 30), set())

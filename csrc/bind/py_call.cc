@@ -17,7 +17,8 @@ std::string call_site() {
   py::object frame = py::reinterpret_borrow<py::object>(reinterpret_cast<PyObject*>(PyEval_GetFrame()));
   while (frame && !frame.is_none()) {
     const std::string module = py::str(frame.attr("f_globals").attr("get")("__name__", ""));
-    if (module != "pycoll" && module.rfind("pycoll.", 0) != 0) {
+    const bool decorates = module == "contextlib" || module == "torch.utils._contextlib";
+    if (!decorates && module != "pycoll" && module.rfind("pycoll.", 0) != 0) {
       const std::string file = py::str(frame.attr("f_code").attr("co_filename"));
       return concat(file.substr(file.rfind('/') + 1), ":", int(py::cast<int>(frame.attr("f_lineno"))));
     }

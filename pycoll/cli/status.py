@@ -10,7 +10,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from ..comm.attendance import join_addresses, said
+from ..comm.attendance import join_addresses, member_of, said
 from .run.history import read
 from .run.supervise import states
 from .top.job import running_jobs
@@ -45,7 +45,9 @@ def describe(folder: Path) -> str:
     rows = {row["rank"]: row for row in view.get("ranks", ()) if "shares" in row}
     for rank, state in sorted(running.items()):
         known = "is stopped" if state == _STOPPED else said(folder, rank) or "has begun"
-        lines.append(f"  rank {rank} {_status_of(rows[rank]) if rank in rows else known}")
+        member = member_of(folder, rank)
+        who = f"rank {rank}" if member == rank else f"rank {rank}, now member {member},"
+        lines.append(f"  {who} {_status_of(rows[member]) if member in rows else known}")
     if view.get("verdict"):
         lines.append(f"  {view['verdict']['sentence']}")
     for event in history:

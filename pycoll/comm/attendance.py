@@ -30,6 +30,16 @@ def publish(join_address: str) -> None:
     _write("join", join_address)
 
 
+def note_member(number: int) -> None:
+    """What the job calls this rank since it has joined; the launcher may count otherwise."""
+    _write("member", str(number))
+
+
+def member_of(folder: Path, rank: int) -> int:
+    """The member number of the launcher's rank."""
+    return int(_state(folder / f"member.{rank}") or rank)
+
+
 def note_error(sentence: str) -> None:
     """The exception that ends this rank."""
     _write("error", sentence)

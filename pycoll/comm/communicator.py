@@ -201,6 +201,16 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
             launcher.load_mpi().release(self._mpi_handle)
             self._owns_mpi_handle = False
 
+    def _leave_job(self) -> None:
+        """Closes all that this rank has in the job. The others may count it as alive in some, and would wait there."""
+        own = self._roster.job, self.world_rank(self.rank)
+        for comm in list(live):
+            if (comm._roster.job, comm.world_rank(comm.rank)) == own:
+                if not comm.closed:
+                    comm._abort("has left the job, to join it again")
+                comm.close()
+        self._forget_job()
+
     def __enter__(self) -> Communicator:
         return self
 

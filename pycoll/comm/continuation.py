@@ -7,7 +7,11 @@ from typing import Any
 
 import numpy as np
 
+from ..errors import Timeout
+from ..logger import log
 from .confirmation import LOSSES, confirm
+
+_ATTEMPTS = 3  # at a round that is interrupted although no rank is lost
 
 
 class Continuation:
@@ -22,17 +26,19 @@ class Continuation:
     def __init__(self, on_members: Callable[[list[int]], object] | None = None) -> None:
         self._on_members = on_members
         self._rounds = 0  # that this rank knows to be over
+        self._in_vain = 0  # attempts at the round under way
 
     def confirm(self, comm: Any) -> None:
         """This rank has the round's result; returns once all have theirs, on all survivors or on none. Collective."""
         confirm(comm)
-        self._rounds += 1
+        self._rounds, self._in_vain = self._rounds + 1, 0
 
     def recover(self, comm: Any, complete: bool) -> tuple[Any, bool]:
         """The survivors' communicator, and whether the result of the round under way holds. Collective over them.
 
-        complete: this rank has the result.
+        complete: this rank has the result. Raises Timeout if the round is interrupted again and again without a loss.
         """
+        size = comm.size
         while True:
             comm = comm.shrink()
             try:
@@ -44,6 +50,15 @@ class Continuation:
             ahead = states[:, 0].max() > self._rounds
             holds = bool(ahead or states.sum(axis=1).min() > self._rounds)
             self._rounds += holds
+            self._in_vain = 0 if holds or comm.size < size else self._in_vain + 1
+            if self._in_vain >= _ATTEMPTS:
+                comm.close()
+                raise Timeout(
+                    f"continue: rank {comm.members[comm.rank]} was interrupted {_ATTEMPTS} times in one operation "
+                    f"although all {size} ranks are there; wanted it to end within its timeout"
+                )
+            if self._in_vain and comm.rank == 0:
+                log.warning("continue: an operation was interrupted although all %d ranks are there", size)
             if self._on_members:
                 self._on_members(comm.members)
             return comm, holds

@@ -14,16 +14,22 @@ from ..messages.line import Line
 
 _AT_ONCE = 8  # addresses
 _ROUND = 1.0  # seconds after which a connection that is not made yet is tried anew
+_TURN = 10.0  # seconds after which an address that is silent makes room for another
 _PAUSE = 0.1  # seconds between two attempts at an address that refuses
 
 
-def first_to_answer(addresses: Sequence[str], secret: str, seconds: float) -> Line:
-    """The line to whichever "host:port" answers the greeting first. Raises TimeoutError, with the last reason."""
+def first_to_answer(addresses: Sequence[str], secret: str, seconds: float, unless: Line | None = None) -> Line | None:
+    """The line to whichever "host:port" answers the greeting first; None if something comes over `unless` before.
+
+    Raises TimeoutError, with the last reason.
+    """
     until = time.monotonic() + seconds
     with selectors.DefaultSelector() as selector:
         calls = _Calls(selector, secret)
         try:
             while (left := until - time.monotonic()) > 0:
+                if unless and _is_readable(unless):
+                    return None
                 calls.renew(addresses)
                 pause = time.monotonic() + min(_PAUSE, left)
                 while (left := pause - time.monotonic()) > 0:
@@ -36,6 +42,12 @@ def first_to_answer(addresses: Sequence[str], secret: str, seconds: float) -> Li
     raise TimeoutError(calls.why)
 
 
+def _is_readable(line: Line) -> bool:
+    with selectors.DefaultSelector() as selector:
+        selector.register(line.socket, selectors.EVENT_READ)
+        return bool(selector.select(0))
+
+
 class _Calls:
     """Those under way. The data of a selector's key are the address and the line."""
 
@@ -45,7 +57,8 @@ class _Calls:
 
     def renew(self, addresses: Sequence[str]) -> None:
         for key in list(self._selector.get_map().values()):
-            if key.events == selectors.EVENT_WRITE and time.monotonic() > key.data[1].opened + _ROUND:
+            age, connected = time.monotonic() - key.data[1].opened, key.events == selectors.EVENT_READ
+            if (age > _TURN and len(addresses) > _AT_ONCE) if connected else age > _ROUND:
                 self.end(key)
         called = {key.data[0] for key in self._selector.get_map().values()}
         others = [address for address in dict.fromkeys(addresses) if address not in called]

@@ -1,33 +1,29 @@
 """Where processes wait that want to join a job which is under way, and what they are told.
 
 Over a Line they say that they want to come in. The answer, once the members have agreed to let them in, is an
-Invitation. Before that they may ask what they have to know, and take their time with the answer.
+Invitation. Before that they may ask what they have to know, and take their time with the answer. visitor.py is their
+side.
 """
 
 from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any
 
 from .. import _core
-from ..errors import InvalidArgument, Timeout
 from ..logger import log
 from ..messages.line import Line, listen
-from .attendance import State, note
-from .dial import first_to_answer
+from .directory import Directory
 from .settings import Settings
-from .signpost import Signpost
 
-_KNOCK = b"may I come in"
-_ASK = b"what do I have to know"
+KNOCK, ASK = b"may I come in", b"what do I have to know"
+ASK_FIRST = b"ask first"  # in place of an invitation
 _GREETING_SECONDS = 5.0  # that a visitor may take to say what he wants
 _MOMENT = 0.05  # seconds that the members wait for one who is about to
-_PAUSE = 0.1  # seconds between two attempts
-_DIRECTIONS = 32  # addresses that a signpost gives, at most
 
 
 @dataclass(frozen=True)
@@ -46,13 +42,17 @@ class Lobby:
     """Of one member. Nobody looks into it but the member's grow(): visitors wait until the next one."""
 
     def __init__(self, settings: Settings) -> None:
-        self._secret, self._job = settings.secret, settings.job
-        self._listener = listen()
+        self._secret = settings.secret
+        try:
+            self._listener = listen(settings.lobby_port)
+        except OSError:  # it is taken
+            self._listener = listen()
         self._listener.setblocking(False)
         self.host = _core.own_hosts(settings.interface or ",".join(settings.interfaces))[0]
-        self.address = f"{self.host}:{self._listener.getsockname()[1]}"
-        self.of_members: dict[int, str] = {}  # the addresses of all lobbies, by member number, when last compared
-        self._signpost: Signpost | None = None
+        self.port = self._listener.getsockname()[1]
+        self.address = f"{self.host}:{self.port}"
+        self.directory = Directory(self.address, settings.job, settings.secret)
+        self.teaches = False  # who knocks without having asked is refused
         self._greeting: list[Line] = []
         self._asking: list[Line] = []
         self._learning: list[Line] = []
@@ -72,26 +72,6 @@ class Lobby:
     def waiting(self) -> int:
         """How many, at the last look(), wait to be let in."""
         return len(self._waiting)
-
-    def knows(self, members: Sequence[int]) -> bool:
-        """Whether it has the addresses of all these."""
-        return all(member in self.of_members for member in members)
-
-    def advertise(self, members: Sequence[int]) -> None:
-        """While the job has fewer members than it began with, its rendezvous address leads to their lobbies."""
-        self.of_members = {member: self.of_members[member] for member in members if member in self.of_members}
-        if self._job and len(members) < self._job.size:
-            self._signpost = self._signpost or Signpost(self._job, self._secret, self._directions)
-        else:
-            self._close_signpost()
-
-    def _directions(self) -> list[str]:
-        return list(dict.fromkeys([self.address, *self.of_members.values()]))[:_DIRECTIONS]
-
-    def _close_signpost(self) -> None:
-        if self._signpost:
-            self._signpost.close()
-            self._signpost = None
 
     def look(self) -> None:
         """Hears who has come, and forgets who has gone."""
@@ -126,9 +106,12 @@ class Lobby:
         except (OSError, ValueError) as strange:
             log.warning("grow: somebody who called at %s was refused: %s", self.address, strange)
             return False
-        if message == _KNOCK:
+        if message == KNOCK and self.teaches and line not in self._learning:
+            with suppress(OSError):
+                line.send(ASK_FIRST, _GREETING_SECONDS)
+        elif message == KNOCK:
             self._waiting.append(line)
-        elif message == _ASK:
+        elif message == ASK:
             self._asking.append(line)
         return False
 
@@ -152,7 +135,7 @@ class Lobby:
         for line in (*self._greeting, *self._asking, *self._learning, *self._waiting):
             line.socket.close()
         self._listener.close()
-        self._close_signpost()
+        self.directory.close()
 
 
 def _is_there(line: Line) -> bool:
@@ -162,62 +145,3 @@ def _is_there(line: Line) -> bool:
         return True
     except OSError:
         return False
-
-
-class _Patience:
-    """How long somebody waits for others; what he does himself meanwhile does not count."""
-
-    def __init__(self, seconds: float) -> None:
-        self._until = time.monotonic() + seconds
-
-    @property
-    def left(self) -> float:
-        return self._until - time.monotonic()
-
-    @contextmanager
-    def paused(self) -> Iterator[None]:
-        since = time.monotonic()
-        try:
-            yield
-        finally:
-            self._until += time.monotonic() - since
-
-    def wait(self, line: Line, ready: Callable[[], bytes | None]) -> bytes:
-        """Until there is something."""
-        while (found := ready()) is None:
-            line.socket.settimeout(max(self.left, 0.001))
-            if not line.fill():
-                raise ConnectionResetError("the member has ended, or does not know us")
-        return found
-
-
-def knock(addresses: Sequence[str], settings: Settings, learn: Callable[[Any], object] | None = None) -> Invitation:
-    """Waits at the first of these lobbies that answers, until it is let in. Raises Timeout.
-
-    learn: is given what members tell those who ask, before they are let in; where it raises an OSError, all begins
-    anew.
-    """
-    patience, why = _Patience(settings.timeout), "nobody answers"
-    note(State.JOINING)
-    log.info("init: waits to be let in at %s", " or ".join(addresses))
-    while patience.left > 0:
-        try:
-            line = first_to_answer(addresses, settings.secret, patience.left)
-            with line.socket:
-                return _ask(line, patience, learn)
-        except InvalidArgument:  # what it was told does not fit
-            raise
-        except (OSError, ValueError) as error:
-            why = str(error)
-        time.sleep(_PAUSE)
-    raise Timeout(f"init: was not let in at {' or '.join(addresses)} within {settings.timeout:g} s: {why}")
-
-
-def _ask(line: Line, patience: _Patience, learn: Callable[[Any], object] | None) -> Invitation:
-    if learn:
-        line.send(_ASK, _GREETING_SECONDS)
-        answer = patience.wait(line, line.message)
-        with patience.paused():
-            learn(json.loads(answer))
-    line.send(_KNOCK, _GREETING_SECONDS)
-    return Invitation(**json.loads(patience.wait(line, line.message)))

@@ -18,16 +18,17 @@ from ..errors import Error, InvalidArgument, PeerFailed, TransportError
 from ..logger import log, set_rank
 from ..messages.agreement import agreement
 from . import launcher, tcp
-from .attendance import publish
+from .attendance import note_member, publish
 from .bootstrap import connect, make_group
 from .confirmation import LOSSES, confirm, give_up_spares
 from .job import job_at
-from .lobby import Invitation, Lobby, knock
+from .lobby import Invitation, Lobby
 from .rendezvous import AloneRendezvous, allgather_bytes
 from .roster import Roster
 from .settings import Settings
 from .survivors import Survivors
 from .tcp_rendezvous import TcpRendezvous
+from .visitor import knock
 
 if TYPE_CHECKING:
     from .communicator import Communicator
@@ -144,7 +145,7 @@ class ChangingMembers(_core.Communicator):
                 comm = comm.shrink()
 
     def rejoin(self, wait: bool = True) -> Communicator:
-        """Asks the members that this rank knew to admit it again, and closes this communicator. Not collective.
+        """Closes this rank's communicators, and asks the members that it knew to admit it again. Not collective.
 
         ::
 
@@ -152,42 +153,41 @@ class ChangingMembers(_core.Communicator):
                 comm = comm.rejoin()
 
         Returns what ``pycoll.init()`` gives a newcomer: after the members' next grow(), a communicator in which this
-        process has a new member number. With wait=False it is alone until a :class:`pycoll.Handover` joins the job.
-        Optimizers and groups made from the old communicator must be made again.
+        process has a new member number. A job with a :class:`pycoll.Handover` needs wait=False: the process is then
+        alone until its new Handover joins. Optimizers and groups of the old communicator must be made again.
 
         Raises InvalidArgument if this rank knows no member's address (they are compared in grow()); Timeout if it is
         not admitted within the communicator's timeout. After a Timeout it may be called again.
         """
         last = self._successor or self
         if last._lobby:
-            own = last._lobby.address
-            known = tuple(address for address in last._lobby.of_members.values() if address != own)
-            last._settings = replace(last._settings, join=known or last._settings.join)
+            known = tuple(last._lobby.directory.others()) or last._settings.join
+            last._settings = replace(last._settings, join=known, lobby_port=last._lobby.port)
         if not last._settings.join:
             raise InvalidArgument(f"rejoin: rank {self.rank} knows no member's address, wanted an earlier grow()")
         settings = replace(last._settings, timeout=last.timeout)
         last._leave_job()  # type: ignore[attr-defined]
-        last.close()  # type: ignore[attr-defined]
         tcp.forget_links()
         return last._hand_on(enter(settings, type(self), wait))
 
     def _look_into_lobby(self) -> Lobby:
         lobby = self._open_lobby()
-        lobby.advertise(self.members)
+        lobby.directory.update(self.members)
         lobby.look()
         return lobby
 
     def _compare_lobbies(self, lobby: Lobby) -> None:
         """Every rank learns where all others let newcomers in. Collective, and a barrier."""
-        addresses = allgather_bytes(self, lobby.address.encode())
-        lobby.of_members = dict(zip(self.members, map(bytes.decode, addresses), strict=True))
+        cards = allgather_bytes(self, lobby.directory.card())
+        lobby.directory.learn(dict(zip(self.members, cards, strict=True)))
 
     def _let_in(self) -> Communicator:
         comm: Any = self
         with agreement(comm, "grow"):
             lobby = self._look_into_lobby()
         members = self.members
-        waiting, knows = comm.allgather(np.array([lobby.waiting, lobby.knows(members)])).reshape(-1, 2).T.tolist()
+        here = np.array([lobby.waiting, lobby.directory.knows(members)])
+        waiting, knows = comm.allgather(here).reshape(-1, 2).T.tolist()
         if not all(knows):
             self._compare_lobbies(lobby)
         if not any(waiting):
@@ -260,6 +260,7 @@ def join(settings: Settings, kind: Any, learn: Callable[[Any], object] | None = 
         try:
             grown = meet(invitation, settings, kind)
             grown._compare_lobbies(grown._open_lobby())  # members come to it only if they go on in this group
+            note_member(invitation.numbers[invitation.rank])
             return grown
         except (*LOSSES, TransportError) as error:  # a member was lost just then; the others let newcomers in again
             log.warning("init: joining as rank %d was interrupted: %s", invitation.rank, error)

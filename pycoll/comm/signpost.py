@@ -9,13 +9,13 @@ from __future__ import annotations
 import random
 import socket
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 
 from ..messages.line import Line
 from ..messages.threads import start_thread
-from .job import Job
-from .tcp_rendezvous import directions, listen_at
+from .directions import Directions
+from .tcp_rendezvous import listen_at
 
 _PATIENCE = 1.0  # seconds for a caller, or for one who is called
 _LOOK = 0.2  # seconds between two looks at whether to stop
@@ -23,13 +23,19 @@ _CALLS = 4  # a second, by all members together
 
 
 class Signpost:
-    """Works in a thread of its own until it is closed. lobbies: gives the addresses to point to."""
+    """Works in a thread of its own until it is closed.
 
-    def __init__(self, job: Job, secret: str, lobbies: Callable[[], Sequence[str]]) -> None:
-        self._job, self._secret, self._lobbies = job, secret, lobbies
+    host, port: the address. size: the number of first ranks. listens: this process has the place of rank 0.
+    """
+
+    def __init__(
+        self, host: str, port: int, size: int, listens: bool, secret: str, directions: Callable[[], Directions]
+    ) -> None:
+        self._host, self._port, self._size = host, port, size
+        self._secret, self._directions = secret, directions
         self._closed = threading.Event()
         self._listener: socket.socket | None = None
-        start_thread("pycoll signpost", self._listen if job.rank == 0 else self._call)
+        start_thread("pycoll signpost", self._listen if listens else self._call)
 
     def close(self) -> None:
         self._closed.set()
@@ -39,7 +45,7 @@ class Signpost:
 
     def _listen(self) -> None:
         while not self._closed.is_set():
-            with suppress(OSError), listen_at(self._job) as self._listener:
+            with suppress(OSError), listen_at(self._host, self._port) as self._listener:
                 self._listener.settimeout(_LOOK)
                 while not self._closed.is_set():
                     with suppress(TimeoutError):
@@ -54,16 +60,15 @@ class Signpost:
                 if not line.fill():
                     return
             line.receive(_PATIENCE)  # shows that the caller knows the secret
-            if line.rank < line.size == self._job.size:
-                line.send(directions(self._lobbies()), _PATIENCE)
+            if line.rank < line.size == self._size:
+                line.send(self._directions().pack(), _PATIENCE)
 
     def _call(self) -> None:
-        job = self._job
-        while not self._closed.wait(random.SystemRandom().uniform(0, 2 * job.size / _CALLS)):
-            with suppress(OSError), socket.create_connection((job.host, job.port), _PATIENCE) as connection:
+        while not self._closed.wait(random.SystemRandom().uniform(0, 2 * self._size / _CALLS)):
+            with suppress(OSError), socket.create_connection((self._host, self._port), _PATIENCE) as connection:
                 line = Line(connection, self._secret)
-                line.call(job.size, job.size)  # no rank has that number
+                line.call(self._size, self._size)  # no rank has that number
                 while line.take_answer() is None:
                     if not line.fill():
                         raise ConnectionResetError
-                line.send(directions(self._lobbies()), _PATIENCE)
+                line.send(self._directions().pack(), _PATIENCE)

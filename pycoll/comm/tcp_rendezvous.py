@@ -12,7 +12,7 @@ import socket
 import struct
 import time
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
@@ -23,6 +23,7 @@ from ..errors import Error, Timeout, TransportError
 from ..logger import log
 from ..messages.line import Line
 from .attendance import State, note
+from .directions import Directions, UnderWay
 from .job import Job
 from .rendezvous import Rendezvous
 
@@ -30,32 +31,18 @@ _PATIENCE = 10.0  # seconds between two warnings about ranks that have not come
 _GREETING_SECONDS = 5.0  # that a stranger may be silent
 _PAUSE = 0.02  # seconds between two attempts to reach rank 0, at most
 _LOOK = 0.2  # seconds after which a wait looks at the time
-_DIRECTIONS = b">"
 
 
-class UnderWay(TransportError):
-    """The job has begun long ago. lobbies: where its members let others in."""
-
-    def __init__(self, directions: bytes) -> None:
-        self.lobbies = tuple(directions.removeprefix(_DIRECTIONS).decode().split(","))
-        super().__init__(f"init: the job is under way, and lets others in at {' or '.join(self.lobbies)}")
-
-
-def directions(lobbies: Sequence[str]) -> bytes:
-    """The message that makes a rendezvous raise UnderWay."""
-    return _DIRECTIONS + ",".join(lobbies).encode()
-
-
-def listen_at(job: Job) -> socket.socket:
-    """At the port where ranks look for rank 0. Raises OSError."""
-    local = {"localhost": "127.0.0.1"}.get(job.host, job.host)
+def listen_at(host: str, port: int) -> socket.socket:
+    """Where ranks look for rank 0. Raises OSError."""
+    local = {"localhost": "127.0.0.1"}.get(host, host)
     options: dict[str, Any] = {"backlog": 4096}
     if local not in ("127.0.0.1", "::1"):  # others come by any interface
         local = ""
         options["dualstack_ipv6"] = socket.has_dualstack_ipv6()
     if ":" in local or options.get("dualstack_ipv6"):
         options["family"] = socket.AF_INET6
-    return socket.create_server((local, job.port), **options)
+    return socket.create_server((local, port), **options)
 
 
 class TcpRendezvous(Rendezvous):
@@ -96,7 +83,7 @@ class TcpRendezvous(Rendezvous):
     def _listen(self) -> socket.socket:
         while True:
             try:
-                listener = listen_at(self._job)
+                listener = listen_at(self._job.host, self._job.port)
                 listener.setblocking(False)
                 return listener
             except OSError as error:  # perhaps of a job that is about to end
@@ -171,9 +158,10 @@ class TcpRendezvous(Rendezvous):
             line.rank = -1
             return False
         if message is not None and line.rank == line.size:  # a member of a job that is under way
-            if line.size == self.size:
+            directions = Directions.unpack(message)
+            if line.size == self.size and directions and directions.are_for(0):
                 self._end_with(message)
-                raise UnderWay(message)
+                raise UnderWay(directions, 0)
             return False
         if message is not None:
             self._admit(line)
@@ -237,8 +225,8 @@ class TcpRendezvous(Rendezvous):
             answer = self._wait(line, line.message)
         except ValueError as strange:
             raise TransportError(f"init: rank {self.rank} did not understand rank 0: {strange}") from None
-        if answer[:1] == _DIRECTIONS:
-            raise UnderWay(answer)
+        if directions := Directions.unpack(answer):
+            raise UnderWay(directions, self.rank)
         if answer[:1] != b"+":
             name, _, sentence = answer[1:].decode().partition(" ")
             raise getattr(errors, name, TransportError)(sentence)

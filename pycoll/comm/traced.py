@@ -45,7 +45,7 @@ class Traced(_core.Communicator):
             if lost:
                 self._observer.forget(lost)
 
-    def _leave_job(self) -> None:
+    def _forget_job(self) -> None:
         """The process gets its number, and its peers, from the next group that it joins."""
         self._journal.size = 0
         if self._observer:

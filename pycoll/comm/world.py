@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import sys
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Literal, overload
@@ -22,12 +23,15 @@ from .attendance import State, note, note_error, own_file
 from .bootstrap import Group, make_group
 from .communicator import Communicator, forked, live
 from .continuing import ContinuingCommunicator
+from .directions import UnderWay
 from .job import Job, find_job, job_at
 from .members import enter
 from .rendezvous import AloneRendezvous, MpiRendezvous, Rendezvous, TorchRendezvous
 from .settings import Settings, warn_of_unknown
 from .store_rendezvous import at_environments_store
-from .tcp_rendezvous import TcpRendezvous, UnderWay
+from .tcp_rendezvous import TcpRendezvous
+
+_AGAIN = 5.0  # seconds between two attempts at an address that another job has
 
 _world: Communicator | None = None
 _going: ContinuingCommunicator | None = None  # that stands in for it
@@ -136,15 +140,21 @@ def _meet_at_rank_0(job: Job, settings: Settings, wait: bool) -> Communicator:
     """Or joins, if this rank was started again while the others went on."""
     if not own_file("join"):  # `pycoll run` says where to join
         settings = replace(settings, job=job)
-    try:
-        # What ranks meet at ends before they meet in the constructor: none can take it for the next world's.
-        group = make_group(TcpRendezvous(job, settings.timeout, settings.secret), settings)
-    except UnderWay as directions:
-        log.warning("init: the job at %s:%d is under way, so rank %d joins it", job.host, job.port, job.rank)
-        settings = replace(settings, join=directions.lobbies)
-    else:
-        return Communicator(group)
-    return enter(settings, Communicator, wait)
+    until = time.monotonic() + settings.timeout
+    while True:
+        try:
+            # What ranks meet at ends before they meet in the constructor: none can take it for the next world's.
+            return Communicator(make_group(TcpRendezvous(job, settings.timeout, settings.secret), settings))
+        except UnderWay as under_way:
+            if under_way.directions.are_for(job.rank):
+                lobbies = tuple(under_way.directions.lobbies)
+                break
+            if time.monotonic() > until:
+                raise
+            log.warning("%s", under_way)
+            time.sleep(min(_AGAIN, settings.timeout / 4))  # the members may not have missed this rank yet
+    log.warning("init: the job at %s:%d is under way, so rank %d joins it", job.host, job.port, job.rank)
+    return enter(replace(settings, join=lobbies), Communicator, wait)
 
 
 def _make_world(settings: Settings, wait: bool) -> Communicator:

@@ -88,6 +88,8 @@ class Handover:
                 check_state("Handover", what, thing)
             if isinstance(optimizer, OptimizerWrapper) and not optimizer.goes_on:
                 raise InvalidArgument('Handover: the optimizer has on_failure="raise", wanted "continue"')
+            if isinstance(optimizer, OptimizerWrapper) and self._comm._outside and optimizer._comm.size > 1:
+                raise InvalidArgument("Handover: the optimizer was made before comm.rejoin(), wanted a new one")
         if isinstance(optimizer, OptimizerWrapper):
             optimizer._in_step = True
         self._source: StateSource | None = None  # while somebody fetches the state
@@ -112,6 +114,8 @@ class Handover:
             PartitionLost: this rank is not allowed to continue.
         """
         if self._comm._outside:
+            if self._members:
+                raise InvalidArgument("Handover.grow: it was made before comm.rejoin(), wanted a new one")
             self._comm._enter(self._learn)
             return self._take_in(step, time.monotonic())
         begin = time.monotonic()
@@ -135,6 +139,8 @@ class Handover:
 
     def close(self) -> None:
         """Releases the state kept for newcomers. Nothing else is closed."""
+        if self._comm._lobby:
+            self._comm._lobby.teaches = False
         self._close_source()
 
     # Members.
@@ -146,8 +152,9 @@ class Handover:
             check_whole("Handover.grow", "step", step, 0)
         except InvalidArgument as wrong:
             step, refusal = -1, wrong
+        self._comm._open_lobby().teaches = True
         lobby = self._comm._look_into_lobby()
-        waiting = lobby.waiting or not lobby.knows(self._comm.members)  # the communicator's grow() sees to both
+        waiting = lobby.waiting or not lobby.directory.knows(self._comm.members)  # comm.grow() sees to both
         # 32 bytes, which travel in one cache line.
         here = np.array([step, -step, lobby.asking, 2 * bool(waiting) + bool(lobby.learning)])
         members, most = self._comm._repeat(lambda comm: (comm.members, comm.allreduce(here.copy(), "max")))

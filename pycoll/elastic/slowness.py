@@ -12,7 +12,7 @@ import numpy as np
 
 from ..arguments import check_name, check_whole
 from ..comm import init
-from ..comm.confirmation import LOSSES
+from ..comm.confirmation import LOSSES, confirm
 from ..comm.deprecated import comm_was_first
 from ..errors import Error, InvalidArgument
 from ..logger import log
@@ -90,7 +90,7 @@ class SlownessWatch:
                     "SlownessWatch: on_slow is 'evict', wanted an optimizer with on_failure=\"continue\" beside it"
                 )
         self._evicts, self._callback = on_slow == "evict", callback
-        self._begin_with(comm)
+        self._begin_with(comm.dup())
         self._busy: list[float] = []  # seconds, by step of this window
         self._waits: list[float] = []
         self._waited = 0.0  # in this step
@@ -101,15 +101,14 @@ class SlownessWatch:
             self._handles.append(optimizer.register_step_pre_hook(self._on_step))
 
     def _begin_with(self, comm: Communicator) -> None:
-        """Compares these ranks from now on."""
-        self._comm = comm.dup()
+        """Compares these ranks from now on, over a communicator that nobody else uses."""
+        self._comm, self._members = comm, comm.members
         self._hosts = comm.hosts
         names = [f"rank {comm.world_rank(rank)} on host {host}" for rank, host in enumerate(self._hosts)]
         self._ranks, self._links = SlowRanks(names, self._steps), SlowLinks(self._steps)
         firsts = [rank for rank, host in enumerate(self._hosts) if host not in self._hosts[:rank]]
         self._rounds = list(tournament(firsts))  # none on a single host
         self._before = self._measure()
-        self._members = comm.members
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
@@ -126,7 +125,7 @@ class SlownessWatch:
         if self._begin is not None:  # what came before the first one is no step
             self._busy.append(now - self._begin - self._waited)
             self._waits.append(self._waited)
-        if len(self._busy) == self._steps:
+        if len(self._busy) == self._steps or self._has_newcomers():
             self._compare_or_regroup()
             now = time.perf_counter()
         self._begin, self._waited = now, 0.0
@@ -150,20 +149,29 @@ class SlownessWatch:
             self._arrived = None
         self.step()
 
+    def _has_newcomers(self) -> bool:
+        """Their windows are out of step, so all begin anew at once."""
+        comm = self._continuing._comm if self._continuing else self._comm
+        return not set(comm.members) <= set(self._members)
+
     def _compare_or_regroup(self) -> None:
         """The optimizer sees to it that all ranks have the same communicator when they come here."""
         if not self._continuing:
             self._compare()
             return
         try:
-            if self._continuing._comm.members != self._members:
+            comm, newcomers = self._continuing._comm, self._has_newcomers()
+            if comm.members != self._members:
                 self._comm.close()
-                self._begin_with(self._continuing._comm)
-            self._compare()
+                own = comm.dup()
+                confirm(comm)  # else some would try again at the next step, and others not
+                self._begin_with(own)
+            if not newcomers:
+                self._compare()
         except LOSSES as loss:  # which the optimizer will hear of in its next step
             log.info("SlownessWatch: %s", loss)
-            self._busy.clear()
-            self._waits.clear()
+        self._busy.clear()
+        self._waits.clear()
 
     def _compare(self) -> None:
         busy = statistics.median(self._busy)

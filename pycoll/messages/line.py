@@ -124,8 +124,8 @@ class Line:
         return payload
 
 
-def listen() -> socket.socket:
-    """At a free port of all addresses of this machine."""
+def listen(port: int = 0) -> socket.socket:
+    """At this port, or a free one, of all addresses of this machine."""
     dual = socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if dual else socket.AF_INET
-    return socket.create_server(("", 0), family=family, dualstack_ipv6=dual, backlog=256)
+    return socket.create_server(("", port), family=family, dualstack_ipv6=dual, backlog=256)

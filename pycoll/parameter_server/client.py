@@ -18,6 +18,7 @@ from .protocol import Reply, Request
 from .server import Server
 
 if TYPE_CHECKING:
+    from .meeting import Meeting
     from .survival import Survival
 
 T = TypeVar("T")
@@ -96,15 +97,20 @@ class Client:
 
     def _next(self) -> Any:
         """The next job, or None; regroups with the others if ranks are lost while there is none."""
-        if self._meeting is None:
-            return self._jobs.get()
-        while True:
+        while self._meeting and self._error is None:
             with suppress(queue.Empty):
                 return self._jobs.get(timeout=_LOOK)
             try:
-                self._requests.has_next()
-            except PeerFailed:
-                self._meeting.come()
+                self._look(self._meeting)
+            except Exception as error:  # this rank may not go on: its next job says so
+                self._error = error
+        return self._jobs.get()
+
+    def _look(self, meeting: Meeting) -> None:
+        try:
+            self._requests.has_next()
+        except PeerFailed:
+            meeting.come()
 
     def _work(self) -> None:
         try:

@@ -1,6 +1,6 @@
-"""Three ranks, some of which die and are started again with the same variables.
+"""Ranks, some of which die once SIZE are there, and are started again with the same variables.
 
-restarted.py VICTIMS
+restarted.py VICTIMS SIZE
 """
 
 import os
@@ -12,10 +12,11 @@ import numpy as np
 
 import pycoll
 
-victims = set(map(int, sys.argv[1].split(",")))
+victims, size = set(map(int, sys.argv[1].split(","))), int(sys.argv[2])
 comm = pycoll.init(timeout=20, on_failure="continue")
-while comm.size < 3 or victims & set(comm.members):
-    if comm.members[comm.rank] in victims:
+print(comm.join_address, flush=True)
+while comm.size < size or victims & set(comm.members):
+    if comm.members[comm.rank] in victims and size - 1 in comm.members:
         os.kill(os.getpid(), signal.SIGKILL)
     comm.grow()
     time.sleep(0.01)

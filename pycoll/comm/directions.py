@@ -1,0 +1,51 @@
+"""What a job that is under way tells ranks that come to its rendezvous address."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import sys
+from dataclasses import dataclass
+
+from ..errors import TransportError
+
+_MARK = b">"
+
+
+def program() -> str:
+    """A fingerprint of this process's command line: a rank that is restarted has the same, another job hardly."""
+    return hashlib.sha256(repr(sys.argv).encode()).hexdigest()[:16]
+
+
+@dataclass(frozen=True)
+class Directions:
+    """lobbies: where members let others in. vacancies: the program() of each missing rank, or "" if it is unknown."""
+
+    lobbies: list[str]
+    vacancies: dict[int, str]
+
+    def pack(self) -> bytes:
+        return _MARK + json.dumps([self.lobbies, list(self.vacancies.items())]).encode()
+
+    @staticmethod
+    def unpack(message: bytes) -> Directions | None:
+        """None if the message is something else."""
+        if not message.startswith(_MARK):
+            return None
+        lobbies, vacancies = json.loads(message.removeprefix(_MARK))
+        return Directions(lobbies, dict(vacancies))
+
+    def are_for(self, rank: int) -> bool:
+        """Whether this process, as that rank, is one that the job misses."""
+        return self.vacancies.get(rank) in ("", program())
+
+
+class UnderWay(TransportError):
+    """The rendezvous address belongs to a job that has begun already."""
+
+    def __init__(self, directions: Directions, rank: int) -> None:
+        self.directions = directions
+        super().__init__(
+            f"init: rank {rank} found a job under way at the rendezvous address, which misses no such rank with this "
+            f"command line; use another port, or join that job with PYCOLL_JOIN={directions.lobbies[0]}"
+        )
