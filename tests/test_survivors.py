@@ -103,6 +103,24 @@ def test_a_stopped_rank_holds_nobody_up_who_goes_on() -> None:
     well(run_forked(3, body, 30), set())
 
 
+@pytest.mark.speed
+def test_a_stopped_rank_is_waited_for_once() -> None:
+    """Not by each of four communicators, and by their agreements, which would take two seconds."""
+
+    def body(comm: pycoll.Communicator) -> None:
+        groups = [ContinuingCommunicator(comm.dup()) for _ in range(4)]
+        comm.barrier()
+        if comm.rank == 1:
+            os.kill(os.getpid(), signal.SIGSTOP)  # until all others have ended
+            return
+        begin = time.monotonic()
+        for group in groups:
+            group.barrier()
+        assert time.monotonic() - begin < 1.5
+
+    well(run_forked(3, body, 30), set())
+
+
 def test_who_does_not_come_is_left_out() -> None:
     def body(comm: pycoll.Communicator) -> None:
         if comm.rank == 2:

@@ -4,8 +4,11 @@
 #include <signal.h>
 #include <unistd.h>
 
+#include <atomic>
 #include <cerrno>
 #include <fstream>
+#include <map>
+#include <mutex>
 #include <optional>
 #include <sstream>
 #include <utility>
@@ -101,13 +104,31 @@ bool Process::replaced() {
 }
 
 bool Process::stopped_for(double seconds) {
-  const auto now = std::chrono::steady_clock::now(), before = looked_stopped_;
-  if (id_.pid == 0 || now - before < kOften) return false;
+  const auto now = std::chrono::steady_clock::now();
+  if (now - looked_stopped_ < kOften) return false;
   looked_stopped_ = now;
-  const auto stat = stat_of(id_.pid);
+  return seconds_stopped() >= seconds;
+}
+
+double Process::seconds_stopped() const {
+  struct Stop {
+    std::chrono::steady_clock::time_point since, seen;
+  };
+  static std::mutex mutex;
+  static auto& stops = *new std::map<int, Stop>;  // by pid; threads may look while the process ends
+  static std::atomic<bool> any;
+  const auto stat = id_.pid ? stat_of(id_.pid) : std::nullopt;
   const bool stopped = stat && stat->state == 'T';
-  if (!stopped || now - before > 5 * kOften) stopped_since_ = now;
-  return stopped && now - stopped_since_ >= std::chrono::duration<double>(seconds);
+  if (!stopped && !any) return -1;
+  const std::lock_guard lock(mutex);
+  const auto now = std::chrono::steady_clock::now();
+  std::erase_if(stops, [&](const auto& stop) { return now - stop.second.seen > 5 * kOften; });
+  if (stopped)
+    stops.try_emplace(id_.pid, Stop{now, now}).first->second.seen = now;
+  else
+    stops.erase(id_.pid);
+  any = !stops.empty();
+  return stopped ? std::chrono::duration<double>(now - stops.at(id_.pid).since).count() : -1;
 }
 
 bool Process::stopped() const {

@@ -20,8 +20,11 @@ class Process {
   // How it came to its end, reaped or not; null while it runs.
   const char* end();
   bool stopped() const;  // SIGSTOP, a debugger
-  // Whether it has been stopped by SIGSTOP, and not by a debugger, for so many seconds. Looks now and then; whoever has
-  // not looked for a while, perhaps because it was stopped itself, begins anew.
+  // For how long it has been stopped by SIGSTOP, and not by a debugger; below 0 if it is not. All groups of the calling
+  // process count together, so that each does not wait anew. If none has looked for a while, perhaps because the caller
+  // was stopped itself, they begin anew.
+  double seconds_stopped() const;
+  // Whether that is at least so long. Looks now and then only.
   bool stopped_for(double seconds);
 
  private:
@@ -32,7 +35,7 @@ class Process {
   bool gone_at_start_ = false;
   uint64_t stack_ = 0;  // where its program's stack began
   std::chrono::steady_clock::time_point looked_;
-  std::chrono::steady_clock::time_point looked_stopped_, stopped_since_;
+  std::chrono::steady_clock::time_point looked_stopped_;
 };
 
 }  // namespace pycoll
