@@ -12,7 +12,7 @@ import numpy as np
 
 from .arguments import check_name, check_whole
 from .comm import init
-from .comm.deprecated import comm_was_first
+from .deprecated import comm_was_first
 from .errors import InvalidArgument
 from .messages.agreement import agreement
 

@@ -14,14 +14,16 @@ from pathlib import Path
 from typing import NamedTuple
 
 # A room is a package or a module of pycoll/. What is compiled (_core, for example) is free to all.
-GROUND = {"errors", "arguments", "device_arrays", "logger"}
+GROUND = {"errors", "arguments", "deprecated", "device_arrays", "formats", "logger"}
 TALK = GROUND | {"messages", "codec", "trace", "comm"}
 SYSTEM = TALK | {"data", "optim"}  # not on each other
 LAYERS: dict[str, set[str]] = {
     "errors": set(),
     "logger": set(),
     "arguments": {"errors"},
+    "deprecated": {"errors"},
     "device_arrays": {"errors"},
+    "formats": {"errors"},
     "messages": GROUND,
     "codec": GROUND | {"messages"},
     "trace": GROUND | {"messages"},

@@ -13,7 +13,7 @@ import numpy as np
 from ..arguments import check_name, check_whole
 from ..comm import init
 from ..comm.confirmation import LOSSES, confirm
-from ..comm.deprecated import comm_was_first
+from ..deprecated import comm_was_first
 from ..errors import Error, InvalidArgument
 from ..logger import log
 from ..messages.agreement import agreement

@@ -15,7 +15,7 @@ import numpy as np
 from .. import codec as codecs
 from ..arguments import check_whole
 from ..comm import Communicator, init
-from ..comm.deprecated import comm_was_first
+from ..deprecated import comm_was_first
 from ..errors import Error, InvalidArgument
 from ..messages.agreement import agreement
 from ..messages.requests import announce

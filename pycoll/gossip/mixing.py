@@ -12,7 +12,7 @@ import numpy as np
 from ..codec import Codec, decode, encode, most_bytes
 from ..codec.parse import named
 from ..comm import init
-from ..comm.deprecated import comm_was_first
+from ..deprecated import comm_was_first
 from ..errors import InvalidArgument, error_context
 from ..messages.agreement import agreement
 from .arguments import check, default_gamma

@@ -13,6 +13,7 @@ from ..codec import Codec
 from ..codec.parse import named
 from ..comm import init
 from ..comm.confirmation import LOSSES, confirm
+from ..deprecated import takes_former_names
 from ..errors import InvalidArgument
 from ..logger import log
 from ..messages.agreement import agreement
@@ -61,6 +62,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
         MismatchError: ranks have different models or arguments. Raised on every rank.
     """
 
+    @takes_former_names
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,

@@ -12,9 +12,11 @@ from ..arguments import check_name, check_number
 from ..codec import Codec
 from ..codec.parse import named
 from ..codec.powersgd import PowerSGD
+from ..deprecated import has_former_fields
 from ..errors import InvalidArgument
 
 
+@has_former_fields
 @dataclass(frozen=True)
 class Compression:
     """A codec, and the options with which a DistributedOptimizer applies it.

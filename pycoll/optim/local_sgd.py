@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Literal
 import torch
 
 from ..codec import Codec
+from ..deprecated import takes_former_names
 from .buckets import Named
 from .fragment import OuterOptimizer
 from .local_optimizer import LocalOptimizer, Rounds
@@ -56,6 +57,7 @@ class DiLoCo(LocalOptimizer):
         MismatchError: ranks have different models or arguments. Raised on every rank.
     """
 
+    @takes_former_names
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,
@@ -85,6 +87,7 @@ class LocalSGD(LocalOptimizer):
     This is DiLoCo with an outer step that moves directly to the mean. See DiLoCo for arguments and methods.
     """
 
+    @takes_former_names
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,
