@@ -52,6 +52,7 @@ def has_former_fields(cls: Class) -> Class:
     """For a frozen dataclass with fields that are in RENAMED: as arguments, as attributes, and in pickles."""
     former = _former_names(cls.__dataclass_fields__)  # type: ignore[attr-defined]
     construct = cls.__init__  # type: ignore[misc]
+    restore = getattr(cls, "__setstate__", lambda self, state: vars(self).update(state))
 
     @functools.wraps(construct)
     def initialize(self: Any, *given: Any, **named: Any) -> None:
@@ -61,8 +62,10 @@ def has_former_fields(cls: Class) -> Class:
                 named[new] = named.pop(old)  # dataclasses.replace() gives both, and means the former.
         construct(self, *given, **named)
 
-    def unpickle(self: Any, state: dict[str, Any]) -> None:
-        vars(self).update({former.get(name, name): value for name, value in state.items()})
+    def unpickle(self: Any, state: Any) -> None:
+        if isinstance(state, dict):
+            state = {former.get(name, name): value for name, value in state.items()}
+        restore(self, state)
 
     def attribute(old: str, new: str) -> property:
         def read(self: Any) -> Any:

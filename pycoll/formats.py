@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any
 
 from .errors import InvalidArgument
+
+PICKLE_VERSION = 3  # Versions 1 and 2 have no number in them: the attributes, or the constructor's arguments.
+_VERSION_KEY = "__version__"
 
 
 def check_version(operation: str, source: object, got: Any, newest: int, *, rank: int | None = None) -> int:
@@ -23,6 +27,40 @@ def check_version(operation: str, source: object, got: Any, newest: int, *, rank
 def damaged(operation: str, source: object, cause: str, *, rank: int | None = None) -> InvalidArgument:
     """The error for stored data that no release has written in this form."""
     return InvalidArgument(f"{operation}: {_where(rank)}{source} is damaged: {cause}")
+
+
+class Versioned:
+    """Base of the frozen dataclasses that users keep in pickles: the pickle has a version, and is checked when loaded.
+
+    A pickle names no function but the class, so `torch.serialization.add_safe_globals([the class])` is enough for it.
+    """
+
+    def __getstate__(self) -> dict[str, Any]:
+        derived = {field.name for field in _fields(self) if not field.init}  # The core's objects cannot be pickled.
+        kept = {name: value for name, value in vars(self).items() if name not in derived}
+        return {_VERSION_KEY: PICKLE_VERSION, **kept}
+
+    def __setstate__(self, state: Any) -> None:
+        source = f"the pickled {type(self).__name__}"
+        if not isinstance(state, dict):
+            raise damaged("unpickle", source, f"its state is a {type(state).__name__}, wanted a dict")
+        state = dict(state)
+        version = check_version("unpickle", source, state.pop(_VERSION_KEY, 1), PICKLE_VERSION)
+        fields = {field.name: field for field in _fields(self) if field.init}
+        if type(self).__module__.startswith("pycoll."):  # A user's subclass may have any attributes.
+            if unknown := [name for name in state if name not in fields]:
+                raise damaged("unpickle", source, f"version {version} has no field {unknown[0]!r}")
+            if missing := [name for name in fields if name not in state and not hasattr(self, name)]:
+                raise damaged("unpickle", source, f"its field {missing[0]!r} is missing")
+        vars(self).update(state)
+        try:
+            getattr(self, "__post_init__", lambda: None)()
+        except (InvalidArgument, TypeError) as error:
+            raise damaged("unpickle", source, str(error)) from error
+
+
+def _fields(value: Any) -> tuple[dataclasses.Field[Any], ...]:
+    return dataclasses.fields(value) if dataclasses.is_dataclass(value) else ()
 
 
 def _where(rank: int | None) -> str:
