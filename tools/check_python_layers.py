@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 # A room is a package or a module of pycoll/. What is compiled (_core, for example) is free to all.
-GROUND = {"errors", "arguments", "deprecated", "device_arrays", "formats", "logger"}
+GROUND = {"errors", "arguments", "deprecated", "device_arrays", "files", "formats", "logger"}
 TALK = GROUND | {"messages", "codec", "trace", "comm"}
 SYSTEM = TALK | {"data", "optim"}  # not on each other
 LAYERS: dict[str, set[str]] = {
@@ -23,6 +23,7 @@ LAYERS: dict[str, set[str]] = {
     "arguments": {"errors"},
     "deprecated": {"errors"},
     "device_arrays": {"errors"},
+    "files": {"errors"},
     "formats": {"errors"},
     "messages": GROUND,
     "codec": GROUND | {"messages"},

@@ -1,0 +1,168 @@
+"""Reads text and JSON files as editors and other programs save them, within limits on size, expansion and nesting."""
+
+from __future__ import annotations
+
+import codecs
+import gzip
+import itertools
+import json
+import os
+import re
+import zlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from .errors import InvalidArgument
+
+MOST_BYTES = 16 << 20
+MOST_DEPTH = 200  # of JSON's arrays and objects; Python's parser overflows its stack at about 1000
+MOST_EXPANSION = 200  # of gzip beyond MOST_BYTES; timelines expand 10 to 40 times, and deflate can reach 1032
+HEAD = 4096  # bytes that tell what a file is
+
+_BLOCK = 1 << 20
+# The mark of UTF-32-LE begins with that of UTF-16-LE.
+_MARKS = {
+    codecs.BOM_UTF32_LE: "utf-32-le",
+    codecs.BOM_UTF32_BE: "utf-32-be",
+    codecs.BOM_UTF16_LE: "utf-16-le",
+    codecs.BOM_UTF16_BE: "utf-16-be",
+    codecs.BOM_UTF8: "utf-8",
+}
+_WITHOUT_MARK = {
+    rb"([^\0]\0\0\0)+": "utf-32-le",
+    rb"(\0\0\0[^\0])+": "utf-32-be",
+    rb"([^\0]\0){2,}": "utf-16-le",
+    rb"(\0[^\0]){2,}": "utf-16-be",
+}
+_SIGNATURES = {
+    rb".{257}ustar(\x0000|  \0)": "a tar archive",
+    rb"PK(\x03\x04|\x05\x06)": "a zip archive (or a spreadsheet, which is one)",
+    rb"7z\xbc\xaf\x27\x1c": "a 7z archive",
+    rb"Rar!\x1a\x07": "a RAR archive",
+    rb"\x1f\x8b\x08": "compressed with gzip",
+    rb"BZh[1-9](1AY&SY|\x17rE8P\x90)": "compressed with bzip2",
+    rb"\xfd7zXZ\0": "compressed with xz",
+    rb"\x28\xb5\x2f\xfd": "compressed with zstd",
+    rb"\x04\x22\x4d\x18": "compressed with LZ4",
+    rb"PAR1\x15": "a Parquet file",
+    rb"ARROW1\0": "an Arrow file",
+    rb"\x93NUMPY": "a NumPy file",
+    rb"\x89HDF\r\n": "an HDF5 file",
+    rb"SQLite format 3\0": "an SQLite database",
+    rb"\xd0\xcf\x11\xe0": "a Microsoft Office file",
+    rb"%PDF-\d": "a PDF file",
+    rb"\x89PNG\r\n|\xff\xd8\xff[\xdb\xe0-\xef]": "an image",
+    rb"\x80[\x04\x05]\x95|\x80[\x02\x03][c\]}(]": "a pickle",
+}
+_NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{}'))
+_STEPS = bytes.maketrans(b"[{]}", b"\1\1\xff\xff")
+
+
+def detect_encoding(head: bytes) -> tuple[str | None, int]:
+    """The encoding that the first bytes of a file show, if any, and the length of its byte order mark."""
+    for mark, encoding in _MARKS.items():
+        if head.startswith(mark):
+            return encoding, len(mark)
+    return next((name for pattern, name in _WITHOUT_MARK.items() if re.fullmatch(pattern, head[:16])), None), 0
+
+
+def binary_format(head: bytes) -> str | None:
+    """What a file that begins with these bytes is, such as "a tar archive", if it has the signature of a format."""
+    return next((name for pattern, name in _SIGNATURES.items() if re.match(pattern, head, re.DOTALL)), None)
+
+
+def read_text(operation: str, path: str | os.PathLike[str], *, limit: int = MOST_BYTES, rank: int | None = None) -> str:
+    """The text of a file or pipe of at most `limit` bytes, without a byte order mark and with "\\n" as its line end.
+
+    It may be UTF-8, UTF-16, UTF-32 or else Windows-1252, and may be compressed with gzip. Raises InvalidArgument,
+    whose `__cause__` is the OSError if the file cannot be read.
+    """
+    try:
+        return _text(path, limit).replace("\r\n", "\n").replace("\r", "\n")
+    except (OSError, ValueError, MemoryError) as error:
+        raise _refusal(operation, path, error, rank) from (error if isinstance(error, OSError) else None)
+
+
+def read_json(operation: str, path: str | os.PathLike[str], *, limit: int = MOST_BYTES, rank: int | None = None) -> Any:
+    """The value in a JSON file that `read_text` can read and that nests at most MOST_DEPTH deep."""
+    try:
+        text = _text(path, limit)
+        if not text or text.isspace():
+            raise ValueError("is empty, wanted JSON")
+        return parse_json(text)
+    except (OSError, ValueError, MemoryError) as error:
+        raise _refusal(operation, path, error, rank) from (error if isinstance(error, OSError) else None)
+
+
+def parse_json(text: str) -> Any:
+    """As json.loads. The message of its ValueError continues a sentence whose subject is the text."""
+    if len(text) > MOST_DEPTH and text.count("[") + text.count("{") > MOST_DEPTH and _too_deep(text):
+        raise ValueError(f"nests arrays and objects more than {MOST_DEPTH} deep, which is the limit")
+    try:
+        return json.loads(text)
+    except json.JSONDecodeError as error:
+        place = f"line {error.lineno}, column {error.colno}" if "\n" in text else f"column {error.colno}"
+        if error.pos >= len(text.rstrip()) or error.msg.startswith("Unterminated string"):
+            raise ValueError(f"is cut off: its JSON is unfinished at {place}") from None
+        raise ValueError(f"is not JSON: {error.msg.removesuffix(' at')} at {place}") from None
+    except ValueError:
+        raise ValueError("has a whole number with more digits than Python reads") from None
+
+
+def _too_deep(text: str) -> bool:
+    plain = text.encode("ascii", "ignore").replace(b"\\\\", b"").replace(b'\\"', b"")
+    # Dropping two quotes in a row keeps every bracket on its side of the strings, and leaves little to split.
+    marks = plain.translate(_STEPS, _NOT_STRUCTURE).replace(b'""', b"")
+    steps = memoryview(b"".join(marks.split(b'"')[::2])).cast("b")
+    return MOST_DEPTH + 1 in itertools.accumulate(steps)
+
+
+def _refusal(operation: str, path: str | os.PathLike[str], error: Exception, rank: int | None) -> InvalidArgument:
+    cause = str(error)
+    if isinstance(error, OSError):
+        cause = f"cannot be read: {error.strerror or error}"
+    elif isinstance(error, MemoryError):
+        cause = "is too large for the memory of this process"
+    return InvalidArgument(f"{operation}: {'' if rank is None else f'on rank {rank} '}{os.fspath(path)} {cause}")
+
+
+def _text(path: str | os.PathLike[str], limit: int) -> str:
+    blocks = _blocks(path, limit)
+    data = bytearray(next(blocks, b""))
+    head = bytes(data[:HEAD])
+    encoding, mark = detect_encoding(head)
+    if kind := binary_format(head):
+        raise ValueError(f"is {kind}, wanted text")
+    if encoding is None and b"\0" in head:
+        raise ValueError("has NUL bytes, wanted text")
+    for block in blocks:
+        data += block
+    del data[:mark]
+    try:
+        return data.decode(encoding or "utf-8")
+    except UnicodeDecodeError as error:
+        if encoding not in (None, "utf-8"):
+            raise ValueError(f"begins as {encoding.upper()} but is not at byte {mark + error.start}") from None
+        return data.decode("cp1252", "replace")
+
+
+def _blocks(path: str | os.PathLike[str], limit: int) -> Iterator[bytes]:
+    """The content of a file, unpacked if it is compressed with gzip."""
+    with Path(path).open("rb") as file:
+        stored = os.fstat(file.fileno()).st_size  # 0 for a pipe
+        packed = file.peek(2).startswith(b"\x1f\x8b")
+        stream = gzip.GzipFile(fileobj=file) if packed else file
+        size = 0
+        try:
+            while block := stream.read(_BLOCK):
+                size += len(block)
+                if max(size, stored) > limit:
+                    raise ValueError(f"{'expands to' if packed else 'has'} more than the limit of {limit:,} bytes")
+                if packed and stored and size > max(MOST_BYTES, MOST_EXPANSION * file.tell()):
+                    raise ValueError(f"expands to more than {MOST_EXPANSION} times its size, which is the limit")
+                yield block
+        except EOFError:
+            raise ValueError("is cut off: its gzip stream has no end") from None
+        except (gzip.BadGzipFile, zlib.error) as error:
+            raise ValueError(f"is damaged: its gzip stream cannot be unpacked ({error})") from None
