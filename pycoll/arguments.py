@@ -8,6 +8,8 @@ from typing import Any
 
 from .errors import InvalidArgument
 
+_LONGEST_WAIT = 2e6  # seconds, 23 days: poll(2) takes its milliseconds as a 32-bit number
+
 
 def check_whole(
     operation: str, what: str, got: Any, least: int, most: int | None = None, *, rank: int | None = None
@@ -59,6 +61,11 @@ def check_flag(operation: str, what: str, got: Any, *, rank: int | None = None) 
     if not isinstance(got, bool):
         raise _invalid(operation, what, got, "True or False", rank)
     return got
+
+
+def wait_limit(seconds: float | None) -> float | None:
+    """A timeout as sockets, locks, queues and futures take it: None for one too long for them, such as infinity."""
+    return None if seconds is None or seconds > _LONGEST_WAIT else seconds
 
 
 def _invalid(operation: str, what: str, got: Any, wanted: str, rank: int | None) -> InvalidArgument:

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable
 from typing import TypeVar
 
-from .arguments import check_whole
+from .arguments import check_whole, wait_limit
 from .comm import Communicator
 from .comm.bootstrap import make_group
 from .comm.rendezvous import Rendezvous
@@ -54,7 +54,7 @@ def run(size: int, function: Callable[[Communicator], T], timeout: float | None 
     """
     check_whole("loopback", "size", size, 1)
     settings = Settings.from_environment(timeout, "shm")
-    table, meeting = [b""] * size, threading.Barrier(size, timeout=settings.timeout)
+    table, meeting = [b""] * size, threading.Barrier(size, timeout=wait_limit(settings.timeout))
     results: list[T | None] = [None] * size
     errors: list[BaseException] = []
 

@@ -14,12 +14,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 # A room is a package or a module of pycoll/. What is compiled (_core, for example) is free to all.
-GROUND = {"errors", "arguments", "deprecated", "device_arrays", "files", "formats", "logger"}
+GROUND = {"errors", "arguments", "deprecated", "device_arrays", "files", "formats", "logger", "quantities"}
 TALK = GROUND | {"messages", "codec", "trace", "comm"}
 SYSTEM = TALK | {"data", "optim"}  # not on each other
 LAYERS: dict[str, set[str]] = {
     "errors": set(),
     "logger": set(),
+    "quantities": set(),
     "arguments": {"errors"},
     "deprecated": {"errors"},
     "device_arrays": {"errors"},

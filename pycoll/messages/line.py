@@ -22,6 +22,8 @@ import struct
 import time
 from collections.abc import Callable
 
+from ..arguments import wait_limit
+
 _GREETING = struct.Struct("!6sHII16s")
 _MAGIC, _VERSION = b"pycoll", 1
 _HEAD = struct.Struct("!I32s")
@@ -75,7 +77,7 @@ class Line:
     def send(self, payload: bytes, timeout: float) -> None:
         head = _HEAD.pack(len(payload), self._mac(self.sends_first, self._sent, payload))
         self._sent += 1
-        self.socket.settimeout(timeout)
+        self.socket.settimeout(wait_limit(timeout))
         self.socket.sendall(head + payload)
 
     def fill(self, most: int = 1 << 20) -> bool:
@@ -87,7 +89,7 @@ class Line:
     def receive(self, seconds: float) -> bytes:
         """The next message, and nothing of what comes behind it. Raises ValueError if it is not one of ours, and
         OSError if there is none."""
-        self.socket.settimeout(seconds)
+        self.socket.settimeout(wait_limit(seconds))
         while (found := self.message()) is None:
             if not self.fill(self._lacking()):
                 raise ConnectionResetError("the other has ended")

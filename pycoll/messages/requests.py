@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from ..arguments import wait_limit
 from ..errors import Error, Timeout
 from .threads import start_thread
 
@@ -103,7 +104,7 @@ class Requester:
         def beat() -> None:
             peer, empty, last = self._peer, np.zeros(1, np.int64), None
             assert peer is not None
-            while not over.wait(self._comm.timeout / 8):
+            while not over.wait(wait_limit(self._comm.timeout / 8)):
                 if last is None or last.done():  # a peer that has not taken the last one waits for nothing now
                     with suppress(Error):  # who waits for the peer will raise it
                         last = self._comm.send(empty, peer, tag=self._sends, wait=False, timeout=_FOREVER)

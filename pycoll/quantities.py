@@ -1,0 +1,83 @@
+"""Sizes, counts, rates and durations as people write them: a number, and perhaps a unit.
+
+Case and spaces do not matter. Each function raises ValueError with the end of a sentence ("wanted ..."), which the
+caller begins with the name of the option, the argument or the variable.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Mapping
+from fractions import Fraction
+
+_LONGEST = 100  # characters
+_QUANTITY = re.compile(r"\+?((?:\d+(?:\.\d*)?|\.\d+)(?:e[+-]?\d{1,3})?)\s*(\D*)", re.IGNORECASE)
+_DECIMAL = {"": 1} | {prefix: 1000**power for power, prefix in enumerate("kmgtp", 1)}
+_BINARY = {f"{prefix}i": 1024**power for power, prefix in enumerate("kmgtp", 1)}
+_PREFIXES = _DECIMAL | _BINARY
+
+# A letter alone is a power of 1024, as for dd, Docker and nccl-tests.
+_BYTES = {"": 1} | _BINARY | {prefix[0]: scale for prefix, scale in _BINARY.items()}
+_BYTES |= {prefix + word: scale for prefix, scale in _PREFIXES.items() for word in ("b", "byte", "bytes")}
+_COUNTS = _PREFIXES | {"b": 10**9}  # as in "a model of 7B parameters"
+_RATES = {prefix + word: Fraction(scale) for prefix, scale in _PREFIXES.items() for word in ("", "b", "byte", "bytes")}
+_RATES |= {prefix + word: Fraction(scale, 8) for prefix, scale in _PREFIXES.items() for word in ("bit", "bits")}
+_SECONDS = {
+    name: Fraction(seconds)
+    for names, seconds in (
+        (("ns",), "1e-9"),
+        (("us", "\N{MICRO SIGN}s", "\N{GREEK SMALL LETTER MU}s"), "1e-6"),
+        (("ms", "msec"), "1e-3"),
+        (("", "s", "sec", "secs", "second", "seconds"), "1"),
+        (("m", "min", "mins", "minute", "minutes"), "60"),
+        (("h", "hr", "hour", "hours"), "3600"),
+        (("d", "day", "days"), "86400"),
+    )
+    for name in names
+}
+
+
+def parse_bytes(text: str) -> int:
+    """Bytes: "64K" and "64KiB" are 65536, "64KB" is 64000, "1.5 GB" is 1500000000."""
+    return int(_quantity(text, _BYTES, "a number of bytes such as 4096, 64K, 256MB or 1.5GiB"))
+
+
+def parse_byte_list(text: str) -> list[int]:
+    """Sizes with commas between them, and perhaps after them."""
+    if re.search(r"\d,0\d\d", text):
+        raise ValueError("wanted sizes with commas between them, and none between the thousands of a size")
+    return [parse_bytes(part) for part in [part for part in text.split(",") if part.strip()] or [""]]
+
+
+def parse_count(text: str) -> int:
+    """A number of things: "1M" is 1000000, and "7B", "7G" and "7e9" are the same."""
+    return int(_quantity(text, _COUNTS, "a number such as 25000000, 25e6, 25M or 7B"))
+
+
+def parse_rate(text: str) -> float:
+    """Bytes a second: "1G" and "1GB/s" are 1e9; "8Gbit", "8Gb/s" and "8Gbps" are the same, in bits."""
+    wanted = "bytes a second such as 1.25e9, 1.25G or 1.25GB/s, or bits such as 10Gbit/s"
+    # Only here does case matter, between b and B.
+    amount = re.sub(r"bps$|(?<=[KMGTP])(i?)b(?=$|/)", r"\1bit", text.strip())
+    if re.search(r"b(?:$|/)|BPS$", amount):
+        raise ValueError("wanted a unit that tells bytes (GB/s) from bits (Gbit/s)")
+    return float(_quantity(re.sub(r"(?i)/s(?:ec)?$|(?<=b)ps$", "", amount), _RATES, wanted))
+
+
+def parse_seconds(text: str) -> float:
+    """Seconds: "5", "5s", "500ms", "2min", "1h"; "inf" is infinite."""
+    if text.strip().lower().removeprefix("+") in ("inf", "infinity"):
+        return math.inf
+    exact = _quantity(text, _SECONDS, "seconds such as 30 or 0.5, or a duration such as 500ms, 5s, 2min or 1h", None)
+    return float(exact) if exact < 10**300 else math.inf
+
+
+def _quantity(text: str, units: Mapping[str, int | Fraction], wanted: str, most: int | None = 10**30) -> Fraction:
+    plain = re.sub(r"(?<=\d)_(?=\d)", "", text.strip()) if len(text) <= _LONGEST else ""
+    found = _QUANTITY.fullmatch(plain)
+    if found and found[2].lower() in units:
+        value = Fraction(found[1]) * units[found[2].lower()]
+        if most is None or value <= most:
+            return value
+    raise ValueError(f"wanted {wanted}")
