@@ -14,7 +14,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from . import _core, codec, trace
+from . import _core, codec, deprecated, trace
 from ._build_info import VERSION as __version__
 from ._core import Work
 from .codec import Cast, Chain, Fp8, Identity, Int4, Int8, RandomK, SharedScale, Sign, TopK
@@ -65,14 +65,17 @@ _LATER = {
     "launch": "cli.run.function",
 }
 _MODULES = ("data", "federated", "gossip", "loopback", "mapreduce", "torch")
+_PACKAGES = ("optim", "parameter_server", "pool")  # Attributes too, whatever has been imported before.
+
+deprecated.serve_moved_modules()
 
 
 def __getattr__(name: str) -> Any:
-    if name in _MODULES:
+    if name in _MODULES or name in _PACKAGES:
         return importlib.import_module(f".{name}", __name__)
     if name in _LATER:
         return getattr(importlib.import_module(f".{_LATER[name]}", __name__), name)
-    raise AttributeError(f"module 'pycoll' has no attribute {name!r}")
+    return deprecated.moved_modules_of(__name__)(name)
 
 
 def __dir__() -> list[str]:

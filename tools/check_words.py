@@ -78,6 +78,8 @@ WORDS = [
 ]
 # Other libraries' names.
 FREE = {"view", "exchange"}  # torch.Tensor.view, X25519PrivateKey.exchange
+# Names of earlier releases, which stay for ever.
+RELEASED = {"pycoll/deprecated.py": {"_gate"}, "pycoll/comm/reductions.py": {"everywhere"}}
 CPP = {".h", ".cc", ".cu"}
 # Comments, and texts of one line; a name cannot be in them.
 NOT_CODE = re.compile(r'//[^\n]*|R"\((?:.|\n)*?\)"|"(?:[^"\\\n]|\\.)*"')
@@ -112,7 +114,7 @@ def complaints(root: Path) -> list[str]:
         path = source.relative_to(root).as_posix()
         if source.suffix not in {*CPP, ".py", ".pyi"}:
             continue
-        seen = set(FREE)
+        seen = FREE | RELEASED.get(path, set())
         for number, name in names(source):
             for word in old_words(name):
                 if path.startswith(word.where) and name not in seen:

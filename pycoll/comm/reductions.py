@@ -10,6 +10,7 @@ from ..codec.base import Codec, encoder_of
 from ..codec.feedback import Feedback
 from ..codec.parse import named
 from ..codec.powersgd import PowerSGD
+from ..deprecated import warn_of
 from ..errors import InvalidArgument
 from .arrays import own_chunk, whole_counts
 from .types import Algorithm, Array, Counts, Op
@@ -33,6 +34,7 @@ class Reductions(_core.Communicator):
         feedback: Feedback | None = None,
         step: int | None = None,
         intra_node: bool = False,
+        everywhere: bool = False,
     ) -> Array: ...
     @overload
     def allreduce(
@@ -49,6 +51,7 @@ class Reductions(_core.Communicator):
         feedback: Feedback | None = None,
         step: int | None = None,
         intra_node: bool = False,
+        everywhere: bool = False,
     ) -> Work: ...
     @_core.short_allreduce
     def allreduce(
@@ -65,6 +68,7 @@ class Reductions(_core.Communicator):
         feedback: Feedback | None = None,
         step: int | None = None,
         intra_node: bool = False,
+        everywhere: bool = False,
     ) -> Array | Work:
         """Reduces `x` elementwise over all ranks. Every rank gets a bitwise identical result.
 
@@ -77,7 +81,7 @@ class Reductions(_core.Communicator):
         wait: False returns a Work at once; x must then not be accessed until the Work is done.
         codec: the compression, such as pycoll.Int8() or its name, "int8" (f32, f16 or bf16; sum, avg or premul_sum);
         the same on all ranks. If nodes have several ranks, only traffic between nodes is compressed, unless
-        `intra_node` is set.
+        `intra_node` is set, whose former name is `everywhere`.
         feedback: error feedback with as many elements as x; adds its residual to x and stores the new error.
         step: the operation number used to seed random numbers, the same on all ranks; default: the communicator's
         counter.
@@ -85,6 +89,9 @@ class Reductions(_core.Communicator):
         Returns the array with the result, or the Work. float16 and bfloat16 are summed in float32 and rounded once.
         Raises InvalidArgument, MismatchError (ranks called different operations), PeerFailed, Timeout, TransportError.
         """
+        if everywhere:  # A parameter, since a wrapper would slow down every call.
+            warn_of("allreduce", "everywhere=", "intra_node=")
+            intra_node = True
         _check_factor("allreduce", op, factor)
         codec = named(codec)
         if codec is None and (feedback is not None or step is not None or intra_node):

@@ -110,6 +110,8 @@ class ParameterServer(Ending):
             facts.update(self._settings.facts(), optimizer=type(optimizer).__name__)
             facts.update((f"parameter {i}", f"'{name}' {describe(p)}") for i, (name, p) in enumerate(self._named))
             facts.update(group_facts(optimizer, {id(parameter): name for name, parameter in self._named}))
+        #: The mode as a `Mode`, with its `name`, its `staleness`, and whether it `averages`.
+        self.mode = self._settings.mode
         comm = parent.dup()
         comm.timeout = parent.timeout
         self._optimizer = optimizer  # not stepped: whose options count

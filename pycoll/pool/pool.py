@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..arguments import check_number, check_whole
 from ..comm import init
+from ..deprecated import PoolStats
 from ..errors import InvalidArgument
 from ..messages.agreement import agreement
 from .mapping import Mapping
@@ -154,7 +155,7 @@ class TaskPool(Executor):
         """``comm.stats``, plus ``"tasks"``, the number each worker has answered. A chunk of `map` counts as one."""
         every = [pair.stats() for pair in self._pairs]
         sums = {what: sum(each[what] for each in every) for what in ("operations", "wire_bytes", "failures")}
-        return {**sums, "tasks": {rank: worker.done for rank, worker in self._workers.items()}}
+        return PoolStats(sums, tasks={rank: worker.done for rank, worker in self._workers.items()})
 
     def __enter__(self) -> TaskPool | None:  # type: ignore[override]
         if self._worker:
