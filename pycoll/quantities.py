@@ -59,10 +59,10 @@ def parse_rate(text: str) -> float:
     """Bytes a second: "1G" and "1GB/s" are 1e9; "8Gbit", "8Gb/s" and "8Gbps" are the same, in bits."""
     wanted = "bytes a second such as 1.25e9, 1.25G or 1.25GB/s, or bits such as 10Gbit/s"
     # Only here does case matter, between b and B.
-    amount = re.sub(r"bps$|(?<=[KMGTP])(i?)b(?=$|/)", r"\1bit", text.strip())
-    if re.search(r"b(?:$|/)|BPS$", amount):
+    spelled = re.sub(r"bps$|(?<=[KMGTP])(i?)b(?=$|/)", r"\1bit", text.strip())
+    if re.search(r"b(?:$|/)|BPS$", spelled):
         raise ValueError("wanted a unit that tells bytes (GB/s) from bits (Gbit/s)")
-    return float(_quantity(re.sub(r"(?i)/s(?:ec)?$|(?<=b)ps$", "", amount), _RATES, wanted))
+    return float(_quantity(re.sub(r"(?i)/s(?:ec)?$|(?<=b)ps$", "", spelled), _RATES, wanted))
 
 
 def parse_seconds(text: str) -> float:
