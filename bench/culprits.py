@@ -6,6 +6,7 @@ A straggler is 30 to 100 ms late to one call of each step. A hang lasts until it
 an element less. A slow link has 100 to 200 Mbit/s towards one host, where the others have 10 Gbit/s. A slow codec runs
 without vector instructions. The first verdict after the fault counts: its kind, rank and operation must be right,
 within 1 s or 3 steps. Between two faults there is a view without any, in which a verdict is a false alarm.
+The exit code is 1 if the target is missed for a kind.
 """
 
 from __future__ import annotations
@@ -32,12 +33,14 @@ sys.path.insert(0, str(ROOT / "tools" / "hosts"))
 from hosts import Hosts, missing  # noqa: E402
 
 RANKS, PATIENCE = 4, 3.0  # seconds until a fault counts as not named
+HANG = 50.0  # the same of a hang
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--count", type=int, default=500, help="faults, of the five kinds in turn (500)")
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--target", type=float, default=0.95, help="share that is right in time, at least (0.95)")
     parser.add_argument("--json", type=Path)
     args = parser.parse_args()
     if why := missing():
@@ -49,6 +52,7 @@ def main() -> None:
         head = {"schema": "pycoll-culprits/1", "environment": environment(), "seed": args.seed}
         missed = [each for each in trials if not (each["right"] and each["in_time"])]
         write(args.json, {**head, "results": results, "missed": missed})
+    sys.exit(any(row["right_in_time"] < args.target * row["count"] for row in results))
 
 
 def run(count: int, draw: random.Random) -> list[dict[str, Any]]:
@@ -85,7 +89,8 @@ def trial(kind: int, draw: random.Random, hosts: Hosts, order: np.ndarray, views
         order["rank"], order["call"], order["seconds"] = rank, call, draw.uniform(0.03, 0.1)
         order["since"], order["first_step"], order["kind"] = since, order["step"], kind
         later = (view for view in views if 0 < order["since"] < view["time"])
-        view = next(view for view in later if view["verdict"] or view["time"] > order["since"] + PATIENCE)
+        patience = HANG if name == "hang" else PATIENCE
+        view = next(view for view in later if view["verdict"] or view["time"] > order["since"] + patience)
         seconds, steps = float(view["time"] - order["since"]), int(order["step"] - order["first_step"])
         order["kind"] = NONE
     wait_for_steps(order, 5)
@@ -106,6 +111,7 @@ def summary(kind: str, trials: list[dict[str, Any]]) -> dict[str, Any]:
     return {
         "kind": kind,
         "count": len(trials),
+        "named": sum(bool(each["said"]) for each in trials),
         "right": sum(each["right"] for each in trials),
         "right_in_time": sum(each["right"] and each["in_time"] for each in trials),
         "false_alarms": sum(bool(each["false_alarm"]) for each in trials),

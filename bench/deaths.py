@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import math
 import random
 import socket
 import sys
@@ -30,8 +31,9 @@ def parser_of(doc: str | None) -> argparse.ArgumentParser:
     return parser
 
 
-def measure(args: argparse.Namespace, transport: str, once: Once) -> None:
-    """Prints a line for each number of ranks, and ends the process: with 1 if anything hung or was wrong."""
+def measure(args: argparse.Namespace, transport: str, once: Once, target: float = math.inf) -> None:
+    """Prints a line for each number of ranks, and ends the process: with 1 if anything hung or was wrong, or took more
+    milliseconds than the target."""
     head, results = {"schema": "pycoll-survivors/1", "environment": environment()}, []
     for size in args.ranks:
         draw = random.Random(f"{args.seed}:{size}")
@@ -48,4 +50,4 @@ def measure(args: argparse.Namespace, transport: str, once: Once) -> None:
     if args.json:
         settings = {key: value for key, value in vars(args).items() if key != "json"}
         write(args.json, {**head, "settings": settings, "results": results})
-    sys.exit(any(row["hung"] or row["wrong"] for row in results))
+    sys.exit(any(row["hung"] or row["wrong"] or max(row["ms"]) > target for row in results))

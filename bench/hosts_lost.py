@@ -27,11 +27,14 @@ from typing import Any
 import numpy as np
 from document import environment, write
 from hosts_lost_rank import KINDS, LIMIT
+from targets import Targets
 
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT / "tools" / "hosts"))
 
 from hosts import Hosts, missing  # noqa: E402
+
+TARGETS = {"killed": 100, "stopped": 600, "cut off": 600}  # milliseconds until all know, p99; else the exit code is 1
 
 
 def main() -> None:
@@ -56,6 +59,7 @@ def main() -> None:
         times = args.count * len(args.kinds)
         rows = start(hosts, times * 3 * LIMIT, str(times), str(args.seed))
     results = [summary(kind, rows) for kind in args.kinds]
+    targets = Targets()
     for row in results:
         ms = row["ms"]
         median, late = np.percentile(ms, [50, 99]) if ms else (0.0, 0.0)
@@ -63,13 +67,16 @@ def main() -> None:
             f"{row['kind']:8} {row['count']:4} times: {row['silent']} not noticed, {row['wrong']} wrong; known to all "
             f"within {median:.1f} ms (median), {late:.1f} (p99), {max(ms, default=0):.1f} (most)"
         )
+        targets.check(f"{row['kind']}: ms until all know, p99", late, most=TARGETS[row["kind"]])
         median, late = np.percentile(row["sum_ms"], [50, 99]) if row["sum_ms"] else (0.0, 0.0)
         print(f"{'':8} their next sum after {median:.1f} ms (median), {late:.1f} (p99)")
     if args.json:
         settings = {key: value for key, value in vars(args).items() if key != "json"}
         head = {"schema": "pycoll-hosts-lost/1", "environment": environment(), "settings": settings}
         write(args.json, {**head, "results": results})
-    sys.exit(any(row["silent"] or row["wrong"] or row["count"] != args.count for row in results))
+    wrong = any(row["silent"] or row["wrong"] or row["count"] != args.count for row in results)
+    targets.want("every loss is noticed, and every sum is right", not wrong)
+    targets.exit()
 
 
 def start(hosts: Hosts, seconds: float, *how: str) -> list[dict[str, Any]]:

@@ -26,6 +26,7 @@ import pycoll
 from pycoll.comm.continuing import ContinuingCommunicator
 
 COUNT = 1 << 20
+TARGET = 2000  # milliseconds, at most; else the exit code is 1
 LIMIT = 20  # seconds that one time may take
 
 
@@ -92,7 +93,7 @@ def main() -> None:
     parser = parser_of(__doc__)
     parser.add_argument("--transport", choices=("shm", "tcp"), default="shm")
     args = parser.parse_args()
-    measure(args, args.transport, once)
+    measure(args, args.transport, once, TARGET)
 
 
 if __name__ == "__main__":

@@ -9,7 +9,6 @@ import itertools
 import json
 import os
 import signal
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -19,6 +18,7 @@ from launch import run_forked
 from test_handover import KINDS, Program, count_samples, run, torch
 from test_server_losses import counting
 from test_survivors import well
+from waiting import NEVER
 
 import pycoll
 from pycoll import mapreduce
@@ -157,10 +157,10 @@ def test_samples_and_snapshots_in_a_handover(tmp_path: Path, victim: int, point:
 
 def test_nobody_waits_long_for_a_member_that_stops_in_a_handover() -> None:
     def body(comm: pycoll.Communicator, me: int, _: Any) -> None:
-        program, begin = Program(comm, pycoll.DistributedOptimizer), time.monotonic()
+        program = Program(comm, pycoll.DistributedOptimizer)
+        program.comm.timeout = NEVER
         if me == 0:
             die_at(9, pycoll.Handover, "_take_in", stop)
         finish(program, [1, 2])
-        assert time.monotonic() - begin < program.comm.timeout
 
     assert len(set(run(2, 1, body, lost=frozenset({0})))) == 1

@@ -179,7 +179,7 @@ def free_too_early(comm):
     comm.barrier()
     if comm.rank == 0:
         call("cudaFree", x.address)
-    time.sleep(1)
+    comm.barrier()  # the other has it open until the first has ended
 
 
 def test_memory_that_is_freed_while_another_process_has_it_open_is_reported():

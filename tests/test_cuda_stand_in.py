@@ -5,7 +5,9 @@ import os
 import re
 import subprocess
 import sys
+import threading
 import time
+from contextlib import contextmanager
 from pathlib import Path
 
 import cuda_stand_in
@@ -15,7 +17,6 @@ from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DEFAULT, INSIDE, TO_DEVICE, TO_HOST, DeviceArray, Event, Stream, handle_of
 from cuda_stand_in.runtime import CudaError, call, get
 from launch import run_forked, run_ranks
-from punctual import in_time
 
 pytestmark = pytest.mark.skipif(bool(cuda_stand_in.why_not()), reason=cuda_stand_in.why_not())
 
@@ -145,46 +146,59 @@ def test_the_default_stream_is_ordered_with_blocking_streams(blocking):
     assert early == 0 if blocking else early > 0
 
 
+@contextmanager
+def held(stream):
+    """What is enqueued in the block begins after it."""
+    over = threading.Event()
+    stream.call(lambda: over.wait(60))
+    try:
+        yield
+    finally:
+        over.set()
+
+
 def test_pinned_memory_is_read_late_and_pageable_memory_at_once():
     stream, x = Stream(), DeviceArray(np.zeros(1000))
     late = pinned(1000)
     for host, seen in ((late, 2), (np.empty(1000), 1)):
         host[:] = 1
-        stream.call(lambda: time.sleep(0.05))
-        copy(x, host, stream)
-        host[:] = 2
+        with held(stream):
+            copy(x, host, stream)
+            host[:] = 2
         assert (x.on(stream).get() == seen).all()
-    stream.call(lambda: time.sleep(0.05))
-    copy(late, x, stream)
-    late[:] = 3
-    assert not stream.is_done() and (late == 3).all()
+    with held(stream):
+        copy(late, x, stream)
+        late[:] = 3
+        assert not stream.is_done() and (late == 3).all()
     stream.synchronize()
     assert (late == 1).all()
     call("cudaFreeHost", late.ctypes.data)
 
 
 def test_events_tell_the_time_between_them():
-    stream = Stream()
-    begin = Event(stream)
-    stream.call(lambda: time.sleep(0.1))
-    end = Event(stream)
-    assert not end.is_done()
+    stream, before = Stream(), time.monotonic()
+    with held(stream):
+        begin = Event(stream)
+        stream.call(lambda: time.sleep(0.1))
+        end = Event(stream)
+        assert not end.is_done()
     end.synchronize()
-    assert end.is_done() and 100 <= end.milliseconds_since(begin) < 1000
+    assert end.is_done() and 100 <= end.milliseconds_since(begin) <= 1e3 * (time.monotonic() - before)
 
 
 def test_memory_that_a_stream_frees_is_its_own_again_at_once():
     stream, addresses = Stream(), set()
-    stream.call(lambda: time.sleep(0.1))
-    for _ in range(10):
-        address = get("cudaMallocAsync", ctypes.c_void_p, 1000, stream.handle)
-        addresses.add(address)
-        call("cudaMemsetAsync", address, 0, 1000, stream.handle)
-        call("cudaFreeAsync", address, stream.handle)
-    assert not stream.is_done() and len(addresses) == 1
+    with held(stream):
+        for _ in range(10):
+            address = get("cudaMallocAsync", ctypes.c_void_p, 1000, stream.handle)
+            addresses.add(address)
+            call("cudaMemsetAsync", address, 0, 1000, stream.handle)
+            call("cudaFreeAsync", address, stream.handle)
+        assert not stream.is_done() and len(addresses) == 1
 
 
-def test_a_bus_carries_both_ways_at_once(settings):
+def test_a_bus_carries_no_more_than_its_rate(settings):
+    """That it does so both ways at once is checked by bench/staging.py."""
     settings(seed=0, bus=100e6)
     x, y, into, out = DeviceArray(np.zeros(500_000)), DeviceArray(np.zeros(500_000)), Stream(), Stream()
     host = pinned(1_000_000)
@@ -194,9 +208,7 @@ def test_a_bus_carries_both_ways_at_once(settings):
         copy(x, host[:500_000], into)
         copy(host[500_000:], y, out)
     call("cudaDeviceSynchronize")
-    took = time.monotonic() - begin
-    assert took >= 0.12
-    in_time(took, 0.2)
+    assert time.monotonic() - begin >= 0.12
     call("cudaFreeHost", host.ctypes.data)
 
 

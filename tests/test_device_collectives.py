@@ -53,5 +53,4 @@ def test_graphs(start, case):
 @pytest.mark.skipif(cuda_stand_in.has_gpu(), reason="needs a device that can be kept from its work")
 def test_a_rank_dies_while_devices_wait_for_its():
     ended = run_ranks(Path(__file__).parent / "workers" / "device_death.py", 3, env=on_device(), survive=True)
-    told = [float(seconds) for seconds in re.findall(r"was told in ([\d.]+) s: .*rank 2", ended.stdout)]
-    assert len(told) == 4 and max(told) < 1, ended
+    assert len(re.findall(r"was told: .*rank 2", ended.stdout)) == 4, ended

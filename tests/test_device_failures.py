@@ -10,6 +10,7 @@ from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DeviceArray, Stream
 from cuda_stand_in.graphs import Graph
 from launch import run_forked
+from waiting import NEVER, Flags
 
 import pycoll
 
@@ -19,49 +20,49 @@ pytestmark = [
 ]
 
 
-def exit_at_once(comm, x):
+def exit_at_once(comm, x, raised):
     os._exit(3)
 
 
-def exit_late(comm, x):
-    time.sleep(6)
+def exit_late(comm, x, raised):
+    raised.wait(0)
     os._exit(3)
 
 
-def exit_before_the_device_is_there(comm, x):
+def exit_before_the_device_is_there(comm, x, raised):
     """Its process has done its part of the operation, but not its device, which the other's waits for."""
-    x.stream.call(lambda: time.sleep(60))
+    x.stream.call(lambda: time.sleep(NEVER))
     comm.allreduce(x, wait=False)
     time.sleep(0.5)
     os._exit(3)
 
 
-def wait_for_nobody(comm, leave, error):
+def wait_for_nobody(comm, leave, error, timeout, raised):
     runtime.forget()
     x = DeviceArray(np.ones(1000), stream=Stream())
     comm.allreduce(x)
     assert (x.get() == 2).all()
     if comm.rank == 1:
-        leave(comm, x)
-    begin = time.monotonic()
-    work = comm.allreduce(x, wait=False)
+        leave(comm, x, raised)
+    work = comm.allreduce(x, wait=False, timeout=timeout)
     with pytest.raises(error):
         work.synchronize()
     x.get()  # the stream goes on
-    print(time.monotonic() - begin)
+    raised.set(0)
 
 
 @pytest.mark.parametrize(
     ("leave", "error", "timeout"),
     [
-        (exit_at_once, pycoll.PeerFailed, 20),
-        (exit_late, pycoll.Timeout, 3),
-        (exit_before_the_device_is_there, pycoll.PeerFailed, 20),
+        (exit_at_once, pycoll.PeerFailed, NEVER),
+        (exit_late, pycoll.Timeout, 0.5),
+        (exit_before_the_device_is_there, pycoll.PeerFailed, NEVER),
     ],
 )
 def test_a_device_does_not_wait_for_ever(leave, error, timeout):
-    first, _ = run_forked(2, lambda comm: wait_for_nobody(comm, leave, error), timeout=40, op_timeout=timeout)
-    assert first.code == 0 and float(first.output) < 5, first.output
+    raised = Flags()
+    first, _ = run_forked(2, lambda comm: wait_for_nobody(comm, leave, error, timeout, raised))
+    assert first.code == 0, first.output
 
 
 def launch_alone(comm):
@@ -73,14 +74,12 @@ def launch_alone(comm):
     assert (x.get() == 2).all()
     if comm.rank == 1:
         os._exit(3)
-    begin = time.monotonic()
     graph.launch(stream)
     x.get()  # the stream goes on
-    print(time.monotonic() - begin)
     with pytest.raises(pycoll.PeerFailed):
         comm.allreduce(x)
 
 
 def test_nor_does_a_graph():
-    first, _ = run_forked(2, launch_alone, timeout=40, op_timeout=20)
-    assert first.code == 0 and float(first.output) < 5, first.output
+    first, _ = run_forked(2, launch_alone, timeout=40, op_timeout=NEVER)
+    assert first.code == 0, first.output

@@ -18,6 +18,7 @@ import torch._dynamo  # a process's first optimizer imports it, for seconds: onc
 from launch import run_forked
 from prometheus_client.parser import text_string_to_metric_families
 from test_survivors import well
+from waiting import Flags
 
 import pycoll
 from pycoll.trace.exporters import METRICS
@@ -54,14 +55,19 @@ def test_events_say_what_was_done(transport):
     well(run_forked(3, body, transport=transport), set())
 
 
-@pytest.mark.speed
 @TRANSPORTS
 def test_who_came_last_is_named(transport):
+    calls = {1: Flags(), 1 << 18: Flags()}
+
     def body(comm):
         comm.barrier()
-        for count in (1, 1 << 18):
-            time.sleep([0, 0.05, 0.3, 0][comm.rank])
-            comm.allreduce(np.ones(count))
+        for count, calling in calls.items():
+            x = np.ones(count)
+            if comm.rank == 2:
+                calling.wait(0, 1, 3)
+                time.sleep(0.5)
+            calling.set(comm.rank)
+            comm.allreduce(x)
             event = comm.events()[-1]
             assert comm.rank == 2 or (event["late"] == 2 and event["phases"]["meet"] > 0.1), event
 

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from faults.kinds import KINDS
+from faults.kinds import KINDS, LONG
 from launch import available
 
 SEED = 16
@@ -17,7 +17,8 @@ LIMIT = 240  # seconds for all, also on a machine that does something else
 
 def inject(*arguments: str) -> str:
     """What the driver prints. A process of its own: it adopts what its ranks leave behind."""
-    command = [sys.executable, "-m", "faults", "--seed", str(SEED), *arguments]
+    within = str(0.9 * LONG)  # not by an operation's deadline
+    command = [sys.executable, "-m", "faults", "--seed", str(SEED), "--within", within, *arguments]
     ended = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True, timeout=LIMIT)
     assert not ended.stderr, ended.stderr
     return ended.stdout

@@ -10,7 +10,8 @@ import time
 
 import numpy as np
 import pytest
-from watching import CULPRIT, command, faulty_job
+from waiting import Flags, until
+from watching import CULPRIT, command, faulty_job, view_with
 
 import pycoll
 from pycoll.cli.run.launch import free_port
@@ -25,7 +26,8 @@ def verdict_of(folder):
 
 
 def fail(how, folder, transport="shm"):
-    options = ["--launcher", "env", "--transport", transport, "--grace", 2, "--env", "PYCOLL_HEARTBEAT=5"]
+    grace = 3 if how == "timeout" else 60  # only a rank that hangs has to be ended
+    options = ["--launcher", "env", "--transport", transport, "--grace", grace, "--env", "PYCOLL_HEARTBEAT=60"]
     done = command("run", "-n", 4, *options, "--flight-dir", folder, CULPRIT, how)
     assert done.returncode and f"pycoll explain {folder}\n" in done.stderr and "time went" not in done.stderr, done
 
@@ -57,16 +59,13 @@ def test_fr_trace_finds_the_mismatch(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(("how", "ranks"), [("hang", [2]), ("message", [2]), ("deadlock", [3])])
 def test_sigusr1_writes_records_and_the_job_goes_on(how, ranks, tmp_path):
-    with faulty_job(how, "--flight-dir", tmp_path) as (job, _):
-        time.sleep(1.5)
+    kind = how.replace("message", "hang")
+    with faulty_job(how, "--flight-dir", tmp_path) as (job, mark):
+        view_with(mark, kind, ranks)
         job.send_signal(signal.SIGUSR1)
-        deadline = time.monotonic() + 20
-        while len(list(tmp_path.glob("rank_*"))) < 4 and time.monotonic() < deadline:
-            time.sleep(0.05)
+        until(lambda: len(list(tmp_path.glob("rank_*"))) == 4)
         verdict = verdict_of(tmp_path)
-        assert (verdict["kind"], verdict["ranks"]) == (how.replace("message", "hang"), ranks) and job.poll() is None, (
-            verdict
-        )
+        assert (verdict["kind"], verdict["ranks"]) == (kind, ranks) and job.poll() is None, verdict
 
 
 def test_the_programs_own_handler_still_runs(tmp_path):
@@ -87,11 +86,16 @@ for rank in range(2):
     assert verdict_of(tmp_path)["kind"] == "mismatch"
 
 
-@pytest.mark.speed
 def test_on_demand(tmp_path):
+    calling = Flags()
+
     def body(comm):
         for step in range(20):
-            time.sleep(0.5 * (comm.rank == 1 and step == 3))
+            if step == 3:
+                calling.set(comm.rank)
+                if comm.rank == 1:
+                    calling.wait(0, 2)
+                    time.sleep(1)
             comm.allreduce(np.ones(4))
         return comm.flight_record(tmp_path)
 

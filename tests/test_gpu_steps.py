@@ -41,7 +41,7 @@ def run(code: str, folder: Path, seconds: float = 20) -> Outcome:
         (COPY, "done", ""),
         (COPY + "os.kill(os.getpid(), 11)", "failed", "it died of SIGSEGV"),
         (COPY + "raise MemoryError('of the GPU')", "failed", "it returned 1: MemoryError: of the GPU"),
-        (COPY + "time.sleep(60)", "failed", "it was not done after 1 s"),
+        (COPY + "time.sleep(60)", "failed", "it was not done after 2 s"),
         (COPY + "say('Segmentation fault')", "failed", "it wrote what is no figure: 'Segmentation fault'"),
         (COPY + 'say(\'{"figure": {"what": 3}}\')', "failed", "it wrote what is no figure"),
         (COPY + "open(os.environ['GPU_FIGURES'], 'a').write('{\"fig')", "failed", "in the middle of a line"),
@@ -49,7 +49,7 @@ def run(code: str, folder: Path, seconds: float = 20) -> Outcome:
     ],
 )
 def test_how_a_step_ends_is_said_and_its_figures_are_kept(tmp_path, code, state, why):
-    outcome = run(code, tmp_path, 1 if "sleep" in code else 20)
+    outcome = run(code, tmp_path, 2 if "sleep" in code else 60)
     assert (outcome.state, outcome.figures) == (state, [Figure("copy", 3.0, "GB/s")])
     assert why in outcome.why
 
@@ -62,7 +62,7 @@ left = subprocess.Popen(["sleep", "60"], start_new_session=True)
 open({str(child)!r}, "w").write(str(left.pid))
 """
     assert run(code, tmp_path).state == "done"
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + 30
     while Path("/proc", child.read_text(), "environ").exists() and time.monotonic() < deadline:
         state = Path("/proc", child.read_text(), "stat").read_text().rpartition(")")[2].split()[0]
         if state == "Z":  # its parent is gone, and nobody here asks for it

@@ -47,7 +47,7 @@ def test_newcomers_join(transport: str) -> None:
         if part is None:
             strange = socket.create_connection((address.rpartition(":")[0], int(address.rpartition(":")[2])), 5)
             strange.sendall(b"GET / HTTP/1.1\r\n\r\n" * 10)
-            joined = join(Settings(10, transport=transport, join=("127.0.0.1:1", address)), pycoll.Communicator)
+            joined = join(Settings(30, transport=transport, join=("127.0.0.1:1", address)), pycoll.Communicator)
             strange.close()
         else:
             joined = part
@@ -67,13 +67,13 @@ def test_who_knocks_and_dies_is_left_behind() -> None:
         part = comm.split(0 if comm.rank < 2 else None)
         address = comm.broadcast_object(part.join_address if part else None, root=0)
         if part is None:
-            knock([address], Settings(10))
+            knock([address], Settings(30))
             os.kill(os.getpid(), signal.SIGKILL)  # it was let in, and does not come
         begin = time.monotonic()
         assert part is not None
         while time.monotonic() - begin < 1:
             part = part.grow()
-            part.barrier(timeout=5)
+            part.barrier()
             if part.allreduce(np.array([time.monotonic() - begin]), "max")[0] > 1:
                 break
         assert part.members == [0, 1]
@@ -143,9 +143,9 @@ def test_ranks_that_fail_at_once_are_given_up() -> None:
     elastic = Elastic(1, 2)
     for tries in range(TRIES):
         assert not elastic.gives_up
-        elastic.started[tries] = time.monotonic()
+        elastic.started[tries] = begin = time.monotonic()
         elastic.note_end(tries, 1)
-        assert elastic.next > time.monotonic() + PAUSE * (2**tries - 0.5)
+        assert elastic.next > begin + PAUSE * (2**tries - 0.5)
     assert elastic.gives_up
     elastic.note_end(99, 1)  # one of the first, after a long time
     assert not elastic.gives_up

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 from launch import available, mpi_kind
-from punctual import in_time
 
+from pycoll.cli.doctor.check_hosts import line_of
 from pycoll.comm.tuning import load_rules, rules_over
 
 ROOT = Path(__file__).parent.parent
@@ -27,11 +27,11 @@ pytestmark = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can 
 by_mpi = [pytest.mark.mpi, pytest.mark.skipif(not available("mpi"), reason="no mpirun here")]
 
 
-def by_ssh(hosts, per_host, *command, grace="5"):
+def by_ssh(hosts, per_host, *command, grace="30", heartbeat=30):
     """The command line of `pycoll run --hosts`, with another program in place of ssh."""
     where = ",".join(f"{name}:{per_host}" for name in hosts.names)
     run = [sys.executable, "-m", "pycoll.cli", "run", "--ssh", LAUNCHER, "--hosts", where, "--grace", grace]
-    return hosts.on(0, [*run, *command])
+    return hosts.on(0, [*run, "--env", f"PYCOLL_HEARTBEAT={heartbeat}", *command])
 
 
 @pytest.mark.parametrize("per_host", [1, 2])
@@ -42,24 +42,26 @@ def test_without_mpi(per_host):
 
 
 @pytest.mark.parametrize(
-    ("end", "words", "least", "most"),
+    ("end", "words"),
     [
-        ("leaves", "left", 0, 0.1),
-        ("dies", "exited or was killed", 0, 0.1),
-        ("stops", "has not answered", 0.1, 0.6),
-        ("is cut off", "has not answered", 0.1, 0.6),
+        ("leaves", "left"),
+        ("dies", "exited or was killed"),
+        ("stops", "has not answered"),
+        ("is cut off", "has not answered"),
     ],
 )
-def test_a_rank_that_is_lost_over_tcp(end, words, least, most):
-    """The others know at once, whoever waits for it; a silent one is given a quarter of a second."""
+def test_a_rank_that_is_lost_over_tcp(end, words):
+    """The others know, whoever waits for it; only a silent one is given the heartbeat's time."""
+    silent = words == "has not answered"
+    options = {"grace": "1" if end == "stops" else "30", "heartbeat": 1 if silent else 3600}
     with Hosts(4, "1gbit") as hosts:
-        result = hosts.run(by_ssh(hosts, 1, WORKER.replace("hosts.py", "hosts_lost_tcp.py"), end, grace="1"), 40)
+        worker = WORKER.replace("hosts.py", "hosts_lost_tcp.py")
+        result = hosts.run(by_ssh(hosts, 1, worker, end, **options), DEADLINE)
     assert result.returncode is not None, result
     raised = re.findall(r"rank \d raised (\w+) after (-?[\d.]+) s: (.*)", result.stdout)
     assert len(raised) == 3 and {kind for kind, _, _ in raised} == {"PeerFailed"}, result
     assert all("rank 2 on host" in sentence and words in sentence for _, _, sentence in raised), result
-    assert all(least < float(seconds) + 0.01 for _, seconds, _ in raised), result
-    in_time(max(float(seconds) for _, seconds, _ in raised), most, result)
+    assert not silent or all(float(seconds) > 0.4 for _, seconds, _ in raised), result
 
 
 @pytest.mark.parametrize(
@@ -74,7 +76,7 @@ def test_a_rank_that_is_lost_over_tcp(end, words, least, most):
 )
 def test_one_side_of_a_partition_goes_on(how, fates):
     with Hosts(3) as hosts:
-        result = hosts.run(by_ssh(hosts, 1, WORKER.replace("hosts.py", "hosts_apart.py"), *how), 40)
+        result = hosts.run(by_ssh(hosts, 1, WORKER.replace("hosts.py", "hosts_apart.py"), *how, heartbeat=1), DEADLINE)
     assert sorted(re.findall(r"^\[\d\] (\d .*)", result.stdout, re.MULTILINE)) == fates, result
 
 
@@ -106,7 +108,6 @@ print(comm.members, flush=True)"""
 
 
 @pytest.mark.skipif(not Path("/dev/net/tun").exists(), reason="a line that loses packets needs /dev/net/tun")
-@pytest.mark.speed
 def test_a_long_and_lossy_line():
     program = """
 import numpy as np, pycoll
@@ -131,35 +132,24 @@ def test_an_interface_that_one_rank_lacks():
     assert sorted(result.stdout.splitlines()) == [f"[0] {sentence}", f"[1] {sentence}"], result
 
 
-@pytest.mark.speed
 def test_two_interfaces_at_the_same_time():
-    """They carry twice as much; and when one breaks, the other carries on."""
+    """Both carry data; and when one breaks, the other carries on."""
     program = """
-import os, subprocess, time
+import subprocess
 import numpy as np, pycoll
-def seconds(comm, times=3):
-    x = np.ones(1 << 20, np.float32)
-    begun = time.perf_counter()
-    for _ in range(times):
-        assert (comm.allreduce(np.ones_like(x)) == 2).all()
-    return comm.allreduce(np.float64([time.perf_counter() - begun]), op="max").item() / times
 comm = pycoll.init()
-seconds(comm, 1)
-print(seconds(comm))
-if comm.rank == 0 and "eth1" in os.environ["PYCOLL_INTERFACES"]:
+def add():
+    assert (comm.allreduce(np.ones(1 << 20, np.float32)) == 2).all()
+for _ in range(3):
+    add()
+if comm.rank == 0:
+    print(open("/proc/net/dev").read())
     subprocess.run(["ip", "link", "set", "eth1", "down"], check=True)
-print(seconds(comm, 1))"""
-    took = []
+add()"""
     with Hosts(2, "100mbit,100mbit") as hosts:
-        for interfaces in ("eth0", "eth0,eth1"):
-            run = hosts.run(
-                by_ssh(hosts, 1, sys.executable, "-c", program), DEADLINE, {"PYCOLL_INTERFACES": interfaces}
-            )
-            assert run.returncode == 0, run
-            took.append([float(line.split()[1]) for line in run.stdout.splitlines() if line.startswith("[0]")])
-    one, two = took
-    assert two[0] < 0.65 * one[0], took  # half, and what is not sending
-    assert two[1] < 2 * one[0], took
+        run = hosts.run(by_ssh(hosts, 1, sys.executable, "-c", program), DEADLINE, {"PYCOLL_INTERFACES": "eth0,eth1"})
+    received = [int(count) for count in re.findall(r"eth[01]: *(\d+)", run.stdout)]
+    assert run.returncode == 0 and len(received) == 2 and min(received) > 500_000, run
 
 
 def test_tuned_over_tcp(tmp_path):
@@ -174,21 +164,26 @@ def test_tuned_over_tcp(tmp_path):
     assert rules_over("mpi", [rule]) == [] and rules_over("tcp", [rule])[0][1] is False
 
 
-@pytest.mark.speed
-def test_doctor_finds_the_slow_host():
+@pytest.mark.parametrize(("there", "back", "words"), [(950, 95, "slow from b"), (95, 950, "slow to b"), (900, 950, "")])
+def test_doctor_names_the_slow_way(there, back, words):
+    host = {"host": "a", "latency": 1e-4, "mtu": 1500, "offset": 0.0, "buffers": 1 << 22}
+    check = line_of(host, host | {"host": "b", "there": there * 1e6, "back": back * 1e6}, 950e6)
+    assert check.status == ("warn" if words else "ok") and check.found.endswith(words), check
+
+
+def test_doctor_measures_the_slow_host():
     with Hosts(3, "1gbit") as hosts:
-        slow = "tc qdisc replace dev eth0 root tbf rate 100mbit burst 16kb latency 50ms"
+        slow = "tc qdisc replace dev eth0 root tbf rate 20mbit burst 16kb latency 50ms"
         subprocess.run(["ip", "netns", "exec", hosts.names[2], *slow.split()], check=True, timeout=30)
         doctor = [sys.executable, "-m", "pycoll.cli", "doctor", "--ssh", LAUNCHER, "--json"]
         result = hosts.run(hosts.on(0, [*doctor, "--hosts", ",".join(hosts.names)]), DEADLINE)
         nobody = hosts.run(hosts.on(0, [*doctor, "--hosts", "no.such.host"]), DEADLINE)
     checks = {check["name"]: check for check in json.loads(result.stdout)}
     fast, slow = (checks[f"{hosts.names[0]} - {name}"] for name in hosts.names[1:])
-    there, back = map(int, re.search(r"(\d+) Mbit/s there, (\d+) back, MTU 1500", fast["found"]).groups())
-    assert fast["status"] == "ok" and 500 < min(there, back) <= max(there, back) < 1000, (
-        result
-    )  # of 1000; cores are busy
-    assert slow["status"] == "warn" and slow["found"].endswith(f"slow from {hosts.names[2]}"), result
+    # A busy machine can only slow links down: bench/shaped_links.py holds the rates to those that were set.
+    rates = r"(\d+) Mbit/s there, (\d+) back, MTU 1500"
+    assert max(map(int, re.search(rates, fast["found"]).groups())) < 1000, result
+    assert int(re.search(rates, slow["found"])[2]) <= 25, result
     assert nobody.returncode == 1 and "leads nowhere" in nobody.stdout
 
 
@@ -235,14 +230,13 @@ def test_a_rank_that_is_lost(end, words, tmp_path):
         if end == "is cut off":
             threading.Thread(target=cut).start()
         command = [sys.executable, WORKER.replace("hosts.py", "hosts_lost.py"), end, str(mark)]
-        result = hosts.run(
-            hosts.ranks(Path(sys.prefix), 1, command, survive=True), 15
-        )  # Open MPI's daemons wait longer
-    raised = re.findall(r"rank \d raised (\w+) after ([\d.]+) s: (.*)", result.stdout)
-    assert len(raised) == 2 and {kind for kind, _, _ in raised} == {"PeerFailed"}, result
-    assert all("rank 2 on host" in sentence and words in sentence for _, _, sentence in raised), result
-    # Who waits for a rank that waits for the lost one may begin its 4 s of PYCOLL_SILENCE later.
-    in_time(max(float(seconds) for _, seconds, _ in raised), 8 if end == "is cut off" else 3, result)
+        # Open MPI's daemons wait for a host that is cut off, so that run has to be ended.
+        limit = 25 if end == "is cut off" else DEADLINE
+        silence = {"PYCOLL_SILENCE": "2" if end == "is cut off" else "3600"}
+        result = hosts.run(hosts.ranks(Path(sys.prefix), 1, command, survive=True), limit, silence)
+    raised = re.findall(r"rank \d raised (\w+): (.*)", result.stdout)
+    assert len(raised) == 2 and {kind for kind, _ in raised} == {"PeerFailed"}, result
+    assert all("rank 2 on host" in sentence and words in sentence for _, sentence in raised), result
 
 
 def test_hosts_leave_nothing_behind():

@@ -4,21 +4,19 @@ import os
 import random
 import signal
 import threading
-import time
 from pathlib import Path
 
 import numpy as np
 import pytest
 from faults.kinds import duplicate, no_threads, without_threads
 from launch import available, run_forked, run_ranks
-from punctual import in_time
+from waiting import NEVER, Flags, until
 
 import pycoll
 from pycoll.comm import settings, tuning
 from pycoll.messages.threads import start_thread
 
 FORKS = Path(__file__).parent / "workers" / "forks.py"
-SOON = 1.0  # seconds from a signal to its exception
 CALLS = {
     "recv": lambda comm: comm.recv(np.ones(3), 1),
     "send": lambda comm: comm.send(np.ones(5_000_000), 1),
@@ -28,29 +26,36 @@ CALLS = {
 }
 
 
+def interrupt(comm):
+    """Once the rank is in its operation."""
+    until(lambda: any(event["blocked"] for event in comm.events()))
+    os.kill(os.getpid(), signal.SIGINT)
+
+
 @pytest.mark.parametrize("call", CALLS)
 def test_ctrl_c_ends_a_wait(call):
+    heard = Flags()
+
     def body(comm):
         if comm.rank == 1:
-            time.sleep(1.5)
+            heard.wait(0)
             try:
                 comm.barrier()
             except pycoll.PeerFailed as error:
                 print(f"peer heard: {error}")
             return
         signal.signal(signal.SIGINT, signal.default_int_handler)
-        threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGINT)).start()
-        begin = time.monotonic()
+        threading.Thread(target=interrupt, args=(comm,)).start()
         try:
             CALLS[call](comm)
         except KeyboardInterrupt:
-            print(f"heard after {time.monotonic() - begin:.1f} s")
-            in_time(time.monotonic() - begin, 0.3 + SOON)
+            print("heard")
             if call == "wait":  # nothing has failed: the operation goes on without its waiter
                 comm._abort("was interrupted")
+        heard.set(0)
 
-    first, second = run_forked(2, body, timeout=30, op_timeout=10)
-    assert first.code == 0 and "heard after" in first.output, first.output
+    first, second = run_forked(2, body, op_timeout=NEVER)
+    assert first.code == 0 and "heard" in first.output, first.output
     assert "peer heard: " in second.output and "rank 0" in second.output, second.output
     assert "interrupted" in second.output, second.output
 
@@ -68,13 +73,14 @@ def test_a_fork_of_a_rank_is_not_a_rank():
 
 def test_close_ends_what_nobody_will_serve():
     def body(comm):
-        comm.timeout = 0.5
+        comm.timeout = 50
         twin = comm.dup()
-        assert twin.timeout == 0.5
+        assert twin.timeout == 50
+        twin.timeout = 0.5
         work = twin.recv(np.ones(3), 1 - comm.rank, wait=False, timeout=60)
         twin.close()
         try:
-            work.wait(5)
+            work.wait(20)
         except pycoll.Error as error:
             print(f"{type(error).__name__}: {error}")
 
@@ -99,24 +105,24 @@ def test_a_rank_without_descriptors_calls_nobody_dead():
         except pycoll.Error as error:
             print(f"{type(error).__name__}: {error}")
 
-    for outcome in run_forked(3, body, timeout=30, op_timeout=5):
+    for outcome in run_forked(3, body, timeout=60):
         assert "made" in outcome.output or "TransportError" in outcome.output, outcome.output
         assert "PeerFailed" not in outcome.output, outcome.output
 
 
-def test_a_rank_that_becomes_another_program_is_missed():
+def test_a_rank_that_becomes_another_program_is_missed(tmp_path):
     def body(comm):
         comm.barrier()
-        begin = time.monotonic()
         if comm.rank == 1:
-            os.execv("/bin/sleep", ["sleep", "2.5"])
+            os.execv("/bin/sh", ["sh", "-c", f"until [ -e {tmp_path}/missed ]; do sleep 0.05; done"])
         try:
             comm.barrier()
         except pycoll.PeerFailed as error:
-            print(f"{time.monotonic() - begin < 2} {error}")
+            print(error)
+        (tmp_path / "missed").touch()
 
-    first, _ = run_forked(2, body, timeout=30, op_timeout=10)
-    assert first.output.startswith("True barrier"), first.output
+    first, _ = run_forked(2, body, op_timeout=NEVER)
+    assert first.output.startswith("barrier"), first.output
     assert "rank 1" in first.output and "replaced by another program (exec)" in first.output, first.output
 
 

@@ -1,7 +1,6 @@
 """pycoll.loopback: ranks that are threads of this process."""
 
 import threading
-import time
 
 import numpy as np
 import pytest
@@ -45,12 +44,14 @@ def test_what_was_split_from_a_communicator_fails_with_it():
         kept = comm.dup().split(0)
         if comm.rank == 1:
             raise ValueError("what rank 1 said")
-        kept.barrier()
+        with pytest.raises(pycoll.PeerFailed, match="what rank 1 said"):
+            kept.barrier()
+        told.append(comm.rank)
 
-    begin = time.monotonic()
+    told = []
     with pytest.raises(ValueError, match="what rank 1 said"):
         loopback.run(3, fail, timeout=30)
-    assert time.monotonic() - begin < 10
+    assert sorted(told) == [0, 2]
 
 
 def test_a_rank_that_returns_early_leaves():

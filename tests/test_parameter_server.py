@@ -26,6 +26,7 @@ from server_training import (
     train,
 )
 from torch.nn.functional import cross_entropy
+from waiting import Flags
 
 import pycoll
 from pycoll import loopback
@@ -57,21 +58,22 @@ def test_delay_hides_communication_behind_the_next_step():
     assert torch.equal(results[0][0], results[1][0])
     assert set(results[0][1]["server"]["lag"]) == {0, 1}  # all but the first gradient lack one update
 
+    returned = Flags()
+
     def overlap(comm):
         model = network()
         with pycoll.ParameterServer(sgd(model.parameters()), model.named_parameters(), comm) as ps:
             if comm.rank == 1:
-                time.sleep(0.3)
-            begin = time.monotonic()
+                returned.wait(0)
             pending = ps.push_pull({name: torch.ones_like(p) for name, p in model.named_parameters()}, wait=False)
-            returned, computed = time.monotonic() - begin, not pending.done()
-            with pytest.raises(pycoll.Timeout, match="it goes on") if comm.rank == 0 else pytest.MonkeyPatch.context():
-                pending.wait(0.01 if comm.rank == 0 else None)
+            if comm.rank == 0:
+                assert not pending.done()
+                with pytest.raises(pycoll.Timeout, match="it goes on"):
+                    pending.wait(0.01)
+                returned.set(0)
             pending.wait()
-            return returned, computed, numbers_of(model)
 
-    waiting, _ = loopback.run(2, overlap, timeout=20)
-    assert waiting[0] < 0.2 and waiting[1]
+    loopback.run(2, overlap, timeout=20)
 
 
 @pytest.mark.parametrize("mode", ["async", bounded(2)])
@@ -356,18 +358,25 @@ def test_residuals_fit_other_pieces():
 
 
 def test_a_worker_that_does_not_load_is_named():
+    gave_up = Flags()
+
     def run(comm):
         model = network()
+        comm.barrier()
+        comm.timeout = 1
         with pytest.raises(pycoll.Error) as raised:  # noqa: SIM117
             with pycoll.PSOptimizer(sgd(model.parameters()), model.named_parameters(), comm) as optimizer:
                 if comm.rank == 0:
-                    optimizer.load_state_dict(sgd(network().parameters()).state_dict())
+                    try:
+                        optimizer.load_state_dict(sgd(network().parameters()).state_dict())
+                    finally:
+                        gave_up.set(0)
                 else:
-                    time.sleep(3)
+                    gave_up.wait(0)
                     optimizer.step()
         return str(raised.value)
 
-    for said in loopback.run(2, run, timeout=1):
+    for said in loopback.run(2, run, timeout=20):
         assert re.search(r"rank 0 called load_state_dict and waited 1 s for rank 1 to do so", said), said
 
 
@@ -375,12 +384,11 @@ def test_a_worker_that_does_not_load_is_named():
 
 
 def test_example(monkeypatch, capsys):
-    """With one worker of four slowed down; what it measures at length stands in docs/parameter-server.md."""
+    """With one worker of four slowed down; bench/uneven_ranks.py checks what the modes gain."""
     examples = Path(__file__).parent.parent / "examples"
     monkeypatch.syspath_prepend(str(examples))
-    monkeypatch.setattr("sys.argv", ["parameter_server_digits.py", "--seconds", "1.6", "--compute", "50"])
+    monkeypatch.setattr("sys.argv", ["parameter_server_digits.py", "--seconds", "0.6", "--compute", "50"])
     runpy.run_path(str(examples / "parameter_server_digits.py"), run_name="__main__")
     rows = {line.split()[0]: line for line in capsys.readouterr().out.splitlines() if line}
-    of_sync = {name: float(re.search(r"([0-9.]+)x", rows[name]).group(1)) for name in ("sync", "bounded(8)", "async")}
-    assert of_sync["async"] > 1.5 * of_sync["sync"]
-    assert "at most 0" in rows["sync"]
+    staleness = {name: int(re.search(r"at most (\d+)", rows[name])[1]) for name in ("sync", "bounded(8)", "async")}
+    assert staleness["sync"] == 0 and staleness["bounded(8)"] <= 8

@@ -7,6 +7,7 @@ import time
 import numpy as np
 import pytest
 from launch import run_forked
+from waiting import NEVER, until
 
 import pycoll
 from pycoll import loopback
@@ -80,32 +81,37 @@ def test_who_has_left_is_no_failure_until_all_have():
 @pytest.mark.parametrize(("number", "seconds"), [(signal.SIGKILL, 0), (signal.SIGSTOP, 1)])
 def test_a_wait_without_a_deadline_ends_when_the_peer_dies_or_is_stopped(number, seconds):
     def body(comm):
+        begin = time.monotonic()
+        comm.barrier()
+        comm.timeout = seconds or NEVER
         if comm.rank == 1:
             os.kill(os.getpid(), number)
-        begin = time.monotonic()
         with pytest.raises(pycoll.PeerFailed) as raised:
             Requester(comm, 1).next()
         assert raised.value.rank == 1
-        assert seconds <= time.monotonic() - begin < seconds + 5
+        assert time.monotonic() - begin >= seconds
         print("raised")
 
-    assert "raised" in run_forked(2, body, op_timeout=1 if seconds else 20)[0].output
+    assert "raised" in run_forked(2, body)[0].output
 
 
 def test_heartbeats_are_for_who_shares_no_memory(monkeypatch):
-    def run(comm):
+    def run(comm, beats):
+        comm.barrier()
+        comm.timeout = 1
         mailbox = (Responder if comm.rank else Requester)(comm, 1 - comm.rank)
         with mailbox.heartbeats():
             if comm.rank == 0:
                 assert loads(mailbox.next().content) == "at last"
             else:
-                time.sleep(1.2)
+                time.sleep(1.3)
+                until(lambda: comm.stats()["operations"] > beats)
                 mailbox.send(dumps("at last"))
         mailbox.flush()
         operations = comm.stats()["operations"]
-        comm.barrier()  # nobody takes the heartbeats of rank 0: they must not wait for a rank that has left
+        comm.barrier(timeout=20)  # nobody takes the heartbeats of rank 0: they must not wait for a rank that has left
         return operations
 
-    assert sum(loopback.run(2, run, timeout=0.5)) <= 8
+    assert sum(loopback.run(2, lambda comm: run(comm, 0), timeout=20)) <= 10
     monkeypatch.setattr(requests, "between_nodes", lambda comm: True)
-    assert sum(loopback.run(2, run, timeout=0.5)) > 16
+    assert sum(loopback.run(2, lambda comm: run(comm, 6), timeout=20)) > 10

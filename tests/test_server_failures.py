@@ -1,11 +1,10 @@
-"""What goes wrong around a parameter server is one sentence on every rank, soon."""
+"""What goes wrong around a parameter server is one sentence on every rank."""
 
 from __future__ import annotations
 
 import atexit
 import re
 import threading
-import time
 from pathlib import Path
 
 import numpy as np
@@ -13,11 +12,18 @@ import pytest
 import torch
 from launch import available, run_ranks
 from server_training import network, sgd
+from waiting import Flags
 
 import pycoll
 from pycoll import loopback
 
 WORKER = Path(__file__).parent / "workers" / "parameter_server.py"
+
+
+@pytest.fixture(autouse=True, scope="module")
+def first_optimizer():
+    """It imports a good deal of torch, for longer than the short timeouts here."""
+    sgd(network().parameters())
 
 
 def outcomes(ranks, body, timeout=20.0):
@@ -30,9 +36,7 @@ def outcomes(ranks, body, timeout=20.0):
         except Exception as error:
             raised[comm.rank] = f"{type(error).__name__}: {error}"
 
-    begin = time.monotonic()
     loopback.run(ranks, run, timeout=timeout)
-    assert time.monotonic() - begin < timeout + 6
     left = [thread.name for thread in threading.enumerate() if thread.name.startswith("ParameterServer")]
     assert not left
     return raised
@@ -100,14 +104,19 @@ def test_fewer_pushes_of_one_worker_are_a_mismatch(options):
 
 @pytest.mark.parametrize("options", [DEDICATED, {}], ids=["dedicated", "shared"])
 def test_a_worker_that_does_not_come_is_a_timeout(options):
-    def act(ps, ones):
-        ps.push_pull(ones)
-        if ps._rank == 2:
-            time.sleep(1.2)
-        ps.push_pull(ones)
+    over = Flags()
 
-    raised = outcomes(3, lambda comm: serve_or(comm, act, **options), timeout=0.5)
-    assert all(text and "waited 0.5 s for rank 2, after 1" in text for text in raised[:2]), raised
+    def act(ps, ones):
+        try:
+            ps.push_pull(ones)
+            if ps._rank == 2:
+                over.wait(1)
+            ps.push_pull(ones)
+        finally:
+            over.set(ps._rank)
+
+    raised = outcomes(3, lambda comm: serve_or(comm, act, **options), timeout=1.5)
+    assert all(text and "waited 1.5 s for rank 2, after 1" in text for text in raised[:2]), raised
     assert raised[2] is not None and "Timeout" in raised[2]
 
 

@@ -14,6 +14,7 @@ import pytest
 from launch import run_forked
 from test_rejoin import stop_for
 from test_survivors import die_within, well
+from waiting import NEVER
 
 import pycoll
 
@@ -46,7 +47,7 @@ def test_no_push_is_lost(how: str, lost: int) -> None:
     least = PUSHES if how == "sync" else PUSHES * (len(workers) - (lost in workers))
 
     def body(comm: pycoll.Communicator) -> None:
-        me, longest = comm.rank, 0.0
+        me = comm.rank
         with counting(comm, **options) as ps:
             if not ps.is_worker:
                 if me == lost:
@@ -56,21 +57,18 @@ def test_no_push_is_lost(how: str, lost: int) -> None:
             for push in range(PUSHES):
                 if (me, push) == (lost, PUSHES // 3):
                     die_within(0.01, lost)
-                begin = time.monotonic()
                 ps.push_pull({name: -torch.ones(SIZE) for name, _ in ps.named_parameters})
-                longest = max(longest, time.monotonic() - begin)
-            time.sleep(10 if me == lost else 0)
-            counts, end = [0.0], time.monotonic() + 10
+            time.sleep(NEVER if me == lost else 0)
+            counts, end = [0.0], time.monotonic() + 40
             while counts[0] < least and time.monotonic() < end:  # others may push still
                 ps.pull()
                 counts = sorted({count for _, p in ps.named_parameters for count in p.tolist()})
-        print(json.dumps([counts, longest]))
+        print(json.dumps(counts))
 
-    left = [json.loads(output) for output in well(run_forked(4, body, 60), {lost}) if output]
-    most = max(longest for _, longest in left)
-    assert len(left) == len(workers) - (lost in workers) and most < 5, left  # the timeout is 20
+    left = [json.loads(output) for output in well(run_forked(4, body, 60, NEVER), {lost}) if output]
+    assert len(left) == len(workers) - (lost in workers), left
     others = PUSHES if how != "sync" and lost in workers else 0  # of which each shard may have seen another number
-    assert all(least <= count <= least + others for counts, _ in left for count in counts), left
+    assert all(least <= count <= least + others for counts in left for count in counts), left
 
 
 def test_both_holders_are_lost() -> None:

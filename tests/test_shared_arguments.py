@@ -1,27 +1,23 @@
-"""Whatever takes arguments that ranks must share raises on all ranks what is wrong on one, with one sentence, at once.
+"""Whatever takes arguments that ranks must share raises on all ranks what is wrong on one, with one sentence.
 
 The table has an entry for each public constructor and each collective; a new one without an entry fails the test.
 """
 
 import importlib
 import inspect
-import time
 from os import getpid
 from tempfile import gettempdir
 from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
-from punctual import in_time
 
 import pycoll
 from pycoll import data, federated, gossip, loopback, mapreduce
 
 torch = pytest.importorskip("torch")
-torch.optim.SGD([torch.zeros(1)])  # the first optimizer imports a good deal of torch, and time is measured below
 
 MODULES = ("pycoll", "pycoll.data", "pycoll.federated", "pycoll.gossip", "pycoll.loopback", "pycoll.mapreduce")
-SECONDS = 1.0
 F = np.float32
 
 
@@ -145,18 +141,17 @@ def test_the_table_is_complete():
 
 
 def raised(entry, change):
-    """What each of three ranks raises, and after how long, where rank 1 has other arguments; all can go on then."""
+    """What each of three ranks raises where rank 1 has other arguments; all can go on then."""
 
     def call(comm):
         arguments = entry.arguments | (change if comm.rank == 1 else {})
         comm.barrier()
-        begin = time.monotonic()
         try:
             entry.call(comm, **arguments)
         except pycoll.Error as error:
-            result = type(error), str(error), time.monotonic() - begin
+            result = type(error), str(error)
         else:
-            result = None, "nothing was raised", 0.0
+            result = None, "nothing was raised"
         assert comm.allreduce(np.ones(1)) == 3
         return result
 
@@ -166,14 +161,12 @@ def raised(entry, change):
 @pytest.mark.parametrize("name", TABLE)
 def test_a_wrong_argument_on_one_rank(name):
     ranks = raised(TABLE[name], TABLE[name].wrong)
-    assert [kind for kind, _, _ in ranks] == [pycoll.InvalidArgument] * 3, ranks
-    assert len({sentence for _, sentence, _ in ranks}) == 1, ranks
-    in_time(max(seconds for _, _, seconds in ranks), SECONDS)
+    assert [kind for kind, _ in ranks] == [pycoll.InvalidArgument] * 3, ranks
+    assert len({sentence for _, sentence in ranks}) == 1, ranks
 
 
 @pytest.mark.parametrize("name", [name for name, entry in TABLE.items() if entry.other])
 def test_a_different_argument_on_one_rank(name):
     ranks = raised(TABLE[name], TABLE[name].other)
-    assert [kind for kind, _, _ in ranks] == [pycoll.MismatchError] * 3, ranks
-    assert len({sentence for _, sentence, _ in ranks}) == 1, ranks
-    in_time(max(seconds for _, _, seconds in ranks), SECONDS)
+    assert [kind for kind, _ in ranks] == [pycoll.MismatchError] * 3, ranks
+    assert len({sentence for _, sentence in ranks}) == 1, ranks

@@ -6,22 +6,16 @@ import os
 import random
 import signal
 import sys
-import time
-from pathlib import Path
 
 import pytest
 from launch import run_forked
 
 import pycoll
+from pycoll.elastic import slowness
 from pycoll.elastic.links import Link
 from pycoll.elastic.odd_links import degraded_links
 from pycoll.elastic.slow_ranks import SlowLinks, SlowRanks, Window
 from pycoll.logger import log
-
-TESTS = Path(__file__).parent
-sys.path.insert(0, str(TESTS.parent / "tools" / "hosts"))
-
-from hosts import Hosts, missing  # noqa: E402
 
 STEPS = 10
 
@@ -105,11 +99,23 @@ def test_links_are_compared_with_what_they_were():
     ]
 
 
-@pytest.mark.speed
+class Clock:
+    """The watch's in a forked rank: time passes when the test says so, and a little with each reading."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        slowness.time = self
+
+    def perf_counter(self) -> float:
+        self.now += 1e-5
+        return self.now
+
+
 def test_over_ranks():
-    """Rank 1 takes three times as long until that is said. Work is sleep here, so that cores do not matter."""
+    """Rank 1 takes three times as long until that is said."""
 
     def body(comm):
+        clock = Clock()
         log.addHandler(logging.StreamHandler(sys.stdout))
         seen = []
         watch = pycoll.SlownessWatch(window=5, callback=lambda each: seen.append((each.rank, each.slow)), comm=comm)
@@ -117,7 +123,7 @@ def test_over_ranks():
         while (1, False) not in seen:  # which all ranks see after the same step
             steps += 1
             assert steps < 5000, seen
-            time.sleep(0.015 if comm.rank == 1 and steps > 20 and (1, True) not in seen else 0.005)
+            clock.now += 0.15 if comm.rank == 1 and steps > 20 and (1, True) not in seen else 0.05
             with watch.waiting():
                 comm.barrier()
             watch.step()
@@ -135,13 +141,13 @@ def test_with_an_optimizer(kind):
     importlib.import_module("torch._dynamo")  # a process's first optimizer does, for seconds: once for all ranks
 
     def body(comm):
-        seen = []
+        seen, clock = [], Clock()
         model = torch.nn.Sequential(torch.nn.Linear(50, 50), torch.nn.Linear(50, 1))
         optimizer = getattr(pycoll, kind)(torch.optim.SGD(model.parameters(), lr=0.01), model.named_parameters())
         pycoll.SlownessWatch(optimizer, window=5, callback=seen.append, comm=comm)
-        for _ in range(60):
+        for _ in range(30):
             optimizer.zero_grad()
-            time.sleep(0.03 if comm.rank == 0 else 0.01)
+            clock.now += 0.15 if comm.rank == 0 else 0.05
             model(torch.ones(4, 50)).mean().backward()
             optimizer.step()
         assert [(each.rank, each.slow) for each in seen if each.rank is not None] == [(0, True)], seen
@@ -156,7 +162,7 @@ def test_a_slow_rank_is_left_out():
     importlib.import_module("torch._dynamo")
 
     def body(comm):
-        me, seen = comm.rank, []
+        me, seen, clock = comm.rank, [], Clock()
         model = torch.nn.Linear(50, 50)
         inner = torch.optim.SGD(model.parameters(), lr=0.01)
         optimizer = pycoll.DistributedOptimizer(inner, model.named_parameters(), on_failure="continue")
@@ -164,7 +170,7 @@ def test_a_slow_rank_is_left_out():
 
         def step():
             optimizer.zero_grad()
-            time.sleep(0.03 if me == 1 else 0.01)
+            clock.now += 0.06 if me == 1 else 0.02
             model(torch.ones(4, 50)).mean().backward()
             optimizer.step()
 
@@ -204,14 +210,27 @@ def test_arguments():
     assert [rank.code for rank in ranks] == [0, 0], "".join(rank.output for rank in ranks)
 
 
-@pytest.mark.mpi
-@pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
-@pytest.mark.speed
 def test_a_link_that_degrades():
-    with Hosts(3, "100mbit") as hosts:
-        line = hosts.ranks(Path(sys.prefix), 1, [sys.executable, str(TESTS / "workers" / "degrading_link.py")])
-        result = hosts.run(line, 60, {"OMP_NUM_THREADS": "1"})
-    assert result.returncode == 0, result
-    slow, *others = (line for line in result.stdout.splitlines() if "communication" in line)
-    assert slow.startswith("communication has become slow") and f"host {hosts.names[2]} sends" in slow, result
-    assert not others, result
+    """From step 60 on the last of three hosts sends a fifth. bench/shaped_links.py does that to real links."""
+
+    def body(comm):
+        clock, seen, slow = Clock(), [], False
+
+        def measure(*_):
+            return [Link(a, b, 1e-4, 100e6, 20e6 if slow and b == 2 else 100e6) for a, b in ((0, 1), (0, 2), (1, 2))]
+
+        slowness.measure, type(comm).hosts = measure, ["a", "b", "c"]
+        watch = pycoll.SlownessWatch(window=5, callback=seen.append, comm=comm)
+        for step in range(100):
+            slow = step >= 60
+            assert slow or not seen, seen
+            clock.now += 0.02
+            with watch.waiting():
+                clock.now += 0.15 if slow else 0.03
+            watch.step()
+        (found,) = seen
+        assert found.rank is None and found.evidence.startswith("communication has become slow"), found
+        assert found.evidence.endswith("host c sends 20 MB/s at most, and did 100 MB/s at the beginning"), found
+
+    ranks = run_forked(3, body)
+    assert [rank.code for rank in ranks] == [0, 0, 0], "".join(rank.output for rank in ranks)

@@ -12,12 +12,14 @@ import signal
 import threading
 import time
 import weakref
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 from launch import Outcome, mpi_kind, run_forked, run_ranks
+from waiting import NEVER, Flags, is_stopped, until
 
 import pycoll
 from pycoll import _core
@@ -71,6 +73,7 @@ def test_shrink(transport: str, victims: tuple[int, ...]) -> None:
 
 def test_a_stopped_rank_is_left_out_and_told() -> None:
     def body(comm: pycoll.Communicator) -> None:
+        stopped = comm.allgather_object(os.getpid())[1]
         if comm.rank == 1:
             os.kill(os.getpid(), signal.SIGSTOP)  # until all others have ended
             with pytest.raises(pycoll.PeerFailed):
@@ -78,11 +81,12 @@ def test_a_stopped_rank_is_left_out_and_told() -> None:
             with pytest.raises(pycoll.PartitionLost, match=r"rank 1 on host .* may not go on"):
                 comm.shrink()
             return
+        until(lambda: is_stopped(stopped))
         with pytest.raises(pycoll.PeerFailed, match="is stopped"):
-            comm.barrier()
+            comm.barrier(timeout=0.3)
         assert comm.shrink().members == [0, 2]
 
-    well(run_forked(3, body, 30, op_timeout=0.5), set())
+    well(run_forked(3, body, 30), set())
 
 
 def test_a_stopped_rank_holds_nobody_up_who_goes_on() -> None:
@@ -90,45 +94,48 @@ def test_a_stopped_rank_holds_nobody_up_who_goes_on() -> None:
 
     def body(comm: pycoll.Communicator) -> None:
         going = ContinuingCommunicator(comm)
+        begin = time.monotonic()
         going.barrier()
         if comm.rank == 1:
             os.kill(os.getpid(), signal.SIGSTOP)  # until all others have ended
             with pytest.raises((pycoll.PeerFailed, pycoll.PartitionLost)):
                 going.barrier()
             return
-        begin = time.monotonic()
         assert going.allreduce(np.ones(1))[0] == 2
-        assert 0.2 < time.monotonic() - begin < 5
+        assert time.monotonic() - begin > 0.2
 
-    well(run_forked(3, body, 30), set())
+    well(run_forked(3, body, 30, op_timeout=NEVER), set())
 
 
-@pytest.mark.speed
 def test_a_stopped_rank_is_waited_for_once() -> None:
-    """Not by each of four communicators, and by their agreements, which would take two seconds."""
+    """Not by each of twenty communicators, which would outlast the run."""
 
     def body(comm: pycoll.Communicator) -> None:
-        groups = [ContinuingCommunicator(comm.dup()) for _ in range(4)]
+        comm._settings = replace(comm._settings, heartbeat=1.6)
+        groups = [ContinuingCommunicator(comm.dup()) for _ in range(20)]
         comm.barrier()
         if comm.rank == 1:
             os.kill(os.getpid(), signal.SIGSTOP)  # until all others have ended
             return
-        begin = time.monotonic()
         for group in groups:
             group.barrier()
-        assert time.monotonic() - begin < 1.5
+            assert group.members == [0, 2]
 
     well(run_forked(3, body, 30), set())
 
 
 def test_who_does_not_come_is_left_out() -> None:
+    agreed = Flags()
+
     def body(comm: pycoll.Communicator) -> None:
+        comm.barrier()
         if comm.rank == 2:
-            time.sleep(1)
+            agreed.wait(0, 1)
             with pytest.raises(pycoll.PartitionLost):
                 comm.shrink()
             return
-        assert comm.shrink(timeout=0.3).members == [0, 1]
+        assert comm.shrink(timeout=1).members == [0, 1]
+        agreed.set(comm.rank)
 
     well(run_forked(3, body, 30), set())
 
@@ -160,6 +167,7 @@ def test_sums_are_finished_over_ulfm() -> None:
 
 def test_who_was_left_out_reaches_no_memory() -> None:
     """It may have been in the middle of an operation that writes to the others' arrays."""
+    done = Flags()
 
     def body(comm: pycoll.Communicator) -> None:
         x = comm.empty(COUNT, np.int64)
@@ -167,12 +175,14 @@ def test_who_was_left_out_reaches_no_memory() -> None:
         comm.barrier()
         ((segment, _),) = comm._heap._marks.values()
         if comm.rank == 2:
-            time.sleep(1)
+            done.wait(0, 1)
             others = np.frombuffer(_core.Part(segment, 0, x.nbytes, segment.bytes - 1), np.int64)
             others[:] = 99
+            done.set(2)
             return
-        after = comm.shrink(timeout=0.3)
-        time.sleep(1.2)
+        rank, after = comm.rank, comm.shrink(timeout=1)
+        done.set(rank)
+        done.wait(2)
         assert (x == comm.rank).all() and (after.allreduce(x) == 1).all()
 
     well(run_forked(3, body, 30), set())
@@ -255,9 +265,9 @@ def test_sums_are_those_of_a_fresh_run(codec: str, tmp_path: Path) -> None:
         for step in range(steps):
             if me in (1, 3) and step == 12 * me:
                 die_within(0.004, me)
+            if me in (1, 3) and step == 12 * me + 3:
+                time.sleep(NEVER)  # its timer is late
             print(json.dumps([step, *step_of(going, me, step, codec, tmp_path / f"{me}.{step}.npy")]))
-        while me in (1, 3):
-            time.sleep(1)
         assert going.members == [0, 2] and going.generation == 2
 
     one, other = well(run_forked(4, train, 60), {1, 3})
@@ -348,7 +358,6 @@ def test_a_lost_root_is_an_error_and_arrays_stay() -> None:
 def test_an_operation_that_never_ends_is_not_repeated_for_ever() -> None:
     def body(comm: pycoll.Communicator) -> None:
         going = ContinuingCommunicator(comm)
-        going.timeout = 5
 
         def deadlock(ranks: pycoll.Communicator) -> None:
             ranks.recv(np.empty(1), 1 - ranks.rank, timeout=0.1)

@@ -8,7 +8,6 @@ import time
 
 import pytest
 from launch import run_forked
-from punctual import in_time
 
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
@@ -20,7 +19,6 @@ from pycoll.torch.collectives import Collectives  # noqa: E402
 from pycoll.torch.completion import completions  # noqa: E402
 
 SIZE = 3
-SECONDS = 3.0  # less than a deadline
 F8 = torch.float8_e5m2  # can be moved, not reduced
 
 
@@ -67,7 +65,7 @@ CALLS = [
 
 
 def test_a_wrong_argument_on_one_rank():
-    """All raise its sentence at once, where it is found before the core is called too, and are in step afterwards."""
+    """All raise its sentence, where it is found before the core is called too, and are in step afterwards."""
     named = {name for name, thing in vars(Collectives).items() if not name.startswith("_") and thing.__name__ == name}
     assert named - {"barrier"} == {name for name, *_ in CALLS}
 
@@ -76,14 +74,12 @@ def test_a_wrong_argument_on_one_rank():
             for asynchronous in (False, True):
                 opts = kind()
                 opts.asyncOp = asynchronous
-                begin = time.monotonic()
                 try:
                     getattr(group, name)(*(right if group.rank() else wrong), opts).wait()
                 except pycoll.InvalidArgument as error:
                     said = str(error)
                 else:
                     raise AssertionError(f"{name}: nothing was raised")
-                in_time(time.monotonic() - begin, SECONDS, name)
                 every = [None] * SIZE
                 dist.all_gather_object(every, said)
                 assert len(set(every)) == 1 and "rank 0" in said, every

@@ -4,10 +4,14 @@ import shutil
 import subprocess
 import sys
 import uuid
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
+from waiting import until
+
+from pycoll.cli.top.job import running_jobs
+from pycoll.cli.top.view import views
 
 PYCOLL = [sys.executable, "-m", "pycoll.cli"]
 CULPRIT = Path(__file__).parent / "workers" / "culprit.py"
@@ -35,6 +39,19 @@ def faulty_job(how, *options):
     with running("run", "-n", 4, "--launcher", "env", "--grace", 0, *options, CULPRIT, how, mark) as (job, line):
         assert line == "now"
         yield job, mark
+
+
+def view_with(mark, kind, ranks):
+    """The job's first view with this verdict. On a busy machine other ranks may really be late before that."""
+    with closing(until(lambda: next((job for job in running_jobs() if mark in job.program), None))) as job:
+        seen = views(job, 0.2)
+
+        def next_if_so():
+            view = next(seen)
+            print(verdict := view["verdict"])
+            return verdict and (verdict["kind"], verdict["ranks"]) == (kind, ranks) and view
+
+        return until(next_if_so)
 
 
 @contextmanager

@@ -13,7 +13,7 @@ using namespace pycoll;
 inline const tcp::Job kJob{1, 2, 3};
 
 struct Job {
-  explicit Job(int ranks, double silence = 5) : links(size_t(ranks)) {
+  explicit Job(int ranks, double silence = 60) : links(size_t(ranks)) {
     std::vector<tcp::Place> places;
     for (int rank = 0; rank < ranks; ++rank) {
       links[size_t(rank)] = std::make_shared<TcpLink>(kJob, rank, ranks, silence);

@@ -37,8 +37,7 @@ struct Line {
     outgoing.share();
   }
 
-  // Seconds that messages take.
-  double carry(size_t messages, size_t bytes) {
+  void carry(size_t messages, size_t bytes) {
     std::vector<std::vector<std::byte>> out, in(messages, std::vector<std::byte>(bytes));
     std::vector<char> sent(messages), received(messages);
     for (size_t i = 0; i < messages; ++i) {
@@ -52,11 +51,9 @@ struct Line {
       for (size_t i = 0; i < incoming.streams(); ++i) outgoing.ready(i), incoming.ready(i, false);
       outgoing.write();
       incoming.read();
-      PYCOLL_CHECK_AS(Error, Deadline::now() - begun < 20, "messages do not arrive");
+      PYCOLL_CHECK_AS(Error, Deadline::now() - begun < 30, "messages do not arrive");
     }
-    const double seconds = Deadline::now() - begun;
     PYCOLL_CHECK_AS(Error, in == out, "messages are wrong");
-    return seconds;
   }
 
   std::vector<int> called;  // the receiving sockets
@@ -145,21 +142,12 @@ TEST("what is sent before all agree is dropped if they do not") {
 }
 
 TEST("a slow connection of several holds up nobody") {
-  constexpr unsigned kRate = 20'000'000;
-  // How many times as long it takes; the best of a few, as machines have other things to do.
-  const auto longer = [=](unsigned rate) {
-    double least = 100;
-    for (int i = 0; i < 4 && least > 1.2; ++i) {
-      std::vector<unsigned> rates(8, kRate);
-      const double before = Line(rates).carry(40, 500'000);
-      rates[2] = rate;
-      least = std::min(least, Line(rates).carry(40, 500'000) / before);
-    }
-    return least;
-  };
-  const double slowed = longer(kRate / 10), stuck = longer(20'000);  // of which a chunk takes seconds
-  CHECK(slowed < 1.4, slowed);  // the others carry what it does not: 8 / 7.1 of the time
-  CHECK(stuck < 2, stuck);
+  // An equal share would take it minutes; at the second rate, so would a single chunk that it has begun.
+  for (const unsigned rate : {20'000, 500}) {
+    std::vector<unsigned> rates(8, 20'000'000);
+    rates[2] = rate;
+    Line(rates).carry(40, 500'000);
+  }
 }
 
 TEST("what nobody wants yet does not stand before what another connection has failed to bring") {
@@ -184,7 +172,7 @@ TEST("what nobody wants yet does not stand before what another connection has fa
     uint64_t got = 0;
     bool done = false;
     incoming.want(std::as_writable_bytes(std::span(&got, 1)), done);
-    for (const Deadline deadline = Deadline::after(5); !done && !deadline.passed(); incoming.read())
+    for (const Deadline deadline = Deadline::after(30); !done && !deadline.passed(); incoming.read())
       incoming.ready(1, false);
     CHECK(done && got == wanted, got);
   }

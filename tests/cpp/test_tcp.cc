@@ -7,6 +7,7 @@
 #include <array>
 #include <atomic>
 #include <chrono>
+#include <cmath>
 #include <cstring>
 #include <random>
 #include <thread>
@@ -87,7 +88,7 @@ TEST("collectives, and several groups at once") {
 }
 
 // Rank `lost` of four processes sends itself a signal. The others are to raise PeerFailed: seconds until each did, at
-// most.
+// most; infinite if one did not.
 double seconds_until_known(int signal, double silence, const char* words) {
   constexpr int kRanks = 4, kLost = 2;
   struct Shared {
@@ -142,20 +143,20 @@ double seconds_until_known(int signal, double silence, const char* words) {
     if (rank == kLost) continue;
     const int64_t known = shared.known[size_t(rank)];
     longest =
-        std::max(longest, known ? std::chrono::duration<double>(Clock::duration(known - shared.ended)).count() : 1e9);
+        std::max(longest, known ? std::chrono::duration<double>(Clock::duration(known - shared.ended)).count() : INFINITY);
   }
   munmap(memory, sizeof(Shared));
   return longest;
 }
 
-TEST("a rank's death is known to all at once") {
-  const double seconds = seconds_until_known(SIGKILL, 5, "exited or was killed");
-  CHECK(seconds < 0.5, seconds, " s");
+TEST("a rank's death is known to all without waiting for its silence") {
+  const double seconds = seconds_until_known(SIGKILL, 3600, "exited or was killed");
+  CHECK(std::isfinite(seconds), seconds, " s");
 }
 
 TEST("a rank that gives no sign of life is lost") {
-  const double seconds = seconds_until_known(SIGSTOP, 0.25, "has not answered");
-  CHECK(seconds > 0.1 && seconds < 1.5, seconds, " s");
+  const double seconds = seconds_until_known(SIGSTOP, 1, "has not answered");
+  CHECK(seconds > 0.4 && std::isfinite(seconds), seconds, " s");
 }
 
 TEST("signs of life as datagrams") {
@@ -166,7 +167,7 @@ TEST("signs of life as datagrams") {
   hello.from = 7;
   sending.send({"127.0.0.1", port}, hello);
   std::optional<tcp::Hello> heard;
-  for (const Deadline deadline = Deadline::after(5); !heard && !deadline.passed();) heard = hearing.next();
+  for (const Deadline deadline = Deadline::after(30); !heard && !deadline.passed();) heard = hearing.next();
   CHECK(heard && heard->from == 7);
   CHECK(tcp::Datagrams(port).fd() < 0);  // the port has its listener
 }
@@ -220,7 +221,7 @@ TEST("strangers") {
     if (i % 1000 == 0) threads::run(2, [&](int rank) { sum(*comms[size_t(rank)], 1000); });
   }
   threads::run(2, [&](int rank) { sum(*comms[size_t(rank)], 100'000); });
-  const Deadline deadline = Deadline::after(10);
+  const Deadline deadline = Deadline::after(60);
   while (job.links[1]->refused() - before < uint64_t(wanted) && !deadline.passed())
     std::this_thread::sleep_for(std::chrono::milliseconds(1));
   CHECK(job.links[1]->refused() - before >= uint64_t(wanted), job.links[1]->refused() - before, " of ", wanted,

@@ -14,6 +14,7 @@ from .driver import TRANSPORTS, adopt_orphans, inject, refusal
 from .injection import Injection
 from .kinds import KINDS
 from .report import table
+from .verdict import SOON
 
 
 def main() -> int:
@@ -22,7 +23,7 @@ def main() -> int:
         sys.exit(f"faults: {why}")
     verdicts = []
     with multiprocessing.get_context("fork").Pool(args.jobs, adopt_orphans) as pool:
-        for verdict in pool.imap(partial(inject, args.transport), chosen(args)):
+        for verdict in pool.imap(partial(inject, args.transport, args.within), chosen(args)):
             verdicts.append(verdict)
             if verdict.kind:
                 how = f"--transport {args.transport} --replay {verdict.injection}"
@@ -52,6 +53,7 @@ def parse() -> argparse.Namespace:
         default="shm",
         help="shm, tcp: a start takes milliseconds; mpi: seconds (shm)",
     )
+    add("--within", type=float, default=SOON, help=f"seconds in which all must notice a fault ({SOON:g})")
     add("--jobs", type=int, default=2, help="faults at a time (2)")
     return parser.parse_args()
 

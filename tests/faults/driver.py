@@ -43,10 +43,10 @@ def refusal(transport: str) -> str:
     return missing() if transport == "hosts" else ""
 
 
-def inject(transport: str, injection: Injection) -> Verdict:
+def inject(transport: str, soon: float, injection: Injection) -> Verdict:
     if transport == "hosts":
         injection = replace(injection, size=HOSTS * PER_HOST)
-    return judge(injection, TRANSPORTS[transport](injection))
+    return judge(injection, TRANSPORTS[transport](injection), soon)
 
 
 def by_fork(injection: Injection, transport: str = "shm") -> Record:
@@ -66,7 +66,7 @@ def by_mpi(injection: Injection) -> Record:
     return Record(f"{ended.stdout}\n{ended.stderr}", ended.timed_out, ended.leftovers)
 
 
-def _orphans(patience: float = 1.0) -> list[str]:
+def _orphans(patience: float = 10.0) -> list[str]:
     """Command lines of processes that ranks have left; they get a moment to end by themselves."""
     end = time.monotonic() + patience
     try:

@@ -15,7 +15,7 @@ from .injection import Injection
 from .workload import COUNTS, OPERATIONS, WrongResult, groups, numbers, total, want
 
 MORE = 3  # operations after a fault that ranks survive
-PATIENCE = 6.0  # seconds in which the others must have noticed one that they do not
+PATIENCE = 30.0  # seconds in which the others must have noticed one that they do not
 
 
 def run(comm: pycoll.Communicator, injection: Injection) -> None:

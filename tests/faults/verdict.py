@@ -10,7 +10,7 @@ from .events import events_of
 from .injection import Injection
 from .kinds import SHORT
 
-SOON = 2.0  # seconds from a death to the last exception
+SOON = 2.0  # seconds from a death to the last exception: the target of `make faults`
 # What a sentence may name as that which was interrupted.
 OPERATION = re.compile(
     r"allreduce|reduce|broadcast|gather|scatter|alltoall|barrier|send|recv|dup|split|empty|init|has called nothing yet"
@@ -38,15 +38,17 @@ class Verdict:
     seconds: float | None = None  # from the fault to the last rank that raised
 
 
-def judge(injection: Injection, record: Record) -> Verdict:
+def judge(injection: Injection, record: Record, soon: float) -> Verdict:
     events = list(events_of(record.output))
     seconds = _seconds(injection, events)
-    for kind, text in _complaints(injection, record, events, seconds):
+    for kind, text in _complaints(injection, record, events, seconds, soon):
         return Verdict(injection, kind, text, seconds)
     return Verdict(injection, seconds=seconds)
 
 
-def _complaints(injection: Injection, record: Record, events: list[dict[str, Any]], seconds: float | None) -> Any:
+def _complaints(
+    injection: Injection, record: Record, events: list[dict[str, Any]], seconds: float | None, soon: float
+) -> Any:
     """The worst first."""
     kind = injection.kind
     ended = {event["rank"] for event in events if event["event"] == "end"}
@@ -70,7 +72,7 @@ def _complaints(injection: Injection, record: Record, events: list[dict[str, Any
     sentences = {event["text"] for event in raised.values()}
     if kind.raises in ("MismatchError", "InvalidArgument") and kind.by == "all" and len(sentences) > 1:
         yield "wrong error", f"ranks raised different sentences: {sentences}"
-    if seconds is not None and seconds > SOON + (kind.timeout if kind.timeout == SHORT else 0):
+    if seconds is not None and seconds > soon + (kind.timeout if kind.timeout == SHORT else 0):
         yield "late", f"the last rank raised after {seconds:.1f} s: {record.output}"
     if record.leftovers:
         yield "left behind", ", ".join(record.leftovers)

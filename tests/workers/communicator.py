@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import array
-import time
 
 import numpy as np
 import torch
@@ -85,14 +84,17 @@ def asynchronous():
     assert np.array_equal(shared.result(), ramp(SIZE - 1, 50))
     assert mine.result()[0] == RANK
     if SIZE > 1:
+        side = comm.dup()
         if RANK == 0:
             waiting = comm.barrier(wait=False)
             raises(pycoll.Timeout, "it goes on", lambda: waiting.wait(timeout=0.05))
             assert not waiting.done()
+            side.barrier()
             waiting.wait()
         else:
-            time.sleep(0.3)
+            side.barrier()
             comm.barrier()
+        side.close()
 
 
 @case

@@ -1,6 +1,6 @@
-"""Ranks run mixed operations until one of them dies at a random moment; the others say what they raised, and how soon.
+"""Ranks run mixed operations until one of them dies at a random moment; the others say what they raised.
 
-As a script: death.py MODE SEED, under mpirun.
+As a script: death.py MODE SEED DEADLINE, under mpirun.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import json
 import os
 import random
 import signal
-import subprocess
 import sys
 import threading
 import time
@@ -23,7 +22,7 @@ MODES = ("exception", "exit", "kill", "stop")
 
 
 def die(mode: str) -> None:
-    print(json.dumps({"died": time.clock_gettime(time.CLOCK_MONOTONIC)}), flush=True)
+    print(json.dumps({"died": mode}), flush=True)
     if mode == "exit":
         os._exit(3)
     os.kill(os.getpid(), signal.SIGKILL if mode == "kill" else signal.SIGSTOP)
@@ -48,14 +47,13 @@ def mixed(comm: pycoll.Communicator, moment: random.Random) -> None:
             comm.barrier()
 
 
-def run(comm: pycoll.Communicator, mode: str, seed: int, wake_after: float = 0) -> None:
+def run(comm: pycoll.Communicator, mode: str, seed: int, deadline: float) -> None:
+    """deadline: of operations where the victim is only stopped, which nothing else tells."""
     own, shared = random.Random(seed * 1000 + 7), random.Random(seed)
     victim = comm.size - 1
-    if comm.rank == victim and mode == "stop" and wake_after:
-        # Somebody has to let the stopped rank end, long after the others are done with it. Started before the stream of
-        # operations: a fork in the middle of it can take its time.
-        subprocess.Popen(["sh", "-c", f"sleep {wake_after}; kill -CONT {os.getpid()}"], start_new_session=True)
     comm.barrier()
+    if mode == "stop":
+        comm.timeout = deadline
     if comm.rank == victim and mode != "exception":
         threading.Timer(own.uniform(0, 0.1), die, (mode,)).start()
     fatal = own.uniform(0, 0.1) + time.monotonic()
@@ -63,16 +61,11 @@ def run(comm: pycoll.Communicator, mode: str, seed: int, wake_after: float = 0) 
         while True:
             mixed(comm, shared)
             if comm.rank == victim and mode == "exception" and time.monotonic() > fatal:
-                print(json.dumps({"died": time.clock_gettime(time.CLOCK_MONOTONIC)}), flush=True)
+                print(json.dumps({"died": mode}), flush=True)
                 raise ZeroDivisionError("the victim's own")
     except pycoll.PeerFailed as error:
-        at = time.clock_gettime(time.CLOCK_MONOTONIC)
-        print(
-            json.dumps(
-                {"raised": at, "rank": error.rank, "host": error.host, "operation": error.operation, "text": str(error)}
-            ),
-            flush=True,
-        )
+        said = {"raised": comm.rank, "rank": error.rank, "host": error.host, "operation": error.operation}
+        print(json.dumps(said | {"text": str(error)}), flush=True)
         # The group stays failed: a later call raises the same at once.
         with contextlib.suppress(pycoll.PeerFailed):
             comm.barrier()
@@ -80,7 +73,8 @@ def run(comm: pycoll.Communicator, mode: str, seed: int, wake_after: float = 0) 
 
 
 if __name__ == "__main__":
-    limit = float(os.environ.get("DEATH_TIMEOUT", "20"))
-    world = pycoll.init(timeout=30)  # starting takes what it takes
-    world.timeout = limit
-    run(world, sys.argv[1], int(sys.argv[2]), wake_after=limit + 1.5)
+    world = pycoll.init(timeout=3600)
+    last = world.allgather_object(os.getpid())[-1]
+    run(world, sys.argv[1], int(sys.argv[2]), float(sys.argv[3]))
+    if sys.argv[1] == "stop" and world.rank == 0:
+        os.kill(last, signal.SIGCONT)  # so that it can end

@@ -10,27 +10,27 @@ from devices import to_host
 
 import pycoll
 
-comm = pycoll.init(timeout=30)
-stream = Stream()
+comm = pycoll.init(timeout=3600)
+side, stream = comm.dup(), Stream()
 comm.allreduce(DeviceArray(np.ones(10), stream=stream))
 x = DeviceArray(np.ones(3000), stream=stream)
 if comm.rank == comm.size - 1:
-    stream.call(lambda: time.sleep(30))  # what is enqueued next does not begin
+    stream.call(lambda: time.sleep(3600))  # what is enqueued next does not begin
     comm.allreduce(x, wait=False)
-    time.sleep(0.5)
+    for other in range(comm.size - 1):
+        side.recv(np.empty(1), other)
     os.kill(os.getpid(), signal.SIGKILL)
 
 work = comm.allreduce(x, wait=False)
 work.wait()  # of this rank all is enqueued
 assert not work.done()
-time.sleep(0.3)
-begin = time.monotonic()
+side.send(np.ones(1), comm.size - 1)
 for call in (work.synchronize, lambda: comm.allreduce(x)):
     try:
         call()
     except pycoll.PeerFailed as error:
         assert error.rank == comm.size - 1, error
-        print(f"rank {comm.rank} was told in {time.monotonic() - begin:.2f} s: {error}", flush=True)
+        print(f"rank {comm.rank} was told: {error}", flush=True)
     else:
         raise AssertionError("nobody has noticed")
 assert to_host(DeviceArray(np.arange(5.0))).sum() == 10  # the device works on

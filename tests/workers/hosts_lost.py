@@ -3,7 +3,6 @@
 import os
 import signal
 import sys
-import time
 from pathlib import Path
 
 import numpy as np
@@ -11,7 +10,7 @@ import numpy as np
 import pycoll
 
 how, mark = sys.argv[1], Path(sys.argv[2])
-comm = pycoll.init(timeout=60)
+comm = pycoll.init(timeout=3600)
 x = np.ones(1 << 18, np.float32)
 comm.allreduce(x)
 if comm.rank == 2:
@@ -21,13 +20,10 @@ if comm.rank == 2:
         os.kill(os.getpid(), signal.SIGKILL)
 if comm.rank == 0:
     mark.touch()
-begin = time.monotonic()
 try:
     while True:
-        before = time.monotonic()
         comm.allreduce(x)
-        begin = before
 except pycoll.Error as error:
-    print(f"rank {comm.rank} raised {type(error).__name__} after {time.monotonic() - begin:.1f} s: {error}", flush=True)
+    print(f"rank {comm.rank} raised {type(error).__name__}: {error}", flush=True)
 if how == "is cut off":
     os._exit(0)  # MPI would wait for it

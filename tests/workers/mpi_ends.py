@@ -22,7 +22,7 @@ def kill() -> None:
 def split(moment: str) -> None:
     import pycoll
 
-    comm = pycoll.init(timeout=10)
+    comm = pycoll.init(timeout=3600)
     comm.barrier()
     if comm.rank == 1:
         threading.Timer(float(moment), kill).start()
@@ -45,7 +45,7 @@ def _last(begin, end) -> None:
 
     import pycoll
 
-    comm = pycoll.init(timeout=5)
+    comm = pycoll.init(timeout=3600)
     comm.allreduce(np.ones(8))
     if comm.rank == 1:
         end()
@@ -70,16 +70,14 @@ def dies_in_init() -> None:
 
     if rank() == 1:
         threading.Timer(2, kill).start()
-    pycoll.init(timeout=30)
+    pycoll.init(timeout=3600)
 
 
 if __name__ == "__main__":
-    begin = time.monotonic()
     import pycoll
 
     try:
         globals()[sys.argv[1]](*sys.argv[2:])
     except pycoll.Error as error:
-        took = f" after {time.monotonic() - begin:.1f} s" if sys.argv[1] == "dies_in_init" else ""
-        print(f"rank {rank()} raised {type(error).__name__}: {error}{took}", flush=True)
+        print(f"rank {rank()} raised {type(error).__name__}: {error}", flush=True)
         os._exit(0)

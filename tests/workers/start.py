@@ -99,12 +99,8 @@ def killed():
     comm = begin()
     if comm.rank == 1:
         os.kill(os.getpid(), signal.SIGKILL)
-    started = time.monotonic()
-    try:
-        while True:
-            comm.allreduce(comm.big)
-    finally:
-        print(f"{comm.rank} raised after {time.monotonic() - started:.2f} s", flush=True)
+    while True:
+        comm.allreduce(comm.big)
 
 
 def silent():

@@ -91,6 +91,17 @@ class Hosts:
         yield
         self._at_switch("tc", f"{change} rate {self.rate} latency 10ms")
 
+    def slow_way(self, source: int, target: int, rate: str) -> None:
+        """From now on only what one host sends to another has this rate. For near hosts with one interface."""
+        for shape in (
+            "qdisc del dev eth0 root",
+            "qdisc add dev eth0 root handle 1: htb default 1 r2q 1000",
+            f"class add dev eth0 parent 1: classid 1:1 htb rate {self.rate}",
+            f"class add dev eth0 parent 1: classid 1:2 htb rate {rate}",
+            f"filter add dev eth0 parent 1: protocol ip u32 match ip dst 10.231.0.{target + 1} flowid 1:2",
+        ):
+            subprocess.run(["ip", "netns", "exec", self.names[source], "tc", *shape.split()], check=True, timeout=30)
+
     def _at_switch(self, tool: str, *commands: str) -> None:
         line = [tool, "-n", f"{self.group}-switch", "-batch", "-"]
         subprocess.run(line, input="\n".join(commands), text=True, check=True, timeout=30)

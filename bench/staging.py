@@ -1,7 +1,10 @@
 """How much of its slowest stage's speed a message of a device's memory has: copies and the transport work at once.
 
-Prints for each operation its share, 1 if nothing but that stage took time. Where others want the processors it is tried
-again.
+    PYTHONPATH=tests/cuda_stand_in/site:tests STAND_IN_SEED=0 STAND_IN_BUS=3e8 \\
+        pycoll run -n 2 --transport mpi bench/staging.py
+
+The device is the stand-in's, with so slow a bus that processors have time for all else. A share is 1 if nothing but the
+slowest stage took time, and below 0.5 for one stage after the other. The exit code is 1 if a target is missed.
 """
 
 import ctypes
@@ -10,13 +13,14 @@ import time
 import numpy as np
 from cuda_stand_in.arrays import TO_DEVICE, TO_HOST, DeviceArray, Stream
 from cuda_stand_in.runtime import call, get
+from targets import Targets
 
 import pycoll
 
-BYTES, SEGMENT, ROUNDS, TRIALS, ENOUGH = 32 << 20, 512 << 10, 4, 12, 0.85
+BYTES, SEGMENT, ROUNDS = 32 << 20, 512 << 10, 8
 
 comm = pycoll.init(timeout=60)
-stream = Stream()
+stream, other = Stream(), Stream()
 host = np.ones(BYTES // 4, np.float32)
 x = DeviceArray(host, stream=stream)
 pinned = get("cudaHostAlloc", ctypes.c_void_p, BYTES, 0)
@@ -26,6 +30,12 @@ def copies(kind: int) -> None:
     to, source = (pinned, x.address) if kind == TO_HOST else (x.address, pinned)
     for at in range(0, BYTES, SEGMENT):
         call("cudaMemcpyAsync", to + at, source + at, SEGMENT, kind, stream.handle)
+
+
+def both_ways() -> None:
+    call("cudaMemcpyAsync", pinned, x.address, BYTES // 2, TO_HOST, stream.handle)
+    call("cudaMemcpyAsync", x.address + BYTES // 2, pinned + BYTES // 2, BYTES // 2, TO_DEVICE, other.handle)
+    other.synchronize()
 
 
 def message(array: object) -> None:
@@ -44,12 +54,11 @@ def seconds(body, *arguments) -> float:
 
 
 bus = max(seconds(copies, TO_HOST), seconds(copies, TO_DEVICE))
+shares = {"the bus both ways": bus / 2 / seconds(both_ways)}
 for name, operation in (("broadcast", comm.broadcast), ("message", message)):
-    best = 0.0
-    for _ in range(TRIALS):
-        transport, whole = seconds(operation, host), seconds(operation, x)
-        best = max(best, max(bus, transport) / whole)
-        if best > ENOUGH:  # on both ranks: they have the same numbers
-            break
-    if comm.rank == 0:
-        print(f"{name} {best:.2f} (bus {bus:.3f} s; at last transport {transport:.3f} s, whole {whole:.3f} s)")
+    shares[name] = max(bus, seconds(operation, host)) / seconds(operation, x)
+if comm.rank == 0:
+    targets = Targets()
+    for name, share in shares.items():
+        targets.check(f"{name}: share of the slowest stage's speed", share, least=0.7)
+    targets.exit()
