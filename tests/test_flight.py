@@ -15,6 +15,7 @@ from watching import CULPRIT, command, faulty_job, view_with
 
 import pycoll
 from pycoll.cli.run.launch import free_port
+from pycoll.trace import flight
 
 HERE = next(f"culprit.py:{i}" for i, line in enumerate(CULPRIT.read_text().splitlines(), 1) if "# here" in line)
 
@@ -47,6 +48,49 @@ def test_a_failure_is_explained(how, kind, evidence, transport, tmp_path):
     assert len(list(tmp_path.glob("rank_*"))) == 4 - (how == "SIGKILL")
     verdict = verdict_of(tmp_path)
     assert (verdict["kind"], verdict["ranks"]) == (kind, [2]) and evidence in verdict["sentence"], verdict
+
+
+# A rank is asked for its record when it has written its own and is about to end. The thread that answers has opened a
+# file, and takes its time: until the process is gone, or waits for it.
+ASKED_AT_THE_END = """
+import os, sys, threading, time
+from pathlib import Path
+
+def ask():
+    def open_slowly(path, mode="r", *more, **named):
+        file = open_at_once(path, mode, *more, **named)
+        if "w" in mode and path.parent == Path(os.environ[sys.argv[1]]):
+            opened.set()
+            time.sleep(float(sys.argv[2]))
+        return file
+
+    opened, open_at_once, Path.open = threading.Event(), Path.open, open_slowly
+    journal().error += " again"
+    answer = observer()._answer
+    threading.Thread(target=answer, args=("record", b"1"), daemon=True).start()
+    assert opened.wait(60)
+    if sys.argv[3] == "killed":
+        os.kill(os.getpid(), 9)
+
+import pycoll
+from pycoll.comm import launcher
+from pycoll.trace.journal import journal
+from pycoll.trace.observer import observer
+launcher.finalize = lambda *_: ask()  # what a rank does after its own record
+pycoll.init()
+raise KeyError("label")
+"""
+
+
+@pytest.mark.parametrize(
+    "case", [("PYCOLL_RUN_DIR", 60, "killed"), ("PYCOLL_RUN_DIR", 0.5, "exits"), ("PYCOLL_FLIGHT_DIR", 0.5, "exits")]
+)
+def test_a_rank_that_ends_while_it_is_asked_for_its_record_spoils_no_file(case, tmp_path):
+    options = ["--launcher", "env", "--flight-dir", tmp_path]
+    done = command("run", "-n", 1, *options, sys.executable, "-c", ASKED_AT_THE_END, *case)
+    assert f"pycoll explain {tmp_path}\n" in done.stderr and "AssertionError" not in done.stderr, done
+    assert [file.name for file in tmp_path.iterdir()] == ["rank_0"]
+    assert flight.read(tmp_path / "rank_0").error.endswith(" again")
 
 
 def test_fr_trace_finds_the_mismatch(tmp_path, monkeypatch):

@@ -5,6 +5,7 @@ None of this may fail a job: where the system gives no socket, thread or file, l
 
 from __future__ import annotations
 
+import atexit
 import hmac
 import json
 import os
@@ -26,6 +27,7 @@ from ..messages.agreement import headline
 from ..messages.threads import start_thread
 from . import clock, flight
 from .client import Client
+from .draft import replacing
 from .ending import Ending
 from .exporters import OpenTelemetry, serve_prometheus
 from .journal import is_thread, journal
@@ -38,6 +40,7 @@ _DRAIN = 0.05  # seconds between two
 _AFTER_FAILURE = 0.3  # seconds until the record is written: survivors have better things to do first
 _BETWEEN_RECORDS = 5.0  # seconds, for programs that fail and go on all the time
 _ANSWER = 0.3  # seconds that a rank gets to write its record
+_LAST_RECORD = 10.0  # seconds that a process waits at exit for a record that is being written
 _ASKED = 32  # ranks that a failing one asks for theirs
 _SIGNAL = b"s"  # csrc/trace/alarm.h
 
@@ -57,7 +60,7 @@ class Observer:
         self._asked_after = 0  # the moment of the last failure that others were asked about
         self._lost: set[int] = set()  # ranks that this one has gone on without
         self._survived = 0  # the last moment at which it did
-        self._exports = self._ended = False
+        self._exports = self._ended = self._exiting = False
         self._prometheus: Any = None
         self._ending = Ending(settings, self._last_report)
         self._alarm, self._ringer = socket.socketpair()
@@ -204,6 +207,8 @@ class Observer:
     def _record(self, events: int = flight.EVENTS, again: bool = False) -> Path | None:
         """events: of each communicator. again: also if nothing has happened since the last one."""
         with self._lock:
+            if self._exiting:
+                return None
             report = self._journal.report(events)
             groups = [(group.begun, group.failure.at) for group in report.groups]
             progress = events, report.error, report.now // 10**9, groups
@@ -215,9 +220,11 @@ class Observer:
             except OSError as error:
                 log.warning("no flight record was written: %s", error)
                 return None
-            if self._settings.run_dir:
-                with suppress(OSError):  # it is on another machine
-                    (self._settings.run_dir / "flight").write_text(str(file.parent))
+            # All ranks share this file, and any of them may be ended while it writes.
+            with suppress(OSError):
+                if (run_dir := self._settings.run_dir) and run_dir.is_dir():  # else it is on another machine
+                    with replacing(run_dir / "flight") as draft:
+                        draft.write_text(str(file.parent))
             return file
 
     def _ask_for_records(self) -> None:
@@ -241,6 +248,12 @@ class Observer:
         if self._journal.groups and not alone_among_others:
             self._ending.run(self._journal.rank, self._everybody(), healthy)
 
+    def finish_records(self) -> None:
+        """Other threads write records, too, and would be cut off by the process's end with a draft left behind."""
+        self._exiting = True
+        if self._lock.acquire(timeout=_LAST_RECORD):
+            self._lock.release()
+
     def _terminate(self, number: int, _frame: object) -> None:
         """The process ends by way of end(), unless it is on that way."""
         if threading.main_thread().is_alive() and not self._ended:
@@ -251,6 +264,7 @@ class Observer:
         if isinstance(error := sys.exc_info()[1], Exception):
             self._journal.error = headline(error)
         self.end(not self._journal.error)
+        self.finish_records()
 
     def abandon(self) -> None:
         """In a fork."""
@@ -278,6 +292,12 @@ def observer(settings: TraceSettings | None = None) -> Observer | None:
             except (OSError, Error) as error:
                 log.info("init: this rank cannot be looked at while it runs: %s", error)
     return _observer
+
+
+@atexit.register  # before the world's handler is registered, so it runs after that
+def _finish_records() -> None:
+    if _observer:
+        _observer.finish_records()
 
 
 def _forget() -> None:
