@@ -12,6 +12,8 @@
 namespace pycoll::codec {
 namespace {
 
+constexpr uint64_t kMostCount = uint64_t(1) << 56;  // so that no number of bytes overflows
+
 bool is_sparse(const WireHeader& header) {
   return CodecId(header.codec) == CodecId::topk || CodecId(header.codec) == CodecId::randomk;
 }
@@ -27,6 +29,7 @@ void check_header(const WireHeader& header, size_t wire_bytes, size_t count, con
   PYCOLL_WANT(header.format < kValueFormats, "unknown format ", int(header.format));
   PYCOLL_WANT(header.reserved == 0, "reserved byte is ", int(header.reserved), ", wanted 0");
   PYCOLL_WANT(header.count == count, "holds ", header.count, " elements, wanted ", count);
+  PYCOLL_WANT(count <= kMostCount, "claims ", count, " elements, which no memory holds");
   if (!is_sparse(header)) {
     const size_t bytes = blocks_bytes(header, source);
     PYCOLL_WANT(header.bytes == bytes, "of ", header.bytes, " bytes, wanted ", bytes, " for ", count, " elements");
@@ -43,7 +46,11 @@ WireHeader check(ConstBytes wire, size_t count, const std::string& source) {
   const ConstBytes payload = payload_of(header, wire);
   const uint32_t computed = check_of(header, kernels::checksum(payload));
   PYCOLL_WANT(header.check == computed, "corrupted, checksum is ", computed, ", header says ", header.check);
-  if (!is_sparse(header)) check_scales(header, payload, source);
+  switch (CodecId(header.codec)) {
+    case CodecId::topk: check_sparse_length(header, payload, source); break;
+    case CodecId::randomk: check_random_length(header, payload, source); break;
+    default: check_scales(header, payload, source);
+  }
   return header;
 }
 

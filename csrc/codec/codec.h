@@ -33,6 +33,7 @@ class Codec {
 
 // The header of a wire that holds `count` elements. Raises TransportError if the wire is cut off, corrupted, or of
 // something else; `source` says where it came from: "from rank 3". What lies behind the payload is not looked at.
+// A header that passes agrees with the payload's length, so memory may be allocated by what it says.
 WireHeader check(ConstBytes wire, size_t count, const std::string& source);
 
 // The part of check() that does not look at the payload. `wire_bytes`: of the header and what lies behind it.

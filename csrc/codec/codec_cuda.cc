@@ -120,7 +120,7 @@ device::SparseFrom sparse_of(const WireHeader& header, ConstBytes payload) {
 // check_header() leaves the length of sparse payloads unchecked.
 bool has_its_length(const WireHeader& header) {
   const auto format = ValueFormat(header.format);
-  if (!is_value_format(format) || header.parameter > header.count) return false;
+  if (!is_value_format(format) || header.parameter > header.count || header.count >> 32) return false;
   return header.bytes == (CodecId(header.codec) == CodecId::topk
                               ? kernels::SparseLayout(header.count, header.parameter, format).bytes
                               : random_bytes(format, header.parameter));

@@ -43,20 +43,19 @@ void accumulate(float* residual, std::span<const float> in) {
                     {reinterpret_cast<const std::byte*>(in.data()), in.size(), DType::f32}, ReduceOp::sum);
 }
 
+template <class... Parts>
+void want_of_random(const std::string& source, bool holds, const Parts&... what) {
+  PYCOLL_CHECK_AS(TransportError, holds, "random payload ", source, ": ", what...);
+}
+
 // The values that a payload carries.
 std::unique_ptr<float[]> checked_values(size_t count, const WireHeader& header, ConstBytes payload,
                                         const std::string& source) {
-  const auto want = [&](bool holds, const auto&... what) {
-    PYCOLL_CHECK_AS(TransportError, holds, "random payload ", source, ": ", what...);
-  };
   const auto format = ValueFormat(header.format);
   const size_t k = header.parameter;
-  want(CodecId(header.codec) == CodecId::randomk, "codec ", int(header.codec), " is another one");
-  want(count == header.count, "holds ", header.count, " elements, wanted ", count);
-  want(is_value_format(format), "values in format ", name_of(format));
-  want(k <= count && count < (uint64_t(1) << 32), k, " entries of ", count, " elements");
-  want(header.bytes == payload.size() && payload.size() == random_bytes(format, k), payload.size(),
-       " bytes, header says ", header.bytes, ", wanted ", random_bytes(format, k), " for ", k, " entries");
+  want_of_random(source, CodecId(header.codec) == CodecId::randomk, "codec ", int(header.codec), " is another one");
+  want_of_random(source, count == header.count, "holds ", header.count, " elements, wanted ", count);
+  check_random_length(header, payload, source);
   std::unique_ptr<float[]> values(new float[k]);
   read_values(values.get(), format, payload.data() + sizeof(Draw), k);
   return values;
@@ -145,6 +144,15 @@ void put_random(Draw draw, Buffer out, ConstBuffer values) {
   const auto* const from = reinterpret_cast<const float*>(values.data);
   std::fill_n(to, out.count, 0.0f);
   for_each_index(draw, out.count, values.count, [&](size_t j, size_t i) { to[i] = from[j]; });
+}
+
+void check_random_length(const WireHeader& header, ConstBytes payload, const std::string& source) {
+  const auto format = ValueFormat(header.format);
+  const size_t k = header.parameter, count = header.count;
+  want_of_random(source, is_value_format(format), "values in format ", name_of(format));
+  want_of_random(source, k <= count && count < (uint64_t(1) << 32), k, " entries of ", count, " elements");
+  want_of_random(source, header.bytes == payload.size() && payload.size() == random_bytes(format, k), payload.size(),
+                 " bytes, header says ", header.bytes, ", wanted ", random_bytes(format, k), " for ", k, " entries");
 }
 
 void random_into(std::span<float> out, const WireHeader& header, ConstBytes payload, const std::string& source) {

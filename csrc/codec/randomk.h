@@ -57,6 +57,9 @@ void take_random(Draw draw, Buffer values, ConstBuffer in, Buffer residual);
 // out = values where they were taken from, and 0 elsewhere.
 void put_random(Draw draw, Buffer out, ConstBuffer values);
 
+// Raises TransportError unless the payload has the length that the header's entries and format give it.
+void check_random_length(const WireHeader& header, ConstBytes payload, const std::string& source);
+
 // out = what the wire says, 0 where it says nothing; acc += what the wire says. Raise TransportError, before they write
 // anything, if header and payload do not go together.
 void random_into(std::span<float> out, const WireHeader& header, ConstBytes payload, const std::string& source);

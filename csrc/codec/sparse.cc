@@ -149,6 +149,10 @@ void sparse_lost(float* value, size_t entries, ConstBytes wire) {
   subtract_values(value, format, payload + Layout(header.count, entries, format).values, entries);
 }
 
+void check_sparse_length(const WireHeader& header, ConstBytes payload, const std::string& source) {
+  checked_layout(header, payload, source);
+}
+
 void sparse_into(std::span<float> out, const WireHeader& header, ConstBytes payload, const std::string& source) {
   check_count(out.size(), header, source);
   if (is_identity(header)) {

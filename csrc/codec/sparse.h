@@ -32,6 +32,9 @@ void sparse_lost(float* value, size_t entries, ConstBytes wire);
 // TransportError, before they write anything, if the payload contradicts itself or the header; `source` says where it
 // came from: "from rank 3".
 
+// Of the above, what the header says of the payload's length.
+void check_sparse_length(const WireHeader& header, ConstBytes payload, const std::string& source);
+
 // out = what the wire says, 0 where it says nothing; acc += what the wire says. As long as header.count.
 void sparse_into(std::span<float> out, const WireHeader& header, ConstBytes payload, const std::string& source);
 void sparse_add(std::span<float> acc, const WireHeader& header, ConstBytes payload, const std::string& source);

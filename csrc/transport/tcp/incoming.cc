@@ -142,12 +142,16 @@ void Incoming::finish_chunk(Stream& stream) {
   land(stream.frame);
 }
 
-// A chunk is where it belongs.
+// A chunk is where it belongs. Chunks that overlap pass check() while they are under way side by side, and none of them
+// may go on writing into a message that is done.
 void Incoming::land(const Frame& frame) {
-  for (const auto& other : streams_)
-    if (other->within && !other->spare && other->frame.message == frame.message && other->frame.at == frame.at)
-      make_spare(*other, other->rest.size());
   Wanted& wanted = wanted_[frame.message - first_];
+  PYCOLL_CHECK_AS(TransportError, frame.bytes <= wanted.missing, "tcp: chunks of message ", frame.message, " overlap");
+  const bool last = frame.bytes == wanted.missing;
+  for (const auto& other : streams_)
+    if (other->within && !other->spare && other->frame.message == frame.message &&
+        (last || other->frame.at == frame.at))
+      make_spare(*other, other->rest.size());
   wanted.missing -= frame.bytes;
   if (wanted.missing) return wanted.chunks.push_back(frame.at);
   *wanted.done = true;
