@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "core/error.h"
+#include "core/setting.h"
 #include "transport/transport.h"
 
 namespace pycoll::algo {
@@ -75,9 +76,10 @@ bool rounds_once(Algo algo) {
 }
 
 Algo parse_algo(std::string_view name) {
-  if (name == name_of(Algo::automatic)) return Algo::automatic;
+  const std::string plain = normalized(name);
+  if (plain == name_of(Algo::automatic)) return Algo::automatic;
   for (const Algo algo : kAll)
-    if (name_of(algo) == name) return algo;
+    if (name_of(algo) == plain) return algo;
   std::string known;
   for (const Algo algo : kAll) known += concat(", ", name_of(algo));
   throw InvalidArgument(concat("algo is \"", name, "\", wanted one of auto", known));

@@ -17,7 +17,11 @@ std::function<std::vector<std::string>()> the_finder;
 
 // Of two copies in one process each would have threads and memory of its own: torch's, or CuPy's, comes first.
 void* open() {
-  if (const char* const named = std::getenv("PYCOLL_NCCL"); named && *named) return dlopen(named, RTLD_NOW);
+  if (const char* const named = std::getenv("PYCOLL_NCCL"); named && *named) {
+    const char* const home = std::getenv("HOME");
+    const bool at_home = home && std::string_view(named).starts_with("~/");
+    return dlopen(at_home ? concat(home, named + 1).c_str() : named, RTLD_NOW);
+  }
   if (void* const loaded = dlopen(kName, RTLD_NOW | RTLD_NOLOAD)) return loaded;
   for (const std::string& file : the_finder ? the_finder() : std::vector<std::string>{})
     if (void* const library = dlopen(file.c_str(), RTLD_NOW)) return library;

@@ -4,6 +4,7 @@
 #include <cstdlib>
 
 #include "core/error.h"
+#include "core/setting.h"
 
 namespace pycoll::kernels {
 namespace {
@@ -25,7 +26,7 @@ Simd highest() {
 
 Simd named(std::string_view name, const char* who) {
   for (size_t level = 0; level < kNames.size(); ++level)
-    if (kNames[level] == name) return Simd(level);
+    if (kNames[level] == normalized(name)) return Simd(level);
   throw InvalidArgument(concat(who, ": wanted scalar, avx2 or avx512, got '", name, "'"));
 }
 
@@ -35,7 +36,8 @@ std::atomic<Simd> simd_in_use{Simd::unknown};
 
 Simd find_simd() {
   const char* ceiling = std::getenv("PYCOLL_SIMD");
-  const Simd level = ceiling && *ceiling ? std::min(highest(), named(ceiling, "PYCOLL_SIMD")) : highest();
+  const Simd level =
+      ceiling && !normalized(ceiling).empty() ? std::min(highest(), named(ceiling, "PYCOLL_SIMD")) : highest();
   simd_in_use.store(level, std::memory_order_relaxed);
   return level;
 }

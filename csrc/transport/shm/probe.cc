@@ -8,6 +8,7 @@
 
 #include "core/copy.h"
 #include "core/error.h"
+#include "core/setting.h"
 #include "transport/shm/shm.h"
 
 namespace pycoll {
@@ -30,9 +31,12 @@ double seconds() {
 // What the user wants whatever is found: 1, 0, or -1 for nothing.
 int wanted(const char* variable, std::string_view no, std::string_view yes) {
   const char* const text = std::getenv(variable);
-  if (!text || !*text) return -1;
-  PYCOLL_CHECK(text == no || text == yes, variable, " is '", text, "', wanted ", no, " or ", yes);
-  return text == yes;
+  const std::string word = normalized(text ? text : "");
+  if (word.empty()) return -1;
+  if (yes == "1" && (word == "true" || word == "on" || word == "yes")) return 1;
+  if (no == "0" && (word == "false" || word == "off" || word == "no")) return 0;
+  PYCOLL_CHECK(word == no || word == yes, variable, " is '", text, "', wanted ", no, " or ", yes);
+  return word == yes;
 }
 
 }  // namespace

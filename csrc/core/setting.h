@@ -1,0 +1,19 @@
+// Names of choices as users type them.
+#pragma once
+#include <string>
+#include <string_view>
+
+namespace pycoll {
+
+// In lower case, and without the white space around it.
+inline std::string normalized(std::string_view text) {
+  constexpr std::string_view kSpace = " \t\r\n";
+  const size_t begin = text.find_first_not_of(kSpace);
+  if (begin == text.npos) return {};
+  std::string name(text.substr(begin, text.find_last_not_of(kSpace) + 1 - begin));
+  for (char& letter : name)
+    if (letter >= 'A' && letter <= 'Z') letter = char(letter - 'A' + 'a');
+  return name;
+}
+
+}  // namespace pycoll
