@@ -95,10 +95,10 @@ def read_json(operation: str, path: str | os.PathLike[str], *, limit: int = MOST
         raise _refusal(operation, path, error, rank) from (error if isinstance(error, OSError) else None)
 
 
-def parse_json(text: str) -> Any:
+def parse_json(text: str, depth: int = MOST_DEPTH) -> Any:
     """As json.loads. The message of its ValueError continues a sentence whose subject is the text."""
-    if len(text) > MOST_DEPTH and text.count("[") + text.count("{") > MOST_DEPTH and _too_deep(text):
-        raise ValueError(f"nests arrays and objects more than {MOST_DEPTH} deep, which is the limit")
+    if len(text) > depth and text.count("[") + text.count("{") > depth and _too_deep(text, depth):
+        raise ValueError(f"nests arrays and objects more than {depth} deep, which is the limit")
     try:
         return json.loads(text)
     except json.JSONDecodeError as error:
@@ -108,14 +108,16 @@ def parse_json(text: str) -> Any:
         raise ValueError(f"is not JSON: {error.msg.removesuffix(' at')} at {place}") from None
     except ValueError:
         raise ValueError("has a whole number with more digits than Python reads") from None
+    except RecursionError:
+        raise ValueError("nests arrays and objects too deep for what is left of Python's stack") from None
 
 
-def _too_deep(text: str) -> bool:
+def _too_deep(text: str, depth: int) -> bool:
     plain = text.encode("ascii", "ignore").replace(b"\\\\", b"").replace(b'\\"', b"")
     # Dropping two quotes in a row keeps every bracket on its side of the strings, and leaves little to split.
     marks = plain.translate(_STEPS, _NOT_STRUCTURE).replace(b'""', b"")
     steps = memoryview(b"".join(marks.split(b'"')[::2])).cast("b")
-    return MOST_DEPTH + 1 in itertools.accumulate(steps)
+    return depth + 1 in itertools.accumulate(steps)
 
 
 def _refusal(operation: str, path: str | os.PathLike[str], error: Exception, rank: int | None) -> InvalidArgument:

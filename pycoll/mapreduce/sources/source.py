@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import contextlib
 import importlib.util
 import io
@@ -22,6 +21,7 @@ Urls = str | os.PathLike[str] | Iterable[str | os.PathLike[str]]
 #: Ends of names, what fsspec calls them, and the package that has them where it is not Python's own.
 _COMPRESSED = {
     ".gz": ("gzip", ""),
+    ".tgz": ("gzip", ""),
     ".bz2": ("bz2", ""),
     ".xz": ("xz", ""),
     ".lzma": ("lzma", ""),
@@ -187,16 +187,6 @@ def compression(url: str) -> str | None:
     return codec
 
 
-def check_encoding(encoding: str) -> None:
-    """Raises InvalidArgument unless lines of text in `encoding` end with the byte \\n."""
-    try:
-        if codecs.decode(b"\n", encoding) == "\n":
-            return
-    except (LookupError, UnicodeDecodeError):
-        pass
-    raise InvalidArgument(f"mapreduce: encoding is {encoding!r}, wanted one whose lines end with the byte 10, as UTF-8")
-
-
 def _decompressed(file: Any, url: str) -> Any:
     codec = compression(url)
     if not codec:
@@ -204,18 +194,24 @@ def _decompressed(file: Any, url: str) -> Any:
     from fsspec.compression import compr
 
     if codec == "zip":
-        _check_zip(file, url)
+        return _only_member(file, url)
     if codec == "zstd" and importlib.util.find_spec("zstandard"):
         return ZstdReader(file)
     return compr[codec](file, mode="rb")
 
 
-def _check_zip(file: Any, url: str) -> None:
-    with zipfile.ZipFile(file) as archive:
-        names = [name for name in archive.namelist() if not name.endswith("/")]
+def _only_member(file: Any, url: str) -> Any:
+    archive = zipfile.ZipFile(file)
+    names = [name for name in archive.namelist() if not name.endswith("/")]
+    if len(names) > 1:  # macOS adds files of its own
+        names = [name for name in names if not name.startswith("__MACOSX/") and not name.endswith(".DS_Store")]
     if len(names) != 1:
-        raise InvalidArgument(f"mapreduce: {url} has {len(names)} files, wanted one; name them: zip://*::{url}")
-    file.seek(0)
+        pattern = "**" if any("/" in name for name in names) else "*"
+        raise InvalidArgument(f"mapreduce: {url} has {len(names)} files, wanted one; name them: zip://{pattern}::{url}")
+    try:
+        return archive.open(names[0])
+    except RuntimeError as error:  # it is encrypted, or packed by a method that Python lacks
+        raise OSError(str(error)) from None
 
 
 def _real(system: Any, path: str) -> str:

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import codecs
 import contextlib
 import csv as standard
-import io
-import re
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from ...errors import InvalidArgument
+from .content import check_encoding, text_of
+from .csv_rows import Rows
 from .source import Files, Source, Split, Urls
 
 _ROWS = 1024  # at most at a time
@@ -28,46 +27,21 @@ class Csv(Source):
         self.files, self._encoding, self._options = Files(urls, storage_options), encoding, options
 
     def splits(self) -> list[Split]:
+        check_encoding(self.kind, self._encoding)
         try:
-            codecs.lookup(self._encoding)
             standard.reader([], **self._options)
-        except (LookupError, TypeError) as error:
+        except (standard.Error, TypeError, ValueError) as error:
             raise InvalidArgument(f"csv: {error}") from None
         # A quoted field may have ends of lines in it, so where a row begins is known from the file's begin only.
         return self.files.splits()
 
     def read(self, split: Split, block: int, most: int) -> Iterator[Iterable[Any]]:
         with _field_limit.at_least(most // 4):  # a character may take four bytes
-            yield self._rows(split)
+            yield self._rows(split, most)
 
-    def _rows(self, split: Split) -> Iterator[dict[str, str]]:
-        is_utf8 = codecs.lookup(self._encoding).name == "utf-8"  # a mark at the begin is no part of a name
-        encoding = "utf-8-sig" if is_utf8 else self._encoding
-        with self.files.open_plain(split) as binary, io.TextIOWrapper(binary, encoding, newline="") as file:
-            rows = standard.reader(file, strict=True, **self._options)
-            line = 1  # that the row under way begins in; a quoted field may have ends of lines in it
-            try:
-                names = next(rows, [])
-                if len(set(names)) < len(names):
-                    raise InvalidArgument(f"csv: {split.url}: two columns have the same name, among {names}")
-                line = rows.line_num + 1
-                for row in rows:
-                    if row and len(row) != len(names):
-                        raise InvalidArgument(
-                            f"csv: {split.url}, line {line}: a row has {len(row)} fields, wanted {len(names)}"
-                        )
-                    if row:
-                        yield dict(zip(names, row, strict=True))
-                    line = rows.line_num + 1
-            except standard.Error as error:
-                raise InvalidArgument(f"csv: {split.url}, line {line}: {error}") from None
-            except UnicodeDecodeError as error:
-                # What was to be decoded begins in the line that comes next, and may have many.
-                before = error.object[: error.start].decode(error.encoding, "replace")
-                line = rows.line_num + 1 + len(re.findall("\r\n|\r|\n", before))
-                raise InvalidArgument(
-                    f"csv: {split.url}, line {line}, is not {self._encoding}: {error.reason}; name its encoding="
-                ) from None
+    def _rows(self, split: Split, most: int) -> Iterator[dict[str, str]]:
+        with self.files.open_plain(split) as file:
+            yield from Rows(split.url, text_of(self.kind, split.url, file, self._encoding), most, self._options)
 
 
 class _FieldLimit:
@@ -152,8 +126,8 @@ def csv(
 ) -> Source:
     """Rows of CSV files with a header, as dicts of str. Each file is read by one rank.
 
-    urls, storage_options: as in `text`. encoding: any that Python supports. options: passed to Python's csv.reader,
-    delimiter for example.
+    urls, encoding, storage_options: as in `text`. options: passed to Python's csv.reader. Without a `delimiter`, it is
+    the one that a first line `sep=;` names, or whichever of comma, semicolon, tab and | divides header and rows alike.
     """
     return Csv(urls, encoding, storage_options, options)
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import codecs
+import contextlib
 import io
-import json
 import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
@@ -12,16 +12,21 @@ from typing import Any
 import numpy as np
 
 from ...errors import InvalidArgument
-from .source import Files, Source, Split, Urls, check_encoding, compression
+from ...files import parse_json
+from .content import Content, check_encoding, is_utf8, lines_of
+from .source import Files, Source, Split, Urls, compression
 
 _SPLIT = 32 << 20  # bytes of a file that are one rank's
 _SPACE = re.compile(rb"[ \n\t\r\v\f]")
+_DEPTH = 900  # of a JSON record; Python's parser overflows its stack at about 1000
+_COUNTED = 1 << 30  # bytes that are read again to find the number of a faulty line
+_NO_RECORD = object()  # None is a record of JSON
 
 Parse = Callable[[str], Any]
 
 
 class Text(Source):
-    """Lines of files, each passed through `parse`; None of it is no record. The end of a line is not part of it."""
+    """Lines of files, each passed through `parse`. The end of a line is not part of it."""
 
     files: Files
 
@@ -32,13 +37,13 @@ class Text(Source):
 
     def is_utf8(self) -> bool:
         """True if the bytes of a file are its text in UTF-8."""
-        return codecs.lookup(self._encoding).name in ("utf-8", "utf-8-sig", "ascii")
+        return is_utf8(self._encoding)
 
     def splits(self) -> list[Split]:
-        check_encoding(self._encoding)
+        check_encoding(self.kind, self._encoding)
         splits, position = [], 0
         for file in self.files.splits():
-            step = max(file.nbytes if compression(file.url) else _SPLIT, 1)
+            step = _SPLIT if file.nbytes > _SPLIT and self._is_divisible(file) else max(file.nbytes, 1)
             for begin in range(0, file.nbytes, step):
                 end = min(begin + step, file.nbytes)
                 splits.append(file.part(begin, end, position + begin, end - begin))
@@ -46,65 +51,104 @@ class Text(Source):
         return splits
 
     def blocks(self, split: Split, block: int, most: int, words: bool = False) -> Iterator[tuple[int, Any]]:
-        """Lines that begin in the split, whole, with their position; compressed files are one split.
+        """Lines that begin in the split, whole and in UTF-8, with their position. Only for a source that `is_utf8`.
 
         words: blocks may end behind any word. Raises InvalidArgument for a line, or word, of more than `most` bytes.
         """
-        compressed = compression(split.url) is not None
-        with self.files.open_plain(split) as file:
-            at = split.begin
-            if at:  # the line that is under way belongs to the split before, unless it ends right here
-                file.seek(at - 1)
-                at += sum(map(len, _rest(file, words, block))) - 1
-            while compressed or at < split.end:
-                data: Any = file.read(block if compressed else min(block, split.end - at))
-                if not data:
-                    return
-                last = data[-1:]
-                if not (_SPACE.match(last) if words else last == b"\n"):
-                    cut = max(data.rfind(end) for end in (b" \n\t\r\v\f" if words else b"\n")) + 1
-                    if cut and len(data) == block and not compressed:  # the rest is read again
-                        file.seek(at + cut)
-                        data = memoryview(data)[:cut]
-                    else:
-                        pieces, nbytes = [data], len(data)
-                        for piece in _rest(file, words, block):
-                            pieces.append(piece)
-                            nbytes += len(piece)
-                            if nbytes > most:
-                                raise InvalidArgument(
-                                    f"{self.kind}: {split.url} has a {'word' if words else 'line'} of more than {most} "
-                                    f"bytes near byte {at}, for which memory= has no room"
-                                )
-                        data = b"".join(pieces)
-                mark = len(codecs.BOM_UTF8) if at == 0 and self.is_utf8() and data[:3] == codecs.BOM_UTF8 else 0
-                yield split.position - split.begin + at + mark, memoryview(data)[mark:] if mark else data
-                at += len(data)
+        with self._open(split) as content:
+            if not words and not is_utf8(content.stored):
+                raise InvalidArgument(f"mapreduce: Positions() takes text in UTF-8, and {split.url} is {content.stored}")
+            for at, data in self._blocks(split, content, block, most, words):
+                yield split.position - split.begin + at, data
 
     def read(self, split: Split, block: int, most: int) -> Iterator[Iterable[Any]]:
-        # Text and its lines take several times the bytes.
-        for position, data in self.blocks(split, max(block // 8, 64 << 10), most // 4):
-            try:
-                lines = str(data, self._encoding).split("\n")
-            except UnicodeDecodeError as error:
-                where = position - split.position + split.begin + error.start
-                raise InvalidArgument(
-                    f"{self.kind}: {split.url} is not {self._encoding} at byte {where}; name its encoding="
-                ) from None
-            if not lines[-1]:
-                lines.pop()
-            yield self._parsed(split.url, lines) if self._parse else [line.removesuffix("\r") for line in lines]
+        with self._open(split) as content:
+            # Text and its lines take several times the bytes.
+            for at, data in self._blocks(split, content, max(block // 8, 64 << 10), most // 4, False):
+                try:
+                    lines = str(data, content.encoding).split("\n")
+                except UnicodeDecodeError as error:
+                    raise InvalidArgument(
+                        f"{self.kind}: {split.url} is not {content.encoding} at byte {at + error.start} "
+                        f"({self._place(split, at + error.start)}); name its encoding="
+                    ) from None
+                if not lines[-1]:
+                    lines.pop()
+                yield self._parsed(split, at, lines) if self._parse else [line.removesuffix("\r") for line in lines]
 
-    def _parsed(self, url: str, lines: list[str]) -> Iterator[Any]:
+    def _is_divisible(self, file: Split) -> bool:
+        if compression(file.url):
+            return False
+        with self._open(file) as content:
+            return content.divisible
+
+    @contextlib.contextmanager
+    def _open(self, split: Split) -> Iterator[Content]:
+        with self.files.open_plain(split) as file:
+            if split.begin:
+                yield Content(file, self._encoding, self._encoding, True)
+            else:
+                seekable = not compression(split.url) and file.seekable()
+                yield lines_of(self.kind, split.url, file, self._encoding, seekable=seekable)
+
+    def _blocks(self, split: Split, content: Content, block: int, most: int, words: bool) -> Iterator[tuple[int, Any]]:
+        """With their places in the content. What is not divisible is one split."""
+        file, whole, at = content.file, not content.divisible, split.begin
+        if at:  # the line that is under way belongs to the split before, unless it ends right here
+            file.seek(at - 1)
+            at -= 1
+            for piece in _rest(file, words, block):
+                at += len(piece)
+                if at >= split.end:
+                    return
+        while whole or at < split.end:
+            data: Any = file.read(block if whole else min(block, split.end - at))
+            if not data:
+                return
+            last = data[-1:]
+            if not (_SPACE.match(last) if words else last == b"\n"):
+                cut = max(data.rfind(end) for end in (b" \n\t\r\v\f" if words else b"\n")) + 1
+                if cut and len(data) == block and not whole:  # the rest is read again
+                    file.seek(at + cut)
+                    data = memoryview(data)[:cut]
+                else:
+                    pieces, nbytes = [data], len(data)
+                    for piece in _rest(file, words, block):
+                        pieces.append(piece)
+                        nbytes += len(piece)
+                        if nbytes > most:
+                            raise InvalidArgument(
+                                f"{self.kind}: {split.url} has a {'word' if words else 'line'} of more than {most} "
+                                f"bytes ({self._place(split, at + cut)}), for which memory= has no room"
+                            )
+                    data = b"".join(pieces)
+                    if at == 0 and b"\n" not in data:  # its first line was too long to show that lines end with CR
+                        data = data.replace(b"\r", b"\n")
+            mark = len(codecs.BOM_UTF8) if at == 0 and is_utf8(content.encoding) and data[:3] == codecs.BOM_UTF8 else 0
+            yield at + mark, memoryview(data)[mark:] if mark else data
+            at += len(data)
+
+    def _parsed(self, split: Split, at: int, lines: list[str]) -> Iterator[Any]:
         assert self._parse
-        for line in lines:
+        for later, line in enumerate(lines):
             try:
                 record = self._parse(line)
-            except (ValueError, IndexError) as error:
+            except (ValueError, OverflowError) as error:
                 shown = line if len(line) <= 80 else line[:77] + "..."
-                raise InvalidArgument(f"{self.kind}: {url} has a line {shown!r}: {error}") from None
-            if record is not None:
+                raise InvalidArgument(
+                    f"{self.kind}: {split.url} has a line {shown!r} ({self._place(split, at, later)}): {error}"
+                ) from None
+            if record is not _NO_RECORD:
                 yield record
+
+    def _place(self, split: Split, at: int, later: int = 0) -> str:
+        """ "line 7", for the line that comes `later` lines after the one at a place in the content."""
+        if at > _COUNTED:
+            return f"line {later + 1} from byte {at} on"
+        with self._open(split.part(0, split.end, 0, 0)) as content:
+            while at and (data := content.file.read(min(at, 1 << 20))):
+                at, later = at - len(data), later + data.count(b"\n")
+        return f"line {later + 1}"
 
 
 def _rest(file: io.BufferedReader, words: bool, block: int) -> Iterator[bytes]:
@@ -139,7 +183,7 @@ def text(urls: Urls, encoding: str = "utf-8", *, storage_options: dict[str, Any]
         urls: paths or fsspec URLs of files or folders, or patterns with `*`. Files ending in .gz and the like are
             decompressed. In folders and pattern matches, names that begin with _ or . are skipped. Large files are
             divided into splits of 32 MiB; a compressed file is one split.
-        encoding: the text encoding; it must end lines with the byte 10.
+        encoding: of files that do not show theirs by a byte order mark; any that Python supports.
         storage_options: fsspec options for the file system, such as credentials.
     """
     return Text("text", urls, None, encoding, storage_options)
@@ -147,7 +191,7 @@ def text(urls: Urls, encoding: str = "utf-8", *, storage_options: dict[str, Any]
 
 def jsonl(urls: Urls, encoding: str = "utf-8", *, storage_options: dict[str, Any] | None = None) -> Source:
     """The parsed value of each line of JSON Lines files; empty lines are skipped. Arguments: as in `text`."""
-    return Text("jsonl", urls, lambda line: json.loads(line) if line.strip() else None, encoding, storage_options)
+    return Text("jsonl", urls, _value, encoding, storage_options)
 
 
 def libsvm(urls: Urls, encoding: str = "utf-8", *, storage_options: dict[str, Any] | None = None) -> Source:
@@ -158,10 +202,19 @@ def libsvm(urls: Urls, encoding: str = "utf-8", *, storage_options: dict[str, An
     return Text("libsvm", urls, _sample, encoding, storage_options)
 
 
-def _sample(line: str) -> tuple[float, np.ndarray, np.ndarray] | None:
+def _value(line: str) -> Any:
+    if not line or line.isspace():
+        return _NO_RECORD
+    try:
+        return parse_json(line, _DEPTH)
+    except ValueError as error:
+        raise ValueError(f"wanted one JSON value a line, and this one {error}") from None
+
+
+def _sample(line: str) -> Any:
     fields = line.partition("#")[0].split()
     if not fields:
-        return None
+        return _NO_RECORD
     pairs = [field.split(":") for field in fields[1:] if not field.startswith("qid:")]
     if any(len(pair) != 2 for pair in pairs):
         raise ValueError("wanted a label, then index:value")

@@ -1,0 +1,137 @@
+"""What the first bytes of a file tell: whether it is text at all, its encoding, and how its lines end."""
+
+from __future__ import annotations
+
+import codecs
+import functools
+import io
+import itertools
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from ... import files
+from ...errors import InvalidArgument
+
+_HEAD = 64 << 10  # bytes that are looked at, and that are recoded at once
+_LONE_CR = re.compile(rb"\r(?!\n)")
+
+
+@dataclass(frozen=True)
+class Content:
+    """The text of a file from its first byte on. file: its bytes in `encoding`, where lines end with the byte 10.
+
+    stored: the encoding on disk, which differs for UTF-16 and the like. divisible: a reader that begins in the middle
+    of the file, and so has not seen its head, reads it rightly.
+    """
+
+    file: io.BufferedReader
+    encoding: str
+    stored: str
+    divisible: bool
+
+
+def is_utf8(encoding: str) -> bool:
+    return codecs.lookup(encoding).name in ("utf-8", "utf-8-sig", "ascii")
+
+
+def check_encoding(kind: str, encoding: str) -> None:
+    try:
+        "\n".encode(encoding)
+    except (LookupError, TypeError):
+        raise InvalidArgument(f"{kind}: unknown encoding: {encoding}") from None
+
+
+def lines_of(kind: str, url: str, file: io.BufferedReader, encoding: str, *, seekable: bool) -> Content:
+    """For a reader of lines. A byte order mark of UTF-8 stays, so that positions are those of the file."""
+    head = file.read(_HEAD)
+    stored, mark = _encoding_of(kind, url, head, encoding)
+    pieces, wide = _pieces(head, file), "\n".encode(stored).removeprefix(codecs.BOM_UTF8) != b"\n"
+    if wide:
+        pieces = _recoded(kind, url, _pieces(head[mark:], file), stored, mark)
+        head = next(pieces, b"")
+        pieces = itertools.chain([head], pieces)
+    # Beside line feeds, a carriage return is part of its line, as in a log with progress bars.
+    returns = b"\n" not in head and b"\r" in head[:-1]
+    if returns:
+        pieces = _returns_as_feeds(pieces)
+    divisible = seekable and not (wide or returns) and stored == encoding
+    if divisible:
+        file.seek(0)
+    return Content(file if divisible else _reader(pieces), "utf-8" if wide else stored, stored, divisible)
+
+
+def text_of(kind: str, url: str, file: io.BufferedReader, encoding: str) -> io.TextIOWrapper:
+    """Without a byte order mark, and with the line ends that it has."""
+    head = file.read(_HEAD)
+    stored, mark = _encoding_of(kind, url, head, encoding)
+    return io.TextIOWrapper(_reader(_pieces(head[mark:], file)), stored, newline="")
+
+
+def _encoding_of(kind: str, url: str, head: bytes, named: str) -> tuple[str, int]:
+    """The encoding and the length of its mark. A mark overrules `named`. Raises InvalidArgument unless it is text."""
+    found, mark = files.detect_encoding(head)
+    if not mark and (what := files.binary_format(head)):
+        raise InvalidArgument(f"{kind}: {url} is {what}, wanted text{_advice(url, what)}")
+    if mark:
+        return (named if found == "utf-8" and is_utf8(named) else str(found)), mark
+    if codecs.lookup(named).name in ("utf-16", "utf-32"):  # which leave the byte order to a mark
+        return found or f"{codecs.lookup(named).name}-le", 0
+    if not is_utf8(named):
+        return named, 0
+    if not found and b"\0" in head[: files.HEAD] and "\ufffd" in head[: files.HEAD].decode("utf-8", "replace")[:-1]:
+        raise InvalidArgument(f"{kind}: {url} is a binary file, wanted text; if it is text, name its encoding=")
+    return found or named, 0
+
+
+def _advice(url: str, what: str) -> str:
+    if archive := re.match("a (tar|zip) archive", what):
+        return f"; to read the files in it, name them: {archive[1]}://**::{url}"
+    if what.startswith("compressed"):
+        return "; a file is decompressed once, as the end of its name says: .gz, .bz2, .xz, .zst or .lz4"
+    return "; read it with mapreduce.parquet()" if "Parquet" in what else ""
+
+
+def _pieces(head: bytes, file: io.BufferedReader) -> Iterator[bytes]:
+    return itertools.chain([head], iter(functools.partial(file.read, _HEAD), b""))
+
+
+def _recoded(kind: str, url: str, pieces: Iterator[bytes], encoding: str, at: int) -> Iterator[bytes]:
+    """In UTF-8. at: the position of the first piece in the file."""
+    decoder = codecs.getincrementaldecoder(encoding)()
+    try:
+        for piece in pieces:
+            at += len(piece)
+            yield decoder.decode(piece).encode()
+        yield decoder.decode(b"", final=True).encode()
+    except UnicodeDecodeError as error:
+        where = at - len(error.object) + error.start
+        raise InvalidArgument(f"{kind}: {url} is not {encoding} at byte {where}: {error.reason}") from None
+
+
+def _returns_as_feeds(pieces: Iterator[bytes]) -> Iterator[bytes]:
+    held = b""  # a line feed may follow it in the next piece
+    for piece in pieces:
+        data = held + piece
+        held = b"\r" if data.endswith(b"\r") else b""
+        yield _LONE_CR.sub(b"\n", data.removesuffix(held))
+    yield b"\n" if held else b""
+
+
+def _reader(pieces: Iterator[bytes]) -> io.BufferedReader:
+    return io.BufferedReader(_Pieces(pieces), _HEAD)
+
+
+class _Pieces(io.RawIOBase):
+    def __init__(self, pieces: Iterator[bytes]) -> None:
+        self._pieces, self._left = filter(None, pieces), memoryview(b"")
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, to: Any) -> int:
+        self._left = self._left or memoryview(next(self._pieces, b""))
+        count = min(len(to), len(self._left))
+        to[:count], self._left = self._left[:count], self._left[count:]
+        return count

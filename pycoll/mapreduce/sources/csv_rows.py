@@ -1,0 +1,152 @@
+"""The rows of a CSV file as spreadsheets and other programs save it."""
+
+from __future__ import annotations
+
+import contextlib
+import csv
+import io
+import itertools
+import re
+from collections.abc import Iterator
+from typing import Any
+
+from ...errors import InvalidArgument
+from ...logger import log
+
+_DELIMITERS = ",;\t|"
+_SAMPLE_LINES, _SAMPLE_CHARACTERS = 20, 1 << 20  # by which the delimiter is found
+_SEP_LINE = re.compile(r'("?)sep=(.)\1[,;\t ]*[\r\n]*', re.IGNORECASE)  # by which Excel is told the delimiter
+
+
+class Rows:
+    """Dicts of the rows below the header. most: characters of a row. options: of Python's csv.reader."""
+
+    def __init__(self, url: str, file: io.TextIOWrapper, most: int, options: dict[str, Any]) -> None:
+        self._url, self._file, self._most, self._options = url, file, most, dict(options)
+        self._read = 0  # lines taken from the file
+        self._line = 1  # in which the row under way begins; a quoted field may have ends of lines in it
+        self._text: list[str] = []  # the lines of that row
+        self._guessed = self._doubtful_quotes = False
+
+    def __iter__(self) -> Iterator[dict[str, str]]:
+        try:
+            yield from self._dicts(csv.reader(self._noted(self._begin()), **{"strict": True, **self._options}))
+        except csv.Error as error:
+            raise self._refusal(str(error)) from None
+        except UnicodeDecodeError as error:
+            # What was to be decoded begins in the line that comes next, and may have many.
+            before = error.object[: error.start].decode(error.encoding, "replace")
+            line = self._read + 1 + len(re.findall("\r\n|\r|\n", before))
+            raise InvalidArgument(
+                f"csv: {self._url}, line {line}, is not {self._file.encoding}: {error.reason}; name its encoding="
+            ) from None
+
+    def _lines(self) -> Iterator[str]:
+        while line := self._file.readline(self._most + 1):
+            self._read += 1
+            if len(line) > self._most:
+                raise self._too_long(self._read)
+            yield line
+
+    def _noted(self, lines: Iterator[str]) -> Iterator[str]:
+        characters = 0
+        for line in lines:
+            characters = len(line) + (characters if self._text else 0)
+            if characters > self._most:
+                raise self._too_long(self._line)
+            self._text.append(line)
+            yield line
+
+    def _begin(self) -> Iterator[str]:
+        """Settles the delimiter, and returns the lines from the header on."""
+        lines, options = self._lines(), self._options
+        named = "delimiter" in options or "dialect" in options
+        sample = list(itertools.islice(itertools.dropwhile(str.isspace, lines), 1))
+        self._line = self._read
+        if sample and (sep := _SEP_LINE.fullmatch(sample[0])):
+            sample, self._line = [], self._line + 1
+            if not named:
+                options["delimiter"], named = sep[2], True
+        if not named:
+            while len(sample) < _SAMPLE_LINES and sum(map(len, sample)) < _SAMPLE_CHARACTERS:
+                if (line := next(lines, None)) is None:
+                    break
+                sample.append(line)
+            options["delimiter"] = self._delimiter(sample)
+            self._guessed = options["delimiter"] != ","
+        self._doubtful_quotes = options.get("delimiter") == "\t" and not {"quoting", "quotechar"} & set(options)
+        return itertools.chain(sample, lines)
+
+    def _delimiter(self, sample: list[str]) -> str:
+        columns = {delimiter: _columns(sample, self._options | {"delimiter": delimiter}) for delimiter in _DELIMITERS}
+        fitting = [delimiter for delimiter, count in columns.items() if count > 1 and count >= columns[","]]
+        if len(fitting) < 2:
+            return fitting[0] if fitting else ","
+        doubt = f"csv: {self._url} can be divided at {' and at '.join(map(repr, fitting))}: name its delimiter="
+        if columns[","] < max(columns.values()):
+            raise InvalidArgument(doubt)
+        log.warning("%s; it is read with commas", doubt)
+        return ","
+
+    def _dicts(self, rows: Iterator[list[str]]) -> Iterator[dict[str, str]]:
+        names: list[str] = []
+        unnamed: list[int] = []  # spreadsheets save columns that are merely formatted
+        for row in rows:
+            if self._doubtful_quotes and len(self._text) > 1:
+                self._check_joined(len(names or row))
+            if names and len(row) == len(names):
+                record = dict(zip(names, row, strict=True))
+                if unnamed:
+                    self._check_empty(row, unnamed)
+                    del record[""]
+                yield record
+            elif any(map(str.strip, map(str, row))):
+                if names:
+                    raise self._refusal(f"a row has {len(row)} fields, wanted {len(names)}")
+                names = self._header(row)
+                unnamed = [place for place, name in enumerate(names) if not name] if names.count("") > 1 else []
+            self._line += len(self._text)
+            self._text.clear()
+
+    def _header(self, names: list[str]) -> list[str]:
+        seen = set()
+        for name in filter(None, names):
+            if name in seen:
+                raise InvalidArgument(f"csv: {self._url}: two columns have the same name, {name!r} (line {self._line})")
+            seen.add(name)
+        return names
+
+    def _check_empty(self, row: list[str], unnamed: list[int]) -> None:
+        for place in unnamed:
+            if str(row[place]).strip():
+                raise self._refusal(f"column {place + 1} has a value, and is one of several without a name in the header")
+
+    def _check_joined(self, columns: int) -> None:
+        """Most tab-separated files quote nothing, and there a field may well begin with a quotation mark."""
+        if columns > 1 and all(line.count("\t") == columns - 1 for line in self._text if line.strip("\r\n")):
+            raise InvalidArgument(
+                f"csv: {self._url}, line {self._line}: quotation marks join {len(self._text)} lines that each look like "
+                "a row; pass quoting=csv.QUOTE_NONE if they are text, or csv.QUOTE_MINIMAL if they enclose a field"
+            )
+
+    def _too_long(self, line: int) -> InvalidArgument:
+        return InvalidArgument(
+            f"csv: {self._url}, line {line}: a row has more than {self._most} characters, for which memory= has no room"
+        )
+
+    def _refusal(self, cause: str) -> InvalidArgument:
+        if self._doubtful_quotes and any('"' in line for line in self._text):
+            cause += "; if quotation marks are text in this file, pass quoting=csv.QUOTE_NONE"
+        elif self._guessed:
+            cause += f"; if its delimiter is not {self._options['delimiter']!r}, name its delimiter="
+        return InvalidArgument(f"csv: {self._url}, line {self._line}: {cause}")
+
+
+def _columns(sample: list[str], options: dict[str, Any]) -> int:
+    """Of the header, if it is alone or some row has as many; else 0."""
+    counts = []
+    with contextlib.suppress(csv.Error, ValueError):  # the sample may end within a row
+        for row in csv.reader(sample, **options | {"strict": False}):
+            if any(map(str.strip, map(str, row))):
+                counts.append(len(row))
+    return counts[0] if counts and counts[0] in (counts[1:] or counts) else 0
