@@ -2,10 +2,12 @@
 
     pycoll run -n 2 examples/logistic.py --verify
 
-The file lies where all ranks can read it; where there is none yet, scikit-learn's breast cancer data are written to it.
-A rank reads the lines that begin in its range of bytes. The training is Newton's method: in a round every rank sums
-loss, gradient and Hessian over its lines and one `allreduce` adds up the ranks' sums. All ranks get the same bits, so
-all go the same step and stop after the same round. --verify fits the whole file with scikit-learn, and compares.
+--file names a file that all ranks can read; without it, scikit-learn's breast cancer data are written to one. A rank
+reads the lines that begin in its range of bytes, by `mapreduce.libsvm`, which needs fsspec.
+
+The training is Newton's method: in a round every rank sums loss, gradient and Hessian over its lines and one
+`allreduce` adds up the ranks' sums. All ranks get the same bits, so all go the same step and stop after the same round.
+The Hessian is dense, which limits the features to 20,000. --verify fits the whole file with scikit-learn, and compares.
 """
 
 import argparse
@@ -15,6 +17,10 @@ from pathlib import Path
 import numpy as np
 
 import pycoll
+from pycoll import mapreduce
+
+SAMPLE = Path("out/breast_cancer.libsvm")
+MOST_FEATURES = 20_000  # their Hessian has 3.2 GB
 
 
 def write(path):
@@ -27,18 +33,16 @@ def write(path):
 
 def read(path, part, parts):
     """Labels and {index: value} of each line whose first byte is in range `part` of `parts` of the file."""
+    source = mapreduce.libsvm(path)
+    nbytes = sum(split.nbytes for split in source.splits())
     labels, rows = [], []
-    bytes = path.stat().st_size
-    begin, end = (bytes * i // parts for i in (part, part + 1))
-    with path.open("rb") as file:
-        if begin > 0:
-            file.seek(begin - 1)
-            file.readline()  # the rest of a line that began before, or only its end
-        while file.tell() < end:
-            words = file.readline().partition(b"#")[0].split()
-            if words:  # no empty line, nor one that is all comment
-                labels.append(float(words[0]))
-                rows.append({int(index): float(value) for index, value in (word.split(b":") for word in words[1:])})
+    for split in source.splits(-(-nbytes // parts))[part::parts]:  # a compressed file is one split
+        for samples in source.read(split, block=1 << 20, most=1 << 28):
+            for label, indices, values in samples:
+                if not np.isfinite([label, *values]).all():
+                    raise ValueError(f"{path}: a line has a NaN or an infinity")
+                labels.append(label)
+                rows.append(dict(zip(indices.tolist(), values.tolist(), strict=True)))
     if any(min(row, default=1) < 1 for row in rows):
         raise ValueError(f"{path}: columns must count from 1")
     return np.array(labels), rows
@@ -51,6 +55,22 @@ def matrix(rows, columns):
     for i, row in enumerate(rows):
         x[i, np.array(list(row), int) - 1] = list(row.values())
     return x
+
+
+def load(comm, path):
+    """This rank's rows, and their labels as -1 and 1."""
+    labels, rows = read(path, comm.rank, comm.size)
+    columns = comm.allreduce(np.array([max((max(row, default=0) for row in rows), default=0)]), "max")[0]
+    low, high = comm.allreduce(np.array([-labels, labels]).max(1, initial=-np.inf), "max") * [-1, 1]
+    if low > high:
+        raise ValueError(f"{path}: it has no samples")
+    if low == high:
+        raise ValueError(f"{path}: all labels are {low:g}, wanted two different ones")
+    if not np.isin(labels, [low, high]).all():
+        raise ValueError(f"{path}: more than two labels")
+    if columns > MOST_FEATURES:
+        raise ValueError(f"{path}: {columns} features, wanted at most {MOST_FEATURES}, since the Hessian is dense")
+    return matrix(rows, columns), np.where(labels == high, 1.0, -1.0)
 
 
 def standardize(comm, x):
@@ -95,7 +115,10 @@ def verify(path, l2, w):
     from sklearn.linear_model import LogisticRegression
     from sklearn.preprocessing import StandardScaler
 
-    x, y = load_svmlight_file(str(path))
+    try:
+        x, y = load_svmlight_file(str(path))
+    except ValueError as error:
+        raise ValueError(f"{path}: scikit-learn cannot read it for --verify: {error}") from None
     x = StandardScaler().fit_transform(x.toarray())
     model = LogisticRegression(C=1 / l2, solver="lbfgs", tol=1e-8, max_iter=10_000).fit(x, y)
     return np.abs(np.append(model.coef_, model.intercept_) - w).max()
@@ -103,27 +126,32 @@ def verify(path, l2, w):
 
 def main():
     parser = argparse.ArgumentParser(description="Logistic regression on a libsvm file, partitioned over ranks.")
-    parser.add_argument(
-        "--file", type=Path, default=Path("out/breast_cancer.libsvm"), help="two labels; columns from 1"
-    )
+    parser.add_argument("--file", type=Path, help=f"two labels; columns from 1 (default: {SAMPLE})")
     parser.add_argument("--l2", type=float, default=1.0, help="weight of the squared coefficients (1)")
     parser.add_argument("--save", type=Path, metavar="FILE", help="write the coefficients, the intercept last")
     parser.add_argument("--verify", action="store_true", help="compare with scikit-learn; fails beyond 1e-4")
     arguments = parser.parse_args()
+    path = arguments.file or SAMPLE
+    try:
+        train(path, arguments)
+    except (ValueError, OSError, pycoll.Error) as error:
+        sys.exit(f"logistic.py: {error}")
+    except MemoryError as error:
+        sys.exit(f"logistic.py: {path} is too large for dense rows and a dense Hessian: {error}")
+
+
+def train(path, arguments):
     with pycoll.init() as comm:
-        if comm.rank == 0 and not arguments.file.exists():
-            write(arguments.file)
+        if comm.rank == 0 and not arguments.file and not path.exists():
+            write(path)
         comm.barrier()
-        labels, rows = read(arguments.file, comm.rank, comm.size)
-        columns = comm.allreduce(np.array([max((max(row, default=0) for row in rows), default=0)]), "max")[0]
-        low, high = comm.allreduce(np.array([-labels, labels]).max(1, initial=-np.inf), "max") * [-1, 1]
-        if not np.isin(labels, [low, high]).all():
-            raise ValueError(f"{arguments.file}: more than two labels")
-        x, y = matrix(rows, columns), np.where(labels == high, 1.0, -1.0)
+        x, y = load(comm, path)
         shares = comm.gather(np.array([len(y)]))
         count = standardize(comm, x)
         if comm.rank == 0:
-            print(f"{count} lines, {columns} features over {comm.size} ranks: {' '.join(map(str, shares))} lines")
+            print(
+                f"{count} lines, {x.shape[1] - 1} features over {comm.size} ranks: {' '.join(map(str, shares))} lines"
+            )
             print("round          loss      gradient")
         w = fit(comm, x, y, arguments.l2)
         right = comm.allreduce(np.array([np.sum((x @ w > 0) == (y > 0))]))[0]
@@ -133,7 +161,7 @@ def main():
         if arguments.save:
             np.savetxt(arguments.save, w)
         if arguments.verify:
-            difference = verify(arguments.file, arguments.l2, w)
+            difference = verify(path, arguments.l2, w)
             print(f"largest difference from scikit-learn's coefficients: {difference:.1e}")
             sys.exit(bool(difference >= 1e-4))
 

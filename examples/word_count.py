@@ -8,6 +8,7 @@ Counts and index are maps that the core has; the imports are found by two functi
 
 import argparse
 import re
+import sys
 import sysconfig
 from pathlib import Path
 
@@ -68,13 +69,13 @@ def draw(frequencies, modules, path):
     figure, (left, right) = plt.subplots(1, 2, figsize=(9.5, 4), layout="constrained")
     ranks = np.arange(1, len(frequencies) + 1)
     left.loglog(ranks, frequencies, color=look.BLUE, lw=1.6)
-    slope, offset = np.polyfit(np.log(ranks[10:3000]), np.log(frequencies[10:3000]), 1)
+    middle = slice(10 if len(ranks) > 20 else 0, 3000)
+    slope, offset = np.polyfit(np.log(ranks[middle]), np.log(frequencies[middle]), 1)
     left.loglog(ranks, np.exp(offset) * ranks**slope, color=look.GREY, lw=1, ls="--")
     left.set_title(f"Words by frequency; slope {slope:.2f}", loc="left", fontweight="bold")
     left.set_xlabel("rank of the word")
     left.set_ylabel("occurrences")
-    names, counts = zip(*modules[::-1], strict=True)
-    right.barh(names, counts, color=look.ORANGE)
+    right.barh([name for name, _ in modules[::-1]], [count for _, count in modules[::-1]], color=look.ORANGE)
     right.set_title("Lines that import a module", loc="left", fontweight="bold")
     right.grid(axis="y", visible=False)
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -102,10 +103,14 @@ def main():
     everywhere = gathered(comm, [count for _, count in counts])
     words = comm.allreduce(np.array([counts.stats.records, len(counts), sum(len(ids) for _, ids in index)]))
     frequent = most_of(comm, counts, 8)
-    if modules:
+    if not words[0]:
+        sys.exit(f"word_count.py: no words in {', '.join(texts)}")
+    if frequent:
         print(f"{words[0]} words, {words[1]} different ones, {words[2]} pairs of word and line, {comm.size} ranks")
         print("most frequent: " + ", ".join(f"{word} {count}" for word, count in frequent))
-        print("most imported: " + ", ".join(f"{name} {count}" for name, count in modules[:8]))
+        print(
+            "most imported: " + ", ".join(f"{name} {count}" for name, count in modules[:8]) if modules else "no imports"
+        )
         if options.plot:
             draw(np.sort(everywhere)[::-1], modules, options.plot)
 
@@ -118,4 +123,7 @@ def gathered(comm, numbers):
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except pycoll.Error as error:
+        sys.exit(f"word_count.py: {error}")

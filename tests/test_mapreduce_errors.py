@@ -49,7 +49,7 @@ def test_wrong_arguments():
     fails(invalid, "source is 3, wanted text() and the like", 3, pair, "sum")
     fails(invalid, "partition is 'sort', wanted hash or range", [1], pair, "sum", partition="sort")
     fails(invalid, "format is 'xml', wanted tsv, jsonl or parquet", [1], pair, "sum", format="xml")
-    fails(invalid, "memory is '1 MB/s', wanted bytes, or text such as", [1], pair, "sum", memory="1 MB/s")
+    fails(invalid, "memory is '1 MB/s', wanted a number of bytes such as", [1], pair, "sum", memory="1 MB/s")
     fails(invalid, "memory is 1000 bytes, wanted at least", [1], pair, "sum", memory=1000)
     fails(invalid, "names no file", mapreduce.text("/no/such/file"), pair, "sum")
     fails(pycoll.Error, "cannot write to /no/such/folder", [1], pair, "sum", folder="/no/such/folder")
@@ -120,6 +120,7 @@ def test_a_failure_is_noticed_within_a_block():
         def wait(_):
             if comm.rank:
                 raise KeyError("early")
+            waits.append(1)
             time.sleep(0.2)
 
         def map(x):
@@ -134,9 +135,9 @@ def test_a_failure_is_noticed_within_a_block():
             with pytest.raises((KeyError, pycoll.Error), match="early"):
                 mapreduce.run(*job, comm=comm)
 
-    begin = time.monotonic()
+    waits = []
     loopback.run(2, run, timeout=60)
-    assert time.monotonic() - begin < 20
+    assert len(waits) < 200  # of about 300 in each job
 
 
 def test_keys_of_several_types():

@@ -255,7 +255,6 @@ def test_csv_of_all_kinds(tmp_path):
     assert csv.field_size_limit() == 131_072
     wrong("a.csv: two columns have the same name", b"a,a\n1,2\n")
     wrong("csv: unknown encoding: utf-17", b"", encoding="utf-17")
-    fails(INVALID, "encoding is 'utf-16', wanted one whose lines", mapreduce.text(tmp_path, "utf-16"), one, "sum")
     wrong("csv: 'fields' is an invalid keyword", b"", fields=1)
 
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import argparse
 import json
+import re
 import sys
 from pathlib import Path
 
+from ..errors import InvalidArgument
 from ..logger import counted, named_ranks
 from ..trace import flight
 from ..trace.diagnosis import diagnose_records
@@ -28,27 +30,42 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
 
 
 def main(args: argparse.Namespace) -> int:
-    reports = read(args.directory or [flight.cache(), *flight.cached_jobs()][-1])
-    verdict = diagnose_records(reports) or _nothing(reports)
+    folder = args.directory or [flight.cache(), *flight.cached_jobs()][-1]
+    reports, unread = read(folder)
+    try:
+        verdict = diagnose_records(reports)
+    except (ArithmeticError, LookupError, TypeError, ValueError) as error:
+        raise CommandError(f"{folder} has flight records that contradict each other ({error})") from None
+    if verdict is None and unread:
+        raise CommandError(f"there is no verdict, since {unread[0]}")
+    verdict = verdict or _nothing(reports)
     print(json.dumps(verdict._asdict()) if args.json else verdict.sentence)
     if args.last > 0 and not args.json:
         rows = [row for report in reports for row in _rows(report, args.last)]
         print("\n" + table(["rank", "comm", "operation", "outcome", "took", "began before the record"], rows, "><<<>>"))
-    return 0
+    return 2 if unread else 0
 
 
-def read(folder: Path) -> list[Report]:
-    """Of the newest job that has records there, by rank."""
-    reports = []
+def read(folder: Path) -> tuple[list[Report], list[str]]:
+    """Of the newest job that has records there, by rank; and why other records cannot be read."""
+    reports, unread = [], []
     for path in sorted(folder.glob("rank_*")):
         try:
+            if not path.is_file():  # a pipe would be waited for without end
+                raise InvalidArgument(f"{path} is no regular file")
             reports.append(flight.read(path))
-        except (OSError, ValueError) as error:
-            print(f"pycoll explain: {path} is left out: {error}", file=sys.stderr)
+        except (OSError, InvalidArgument) as error:
+            cause = f"{path} cannot be read: {error.strerror}" if isinstance(error, OSError) else str(error)
+            cause = cause.removeprefix("explain: ")
+            print(f"pycoll explain: {cause}; it is left out", file=sys.stderr)
+            if re.fullmatch(r"rank_\d+", path.name):  # and not a log beside them, for example
+                unread.append(cause)
+    if not reports and unread:
+        raise CommandError(f"{folder} has no flight record that can be read: {unread[0]}")
     if not reports:
         raise CommandError(f"{folder} has no flight records: wanted a folder with files rank_0, rank_1, ...")
     job = max(reports, key=lambda report: report.wall).job
-    return sorted((report for report in reports if report.job == job), key=lambda report: report.rank)
+    return sorted((report for report in reports if report.job == job), key=lambda report: report.rank), unread
 
 
 def _nothing(reports: list[Report]) -> Verdict:

@@ -11,6 +11,7 @@ from ..arguments import check_whole
 from ..errors import InvalidArgument
 from . import cuda as cuda_codec
 from .base import U32, U64, Codec, encoder_of
+from .header import element_count
 from .parse import named
 
 
@@ -71,7 +72,11 @@ def decode(wire: Any, out: Any = None, *, add: bool = False) -> Any:
     if cuda_codec.is_on_device(wire) or cuda_codec.is_on_device(out):
         return cuda_codec.decode(wire, out, add)
     if out is None:
-        out = np.empty(_announced(wire), np.float32)
+        count = element_count(_bytes_of(wire))
+        try:
+            out = np.empty(count, np.float32)
+        except MemoryError:
+            raise InvalidArgument(f"decode: the payload holds {count} elements, for which there is no memory") from None
     (_core.decode_add if add else _core.decode_into)(out, wire)
     return out
 
@@ -79,13 +84,6 @@ def decode(wire: Any, out: Any = None, *, add: bool = False) -> Any:
 def _count(x: Any) -> int:
     shape = getattr(x, "shape", None)
     return int(np.prod(shape, dtype=np.int64)) if shape is not None else _bytes_of(x).size // 4
-
-
-def _announced(wire: Any) -> int:
-    """The number of elements that a header claims, if it could be true; the decoder looks closer."""
-    head = _bytes_of(wire)[8:16]
-    count = int(head.view(np.uint64)[0]) if head.size == 8 else 0
-    return min(count, 1 << 32)
 
 
 def _bytes_of(x: Any) -> np.ndarray:

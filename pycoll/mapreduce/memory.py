@@ -3,25 +3,24 @@
 from __future__ import annotations
 
 import os
-import re
 import resource
 from dataclasses import dataclass
 from pathlib import Path
 
+from .. import quantities
 from .._records import Segments
 from ..errors import InvalidArgument
 
-_UNITS = {"": 1, "KB": 10**3, "MB": 10**6, "GB": 10**9, "KIB": 1 << 10, "MIB": 1 << 20, "GIB": 1 << 30}
 _LEAST = 16 << 20  # bytes that a job must be left
 _LEAST_BUFFER = 4 << 10
 
 
 def parse_bytes(memory: int | str) -> int:
     """Bytes of 256_000_000, "256MB" or "244MiB"."""
-    found = re.fullmatch(r"\s*(\d+(?:\.\d*)?)\s*([KMG]i?B|)\s*", str(memory), re.IGNORECASE)
-    if not found or isinstance(memory, bool):
-        raise InvalidArgument(f"mapreduce: memory is {memory!r}, wanted bytes, or text such as '256MB' or '1GiB'")
-    return int(float(found[1]) * _UNITS[found[2].upper()])
+    try:
+        return quantities.parse_bytes(str(memory))
+    except ValueError as wanted:
+        raise InvalidArgument(f"mapreduce: memory is {memory!r}, {wanted}") from None
 
 
 def resident() -> int:

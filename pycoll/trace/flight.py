@@ -1,23 +1,32 @@
 """Flight records: a file a rank with its last events, in the format of torch's flight recorder, version 2.10.
 
-The pickle has what torch's fr_trace reads, and under "pycoll" the rank's whole report.
+The pickle has what torch's fr_trace reads, and under "pycoll" the rank's whole report. Its first line has the
+version of that part, and from version 2 on a checksum.
 """
 
 from __future__ import annotations
 
 import os
 import pickle
+import pickletools
 import shutil
+import zlib
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from .. import files
+from ..errors import InvalidArgument
+from ..formats import check_version, damaged
 from .draft import replacing
 from .events import DTYPES, SEND, as_dicts, elements
+from .record_check import check_report
 from .report import GroupReport, Report
 
+VERSION = 2
+MOST_BYTES = 256 << 20  # of a file that is read; a communicator takes up to about 1 MB
 EVENTS = 1024  # of a communicator
 FEW_EVENTS = 16  # the same, after a loss that the rank has survived
 _BLOCK = 256  # torch's entries begin behind a multiple of it, so that ranks begin alike though some are further
@@ -51,18 +60,54 @@ def write(report: Report, folder: Path | None, prefix: str) -> Path:
     return file
 
 
-class _Data(pickle.Unpickler):
-    def find_class(self, module: str, name: str) -> Any:
-        raise pickle.UnpicklingError(f"it would run {module}.{name}")
-
-
 def read(path: Path) -> Report:
-    """Raises OSError, and ValueError if it is no record. Runs nothing that is in the file."""
+    """Raises OSError, and InvalidArgument for what is no whole record that this release knows. Runs nothing in it."""
     with path.open("rb") as file:
-        try:
-            return Report.unpack(_Data(file).load()["pycoll"])
-        except Exception as error:  # a damaged pickle may raise anything
-            raise ValueError(f"no flight record of pycoll's ({type(error).__name__}: {error})") from None
+        size = os.fstat(file.fileno()).st_size
+        if size > MOST_BYTES:
+            raise InvalidArgument(f"explain: {path} has more than the limit of {MOST_BYTES:,} bytes")
+        data = file.read(size)
+    if not data.startswith(pickle.PROTO):
+        what = files.binary_format(data[: files.HEAD]) or ("no pickle" if data else "empty")
+        raise InvalidArgument(f"explain: {path} is {what}, wanted a flight record")
+    try:
+        packed = _own_part(data)
+        marks = _marks(packed)
+    except ValueError as error:
+        raise damaged("explain", path, str(error)) from None
+    version = check_version("explain", path, marks.get("version", 1), VERSION)
+    try:
+        report = Report.unpack(packed)
+        if (version > 1 or "crc32" in marks) and marks.get("crc32") != zlib.crc32(report.pack()):
+            raise ValueError("its checksum does not match")
+        check_report(report)
+    except ValueError as error:
+        raise damaged("explain", path, str(error)) from None
+    return report
+
+
+def _own_part(data: bytes) -> bytes:
+    """The only bytes in a record's pickle. It is not loaded: one wrong byte can make an unpickler take gigabytes."""
+    found = None
+    try:
+        for opcode, argument, _ in pickletools.genops(data):
+            if opcode.name in ("SHORT_BINBYTES", "BINBYTES", "BINBYTES8"):
+                found = argument
+    except (ValueError, DeprecationWarning) as error:
+        raise ValueError(f"its pickle is cut off or garbled ({error!s:.100})") from None
+    if not isinstance(found, bytes):
+        raise ValueError("its pickle has no report of pycoll's")
+    return found
+
+
+def _marks(packed: bytes) -> dict[str, Any]:
+    try:
+        fields = files.parse_json(packed.partition(b"\n")[0].decode(errors="replace"))
+    except ValueError as error:
+        raise ValueError(f"its report {error}") from None
+    if not isinstance(fields, dict):
+        raise ValueError("its report has no fields")
+    return fields
 
 
 def _dump(report: Report, prefix: str) -> dict[str, Any]:
@@ -75,7 +120,7 @@ def _dump(report: Report, prefix: str) -> dict[str, Any]:
         "pg_config": {group.id: {"name": group.id, "desc": "pycoll", "ranks": str(group.members)} for group in groups},
         "pg_status": {group.id: _status(group) for group in groups},
         "entries": [entry | {"record_id": first + i} for i, entry in enumerate(entries)],
-        "pycoll": report.pack(),
+        "pycoll": report.pack(version=VERSION, crc32=zlib.crc32(report.pack())),
     }
 
 

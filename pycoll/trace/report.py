@@ -12,6 +12,7 @@ from .events import EVENT, TRANSFER
 
 RECENT_STEPS, _RECENT_EVENTS, _RECENT = 3, 8, 100_000_000  # events count where steps are not known; nanoseconds
 NEWS = 1_000_000_000  # nanoseconds for which a failure is recent, though the program has gone on
+_MARKS = ("version", "crc32")
 _ARRAYS = {"events": EVENT, "under_way": EVENT, "transfers": TRANSFER}
 
 
@@ -88,11 +89,11 @@ class Report:
         ]
         return replace(self, groups=groups)
 
-    def pack(self) -> bytes:
-        """A line of JSON, then the arrays. Nothing in it is ever run."""
+    def pack(self, **marks: int) -> bytes:
+        """A line of JSON, then the arrays. Nothing in it is ever run. marks: version and crc32 of a flight record."""
         groups = [vars(group) | {name: len(getattr(group, name)) for name in _ARRAYS} for group in self.groups]
         arrays = [getattr(group, name).tobytes() for group in self.groups for name in _ARRAYS]
-        return b"".join([json.dumps(vars(self) | {"groups": groups}).encode(), b"\n", *arrays])
+        return b"".join([json.dumps(marks | vars(self) | {"groups": groups}).encode(), b"\n", *arrays])
 
     @staticmethod
     def unpack(packed: bytes) -> Report:
@@ -100,11 +101,14 @@ class Report:
         at = packed.index(b"\n") + 1
         try:
             fields = json.loads(packed[:at].decode())
+            fields = {name: value for name, value in fields.items() if name not in _MARKS}
             for group in fields["groups"]:
                 group["failure"] = Failure(*group["failure"])
                 for name, layout in _ARRAYS.items():
                     group[name] = np.frombuffer(packed, layout, group[name], at)
                     at += group[name].nbytes
+            if at != len(packed):
+                raise ValueError(f"a report of {len(packed)} bytes whose events end at {at}")
             return Report(**fields | {"groups": [GroupReport(**group) for group in fields["groups"]]})
-        except (KeyError, TypeError) as error:
-            raise ValueError(f"a report of another version: {error}") from None
+        except (AttributeError, KeyError, OverflowError, TypeError) as error:
+            raise ValueError(f"a report with other fields than a rank writes ({error})") from None

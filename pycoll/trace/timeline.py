@@ -19,6 +19,7 @@ from .draft import replacing
 from .events import DTYPES, SEND, as_dicts, elements
 from .report import GroupReport, Report
 
+VERSION = 1
 Slice = dict[str, Any]
 #: Phases take turns, segment by segment; what is drawn is their sums, in this order.
 _ORDER = ("meet", "encode", "wire", "wait", "reduce", "decode")
@@ -32,7 +33,7 @@ def chrome_trace(reports: Sequence[Report]) -> dict[str, Any]:
     ranks = [_Rank(report, shift, origin, arrows) for report, shift in zip(reports, alignments, strict=True)]
     members = {member for report in reports for group in report.groups for member in group.members}
     return {
-        "schemaVersion": 1,
+        "schemaVersion": VERSION,
         "distributedInfo": {"backend": "pycoll", "rank": reports[0].rank, "world_size": len(members)},
         "displayTimeUnit": "ms",
         "pycoll": {

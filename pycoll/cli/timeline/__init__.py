@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import argparse
-import gzip
 import json
-import zlib
 from pathlib import Path
-from typing import Any
 
 from ..error import CommandError
+from .reading import read
 from .split import split
 from .summary import as_text, summarize
 
@@ -26,17 +24,6 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
     parts.add_argument("file", type=Path, metavar="FILE")
     parts.add_argument("directory", type=Path, metavar="DIR")
     parts.set_defaults(main=_split)
-
-
-def read(path: Path) -> dict[str, Any]:
-    try:
-        data = path.read_bytes()
-        trace = json.loads(gzip.decompress(data) if data.startswith(b"\x1f\x8b") else data)
-    except (OSError, ValueError, EOFError, zlib.error) as error:
-        raise CommandError(f"{path}: {getattr(error, 'strerror', None) or f'damaged, or no JSON ({error})'}") from None
-    if not isinstance(trace, dict) or not all(map(trace.get, ("pycoll", "distributedInfo", "traceEvents"))):
-        raise CommandError(f"{path}: wanted a timeline that pycoll has written")
-    return trace
 
 
 def _summary(args: argparse.Namespace) -> int:

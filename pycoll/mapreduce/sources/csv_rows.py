@@ -119,14 +119,14 @@ class Rows:
     def _check_empty(self, row: list[str], unnamed: list[int]) -> None:
         for place in unnamed:
             if str(row[place]).strip():
-                raise self._refusal(f"column {place + 1} has a value, and is one of several without a name in the header")
+                raise self._refusal(f"column {place + 1} has a value, but no name, like others of the header")
 
     def _check_joined(self, columns: int) -> None:
         """Most tab-separated files quote nothing, and there a field may well begin with a quotation mark."""
         if columns > 1 and all(line.count("\t") == columns - 1 for line in self._text if line.strip("\r\n")):
             raise InvalidArgument(
-                f"csv: {self._url}, line {self._line}: quotation marks join {len(self._text)} lines that each look like "
-                "a row; pass quoting=csv.QUOTE_NONE if they are text, or csv.QUOTE_MINIMAL if they enclose a field"
+                f"csv: {self._url}, line {self._line}: quotation marks join {len(self._text)} lines that each look "
+                "like a row; pass quoting=csv.QUOTE_NONE if they are text, or csv.QUOTE_MINIMAL if they are quotes"
             )
 
     def _too_long(self, line: int) -> InvalidArgument:

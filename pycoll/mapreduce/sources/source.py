@@ -151,7 +151,9 @@ def file_system(url: str, options: dict[str, Any] | None) -> tuple[Any, str]:
         from fsspec.core import url_to_fs
     except ImportError:
         raise InvalidArgument("mapreduce: files need fsspec: pip install fsspec") from None
-    return url_to_fs(url, **(options or {}))
+    # fsspec does not know this end of a name.
+    packed = {"tar": {"compression": "gzip"}} if url.startswith("tar://") and url.lower().endswith(".tgz") else {}
+    return url_to_fs(url, **packed | (options or {}))
 
 
 def _found(system: Any, path: str) -> list[tuple[str, int]]:

@@ -39,11 +39,13 @@ class Text(Source):
         """True if the bytes of a file are its text in UTF-8."""
         return is_utf8(self._encoding)
 
-    def splits(self) -> list[Split]:
+    def splits(self, nbytes: int | None = None) -> list[Split]:
+        """nbytes: of a split, where a file can be divided; default: 32 MiB."""
+        nbytes = nbytes or _SPLIT
         check_encoding(self.kind, self._encoding)
         splits, position = [], 0
         for file in self.files.splits():
-            step = _SPLIT if file.nbytes > _SPLIT and self._is_divisible(file) else max(file.nbytes, 1)
+            step = nbytes if file.nbytes > nbytes and self._is_divisible(file) else max(file.nbytes, 1)
             for begin in range(0, file.nbytes, step):
                 end = min(begin + step, file.nbytes)
                 splits.append(file.part(begin, end, position + begin, end - begin))
@@ -57,7 +59,9 @@ class Text(Source):
         """
         with self._open(split) as content:
             if not words and not is_utf8(content.stored):
-                raise InvalidArgument(f"mapreduce: Positions() takes text in UTF-8, and {split.url} is {content.stored}")
+                raise InvalidArgument(
+                    f"mapreduce: Positions() takes text in UTF-8, and {split.url} is {content.stored}"
+                )
             for at, data in self._blocks(split, content, block, most, words):
                 yield split.position - split.begin + at, data
 

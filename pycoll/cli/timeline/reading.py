@@ -1,0 +1,77 @@
+"""Reads a timeline, and checks all that its summary and its split rely on."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from ...errors import InvalidArgument
+from ...files import read_json
+from ...formats import check_version, damaged
+from ...trace.timeline import VERSION
+from ..error import CommandError
+
+MOST_BYTES = 8 << 30  # of JSON; parsing takes several times as much memory
+_NUMBER = (int, float)
+_Fields = dict[str, Any]  # names, and the types of their values
+
+_RANK: _Fields = {"rank": int, "host": str, "clock_uncertainty_us": (*_NUMBER, type(None)), "dropped_events": int}
+_EVENT: _Fields = {"name": str, "pid": int, "tid": int, "ts": _NUMBER}
+_SLICE: _Fields = _EVENT | {"cat": str, "dur": _NUMBER, "args": dict}
+_PHASES: dict[str, _Fields] = {"X": _SLICE, "M": _EVENT, "s": _EVENT | {"cat": str}, "f": _EVENT | {"cat": str}}
+_ARGUMENTS: dict[str, _Fields] = {
+    "compute": {},
+    "step": {"step": int},
+    "communication": {"codec": str, "bytes": int, "wire_bytes": int},
+}
+
+
+def read(path: Path) -> dict[str, Any]:
+    """Raises CommandError that names the file and what is wrong with it."""
+    try:
+        trace = read_json("timeline", path, limit=MOST_BYTES)
+        if not isinstance(trace, dict) or "pycoll" not in trace:
+            raise CommandError(f"{path}: wanted a timeline that pycoll has written")
+        check_version("timeline", path, trace.get("schemaVersion", 1), VERSION)
+        try:
+            _check(trace)
+        except ValueError as error:
+            raise damaged("timeline", path, str(error)) from None
+    except InvalidArgument as error:
+        raise CommandError(str(error).removeprefix("timeline: ")) from None  # the command says its name itself
+    return trace
+
+
+def _check(trace: dict[str, Any]) -> None:
+    _check_fields("it", trace, {"pycoll": dict, "distributedInfo": dict, "traceEvents": list})
+    about = trace["pycoll"]
+    _check_fields('its part "pycoll"', about, {"ranks": list, "missing_ranks": list})
+    for number, rank in enumerate(about["ranks"]):
+        _check_fields(f'entry {number} of "ranks"', rank, _RANK)
+    if not all(isinstance(rank, int) for rank in about["missing_ranks"]):
+        raise ValueError('its "missing_ranks" are not all whole numbers')
+    ranks = {rank["rank"] for rank in about["ranks"]}
+    if not ranks or not trace["traceEvents"]:
+        raise ValueError(f"it has no {'events' if ranks else 'ranks'}")
+    for number, event in enumerate(trace["traceEvents"]):
+        where = f"event {number}"
+        _check_fields(where, event, {"ph": str, "cat": str} if _has(event, "cat") else {"ph": str})
+        counted = event.get("cat") in _ARGUMENTS
+        _check_fields(where, event, _SLICE if counted else _PHASES.get(event["ph"], {"name": str, "pid": int}))
+        if counted:
+            _check_fields(f'"args" of {where}', event["args"], _ARGUMENTS[event["cat"]])
+            if event["dur"] < 0 or event["pid"] not in ranks:
+                raise ValueError(f"{where} lasts {event['dur']} µs on rank {event['pid']}, which cannot be")
+
+
+def _has(value: Any, name: str) -> bool:
+    return isinstance(value, dict) and name in value
+
+
+def _check_fields(where: str, value: Any, fields: _Fields) -> None:
+    for name, kind in fields.items():
+        if not _has(value, name):
+            raise ValueError(f'{where} has no "{name}"')
+        field = value[name]
+        if not isinstance(field, kind) or (isinstance(field, _NUMBER) and not abs(field) < 1 << 64):
+            raise ValueError(f'{where} has {field!r:.40} for "{name}"')
