@@ -52,7 +52,10 @@ def parse_byte_list(text: str) -> list[int]:
 
 def parse_count(text: str) -> int:
     """A number of things: "1M" is 1000000, and "7B", "7G" and "7e9" are the same."""
-    return int(_quantity(text, _COUNTS, "a number such as 25000000, 25e6, 25M or 7B"))
+    wanted = "a whole number such as 25000000, 25e6, 25M or 7B"
+    if (number := _quantity(text, _COUNTS, wanted)).denominator > 1:
+        raise ValueError(f"wanted {wanted}")
+    return int(number)
 
 
 def parse_rate(text: str) -> float:

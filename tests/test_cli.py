@@ -220,8 +220,7 @@ def test_dry_run_starts_nothing(script):
         (["no-such-program"], "neither a .py script nor a program"),
         (["-n", "0", "ls"], "at least one rank"),
         (["--env", "SURELY_UNSET", "ls"], "give it as SURELY_UNSET=VALUE"),
-        (["--hosts", "a:2,b", "ls"], "either all hosts say how many ranks they have, or none"),
-        (["--hosts", "a,b", "-n", "3", "ls"], "-n is 3, which 2 hosts cannot share equally"),
+        (["--hosts", "a:2,b", "-n", "4", "ls"], "-n is 4, but the hosts have 3 slots"),
     ],
 )
 def test_what_cannot_be_started_is_said(words, sentence):

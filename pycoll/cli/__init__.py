@@ -5,8 +5,10 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 from collections.abc import Sequence
+from pathlib import Path
 
 from .._build_info import VERSION
 from . import advise, bench, check, doctor, explain, run, status, timeline, top, tune
@@ -22,6 +24,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         command.add_parser(commands)
     words = sys.argv[1:] if argv is None else list(argv)
     args = parser.parse_args(words, argparse.Namespace(words=words))  # for commands that start themselves as ranks
+    for name, value in vars(args).items():
+        if isinstance(value, Path):  # a shell leaves the ~ of --option=~/file as it is
+            setattr(args, name, Path(os.path.expanduser(value)))  # noqa: PTH111 (Path's raises for an unknown user)
     try:
         return args.main(args)
     except BrokenPipeError:  # the reader of our output left, as `head` does

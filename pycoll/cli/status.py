@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from ..comm.attendance import join_addresses, member_of, said
+from ..errors import InvalidArgument
 from .run.history import read
 from .run.supervise import states
 from .top.job import running_jobs
@@ -37,6 +38,8 @@ def describe(folder: Path) -> str:
         history, running = read(folder), states(folder)
     except OSError:
         return ""
+    except InvalidArgument as newer:
+        return str(newer) if states(folder) else ""
     if not history or not running:
         return ""
     begin = history[0]

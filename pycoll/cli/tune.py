@@ -32,7 +32,11 @@ from .. import _core
 from ..comm import init
 from ..comm.launcher import is_launched
 from ..comm.settings import tuned_path
+from ..comm.tuning import VERSION, Rule, check_table_version, rules_of
 from ..errors import InvalidArgument
+from ..files import read_json
+from . import values
+from .error import CommandError
 from .machine import ranks_from
 from .run import launch
 from .table import table
@@ -81,29 +85,52 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
     add = parser.add_argument
     add("-n", "--ranks", type=ranks_from(2), default=2, help="ranks to start where no launcher did (default 2)")
     add("--collectives", default="", metavar="A,B", help="default: all that have a choice")
-    add("--least", type=int, default=64, metavar="BYTES", help="smallest size (64)")
-    add("--most", type=int, default=16 << 20, metavar="BYTES", help="largest size (default 16 MiB)")
+    add("--least", type=values.size, default=64, metavar="BYTES", help="smallest size (64)")
+    add("--most", type=values.size, default=16 << 20, metavar="BYTES", help="largest size (default 16 MiB)")
     add("--factor", type=int, default=4, help="from one size to the next (default 4)")
-    add("--seconds", type=float, default=0.1, help="time for one measurement (default 0.1)")
-    add("--device", choices=("cpu", "cuda"), default="cpu", help="where the arrays are (default cpu)")
+    add("--seconds", type=values.duration, default=0.1, help="time for one measurement (default 0.1)")
+    add("--device", type=str.lower, choices=("cpu", "cuda"), default="cpu", help="where the arrays are (default cpu)")
     add("--output", type=Path, default=tuned_path(), help="default %(default)s")
     parser.set_defaults(main=main)
 
 
 def main(args: argparse.Namespace) -> int:
+    if unknown := [name for name in values.names(args.collectives) if name not in _core.KINDS[1:]]:
+        raise CommandError(f"--collectives: {unknown[0]!r} is none of {', '.join(_core.KINDS[1:])}")
     if not is_launched():
+        if why := refusal(args, args.ranks):
+            raise CommandError(why)
         return launch.run_command(args.ranks, args.words)
 
     # The shipped defaults are measured, not an earlier table's choices.
     os.environ["PYCOLL_TUNED"] = os.devnull
     os.environ.pop("PYCOLL_ALGO", None)
     with init() as comm:
+        if why := comm.broadcast_object(refusal(args, comm.size) if comm.rank == 0 else None):
+            raise CommandError(why)
         rows = measure_all(comm, args)
         if comm.rank == 0:
             show(rows)
             write(args.output, rows, comm.transport, comm.size, args.device)
             print(f"{len(rows)} choices for {comm.size} ranks over {comm.transport}, written to {args.output}")
     return 0
+
+
+def refusal(args: argparse.Namespace, ranks: int) -> str:
+    """Why measuring would be in vain, or "". For the machine that has the table."""
+    if not sizes(args, ranks):
+        return f"--most is {args.most} bytes, wanted at least {max(args.least, 4 * ranks)}: --least, and 4 a rank"
+    if args.output.is_dir():
+        return f"--output {args.output} is a folder, wanted a file"
+    try:
+        table = read_json("--output", args.output) if args.output.is_file() else None
+    except InvalidArgument:  # a damaged table is replaced
+        return ""
+    try:
+        check_table_version("--output", args.output, table)
+    except InvalidArgument as newer:
+        return f"{newer}, or name another file"
+    return ""
 
 
 def calls(comm: Any, zeros: Callable[[int], Any], count: int) -> dict[str, Call]:
@@ -177,7 +204,7 @@ def measure_all(comm: Any, args: argparse.Namespace) -> list[Row]:
     for size in sizes(args, comm.size):
         for kind, call in calls(comm, arrays.zeros, size // 4 // comm.size).items():
             names = _core.algorithms(kind) + others
-            if len(names) < 2 or (args.collectives and kind not in args.collectives.split(",")):
+            if len(names) < 2 or kind not in (values.names(args.collectives) or [kind]):
                 continue
             if comm.rank == 0 and sys.stderr.isatty():
                 print(f"\r{kind:15}{size:>12} bytes", end="", file=sys.stderr, flush=True)
@@ -203,15 +230,19 @@ def show(rows: list[Row]) -> None:
 
 def write(path: Path, rows: list[Row], transport: str, ranks: int, device: str) -> None:
     """Replaces what the file says of this transport, number of ranks and device, at once or not at all."""
-    try:
-        old = json.loads(path.read_text())["entries"]
-    except (OSError, ValueError, KeyError):
-        old = []
+    old: list[tuple[dict[str, Any], Rule]] = []
+    if path.is_file():
+        try:
+            content = read_json("--output", path)
+            rules = rules_of(content)
+            old = list(zip(content["entries"], rules, strict=True))
+        except ValueError as wrong:
+            print(f"pycoll tune: {path} is replaced, since it is no table: {wrong}", file=sys.stderr)
     key = {"transport": transport, "ranks": ranks} | ({"device": device} if device != "cpu" else {})
     new = [{"collective": r.kind, **key, "bytes": r.bytes, "algo": r.algo, "seconds": r.seconds} for r in sorted(rows)]
-    other = (transport, ranks, device)
-    kept = [entry for entry in old if (entry["transport"], entry["ranks"], entry.get("device", "cpu")) != other]
+    measured = (transport, ranks, device == "cuda")
+    kept = [entry for entry, (_, over, size, _, _, on_device) in old if (over, size, on_device) != measured]
     path.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.NamedTemporaryFile("w", dir=path.parent, delete=False) as file:
-        json.dump({"version": 1, "entries": [*kept, *new]}, file, indent=1)
+        json.dump({"version": VERSION, "entries": [*kept, *new]}, file, indent=1)
     Path(file.name).replace(path)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from decimal import Decimal
 from functools import lru_cache
 from typing import Any
 
@@ -20,9 +22,9 @@ def parse(text: str) -> Codec | None:
     """Creates a codec from its command-line name. Returns None for "none".
 
     "bf16", "fp16", "int8", "int4", "fp8", "e5m2", "sign", "shared", "topk:0.01", "topk:0.01+int8", "randomk:0.01",
-    "powersgd:4".
+    "powersgd:4". Case and spaces do not matter, and "topk:1%" is "topk:0.01".
     """
-    name, _, sparsity = text.partition(":")
+    name, _, sparsity = re.sub(r"\s*([:+%])\s*", r"\1", " ".join(text.lower().split())).partition(":")
     if name == "none":
         return None
     plain: dict[str, Codec] = {"f32": Identity(), "bf16": Cast("bf16"), "fp16": Cast("fp16"), "int8": Int8()}
@@ -32,9 +34,9 @@ def parse(text: str) -> Codec | None:
     number, _, values = sparsity.partition("+")
     try:
         if name == "topk":
-            return TopK(float(number), values=values or "fp32")
+            return TopK(_ratio(number), values=values or "fp32")
         if name == "randomk" and not values:
-            return RandomK(float(number))
+            return RandomK(_ratio(number))
         if name == "powersgd" and not values:
             return PowerSGD(int(number))
     except InvalidArgument:
@@ -43,6 +45,12 @@ def parse(text: str) -> Codec | None:
         pass
     known = ", ".join(["none", *plain, "topk:RATIO", "topk:RATIO+int8", "randomk:RATIO", "powersgd:RANK"])
     raise InvalidArgument(f'codec is "{text}", wanted one of {known}')
+
+
+def _ratio(text: str) -> float:
+    if not text.endswith("%"):
+        return float(text)
+    return float(Decimal(str(float(text[:-1]))) / 100)  # in binary, 0.7 / 100 is not 0.007
 
 
 _parsed = lru_cache(parse)  # codecs never change, and a name may come with every call

@@ -61,6 +61,8 @@ def make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None = No
     Raises on every rank: InvalidArgument if settings are wrong on one, MismatchError if they differ, TransportError if
     any rank could not do its part.
     """
+    if settings.warning and rendezvous.rank == 0:
+        log.warning("%s", settings.warning)
     watching = None if settings.refusal else observer(settings.trace)
     facts = _gather_facts(rendezvous, settings, link, watching and watching.card())
     peers = [_peer(rendezvous.world_rank(rank), fact) for rank, fact in enumerate(facts)]
@@ -77,7 +79,7 @@ def make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None = No
         for rank in neighbours:
             tcp_link.introduce(ranks[rank], facts[rank]["pid"])
         roster = replace(roster, tcp_link=tcp_link)
-    settings = replace(settings, rules=[tuple(rule) for rule in facts[0]["rules"]])
+    settings = replace(settings, rules=[tuple(rule) for rule in facts[0]["rules"]], warning="")
     return connect(rendezvous, settings, roster, roster.shares_memory())
 
 

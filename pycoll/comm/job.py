@@ -8,7 +8,8 @@ import socket
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from ..errors import InvalidArgument, TransportError
+from ..errors import InvalidArgument
+from .hostlist import parse_hosts
 
 PORT = 29500  # where nothing names one: torchrun's
 
@@ -41,10 +42,10 @@ def find_job(env: Mapping[str, str] = os.environ) -> Job | None:
 
 def job_at(rank: int, size: int, address: str) -> Job:
     """By hand: `address` is "host:port" of rank 0, or "host"."""
-    host, colon, port = address.rpartition(":")
-    if not colon or address.endswith("]"):
-        host, port = address, str(PORT)
-    if not port.isdigit():
+    host, colon, port = address.strip().rpartition(":")
+    if not colon or address.strip().endswith("]"):
+        host, port = address.strip(), str(PORT)
+    if not port.isdecimal():
         raise InvalidArgument(f'init: address is {address!r}, wanted "host:port"')
     return Job(rank, size, host.strip("[]"), int(port), "the arguments")
 
@@ -97,15 +98,12 @@ def _by_slurm(env: Mapping[str, str]) -> Job | None:
 
 def first_host(hosts: str) -> str:
     """Of a list as Slurm writes it: "node[07-09,12],other" begins with node07."""
-    found = re.match(r"(?:[^,\[]|\[[^\]]*\])+", hosts)
-    if not found:
-        raise TransportError(f"init: SLURM_STEP_NODELIST is {hosts!r}, wanted names of hosts")
-    return re.sub(r"\[(\w+)[^\]]*\]", r"\1", found[0])
+    return parse_hosts("init: SLURM_STEP_NODELIST", hosts)[0].name
 
 
 def _number(env: Mapping[str, str], name: str, default: int | None = None) -> int:
     if name not in env and default is not None:
         return default
-    if not env[name].isdigit():
+    if not env[name].strip().isdecimal():
         raise InvalidArgument(f"init: {name} is {env[name]!r}, wanted a whole number")
     return int(env[name])

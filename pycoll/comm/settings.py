@@ -8,12 +8,13 @@ import os
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ..arguments import check_name, check_number
+from ..arguments import check_name
 from ..errors import InvalidArgument
 from ..logger import FORMATS, log, set_format
 from ..trace.settings import TraceSettings
+from . import variables
 from .job import Job
-from .tuning import Rule, load_rules
+from .tuning import Rule, algorithm_names, load_rules
 
 #: What users may set. docs/transports.md says what each means; a test compares.
 NAMES = (
@@ -52,7 +53,10 @@ FROM_COMMAND = (
     "PYCOLL_RUN_TAG",
 )
 
-_LEVELS = ("debug", "info", "warning", "error", "critical")
+_LEVELS = ("debug", "info", "warning", "error", "critical", "notset")
+_LEVEL_SYNONYMS = {"warn": "warning", "fatal": "critical"}  # Python's logging knows them
+_TRANSPORTS = ("auto", "shm", "mpi", "tcp")
+_LONGEST_SILENCE = 1e8  # seconds, three years: the core adds multiples of it to a clock of nanoseconds
 
 
 @dataclass(frozen=True)
@@ -67,7 +71,8 @@ class Settings:
     lobby_port: at which others have known this rank before it rejoined.
     expects_losses: ranks go on when one is lost, so one that is stopped is lost after `heartbeat` on this node, too.
     cuda_mpi: whether MPI is tried with the memory of CUDA devices; None: if it says that it takes that. refusal: a
-    sentence that says what was wrong with all this, or "": make_group() raises it on all ranks.
+    sentence that says what was wrong with all this, or "": make_group() raises it on all ranks. warning: one that
+    it logs on rank 0, or "".
     """
 
     timeout: float = 300.0
@@ -87,6 +92,7 @@ class Settings:
     expects_losses: bool = False
     job: Job | None = None
     lobby_port: int = 0
+    warning: str = ""
 
     @staticmethod
     def from_environment(timeout: float | None = None, transport: str | None = None) -> Settings:
@@ -98,71 +104,72 @@ class Settings:
 
     @staticmethod
     def _read(timeout: float | None, transport: str | None) -> Settings:
-        if level := os.environ.get("PYCOLL_LOG"):
-            log.setLevel(check_name("init", "PYCOLL_LOG", level.lower(), _LEVELS).upper())
-        set_format(check_name("init", "PYCOLL_LOG_FORMAT", os.environ.get("PYCOLL_LOG_FORMAT") or "text", FORMATS))
+        if level := variables.choice("PYCOLL_LOG", _LEVELS, _LEVEL_SYNONYMS):
+            log.setLevel(level.upper())
+        set_format(variables.choice("PYCOLL_LOG_FORMAT", FORMATS) or "text")
         if timeout is not None:
-            seconds = _seconds("timeout", timeout)
+            seconds = variables.checked_seconds("timeout", timeout)
         else:
-            seconds = _seconds("PYCOLL_TIMEOUT", os.environ.get("PYCOLL_TIMEOUT") or Settings.timeout)
-        silence = _seconds("PYCOLL_SILENCE", os.environ.get("PYCOLL_SILENCE") or Settings.silence)
-        heartbeat = _seconds("PYCOLL_HEARTBEAT", os.environ.get("PYCOLL_HEARTBEAT") or Settings.heartbeat)
-        interface, secret = os.environ.get("PYCOLL_INTERFACE") or "", os.environ.get("PYCOLL_SECRET") or ""
-        chosen = transport or os.environ.get("PYCOLL_TRANSPORT") or "auto"
-        check_name("init", "transport", chosen, ("auto", "shm", "mpi", "tcp"))
-        cuda_mpi = None
-        if tried := os.environ.get("PYCOLL_CUDA_MPI"):
-            cuda_mpi = check_name("init", "PYCOLL_CUDA_MPI", tried, ("0", "1")) == "1"
-        algo = os.environ.get("PYCOLL_ALGO") or None
-        interfaces = tuple(name for name in (os.environ.get("PYCOLL_INTERFACES") or "").split(",") if name)
-        join = tuple(place for place in (os.environ.get("PYCOLL_JOIN") or "").split(",") if place)
+            seconds = variables.seconds("PYCOLL_TIMEOUT", Settings.timeout)
+        interface, interfaces = ",".join(variables.items("PYCOLL_INTERFACE")), variables.items("PYCOLL_INTERFACES")
+        secret = os.environ.get("PYCOLL_SECRET", "")  # every character of it counts
+        rules, warning = _measured()
         return Settings(
-            seconds,
-            silence,
-            chosen,
-            algo,
-            _measured(),
-            "",
-            cuda_mpi,
-            heartbeat,
-            interface,
-            secret,
-            interfaces,
-            join,
-            _count("PYCOLL_WEIGHT", os.environ.get("PYCOLL_WEIGHT") or "1"),
-            _trace(interface or ",".join(interfaces), secret),
+            timeout=seconds,
+            silence=min(variables.seconds("PYCOLL_SILENCE", Settings.silence), _LONGEST_SILENCE),
+            heartbeat=min(variables.seconds("PYCOLL_HEARTBEAT", Settings.heartbeat), _LONGEST_SILENCE),
+            transport=transport_named(transport) if transport else _transport(),
+            algo=_algo(),
+            rules=rules,
+            warning=warning,
+            cuda_mpi=variables.flag("PYCOLL_CUDA_MPI"),
+            interface=interface,
+            secret=secret,
+            interfaces=interfaces,
+            join=variables.items("PYCOLL_JOIN"),
+            weight=variables.count("PYCOLL_WEIGHT", 1),
+            trace=_trace(interface or ",".join(interfaces), secret),
         )
 
 
-def _count(name: str, given: str) -> int:
-    if not given.isdecimal() or not 0 < int(given) <= 10**6:
-        raise InvalidArgument(f"init: {name} is {given!r}, wanted a whole number from 1 to 1000000")
-    return int(given)
+def transport_named(given: str) -> str:
+    """One of "auto", "shm", "mpi" and "tcp"."""
+    return check_name("init", "transport", given.strip().lower() if isinstance(given, str) else given, _TRANSPORTS)
+
+
+def _transport() -> str:
+    try:
+        return transport_named(variables.text("PYCOLL_TRANSPORT") or "auto")
+    except InvalidArgument as wrong:
+        raise InvalidArgument(f"{wrong} in PYCOLL_TRANSPORT") from None
+
+
+def _algo() -> str | None:
+    given = variables.text("PYCOLL_ALGO")
+    if given and given.lower() not in algorithm_names():
+        raise InvalidArgument(f'algo is "{given}", wanted one of {", ".join(algorithm_names())} in PYCOLL_ALGO')
+    return given.lower() or None
 
 
 def _trace(interface: str, secret: str) -> TraceSettings:
-    timeline = _path(os.environ.get("PYCOLL_TIMELINE"))
+    timeline = variables.path("PYCOLL_TIMELINE")
     if timeline and timeline.exists() and not timeline.is_file():
         raise InvalidArgument(f"init: PYCOLL_TIMELINE is {timeline}, wanted a regular file such as out.json.gz")
     events = 65000 if timeline else TraceSettings.events  # it is emptied twenty times a second
     return TraceSettings(
-        _count("PYCOLL_EVENTS", os.environ.get("PYCOLL_EVENTS") or str(events)),
+        variables.count("PYCOLL_EVENTS", events),
         timeline,
-        _metrics(os.environ.get("PYCOLL_METRICS")),
-        _path(os.environ.get("PYCOLL_FLIGHT_DIR")),
-        (os.environ.get("PYCOLL_FLIGHT_PREFIX") or TraceSettings.flight_prefix).removesuffix(":"),
-        _path(os.environ.get("PYCOLL_RUN_DIR")),
-        os.environ.get("PYCOLL_RUN_BREAKDOWN") == "1",
+        _metrics(variables.text("PYCOLL_METRICS")),
+        variables.path("PYCOLL_FLIGHT_DIR"),
+        (variables.text("PYCOLL_FLIGHT_PREFIX") or TraceSettings.flight_prefix).removesuffix(":"),
+        variables.path("PYCOLL_RUN_DIR"),
+        bool(variables.flag("PYCOLL_RUN_BREAKDOWN")),
         interface,
         secret,
     )
 
 
-def _path(given: str | None) -> Path | None:
-    return Path(given).absolute() if given else None  # the program may change its directory
-
-
-def _metrics(given: str | None) -> tuple[str, int] | None:
+def _metrics(given: str) -> tuple[str, int] | None:
     if not given:
         return None
     host, _, port = given.rpartition(":")
@@ -173,25 +180,28 @@ def _metrics(given: str | None) -> tuple[str, int] | None:
     return host.strip("[]"), int(port)
 
 
-def _measured() -> list[Rule]:
+def _measured() -> tuple[list[Rule], str]:
+    """The table, and a warning if the one that was asked for is not there."""
     try:
-        return load_rules(tuned_path())
-    except RuntimeError as error:
-        if isinstance(error, InvalidArgument):
-            raise
-        return []  # a user without a home folder has not tuned
+        path = tuned_path()
+    except RuntimeError:  # a user without a home folder has not tuned
+        return [], ""
+    # Not an error: a job may name the file that `pycoll tune` is yet to write. /dev/null asks for no table.
+    if variables.text("PYCOLL_TUNED") and str(path) != os.devnull and not os.path.isfile(path):  # noqa: PTH113
+        return [], f"init: PYCOLL_TUNED is {path}, which is no file that can be read; algorithms are chosen by default"
+    return load_rules(path), ""
 
 
 def tuned_path() -> Path:
     """Where `pycoll tune` writes this machine's table; PYCOLL_TUNED names another file."""
-    if named := os.environ.get("PYCOLL_TUNED"):
+    if named := variables.file_name("PYCOLL_TUNED"):
         return Path(named)
     return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "pycoll" / "tuned.json"
 
 
 def named_mpi_library() -> str:
     """The file that PYCOLL_LIBMPI names, or ""."""
-    return os.environ.get("PYCOLL_LIBMPI") or ""
+    return variables.file_name("PYCOLL_LIBMPI")
 
 
 def warn_of_unknown() -> None:
@@ -205,11 +215,3 @@ def warn_of_unknown() -> None:
     if unknown:
         nearest = [f"{name} (the nearest is {difflib.get_close_matches(name, NAMES, 1, 0)[0]})" for name in unknown]
         log.warning("init: the environment has settings that pycoll does not know: %s", ", ".join(nearest))
-
-
-def _seconds(what: str, given: float | str) -> float:
-    try:
-        seconds: float | str = float(given)
-    except (TypeError, ValueError):
-        seconds = given
-    return check_number("init", f"{what}, in seconds,", seconds, above=0)

@@ -3,10 +3,21 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import cache
 from pathlib import Path
+from typing import Any
 
+from .. import _core
 from ..errors import InvalidArgument
+from ..files import read_json
+from ..formats import check_version, damaged
 from ..logger import log
+from ..quantities import parse_bytes
+
+VERSION = 1
+_ADVICE = "delete it or tune again"
 
 #: (collective, transport, ranks, from how many bytes, algorithm, of arrays on CUDA devices)
 Rule = tuple[str, str, int, int, str, bool]
@@ -17,6 +28,12 @@ def rules_over(transport: str, rules: list[Rule]) -> list[tuple[str, bool, int, 
     return [(kind, over == "shm", *rest) for kind, over, *rest in rules if over == transport]  # type: ignore[misc]
 
 
+@cache
+def algorithm_names() -> tuple[str, ...]:
+    """All that algo= takes."""
+    return ("auto", *dict.fromkeys(name for kind in _core.KINDS[1:] for name in _core.algorithms(kind)), "nccl")
+
+
 def load_rules(path: Path) -> list[Rule]:
     """The measured table in a file, or an empty list if there is none."""
     try:
@@ -25,19 +42,70 @@ def load_rules(path: Path) -> list[Rule]:
     except OSError:  # in a folder that this user may not enter
         return []
     try:
-        table = json.loads(path.read_text())
-        if table["version"] != 1:
-            raise ValueError(f"version {table['version']}")
-        rules = [
-            (
-                *(e["collective"], str(e["transport"]), int(e["ranks"]), int(e["bytes"])),
-                *(e["algo"], e.get("device") == "cuda"),
-            )
-            for e in table["entries"]
-        ]
-    except (OSError, ValueError, KeyError, TypeError) as error:
-        raise InvalidArgument(
-            f"init: {path} is not a table that `pycoll tune` wrote ({error}); delete it or tune again"
-        ) from None
+        table = read_json("init", path)
+    except InvalidArgument as wrong:
+        raise InvalidArgument(f"{wrong}; {_ADVICE}") from None
+    check_table_version("init", path, table)
+    try:
+        rules = rules_of(table)
+    except ValueError as wrong:
+        raise damaged("init", path, f"{wrong}; {_ADVICE}") from None
     log.info("algorithms chosen by %s, %d entries", path, len(rules))
     return rules
+
+
+def check_table_version(operation: str, path: Path, table: Any) -> None:
+    """Raises InvalidArgument for the table of a later release, which is neither read nor replaced."""
+    version = table.get("version") if isinstance(table, dict) else None
+    if isinstance(version, int) and version > VERSION:
+        check_version(operation, path, version, VERSION)
+
+
+def rules_of(table: Any) -> list[Rule]:
+    """One for each entry of a file's content. Raises ValueError with the cause."""
+    if not isinstance(table, dict) or not isinstance(table.get("entries"), list):
+        raise ValueError('it has no list of "entries", as a table of `pycoll tune` has')
+    if table.get("version", VERSION) != VERSION:
+        raise ValueError(f"its version is {_shown(table['version'])}, wanted {VERSION}")
+    rules = []
+    for number, entry in enumerate(table["entries"], 1):
+        try:
+            rules.append(_rule(entry))
+        except ValueError as wrong:
+            raise ValueError(f"in entry {number}, {wrong}") from None
+    return rules
+
+
+def _rule(entry: Any) -> Rule:
+    if not isinstance(entry, dict):
+        raise ValueError(f"{_shown(entry)} stands where an object was wanted")
+    return (
+        _name(entry, "collective", _core.KINDS[1:]),
+        _name(entry, "transport", ("shm", "mpi", "tcp", "alone")),
+        _whole(entry, "ranks", 1, 2**31 - 1),
+        _whole(entry, "bytes", 0, 2**64 - 1),
+        _name(entry, "algo", algorithm_names()),
+        entry.get("device") is not None and _name(entry, "device", ("cpu", "cuda")) == "cuda",
+    )
+
+
+def _name(entry: dict[str, Any], key: str, names: Sequence[str]) -> str:
+    given = entry.get(key)
+    if isinstance(given, str) and (name := given.strip().lower()) in names:
+        return name
+    raise _wrong(entry, key, f"one of {', '.join(names)}")
+
+
+def _whole(entry: dict[str, Any], key: str, least: int, most: int) -> int:
+    with suppress(ValueError):
+        if least <= (number := parse_bytes(str(entry.get(key)))) <= most:
+            return number
+    raise _wrong(entry, key, f"a whole number from {least} to {most}")
+
+
+def _wrong(entry: dict[str, Any], key: str, wanted: str) -> ValueError:
+    return ValueError(f'"{key}" is {_shown(entry[key]) if key in entry else "missing"}, wanted {wanted}')
+
+
+def _shown(value: Any) -> str:
+    return json.dumps(value)[:60]

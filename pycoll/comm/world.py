@@ -27,9 +27,10 @@ from .directions import UnderWay
 from .job import Job, find_job, job_at
 from .members import enter
 from .rendezvous import AloneRendezvous, MpiRendezvous, Rendezvous, TorchRendezvous
-from .settings import Settings, warn_of_unknown
+from .settings import Settings, transport_named, warn_of_unknown
 from .store_rendezvous import at_environments_store
 from .tcp_rendezvous import TcpRendezvous
+from .variables import checked_seconds
 
 _AGAIN = 5.0  # seconds between two attempts at an address that another job has
 
@@ -111,11 +112,11 @@ def _init(
         while _world is not None and _world._successor is not None:
             _world = _world._successor
         if _world is not None and not _world.closed:
-            if timeout is not None and timeout != _world.timeout:
+            if timeout is not None and checked_seconds("timeout", timeout) != _world.timeout:
                 raise InvalidArgument(
                     f"init: the world has a timeout of {_world.timeout} s, wanted {timeout}; set comm.timeout"
                 )
-            if transport not in (None, "auto", _world._settings.transport):
+            if transport and transport_named(transport) not in ("auto", _world._settings.transport):
                 raise InvalidArgument(f"init: the world has transport {_world._settings.transport}, wanted {transport}")
             if (rank, size) not in ((None, None), (_world.rank, _world.size)):
                 raise InvalidArgument(f"init: this is rank {_world.rank} of {_world.size}, wanted {rank} of {size}")

@@ -19,11 +19,13 @@ from ...codec import Codec, parse
 from ...comm import init
 from ...comm.launcher import is_launched
 from ...errors import InvalidArgument
+from .. import values
 from ..error import CommandError
 from . import report, speeds, verify, workload
 from .cost import Bucket, Group, Link
 
 CODECS = "bf16,int8,fp8,int4,sign,topk:0.01,topk:0.01+int8,shared,powersgd:4"
+MOST_PARAMETERS = 10**13  # every matrix of a million is listed
 HOW = """started alone: the link between ranks is what it measures. Start it on those it is about:
     pycoll run -n 4 -m pycoll.cli advise --parameters 25e6
     mpirun -n 4 pycoll advise --parameters 25e6
@@ -40,15 +42,15 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
     )
     add = parser.add_argument
     what = parser.add_mutually_exclusive_group(required=True)
-    what.add_argument("--parameters", type=workload.number, metavar="N", help="float32 numbers, in buckets of 25 MiB")
-    what.add_argument("--buckets", metavar="25M,10M", help="bytes of each bucket")
+    what.add_argument("--parameters", type=values.count, metavar="N", help="float32 numbers, in buckets of 25 MiB")
+    what.add_argument("--buckets", type=values.sizes, metavar="25M,10M", help="bytes of each bucket")
     what.add_argument("--from", dest="model", metavar="FILE.py:FUNCTION", help="makes a torch model")
     add("--codecs", default=CODECS, metavar="A,B", help="default %(default)s")
-    add("--compute", type=float, default=0.0, metavar="S", help="seconds of a step without communication")
+    add("--compute", type=values.duration, default=0.0, metavar="S", help="seconds of a step without communication")
     add("--ranks", type=int, metavar="P", help="predict for so many, one a node")
-    add("--bandwidth", type=workload.number, metavar="B", help="predict for a link of B bytes a second, each way")
-    add("--latency", type=float, metavar="S", help="and of S seconds a message")
-    add("--seconds", type=float, default=0.3, help="time for one measurement (default 0.3)")
+    add("--bandwidth", type=values.rate, metavar="B", help="predict for a link of B bytes a second (or 10Gbit)")
+    add("--latency", type=values.duration, metavar="S", help="and of S seconds a message")
+    add("--seconds", type=values.duration, default=0.3, help="time for one measurement (default 0.3)")
     add("--verify", action="store_true", help="measure each codec as well")
     add("--json", type=Path, metavar="FILE", help="write everything there as well")
     parser.set_defaults(main=main)
@@ -94,15 +96,17 @@ def check(args: argparse.Namespace) -> None:
     for name in ("parameters", "ranks", "bandwidth"):
         if getattr(args, name) is not None and not getattr(args, name) >= 1:
             raise CommandError(f"--{name}: wanted at least 1")
-    if min(args.latency or 0, args.compute) < 0 or not args.seconds > 0:
-        raise CommandError("--latency, --compute, --seconds: wanted no negative numbers, and some seconds")
+    if max(4 * (args.parameters or 0), sum(args.buckets or ())) > 4 * MOST_PARAMETERS:
+        raise CommandError(f"--parameters, --buckets: the limit is {MOST_PARAMETERS:g} parameters of 4 bytes")
+    if not args.seconds > 0:
+        raise CommandError("--seconds: wanted more than 0")
     if args.verify and (args.ranks, args.bandwidth, args.latency) != (None, None, None):
         raise CommandError("--verify measures these ranks: it does not go with --ranks, --bandwidth or --latency")
 
 
 def codecs_of(names: str) -> dict[str, Codec]:
     try:
-        found = {name: parse(name) for name in names.split(",")}
+        found = {name: parse(name) for name in values.names(names) or [names]}
     except InvalidArgument as error:
         raise CommandError(f"--codecs: {error}") from None
     if None in found.values():
@@ -114,8 +118,8 @@ def buckets_of(args: argparse.Namespace) -> list[Bucket]:
     if args.model:
         return workload.of_model(args.model)
     if args.buckets:
-        return workload.of_bytes([workload.number(size) for size in args.buckets.split(",")])
-    return workload.of_parameters(int(args.parameters))
+        return workload.of_bytes(args.buckets)
+    return workload.of_parameters(args.parameters)
 
 
 def asked(args: argparse.Namespace, measured: Group) -> Group:

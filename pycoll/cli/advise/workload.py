@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
+import importlib.machinery
 import importlib.util
+import os
+import sys
+import traceback
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import takewhile
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from ..error import CommandError
@@ -12,13 +19,6 @@ from .cost import Bucket
 
 BUCKET_BYTES = 25 << 20  # as in DistributedOptimizer
 SIDE = 1024  # of the matrices that a number of parameters is taken for
-UNITS = {"K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
-
-
-def number(text: str) -> float:
-    """ "25M" -> 26214400.0, "1e9" -> 1e9."""
-    scale = UNITS.get(text[-1:].upper(), 1)
-    return float(text[:-1] if scale > 1 else text) * scale
 
 
 def of_parameters(count: int) -> list[Bucket]:
@@ -44,15 +44,46 @@ def _matrices(count: int) -> Iterator[tuple[int, ...]]:
 def of_model(where: str) -> list[Bucket]:
     """What a DistributedOptimizer would do with the model that script.py:function makes."""
     path, _, function = where.rpartition(":")
-    if not path or not Path(path).is_file():
+    script = Path(os.path.expanduser(path))  # noqa: PTH111 (Path's raises for an unknown user)
+    if not path or not script.is_file():
         raise CommandError(f"--from {where}: wanted script.py:function, and the script to be there")
-    spec = importlib.util.spec_from_file_location("model_of_advise", path)
-    assert spec and spec.loader
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    if not callable(getattr(module, function, None)):
+    try:
+        with _imported(script.resolve()) as module:
+            make = getattr(module, function, None)
+            model = make() if callable(make) else None
+    except (Exception, SystemExit) as error:
+        frames = [frame for frame in traceback.extract_tb(error.__traceback__) if Path(frame.filename).is_file()]
+        place = f" at {frames[-1].filename}:{frames[-1].lineno}" if frames[-1].filename != __file__ else ""
+        raise CommandError(f"--from {where}: it raised {type(error).__name__}{place}: {error}") from None
+    if not callable(make):
         raise CommandError(f"--from {where}: {path} has no function {function}")
-    return of_parameters_of(getattr(module, function)())
+    if not hasattr(model, "named_parameters"):
+        raise CommandError(f"--from {where}: {function}() returned a {type(model).__name__}, wanted a torch model")
+    if not (buckets := of_parameters_of(model)):
+        raise CommandError(f"--from {where}: the model has no parameter that requires a gradient")
+    return buckets
+
+
+@contextmanager
+def _imported(script: Path) -> Iterator[ModuleType]:
+    """The script as `python script.py` would find things, without its `if __name__ == "__main__":`.
+
+    A script inside a package is imported as a part of it, so that its relative imports work.
+    """
+    packages = list(takewhile(lambda folder: (folder / "__init__.py").is_file(), script.parents))
+    roots = [script.parent, *(package.parent for package in packages[-1:]), Path.cwd()]
+    name = ".".join([*(package.name for package in reversed(packages)), "model_of_advise"])
+    loader = importlib.machinery.SourceFileLoader(name, str(script))  # whatever the file's ending
+    spec = importlib.util.spec_from_file_location(name, script, loader=loader)
+    assert spec
+    module = sys.modules[name] = importlib.util.module_from_spec(spec)  # dataclasses and pickle look it up there
+    before = sys.path, sys.argv
+    sys.path, sys.argv = [*map(str, roots), *sys.path], [str(script)]  # our options are not the script's
+    try:
+        loader.exec_module(module)
+        yield module
+    finally:
+        sys.path, sys.argv = before
 
 
 def of_parameters_of(model: Any) -> list[Bucket]:

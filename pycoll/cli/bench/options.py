@@ -4,29 +4,25 @@ from __future__ import annotations
 
 import argparse
 import importlib.util
-import math
 import os
 from contextlib import suppress
 from pathlib import Path
 
 from ...errors import InvalidArgument
+from ...quantities import parse_byte_list, parse_bytes, parse_count
+from .. import values
 from ..machine import ranks_from
 from .case import DTYPES, OPS, UNIT
 from .collectives import COLLECTIVES
 
 
-def parse_bytes(text: str) -> int:
-    """ "64K" -> 65536."""
-    shift = {"K": 10, "M": 20, "G": 30}.get(text[-1:].upper(), 0)
-    return int(text[:-1] if shift else text) << shift
-
-
+@values.option_type
 def parse_sizes(text: str) -> list[int]:
     """ "8:64M" doubles, "8:64M:8" multiplies by 8, "8,1K,1M" is a list."""
     if ":" not in text:
-        return [parse_bytes(part) for part in text.split(",")]
-    first, last, *factor = text.split(":")
-    size, end, step = parse_bytes(first), parse_bytes(last), int(factor[0]) if factor else 2
+        return parse_byte_list(text)
+    first, last, *factor = text.split(":", 2)
+    size, end, step = parse_bytes(first), parse_bytes(last), parse_count(factor[0]) if factor else 2
     if not 1 <= size <= end or step < 2:
         raise argparse.ArgumentTypeError(f"sizes must start at 1 or more and grow by 2 or more, got {text}")
     sizes = []
@@ -49,10 +45,10 @@ def add_to(parser: argparse.ArgumentParser) -> None:
     add("--sizes", type=parse_sizes, default="8:64M", help="bytes: 8:64M doubles, 8:64M:8, or 8,1K,1M (8:64M)")
     add("--dtype", choices=DTYPES, default="float32")
     add("--op", choices=OPS, default="sum", help="reductions only")
-    add("--algo", help="force an algorithm, for example ring")
+    add("--algo", type=str.lower, help="force an algorithm, for example ring")
     add("--symmetric", action="store_true", help="pycoll's arrays from comm.empty(), read by peers in place")
     add("--iterations", type=_iterations, default="auto", help="calls a size, or auto: as many as fit in --seconds")
-    add("--seconds", type=float, default=0.5, help="auto: seconds a size and contestant (0.5)")
+    add("--seconds", type=values.duration, default=0.5, help="auto: seconds a size and contestant (0.5)")
     add("--warmup", type=int, default=5, help="calls before anything is timed (5)")
     add("--rounds", type=int, default=7, help="turns that pycoll and its peer take (7)")
     add("--peer", choices=("mpi4py", "none"), help="run beside pycoll (mpi4py where the type and op allow it)")
@@ -65,10 +61,8 @@ def check(args: argparse.Namespace, *, writes: bool) -> None:
     """Raises InvalidArgument before anything is measured. writes: this process is on the machine of the files."""
     if args.op in ("and", "or", "xor") and args.dtype in UNIT:
         raise InvalidArgument(f"--op {args.op} is for integers, --dtype is {args.dtype}")
-    if args.rounds < 1 or min(args.sizes) < 0:
-        raise InvalidArgument(f"--rounds {args.rounds}, --sizes {min(args.sizes)}: wanted at least 1 round, 0 bytes")
-    if not 0 <= args.seconds < math.inf:
-        raise InvalidArgument(f"--seconds {args.seconds}: wanted a finite number, at least 0")
+    if args.rounds < 1:
+        raise InvalidArgument(f"--rounds {args.rounds}: wanted at least 1 round")
     if args.algo and args.collective in ("sendrecv", "barrier"):
         raise InvalidArgument(f"--algo {args.algo}: {args.collective} has no choice of algorithms")
     if args.plot and args.plot.suffix not in (".png", ".svg", ".pdf"):

@@ -22,7 +22,7 @@ from ...comm import init
 from ...comm.launcher import is_launched
 from ...elastic.links import Link, Pair, measure, side_by_side, tournament
 from ...elastic.odd_links import OddLink, odd_links
-from .. import machine
+from .. import machine, values
 from ..error import CommandError
 from ..table import table
 from . import ranks
@@ -54,7 +54,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("--seconds", type=float, default=0.3, help="time for one measurement, less where links are many (default 0.3)")
+    add("--seconds", type=values.duration, default=0.3, help="time for one measurement, less for many links (0.3)")
     add("--json", type=Path, metavar="FILE", help="write all figures there")
     parser.set_defaults(main=main)
 

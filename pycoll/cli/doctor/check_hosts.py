@@ -7,22 +7,24 @@ import socket
 import statistics
 import subprocess
 import sys
+from collections.abc import Sequence
 from typing import Any
 
+from ...comm.hostlist import Host, place
 from .check import Check, as_root, fail, ok, warn
 
 TIMEOUT = 300.0  # seconds for all of it
 SLOW = 0.5  # a host is slow whose speed is below so much of what the others have
 
 
-def everything(hosts: str, ssh: str) -> list[Check]:
-    """hosts: as `pycoll run --hosts` takes them, one rank each."""
-    names = [name.partition(":")[0] for name in hosts.split(",")]
+def everything(entries: Sequence[Host], ssh: str) -> list[Check]:
+    """With one rank on each host, whatever its slots."""
+    names = [host.name for host in place(entries)]
     checks = [name_of(name) for name in names]
     if any(check.status == "fail" for check in checks):
         return checks
-    where = ",".join(f"{name}:1" for name in names)
-    command = [sys.executable, "-m", "pycoll.cli", "run", "--quiet", "--ssh", ssh, "--hosts", where]
+    where = ",".join(str(Host(name, 1)) for name in names)
+    command = [sys.executable, "-m", "pycoll.cli", "run", "--quiet", f"--ssh={ssh}", "--hosts", where]
     try:
         done = subprocess.run(
             [*command, "-m", "pycoll.cli.doctor.hosts_rank"], capture_output=True, text=True, timeout=TIMEOUT
@@ -43,6 +45,8 @@ def name_of(name: str) -> Check:
         return ok(host, f"is {socket.getaddrinfo(host, None)[0][4][0]}")
     except socket.gaierror as error:
         return fail(host, f"its name leads nowhere: {error.strerror}", f"add it to /etc/hosts: ADDRESS {host}")
+    except UnicodeError:
+        return fail(host, "a part of its name is empty, or longer than 63 characters", "correct the name")
 
 
 def between(ranks: list[dict[str, Any]]) -> list[Check]:

@@ -9,6 +9,7 @@ import os
 import shutil
 import textwrap
 
+from .. import host_options
 from ..machine import ranks_from
 from ..table import table
 from . import check_hosts, check_machine, check_mpi, check_ranks, check_software
@@ -17,22 +18,20 @@ from .check import Check
 
 def add_parser(commands: argparse._SubParsersAction) -> None:
     parser = commands.add_parser("doctor", help="what this machine has, and what fixes the rest", description=__doc__)
-    size = next(
-        (os.environ[name] for name in ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "WORLD_SIZE") if name in os.environ), "2"
-    )
+    sizes = (os.environ.get(name, "").strip() for name in ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "WORLD_SIZE"))
+    size = next((int(size) for size in sizes if size.isdecimal()), 2)
     parser.add_argument(
-        "-n", "--ranks", type=ranks_from(1), default=int(size), help="how many ranks you mean to start (default 2)"
+        "-n", "--ranks", type=ranks_from(1), default=size, help="how many ranks you mean to start (default 2)"
     )
-    parser.add_argument("--hosts", default="", help="look at what lies between these hosts, as a,b,c, by ssh")
-    parser.add_argument("--ssh", default="ssh -T -o BatchMode=yes", help="how to reach them (default %(default)r)")
+    host_options.add_to(parser, "look at what lies between these hosts")
     parser.add_argument("--json", action="store_true", help="print JSON: a list of {name, status, found, fix}")
     parser.set_defaults(main=main)
 
 
 def main(args: argparse.Namespace) -> int:
     """Prints the report; 1 if anything fails."""
-    if args.hosts:
-        checks = check_hosts.everything(args.hosts, args.ssh)
+    if entries := host_options.entries_of(args):
+        checks = check_hosts.everything(entries, args.ssh)
     else:
         checks = [*check_software.everything(), *check_mpi.everything(), *check_machine.everything(args.ranks)]
         checks += check_ranks.everything()

@@ -11,7 +11,10 @@ from datetime import datetime
 from pathlib import Path
 from typing import IO, Any
 
+from ...formats import check_version
+
 NAME = "history"  # of the file in a job's folder
+VERSION = 1  # of a line; one without a version is of version 1
 _LINES, _BYTES = 5, 500  # that are kept of a rank's last words; of a line, so many
 
 
@@ -48,18 +51,23 @@ class History:
         self._files = [file.open("a") for file in files]
 
     def note(self, event: str, **about: Any) -> None:
-        line = json.dumps({"time": datetime.now().astimezone().isoformat("T", "milliseconds"), "event": event, **about})
+        time = datetime.now().astimezone().isoformat("T", "milliseconds")
+        line = json.dumps({"version": VERSION, "time": time, "event": event, **about})
         for file in self._files:
             file.write(line + "\n")
             file.flush()
 
 
 def read(folder: Path) -> list[dict[str, Any]]:
-    """What has become of a job so far; the last line may be on its way."""
+    """What has become of a job so far; the last line may be on its way.
+
+    Raises InvalidArgument if a later release has started the job.
+    """
     found = []
     for line in (folder / NAME).read_text().splitlines():
         try:
             found.append(json.loads(line))
         except ValueError:
             break
+        check_version("history", folder / NAME, found[-1].get("version", 1), VERSION)
     return found

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import secrets
 import shlex
 import signal
@@ -11,21 +10,14 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from ...comm.hostlist import Host, is_local
 from .elastic import Elastic
 from .supervise import ENDING, FORWARDED, Job, exit_code, say
-
-
-@dataclass(frozen=True)
-class Host:
-    """name: as ssh takes it."""
-
-    name: str
-    ranks: int
 
 
 @dataclass(frozen=True)
@@ -51,50 +43,19 @@ class Part:
         return Part(int(first), int(total), host, int(port))
 
 
-def parse_hosts(texts: Iterable[str], ranks: int | None) -> list[Host]:
-    """Of "a:2", "a slots=2", "a 2" or "a". ranks: of all hosts, where they do not say their own.
-
-    Raises ValueError.
-    """
-    found = []
-    for text in texts:
-        match = re.fullmatch(r"([^\s:\[]+|\[[^\]]+\])(?:(?::|\s+)(?:slots=)?(\d+))?", text.strip())
-        if not match or match[2] == "0":
-            raise ValueError(f"{text.strip()!r} is no host: wanted NAME or NAME:RANKS")
-        found.append((match[1].strip("[]"), match[2]))
-    if not found:
-        raise ValueError("no host is named")
-    if all(count for _, count in found):
-        total = sum(int(count) for _, count in found)
-        if ranks not in (None, total):
-            raise ValueError(f"-n is {ranks}, but the hosts have {total} ranks")
-        return [Host(name, int(count)) for name, count in found]
-    if any(count for _, count in found):
-        raise ValueError("either all hosts say how many ranks they have, or none")
-    if ranks is not None and ranks % len(found):
-        raise ValueError(f"-n is {ranks}, which {len(found)} hosts cannot share equally")
-    return [Host(name, (ranks or len(found)) // len(found)) for name, _ in found]
-
-
-def read_hostfile(path: Path) -> list[str]:
-    """Its lines, without comments."""
-    lines = (line.partition("#")[0].strip() for line in path.read_text().splitlines())
-    return [line for line in lines if line]
-
-
 def commands(
-    hosts: Sequence[Host], ssh: str, options: Sequence[str], program: Sequence[str], elastic: Elastic | None
+    hosts: Sequence[Host], ssh: Sequence[str], options: Sequence[str], program: Sequence[str], elastic: Elastic | None
 ) -> list[list[str]]:
-    """What to run here for each host. options: of `pycoll run` there."""
+    """What to run here for each host. ssh: the words before a host's name. options: of `pycoll run` there."""
     total, first = sum(host.ranks for host in hosts), 0
-    master, port = hosts[0].name.rpartition("@")[2], 20000 + secrets.randbelow(12000)
+    master, port = hosts[0].address, 20000 + secrets.randbelow(12000)
     lines = []
     for host in hosts:
         run = [sys.executable, "-m", "pycoll.cli", "run", "--launcher", "env", "-n", str(host.ranks)]
         if elastic:  # a host goes on while it has a rank, and may start as many again as it had
             run += ["--elastic", f"1:{host.ranks}" if elastic.most else "1"]
         run += ["--part", str(Part(first, total, master, port)), *options, *program]
-        shell = ["sh", "-c"] if host.name in ("localhost", "127.0.0.1") else [*shlex.split(ssh), host.name]
+        shell = ["sh", "-c"] if is_local(host) else [*ssh, host.name]
         lines.append([*shell, f"cd {shlex.quote(str(Path.cwd()))} && exec {shlex.join(run)}"])
         first += host.ranks
     return lines

@@ -9,8 +9,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 
+from ...comm.hostlist import Host, place
+from ..error import CommandError
+
 # Open MPI's mpirun refuses root unless told twice; in a container root is all there is.
 AS_ROOT = {f"{prefix}_ALLOW_RUN_AS_ROOT{suffix}": "1" for prefix in ("OMPI", "PRTE") for suffix in ("", "_CONFIRM")}
+_MARK = "pycoll-argument="  # which rank.sh takes off
 
 
 @dataclass(frozen=True)
@@ -74,6 +78,29 @@ def command(mpi: Mpi, at: Placement, env: Mapping[str, str], program: Sequence[s
     build = {"Open MPI": _open_mpi, "MPICH": _mpich}.get(mpi.vendor)
     flags = build(mpi, at, env) if build else []
     return [mpi.mpirun, *flags, "-n", str(at.ranks), *program]
+
+
+def marked(program: Sequence[str]) -> list[str]:
+    """The program's words as rank.sh takes them.
+
+    Even among a program's arguments mpirun takes ":" for the start of another program, and Open MPI's takes --mca.
+    """
+    taken = re.compile(rf":$|--?\w*mca$|{_MARK}")
+    return [_MARK + word if taken.match(word) else word for word in program]
+
+
+def host_list(mpi: Mpi, entries: Sequence[Host], ranks: int) -> str:
+    """The hosts as mpirun takes them."""
+    for entry in entries:
+        if not re.fullmatch(r"[\w.:%@+-]+", entry.name):  # mpirun puts names into commands of a remote shell
+            raise CommandError(f"host {entry.name!r}: for mpirun, wanted a name of letters, digits and . - _ @")
+    hosts = place(entries)
+    if all(entry.slots is None for entry in entries):
+        if mpi.vendor == "Open MPI" and ranks > len(entries):  # it gives each a slot, where MPICH goes round again
+            hosts = place(entries, ranks)
+        elif len(hosts) == len(entries):
+            hosts = list(entries)
+    return ",".join(map(str, hosts))
 
 
 def _open_mpi(mpi: Mpi, at: Placement, env: Mapping[str, str]) -> list[str]:

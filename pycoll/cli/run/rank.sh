@@ -13,16 +13,24 @@ else
   trap : USR1
 fi
 
-# Lines pass whole through sed: into the rank's file for --log-dir, for --tag with the rank in front; under MPICH always:
-# its ranks write into one pipe, where the parts of their lines would mix.
+# pycoll/cli/run/mpirun.py marks the arguments that mpirun would take for its own.
+for word; do
+  shift
+  set -- "$@" "${word#pycoll-argument=}"
+done
+
+# Lines pass whole through sed: for --log-dir, for --tag with the rank in front; under MPICH always: its ranks write into
+# one pipe, where the parts of their lines would mix. The name of the log is tee's argument, and no part of sed's script.
 edited=$PYCOLL_RUN_LOGS$PYCOLL_RUN_TAG
-lines=
-[ -n "$PYCOLL_RUN_LOGS" ] && lines="w $PYCOLL_RUN_LOGS/rank$rank.log"
-[ -n "$PYCOLL_RUN_TAG" ] && lines="$lines
-s/^/[$rank] /"
+prefix=
+[ -n "$PYCOLL_RUN_TAG" ] && prefix="s/^/[$rank] /"
 if [ -n "$edited$PMI_RANK" ]; then
   pipe=$(mktemp -u) && mkfifo "$pipe" || exit 1
-  (trap '' TERM INT HUP USR1 USR2 && exec sed -u "$lines") <"$pipe" &
+  (
+    trap '' TERM INT HUP USR1 USR2
+    [ -z "$PYCOLL_RUN_LOGS" ] && exec sed -u "$prefix"
+    tee -- "$PYCOLL_RUN_LOGS/rank$rank.log" | sed -u "$prefix"
+  ) <"$pipe" &
   exec >"$pipe"
   rm "$pipe"
   [ -n "$edited" ] && exec 2>&1

@@ -15,6 +15,7 @@ from pathlib import Path
 from ...comm.settings import Settings
 from ...logger import counted
 from ...trace import flight
+from .. import values
 from ..error import CommandError
 from .job import RunningJob, running_jobs
 from .view import views
@@ -24,7 +25,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
     parser = commands.add_parser("top", help="watch a running job", description=__doc__)
     add = parser.add_argument
     add("--job", metavar="ID", help="which one, by its id or a part of its command line (default: the newest)")
-    add("--interval", type=float, default=0.5, metavar="S", help="between two looks (0.5)")
+    add("--interval", type=values.duration, default=0.5, metavar="S", help="between two looks (0.5)")
     add("--once", action="store_true", help="print one view and stop")
     how = parser.add_mutually_exclusive_group().add_argument
     how("--json", action="store_true", help="a line of JSON for each view")

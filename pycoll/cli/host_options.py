@@ -1,0 +1,43 @@
+"""--hosts, --hostfile and --ssh, for every command that takes hosts."""
+
+from __future__ import annotations
+
+import argparse
+import shlex
+import shutil
+from pathlib import Path
+
+from ..comm.hostlist import Host, parse_hosts, read_hostfile
+from ..errors import InvalidArgument
+from .error import CommandError
+
+SSH = "ssh -T -o BatchMode=yes"
+
+
+def add_to(parser: argparse.ArgumentParser, purpose: str) -> None:
+    add = parser.add_argument
+    add("--hosts", default="", help=f"{purpose}, as a:4,b:4 or node[01-04]:8 (default: this machine)")
+    add("--hostfile", type=Path, help="the same from a host file of Open MPI, MPICH, PBS or SGE")
+    add("--ssh", default=SSH, help="how to reach them (default %(default)r)")
+
+
+def entries_of(args: argparse.Namespace) -> list[Host]:
+    """What the options name; nothing means this machine."""
+    try:
+        if args.hostfile:
+            return read_hostfile("--hostfile", args.hostfile)
+        return parse_hosts("--hosts", args.hosts) if args.hosts else []
+    except InvalidArgument as wrong:
+        raise CommandError(str(wrong)) from None
+
+
+def remote_shell(ssh: str) -> list[str]:
+    """The words before a host's name."""
+    try:
+        words = shlex.split(ssh)
+    except ValueError as wrong:
+        raise CommandError(f"--ssh {ssh!r}: {str(wrong).lower()}") from None
+    if not words:
+        raise CommandError(f"--ssh is empty, wanted a command such as {SSH!r}")
+    # A script in the place of ssh may take its first argument for the host.
+    return [*words, "--"] if words[0] in ("ssh", shutil.which("ssh")) and words[-1] != "--" else words

@@ -1,0 +1,79 @@
+"""Reads variables of the environment as people write them: case and spaces do not matter, and blank means not set.
+
+Each function raises InvalidArgument with the variable's name.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from ..arguments import check_name, check_number
+from ..errors import InvalidArgument
+from ..quantities import parse_count, parse_seconds
+
+_FLAGS = dict.fromkeys(("1", "true", "on", "yes"), True) | dict.fromkeys(("0", "false", "off", "no"), False)
+_MOST = 10**6
+
+
+def text(name: str) -> str:
+    return os.environ.get(name, "").strip()
+
+
+def items(name: str) -> tuple[str, ...]:
+    """Of a list with commas."""
+    return tuple(filter(None, map(str.strip, text(name).split(","))))
+
+
+def choice(name: str, names: Iterable[str], synonyms: Mapping[str, str] | None = None) -> str | None:
+    """One of `names`, which are in lower case."""
+    given = text(name).lower()
+    return check_name("init", name, (synonyms or {}).get(given, given), names) if given else None
+
+
+def flag(name: str) -> bool | None:
+    given = text(name)
+    if given and given.lower() not in _FLAGS:
+        raise InvalidArgument(f"init: {name} is {given!r}, wanted 0 or 1, false or true, off or on, no or yes")
+    return _FLAGS.get(given.lower())
+
+
+def count(name: str, default: int) -> int:
+    given = text(name)
+    if not given:
+        return default
+    with suppress(ValueError):
+        if 0 < (number := parse_count(given)) <= _MOST:
+            return number
+    raise InvalidArgument(f"init: {name} is {given!r}, wanted a whole number from 1 to {_MOST}")
+
+
+def seconds(name: str, default: float) -> float:
+    return checked_seconds(name, text(name) or default)
+
+
+def checked_seconds(what: str, given: Any) -> float:
+    """A number above 0, which may be infinite, or a duration as text; also for the argument in a variable's place."""
+    try:
+        number = parse_seconds(given) if isinstance(given, str) else float(given)
+    except (TypeError, ValueError):
+        try:
+            number = float(given)
+        except (TypeError, ValueError):
+            wanted = "a number above 0, a duration such as 500ms, 5s or 2min, or inf"
+            raise InvalidArgument(f"init: {what}, in seconds, is {given!r}, wanted {wanted}") from None
+    return check_number("init", f"{what}, in seconds,", number, above=0)
+
+
+def file_name(name: str) -> str:
+    """With ~ expanded, which service managers, containers and quotes leave as it is."""
+    exact = os.environ.get(name, "")
+    return os.path.expanduser(exact if os.path.lexists(exact) else exact.strip())  # noqa: PTH111 (never raises)
+
+
+def path(name: str) -> Path | None:
+    given = file_name(name)
+    return Path(given).absolute() if given else None  # the program may change its directory
