@@ -16,7 +16,7 @@ from test_cli import LAUNCHERS, PYCOLL, run
 
 import pycoll
 from pycoll.cli.bench.collectives import COLLECTIVES
-from pycoll.cli.doctor import check_mpi
+from pycoll.cli.doctor import check_mpi, check_software
 from pycoll.cli.run.mpirun import Mpi
 from pycoll.cli.run.summary import summary
 from pycoll.comm.mpi_library import Library, built_for
@@ -95,6 +95,16 @@ def test_the_doctor_compares_versions(monkeypatch):
     monkeypatch.setattr(check_mpi, "load", lambda _: (None, Library("libmpi.so", vendor, "4.1.6")))
     assert check_mpi.transport(Mpi("mpirun", vendor, (4, 1, 2))).status == "ok"
     assert f"but mpirun is of {vendor} 5.0.1" in check_mpi.transport(Mpi("mpirun", vendor, (5, 0, 1))).found
+
+
+def test_the_doctor_names_the_parts_that_an_old_torch_lacks(monkeypatch):
+    def said(version):
+        monkeypatch.setattr(check_software, "installed", lambda _: version)
+        return check_software.torch()
+
+    assert said("2.8.0a0+git1").status == said("2.10.0+cpu").status == "ok"
+    assert said("2.7.1").found == "2.7.1, but the torch.distributed backend wants 2.8"
+    assert "ShardedOptimizer" in said("2.1.2").found and said("2.1.2").fix.endswith("'torch>=2.8'")
 
 
 def test_bench(tmp_path):

@@ -27,8 +27,7 @@ _NAME = re.compile(r"(?:[^\s:\[\]]|\[[^\s\[\]]*\])+")
 _SGE = re.compile(r"(\S+\s+\d+)\s+(?:[^\s,=@]+@[^\s,=]+(?:\s+\S+)?|[^\s,=]+\s+(?:UNDEFINED|<NULL>))")
 _BINDING = re.compile(r"(?<=\sbinding=user):[\d,+]*\d")  # MPICH's list of cores, whose commas separate no hosts
 _SLOTS = ("slots", "slot", "cpu", "count", "ncpus")
-_MAX_BINDING = re.compile(r"(?<=\sbinding=user):[\d,+]*\d")  # MPICH's list of cores, whose commas separate no hosts
-_SLOTS = ("max_slots", "slots_max", "max_cpu", "cpu_max", "max_count", "count_max")
+_MAX_SLOTS = ("max_slots", "slots_max", "max_cpu", "cpu_max", "max_count", "count_max")
 _USER = ("user", "username", "user_name")
 _IGNORED = ("ifhn", "binding")  # MPICH's; PYCOLL_INTERFACE and --bind choose these
 
@@ -204,7 +203,7 @@ def _checked(name: str) -> str:
         raise ValueError("it begins with -, so ssh and mpirun would take it for an option")
     if address.startswith("^"):
         raise ValueError("hosts cannot be excluded with ^; leave it out")
-    if not address or (at and not user) or re.search(r"[=\[\]]", name):
+    if not address or (at and not user) or ":" in user or re.search(r"[=\[\]]", name):
         raise ValueError(f"wanted {_FORMS}")
     if len(name) > LONGEST_NAME:
         raise ValueError(f"its name is longer than the limit of {LONGEST_NAME} characters")
