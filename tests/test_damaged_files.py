@@ -94,7 +94,7 @@ def test_timelines(records, command, tmp_path):
         path.write_bytes(data if isinstance(data, bytes) else json.dumps(data).encode())
         for words in (["summary", path], ["split", path, tmp_path / "parts"]):
             code, out, err = command("timeline", *words)
-            assert (code, out) == (2, "") and f"{path} {cause}" in err, err
+            assert (code, out) == (2, "") and f"{path}: it {cause}" in err, err
     assert not (tmp_path / "parts").exists()
 
 

@@ -38,7 +38,8 @@ def read(path: Path) -> dict[str, Any]:
         except ValueError as error:
             raise damaged("timeline", path, str(error)) from None
     except InvalidArgument as error:
-        raise CommandError(str(error).removeprefix("timeline: ")) from None  # the command says its name itself
+        cause = str(error).removeprefix(f"timeline: {path} ")  # the command says its name itself
+        raise CommandError(f"{path}: it {cause}") from None
     return trace
 
 
