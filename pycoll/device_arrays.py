@@ -31,6 +31,43 @@ def torch_of(x: Any) -> Any:
     return torch if torch is not None and isinstance(x, torch.Tensor) else None
 
 
+def lacks_storage(x: Any) -> str:
+    """Of a torch tensor whose elements do not lie in memory of its own: what it is, and what is wanted. Else ""."""
+    torch = torch_of(x)
+    if torch is None:
+        return ""
+    if any(base.__name__ in ("DTensor", "ShardedTensor") for base in type(x).__mro__):
+        return (
+            f"a {type(x).__name__}, wanted a plain tensor: sharded parameters, as fully_shard makes them, are not "
+            "supported; use the pycoll backend of torch.distributed with a torch optimizer, or a local shard"
+        )
+    if x.layout is not torch.strided:
+        return f"a {'sparse ' if 'sparse' in str(x.layout) else ''}tensor, wanted a dense one, not {x.layout}"
+    if x.is_meta:
+        return "a tensor on meta, wanted one in CPU memory or on a CUDA device"
+    if not (x.is_cpu or x.is_cuda):
+        return ""  # Who cannot reach the device says so.
+    wanted = "wanted a tensor with plain storage of its own"
+    try:
+        storage = x.untyped_storage()
+        if x.is_nested or not x.numel():
+            return ""
+        last = x.storage_offset() + sum((n - 1) * stride for n, stride in zip(x.shape, x.stride(), strict=True))
+        if storage.nbytes() < (last + 1) * x.element_size():
+            return f"a tensor whose storage was freed, as that of sharded parameters is, {wanted}"
+        if storage.device.type != "meta" and storage.data_ptr():
+            return ""
+    except (RuntimeError, ValueError):  # It has no storage to ask.
+        pass
+    return f"a {type(x).__name__} without memory, {wanted}"
+
+
+def check_storage(operation: str, x: Any) -> None:
+    """Raises InvalidArgument for a tensor that lacks_storage(): to read it by its address would end the process."""
+    if why := lacks_storage(x):
+        raise InvalidArgument(f"{operation}: got {why}")
+
+
 def cupy_of(x: Any) -> Any:
     cupy = sys.modules.get("cupy")
     return cupy if cupy is not None and isinstance(x, cupy.ndarray) else None

@@ -71,6 +71,14 @@ std::optional<DType> from_name(const std::string& name) {
   return found == names.end() ? std::nullopt : std::optional(found->second);
 }
 
+std::optional<DType> moved_as(const std::string& name) {
+  if (name == "bits16") return DType::u16;
+  if (name == "complex32") return DType::u32;
+  for (const char* family : {"float8_", "float6_", "float4_", "bits", "int", "uint"})  // int4 has a byte, too
+    if (name.starts_with(family)) return DType::u8;
+  return {};
+}
+
 void refuse_dtype(const char* operation, py::handle x, const std::string& got) {
   throw InvalidArgument(
       concat(operation, ": got a ", type_of(x), " of ", got,

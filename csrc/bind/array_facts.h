@@ -19,6 +19,8 @@ std::optional<DType> from_format(const char* format, size_t bytes);
 std::optional<DType> from_dlpack_type(uint8_t code, uint8_t bits);
 // "float32"
 std::optional<DType> from_name(const std::string& name);
+// For a name that from_name() does not know, float8_e4m3fn for example: unsigned integers of the same width.
+std::optional<DType> moved_as(const std::string& name);
 // "<f4", of an array interface.
 std::optional<DType> from_typestr(const std::string& typestr);
 

@@ -3,6 +3,7 @@
 #include <cstring>
 #include <optional>
 #include <string>
+#include <string_view>
 #include <unordered_map>
 
 #include "bind/array_facts.h"
@@ -36,10 +37,11 @@ struct DLManagedTensor {
 // Names of what a tensor is asked for, made once: a short call spends most of its time on these questions.
 struct Names {
   static py::handle interned(const char* name) { return PyUnicode_InternFromString(name); }
-  const py::handle dtype = interned("dtype"), is_sparse = interned("is_sparse"), is_cpu = interned("is_cpu"),
-                   is_contiguous = interned("is_contiguous"), is_conj = interned("is_conj"),
-                   is_neg = interned("is_neg"), requires_grad = interned("requires_grad"),
-                   data_ptr = interned("data_ptr"), numel = interned("numel");
+  const py::handle dtype = interned("dtype"), is_cpu = interned("is_cpu"), is_contiguous = interned("is_contiguous"),
+                   is_conj = interned("is_conj"), is_neg = interned("is_neg"),
+                   requires_grad = interned("requires_grad"), data_ptr = interned("data_ptr"),
+                   numel = interned("numel"), untyped_storage = interned("untyped_storage"),
+                   storage_offset = interned("storage_offset"), nbytes = interned("nbytes");
 };
 const Names& names() {
   static const Names all;
@@ -57,14 +59,40 @@ bool is_true(const py::object& answer) {
 }
 
 // torch.dtype objects are singletons: looked up by address, after the first time.
-DType torch_dtype(py::handle tensor, const char* operation) {
+DType torch_dtype(py::handle tensor, const char* operation, Use use) {
   static std::unordered_map<PyObject*, DType> known;
   const py::object dtype = py::getattr(tensor, names().dtype);
   if (const auto found = known.find(dtype.ptr()); found != known.end()) return found->second;
   const std::string text = py::str(dtype);  // "torch.float32"
-  const auto named = from_name(text.substr(text.find('.') + 1));
-  if (!named) refuse_dtype(operation, tensor, text);
-  return known[dtype.inc_ref().ptr()] = *named;
+  const std::string name = text.substr(text.find('.') + 1);
+  if (const auto named = from_name(name)) return known[dtype.inc_ref().ptr()] = *named;
+  const auto moved = use == Use::moved ? moved_as(name) : std::nullopt;
+  if (!moved) refuse_dtype(operation, tensor, text);
+  return *moved;
+}
+
+// Raises unless the tensor has plain storage of its own. It is slow, and for tensors that have given cause for doubt.
+void check_storage(py::handle tensor, const char* operation) {
+  const std::string why = py::str(py::module_::import("pycoll.device_arrays").attr("lacks_storage")(tensor));
+  PYCOLL_CHECK(why.empty(), operation, ": got ", why);
+}
+
+// Whether the class is torch.Tensor or torch.nn.Parameter. A subclass may answer anything, and warn when it is asked.
+bool is_of_torch(py::handle tensor) {
+  const std::string_view name = Py_TYPE(tensor.ptr())->tp_name;
+  return name == "Tensor" || name == "Parameter";
+}
+
+// The elements of a contiguous tensor. data_ptr() alone says nothing: without memory it is the offset from address 0.
+Buffer memory_of(py::handle tensor, DType dtype, const char* operation) {
+  const auto number = [](py::handle of, py::handle name) { return py::cast<size_t>(call_method(of, name)); };
+  const Names& ask = names();
+  const size_t address = number(tensor, ask.data_ptr), count = number(tensor, ask.numel);
+  const size_t before = number(tensor, ask.storage_offset) * size_of(dtype);
+  const size_t stored = number(call_method(tensor, ask.untyped_storage), ask.nbytes);
+  PYCOLL_CHECK(!count || (address > before && stored >= before + count * size_of(dtype)), operation,
+               ": got a tensor without memory, wanted one with plain storage of its own");
+  return {reinterpret_cast<std::byte*>(address), count, dtype};
 }
 
 // Arrays of JAX and TensorFlow never change, though DLPack would hand out their memory.
@@ -78,21 +106,27 @@ void want_mutable(py::handle array, const char* operation) {
 
 }  // namespace
 
-Borrowed::Borrowed(py::handle array, const char* operation, Access access) {
+Borrowed::Borrowed(py::handle array, const char* operation, Access access, Use use) {
   if (PyObject_CheckBuffer(array.ptr()) && from_buffer(array, operation, access)) return;
   if (PyObject_HasAttr(array.ptr(), names().data_ptr.ptr())) {
-    from_torch(array, operation, access);
+    if (!is_of_torch(array)) check_storage(array, operation);
+    try {
+      from_torch(array, operation, access, use);
+    } catch (const std::exception&) {  // Sparse tensors, for one, raise when they are asked for their memory.
+      check_storage(array, operation);
+      throw;
+    }
     return;
   }
   if (access == Access::write) want_mutable(array, operation);
   if (py::hasattr(array, "__array_interface__")) {
-    from_interface(array, operation, access);
+    from_interface(array, operation, access, use);
   } else if (py::hasattr(array, "__cuda_array_interface__")) {
     from_cuda_interface(array, operation, access);
   } else {
     PYCOLL_CHECK(py::hasattr(array, "__dlpack__"), operation, ": got a ", type_of(array),
                  ", wanted a NumPy array, a torch tensor, or anything with the buffer protocol or DLPack");
-    from_dlpack(array, operation);
+    from_dlpack(array, operation, use);
   }
 }
 
@@ -110,7 +144,7 @@ Borrowed::Borrowed(Borrowed&& other) noexcept
 }
 
 void Borrowed::hold_memory() {
-  static const py::handle untyped_storage = PyUnicode_InternFromString("untyped_storage");
+  const py::handle untyped_storage = names().untyped_storage;
   if (keep_ && PyObject_HasAttr(keep_.ptr(), untyped_storage.ptr())) keep_ = call_method(keep_, untyped_storage);
 }
 
@@ -150,22 +184,22 @@ bool Borrowed::from_buffer(py::handle array, const char* operation, Access acces
   return true;
 }
 
-void Borrowed::from_torch(py::handle tensor, const char* operation, Access access) {
+void Borrowed::from_torch(py::handle tensor, const char* operation, Access access, Use use) {
   const Names& ask = names();
-  const DType dtype = torch_dtype(tensor, operation);
-  PYCOLL_CHECK(!is_true(py::getattr(tensor, ask.is_sparse)), operation, ": got a sparse tensor, wanted a dense one");
+  const DType dtype = torch_dtype(tensor, operation, use);
   const bool on_host = is_true(py::getattr(tensor, ask.is_cpu));
   PYCOLL_CHECK(on_host || is_true(tensor.attr("is_cuda")), operation, ": got a tensor on ",
                std::string(py::str(tensor.attr("device"))), ", wanted one in CPU memory or on a CUDA device");
   want_contiguous(is_true(call_method(tensor, ask.is_contiguous)), operation, tensor);
-  PYCOLL_CHECK(!is_true(call_method(tensor, ask.is_conj)) && !is_true(call_method(tensor, ask.is_neg)), operation,
+  const bool conjugated = (dtype == DType::c64 || dtype == DType::c128 || dtype == DType::u32) &&  // u32: complex32
+                          is_true(call_method(tensor, ask.is_conj));
+  PYCOLL_CHECK(!conjugated && !is_true(call_method(tensor, ask.is_neg)), operation,
                ": got a lazily conjugated or negated tensor, wanted .resolve_conj() or .resolve_neg()");
   // As torch's own operations in place: autograd would not see the write.
   if (access == Access::write && is_true(py::getattr(tensor, ask.requires_grad)))
     PYCOLL_CHECK(!py::cast<bool>(py::module_::import("torch").attr("is_grad_enabled")()), operation,
                  ": got a tensor that requires grad, wanted .detach() of it, or to be called under torch.no_grad()");
-  buffer_ = {reinterpret_cast<std::byte*>(py::cast<uintptr_t>(call_method(tensor, ask.data_ptr))),
-             py::cast<size_t>(call_method(tensor, ask.numel)), dtype};
+  buffer_ = memory_of(tensor, dtype, operation);
   if (!on_host) {
     load_device_runtime(concat(operation, ": got a tensor on a CUDA device"));
     buffer_.device.cuda = py::cast<int16_t>(tensor.attr("get_device")());
@@ -175,10 +209,11 @@ void Borrowed::from_torch(py::handle tensor, const char* operation, Access acces
 }
 
 // NumPy arrays of element types that the buffer protocol does not know.
-void Borrowed::from_interface(py::handle array, const char* operation, Access access) {
+void Borrowed::from_interface(py::handle array, const char* operation, Access access, Use use) {
   const auto interface = array.attr("__array_interface__").cast<py::dict>();
   const std::string name = py::str(array.attr("dtype").attr("name"));
-  const auto dtype = from_name(name);
+  auto dtype = from_name(name);
+  if (!dtype && use == Use::moved) dtype = moved_as(name);
   if (!dtype) refuse_dtype(operation, array, name);
   want_contiguous(array.attr("flags").attr("c_contiguous").cast<bool>(), operation, array);
   const auto data = interface["data"].cast<std::pair<uintptr_t, bool>>();
@@ -188,7 +223,7 @@ void Borrowed::from_interface(py::handle array, const char* operation, Access ac
   keep_ = py::reinterpret_borrow<py::object>(array);
 }
 
-void Borrowed::from_dlpack(py::handle array, const char* operation) {
+void Borrowed::from_dlpack(py::handle array, const char* operation, Use use) {
   constexpr int kCpu = 1, kCuda = 2;
   std::pair<int, int> where{kCpu, 0};  // of those who do not say
   if (py::hasattr(array, "__dlpack_device__")) where = array.attr("__dlpack_device__")().cast<std::pair<int, int>>();
@@ -209,7 +244,9 @@ void Borrowed::from_dlpack(py::handle array, const char* operation) {
   auto* const managed = static_cast<DLManagedTensor*>(PyCapsule_GetPointer(capsule.ptr(), "dltensor"));
   if (!managed) throw py::error_already_set();
   const DLTensor& t = managed->tensor;
-  const auto dtype = t.dtype.lanes == 1 ? from_dlpack_type(t.dtype.code, t.dtype.bits) : std::nullopt;
+  std::optional<DType> dtype;
+  if (t.dtype.lanes == 1) dtype = from_dlpack_type(t.dtype.code, t.dtype.bits);
+  if (!dtype && use == Use::moved && t.dtype.lanes * t.dtype.bits == 8) dtype = DType::u8;
   if (!dtype)
     refuse_dtype(operation, array, concat("DLPack type ", int(t.dtype.code), " of ", int(t.dtype.bits), " bits"));
   size_t count = 1;
@@ -219,7 +256,7 @@ void Borrowed::from_dlpack(py::handle array, const char* operation) {
     count *= size_t(t.shape[d]);
   }
   want_contiguous(contiguous || count == 0, operation, array);
-  buffer_ = {static_cast<std::byte*>(t.data) + t.byte_offset, count, *dtype, device};
+  buffer_ = {static_cast<std::byte*>(t.data) + t.byte_offset, count, dtype.value(), device};
   keep_ = py::make_tuple(capsule, array);
 }
 

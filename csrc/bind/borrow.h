@@ -13,11 +13,13 @@ namespace pycoll::bind {
 namespace py = pybind11;
 
 enum class Access { read, write };
+// What is only moved needs no arithmetic: it may have an element type that the core does not know, float8 for example.
+enum class Use { computed, moved };
 
 class Borrowed {
  public:
   // `operation` names the call in errors. The GIL is held, here and at destruction.
-  Borrowed(py::handle array, const char* operation, Access access);
+  Borrowed(py::handle array, const char* operation, Access access, Use use = Use::computed);
   ~Borrowed();
   Borrowed(Borrowed&& other) noexcept;
   Borrowed(const Borrowed&) = delete;
@@ -34,10 +36,10 @@ class Borrowed {
 
  private:
   bool from_buffer(py::handle array, const char* operation, Access access);
-  void from_torch(py::handle tensor, const char* operation, Access access);
-  void from_dlpack(py::handle array, const char* operation);
+  void from_torch(py::handle tensor, const char* operation, Access access, Use use);
+  void from_dlpack(py::handle array, const char* operation, Use use);
   void from_cuda_interface(py::handle array, const char* operation, Access access);
-  void from_interface(py::handle array, const char* operation, Access access);
+  void from_interface(py::handle array, const char* operation, Access access, Use use);
 
   Buffer buffer_;
   std::optional<DeviceRuntime::Stream> stream_;

@@ -75,8 +75,10 @@ Arrays PyCall::borrow(Object x, Access access) {
   Arrays arrays;
   if (x.is_none()) return arrays;
   arrays.list = PyList_CheckExact(x.ptr()) || PyTuple_CheckExact(x.ptr());
+  const bool reduces =
+      call_.kind == Kind::allreduce || call_.kind == Kind::reduce || call_.kind == Kind::reduce_scatter;
   const auto add = [&](py::handle array) {
-    arrays.each.push_back(borrowed_.emplace_back(array, name_.data(), access));
+    arrays.each.push_back(borrowed_.emplace_back(array, name_.data(), access, reduces ? Use::computed : Use::moved));
   };
   if (!arrays.list)
     add(x);
