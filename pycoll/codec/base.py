@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import fields
 from typing import Any
 
 from .. import _core
 from ..errors import InvalidArgument
+from ..formats import Versioned
 
 
-class Codec:
+class Codec(Versioned):
     """Base class of all codecs. Use one of its subclasses."""
 
     core: _core.Encoder
@@ -21,10 +21,6 @@ class Codec:
     def scheduled(self) -> bool:
         """True if the codec changes from step to step."""
         return False
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """What it is made of; the core's part is made anew where it is loaded."""
-        return type(self), tuple(getattr(self, each.name) for each in fields(self) if each.init)  # type: ignore[arg-type]
 
 
 def encoder_of(codec: Any) -> _core.Encoder:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from ..arguments import check_whole
 from ..errors import InvalidArgument
+from ..formats import Versioned
 
 
 class Schedule:
@@ -18,7 +19,7 @@ class Schedule:
 
 
 @dataclass(frozen=True)
-class Warmup(Schedule):
+class Warmup(Schedule, Versioned):
     """A schedule for the ratio of a sparse codec in the first steps, when gradients are large and change fast.
 
     ratio: the final ratio. steps: the length of each warm-up stage. stages: the warm-up ratios; by default those of

@@ -14,11 +14,12 @@ from ..codec.parse import named
 from ..codec.powersgd import PowerSGD
 from ..deprecated import has_former_fields
 from ..errors import InvalidArgument
+from ..formats import Versioned
 
 
 @has_former_fields
 @dataclass(frozen=True)
-class Compression:
+class Compression(Versioned):
     """A codec, and the options with which a DistributedOptimizer applies it.
 
     codec: one of pycoll.codec. feedback: error feedback; a step's compression error is added to the next step.

@@ -142,7 +142,7 @@ class DistributedOptimizer(ContinuingOptimizer):
         """Loads on this rank. If only rank 0 has the checkpoint, call :meth:`broadcast_state` on all ranks afterwards.
 
         state_dict: this rank's state, a full state, or a list of every rank's state. The last two may come from a
-        different number of ranks: residuals of removed ranks are added to those of the current ranks. A single rank's
+        different number of ranks: the mean of the residuals over ranks stays as it was. A single rank's
         residuals are loaded by the rank that saved them; the others warn (RuntimeWarning) that theirs are lost.
         """
         states = states_of(state_dict)

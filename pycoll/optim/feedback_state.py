@@ -37,12 +37,12 @@ def save_feedback(
 
 def inherited(rank: int, ranks: int, states: Sequence[dict[str, Any]], key: str) -> dict[str, torch.Tensor]:
     """What rank `rank` of `ranks` takes over, by parameter name: the sum of what was saved by ranks that equal it
-    modulo `ranks`, so that nothing is lost where there are fewer now."""
+    modulo `ranks`, weighted so that the mean over ranks, which is what the model is owed, stays as it was."""
     total: dict[str, torch.Tensor] = {}
     for state in states:
         if state["rank"] % ranks == rank:
             for name, saved in state[key].items():
-                own = saved.float().cpu()  # ranks save what is on their own devices
+                own = saved.float().cpu() * (ranks / state["ranks"])  # ranks save what is on their own devices
                 total[name] = total[name] + own if name in total else own
     return total
 

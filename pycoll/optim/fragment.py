@@ -97,11 +97,12 @@ class Fragment:
 
     @torch.no_grad()
     def load_state_dict(self, state: dict[str, Any], same: bool) -> None:
-        """same: the state is this rank's, of as many ranks; else its residual is left out."""
+        """same: the state is this rank's, of as many ranks; else its residual is left out. The first release
+        called the outer optimizer's state "outer"."""
         self.wait()
         self.shared.copy_(state["shared"])
         self._mean = None if state["mean"] is None else state["mean"].to(self.shared.device, copy=True)
-        self._outer_optimizer.load_state_dict(state["outer_optimizer"])
+        self._outer_optimizer.load_state_dict(state["outer" if "outer" in state else "outer_optimizer"])
         self._rounds, self.differs = state["rounds"], state["differs"]
         if self.residual is not None:
             if same and state["residual"] is not None:

@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from ..device_arrays import lacks_storage
 from ..errors import InvalidArgument
 from .buckets import Named, is_dense
 
@@ -28,16 +29,22 @@ def check_parameters(named: list[Named], owners: Mapping[int, Callable[[], objec
     for name, parameter in named:
         if parameter.device.type not in ("cpu", "cuda"):
             raise InvalidArgument(f"parameter '{name}' is on {parameter.device}, wanted the CPU or a CUDA device")
+        _check_storage(name, parameter)
         if parameter.device != named[0][1].device:
             raise InvalidArgument(
                 f"parameter '{name}' is on {parameter.device} and '{named[0][0]}' on {named[0][1].device}, wanted one "
                 "device for all"
             )
-        if parameter.dtype not in DTYPES:
+        if parameter.requires_grad and parameter.dtype not in DTYPES:
             raise InvalidArgument(f"parameter '{name}' has dtype {parameter.dtype}, which cannot be averaged")
         if id(parameter) in owners:
             owner = type(owners[id(parameter)]()).__name__
             raise InvalidArgument(f"parameter '{name}' belongs to another {owner}; close() it first")
+
+
+def _check_storage(name: str, parameter: torch.Tensor) -> None:
+    if why := lacks_storage(parameter):
+        raise InvalidArgument(f"parameter '{name}' is {why}")
 
 
 def check_no_momentum(optimizer: torch.optim.Optimizer) -> None:

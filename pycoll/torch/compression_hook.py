@@ -105,8 +105,8 @@ class HookState:
         return full_state(state, every)
 
     def load_state_dict(self, states: dict[str, Any] | Sequence[dict[str, Any]]) -> None:
-        """Loads this rank's state, or the states of all former ranks. Residuals of ranks that no longer exist are added
-        to those of the current ranks."""
+        """Loads this rank's state, or the states of all former ranks. The mean of the residuals over ranks stays as it
+        was."""
         self._want_names()
         saved = states_of(states)
         check_residuals("state", self._rank, self._ranks, saved)

@@ -135,7 +135,7 @@ def the_number_of_ranks_changes():
         run_on = residuals(optimizer)
         for name, residual in run_on.items():
             mine = [state["pycoll"]["residuals"][name] for state in states if state["pycoll"]["rank"] % 2 == RANK]
-            assert torch.equal(residual, sum(mine)), name
+            assert torch.equal(residual, sum(each * (2 / 3) for each in mine)), name
         run(model, optimizer, range(3))
     states = everyones(optimizer.state_dict() if fewer else None)[:2]
     after = totals(states)
@@ -143,7 +143,7 @@ def the_number_of_ranks_changes():
     optimizer.load_state_dict(states)
     grown = totals(everyones(optimizer.state_dict()))
     for name in COMPRESSED:
-        assert torch.equal(grown[name], after[name]), f"2 to 3 ranks: {name}"
+        assert torch.allclose(grown[name] / 3, after[name] / 2), f"2 to 3 ranks: {name}"
         assert before[name].any()
         assert RANK < 2 or not residuals(optimizer)[name].any()
     run(model, optimizer, range(3))
