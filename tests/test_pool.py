@@ -162,7 +162,7 @@ def test_between_nodes_heartbeats_show_who_lives(monkeypatch):
         time.sleep(1.5)  # the worker waits for longer than the timeout, too
         return pool.submit(power, 4).result()
 
-    assert over(2, master, timeout=0.6) == 16
+    assert over(2, master, timeout=1) == 16
 
 
 def test_between_nodes_a_silent_worker_counts_as_dead(monkeypatch):
@@ -188,14 +188,14 @@ def test_tasks_may_take_longer_than_the_timeout_and_are_dealt_out_anew():
     """Batches are as many as suits tasks that take nothing; then come slow ones."""
 
     def master(pool):
-        assert pool.submit(time.sleep, 0.9).result() is None
+        assert pool.submit(time.sleep, 1.3).result() is None
         for results in (
             [future.result() for future in [pool.submit(slow_behind_fast, x) for x in range(308)]],
             list(pool.map(slow_behind_fast, range(308))),
         ):
             assert len(set(results[300:])) > 1  # not all of them by the one that had them in its batch
 
-    over(3, master, timeout=0.3)
+    over(3, master, timeout=1)
 
 
 def test_shutdown_in_a_callback():
@@ -252,10 +252,10 @@ def test_who_waits_for_what_is_cancelled_goes_on():
 
 def test_idle_workers_stay():
     def master(pool):
-        time.sleep(1)
+        time.sleep(1.3)
         return pool.submit(power, 4).result()
 
-    assert over(2, master, timeout=0.4) == 16
+    assert over(2, master, timeout=1) == 16
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, TypeVar
 
+from ..arguments import wait_limit
 from ..errors import Error, PeerFailed, Timeout
 from .communicator import Communicator
 from .confirmation import LOSSES
@@ -37,7 +38,7 @@ class ContinuingWork:
     def wait(self, timeout: float | None = None) -> None:
         """Returns when the operation is done; raises what it raised, and Timeout after so many seconds, though the
         operation goes on."""
-        if not futures.wait([self._future], timeout).done:
+        if not futures.wait([self._future], wait_limit(timeout)).done:
             raise Timeout(f"wait: the operation was not done within {timeout:g} s; it goes on")
         self._future.result()
 

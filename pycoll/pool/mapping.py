@@ -11,6 +11,7 @@ from concurrent import futures
 from concurrent.futures import Future
 from typing import Any
 
+from ..arguments import wait_limit
 from .outcome import Call, Chunk, RetryOn, chunk
 from .task import Task, as_many
 from .worker import LONG
@@ -70,7 +71,7 @@ class Mapping:
 
     def _next(self, deadline: float | None) -> Task:
         """The next chunk that is done, not open any more."""
-        left = None if deadline is None else max(deadline - time.monotonic(), 0)
+        left = None if deadline is None else wait_limit(max(deadline - time.monotonic(), 0))
         try:
             if self._ordered:
                 self._open[0].future.exception(left)
