@@ -1,0 +1,126 @@
+"""Writes the public surface of this pycoll, and a sample of each format that it stores, into a new folder."""
+
+from __future__ import annotations
+
+import argparse
+import pickle
+import socket
+import subprocess
+import sys
+import tempfile
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from launch import run_forked
+from torch.distributed.checkpoint import FileSystemWriter, metadata
+
+import pycoll
+
+from . import surface, workloads
+from .workloads import AFTER, BEFORE, Training, numbers
+
+
+def of_all_ranks(comm: pycoll.Communicator, own: Any) -> list[Any]:
+    """Pickled first, so that the arrays do not come back as views of one message, which torch would save whole."""
+    return [pickle.loads(each) for each in comm.allgather_object(pickle.dumps(own))]
+
+
+def states(comm: pycoll.Communicator) -> dict[str, Any]:
+    found = {}
+    for name in workloads.TRAININGS:
+        training = Training(name, comm)
+        own = {"parameters": training.run(BEFORE), "state": deepcopy(training.keeper.state_dict())}
+        full = deepcopy(training.keeper.full_state_dict())
+        found[name] = {"ranks": of_all_ranks(comm, own | {"later": training.finish()}), "full": full}
+
+    federation = workloads.federation(comm)
+    federation.run(len(BEFORE))
+    state = deepcopy(federation.state_dict())
+    federation.run(len(AFTER))
+    found["federation"] = {"state": state, "later": federation.parameters}
+
+    mixer, x = workloads.mixer(comm), numbers(256, comm.rank)
+    for _ in BEFORE:
+        mixer.mix(x)
+    own, full = {"state": deepcopy(mixer.state_dict()), "x": x.copy()}, deepcopy(mixer.full_state_dict())
+    for _ in AFTER:
+        mixer.mix(x)
+    mixer.close()
+    found["gossip"] = {"ranks": of_all_ranks(comm, own | {"later": x}), "full": full}
+
+    batches = workloads.batches(comm)
+    epoch = iter(batches)
+    next(epoch), next(epoch)
+    found["batches"] = of_all_ranks(comm, {"state": batches.state_dict(), "later": [*epoch, *batches]})
+    return found
+
+
+def write_by_ranks(comm: pycoll.Communicator, folder: Path, scratch: Path) -> None:
+    for _ in range(3):
+        comm.allreduce(numbers(100, 0))
+    comm.flight_record(folder / "flight")
+    comm.timeline(folder / "timeline.json")
+    for format in workloads.OUTPUTS:
+        output, lines = str(folder / f"mapreduce-{format}"), workloads.LINES[comm.rank :: 2]
+        pycoll.mapreduce.run(lines, workloads.words, "sum", output=output, format=format, comm=comm, memory="64GB")
+
+    workloads.start_torch_group(comm, scratch)
+    for name, saved in states(comm).items():
+        if comm.rank == 0:
+            torch.save(saved, folder / f"{name}.pt")
+    training = Training("distributed-topk", comm)
+    training.run(BEFORE)
+    snapshot = workloads.snapshot(training, comm, folder / "snapshots")
+    snapshot.save(len(BEFORE))
+    snapshot.close()
+    training.optimizer.close()
+
+
+def write_alone(folder: Path) -> None:
+    wires = {name: pycoll.codec.encode(numbers(300, 1), codec) for name, codec in workloads.CODECS.items()}
+    np.savez_compressed(folder / "payloads.npz", **wires)
+    np.savez_compressed(folder / "decoded.npz", **{name: pycoll.codec.decode(wire) for name, wire in wires.items()})
+    pickles = {name: pickle.dumps(value, 4) for name, value in workloads.OBJECTS.items()}
+    (folder / "pickles.pickle").write_bytes(pickle.dumps(pickles, 4))
+
+    run = [sys.executable, "-m", "pycoll.cli", "run", "--launcher", "env", "-n", "2"]
+    tune = ["tune", "--seconds", "0.002", "--most", "65536", "--factor", "32", "--output", folder / "tuned.json"]
+    subprocess.run([*run, "-m", "pycoll.cli", *tune], stdout=subprocess.DEVNULL, timeout=300, check=True)
+    failing = ["--history", folder / "history.jsonl", "sh", "-c", "echo boom >&2; exit 3"]
+    subprocess.run([*run, *failing], stderr=subprocess.DEVNULL, timeout=300)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m released", description=__doc__)
+    parser.add_argument("folder", type=Path, help="tests/released/VERSION")
+    parser.add_argument("--samples-only", action="store_true", help="for a new layout between two releases")
+    arguments = parser.parse_args()
+    folder = arguments.folder.resolve()
+    if folder.exists():
+        parser.error(f"{folder} exists, and what was released is never written again")
+    folder.mkdir(parents=True)
+
+    # The files are published, so they are to say nothing of this machine. A pickled path comes in parts.
+    private = [str(folder.parent), sys.prefix, str(Path(pycoll.__file__).parents[1]), "PosixPath"]
+    private.append(f'"{socket.gethostname()}"')
+    socket.gethostname = lambda: "sample-host"
+    pycoll.trace.clock.identity = lambda: "sample-clock"
+    FileSystemWriter.storage_meta = lambda _: metadata.StorageMeta("snapshots")
+
+    write_alone(folder)
+    with tempfile.TemporaryDirectory() as scratch:
+        ranks = run_forked(2, lambda comm: write_by_ranks(comm, folder, Path(scratch)), 300, 120)
+    if any(rank.code for rank in ranks):
+        sys.exit("".join(rank.output for rank in ranks))
+    if not arguments.samples_only:
+        (folder / "surface.json").write_text(surface.as_text(surface.today()))
+    for file in filter(Path.is_file, folder.rglob("*")):
+        if found := [text for text in private if text.encode() in file.read_bytes()]:
+            sys.exit(f"{file} has {found[0]} in it")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,167 @@
+"""The programs whose data the samples hold. The samples of earlier releases depend on every number here.
+
+Each runs on 2 ranks, saves after the steps BEFORE, and notes where the steps AFTER lead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+import torch._dynamo  # A process's first optimizer imports it, for seconds: once for all forks.
+import torch.distributed as dist
+
+import pycoll
+import pycoll.torch
+from pycoll import federated, gossip
+
+BEFORE, AFTER = range(5), range(5, 9)
+TOPK = pycoll.TopK(0.05)
+CODECS = {
+    "identity": pycoll.Identity(),
+    "bf16": pycoll.Cast("bf16"),
+    "fp16": pycoll.Cast("fp16"),
+    "int8": pycoll.Int8(),
+    "int8-stochastic": pycoll.Int8(64, "stochastic", 7),
+    "int4": pycoll.Int4(),
+    "e4m3": pycoll.Fp8(),
+    "e5m2": pycoll.Fp8("e5m2"),
+    "sign": pycoll.Sign(),
+    "topk": TOPK,
+    "topk-int8": pycoll.Chain(TOPK, pycoll.Int8()),
+    "randomk": pycoll.RandomK(0.05),
+}
+METHOD = federated.Method(sample=federated.Uniform(3), optimizer=federated.FedAdam(lr=0.02))
+#: What a saved configuration may hold.
+OBJECTS = CODECS | {
+    "powersgd": pycoll.PowerSGD(2),
+    "warmup": pycoll.Warmup(0.01, steps=100),
+    "compression": pycoll.Compression(TOPK),
+    "method": METHOD,
+    "topology": gossip.Ring(),
+    "report": federated.Report(1, [0, 2]),
+    "error": pycoll.PeerFailed("rank 1 died", 1, "node1", "allreduce"),
+}
+LINES = ["a b a", "café 東京 b", "007 a", 'tab\tand "quote" back\\slash']
+OUTPUTS = ("tsv", "jsonl", "parquet")
+
+
+def numbers(count: int, seed: int) -> np.ndarray:
+    """Between -1 and 1, and the same with every machine and NumPy."""
+    return ((np.arange(1, count + 1) * (7919 + 104729 * seed) % 65537) / 32768 - 1).astype(np.float32)
+
+
+class Model(torch.nn.Module):
+    """Has no matrix product, whose rounding depends on the machine. Its weight is just large enough for a codec."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.from_numpy(numbers(1024, 1)).view(32, 32))
+        self.bias = torch.nn.Parameter(torch.from_numpy(numbers(8, 2)))
+
+    def forward(self, seed: int) -> torch.Tensor:
+        return sum((p.view(-1) - torch.from_numpy(numbers(p.numel(), seed))).square().sum() for p in self.parameters())
+
+
+class Optimizer(NamedTuple):
+    cls: Any
+    options: dict[str, Any]
+    inner: Callable[..., torch.optim.Optimizer] = torch.optim.SGD
+
+
+def _heavy_ball(parameters: Any, lr: float) -> torch.optim.Optimizer:
+    return torch.optim.SGD(parameters, lr=lr, momentum=0.9)
+
+
+OPTIMIZERS = {
+    "distributed": Optimizer(pycoll.DistributedOptimizer, {}, _heavy_ball),
+    "distributed-topk": Optimizer(pycoll.DistributedOptimizer, {"codec": TOPK}, _heavy_ball),
+    "distributed-momentum": Optimizer(pycoll.DistributedOptimizer, {"codec": pycoll.Compression(TOPK, momentum=0.9)}),
+    "sharded": Optimizer(pycoll.ShardedOptimizer, {}, torch.optim.Adam),
+    "localsgd": Optimizer(pycoll.LocalSGD, {"sync_every": 3}),
+    "diloco": Optimizer(pycoll.DiLoCo, {"sync_every": 4, "fragments": 2, "delay": 1, "codec": pycoll.Int4()}),
+    "gossip-optimizer": Optimizer(gossip.GossipOptimizer, {"codec": TOPK, "gamma": 0.3, "overlap": True}),
+    "parameter-server": Optimizer(pycoll.PSOptimizer, {"codec": TOPK}, _heavy_ball),
+}
+TRAININGS = (*OPTIMIZERS, "hook")
+
+
+class Training:
+    """One of TRAININGS. `keeper` is what has the state. "hook" needs `start_torch_group` first."""
+
+    def __init__(self, name: str, comm: pycoll.Communicator, parameters: torch.Tensor | None = None) -> None:
+        self.rank, self.model = comm.rank, Model()
+        self._put(parameters)
+        if name == "hook":
+            self._forward = torch.nn.parallel.DistributedDataParallel(self.model)
+            self.keeper = pycoll.torch.state(codec=TOPK, named_parameters=self.model.named_parameters())
+            self._forward.register_comm_hook(self.keeper, pycoll.torch.compress_hook)
+            self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.05)
+        else:
+            cls, options, inner = OPTIMIZERS[name]
+            self._forward = self.model
+            self.optimizer = cls(
+                inner(self.model.parameters(), lr=0.05), self.model.named_parameters(), comm, **options
+            )
+            self.keeper = self.optimizer
+        self._put(parameters)  # Wrapping gave every rank those of rank 0.
+
+    def _put(self, parameters: torch.Tensor | None) -> None:
+        if parameters is not None:
+            self.model.load_state_dict({"weight": parameters[:1024].view(32, 32), "bias": parameters[1024:]})
+
+    def run(self, steps: Iterable[int]) -> torch.Tensor:
+        """Returns the parameters after these steps."""
+        for step in steps:
+            self.optimizer.zero_grad()
+            self._forward(10 + 2 * step + self.rank).backward()
+            self.optimizer.step()
+        return torch.nn.utils.parameters_to_vector(self.model.parameters()).detach()
+
+    def finish(self) -> torch.Tensor:
+        """Returns every fourth parameter after the steps AFTER, which keeps the files small."""
+        later = self.run(AFTER)[::4].clone()
+        if self.optimizer is self.keeper:
+            self.optimizer.close()
+        return later
+
+
+def start_torch_group(comm: pycoll.Communicator, scratch: Path) -> None:
+    dist.init_process_group("pycoll", f"file://{scratch}/store", rank=comm.rank, world_size=comm.size)
+
+
+class Clients:
+    def __len__(self) -> int:
+        return 4
+
+    def parameters(self) -> np.ndarray:
+        return numbers(64, 1)
+
+    def samples(self, client: int) -> int:
+        return client + 1
+
+    def train(self, client: int, parameters: np.ndarray, round: int) -> np.ndarray:
+        return parameters + np.float32(0.25) * (numbers(64, 3 + client + round) - parameters)
+
+
+def federation(comm: pycoll.Communicator) -> federated.Federation:
+    return federated.Federation(Clients(), METHOD, comm)
+
+
+def mixer(comm: pycoll.Communicator) -> gossip.Gossip:
+    return gossip.Gossip(gossip.Ring(), comm, codec=TOPK, gamma=0.3)
+
+
+def batches(comm: pycoll.Communicator) -> pycoll.data.Batches:
+    return pycoll.data.Batches(50, 8, comm, seed=3)
+
+
+def snapshot(training: Training, comm: pycoll.Communicator, folder: Path) -> pycoll.Snapshot:
+    return pycoll.Snapshot(training.model, training.optimizer, pycoll.data.Batches(50, 8, comm), folder)
+
+
+def words(line: str) -> list[tuple[str, int]]:
+    return [(word, 1) for word in line.split(" ")]
