@@ -111,7 +111,7 @@ def test_a_stream_tells_latency_and_bandwidth():
 
 def test_buckets():
     assert [b.count for b in workload.of_parameters(int(20e6))] == [6553600] * 3 + [339200]
-    assert [b.count for b in workload.of_bytes([workload.number("25M"), 4])] == [6553600, 1]
+    assert [b.count for b in workload.of_bytes([25 << 20, 4])] == [6553600, 1]
     with pytest.raises(CommandError, match="--from nothing"):
         workload.of_model("nothing.py:make")
 

@@ -219,7 +219,7 @@ def test_placement(monkeypatch, capsys, tmp_path):
     words = f"--ranks 3 --epochs 2 --batch 60 --cost 0.05 --slow 4 --plot {tmp_path}/plot.png"
     monkeypatch.setattr("sys.argv", ["placement_digits.py", *words.split()])
     # bench/uneven_ranks.py measures the speeds, and checks what is gained.
-    monkeypatch.setattr(placement_digits.data, "measured_speeds", lambda work, comm: [13.0, 13.0, 4.0])
+    monkeypatch.setattr(placement_digits.data, "measured_speeds", lambda work, comm: [25.0, 25.0, 7.0])
     placement_digits.main()
     printed = capsys.readouterr().out
     rows = re.findall(r"^.{16} +((?:\d+ ){3}) *\d+\.\d +\d+% +(\d+\.\d+)%$", printed, re.MULTILINE)
