@@ -174,10 +174,10 @@ def takes_former_names(function: Function) -> Function:
 
 
 def has_former_fields(cls: Class) -> Class:
-    """For a frozen dataclass with fields that are in RENAMED: as arguments, as attributes, and in pickles."""
+    """For a Versioned dataclass with fields that are in RENAMED: as arguments, as attributes, and in pickles."""
     former = _former_names(cls.__dataclass_fields__)  # type: ignore[attr-defined]
     construct = cls.__init__  # type: ignore[misc]
-    restore = getattr(cls, "__setstate__", lambda self, state: vars(self).update(state))
+    restore = cls.__setstate__  # type: ignore[attr-defined]
 
     @functools.wraps(construct)
     def initialize(self: Any, *given: Any, **named: Any) -> None:
