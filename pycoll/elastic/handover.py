@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import time
+import weakref
 from collections.abc import Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -12,10 +14,12 @@ import torch
 from ..arguments import check_whole
 from ..comm import ContinuingCommunicator, init
 from ..data import Batches
+from ..data.batches import Move
 from ..errors import Error, InvalidArgument, MismatchError
 from ..logger import log
 from ..messages.agreement import agreement
 from ..optim import DistributedOptimizer
+from ..optim.continuing import ContinuingOptimizer
 from ..optim.wrapper import OptimizerWrapper
 from .difference import complete, share_residuals
 from .ownership import tell_apart
@@ -56,8 +60,8 @@ class Handover:
         model: a module, or None.
         optimizer: a pycoll optimizer with ``on_failure="continue"``, a torch optimizer whose gradients you average, or
             None.
-        data: a ``pycoll.data.Batches``, or None. It is redistributed when the membership changes, and DataLoader
-            workers must not prefetch from it. The batch size must be at least the largest possible number of ranks.
+        data: a ``pycoll.data.Batches``, or None. It is redistributed when the membership changes. The batch size must
+            be at least the largest possible number of ranks.
         comm: the communicator, by default ``pycoll.init(on_failure="continue", wait=False)``.
         followers: other objects to notify of membership changes: anything with ``move(comm)``, a Snapshot for example.
         others: other objects with ``state_dict()`` and ``load_state_dict()``, passed by keyword, a learning-rate
@@ -92,6 +96,15 @@ class Handover:
                 raise InvalidArgument("Handover: the optimizer was made before comm.rejoin(), wanted a new one")
         if isinstance(optimizer, OptimizerWrapper):
             optimizer._in_step = True
+        self._batches = [each for each in (*self._things.values(), *self._followers) if isinstance(each, Batches)]
+        self._tells = isinstance(optimizer, ContinuingOptimizer)  # whose gradients were averaged
+        self._stepped_ns: list[int] = []  # when another optimizer took its last step, if there is one
+        self._hook = None
+        if self._batches and self._tells:
+            self._hook = optimizer.register_step_post_hook(partial(_count, self._batches, weakref.ref(optimizer)))
+        elif self._batches and isinstance(optimizer, torch.optim.Optimizer):
+            stepped = self._stepped_ns = [time.perf_counter_ns()]
+            self._hook = optimizer.register_step_post_hook(lambda *_: stepped.__setitem__(0, time.perf_counter_ns()))
         self._source: StateSource | None = None  # while somebody fetches the state
         self._fetch: StateFetch | None = None  # of a newcomer
         self._members = [] if self._comm._outside else self._comm.members  # that know the state
@@ -104,7 +117,8 @@ class Handover:
         return self._comm
 
     def grow(self, step: int) -> int:
-        """Admits processes that have asked to join, and removes lost ranks. Collective; call it after each step.
+        """Admits processes that have asked to join, and removes lost ranks. Collective; call it after each step, or
+        every few steps.
 
         step: the number of completed steps. Returns `step`; on a newcomer, the members' step.
 
@@ -120,11 +134,16 @@ class Handover:
             return self._take_in(step, time.monotonic())
         begin = time.monotonic()
         members, asking, learning, waiting = self._look(step)
+        for batches in self._batches:
+            if self._tells:
+                batches._ledger.averages = True
+            else:  # who has come here has taken part in the steps before
+                batches._ledger.count(members, *self._stepped_ns)
         if self._source and (self._source.members != members or not (asking or learning or waiting)):
             self._close_source()
         if asking:
             self._answer()
-        if waiting:
+        if waiting and self._has_room():
             members = self._comm.grow().members
         return self._take_in(step, begin) if members != self._members else step
 
@@ -141,6 +160,8 @@ class Handover:
         """Releases the state kept for newcomers. Nothing else is closed."""
         if self._comm._lobby:
             self._comm._lobby.teaches = False
+        if self._hook:
+            self._hook.remove()
         self._close_source()
 
     # Members.
@@ -164,6 +185,11 @@ class Handover:
         if latest != -earliest:
             raise MismatchError(f"Handover.grow: ranks are at steps {-earliest} to {latest}, wanted the same on all")
         return members, asking > 0, others > 0, others > 1
+
+    def _has_room(self) -> bool:
+        """Newcomers wait while loaders have prefetched the epoch's last samples. Collective."""
+        full = not all(batches._has_room() for batches in self._batches)
+        return not self._comm.allreduce(np.array([full], np.uint8), "max")[0]
 
     def _answer(self) -> None:
         """Says to those who ask where they can fetch the state as it is now, or was for the one who asked first."""
@@ -239,9 +265,12 @@ class Handover:
 
     def _take_in(self, step: int, begin: float) -> int:
         """All that there is goes over to the ranks that there are now; newcomers get the state of the others."""
-        optimizer = self._things.get("optimizer")
-        counted = getattr(optimizer, "members", self._comm.members)  # whose part of the last step is in the state
-        self._members, step = self._comm._repeat(lambda comm: (comm.members, self._pass_on(comm, step, counted)))
+        rank, self._members, (step, moves) = self._comm._repeat(
+            lambda comm: (comm.rank, comm.members, self._pass_on(comm, step))
+        )
+        # Only here is it certain that all survivors have the same moves, and that no others will follow instead.
+        for batches, move in zip(self._batches, moves, strict=True):
+            batches._make_move(rank, move)
         self._moving = False
         self._close_source()
         self._close_fetch()
@@ -250,19 +279,20 @@ class Handover:
             log.info("%s go on at step %d: %s", self._members, step, self._stats)
         return step
 
-    def _pass_on(self, comm: Communicator, step: int, counted: list[int]) -> int:
+    def _pass_on(self, comm: Communicator, step: int) -> tuple[int, list[Move]]:
         knows, moving = comm.allgather(np.array([bool(self._members), self._moving])).reshape(-1, 2).T
         members = np.flatnonzero(knows).tolist()
         if not members:
             raise Error("Handover: all ranks are lost that had the state; begin again from a snapshot")
+        moves = [_agree_on_move(batches, comm, members[0]) for batches in self._batches]
         if knows.all() and not moving.any():  # there were losses only, which optimizers have dealt with
             for each in (self._things.get("data"), *self._followers):
-                _move(each, comm, counted)
-            return step
+                _move(each, comm)
+            return step, moves
         self._moving = True
         self._follow()
         for each in (*self._things.values(), *self._followers):
-            _move(each, comm, counted)
+            _move(each, comm)
         random = RandomState()
         step, seed = comm.broadcast_object((step, random.draw_seed()), root=members[0])
         image, self._stats["different_bytes"] = complete(comm, self._image(comm.size), members)
@@ -271,11 +301,24 @@ class Handover:
             random.seed((seed + comm.members[comm.rank]) % (1 << 32))  # two ranks with the same numbers would be one
         if isinstance(optimizer := self._things.get("optimizer"), OptimizerWrapper):
             share_residuals(comm, optimizer.residuals(), members)
-        return step
+        return step, moves
 
 
-def _move(thing: Any, comm: Communicator, counted: list[int]) -> None:
-    if isinstance(thing, Batches):
-        thing.move(comm, counted)
-    elif hasattr(thing, "move"):
+def _count(every: list[Batches], reference: weakref.ref[ContinuingOptimizer], *_: Any) -> None:
+    """After a step: what the members of its average have taken is in the model."""
+    if (optimizer := reference()) is not None:
+        for batches in every:
+            batches._ledger.count(optimizer.members)
+
+
+def _agree_on_move(batches: Batches, comm: Communicator, root: int) -> Move:
+    """How the rank `root`, which has the state, divides the rest of the epoch. Collective."""
+    prefetched = int(comm.allreduce(np.array([batches._prefetched]), "max")[0])
+    batches._check_size(comm.size)
+    move: Move = comm.broadcast_object(batches._plan_move(comm, prefetched) if comm.rank == root else None, root=root)
+    return move
+
+
+def _move(thing: Any, comm: Communicator) -> None:
+    if hasattr(thing, "move") and not isinstance(thing, Batches):
         thing.move(comm)

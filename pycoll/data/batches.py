@@ -1,0 +1,256 @@
+"""Batches that all ranks iterate over in lockstep, and the position in them."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from ..arguments import check_name, check_whole
+from ..comm import init
+from ..errors import InvalidArgument
+from ..messages.agreement import agreement
+from ..messages.state_dicts import VERSION, Entries
+from .ledger import Ledger
+from .loader import Loader, loader_of
+from .plan import Epochs, Plan, Position, Shares
+from .shards import fractions
+
+if TYPE_CHECKING:
+    from ..comm import Communicator
+
+
+@dataclass(frozen=True)
+class Move:
+    """How batches go on with other members. uncounted: what each has taken since the last average of gradients."""
+
+    position: Position
+    members: list[int]
+    weights: list[float]
+    fixed: list[Shares]
+    uncounted: Shares
+
+
+class Batches:
+    """Yields the indices of this rank's share of each global batch. Use it as a torch batch sampler, or with NumPy.
+
+    ::
+
+        batches = pycoll.data.Batches(len(dataset), 64, comm)
+        for epoch in range(10):
+            for x, y in DataLoader(dataset, batch_sampler=batches):
+                loss = pycoll.data.scale(len(y), comm=comm) * mean_loss(model(x), y)
+
+    All ranks take the same number of steps, with at least one sample in each, so none waits for a rank that has
+    finished. Each pass advances the epoch. The sample order depends only on seed and epoch, so a checkpoint resumes at
+    the next sample on any number of ranks. If fewer samples than ranks remain in its epoch, "keep" takes the missing
+    ones from the start of the epoch.
+
+    Construction is collective: ranks compare the arguments, all of which must be the same.
+
+    Args:
+        count: samples in the data set.
+        batch: the global batch size; at least one sample per rank.
+        comm: the communicator, by default ``pycoll.init()``.
+        shuffle: a new order in every epoch; else 0, 1, 2, ...
+        seed: the seed for shuffling.
+        weights: the ranks' relative shares of a batch, ``measured_speeds()`` for example.
+        last: how to handle a smaller last batch: "keep" it (merged into the previous batch if it has fewer samples than
+            ranks), "drop" it, or "wrap": fill it from the start of the epoch.
+
+    Raises:
+        InvalidArgument: raised on all ranks; names the invalid argument.
+        MismatchError: ranks have different arguments.
+    """
+
+    def __init__(
+        self,
+        count: int,
+        batch: int,
+        comm: Communicator | None = None,
+        *,
+        shuffle: bool = True,
+        seed: int = 0,
+        weights: Sequence[float] | None = None,
+        last: str = "keep",
+    ) -> None:
+        comm = init() if comm is None else comm
+        with agreement(comm, "Batches") as facts:
+            check_whole("Batches", "batch", batch, comm.size)
+            check_whole("Batches", "count", count, batch if last == "drop" else comm.size)
+            check_name("Batches", "last", last, ("keep", "drop", "wrap"))
+            shares = fractions("Batches", comm.size, weights)
+            facts.update(count=count, batch=batch, shuffle=shuffle, seed=seed, weights=shares, last=last)
+        self._epochs = Epochs(int(count), int(batch), shuffle, np.asarray(seed).tolist(), last)
+        self._rank, self._member = comm.rank, comm.members[comm.rank]
+        self._begin(Plan(self._epochs, Position(0, 0, []), comm.members, shares.tolist()))
+
+    def __len__(self) -> int:
+        """Steps in a whole epoch."""
+        return len(self._epochs.ends(0, self._epochs.count, len(self._plan.members)))
+
+    def __iter__(self) -> Iterator[list[int]]:
+        if self._used == len(self._plan):
+            self._follow(self._plan.at(self._plan.position(self._used)))
+        # What an earlier loader had prefetched and not delivered comes again.
+        self._handed, self._pass_begin = self._used, self._used
+        self.epoch = self._plan.epoch
+        return _Pass(self, loader_of(self, sys._getframe(1), self._plan.position(self._used), self._member))
+
+    def set_epoch(self, epoch: int) -> None:
+        """Starts epoch `epoch` from its first batch. Samples that lost ranks left for later stay due, unless this goes
+        back."""
+        now, done, again = self._plan.position(self._used)
+        if (epoch, 0) < (now, done):
+            self._begin(self._plan.at(Position(int(epoch), 0, [])))
+        else:
+            self._follow(self._plan.at(Position(int(epoch), 0, again[max(done - self._epochs.count, 0) :])))
+
+    def state_dict(self, steps: int | None = None, members: Collection[int] | None = None) -> dict[str, Any]:
+        """Returns the current position. After the last batch, this is the start of the next epoch.
+
+        steps: the batches completed in the latest pass; by default those that were delivered to your loop, directly or
+        by a DataLoader. Pass it if something else prefetches. members: the members whose share of the last step counts;
+        pass `optimizer.members` if ranks may be lost. The other members' samples, from that step on, are repeated at
+        the end of the epoch.
+        """
+        used = self._used
+        if steps is not None:
+            least, most = max(-self._pass_begin, 0), len(self._plan) - self._pass_begin
+            used = self._pass_begin + check_whole("Batches", "steps", steps, least, most)
+        if members is not None:
+            self._ledger.lose(set(self._plan.members) - set(members), used)
+        epoch, done, again = self._plan.position(used, self._ledger.owed(used))
+        return {
+            "version": VERSION,
+            "epoch": epoch,
+            "done": done,
+            "count": self._epochs.count,
+            "seed": self._epochs.seed,
+            "again": np.argsort(self._epochs.order(epoch))[again].tolist() if again else [],  # places in the order
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Resumes from `state`, even with different ranks, weights or batch size.
+
+        Raises InvalidArgument, and changes nothing, for a state that is damaged, newer, or of other samples.
+        """
+        saved = Entries("Batches", state, self._rank).versioned()
+        for what, mine in (("count", self._epochs.count), ("seed", self._epochs.seed)):
+            if not np.array_equal(saved.get(what), mine):
+                raise InvalidArgument(f"Batches: the checkpoint's {what} is {state[what]!r}, this one's {mine}")
+        epoch, done = saved.whole("epoch"), saved.whole("done")
+        places = saved.wholes("again", self._epochs.count) if "again" in state else []
+        if done > self._epochs.count + len(places):
+            raise saved.wrong("done", f"at most the epoch's {self._epochs.count + len(places)} samples")
+        again = self._epochs.order(epoch)[places].tolist() if places else []
+        self._begin(self._plan.at(Position(epoch, done, again), defers=bool(again)))
+
+    def move(self, comm: Communicator, members: Collection[int] | None = None) -> None:
+        """Redistributes the rest of the epoch after a lost rank or ``comm.grow()``; a running ``for`` loop continues.
+        Batches that a DataLoader has prefetched stay as they are, so it must prefetch equally far on all ranks.
+
+        comm: all of its ranks call this after the same batch. members: as in state_dict(). Weights are discarded if the
+        number of ranks changes.
+        """
+        self._check_size(comm.size)
+        if members is not None:
+            self._ledger.lose(set(self._plan.members) - set(members), self._used)
+        self._make_move(comm.rank, self._plan_move(comm, self._prefetched))
+
+    # For a Handover, whose ranks agree on a move before any of them makes it.
+
+    @property
+    def _prefetched(self) -> int:
+        """Batches that a loader has taken and not delivered yet."""
+        return self._handed - self._used
+
+    def _has_room(self) -> bool:
+        """Whether the epoch has samples left for newcomers' shares of the batches that are prefetched."""
+        _, done, again = self._plan.inside(self._handed)
+        return self._epochs.count + len(again) - done >= self._prefetched * len(self._plan.members)
+
+    def _check_size(self, size: int) -> None:
+        if size > (batch := self._epochs.batch):
+            raise InvalidArgument(f"Batches: a batch has {batch} samples, wanted one for each of {size} ranks")
+
+    def _plan_move(self, comm: Communicator, prefetched: int) -> Move:
+        """prefetched: the most that a rank has."""
+        old = self._plan
+        uncounted = self._ledger.uncounted(self._used)
+        end = min(max(self._used + prefetched, len(old.fixed)), len(old))
+        fixed = [old.shares(i) for i in range(self._used, end)]
+        owed = [
+            sample
+            for shares in (uncounted, *fixed)
+            for member in old.members
+            if member not in comm.members or (shares is uncounted and member in self._ledger.lost)
+            for sample in shares.pop(member, [])
+        ]
+        position = old.fill(fixed, old.inside(end, owed), comm.members) if fixed else old.position(end, owed)
+        weights = old.weights if comm.size == len(old.members) else [1 / comm.size] * comm.size
+        return Move(position, comm.members, weights, fixed, uncounted)
+
+    def _make_move(self, rank: int, move: Move) -> None:
+        prefetched, in_pass = self._prefetched, self._used - self._pass_begin
+        self._rank, self._member = rank, move.members[rank]
+        plan = Plan(self._epochs, move.position, move.members, move.weights, move.fixed, defers=True)
+        self._ledger = Ledger(plan, self._member, move.uncounted, self._ledger.averages)
+        self._follow(plan)
+        self._handed, self._pass_begin = prefetched, -in_pass
+
+    # Inside.
+
+    def _begin(self, plan: Plan) -> None:
+        """Forgets what was taken before."""
+        self._ledger = Ledger(plan, self._member)
+        self._follow(plan)
+
+    def _follow(self, plan: Plan) -> None:
+        self._plan = plan if len(plan) else plan.at(plan.position(0))
+        self._ledger.follow(self._plan)
+        self.epoch = self._plan.epoch  # of the next batch, once the loop has asked for it
+        # Batches of the plan: given to a loader, delivered by it to the loop, and delivered when the pass began.
+        self._handed = self._used = self._pass_begin = 0
+
+    def _deliver(self) -> None:
+        if self._used < self._handed:
+            self._used += 1
+            self._ledger.take()
+
+
+class _Pass:
+    """An iterator over Batches. Unlike a generator it can go on after its end: a DataLoader asks again for each batch
+    that it delivers, and by then move() may have made the epoch longer."""
+
+    def __init__(self, batches: Batches, loader: Loader | None) -> None:
+        self._batches, self._loader = batches, loader
+        self._ahead = loader.prefetches if loader else 0
+        self._calls = 0
+        self._epoch: int | None = None
+
+    def __iter__(self) -> _Pass:
+        return self
+
+    def __next__(self) -> list[int]:
+        batches, plan = self._batches, self._batches._plan
+        if not self._calls:
+            self._epoch = plan.epoch
+            if self._loader:
+                self._loader.begin()
+        self._calls += 1
+        if self._epoch != plan.epoch:
+            raise StopIteration
+        has_next = batches._handed < len(plan)
+        batches._handed += has_next
+        if self._calls > self._ahead:
+            batches._deliver()
+        if has_next:
+            samples = plan.share(batches._handed - 1, batches._member)
+            return self._loader.task(samples, plan.epoch) if self._loader else samples
+        if batches._used == len(plan):
+            batches.epoch, self._epoch = plan.epoch + 1, None
+        raise StopIteration

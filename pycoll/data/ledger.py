@@ -1,0 +1,74 @@
+"""Which of the samples that members have taken are in an average of gradients. A lost member's others come again."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Collection
+
+from .plan import Plan, Shares
+
+_PASSES = 4096  # that are remembered: a step, or the wait for the next move, spans fewer epochs
+_AHEAD = 1024  # batches that a loop may take between its last backward pass and the step
+
+
+class Ledger:
+    """Of one member's Batches, whose batches it numbers from 0 on, through all plans.
+
+    earlier: samples that were taken before and are in no average yet. averages: whether averages are reported; if not,
+    each batch is taken for a step.
+    """
+
+    def __init__(self, plan: Plan, member: int, earlier: Shares | None = None, averages: bool = False) -> None:
+        self.member, self.averages = member, averages
+        self.lost: set[int] = set()
+        self._earlier = dict(earlier or {})
+        self._plans = deque([(0, plan)], _PASSES)  # each with the number of its first batch
+        self._taken = 0
+        self._taken_ns: deque[int] = deque(maxlen=_AHEAD)  # of the batches since the last average
+        self._counted: dict[int, int] = {}  # by member, the number of its first batch that is in no average
+
+    def follow(self, plan: Plan) -> None:
+        """The next batches are of this plan."""
+        if self._plans[-1][0] == self._taken:
+            self._plans.pop()
+        self._plans.append((self._taken, plan))
+
+    def take(self) -> None:
+        """The loop has got one more batch."""
+        self._taken += 1
+        self._taken_ns.append(time.perf_counter_ns())
+
+    def count(self, members: Collection[int], backward_ns: int | None = None) -> None:
+        """What these members have taken counts, up to that time."""
+        while self._taken_ns and (backward_ns is None or self._taken_ns[0] <= backward_ns):
+            self._taken_ns.popleft()
+        self.averages = True
+        counting = set(members) - self.lost
+        self._counted.update(dict.fromkeys(counting, self._taken - len(self._taken_ns)))
+        for member in counting & self._earlier.keys():
+            del self._earlier[member]
+
+    def lose(self, members: Collection[int], used: int) -> None:
+        """These had no part in the step that ended after `used` batches of the latest plan."""
+        last = max(self._plans[-1][0] + used - 1, 0)
+        for member in members:
+            self._counted[member] = min(self._counted.get(member, 0 if self.averages else last), last)
+        self.lost.update(members)
+
+    def uncounted(self, used: int) -> Shares:
+        """Each member's samples that are in no average, after `used` batches of the latest plan."""
+        known = self._plans[-1][1].members if self.averages else self.lost
+        return {member: self._uncounted(member, used) for member in known}
+
+    def owed(self, used: int) -> list[int]:
+        """Those of the members that are lost."""
+        return [sample for member in sorted(self.lost) for sample in self._uncounted(member, used)]
+
+    def _uncounted(self, member: int, used: int) -> list[int]:
+        samples = list(self._earlier.get(member, []))
+        ends = [*(first for first, _ in self._plans), self._plans[-1][0] + used][1:]
+        for (first, plan), end in zip(self._plans, ends, strict=True):
+            for number in range(max(self._counted.get(member, 0), first), end):
+                samples += plan.share(number - first, member, wraps=False)
+        return samples

@@ -1,0 +1,89 @@
+"""What Batches must know of the torch DataLoader that iterates over it, so that a run can resume at any batch.
+
+A DataLoader tells its sampler nothing, but it takes batches ahead of the loop, and draws a seed for its workers from
+torch's generator whenever an iteration begins. So Batches looks who is calling.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import random
+import sys
+import weakref
+from types import FrameType
+from typing import Any
+
+import numpy as np
+
+from .plan import Position
+
+#: Loaders that have a generator of ours until they ask for their first batch.
+_lent: weakref.WeakSet[Any] = weakref.WeakSet()
+
+
+def loader_of(sampler: object, caller: FrameType, start: Position, member: int) -> Loader | None:
+    """The DataLoader whose iterator is calling ``iter(sampler)`` in the frame `caller`, if it is one."""
+    module = sys.modules.get("torch.utils.data.dataloader")
+    if module is None or caller.f_globals is not vars(module):
+        return None
+    loader = caller.f_locals.get("loader")
+    if not isinstance(loader, module.DataLoader) or not (loader.batch_sampler is sampler or loader.sampler is sampler):
+        return None
+    return Loader(loader, start, member)
+
+
+class Loader:
+    """One iteration of a DataLoader. prefetches: how many batches it takes before it delivers the first."""
+
+    def __init__(self, loader: Any, start: Position, member: int) -> None:
+        import torch
+
+        self._loader = weakref.ref(loader)
+        self.begin()
+        self.prefetches: int = loader.num_workers * (loader.prefetch_factor or 0)
+        # The seed is part of the generator's state, so a resumed run has the same.
+        self._seed = torch.initial_seed()
+        self._seeds_workers = bool(self.prefetches) and loader.generator is None and loader.worker_init_fn is None
+        # Every run makes this draw at the start of an epoch, or with persistent workers of the first. Anywhere else
+        # only a resumed run would, and its dropout would differ from then on.
+        if loader.generator is None and (start.done or (start.epoch and loader.persistent_workers)):
+            loader.generator = torch.Generator().manual_seed(_hash(self._seed, start.epoch, start.done, member))
+            _lent.add(loader)
+
+    def begin(self) -> None:
+        """The loader has drawn its seed."""
+        loader = self._loader()
+        if loader is not None and loader in _lent:
+            _lent.discard(loader)
+            loader.generator = None
+
+    def task(self, samples: list[int], epoch: int) -> list[int]:
+        """The samples as the loader is to send them to a worker."""
+        return _Seeded(samples, _hash(self._seed, epoch, samples)) if self._seeds_workers else samples
+
+
+class _Seeded(list[int]):
+    """Samples that seed the generators of the worker that unpickles them. So the random numbers of a batch do not
+    depend on which worker loads it, or on what that has loaded before."""
+
+    def __init__(self, samples: list[int], seed: int) -> None:
+        super().__init__(samples)
+        self._seed = seed
+
+    def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
+        return _seed_worker, (list(self), self._seed)
+
+
+def _seed_worker(samples: list[int], seed: int) -> list[int]:
+    import torch
+
+    if torch.utils.data.get_worker_info() is not None:
+        torch.default_generator.manual_seed(seed)
+        random.seed(seed)
+        # torch's generator takes the low half. The same seed would give both the same bits.
+        np.random.seed(seed >> 32)
+    return samples
+
+
+def _hash(*values: object) -> int:
+    return int.from_bytes(hashlib.blake2b(repr(values).encode(), digest_size=8).digest(), "little")

@@ -1,0 +1,127 @@
+"""Which member takes which samples in each batch that is left of an epoch."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from .shards import by_index
+
+#: Samples by member.
+Shares = dict[int, list[int]]
+
+
+class Position(NamedTuple):
+    """An epoch consists of all samples in its order and then those in `again`; the first `done` of these are taken."""
+
+    epoch: int
+    done: int
+    again: list[int]
+
+
+@dataclass
+class Epochs:
+    """The arguments of Batches that do not depend on the ranks."""
+
+    count: int
+    batch: int
+    shuffle: bool
+    seed: Any
+    last: str
+    _latest: tuple[int, np.ndarray] | None = field(default=None, repr=False)
+
+    def order(self, epoch: int) -> np.ndarray:
+        """All samples, int64[count]."""
+        if self._latest is None or self._latest[0] != epoch:
+            shuffled = np.random.default_rng([self.seed, epoch]).permutation if self.shuffle else np.arange
+            self._latest = epoch, shuffled(self.count)
+        return self._latest[1]
+
+    def samples(self, position: Position, places: range) -> list[int]:
+        """The samples at these places of an epoch; behind its end it begins again."""
+        order, total = self.order(position.epoch), self.count + len(position.again)
+        wrapped = (place % total for place in places)
+        return [int(order[i]) if i < self.count else position.again[i - self.count] for i in wrapped]
+
+    def ends(self, done: int, total: int, ranks: int) -> list[int]:
+        """Where each batch ends that begins at `done` or after, of so many samples."""
+        whole, rest = divmod(max(total - done, 0), self.batch)
+        ends = [done + (i + 1) * self.batch for i in range(whole)]
+        if rest and self.last == "wrap":
+            ends.append(done + (whole + 1) * self.batch)
+        elif rest and self.last == "keep":
+            if rest >= ranks or not ends:
+                ends.append(max(total, done + ranks))
+            else:
+                ends[-1] = total
+        return ends
+
+
+class Plan:
+    """The batches from `start` to the end of its epoch. It never changes.
+
+    fixed: batches that come first and are divided already, because loaders had prefetched them when the members
+    changed. defers: if fewer samples than members are left, they join the next epoch, so that none is repeated.
+    """
+
+    def __init__(
+        self,
+        epochs: Epochs,
+        start: Position,
+        members: list[int],
+        weights: list[float],
+        fixed: Sequence[Shares] = (),
+        defers: bool = False,
+    ) -> None:
+        self.epoch, self.members, self.weights, self.fixed = start.epoch, members, weights, fixed
+        self._epochs, self._start, self._total = epochs, start, epochs.count + len(start.again)
+        few = defers and epochs.last == "keep" and self._total - start.done < len(members)
+        self._deferred = epochs.samples(start, range(start.done, self._total)) if few else []
+        self._ends = [start.done, *([] if few else epochs.ends(start.done, self._total, len(members)))]
+
+    def __len__(self) -> int:
+        return len(self.fixed) + len(self._ends) - 1
+
+    def at(self, start: Position, defers: bool = False) -> Plan:
+        """Another plan for the same members."""
+        return Plan(self._epochs, start, self.members, self.weights, defers=defers)
+
+    def share(self, number: int, member: int, wraps: bool = True) -> list[int]:
+        """A member's samples in a batch. wraps: also those that only fill the batch up."""
+        if number < len(self.fixed):
+            return list(self.fixed[number][member])
+        begin, end = self._ends[number - len(self.fixed) : number - len(self.fixed) + 2]
+        rank, size = self.members.index(member), len(self.members)
+        # One sample each, the rest by weight.
+        extra = by_index(max(end - begin - size, 0), size, self.weights)[rank]
+        stop = min(begin + extra.stop + rank + 1, end if wraps else self._total)
+        return self._epochs.samples(self._start, range(begin + extra.start + rank, stop))
+
+    def shares(self, number: int) -> Shares:
+        """All members' samples in a batch."""
+        return {member: self.share(number, member) for member in self.members}
+
+    def position(self, taken: int, owed: Sequence[int] = ()) -> Position:
+        """After so many batches, if `owed` have to come again. After the last one, the next epoch begins."""
+        if taken == len(self) and not owed:
+            return Position(self.epoch + 1, 0, self._deferred)
+        fixed = [sample for shares in self.fixed[taken:] for share in shares.values() for sample in share]
+        return self.inside(taken, [*fixed, *owed])
+
+    def inside(self, taken: int, owed: Sequence[int] = ()) -> Position:
+        """The same in this epoch, and with all fixed batches as if they were taken."""
+        done = min(self._ends[max(taken - len(self.fixed), 0)], self._total)
+        return Position(self.epoch, done, [*self._start.again, *owed])
+
+    def fill(self, fixed: Sequence[Shares], position: Position, members: Sequence[int]) -> Position:
+        """Gives members who have no share in fixed batches the samples that follow `position`; returns what is then."""
+        lacking = [(shares, member) for shares in fixed for member in members if member not in shares]
+        done, total = position.done, self._epochs.count + len(position.again)
+        each = max(min(self._epochs.batch // len(members), (total - done) // max(len(lacking), 1)), 1)
+        for shares, member in lacking:
+            shares[member] = self._epochs.samples(position, range(done, done + each))
+            done += each
+        return position._replace(done=min(done, total))

@@ -1,0 +1,114 @@
+"""Shards of a data set: what each rank keeps, and how unequal shares are weighed."""
+
+from __future__ import annotations
+
+import hashlib
+import heapq
+import time
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from ..arguments import check_whole
+from ..comm import init
+from ..deprecated import comm_was_first
+from ..errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from ..comm import Communicator
+
+
+def by_index(count: int, parts: int, weights: Sequence[float] | None = None) -> list[range]:
+    """Returns consecutive indices for each part. Sizes are equal or proportional to `weights`, to within one.
+
+    count: samples, at least 0. weights: one positive number per part, a rank's speed for example.
+    """
+    check_whole("by_index", "count", count, 0)
+    check_whole("by_index", "parts", parts, 1)
+    ends = np.round(np.cumsum(fractions("by_index", parts, weights)) * count).astype(int).tolist()
+    ends[-1] = count
+    return [range(begin, end) for begin, end in zip([0, *ends[:-1]], ends, strict=True)]
+
+
+def by_hash(keys: Iterable[str | bytes | int], parts: int) -> list[list[int]]:
+    """Returns the indices of each part's keys. A key's part depends only on the key and `parts`, in any process.
+
+    Adding a part moves keys only to the new part: a key belongs to the part with the highest hash of (key, part)
+    (rendezvous hashing, Thaler and Ravishankar, 1998).
+    """
+    check_whole("by_hash", "parts", parts, 1)
+    shards: list[list[int]] = [[] for _ in range(parts)]
+    for position, key in enumerate(keys):
+        data = key if isinstance(key, bytes) else str(key).encode()
+        shards[max(range(parts), key=lambda part: _hash(data, part))].append(position)
+    return shards
+
+
+def by_size(sizes: Sequence[float], parts: int, weights: Sequence[float] | None = None) -> list[list[int]]:
+    """Returns each part's indices into `sizes` (file sizes, for example), so that the parts' totals are balanced.
+
+    Items are assigned largest first, each to the part that would have the smallest total for its weight. With equal
+    weights, the largest total is at most 4/3 of the optimum (Graham, 1969).
+    """
+    check_whole("by_size", "parts", parts, 1)
+    if any(not size >= 0 for size in sizes):
+        raise InvalidArgument("by_size: a size is negative or not a number, wanted at least 0")
+    speed = fractions("by_size", parts, weights)
+    shards: list[list[int]] = [[] for _ in range(parts)]
+    if weights is None:
+        heap = [(0.0, 0, part) for part in range(parts)]  # load, entries: those without bytes are dealt out as well
+        for position in sorted(range(len(sizes)), key=lambda i: (-sizes[i], i)):
+            load, entries, part = heap[0]
+            heapq.heapreplace(heap, (load + sizes[position], entries + 1, part))
+            shards[part].append(position)
+    else:
+        loads = np.zeros(parts)
+        for position in sorted(range(len(sizes)), key=lambda i: (-sizes[i], i)):
+            part = int(np.argmin((loads + sizes[position]) / speed))
+            loads[part] += sizes[position]
+            shards[part].append(position)
+    return [sorted(shard) for shard in shards]
+
+
+@comm_was_first
+def measured_speeds(work: Callable[[], Any], comm: Communicator | None = None, *, seconds: float = 0.2) -> list[float]:
+    """Measures calls of `work` per second on all ranks at once, as weights for the functions above and for Batches.
+
+    Collective. Every rank calls `work` (a training step without communication, for example) once to warm up, then for
+    `seconds`, at least three times.
+    """
+    comm = init() if comm is None else comm
+    work()
+    comm.barrier()
+    begin, calls = time.perf_counter(), 0
+    while calls < 3 or time.perf_counter() - begin < seconds:
+        work()
+        calls += 1
+    return comm.allgather(np.array([calls / (time.perf_counter() - begin)])).tolist()
+
+
+@comm_was_first
+def scale(samples: int, comm: Communicator | None = None) -> float:
+    """Returns the factor for this rank's mean loss over `samples` samples that makes the mean over ranks equal the mean
+    over all samples.
+
+    Collective; `samples` may be 0 on some ranks.
+    """
+    comm = init() if comm is None else comm
+    total = comm.allreduce(np.array([samples], np.int64))[0]
+    return float(comm.size * samples / total) if total else 0.0
+
+
+def fractions(what: str, parts: int, weights: Sequence[float] | None) -> Any:
+    """The weights as float64[parts], with a sum of 1. Raises InvalidArgument."""
+    if weights is None:
+        return np.full(parts, 1 / parts)
+    numbers = np.asarray(weights, np.float64)
+    if numbers.shape != (parts,) or not (numbers > 0).all() or not np.isfinite(numbers).all():
+        raise InvalidArgument(f"{what}: weights are {list(weights)}, wanted {parts} positive numbers")
+    return numbers / numbers.sum()
+
+
+def _hash(key: bytes, part: int) -> bytes:
+    return hashlib.blake2b(key, digest_size=8, salt=part.to_bytes(8, "little")).digest()

@@ -1,0 +1,101 @@
+"""Entries of state dicts that need no torch: checked when they are loaded, and saved so that torch.load takes them."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from numbers import Integral, Real
+from typing import Any
+
+import numpy as np
+
+from ..errors import InvalidArgument
+from ..formats import check_version, damaged
+
+VERSION = 3  # layouts 1 and 2 have no number
+
+
+class StoredArray(np.ndarray):
+    """A NumPy array that a process with torch pickles as a tensor, because ``torch.load`` refuses arrays by default."""
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        plain, torch = np.asarray(self), sys.modules.get("torch")
+        return (torch.from_numpy(plain.copy()) if torch else plain).__reduce_ex__(protocol)
+
+
+def stored(array: Any) -> np.ndarray:
+    """A copy for a state dict."""
+    return np.asarray(array).copy().view(StoredArray)
+
+
+class Entries:
+    """A state dict that `operation` is loading. Each method returns an entry, or raises InvalidArgument naming it."""
+
+    def __init__(self, operation: str, state: Any, rank: int | None = None, way: str = "") -> None:
+        self._operation, self._rank, self._way = operation, rank, way
+        if not isinstance(state, Mapping):
+            raise self.damaged(f"{repr(way[:-1]) if way else 'it'} is {_shown(state)}, wanted a dict")
+        self.state = state
+
+    def versioned(self) -> Entries:
+        """Itself, unless a later release has written it."""
+        check_version(self._operation, "the state dict", self.state.get("version", 1), VERSION, rank=self._rank)
+        return self
+
+    def damaged(self, cause: str) -> InvalidArgument:
+        """The error for what no release has written."""
+        return damaged(self._operation, "the state dict", cause, rank=self._rank)
+
+    def get(self, key: Any) -> Any:
+        """An entry of any kind."""
+        if key not in self.state:
+            raise self.damaged(f"it has no '{self._way}{key}'")
+        return self.state[key]
+
+    def part(self, key: Any) -> Entries:
+        """A dict within the dict."""
+        return Entries(self._operation, self.get(key), self._rank, f"{self._way}{key}.")
+
+    def whole(self, key: Any, least: int = 0) -> int:
+        """A whole number."""
+        if not _is_whole(got := self.get(key)) or got < least:
+            raise self.wrong(key, f"a whole number of at least {least}")
+        return int(got)
+
+    def wholes(self, key: Any, below: int) -> list[int]:
+        """A list of whole numbers from 0 on."""
+        got = self.get(key)
+        if not isinstance(got, (list, tuple)) or not all(_is_whole(each) and 0 <= each < below for each in got):
+            raise self.wrong(key, f"a list of whole numbers from 0 to {below - 1}")
+        return [int(each) for each in got]
+
+    def positive(self, key: Any) -> float:
+        """A finite number above 0."""
+        if not isinstance(got := self.get(key), Real) or not 0 < float(got) < np.inf:
+            raise self.wrong(key, "a finite number above 0")
+        return float(got)
+
+    def array(self, key: Any, size: int | None = None) -> np.ndarray:
+        """A copy of a flat array, tensor or list of floats, as a NumPy array."""
+        got = self.get(key)
+        try:
+            array = np.array(got.detach().cpu().numpy() if hasattr(got, "detach") else got)
+        except (TypeError, ValueError, RuntimeError):
+            array = np.array(None)
+        if array.dtype.kind != "f" or array.ndim != 1 or size not in (None, array.size):
+            raise self.wrong(key, f"a flat array of {'' if size is None else f'{size} '}floats")
+        return array
+
+    def wrong(self, key: Any, wanted: str) -> InvalidArgument:
+        """The error for an entry that is not what is `wanted`."""
+        return self.damaged(f"'{self._way}{key}' is {_shown(self.state[key])}, wanted {wanted}")
+
+
+def _is_whole(got: Any) -> bool:
+    return isinstance(got, Integral) and not isinstance(got, bool)
+
+
+def _shown(got: Any) -> str:
+    if hasattr(got, "shape") and hasattr(got, "dtype"):
+        return f"{str(got.dtype).removeprefix('torch.')}{list(got.shape)}"
+    return repr(got)[:40] if got is None or isinstance(got, (Real, str)) else f"a {type(got).__name__}"
