@@ -23,8 +23,8 @@ PIP = $(1)/bin/python -m pip --disable-pip-version-check --quiet
 # Modules are compiled when they are first imported: most never are, and all of them would take a minute.
 INSTALL = $(PIP) install --no-compile
 unexport PYTHONDONTWRITEBYTECODE
-# Two tests at a time, of two files: most wait more than they compute. In the order of tests/conftest.py: long files first.
-PYTEST = $(1)/bin/pytest tests -n 2 --dist loadfile --no-loadscope-reorder
+# Three files at a time, since tests also wait. In the order of tests/conftest.py: long files first.
+PYTEST = $(1)/bin/pytest tests -n 3 --dist loadfile --no-loadscope-reorder
 OPENMPI := .venv/.stamps
 MPICH := .venv-mpich/.stamps
 

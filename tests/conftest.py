@@ -15,6 +15,9 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 # Ranks fail all the time here: their flight records are not to push the user's own out.
 os.environ["XDG_CACHE_HOME"] = str(Path(__file__).parents[1] / "build" / "cache")
+# Processes that tests start import torch in two thirds of the time.
+_paths = [str(Path(__file__).parent / "site"), os.environ.get("PYTHONPATH")]
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, _paths))
 # In place of a GPU: from here on pycoll finds one, but ranks that a test starts do so only where the test says it.
 if not cuda_stand_in.why_not():
     cuda_stand_in.install()
@@ -37,14 +40,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 @pytest.hookimpl(tryfirst=True)  # before "-m quick" chooses
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Of each file one test is quick: those that are marked so, else the first that is not slow. Files that have slow
-    tests come first: run two at a time, the last ones should be short. Those that measure speeds may do so again, and
-    so may those that were only late (punctual.py)."""
-    if config.pluginmanager.hasplugin("rerunfailures"):
-        for item in items:
-            if item.get_closest_marker("speed"):
-                item.add_marker(pytest.mark.flaky(reruns=2, only_rerun="AssertionError"))
-            elif hasattr(getattr(item, "module", None), "in_time"):
-                item.add_marker(pytest.mark.flaky(reruns=2, only_rerun=r"\bLate: took"))
+    tests come first: several run at a time, and the last ones should be short."""
     chosen = {item.path for item in items if item.get_closest_marker("quick")}
     for item in items:
         if item.path not in chosen and not item.get_closest_marker("slow"):

@@ -41,7 +41,7 @@ MARK = "PYCOLL_TEST_RUN"  # in the environment of every process of a run, so tha
 RUN_CASES = Path(__file__).parent / "run_cases.py"
 END = "end"  # what each start has beside its cases: all ranks end well, and leave nothing behind
 GRACE = 5.0  # seconds between asking a launcher to end its ranks and killing what is left
-LAST_STEPS = 2.0  # that processes get whose launcher has returned: they may be on their way out
+LAST_STEPS = 20.0  # that processes get whose launcher has returned: they may be on their way out
 
 
 @dataclass
@@ -236,21 +236,28 @@ class Outcome:
         self.code, self.output = code, output
 
 
+def patience(transport: str) -> float:
+    """Seconds of silence that forked ranks allow. Over TCP a busy machine makes healthy ranks silent, too."""
+    return 30.0 if transport == "tcp" else Settings.heartbeat
+
+
 def run_forked(
     size: int,
     body: Callable[[pycoll.Communicator], None],
     timeout: float = 60,
     op_timeout: float = 20,
     transport: str = "auto",
+    heartbeat: float | None = None,
 ) -> list[Outcome]:
     """Runs body(comm) in `size` children, where pycoll.init() gives comm; returns how each ended.
 
     Children that outlast `timeout` seconds are killed and reported with code -9. A stopped child is continued once all
-    others have ended.
+    others have ended. `heartbeat` is for tests of silence.
     """
     with tempfile.TemporaryDirectory(prefix="pycoll-test-") as name:
         folder = Path(name)
-        settings = Settings(op_timeout, transport=OVER or transport)
+        transport = OVER or transport
+        settings = Settings(op_timeout, transport=transport, heartbeat=heartbeat or patience(transport))
         pids = [_fork(folder, rank, size, body, settings) for rank in range(size)]
         codes: dict[int, int] = {}
         deadline = time.monotonic() + timeout

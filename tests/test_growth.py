@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from launch import run_forked
+from launch import patience, run_forked
 from test_survivors import well
 
 import pycoll
@@ -47,7 +47,8 @@ def test_newcomers_join(transport: str) -> None:
         if part is None:
             strange = socket.create_connection((address.rpartition(":")[0], int(address.rpartition(":")[2])), 5)
             strange.sendall(b"GET / HTTP/1.1\r\n\r\n" * 10)
-            joined = join(Settings(30, transport=transport, join=("127.0.0.1:1", address)), pycoll.Communicator)
+            settings = Settings(30, transport=transport, heartbeat=patience(transport), join=("127.0.0.1:1", address))
+            joined = join(settings, pycoll.Communicator)
             strange.close()
         else:
             joined = part

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from launch import OVER, run_forked
+from launch import OVER, patience, run_forked
 from test_rejoin import stop_for
 from test_survivors import die_within, well
 
@@ -31,13 +31,15 @@ importlib.import_module("torch._dynamo")  # a process's first optimizer does, fo
 
 def outside(addresses: Sequence[str], transport: str) -> pycoll.Communicator:
     """What pycoll.init(wait=False) gives where PYCOLL_JOIN has these addresses."""
-    settings = Settings(20, transport=OVER or transport, join=tuple(addresses))
+    settings = Settings(20, transport=OVER or transport, heartbeat=patience(OVER or transport), join=tuple(addresses))
     comm = pycoll.Communicator(make_group(AloneRendezvous(), settings))
     comm._outside = True
     return comm
 
 
-def run(old: int, new: int, body: Any, transport: str = "shm", lost: frozenset[int] = frozenset()) -> list[str]:
+def run(
+    old: int, new: int, body: Any, transport: str = "shm", lost: frozenset[int] = frozenset(), **options: Any
+) -> list[str]:
     """body(comm, me, everybody) on `old` members and `new` processes that join them; `everybody` is a group of both."""
 
     def rank(everybody: pycoll.Communicator) -> None:
@@ -45,7 +47,7 @@ def run(old: int, new: int, body: Any, transport: str = "shm", lost: frozenset[i
         addresses = [each for each in everybody.allgather_object(part.join_address if part else None) if each]
         body(part if part else outside(addresses, transport), everybody.rank, everybody)
 
-    return well(run_forked(old + new, rank, 60, transport=transport), set(lost))
+    return well(run_forked(old + new, rank, 60, transport=transport, **options), set(lost))
 
 
 class Program:
@@ -315,7 +317,7 @@ def test_a_rank_that_was_left_out_trains_again() -> None:
         program.train(3, lost=1)
         print(program.state())
 
-    assert len({output.splitlines()[-1] for output in run(3, 0, body, "tcp")}) == 1
+    assert len({output.splitlines()[-1] for output in run(3, 0, body, "tcp", heartbeat=0.25)}) == 1
 
 
 @pytest.mark.parametrize("kind", [pycoll.DistributedOptimizer, pycoll.ShardedOptimizer])

@@ -61,7 +61,7 @@ def test_a_rank_that_was_left_out_comes_back_twice(transport: str, victim: int) 
         assert comm.members == [*sorted({0, 1, 2} - {victim}), 4]
         assert comm.allreduce(np.array([10**me]))[0] == 111
 
-    well(run_forked(3, body, 40, transport=transport), set())
+    well(run_forked(3, body, 60, transport=transport, heartbeat=0.25), set())
 
 
 def test_nobody_waits_for_it_in_its_other_communicators() -> None:

@@ -53,7 +53,9 @@ def by_fork(injection: Injection, transport: str = "shm") -> Record:
     """Over shared memory or TCP, by forks of this process."""
     begin = time.monotonic()
     files = _shared_files()
-    ended = run_forked(injection.size, lambda comm: rank.run(comm, injection), timeout=LIMIT, transport=transport)
+    ended = run_forked(
+        injection.size, lambda comm: rank.run(comm, injection), LIMIT, transport=transport, heartbeat=0.25
+    )
     timed_out = time.monotonic() - begin > LIMIT
     leftovers = _orphans() + sorted(_shared_files() - files)
     output = "\n".join(outcome.output for outcome in ended)
