@@ -4,72 +4,48 @@ once it is complete."""
 from __future__ import annotations
 
 import errno
-import hashlib
-import json
+import fcntl
 import os
 import re
 import shutil
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from dataclasses import dataclass
+import time
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING
 
 from ..errors import Error, InvalidArgument
+from ..logger import log
 from ..messages.agreement import agreement, describe
+from .manifest import MANIFEST, Manifest, NewerSnapshot
 
 if TYPE_CHECKING:
     from ..comm import Communicator
 
-MANIFEST = "manifest.json"
 UNFINISHED = ".unfinished"  # behind the name of a snapshot that is being written, or removed
+_LOCK = ".lock"  # in such a folder; the process that writes or removes it holds the lock
+_ABANDONED_SECONDS = 24 * 3600  # without a change, on a file system that has no locks
 _NAME = re.compile(r"\d{6,}-step-\d+")
 
 
-@dataclass(frozen=True)
-class File:
-    """What a file must be."""
-
-    bytes: int
-    sha256: str
-
-    @staticmethod
-    def at(path: Path) -> File:
-        """What is there. Raises OSError."""
-        with path.open("rb") as stream:
-            digest = hashlib.file_digest(stream, "sha256") if hasattr(hashlib, "file_digest") else _digest(stream)
-            return File(os.fstat(stream.fileno()).st_size, digest.hexdigest())
+def snapshots_in(folder: Path) -> dict[str, Path]:
+    """Where each is that is complete, being written, or was left unfinished; by name, the oldest first."""
+    try:
+        with os.scandir(folder) as entries:
+            names = sorted((entry.name for entry in entries if entry.is_dir()), reverse=True)
+    except FileNotFoundError:
+        return {}
+    found = {name.removesuffix(UNFINISHED): folder / name for name in names}
+    return {name: found[name] for name in sorted(filter(_NAME.fullmatch, found), key=number_of)}
 
 
-@dataclass(frozen=True)
-class Manifest:
-    """What a snapshot consists of."""
-
-    step: int
-    ranks: int
-    files: Mapping[str, File]
-
-    def text(self) -> str:
-        """JSON; "sha256" is the hash of all the rest."""
-        files = {name: vars(file) for name, file in sorted(self.files.items())}
-        about = {"format": 1, "step": self.step, "ranks": self.ranks, "files": files}
-        return json.dumps({**about, "sha256": _seal(about)}, indent=1) + "\n"
-
-    @staticmethod
-    def read(path: Path) -> Manifest | None:
-        """None where there is none, or a damaged one."""
-        try:
-            about = json.loads(path.read_text())
-            if about.pop("sha256") != _seal(about):
-                return None
-            files = {name: File(**file) for name, file in about["files"].items()}
-            return Manifest(about["step"], about["ranks"], files)
-        except (OSError, ValueError, KeyError, TypeError, AttributeError):
-            return None
+def complete_in(folder: Path) -> list[str]:
+    """The names of those that are complete, the oldest first."""
+    return [name for name, path in snapshots_in(folder).items() if path.name == name]
 
 
 class Folder:
-    """What the ranks that see it do there. Construction is collective, and finds out who they are.
+    """What the ranks that see it do there to write snapshots. Construction is collective, and finds out who they are.
 
     The lowest of them makes, names and removes snapshots, so that nobody does so twice; each writes its own files.
 
@@ -81,70 +57,113 @@ class Folder:
 
     Raises:
         InvalidArgument: the folder cannot be written on some rank; on all ranks.
-        MismatchError: ranks were given different ones.
     """
 
     def __init__(self, comm: Communicator, path: Path, keep: int, private: bool = False) -> None:
         self.path, self._keep = path, keep
+        self._lock: IO[bytes] | None = None  # of the snapshot that this rank has begun
+        self._newer: set[str] = set()  # that a warning has named
         token = comm.broadcast_object(os.urandom(8).hex())
-        own = path / f".rank{comm.rank}"
-        with agreement(comm, "Snapshot") as facts:
-            facts["the directory"] = str(path)
+        own = path / f".rank{comm.rank}-{token}"
+        with agreement(comm, "Snapshot"):
             try:
                 path.mkdir(mode=0o700 if private else 0o777, exist_ok=True)
                 if private and path.stat().st_uid != os.getuid():
                     raise PermissionError(errno.EACCES, "it is somebody else's")
-                own.write_text(token)
+                own.touch()
             except OSError as error:
                 raise InvalidArgument(
                     f"Snapshot: rank {comm.rank} cannot write to the directory {path}: {error.strerror}"
                 ) from error
         # Whoever sees this rank's file sees its folder: there may be one for all nodes, or one on each.
-        self.ranks = [rank for rank in range(comm.size) if _text(path / f".rank{rank}") == token]
+        self.ranks = [rank for rank in range(comm.size) if (path / f".rank{rank}-{token}").exists()]
         self.leads = comm.rank == self.ranks[0]
         comm.barrier()
         own.unlink(missing_ok=True)
-
-    def snapshots(self) -> dict[str, Path]:
-        """Where each is that is complete, or was prepared to be when its ranks ended; by name, the oldest first."""
-        found = {path.name.removesuffix(UNFINISHED): path for path in self.path.iterdir() if path.is_dir()}
-        return {name: found[name] for name in sorted(filter(_NAME.fullmatch, found), key=number_of)}
 
     def unfinished(self, name: str) -> Path:
         """Where a snapshot is written."""
         return self.path / (name + UNFINISHED)
 
-    def begin(self, name: str) -> Path:
-        """A place for a new snapshot. Every rank may call it."""
-        path = self.unfinished(name)
-        path.mkdir(exist_ok=True)
-        return path
+    def begin(self, name: str) -> None:
+        """Makes a place for a new snapshot, which no other process removes until end(). For the rank that leads."""
+        deadline = time.monotonic() + 1  # another writer may be looking whether it is abandoned
+        while self._lock is None:
+            self.unfinished(name).mkdir(exist_ok=True)
+            with suppress(FileNotFoundError):
+                self._lock = _take_lock(self.unfinished(name), is_new=True)
+            if self._lock is None:
+                if time.monotonic() > deadline:
+                    raise BlockingIOError(errno.EAGAIN, "another process is writing it")
+                time.sleep(0.01)
 
-    def finish(self, name: str) -> Path:
+    def finish(self, name: str) -> None:
         """The snapshot is complete from here on, whatever happens."""
-        path = self.path / name
         sync(self.unfinished(name))
-        self.unfinished(name).rename(path)
+        self.unfinished(name).rename(self.path / name)
+        (self.path / name / _LOCK).unlink(missing_ok=True)
         sync(self.path)
-        return path
 
-    def remove_old(self) -> None:
-        """Leaves the newest ones that are complete, and nothing that is not."""
-        snapshots = self.snapshots()
-        complete = [name for name, path in snapshots.items() if path.name == name]
-        for name in snapshots.keys() - set(complete[-self._keep :]):
-            self.remove(name)
+    def discard(self, name: str) -> None:
+        """Removes the snapshot that this rank has begun, if it has, whether it has its name or not."""
+        if self._lock:
+            place = self.unfinished(name)
+            with suppress(OSError):
+                if not place.exists():
+                    (self.path / name).rename(place)
+            shutil.rmtree(place, ignore_errors=True)
 
-    def remove(self, name: str) -> None:
-        """First it is no longer complete, then it is gone."""
-        if (self.path / name).exists():
-            (self.path / name).rename(self.unfinished(name))
-        shutil.rmtree(self.unfinished(name), ignore_errors=True)
+    def end(self) -> None:
+        """This rank writes nothing any more."""
+        if lock := self._lock:
+            self._lock = None
+            with lock, suppress(OSError):  # closing is not enough: a loader's forked workers have the file too
+                fcntl.flock(lock, fcntl.LOCK_UN)
 
-    def clear(self) -> None:
-        """Removes the folder with all that is in it."""
-        if self.leads:
-            shutil.rmtree(self.path, ignore_errors=True)
+    def remove_old(self, complete: Collection[str]) -> None:
+        """Leaves the newest of those that are `complete` on some node, and what other processes are writing."""
+        self.remove_all_but(sorted(complete, key=number_of)[-self._keep :], max(map(number_of, complete)))
+
+    def remove_all_but(self, kept: Collection[str], newest: int) -> None:
+        """newest: complete snapshots with a higher number have come since `kept` were chosen, and stay."""
+        for name, path in snapshots_in(self.path).items():
+            if name in kept or (path.name == name and number_of(name) > newest) or self._is_newer(path):
+                continue
+            with suppress(FileNotFoundError):  # another writer was first
+                if path.name == name:  # first it is no longer complete, then it is gone
+                    shutil.rmtree(self.unfinished(name), ignore_errors=True)
+                    shutil.rmtree(path.rename(self.unfinished(name)), ignore_errors=True)
+                elif lock := _take_lock(path, is_new=False):
+                    with lock:
+                        shutil.rmtree(path, ignore_errors=True)
+
+    def _is_newer(self, path: Path) -> bool:
+        try:
+            Manifest.read(path / MANIFEST)
+        except NewerSnapshot as error:
+            if path.name not in self._newer:
+                log.warning("%s; it is kept", error)
+            self._newer.add(path.name)
+            return True
+        except InvalidArgument:
+            pass
+        return False
+
+
+def _take_lock(folder: Path, is_new: bool) -> IO[bytes] | None:
+    """The locked file of an unfinished snapshot; None if a live process has it."""
+    changed = folder.stat().st_mtime
+    lock = (folder / _LOCK).open("ab")
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        taken = os.path.samestat(os.fstat(lock.fileno()), (folder / _LOCK).stat())
+    except (BlockingIOError, FileNotFoundError):
+        taken = False
+    except OSError:
+        taken = is_new or time.time() - changed > _ABANDONED_SECONDS
+    if not taken:
+        lock.close()
+    return lock if taken else None
 
 
 def name_of(number: int, step: int) -> str:
@@ -207,22 +226,3 @@ def _reason(error: BaseException) -> str:
             return cause.strerror
         cause = cause.__context__
     return describe(error)
-
-
-def _text(path: Path) -> str:
-    try:
-        return path.read_text()
-    except OSError:
-        return ""
-
-
-def _seal(about: Mapping[str, Any]) -> str:
-    return hashlib.sha256(json.dumps(about, sort_keys=True).encode()).hexdigest()
-
-
-def _digest(stream: Any) -> Any:
-    """hashlib.file_digest() of Python 3.11."""
-    digest = hashlib.sha256()
-    while block := stream.read(1 << 20):
-        digest.update(block)
-    return digest

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 from ..comm.keepers import keepers
 from ..errors import InvalidArgument
 from ..logger import log
-from .folder import File, Folder
+from .folder import Folder
+from .manifest import File
 from .transfer import Transfer, transfer
 
 if TYPE_CHECKING:
@@ -21,12 +22,18 @@ if TYPE_CHECKING:
 MEMORY = Path("/dev/shm")
 
 
-def peer_memory(comm: Communicator, directory: Path) -> Folder | None:
-    """Where this rank keeps what others write to `directory`; None where no node has another one. Collective."""
+def memory_of(comm: Communicator, directory: Path) -> Path | None:
+    """Where this rank keeps what others write to `directory`; None where no node has another one."""
     if comm.node_size == comm.size:
         return None
-    place = hashlib.sha256(str(directory).encode()).hexdigest()[:16]
-    path = MEMORY / f"pycoll-snapshots-{os.getuid()}-{place}"
+    place = hashlib.sha256(os.fsencode(directory)).hexdigest()[:16]
+    return MEMORY / f"pycoll-snapshots-{os.getuid()}-{place}"
+
+
+def peer_memory(comm: Communicator, directory: Path) -> Folder | None:
+    """That place, ready to be written to. Collective."""
+    if not (path := memory_of(comm, directory)):
+        return None
     try:
         return Folder(comm, path, keep=1, private=True)
     except InvalidArgument as error:
@@ -40,12 +47,11 @@ def keep_for_peers(
 ) -> None:
     """Brings each rank's files to its keeper. Collective. A keeper without room is named in a warning: the snapshot is
     on disks all the same."""
-    folders = disk.unfinished(name), memory.unfinished(name)
     transfers = [
-        Transfer(file, about.bytes, rank, folders[0], keeper, folders[1])
+        Transfer(file, about.bytes, rank, keeper, memory.unfinished(name))
         for (rank, part), keeper in zip(enumerate(parts), keepers(comm._node_of), strict=True)
         for file, about in part.items()
     ]
-    for i, why in transfer(comm, transfers).items():
+    for i, why in transfer(comm, transfers, lambda file: (disk.unfinished(name) / file).open("rb")).items():
         if comm.rank == transfers[i].to:
             log.warning("Snapshot: rank %d's part has no copy in memory: %s", transfers[i].source, why)

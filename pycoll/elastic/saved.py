@@ -3,27 +3,42 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import torch
 from torch.distributed.checkpoint import DefaultLoadPlanner, FileSystemReader
+from torch.distributed.checkpoint.filesystem import FileSystem
 
 from ..errors import InvalidArgument
 from ..optim import DistributedOptimizer, ShardedOptimizer
 from ..optim.shard_state import by_parameter
 from ..optim.state_parts import Elements, assemble
+from .gradients import PendingGradients
+from .recovery import Found
 from .state_tree import rebuild, take_apart
 
 Prune = Callable[[Any], Any]
 
 
-class Saved:
-    """A snapshot in a folder that has all of its files."""
+class _OpenFiles(FileSystem):
+    """Gives torch's reader the files that were checked, wherever they are."""
 
-    def __init__(self, path: Path, ranks: int) -> None:
-        self.ranks = ranks
-        self._reader = FileSystemReader(path)
+    def __init__(self, found: Found) -> None:
+        self._found = found
+
+    def create_stream(self, path: Any, mode: str) -> AbstractContextManager[IO[bytes]]:  # type: ignore[override]
+        return self._found.open(Path(path).name)
+
+
+class Saved:
+    """A snapshot whose files are open."""
+
+    def __init__(self, found: Found) -> None:
+        self.ranks = found.manifest.ranks
+        self._reader = FileSystemReader(found.path)
+        self._reader.fs = _OpenFiles(found)
         self._metadata = self._reader.read_metadata()
         self._reader.set_up_storage_reader(self._metadata, True)
         self._table = self._metadata.state_dict_metadata
@@ -70,6 +85,12 @@ def state_for(saved: Saved, what: str, thing: Any, rank: int, size: int) -> Any:
     Where there were fewer, ranks take turns with what there is. What was divided over ranks is divided anew.
     """
     own = rank % saved.ranks
+    if isinstance(thing, PendingGradients) and saved.ranks != size:
+        means: dict[int, torch.Tensor] = {}  # the step will take the mean over ranks, which has to stay what it was
+        for r in range(saved.ranks):
+            for i, gradient in saved.read(what, r).items():
+                means[i] = means[i] + gradient / saved.ranks if i in means else gradient / saved.ranks
+        return means
     if not isinstance(thing, torch.optim.Optimizer):
         return saved.read(what, own)
     if isinstance(thing, ShardedOptimizer):

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import atexit
+import errno
 import os
+import shutil
 import sys
 import threading
 import time
@@ -14,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from ..arguments import check_number, check_whole
+from ..arguments import check_number, check_whole, wait_limit
 from ..comm import init
 from ..comm.communicator import forked
 from ..errors import Error, InvalidArgument, MismatchError, PeerFailed, Timeout, error_context
@@ -22,11 +24,12 @@ from ..logger import log
 from ..messages.agreement import agreement, describe
 from ..messages.requests import announce
 from ..messages.threads import start_thread
-from .folder import Folder, Refusal, name_of
+from . import gradients
+from .folder import Folder, Refusal
 from .ownership import State, share_of, tell_apart
-from .peer_memory import peer_memory
+from .peer_memory import memory_of, peer_memory
 from .random_state import RandomState
-from .recovery import newest, recover
+from .recovery import recover
 from .saved import Saved, state_for
 from .staging import Staging
 from .state_tree import check_state
@@ -54,14 +57,15 @@ class Snapshot:
 
     :meth:`save` copies the state to host memory and returns; background threads write it, using their own communicator.
     A snapshot gets its final name only when all ranks' parts are on disk, so a crash at any moment leaves the last
-    complete one intact. It loads on any number of ranks. Construction is collective.
+    complete one intact. It loads on any number of ranks. Construction is collective. Nothing but save() changes
+    the directory, so another process may load from it while a training writes there.
 
     Args:
         model: a module, or None.
         optimizer: a torch or pycoll optimizer, or None.
         data: an object that tracks the position in the data, a ``pycoll.data.Batches`` for example, or None.
-        directory: the same path on all ranks, on a shared or a node-local file system. It is created if needed, but its
-            parent must exist.
+        directory: the same path on all ranks, on a shared or a node-local file system. The first save() creates it,
+            but its parent must exist.
         comm: the communicator, by default ``pycoll.init()``.
         keep: the number of complete snapshots to keep. An older one is deleted once a newer one is complete.
         timeout: deadline in seconds for each operation between ranks, and for writing a whole snapshot; by default the
@@ -69,7 +73,7 @@ class Snapshot:
         others: other objects with ``state_dict()`` and ``load_state_dict()``, passed by keyword.
 
     Raises:
-        InvalidArgument: an argument is invalid, or the directory is not writable on some rank. Raised on all ranks.
+        InvalidArgument: an argument is invalid, or the directory's parent is missing. Raised on all ranks.
         MismatchError: ranks have different directories, or save different objects.
     """
 
@@ -95,9 +99,15 @@ class Snapshot:
                 check_number("Snapshot", "timeout", timeout, above=0)
             for what, thing in self._things.items():
                 check_state("Snapshot", what, thing)
+            facts["the directory"] = str(_check_directory(Path(directory).absolute(), comm.rank))
+        self._gradients = None
+        if isinstance(optimizer, torch.optim.Optimizer):
+            self._gradients = self._things[gradients.NAME] = gradients.PendingGradients(optimizer)
         self._things["random"] = RandomState()
         self._path, self._keep, self._timeout = Path(directory).absolute(), keep, timeout
         self._take_ranks(comm)
+        self._saved = False
+        self._met = threading.Event()  # all ranks have called save() for the latest snapshot
         self._staging = Staging()
         self._thread: threading.Thread | None = None
         self._error: Exception | None = None
@@ -117,13 +127,7 @@ class Snapshot:
     def _take_ranks(self, comm: Communicator) -> None:
         self._comm = comm.dup()
         self._comm.timeout = comm.timeout if self._timeout is None else self._timeout
-        try:
-            self._disk = Folder(self._comm, self._path, self._keep)
-            self._memory = peer_memory(self._comm, self._path)
-            self._number = newest(self._comm, self._folders)
-        except Exception:
-            self._comm.close()
-            raise
+        self._folders: tuple[Folder, Folder | None] | None = None  # on disk and in memory, from the first save() on
 
     def save(self, step: int, *, batches: int | None = None) -> None:
         """Starts a snapshot of the current state. All ranks call it at the same step.
@@ -132,8 +136,8 @@ class Snapshot:
 
         Args:
             step: what load() will return, at least 0.
-            batches: the batches completed in the latest pass through `data`, if DataLoader workers have prefetched
-                more; ``data.state_dict(batches)`` is saved.
+            batches: the batches completed in the latest pass through `data`, if something else than a DataLoader has
+                prefetched more; ``data.state_dict(batches)`` is saved.
 
         Raises:
             Error: the previous snapshot failed; the message names the rank and the cause. The snapshot before it is
@@ -144,20 +148,22 @@ class Snapshot:
         check_whole("Snapshot", "step", step, 0)
         self.wait()
         state = self._copy(int(step), batches)
-        self._number += 1
-        name = name_of(self._number, step)
-        self._thread = start_thread(f"Snapshot {name} of rank {self._comm.rank}", lambda: self._write(name, state))
+        self._saved = True
+        self._met.clear()
+        self._thread = start_thread(f"Snapshot of step {step} of rank {self._comm.rank}", lambda: self._write(state))
 
     def wait(self) -> None:
         """Waits until the latest snapshot is complete. Raises the same errors as save()."""
         thread = self._thread
         if thread:
             begin = time.monotonic()
-            thread.join(self._comm.timeout)
+            thread.join(wait_limit(self._comm.timeout))
+            if not self._met.is_set():  # the thread is about to give up, and knows who has not come
+                thread.join(_LAST_SECONDS)
             if thread.is_alive():
                 seconds = time.monotonic() - begin
                 raise Timeout(
-                    f"Snapshot: rank {self._comm.rank} has waited {seconds:.0f} s for a snapshot in {self._disk.path}, "
+                    f"Snapshot: rank {self._comm.rank} has waited {seconds:.0f} s for a snapshot in {self._path}, "
                     "which is still being written; large ones want a longer timeout"
                 )
             self._thread = None
@@ -180,19 +186,20 @@ class Snapshot:
 
         Raises:
             Error: there are snapshots, but none is intact.
-            InvalidArgument: an object to be loaded was not saved.
+            InvalidArgument: an object to be loaded was not saved, or a later release has written the snapshot.
             Any exception from an object's load_state_dict() if its state does not match.
         """
         self.wait()
-        found = recover(self._comm, self._folders)
-        if not found:
+        found = recover(self._comm, self._path, memory_of(self._comm, self._path))
+        if found is None:
             return None
-        saved = Saved(found.path, found.manifest.ranks)
-        with agreement(self._comm, "Snapshot"):
-            for what in self._things:
+        with found, agreement(self._comm, "Snapshot"):
+            saved = Saved(found)
+            things = {what: thing for what, thing in self._things.items() if what != gradients.NAME or saved.has(what)}
+            for what in things:
                 if not saved.has(what):
                     raise InvalidArgument(f"Snapshot: {found.path} has no '{what}'")
-            for what, thing in self._things.items():
+            for what, thing in things.items():
                 # Two ranks with the same random numbers would be one: those that are new keep their own.
                 if what != "random" or self._comm.rank < saved.ranks:
                     thing.load_state_dict(state_for(saved, what, thing, self._comm.rank, self._comm.size))
@@ -201,23 +208,23 @@ class Snapshot:
     def close(self) -> None:
         """Waits for a snapshot in progress, then closes. Raises the same errors as wait().
 
-        If all ranks call this, training has succeeded: the copies in other nodes' memory are freed, and files remain.
+        If all ranks of a training that has saved call this, it has succeeded: the copies in other nodes' memory are
+        freed, and files remain.
         """
         try:
             self.wait()
-            if self._memory and not self._comm.failed:
+            if (memory := memory_of(self._comm, self._path)) and not self._comm.failed:
                 with suppress(Error):  # whoever does not come may need it
-                    self._comm.barrier(timeout=_LAST_SECONDS)
-                    self._memory.clear()
+                    self._comm.timeout = _LAST_SECONDS
+                    if any(self._comm.allgather_object(self._saved)):
+                        shutil.rmtree(memory, ignore_errors=True)
         finally:
             _live.discard(self)
+            if self._gradients:
+                self._gradients.close()
             self._comm.close()
 
     # Inside.
-
-    @property
-    def _folders(self) -> list[Folder]:
-        return [self._disk, self._memory] if self._memory else [self._disk]
 
     def _copy(self, step: int, batches: int | None) -> State:
         """The state in host memory. No rank waits for another one here."""
@@ -233,12 +240,15 @@ class Snapshot:
         copies = self._staging.copy({**share, **others})
         return State(step, names, {name: copies[name] for name in share}, {name: copies[name] for name in others})
 
-    def _write(self, name: str, state: State) -> None:
+    def _write(self, state: State) -> None:
         """In a thread of its own."""
-        what = f"Snapshot: step {state.step} was not saved, {self._disk.path} has what it had before"
+        what = f"Snapshot: step {state.step} was not saved, {self._path} has what it had before"
         try:
             with error_context(what, (MismatchError, PeerFailed, Timeout)):
-                write(self._comm, self._disk, self._memory, name, state)
+                self._meet()
+                if self._folders is None:
+                    self._folders = Folder(self._comm, self._path, self._keep), peer_memory(self._comm, self._path)
+                write(self._comm, *self._folders, state)
         except Refusal as error:
             self._error = Error(f"{what}: {error}")
         except Error as error:
@@ -247,6 +257,20 @@ class Snapshot:
             announce(self._comm, error)
             self._error = Error(f"{what}: rank {self._comm.rank} failed: {describe(error)}")
             self._error.__cause__ = error
+
+    def _meet(self) -> None:
+        errors = MismatchError, PeerFailed, Timeout
+        with error_context("all ranks must call save()", errors), agreement(self._comm, "Snapshot.save"):
+            pass
+        self._met.set()
+
+
+def _check_directory(path: Path, rank: int) -> Path:
+    """Raises InvalidArgument where nothing was saved and nothing can be."""
+    if not os.path.isdir(path) and (os.path.exists(path) or not os.path.isdir(path.parent)):  # noqa: PTH110, PTH112
+        cause = os.strerror(errno.ENOTDIR if os.path.exists(path) else errno.ENOENT)  # noqa: PTH110
+        raise InvalidArgument(f"Snapshot: rank {rank} cannot write to the directory {path}: {cause}")
+    return path
 
 
 _LAST_SECONDS = 10.0  # that ranks wait for each other once all is written

@@ -16,6 +16,7 @@ import numpy as np
 import torch
 
 from .. import _core
+from ..arguments import wait_limit
 from ..messages.line import Line
 from ..messages.threads import start_thread
 from .pieces import BYTES, Pieces
@@ -115,7 +116,7 @@ class SourceLine(Line):
 
     def receive_into(self, array: np.ndarray) -> None:
         """What comes behind a message, until the array is full: uint8[bytes]."""
-        self.socket.settimeout(self._timeout)
+        self.socket.settimeout(wait_limit(self._timeout))
         view = array.data
         while view:
             if not (count := self.socket.recv_into(view)):

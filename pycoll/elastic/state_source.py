@@ -24,6 +24,7 @@ from functools import partial
 import torch
 
 from .. import _core
+from ..arguments import wait_limit
 from ..logger import log
 from ..messages.line import Line, listen
 from ..messages.threads import start_thread
@@ -121,7 +122,7 @@ class StateSource:
         with line.socket:
             try:
                 line.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                line.socket.settimeout(self._timeout)
+                line.socket.settimeout(wait_limit(self._timeout))
                 until = time.monotonic() + self._timeout
                 while not line.is_greeted():
                     if not line.fill() or time.monotonic() > until:

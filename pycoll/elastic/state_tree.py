@@ -84,3 +84,11 @@ def check_state(who: str, what: str, thing: Any) -> None:
     if not all(callable(getattr(thing, method, None)) for method in ("state_dict", "load_state_dict")):
         kind = type(thing).__name__
         raise InvalidArgument(f"{who}: {what} is of type {kind}, wanted something with state_dict and load_state_dict")
+    for name, parameter in thing.named_parameters() if isinstance(thing, torch.nn.Module) else ():
+        if parameter.is_meta:
+            raise InvalidArgument(f"{who}: parameter '{name}' of {what} is on the meta device, wanted one with values")
+        if who == "Handover" and hasattr(parameter, "device_mesh"):
+            raise InvalidArgument(
+                f"{who}: parameter '{name}' of {what} is a DTensor (fully_shard?), wanted a plain tensor: its mesh "
+                "cannot change its ranks"
+            )

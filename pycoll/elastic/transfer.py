@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import IO, TYPE_CHECKING
 
 import numpy as np
 
@@ -17,20 +18,22 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Transfer:
-    """Of a file that has `bytes` on rank `source`, to rank `to`. Each folder is where that rank finds it."""
+    """Of a file that has `bytes` on rank `source`, to rank `to`. The folder is where that rank finds it."""
 
     name: str
     bytes: int
     source: int
-    source_folder: Path
     to: int
     to_folder: Path
 
 
-def transfer(comm: Communicator, transfers: Sequence[Transfer]) -> dict[int, str]:
+def transfer(
+    comm: Communicator, transfers: Sequence[Transfer], source: Callable[[str], AbstractContextManager[IO[bytes]]]
+) -> dict[int, str]:
     """Makes them all, and returns those that were not made, by position, with the reason. Collective.
 
     Every rank has the same list. A file is there as a whole or not at all; what it replaces is gone then.
+    source: opens one of this rank's files by its name.
     """
     refused = {}
     for i, each in enumerate(transfers):
@@ -45,13 +48,15 @@ def transfer(comm: Communicator, transfers: Sequence[Transfer]) -> dict[int, str
     under_way = []
     for i, each in enumerate(transfers):
         if i not in refused and each.bytes and each.source == comm.rank != each.to:
-            content = np.memmap(each.source_folder / each.name, np.uint8, "c")
+            with source(each.name) as original:
+                content = np.memmap(original, np.uint8, "c")
             under_way.append(comm.send(content, each.to, tag=i, wait=False))
     for i, each in enumerate(transfers):
         if i in refused or each.to != comm.rank:
             continue
         if each.source == each.to:
-            shutil.copyfile(each.source_folder / each.name, _draft(each))
+            with source(each.name) as original, _draft(each).open("rb+") as draft:
+                shutil.copyfileobj(original, draft)
         elif each.bytes:
             comm.recv(np.memmap(_draft(each), np.uint8, "r+"), each.source, tag=i)
         with _draft(each).open("rb+") as stream:

@@ -6,6 +6,8 @@ that everywhere, older ones are removed. So one is complete at any moment, whoev
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,48 +15,66 @@ from torch.distributed.checkpoint import DefaultSavePlanner, FileSystemWriter, S
 
 from ..logger import log
 from ..messages.agreement import agreement
-from .folder import MANIFEST, File, Folder, Manifest, Refusal, all_or_none, put, step_of
+from .folder import Folder, Refusal, all_or_none, complete_in, name_of, number_of, put, snapshots_in, step_of
+from .manifest import MANIFEST, METADATA, File, Manifest
 from .ownership import State, Tensors, part_of
 from .peer_memory import keep_for_peers
 
 if TYPE_CHECKING:
     from ..comm import Communicator
 
-METADATA = ".metadata"  # torch.distributed.checkpoint's table of all tensors
 
-
-def write(comm: Communicator, disk: Folder, memory: Folder | None, name: str, state: State) -> None:
+def write(comm: Communicator, disk: Folder, memory: Folder | None, state: State) -> None:
     """Collective. Where it raises, the snapshots before are there as they were.
 
     Raises Refusal that says who could not write and why, or MismatchError where ranks save different steps, on all
     ranks; PeerFailed or Timeout.
     """
     with agreement(comm, "Snapshot") as facts:
-        facts.update({"the step": state.step, "the snapshot": name, "what all ranks have": state.common})
+        facts.update({"the step": state.step, "what all ranks have": state.common})
+    led = [folder for folder in (disk, memory) if folder and folder.leads]
+    with all_or_none(comm, "read", disk.path):
+        numbers = [number_of(name) for folder in led for name in snapshots_in(folder.path)]
+        mine = max(numbers, default=0), complete_in(disk.path) if disk.leads else []
+    highest, every = zip(*comm.allgather_object(mine), strict=True)
+    name, complete = name_of(max(highest) + 1, state.step), {name for names in every for name in names}
+    for folder in led:
+        with _tidying(comm, folder):
+            folder.remove_all_but(complete, 0 if folder is disk else max(highest))
     part = part_of(comm, state)
     try:
         _write_all(comm, disk, memory, name, part)
-    except Refusal:
-        for folder in (disk, memory):
-            if folder and folder.leads:
-                folder.remove(name)
-        raise
-    for folder in (disk, memory):
-        if folder and folder.leads:
-            try:
+        for folder in led:
+            with _tidying(comm, folder):
                 if folder is memory:
                     folder.begin(name)  # where there was no room, it has nothing
                     folder.finish(name)
-                folder.remove_old()
-            except OSError as error:
-                log.warning("Snapshot: rank %d could not remove old ones in %s: %s", comm.rank, folder.path, error)
+                folder.remove_old({*complete, name})
+    except Refusal:
+        for folder in led:
+            folder.discard(name)
+        raise
+    finally:
+        for folder in led:
+            folder.end()
+
+
+@contextmanager
+def _tidying(comm: Communicator, folder: Folder) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        log.warning("Snapshot: rank %d could not remove old ones in %s: %s", comm.rank, folder.path, error)
 
 
 def _write_all(comm: Communicator, disk: Folder, memory: Folder | None, name: str, part: Tensors) -> None:
     """Until the snapshot is complete on disks."""
     folder = disk.unfinished(name)
     with all_or_none(comm, "write to", folder):
-        disk.begin(name)
+        if disk.leads:
+            disk.begin(name)
+    with all_or_none(comm, "write to", folder):
+        folder.mkdir(exist_ok=True)  # a network file system may not show it to this node yet
         written = _write_part(folder, part, comm.rank, comm.size)
         files = {path.name: File.at(path) for path in folder.glob(f"__{comm.rank}_*")}
     parts = comm.allgather_object(files)

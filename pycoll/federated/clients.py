@@ -40,7 +40,7 @@ class TorchClients:
     ``numpy.random.default_rng([seed, round, client])``.
 
     Only parameters are exchanged: a model with running statistics (BatchNorm) is rejected; GroupNorm and LayerNorm
-    work.
+    work. Frozen parameters of another type than the trained ones (float8, for example) are not exchanged either.
     """
 
     model: torch.nn.Module
@@ -57,7 +57,11 @@ class TorchClients:
     def __post_init__(self) -> None:
         if any(buffer.is_floating_point() for buffer in self.model.buffers()):
             raise InvalidArgument("TorchClients: the model has buffers (BatchNorm?), which clients do not exchange")
-        dtypes = sorted({str(parameter.dtype).removeprefix("torch.") for parameter in self.model.parameters()})
+        for name, parameter in self.model.named_parameters():
+            if parameter.is_meta or hasattr(parameter, "device_mesh"):
+                came = "on the meta device" if parameter.is_meta else "a DTensor (fully_shard?)"
+                raise InvalidArgument(f"TorchClients: parameter '{name}' is {came}, wanted a plain tensor with values")
+        dtypes = sorted({str(parameter.dtype).removeprefix("torch.") for parameter in self._exchanged()})
         if dtypes not in (["float32"], ["float64"]):
             raise InvalidArgument(
                 f"TorchClients: the model has parameters of {', '.join(dtypes) or 'no type'}, wanted all float32 or "
@@ -68,6 +72,12 @@ class TorchClients:
         check_number("TorchClients", "lr", self.lr, above=0)
         check_number("TorchClients", "momentum", self.momentum, least=0)
         check_number("TorchClients", "proximal", self.proximal, least=0)
+
+    def _exchanged(self) -> list[torch.nn.Parameter]:
+        """All parameters but frozen ones of another type than those that are trained."""
+        every = list(self.model.parameters())
+        trained = {parameter.dtype for parameter in every if parameter.requires_grad}
+        return [parameter for parameter in every if parameter.dtype in trained or not trained]
 
     def __len__(self) -> int:
         return len(self.data) if self.count is None else self.count
@@ -80,7 +90,7 @@ class TorchClients:
         """The model's parameters as one flat array."""
         from torch.nn.utils import parameters_to_vector
 
-        return parameters_to_vector(self.model.parameters()).detach().cpu().numpy().copy()
+        return parameters_to_vector(self._exchanged()).detach().cpu().numpy().copy()
 
     def assign(self, parameters: np.ndarray) -> None:
         """Puts a flat array of parameters into the model."""
@@ -88,7 +98,7 @@ class TorchClients:
         from torch.nn.utils import vector_to_parameters
 
         with torch.no_grad():
-            vector_to_parameters(torch.tensor(parameters), self.model.parameters())
+            vector_to_parameters(torch.tensor(parameters), self._exchanged())
 
     def train(self, client: int, parameters: np.ndarray, round: int) -> np.ndarray:
         """The flat parameters after the client's epochs of SGD."""

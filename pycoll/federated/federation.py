@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import secrets
 import time
+import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -19,6 +20,7 @@ from ..deprecated import comm_was_first
 from ..errors import Error, InvalidArgument
 from ..messages.agreement import agreement
 from ..messages.requests import announce
+from ..messages.state_dicts import VERSION, Entries, stored
 from .aggregate import TooFewUpdates
 from .clients import Clients
 from .host import Host
@@ -95,9 +97,11 @@ class Federation:
         """
         check_whole("Federation.run", "rounds", rounds, 0)
         try:
+            self._agree_on_round()
             if self.is_server:
                 return self._serve(rounds, on_round)
             self.parameters = self._host.serve(HostLink(self._comm, self._server)).copy()
+            self._exact = self.parameters.astype(np.float64)
             self.round += rounds
             return []
         except BaseException as error:
@@ -129,25 +133,61 @@ class Federation:
         return self.state_dict() if self.is_server else None
 
     def state_dict(self) -> dict[str, Any]:
-        """The server's state between rounds, for load_state_dict(). Client state (error feedback) is not included."""
+        """This rank's state between rounds: the server's, and the residuals of the clients that the rank hosts."""
         return {
+            "version": VERSION,
             "round": self.round,
-            "parameters": self._exact.copy(),
-            "optimizer": {name: array.copy() for name, array in self._optimizer.state.items()},
-            "asked": dict(self._asked),
+            "parameters": stored(self._exact),
+            "optimizer": {name: stored(array) for name, array in self._optimizer.state.items()},
+            "asked": {int(client): rounds for client, rounds in self._asked.items()},
+            "host": self._place,
+            "residuals": {int(client): stored(array) for client, array in self._host.residuals.items()},
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resumes from a state_dict(). Call it on the server; other ranks get what they need in the first round."""
-        parameters = np.array(state["parameters"], np.float64)
-        if parameters.shape != self._exact.shape:
-            raise InvalidArgument(
-                f"Federation: the state has parameters {list(parameters.shape)}, the clients {list(self._exact.shape)}"
-            )
-        self.round, self._exact = int(state["round"]), parameters
+        """Resumes from a state_dict(). Call it on the server; other ranks get what they need in the first round. With
+        error feedback each rank loads its own, or warns (RuntimeWarning) that its clients' residuals are lost.
+
+        Raises InvalidArgument, and changes nothing, for a state that is damaged, newer, or of another model.
+        """
+        saved, count = Entries("Federation", state, self._comm.rank).versioned(), self._exact.size
+        parameters = saved.array("parameters").astype(np.float64)
+        if parameters.size != count:
+            raise InvalidArgument(f"Federation: the state has parameters [{parameters.size}], the clients [{count}]")
+        round, moments, asked = saved.whole("round"), saved.part("optimizer"), saved.part("asked")
+        optimizer = {name: moments.array(name, count) for name in moments.state}
+        rounds = Counter({client: asked.whole(client) for client in asked.state})
+        residuals = {}
+        if own := "host" in state and saved.wholes("host", 1 << 31) == self._place:
+            kept = saved.part("residuals")
+            residuals = {client: kept.array(client, count).astype(np.float32) for client in kept.state}
+        if round and not own:
+            self._warn_of_residuals(round)
+        self.round, self._exact, self._asked = round, parameters, rounds
         self.parameters = self._exact.astype(self.parameters.dtype)
-        self._optimizer.state = {name: np.array(array) for name, array in state["optimizer"].items()}
-        self._asked = Counter(state["asked"])
+        self._optimizer.state, self._host.residuals = optimizer, residuals
+
+    @property
+    def _place(self) -> list[int]:
+        """What decides which clients this rank hosts."""
+        return [self._comm.rank, self._comm.size, int(self._server)]
+
+    def _agree_on_round(self) -> None:
+        """A host at another round than the server has not loaded its residuals. Collective."""
+        if self.method.codec and self.method.feedback:
+            round = int(self._comm.broadcast(np.array([self.round]), self._server)[0])
+            if round != self.round:
+                self._warn_of_residuals(round)
+                self.round, self._host.residuals = round, {}
+
+    def _warn_of_residuals(self, round: int) -> None:
+        if self.method.codec and self.method.feedback and (not self.is_server or self._comm.size == 1):
+            warnings.warn(
+                f"Federation: rank {self._comm.rank} goes on in round {round} without its clients' residuals, so what "
+                "error feedback had not sent is lost; each rank's own state_dict(), on as many ranks, keeps them",
+                RuntimeWarning,
+                stacklevel=3,
+            )
 
     # ---- The server
 
@@ -192,9 +232,12 @@ class Federation:
             # A fixed divisor: the number of those who reported is not part of what the noise hides.
             expected = self.method.sample.rate(self._clients) * self._clients
             return central.noisy(mean * weight, report.round) / expected
-        if not weight and report.void is None:
+        if not report.reported and report.void is None:
             refused = f", {len(report.refused)} had updates that are not finite" if report.refused else ""
             report.void = f"none of {len(report.asked)} clients reported{refused}"
+        if not weight and report.void is None and not np.isfinite(mean).all():
+            clients, rule = len(report.reported), type(self.method.aggregate).__name__
+            report.void = f"all {clients} clients that reported have 0 samples, and {rule} weighs updates by samples"
         if report.void is None and not np.isfinite(mean).all():
             report.void = f"the aggregated update of {len(report.reported)} clients is not finite"
         return None if report.void else mean
@@ -209,10 +252,16 @@ class Federation:
                 report.refused.append(reply.client)
         report.reported = sorted(updates)
         weights = np.array([samples[client] for client in report.reported], np.float64)
-        if not weights.sum():
+        if not updates:
             return np.zeros(self.parameters.size), 0.0
         try:
-            mean = self.method.aggregate(np.stack([updates[client] for client in report.reported]), weights)
+            # A rule that weighs by samples divides 0 by 0 if nobody has any; _update() says so.
+            with np.errstate(all=None if weights.any() else "ignore"):
+                mean = self.method.aggregate(np.stack([updates[client] for client in report.reported]), weights)
+        except (ZeroDivisionError, FloatingPointError):
+            if weights.any():
+                raise
+            return np.full(self.parameters.size, np.nan), 0.0
         except TooFewUpdates as error:
             report.void = str(error)
             return np.zeros(self.parameters.size), 0.0
@@ -233,7 +282,7 @@ class Federation:
         except TooFewShares as error:
             report.void = str(error)
             return np.zeros(self.parameters.size), 0.0
-        return total / max(weight, 1), weight
+        return total / weight if weight else np.full_like(total, np.nan), weight
 
     def _decoded(self, reply: Reply) -> np.ndarray:
         update = codecs.decode(reply.body) if self.method.codec else reply.body.view(self.parameters.dtype)

@@ -25,7 +25,7 @@ class Host:
 
     def __init__(self, clients: Clients, method: Method, dtype: np.dtype) -> None:
         self._clients, self._method, self._dtype = clients, method, dtype
-        self._residuals: dict[int, np.ndarray] = {}
+        self.residuals: dict[int, np.ndarray] = {}
         self._secure: SecureClients  # of the round under way
 
     def serve(self, link: HostLink) -> np.ndarray:
@@ -107,8 +107,8 @@ class Host:
         if codec is None:
             return update.view(np.uint8)
         update = np.ascontiguousarray(update, np.float32)
-        residual = self._residuals.setdefault(client, np.zeros_like(update)) if self._method.feedback else None
+        residual = self.residuals.setdefault(client, np.zeros_like(update)) if self._method.feedback else None
         wire = codecs.encode(update, codec.at(round), residual=residual, step=round, stream=client)
         if residual is not None and not np.isfinite(residual).all():  # of an update beyond the codec's numbers
-            del self._residuals[client]
+            del self.residuals[client]
         return wire

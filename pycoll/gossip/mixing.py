@@ -15,6 +15,7 @@ from ..comm import init
 from ..deprecated import comm_was_first
 from ..errors import InvalidArgument, error_context
 from ..messages.agreement import agreement
+from ..messages.state_dicts import VERSION, Entries, stored
 from .arguments import check, default_gamma
 from .topology import Topology, checked_peers
 
@@ -23,6 +24,9 @@ if TYPE_CHECKING:
 
 
 _HEADER = 32  # bytes of a message before its elements: docs/wire.md
+
+#: Of a state dict: step, weight, arrays and the pending correction.
+Loaded = tuple[int, float, dict[str, np.ndarray], np.ndarray | None]
 
 
 class Gossip:
@@ -165,32 +169,43 @@ class Gossip:
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's state, which differs between ranks. Waits for a pending exchange."""
         self._receive()
-        arrays = {name: array.copy() for name, array in self._state.items()}
-        pending = None if self._correction is None else self._correction.copy()
-        who = {"rank": self._comm.rank, "ranks": self._comm.size}
+        arrays = {name: stored(array) for name, array in self._state.items()}
+        pending = None if self._correction is None else stored(self._correction)
+        who = {"version": VERSION, "rank": self._comm.rank, "ranks": self._comm.size}
         return {**who, "step": self.step, "weight": self.weight, "arrays": arrays, "pending": pending}
 
     def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
         """The states of all ranks, on rank `root`; None on the others. Collective."""
         states = self._comm.gather_object(self.state_dict(), root)
-        return None if states is None else {"states": states}
+        return None if states is None else {"version": VERSION, "states": [_with_arrays(state) for state in states]}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Loads this rank's state_dict(), or a full_state_dict().
 
-        Raises InvalidArgument for the state of another rank, or of another number of ranks.
+        Raises InvalidArgument, and changes nothing, for a state that is damaged, newer, or of another rank or number of
+        ranks.
         """
-        states = state.get("states", [state])
-        state = states[self._comm.rank % len(states)]
-        who = state["rank"], state["ranks"]
-        if who != (self._comm.rank, self._comm.size):
-            raise InvalidArgument(
-                f"Gossip: a state of rank {who[0]} of {who[1]} was given to rank {self._comm.rank} of {self._comm.size}"
-            )
+        self._take(self._checked(state))
+
+    def _checked(self, state: Any) -> Loaded:
+        rank, size = self._comm.rank, self._comm.size
+        saved = Entries("Gossip", state, rank).versioned()
+        if "states" in state:
+            if not isinstance(states := state["states"], (list, tuple)) or not states:
+                raise saved.wrong("states", "a list with a state for each rank")
+            saved = Entries("Gossip", states[rank % len(states)], rank).versioned()
+        if (who := (saved.whole("rank"), saved.whole("ranks", 1))) != (rank, size):
+            raise InvalidArgument(f"Gossip: a state of rank {who[0]} of {who[1]} was given to rank {rank} of {size}")
+        kept, arrays = saved.part("arrays"), {}
+        if kept.state:
+            known = kept.array("known")
+            arrays = {"known": known, "sums": kept.array("sums", known.size)}
+        pending = None if saved.get("pending") is None else saved.array("pending", known.size if arrays else None)
+        return saved.whole("step"), saved.positive("weight"), arrays, pending
+
+    def _take(self, loaded: Loaded) -> None:
         self._receive()
-        self.step, self.weight = state["step"], state["weight"]
-        self._state = {name: np.array(array) for name, array in state["arrays"].items()}
-        self._correction = None if state["pending"] is None else np.array(state["pending"])
+        self.step, self.weight, self._state, self._correction = loaded
 
     def close(self) -> None:
         """Closes the communicator; collective, in the sense that others' exchanges with this rank then raise."""
@@ -294,6 +309,12 @@ class Gossip:
         if values.dtype.name not in wanted:
             raise self._invalid(f"{_kind(values)}, wanted {' or '.join(wanted)}")
         return values.reshape(-1)
+
+
+def _with_arrays(state: dict[str, Any]) -> dict[str, Any]:
+    """A state that has come from another rank, with arrays again where pickling has made tensors of them."""
+    pending = None if state["pending"] is None else stored(state["pending"])
+    return {**state, "arrays": {name: stored(array) for name, array in state["arrays"].items()}, "pending": pending}
 
 
 def _kind(values: np.ndarray) -> str:

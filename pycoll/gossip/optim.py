@@ -17,10 +17,12 @@ from ..deprecated import takes_former_names
 from ..errors import InvalidArgument
 from ..logger import log
 from ..messages.agreement import agreement
+from ..messages.state_dicts import VERSION, Entries
 from ..optim.buckets import Named
 from ..optim.checkpoint import state_of
 from ..optim.model_averaging import Flat, ModelAveragingOptimizer
 from ..optim.option_watch import OptionWatch
+from ..optim.skipped_steps import unscale
 from .mixing import Gossip
 from .topology import Exponential, Topology
 
@@ -100,6 +102,16 @@ class GossipOptimizer(ModelAveragingOptimizer):
         except Exception:
             self._comm.close()
             raise
+
+    _step_supports_amp_scaling = True
+
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
+        """Steps the wrapped optimizer, then exchanges with neighbours if that is due. Collective. A rank whose
+        GradScaler has found an infinity only exchanges."""
+        if unscale(self):
+            return super().step(closure)
+        self._communicate()
+        return None
 
     def _communicate(self) -> None:
         self._steps += 1
@@ -191,16 +203,23 @@ class GossipOptimizer(ModelAveragingOptimizer):
     def state_dict(self) -> dict[str, Any]:
         """The wrapped optimizer's state, and under the key ``"pycoll"`` that of the exchanges. Both differ from rank to
         rank, as parameters do, so each rank saves its own."""
-        return {**self.optimizer.state_dict(), "pycoll": {"steps": self._steps, "gossip": self.gossip.state_dict()}}
+        own = {"version": VERSION, "steps": self._steps, "gossip": self.gossip.state_dict()}
+        return {**self.optimizer.state_dict(), "pycoll": own}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Loads a full_state_dict(), or a state_dict() saved by this rank with the same number of ranks. Load each
         rank's parameters yourself. Raises InvalidArgument for the state of another rank or of a plain optimizer."""
         state_dict = state_of(state_dict, self._comm.rank)
-        own = self._own(state_dict, "gossip")
-        self.gossip.load_state_dict(own["gossip"])
-        self._steps, self._resume = own["steps"], 0
+        saved = Entries("GossipOptimizer", state_dict, self._comm.rank)
+        if "pycoll" in state_dict:
+            saved.part("pycoll").versioned()
+        loaded = self.gossip._checked(self._own(state_dict, "gossip")["gossip"])
+        steps = saved.part("pycoll").whole("steps")
+        saved.part("state")
+        saved.get("param_groups")
         self.optimizer.load_state_dict(state_dict)
+        self.gossip._take(loaded)
+        self._steps, self._resume = steps, 0
 
     def stats(self) -> dict[str, Any]:
         """Exchanges, messages sent by this rank, and their wire_bytes: see Gossip.stats."""

@@ -126,3 +126,14 @@ def check_saved(saved: dict[str, Any] | None, rank: int) -> dict[str, Any] | Non
             f"{', '.join(saved)}"
         )
     return saved if saved["rank"] == rank else {**saved, "residuals": {}}
+
+
+def check_arrays(saved: Mapping[str, Any], parameters: Mapping[str, torch.Tensor], rank: int) -> None:
+    """Raises InvalidArgument for saved residuals or exact values that fit no parameter."""
+    for what in ("residuals", "exact"):
+        for name, array in saved[what].items():
+            if name not in parameters or array.numel() != parameters[name].numel():
+                wanted = f"the shape {list(parameters[name].shape)}" if name in parameters else "no such parameter"
+                raise InvalidArgument(
+                    f"load_state_dict: rank {rank} got {what} of '{name}', {list(array.shape)}, wanted {wanted}"
+                )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
+from ..arguments import wait_limit
 from ..errors import Timeout
 
 
@@ -39,7 +40,7 @@ class Meeting:
             times = self._times
             self._here += 1
             if not self._changed.wait_for(
-                lambda: self._times != times or self._here >= self._threads, self._patience()
+                lambda: self._times != times or self._here >= self._threads, wait_limit(self._patience())
             ):
                 raise Timeout(
                     "parameter server: a thread of this rank has not come, to go on without ranks that are lost"

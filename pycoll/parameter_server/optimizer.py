@@ -11,10 +11,13 @@ from ..arguments import check_whole
 from ..comm import init
 from ..errors import InvalidArgument
 from ..messages.agreement import agreement
+from ..messages.state_dicts import VERSION, Entries
 from ..optim.buckets import Named
 from ..optim.checkpoint import gather_states, states_of, warn_of_residuals
-from ..optim.wrapper import OptimizerWrapper, answer_scaler
+from ..optim.skipped_steps import unscale
+from ..optim.wrapper import OptimizerWrapper
 from ..trace.torch_hooks import note_step
+from .arguments import check_arrays, check_saved
 from .ending import Ending
 from .parameter_server import ParameterServer
 from .worker import Pending
@@ -66,7 +69,7 @@ class PSOptimizer(Ending, OptimizerWrapper):
                 raise InvalidArgument(f"PSOptimizer: optimizer is a {type(optimizer).__name__} already")
         self.server = ParameterServer(optimizer, named_parameters, comm, **others)
         self.optimizer = optimizer
-        self._delay, self._ranks = delay, comm.size
+        self._delay = delay
         self._pending: Pending | None = None
         settings = self.server._settings
         self._rank, self._first = comm.rank, min(settings.workers)
@@ -85,7 +88,8 @@ class PSOptimizer(Ending, OptimizerWrapper):
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
         """Pushes the gradients and pulls the parameters. In mode "sync" all workers must call it equally often.
 
-        closure: computes the loss and its gradients; called once.
+        closure: computes the loss and its gradients; called once. A worker whose GradScaler has found an infinity
+        pushes no gradients.
         """
         loss = None
         if closure is not None:
@@ -94,6 +98,8 @@ class PSOptimizer(Ending, OptimizerWrapper):
         gradients = {
             name: parameter.grad for name, parameter in self.server.named_parameters if parameter.grad is not None
         }
+        if not unscale(self):
+            gradients = {}
         if self._delay:
             gradients = {name: gradient.clone() for name, gradient in gradients.items()}
         pending = self.server.push_pull(gradients, wait=False)
@@ -120,7 +126,7 @@ class PSOptimizer(Ending, OptimizerWrapper):
         state, saved = self.server.checkpoint()
         self.optimizer.state.clear()
         self.optimizer.state.update(state)
-        return {**self.optimizer.state_dict(), "pycoll": saved}
+        return {**self.optimizer.state_dict(), "pycoll": {"version": VERSION, **saved}}
 
     def full_state_dict(self) -> dict[str, Any] | None:
         """Returns the state_dict with all workers' residuals on the lowest-ranked worker; None on the others. All
@@ -137,7 +143,7 @@ class PSOptimizer(Ending, OptimizerWrapper):
         saved them. The remaining compression error of `pull_codec` is delivered at once.
         """
         self.synchronize()
-        states = states_of(state_dict)
+        states = [self._checked(each) for each in states_of(state_dict)]
         state_dict = next((each for each in states if each.get("pycoll", {}).get("rank") == self._rank), states[0])
         saved = state_dict.get("pycoll", {})
         if len(states) == 1 and saved.get("residuals") and saved["rank"] != self._rank:
@@ -152,9 +158,29 @@ class PSOptimizer(Ending, OptimizerWrapper):
         state = {p: state_dict["state"].get(number, {}) for p, number in zip(parameters, numbers, strict=True)}
         self.server.restore(self.optimizer, state, state_dict.get("pycoll"))
 
-    @property
-    def _step_supports_amp_scaling(self) -> bool:
-        return answer_scaler(self, self._ranks)
+    def _checked(self, state: Any) -> dict[str, Any]:
+        """One rank's state, with this model's names for its parameters. Raises InvalidArgument."""
+        saved = Entries("PSOptimizer", state, self._rank)
+        if "pycoll" in state:
+            own = saved.part("pycoll").versioned()
+            check_saved(state["pycoll"], self._rank)
+            own.whole("rank")
+            own.whole("step", -1)
+            names = {_plain(name): name for name, _ in self.server.named_parameters}
+            known = dict(self.server.named_parameters)
+            parts = {}
+            for what in ("residuals", "exact"):
+                part = own.part(what)
+                if odd := [name for name, array in part.state.items() if not isinstance(array, torch.Tensor)]:
+                    raise part.wrong(odd[0], "a tensor")
+                parts[what] = {n if n in known else names.get(_plain(n), n): t for n, t in part.state.items()}
+            state = {**state, "pycoll": {**own.state, **parts}}
+            check_arrays(parts, known, self._rank)
+        saved.part("state")
+        saved.get("param_groups")
+        return dict(state)
+
+    _step_supports_amp_scaling = True
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Not supported: parameters are assigned to servers only once."""
@@ -175,6 +201,11 @@ class PSOptimizer(Ending, OptimizerWrapper):
 
     def _fail(self, error: BaseException) -> None:
         self.server._fail(error)
+
+
+def _plain(name: Any) -> str:
+    """A parameter's name without what DistributedDataParallel and torch.compile add to it."""
+    return ".".join(part for part in str(name).split(".") if part not in ("module", "_orig_mod"))
 
 
 __all__ = ["PSOptimizer"]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent import futures
 from typing import Any
@@ -10,10 +9,11 @@ from typing import Any
 import numpy as np
 import torch
 
+from ..arguments import wait_limit
 from ..codec import Codec
 from ..errors import InvalidArgument, Timeout, error_context
 from ..optim.buckets import Named
-from .arguments import check_gradient, limits_of
+from .arguments import check_arrays, check_gradient, limits_of
 from .cache import Cache
 from .client import Client
 from .optimizer_state import cut_state, join_state, options_of
@@ -41,7 +41,7 @@ class Pending:
 
         timeout: seconds; after them Timeout is raised, and the operation goes on. None: its own deadline holds.
         """
-        if not futures.wait([self._future], timeout).done:
+        if not futures.wait([self._future], wait_limit(timeout)).done:
             raise Timeout(f"wait: the operation was not done within {timeout} s; it goes on")
         with error_context(self._what):
             replies = self._future.result()
@@ -164,15 +164,7 @@ class Worker:
         saved: what state() gave besides, or None.
         """
         saved = {"step": -1, "residuals": {}, "exact": {}} if saved is None else saved
-        for what in ("residuals", "exact"):
-            for name, array in saved[what].items():
-                there = tuple(self._named[self._by_name[name]][1].shape) if name in self._by_name else None
-                if there is None or array.numel() != math.prod(there):
-                    wanted = "no such parameter" if there is None else f"the shape {list(there)}"
-                    raise InvalidArgument(
-                        f"load_state_dict: rank {self._client.rank} got {what} of '{name}', {list(array.shape)}, "
-                        f"wanted {wanted}"
-                    )
+        check_arrays(saved, dict(self._named), self._client.rank)
         residuals = {self._by_name[name]: array.numpy() for name, array in saved["residuals"].items()}
         options = [options_of(group) for group in optimizer.param_groups]
         requests = {server: Request(options, load=[]) for server in self._client.servers}

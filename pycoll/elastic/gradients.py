@@ -1,0 +1,49 @@
+"""Gradients that have been accumulated for a step to come, as a part of the state."""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any
+
+import torch
+
+from .step_log import parameters_of
+
+NAME = "rank_gradients"  # in a snapshot; no user's object can have a name that begins with "rank"
+
+
+class PendingGradients:
+    """Those that have changed since the optimizer's last step. After a step there are none, and nothing is saved."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
+        self._optimizer = optimizer
+        self._stepped: dict[int, tuple[weakref.ref[torch.Tensor], int]] = {}
+        self._note()
+        me = weakref.ref(self)
+        self._hook = optimizer.register_step_post_hook(lambda *_: (this := me()) and this._note())
+
+    def state_dict(self) -> dict[int, torch.Tensor]:
+        if getattr(self._optimizer, "_started", False):  # they are being averaged in place
+            return {}
+        gradients = self._gradients()
+        changed = (self._stepped.get(i, (None, 0)) for i in gradients)
+        same = all(
+            was and was() is now and version == now._version
+            for (was, version), now in zip(changed, gradients.values(), strict=True)
+        )
+        # zero_grad(set_to_none=False) changes them too.
+        return {} if same or not any(g.is_sparse or g.any() for g in gradients.values()) else gradients
+
+    def load_state_dict(self, state: dict[int, Any]) -> None:
+        for i, parameter in enumerate(parameters_of(self._optimizer)):
+            if i in state:
+                parameter.grad = state[i].to(parameter.device, parameter.dtype)
+
+    def close(self) -> None:
+        self._hook.remove()
+
+    def _gradients(self) -> dict[int, torch.Tensor]:
+        return {i: p.grad for i, p in enumerate(parameters_of(self._optimizer)) if p.grad is not None}
+
+    def _note(self) -> None:
+        self._stepped = {i: (weakref.ref(gradient), gradient._version) for i, gradient in self._gradients().items()}
