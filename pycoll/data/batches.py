@@ -66,6 +66,9 @@ class Batches:
         MismatchError: ranks have different arguments.
     """
 
+    _ledger: Ledger
+    _used: int
+
     def __init__(
         self,
         count: int,

@@ -20,17 +20,18 @@ class PendingGradients:
         self._stepped: dict[int, tuple[weakref.ref[torch.Tensor], int]] = {}
         self._note()
         me = weakref.ref(self)
-        self._hook = optimizer.register_step_post_hook(lambda *_: (this := me()) and this._note())
+
+        def note(*_: Any) -> None:
+            if (this := me()) is not None:
+                this._note()
+
+        self._hook = optimizer.register_step_post_hook(note)
 
     def state_dict(self) -> dict[int, torch.Tensor]:
         if getattr(self._optimizer, "_started", False):  # they are being averaged in place
             return {}
         gradients = self._gradients()
-        changed = (self._stepped.get(i, (None, 0)) for i in gradients)
-        same = all(
-            was and was() is now and version == now._version
-            for (was, version), now in zip(changed, gradients.values(), strict=True)
-        )
+        same = all(self._is_as_stepped(i, gradient) for i, gradient in gradients.items())
         # zero_grad(set_to_none=False) changes them too.
         return {} if same or not any(g.is_sparse or g.any() for g in gradients.values()) else gradients
 
@@ -44,6 +45,9 @@ class PendingGradients:
 
     def _gradients(self) -> dict[int, torch.Tensor]:
         return {i: p.grad for i, p in enumerate(parameters_of(self._optimizer)) if p.grad is not None}
+
+    def _is_as_stepped(self, i: int, gradient: torch.Tensor) -> bool:
+        return i in self._stepped and self._stepped[i][0]() is gradient and self._stepped[i][1] == gradient._version
 
     def _note(self) -> None:
         self._stepped = {i: (weakref.ref(gradient), gradient._version) for i, gradient in self._gradients().items()}

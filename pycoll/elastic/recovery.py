@@ -118,7 +118,8 @@ def _open(comm: Communicator, disk: Path, memory: Path | None, name: str, found:
     manifest = _manifest(comm, found.path / MANIFEST)
     if isinstance(manifest, str):
         return f"it has no manifest that is whole: {manifest}"
-    found.manifest, flaws = manifest, {}
+    found.manifest = manifest
+    flaws: dict[str, str] = {}
     whole = _look(comm, found.path, manifest, list(manifest.files), found, flaws)
     with Files() as spare:
         # Memory is looked at only for what no disk has.
@@ -171,8 +172,8 @@ def _look(
             wrong[path.name] = f"{path} cannot be read: {error.strerror}"
     view = hash(tuple((i, *seen[file]) for i, file in enumerate(wanted) if file in seen))  # the same in any process
     views, there = comm.allgather_object(view), list(seen)
-    alike = [rank for rank, other in enumerate(views) if other == view]
-    share = [there[i] for i in by_size([seen[file][1] for file in there], len(alike))[alike.index(comm.rank)]]
+    readers = [rank for rank, other in enumerate(views) if other == view]
+    share = [there[i] for i in by_size([seen[file][1] for file in there], len(readers))[readers.index(comm.rank)]]
     wrong.update({file: why for file in share if (why := _flaw(files, file, manifest.files[file]))})
     whole: dict[int, set[str]] = {}
     checked = comm.allgather_object(([file for file in share if file not in wrong], wrong))
