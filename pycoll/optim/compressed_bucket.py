@@ -13,6 +13,7 @@ from ..logger import log
 from .buckets import BucketBase, Entry, Named, drop_non_finite_, view_of
 from .compressed_mean import CompressedMean
 from .compression import Compression
+from .loss_scaling import LossScaling, spread_overflow_
 
 if TYPE_CHECKING:
     from ..comm import Communicator
@@ -21,9 +22,9 @@ if TYPE_CHECKING:
 class CompressedBucket(BucketBase):
     """Parameters of one dtype without gaps, their mean by an encoded allreduce, and the residual of each."""
 
-    def __init__(self, comm: Communicator, named: Sequence[Named], how: Compression) -> None:
+    def __init__(self, comm: Communicator, named: Sequence[Named], how: Compression, scaling: LossScaling) -> None:
         super().__init__()
-        self._comm, self._how = comm, how
+        self._comm, self._how, self._scaling = comm, how, scaling
         first = named[0][1]
         self._memory = torch.zeros(sum(p.numel() for _, p in named), dtype=first.dtype, device=first.device)
         self.entries, self._ranges, begin = [], [], 0
@@ -47,6 +48,8 @@ class CompressedBucket(BucketBase):
             for entry in self.entries:
                 if not entry.ready:
                     entry.fill()
+        if self._scaling.scale is not None:
+            spread_overflow_(self._memory)
         if self.velocity is not None:
             self.velocity.mul_(self._how.momentum).add_(self._memory)
             self._memory.copy_(self.velocity)
@@ -58,6 +61,15 @@ class CompressedBucket(BucketBase):
 
     def residuals(self) -> list[torch.Tensor]:
         return [tensor for tensor in (self.residual, self.velocity) if tensor is not None]
+
+    @property
+    def progress(self) -> tuple[int, dict[str, Any]]:
+        """What operations change beside residuals()."""
+        return self.step, self._mean.factors
+
+    @progress.setter
+    def progress(self, progress: tuple[int, dict[str, Any]]) -> None:
+        self.step, self._mean.factors = progress
 
     def restore(self) -> None:
         """Makes all as it was at keep(), which was before the last launch()."""
@@ -139,6 +151,16 @@ class UsedParameters:
     def seen(self) -> list[str]:
         """Names of the parameters that have had a gradient on this rank."""
         return [entry.name for entry, seen in zip(self._entries, self._seen, strict=True) if seen]
+
+    @property
+    def progress(self) -> tuple[Any, bool]:
+        """What operations change."""
+        return self._seen.copy(), self._all_here
+
+    @progress.setter
+    def progress(self, progress: tuple[Any, bool]) -> None:
+        self._seen[:] = progress[0]
+        self._all_here &= progress[1]  # move() may have cleared it since
 
     def note(self, names: Container[str]) -> None:
         """Says that these had one before: in the run that a checkpoint is of."""

@@ -32,12 +32,23 @@ class CompressedMean:
         """How the last operation went on this rank."""
         return self._feedback.report
 
+    @property
+    def factors(self) -> dict[str, Any]:
+        """What PowerSGD starts the next operation from; later operations leave the returned value as it is."""
+        return _copied(self._feedback.factors)
+
+    @factors.setter
+    def factors(self, factors: dict[str, Any]) -> None:
+        self._feedback.factors = _copied(factors)
+
     def start(self, comm: Communicator, flat: Any, matrices: list[torch.Tensor], step: int) -> Any:
         """Starts to average in place; returns the Work. The same memory is given twice, since PowerSGD is about
         matrices, and for all others a bucket is best one array: `flat`, or a list of such."""
         codec = self._how.codec.at(step)
-        return comm.allreduce(
-            matrices if isinstance(codec, PowerSGD) else flat,
+        widens = isinstance(codec, PowerSGD) and any(matrix.dtype != torch.float32 for matrix in matrices)
+        wide = [matrix.float() for matrix in matrices] if widens else matrices
+        work = comm.allreduce(
+            wide if isinstance(codec, PowerSGD) else flat,
             op="avg",
             codec=codec,
             feedback=self._feedback,
@@ -45,3 +56,22 @@ class CompressedMean:
             intra_node=self._how.intra_node,
             wait=False,
         )
+        return _Widened(work, wide, matrices) if widens else work
+
+
+class _Widened:
+    """An operation on float32 copies of 16-bit matrices, which get the result when it is waited for."""
+
+    def __init__(self, work: Any, wide: list[torch.Tensor], matrices: list[torch.Tensor]) -> None:
+        self._work, self._pairs = work, list(zip(matrices, wide, strict=True))
+
+    def wait(self) -> None:
+        self._work.wait()
+        for matrix, wide in self._pairs:
+            matrix.copy_(wide)
+        self._pairs = []
+
+
+def _copied(factors: dict[str, Any]) -> dict[str, Any]:
+    # PowerSGD replaces the arrays in its list, and never writes to them.
+    return {key: list(value) if isinstance(value, list) else value for key, value in factors.items()}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import warnings
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
@@ -9,7 +11,7 @@ from typing import Any
 import torch
 
 from ..arguments import check_name, check_number
-from ..codec import Codec
+from ..codec import Codec, Identity
 from ..codec.parse import named
 from ..codec.powersgd import PowerSGD
 from ..deprecated import has_former_fields
@@ -66,8 +68,6 @@ class Compression(Versioned):
             return False
         if self.dense_vectors and parameter.dim() < 2:
             return False
-        if isinstance(self.codec, PowerSGD) and parameter.dtype != torch.float32:
-            return False
         return parameter.numel() * parameter.dtype.itemsize >= self.dense_below
 
 
@@ -83,10 +83,30 @@ def compression_of(codec: Any) -> Compression | None:
     return Compression(codec)
 
 
-def clip_(gradients: Iterable[torch.Tensor], norm: float) -> None:
-    """Scales gradients so that their norm together is at most `norm`, as torch.nn.utils.clip_grad_norm_ does."""
+def warn_if_idle(operation: str, how: Compression, parameters: Iterable[torch.Tensor]) -> None:
+    """Warns if the codec compresses none of these parameters."""
+    codec = how.codec
+    taken = [parameter for parameter in parameters if how.takes(parameter)]
+    if isinstance(codec, Identity) or any(not isinstance(codec, PowerSGD) or codec.compresses(p.shape) for p in taken):
+        return
+    if taken:
+        cause = "no matrix is larger than its factors"
+    else:
+        shape = " with two or more dimensions" if how.dense_vectors else ""
+        cause = f"none is float32, float16 or bfloat16{shape} and has at least dense_below={how.dense_below} bytes"
+    warnings.warn(f"{operation}: {codec!r} compresses no parameter, since {cause}", UserWarning, stacklevel=3)
+
+
+def clip_(gradients: Iterable[torch.Tensor], norm: float, scale: float | None = None) -> None:
+    """Scales gradients so that their norm together is at most `norm`, as torch.nn.utils.clip_grad_norm_ does.
+
+    scale: a GradScaler's, by which the gradients are multiplied and `norm` is not.
+    """
     present = list(gradients)
     total = torch.nn.utils.get_total_norm(present)
+    if scale is not None:
+        # A norm that overflows is to skip the step, and not to make it one of zeros.
+        total = torch.where(total.isfinite(), total / scale, math.nan)
     factor = torch.clamp(norm / (total + 1e-6), max=1.0)
     for gradient in present:
         gradient.mul_(factor)

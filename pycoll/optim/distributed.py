@@ -15,9 +15,10 @@ from .broadcast import broadcast_state_dict
 from .buckets import Bucket, Named, plan
 from .checkpoint import check_residuals, gather_states, states_of
 from .compressed_bucket import CompressedBucket, UsedParameters
-from .compression import Compression, clip_, compression_of
+from .compression import Compression, clip_, compression_of, warn_if_idle
 from .continuing import ContinuingOptimizer
 from .feedback_state import broadcast_feedback, load_feedback, save_feedback
+from .loss_scaling import LossScaling, all_finite
 from .parameters import check_no_momentum
 
 if TYPE_CHECKING:
@@ -103,7 +104,11 @@ class DistributedOptimizer(ContinuingOptimizer):
             if self._compression and self._compression.momentum:
                 check_no_momentum(optimizer)
         self._used: UsedParameters | None = None
+        self._scaling = LossScaling() if self._compression else None
         super().__init__(comm)
+        if self._compression:
+            trained = [entry.parameter for bucket in self._buckets for entry in bucket.entries]
+            warn_if_idle(type(self).__name__, self._compression, trained)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the wrapped optimizer's state, which loads with or without pycoll, on any number of ranks.
@@ -150,6 +155,8 @@ class DistributedOptimizer(ContinuingOptimizer):
         saved = [state["pycoll"] for state in states if "pycoll" in state]
         check_residuals("DistributedOptimizer", self._comm.rank, self._comm.size, saved)
         load_feedback(self._comm, self._buckets, saved)
+        if self._scaling:
+            self._scaling.forget()
         if self._used:
             self._used.note({name for state in saved for name in state["seen"]})
 
@@ -169,6 +176,8 @@ class DistributedOptimizer(ContinuingOptimizer):
         else:
             result = self.optimizer.step(lambda: self._evaluate(closure))
         self._averaged = False
+        if self._scaling:
+            self._scaling.forget()
         return result
 
     # What this one adds.
@@ -222,8 +231,8 @@ class DistributedOptimizer(ContinuingOptimizer):
             return []
         buckets: list[Bucket | CompressedBucket] = []
         for members in plan(trained, self._bucket_bytes, lambda p: (p.dtype, bool(how and how.takes(p)))):
-            if how and how.takes(members[0][1]):
-                buckets.append(CompressedBucket(self._comm, members, how))
+            if how and self._scaling and how.takes(members[0][1]):
+                buckets.append(CompressedBucket(self._comm, members, how, self._scaling))
             else:
                 buckets.append(Bucket(self._comm, members, how.momentum if how else 0.0))
         return buckets
@@ -231,9 +240,45 @@ class DistributedOptimizer(ContinuingOptimizer):
     def _waits_for_all(self) -> bool:
         return self._clips("before")  # the norm is known when all gradients are
 
+    def _on_gradient(self, b: int, s: int) -> None:
+        if self._scaling:
+            self._scaling.note_pass()
+        super()._on_gradient(b, s)
+
+    def _launch_next(self) -> None:
+        self._begin_scaling()
+        super()._launch_next()
+
+    def _begin_scaling(self) -> None:
+        if self._scaling and self._scaling.due and not self._launched:
+            counting = [*self._compressed(), *([self._used] if self._used else [])]
+            self._scaling.begin(self._carried(), [(each, each.progress) for each in counting])
+
+    def _carried(self) -> dict[int, torch.Tensor]:
+        """All that is in the unit of gradients and is carried from step to step."""
+        dense = [v for bucket in self._buckets if isinstance(bucket, Bucket) for v in bucket.velocities.values()]
+        return {id(tensor): tensor for tensor in [*self.residuals(), *dense]}
+
     def _finish(self) -> None:
+        self._begin_scaling()
+        scaling = self._scaling
+        if scaling is None or scaling.scale is None:
+            self._finish_buckets(None)
+            return
+        steps = False
+        try:
+            self._finish_buckets(scaling.scale)
+            steps = all_finite(self._gradients())  # they are means, so all ranks find the same
+        finally:
+            if steps:
+                scaling.end(self._carried())
+            else:
+                for each, progress in scaling.undo(self._carried()):
+                    each.progress = progress
+
+    def _finish_buckets(self, scale: float | None) -> None:
         if self._clips("before"):
-            clip_(self._gradients(), self._compression.clip_norm)  # type: ignore[union-attr]
+            clip_(self._gradients(), self._compression.clip_norm, scale)  # type: ignore[union-attr]
         rounds = self._rounds
 
         def restore() -> None:
@@ -247,7 +292,7 @@ class DistributedOptimizer(ContinuingOptimizer):
         if self._used:
             self._used.finish()
         if self._clips("after"):
-            clip_(self._gradients(), self._compression.clip_norm)  # type: ignore[union-attr]
+            clip_(self._gradients(), self._compression.clip_norm, scale)  # type: ignore[union-attr]
 
     def _average_buckets(self) -> None:
         self._launch_rest()

@@ -9,6 +9,7 @@ but where another backend has the group's CUDA tensors, NCCL for example, it car
 """
 
 # No postponed annotations: DDP compares those of the hook with its own types.
+import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, cast
@@ -26,8 +27,9 @@ from ..errors import InvalidArgument
 from ..messages.agreement import agreement
 from ..optim.checkpoint import check_residuals, full_state, states_of
 from ..optim.compressed_mean import CompressedMean
-from ..optim.compression import Compression, compression_of
+from ..optim.compression import Compression, compression_of, warn_if_idle
 from ..optim.feedback_state import inherited
+from ..optim.loss_scaling import LossScaling, all_finite, spread_overflow_
 from ..trace.journal import journal
 from .group import make_group
 from .group_mean import GroupMean, agree_by_group, average, has_gpu_backend
@@ -54,11 +56,39 @@ class HookState:
         on_failure: str = "raise",
         on_members: Callable[[list[int]], object] | None = None,
     ) -> None:
-        self._group = process_group or dist.group.WORLD
+        self._group, self._codec, self._timeout = process_group, codec, timeout
+        self._on_failure, self._on_members = on_failure, on_members
+        self._communicator: Communicator | None = None
+        self._how: Compression | None = None
+        self._connected = False
+        if process_group is not None or dist.is_initialized():
+            self._connect()
+        else:
+            check_name("state", "on_failure", on_failure, ("raise", "continue"))
+            self._how = None if named(codec) is None else _compression_of(codec)
+        self._scaling = LossScaling() if self._how else None
+        self._index = math.inf  # of the last bucket that came
+        self._pending: list[tuple[Work, torch.Tensor]] = []  # the buckets of this pass, if it is scaled
+        self._unchecked: list[torch.Tensor] | None = []  # the parameters of the first pass, until it ends
+        self._named = list(named_parameters)
+        self._residuals: dict[torch.Tensor, torch.Tensor] = {}  # by parameter: parts of the buckets' residuals
+        self._buckets: dict[int, _Bucket] = {}  # by DDP's number
+        self._step = 0  # backward passes
+        journal().systems.add(self)
+
+    @property
+    def communicator(self) -> Communicator | None:
+        """Over the group's ranks; None where the group carries the payloads."""
+        self._connect()
+        return self._communicator
+
+    def _connect(self) -> None:
+        """Collective, once: in state(), or at the first use of a state that was made before the process group."""
+        if self._connected:
+            return
+        codec, on_failure = self._codec, self._on_failure
+        self._group = self._group or dist.group.WORLD
         self._rank, self._ranks = dist.get_rank(self._group), dist.get_world_size(self._group)
-        #: Over the group's ranks; None where the group carries the payloads.
-        self.communicator: Communicator | None = None
-        self._how: Compression | None
         check_name("state", "on_failure", on_failure, ("raise", "continue"), rank=self._rank)
         if has_gpu_backend(self._group):
             if on_failure == "continue":
@@ -66,28 +96,26 @@ class HookState:
             self._how = agree_by_group(self._group, lambda: _compression_of(codec))
         else:
             store = dist.PrefixStore("pycoll.hook", c10d._get_process_group_store(self._group))
-            self.communicator = make_group(store, self._rank, self._ranks, timeout, "hook").communicator
-            with agreement(self.communicator, "state") as facts:
+            comm = make_group(store, self._rank, self._ranks, self._timeout, "hook").communicator
+            with agreement(comm, "state") as facts:
                 self._how = None if named(codec) is None else _compression_of(codec)
                 facts.update(codec=str(self._how), on_failure=on_failure)
             if on_failure == "continue":
-                self.communicator = cast("Communicator", ContinuingCommunicator(self.communicator, on_members))
-        self._named = list(named_parameters)
-        self._residuals: dict[torch.Tensor, torch.Tensor] = {}  # by parameter: parts of the buckets' residuals
-        self._buckets: dict[int, _Bucket] = {}  # by DDP's number
-        self._step = 0  # backward passes
-        journal().systems.add(self)
+                comm = cast("Communicator", ContinuingCommunicator(comm, self._on_members))
+            self._communicator = comm
+        self._connected = True
 
     def stats(self) -> dict[str, Any]:
         """As ``comm.stats``; ``"buckets"`` has the ``residual_norm`` of each bucket with error feedback."""
         residuals = [bucket.mean.residual for bucket in self._buckets.values() if bucket.mean]
         norms = [float(torch.linalg.vector_norm(each, dtype=torch.float64)) for each in residuals if each is not None]
-        counts = self.communicator.stats() if self.communicator else {}
+        counts = self._communicator.stats() if self._communicator else {}
         return {**counts, "buckets": [{"residual_norm": norm} for norm in norms]}
 
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's residuals by parameter name. They differ between ranks, so each rank saves its own."""
         self._want_names()
+        self._connect()
         residuals = {
             name: self._residuals[parameter].detach().to("cpu", copy=True).view(parameter.shape)
             for name, parameter in self._named
@@ -108,11 +136,14 @@ class HookState:
         """Loads this rank's state, or the states of all former ranks. The mean of the residuals over ranks stays as it
         was."""
         self._want_names()
+        self._connect()
         saved = states_of(states)
         check_residuals("state", self._rank, self._ranks, saved)
         residuals = inherited(self._rank, self._ranks, saved, "residuals")
         self._step = max([self._step, *(state["step"] for state in saved)])
         self._buckets = {}
+        if self._scaling:
+            self._scaling.forget()
         self._residuals = {p: residuals[name].reshape(-1) for name, p in self._named if name in residuals}
 
     def __deepcopy__(self, memo: dict[int, Any]) -> "HookState":
@@ -148,6 +179,51 @@ class HookState:
         return self._buckets[index]
 
     def _start(self, bucket: Any) -> Any:
+        self._connect()
+        if self._how and self._unchecked is not None:
+            self._unchecked += bucket.parameters()
+            if bucket.is_last():
+                parameters, self._unchecked = self._unchecked, None
+                warn_if_idle("compress_hook", self._how, parameters)
+        scaling = self._scaling
+        first, self._index = bucket.index() <= self._index, bucket.index()
+        if scaling and first:
+            self._pending = []
+            if scaling.scale is not None:  # the last pass raised before its end
+                scaling.end(self._residuals)
+            scaling.note_pass()
+            if scaling.due:
+                scaling.begin(self._residuals, (self._step, {mean: mean.factors for mean in self._own_means()}))
+        if scaling is None or scaling.scale is None:
+            work = self._average(bucket)
+        else:
+            spread_overflow_(bucket.buffer())
+            work = self._average(bucket)
+            self._pending.append((work, bucket.buffer()))
+            if bucket.is_last():
+                self._end_scaled_pass(scaling)
+        return work.get_future().then(lambda future: future.value()[0])
+
+    def _own_means(self) -> list[CompressedMean]:
+        return [bucket.mean for bucket in self._buckets.values() if isinstance(bucket.mean, CompressedMean)]
+
+    def _end_scaled_pass(self, scaling: LossScaling) -> None:
+        """Waits for all buckets, since an overflow in one of them takes back what all have left behind."""
+        pending, self._pending = self._pending, []
+        steps = False
+        try:
+            for work, _ in pending:
+                work.wait()
+            steps = all_finite(buffer for _, buffer in pending)
+        finally:
+            if steps:
+                scaling.end(self._residuals)
+            else:
+                self._step, factors = scaling.undo(self._residuals)
+                for mean in self._own_means():
+                    mean.factors = factors.get(mean, {})
+
+    def _average(self, bucket: Any) -> Work:
         parameters, buffer = bucket.parameters(), bucket.buffer()
         gradients = dict(zip(parameters, buffer.split([p.numel() for p in parameters]), strict=True))
         lossy = [p for p in parameters if self._how and self._how.takes(p)]
@@ -159,7 +235,7 @@ class HookState:
             if lossy:
                 mean = self._bucket(bucket.index(), lossy).mean
                 mean.average([gradients[p] for p in lossy], step)  # type: ignore[union-attr]
-            return Done([buffer]).get_future().then(lambda future: future.value()[0])
+            return Done([buffer])
         works = []
         if dense:
             works.append(self.communicator.allreduce(dense, op="avg", wait=False))
@@ -171,7 +247,7 @@ class HookState:
                 work.wait()  # it multiplies between two operations, which all ranks must start in one order: here
             else:
                 works.append(work)
-        return Work(works, [buffer]).get_future().then(lambda future: future.value()[0])
+        return Work(works, [buffer])
 
 
 def _compression_of(codec: Any) -> Compression:
@@ -186,6 +262,8 @@ def _compression_of(codec: Any) -> Compression:
 
 def state(codec: Codec | Compression | str | None, **settings: Any) -> HookState:
     """Creates the state for compress_hook. Collective over the process group, which compares codecs.
+
+    Before init_process_group(), that is left to the state's first use.
 
     Args:
         codec: one of pycoll.codec, or a pycoll.Compression for more options: feedback, residual, intra_node, and which
