@@ -118,7 +118,7 @@ def test_a_state_of_rank_0_alone_warns(kind):
     well(run_forked(2, body), set())
 
 
-@pytest.mark.parametrize("kind", ["local", "server"])
+@pytest.mark.parametrize("kind", ["server"])
 def test_residuals_that_fewer_ranks_cannot_take_are_warned_of(kind, tmp_path):
     def save(comm):
         model, optimizer = make(kind)

@@ -54,7 +54,11 @@ class Entries:
 
     def part(self, key: Any) -> Entries:
         """A dict within the dict."""
-        return Entries(self._operation, self.get(key), self._rank, f"{self._way}{key}.")
+        return self.within(key, self.get(key))
+
+    def within(self, key: Any, state: Any) -> Entries:
+        """A dict that lies deeper, in a list for example; `key` is the way there."""
+        return Entries(self._operation, state, self._rank, f"{self._way}{key}.")
 
     def whole(self, key: Any, least: int = 0) -> int:
         """A whole number."""

@@ -1,13 +1,15 @@
-"""Checkpoints of several ranks: one that has all their states, and the warning where one lacks some."""
+"""Checkpoints of several ranks: one that has all their states, checks of what is loaded, and warnings of losses."""
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
+
+from ..messages.state_dicts import Entries
 
 if TYPE_CHECKING:
     from ..comm import Communicator
@@ -31,16 +33,59 @@ def full_state(state: State, every: list[State] | None) -> State | None:
 
 def states_of(saved: State | Sequence[State]) -> list[State]:
     """A state for each rank that it has. saved: one rank's, a list of these, or a full one."""
-    if not isinstance(saved, dict):
-        return list(saved)
-    common = {key: value for key, value in saved.items() if key != _EVERY}
-    return [{**common, **own} for own in saved.get(_EVERY, [{}])]
+    if isinstance(saved, Iterable) and not isinstance(saved, (Mapping, str, bytes, Tensor)):
+        return [dict(each.state) for each in dicts_in(entries_of({"states": list(saved)}), "states")]
+    whole = entries_of(saved)
+    common = {key: value for key, value in whole.state.items() if key != _EVERY}
+    if _EVERY not in whole.state:
+        return [common]
+    (whole.part("pycoll") if "pycoll" in common else whole).versioned()
+    return [{**common, **own.state} for own in dicts_in(whole, _EVERY)]
 
 
 def state_of(saved: State | Sequence[State], rank: int) -> State:
     """That of this rank, or of another one where it has none."""
     states = states_of(saved)
     return states[rank % len(states)]
+
+
+def entries_of(state: Any, rank: int | None = None) -> Entries:
+    """What load_state_dict() got, to be checked."""
+    return Entries("load_state_dict", state, rank)
+
+
+def dicts_in(saved: Entries, key: str, least: int = 1) -> list[Entries]:
+    """An entry that is a list of dicts."""
+    got = saved.get(key)
+    if not isinstance(got, (list, tuple)) or len(got) < least:
+        raise saved.wrong(key, "a list of dicts that is not empty" if least else "a list of dicts")
+    return [saved.within(f"{key}.{i}", each) for i, each in enumerate(got)]
+
+
+def check_groups(saved: Entries) -> list[int]:
+    """The number of parameters in each group of an optimizer's state."""
+    groups = dicts_in(saved, "param_groups")
+    for group in groups:
+        if not isinstance(group.get("params"), (list, tuple)):
+            raise group.wrong("params", "a list")
+    return [len(group.get("params")) for group in groups]
+
+
+def check_torch_state(saved: Entries) -> list[int]:
+    """Raises InvalidArgument where torch's load_state_dict() would miss a key. Returns what check_groups() does."""
+    saved.part("state")
+    return check_groups(saved)
+
+
+def check_rank(saved: Entries) -> None:
+    """Raises InvalidArgument unless the state says which rank of how many has saved it."""
+    saved.whole("rank")
+    saved.whole("ranks", 1)
+
+
+def warn_of_loss(who: str, rank: int, what: str) -> None:
+    """For a checkpoint that is loaded, but not whole."""
+    warnings.warn(f"{who}: rank {rank} {what}", RuntimeWarning, stacklevel=5)
 
 
 def check_residuals(who: str, rank: int, ranks: int, states: Sequence[State]) -> None:

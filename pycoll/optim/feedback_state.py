@@ -2,18 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
 
+from ..errors import InvalidArgument
+from ..messages.state_dicts import VERSION, Entries
 from .broadcast import broadcast_tensors
 from .buckets import Bucket
-from .checkpoint import warn_of_residuals
+from .checkpoint import (
+    check_rank,
+    check_residuals,
+    check_torch_state,
+    entries_of,
+    states_of,
+    warn_of_loss,
+    warn_of_residuals,
+)
 from .compressed_bucket import CompressedBucket
+from .parameter_names import match_names
 
 if TYPE_CHECKING:
     from ..comm import Communicator
+
+BY_NAME = ("residuals", "velocities")  # the entries that have a tensor for each parameter's name
 
 
 def save_feedback(
@@ -32,7 +45,95 @@ def save_feedback(
             residuals.update(bucket.state_of(bucket.residual))
         if bucket.velocity is not None:
             velocities.update(bucket.state_of(bucket.velocity))
-    return {"rank": comm.rank, "ranks": comm.size, "step": step, "residuals": residuals, "velocities": velocities}
+    own = {"version": VERSION, "rank": comm.rank, "ranks": comm.size, "step": step}
+    return {**own, "residuals": residuals, "velocities": velocities}
+
+
+def read_feedback(
+    comm: Communicator, buckets: Sequence[Bucket | CompressedBucket], states: Sequence[dict[str, Any]]
+) -> list[dict[str, Any]]:
+    """Our parts of a DistributedOptimizer's states, with this model's names for parameters. Changes nothing.
+
+    Raises InvalidArgument for a newer or damaged state, and warns of what cannot be taken over.
+    """
+    who = "DistributedOptimizer"
+    wholes = [entries_of(state, comm.rank) for state in states]
+    parts = [whole.part("pycoll").versioned() for whole in wholes if "pycoll" in whole.state]
+    check_torch_state(wholes[0])
+    kept: dict[str, dict[str, torch.Tensor]] = {"residuals": {}, "velocities": {}, "seen": {}}
+    for bucket in buckets:
+        if isinstance(bucket, Bucket):
+            kept["velocities"].update(bucket.velocities)
+            continue
+        named = {entry.name: entry.parameter for entry in bucket.entries}
+        kept["seen"].update(named)
+        for memory, key in ((bucket.residual, "residuals"), (bucket.velocity, "velocities")):
+            if memory is not None:
+                kept[key].update(named)
+    saved = _read(who, comm.rank, parts, kept)
+    if len(parts) < len(wholes) and (kept["residuals"] or kept["velocities"]):
+        warn_of_loss(who, comm.rank, "got a state without the key 'pycoll', so the codec's residuals start from zero")
+    check_residuals(who, comm.rank, comm.size, saved)
+    return saved
+
+
+def read_hook_states(rank: int, ranks: int, kept: Mapping[str, torch.Tensor], states: Any) -> list[dict[str, Any]]:
+    """As read_feedback(), of what the hook's load_state_dict() got. kept: the parameters that have residuals."""
+    saved = _read(
+        "state", rank, [entries_of(each, rank).versioned() for each in states_of(states)], {"residuals": kept}
+    )
+    check_residuals("state", rank, ranks, saved)
+    return saved
+
+
+def _read(
+    who: str, rank: int, parts: Sequence[Entries], kept: Mapping[str, Mapping[str, torch.Tensor]]
+) -> list[dict[str, Any]]:
+    """kept: for each entry that names parameters, those of this model that it is wanted for."""
+    for part in parts:
+        check_rank(part)
+        part.whole("step")
+        for key in kept:
+            _check_names(part, key)
+    names = match_names(
+        (name for part in parts for key in kept for name in part.get(key)),
+        (name for own in kept.values() for name in own),
+    )
+    saved = [dict(part.state) for part in parts]
+    for key, own in kept.items():
+        if key not in BY_NAME:
+            for state in saved:
+                state[key] = [names[name] for name in state[key] if name in names]
+            continue
+        lost = {name for state in saved for name in state[key] if names.get(name) not in own}
+        for state in saved:
+            state[key] = {names[name]: tensor for name, tensor in state[key].items() if name not in lost}
+            for name, tensor in state[key].items():
+                if tensor.shape != own[name].shape:
+                    raise InvalidArgument(
+                        f"load_state_dict: rank {rank} got {key} of the shape {list(tensor.shape)} for parameter "
+                        f"'{name}', wanted {list(own[name].shape)}"
+                    )
+        if lost:
+            here = f"it keeps them for {_some(own)}" if own else "it keeps none"
+            warn_of_loss(who, rank, f"drops the saved {key} of {_some(lost)}, which match no parameter: {here}")
+    return saved
+
+
+def _check_names(part: Entries, key: str) -> None:
+    if key in BY_NAME:
+        tensors = part.part(key)
+        for name, tensor in tensors.state.items():
+            if not isinstance(tensor, torch.Tensor):
+                raise tensors.wrong(name, "a tensor")
+    got = part.get(key)
+    if not isinstance(got, (Mapping, list, tuple)) or not all(isinstance(name, str) for name in got):
+        raise part.wrong(key, "names of parameters")
+
+
+def _some(names: Collection[str]) -> str:
+    shown = ", ".join(repr(name) for name in sorted(names)[:3])
+    return shown if len(names) <= 3 else f"{shown} and {len(names) - 3} more"
 
 
 def inherited(rank: int, ranks: int, states: Sequence[dict[str, Any]], key: str) -> dict[str, torch.Tensor]:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
 
 from ..codec import Codec
 from ..messages.fingerprint import fingerprint
+from ..messages.state_dicts import Entries
+from .checkpoint import check_torch_state
 from .compressed_mean import CompressedMean
 from .compression import Compression
 from .model_averaging import Flat
@@ -95,20 +97,28 @@ class Fragment:
             "differs": self.differs,
         }
 
+    def check(self, saved: Entries) -> None:
+        """Raises InvalidArgument for a damaged state_dict()."""
+        for key in ("mean", "residual"):
+            if (got := saved.get(key)) is not None and not (torch.is_tensor(got) and got.shape == self.shared.shape):
+                raise saved.wrong(key, f"None or a flat tensor of {self._flat.count} elements")
+        saved.whole("rounds")
+        if saved.get("differs") not in (False, True):
+            raise saved.wrong("differs", "True or False")
+        got = check_torch_state(saved.part(_outer_optimizer_key(saved.state)))
+        if got != (wanted := [len(group["params"]) for group in self._outer_optimizer.param_groups]):
+            raise saved.damaged(f"its outer optimizer has groups of {got} parameters, wanted {wanted}")
+
     @torch.no_grad()
-    def load_state_dict(self, state: dict[str, Any], same: bool) -> None:
-        """same: the state is this rank's, of as many ranks; else its residual is left out. The first release
-        called the outer optimizer's state "outer"."""
+    def load_state_dict(self, state: dict[str, Any], residual: torch.Tensor | None) -> None:
+        """residual: what this rank takes over, in place of the one in `state`, which may be another rank's."""
         self.wait()
         self.shared.copy_(state["shared"])
         self._mean = None if state["mean"] is None else state["mean"].to(self.shared.device, copy=True)
-        self._outer_optimizer.load_state_dict(state["outer" if "outer" in state else "outer_optimizer"])
+        self._outer_optimizer.load_state_dict(state[_outer_optimizer_key(state)])
         self._rounds, self.differs = state["rounds"], state["differs"]
         if self.residual is not None:
-            if same and state["residual"] is not None:
-                self.residual.copy_(state["residual"])
-            else:
-                self.residual.zero_()
+            self.residual.zero_() if residual is None else self.residual.copy_(residual)
 
     def stats(self) -> dict[str, Any]:
         """Elements, rounds so far, and the norm of what error feedback holds."""
@@ -120,6 +130,11 @@ class Fragment:
         if self._work is not None:
             self._work.wait()
             self._work = None
+
+
+def _outer_optimizer_key(state: Mapping[str, Any]) -> str:
+    """Layout 1 calls the outer optimizer's state "outer"."""
+    return "outer" if "outer" in state else "outer_optimizer"
 
 
 def deal(parameters: Sequence[torch.Tensor], parts: int) -> list[list[torch.Tensor]]:

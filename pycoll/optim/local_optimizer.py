@@ -15,9 +15,11 @@ from ..codec.powersgd import PowerSGD
 from ..comm import ContinuingCommunicator, init
 from ..errors import InvalidArgument
 from ..messages.agreement import agreement
+from ..messages.state_dicts import VERSION
 from ..trace.journal import journal
 from .buckets import Named
-from .checkpoint import state_of, warn_of_residuals
+from .checkpoint import check_rank, check_residuals, check_torch_state, dicts_in, entries_of, states_of, warn_of_loss
+from .feedback_state import inherited
 from .fragment import Fragment, OuterOptimizer, deal
 from .model_averaging import ModelAveragingOptimizer
 from .option_watch import OptionWatch
@@ -155,32 +157,54 @@ class LocalOptimizer(ModelAveragingOptimizer):
         """Returns the wrapped optimizer's state and, under the key ``"pycoll"``, the global parameters, the outer
         optimizers' state and the residuals. It differs between ranks, so each rank saves its own. Waits for fragments
         in flight, which resume from that point after loading."""
-        own = {"rank": self._comm.rank, "ranks": self._comm.size, "steps": self._steps}
+        own = {"version": VERSION, "rank": self._comm.rank, "ranks": self._comm.size, "steps": self._steps}
         return {
             **self.optimizer.state_dict(),
             "pycoll": {**own, "fragments": [fragment.state_dict() for fragment in self._fragments]},
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Loads a state_dict() or full_state_dict(); load the model parameters yourself. Residuals from another rank or
-        a different number of ranks are skipped. Raises InvalidArgument if the fragments differ, or if the state is from
-        a plain optimizer."""
-        state_dict = state_of(state_dict, self._comm.rank)
-        own = self._own(state_dict, "fragments")
-        counts = [saved["shared"].numel() for saved in own["fragments"]]
+        """Loads a state_dict(), a list of all ranks' or a full_state_dict(); load the model parameters yourself. The
+        last two may come from a different number of ranks: the mean of the residuals over ranks stays as it was. Raises
+        InvalidArgument if the fragments differ, or if the state is damaged, newer, or from a plain optimizer."""
+        who, rank, ranks = type(self).__name__, self._comm.rank, self._comm.size
+        states = states_of(state_dict)
+        parts = [self._checked(state) for state in states]
+        for part in parts:
+            by_number = enumerate(fragment["residual"] for fragment in part["fragments"])
+            part["residuals"] = {str(i): residual for i, residual in by_number if residual is not None}
+        if self.residuals():
+            check_residuals(who, rank, ranks, parts)
+        elif any(part["residuals"] for part in parts):
+            warn_of_loss(who, rank, "drops the saved residuals, because it has no codec with error feedback")
+        residuals = inherited(rank, ranks, parts, "residuals")
+        own = parts[rank % len(parts)]
+        self.optimizer.load_state_dict(states[rank % len(states)])
+        self._steps = own["steps"]
+        for i, (fragment, saved) in enumerate(zip(self._fragments, own["fragments"], strict=True)):
+            fragment.load_state_dict(saved, residuals.get(str(i)))
+
+    def _checked(self, state: dict[str, Any]) -> dict[str, Any]:
+        """A copy of our part of one rank's state. Raises InvalidArgument unless all of the state can be loaded."""
+        self._own(state, "fragments")
+        whole = entries_of(state, self._comm.rank)
+        check_torch_state(whole)
+        own = whole.part("pycoll")
+        check_rank(own)
+        own.whole("steps")
+        fragments = dicts_in(own, "fragments", 0)
+        for saved in fragments:
+            if not torch.is_tensor(shared := saved.get("shared")) or shared.dim() != 1:
+                raise saved.wrong("shared", "a flat tensor")
+        counts = [saved.get("shared").numel() for saved in fragments]
         wanted = [fragment.shared.numel() for fragment in self._fragments]
         if counts != wanted:
             raise InvalidArgument(
                 f"{type(self).__name__}: the state has fragments of {counts} elements, wanted {wanted}"
             )
-        self.optimizer.load_state_dict(state_dict)
-        self._steps = own["steps"]
-        same = (own["rank"], own["ranks"]) == (self._comm.rank, self._comm.size)
-        if not same and any(saved["residual"] is not None for saved in own["fragments"]):
-            rank = self._comm.rank
-            warn_of_residuals(type(self).__name__, rank, range(rank, own["ranks"], self._comm.size))
-        for fragment, saved in zip(self._fragments, own["fragments"], strict=True):
-            fragment.load_state_dict(saved, same)
+        for fragment, saved in zip(self._fragments, fragments, strict=True):
+            fragment.check(saved)
+        return dict(own.state)
 
     def stats(self) -> dict[str, Any]:
         """This rank's statistics for the pseudo-gradient communicator, including wire bytes (see ``comm.stats``).

@@ -10,7 +10,7 @@ import torch
 from ..errors import InvalidArgument
 from .broadcast import broadcast_state_dict, broadcast_tensors, group_facts
 from .buckets import Named
-from .checkpoint import gather_states
+from .checkpoint import entries_of, gather_states
 from .parameters import check_named, check_parameters, describe
 from .wrapper import OptimizerWrapper, answer_scaler
 
@@ -122,8 +122,10 @@ class ModelAveragingOptimizer(OptimizerWrapper):
     def _own(self, state_dict: dict[str, Any], part: str) -> dict[str, Any]:
         """What state_dict() saved besides the wrapped optimizer's. Raises InvalidArgument where that is not there."""
         own = state_dict.get("pycoll")
+        if own is not None:
+            entries_of(state_dict, self._comm.rank).part("pycoll").versioned()
         if own is None or part not in own:
-            came = "one without 'pycoll' in it" if own is None else f"one whose 'pycoll' has {', '.join(own)}"
+            came = "one without 'pycoll' in it" if own is None else f"one whose 'pycoll' has {', '.join(map(str, own))}"
             raise InvalidArgument(
                 f"load_state_dict: rank {self._comm.rank} wanted a state of a {type(self).__name__}, got {came}"
             )

@@ -10,6 +10,8 @@ from typing import Any
 import torch
 
 from ..errors import InvalidArgument
+from ..messages.state_dicts import Entries
+from .checkpoint import check_groups, check_rank, entries_of
 from .sharded_bucket import Piece, ShardedBucket
 from .state_parts import Elements, Part, State, assemble, missing
 
@@ -124,8 +126,27 @@ def by_parameter(ranks: Sequence[dict[int, Part]]) -> dict[int, list[Part]]:
     return parts
 
 
+def _check_layout(saved: Entries, sharded: bool) -> None:
+    """Raises InvalidArgument for a newer or damaged state: a rank's shard, or else a torch optimizer's."""
+    if sharded:
+        check_rank(saved.versioned())
+    elif "pycoll" in saved.state:
+        saved.part("pycoll").versioned()
+    count = sum(check_groups(saved))
+    parts = saved.part("shards" if sharded else "state")
+    for i, part in parts.state.items():
+        if i not in range(count):
+            raise saved.damaged(f"it has state of parameter {i!r}, and {count} parameters")
+        if not sharded:
+            parts.part(i)
+        elif not isinstance(part, (tuple, list)) or len(part) != 3 or not all(map(isinstance, part, (int, int, dict))):
+            raise parts.wrong(i, "the first element, the end and the state of a shard")
+
+
 def check_saved(states: Sequence[dict[str, Any]], mine: dict[str, Any]) -> None:
     """Raises InvalidArgument unless the rank whose state_dict() is `mine` finds all that it needs in `states`."""
+    for state in states:
+        _check_layout(entries_of(state, mine["rank"]), "shards" in states[0] or "state" not in states[0])
     saved = states[0]
     got, wanted = ([len(group["params"]) for group in state["param_groups"]] for state in (saved, mine))
     if got != wanted:

@@ -12,8 +12,10 @@ from ..arguments import check_name
 from ..comm import init
 from ..errors import Error, InvalidArgument
 from ..messages.agreement import agreement
+from ..messages.state_dicts import VERSION
 from .broadcast import broadcast_state_dict, on_host
 from .buckets import Named
+from .checkpoint import states_of, warn_of_loss
 from .divided import DividedOptimizer
 from .shard_state import Shards, by_parameter, check_saved
 from .state_parts import Elements, assemble
@@ -147,6 +149,7 @@ class ShardedOptimizer(DividedOptimizer):
         An unsharded optimizer can load only a :meth:`full_state_dict`.
         """
         return {
+            "version": VERSION,
             "param_groups": self._shards.groups(),
             "shards": self._shards.parts(self._shards),
             "rank": self._comm.rank,
@@ -176,8 +179,10 @@ class ShardedOptimizer(DividedOptimizer):
         state_dict: this rank's shard; a list of all shards in rank order, from any number of ranks; or a full
         state_dict, including one saved without pycoll.
         """
-        states = [state_dict] if isinstance(state_dict, dict) else list(state_dict)
+        states = states_of(state_dict)
         check_saved(states, self.state_dict())
+        if any(isinstance(own := state.get("pycoll"), dict) and own.get("residuals") for state in states):
+            warn_of_loss("ShardedOptimizer", self._comm.rank, "drops the saved residuals, because it has no codec")
         self._shards.load(states, self._comm.rank)
 
     # What this one adds.
