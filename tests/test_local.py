@@ -347,15 +347,28 @@ def test_parameters_outside_the_optimizer_are_those_of_rank_0(kind):
     assert loopback.run(2, run) == [0.0, 0.0]
 
 
-@pytest.mark.parametrize("kind", [pycoll.LocalSGD, pycoll.gossip.GossipOptimizer, pycoll.PSOptimizer])
-def test_a_gradient_scaler_is_refused(kind):
-    def run(comm):
-        model, optimizer = half_frozen(comm.rank)
-        optimizer = kind(optimizer, model.named_parameters(), comm)
-        scaler = torch.amp.GradScaler("cpu")
-        scaler.scale(model(torch.ones(2, 3)).sum()).backward()
-        with pytest.raises(pycoll.Error, match=f"GradScaler leaves out steps .* {kind.__name__} cannot follow"):
-            scaler.step(optimizer)
-        optimizer.close()
+@pytest.mark.parametrize("kind", [pycoll.LocalSGD, partial(pycoll.DiLoCo, codec=pycoll.Int4(), delay=1)])
+def test_a_step_that_one_ranks_scaler_skips_still_counts(kind):
+    """Training ends where it does without a scaler, if that rank has no gradient in that step."""
 
-    loopback.run(2, run)
+    def run(comm, scaled):
+        weight = torch.nn.Parameter(torch.linspace(-1, 1, 64))
+        optimizer = kind(torch.optim.SGD([weight], lr=0.1, momentum=0.5), comm=comm, sync_every=3)
+        scaler = torch.amp.GradScaler("cpu", enabled=scaled)
+        for step in range(9):
+            optimizer.zero_grad()
+            loss = (weight - comm.rank).square().sum()
+            if (comm.rank, step) != (1, 2):
+                scaler.scale(loss).backward()
+            elif scaled:
+                scaler.scale(loss * 1e38).backward()
+            if step % 2:
+                scaler.unscale_(optimizer)
+            scaler.step(optimizer)
+            scaler.update()
+        optimizer.synchronize()
+        optimizer.close()
+        return weight.tolist(), scaler.get_scale()
+
+    got, wanted = (loopback.run(2, partial(run, scaled=scaled)) for scaled in (True, False))
+    assert got == [(wanted[0][0], 65536), (wanted[0][0], 32768)]

@@ -12,7 +12,7 @@ from .broadcast import broadcast_state_dict, broadcast_tensors, group_facts
 from .buckets import Named
 from .checkpoint import entries_of, gather_states
 from .parameters import check_named, check_parameters, describe
-from .wrapper import OptimizerWrapper, answer_scaler
+from .wrapper import OptimizerWrapper
 
 if TYPE_CHECKING:
     from ..codec import Codec
@@ -114,10 +114,6 @@ class ModelAveragingOptimizer(OptimizerWrapper):
     def _communicate(self) -> None:
         """What ranks do together after a step."""
         raise NotImplementedError
-
-    @property
-    def _step_supports_amp_scaling(self) -> bool:
-        return answer_scaler(self, self._comm.size)
 
     def _own(self, state_dict: dict[str, Any], part: str) -> dict[str, Any]:
         """What state_dict() saved besides the wrapped optimizer's. Raises InvalidArgument where that is not there."""
