@@ -30,6 +30,8 @@ class Loop:
     passes: int = 3
     grows: int = 3
     workers: tuple[int, ...] = (0, 0, 0, 0)
+    no_sync: bool = True
+    steps_late: bool = False  # when the next batch has been taken
     handover: bool = True
     kind: Any = field(default=pycoll.DistributedOptimizer, repr=False)
     ranks: int = 3
@@ -60,14 +62,16 @@ class Loop:
         passes = grow(0)
         while batches.epoch < 3 or going.size != size:
             for mine in loader:
+                if self.steps_late and passes and passes % self.passes == 0:
+                    step()
                 passes += 1
                 if self.deaths.get(me) == passes:
                     for worker in torch.multiprocessing.active_children():
                         worker.kill()
                     os.kill(os.getpid(), signal.SIGKILL)
-                with optimizer.no_sync() if passes % self.passes else nullcontext():
+                with optimizer.no_sync() if passes % self.passes or not self.no_sync else nullcontext():
                     model[0][mine].sum().backward()
-                if passes % self.passes == 0:
+                if passes % self.passes == 0 and not self.steps_late:
                     step()
                 if passes % self.grows == 0:
                     grow(passes)
@@ -77,6 +81,7 @@ class Loop:
 
 LOOPS = {
     **{f"pass {n}": Loop({2: n}) for n in (1, 4, 5, 6)},
+    "the step averages": Loop({1: 5}, no_sync=False),
     "before an epoch's end": Loop({0: 10}),
     "behind an epoch's end": Loop({0: 12}),
     "in an epoch's last step": Loop({1: 9}, passes=5, grows=5),
@@ -85,8 +90,9 @@ LOOPS = {
     "grow every few steps": Loop({2: 5}, passes=2, grows=14),
     "two in a step": Loop({1: 4, 3: 6}, ranks=4),
     "two in a step, grow between": Loop({0: 5, 3: 6}, grows=1, ranks=4),
+    "a late step": Loop({2: 5}, grows=1, steps_late=True),
     "sharded": Loop({2: 5}, kind=pycoll.ShardedOptimizer),
-    "without a Handover": Loop({2: 12}, passes=1, grows=1, handover=False),
+    "without a Handover": Loop({2: 12}, grows=6, handover=False),
     "prefetched": Loop({2: 2, 0: 5}, workers=(1, 1, 1, 1), ranks=4),
     "prefetched to the end": Loop({2: 8}, workers=(2, 1, 0)),
     "prefetched and delivered": Loop({2: 9}, passes=2, grows=2, workers=(1, 1, 1)),

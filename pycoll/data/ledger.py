@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 import time
+import weakref
 from collections import deque
 from collections.abc import Collection
 
@@ -10,6 +12,20 @@ from .plan import Plan, Shares
 
 _PASSES = 4096  # that are remembered: a step, or the wait for the next move, spans fewer epochs
 _AHEAD = 1024  # batches that a loop may take between its last backward pass and the step
+
+_ledgers: weakref.WeakSet[Ledger] = weakref.WeakSet()
+_lock = threading.Lock()  # ranks may be threads
+
+
+def note_average(member: int, members: Collection[int], backward_ns: int | None) -> None:
+    """Tells the Batches of `member` that gradients were averaged over `members`.
+
+    backward_ns: time.perf_counter_ns() of the last backward pass, if there was one; later batches are not in it.
+    """
+    with _lock:
+        ledgers = [ledger for ledger in _ledgers if ledger.member == member]
+    for ledger in ledgers:
+        ledger.count(members, backward_ns)
 
 
 class Ledger:
@@ -27,6 +43,8 @@ class Ledger:
         self._taken = 0
         self._taken_ns: deque[int] = deque(maxlen=_AHEAD)  # of the batches since the last average
         self._counted: dict[int, int] = {}  # by member, the number of its first batch that is in no average
+        with _lock:
+            _ledgers.add(self)
 
     def follow(self, plan: Plan) -> None:
         """The next batches are of this plan."""

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import time
-import weakref
 from collections.abc import Iterable
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -97,12 +95,10 @@ class Handover:
         if isinstance(optimizer, OptimizerWrapper):
             optimizer._in_step = True
         self._batches = [each for each in (*self._things.values(), *self._followers) if isinstance(each, Batches)]
-        self._tells = isinstance(optimizer, ContinuingOptimizer)  # whose gradients were averaged
+        self._tells = isinstance(optimizer, ContinuingOptimizer)  # its Batches whose gradients were averaged
         self._stepped_ns: list[int] = []  # when another optimizer took its last step, if there is one
         self._hook = None
-        if self._batches and self._tells:
-            self._hook = optimizer.register_step_post_hook(partial(_count, self._batches, weakref.ref(optimizer)))
-        elif self._batches and isinstance(optimizer, torch.optim.Optimizer):
+        if self._batches and not self._tells and isinstance(optimizer, torch.optim.Optimizer):
             stepped = self._stepped_ns = [time.perf_counter_ns()]
             self._hook = optimizer.register_step_post_hook(lambda *_: stepped.__setitem__(0, time.perf_counter_ns()))
         self._source: StateSource | None = None  # while somebody fetches the state
@@ -302,13 +298,6 @@ class Handover:
         if isinstance(optimizer := self._things.get("optimizer"), OptimizerWrapper):
             share_residuals(comm, optimizer.residuals(), members)
         return step, moves
-
-
-def _count(every: list[Batches], reference: weakref.ref[ContinuingOptimizer], *_: Any) -> None:
-    """After a step: what the members of its average have taken is in the model."""
-    if (optimizer := reference()) is not None:
-        for batches in every:
-            batches._ledger.count(optimizer.members)
 
 
 def _agree_on_move(batches: Batches, comm: Communicator, root: int) -> Move:

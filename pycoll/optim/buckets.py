@@ -91,6 +91,7 @@ class BucketBase:
         self.arrivals = Arrivals()
         self._kept = Kept()
         self._held = 0  # entries whose original is of this round
+        self._late: list[tuple[Entry, torch.Tensor | None]] = []  # gradients that only launch() brings into the bucket
 
     def receive(self, entry: Entry) -> None:
         """Takes this round's gradient of one entry."""
@@ -138,6 +139,7 @@ class BucketBase:
         """Remembers all that launch() and what follows change, to be called before it."""
         if self._held < len(self.entries):
             self._held = 0
+        self._late = [(e, e.parameter.grad) for e in self.entries if not e.ready and e.parameter.grad is not e.view]
         self._kept.keep([*self.residuals(), *([] if self._held else [self._memory])])
 
     def restore(self) -> None:
@@ -146,10 +148,12 @@ class BucketBase:
         for entry in self.entries:
             if self._held and entry.original is not None:
                 entry.view.copy_(entry.original)
+        for entry, grad in self._late:
+            entry.parameter.grad = grad
 
     def let_go(self) -> None:
         """The round will not be repeated."""
-        self._held = 0
+        self._held, self._late = 0, []
         self._kept.release()
 
     def residuals(self) -> list[torch.Tensor]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from abc import abstractmethod
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from ..arguments import check_name
 from ..comm.confirmation import LOSSES
 from ..comm.continuation import Continuation
+from ..data.ledger import note_average
 from .data_parallel import DataParallelOptimizer
 
 if TYPE_CHECKING:
@@ -21,6 +23,7 @@ class ContinuingOptimizer(DataParallelOptimizer):
     """Optionally lets the survivors of a failure repeat the interrupted collective work."""
 
     _continuation: Continuation | None = None
+    _backward_ns: int | None = None  # when the last gradient came that is not averaged yet
 
     def __init__(self, comm: Communicator) -> None:
         super().__init__(comm)
@@ -36,6 +39,16 @@ class ContinuingOptimizer(DataParallelOptimizer):
     @property
     def goes_on(self) -> bool:  # type: ignore[override]
         return self._continuation is not None
+
+    def _on_gradient(self, b: int, s: int) -> None:
+        self._backward_ns = time.perf_counter_ns()
+        super()._on_gradient(b, s)
+
+    def _end_round(self) -> None:
+        super()._end_round()
+        if self._continuation:
+            note_average(self._comm.members[self._comm.rank], self.members, self._backward_ns)
+        self._backward_ns = None
 
     def _go_over_to(self, comm: Communicator) -> None:
         if not self._continuation:
