@@ -2,7 +2,9 @@
 
 import subprocess
 import sys
+import threading
 from functools import partial
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -219,14 +221,18 @@ def test_loader_of_torch():
     assert first[0] == [0, 1, 2] and second[0] == [3, 4, 5] and first[-1] + second[-1] == [18, 19]
 
 
-def test_speeds_are_measured():
+def test_speeds_are_measured(monkeypatch):
+    clock = threading.local()
+    monkeypatch.setattr(data.shards, "time", SimpleNamespace(perf_counter=lambda: clock.now))
+
     def measure(comm):
-        import time
+        def work():
+            clock.now += 0.002 if comm.rank else 0.02
 
-        return data.measured_speeds(lambda: time.sleep(0.002 if comm.rank else 0.02), seconds=0.1, comm=comm)
+        clock.now = 0.0
+        return data.measured_speeds(work, seconds=0.1, comm=comm)
 
-    slow, fast = loopback.run(2, measure, timeout=60)[0]
-    assert fast > 3 * slow > 0
+    assert loopback.run(2, measure, timeout=60)[0] == pytest.approx([50, 500])
 
 
 @pytest.mark.parametrize(

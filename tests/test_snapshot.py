@@ -7,6 +7,7 @@ import shutil
 import signal
 import sys
 import tempfile
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -87,17 +88,17 @@ def test_loads_with_another_number_of_ranks(tmp_path, saved, loaded):
     ended_well(run_forked(loaded, load))
 
 
-def test_residuals_of_ranks_that_are_gone_are_taken_over(tmp_path):
+@pytest.mark.parametrize("kind", [pycoll.DistributedOptimizer, partial(pycoll.DiLoCo, sync_every=2)])
+def test_residuals_of_ranks_that_are_gone_are_taken_over(tmp_path, kind):
     """The mean of what error feedback has not sent is the same on 4 ranks and then on 2."""
 
     def total(comm, optimizer):
-        residuals = optimizer.state_dict()["pycoll"]["residuals"]
-        return comm.allreduce(torch.cat([residual.double().reshape(-1) for residual in residuals.values()]), "avg")
+        return comm.allreduce(torch.cat([residual.double().reshape(-1) for residual in optimizer.residuals()]), "avg")
 
     def make(comm):
         model = torch.nn.Linear(64, 64)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        return model, pycoll.DistributedOptimizer(optimizer, model.named_parameters(), codec=pycoll.TopK(0.05))
+        return model, kind(optimizer, model.named_parameters(), codec=pycoll.TopK(0.05))
 
     def save(comm):
         model, optimizer = make(comm)

@@ -47,7 +47,7 @@ class PendingGradients:
         return {i: p.grad for i, p in enumerate(parameters_of(self._optimizer)) if p.grad is not None}
 
     def _is_as_stepped(self, i: int, gradient: torch.Tensor) -> bool:
-        return i in self._stepped and self._stepped[i][0]() is gradient and self._stepped[i][1] == gradient._version
+        return i in self._stepped and self._stepped[i][1] == gradient._version and self._stepped[i][0]() is gradient
 
     def _note(self) -> None:
         self._stepped = {i: (weakref.ref(gradient), gradient._version) for i, gradient in self._gradients().items()}

@@ -13,6 +13,7 @@ from torch.distributed.checkpoint.filesystem import FileSystem
 
 from ..errors import InvalidArgument
 from ..optim import DistributedOptimizer, ShardedOptimizer
+from ..optim.local_optimizer import LocalOptimizer
 from ..optim.shard_state import by_parameter
 from ..optim.state_parts import Elements, assemble
 from .gradients import PendingGradients
@@ -105,6 +106,8 @@ def state_for(saved: Saved, what: str, thing: Any, rank: int, size: int) -> Any:
         return _joined([state if r == own else saved.read(what, r) for r in range(saved.ranks)], thing)
     if isinstance(thing, DistributedOptimizer) and "pycoll" in state and saved.ranks != size:
         return [saved.read(what, r, lambda state: _residuals(state, rank, size)) for r in range(saved.ranks)]
+    if isinstance(thing, LocalOptimizer) and saved.ranks != size:  # the inner optimizer's state is needed of one only
+        return [state if r == own else saved.read(what, r, lambda s: {**s, "state": {}}) for r in range(saved.ranks)]
     return state
 
 
