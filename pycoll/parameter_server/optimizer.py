@@ -14,6 +14,7 @@ from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION, Entries
 from ..optim.buckets import Named
 from ..optim.checkpoint import gather_states, states_of, warn_of_residuals
+from ..optim.parameter_names import match_names
 from ..optim.skipped_steps import unscale
 from ..optim.wrapper import OptimizerWrapper
 from ..trace.torch_hooks import note_step
@@ -166,14 +167,14 @@ class PSOptimizer(Ending, OptimizerWrapper):
             check_saved(state["pycoll"], self._rank)
             own.whole("rank")
             own.whole("step", -1)
-            names = {_plain(name): name for name, _ in self.server.named_parameters}
             known = dict(self.server.named_parameters)
             parts = {}
             for what in ("residuals", "exact"):
                 part = own.part(what)
                 if odd := [name for name, array in part.state.items() if not isinstance(array, torch.Tensor)]:
                     raise part.wrong(odd[0], "a tensor")
-                parts[what] = {n if n in known else names.get(_plain(n), n): t for n, t in part.state.items()}
+                names = match_names(map(str, part.state), known)
+                parts[what] = {names.get(name, name): array for name, array in part.state.items()}
             state = {**state, "pycoll": {**own.state, **parts}}
             check_arrays(parts, known, self._rank)
         saved.part("state")
@@ -201,11 +202,6 @@ class PSOptimizer(Ending, OptimizerWrapper):
 
     def _fail(self, error: BaseException) -> None:
         self.server._fail(error)
-
-
-def _plain(name: Any) -> str:
-    """A parameter's name without what DistributedDataParallel and torch.compile add to it."""
-    return ".".join(part for part in str(name).split(".") if part not in ("module", "_orig_mod"))
 
 
 __all__ = ["PSOptimizer"]
