@@ -17,6 +17,10 @@ from pycoll import Compression, Int8, PowerSGD, RandomK, Sign, TopK  # noqa: E40
 
 CODECS = [TopK(0.05), RandomK(0.05), Sign(), PowerSGD(2), Int8(), pycoll.SharedScale(8)]
 OPTIONS = [
+    {"codec": TopK(k=1, exact=True, values="int4")},
+    {"codec": pycoll.Int4()},
+    {"codec": pycoll.Fp8()},
+    {"codec": pycoll.Cast("bf16")},
     {"codec": TopK(0.05), "momentum": 0.9},
     {"codec": RandomK(0.05), "feedback": False},
     {"codec": Int8(), "clip_norm": 0.1},
