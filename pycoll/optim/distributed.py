@@ -13,11 +13,11 @@ from ..comm.confirmation import LOSSES, confirm
 from ..messages.agreement import agreement
 from .broadcast import broadcast_state_dict
 from .buckets import Bucket, Named, plan
-from .checkpoint import check_residuals, gather_states, states_of
+from .checkpoint import gather_states, states_of
 from .compressed_bucket import CompressedBucket, UsedParameters
 from .compression import Compression, clip_, compression_of, warn_if_idle
 from .continuing import ContinuingOptimizer
-from .feedback_state import broadcast_feedback, load_feedback, save_feedback
+from .feedback_state import broadcast_feedback, load_feedback, read_feedback, save_feedback
 from .loss_scaling import LossScaling, all_finite
 from .parameters import check_no_momentum
 
@@ -151,9 +151,8 @@ class DistributedOptimizer(ContinuingOptimizer):
         residuals are loaded by the rank that saved them; the others warn (RuntimeWarning) that theirs are lost.
         """
         states = states_of(state_dict)
+        saved = read_feedback(self._comm, self._buckets, states)
         self.optimizer.load_state_dict(states[0])
-        saved = [state["pycoll"] for state in states if "pycoll" in state]
-        check_residuals("DistributedOptimizer", self._comm.rank, self._comm.size, saved)
         load_feedback(self._comm, self._buckets, saved)
         if self._scaling:
             self._scaling.forget()
@@ -251,7 +250,7 @@ class DistributedOptimizer(ContinuingOptimizer):
 
     def _begin_scaling(self) -> None:
         if self._scaling and self._scaling.due and not self._launched:
-            counting = [*self._compressed(), *([self._used] if self._used else [])]
+            counting: list[Any] = [*self._compressed(), *([self._used] if self._used else [])]
             self._scaling.begin(self._carried(), [(each, each.progress) for each in counting])
 
     def _carried(self) -> dict[int, torch.Tensor]:

@@ -25,10 +25,10 @@ from ..codec.powersgd import PowerSGD
 from ..comm import Communicator, ContinuingCommunicator
 from ..errors import InvalidArgument
 from ..messages.agreement import agreement
-from ..optim.checkpoint import check_residuals, full_state, states_of
+from ..optim.checkpoint import full_state
 from ..optim.compressed_mean import CompressedMean
 from ..optim.compression import Compression, compression_of, warn_if_idle
-from ..optim.feedback_state import inherited
+from ..optim.feedback_state import VERSION, inherited, read_hook_states
 from ..optim.loss_scaling import LossScaling, all_finite, spread_overflow_
 from ..trace.journal import journal
 from .group import make_group
@@ -121,7 +121,13 @@ class HookState:
             for name, parameter in self._named
             if parameter in self._residuals
         }
-        return {"rank": self._rank, "ranks": self._ranks, "step": self._step, "residuals": residuals}
+        return {
+            "version": VERSION,
+            "rank": self._rank,
+            "ranks": self._ranks,
+            "step": self._step,
+            "residuals": residuals,
+        }
 
     def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
         """Returns the combined state_dicts of all ranks on rank `root` of the group; None on the others. Collective."""
@@ -137,8 +143,8 @@ class HookState:
         was."""
         self._want_names()
         self._connect()
-        saved = states_of(states)
-        check_residuals("state", self._rank, self._ranks, saved)
+        kept = {name: p for name, p in self._named if self._how and self._how.feedback and self._how.takes(p)}
+        saved = read_hook_states(self._rank, self._ranks, kept, states)
         residuals = inherited(self._rank, self._ranks, saved, "residuals")
         self._step = max([self._step, *(state["step"] for state in saved)])
         self._buckets = {}
