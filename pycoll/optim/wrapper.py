@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from ..errors import Error, InvalidArgument
+from ..errors import InvalidArgument
 
 if TYPE_CHECKING:
     from ..comm import Communicator
@@ -83,17 +83,3 @@ class OptimizerWrapper(torch.optim.Optimizer):
         if name == "optimizer":
             raise AttributeError(name)
         return getattr(self.optimizer, name)
-
-
-def answer_scaler(optimizer: OptimizerWrapper, ranks: int) -> bool:
-    """What GradScaler.step() hears from optimizers whose ranks meet after steps of their own.
-
-    Raises Error where there are several: the scaler leaves out the step of a rank that found an infinity, and from then
-    on that rank would meet the others in the wrong round.
-    """
-    if ranks > 1:
-        raise Error(
-            f"GradScaler leaves out steps on one rank alone, which {type(optimizer).__name__} cannot follow; train in "
-            "bfloat16, or with DistributedOptimizer"
-        )
-    return False
