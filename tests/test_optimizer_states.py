@@ -6,6 +6,8 @@ from functools import partial
 
 import pytest
 import torch
+from launch import run_forked
+from released import workloads
 
 import pycoll
 from pycoll import loopback
@@ -43,7 +45,7 @@ def by_file(state):
     return torch.load(file, weights_only=True)
 
 
-@pytest.mark.parametrize("kind", ["sharded", "diloco"])
+@pytest.mark.parametrize("kind", KINDS)
 def test_a_newer_or_damaged_state_is_refused_and_changes_nothing(kind):
     def run(comm):
         source, optimizer = trained(kind, comm), trained(kind, comm, 0)
@@ -119,3 +121,52 @@ def test_optimizers_without_a_codec_say_that_they_drop_residuals():
                 trained(kind, comm, 0, **options).load_state_dict(trained(source, comm).state_dict())
 
     loopback.run(1, run)
+
+
+@pytest.mark.parametrize(("saved", "own"), [("module.", ""), ("", "_orig_mod.module."), ("_orig_mod.", "module.")])
+def test_residuals_are_found_under_the_prefixes_of_wrappers(saved, own):
+    def run(comm):
+        source, optimizer = trained("distributed", comm, prefix=saved), trained("distributed", comm, 0, own)
+        optimizer.load_state_dict(by_file(source.state_dict()))
+        assert all(tensor.any() for tensor in source.residuals())
+        assert str(optimizer.state_dict()).replace(own, "") == str(source.state_dict()).replace(saved, "")
+
+    loopback.run(2, run)
+
+
+def test_residuals_that_are_not_loaded_are_named():
+    def run(comm):
+        optimizer = trained("distributed", comm)
+        state = optimizer.state_dict()
+        for target in (trained("distributed", comm, 0, "net."), trained("distributed", comm, 0, codec=None)):
+            with pytest.warns(RuntimeWarning) as caught:
+                target.load_state_dict(state)
+            assert "drops the saved residuals of 'weight', which match no parameter" in str(caught[0].message)
+        with pytest.warns(RuntimeWarning, match="without the key 'pycoll'"):
+            optimizer.load_state_dict(optimizer.optimizer.state_dict())
+        state["pycoll"]["residuals"]["weight"] = torch.ones(64)
+        with pytest.raises(pycoll.InvalidArgument, match=r"\[64\] for parameter 'weight', wanted \[32, 64\]"):
+            optimizer.load_state_dict(state)
+
+    loopback.run(1, run)
+
+
+def test_the_hook_checks_its_state(tmp_path):
+    def body(comm):
+        workloads.start_torch_group(comm, tmp_path)
+        training = workloads.Training("hook", comm)
+        training.run(range(2))
+        hook = training.keeper
+        state = by_file(hook.state_dict())
+        residual = state["residuals"]["weight"]
+        assert state["version"] == 3 and residual.any()
+        for wrong, words in [({"version": 4}, "has version 4"), ({"residuals": None}, "'residuals' is None")]:
+            with pytest.raises(pycoll.InvalidArgument, match=words):
+                hook.load_state_dict(state | wrong)
+        with pytest.warns(RuntimeWarning, match="residuals of 'other', which match no parameter"):
+            hook.load_state_dict(state | {"residuals": {"other": residual}})
+        hook.load_state_dict(state | {"residuals": {"_orig_mod.module.weight": residual}})
+        assert torch.equal(hook.state_dict()["residuals"]["weight"], residual)
+
+    ranks = run_forked(2, body, 120, 60)
+    assert [rank.code for rank in ranks] == [0, 0], "".join(rank.output for rank in ranks)
