@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from ..errors import InvalidArgument
+from .model_wrappers import FirstPass
 
 if TYPE_CHECKING:
     from ..comm import Communicator
@@ -19,7 +20,19 @@ class OptimizerWrapper(torch.optim.Optimizer):
     Optimizer.__init__ is not called.
     """
 
-    optimizer: torch.optim.Optimizer
+    @property
+    def optimizer(self) -> torch.optim.Optimizer:
+        """The wrapped optimizer."""
+        try:
+            return self.__dict__["optimizer"]
+        except KeyError:
+            raise AttributeError("optimizer") from None
+
+    @optimizer.setter
+    def optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        if "optimizer" not in self.__dict__:
+            FirstPass(self, optimizer)  # Its hooks come before those of a subclass, and so its warning before errors.
+        self.__dict__["optimizer"] = optimizer
 
     own_options: Collection[str] = ()
     """Options of parameter groups that each rank may have its own of: ``optimizer.own_options = {"lr"}``, on all ranks.
