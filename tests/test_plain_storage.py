@@ -4,6 +4,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 import pycoll  # noqa: E402
+from pycoll.torch.staging import Staging  # noqa: E402
 
 
 class Wrapper(torch.Tensor):
@@ -18,7 +19,7 @@ def freed():
     return view
 
 
-@pytest.mark.parametrize(
+without_storage = pytest.mark.parametrize(
     ("words", "make"),
     [
         ("Wrapper without memory", lambda: torch.Tensor._make_wrapper_subclass(Wrapper, (4,))),
@@ -27,6 +28,9 @@ def freed():
         ("sparse", lambda: torch.eye(2).to_sparse_csr()),
     ],
 )
+
+
+@without_storage
 def test_is_refused(words, make):
     def body(comm):
         for operation in (comm.allreduce, comm.broadcast):
@@ -34,6 +38,36 @@ def test_is_refused(words, make):
                 operation(make())
 
     pycoll.loopback.run(2, body, timeout=30)
+
+
+@without_storage
+def test_is_refused_before_python_reads_it(words, make):
+    def body(comm):
+        continuing, good = pycoll.ContinuingCommunicator(comm.dup()), torch.ones(4)
+        for call in (
+            lambda x: comm.allreduce(x, codec=pycoll.PowerSGD()),
+            lambda x: comm.allreduce(good, out=x, codec=pycoll.PowerSGD()),
+            continuing.allreduce,
+            lambda x: continuing.allreduce(good, out=x),
+            lambda x: pycoll.codec.encode(x, "int8"),
+            lambda x: pycoll.codec.encode(good, "int8", residual=x),
+            pycoll.codec.decode,
+            lambda x: Staging("gather").read_all([good, x]),
+            lambda x: Staging("gather").write_all([x, good]),
+        ):
+            with pytest.raises(pycoll.InvalidArgument, match=words):
+                call(make())
+        continuing.close()
+
+    pycoll.loopback.run(2, body, timeout=30)
+
+
+@pytest.mark.parametrize("use", [Staging.read, Staging.write, Staging.update])
+def test_the_backend_copies_no_freed_tensor(use):
+    strided = torch.ones(8)[::2]
+    strided.untyped_storage().resize_(0)
+    with pytest.raises(pycoll.InvalidArgument, match="broadcast: got a tensor whose storage was freed"):
+        use(Staging("broadcast"), strided)
 
 
 @pytest.mark.parametrize("kind", ["DistributedOptimizer", "ShardedOptimizer", "DiLoCo"])

@@ -8,6 +8,7 @@ import numpy as np
 
 from .. import _core
 from ..arguments import check_whole
+from ..device_arrays import check_storage
 from ..errors import InvalidArgument
 from . import cuda as cuda_codec
 from .base import U32, U64, Codec, encoder_of
@@ -43,6 +44,8 @@ def encode(
     core = encoder_of(named(codec))
     for what, number, most in (("step", step, U64), ("stream", stream, U32), ("index", index, U64)):
         check_whole("encode", what, number, 0, most)
+    for array in (x, residual, wire):
+        check_storage("encode", array)
     if cuda_codec.is_on_device(x):
         return cuda_codec.encode(core, x, wire, residual, (step, stream, index))
     to = np.empty(core.most_bytes(_count(x)), np.uint8) if wire is None else wire
@@ -69,6 +72,8 @@ def decode(wire: Any, out: Any = None, *, add: bool = False) -> Any:
     """
     if out is None and add:
         raise InvalidArgument("decode: add=True wants an out array to add to")
+    for array in (wire, out):
+        check_storage("decode", array)
     if cuda_codec.is_on_device(wire) or cuda_codec.is_on_device(out):
         return cuda_codec.decode(wire, out, add)
     if out is None:

@@ -13,6 +13,7 @@ import numpy as np
 
 from .. import _core
 from ..arguments import check_whole
+from ..device_arrays import check_storage
 from ..errors import InvalidArgument
 from .base import Codec
 from .feedback import Feedback
@@ -254,6 +255,7 @@ def _library_of(arrays: list[Any]) -> type[_NumPy] | type[_Torch]:
 
 def _plain(x: Any, rank: int) -> Any:
     """An array of NumPy, or a tensor on a CUDA device."""
+    check_storage(f"allreduce with PowerSGD on rank {rank}", x)
     if hasattr(x, "data_ptr") and str(x.dtype) == "torch.float32":
         if x.is_cuda and x.is_contiguous():
             return x.detach()

@@ -7,6 +7,8 @@ from typing import Any
 
 import numpy as np
 
+from ..device_arrays import lacks_storage
+
 
 class Kept:
     """Of the arrays last given to keep(). Memory is used again where the next ones are like them."""
@@ -17,7 +19,8 @@ class Kept:
 
     def keep(self, arrays: Sequence[Any]) -> None:
         """Remembers what is in them: NumPy, torch or CuPy arrays, or what has the buffer protocol."""
-        self._arrays = [_writable(array) for array in arrays]
+        # A tensor without storage cannot be copied, and the operation refuses it.
+        self._arrays = [_writable(array) for array in arrays if not lacks_storage(array)]
         copies = self._copies
         self._copies = []
         for i, array in enumerate(self._arrays):
@@ -40,7 +43,7 @@ class Kept:
 
 def overlap(one: Any, other: Any) -> bool:
     """True if two arrays may have memory in common."""
-    if one is other:
+    if one is other or lacks_storage(one) or lacks_storage(other):
         return True
     if hasattr(one, "untyped_storage") and hasattr(other, "untyped_storage"):
         return bool(one.untyped_storage().data_ptr() == other.untyped_storage().data_ptr())

@@ -36,7 +36,7 @@ class Collectives(Calls):
             return self._spelled_out("allreduce", tensors, opts, *rest, **named)
         if len(tensors) == 1 and not opts.asyncOp and opts.reduceOp == _SUM and not profile.watched():
             x = tensors[0]
-            if x.layout is torch.strided and lies_ready(x):
+            if lies_ready(x):
                 timeout = seconds_of(opts.timeout)
                 if timeout is None:
                     self._comm.allreduce(x)  # the shortest way there is

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from ..device_arrays import has_kernels
+from ..device_arrays import check_storage, has_kernels
 from ..errors import InvalidArgument
 
 #: Element types that the core knows. Others can be moved, as bytes, but not reduced.
@@ -30,6 +30,7 @@ def lies_ready(tensor: torch.Tensor) -> bool:
     """True if the core can read and write the tensor where it is."""
     return (
         (tensor.is_cpu or (tensor.is_cuda and has_kernels()))
+        and tensor.layout is torch.strided
         and tensor.is_contiguous()
         and not tensor.requires_grad
         and tensor.dtype in KNOWN
@@ -62,12 +63,16 @@ class Staging:
     def read(self, tensor: torch.Tensor) -> torch.Tensor:
         """For operations that read the tensor."""
         self.inputs.append(tensor)
+        if lies_ready(tensor):
+            return tensor  # The core checks the storage of what it is given.
+        check_storage(self.operation, tensor)
         return _read(tensor)
 
     def write(self, tensor: torch.Tensor) -> torch.Tensor:
         """For operations that overwrite the tensor: in place, or new memory of unknown contents."""
         if lies_ready(tensor):
             return tensor
+        check_storage(self.operation, tensor)
         if can_reach(tensor) and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg()):
             return _as_known(tensor.detach())
         copy = torch.empty(tensor.shape, dtype=tensor.dtype, device=_place(tensor))
@@ -136,6 +141,8 @@ class Staging:
         return [size * row for size in sizes]
 
     def _want_one_type(self, tensors: Sequence[torch.Tensor]) -> None:
+        for tensor in tensors:
+            check_storage(self.operation, tensor)
         if any(t.dtype != tensors[0].dtype for t in tensors):
             types = ", ".join(str(t.dtype) for t in tensors)
             raise InvalidArgument(f"{self.operation}: got tensors of {types}, wanted one element type")
