@@ -120,7 +120,7 @@ def test_a_moved_module_is_imported(old, new):
     assert {name for name in vars(present) if not name.startswith("_")} <= set(dir(former))
 
 
-@pytest.mark.parametrize("old", [old for old in deprecated.MOVED if old.split(".")[1] not in ("federated", "torch")])
+@pytest.mark.parametrize("old", deprecated.MOVED)
 def test_a_moved_module_is_an_attribute(old):
     former = importlib.import_module(old)
     package, _, name = old.rpartition(".")

@@ -7,6 +7,7 @@
 docs/federated.md has the methods, the threat model of secure aggregation, and what privacy accounting covers.
 """
 
+from ..deprecated import moved_modules_of
 from . import partition
 from .aggregate import Aggregate, Krum, Mean, Median, TooFewUpdates, TrimmedMean
 from .clients import Clients, TorchClients
@@ -15,6 +16,8 @@ from .method import Method, Secure
 from .optimizer import FedAdam, FedAvg, FedAvgM
 from .privacy import Central, Local, Privacy
 from .sampling import Everyone, Poisson, RandomDropout, Sample, Uniform
+
+__getattr__ = moved_modules_of(__name__)
 
 __all__ = [
     "Aggregate",

@@ -10,11 +10,14 @@ from __future__ import annotations
 
 from _pycoll_torch import register
 
+from ..deprecated import moved_modules_of
 from . import functional  # noqa: F401  gives torch's operators what they ask of a group
 from .compression_hook import HookState, compress_hook, state
 from .group import ProcessGroup
 from .symmetric_hook import SharedBuckets, allreduce_hook
 
 register()
+
+__getattr__ = moved_modules_of(__name__)
 
 __all__ = ["HookState", "ProcessGroup", "SharedBuckets", "allreduce_hook", "compress_hook", "register", "state"]
