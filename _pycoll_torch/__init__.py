@@ -20,6 +20,9 @@ def register() -> None:
 
 
 def _create(options: Any, backend_options: Any = None) -> Any:
+    from pycoll.torch_versions import BACKEND, check_torch
+
+    check_torch(BACKEND)  # It comes first, since an older torch may lack what the backend's modules import.
     from pycoll.torch import backend
 
     return backend.create(options, backend_options)

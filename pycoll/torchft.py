@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torchft.process_group import ProcessGroupWrapper
 
 from .torch.group import ProcessGroup, make_group
+from .torch_versions import BACKEND, check_torch
 
 __all__ = ["ProcessGroupPycoll"]
 
@@ -50,6 +51,7 @@ class ProcessGroupPycoll(ProcessGroupWrapper):
         super().shutdown()
 
     def _create_pg(self, store: Any, rank: int, world_size: int) -> ProcessGroup:
+        check_torch(BACKEND)
         return make_group(store, rank, world_size, self._timeout.total_seconds(), "torchft")
 
     def _opts_hook(self, opts: Any) -> Any:

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 # A room is a package or a module of pycoll/. What is compiled (_core, for example) is free to all.
 GROUND = {"errors", "arguments", "deprecated", "device_arrays", "files", "formats", "logger", "quantities"}
+GROUND |= {"torch_versions"}
 TALK = GROUND | {"messages", "codec", "trace", "comm"}
 SYSTEM = TALK | {"data", "optim"}  # not on each other
 LAYERS: dict[str, set[str]] = {
@@ -26,6 +27,7 @@ LAYERS: dict[str, set[str]] = {
     "device_arrays": {"errors"},
     "files": {"errors"},
     "formats": {"errors"},
+    "torch_versions": {"errors"},
     "messages": GROUND,
     "codec": GROUND | {"messages"},
     "trace": GROUND | {"messages"},
@@ -34,7 +36,7 @@ LAYERS: dict[str, set[str]] = {
     "data": TALK,
     "optim": TALK | {"data"},
     "torch": TALK | {"optim"},
-    "torchft": {"torch"},
+    "torchft": {"torch", "torch_versions"},
     "parameter_server": SYSTEM,
     "federated": SYSTEM,
     "gossip": SYSTEM,

@@ -21,6 +21,7 @@ from typing import Any, NoReturn
 
 from ..errors import Error, Timeout, TransportError
 from ..logger import log
+from ..torch_versions import STORE, check_torch
 from .attendance import State, note
 from .rendezvous import Rendezvous
 
@@ -45,6 +46,8 @@ class StoreRendezvous(Rendezvous):
         world_ranks: Sequence[int] = (),
         look: Callable[[], None] | None = None,
     ) -> None:
+        if not hasattr(store, "check"):
+            check_torch(STORE)
         self.rank, self.size = rank, size
         self._store, self._timeout, self._round = store, timeout, 0
         self._world_ranks, self._look = world_ranks or range(size), look

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from ..errors import InvalidArgument
+from ..torch_versions import CLIPPING, OLDEST, check_torch
 from .model_wrappers import FirstPass
 
 if TYPE_CHECKING:
@@ -31,8 +32,17 @@ class OptimizerWrapper(torch.optim.Optimizer):
     @optimizer.setter
     def optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         if "optimizer" not in self.__dict__:
+            self._check_torch()
             FirstPass(self, optimizer)  # Its hooks come before those of a subclass, and so its warning before errors.
         self.__dict__["optimizer"] = optimizer
+
+    def _check_torch(self) -> None:
+        """Raises Error if torch is too old for this kind of optimizer, or for the clipping that it was asked for."""
+        for kind in type(self).__mro__:
+            if kind.__name__ in OLDEST:
+                check_torch(kind.__name__)
+        if getattr(vars(self).get("_compression"), "clip_norm", 0):
+            check_torch(CLIPPING)
 
     own_options: Collection[str] = ()
     """Options of parameter groups that each rank may have its own of: ``optimizer.own_options = {"lr"}``, on all ranks.

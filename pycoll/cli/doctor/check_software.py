@@ -6,21 +6,19 @@ import importlib.metadata
 import importlib.util
 import json
 import os
-import re
 import shlex
 import sys
 from contextlib import suppress
 from pathlib import Path
 
 from ...errors import InvalidArgument
+from ...torch_versions import OLDEST, release_of
 from .. import machine
 from .check import Check, fail, ok, warn
 
 # The processor's flags (as Linux names them) that each body of the kernels needs, best first.
 SIMD = {"avx512": {"avx512f", "avx512bw", "avx512vl", "avx512dq"}, "avx2": {"avx2", "f16c"}}
 DISTRIBUTION = "pycoll-collectives"
-# The oldest torch that each part is known to work with.
-TORCH = {"the torch.distributed backend": (2, 8), "ShardedOptimizer": (2, 7), "DistributedOptimizer": (2, 1)}
 PIP = f"{shlex.quote(sys.executable)} -m pip install"  # a bare pip may be another environment's
 
 
@@ -80,9 +78,9 @@ def torch() -> Check:
     version = installed("torch")
     if not version:
         return warn("torch", "not installed: no DistributedOptimizer, no torchrun", f"{PIP} torch")
-    have = tuple(map(int, re.findall(r"\d+", version)[:2]))
-    if parts := [f"{part} wants {major}.{minor}" for part, (major, minor) in TORCH.items() if have < (major, minor)]:
-        newest = ".".join(map(str, max(TORCH.values())))
+    have = release_of(version)
+    if parts := [f"{part} wants {major}.{minor}" for part, (major, minor) in OLDEST.items() if have < (major, minor)]:
+        newest = ".".join(map(str, max(OLDEST.values())))
         return warn("torch", f"{version}, but {', '.join(parts)}", f"{PIP} 'torch>={newest}'")
     return ok("torch", version)
 
