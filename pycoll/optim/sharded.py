@@ -13,6 +13,7 @@ from ..comm import init
 from ..errors import Error, InvalidArgument
 from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION
+from ..torch_versions import CLIPPING, check_torch
 from .broadcast import broadcast_state_dict, on_host
 from .buckets import Named
 from .checkpoint import states_of, warn_of_loss
@@ -208,6 +209,7 @@ class ShardedOptimizer(DividedOptimizer):
         Returns:
             The norm before clipping, the same on every rank: a scalar tensor.
         """
+        check_torch(CLIPPING)
         self._average()
         if self._whole:
             self._take_back()

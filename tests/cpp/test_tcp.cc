@@ -142,8 +142,8 @@ double seconds_until_known(int signal, double silence, const char* words) {
   for (int rank = 0; rank < kRanks; ++rank) {
     if (rank == kLost) continue;
     const int64_t known = shared.known[size_t(rank)];
-    longest =
-        std::max(longest, known ? std::chrono::duration<double>(Clock::duration(known - shared.ended)).count() : INFINITY);
+    longest = std::max(longest,
+                       known ? std::chrono::duration<double>(Clock::duration(known - shared.ended)).count() : INFINITY);
   }
   munmap(memory, sizeof(Shared));
   return longest;
