@@ -42,10 +42,10 @@ def test_forced(stores, single_copy):
     ("variable", "choices"), [("PYCOLL_STORES", ("ordinary", "streaming")), ("PYCOLL_SINGLE_COPY", "01")]
 )
 def test_a_wrong_value_is_refused_by_name(monkeypatch, variable, choices):
-    for value in (*choices, ""):
+    for value in (*choices, "", choices[0] + " ", choices[1].upper()):
         monkeypatch.setenv(variable, value)
         make_group(AloneRendezvous(), Settings())
-    for value in ("yes", choices[0] + " ", choices[1].upper() + "1"):
+    for value in ("maybe", choices[1].upper() + "1"):
         monkeypatch.setenv(variable, value)
         with pytest.raises(InvalidArgument, match=f"{variable} is '{value}', wanted {choices[0]} or {choices[1]}"):
             make_group(AloneRendezvous(), Settings())

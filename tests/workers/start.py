@@ -24,7 +24,12 @@ def plain():
     comm = pycoll.init(timeout=20)
     works(comm)
     assert pycoll.init() is comm and pycoll.init(timeout=20) is comm and pycoll.init(transport="auto") is comm
-    for bad, words in [({"timeout": 7}, "timeout of 20.0 s, wanted 7"), ({"transport": "ring"}, "wanted ring")]:
+    other = "shm" if comm.transport == "mpi" else "mpi"
+    for bad, words in [
+        ({"timeout": 7}, "timeout of 20.0 s, wanted 7"),
+        ({"transport": other}, f"wanted {other}"),
+        ({"transport": "ring"}, "transport is 'ring', wanted auto, shm, mpi or tcp"),
+    ]:
         try:
             pycoll.init(**bad)
         except pycoll.InvalidArgument as error:
