@@ -88,9 +88,11 @@ class _Run:
         # All ranks have to have the same, so they begin anew when ranks were lost, or have come.
         key = f"{how.rank}:{how.seed}:{comm.generation}:{[a.shape for a in inputs]}"
         if factors.get("key") != key:
-            factors.clear()
-            factors["key"] = key
-            factors["q"] = self._first_guess(how)
+            loaded = [] if "key" in factors else factors.get("q", [])  # those of a checkpoint have no key
+            factors.update(key=key, q=self._first_guess(how))
+            for i, (q, guess) in enumerate(zip(loaded, factors["q"], strict=False)):
+                if q is not None and guess is not None and q.shape == tuple(guess.shape):
+                    factors["q"][i] = self._library.like(q, guess)
         self._q: list[Any] = factors["q"]
         self._factors = factors
         parts = [m @ q if thin else m for m, q, thin in zip(self._matrices, self._q, self._thin, strict=True)]

@@ -116,6 +116,14 @@ class CompressedBucket(BucketBase):
             **report,
         }
 
+    def saved_factors(self) -> dict[str, torch.Tensor]:
+        """PowerSGD's factors by parameter name; copies in host memory."""
+        return self._mean.saved_factors([entry.name for entry in self.entries])
+
+    def load_factors(self, saved: dict[str, torch.Tensor]) -> None:
+        """Takes what saved_factors() gave."""
+        self._mean.load_factors([entry.name for entry in self.entries], saved)
+
     def state_of(self, memory: torch.Tensor) -> dict[str, torch.Tensor]:
         """Parts of the residual or the velocity by parameter name, in its shape; copies in host memory."""
         parts = zip(self.entries, self._ranges, strict=True)

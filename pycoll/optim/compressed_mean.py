@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -40,6 +41,16 @@ class CompressedMean:
     @factors.setter
     def factors(self, factors: dict[str, Any]) -> None:
         self._feedback.factors = _copied(factors)
+
+    def saved_factors(self, keys: Sequence[Any]) -> dict[Any, torch.Tensor]:
+        """Copies of PowerSGD's factors in host memory. keys: one for each matrix."""
+        pairs = zip(keys, self._feedback.factors.get("q", ()), strict=False)
+        return {key: torch.as_tensor(q).to("cpu", copy=True) for key, q in pairs if q is not None}
+
+    def load_factors(self, keys: Sequence[Any], saved: dict[Any, torch.Tensor]) -> None:
+        """Takes what saved_factors() gave. Matrices without a factor of their shape start afresh."""
+        loaded = [saved[key].detach().cpu().float().numpy().copy() if key in saved else None for key in keys]
+        self._feedback.factors = {"q": loaded}
 
     def start(self, comm: Communicator, flat: Any, matrices: list[torch.Tensor], step: int) -> Any:
         """Starts to average in place; returns the Work. The same memory is given twice, since PowerSGD is about

@@ -114,7 +114,7 @@ class DistributedOptimizer(ContinuingOptimizer):
         """Returns the wrapped optimizer's state, which loads with or without pycoll, on any number of ranks.
 
         With a codec, the key ``"pycoll"`` holds this rank's residuals by parameter name. They differ between ranks, so
-        each rank saves its own. Training resumes bit for bit, except with PowerSGD, whose factors are re-estimated.
+        each rank saves its own. It holds PowerSGD's factors too. On the same ranks, training resumes bit for bit.
         """
         state = self.optimizer.state_dict()
         if not self._compression:

@@ -33,7 +33,7 @@ def save_feedback(
     comm: Communicator, buckets: Sequence[Bucket | CompressedBucket], common: bool = False
 ) -> dict[str, Any]:
     """What this rank has not sent yet, and its momentum, by parameter name; of these what all ranks have in common."""
-    residuals, velocities, step = {}, {}, 0
+    residuals, velocities, factors, step = {}, {}, {}, 0
     for bucket in buckets:
         if isinstance(bucket, Bucket):
             velocities.update({name: velocity.clone() for name, velocity in bucket.velocities.items()})
@@ -41,12 +41,13 @@ def save_feedback(
         step = bucket.step
         if common:
             continue
+        factors.update(bucket.saved_factors())
         if bucket.residual is not None:
             residuals.update(bucket.state_of(bucket.residual))
         if bucket.velocity is not None:
             velocities.update(bucket.state_of(bucket.velocity))
     own = {"version": VERSION, "rank": comm.rank, "ranks": comm.size, "step": step}
-    return {**own, "residuals": residuals, "velocities": velocities}
+    return {**own, "residuals": residuals, "velocities": velocities, **({"factors": factors} if factors else {})}
 
 
 def read_feedback(
@@ -71,17 +72,23 @@ def read_feedback(
             if memory is not None:
                 kept[key].update(named)
     saved = _read(who, comm.rank, parts, kept)
+    for state, part in zip(saved, parts, strict=True):
+        state["factors"] = _factors(part, kept["seen"])
     if len(parts) < len(wholes) and (kept["residuals"] or kept["velocities"]):
         warn_of_loss(who, comm.rank, "got a state without the key 'pycoll', so the codec's residuals start from zero")
     check_residuals(who, comm.rank, comm.size, saved)
     return saved
 
 
-def read_hook_states(rank: int, ranks: int, kept: Mapping[str, torch.Tensor], states: Any) -> list[dict[str, Any]]:
-    """As read_feedback(), of what the hook's load_state_dict() got. kept: the parameters that have residuals."""
-    saved = _read(
-        "state", rank, [entries_of(each, rank).versioned() for each in states_of(states)], {"residuals": kept}
-    )
+def read_hook_states(
+    rank: int, ranks: int, kept: Mapping[str, torch.Tensor], states: Any, own: Collection[str]
+) -> list[dict[str, Any]]:
+    """As read_feedback(), of what the hook's load_state_dict() got. kept: the parameters that have residuals; own:
+    the names of all."""
+    parts = [entries_of(each, rank).versioned() for each in states_of(states)]
+    saved = _read("state", rank, parts, {"residuals": kept})
+    for state, part in zip(saved, parts, strict=True):
+        state.update(factors=_factors(part, own), buckets=_buckets(part, own))
     check_residuals("state", rank, ranks, saved)
     return saved
 
@@ -120,8 +127,28 @@ def _read(
     return saved
 
 
+def _factors(part: Entries, own: Collection[str]) -> dict[str, torch.Tensor]:
+    """PowerSGD's factors by this model's names. They are optional, and only a first guess: nothing is owed to them."""
+    if "factors" not in part.state:
+        return {}
+    _check_names(part, "factors")
+    saved = part.get("factors")
+    return {ours: saved[name] for name, ours in match_names(saved, own).items()}
+
+
+def _buckets(part: Entries, own: Collection[str]) -> list[list[str]]:
+    """This model's names in each of the hook's buckets, which are optional."""
+    saved = part.state.get("buckets", [])
+    if not isinstance(saved, list) or not all(
+        isinstance(names, list) and all(isinstance(name, str) for name in names) for names in saved
+    ):
+        raise part.wrong("buckets", "lists of names of parameters")
+    ours = match_names((name for names in saved for name in names), own)
+    return [[ours[name] for name in names if name in ours] for names in saved]
+
+
 def _check_names(part: Entries, key: str) -> None:
-    if key in BY_NAME:
+    if key in (*BY_NAME, "factors"):
         tensors = part.part(key)
         for name, tensor in tensors.state.items():
             if not isinstance(tensor, torch.Tensor):
@@ -161,6 +188,7 @@ def load_feedback(
         for memory, key in ((bucket.residual, "residuals"), (bucket.velocity, "velocities")):
             if memory is not None:
                 bucket.set_state(memory, inherited(comm.rank, comm.size, states, key))
+        bucket.load_factors(states[0]["factors"] if states else {})
         bucket.step = max((state["step"] for state in states), default=0)
 
 

@@ -33,6 +33,7 @@ from ..optim.loss_scaling import LossScaling, all_finite, spread_overflow_
 from ..trace.journal import journal
 from .group import make_group
 from .group_mean import GroupMean, agree_by_group, average, has_gpu_backend
+from .saved_buckets import Layout, agreed, cut
 from .work import Done, Work
 
 
@@ -73,6 +74,9 @@ class HookState:
         self._named = list(named_parameters)
         self._residuals: dict[torch.Tensor, torch.Tensor] = {}  # by parameter: parts of the buckets' residuals
         self._buckets: dict[int, _Bucket] = {}  # by DDP's number
+        self._factors: dict[torch.Tensor, torch.Tensor] = {}  # PowerSGD's, as they were loaded
+        self._layout: Layout = {}  # of the last pass, or as it was loaded
+        self._resumed: Layout = {}  # by which this pass is cut
         self._step = 0  # backward passes
         journal().systems.add(self)
 
@@ -113,7 +117,8 @@ class HookState:
         return {**counts, "buckets": [{"residual_norm": norm} for norm in norms]}
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns this rank's residuals by parameter name. They differ between ranks, so each rank saves its own."""
+        """Returns this rank's residuals and PowerSGD's factors by parameter name, and the names in each bucket.
+        Residuals differ between ranks, so each rank saves its own."""
         self._want_names()
         self._connect()
         residuals = {
@@ -121,12 +126,19 @@ class HookState:
             for name, parameter in self._named
             if parameter in self._residuals
         }
+        names = {parameter: name for name, parameter in self._named}
+        factors = dict(self._factors)
+        for bucket in self._buckets.values():
+            if isinstance(bucket.mean, CompressedMean):
+                factors.update(bucket.mean.saved_factors(bucket.parameters))
         return {
             "version": VERSION,
             "rank": self._rank,
             "ranks": self._ranks,
             "step": self._step,
             "residuals": residuals,
+            "factors": {names[p]: q for p, q in factors.items() if p in names},
+            "buckets": [[names[p] for p in members if p in names] for members in self._layout.values()],
         }
 
     def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
@@ -144,10 +156,13 @@ class HookState:
         self._want_names()
         self._connect()
         kept = {name: p for name, p in self._named if self._how and self._how.feedback and self._how.takes(p)}
-        saved = read_hook_states(self._rank, self._ranks, kept, states)
+        saved = read_hook_states(self._rank, self._ranks, kept, states, [name for name, _ in self._named])
         residuals = inherited(self._rank, self._ranks, saved, "residuals")
         self._step = max([self._step, *(state["step"] for state in saved)])
         self._buckets = {}
+        by_name = dict(self._named)
+        self._factors = {by_name[name]: q.clone() for name, q in saved[0]["factors"].items()}
+        self._layout = {i: [by_name[name] for name in names] for i, names in enumerate(saved[0]["buckets"]) if names}
         if self._scaling:
             self._scaling.forget()
         self._residuals = {p: residuals[name].reshape(-1) for name, p in self._named if name in residuals}
@@ -174,6 +189,7 @@ class HookState:
         mean: CompressedMean | GroupMean
         if self.communicator:
             mean = CompressedMean(self._how, sum(counts), parameters[0].device)
+            mean.load_factors(parameters, self._factors)
         else:
             mean = GroupMean(self._how, sum(counts), parameters[0].device, self._group)
         if mean.residual is not None:
@@ -192,7 +208,12 @@ class HookState:
                 parameters, self._unchecked = self._unchecked, None
                 warn_if_idle("compress_hook", self._how, parameters)
         scaling = self._scaling
-        first, self._index = bucket.index() <= self._index, bucket.index()
+        first = bucket.index() <= self._index
+        if first:
+            begins = self._how and self._index == math.inf
+            self._resumed = agreed(self._layout, self._named, self._communicator, self._group) if begins else {}
+            self._layout = {}
+        self._index = bucket.index()
         if scaling and first:
             self._pending = []
             if scaling.scale is not None:  # the last pass raised before its end
@@ -226,34 +247,45 @@ class HookState:
                 scaling.end(self._residuals)
             else:
                 self._step, factors = scaling.undo(self._residuals)
-                for mean in self._own_means():
-                    mean.factors = factors.get(mean, {})
+                for bucket in self._buckets.values():
+                    if bucket.mean in factors:
+                        bucket.mean.factors = factors[bucket.mean]  # type: ignore[union-attr]
+                    elif isinstance(bucket.mean, CompressedMean):
+                        bucket.mean.load_factors(bucket.parameters, self._factors)
 
     def _average(self, bucket: Any) -> Work:
         parameters, buffer = bucket.parameters(), bucket.buffer()
         gradients = dict(zip(parameters, buffer.split([p.numel() for p in parameters]), strict=True))
-        lossy = [p for p in parameters if self._how and self._how.takes(p)]
-        dense = [gradients[p] for p in parameters if not (self._how and self._how.takes(p))]
         step = self._step
         self._step += bucket.is_last()
+        works = []
+        for index, members in cut(self._resumed, bucket.index(), parameters).items():
+            self._layout[index] = members
+            works += self._average_part(index, {p: gradients[p] for p in members}, step)
+        return Done([buffer]) if self.communicator is None else Work(works, [buffer])
+
+    def _average_part(self, index: int, gradients: dict[torch.Tensor, torch.Tensor], step: int) -> list[Any]:
+        """Starts to average these gradients, by parameter; returns what is still under way."""
+        lossy = [p for p in gradients if self._how and self._how.takes(p)]
+        dense = [gradients[p] for p in gradients if not (self._how and self._how.takes(p))]
         if self.communicator is None:
             average(dense, self._group)
             if lossy:
-                mean = self._bucket(bucket.index(), lossy).mean
+                mean = self._bucket(index, lossy).mean
                 mean.average([gradients[p] for p in lossy], step)  # type: ignore[union-attr]
-            return Done([buffer])
+            return []
         works = []
         if dense:
             works.append(self.communicator.allreduce(dense, op="avg", wait=False))
         if lossy:
-            mean = self._bucket(bucket.index(), lossy).mean
+            mean = self._bucket(index, lossy).mean
             flat, matrices = [gradients[p] for p in lossy], [gradients[p].view(p.shape) for p in lossy]
             work = mean.start(self.communicator, flat, matrices, step)  # type: ignore[union-attr]
             if isinstance(self._how.codec, PowerSGD):  # type: ignore[union-attr]
                 work.wait()  # it multiplies between two operations, which all ranks must start in one order: here
             else:
                 works.append(work)
-        return Work(works, [buffer])
+        return works
 
 
 def _compression_of(codec: Any) -> Compression:
