@@ -56,7 +56,8 @@ class Values:
 
 
 def kills(folder: Path, times: int, seed: int = 0, longest: float = 0.3) -> Iterator[Kill]:
-    """Ends 2 or 3 ranks `times` times, each time within `longest` seconds from their first snapshot's begin."""
+    """Ends 2 or 3 ranks `times` times, each time within `longest` seconds from their first snapshot's begin; every
+    other time from its end, so that they get on however busy the machine is."""
     moments, last = random.Random(seed), None
     for run in range(times + 1):
         size, notes = moments.choice((2, 3)), folder / f"run{run}"
@@ -65,7 +66,8 @@ def kills(folder: Path, times: int, seed: int = 0, longest: float = 0.3) -> Iter
         moments.shuffle(victims)  # the others live a moment longer
         after = moments.uniform(0, longest), *(moments.choice((0, moments.uniform(0, 0.02))) for _ in victims[1:])
         ends = run == times
-        killer = threading.Thread(target=_kill, args=(notes, dict(zip(victims, after, strict=True))), daemon=True)
+        order = notes, "complete" if run % 2 else "pid", dict(zip(victims, after, strict=True))
+        killer = threading.Thread(target=_kill, args=order, daemon=True)
         if not ends:
             killer.start()
         ranks = run_forked(size, lambda comm, notes=notes, ends=ends: _save(comm, folder, notes, ends), PATIENCE)
@@ -115,10 +117,10 @@ def _most(notes: Path, what: str, least: int) -> int:
     return max([least, *(int(path.read_text() or 0) for path in notes.glob(f"{what}*"))])
 
 
-def _kill(notes: Path, after: dict[int, float]) -> None:
-    """Once all ranks have begun, ends each so many seconds after the one before."""
+def _kill(notes: Path, what: str, after: dict[int, float]) -> None:
+    """Once all ranks have noted `what`, ends each so many seconds after the one before."""
     deadline = time.monotonic() + PATIENCE
-    while not all((notes / f"pid{rank}").exists() and (notes / f"pid{rank}").read_text() for rank in after):
+    while not all((notes / f"{what}{rank}").exists() and (notes / f"{what}{rank}").read_text() for rank in after):
         if time.monotonic() > deadline:
             return
         time.sleep(0.001)

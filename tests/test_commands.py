@@ -125,7 +125,8 @@ for name in {list(COLLECTIVES)}:
 
 @pytest.mark.parametrize("words", ["--op xor", "--rounds 0", "--json /proc/none/x", "--plot x.doc", "--seconds inf"])
 def test_bench_refuses_before_it_measures(words, capsys):
-    assert pycoll.cli.main(["bench", "allreduce", *words.split()]) == 2
+    with pytest.raises(SystemExit, match=r"^2$"):
+        sys.exit(pycoll.cli.main(["bench", "allreduce", *words.split()]))
     assert words.split()[1] in capsys.readouterr().err
 
 

@@ -56,10 +56,10 @@ class Training:
     def save(self, file: Path) -> None:
         torch.save([self.model.state_dict(), self.optimizer.state_dict()], file)
 
-    def load(self, file: Path, rank: int) -> None:
+    def load(self, file: Path, comm: pycoll.Communicator) -> None:
         parameters, state = torch.load(file, weights_only=False)
         if "pycoll" in state:
-            state["pycoll"]["rank"] = rank  # it keeps what was its own
+            state["pycoll"].update(rank=comm.rank, ranks=comm.size)  # it keeps what was its own, as survivors do
         self.model.load_state_dict(parameters)
         self.optimizer.load_state_dict(state)
 
@@ -95,7 +95,7 @@ def test_survivors_train_on(codec: str, tmp_path: Path) -> None:
     def fresh(comm: pycoll.Communicator) -> None:
         me = members[comm.rank]
         training = Training(comm, me, CODECS[codec])
-        training.load(tmp_path / f"{me}.{begin}", comm.rank)
+        training.load(tmp_path / f"{me}.{begin}", comm)
         for step in range(begin, STEPS):
             training.step(step)
         print(training.hash())

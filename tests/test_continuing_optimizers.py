@@ -189,7 +189,7 @@ def test_ddp(codec: Any, tmp_path: Path) -> None:
         training.optimizer.close()
         training.optimizer = torch.optim.SGD(training.model.parameters(), 0.05)
         if begin:
-            training.load(tmp_path / f"{me}.{begin}", comm.rank)
+            training.load(tmp_path / f"{me}.{begin}", comm)
         model = training.model = torch.nn.parallel.DistributedDataParallel(training.model, broadcast_buffers=False)
         state = pycoll.torch.state(codec=codec, on_failure="continue", on_members=changes.append)
         model.register_comm_hook(state, pycoll.torch.compress_hook)

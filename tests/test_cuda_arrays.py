@@ -56,10 +56,28 @@ def new(monkeypatch, request):
     if request.param == "torch":
 
         class Tensor(Array):
-            pass
+            layout, is_meta, is_cpu, is_nested = "strided", False, False, False
+
+            def untyped_storage(self):
+                return SimpleNamespace(
+                    nbytes=lambda: 4 * self.numel(), device=SimpleNamespace(type="cuda"), data_ptr=lambda: 256
+                )
+
+            def numel(self):
+                return self.shape[0]
+
+            def storage_offset(self):
+                return 0
+
+            def stride(self):
+                return (1,)
+
+            def element_size(self):
+                return 1 if self.dtype == "uint8" else 4
 
         library = SimpleNamespace(
             Tensor=Tensor,
+            strided="strided",
             uint8="uint8",
             float32="float32",
             empty=lambda count, dtype, device: Tensor(count, dtype, device),
