@@ -1,9 +1,13 @@
 """For all tests."""
 
+import contextlib
 import os
+from collections.abc import Iterator
+from importlib.util import find_spec
 from pathlib import Path
 
 import cuda_stand_in
+import fork_server
 import pytest
 from cuda_stand_in import runtime
 
@@ -15,7 +19,7 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 # Ranks fail all the time here: their flight records are not to push the user's own out.
 os.environ["XDG_CACHE_HOME"] = str(Path(__file__).parents[1] / "build" / "cache")
-# Processes that tests start import torch in two thirds of the time.
+# Processes that tests start are spared the import of torch, or a third of it.
 _paths = [str(Path(__file__).parent / "site"), os.environ.get("PYTHONPATH")]
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, _paths))
 # In place of a GPU: from here on pycoll finds one, but ranks that a test starts do so only where the test says it.
@@ -23,10 +27,23 @@ if not cuda_stand_in.why_not():
     cuda_stand_in.install()
 
 
-def pytest_configure() -> None:
-    """What the stand-in reports is the last that this process says: pytest would have kept it, and lost it."""
+def pytest_configure(config: pytest.Config) -> None:
+    # What the stand-in reports is the last that this process says: pytest would have kept it, and lost it.
     if not cuda_stand_in.why_not():
         runtime.library().stand_in_report_to(os.dup(2))
+    # One server for all workers. A real GPU's tests are not to depend on what a driver does in a fork.
+    if fork_server.ADDRESS not in os.environ and find_spec("torch") and not cuda_stand_in.has_gpu():
+        stack = contextlib.ExitStack()
+        config.add_cleanup(stack.close)
+        stack.enter_context(fork_server.running())
+
+
+@pytest.fixture(autouse=True)
+def cold_starts(request: pytest.FixtureRequest) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        if request.node.get_closest_marker("cold"):
+            patch.delenv(fork_server.ADDRESS, raising=False)
+        yield
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

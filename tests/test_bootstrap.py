@@ -75,6 +75,7 @@ def test_nobody_is_alone_by_mistake(env, words):
     assert done.stdout == "0 of 1 plain ok alone\n", done.stderr
 
 
+@pytest.mark.cold
 @pytest.mark.parametrize("launcher", [*over_mpi, torchrun])
 def test_launchers(launcher):
     before = shared_memory()
