@@ -51,7 +51,8 @@ bool open_operation(Net& net, const Signature& signature, ConstBytes input, Head
   }
   for (int hop = 1; hop < size; ++hop) {  // each begins with another
     const int peer = rotation.to(hop);
-    sending[size_t(peer)] = net.post_send(peer, bytes_of(owns[size_t(peer)]));
+    const Bytes opening = bytes_of(owns[size_t(peer)]);
+    sending[size_t(peer)] = follows ? net.post_header(peer, opening) : net.post_send(peer, opening);
     if (follows) showing[size_t(peer)] = net.post_send(peer, input);
   }
   for (const HeadStart::Message& message : head_start.messages())

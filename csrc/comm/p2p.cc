@@ -33,7 +33,8 @@ void PointToPoint::start(const Call& call, Deadline deadline, std::shared_ptr<Wo
     d.header.signature = {call.kind, call.in.dtype, ReduceOp::sum,           Algo::automatic,
                           call.root, call.in.count, call.passage != nullptr, call.tag};
     d.passage = call.passage;
-    d.ticket = transport_.post_send(d.peer, bytes_of(d.header), Traffic::p2p);
+    d.ticket = d.buffer.count ? transport_.post_header(d.peer, bytes_of(d.header), Traffic::p2p)
+                              : transport_.post_send(d.peer, bytes_of(d.header), Traffic::p2p);
     d.state = Direction::State::header;
     send_payload(d);
     transport_.account(d.buffer.bytes() + sizeof d.header);

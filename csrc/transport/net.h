@@ -54,6 +54,12 @@ class Net {
     const Transport::Ticket label = note_post(to, 0, out.size());
     return label | or_abandon([&] { return transport_.post_send(global(to), out, Traffic::collective); });
   }
+  // As Transport::post_header.
+  Transport::Ticket post_header(int to, ConstBytes out) {
+    transport_.account(out.size());
+    const Transport::Ticket label = note_post(to, 0, out.size());
+    return label | or_abandon([&] { return transport_.post_header(global(to), out, Traffic::collective); });
+  }
   Transport::Ticket post_recv(int from, Bytes in) {
     const Transport::Ticket label = note_post(from, kIncoming, in.size());
     return label | or_abandon([&] { return transport_.post_recv(global(from), in, Traffic::collective); });

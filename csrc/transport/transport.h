@@ -53,6 +53,8 @@ class Transport {
 
   // The memory must stay valid until wait() returns for the ticket, or test() says true. Each ticket is completed once.
   virtual Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) = 0;
+  // The same for a short message, where the next call sends another to the same peer: the two may travel together.
+  virtual Ticket post_header(int peer, ConstBytes bytes, Traffic traffic) { return post_send(peer, bytes, traffic); }
   virtual Ticket post_recv(int peer, Bytes bytes, Traffic traffic) = 0;
   // Raises Timeout at the deadline, PeerFailed if the peer is gone, TransportError otherwise.
   virtual void wait(Ticket ticket, Deadline deadline) = 0;
