@@ -1,0 +1,68 @@
+"""What is measured: settings with their targets, peers, calls, kinds of arrays and sizes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+KIB, MIB = 1 << 10, 1 << 20
+CORES = 2  # that the ranks and the busy process of every setting share
+
+PEERS = {"openmpi": "mpi4py on Open MPI", "mpich": "mpi4py on MPICH", "gloo": "Gloo"}
+REDUCTIONS = ("allreduce", "reduce", "reduce_scatter")
+EXCHANGES = ("allgather", "gather", "scatter", "alltoall", "broadcast")
+CALLS = (*REDUCTIONS, *EXCHANGES, "sendrecv", "send_recv", "mixed", "barrier")
+MIXED = ("broadcast", "allgather", "allreduce", "alltoall", "sendrecv", "reduce_scatter")  # back to back, in this order
+LARGEST_MIXED = 4 * MIB  # Beyond, a change of kind costs nothing that could be seen.
+
+# NumPy has no bfloat16. torch's tensors differ in how they are passed and summed, which two sizes each show.
+SIZES = {
+    "numpy-float32": (8, KIB, 10_000, 64 * KIB, MIB, 3_000_000, 16 * MIB, 64 * MIB),
+    "torch-float32": (KIB, MIB),
+    "torch-bfloat16": (10_000, 3_000_000),
+}
+ARRAYS = tuple(SIZES)
+
+
+@dataclass(frozen=True)
+class Setting:
+    """mean, worst: the targets for the geometric mean of the ratios and for the least of them.
+
+    largest: bytes, unless sizes are named. Where ranks wait for a core, longer calls would take most of a run.
+    """
+
+    title: str
+    ranks: int
+    transport: str
+    mean: float
+    worst: float
+    largest: int
+    busy: bool = False
+    peers: tuple[str, ...] = tuple(PEERS)
+
+
+SETTINGS = {
+    "shm2": Setting("shared memory, 2 ranks", 2, "shm", 2.0, 1.0, 64 * MIB),
+    "shm4": Setting("shared memory, 4 ranks on 2 cores", 4, "shm", 1.5, 0.9, 16 * MIB),
+    "busy": Setting("shared memory, 2 ranks beside a busy process", 2, "shm", 1.5, 0.9, 16 * MIB, busy=True),
+    "tcp": Setting("TCP on loopback, 2 ranks", 2, "tcp", 1.25, 0.95, 64 * MIB, peers=("openmpi", "gloo")),
+}
+
+
+class Cell(NamedTuple):
+    """nbytes: of the larger of a rank's two arrays, which is rounded to the same number of elements for each rank."""
+
+    arrays: str
+    nbytes: int
+    call: str
+
+
+def cells_of(setting: Setting, arrays: Sequence[str], sizes: Sequence[int] | None, calls: Sequence[str]) -> list[Cell]:
+    """Those that use the same buffers follow each other. A barrier has no array, and is measured once."""
+    cells = [Cell(arrays[0], 0, "barrier")] if "barrier" in calls else []
+    for kind in arrays:
+        for nbytes in sizes or [size for size in SIZES[kind] if size <= setting.largest]:
+            left_out = ("barrier", "mixed") if nbytes > LARGEST_MIXED else ("barrier",)
+            cells += [Cell(kind, nbytes, call) for call in calls if call not in left_out]
+    return cells
