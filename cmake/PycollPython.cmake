@@ -3,7 +3,7 @@ find_package(pybind11 CONFIG REQUIRED)
 
 # Every optimized unit pays again for pybind11 itself, so there is one: what several modules have in common, what
 # every call goes through, and _records. Each module gets a copy of what it uses, with a state of its own.
-set(common_files "/(array_facts|borrow|device_array|errors|bind_call|bind_work|in_flight|py_[a-z]+|records_module|short_call)\\.cc$")
+set(common_files "/(array_facts|borrow|borrow_tensor|device_array|errors|bind_call|bind_work|in_flight|py_[a-z]+|records_module|short_call)\\.cc$")
 file(GLOB bind_sources CONFIGURE_DEPENDS csrc/bind/*.cc)
 set(common_sources ${bind_sources})
 list(FILTER common_sources INCLUDE REGEX "${common_files}")

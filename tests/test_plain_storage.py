@@ -1,5 +1,6 @@
 """Tensors without plain storage never reach the core; element types without arithmetic are moved."""
 
+import numpy as np
 import pytest
 
 torch = pytest.importorskip("torch")
@@ -82,3 +83,51 @@ def test_frozen_float8_is_broadcast(kind):
         return model.frozen.float().tolist()
 
     assert pycoll.loopback.run(2, body, timeout=30) == [[1.0] * 4] * 2
+
+
+def shrunk():
+    tensor = torch.ones(8)
+    tensor.untyped_storage().resize_(16)
+    return tensor
+
+
+def read_only(array):
+    array.flags.writeable = False
+    return array
+
+
+@pytest.mark.parametrize(
+    ("words", "make"),
+    [
+        ("storage was freed", shrunk),
+        ("negated", lambda: torch.ones(4)._neg_view()),
+        ("conjugated", lambda: torch.ones(4, dtype=torch.complex64).conj()),
+        ("requires grad", lambda: torch.nn.Parameter(torch.ones(4))),
+        ("non-contiguous", lambda: torch.ones(4, 4).t()),
+        ("non-contiguous", lambda: torch.ones(1).expand(4)),
+        ("uint4", lambda: torch.empty(4, dtype=torch.uint4)),
+        ("without memory", lambda: torch._efficientzerotensor(4)),
+        ("non-contiguous", lambda: np.ones((4, 4), "f").T),
+        ("read-only", lambda: read_only(np.ones(4, "f"))),
+        ("big-endian", lambda: np.ones(4, ">f")),
+    ],
+)
+def test_is_refused_after_a_right_array_of_its_kind(words, make):
+    """What has been learned of a class or an element type lets no wrong array through."""
+
+    def body(comm):
+        for right in (torch.ones(4), np.ones(4, "f")):
+            comm.allreduce(right)
+        with pytest.raises(pycoll.InvalidArgument, match=words):
+            comm.allreduce(make())
+
+    pycoll.loopback.run(2, body, timeout=30)
+
+
+def test_more_descriptors_than_are_remembered():
+    def body(comm):
+        for dtype in ("f4", "i2", "f8") * 20:
+            x = np.ones((2, 3), np.dtype(dtype, copy=True))
+            assert comm.allreduce(comm.allreduce(x)).tolist() == [[4] * 3] * 2
+
+    pycoll.loopback.run(2, body, timeout=30)

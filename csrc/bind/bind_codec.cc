@@ -96,7 +96,7 @@ py::dict report(const PyFeedback& self) {
 
 PyFeedback::PyFeedback(const py::object& residual) {
   if (residual.is_none()) return;
-  array.emplace(residual, "Feedback", Access::write).hold_memory();
+  array.emplace(residual, "Feedback", Access::write);
   const Buffer& memory = array->buffer();
   PYCOLL_CHECK(memory.dtype == DType::f32 || memory.dtype == DType::bf16, "Feedback: got a residual of ",
                name_of(memory.dtype), ", wanted f32 or bf16");

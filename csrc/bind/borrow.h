@@ -31,11 +31,12 @@ class Borrowed {
   const std::optional<DeviceRuntime::Stream>& stream() const { return stream_; }
   bool host_waits() const { return host_waits_; }
   operator Buffer() const { return buffer_; }
-  // For what outlasts the call: a torch tensor can be given other memory (`x.data = y`) while it lives.
-  void hold_memory();
 
  private:
+  bool from_known_ndarray(py::handle array, Access access);
   bool from_buffer(py::handle array, const char* operation, Access access);
+  bool from_tensor(py::handle array, const char* operation, Access access, Use use);
+  bool from_plain_tensor(py::handle tensor, Access access);
   void from_torch(py::handle tensor, const char* operation, Access access, Use use);
   void from_dlpack(py::handle array, const char* operation, Use use);
   void from_cuda_interface(py::handle array, const char* operation, Access access);
@@ -45,7 +46,7 @@ class Borrowed {
   std::optional<DeviceRuntime::Stream> stream_;
   bool host_waits_ = false;
   Py_buffer view_{};  // held if view_.obj is set
-  py::object keep_;   // held otherwise
+  py::object keep_;   // held otherwise; of a tensor, its storage
 };
 
 }  // namespace pycoll::bind

@@ -106,7 +106,6 @@ PyWork PyCall::submit(Object result) {
   work.site = call_site();
   work.unheeded = call_.device.is_host() && called_by_user();
   call_.site = [site = work.site] { return site; };
-  for (Borrowed& array : borrowed_) array.hold_memory();
   struct Kept {
     std::vector<Borrowed> arrays;
     py::object result, feedback;

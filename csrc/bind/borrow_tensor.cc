@@ -1,0 +1,186 @@
+// How a tensor of torch is borrowed, without torch's headers or libraries.
+#include <string>
+#include <string_view>
+#include <unordered_map>
+
+#include "bind/array_facts.h"
+#include "bind/borrow.h"
+#include "bind/device_array.h"
+#include "bind/dlpack.h"
+#include "core/error.h"
+
+namespace pycoll::bind {
+namespace {
+
+// Names of what a tensor is asked for, made once: a short call spends most of its time on these questions.
+struct Names {
+  static py::handle interned(const char* name) { return PyUnicode_InternFromString(name); }
+  const py::handle dtype = interned("dtype"), is_cpu = interned("is_cpu"), is_contiguous = interned("is_contiguous"),
+                   is_conj = interned("is_conj"), is_neg = interned("is_neg"),
+                   requires_grad = interned("requires_grad"), data_ptr = interned("data_ptr"),
+                   numel = interned("numel"), untyped_storage = interned("untyped_storage"),
+                   storage_offset = interned("storage_offset"), nbytes = interned("nbytes");
+};
+const Names& names() {
+  static const Names all;
+  return all;
+}
+
+py::object call_method(py::handle object, py::handle name) {
+  PyObject* const result = PyObject_CallMethodNoArgs(object.ptr(), name.ptr());
+  if (!result) throw py::error_already_set();
+  return py::reinterpret_steal<py::object>(result);
+}
+
+bool is_true(const py::object& answer) {
+  return answer.ptr() == Py_True;
+}
+
+// torch.dtype objects are singletons: looked up by address, after the first time.
+std::optional<DType> known_dtype(const py::object& dtype) {
+  static std::unordered_map<PyObject*, DType> known;
+  if (const auto found = known.find(dtype.ptr()); found != known.end()) return found->second;
+  const std::string text = py::str(dtype);  // "torch.float32"
+  const auto named = from_name(text.substr(text.find('.') + 1));
+  if (named) known[dtype.inc_ref().ptr()] = *named;
+  return named;
+}
+
+DType torch_dtype(py::handle tensor, const char* operation, Use use) {
+  const py::object dtype = py::getattr(tensor, names().dtype);
+  if (const auto known = known_dtype(dtype)) return *known;
+  const std::string text = py::str(dtype);
+  const auto moved = use == Use::moved ? moved_as(text.substr(text.find('.') + 1)) : std::nullopt;
+  if (!moved) refuse_dtype(operation, tensor, text);
+  return *moved;
+}
+
+// Raises unless the tensor has plain storage of its own. It is slow, and for tensors that have given cause for doubt.
+void check_storage(py::handle tensor, const char* operation) {
+  const std::string why = py::str(py::module_::import("pycoll.device_arrays").attr("lacks_storage")(tensor));
+  PYCOLL_CHECK(why.empty(), operation, ": got ", why);
+}
+
+// Whether the class is torch.Tensor or torch.nn.Parameter. A subclass may answer anything, and warn when it is asked.
+bool is_of_torch(py::handle tensor) {
+  const std::string_view name = Py_TYPE(tensor.ptr())->tp_name;
+  return name == "Tensor" || name == "Parameter";
+}
+
+size_t number_of(py::handle object, py::handle method) {
+  const size_t answer = PyLong_AsSize_t(call_method(object, method).ptr());
+  if (answer == size_t(-1) && PyErr_Occurred()) throw py::error_already_set();
+  return answer;
+}
+
+// Whether its memory holds other values than it shows.
+bool is_lazy(py::handle tensor, DType dtype) {
+  const bool complex = is_complex(dtype) || dtype == DType::u32;  // u32: complex32
+  return (complex && is_true(call_method(tensor, names().is_conj))) || is_true(call_method(tensor, names().is_neg));
+}
+
+// Whether autograd would have to see a write. torch's own operations in place refuse such a tensor, too.
+bool is_recorded(py::handle tensor) {
+  return is_true(py::getattr(tensor, names().requires_grad)) &&
+         py::cast<bool>(py::module_::import("torch").attr("is_grad_enabled")());
+}
+
+// The tensor's storage if it has all these elements, else null. An address alone says nothing: without memory it is the
+// offset from 0. The storage is what a borrower holds, as the tensor can be given other memory (`x.data = y`).
+py::object storage_with(const Buffer& elements, py::handle tensor) {
+  const Names& ask = names();
+  const size_t before = number_of(tensor, ask.storage_offset) * size_of(elements.dtype);
+  py::object storage = call_method(tensor, ask.untyped_storage);
+  if (!elements.count) return storage;
+  const bool has = uintptr_t(elements.data) > before && number_of(storage, ask.nbytes) >= before + elements.bytes();
+  return has ? storage : py::object();
+}
+
+// torch's way to describe a tensor in one call of C. Null for all but Tensor and Parameter, and where torch has none.
+const DLPackExchange* exchange_of(py::handle tensor) {
+  struct Class {
+    PyTypeObject* type;  // held
+    const DLPackExchange* exchange;
+  };
+  static Class classes[2] = {};
+  PyTypeObject* const type = Py_TYPE(tensor.ptr());
+  for (const Class& each : classes)
+    if (each.type == type) return each.exchange;
+  if (!is_of_torch(tensor)) return nullptr;
+  const py::handle own = py::type::handle_of(tensor);
+  const std::string module = py::str(own.attr("__module__"));
+  if (module != "torch" && module != "torch.nn.parameter") return nullptr;
+  const py::object capsule = py::getattr(own, "__dlpack_c_exchange_api__", py::none());
+  const DLPackExchange* exchange = nullptr;
+  if (PyCapsule_IsValid(capsule.ptr(), "dlpack_exchange_api"))
+    exchange = static_cast<const DLPackExchange*>(PyCapsule_GetPointer(capsule.ptr(), "dlpack_exchange_api"));
+  while (exchange && exchange->major != 1) exchange = exchange->older;
+  if (exchange && !exchange->describe) exchange = nullptr;
+  own.inc_ref();
+  classes[module == "torch" ? 0 : 1] = {type, exchange};
+  return exchange;
+}
+
+}  // namespace
+
+// False if it is none.
+bool Borrowed::from_tensor(py::handle array, const char* operation, Access access, Use use) {
+  if (from_plain_tensor(array, access)) return true;
+  if (!PyObject_HasAttr(array.ptr(), names().data_ptr.ptr())) return false;
+  if (!is_of_torch(array)) check_storage(array, operation);
+  try {
+    from_torch(array, operation, access, use);
+  } catch (const std::exception&) {  // Sparse tensors, for one, raise when they are asked for their memory.
+    check_storage(array, operation);
+    throw;
+  }
+  return true;
+}
+
+// False for all but a contiguous tensor of the host that is right in every way: from_torch() says what is wrong.
+bool Borrowed::from_plain_tensor(py::handle tensor, Access access) {
+  const DLPackExchange* const exchange = exchange_of(tensor);
+  if (!exchange) return false;
+  DLTensor facts;
+  if (exchange->describe(tensor.ptr(), &facts) != 0) {
+    PyErr_Clear();
+    return false;
+  }
+  if (facts.device.type != DLTensor::kCpu || facts.dtype.lanes != 1 || !facts.contiguous()) return false;
+  // DLPack calls torch's integers of fewer bits, such as uint4, integers of 8.
+  const auto dtype = facts.dtype.bits > 8 ? from_dlpack_type(facts.dtype.code, facts.dtype.bits)
+                                          : known_dtype(py::getattr(tensor, names().dtype));
+  if (!dtype || !facts.data) return false;
+  buffer_ = {facts.first(), facts.count(), *dtype};
+  if (is_lazy(tensor, *dtype) || (access == Access::write && is_recorded(tensor))) return false;
+  try {
+    keep_ = storage_with(buffer_, tensor);
+  } catch (const py::error_already_set&) {  // Tensors inside torch.func's transforms show no storage.
+    return false;
+  }
+  return bool(keep_);
+}
+
+void Borrowed::from_torch(py::handle tensor, const char* operation, Access access, Use use) {
+  const Names& ask = names();
+  const DType dtype = torch_dtype(tensor, operation, use);
+  const bool on_host = is_true(py::getattr(tensor, ask.is_cpu));
+  PYCOLL_CHECK(on_host || is_true(tensor.attr("is_cuda")), operation, ": got a tensor on ",
+               std::string(py::str(tensor.attr("device"))), ", wanted one in CPU memory or on a CUDA device");
+  want_contiguous(is_true(call_method(tensor, ask.is_contiguous)), operation, tensor);
+  PYCOLL_CHECK(!is_lazy(tensor, dtype), operation,
+               ": got a lazily conjugated or negated tensor, wanted .resolve_conj() or .resolve_neg()");
+  PYCOLL_CHECK(access == Access::read || !is_recorded(tensor), operation,
+               ": got a tensor that requires grad, wanted .detach() of it, or to be called under torch.no_grad()");
+  const size_t address = number_of(tensor, ask.data_ptr);
+  buffer_ = {reinterpret_cast<std::byte*>(address), number_of(tensor, ask.numel), dtype};
+  keep_ = storage_with(buffer_, tensor);
+  PYCOLL_CHECK(keep_, operation, ": got a tensor without memory, wanted one with plain storage of its own");
+  if (!on_host) {
+    load_device_runtime(concat(operation, ": got a tensor on a CUDA device"));
+    buffer_.device.cuda = py::cast<int16_t>(tensor.attr("get_device")());
+    stream_ = torch_stream(buffer_.device);
+  }
+}
+
+}  // namespace pycoll::bind
