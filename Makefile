@@ -28,7 +28,7 @@ PYTEST = $(1)/bin/pytest tests -n 3 --dist loadfile --no-loadscope-reorder
 OPENMPI := .venv/.stamps
 MPICH := .venv-mpich/.stamps
 
-.PHONY: help demo check test cpp-test stand-in mutations py-test mpich-test tcp-test faults model-check wheel-test wheels site torch-suite bench bench-codec bench-accuracy bench-hosts bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
+.PHONY: help demo check test cpp-test arm-test stand-in mutations py-test mpich-test tcp-test faults model-check wheel-test wheels site torch-suite bench bench-codec bench-accuracy bench-hosts bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -83,6 +83,7 @@ tcp-test: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test ## collectives, codec
 define configure
 	$(CMAKE) -S . -B build/$(1) -G Ninja -DCMAKE_MAKE_PROGRAM="$(CURDIR)/.venv/bin/ninja" -DPYCOLL_TESTS=ON \
 	  -DPYCOLL_PYTHON=OFF -DPYCOLL_MPI=OFF -DPYCOLL_CUDA=OFF -DPYCOLL_WERROR=$(if $(2),ON,$(WERROR)) -DPYCOLL_SANITIZE="$(2)" \
+	  $(if $(filter arm,$(1)),--toolchain cmake/aarch64-linux-gnu.cmake --no-warn-unused-cli) \
 	  $(if $(filter thread,$(2)),-DCMAKE_CXX_FLAGS="-Wno-tsan -Wno-unknown-warning-option") >build/$(1).log \
 	  || { cat build/$(1).log; exit 1; }
 endef
@@ -111,6 +112,17 @@ tsan: $(OPENMPI)/setup | build ## the C++ tests under the thread sanitizer
 	$(call cpp_tests,tsan,thread,PYCOLL_TEST_QUICK=1 TSAN_OPTIONS=halt_on_error=1:second_deadlock_stack=1 $(NO_ASLR),-R "^test_(collectives|choices|device_collectives|meeting_order|messages|tcp|trace)$$",test_collectives test_choices test_device_collectives test_meeting_order test_messages test_tcp test_trace)
 NO_ASLR := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 comma := ,
+
+# All of the core is compiled, and its arithmetic is run. qemu-user keeps the host's memory order, so tests of threads and
+# shared memory would show nothing new.
+ARM_TESTS := test_reduce test_quantize test_topk test_codec test_sparse_codecs test_same_bytes
+ARM_MISSING := $(strip $(foreach tool,aarch64-linux-gnu-g++ qemu-aarch64,$(if $(shell command -v $(tool)),,$(tool))))
+arm-test: $(if $(ARM_MISSING),,$(OPENMPI)/setup) | build ## kernels and codecs for 64-bit Arm, cross-compiled and run by qemu-user
+ifeq ($(ARM_MISSING),)
+	$(call cpp_tests,arm,,PYCOLL_TEST_QUICK=1,-j $(JOBS) -R "^($(subst $() ,|,$(ARM_TESTS)))$$",$(ARM_TESTS))
+else
+	@echo "arm-test is skipped: PATH has no $(subst $() , and no ,$(ARM_MISSING)) (Debian: apt-get install g++-aarch64-linux-gnu qemu-user)."
+endif
 
 # What is only to be right: compiles in half the time.
 unoptimized = -C cmake.define.CMAKE_INTERPROCEDURAL_OPTIMIZATION=OFF -C cmake.define.CMAKE_CXX_FLAGS_RELEASE=$(1)

@@ -90,6 +90,13 @@ def test_what_the_doctor_says_helps(setting, wrong):
     assert doctor(fix) == (0, {""})
 
 
+def test_the_doctor_knows_arm(monkeypatch):
+    monkeypatch.setattr(check_software.machine, "read_if_there", lambda _: "processor\t: 0\nFeatures\t: fp asimd aes\n")
+    monkeypatch.setenv("PYCOLL_SIMD", "scalar")
+    assert check_software.simd("neon").status == "ok"
+    assert check_software.simd("scalar").found == "scalar, where this processor has neon"
+
+
 def test_the_doctor_compares_versions(monkeypatch):
     vendor = next(iter(built_for()))
     monkeypatch.setattr(check_mpi, "load", lambda _: (None, Library("libmpi.so", vendor, "4.1.6")))

@@ -26,8 +26,8 @@ Half half_of(DType dtype) {
 }  // namespace
 
 const QuantizeTable& quantize_table() {
-  static const std::array<const QuantizeTable*, 3> tables = {scalar_quantize_table(), avx2_quantize_table(),
-                                                             avx512_quantize_table()};
+  static const Tables<QuantizeTable> tables = {scalar_quantize_table(), neon_quantize_table(), avx2_quantize_table(),
+                                               avx512_quantize_table()};
   return pick(tables);
 }
 

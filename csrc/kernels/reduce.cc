@@ -19,7 +19,7 @@ namespace {
 constexpr size_t kPairBytes = 8 << 10;  // of a result on its way to a second place: stays in the first-level cache
 
 const Table& table() {
-  static const std::array<const Table*, 3> tables = {scalar_table(), avx2_table(), avx512_table()};
+  static const Tables<Table> tables = {scalar_table(), neon_table(), avx2_table(), avx512_table()};
   return pick(tables);
 }
 

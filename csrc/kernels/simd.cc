@@ -1,6 +1,5 @@
 #include "kernels/simd.h"
 
-#include <algorithm>
 #include <cstdlib>
 
 #include "core/error.h"
@@ -9,25 +8,25 @@
 namespace pycoll::kernels {
 namespace {
 
-constexpr std::array<std::string_view, 3> kNames = {"scalar", "avx2", "avx512"};
-
-// What the processor can run.
-Simd highest() {
+bool processor_has(Simd level) {
+  switch (level) {
+    case Simd::scalar: return true;
 #if defined(__x86_64__)
-  if (!__builtin_cpu_supports("avx2") || !__builtin_cpu_supports("f16c")) return Simd::scalar;
-  return __builtin_cpu_supports("avx512f") && __builtin_cpu_supports("avx512bw") &&
-                 __builtin_cpu_supports("avx512vl") && __builtin_cpu_supports("avx512dq")
-             ? Simd::avx512
-             : Simd::avx2;
-#else
-  return Simd::scalar;
+    case Simd::avx2: return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("f16c");
+    case Simd::avx512:
+      return processor_has(Simd::avx2) && __builtin_cpu_supports("avx512f") && __builtin_cpu_supports("avx512bw") &&
+             __builtin_cpu_supports("avx512vl") && __builtin_cpu_supports("avx512dq");
+#elif defined(__AARCH64EL__) && defined(__ARM_NEON)
+    case Simd::neon: return true;
 #endif
+    default: return false;
+  }
 }
 
 Simd named(std::string_view name, const char* who) {
-  for (size_t level = 0; level < kNames.size(); ++level)
-    if (kNames[level] == normalized(name)) return Simd(level);
-  throw InvalidArgument(concat(who, ": wanted scalar, avx2 or avx512, got '", name, "'"));
+  for (size_t level = 0; level < kSimdNames.size(); ++level)
+    if (kSimdNames[level] == normalized(name)) return Simd(level);
+  throw InvalidArgument(concat(who, ": wanted scalar, neon, avx2 or avx512, got '", name, "'"));
 }
 
 }  // namespace
@@ -36,19 +35,19 @@ std::atomic<Simd> simd_in_use{Simd::unknown};
 
 Simd find_simd() {
   const char* ceiling = std::getenv("PYCOLL_SIMD");
-  const Simd level =
-      ceiling && !normalized(ceiling).empty() ? std::min(highest(), named(ceiling, "PYCOLL_SIMD")) : highest();
+  Simd level = ceiling && !normalized(ceiling).empty() ? named(ceiling, "PYCOLL_SIMD") : Simd::avx512;
+  while (!processor_has(level)) level = Simd(size_t(level) - 1);
   simd_in_use.store(level, std::memory_order_relaxed);
   return level;
 }
 
 std::string_view simd() {
-  return kNames[size_t(simd_level())];
+  return kSimdNames[size_t(simd_level())];
 }
 
 void select_simd(std::string_view name) {
   const Simd level = named(name, "select_simd");
-  PYCOLL_CHECK(level <= highest(), "select_simd: this processor has no ", name);
+  PYCOLL_CHECK(processor_has(level), "select_simd: this processor has no ", name);
   simd_in_use.store(level, std::memory_order_relaxed);
 }
 

@@ -7,12 +7,14 @@
 
 namespace pycoll::kernels {
 
-enum class Simd : uint8_t { scalar, avx2, avx512, unknown };
+// Ordered by what they offer. No processor has all of them.
+enum class Simd : uint8_t { scalar, neon, avx2, avx512, unknown };
+inline constexpr std::array<std::string_view, size_t(Simd::unknown)> kSimdNames = {"scalar", "neon", "avx2", "avx512"};
 
 extern std::atomic<Simd> simd_in_use;
 Simd find_simd();  // sets it, from the processor and the environment
 
-// The level in use. PYCOLL_SIMD=scalar|avx2|avx512 lowers it; raises InvalidArgument if that is something else.
+// The level in use. PYCOLL_SIMD names a ceiling for it; raises InvalidArgument if that is none of kSimdNames.
 inline Simd simd_level() {
   const Simd level = simd_in_use.load(std::memory_order_relaxed);
   return level == Simd::unknown ? find_simd() : level;
@@ -22,9 +24,13 @@ inline Simd simd_level() {
 std::string_view simd();
 void select_simd(std::string_view name);
 
-// Of one kernel's tables (by level; null where not compiled in) the best one that is not above the level in use.
+// One kernel's tables, by level; null where not compiled in.
 template <class Table>
-const Table& pick(const std::array<const Table*, 3>& tables) {
+using Tables = std::array<const Table*, kSimdNames.size()>;
+
+// The best one that is not above the level in use.
+template <class Table>
+const Table& pick(const Tables<Table>& tables) {
   for (size_t level = size_t(simd_level()); level > 0; --level)
     if (tables[level]) return *tables[level];
   return *tables[0];

@@ -23,7 +23,8 @@ namespace {
 constexpr uint32_t kInfinite = 0x80000000u;  // above every magnitude
 
 const TopkTable& topk_table() {
-  static const std::array<const TopkTable*, 3> tables = {scalar_topk_table(), avx2_topk_table(), avx512_topk_table()};
+  static const Tables<TopkTable> tables = {scalar_topk_table(), neon_topk_table(), avx2_topk_table(),
+                                           avx512_topk_table()};
   return pick(tables);
 }
 

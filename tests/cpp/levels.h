@@ -8,7 +8,7 @@
 
 inline std::vector<std::string_view> available() {
   std::vector<std::string_view> names;
-  for (const std::string_view name : {"scalar", "avx2", "avx512"}) {
+  for (const std::string_view name : pycoll::kernels::kSimdNames) {
     try {
       pycoll::kernels::select_simd(name);
       names.push_back(name);

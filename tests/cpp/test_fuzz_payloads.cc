@@ -6,6 +6,7 @@
 #include "fuzz.h"
 #include "kernels/checksum.h"
 #include "kernels/simd.h"
+#include "levels.h"
 
 using namespace pycoll;
 using namespace pycoll::codec;
@@ -85,9 +86,9 @@ void check_claims(const WireHeader& header) {
 }  // namespace
 
 TEST("mutated payloads are decoded or refused") {
-  const size_t levels = size_t(kernels::simd_level()) + 1;
+  const auto levels = available();
   fuzz::run([&](Random& random) {
-    kernels::select_simd(std::array{"scalar", "avx2", "avx512"}[random.below(levels)]);
+    kernels::select_simd(levels[random.below(levels.size())]);
     Data mutant = any_wire(random);
     mutate(random, mutant);
     const Data wire = mutant;  // without spare capacity, which would hide a read behind its end

@@ -218,6 +218,22 @@ TEST("select_simd refuses what it cannot run") {
   CHECK(refused);
 }
 
+TEST("PYCOLL_SIMD is a ceiling, also where it names what another kind of processor has") {
+  const auto levels = available();
+  const auto chosen = [](const char* ceiling) {
+    setenv("PYCOLL_SIMD", ceiling, 1);
+    kernels::find_simd();
+    unsetenv("PYCOLL_SIMD");
+    return kernels::simd();
+  };
+  CHECK(chosen("") == levels.back() && chosen("avx512") == levels.back() && chosen("scalar") == "scalar");
+#if defined(__aarch64__)
+  CHECK(levels.size() == 2 && chosen("") == "neon" && chosen("neon") == "neon" && chosen("avx2") == "neon");
+#else
+  CHECK(chosen("neon") == "scalar" && chosen("avx2") == (levels.size() > 1 ? "avx2" : "scalar"));
+#endif
+}
+
 int main(int argc, char** argv) {
   return check::run(argc, argv);
 }

@@ -13,6 +13,7 @@
 #include "codec/topk.h"
 #include "kernels/checksum.h"
 #include "kernels/simd.h"
+#include "levels.h"
 
 using namespace pycoll;
 using namespace pycoll::codec;
@@ -59,12 +60,8 @@ TEST("what is sent and what stays make up what was given, the same on every inst
     for (const size_t count : {0, 1, 16, 400, 66000}) {
       const std::vector<float> in = normal(count, 1), before = normal(count, 2);
       std::vector<std::byte> first;
-      for (const char* level : {"scalar", "avx2", "avx512"}) {
-        try {
-          kernels::select_simd(level);
-        } catch (const InvalidArgument&) {
-          continue;
-        }
+      for (const auto level : available()) {
+        kernels::select_simd(level);
         const std::string what = concat(codec->describe(), ", ", count, " elements, ", level);
         std::vector<float> residual = before, sent(count, NAN), added(count, 0.0f);
         const std::vector<std::byte> wire = encoded(*codec, in, residual.data(), 5);

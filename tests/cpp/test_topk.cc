@@ -11,24 +11,14 @@
 #include "check.h"
 #include "kernels/simd.h"
 #include "kernels/topk.h"
+#include "levels.h"
 
 using namespace pycoll;
 using kernels::TopkState;
 
 namespace {
 
-const std::vector<std::string> kLevels = [] {
-  std::vector<std::string> levels;
-  for (const char* name : {"scalar", "avx2", "avx512"}) {
-    try {
-      kernels::select_simd(name);
-      levels.push_back(name);
-    } catch (const InvalidArgument&) {
-      std::printf("skipped: this processor has no %s\n", name);
-    }
-  }
-  return levels;
-}();
+const std::vector<std::string_view> kLevels = available();
 
 uint32_t bits_of(float x) {
   uint32_t bits;
@@ -155,7 +145,7 @@ TEST("the largest, whatever the state, with and without residual") {
         for (const auto& feedback : {std::vector<float>(), residual}) {
           const Selected want = oracle(input.in, feedback, k);
           for (const uint32_t threshold : {0u, 0x3f800000u})
-            for (const std::string& level : kLevels) {
+            for (const auto level : kLevels) {
               if (threshold != 0 && level != kLevels.back()) continue;
               kernels::select_simd(level);
               TopkState state{threshold};
@@ -194,7 +184,7 @@ TEST("near: between 3/4 k and k of the largest, the same on every instruction se
       for (const size_t k : wanted(count))
         for (const auto& feedback : {std::vector<float>(), std::vector<float>(count, 0.25f)}) {
           Selected first;
-          for (const std::string& level : kLevels) {
+          for (const auto level : kLevels) {
             kernels::select_simd(level);
             const std::string what = concat(input.name, ", ", count, " elements, k ", k, ", ", level);
             TopkState state;

@@ -32,6 +32,7 @@ struct QuantizeTable {
 
 // Null if not compiled in. Whether this processor can run it is the caller's question.
 const QuantizeTable* scalar_quantize_table();
+const QuantizeTable* neon_quantize_table();
 const QuantizeTable* avx2_quantize_table();
 const QuantizeTable* avx512_quantize_table();
 

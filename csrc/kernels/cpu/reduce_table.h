@@ -34,6 +34,7 @@ struct Table {
 
 // Null if not compiled in. Whether this processor can run it is the caller's question.
 const Table* scalar_table();
+const Table* neon_table();
 const Table* avx2_table();
 const Table* avx512_table();
 

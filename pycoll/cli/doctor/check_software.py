@@ -17,7 +17,7 @@ from .. import machine
 from .check import Check, fail, ok, warn
 
 # The processor's flags (as Linux names them) that each body of the kernels needs, best first.
-SIMD = {"avx512": {"avx512f", "avx512bw", "avx512vl", "avx512dq"}, "avx2": {"avx2", "f16c"}}
+SIMD = {"avx512": {"avx512f", "avx512bw", "avx512vl", "avx512dq"}, "avx2": {"avx2", "f16c"}, "neon": {"asimd"}}
 DISTRIBUTION = "pycoll-collectives"
 PIP = f"{shlex.quote(sys.executable)} -m pip install"  # a bare pip may be another environment's
 
@@ -63,7 +63,7 @@ def core() -> list[Check]:
 def simd(used: str) -> Check:
     flags = set()
     for line in machine.read_if_there("/proc/cpuinfo").splitlines():
-        if line.startswith("flags"):
+        if line.startswith(("flags", "Features")):  # x86-64, Arm
             flags = set(line.split(":", 1)[1].split())
             break
     best = next((name for name, needed in SIMD.items() if needed <= flags), "scalar")

@@ -1,0 +1,66 @@
+// NEON, which every 64-bit Arm processor has: isa_scalar.h says what each function does.
+#pragma once
+#include <arm_neon.h>
+
+#include "kernels/cpu/vector.h"
+
+namespace pycoll::kernels {
+namespace {
+
+struct Neon {
+  static constexpr size_t width = 16;
+  template <class U>
+  static U load_u16(const std::byte* from) {
+    return as<U>(vmovl_u16(load<uint16x4_t>(from)));
+  }
+  template <class U>
+  static void store_u16(std::byte* to, U v) {
+    store(to, vmovn_u32(as<uint32x4_t>(v)));
+  }
+  template <class F>
+  static F load_f16(const std::byte* from) {
+    return as<F>(vcvt_f32_f16(load<float16x4_t>(from)));
+  }
+  template <class F>
+  static void store_f16(std::byte* to, F v) {
+    store(to, vcvt_f16_f32(as<float32x4_t>(v)));
+  }
+  template <class U>
+  static U load_i8(const std::byte* from) {
+    return as<U>(vshrq_n_s32(as<int32x4_t>(load_fourfold(from)), 24));
+  }
+  template <class U>
+  static U load_u8(const std::byte* from) {
+    return as<U>(vshrq_n_u32(as<uint32x4_t>(load_fourfold(from)), 24));
+  }
+  template <class U>
+  static void store_low_bytes(std::byte* to, const U (&v)[8]) {
+    const auto low_halves = [&v](int i) {
+      return as<uint8x16_t>(vuzp1q_u16(as<uint16x8_t>(v[i]), as<uint16x8_t>(v[i + 1])));
+    };
+    store(to, vuzp1q_u8(low_halves(0), low_halves(2)));
+    store(to + 16, vuzp1q_u8(low_halves(4), low_halves(6)));
+  }
+  using Pairs = Vector<uint16_t, 16>;
+  static Pairs load_pairs(const std::byte* from) { return as<Pairs>(vmovl_u8(load<uint8x8_t>(from))); }
+  static void store_pairs(std::byte* to, Pairs v) { store(to, vmovn_u16(as<uint16x8_t>(v))); }
+  template <class U>
+  static uint32_t signs(U v) {
+    const uint32x4_t places = {1, 2, 4, 8};
+    return vaddvq_u32(vandq_u32(vcltzq_s32(as<int32x4_t>(v)), places));
+  }
+  template <class Wide>
+  static Wide multiply_low(Wide a, Wide b) {
+    return as<Wide>(vmull_u32(vmovn_u64(as<uint64x2_t>(a)), vmovn_u64(as<uint64x2_t>(b))));
+  }
+
+ private:
+  // Four bytes, each of which fills a lane of 32 bits.
+  static uint8x16_t load_fourfold(const std::byte* from) {
+    const uint8x16_t places = {0, 0, 0, 0, 1, 1, 1, 1, 2, 2, 2, 2, 3, 3, 3, 3};
+    return vqtbl1q_u8(as<uint8x16_t>(vdupq_n_u32(load<uint32_t>(from))), places);
+  }
+};
+
+}  // namespace
+}  // namespace pycoll::kernels
