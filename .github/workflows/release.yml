@@ -7,16 +7,20 @@ permissions:
   contents: read
 jobs:
   build:
-    runs-on: ubuntu-latest
+    strategy:
+      matrix:
+        runner: [ubuntu-latest, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
       - run: python3 tools/wheels/absolute.py "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" "$GITHUB_REF_NAME"
       - run: pipx run build --sdist
+        if: runner.arch == 'X64'
       - run: pipx run cibuildwheel --output-dir dist
       - run: pipx run twine check --strict dist/*
       - uses: actions/upload-artifact@v4
-        with: {name: dist, path: dist}
+        with: {name: "dist-${{ runner.arch }}", path: dist}
   publish:
     needs: build
     runs-on: ubuntu-latest
@@ -25,7 +29,7 @@ jobs:
       id-token: write
     steps:
       - uses: actions/download-artifact@v4
-        with: {name: dist, path: dist}
+        with: {pattern: dist-*, merge-multiple: true, path: dist}
       - uses: pypa/gh-action-pypi-publish@release/v1
   site:
     needs: publish

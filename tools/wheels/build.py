@@ -1,6 +1,7 @@
 """`make wheels`: dist/ gets the sdist, and a manylinux_2_28 wheel for each CPython from 3.10 to 3.14 that is found.
 
-Each wheel is audited, then tried in a fresh environment outside the checkout. Arguments name interpreters instead.
+Wheels are for this machine's kind of processor. Each is audited, then tried in a fresh environment outside the
+checkout. Arguments name interpreters instead.
 """
 
 import os
@@ -19,7 +20,7 @@ import toolchain
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 WORK, DIST = ROOT / "build" / "wheels", ROOT / "dist"
-PLATFORM = "manylinux_2_28_x86_64"
+PLATFORM = f"manylinux_2_28_{toolchain.MACHINE}"
 
 
 def run(*words: object) -> str:

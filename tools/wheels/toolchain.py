@@ -4,13 +4,16 @@ As in manylinux's own images, programs are linked to glibc 2.28 and to a libstdc
 C++20 is linked in.
 """
 
+import platform
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
-TARGET = "x86_64-conda-linux-gnu"
-PACKAGES = {"compiler": ["gxx_impl_linux-64=12", "sysroot_linux-64=2.28"], "old": ["--no-deps", "libstdcxx-ng=7"]}
+MACHINE = platform.machine()
+TARGET = f"{MACHINE}-conda-linux-gnu"
+SUBDIR = "linux-64" if MACHINE == "x86_64" else f"linux-{MACHINE}"
+PACKAGES = {"compiler": [f"gxx_impl_{SUBDIR}=12", f"sysroot_{SUBDIR}=2.28"], "old": ["--no-deps", "libstdcxx-ng=7"]}
 
 
 def environment(folder: Path) -> dict[str, str]:
