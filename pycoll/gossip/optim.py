@@ -22,7 +22,6 @@ from ..optim.buckets import Named
 from ..optim.checkpoint import state_of
 from ..optim.model_averaging import Flat, ModelAveragingOptimizer
 from ..optim.option_watch import OptionWatch
-from ..optim.skipped_steps import unscale
 from .mixing import Gossip
 from .topology import Exponential, Topology
 
@@ -102,16 +101,6 @@ class GossipOptimizer(ModelAveragingOptimizer):
         except Exception:
             self._comm.close()
             raise
-
-    _step_supports_amp_scaling = True
-
-    def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
-        """Steps the wrapped optimizer, then exchanges with neighbours if that is due. Collective. A rank whose
-        GradScaler has found an infinity only exchanges."""
-        if unscale(self):
-            return super().step(closure)
-        self._communicate()
-        return None
 
     def _communicate(self) -> None:
         self._steps += 1

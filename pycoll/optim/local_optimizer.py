@@ -23,7 +23,6 @@ from .feedback_state import inherited
 from .fragment import Fragment, OuterOptimizer, deal
 from .model_averaging import ModelAveragingOptimizer
 from .option_watch import OptionWatch
-from .skipped_steps import unscale
 
 if TYPE_CHECKING:
     from ..comm import Communicator
@@ -94,16 +93,6 @@ class LocalOptimizer(ModelAveragingOptimizer):
             self._comm.close()
             raise
         journal().systems.add(self)
-
-    _step_supports_amp_scaling = True
-
-    def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
-        """Steps the wrapped optimizer locally, then performs any communication that is due. Collective. A rank whose
-        GradScaler has found an infinity leaves out the local step, which counts all the same."""
-        if unscale(self):
-            return super().step(closure)
-        self._communicate()
-        return None
 
     def _communicate(self) -> None:
         self._steps += 1

@@ -12,6 +12,7 @@ from .broadcast import broadcast_state_dict, broadcast_tensors, group_facts
 from .buckets import Named
 from .checkpoint import entries_of, gather_states
 from .parameters import check_named, check_parameters, describe
+from .skipped_steps import unscale
 from .wrapper import OptimizerWrapper
 
 if TYPE_CHECKING:
@@ -102,12 +103,17 @@ class ModelAveragingOptimizer(OptimizerWrapper):
             f"add_param_group: a {type(self).__name__} has its parameters from the start; close() it and build another"
         )
 
+    _step_supports_amp_scaling = True
+
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
         """Steps the wrapped optimizer locally, then performs any communication that is due. Collective.
 
-        Returns what the wrapped optimizer returns.
+        Returns what the wrapped optimizer returns. A rank whose GradScaler has found an infinity leaves out the local
+        step, which counts all the same.
         """
-        result = self.optimizer.step() if closure is None else self.optimizer.step(closure)
+        result = None
+        if unscale(self):
+            result = self.optimizer.step() if closure is None else self.optimizer.step(closure)
         self._communicate()
         return result
 
