@@ -118,22 +118,6 @@ def test_a_state_of_rank_0_alone_warns(kind):
     well(run_forked(2, body), set())
 
 
-@pytest.mark.parametrize("kind", ["server"])
-def test_residuals_that_fewer_ranks_cannot_take_are_warned_of(kind, tmp_path):
-    def save(comm):
-        model, optimizer = make(kind)
-        train(comm, model, optimizer)
-        torch.save(optimizer.full_state_dict(), tmp_path / f"{comm.rank}.pt")
-        optimizer.close()
-
-    def load(_):
-        with pytest.warns(RuntimeWarning, match="without the residuals of rank (0, )?1"):
-            make(kind)[1].load_state_dict(torch.load(tmp_path / "0.pt"))
-
-    well(run_forked(2, save), set())
-    well(run_forked(1, load), set())
-
-
 def test_the_full_state_of_gossip_over_an_array():
     def body(comm):
         first, second = (pycoll.gossip.Gossip(pycoll.gossip.Ring(), codec="topk:0.1") for _ in range(2))

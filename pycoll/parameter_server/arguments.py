@@ -9,7 +9,9 @@ from typing import Any
 import numpy as np
 import torch
 
+from ..device_arrays import lacks_storage
 from ..errors import InvalidArgument
+from ..messages.state_dicts import Entries
 from ..optim.buckets import Named
 from ..optim.parameters import check_named, describe
 from .optimizer_state import options_of
@@ -32,12 +34,22 @@ def named_of(optimizer: torch.optim.Optimizer, named_parameters: Iterable[Named]
     if len(named) != len(own):
         raise InvalidArgument("ParameterServer: named_parameters lacks some of the optimizer's parameters")
     for name, parameter in named:
-        if parameter.device.type != "cpu" or parameter.dtype not in _DTYPES:
+        if why := lacks_storage(parameter):
+            raise InvalidArgument(f"parameter '{name}' is {why}")
+    serves_any = any(is_served(parameter) for _, parameter in named)
+    for name, parameter in named:
+        only_moved = serves_any and not parameter.requires_grad
+        if parameter.device.type != "cpu" or not (is_served(parameter) or only_moved):
             raise InvalidArgument(
                 f"parameter '{name}' is {describe(parameter)} on {parameter.device}; wanted float32, float16 or "
                 "bfloat16 on the CPU"
             )
     return named
+
+
+def is_served(parameter: torch.Tensor) -> bool:
+    """False for a type that servers do not hold: a frozen parameter of it is only broadcast."""
+    return parameter.dtype in _DTYPES
 
 
 def check_rebuilds(optimizer: torch.optim.Optimizer) -> None:
@@ -47,7 +59,8 @@ def check_rebuilds(optimizer: torch.optim.Optimizer) -> None:
     """
     groups = []
     for group in optimizer.param_groups:
-        rows = [(p[:1] if p.dim() else p).detach().to(torch.float32, copy=True) for p in group["params"]]
+        served = filter(is_served, group["params"])
+        rows = [(p[:1] if p.dim() else p).detach().to(torch.float32, copy=True) for p in served]
         groups.append({**options_of(group), "params": rows})
     kind = type(optimizer)
     try:
@@ -70,6 +83,8 @@ def check_gradient(name: str, gradient: Any, shape: torch.Size, rank: int) -> No
     """Raises InvalidArgument for what cannot be pushed."""
     came = type(gradient).__name__
     if isinstance(gradient, torch.Tensor):
+        if gradient.layout == torch.strided and not gradient.is_meta and (why := lacks_storage(gradient)):
+            raise InvalidArgument(f"push: rank {rank} got for the gradient of '{name}' {why}")
         coo = gradient.layout == torch.sparse_coo
         if (
             (gradient.layout == torch.strided or (coo and gradient.sparse_dim() == 1))
@@ -116,16 +131,18 @@ def _rows_of(name: str, given: Any, count: int, rank: int) -> np.ndarray:
     )
 
 
-def check_saved(saved: dict[str, Any] | None, rank: int) -> dict[str, Any] | None:
-    """What a PSOptimizer has saved under "pycoll", without residuals that are another rank's."""
-    if saved is None:
-        return None
+def check_saved(saved: Mapping[str, Any], rank: int) -> None:
+    """Raises InvalidArgument unless it is what a PSOptimizer has saved under "pycoll"."""
     if not {"rank", "step", "residuals", "exact"} <= saved.keys():
         raise InvalidArgument(
             f"load_state_dict: rank {rank} wanted a state of a PSOptimizer, got one whose 'pycoll' has "
             f"{', '.join(saved)}"
         )
-    return saved if saved["rank"] == rank else {**saved, "residuals": {}}
+    own = Entries("ParameterServer", saved, rank)
+    if "workers" in saved and saved["rank"] not in own.wholes("workers", 1 << 31):
+        raise own.wrong("workers", f"a list that has the saving rank, {saved['rank']}")
+    if not isinstance(saved.get("averages", True), bool):
+        raise own.wrong("averages", "True or False")
 
 
 def check_arrays(saved: Mapping[str, Any], parameters: Mapping[str, torch.Tensor], rank: int) -> None:

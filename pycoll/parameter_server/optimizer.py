@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -13,7 +13,7 @@ from ..errors import InvalidArgument
 from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION, Entries
 from ..optim.buckets import Named
-from ..optim.checkpoint import gather_states, states_of, warn_of_residuals
+from ..optim.checkpoint import full_state, gather_states, states_of
 from ..optim.parameter_names import match_names
 from ..optim.skipped_steps import unscale
 from ..optim.wrapper import OptimizerWrapper
@@ -21,6 +21,7 @@ from ..trace.torch_hooks import note_step
 from .arguments import check_arrays, check_saved
 from .ending import Ending
 from .parameter_server import ParameterServer
+from .saved_residuals import heir_of
 from .worker import Pending
 
 if TYPE_CHECKING:
@@ -96,6 +97,12 @@ class PSOptimizer(Ending, OptimizerWrapper):
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
+        for name, parameter in self.server._unserved:
+            if parameter.grad is not None:
+                raise InvalidArgument(
+                    f"step: rank {self._rank} got a gradient of '{name}', wanted none: servers do not hold "
+                    f"{parameter.dtype}, so it must stay frozen"
+                )
         gradients = {
             name: parameter.grad for name, parameter in self.server.named_parameters if parameter.grad is not None
         }
@@ -138,26 +145,41 @@ class PSOptimizer(Ending, OptimizerWrapper):
         return state if self._rank == self._first else None
 
     def load_state_dict(self, state_dict: Any) -> None:
-        """Loads a state_dict, a full one, or the wrapped optimizer's; load the model first. All workers call it.
+        """Loads a state_dict, a list of all workers', a full one, or the wrapped optimizer's; load the model first. All
+        workers call it.
 
-        Servers take parameters and state from the lowest-ranked worker. Residuals are loaded only by the rank that
-        saved them. The remaining compression error of `pull_codec` is delivered at once.
+        Servers take parameters and state from the lowest-ranked worker. A list or a full state may come from other
+        workers: what its residuals owe the model stays the same. The remaining compression error of `pull_codec` is
+        delivered at once.
         """
         self.synchronize()
         states = [self._checked(each) for each in states_of(state_dict)]
+        parts = [each["pycoll"] for each in states if "pycoll" in each]
+        is_one_workers = isinstance(state_dict, Mapping) and state_dict.keys() == states[0].keys()
+        saved = parts[0] if parts and is_one_workers else parts
         state_dict = next((each for each in states if each.get("pycoll", {}).get("rank") == self._rank), states[0])
-        saved = state_dict.get("pycoll", {})
-        if len(states) == 1 and saved.get("residuals") and saved["rank"] != self._rank:
-            warn_of_residuals("PSOptimizer", self._rank, [self._rank])
-        elif saved.get("residuals") and self._rank == self._first:
-            gone = {each["pycoll"]["rank"] for each in states} - set(self.server._settings.workers)
-            warn_of_residuals("PSOptimizer", self._rank, gone)
         self.optimizer.load_state_dict({key: value for key, value in state_dict.items() if key != "pycoll"})
         # As it was saved: what the optimizer has loaded is in the types of the parameters.
         numbers = [number for group in state_dict["param_groups"] for number in group["params"]]
         parameters = [parameter for group in self.param_groups for parameter in group["params"]]
         state = {p: state_dict["state"].get(number, {}) for p, number in zip(parameters, numbers, strict=True)}
-        self.server.restore(self.optimizer, state, state_dict.get("pycoll"))
+        self.server.restore(self.optimizer, state, saved)
+
+    def _from_snapshot(self, state: dict[str, Any], readers: Sequence[Callable[..., Any]]) -> Any:
+        """One worker's state, with the residuals of others that this one takes over.
+
+        readers: for each rank of the snapshot; it reads what a function leaves of that rank's state.
+        """
+        own, workers = self._checked(state)["pycoll"], self.server._workers_left()
+        if (own.get("workers"), own["rank"]) == (workers, self._rank):
+            return state
+
+        def prune(other: dict[str, Any]) -> dict[str, Any]:
+            its = other["pycoll"]
+            taken = heir_of(its["rank"], workers) == self._rank
+            return {**its, "exact": {}, "residuals": its["residuals"] if taken else {}}
+
+        return full_state(state, [{"pycoll": {**read(prune), "exact": own["exact"]}} for read in readers])
 
     def _checked(self, state: Any) -> dict[str, Any]:
         """One rank's state, with this model's names for its parameters. Raises InvalidArgument."""

@@ -22,12 +22,13 @@ from ..optim.broadcast import broadcast_state_dict, broadcast_tensors, group_fac
 from ..optim.buckets import Named
 from ..optim.parameters import describe
 from ..trace.journal import journal
-from .arguments import check_rebuilds, check_saved, named_of
+from .arguments import check_arrays, check_rebuilds, check_saved, is_served, named_of
 from .client import Client
 from .ending import Ending
 from .first_shards import first_shards
 from .holders import Holders
 from .optimizer_state import check_cut
+from .saved_residuals import inherited
 from .server import Server
 from .settings import Settings
 from .staleness import Mode
@@ -64,7 +65,7 @@ class ParameterServer(Ending):
         optimizer: any of torch.optim, over CPU parameters of float32, float16 or bfloat16, the same on every rank; each
             server builds one of its class for its pieces. It is not stepped itself. Another class works if its
             constructor needs only the parameters, it keeps all options in the parameter groups, and its step() needs no
-            closure.
+            closure. Frozen parameters of other types (float8, for example) are only broadcast.
         named_parameters: ``model.named_parameters()``.
         comm: the communicator, by default ``pycoll.init()``. Messages are sent on a duplicate.
         servers, workers: ranks; by default all are both. Each rank is at least one of them.
@@ -105,11 +106,13 @@ class ParameterServer(Ending):
         with agreement(parent, "ParameterServer") as facts:
             how = (servers, workers, mode, named(codec), named(pull_codec), piece_bytes, on_failure)
             self._settings = Settings.check(parent.size, *how)
-            self._named = named_of(optimizer, named_parameters)
+            every = named_of(optimizer, named_parameters)
             check_rebuilds(optimizer)
             facts.update(self._settings.facts(), optimizer=type(optimizer).__name__)
-            facts.update((f"parameter {i}", f"'{name}' {describe(p)}") for i, (name, p) in enumerate(self._named))
-            facts.update(group_facts(optimizer, {id(parameter): name for name, parameter in self._named}))
+            facts.update((f"parameter {i}", f"'{name}' {describe(p)}") for i, (name, p) in enumerate(every))
+            facts.update(group_facts(optimizer, {id(parameter): name for name, parameter in every}))
+        self._named = [(name, parameter) for name, parameter in every if is_served(parameter)]
+        self._unserved = [(name, parameter) for name, parameter in every if not is_served(parameter)]
         #: The mode as a `Mode`, with its `name`, its `staleness`, and whether it `averages`.
         self.mode = self._settings.mode
         comm = parent.dup()
@@ -118,7 +121,7 @@ class ParameterServer(Ending):
         self._holders = Holders(comm, self._settings.servers, on_failure == "continue")
         self._rank = comm.rank
         parameters = [parameter for _, parameter in self._named]
-        broadcast_tensors(comm, parameters, 0)
+        broadcast_tensors(comm, [parameter for _, parameter in every], 0)
         broadcast_state_dict(comm, optimizer, 0)
         pieces = self._settings.cut(self._named)
         try:
@@ -148,7 +151,7 @@ class ParameterServer(Ending):
 
     @property
     def named_parameters(self) -> list[Named]:
-        """The optimizer's parameters, each with the name that push and pull take."""
+        """The parameters that servers hold, each with the name that push and pull take."""
         return list(self._named)
 
     @property
@@ -211,21 +214,30 @@ class ParameterServer(Ending):
     def checkpoint(self) -> tuple[dict[torch.Tensor, dict[str, Any]], dict[str, Any]]:
         """Returns optimizer_state(), and the other worker and server state that restore() needs."""
         state, saved = self._working("checkpoint").state()
-        return state, {"rank": self._rank, **saved}
+        return state, {"rank": self._rank, "workers": self._workers_left(), "averages": self.mode.averages, **saved}
 
     def restore(
         self,
         optimizer: torch.optim.Optimizer,
         state: Mapping[torch.Tensor, dict[str, Any]],
-        saved: dict[str, Any] | None = None,
+        saved: dict[str, Any] | Sequence[dict[str, Any]] | None = None,
     ) -> None:
         """Restores parameter values, per-parameter state and group options on servers and workers.
 
-        All workers call it between two updates; the lowest rank's values are used. saved: from checkpoint(), or None;
-        its residuals are loaded only by the rank that saved them.
+        All workers call it between two updates; the lowest rank's values are used. saved: from this worker's
+        checkpoint(), or a list of all workers', or None. A list may come from other workers than the present ones; what
+        its residuals owe the model stays the same. Residuals that cannot be taken over give a RuntimeWarning.
         """
-        saved = check_saved(saved, self._rank)
-        self._working("restore").load(optimizer, state, saved)
+        worker, own = self._working("restore"), None
+        every = [saved] if isinstance(saved, Mapping) else list(saved or [])
+        for each in every:
+            check_saved(each, self._rank)
+            check_arrays(each, dict(self._named), self._rank)
+        if every:
+            are_all = not isinstance(saved, Mapping)
+            residuals = inherited(every, are_all, self._rank, self._workers_left(), self._settings)
+            own = {**next((each for each in every if each["rank"] == self._rank), every[0]), "residuals": residuals}
+        worker.load(optimizer, state, own)
 
     def stats(self) -> dict[str, Any]:
         """This rank's statistics, including everything in ``comm.stats``.
@@ -285,9 +297,11 @@ class ParameterServer(Ending):
 
     def _follow(self) -> None:
         """Servers take the options of the first worker that there is."""
-        left = [worker for worker in self._settings.workers if worker in self._holders.ranks]
-        if self._worker and self._rank == left[0]:
+        if self._worker and self._rank == self._workers_left()[0]:
             self._worker.follow(self._optimizer)
+
+    def _workers_left(self) -> list[int]:
+        return [worker for worker in self._settings.workers if worker in self._holders.ranks]
 
     def _working(self, call: str) -> Worker:
         if self._worker is None:

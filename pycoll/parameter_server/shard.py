@@ -52,7 +52,7 @@ class Shard:
             tensors = []
             for parameter in group["params"]:
                 for i, piece in self.pieces.items():
-                    if piece.parameter == numbers[id(parameter)]:
+                    if piece.parameter == numbers.get(id(parameter)):
                         tensors.append(self.values[i])
                         states[i] = cut_state(optimizer.state.get(parameter, {}), piece, parameter)
             groups.append({**options_of(group), "params": tensors})

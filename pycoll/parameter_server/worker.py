@@ -13,7 +13,7 @@ from ..arguments import wait_limit
 from ..codec import Codec
 from ..errors import InvalidArgument, Timeout, error_context
 from ..optim.buckets import Named
-from .arguments import check_arrays, check_gradient, limits_of
+from .arguments import check_gradient, limits_of
 from .cache import Cache
 from .client import Client
 from .optimizer_state import cut_state, join_state, options_of
@@ -164,7 +164,6 @@ class Worker:
         saved: what state() gave besides, or None.
         """
         saved = {"step": -1, "residuals": {}, "exact": {}} if saved is None else saved
-        check_arrays(saved, dict(self._named), self._client.rank)
         residuals = {self._by_name[name]: array.numpy() for name, array in saved["residuals"].items()}
         options = [options_of(group) for group in optimizer.param_groups]
         requests = {server: Request(options, load=[]) for server in self._client.servers}
