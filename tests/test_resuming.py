@@ -143,6 +143,7 @@ def test_a_newer_snapshot_is_neither_skipped_nor_removed(tmp_path: Path) -> None
     [
         ('{"format": 1, "st', "is cut off"),
         pytest.param("[" * 100_000, "nests arrays", id="deep"),
+        pytest.param(" " * (17 << 20), "more than the limit", id="huge"),
         ("[]", "holds a list"),
         ('{"format": "1"}', "its version is '1'"),
         ('{"format": 1, "step": 1, "ranks": 0}', '"ranks" is 0'),

@@ -33,7 +33,7 @@ class PendingGradients:
         gradients = self._gradients()
         same = all(self._is_as_stepped(i, gradient) for i, gradient in gradients.items())
         # zero_grad(set_to_none=False) changes them too.
-        return {} if same or not any(g.is_sparse or g.any() for g in gradients.values()) else gradients
+        return {} if same or not any(g.is_sparse or _local(g).any() for g in gradients.values()) else gradients
 
     def load_state_dict(self, state: dict[int, Any]) -> None:
         for i, parameter in enumerate(parameters_of(self._optimizer)):
@@ -47,7 +47,20 @@ class PendingGradients:
         return {i: p.grad for i, p in enumerate(parameters_of(self._optimizer)) if p.grad is not None}
 
     def _is_as_stepped(self, i: int, gradient: torch.Tensor) -> bool:
-        return i in self._stepped and self._stepped[i][1] == gradient._version and self._stepped[i][0]() is gradient
+        if i not in self._stepped:
+            return False
+        stepped, version = self._stepped[i]
+        return stepped() is gradient and version == _version(gradient)
 
     def _note(self) -> None:
-        self._stepped = {i: (weakref.ref(gradient), gradient._version) for i, gradient in self._gradients().items()}
+        self._stepped = {i: (weakref.ref(g), _version(g)) for i, g in self._gradients().items()}
+
+
+def _version(gradient: torch.Tensor) -> int:
+    """Grows with each change in place, which a DTensor and its shard count separately."""
+    return gradient._version + _local(gradient)._version
+
+
+def _local(gradient: torch.Tensor) -> torch.Tensor:
+    """This rank's shard of a DTensor: fully_shard accumulates there, and to look at it needs no other rank."""
+    return getattr(gradient, "_local_tensor", gradient)

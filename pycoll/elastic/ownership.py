@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from ..data import by_size
+from ..device_arrays import lacks_storage
+from ..errors import InvalidArgument
 from ..optim import DistributedOptimizer, ShardedOptimizer
 from .state_tree import take_apart
 
@@ -52,6 +54,8 @@ def tell_apart(
     for what, state in states.items():
         trees[what], tensors = take_apart(state)
         for name, tensor in tensors.items():
+            if why := lacks_storage(tensor):
+                raise InvalidArgument(f"state_dict: '{name}' of {what} is {why}")
             equal = what == "model" and tensor.data_ptr() in addresses
             equal |= what == "optimizer" and and_state and name.startswith("state.")
             (common if equal else others)[f"{what}.{name}"] = tensor

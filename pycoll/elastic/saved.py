@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
+from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
@@ -13,10 +14,13 @@ from torch.distributed.checkpoint.filesystem import FileSystem
 
 from ..errors import InvalidArgument
 from ..optim import DistributedOptimizer, ShardedOptimizer
+from ..optim.checkpoint import warn_of_loss
 from ..optim.local_optimizer import LocalOptimizer
 from ..optim.shard_state import by_parameter
 from ..optim.state_parts import Elements, assemble
+from ..optim.wrapper import OptimizerWrapper
 from .gradients import PendingGradients
+from .model_state import check_shards, renamed
 from .recovery import Found
 from .state_tree import rebuild, take_apart
 
@@ -61,7 +65,8 @@ class Saved:
             return tensor
 
         state = prune(rebuild(tree[1].numpy().tobytes(), empty))
-        self._fill({names[id(tensor)]: tensor for tensor in take_apart(state)[1].values()})
+        # A tensor without a name has come whole out of the pickle, as those do that were NumPy arrays.
+        self._fill({names[id(tensor)]: tensor for tensor in take_apart(state)[1].values() if id(tensor) in names})
         return state
 
     def _empty(self, name: str, rank: int, strides: tuple[int, ...] | None = None) -> tuple[str, torch.Tensor]:
@@ -83,8 +88,15 @@ class Saved:
 def state_for(saved: Saved, what: str, thing: Any, rank: int, size: int) -> Any:
     """What `thing`, on rank `rank` of `size`, is to load: what the rank of that number saved.
 
-    Where there were fewer, ranks take turns with what there is. What was divided over ranks is divided anew.
+    Where there were fewer, ranks take turns with what there is. What was divided over ranks is divided anew. Raises
+    InvalidArgument for what cannot be; nothing is changed.
     """
+    state = _state_for(saved, what, thing, rank, size)
+    check_shards(what, state, thing, rank, size, saved.ranks)
+    return state
+
+
+def _state_for(saved: Saved, what: str, thing: Any, rank: int, size: int) -> Any:
     own = rank % saved.ranks
     if isinstance(thing, PendingGradients) and saved.ranks != size:
         means: dict[int, torch.Tensor] = {}  # the step will take the mean over ranks, which has to stay what it was
@@ -92,6 +104,8 @@ def state_for(saved: Saved, what: str, thing: Any, rank: int, size: int) -> Any:
             for i, gradient in saved.read(what, r).items():
                 means[i] = means[i] + gradient / saved.ranks if i in means else gradient / saved.ranks
         return means
+    if isinstance(thing, torch.nn.Module):
+        return renamed(saved.read(what, own), thing.state_dict())
     if not isinstance(thing, torch.optim.Optimizer):
         return saved.read(what, own)
     if isinstance(thing, ShardedOptimizer):
@@ -108,6 +122,12 @@ def state_for(saved: Saved, what: str, thing: Any, rank: int, size: int) -> Any:
         return [saved.read(what, r, lambda state: _residuals(state, rank, size)) for r in range(saved.ranks)]
     if isinstance(thing, LocalOptimizer) and saved.ranks != size:  # the inner optimizer's state is needed of one only
         return [state if r == own else saved.read(what, r, lambda s: {**s, "state": {}}) for r in range(saved.ranks)]
+    ours = state.get("pycoll", {})
+    if ours and hasattr(thing, "_from_snapshot"):  # The optimizers of other systems know what they need.
+        return thing._from_snapshot(state, [partial(saved.read, what, r) for r in range(saved.ranks)])
+    owed = ours.get("residuals") or any(each["residual"] is not None for each in ours.get("fragments", ()))
+    if owed and not isinstance(thing, OptimizerWrapper):
+        warn_of_loss("Snapshot", rank, f"drops the saved residuals, because {type(thing).__name__} has no codec")
     return state
 
 

@@ -186,7 +186,8 @@ class Snapshot:
 
         Raises:
             Error: there are snapshots, but none is intact.
-            InvalidArgument: an object to be loaded was not saved, or a later release has written the snapshot.
+            InvalidArgument: an object to be loaded was not saved, DTensors were sharded in another way, or a later
+                release has written the snapshot.
             Any exception from an object's load_state_dict() if its state does not match.
         """
         self.wait()
@@ -199,10 +200,15 @@ class Snapshot:
             for what in things:
                 if not saved.has(what):
                     raise InvalidArgument(f"Snapshot: {found.path} has no '{what}'")
+            # Two ranks with the same random numbers would be one: those that are new keep their own.
+            if self._comm.rank >= saved.ranks:
+                del things["random"]
+            states = {
+                what: state_for(saved, what, thing, self._comm.rank, self._comm.size) for what, thing in things.items()
+            }
+        with agreement(self._comm, "Snapshot"):  # No rank has changed anything unless all have found their states.
             for what, thing in things.items():
-                # Two ranks with the same random numbers would be one: those that are new keep their own.
-                if what != "random" or self._comm.rank < saved.ranks:
-                    thing.load_state_dict(state_for(saved, what, thing, self._comm.rank, self._comm.size))
+                thing.load_state_dict(states.pop(what))
         return found.manifest.step
 
     def close(self) -> None:

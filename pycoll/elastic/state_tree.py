@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from ..device_arrays import lacks_storage
 from ..errors import InvalidArgument
 
 #: Makes the tensor of a name; strides are in elements.
@@ -31,14 +32,32 @@ def rebuild(pickled: bytes, tensor_of: TensorOf) -> Any:
     return _Unpickler(io.BytesIO(pickled), tensor_of).load()
 
 
+def is_dtensor(thing: Any) -> bool:
+    """Asks without importing torch.distributed.tensor."""
+    return isinstance(thing, torch.Tensor) and hasattr(thing, "device_mesh")
+
+
+def _is_plain(thing: Any) -> bool:
+    """True for a tensor that is copied as memory; others are pickled."""
+    return (
+        type(thing) in (torch.Tensor, torch.nn.Parameter) and thing.layout == torch.strided and not thing.is_quantized
+    )
+
+
 class _Pickler(pickle.Pickler):
     def __init__(self, stream: io.BytesIO, names: Mapping[int, str]) -> None:
         super().__init__(stream, protocol=5)
         self.tensors: dict[str, torch.Tensor] = {}
         self._names = names
 
+    def reducer_override(self, thing: Any) -> Any:
+        # torch cannot pickle a DTensor that begins inside its storage, as the gradients of fully_shard do.
+        if is_dtensor(thing) and thing.storage_offset():
+            return thing.detach().clone().__reduce_ex__(5)
+        return NotImplemented
+
     def persistent_id(self, thing: Any) -> Any:
-        if type(thing) not in (torch.Tensor, torch.nn.Parameter) or thing.layout != torch.strided or thing.is_quantized:
+        if not _is_plain(thing):
             return None
         name = self._names.get(id(thing), f"tensor {len(self.tensors)}")  # in an object that _names() did not look into
         self.tensors[name] = thing
@@ -87,8 +106,10 @@ def check_state(who: str, what: str, thing: Any) -> None:
     for name, parameter in thing.named_parameters() if isinstance(thing, torch.nn.Module) else ():
         if parameter.is_meta:
             raise InvalidArgument(f"{who}: parameter '{name}' of {what} is on the meta device, wanted one with values")
-        if who == "Handover" and hasattr(parameter, "device_mesh"):
+        if who == "Handover" and is_dtensor(parameter):
             raise InvalidArgument(
                 f"{who}: parameter '{name}' of {what} is a DTensor (fully_shard?), wanted a plain tensor: its mesh "
                 "cannot change its ranks"
             )
+        if who == "Handover" and _is_plain(parameter) and (why := lacks_storage(parameter)):
+            raise InvalidArgument(f"{who}: parameter '{name}' of {what} is {why}")

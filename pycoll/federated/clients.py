@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 
 from ..arguments import check_number, check_whole
+from ..device_arrays import lacks_storage
 from ..errors import InvalidArgument
 
 if TYPE_CHECKING:
@@ -57,10 +58,13 @@ class TorchClients:
     def __post_init__(self) -> None:
         if any(buffer.is_floating_point() for buffer in self.model.buffers()):
             raise InvalidArgument("TorchClients: the model has buffers (BatchNorm?), which clients do not exchange")
+        exchanged = set(map(id, self._exchanged()))
         for name, parameter in self.model.named_parameters():
             if parameter.is_meta or hasattr(parameter, "device_mesh"):
                 came = "on the meta device" if parameter.is_meta else "a DTensor (fully_shard?)"
                 raise InvalidArgument(f"TorchClients: parameter '{name}' is {came}, wanted a plain tensor with values")
+            if id(parameter) in exchanged and (why := lacks_storage(parameter)):
+                raise InvalidArgument(f"TorchClients: parameter '{name}' is {why}")
         dtypes = sorted({str(parameter.dtype).removeprefix("torch.") for parameter in self._exchanged()})
         if dtypes not in (["float32"], ["float64"]):
             raise InvalidArgument(

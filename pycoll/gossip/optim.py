@@ -210,6 +210,11 @@ class GossipOptimizer(ModelAveragingOptimizer):
         self.gossip._take(loaded)
         self._steps, self._resume = steps, 0
 
+    def _from_snapshot(self, state: dict[str, Any], readers: object) -> dict[str, Any]:
+        """Refuses the state of other ranks before a Snapshot has loaded anything."""
+        self.gossip._checked(self._own(state, "gossip")["gossip"])
+        return state
+
     def stats(self) -> dict[str, Any]:
         """Exchanges, messages sent by this rank, and their wire_bytes: see Gossip.stats."""
         return dict(self.gossip.stats())
