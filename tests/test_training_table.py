@@ -14,7 +14,7 @@ from training_table import CODECS, OPTIMIZERS, PRECISIONS, cells  # noqa: E402
 import pycoll  # noqa: E402
 
 REFUSED = {
-    **{("Sharded", codec): "unexpected keyword argument 'codec'" for codec in CODECS if CODECS[codec]},
+    **{("Sharded", codec): "shards travel uncompressed" for codec in CODECS if CODECS[codec]},
     ("LocalSGD", "PowerSGD"): "wanted one of pycoll.codec but PowerSGD",
     ("DiLoCo", "PowerSGD"): "wanted one of pycoll.codec but PowerSGD",
     ("Gossip", "PowerSGD"): "codec is PowerSGD",
@@ -39,7 +39,7 @@ def row(request, tmp_path_factory):
         for codec, precision in itertools.product(CODECS, PRECISIONS):
             try:
                 results[f"{codec} {precision}"] = cells(comm, kind, codec, precision)
-            except (pycoll.InvalidArgument, TypeError) as error:
+            except pycoll.InvalidArgument as error:
                 results[f"{codec} {precision}"] = {"refused": str(error)}
         (folder / f"{comm.rank}.json").write_text(json.dumps(results))
         if kind == "hook":

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import torch
 
 from ..arguments import check_name
+from ..codec.parse import named
 from ..comm import init
 from ..errors import Error, InvalidArgument
 from ..messages.agreement import agreement
@@ -72,6 +73,7 @@ class ShardedOptimizer(DividedOptimizer):
             assigns whole parameters, balanced by bytes. "auto" means "elements" for torch's elementwise optimizers
             (SGD, Adam, AdamW, Adagrad, RMSprop and similar), and "parameters" for all others (Muon, Adafactor, your
             own). An optimizer that couples parameters (LBFGS) cannot be sharded.
+        codec: only None: shards travel uncompressed.
 
     Raises:
         InvalidArgument: an argument is invalid; the message names it.
@@ -88,9 +90,16 @@ class ShardedOptimizer(DividedOptimizer):
         split: str = "auto",
         on_failure: Literal["raise", "continue"] = "raise",
         on_members: Callable[[list[int]], object] | None = None,
+        *,
+        codec: None = None,
     ) -> None:
         comm = init() if comm is None else comm
         with agreement(comm, type(self).__name__) as facts:
+            if named(codec) is not None:
+                raise InvalidArgument(
+                    f"ShardedOptimizer: rank {comm.rank} got codec={codec!r}, wanted None, since shards travel "
+                    "uncompressed; DistributedOptimizer takes a codec"
+                )
             check_name("ShardedOptimizer", "split", split, ("auto", "elements", "parameters"))
             if split == "auto":
                 split = "elements" if type(optimizer) in ELEMENTWISE else "parameters"
