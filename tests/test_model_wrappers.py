@@ -30,13 +30,16 @@ def in_group(size, folder, body):
     assert [outcome.code for outcome in outcomes] == [0] * size, "".join(outcome.output for outcome in outcomes)
 
 
-def said(kind, comm, wrap, before=False):
-    """The warnings of three steps."""
+def said(kind, comm, wrap, before=False, late=False):
+    """The warnings of three steps. late: the model is wrapped after one more."""
     net = torch.nn.Linear(4, 4)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         model = wrap(net) if before else None
         optimizer = kind(torch.optim.SGD(net.parameters(), lr=0.1), net.named_parameters(), comm)
+        if late:
+            net(torch.ones(2, 4)).sum().backward()
+            optimizer.step()
         model = model or wrap(net)
         with suppress(pycoll.Error):  # The gradients were overwritten.
             for _ in range(3):
@@ -56,9 +59,9 @@ def test_a_wrapped_model_is_named_once(tmp_path):
         other(torch.ones(4)).sum().backward()
         for kind in [*KINDS, pycoll.gossip.GossipOptimizer, pycoll.PSOptimizer]:
             assert said(kind, comm, lambda net: net) == []
-            for wrap, before in ((DistributedDataParallel, False), (Derived, True)):
-                texts = said(kind, comm, wrap, before)
-                assert len(texts) == 1, (kind, before, texts)
+            for wrap, before, late in ((DistributedDataParallel, 0, 0), (Derived, 1, 0), (Derived, 0, 1)):
+                texts = said(kind, comm, wrap, before, late)
+                assert len(texts) == 1, (kind, before, late, texts)
                 assert "DistributedDataParallel" in texts[0] and "compress_hook" in texts[0]
         for kind in KINDS:
             (text,) = said(kind, comm, fully_shard)

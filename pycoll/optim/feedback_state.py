@@ -89,6 +89,7 @@ def read_hook_states(
     saved = _read("state", rank, parts, {"residuals": kept})
     for state, part in zip(saved, parts, strict=True):
         state.update(factors=_factors(part, own), buckets=_buckets(part, own))
+        state["passes"] = part.whole("passes") if "passes" in part.state else part.whole("step")
     check_residuals("state", rank, ranks, saved)
     return saved
 

@@ -1,7 +1,8 @@
 """Error feedback under torch.amp.GradScaler, whose gradients change their unit and whose steps may be skipped.
 
 A scaler tells neither an optimizer nor a hook of its scale before gradients are sent. So GradScaler.scale() is wrapped
-to mark the backward passes of its results, and update() to mark the end of an iteration. Neither's result changes.
+to mark the backward passes of its results, step() to note its optimizer, and update() to mark the end of an iteration.
+Their results do not change.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import functools
 import math
 import threading
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -28,7 +29,8 @@ class LossScaling:
         _watch_scalers()
         self.scale: float | None = None  # of the average under way, if it has one
         self._scaler: Any = None
-        self._iteration: object = None  # before which the following were kept
+        self._iteration: list[Any] | None = None  # before which the following were kept
+        self._steps = 0  # of that iteration, before the last average
         self._copies: dict[Any, torch.Tensor] = {}
         self._counters: Any = None
 
@@ -44,12 +46,20 @@ class LossScaling:
         """True if gradients are scaled, and begin() is still to come."""
         return self._scaler is not None and self.scale is None
 
+    def has_stepped(self, parameters: Container[torch.Tensor]) -> bool:
+        """True if the scaler was given an optimizer of one of these since the last average of this iteration."""
+        if self._iteration is None or self._iteration is not _iterations.get(self._scaler):
+            return False
+        groups = (group for optimizer in self._iteration[self._steps :] for group in optimizer.param_groups)
+        return any(parameter in parameters for group in groups for parameter in group["params"])
+
     def begin(self, state: Mapping[Any, torch.Tensor], counters: Any) -> None:
         """Brings the state into the gradients' unit. counters: whatever else undo() is to give back."""
-        iteration = _iterations.setdefault(self._scaler, object())
+        iteration = _iterations.setdefault(self._scaler, [])
         if iteration is not self._iteration:  # a step may have several averages, and is skipped as a whole
             self._iteration, self._counters = iteration, counters
             self._copies = {key: tensor.clone() for key, tensor in state.items()}
+        self._steps = len(iteration)
         self.scale = float(self._scaler.get_scale())
         for tensor in state.values():
             tensor.mul_(self.scale)
@@ -95,7 +105,8 @@ class _Pass:
 
 # By autograd's number of the pass, and by thread for the passes that reentrant checkpointing nests in it.
 _passes: weakref.WeakValueDictionary[tuple[str, int], _Pass] = weakref.WeakValueDictionary()
-_iterations: weakref.WeakKeyDictionary[Any, object] = weakref.WeakKeyDictionary()  # by scaler, until its update()
+# By scaler, until its update(): the optimizers that its step() was given.
+_iterations: weakref.WeakKeyDictionary[Any, list[Any]] = weakref.WeakKeyDictionary()
 _lock = threading.Lock()
 _watching = False
 
@@ -107,19 +118,24 @@ def _watch_scalers() -> None:
             return
         _watching = True
         kind: Any = getattr(torch.amp, "GradScaler", None) or torch.cuda.amp.GradScaler  # by torch's release
-        plain_scale, plain_update = kind.scale, kind.update
+        plain_scale, plain_step, plain_update = kind.scale, kind.step, kind.update
 
         @functools.wraps(plain_scale)
         def scale(self: Any, outputs: Any) -> Any:
             scaled = plain_scale(self, outputs)
             return _marked(self, scaled) if self.is_enabled() else scaled
 
+        @functools.wraps(plain_step)
+        def step(self: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+            _iterations.get(self, []).append(optimizer)
+            return plain_step(self, optimizer, *args, **kwargs)
+
         @functools.wraps(plain_update)
         def update(self: Any, *args: Any, **kwargs: Any) -> Any:
-            _iterations.pop(self, None)
+            _iterations.pop(self, []).clear()  # An optimizer is not to be kept alive by its own LossScaling.
             return plain_update(self, *args, **kwargs)
 
-        kind.scale, kind.update = scale, update
+        kind.scale, kind.step, kind.update = scale, step, update
 
 
 def _marked(scaler: Any, scaled: Any) -> Any:

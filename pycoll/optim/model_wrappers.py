@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import sys
 import warnings
@@ -18,7 +19,8 @@ if TYPE_CHECKING:
 
 
 class FirstPass:
-    """Looks for wrappers of the model once: at the first gradient, or at a first step that no gradient came before."""
+    """Looks for wrappers of the model at the first gradient, or at a first step that no gradient came before; and
+    again at the first gradient after the model was put into DistributedDataParallel."""
 
     def __init__(self, wrapper: OptimizerWrapper, optimizer: torch.optim.Optimizer) -> None:
         parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
@@ -29,11 +31,22 @@ class FirstPass:
         # Parameters hold this object through their hooks, so it holds neither them nor the wrapper.
         self._wrapper = weakref.ref(wrapper)
         self._parameters = [weakref.ref(parameter) for parameter in trained]
-        self._handles = [parameter.register_post_accumulate_grad_hook(self._on_gradient) for parameter in trained]
+        self._handles: list[RemovableHandle] = []
+        self._await_gradient(wrapper)
         if hasattr(optimizer, "_optimizer_step_pre_hooks"):
             self._handles.append(optimizer.register_step_pre_hook(self._on_step))
         self._stepped = False
-        self._unhook = weakref.finalize(wrapper, _remove, self._handles)
+        _watch_registrations()
+        _watchers[wrapper] = self
+
+    def _await_gradient(self, wrapper: OptimizerWrapper) -> None:
+        self._handles = [parameter.register_post_accumulate_grad_hook(self._on_gradient) for parameter in self._alive()]
+        self._unhook = weakref.finalize(wrapper, remove_hooks, self._handles)
+
+    def on_wrapped(self, model: torch.nn.Module) -> None:
+        wrapper = self._wrapper()
+        if wrapper is not None and not self._unhook.alive and not set(self._alive()).isdisjoint(model.parameters()):
+            self._await_gradient(wrapper)
 
     def _alive(self) -> list[torch.Tensor]:
         return [parameter for ref in self._parameters if (parameter := ref()) is not None]
@@ -52,7 +65,21 @@ class FirstPass:
             _warn_of_fully_shard(wrapper, self._alive())
 
 
-def _remove(handles: list[RemovableHandle]) -> None:
+_watchers: weakref.WeakKeyDictionary[OptimizerWrapper, FirstPass] = weakref.WeakKeyDictionary()
+
+
+@functools.cache
+def _watch_registrations() -> None:
+    torch.nn.modules.module.register_module_module_registration_hook(_on_registration)
+
+
+def _on_registration(parent: torch.nn.Module, _: str, child: torch.nn.Module | None) -> None:
+    if child is not None and isinstance(parent, torch.nn.parallel.DistributedDataParallel):
+        for watcher in list(_watchers.values()):
+            watcher.on_wrapped(child)
+
+
+def remove_hooks(handles: list[RemovableHandle]) -> None:
     for handle in handles:
         handle.remove()
 
@@ -69,6 +96,17 @@ def _instances(kind: type) -> list[Any]:
     return [thing for thing in gc.get_referrers(*kinds) if type(thing) in kinds]
 
 
+def ddp_models_of(parameters: list[torch.Tensor]) -> list[Any]:
+    """Each DistributedDataParallel that averages the gradients of some of these."""
+    own = set(map(id, parameters))
+    return [
+        model
+        for model in _instances(torch.nn.parallel.DistributedDataParallel)
+        if not own.isdisjoint(map(id, getattr(model, "_module_parameters", ())))
+        and getattr(model, "_lazy_init_ran", True)  # Without a forward pass it averages nothing.
+    ]
+
+
 def _members_of(wrapper: OptimizerWrapper) -> list[int]:
     """The numbers in the job of the ranks that train together; none once the optimizer is closed."""
     own = vars(wrapper)
@@ -79,13 +117,10 @@ def _members_of(wrapper: OptimizerWrapper) -> list[int]:
 
 
 def _warn_of_ddp(wrapper: OptimizerWrapper, parameters: list[torch.Tensor]) -> None:
-    members, own = _members_of(wrapper), set(map(id, parameters))
+    members = _members_of(wrapper)
     if not members:
         return
-    for model in _instances(torch.nn.parallel.DistributedDataParallel):
-        shared = not own.isdisjoint(map(id, getattr(model, "_module_parameters", ())))
-        if not shared or not getattr(model, "_lazy_init_ran", True):  # Without a forward pass it averages nothing.
-            continue
+    for model in ddp_models_of(parameters):
         try:
             ranks = set(dist.get_process_group_ranks(model.process_group))
         except (KeyError, ValueError):  # Its group was destroyed, or is not one of torch.distributed's.

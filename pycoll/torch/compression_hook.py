@@ -33,11 +33,11 @@ from ..optim.loss_scaling import LossScaling, all_finite, spread_overflow_
 from ..trace.journal import journal
 from .group import make_group
 from .group_mean import GroupMean, agree_by_group, average, has_gpu_backend
-from .saved_buckets import Layout, agreed, cut
+from .saved_buckets import BucketPlaces, SavedBuckets
 from .work import Done, Work
 
 
-@dataclass
+@dataclass(eq=False)
 class _Bucket:
     """The compressed gradients of one of DDP's buckets."""
 
@@ -68,15 +68,16 @@ class HookState:
             check_name("state", "on_failure", on_failure, ("raise", "continue"))
             self._how = None if named(codec) is None else _compression_of(codec)
         self._scaling = LossScaling() if self._how else None
+        self._places = BucketPlaces()
+        self._gradients: dict[torch.Tensor, torch.Tensor] = {}  # of this pass, until they are sent
         self._index = math.inf  # of the last bucket that came
         self._pending: list[tuple[Work, torch.Tensor]] = []  # the buckets of this pass, if it is scaled
         self._unchecked: list[torch.Tensor] | None = []  # the parameters of the first pass, until it ends
         self._named = list(named_parameters)
         self._residuals: dict[torch.Tensor, torch.Tensor] = {}  # by parameter: parts of the buckets' residuals
         self._buckets: dict[int, _Bucket] = {}  # by DDP's number
-        self._factors: dict[torch.Tensor, torch.Tensor] = {}  # PowerSGD's, as they were loaded
-        self._layout: Layout = {}  # of the last pass, or as it was loaded
-        self._resumed: Layout = {}  # by which this pass is cut
+        self._factors: dict[torch.Tensor, torch.Tensor] = {}  # PowerSGD's, as loaded or left by former buckets
+        self._layout = SavedBuckets([parameter for _, parameter in self._named] if named(codec) is not None else [])
         self._step = 0  # backward passes
         journal().systems.add(self)
 
@@ -127,10 +128,7 @@ class HookState:
             if parameter in self._residuals
         }
         names = {parameter: name for name, parameter in self._named}
-        factors = dict(self._factors)
-        for bucket in self._buckets.values():
-            if isinstance(bucket.mean, CompressedMean):
-                factors.update(bucket.mean.saved_factors(bucket.parameters))
+        factors = self._factors | _factors_of(self._buckets.values())
         return {
             "version": VERSION,
             "rank": self._rank,
@@ -138,7 +136,8 @@ class HookState:
             "step": self._step,
             "residuals": residuals,
             "factors": {names[p]: q for p, q in factors.items() if p in names},
-            "buckets": [[names[p] for p in members if p in names] for members in self._layout.values()],
+            "buckets": [[names[p] for p in members if p in names] for members in self._layout.to_save()],
+            "passes": self._layout.passes,
         }
 
     def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
@@ -162,7 +161,8 @@ class HookState:
         self._buckets = {}
         by_name = dict(self._named)
         self._factors = {by_name[name]: q.clone() for name, q in saved[0]["factors"].items()}
-        self._layout = {i: [by_name[name] for name in names] for i, names in enumerate(saved[0]["buckets"]) if names}
+        layout = {i: [by_name[name] for name in names] for i, names in enumerate(saved[0]["buckets"]) if names}
+        self._layout.load(layout if self._how else {}, saved[0]["passes"])
         if self._scaling:
             self._scaling.forget()
         self._residuals = {p: residuals[name].reshape(-1) for name, p in self._named if name in residuals}
@@ -180,10 +180,13 @@ class HookState:
             raise InvalidArgument("state: a checkpoint needs names: pass named_parameters=model.named_parameters()")
 
     def _bucket(self, index: int, parameters: list[torch.Tensor]) -> _Bucket:
-        """The bucket of these parameters. When DDP has made its buckets anew, residuals move with their parameters."""
+        """The bucket of these parameters. When DDP has made its buckets anew, residuals and factors move too."""
         known = self._buckets.get(index)
         if known and list(map(id, known.parameters)) == list(map(id, parameters)):
             return known
+        own = set(parameters)
+        former = [i for i, other in self._buckets.items() if i == index or not own.isdisjoint(other.parameters)]
+        self._factors = self._factors | _factors_of([self._buckets.pop(i) for i in former])
         counts = [p.numel() for p in parameters]
         assert self._how  # else there are none
         mean: CompressedMean | GroupMean
@@ -202,37 +205,36 @@ class HookState:
 
     def _start(self, bucket: Any) -> Any:
         self._connect()
+        index, last = self._places.of(bucket) if self._how else (bucket.index(), bucket.is_last())
         if self._how and self._unchecked is not None:
             self._unchecked += bucket.parameters()
-            if bucket.is_last():
+            if last:
                 parameters, self._unchecked = self._unchecked, None
                 warn_if_idle("compress_hook", self._how, parameters)
         scaling = self._scaling
-        first = bucket.index() <= self._index
-        if first:
-            begins = self._how and self._index == math.inf
-            self._resumed = agreed(self._layout, self._named, self._communicator, self._group) if begins else {}
-            self._layout = {}
-        self._index = bucket.index()
+        first = index <= self._index
+        if first and self._how:
+            self._layout.begin_pass(self._communicator, self._group, last)
+        self._index = index
         if scaling and first:
             self._pending = []
             if scaling.scale is not None:  # the last pass raised before its end
                 scaling.end(self._residuals)
             scaling.note_pass()
             if scaling.due:
-                scaling.begin(self._residuals, (self._step, {mean: mean.factors for mean in self._own_means()}))
+                if scaling.has_stepped(self._residuals):  # one of several optimizers, since the last pass
+                    scaling.forget()
+                factors = {b: b.mean.factors for b in self._buckets.values() if isinstance(b.mean, CompressedMean)}
+                scaling.begin(self._residuals, (self._step, self._factors, factors))
         if scaling is None or scaling.scale is None:
-            work = self._average(bucket)
+            work = self._average(bucket, index, last)
         else:
             spread_overflow_(bucket.buffer())
-            work = self._average(bucket)
+            work = self._average(bucket, index, last)
             self._pending.append((work, bucket.buffer()))
-            if bucket.is_last():
+            if last:
                 self._end_scaled_pass(scaling)
         return work.get_future().then(lambda future: future.value()[0])
-
-    def _own_means(self) -> list[CompressedMean]:
-        return [bucket.mean for bucket in self._buckets.values() if isinstance(bucket.mean, CompressedMean)]
 
     def _end_scaled_pass(self, scaling: LossScaling) -> None:
         """Waits for all buckets, since an overflow in one of them takes back what all have left behind."""
@@ -246,23 +248,33 @@ class HookState:
             if steps:
                 scaling.end(self._residuals)
             else:
-                self._step, factors = scaling.undo(self._residuals)
-                for bucket in self._buckets.values():
-                    if bucket.mean in factors:
-                        bucket.mean.factors = factors[bucket.mean]  # type: ignore[union-attr]
-                    elif isinstance(bucket.mean, CompressedMean):
-                        bucket.mean.load_factors(bucket.parameters, self._factors)
+                self._undo(scaling)
+        if not steps:  # A scaler judges each optimizer by its own gradients, and none may step with these.
+            for _, buffer in pending:
+                buffer.fill_(math.nan)
 
-    def _average(self, bucket: Any) -> Work:
+    def _undo(self, scaling: LossScaling) -> None:
+        self._step, former, factors = scaling.undo(self._residuals)
+        for bucket, kept in factors.items():
+            bucket.mean.factors = kept
+        self._factors = former | _factors_of(bucket for bucket in factors if bucket not in self._buckets.values())
+        for bucket in self._buckets.values():
+            if bucket not in factors and isinstance(bucket.mean, CompressedMean):
+                bucket.mean.load_factors(bucket.parameters, self._factors)
+
+    def _average(self, bucket: Any, index: int, last: bool) -> Work:
         parameters, buffer = bucket.parameters(), bucket.buffer()
-        gradients = dict(zip(parameters, buffer.split([p.numel() for p in parameters]), strict=True))
+        waited = bool(self._gradients)
+        self._gradients.update(zip(parameters, buffer.split([p.numel() for p in parameters]), strict=True))
         step = self._step
-        self._step += bucket.is_last()
+        self._step += last
         works = []
-        for index, members in cut(self._resumed, bucket.index(), parameters).items():
-            self._layout[index] = members
-            works += self._average_part(index, {p: gradients[p] for p in members}, step)
-        return Done([buffer]) if self.communicator is None else Work(works, [buffer])
+        for number, members in self._layout.cut(index, last, parameters).items():
+            works += self._average_part(number, {p: self._gradients.pop(p) for p in members}, step)
+        work = Work(works, [buffer]) if works else Done([buffer])
+        if waited:  # DDP takes the buckets before this one for finished, and reads them once this call returns.
+            work.wait()
+        return work
 
     def _average_part(self, index: int, gradients: dict[torch.Tensor, torch.Tensor], step: int) -> list[Any]:
         """Starts to average these gradients, by parameter; returns what is still under way."""
@@ -286,6 +298,15 @@ class HookState:
             else:
                 works.append(work)
         return works
+
+
+def _factors_of(buckets: Iterable[_Bucket]) -> dict[torch.Tensor, torch.Tensor]:
+    """Copies of PowerSGD's factors, by parameter."""
+    factors = {}
+    for bucket in buckets:
+        if isinstance(bucket.mean, CompressedMean):
+            factors.update(bucket.mean.saved_factors(bucket.parameters))
+    return factors
 
 
 def _compression_of(codec: Any) -> Compression:

@@ -1,34 +1,141 @@
-"""DDP has one bucket in its first pass and rebuilds them after it. What a codec sends depends on the buckets, so the
-first pass of a resumed run is cut as the last pass of the saved run was."""
+"""DDP rebuilds its buckets after its first pass, or its second with a static graph. What a codec sends depends on the
+buckets, so a resumed run cuts these passes as the saved run would have cut its next ones."""
 
 from __future__ import annotations
 
+import weakref
 import zlib
 from collections.abc import Sequence
+from functools import partial
+from itertools import chain
 from typing import Any
 
 import numpy as np
 import torch
 import torch.distributed as dist
 
+from ..optim.model_wrappers import ddp_models_of, remove_hooks
+
 Layout = dict[int, list[torch.Tensor]]  # the parameters of each bucket, by DDP's number
 
 
-def agreed(layout: Layout, named: Sequence[tuple[str, torch.Tensor]], comm: Any, group: Any) -> Layout:
-    """The layout if all ranks have loaded the same, else none. Collective over `comm`, or without one over `group`."""
-    numbers = {parameter: i for i, (_, parameter) in enumerate(named)}
-    mark = zlib.crc32(str([[numbers[p] for p in parameters] for parameters in layout.values()]).encode())
+class BucketPlaces:
+    """Where a bucket stands in its pass. In the first pass of a static graph DDP numbers all 0, and calls none last."""
+
+    def __init__(self) -> None:
+        self._begun = False
+        self._awaited: set[torch.Tensor] = set()  # in such a pass
+        self._index = -1
+
+    def of(self, bucket: Any) -> tuple[int, bool]:
+        """Its number, and whether it is the last."""
+        if not self._begun and not bucket.is_last():
+            for model in ddp_models_of(bucket.parameters()):
+                self._awaited = set(_averaged_by(model)) if model.static_graph else set()
+        self._begun = True
+        if not self._awaited:
+            return bucket.index(), bucket.is_last()
+        self._awaited = set() if bucket.is_last() else self._awaited.difference(bucket.parameters())
+        self._index += 1
+        return self._index, not self._awaited
+
+
+class SavedBuckets:
+    """The buckets that a run has once DDP has rebuilt them. parameters: those that have names."""
+
+    def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
+        self._parameters = list(parameters)
+        self.passes = 0  # of the whole run, with those whose step was skipped
+        self._own = 0  # passes of this process
+        self._last: Layout = {}  # of the last pass
+        self._loaded: Layout = {}
+        self._cuts = range(0)  # the passes of this process that are cut by it
+        self._order: dict[int, None] = {}  # numbers of parameters, as their gradients came
+        handles = [
+            parameter.register_post_accumulate_grad_hook(partial(_note, self._order, number))
+            for number, parameter in enumerate(parameters)
+            if parameter.requires_grad and parameter.is_leaf
+        ]
+        self._unhook = weakref.finalize(self, remove_hooks, handles)
+
+    def load(self, layout: Layout, passes: int) -> None:
+        self._loaded, self._last, self.passes = layout, {}, max(passes, self._own)
+
+    def begin_pass(self, comm: Any, group: Any, one_bucket: bool) -> None:
+        """The first one is collective over `comm`, or without one over `group`."""
+        if self._own == 0:
+            model = self._model() if self._loaded else None  # None after gc.freeze(), too
+            early = int(one_bucket and bool(self._loaded)) if model is None else _early_passes(model)
+            self._cuts = range(max(early - self.passes, 0), early)
+            numbers = {parameter: i for i, parameter in enumerate(self._parameters)}
+            plan = [[numbers[p] for p in members] for members in self._loaded.values()], self._cuts
+            if not _all_have(zlib.crc32(str(plan).encode()), comm, group):
+                self._loaded, self._cuts = {}, range(0)
+        self._last = {}
+        self._own += 1
+        self.passes += 1
+
+    def cut(self, index: int, last: bool, parameters: list[torch.Tensor]) -> Layout:
+        """The buckets to average when this one of DDP's has come. Loaded ones wait for its last."""
+        if last and self._own >= 2:
+            self._unhook()
+        self._last[index] = parameters
+        if self._own - 1 not in self._cuts:
+            return {index: parameters}
+        if not last:
+            return {}
+        came, loaded = (sorted(map(id, chain(*layout.values()))) for layout in (self._last, self._loaded))
+        return self._loaded if came == loaded else self._last
+
+    def to_save(self) -> list[list[torch.Tensor]]:
+        if self._loaded and (not self._last or self._own <= self._cuts.stop):
+            return list(self._loaded.values())
+        model = self._model() if 0 < self._own <= 2 else None
+        if model is not None and self._own <= _early_passes(model):
+            return _rebuilt(model, [self._parameters[number] for number in self._order])
+        return list(self._last.values())
+
+    def _model(self) -> Any:
+        return next(iter(ddp_models_of(self._parameters)), None)
+
+
+def _note(order: dict[int, None], number: int, _: torch.Tensor) -> None:
+    order.pop(number, None)  # DDP goes by the last gradient of a parameter that gets several.
+    order[number] = None
+
+
+def _averaged_by(model: Any) -> list[torch.Tensor]:
+    return [parameter for parameter in model._module_parameters if parameter.requires_grad]
+
+
+def _early_passes(model: Any) -> int:
+    """How many passes DDP makes before it rebuilds its buckets; 0 if it never does, or may leave out its last one."""
+    if getattr(model, "skip_all_reduce_unused_params", False):
+        return 0
+    return 2 if model.static_graph else 0 if model.find_unused_parameters else 1
+
+
+def _rebuilt(model: Any, order: list[torch.Tensor]) -> list[list[torch.Tensor]]:
+    """The buckets that DDP is going to make of gradients that come in this order. It cannot be asked for them, since
+    its own rebuilding is collective."""
+    parameters = _averaged_by(model)
+    own, used = set(parameters), set(order)
+    order = [p for p in parameters if p not in used] + [p for p in order if p in own]
+    config = getattr(model, "_bucket_config", None)  # by torch's release
+    if config is not None:
+        limits = list(config.per_bucket_bytes_caps) or [config.first_bucket_bytes_cap, model.bucket_bytes_cap]
+    elif getattr(model, "bucket_bytes_cap_default", True):
+        limits = [dist._DEFAULT_FIRST_BUCKET_BYTES, model.bucket_bytes_cap]
+    else:
+        limits = [model.bucket_bytes_cap]
+    buckets, _ = dist._compute_bucket_assignment_by_size(order, limits, [False] * len(order), list(range(len(order))))
+    return [[order[i] for i in bucket] for bucket in buckets]
+
+
+def _all_have(mark: int, comm: Any, group: Any) -> bool:
     if comm is None:
         marks: list[Any] = [None] * dist.get_world_size(group)
         dist.all_gather_object(marks, mark, group)
     else:
         marks = np.abs(comm.allreduce(np.array([mark, -mark]), op="max")).tolist()
-    return layout if len(set(marks)) == 1 else {}
-
-
-def cut(layout: Layout, index: int, parameters: list[torch.Tensor]) -> Layout:
-    """The buckets of `layout` that make up this one of DDP's; itself if none do."""
-    here = set(parameters)
-    within = {i: members for i, members in layout.items() if here.issuperset(members)}
-    covered = [parameter for members in within.values() for parameter in members]
-    return within if len(covered) == len(here) == len(set(covered)) else {index: parameters}
+    return len(set(marks)) == 1
