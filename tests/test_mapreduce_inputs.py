@@ -1,9 +1,11 @@
 """MapReduce's sources on files as users save them: each gives the records of its clean form, or names what is wrong."""
 
+import bz2
 import csv
 import gzip
 import io
 import json
+import lzma
 import random
 import re
 import tarfile
@@ -13,6 +15,7 @@ import pytest
 
 import pycoll
 from pycoll import mapreduce
+from pycoll.files import read_text
 from pycoll.mapreduce.sources import content
 
 ROWS = [{"name": "Zoë", "n": "1"}, {"name": "Bob", "n": "2"}]
@@ -143,3 +146,22 @@ def test_csv_that_is_ambiguous(saved):
     assert [row["b"] for row in read(mapreduce.csv(quotes, quoting=csv.QUOTE_NONE))] == ['"Hello', 'world"']
     assert len(read(mapreduce.csv(quotes, quoting=csv.QUOTE_MINIMAL))) == 1
     refused("pass quoting=csv.QUOTE_NONE", mapreduce.csv(saved('a\tb\n1\t"Hello" she said\n')))
+
+
+def test_a_title_and_spaces_are_named_as_causes(saved):
+    for title in ("Report\n", "Report\nof today\n", "Report,,\n"):
+        refused("remove any title above it", mapreduce.csv(saved(title + "a,b,c\n1,2,3\n")))
+    spaced = saved('city, n\nOslo, "1,5"\n')
+    refused("pass skipinitialspace=True", mapreduce.csv(spaced))
+    assert read(mapreduce.csv(spaced, skipinitialspace=True)) == [{"city": "Oslo", "n": "1,5"}]
+
+
+@pytest.mark.parametrize("end", ["gz", "bz2", "xz", "zst"])
+def test_a_bomb_is_refused_before_it_is_unpacked(end, saved):
+    packer = pytest.importorskip("zstandard") if end == "zst" else {"gz": gzip, "bz2": bz2, "xz": lzma}[end]
+    # It has 4 GiB in one line, and a reader that came to its end would say that it is cut off.
+    bomb = saved((packer.compress(b"a" * (1 << 20)) * 4096)[:-3], f"bomb.{end}")
+    for source in (mapreduce.text, mapreduce.jsonl, mapreduce.csv):
+        refused("for which memory= has no room", source(bomb))
+    with pytest.raises(pycoll.InvalidArgument, match="expands to more than" if end == "gz" else "is compressed with"):
+        read_text("--hostfile", bomb)

@@ -16,6 +16,7 @@ from ...logger import log
 _DELIMITERS = ",;\t|"
 _SAMPLE_LINES, _SAMPLE_CHARACTERS = 20, 1 << 20  # by which the delimiter is found
 _SEP_LINE = re.compile(r'("?)sep=(.)\1[,;\t ]*[\r\n]*', re.IGNORECASE)  # by which Excel is told the delimiter
+_TITLE = "; the first row is taken for the header, so remove any title above it"
 
 
 class Rows:
@@ -26,6 +27,7 @@ class Rows:
         self._read = 0  # lines taken from the file
         self._line = 1  # in which the row under way begins; a quoted field may have ends of lines in it
         self._text: list[str] = []  # the lines of that row
+        self._first_row = True  # below the header
         self._guessed = self._doubtful_quotes = False
 
     def __iter__(self) -> Iterator[dict[str, str]]:
@@ -99,10 +101,11 @@ class Rows:
                 if unnamed:
                     self._check_empty(row, unnamed)
                     del record[""]
+                self._first_row = False
                 yield record
             elif any(map(str.strip, map(str, row))):
                 if names:
-                    raise self._refusal(f"a row has {len(row)} fields, wanted {len(names)}")
+                    raise self._refusal(f"a row has {len(row)} fields, wanted {len(names)}{self._advice(row, names)}")
                 names = self._header(row)
                 unnamed = [place for place, name in enumerate(names) if not name] if names.count("") > 1 else []
             self._line += len(self._text)
@@ -119,7 +122,15 @@ class Rows:
     def _check_empty(self, row: list[str], unnamed: list[int]) -> None:
         for place in unnamed:
             if str(row[place]).strip():
-                raise self._refusal(f"column {place + 1} has a value, but no name, like others of the header")
+                cause = f"column {place + 1} has a value, but no name, like others of the header"
+                raise self._refusal(cause + (_TITLE if self._first_row else ""))
+
+    def _advice(self, row: list[str], names: list[str]) -> str:
+        if len(row) < len(names):
+            return ""
+        if not self._options.get("skipinitialspace") and any(str(field).startswith(' "') for field in row):
+            return "; if spaces stand between delimiters and quotation marks, pass skipinitialspace=True"
+        return _TITLE if self._first_row or len(names) == 1 else ""
 
     def _check_joined(self, columns: int) -> None:
         """Most tab-separated files quote nothing, and there a field may well begin with a quotation mark."""
