@@ -7,13 +7,16 @@ import importlib
 import inspect
 import sys
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from importlib.machinery import ModuleSpec
 from types import FrameType, ModuleType
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from . import _core
 from .errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from argparse import ArgumentParser
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 Class = TypeVar("Class", bound=type)
@@ -40,6 +43,18 @@ MOVED = {
     "pycoll.sharded": "pycoll.optim.sharded",
     "pycoll.torch.hook": "pycoll.torch.compression_hook",
     "pycoll.torch.shared_buckets": "pycoll.torch.symmetric_hook",
+}
+
+#: By command: what a release took as the start of an option, and a later option begins with as well.
+ABBREVIATED = {
+    "run": {
+        "--env": ("--e",),
+        "--hosts": ("--ho", "--hos", "--host"),
+        "--launcher": ("--l",),
+        "--timeout": ("--ti", "--tim", "--time"),
+        "--verbose": ("--v", "--ve", "--ver"),
+    },
+    "doctor": {"--help": ("--h",), "--hosts": ("--ho", "--hos", "--host")},
 }
 
 
@@ -118,6 +133,16 @@ def _gate() -> type:
     base = importlib.import_module("pycoll.parameter_server.staleness").StalenessBound
     about = "The former name of StalenessBound; `open` is that of `admits`."
     return type("Gate", (base,), {"__module__": "pycoll.server.gate", "__doc__": about, "open": base.admits})
+
+
+# ---- Commands
+
+
+def keep_abbreviations(parsers: Mapping[str, ArgumentParser]) -> None:
+    """argparse refuses an ambiguous start of an option, even among the arguments of the program that is run."""
+    for command, options in ABBREVIATED.items():
+        known = parsers[command]._option_string_actions  # add_argument() has no names that help leaves out.
+        known.update({short: known[option] for option, starts in options.items() for short in starts})
 
 
 # ---- Results

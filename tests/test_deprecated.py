@@ -1,15 +1,19 @@
 """Each form of an earlier release does what it did: the table of docs/stability.md."""
 
+import argparse
 import copy
 import dataclasses
 import importlib
 import json
 import math
 import pickle
+import shlex
 import subprocess
 import sys
 import time
 import warnings
+from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -18,7 +22,11 @@ from launch import run_forked
 from released.workloads import METHOD, Clients, Model, numbers
 
 import pycoll
+import pycoll.cli
+import pycoll.torch
 from pycoll import deprecated, loopback
+from pycoll.cli.run import launch
+from pycoll.cli.run.mpirun import Mpi
 from pycoll.gossip import Gossip, GossipOptimizer, Ring
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use:DeprecationWarning")
@@ -220,6 +228,61 @@ def test_an_infinite_timeout_is_no_deadline():
         work = pycoll.ContinuingCommunicator(comm).allreduce(np.ones(1), wait=False)
         work.wait(math.inf)
         assert work.result() == 2
+
+    ranks = run_forked(2, body)
+    assert [rank.code for rank in ranks] == [0, 0], "".join(rank.output for rank in ranks)
+
+
+@pytest.mark.parametrize(
+    ("vendor", "words", "wanted"),
+    [
+        ("Open MPI", "-n 4 --hosts a:4,b:4 true", ["mpirun", "--host a:4,b:4", "-n 4"]),
+        ("Open MPI", "-n 4 --hosts a:2,b:2 --transport mpi true", ["mpirun", "--host a:2,b:2", "PYCOLL_TRANSPORT=mpi"]),
+        ("Open MPI", "--hosts a:2,b:2 --launcher mpi true", ["mpirun", "--host a:2,b:2", "-n 2"]),
+        ("Open MPI", "--hosts a:2,b:2 true", ["ssh -T", "-- a", "-- b"]),
+        ("Open MPI", "-n 4 --host=a:4,b:4 --time inf true", ["mpirun", "--host a:4,b:4", "PYCOLL_TIMEOUT=inf"]),
+        ("Open MPI", "true --host a --time 3 --l 1", ["true --host a --time 3 --l 1"]),
+        ("MPICH", "-n 8 --hosts a:2,b:2 true", ["mpirun", "-hosts a:2,b:2", "-n 8"]),
+    ],
+)
+def test_a_former_command_line_starts_its_ranks(vendor, words, wanted, monkeypatch, capsys):
+    monkeypatch.setattr(launch, "choose", lambda how: Mpi("mpirun", vendor, (5, 0)))
+    assert pycoll.cli.main(["run", "--dry-run", *words.split()]) == 0
+    said = " ".join(shlex.split(capsys.readouterr().out))
+    assert [part for part in wanted if part not in said] == [], said
+
+
+@pytest.mark.parametrize(
+    "release", sorted(Path(__file__).parent.glob("released/*/surface.json")), ids=lambda p: p.parent.name
+)
+def test_an_abbreviated_option_means_what_it_did(release):
+    def meant(start, options):
+        return [start] if start in options else [option for option in options if option.startswith(start)]
+
+    parsing = mock.patch.object(argparse.ArgumentParser, "parse_args", autospec=True, side_effect=SystemExit)
+    with parsing as parse, pytest.raises(SystemExit):
+        pycoll.cli.main([])
+    released = [name.split() for name in json.loads(release.read_text())["options"]]
+    for command, parser in parse.call_args.args[0]._subparsers._group_actions[0].choices.items():
+        former, present = [words[2] for words in released if words[1:-1] == [command]], parser._option_string_actions
+        for option in filter(lambda option: option.startswith("--"), former):
+            for start in (option[:length] for length in range(3, len(option))):
+                if meant(start, former) == [option]:
+                    assert [present[name] for name in meant(start, present)] == [present[option]], (command, start)
+
+
+def test_the_state_of_the_hook_may_come_before_the_process_group(tmp_path):
+    def body(comm):
+        net = torch.nn.Linear(64, 32, bias=False)
+        how = pycoll.Compression(pycoll.TopK(k=1, exact=True), intra_node=True)
+        state = pycoll.torch.state(how, named_parameters=net.named_parameters())
+        torch.distributed.init_process_group("pycoll", f"file://{tmp_path}/store", rank=comm.rank, world_size=2)
+        model = torch.nn.parallel.DistributedDataParallel(net)
+        model.register_comm_hook(state, pycoll.torch.compress_hook)
+        model(torch.ones(64) + comm.rank).sum().backward()
+        assert 0 < net.weight.grad.count_nonzero() <= 2
+        left = comm.allreduce(state.state_dict()["residuals"]["weight"], op="avg")
+        assert (net.weight.grad + left).eq(1.5).all()
 
     ranks = run_forked(2, body)
     assert [rank.code for rank in ranks] == [0, 0], "".join(rank.output for rank in ranks)

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from .._build_info import VERSION
+from ..deprecated import keep_abbreviations
 from . import advise, bench, check, doctor, explain, run, status, timeline, top, tune
 from .error import CommandError
 
@@ -22,6 +23,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     for command in (doctor, run, bench, tune, advise, check, status, top, timeline, explain):
         command.add_parser(commands)
+    keep_abbreviations(commands.choices)
     words = sys.argv[1:] if argv is None else list(argv)
     args = parser.parse_args(words, argparse.Namespace(words=words))  # for commands that start themselves as ranks
     for name, value in vars(args).items():

@@ -142,8 +142,11 @@ def wants_mpirun(args: argparse.Namespace, entries: Sequence[Host]) -> bool:
     # A release in which --hosts always meant mpirun took this form, and none in which it meant ssh did. Programs that
     # were written for it may count on MPI.
     later_options = (args.hostfile, args.log_dir, args.timeline, args.flight_dir, args.quiet, args.transport == "tcp")
-    spare = args.ranks and all(entry.slots for entry in entries) and args.ranks < sum(entry.ranks for entry in entries)
-    return bool(spare and args.ssh == host_options.SSH and not any(later_options) and choose("auto"))
+    slots = sum(entry.ranks for entry in entries)
+    if args.ranks in (None, slots) or not all(entry.slots for entry in entries):
+        return False
+    mpi = choose("auto") if args.ssh == host_options.SSH and not any(later_options) else None
+    return bool(mpi and (args.ranks < slots or mpi.vendor == "MPICH"))  # which goes round the hosts again
 
 
 def default_ranks(args: argparse.Namespace, entries: Sequence[Host]) -> int:
