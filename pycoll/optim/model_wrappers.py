@@ -43,7 +43,7 @@ class FirstPass:
         self._handles = [parameter.register_post_accumulate_grad_hook(self._on_gradient) for parameter in self._alive()]
         self._unhook = weakref.finalize(wrapper, remove_hooks, self._handles)
 
-    def on_wrapped(self, model: torch.nn.Module) -> None:
+    def on_new_wrapper(self, model: torch.nn.Module) -> None:
         wrapper = self._wrapper()
         if wrapper is not None and not self._unhook.alive and not set(self._alive()).isdisjoint(model.parameters()):
             self._await_gradient(wrapper)
@@ -76,7 +76,7 @@ def _watch_registrations() -> None:
 def _on_registration(parent: torch.nn.Module, _: str, child: torch.nn.Module | None) -> None:
     if child is not None and isinstance(parent, torch.nn.parallel.DistributedDataParallel):
         for watcher in list(_watchers.values()):
-            watcher.on_wrapped(child)
+            watcher.on_new_wrapper(child)
 
 
 def remove_hooks(handles: list[RemovableHandle]) -> None:
