@@ -28,13 +28,14 @@ PYTEST = $(1)/bin/pytest tests -n 3 --dist loadfile --no-loadscope-reorder
 OPENMPI := .venv/.stamps
 MPICH := .venv-mpich/.stamps
 
-.PHONY: help demo check test cpp-test arm-test stand-in mutations py-test mpich-test tcp-test faults model-check wheel-test wheels site torch-suite bench bench-codec bench-accuracy bench-hosts bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
+.PHONY: help demo check test cpp-test arm-test stand-in mutations py-test mpich-test tcp-test faults model-check wheel-test wheels site torch-suite bench bench-peers bench-codec bench-accuracy bench-hosts bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-demo: $(OPENMPI)/build $(OPENMPI)/demo ## train on real digits over 2 ranks, compare with one process, then codecs; out/*.png
+demo: $(OPENMPI)/build $(OPENMPI)/demo ## time pycoll beside Gloo; train on real digits over 2 ranks, compare with one process, then codecs; out/*.png
 	mkdir -p out
+	GLOO_SOCKET_IFNAME=lo .venv/bin/pycoll run -q -n 2 examples/compare_gloo.py
 	.venv/bin/pycoll run -n 2 examples/train_digits.py --plot out/demo.png
 	.venv/bin/pycoll run -n 2 examples/train_digits.py --codec none,bf16,int8,int4,topk:0.01 --plot out/codecs.png
 
@@ -132,7 +133,10 @@ torch-suite: $(OPENMPI)/build $(OPENMPI)/demo ## PyTorch's own distributed tests
 	mkdir -p out
 	.venv/bin/python tests/torch_suite.py --json out/torch-suite.json
 
-bench: $(OPENMPI)/build $(OPENMPI)/demo ## pycoll beside its peers, 2 and 4 ranks: the table, out/peers/*.json, plots
+bench: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/setup ## every call in ordinary use, beside mpi4py and Gloo; 4 minutes; out/ordinary.json and .png
+	.venv/bin/python bench/ordinary.py --plot out/ordinary.png
+
+bench-peers: $(OPENMPI)/build $(OPENMPI)/demo ## repeated calls beside tuned peers, 2 and 4 ranks: the table, out/peers/*.json, plots
 	.venv/bin/python bench/peers.py
 
 bench-codec: $(OPENMPI)/build $(OPENMPI)/demo ## codecs beside memory bandwidth and torch; allreduce with each of them

@@ -1,0 +1,71 @@
+"""The same calls of torch.distributed over pycoll and over Gloo, timed on this machine.
+
+    pycoll run -n 2 examples/compare_gloo.py
+
+The backends take turns. Inputs are written before each call, and every result is checked. bench/ordinary.py measures
+more calls and sizes, and MPI too.
+"""
+
+import statistics
+import sys
+import time
+
+import torch
+import torch.distributed as dist
+from tabulate import tabulate
+
+# Bytes of a rank's tensor, and how often each backend is timed with it.
+SIZES = {"1 KiB": (1 << 10, 31), "64 KiB": (1 << 16, 21), "1 MiB": (1 << 20, 9), "16 MiB": (1 << 24, 3)}
+
+
+def cases(nbytes, rank, ranks):
+    """By name: the call for a group, its input, its output, and the output's rows when rank r has given r + 1."""
+    x, out = torch.zeros(2, ranks * max(nbytes // 4 // ranks, 1))
+    numbers = torch.arange(1.0, ranks + 1).unsqueeze(1)
+    own, parts = x.chunk(ranks)[rank], list(out.chunk(ranks))
+    return {
+        "all_reduce": (lambda group: dist.all_reduce(x, group=group), x, x, numbers.sum()),
+        "broadcast": (lambda group: dist.broadcast(x, 0, group=group), x, x, numbers[0]),
+        "all_gather": (lambda group: dist.all_gather(parts, own, group=group), own, out, numbers),
+        "all_to_all_single": (lambda group: dist.all_to_all_single(out, x, group=group), x, out, numbers),
+    }
+
+
+def measure(name, case, groups, repeats):
+    """Microseconds of a call over each backend: the median on the rank where that is largest."""
+    call, x, out, expected = case
+    times = {backend: [] for backend in groups}
+    for _ in range(1 + repeats):
+        for factor, (backend, group) in enumerate(groups.items(), 1):  # so that one cannot pass by the other's result
+            x.fill_(factor * (dist.get_rank() + 1))
+            dist.barrier(group)
+            start = time.perf_counter()
+            call(group)
+            times[backend].append(1e6 * (time.perf_counter() - start))
+            if not (out.view(group.size(), -1) == factor * expected).all():
+                sys.exit(f"{name} over {backend} gave a wrong result on rank {dist.get_rank()}")
+    medians = torch.tensor([statistics.median(taken[1:]) for taken in times.values()])
+    dist.all_reduce(medians, dist.ReduceOp.MAX)
+    return medians.tolist()
+
+
+def main():
+    torch.set_num_threads(1)  # ranks share the cores
+    dist.init_process_group("pycoll")
+    groups = {"pycoll": dist.group.WORLD, "gloo": dist.new_group(backend="gloo")}
+    rank, ranks = dist.get_rank(), dist.get_world_size()
+    rows = []
+    for size, (nbytes, repeats) in SIZES.items():
+        for name, case in cases(nbytes, rank, ranks).items():
+            ours, gloo = measure(name, case, groups, repeats)
+            rows.append((name, size, ours, gloo, gloo / ours))
+    dist.destroy_process_group()
+    if rank == 0:
+        rows.sort(key=lambda row: row[0])
+        print(f"torch.distributed on {ranks} ranks, float32, torch {torch.__version__}; every result was right\n")
+        print(tabulate(rows, ["call", "size", "pycoll, µs", "Gloo, µs", "Gloo / pycoll"], floatfmt=".1f"))
+        print(f"\nGeometric mean of Gloo's time over pycoll's: {statistics.geometric_mean(r[-1] for r in rows):.1f}\n")
+
+
+if __name__ == "__main__":
+    main()
