@@ -74,7 +74,7 @@ def train(arguments, data, comm=None, codec=None, label=None):
     times, sums = history.seconds, []
     steps = -(-len(x_train) // arguments.batch)
     label = label or (f"{ranks} rank{'s' * (ranks > 1)}" if comm is not None else "1 process")
-    with tqdm(total=arguments.epochs * steps, desc=label, ncols=88, unit=" steps", disable=rank != 0) as bar:
+    with tqdm(total=arguments.epochs * steps, desc=label, ncols=88, unit=" steps", disable=rank != 0 or None) as bar:
         for epoch in range(arguments.epochs):
             for batch in torch.randperm(len(x_train), generator=order).split(arguments.batch):
                 begin = time.perf_counter()

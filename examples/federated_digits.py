@@ -80,7 +80,9 @@ def train(run, arguments, data, parts, comm):
         proximal=run.proximal,
     )
     federation = federated.Federation(clients, run.method, comm=comm)
-    with tqdm(total=arguments.rounds, desc=f"{run.name:16}", ncols=88, unit=" rounds", disable=comm.rank != 0) as bar:
+    with tqdm(
+        total=arguments.rounds, desc=f"{run.name:16}", ncols=88, unit=" rounds", disable=comm.rank != 0 or None
+    ) as bar:
 
         def look_at(report):
             clients.assign(federation.parameters)

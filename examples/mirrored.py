@@ -32,7 +32,7 @@ def train(arguments, comm):
     order = torch.Generator().manual_seed(0)  # the same everywhere: the replicas know each other's shares
     losses, accuracies = [], []
     steps = -(-len(x_train) // arguments.batch)
-    with tqdm(total=arguments.epochs * steps, ncols=88, unit=" steps", disable=comm.rank != 0) as bar:
+    with tqdm(total=arguments.epochs * steps, ncols=88, unit=" steps", disable=comm.rank != 0 or None) as bar:
         for epoch in range(arguments.epochs):
             for batch in torch.randperm(len(x_train), generator=order).split(arguments.batch):
                 mine = batch[comm.rank :: comm.size]

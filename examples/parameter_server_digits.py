@@ -66,7 +66,7 @@ def work(number, workers, arguments, data, model, optimizer, name, begin, second
         desc=f"{name:20}",
         ncols=88,
         bar_format="{l_bar}{bar}| {n:.1f} of {total:.1f} s",
-        disable=number != 0,
+        disable=number != 0 or None,
     ) as bar:
         while steps < most and (seconds is None or time.perf_counter() - begin < seconds):
             batch = torch.randint(0, len(x), (arguments.batch,), generator=draw)

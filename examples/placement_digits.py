@@ -77,7 +77,7 @@ def train(comm, arguments, samples, label, speeds):
     comm.barrier()
     begin = time.perf_counter()
     steps = (arguments.epochs - 1) * len(batches) + half
-    with tqdm(total=steps, desc=f"{label:16}", ncols=88, unit=" steps", disable=comm.rank != 0) as bar:
+    with tqdm(total=steps, desc=f"{label:16}", ncols=88, unit=" steps", disable=comm.rank != 0 or None) as bar:
         for number in range(arguments.epochs):
             most = half if number == arguments.epochs - 1 else None
             part, took, seen = epoch(comm, arguments, loader, model, optimizer, bar, most)
@@ -103,7 +103,7 @@ def go_on(comm, arguments, samples, model, state, seen):
         batches = data.Batches(len(x), arguments.batch, fewer)
         batches.load_state_dict(state)
         loader = DataLoader(TensorDataset(x, y, torch.arange(len(x))), batch_sampler=batches)
-        with tqdm(desc="one rank fewer  ", ncols=88, unit=" steps", disable=fewer.rank != 0) as bar:
+        with tqdm(desc="one rank fewer  ", ncols=88, unit=" steps", disable=fewer.rank != 0 or None) as bar:
             seen += epoch(fewer, arguments, loader, model, optimizer, bar)[2]
         optimizer.close()
     times = np.zeros(len(x), np.int64)

@@ -44,7 +44,7 @@ def train(comm, data, label, wrap, *, steps=300, batch=16, lr=0.05, inner=None):
     before = optimizer.stats()["wire_bytes"]
     drawn = torch.Generator().manual_seed(comm.rank)
     run, losses = Run(label), []
-    for _ in tqdm(range(steps), desc=f"{label:28}", ncols=88, unit=" steps", disable=comm.rank != 0):
+    for _ in tqdm(range(steps), desc=f"{label:28}", ncols=88, unit=" steps", disable=comm.rank != 0 or None):
         chosen = mine[torch.randint(len(mine), (batch,), generator=drawn)]
         optimizer.zero_grad()
         loss = functional.cross_entropy(model(x_train[chosen]), y_train[chosen])

@@ -63,7 +63,7 @@ def search(pool, cs, gammas):
     """All fits, in the order in which they came."""
     tasks = list(itertools.product(cs, gammas, range(FOLDS)))
     results = pool.map(fit, *zip(*tasks, strict=True), ordered=False)
-    return list(tqdm(results, total=len(tasks), desc="fits", ncols=88, unit=""))
+    return list(tqdm(results, total=len(tasks), desc="fits", ncols=88, unit="", disable=None))
 
 
 def scores(fits, cs, gammas):

@@ -32,7 +32,7 @@ def train(rank, arguments, store):
     model = DistributedDataParallel(build(0, torch.float32))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     losses, accuracies = [], []
-    with tqdm(total=arguments.epochs * len(loader), ncols=88, unit=" steps", disable=rank != 0) as bar:
+    with tqdm(total=arguments.epochs * len(loader), ncols=88, unit=" steps", disable=rank != 0 or None) as bar:
         for epoch in range(arguments.epochs):
             sampler.set_epoch(epoch)
             shares = []

@@ -49,7 +49,7 @@ class Bars:
         if phase != self.phase:
             self.close()
             self.phase = phase
-            self.bar = tqdm(total=total, desc=f"{self.job}, {phase}", unit="B", unit_scale=True)
+            self.bar = tqdm(total=total, desc=f"{self.job}, {phase}", unit="B", unit_scale=True, disable=None)
         self.bar.update(done - self.bar.n)
 
     def close(self):

@@ -47,7 +47,7 @@ def train(comm, task, data, codec, label):
     federation = federated.Federation(clients, federated.Method(optimizer=OUTER, codec=codec), comm=comm)
     rounds = max(1, round(task.steps * task.batch * comm.size / len(x)))
     record = Record()
-    with tqdm(total=rounds, desc=label, ncols=88, unit=" rounds", disable=comm.rank != 0) as bar:
+    with tqdm(total=rounds, desc=label, ncols=88, unit=" rounds", disable=comm.rank != 0 or None) as bar:
         comm.barrier()
         begin = time.perf_counter()
 

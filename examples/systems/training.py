@@ -30,7 +30,7 @@ def train(comm, task, data, system, codec, label):
     before, record = sent(optimizer), Record(samples=steps * task.batch)
     comm.barrier()
     begin = time.perf_counter()
-    for step in tqdm(range(1, steps + 1), desc=label, ncols=88, unit=" steps", disable=comm.rank != 0):
+    for step in tqdm(range(1, steps + 1), desc=label, ncols=88, unit=" steps", disable=comm.rank != 0 or None):
         with pace:
             optimizer.zero_grad()
             chosen = torch.randint(len(x), (task.batch,), generator=drawn)
