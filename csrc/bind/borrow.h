@@ -16,6 +16,10 @@ enum class Access { read, write };
 // What is only moved needs no arithmetic: it may have an element type that the core does not know, float8 for example.
 enum class Use { computed, moved };
 
+// Whether a tensor of torch is known at a glance to be usable in place: contiguous, in the host's memory, of an element
+// type that the core knows, and none of autograd's. Its elements if so. Its storage is not looked at.
+std::optional<Buffer> glance_at(py::handle tensor);
+
 class Borrowed {
  public:
   // `operation` names the call in errors. The GIL is held, here and at destruction.

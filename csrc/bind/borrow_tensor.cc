@@ -121,7 +121,29 @@ const DLPackExchange* exchange_of(py::handle tensor) {
   return exchange;
 }
 
+// The elements of a contiguous tensor of the host whose memory holds what it shows; none of all else.
+std::optional<Buffer> described(py::handle tensor) {
+  const DLPackExchange* const exchange = exchange_of(tensor);
+  if (!exchange) return {};
+  DLTensor facts;
+  if (exchange->describe(tensor.ptr(), &facts) != 0) {
+    PyErr_Clear();
+    return {};
+  }
+  if (facts.device.type != DLTensor::kCpu || facts.dtype.lanes != 1 || !facts.contiguous()) return {};
+  // DLPack calls torch's integers of fewer bits, such as uint4, integers of 8.
+  const auto dtype = facts.dtype.bits > 8 ? from_dlpack_type(facts.dtype.code, facts.dtype.bits)
+                                          : known_dtype(py::getattr(tensor, names().dtype));
+  if (!dtype || !facts.data || is_lazy(tensor, *dtype)) return {};
+  return Buffer{facts.first(), facts.count(), *dtype};
+}
+
 }  // namespace
+
+std::optional<Buffer> glance_at(py::handle tensor) {
+  const auto elements = described(tensor);
+  return elements && !is_true(py::getattr(tensor, names().requires_grad)) ? elements : std::nullopt;
+}
 
 // False if it is none.
 bool Borrowed::from_tensor(py::handle array, const char* operation, Access access, Use use) {
@@ -139,20 +161,9 @@ bool Borrowed::from_tensor(py::handle array, const char* operation, Access acces
 
 // False for all but a contiguous tensor of the host that is right in every way: from_torch() says what is wrong.
 bool Borrowed::from_plain_tensor(py::handle tensor, Access access) {
-  const DLPackExchange* const exchange = exchange_of(tensor);
-  if (!exchange) return false;
-  DLTensor facts;
-  if (exchange->describe(tensor.ptr(), &facts) != 0) {
-    PyErr_Clear();
-    return false;
-  }
-  if (facts.device.type != DLTensor::kCpu || facts.dtype.lanes != 1 || !facts.contiguous()) return false;
-  // DLPack calls torch's integers of fewer bits, such as uint4, integers of 8.
-  const auto dtype = facts.dtype.bits > 8 ? from_dlpack_type(facts.dtype.code, facts.dtype.bits)
-                                          : known_dtype(py::getattr(tensor, names().dtype));
-  if (!dtype || !facts.data) return false;
-  buffer_ = {facts.first(), facts.count(), *dtype};
-  if (is_lazy(tensor, *dtype) || (access == Access::write && is_recorded(tensor))) return false;
+  const auto elements = described(tensor);
+  if (!elements || (access == Access::write && is_recorded(tensor))) return false;
+  buffer_ = *elements;
   try {
     keep_ = storage_with(buffer_, tensor);
   } catch (const py::error_already_set&) {  // Tensors inside torch.func's transforms show no storage.

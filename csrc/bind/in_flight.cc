@@ -1,23 +1,13 @@
 #include "bind/in_flight.h"
 
-#include <pybind11/pybind11.h>
-
 #include <algorithm>
+
+#include "bind/py_frames.h"
 
 namespace pycoll::bind {
 namespace {
 
 constexpr size_t kWatched = 32;  // the latest operations, and the first arrays of each: a call stays cheap
-
-// The module of the first caller outside pycoll.comm, and how many frames up that is.
-std::pair<std::string, int> caller() {
-  auto frame = pybind11::reinterpret_borrow<pybind11::object>(reinterpret_cast<PyObject*>(PyEval_GetFrame()));
-  for (int level = 1; frame && !frame.is_none(); ++level, frame = frame.attr("f_back")) {
-    std::string module = pybind11::str(frame.attr("f_globals").attr("get")("__name__", ""));
-    if (!module.starts_with("pycoll.comm.")) return {std::move(module), level};
-  }
-  return {"", 1};
-}
 
 bool share_bytes(const std::vector<ConstBuffer>& some, const std::vector<ConstBuffer>& others) {
   for (const ConstBuffer& one : some)
@@ -28,12 +18,8 @@ bool share_bytes(const std::vector<ConstBuffer>& some, const std::vector<ConstBu
 
 }  // namespace
 
-bool called_by_user() {
-  return !caller().first.starts_with("pycoll.");
-}
-
-void warn_user(const std::string& sentence) {
-  if (PyErr_WarnEx(PyExc_RuntimeWarning, sentence.c_str(), caller().second) != 0) throw pybind11::error_already_set();
+std::string describe_at(const Signature& signature, const std::string& site) {
+  return site.empty() ? describe(signature) : concat(describe(signature), " at ", site);
 }
 
 std::vector<InFlight::Operation> InFlight::operations_;
@@ -47,10 +33,10 @@ InFlight::Memory::Memory(const Call& call, int rank) {
   std::copy_n(call.pieces_out.begin(), std::min(call.pieces_out.size(), kWatched), std::back_inserter(out));
 }
 
-void InFlight::add(const std::shared_ptr<Work>& work, Memory memory, std::string what) {
+void InFlight::add(const std::shared_ptr<Work>& work, Memory memory, const Signature& signature, std::string site) {
   if (memory.read.empty() && memory.written.empty()) return;
   if (operations_.size() == kWatched) operations_.erase(operations_.begin());
-  operations_.push_back({work, std::move(memory), std::move(what)});
+  operations_.push_back({work, std::move(memory), signature, std::move(site)});
 }
 
 void InFlight::compare(const Call& call, int rank) {
@@ -59,11 +45,11 @@ void InFlight::compare(const Call& call, int rank) {
     return !work || work->done();
   });
   const Memory own(call, rank);
-  for (const auto& [work, its, what] : operations_)
+  for (const auto& [work, its, signature, site] : operations_)
     if (share_bytes(own.written, its.written) || share_bytes(own.written, its.read) ||
         share_bytes(own.read, its.written))
-      return warn_user(
-          concat(name_of(call.kind), ": got an array that is still used by ", what, "; wait() for that first"));
+      return warn_user(concat(name_of(call.kind), ": got an array that is still used by ", describe_at(signature, site),
+                              "; wait() for that first"));
 }
 
 }  // namespace pycoll::bind

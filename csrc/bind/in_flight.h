@@ -10,10 +10,8 @@
 
 namespace pycoll::bind {
 
-// Whether the program itself has called the communicator. pycoll's own systems count on the order of their calls.
-bool called_by_user();
-// A RuntimeWarning at the program's line. Raises where warnings are errors.
-void warn_user(const std::string& sentence);
+// "allreduce f32[8] sum at train.py:3"
+std::string describe_at(const Signature& signature, const std::string& site);
 
 class InFlight {
  public:
@@ -23,8 +21,7 @@ class InFlight {
     std::vector<ConstBuffer> read, written;
   };
 
-  // what: "allreduce f32[8] sum at train.py:3".
-  static void add(const std::shared_ptr<Work>& work, Memory memory, std::string what);
+  static void add(const std::shared_ptr<Work>& work, Memory memory, const Signature& signature, std::string site);
   // Warns if the call writes what one under way uses, or uses what that writes.
   static void check(const Call& call, const Communicator& communicator) {
     if (!operations_.empty()) compare(call, communicator.rank());
@@ -34,7 +31,8 @@ class InFlight {
   struct Operation {
     std::weak_ptr<Work> work;
     Memory memory;
-    std::string what;
+    Signature signature;
+    std::string site;
   };
   static void compare(const Call& call, int rank);
   static std::vector<Operation> operations_;

@@ -1,6 +1,5 @@
 #include "bind/py_call.h"
 
-#include <frameobject.h>
 #include <pybind11/stl.h>
 
 #include <unordered_map>
@@ -11,21 +10,6 @@
 #include "comm/plan.h"
 
 namespace pycoll::bind {
-
-std::string call_site() {
-  const py::gil_scoped_acquire locked;
-  py::object frame = py::reinterpret_borrow<py::object>(reinterpret_cast<PyObject*>(PyEval_GetFrame()));
-  while (frame && !frame.is_none()) {
-    const std::string module = py::str(frame.attr("f_globals").attr("get")("__name__", ""));
-    const bool decorates = module == "contextlib" || module == "torch.utils._contextlib";
-    if (!decorates && module != "pycoll" && module.rfind("pycoll.", 0) != 0) {
-      const std::string file = py::str(frame.attr("f_code").attr("co_filename"));
-      return concat(file.substr(file.rfind('/') + 1), ":", int(py::cast<int>(frame.attr("f_lineno"))));
-    }
-    frame = frame.attr("f_back");
-  }
-  return "";
-}
 
 PyCall::PyCall(Communicator& communicator, Kind kind, Object x, Object out, const Keywords& options)
     : communicator_(communicator), name_(name_of(kind)) {
@@ -111,12 +95,13 @@ PyWork PyCall::submit(Object result) {
     py::object result, feedback;
   };
   const std::shared_ptr<void> kept = held_by_core(Kept{std::move(borrowed_), result, feedback_});
-  InFlight::Memory memory(call_, communicator_.rank());
+  std::optional<InFlight::Memory> memory;
+  if (work.unheeded) memory.emplace(call_, communicator_.rank());
   {
     const py::gil_scoped_release unlocked;
     work.work = communicator_.submit(std::move(call_), kept);
   }
-  if (work.unheeded) InFlight::add(work.work, std::move(memory), work.what());
+  if (memory) InFlight::add(work.work, std::move(*memory), work.signature, work.site);
   return work;
 }
 

@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "bind/borrow.h"
+#include "bind/py_frames.h"
 #include "bind/py_work.h"
 #include "comm/arrays.h"
 #include "comm/communicator.h"
@@ -15,9 +16,6 @@
 namespace pycoll::bind {
 
 using Object = const py::object&;
-
-// Where in the user's program the running Python code is: the first frame outside this package. Takes the GIL.
-std::string call_site();
 
 // Keyword arguments as Python hands them over: a tuple of names or null, and as many values.
 struct Keywords {

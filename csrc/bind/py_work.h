@@ -7,6 +7,7 @@
 #include "bind/device_array.h"
 #include "bind/in_flight.h"
 #include "bind/parse.h"
+#include "bind/py_frames.h"
 #include "core/error.h"
 #include "core/work.h"
 
@@ -38,13 +39,13 @@ struct PyWork {
   PyWork(PyWork&&) = default;
   ~PyWork();
 
-  // "allreduce f32[8] sum at train.py:3"
-  std::string what() const { return site.empty() ? describe(signature) : concat(describe(signature), " at ", site); }
+  std::string what() const { return describe_at(signature, site); }
   std::string text() const;
   void wait(const py::object& timeout) { wait_for(timeout, "wait", false); }
   void synchronize(const py::object& timeout) { wait_for(timeout, "synchronize", true); }
   bool done() {
     unheeded = false;
+    work->hurry();
     return work->done();
   }
   void when_done(py::function call) {
@@ -80,10 +81,10 @@ struct PyWork {
   // Arrays of a device: the caller's streams wait for the device; the host does only if `on_host`, or if there is none.
   void wait_for(const py::object& timeout, const char* name, bool on_host) {
     unheeded = false;
-    const double seconds = timeout.is_none() ? 3e8 : number(timeout, name, "timeout");
+    const double seconds = timeout.is_none() ? Work::kForever : number(timeout, name, "timeout");
     const Deadline deadline = Deadline::after(seconds);
-    bool done;
-    {
+    bool done = work->ended();
+    if (!done) {
       const py::gil_scoped_release unlocked;
       done = work->wait(seconds);
     }

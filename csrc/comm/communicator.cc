@@ -36,7 +36,7 @@ Communicator::Communicator(std::shared_ptr<Transport> node, std::shared_ptr<Tran
                nullptr),
       devices_(routes(), on_host_, node_of(options, world_->size())),
       p2p_(*world_, timeout_, *trace_),
-      engine_(
+      engine_(std::make_shared<Engine>(
           [this](Call& call, std::shared_ptr<Work> work) {
             --trace_->queued;
             try {
@@ -61,7 +61,7 @@ Communicator::Communicator(std::shared_ptr<Transport> node, std::shared_ptr<Tran
               return Engine::Progress::idle;
             }
           },
-          world_->wakeup()) {
+          [this] { return peers_.all_at_next(); }, world_->wakeup())) {
   // A peer may need its message taken before it comes to the operation that this rank waits in.
   for (Transport* transport : {world_.get(), node_.get()})
     if (transport) transport->set_progress_hook([this] { p2p_.poll(); });
@@ -88,7 +88,7 @@ void Communicator::close() {
 }
 
 void Communicator::finish() {
-  if (!engine_.stop(timeout_)) return;
+  if (!engine_->stop(timeout_)) return;
   devices_.finish(Deadline::after(timeout_));
   p2p_.fail(std::make_exception_ptr(Error("the communicator was closed before this operation was done")));
   world_->abandon();
@@ -133,14 +133,23 @@ void Communicator::refuse(const std::string& sentence) {
   enqueue(std::move(call), std::make_shared<Work>());
 }
 
+// Whether the operation takes less time than to hand it to the engine's thread. Only ranks that share memory see each
+// other come, and post messages without a system call.
+bool Communicator::is_short(const Call& call) const {
+  constexpr size_t kShort = 64 << 10;
+  return world_ == node_ && world_->shared() && call.kind != Kind::none && call.device.is_host() &&
+         call.pieces_in.empty() && !call.compression.codec && std::max(call.in.bytes(), call.out.bytes()) <= kShort;
+}
+
 // Where the system gives no thread, this rank's call is missing among the others', and no rank can go on.
 void Communicator::enqueue(Call call, std::shared_ptr<Work> work) {
   const Kind kind = call.kind;
+  const bool short_call = is_short(call);
   call.enqueued = ticks();
   ++trace_->queued;
   work->show_blocked_at({trace_, &trace_->blocked_since});
   try {
-    engine_.enqueue(std::move(call), std::move(work));
+    engine_->enqueue(std::move(call), std::move(work), short_call);
   } catch (const std::system_error& refused) {
     const std::string why = concat(kind == Kind::none ? "refusal" : name_of(kind), ": rank ", world_rank(rank()),
                                    " could not start the thread of asynchronous operations: ", refused.what());
@@ -167,7 +176,7 @@ void Communicator::raise_fork(Kind kind) const {
 void Communicator::run(Call& call) {
   if (in_fork()) raise_fork(call.kind);
   std::exception_ptr error;
-  const bool ran = engine_.run_here([&] {
+  const bool ran = engine_->run_here([&] {
     try {
       const bool repeats = on_host_.repeats(call);
       if (closed_ || call.timeout != 0 || !repeats) validate(call);
@@ -186,7 +195,7 @@ void Communicator::run(Call& call) {
   const auto work = std::make_shared<Work>();
   enqueue(call, work);
   try {
-    work->wait(3e8);  // the operation has a deadline of its own
+    work->wait(Work::kForever);  // the operation has a deadline of its own
   } catch (...) {
     // Interrupted: the arrays are the caller's again once this returns, so the operation has to end first.
     abort("was interrupted");

@@ -86,6 +86,7 @@ class Communicator {
   [[noreturn]] void raise_fork(Kind kind) const;
   void check_compression(const Call& call, DType dtype) const;
   void finish();
+  bool is_short(const Call& call) const;
   void enqueue(Call call, std::shared_ptr<Work> work);
   void execute(Call& call, bool repeats, const Work* work);
   uint64_t wire_bytes() const { return world_->wire_bytes() + (node_ && node_ != world_ ? node_->wire_bytes() : 0); }
@@ -109,7 +110,7 @@ class Communicator {
   std::atomic<bool> closed_{false}, failed_{false};
   std::optional<Failure> failure_;
   PointToPoint p2p_;
-  Engine engine_;  // last: its thread ends first
+  const std::shared_ptr<Engine> engine_;  // last: its thread ends first
 };
 
 }  // namespace pycoll

@@ -10,10 +10,30 @@ constexpr int kEager = 200;  // polls of operations under way, before the thread
 constexpr double kLook =
     0.02;  // seconds that it rests at most: nobody notifies it when a peer dies, or a deadline passes
 
+using namespace std::chrono_literals;
+constexpr auto kNap = 1ms;       // between the thread's looks at what is put off
+constexpr auto kLinger = 20ms;   // that it goes on looking after the last such call: to wake it is a system call
+constexpr auto kPrompt = 100us;  // after which a call counts as one that nobody waits for
+constexpr auto kSpin = 20us;     // that a waiter keeps its core to itself
+constexpr auto kDrive = 200us;   // after which it leaves its operation to the thread, and sleeps
+constexpr size_t kMostPutOff = 16;
+// Each short call earns one credit. One that was put off in vain has lost a nap, as much as so many others have gained.
+constexpr int kMiss = 64, kMostCredit = 4 * kMiss;
+
+bool is_interrupt(const std::exception_ptr& error) {
+  try {
+    if (error) std::rethrow_exception(error);
+  } catch (const Interrupted&) {
+    return true;
+  } catch (...) {
+  }
+  return false;
+}
+
 }  // namespace
 
-Engine::Engine(Execute execute, Poll poll, Wakeup* wakeup)
-    : execute_(std::move(execute)), poll_(std::move(poll)), wakeup_(wakeup) {}
+Engine::Engine(Execute execute, Poll poll, AllCame all_came, Wakeup* wakeup)
+    : execute_(std::move(execute)), poll_(std::move(poll)), all_came_(std::move(all_came)), wakeup_(wakeup) {}
 
 Engine::~Engine() {
   stop(0);
@@ -30,43 +50,142 @@ template <class Ready>
 bool Engine::wait(std::unique_lock<std::mutex>& lock, double seconds, Ready&& ready) {
   waiters_.fetch_add(1);
   heavy_fence();
-  const bool came = changed_.wait_for(lock, std::chrono::duration<double>(std::min(seconds, 3e8)), ready);
+  const bool came = changed_.wait_for(lock, std::chrono::duration<double>(std::min(seconds, Work::kForever)), ready);
   waiters_.fetch_sub(1);
   return came;
 }
 
-void Engine::enqueue(Call call, std::shared_ptr<Work> work) {
-  {
-    std::lock_guard lock(mutex_);
-    PYCOLL_CHECK(!stopping_, name_of(call.kind), ": the communicator is closed");
-    // First, for where it cannot start nothing is to be queued.
-    if (!thread_.joinable()) thread_ = std::thread([this] { loop(); });
-    queue_.push_back({std::move(call), std::move(work)});
-    queued_.fetch_add(1);
-  }
-  rouse();
+void Engine::enqueue(Call&& call, std::shared_ptr<Work> work, bool is_short) {
+  if (is_short) work->set_driver(weak_from_this());
+  const bool posts = is_short && point_to_point(call.kind);
+  std::unique_lock lock(mutex_);
+  PYCOLL_CHECK(!stopping_, name_of(call.kind), ": the communicator is closed");
+  // First, for where it cannot start nothing is to be queued.
+  if (!thread_.joinable()) thread_ = std::thread([this] { loop(); });
+  queue_.push_back({std::move(call), std::move(work)});
+  queued_.fetch_add(1);
+  if (is_short) credit_ = std::min(credit_ + 1, kMostCredit);
+  if (posts && queue_.size() == 1 && !tending_ && !busy_.exchange(true)) step_as_caller(lock, true);
+  leave(lock, is_short && credit_ > 0 && queue_.size() <= kMostPutOff);
 }
 
-// The thread, wherever it sleeps; it has seen or will see what was changed under the lock before.
-void Engine::rouse() {
-  changed_.notify_all();
-  if (wakeup_) wakeup_->notify();
+void Engine::drive(const Work& work) {
+  if (birth_.in_fork()) return;
+  std::exception_ptr error;
+  std::unique_lock lock(mutex_);
+  const Clock::time_point begun = Clock::now();
+  for (auto now = begun; !work.ended() && !stopping_ && !due_ && now - begun < kDrive; now = Clock::now()) {
+    touched_ = now;
+    if (!tending_ && !busy_.exchange(true)) {
+      error = step_as_caller(lock, !queue_.empty() && (point_to_point(queue_.front().call.kind) || all_came_()));
+      if (error || work.ended()) break;
+    }
+    lock.unlock();
+    if (now - begun > kSpin) std::this_thread::yield();
+    lock.lock();
+  }
+  leave(lock, work.ended());
+  // The signal's exception is this thread's, whichever operation it has ended.
+  if (is_interrupt(error)) std::rethrow_exception(error);
+}
+
+void Engine::hurry() {
+  if (birth_.in_fork()) return;
+  std::unique_lock lock(mutex_);
+  leave(lock, false);
+}
+
+void Engine::make_due() {
+  due_ = queue_.size();
+  tending_ = pending_;
+}
+
+// How every caller gives up the lock: the thread will see to what is left, at once or, if it is put off, after a nap.
+void Engine::leave(std::unique_lock<std::mutex>& lock, bool put_off) {
+  const bool left = has_put_off();
+  if (!put_off)
+    make_due();
+  else if (left)
+    touched_ = Clock::now();
+  const bool wakes = left && !stopping_ && !(put_off && napping_ && !tending_);
+  if (wakes && wakeup_) wakeup_->notify();  // under the lock: after stop() the transport may be gone
+  lock.unlock();
+  if (wakes) changed_.notify_all();
+}
+
+std::exception_ptr Engine::step(std::unique_lock<std::mutex>& lock, bool take, bool prepare) {
+  std::optional<Item> item;
+  if (take) {
+    item.emplace(std::move(queue_.front()));
+    queue_.pop_front();
+    if (due_) --due_;
+  }
+  lock.unlock();
+  std::exception_ptr error;
+  if (item) {
+    execute_(item->call, item->work);
+    error = item->work->exception();
+  }
+  if (prepare) wakeup_->prepare();
+  const bool pending = poll_() == Progress::pending;
+  item.reset();  // gives arrays back: not under the lock
+  lock.lock();
+  pending_ = pending;
+  busy_ = false;
+  if (take) queued_.fetch_sub(1);
+  if (waiters_.load() != 0) changed_.notify_all();
+  return error;
+}
+
+std::exception_ptr Engine::step_as_caller(std::unique_lock<std::mutex>& lock, bool take) {
+  caller_ = std::this_thread::get_id();
+  const std::exception_ptr error = step(lock, take);
+  caller_ = {};
+  return error;
 }
 
 bool Engine::stop(double seconds) {
+  std::deque<Item> dropped;
   {
     std::unique_lock lock(mutex_);
     if (stopping_ && !thread_.joinable()) return true;
+    leave(lock, false);
+    lock.lock();
     wait(lock, seconds, [&] { return queue_.empty() && !busy_ && !pending_; });
     stopping_ = true;
-    for (Item& item : queue_)
-      item.work->finish(std::make_exception_ptr(Error("the communicator was closed before this operation ran")));
-    queued_.fetch_sub(int(queue_.size()));
-    queue_.clear();
+    dropped.swap(queue_);
+    due_ = 0;
+    queued_.fetch_sub(int(dropped.size()));
   }
-  rouse();
+  for (Item& item : dropped)  // gives arrays back: not under the lock
+    item.work->finish(std::make_exception_ptr(Error("the communicator was closed before this operation ran")));
+  {
+    // A caller that runs an operation is waited for as the thread is: the operation has a deadline.
+    std::unique_lock lock(mutex_);
+    const auto none_runs = [&] { return caller_ == std::thread::id() || caller_ == std::this_thread::get_id(); };
+    if (!none_runs()) wait(lock, Work::kForever, none_runs);
+  }
+  changed_.notify_all();
+  if (wakeup_) wakeup_->notify();
   if (thread_.joinable()) thread_.join();
   return !busy_.exchange(true);  // and it stays so
+}
+
+// Not counted as a waiter: blocking calls go by without waking a thread that has nothing to do.
+void Engine::await_due(std::unique_lock<std::mutex>& lock) {
+  for (bool slept = false; !stopping_ && !due_ && !tending_; slept = true) {
+    const auto quiet = Clock::now() - touched_;
+    if (has_put_off() && caller_ == std::thread::id() && quiet > kPrompt) {
+      if (slept) credit_ = std::max(credit_, 0) - kMiss;
+      return make_due();
+    }
+    napping_ = quiet < kLinger;
+    if (napping_)
+      changed_.wait_for(lock, kNap);
+    else
+      changed_.wait(lock);
+    napping_ = false;
+  }
 }
 
 void Engine::loop() {
@@ -74,31 +193,15 @@ void Engine::loop() {
   int polls = 0;  // in a row without a call
   std::unique_lock lock(mutex_);
   while (!stopping_) {
-    // Not counted as a waiter: blocking calls go by without waking a thread that has nothing to do.
-    changed_.wait(lock, [&] { return stopping_ || !queue_.empty() || pending_; });
-    constexpr double kForever = 3e8;
-    if (busy_) wait(lock, kForever, [&] { return stopping_ || !busy_; });
+    await_due(lock);
+    if (busy_) wait(lock, Work::kForever, [&] { return stopping_ || !busy_; });
     if (stopping_) break;
     if (busy_.exchange(true)) continue;  // a blocking call came first
-    std::optional<Item> item;
-    if (!queue_.empty()) {
-      item = std::move(queue_.front());
-      queue_.pop_front();
-      polls = 0;
-    }
-    lock.unlock();
-    if (item) execute_(item->call, item->work);
+    if (!queue_.empty()) polls = 0;
     const bool prepared = wakeup_ && polls >= kEager;  // what comes after this poll ends the rest
-    if (prepared) wakeup_->prepare();
-    const bool pending = poll_() == Progress::pending;
-    const bool ran = item.has_value();
-    item.reset();  // gives arrays back: not under the lock
-    lock.lock();
-    pending_ = pending;
-    busy_ = false;
-    if (ran) queued_.fetch_sub(1);
-    changed_.notify_all();
-    const bool idle = pending && queue_.empty() && !stopping_;
+    step(lock, !queue_.empty(), prepared);
+    tending_ = pending_;
+    const bool idle = pending_ && queue_.empty() && !stopping_;
     polls = idle ? polls + 1 : 0;
     if (prepared) {
       lock.unlock();

@@ -1,6 +1,10 @@
 // One FIFO of calls and one thread that runs them, started when the first asynchronous call comes.
+//
+// To hand a call to that thread and back takes far longer than a short operation. So a short call is put off: whoever
+// waits for it runs it, and the thread takes it only if nobody has at its next look. A short message is posted at once.
 #pragma once
 #include <atomic>
+#include <chrono>
 #include <condition_variable>
 #include <deque>
 #include <functional>
@@ -11,21 +15,25 @@
 
 #include "comm/call.h"
 #include "core/asymmetric_fence.h"
+#include "core/fork.h"
 #include "core/work.h"
 #include "transport/wakeup.h"
 
 namespace pycoll {
 
-class Engine {
+class Engine final : public Work::Driver, public std::enable_shared_from_this<Engine> {
  public:
   enum class Progress { idle, pending };  // of point-to-point operations started earlier
   // `execute` runs a call to its end, or starts it and finishes the Work later (point-to-point); `poll` moves those on.
   using Execute = std::function<void(Call&, std::shared_ptr<Work>)>;
   using Poll = std::function<Progress()>;
+  // Whether all ranks have come to the next collective. Only then does a waiter run it: it could not leave the
+  // operation for a signal's exception, as it can leave a wait.
+  using AllCame = std::function<bool()>;
 
   // wakeup: notified when poll() may have something to do; null: nobody does.
-  Engine(Execute execute, Poll poll, Wakeup* wakeup);
-  ~Engine();
+  Engine(Execute execute, Poll poll, AllCame all_came, Wakeup* wakeup);
+  ~Engine() override;
 
   // Runs `body` on this thread if nothing is under way or queued; false if it did not. Takes no lock.
   template <class Body>
@@ -35,12 +43,16 @@ class Engine {
     body();
     return true;
   }
-  void enqueue(Call call, std::shared_ptr<Work> work);
+  // is_short: it may be put off, and if it is a message, `execute` does not wait.
+  void enqueue(Call&& call, std::shared_ptr<Work> work, bool is_short);
+  void drive(const Work& work) override;
+  void hurry() override;
   // Waits for everything queued, at most `seconds`, and ends the thread. False if another thread is still in
   // run_here(); else nothing runs any more.
   bool stop(double seconds);
 
  private:
+  using Clock = std::chrono::steady_clock;
   struct Item {
     Call call;
     std::shared_ptr<Work> work;
@@ -58,16 +70,32 @@ class Engine {
   // Until ready(), which is called with the lock held; false after `seconds`.
   template <class Ready>
   bool wait(std::unique_lock<std::mutex>& lock, double seconds, Ready&& ready);
+  // Of the thread that has set `busy_`, which this clears: runs the first call if `take`, and polls. Returns that
+  // call's error. The lock is given up meanwhile.
+  std::exception_ptr step(std::unique_lock<std::mutex>& lock, bool take, bool prepare = false);
+  std::exception_ptr step_as_caller(std::unique_lock<std::mutex>& lock, bool take);
+  bool has_put_off() const { return queue_.size() > due_ || (pending_ && !tending_); }
+  void make_due();
+  void leave(std::unique_lock<std::mutex>& lock, bool put_off);
+  void await_due(std::unique_lock<std::mutex>& lock);
   void loop();
-  void rouse();
 
   Execute execute_;
   Poll poll_;
+  AllCame all_came_;
+  const Birth birth_;
   Wakeup* const wakeup_;
   std::mutex mutex_;  // of what follows up to stopping_
   std::condition_variable changed_;
   std::deque<Item> queue_;
-  bool pending_ = false, stopping_ = false;
+  size_t due_ = 0;             // the first calls of the queue, which the thread is to run at once
+  bool pending_ = false;       // messages are under way
+  bool tending_ = false;       // and the thread polls for them
+  bool napping_ = false;       // it will look at what is put off without being woken
+  int credit_ = 0;             // calls are put off while it is positive
+  Clock::time_point touched_;  // when a caller last saw to what is put off
+  std::thread::id caller_;     // who is in step_as_caller()
+  bool stopping_ = false;
   // Who sets `busy_` runs; whoever waits for it to change counts himself first.
   std::atomic<bool> busy_{false};
   std::atomic<int> queued_{0}, waiters_{0};

@@ -18,18 +18,45 @@ namespace pycoll {
 
 class Work {
  public:
+  // What has put off a short operation, in the hope that it is waited for at once.
+  class Driver {
+   public:
+    virtual ~Driver() = default;
+    // Runs what was put off on this thread until `work` has ended, or else has it run in the background.
+    virtual void drive(const Work& work) = 0;
+    // Has it run in the background.
+    virtual void hurry() = 0;
+  };
+  static constexpr double kForever = 3e8;  // seconds
+
+  // To be set before the operation starts.
+  void set_driver(std::weak_ptr<Driver> driver) { driver_ = std::move(driver); }
+  // For who looks for the end without wait().
+  void hurry() const {
+    if (const auto driver = ended() ? nullptr : driver_.lock()) driver->hurry();
+  }
+  // For the host. Takes no lock.
+  bool ended() const { return done_.load(); }
   bool done() const {
     std::lock_guard lock(mutex_);
     return done_ && (!end_ || error_ || end_->reached());
   }
   // False if `seconds` passed first. Does not raise the operation's error.
   bool wait(double seconds) const {
-    const auto until = std::chrono::steady_clock::now() + std::chrono::duration<double>(std::min(seconds, 3e8));
+    if (ended()) return true;
+    if (seconds < kForever) {
+      hurry();
+    } else if (const auto driver = driver_.lock()) {
+      block();
+      driver->drive(*this);
+      if (ended()) return true;
+    }
+    const auto until = std::chrono::steady_clock::now() + std::chrono::duration<double>(std::min(seconds, kForever));
     std::unique_lock lock(mutex_);
-    if (!done_) set_blocked(ticks());
+    if (!done_ && !blocked()) set_blocked(ticks());
     while (!done_) {
       const auto look = std::chrono::steady_clock::now() + std::chrono::milliseconds(50);
-      if (changed_.wait_until(lock, look, [&] { return done_; })) break;
+      if (changed_.wait_until(lock, look, [&] { return ended(); })) break;
       if (std::chrono::steady_clock::now() >= until) {
         set_blocked(0);
         return false;
@@ -46,8 +73,9 @@ class Work {
   void show_blocked_at(std::shared_ptr<std::atomic<Ticks>> shown) { shown_ = std::move(shown); }
   // Without looking for interrupts: for operations that are sure to end soon.
   void wait_to_end() const {
+    hurry();
     std::unique_lock lock(mutex_);
-    changed_.wait(lock, [&] { return done_; });
+    changed_.wait(lock, [&] { return ended(); });
   }
   // Null if there was none, or the operation is not done.
   std::exception_ptr exception() const {
@@ -56,6 +84,7 @@ class Work {
   }
   // Once the operation has ended: on the thread that ends it, which waits for the call, or here if it has by now.
   void when_done(std::function<void()> call) {
+    hurry();
     {
       std::lock_guard lock(mutex_);
       if (!done_) return calls_.push_back(std::move(call));
@@ -67,9 +96,9 @@ class Work {
     std::vector<std::function<void()>> calls;
     {
       std::lock_guard lock(mutex_);
-      done_ = true;
       if (blocked()) set_blocked(0);
       error_ = std::move(error);
+      done_.store(true, std::memory_order_release);
       kept = std::move(kept_);
       calls = std::move(calls_);
     }
@@ -91,6 +120,10 @@ class Work {
   void keep(std::shared_ptr<void> kept) { kept_ = std::move(kept); }
 
  private:
+  void block() const {
+    std::lock_guard lock(mutex_);
+    if (!done_) set_blocked(ticks());
+  }
   void set_blocked(Ticks since) const {
     blocked_.store(since, std::memory_order_relaxed);
     if (shown_) shown_->store(since, std::memory_order_relaxed);
@@ -98,7 +131,8 @@ class Work {
 
   mutable std::mutex mutex_;
   mutable std::condition_variable changed_;
-  bool done_ = false;
+  std::atomic<bool> done_{false};  // set under the lock
+  std::weak_ptr<Driver> driver_;
   mutable std::atomic<Ticks> blocked_{0};
   std::shared_ptr<std::atomic<Ticks>> shown_;
   std::atomic<int> source_{-1};

@@ -33,6 +33,7 @@ struct alignas(64) PeerStatus {
   std::atomic<uint32_t> started;    // collective operations, counted from 1
   std::atomic<uint32_t> completed;  // of them
   std::atomic<uint32_t> left;       // 1 once the communicator was closed, or its process is exiting
+  std::atomic<uint32_t> next;       // the one that it is about to start, see all_at_next()
   std::atomic<uint64_t> last[3];    // the signature of the last operation; send and recv are not counted
 
   // Read during a write it describes neither call, which is harmless.
@@ -83,6 +84,9 @@ class Peers {
   virtual bool in_collective() const { return in_collective_; }
   // All ranks have begun the operation under way, as this one has.
   virtual void agree(const Signature&) {}
+  // Shows that this rank is about to begin its next collective. True if all others are known to be, or to have begun
+  // it.
+  virtual bool all_at_next() { return false; }
   // How many a rank has begun, if that is known.
   virtual std::optional<uint32_t> started(int rank) const;
   // "allreduce f32[8] sum (operation 3)"

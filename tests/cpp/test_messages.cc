@@ -99,6 +99,34 @@ TEST("messages and collectives at random moments") {
   });
 }
 
+// Short calls are run by their waiter, by the engine's thread when the waiter is late, or by another waiter.
+TEST("short calls end whoever runs them") {
+  constexpr uint64_t kRounds = 600;
+  const auto comms = threads::make({2, {}}, 30, 2);
+  threads::run(4, [&](int thread) {
+    const int rank = thread % 2;
+    Communicator& comm = *comms[size_t(rank)];
+    std::minstd_rand random(unsigned(thread) + 1);
+    for (uint64_t round = 0; round < kRounds; ++round) {
+      std::vector<uint64_t> out(1, round), in(1);
+      std::vector<std::shared_ptr<Work>> works;
+      if (thread < 2) {
+        Call call;
+        call.kind = Kind::allreduce;
+        call.in = {reinterpret_cast<const std::byte*>(out.data()), 1, DType::u64};
+        call.out = {reinterpret_cast<std::byte*>(in.data()), 1, DType::u64};
+        works = {comm.submit(std::move(call), nullptr)};
+      } else {
+        works = {recv(comm, in, 1 - rank, 0), send(comm, out, 1 - rank, 0)};
+      }
+      if (random() % 100 == 0) pause(random);
+      if (random() % 20 == 0) works[0]->hurry();
+      for (const auto& work : works) CHECK(work->wait(Work::kForever) && !work->exception());
+      CHECK(in[0] == (thread < 2 ? 2 * round : round), in[0], " in round ", round);
+    }
+  });
+}
+
 // The deadline of what rests is kept, though nobody rings for it; and a rank that leaves is seen.
 TEST("nobody comes") {
   const auto comms = threads::make({2, {}}, 30, 2);

@@ -38,6 +38,15 @@ class ControlBlock final : public Peers, public Wakeup {
   std::optional<uint32_t> started(int rank) const override {
     return status_[rank].started.load(std::memory_order_acquire);
   }
+  bool all_at_next() override {
+    const uint32_t next = operation_ + 1;
+    std::atomic<uint32_t>& own = status_[rank()].next;
+    if (own.load(std::memory_order_relaxed) != next) own.store(next, std::memory_order_relaxed);
+    for (int peer = 0; peer < size(); ++peer)
+      if (status_[peer].next.load(std::memory_order_relaxed) != next && int32_t(*started(peer) - next) < 0)
+        return false;
+    return true;
+  }
   std::string status(int rank) const override { return status_of(rank, status_[rank]); }
   void announce(const Failure& failure) override;
   void leave() override;
