@@ -11,13 +11,11 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from ..comm.refusal import refusing
-from . import profile, sparse
+from . import sparse
 from .calls import Call, Calls, Tensors
 from .reduce_op import operator_of
-from .staging import Staging, lies_ready, only, width
-from .work import Work, seconds_of
-
-_SUM = dist.ReduceOp.RedOpType.SUM
+from .staging import Staging, only, width
+from .work import Work
 
 
 class Collectives(Calls):
@@ -34,15 +32,6 @@ class Collectives(Calls):
     def allreduce(self, tensors: Tensors, opts: Any = None, *rest: Any, **named: Any) -> Any:
         if type(tensors) is not list or not isinstance(opts, c10d.AllreduceOptions):
             return self._spelled_out("allreduce", tensors, opts, *rest, **named)
-        if len(tensors) == 1 and not opts.asyncOp and opts.reduceOp == _SUM and not profile.watched():
-            x = tensors[0]
-            if lies_ready(x):
-                timeout = seconds_of(opts.timeout)
-                if timeout is None:
-                    self._comm.allreduce(x)  # the shortest way there is
-                else:
-                    self._comm.allreduce(x, timeout=timeout)
-                return None  # as torch's backends do where asyncOp is false and all is done; a Work costs 1 us
         return self._allreduce(tensors, opts)
 
     @refusing
@@ -220,10 +209,7 @@ class Collectives(Calls):
         return self._run("barrier", opts, [self._comm.barrier], [])
 
     reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
-    _reduce_scatter_base = reduce_scatter_single
     allgather_into_tensor_coalesced = all_gather_single_coalesced
-    _allgather_base = all_gather_single
-    alltoall_base = all_to_all_single
 
 
 def _uneven(counts: list[int]) -> list[int] | None:

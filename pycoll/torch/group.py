@@ -29,7 +29,7 @@ class ProcessGroup(Messages, dist.ProcessGroup):
 
     def _adopt(self, store: Any, session: str, comm: Communicator) -> None:
         self._comm, self._store = comm, dist.PrefixStore(session, store)
-        self.session = session
+        self.session, self._ranks = session, comm.size
         self._barriers = self._splits = 0
 
     @property

@@ -6,29 +6,38 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from .._core import is_plain
 from ..comm import Communicator
+from ..comm.point_to_point import ANY_SOURCE
 from . import profile
 from .calls import Tensors
-from .collectives import Collectives
+from .plain import PlainCollectives
 from .staging import Staging, only
-from .work import Work
+from .work import InPlace, Work
 
 
-class Messages(Collectives):
+class Messages(PlainCollectives):
     """send and recv. Messages of one rank and one tag arrive in the order sent."""
 
     _comm: Communicator
 
     def send(self, tensors: Tensors, dst: int, tag: int = 0) -> Work:
+        if self._goes_in_place(tensors):
+            return InPlace(self._comm._call("send", tensors[0], None, tensors[0], False, root=dst, tag=tag), tensors)
         x, staging = only("send", tensors), Staging("send")
         call = partial(self._comm.send, staging.read(x), dst, tag=tag, wait=False)
         return self._begin("send", call, tensors, staging)
 
     def recv(self, tensors: Tensors, src: int, tag: int = 0) -> Work:
+        if self._goes_in_place(tensors) and src not in (None, ANY_SOURCE):
+            return InPlace(self._comm._call("recv", None, tensors[0], tensors[0], False, root=src, tag=tag), tensors)
         return self._receive("recv", tensors, src, tag)
 
     def recv_anysource(self, tensors: Tensors, tag: int = 0) -> Work:
         return self._receive("recvAnySource", tensors, None, tag)
+
+    def _goes_in_place(self, tensors: Tensors) -> bool:
+        return len(tensors) == 1 and is_plain(tensors[0]) and self._coalesced is None and not profile.watched()
 
     def _receive(self, name: str, tensors: Tensors, source: int | None, tag: int) -> Work:
         staging = Staging(name)

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 
 from .work import Work
 
-
-def watched() -> bool:
-    """True while a profiler looks at this thread."""
-    return bool(torch.autograd._profiler_enabled())
+#: True while a profiler looks at this thread.
+watched: Callable[[], bool] = torch.autograd._profiler_enabled
 
 
 def enter(name: str, tensors: Sequence[torch.Tensor]) -> torch.ScriptObject:

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from .._core import is_plain
 from ..device_arrays import check_storage, has_kernels
 from ..errors import InvalidArgument
 
@@ -28,7 +29,7 @@ def can_reach(tensor: torch.Tensor) -> bool:
 
 def lies_ready(tensor: torch.Tensor) -> bool:
     """True if the core can read and write the tensor where it is."""
-    return (
+    return is_plain(tensor) or (
         (tensor.is_cpu or (tensor.is_cuda and has_kernels()))
         and tensor.layout is torch.strided
         and tensor.is_contiguous()

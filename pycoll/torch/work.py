@@ -16,6 +16,8 @@ from .. import _core
 from .completion import completions, when_done
 from .staging import Staging
 
+_begin = dist.Work.__init__
+
 
 def seconds_of(timeout: timedelta | None) -> float | None:
     """torch's timeout as the core's: None where none was given, which torch writes as 0 or -1 ms."""
@@ -30,12 +32,14 @@ class Work(dist.Work):
     parts: the core's. result: the tensors that its future will hold. staging: whose copies go back at the end.
     """
 
+    _staging: Staging | None = None
+    _future: Any = None
+    ranges: tuple[Any, ...] = ()  # futures: what a profiler has of this operation is complete
+
     def __init__(self, parts: Sequence[_core.Work], result: list[torch.Tensor], staging: Staging | None = None) -> None:
-        super().__init__()
+        _begin(self)
         self._parts, self._result, self._staging = parts, result, staging
         self._lock = threading.Lock()
-        self._future: Any = None
-        self.ranges: tuple[Any, ...] = ()  # futures: what a profiler has of this operation is complete
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Returns True when the operation is done; raises its error, or Timeout, and then the operation goes on."""
@@ -118,6 +122,20 @@ class Work(dist.Work):
     def complete(self, future: torch.futures.Future[Any]) -> None:
         """Another thread sets the future when the operation has ended, well or not."""
         when_done(self._parts, partial(completions.complete, future))
+
+
+class InPlace(Work):
+    """One operation of the core, with no copies that go back and no profiler: the least that a short call needs."""
+
+    def __init__(self, part: _core.Work, result: list[torch.Tensor]) -> None:
+        _begin(self)
+        self._parts, self._result, self._lock = (part,), result, threading.Lock()
+
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        if timeout is not None:
+            return super().wait(timeout)
+        self._parts[0].wait()
+        return True
 
 
 class Done(Work):
