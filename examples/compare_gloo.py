@@ -1,11 +1,12 @@
 """The same calls of torch.distributed over pycoll and over Gloo, timed on this machine.
 
-    pycoll run -n 2 examples/compare_gloo.py
+    pycoll run --bind none -n 2 examples/compare_gloo.py
 
 The backends take turns. Inputs are written before each call, and every result is checked. bench/ordinary.py measures
-more calls and sizes, and MPI too.
+more calls and sizes, and MPI too. Ranks are left unbound, since Gloo has several threads in each.
 """
 
+import itertools
 import statistics
 import sys
 import time
@@ -14,8 +15,9 @@ import torch
 import torch.distributed as dist
 from tabulate import tabulate
 
-# Bytes of a rank's tensor, and how often each backend is timed with it.
-SIZES = {"1 KiB": (1 << 10, 31), "64 KiB": (1 << 16, 21), "1 MiB": (1 << 20, 9), "16 MiB": (1 << 24, 3)}
+ROUNDS = 3
+# Bytes of a rank's tensor, and how many calls a backend makes in a round.
+SIZES = {"1 KiB": (1 << 10, 10), "64 KiB": (1 << 16, 7), "1 MiB": (1 << 20, 3), "16 MiB": (1 << 24, 1)}
 
 
 def cases(nbytes, rank, ranks):
@@ -35,8 +37,9 @@ def measure(name, case, groups, repeats):
     """Microseconds of a call over each backend: the median on the rank where that is largest."""
     call, x, out, expected = case
     times = {backend: [] for backend in groups}
-    for _ in range(1 + repeats):
-        for factor, (backend, group) in enumerate(groups.items(), 1):  # so that one cannot pass by the other's result
+    factors = itertools.count(1)  # so that no call passes by the result of an earlier one
+    for backend, group in [*groups.items()] * ROUNDS:
+        for factor in itertools.islice(factors, repeats):
             x.fill_(factor * (dist.get_rank() + 1))
             dist.barrier(group)
             start = time.perf_counter()
@@ -44,7 +47,7 @@ def measure(name, case, groups, repeats):
             times[backend].append(1e6 * (time.perf_counter() - start))
             if not (out.view(group.size(), -1) == factor * expected).all():
                 sys.exit(f"{name} over {backend} gave a wrong result on rank {dist.get_rank()}")
-    medians = torch.tensor([statistics.median(taken[1:]) for taken in times.values()])
+    medians = torch.tensor([statistics.median(taken) for taken in times.values()])
     dist.all_reduce(medians, dist.ReduceOp.MAX)
     return medians.tolist()
 

@@ -29,12 +29,15 @@ def main() -> None:
     folder, world = Path(sys.argv[1]), MPI.COMM_WORLD
     order = json.loads((folder / "order.json").read_text())
     rank, ranks, cores = world.rank, world.size, order["cores"]
-    os.sched_setaffinity(0, [cores[rank]] if ranks <= len(cores) else cores)
+    own_cores = [cores[rank]] if ranks <= len(cores) else cores
+    os.sched_setaffinity(0, own_cores)
     place = {"rank": rank, "size": ranks, "address": order["address"]} if order["address"] else {}
     comm = pycoll.init(transport=order["transport"], **place)
     libraries: dict[str, Library] = {"pycoll": Pycoll(comm)}
+    os.sched_setaffinity(0, cores)  # Gloo's threads inherit this. They are not to share the rank's one core.
     for peer in order["peers"]:
         libraries[peer] = Gloo(str(folder / "store"), rank, ranks) if peer == "gloo" else Mpi4py()
+    os.sched_setaffinity(0, own_cores)
 
     def answer(line: dict[str, Any]) -> None:
         if rank == 0:

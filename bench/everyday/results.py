@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from contest.table import size_name
+from contest.table import size_name, time_name
 
 from pycoll.formats import check_version, damaged
 
@@ -36,7 +36,7 @@ class Ratio:
 
     @property
     def text(self) -> str:
-        return self.remark if self.value is None else f"{self.value:.{2 if self.value < 9.995 else 1}f}"
+        return self.remark or time_name(self.value)
 
 
 @dataclass(frozen=True)
