@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import importlib
 import os
 import re
@@ -38,6 +39,7 @@ from pycoll.comm.settings import Settings
 LAUNCHERS = ("shm", "mpi", "torchrun", "python")
 OVER = os.environ.get("PYCOLL_TEST_OVER")  # a transport that all ranks are to use, whatever a test says
 MARK = "PYCOLL_TEST_RUN"  # in the environment of every process of a run, so that all of them are found again
+IMPORTS_TORCH = {"PYCOLL_TEST_IMPORTS_TORCH": "1"}  # Such ranks are forked by site/fork_server.py.
 RUN_CASES = Path(__file__).parent / "run_cases.py"
 END = "end"  # what each start has beside its cases: all ranks end well, and leave nothing behind
 GRACE = 5.0  # seconds between asking a launcher to end its ranks and killing what is left
@@ -225,7 +227,7 @@ class FileRendezvous(Rendezvous):
         while not all(file.exists() for file in files):
             if time.monotonic() > deadline:
                 raise TimeoutError(f"rank {self.rank}: not all ranks came to round {self._round}")
-            time.sleep(0.0005)
+            time.sleep(0.002)
         return [file.read_bytes() for file in files]
 
 
@@ -277,7 +279,7 @@ def run_forked(
             if time.monotonic() > deadline:
                 for rank in left:
                     os.kill(pids[rank], signal.SIGKILL)
-            time.sleep(0.001)
+            time.sleep(0.01 if left else 0)
         return [Outcome(codes[rank], (folder / f"output.{rank}").read_text()) for rank in range(size)]
 
 
@@ -292,6 +294,7 @@ def _fork(folder: Path, rank: int, size: int, body: Callable[[pycoll.Communicato
     pid = os.fork()
     if pid:
         return pid
+    gc.freeze()  # A collection would write to every object of the test process, and so copy all its pages.
     code = 1
     try:
         output = os.open(folder / f"output.{rank}", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
@@ -338,7 +341,9 @@ class Start:
             transport = "tcp" if self.launcher == "tcp" else "auto"
             ranks = run_forked(self.n, lambda comm: cases.run(comm, self.names), 240, 60, transport)
             return all(rank.code == 0 for rank in ranks), "".join(rank.output for rank in ranks)
-        done = run_ranks(RUN_CASES, self.n, self.launcher, self.names, timeout=240, env=self.env)
+        workers = [importlib.import_module(f"workers.{name.partition('.')[0]}") for name in self.names]
+        env = self.env | (IMPORTS_TORCH if any(hasattr(worker, "torch") for worker in workers) else {})
+        done = run_ranks(RUN_CASES, self.n, self.launcher, self.names, timeout=240, env=env)
         return done.ok and not done.leftovers, f"{done}\n{done.leftovers}"
 
     def check(self, case: str) -> None:

@@ -11,7 +11,7 @@ import pytest
 from launch import available, mpi_kind, run_ranks
 
 WORKER = Path(__file__).parent / "workers" / "start.py"
-LAUNCHED = re.compile("OMPI_|PMI|PMIX|PRTE|PYCOLL_|RANK$|WORLD_SIZE|MASTER_")
+LAUNCHED = re.compile("OMPI_|PMI|PMIX|PRTE|PYCOLL_(?!TEST_)|RANK$|WORLD_SIZE|MASTER_")
 mpi = [pytest.mark.mpi, pytest.mark.skipif(not available("mpi"), reason="no mpirun")]
 over_mpi = [pytest.param(launcher, marks=mpi) for launcher in ("shm", "mpi")]
 torchrun = pytest.param("torchrun", marks=pytest.mark.skipif(not available("torchrun"), reason="no torch"))

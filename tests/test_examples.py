@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from launch import available, run_ranks
+from launch import IMPORTS_TORCH, available, run_ranks
 
 np = pytest.importorskip("numpy")
 torch = pytest.importorskip("torch")
@@ -27,10 +27,10 @@ import logistic  # noqa: E402
 import placement_digits  # noqa: E402
 
 
-def run(*examples, n, launcher):
+def run(*examples, n, launcher, env=None):
     """Runs lines of an example's name and arguments on the same ranks; returns what each printed, by name."""
     words = " -- ".join(f"{EXAMPLES}/{example}" for example in examples).split()
-    done = run_ranks(WORKER, n, launcher, words, timeout=150)
+    done = run_ranks(WORKER, n, launcher, words, timeout=150, env=env)
     assert done.ok and done.leftovers == [], done
     printed = collections.defaultdict(str)
     for name, text in re.findall(r"^=== (\w+)\n((?:(?!===).*\n)*)", done.stdout, re.MULTILINE):
@@ -207,7 +207,7 @@ def test_accelerate():
 @pytest.mark.skipif(not available("shm"), reason="no mpirun")
 def test_search(tmp_path):
     plot = f"--plot {tmp_path}/plot.png" if importlib.util.find_spec("matplotlib") else ""
-    printed = run(f"search_digits.py --grid 2 --verify {plot}", n=3, launcher="shm")["search_digits"]
+    printed = run(f"search_digits.py --grid 2 --verify {plot}", n=3, launcher="shm", env=IMPORTS_TORCH)["search_digits"]
     assert re.search(r"^20 fits of .* by 2 of the ranks, which were busy \d+% of that time$", printed, re.MULTILINE)
     assert "best: C 100, gamma 1: 97." in printed
     assert float(re.search(r"scikit-learn's own search: (\S+)$", printed, re.MULTILINE)[1]) < 1e-12

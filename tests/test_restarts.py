@@ -20,6 +20,7 @@ def test_a_rank_is_killed(tmp_path: Path) -> None:
     assert run.ok and "3 ranks, start 1, 30 in all" in run.stdout, run
 
 
+@pytest.mark.cold  # A rank kills its parent.
 def test_a_node_is_lost(tmp_path: Path) -> None:
     """The other one goes on alone, as --nnodes=1:4 allows."""
     with socket.socket() as probe:

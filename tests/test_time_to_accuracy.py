@@ -118,6 +118,7 @@ def test_every_kind_of_contestant_trains(tmp_path):
 
 
 @on_hosts
+@pytest.mark.cold  # Its hosts are named by its process id.
 def test_nothing_is_left_when_it_is_ended():
     process = subprocess.Popen(SCRIPT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     space = f"pc{process.pid}h1"

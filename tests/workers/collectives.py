@@ -15,11 +15,6 @@ from workers.oracle import BF16, DTYPES, FACTOR, OPS, defined, equal, reduced, s
 
 import pycoll
 
-try:
-    import torch
-except ImportError:  # where there is a GPU, and nothing else
-    torch = None
-
 REDUCING = ("allreduce", "reduce", "reduce_scatter")
 KINDS = (*REDUCING, "broadcast", "allgather", "gather", "scatter", "alltoall")
 V_FORMS = ("reduce_scatter", "allgather", "gather", "scatter", "alltoall")
@@ -27,6 +22,8 @@ TELLING = [np.dtype(np.float32), BF16]  # float32 and bfloat16 take paths of the
 OF_EACH_SIZE = [*TELLING, *map(np.dtype, ("int8", "float64", "complex128"))]
 
 ON_DEVICE = os.environ.get("ON_DEVICE") == "1"  # all arrays are a CUDA device's
+if not ON_DEVICE:  # A machine with a GPU may lack it, and each rank would take seconds.
+    import torch
 
 CASES = Cases()
 case = CASES.add

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import sys
 
 ENTRY = "pycoll::Communicator::run(pycoll::Call&)"  # where every call from Python enters the core, once
@@ -16,6 +17,8 @@ def main(calls: int) -> None:
 
     with pycoll.init(timeout=60) as comm:
         x = np.ones(2, np.float32)
+        if COUNTED in os.environ:  # Python's start takes a quarter of the time if it is not counted.
+            subprocess.run(["vgdb", f"--pid={os.getpid()}", "instrumentation", "on"], check=True, timeout=60)
         for paused in (False, True):
             comm._trace.paused = paused
             for _ in range(calls):
@@ -26,6 +29,7 @@ if __name__ == "__main__":
     rank = os.environ.get("OMPI_COMM_WORLD_RANK") or os.environ["PMI_RANK"]
     if rank == "1" and COUNTED not in os.environ:
         tool = ["valgrind", "-q", "--tool=callgrind", "--compress-strings=no", f"--dump-before={ENTRY}"]
+        tool.append("--instr-atstart=no")
         command = [*tool, f"--callgrind-out-file={sys.argv[1]}", sys.executable, *sys.argv]
         # Names hashed alike in every run: collisions in Python's dictionaries cost instructions.
         os.execvpe("valgrind", command, os.environ | {COUNTED: "1", "PYTHONHASHSEED": "0"})
