@@ -82,7 +82,7 @@ void bind_communicator(py::module_& m) {
       .def("stats", &stats,
            "Counts since the start: operations, wire_bytes (sent, and read or written in peers' memory), failures.");
   bind_call(communicator);
-  bind_short_allreduce(m);
+  bind_short_call(m);
 }
 
 }  // namespace pycoll::bind

@@ -18,7 +18,7 @@ class Checks {
                  what, ", wanted one for each of ", size_, " ranks");
     return layout_of(counts);
   }
-  Layout even(size_t chunk) const { return layout_of(std::vector<size_t>(size_t(size_), chunk)); }
+  Layout even(size_t chunk) const { return layout_of(Partition{chunk * size_t(size_), size_t(size_)}); }
   size_t chunk_of(size_t count) const {
     PYCOLL_CHECK(count % size_t(size_) == 0, name_of(call_.kind), ": rank ", rank_, " got ", count,
                  " elements, which do not divide evenly over ", size_, " ranks; give counts");

@@ -27,7 +27,7 @@ from .exchanges import Exchanges
 from .members import ChangingMembers
 from .point_to_point import PointToPoint
 from .reductions import Reductions
-from .refusal import shares_refusals
+from .refusal import share
 from .rendezvous import GroupRendezvous, MpiRendezvous
 from .segment import skip_segment
 from .settings import Settings
@@ -40,13 +40,14 @@ live: weakref.WeakSet[Communicator] = weakref.WeakSet()
 _pid = os.getpid()  # of the process that made the last one
 
 
-@shares_refusals
 class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, ChangingMembers, Traced):
     """A group of ranks and the collectives between them. Created by `pycoll.init()`, `split`, `dup` or `from_mpi`.
 
     All ranks of a communicator must make its calls in the same order. Threads that make calls each need their own
     communicator (`dup`).
     """
+
+    _share = share  # The core calls it with what a collective has raised.
 
     def __init__(self, group: Group, mpi_handle: int = 0) -> None:
         settings = group.settings

@@ -33,6 +33,7 @@ class Exchanges(_core.Communicator):
         timeout: float | None = None,
         wait: Literal[False],
     ) -> Work: ...
+    @_core.short_call
     def broadcast(
         self, x: Array, root: int = 0, *, algo: Algorithm | None = None, timeout: float | None = None, wait: bool = True
     ) -> Array | Work:
@@ -61,6 +62,7 @@ class Exchanges(_core.Communicator):
         timeout: float | None = None,
         wait: Literal[False],
     ) -> Work: ...
+    @_core.short_call
     def allgather(
         self,
         x: Array,
@@ -104,6 +106,7 @@ class Exchanges(_core.Communicator):
         timeout: float | None = None,
         wait: Literal[False],
     ) -> Work: ...
+    @_core.short_call
     def gather(
         self,
         x: Array,
@@ -147,6 +150,7 @@ class Exchanges(_core.Communicator):
         timeout: float | None = None,
         wait: Literal[False],
     ) -> Work: ...
+    @_core.short_call
     def scatter(
         self,
         x: Array | None,
@@ -194,6 +198,7 @@ class Exchanges(_core.Communicator):
         timeout: float | None = None,
         wait: Literal[False],
     ) -> Work: ...
+    @_core.short_call
     def alltoall(
         self,
         x: Array,
@@ -220,6 +225,7 @@ class Exchanges(_core.Communicator):
     def barrier(self, *, timeout: float | None = None, wait: Literal[True] = True) -> None: ...
     @overload
     def barrier(self, *, timeout: float | None = None, wait: Literal[False]) -> Work: ...
+    @_core.short_call
     def barrier(self, *, timeout: float | None = None, wait: bool = True) -> Work | None:
         """Returns when all ranks have called it."""
         return self._call("barrier", None, None, None, wait, timeout=timeout)

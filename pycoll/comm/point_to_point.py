@@ -21,6 +21,7 @@ class PointToPoint(_core.Communicator):
     ) -> Array: ...
     @overload
     def send(self, x: Array, to: int, *, tag: int = 0, timeout: float | None = None, wait: Literal[False]) -> Work: ...
+    @_core.short_call
     def send(self, x: Array, to: int, *, tag: int = 0, timeout: float | None = None, wait: bool = True) -> Array | Work:
         """Sends `x` to rank `to`, which must call recv with the same element count, element type and tag."""
         return self._call("send", x, None, x, wait, root=to, tag=tag, timeout=timeout)
@@ -33,6 +34,7 @@ class PointToPoint(_core.Communicator):
     def recv(
         self, x: Array, source: int | None, *, tag: int = 0, timeout: float | None = None, wait: Literal[False]
     ) -> Work: ...
+    @_core.short_call
     def recv(
         self, x: Array, source: int | None, *, tag: int = 0, timeout: float | None = None, wait: bool = True
     ) -> Array | Work:
@@ -58,6 +60,7 @@ class PointToPoint(_core.Communicator):
     def sendrecv(
         self, x: Any, to: int, out: Array, source: int, *, timeout: float | None = None, wait: Literal[False]
     ) -> Work: ...
+    @_core.short_call
     def sendrecv(
         self, x: Any, to: int, out: Array, source: int, *, timeout: float | None = None, wait: bool = True
     ) -> Array | Work:

@@ -53,7 +53,7 @@ class Reductions(_core.Communicator):
         intra_node: bool = False,
         everywhere: bool = False,
     ) -> Work: ...
-    @_core.short_allreduce
+    @_core.short_call
     def allreduce(
         self,
         x: Array,
@@ -143,6 +143,7 @@ class Reductions(_core.Communicator):
         timeout: float | None = None,
         wait: Literal[False],
     ) -> Work: ...
+    @_core.short_call
     def reduce(
         self,
         x: Array,
@@ -187,6 +188,7 @@ class Reductions(_core.Communicator):
         timeout: float | None = None,
         wait: Literal[False],
     ) -> Work: ...
+    @_core.short_call
     def reduce_scatter(
         self,
         x: Array,

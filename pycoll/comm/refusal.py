@@ -9,19 +9,7 @@ from typing import Any, TypeVar, cast
 from ..errors import InvalidArgument
 from ..messages.agreement import with_rank
 
-Kind = TypeVar("Kind", bound=type)
 Method = TypeVar("Method", bound=Callable[..., Any])
-
-#: allreduce is missing: the core does the same for it, as a function in Python would cost the shortest calls too much.
-_COLLECTIVES = ("allgather", "alltoall", "barrier", "broadcast", "gather", "reduce", "reduce_scatter", "scatter")
-
-
-def shares_refusals(communicator: Kind) -> Kind:
-    """A class whose collectives raise on all ranks what one refuses."""
-    for name in _COLLECTIVES:
-        setattr(communicator, name, refusing(getattr(communicator, name)))
-    communicator._share = share  # type: ignore[attr-defined]
-    return communicator
 
 
 def refusing(method: Method) -> Method:
@@ -46,4 +34,4 @@ def share(self: Any, error: BaseException) -> None:
         self._refuse(sentence)
 
 
-__all__ = ["refusing", "share", "shares_refusals"]
+__all__ = ["refusing", "share"]
