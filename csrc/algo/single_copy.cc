@@ -6,9 +6,8 @@
 // Cost for S bytes, chunk c on rank r being Partition(S, P)[r]: allreduce 2 barriers, c(P-1) + S - c bytes read;
 // reduce_scatter 1 barrier, c(P-1); allgather and broadcast 1 barrier, what they end with, less their own. Sums run in
 // rank order and are rounded once.
-#include <cstring>
-
 #include "algo/collectives.h"
+#include "core/copy.h"
 #include "kernels/reduce.h"
 
 namespace pycoll::algo {
@@ -66,8 +65,7 @@ void single_copy_reduce_scatter(Net& net, const Places& places, ConstBuffer in, 
 }
 
 void single_copy_allgather(Net& net, const Places& places, ConstBuffer in, Buffer out, const Layout& layout) {
-  const Buffer own = out[layout[size_t(net.rank())]];
-  if (own.count && own.data != in.data) std::memmove(own.data, in.data, own.bytes());
+  copy_into(out[layout[size_t(net.rank())]], in);
   for (int hop = 1; hop < net.size(); ++hop) {
     const int peer = (net.rank() + hop) % net.size();
     read(net, peer, out[layout[size_t(peer)]].span(), places.in[size_t(peer)]);

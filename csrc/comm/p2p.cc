@@ -1,7 +1,8 @@
 #include "comm/p2p.h"
 
 #include <algorithm>
-#include <cstring>
+
+#include "core/copy.h"
 
 namespace pycoll {
 namespace {
@@ -33,8 +34,8 @@ void PointToPoint::start(const Call& call, Deadline deadline, std::shared_ptr<Wo
     d.header.signature = {call.kind, call.in.dtype, ReduceOp::sum,           Algo::automatic,
                           call.root, call.in.count, call.passage != nullptr, call.tag};
     d.passage = call.passage;
-    d.ticket = d.buffer.count ? transport_.post_header(d.peer, bytes_of(d.header), Traffic::p2p)
-                              : transport_.post_send(d.peer, bytes_of(d.header), Traffic::p2p);
+    d.ticket = d.buffer.count && !d.passage ? transport_.post_header(d.peer, bytes_of(d.header), Traffic::p2p)
+                                            : transport_.post_send(d.peer, bytes_of(d.header), Traffic::p2p);
     d.state = Direction::State::header;
     send_payload(d);
     transport_.account(d.buffer.bytes() + sizeof d.header);
@@ -51,7 +52,7 @@ void PointToPoint::send_payload(Direction& d) {
       d.passage->await(at + part.size());
       complete(d.parts);  // the transport goes on with those before
     }
-    d.parts.open.emplace_back(transport_.post_send(d.peer, part, Traffic::p2p), part.size());
+    d.parts.posted.emplace_back(transport_.post_send(d.peer, part, Traffic::p2p), part.size());
   }
 }
 
@@ -60,17 +61,15 @@ PointToPoint::Parts PointToPoint::receive_payload(int peer, Bytes to, const Sign
   const size_t most = sent.on_device ? Passage::kPart : to.size();
   for (size_t at = 0; at < to.size(); at += most) {
     const Bytes part = to.subspan(at, std::min(most, to.size() - at));
-    parts.open.emplace_back(transport_.post_recv(peer, part, Traffic::p2p), part.size());
+    parts.posted.emplace_back(transport_.post_recv(peer, part, Traffic::p2p), part.size());
   }
   return parts;
 }
 
 bool PointToPoint::complete(Parts& parts) {
-  while (!parts.open.empty() && transport_.test(parts.open.front().first)) {
-    parts.done += parts.open.front().second;
-    parts.open.pop_front();
-  }
-  return parts.open.empty();
+  while (parts.complete < parts.posted.size() && transport_.test(parts.posted[parts.complete].first))
+    parts.done += parts.posted[parts.complete++].second;
+  return parts.complete == parts.posted.size();
 }
 
 bool PointToPoint::advance_send(Direction& d) {
@@ -179,7 +178,7 @@ bool PointToPoint::advance_recv(Operation& operation) {
   if (d.state == State::aside) {
     Message& message = d.message.front();
     if (!complete(message.parts)) return false;
-    if (!operation.error && d.buffer.count) std::memcpy(d.buffer.data, message.payload.data(), message.payload.size());
+    if (!operation.error) copy_into(d.buffer.data, message.payload.data(), message.payload.size(), Stores::ordinary);
     d.message.clear();
     d.state = State::done;
   }

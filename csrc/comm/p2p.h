@@ -46,8 +46,9 @@ class PointToPoint {
  private:
   // What is under way of a payload. It travels in parts where its sender has it on a device.
   struct Parts {
-    std::deque<std::pair<Transport::Ticket, size_t>> open = {};  // with their bytes, in order
-    size_t done = 0;                                             // bytes
+    std::vector<std::pair<Transport::Ticket, size_t>> posted = {};  // with their bytes, in order
+    size_t complete = 0;                                            // so many of them
+    size_t done = 0;                                                // bytes
   };
   // One that has no place in a receive's buffer: it came before the receive, or does not fit it.
   struct Message {

@@ -4,49 +4,57 @@
 #include <cstring>
 
 #include "core/device_stream.h"
+#include "core/prefetch.h"
 
 #if defined(__x86_64__)
-#include <emmintrin.h>
+#include <immintrin.h>
 #endif
 
 namespace pycoll {
 namespace {
 
-constexpr size_t kLine = 64;
-// Below this the lines are too few to pay for the fence and the way to memory.
-constexpr size_t kStreamedBytes = 1 << 10;
-
 #if defined(__x86_64__)
-// `bytes` is a multiple of a line, dst is aligned to one.
-void stream_lines(std::byte* dst, const std::byte* src, size_t bytes) {
-  for (size_t at = 0; at < bytes; at += kLine) {
-    const auto* const from = reinterpret_cast<const __m128i*>(src + at);
-    auto* const to = reinterpret_cast<__m128i*>(dst + at);
-    const __m128i a = _mm_loadu_si128(from), b = _mm_loadu_si128(from + 1);
-    const __m128i c = _mm_loadu_si128(from + 2), d = _mm_loadu_si128(from + 3);
-    _mm_stream_si128(to, a);
-    _mm_stream_si128(to + 1, b);
-    _mm_stream_si128(to + 2, c);
-    _mm_stream_si128(to + 3, d);
+constexpr size_t kLine = 64;
+// From about here on the C library copies by `rep movsb`, which on some processors is several times slower for some
+// distances between the two arrays.
+constexpr size_t kLongBytes = 2 << 10;
+// Up to here the lines are too few to pay for the fence and the way to memory.
+constexpr size_t kUnstreamedBytes = 4 << 10;
+
+// `bytes` is a multiple of two lines, dst is aligned to one.
+template <Stores stores>
+[[gnu::target("avx2")]] void copy_lines(std::byte* dst, const std::byte* src, size_t bytes) {
+  const size_t ahead = prefetch_distance(bytes);
+  for (size_t at = 0; at < bytes; at += 2 * kLine) {
+    __builtin_prefetch(src + at + ahead);
+    __builtin_prefetch(src + at + ahead + kLine);
+    __m256i lines[4];
+    for (int i = 0; i < 4; ++i) lines[i] = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(src + at) + i);
+    for (int i = 0; i < 4; ++i) {
+      __m256i* const to = reinterpret_cast<__m256i*>(dst + at) + i;
+      asm("" : "+x"(lines[i]));  // or the compiler would see a memcpy in this loop
+      stores == Stores::streaming ? _mm256_stream_si256(to, lines[i]) : _mm256_store_si256(to, lines[i]);
+    }
   }
-  _mm_sfence();
+  if (stores == Stores::streaming) _mm_sfence();
 }
+
+const bool has_avx2 = (__builtin_cpu_init(), __builtin_cpu_supports("avx2"));
 #endif
 
 }  // namespace
 
-void copy_into(std::byte* dst, const std::byte* src, size_t bytes, Stores stores) {
+void copy_into(std::byte* dst, const std::byte* src, size_t bytes, [[maybe_unused]] Stores stores) {
 #if defined(__x86_64__)
-  if (stores == Stores::streaming && bytes >= kStreamedBytes) {
-    const size_t head = (kLine - reinterpret_cast<uintptr_t>(dst) % kLine) % kLine,
-                 lines = (bytes - head) / kLine * kLine;
-    std::memcpy(dst, src, head);
-    stream_lines(dst + head, src + head, lines);
-    std::memcpy(dst + head + lines, src + head + lines, bytes - head - lines);
-    return;
+  if (bytes >= kLongBytes && has_avx2) {
+    const size_t head = -reinterpret_cast<uintptr_t>(dst) % kLine, lines = (bytes - head) / (2 * kLine) * (2 * kLine);
+    if (head) std::memcpy(dst, src, head);
+    const auto copy = stores == Stores::streaming && bytes > kUnstreamedBytes ? copy_lines<Stores::streaming>
+                                                                              : copy_lines<Stores::ordinary>;
+    copy(dst + head, src + head, lines);
+    dst += head + lines, src += head + lines, bytes -= head + lines;
   }
 #endif
-  (void)stores;
   if (bytes) std::memcpy(dst, src, bytes);
 }
 

@@ -15,7 +15,8 @@ namespace pycoll {
 // times faster.
 enum class Stores : uint8_t { ordinary, streaming };
 
-// dst = src; they do not overlap. Streaming stores are ordered before any store that follows.
+// dst = src; they do not overlap. Its speed does not depend on where they lie. Streaming stores are ordered before any
+// store that follows.
 void copy_into(std::byte* dst, const std::byte* src, size_t bytes, Stores stores);
 
 void enqueue_copy(std::byte* dst, const std::byte* src, size_t bytes);
@@ -26,8 +27,9 @@ inline void copy_into(Buffer dst, ConstBuffer src, Stores stores = Stores::ordin
   assert(dst.bytes() == src.bytes());
   if (dst.count == 0 || dst.data == src.data) return;
   if (!dst.device.is_host() || !src.device.is_host()) return enqueue_copy(dst.data, src.data, dst.bytes());
-  if (stores == Stores::streaming) return copy_into(dst.data, src.data, dst.bytes(), stores);
-  std::memmove(dst.data, src.data, dst.bytes());
+  const size_t bytes = dst.bytes();
+  if (dst.data + bytes <= src.data || src.data + bytes <= dst.data) return copy_into(dst.data, src.data, bytes, stores);
+  std::memmove(dst.data, src.data, bytes);
 }
 
 // All bytes 0; of a device's memory likewise.

@@ -65,7 +65,7 @@ TEST("a message reaches a thread that rests") {
   });
 }
 
-// Messages longer than all slots together, collectives in between, on ranks that go to rest at any moment.
+// Messages longer than a channel, collectives in between, on ranks that go to rest at any moment.
 TEST("messages and collectives at random moments") {
   constexpr int kRanks = 3, kRounds = 60;
   const auto comms = threads::make({kRanks, {}}, 30, 1);

@@ -7,7 +7,7 @@ from cases import NEXT, PREV, RANK, SIZE, Cases, comm, raises, ramp, total
 
 import pycoll
 
-BIG = 700_000  # float64 elements: more bytes than all slots between two ranks hold
+BIG = 700_000  # float64 elements: more bytes than the channel between two ranks holds
 
 
 CASES = Cases()

@@ -5,6 +5,7 @@
 // All in an anonymous namespace, and nothing from std is called: a function that the linker might share between files
 // could carry instructions that the processor does not have.
 #pragma once
+#include "core/prefetch.h"
 #include "kernels/cpu/reduce_table.h"
 #include "kernels/cpu/vector.h"
 
@@ -111,8 +112,11 @@ template <class Op, class Dst, class A, class B>
 [[gnu::noinline]] void combine(std::byte* dst, const std::byte* a, const std::byte* b, size_t count) {
   using Vector = typename Dst::Vector;
   using Traffic = typename Dst::Traffic;
+  const size_t ahead = prefetch_distance(count * B::bytes);
   size_t i = 0;
   for (; i + Dst::lanes <= count; i += Dst::lanes) {
+    __builtin_prefetch(a + i * A::bytes + ahead);
+    __builtin_prefetch(b + i * B::bytes + ahead);
     const Vector x = A::template read<Vector>(a + i * A::bytes), y = B::template read<Vector>(b + i * B::bytes);
     Dst::write(dst + i * Dst::bytes, Op::combine(x, y));
   }

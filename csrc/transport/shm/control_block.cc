@@ -8,15 +8,19 @@
 #include <algorithm>
 #include <climits>
 #include <ctime>
-
-#include "core/background.h"
+#include <utility>
 
 namespace pycoll {
 namespace {
 
 // Between two looks around during a long wait. A death on the node is raised within a few of these.
 constexpr double kLook = 0.02, kLookForLosses = 0.004;  // the latter where survivors go on, who wait for it
-constexpr int kFewYields = 8;                           // between two looks at the clock
+constexpr int kYields = 1000;
+// Where many yields take so many seconds, another program gets the core in them; a rank that is woken gets it back
+// sooner. Each slow yield adds to a score, each quick one takes 1 from it, and at the limit the rank sleeps for a while
+// in place of yielding.
+constexpr double kSlowYield = 0.001, kSleeps = 0.1;
+constexpr int kSlowScore = 3, kScoreLimit = 15;
 constexpr const char* kStopped = "is stopped (SIGSTOP)";
 
 // What lies where: the first failure, then of each rank its status and its two sleepers.
@@ -35,13 +39,10 @@ size_t ControlBlock::bytes(int size) {
 
 ControlBlock::ControlBlock(std::byte* at, int rank, std::vector<Member> members, int cores)
     : Peers(rank, std::move(members), status_at(at) + rank, reinterpret_cast<FirstFailure*>(at)),
+      crowded_(size() > cores),
       status_(status_at(at)),
       waiting_(sleepers_at(at, size_t(size()))),
       engine_(waiting_ + size()) {
-  // A rank that has a core to itself may spin; one that shares it must let the others run.
-  const bool crowded = size() > cores;
-  spins_ = crowded ? 20 : 4000;
-  yields_ = 1000;
   for (int peer = 0; peer < size(); ++peer)
     processes_.push_back(peer != rank && member(peer).process.pid ? Process(member(peer).process) : Process());
 }
@@ -99,16 +100,31 @@ void ControlBlock::notify() {
   if (engine_[rank()].sleeping.load(std::memory_order_relaxed)) wake(engine_[rank()]);
 }
 
-void ControlBlock::wait_long(const std::function<bool()>& ready, const std::function<std::vector<int>()>& awaited,
-                             Deadline deadline) {
-  const double look = patience_.load(std::memory_order_relaxed) < 0 ? kLook : kLookForLosses;
-  // Where others want this core, each yield gives it away for a whole slice of time, and many would be seconds.
-  const Deadline first_look = Deadline::after(look);
-  for (int i = in_background() ? yields_ : 0; i < yields_; ++i) {
-    if (ready()) return;
-    if (i % kFewYields == 0 && first_look.passed()) break;
+bool ControlBlock::shares_core() const {
+  if (crowded_) return true;
+  for (int peer = 0; peer < size(); ++peer)
+    if (peer != rank() && waiting_[peer].core.load(std::memory_order_relaxed) == core_) return true;
+  return false;
+}
+
+// False if it has not come within so many seconds, or yielding does not pay.
+bool ControlBlock::yield_until(const std::function<bool()>& ready, double seconds) {
+  double now = Deadline::now();
+  const double end = now + seconds;
+  for (int i = 0; i < kYields && now < end && now >= sleeps_until_; ++i) {
     sched_yield();
+    const double before = std::exchange(now, Deadline::now());
+    yield_score_ = std::clamp(yield_score_ + (now - before >= kSlowYield ? kSlowScore : -1), 0, kScoreLimit);
+    if (yield_score_ == kScoreLimit) sleeps_until_ = now + kSleeps;
+    if (ready()) return true;
   }
+  return false;
+}
+
+void ControlBlock::wait_long(const std::function<bool()>& ready, const std::function<std::vector<int>()>& awaited,
+                             Deadline deadline, bool shares) {
+  const double look = patience_.load(std::memory_order_relaxed) < 0 ? kLook : kLookForLosses;
+  if (shares && !in_background() && yield_until(ready, look)) return;
   while (!ready()) {
     doze(ready, std::min(look, deadline.left()));
     if (ready()) return;

@@ -1,11 +1,13 @@
 // The part of a node's shared memory where its ranks show each other what they are doing, who has left and what has
 // failed, and the waits that look there without starving anybody.
 #pragma once
+#include <sched.h>
 #include <unistd.h>
 
 #include <vector>
 
 #include "core/asymmetric_fence.h"
+#include "core/background.h"
 #include "core/deadline.h"
 #include "core/interrupt.h"
 #include "transport/peers.h"
@@ -22,6 +24,7 @@ inline constexpr size_t kLine = 64;
 struct alignas(kLine) Sleeper {
   std::atomic<uint32_t> sleeping;  // set by the owner, before it looks a last time
   std::atomic<uint32_t> notified;  // counted by whoever gives it something to do
+  std::atomic<int32_t> core;       // on which the owner last began to wait, counted from 1
 };
 
 }  // namespace shm
@@ -86,23 +89,43 @@ class ControlBlock final : public Peers, public Wakeup {
   // Raises the group's failure, PeerFailed, Timeout or Interrupted.
   template <class Ready, class Awaited>
   void wait_for(Ready&& ready, Awaited&& awaited, Deadline deadline) {
-    for (int i = 0; i < spins_; ++i) {
-      if (ready()) return;
-      pause();
-    }
-    wait_long(ready, awaited, deadline);
+    show_core();
+    if (spin(ready, kFirstLooks)) return;
+    // A rank that has a core to itself keeps it: what else runs there would have it for a whole slice of time.
+    const bool shares = shares_core();
+    if (!shares && !in_background())
+      for (const double end = Deadline::now() + kSpin; Deadline::now() < end;)
+        if (spin(ready, kFirstLooks)) return;
+    wait_long(ready, awaited, deadline, shares);
   }
 
  private:
-  static void pause() {
+  static constexpr int kFirstLooks = 20;
+  static constexpr double kSpin = 0.0005;  // seconds: several times what it takes to wake a peer
+
+  template <class Ready>
+  static bool spin(Ready& ready, int looks) {
+    for (int i = 0; i < looks; ++i) {
+      if (ready()) return true;
 #if defined(__x86_64__)
-    __builtin_ia32_pause();
+      __builtin_ia32_pause();
+#elif defined(__aarch64__)
+      asm volatile("isb");
 #endif
+    }
+    return false;
   }
+  // Stored only when it changes, since peers read this line whenever they have something for this rank.
+  void show_core() {
+    const int32_t core = sched_getcpu() + 1;
+    if (core != core_) waiting_[rank()].core.store(core_ = core, std::memory_order_relaxed);
+  }
+  bool shares_core() const;
+  bool yield_until(const std::function<bool()>& ready, double seconds);
   static void wake(shm::Sleeper& sleeper);
   static void sleep(shm::Sleeper& own, uint32_t notified, double seconds);
   void wait_long(const std::function<bool()>& ready, const std::function<std::vector<int>()>& awaited,
-                 Deadline deadline);
+                 Deadline deadline, bool shares);
   void doze(const std::function<bool()>& ready, double seconds);
   void check_any(const std::function<bool()>& ready);
   bool has_left(int rank) const override { return status_[rank].left.load(std::memory_order_acquire); }
@@ -111,7 +134,10 @@ class ControlBlock final : public Peers, public Wakeup {
   const pid_t pid_ = getpid();
   const bool reached_ = reached_by_heavy_fences();
   bool all_reached_ = false;
-  int spins_, yields_;
+  const bool crowded_;  // more ranks than cores
+  int32_t core_ = 0;
+  int yield_score_ = 0;
+  double sleeps_until_ = 0;           // in place of yielding
   std::atomic<double> patience_{-1};  // with who is stopped, in seconds; below 0: until the deadline
   PeerStatus* const status_;
   shm::Sleeper *const waiting_, *const engine_;

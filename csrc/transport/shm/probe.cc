@@ -113,7 +113,7 @@ double ShmTransport::exchange(int peer, int way, size_t place, Deadline deadline
   }
   for (size_t at = 0; at < kProbedBytes; at += sizeof landed) {
     if (way != kSingleCopy) {
-      std::memcpy(landed, bounce(peer, place) + at, sizeof landed);
+      copy_into(landed, bounce(peer, place) + at, sizeof landed, Stores::ordinary);
     } else if (came) {
       came =
           all_read_private_ && try_read(peer, landed, probe_flags_[peer].memory.load(std::memory_order_acquire) + at);

@@ -14,7 +14,7 @@
 namespace pycoll {
 namespace {
 
-constexpr size_t kPage = 4096, kHugePage = 2 << 20;
+constexpr size_t kHugePage = 2 << 20;
 
 // A peer's file descriptor, copied by the kernel (Linux 5.6) without /proc. It asks for the rights of a debugger, which
 // many systems give to a process's parents only. -1 if it cannot be had.
@@ -35,8 +35,9 @@ std::shared_ptr<Segment> Segment::map(int fd, size_t bytes) {
       mmap(nullptr, bytes + kHugePage, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
   if (reserved != MAP_FAILED) {
     const auto first = reinterpret_cast<uintptr_t>(reserved), last = first + bytes + kHugePage;
+    const auto page = size_t(sysconf(_SC_PAGESIZE));  // 64 KiB on some Arm machines
     const uintptr_t begin = (first + kHugePage - 1) / kHugePage * kHugePage,
-                    end = begin + (bytes + kPage - 1) / kPage * kPage;
+                    end = begin + (bytes + page - 1) / page * page;
     at = mmap(reinterpret_cast<void*>(begin), bytes, PROT_READ | PROT_WRITE,
               MAP_FIXED | (fd < 0 ? MAP_PRIVATE | MAP_ANONYMOUS : MAP_SHARED), fd, 0);
     if (begin > first) munmap(reserved, begin - first);

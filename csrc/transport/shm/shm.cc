@@ -1,7 +1,9 @@
 #include "transport/shm/shm.h"
 
+#include <bit>
 #include <cstring>
 
+#include "core/prefetch.h"
 #include "trace/phases.h"
 
 namespace pycoll {
@@ -20,19 +22,27 @@ constexpr int kShownLooks = 18;
 constexpr double kEvery = 0.05, kLeast = 0.01, kEveryCrowded = 0.25;
 
 constexpr size_t kChannelsMost = size_t(1) << 30;  // of address space, for all channels of a node
+// Survivors' messages all have room: a rank may have ended when another one reads what it had said.
+constexpr size_t kMembershipRing = 256 << 10;
+constexpr size_t kLongStride = 32 << 10;  // bytes of long messages after which a wait begins anew
+// From here on a message does not stay in the caches beside its original, and is written past them.
+constexpr size_t kUncachedBytes = 8 << 20;
 
-constexpr shm::Slots slots_of(int size) {
+size_t ring_of(int size, Traffic traffic) {
+  if (traffic == Traffic::membership) return kMembershipRing;
   const size_t channels = 2 * size_t(size) * size_t(size);
-  return {std::clamp(kChannelsMost / (channels * shm::kDepth) / 4096 * 4096, size_t(4096), size_t(64 << 10)),
-          shm::kDepth};
+  return std::clamp(std::bit_ceil(kChannelsMost / channels), size_t(16 << 10), size_t(256 << 10));
+}
+
+// Of all channels from one rank to another that come before this traffic class.
+size_t bytes_before(int size, int traffic) {
+  size_t bytes = 0;
+  for (int before = 0; before < traffic; ++before) bytes += shm::Channel::bytes_of(ring_of(size, Traffic(before)));
+  return bytes;
 }
 
 constexpr size_t page(size_t bytes) {
   return (bytes + 4095) / 4096 * 4096;
-}
-
-constexpr size_t bytes_of(const shm::Slots& slots) {
-  return page(sizeof(shm::Channel)) + slots.count * slots.bytes;
 }
 
 size_t arrivals_offset(int size) {
@@ -45,16 +55,7 @@ size_t bounce_offset(int size) {
   return page(flags_offset(size) + sizeof(shm::ProbeFlags) * size_t(size));
 }
 size_t channels_offset(int size) {
-  return bounce_offset(size) + shm::kBounceBytes * size_t(size);
-}
-
-// This core will write the line, which others may have: asks for it early.
-void own_soon(const void* line) {
-#if defined(__x86_64__)
-  asm volatile("prefetchw %0" ::"m"(*static_cast<const char*>(line)));
-#else
-  __builtin_prefetch(line, 1);
-#endif
+  return bounce_offset(size) + shm::kBounceStride * size_t(size);
 }
 
 // A rank that has slept finds all there at once, and knows only that `seen` was late. Who has not waited came last.
@@ -68,7 +69,7 @@ int last_of(Arrivals arrivals, int seen, int size) {
 
 size_t ShmTransport::segment_bytes(int size) {
   const size_t pairs = size_t(size) * size_t(size);
-  return channels_offset(size) + pairs * (2 * bytes_of(slots_of(size)) + bytes_of(shm::kMembershipSlots));
+  return channels_offset(size) + pairs * bytes_before(size, kTraffics);
 }
 
 ShmTransport::ShmTransport(std::shared_ptr<Segment> segment, int rank, std::vector<Member> members, int cores)
@@ -77,14 +78,15 @@ ShmTransport::ShmTransport(std::shared_ptr<Segment> segment, int rank, std::vect
       control_(segment_->data(), rank, std::move(members), cores),
       probe_flags_(reinterpret_cast<shm::ProbeFlags*>(segment_->data() + flags_offset(size()))),
       bounce_(segment_->data() + bounce_offset(size())),
-      channels_(segment_->data() + channels_offset(size())),
-      slots_(slots_of(size())),
       crowded_(size() > cores),
       pace_(crowded_ ? kEveryCrowded : kEvery, crowded_ ? kEveryCrowded : kLeast),
-      probed_array_(shm::kProbedBytes / sizeof(uint64_t)) {
+      probed_array_(shm::kProbedBytes / sizeof(uint64_t)),
+      moved_(size_t(size())) {
   for (int peer = 0; peer < size(); ++peer)
     for (const Traffic traffic : {Traffic::collective, Traffic::p2p, Traffic::membership})
-      for (const bool sending : {false, true}) queues_.push_back({{}, peer, traffic, sending});
+      for (const bool sending : {false, true})
+        queues_.push_back(
+            {{}, sending ? channel(rank, peer, traffic) : channel(peer, rank, traffic), peer, traffic, sending});
   arrivals_ = reinterpret_cast<Arrival*>(segment_->data() + arrivals_offset(size()));
   probed_array_[0] = reinterpret_cast<uint64_t>(probed_array_.data());
   probe_flags_[rank].memory.store(probed_array_[0], std::memory_order_release);
@@ -126,7 +128,7 @@ void ShmTransport::barrier(Deadline deadline) {
   // Nobody could go on before the last one came, and that one is here: it is soon enough to wake sleepers now, when the
   // fence that this takes no longer waits for the store above.
   control_.notify_all();
-  own_soon(&arrivals_of(barrier + 1)[rank()]);
+  prefetch_to_write(&arrivals_of(barrier + 1)[rank()]);
   chosen_ = arrivals[0].chosen;
   if (barrier <= kProbeBarriers) learn_abilities(arrivals);
   if (chosen_ & shm::kProbe) probe(deadline);
@@ -134,26 +136,28 @@ void ShmTransport::barrier(Deadline deadline) {
 
 size_t ShmTransport::allocate(size_t bytes) {
   const size_t lines = (bytes + shm::kLine - 1) / shm::kLine * shm::kLine;
-  if (*allocated_ + lines > shm::kBounceBytes) *allocated_ = 0;
-  const size_t place = *allocated_;
-  *allocated_ += lines;
-  return place;
+  // One word has the places in both rings, so that take_back() restores both.
+  const bool is_short = lines <= shm::kShortMost;
+  const size_t shift = is_short ? 32 : 0, ring = is_short ? shm::kShortRing : shm::kBounceBytes;
+  size_t place = uint32_t(*allocated_ >> shift);
+  if (place + lines > ring) place = 0;
+  *allocated_ = (*allocated_ & ~(size_t(UINT32_MAX) << shift)) | (place + lines) << shift;
+  if (!is_short) return place;
+  // The next call is likely to be as long as this one.
+  for (size_t at = place + lines; at < place + 2 * lines; at += shm::kLine)
+    prefetch_to_write(bounce(rank(), shm::kBounceBytes + at % ring));
+  return shm::kBounceBytes + place;
 }
 
-shm::Channel& ShmTransport::channel(int from, int to, Traffic traffic) {
+shm::Channel ShmTransport::channel(int from, int to, Traffic traffic) const {
   const size_t pair = size_t(from) * size_t(size()) + size_t(to), pairs = size_t(size()) * size_t(size());
-  const size_t place = traffic == Traffic::membership
-                           ? 2 * pairs * bytes_of(slots_) + pair * bytes_of(shm::kMembershipSlots)
-                           : (2 * pair + size_t(traffic)) * bytes_of(slots_);
-  return *reinterpret_cast<shm::Channel*>(channels_ + place);
+  const size_t ring = ring_of(size(), traffic);
+  const size_t place = pairs * bytes_before(size(), int(traffic)) + pair * shm::Channel::bytes_of(ring);
+  return {segment_->data() + channels_offset(size()) + place, ring};
 }
 
-std::byte* ShmTransport::slot(int from, int to, Traffic traffic, uint32_t index) {
-  return reinterpret_cast<std::byte*>(&channel(from, to, traffic)) + page(sizeof(shm::Channel)) +
-         (index & (slots(traffic).count - 1)) * slots(traffic).bytes;
-}
-
-Transport::Ticket ShmTransport::post(Queue& queue, std::byte* data, size_t bytes) {
+Transport::Ticket ShmTransport::post(int peer, Traffic traffic, bool sending, ConstBytes bytes, bool followed) {
+  Queue& queue = queues_[size_t((peer * kTraffics + int(traffic)) * 2 + sending)];
   Ticket ticket;
   if (free_.empty()) {
     ticket = transfers_.size();
@@ -162,7 +166,7 @@ Transport::Ticket ShmTransport::post(Queue& queue, std::byte* data, size_t bytes
     ticket = free_.back();
     free_.pop_back();
   }
-  transfers_[ticket] = {data, bytes, 0, queue.peer, false};
+  transfers_[ticket] = {const_cast<std::byte*>(bytes.data()), bytes.size(), 0, peer, false, false, followed};
   if (queue.tickets.empty()) active_.push_back(size_t(&queue - queues_.data()));
   queue.tickets.push_back(ticket);
   progress();
@@ -170,13 +174,15 @@ Transport::Ticket ShmTransport::post(Queue& queue, std::byte* data, size_t bytes
 }
 
 Transport::Ticket ShmTransport::post_send(int peer, ConstBytes bytes, Traffic traffic) {
-  // Read only; a transfer has one pointer for both directions.
-  return post(queues_[size_t((peer * kTraffics + int(traffic)) * 2 + 1)], const_cast<std::byte*>(bytes.data()),
-              bytes.size());
+  return post(peer, traffic, true, bytes, false);
+}
+
+Transport::Ticket ShmTransport::post_header(int peer, ConstBytes bytes, Traffic traffic) {
+  return post(peer, traffic, true, bytes, true);
 }
 
 Transport::Ticket ShmTransport::post_recv(int peer, Bytes bytes, Traffic traffic) {
-  return post(queues_[size_t((peer * kTraffics + int(traffic)) * 2)], bytes.data(), bytes.size());
+  return post(peer, traffic, false, bytes, false);
 }
 
 void ShmTransport::notify(const Queue& queue) {
@@ -187,44 +193,49 @@ void ShmTransport::notify(const Queue& queue) {
   }
 }
 
-// Fills free slots with the first message of the queue; true if it is all sent.
+// Writes what there is room for of the first message of the queue; true if it is all sent.
 bool ShmTransport::push(Queue& queue) {
   Transfer& transfer = transfers_[queue.tickets.front()];
-  shm::Channel& to = channel(rank(), queue.peer, queue.traffic);
-  bool moved = false;
-  uint32_t filled = to.filled.load(std::memory_order_relaxed);
-  const shm::Slots slots = this->slots(queue.traffic);
-  while (!transfer.complete && filled - to.emptied.load(std::memory_order_acquire) < slots.count) {
-    const size_t bytes = std::min(slots.bytes, transfer.bytes - transfer.done);
-    if (bytes) std::memcpy(slot(rank(), queue.peer, queue.traffic, filled), transfer.data + transfer.done, bytes);
-    to.bytes[filled & (slots.count - 1)] = uint32_t(bytes);
-    to.filled.store(++filled, std::memory_order_release);
+  shm::Channel& to = queue.channel;
+  transfer.begun = transfer.begun || to.write_length(transfer.bytes);
+  while (transfer.begun && !transfer.complete) {
+    const size_t rest = transfer.bytes - transfer.done;
+    const size_t bytes = to.write({transfer.data + transfer.done, rest}, bounce_stores());
+    if (rest && !bytes) break;
     transfer.done += bytes;
-    transfer.complete = transfer.done == transfer.bytes;
-    moved = true;
+    if (transfer.bytes > kLongStride) moved_[size_t(queue.peer)] += bytes;
+    transfer.complete = bytes == rest;
+    if (transfer.complete) to.end_message();
+    if (transfer.complete && transfer.followed) return true;
+    if (to.publish()) notify(queue);
   }
-  if (moved) notify(queue);
+  if (to.publish()) notify(queue);  // A header that has filled the ring must not wait for what follows it.
   return transfer.complete;
 }
 
-// Empties full slots into the first message of the queue; true if it is all there.
+// Reads what has come of the first message of the queue; true if it is all there.
 bool ShmTransport::pull(Queue& queue) {
   Transfer& transfer = transfers_[queue.tickets.front()];
-  shm::Channel& from = channel(queue.peer, rank(), queue.traffic);
-  bool moved = false;
-  uint32_t emptied = from.emptied.load(std::memory_order_relaxed);
-  while (!transfer.complete && from.filled.load(std::memory_order_acquire) != emptied) {
-    const size_t bytes = from.bytes[emptied & (slots(queue.traffic).count - 1)];
-    PYCOLL_CHECK_AS(TransportError, bytes <= transfer.bytes - transfer.done, "shm: rank ", control_.world_rank(rank()),
-                    " got ", bytes, " bytes from rank ", control_.world_rank(queue.peer), ", wanted at most ",
-                    transfer.bytes - transfer.done);
-    if (bytes) std::memcpy(transfer.data + transfer.done, slot(queue.peer, rank(), queue.traffic, emptied), bytes);
-    from.emptied.store(++emptied, std::memory_order_release);
-    transfer.done += bytes;
-    transfer.complete = transfer.done == transfer.bytes;
-    moved = true;
+  shm::Channel& from = queue.channel;
+  if (!transfer.begun) {
+    const std::optional<uint64_t> bytes = from.read_length();
+    if (!bytes) return false;
+    PYCOLL_CHECK_AS(TransportError, *bytes == transfer.bytes, "shm: rank ", control_.world_rank(rank()), " got ",
+                    *bytes, " bytes from rank ", control_.world_rank(queue.peer), ", wanted ", transfer.bytes);
+    transfer.begun = true;
   }
-  if (moved) notify(queue);
+  const Stores stores = transfer.bytes >= kUncachedBytes ? Stores::streaming : Stores::ordinary;
+  while (!transfer.complete) {
+    const size_t rest = transfer.bytes - transfer.done;
+    const size_t bytes = rest ? from.read({transfer.data + transfer.done, rest}, stores) : 0;
+    if (rest && !bytes) break;
+    transfer.done += bytes;
+    if (transfer.bytes > kLongStride) moved_[size_t(queue.peer)] += bytes;
+    transfer.complete = bytes == rest;
+    if (transfer.complete) from.end_message();
+    from.give_back();
+    notify(queue);
+  }
   return transfer.complete;
 }
 
@@ -259,12 +270,16 @@ void ShmTransport::wait(Ticket ticket, Deadline deadline) {
 }
 
 void ShmTransport::wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) {
-  const auto ready_or_progress = [&] {
-    if (ready()) return true;
-    run_progress_hook();
-    return false;
-  };
-  control_.wait_for(ready_or_progress, [&] { return std::vector<int>{peer}; }, deadline);
+  // While a long message moves, each stall is a wait of its own: else the rank would soon sleep in every one.
+  for (bool done = false; !done;) {
+    const uint64_t before = peer == kAnySource ? 0 : moved_[size_t(peer)];
+    const auto ready_or_moved = [&] {
+      if ((done = ready())) return true;
+      run_progress_hook();
+      return peer != kAnySource && moved_[size_t(peer)] - before >= kLongStride && !deadline.passed();
+    };
+    control_.wait_for(ready_or_moved, [&] { return std::vector<int>{peer}; }, deadline);
+  }
 }
 
 void ShmTransport::abandon() {

@@ -1,13 +1,14 @@
 // Transport through memory that the ranks of a node share; with Segment::local(), between threads of one process.
 //
 // The segment holds, in this order: the control block; two arrivals a rank; the flags of probes; a bounce buffer a
-// rank; then for every ordered pair of ranks and each traffic class a channel of slots. Pages never touched cost
+// rank; then for every ordered pair of ranks and each traffic class a channel. Pages never touched cost
 // nothing.
 #pragma once
 #include <deque>
 #include <vector>
 
 #include "transport/shared_memory.h"
+#include "transport/shm/channel.h"
 #include "transport/shm/control_block.h"
 #include "transport/shm/pace.h"
 #include "transport/shm/probe.h"
@@ -18,19 +19,13 @@ namespace pycoll {
 
 namespace shm {
 
-// Of a channel.
-struct Slots {
-  size_t bytes;    // of each
-  uint32_t count;  // a power of two
-};
-inline constexpr uint32_t kDepth = 4;
-// Of survivors' messages, which are short: a rank may have ended when another one reads what it had said.
-inline constexpr Slots kMembershipSlots{4096, 64};
 // A bounce buffer is a ring: what is written next was read so long ago that no second-level cache holds it. Writing
 // lines that the reader still has takes twice as long.
 inline constexpr size_t kBounceBytes = 2 << 20;
 // Of three allocations in turn (one of them a probe's, which has no barrier of its own) none reaches into another.
 inline constexpr size_t kAllocationMost = kBounceBytes / 4;
+// Short inputs have a small ring behind that one: in the long one, thousands of calls would each touch a new page.
+inline constexpr size_t kShortMost = 4 << 10, kShortRing = 32 << 10, kBounceStride = kBounceBytes + kShortRing;
 
 inline constexpr size_t kProbedBytes = 32 << 10;  // in each way that a probe tries
 
@@ -52,13 +47,6 @@ struct ProbeFlags {
   std::atomic<uint64_t> memory;  // address of a word in the rank's private memory that holds this address
 };
 
-// Slots from one rank to another. A message fills one slot or more; `filled` and `emptied` count slots.
-struct Channel {
-  alignas(kLine) std::atomic<uint32_t> filled;            // written by the sender
-  alignas(kLine) std::atomic<uint32_t> emptied;           // written by the receiver
-  alignas(kLine) uint32_t bytes[kMembershipSlots.count];  // in each slot
-};
-
 }  // namespace shm
 
 class ShmTransport final : public Transport, public SharedMemory {
@@ -69,6 +57,7 @@ class ShmTransport final : public Transport, public SharedMemory {
 
   std::string name() const override { return "shm"; }
   Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override;
+  Ticket post_header(int peer, ConstBytes bytes, Traffic traffic) override;
   Ticket post_recv(int peer, Bytes bytes, Traffic traffic) override;
   void wait(Ticket ticket, Deadline deadline) override;
   bool test(Ticket ticket) override;
@@ -84,8 +73,10 @@ class ShmTransport final : public Transport, public SharedMemory {
   // Probes the machine if rank 0 asked for it.
   void barrier(Deadline deadline) override;
   size_t allocate(size_t bytes) override;
-  std::byte* bounce(int peer, size_t place) override { return bounce_ + size_t(peer) * shm::kBounceBytes + place; }
+  std::byte* bounce(int peer, size_t place) override { return bounce_ + size_t(peer) * shm::kBounceStride + place; }
   size_t bounce_bytes() const override { return shm::kAllocationMost; }
+  // Where ranks share cores each barrier takes a switch from one to another.
+  size_t block_bytes() const override { return crowded_ ? 256 << 10 : SharedMemory::block_bytes(); }
   Stores bounce_stores() const override { return chosen_ & shm::kStreams ? Stores::streaming : Stores::ordinary; }
   bool single_copy() const override { return all_read_private_ && (chosen_ & shm::kSingleCopy); }
   void read(int peer, Bytes to, uint64_t from) override;
@@ -98,10 +89,12 @@ class ShmTransport final : public Transport, public SharedMemory {
     std::byte* data;
     size_t bytes, done;
     int peer;
-    bool complete;
+    bool begun, complete;
+    bool followed;  // by another at once, with which the receiver gets to see it
   };
   struct Queue {
     std::deque<Ticket> tickets;
+    shm::Channel channel;
     int peer;
     Traffic traffic;
     bool sending;
@@ -118,22 +111,18 @@ class ShmTransport final : public Transport, public SharedMemory {
   float flag_ns(int peer, Deadline deadline);
   double exchange(int peer, int way, size_t place, Deadline deadline);
   bool try_read(int peer, Bytes to, uint64_t from) const;
-  Ticket post(Queue& queue, std::byte* data, size_t bytes);
+  Ticket post(int peer, Traffic traffic, bool sending, ConstBytes bytes, bool followed);
   void progress();
   void notify(const Queue& queue);
   bool push(Queue& queue);
   bool pull(Queue& queue);
-  shm::Slots slots(Traffic traffic) const { return traffic == Traffic::membership ? shm::kMembershipSlots : slots_; }
-  shm::Channel& channel(int from, int to, Traffic traffic);
-  std::byte* slot(int from, int to, Traffic traffic, uint32_t index);
+  shm::Channel channel(int from, int to, Traffic traffic) const;
 
   std::shared_ptr<Segment> segment_;
   ControlBlock control_;
   shm::ProbeFlags* probe_flags_;
   std::byte* bounce_;
-  std::byte* channels_;
-  const shm::Slots slots_;  // of all other messages
-  const bool crowded_;      // more ranks than cores
+  const bool crowded_;  // more ranks than cores
   uint8_t chosen_ = 0;
   bool asking_ = false;
   int forced_stores_ = -1, forced_single_copy_ = -1;  // by the user: 0 or 1
@@ -142,6 +131,7 @@ class ShmTransport final : public Transport, public SharedMemory {
   uint32_t probes_ = 0;
   std::vector<uint64_t> probed_array_;  // private memory that peers read to see if they can; begins with its address
   bool probed_ = false, reads_private_ = false, all_read_private_ = false;
+  std::vector<uint64_t> moved_;  // bytes of long messages, to and from each peer
   std::deque<Transfer> transfers_;
   std::vector<Ticket> free_;
   std::vector<Queue> queues_;   // [peer][traffic class][sending]

@@ -1,0 +1,114 @@
+// A ring of bytes from one rank to another, in memory that they share. See docs/wire.md.
+#pragma once
+#include <algorithm>
+#include <atomic>
+#include <cstring>
+#include <optional>
+#include <utility>
+
+#include "core/bytes.h"
+#include "core/copy.h"
+#include "transport/shm/control_block.h"
+
+namespace pycoll::shm {
+
+// One rank's end of a channel: it only writes, or only reads.
+class Channel {
+ public:
+  // What a channel with a ring of so many bytes takes. Each counter has two lines, since processors fetch pairs.
+  static constexpr size_t bytes_of(size_t ring) { return kCounters + ring; }
+
+  // `at` is zeroed and aligned to a page; `ring` is a power of two, at least a page.
+  Channel(std::byte* at, size_t ring)
+      : filled_(reinterpret_cast<std::atomic<uint64_t>*>(at)),
+        restarted_(filled_ + 1),
+        emptied_(reinterpret_cast<std::atomic<uint64_t>*>(at + 2 * kLine)),
+        ring_(at + kCounters),
+        bytes_(ring) {}
+
+  // ---- The sender's
+
+  // Begins a message; false if there is no room yet.
+  bool write_length(uint64_t bytes) {
+    if (size_t(here() - ring_) >= kRestart && emptied_->load(std::memory_order_acquire) == place_) restart();
+    if (!has_room()) return false;
+    std::memcpy(here(), &bytes, sizeof bytes);
+    place_ += offset_of(bytes);
+    return true;
+  }
+  // The next piece of the message; how many bytes it has. The receiver sees nothing before publish().
+  size_t write(ConstBytes rest, Stores stores) {
+    if (!has_room()) return 0;
+    const size_t bytes = piece_of(rest.size(), seen_ + bytes_);
+    copy_into(here(), rest.data(), bytes, stores);
+    place_ += bytes;
+    return bytes;
+  }
+  // False if there is nothing new.
+  bool publish() {
+    if (std::exchange(published_, place_) == place_) return false;
+    filled_->store(place_, std::memory_order_release);
+    return true;
+  }
+
+  // ---- The receiver's
+
+  std::optional<uint64_t> read_length() {
+    if (!has_bytes()) return {};
+    uint64_t bytes;
+    std::memcpy(&bytes, here(), sizeof bytes);
+    place_ += offset_of(bytes);
+    return bytes;
+  }
+  size_t read(Bytes rest, Stores stores) {
+    if (!has_bytes()) return 0;
+    const size_t bytes = piece_of(rest.size(), seen_);
+    copy_into(rest.data(), here(), bytes, stores);
+    place_ += bytes;
+    return bytes;
+  }
+  void give_back() { emptied_->store(place_, std::memory_order_release); }
+
+  // Of both, behind a message: the next one begins on a line of its own.
+  void end_message() { place_ = (place_ + kLine - 1) / kLine * kLine; }
+
+ private:
+  static constexpr size_t kCounters = 4096;
+  static constexpr size_t kPiece = 32 << 10;  // the receiver copies one while the sender copies the next
+  static constexpr size_t kRestart = 16 << 10;
+  static constexpr size_t kFetched = 8;  // lines
+
+  // A short message shares a line with its length.
+  static size_t offset_of(uint64_t bytes) { return bytes <= kLine - sizeof bytes ? sizeof bytes : kLine; }
+  std::byte* here() const { return ring_ + (place_ & (bytes_ - 1)); }
+  size_t piece_of(size_t rest, uint64_t end) const {
+    return std::min({rest, kPiece, size_t(end - place_), size_t(ring_ + bytes_ - here())});
+  }
+  // An empty ring is used from its beginning again, so that short messages touch few pages.
+  void restart() {
+    place_ = published_ = seen_ = (place_ | (bytes_ - 1)) + 1;
+    restarted_->store(place_, std::memory_order_relaxed);
+  }
+  // The other's counter is read only when what it last said is used up: each look takes its line away from it.
+  bool has_room() {
+    if (place_ == seen_ + bytes_) seen_ = std::max(seen_, emptied_->load(std::memory_order_acquire));
+    return place_ < seen_ + bytes_;
+  }
+  bool has_bytes() {
+    if (place_ < seen_) return true;
+    seen_ = filled_->load(std::memory_order_acquire);
+    place_ = std::max(place_, restarted_->load(std::memory_order_relaxed));
+    // A header and what follows it come side by side, where else each would be asked for when the last has come.
+    for (uint64_t at = place_; at < std::min(seen_, place_ + kFetched * kLine); at += kLine)
+      __builtin_prefetch(ring_ + (at & (bytes_ - 1)));
+    return place_ < seen_;
+  }
+
+  std::atomic<uint64_t>*filled_, *restarted_, *emptied_;  // bytes since the start, always whole lines
+  std::byte* ring_;
+  size_t bytes_;
+  uint64_t place_ = 0, seen_ = 0;  // this end's count of bytes, and the other's
+  uint64_t published_ = 0;
+};
+
+}  // namespace pycoll::shm
