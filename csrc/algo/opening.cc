@@ -44,19 +44,22 @@ bool open_operation(Net& net, const Signature& signature, ConstBytes input, Head
     if (peer != rank) receiving[size_t(peer)] = net.post_recv(peer, bytes_of(openings[size_t(peer)]));
   std::array<Opening, kMostOpening> owns;
   owns.fill(own);
-  for (const HeadStart::Message& message : head_start.messages()) {
+  const std::vector<HeadStart::Message>& ahead = head_start.messages();
+  size_t begun = 0;
+  for (const HeadStart::Message& message : ahead) {
     Opening& to = owns[size_t(message.to)];
     to.ahead += uint32_t(message.bytes.size());
     to.each = std::max(to.each, uint32_t(message.bytes.size()));
   }
   for (int hop = 1; hop < size; ++hop) {  // each begins with another
     const int peer = rotation.to(hop);
+    const bool leads = begun < ahead.size() && ahead[begun].to == peer;
     const Bytes opening = bytes_of(owns[size_t(peer)]);
-    sending[size_t(peer)] = follows ? net.post_header(peer, opening) : net.post_send(peer, opening);
+    sending[size_t(peer)] = follows || leads ? net.post_header(peer, opening) : net.post_send(peer, opening);
     if (follows) showing[size_t(peer)] = net.post_send(peer, input);
+    if (leads) head_start.sent(net.post_send(peer, ahead[begun++].bytes));
   }
-  for (const HeadStart::Message& message : head_start.messages())
-    head_start.sent(net.post_send(message.to, message.bytes));
+  for (; begun < ahead.size(); ++begun) head_start.sent(net.post_send(ahead[begun].to, ahead[begun].bytes));
 
   bool agreed = true;
   size_t total = 0;

@@ -130,9 +130,12 @@ void pairwise_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reductio
   window.finish_all();
 }
 
-void plan_pairwise(const Net& net, ConstBuffer in, HeadStart& head_start) {
+ConstBuffer first_segment_shown(ConstBuffer own) {
+  return own[segment_of({0, own.count}, 0, kSegmentMost / size_of(own.dtype))];
+}
+
+void plan_pairwise(const Net& net, ConstBuffer in, const Layout& layout, HeadStart& head_start) {
   const pattern::Rotation rotation{net.rank(), net.size()};
-  const Layout layout = layout_of(Partition{in.count, size_t(net.size())});
   const size_t peers = size_t(net.size() - 1);
   const SegmentCut cut = segment_cut_of(layout, in.dtype, peers);
   for (size_t i = 0; i < std::min(depth_of(net), cut.segments * peers); ++i) {

@@ -26,6 +26,8 @@ Algo by_default(const Question& q) {
     const bool steady = q.ranks > 2 && q.bytes >= kSteady * size_t(q.ranks) && !is_half(q.dtype);
     return steady && supports(Algo::ring, q.kind, q.medium) ? Algo::ring : Algo::pairwise;
   }
+  // Of two ranks no algorithm has fewer rounds, and this one begins while they agree.
+  if (q.ranks == 2 && q.kind != Kind::allreduce && supports(Algo::pairwise, q.kind, q.medium)) return Algo::pairwise;
   switch (q.kind) {
     case Kind::allreduce:
       if (q.nodes > 1 && q.nodes < q.ranks && q.bytes > kSmall) return Algo::hierarchical;

@@ -5,7 +5,7 @@
 // and there is a root), n_t = ceil(h_t / 64 KiB) segments, d = floor(log2 P), e = floor(log2(P-1)):
 //   allreduce  max(2d + n_0 - 1, n_0 + n_1) rounds   for tree t, h_t to the parent and to each child
 //   reduce     e + n_0 rounds                        S by all but the root
-//   broadcast  e + n_0 rounds                        for tree t, h_t to each child
+//   broadcast  e + n_0 rounds; 1 if P = 2            for tree t, h_t to each child
 // No rank sends more than 2S in an allreduce, S in a broadcast, if the halves are equal. The trees of an allreduce
 // share some links, hence n_0 + n_1; waiting for them adds a round or two at P = 19, 35 to 39 and 51 of the first 64.
 //
@@ -191,11 +191,11 @@ void tree_reduce(Net& net, ConstBuffer in, Buffer out, int root, Reduction reduc
 }
 
 void tree_broadcast(Net& net, Buffer x, int root) {
-  if (net.size() == 1) return;
-  const Trees trees = net.size() == 2 ? Trees::one : Trees::two;
+  if (net.size() == 1 || x.count == 0) return;
+  if (net.size() == 2) return net.rank() == root ? net.send(1 - root, x.span()) : net.recv(root, x.span());
   const pattern::RootedDoubleTree tree{net.rank(), net.size(), root};
   const Place place[2] = {tree.place(0), tree.place(1)};
-  const Part part[2] = {part_of(x.count, x.dtype, 0, trees), part_of(x.count, x.dtype, 1, trees)};
+  const Part part[2] = {part_of(x.count, x.dtype, 0, Trees::two), part_of(x.count, x.dtype, 1, Trees::two)};
   Fall fall[2] = {{net, place[0], part[0]}, {net, place[1], part[1]}};
 
   for (ptrdiff_t round = 0; round < place[0].depth + part[0].segments; ++round)

@@ -107,6 +107,7 @@ constexpr bool point_to_point(Kind kind) {
 
 // Whether others read what this rank has in `in`.
 inline bool gives(const Call& call, int rank) {
+  if (call.device.is_host() && (call.kind == Kind::reduce || call.kind == Kind::gather)) return rank != call.root;
   return call.kind != Kind::broadcast || rank == call.root;
 }
 

@@ -24,6 +24,31 @@ std::vector<int> ranks_of(const std::vector<int>& node_of, int node) {
 
 }  // namespace
 
+void plan_head_start(const Net& net, const Call& call, Algo chosen, HeadStart& head_start) {
+  // If ranks disagree it is received into scratch memory; and beside a longer message half a round trip hardly counts.
+  constexpr size_t kMostBytes = 4 << 20;
+  const int rank = net.rank(), size = net.size();
+  if (!call.device.is_host() || size == 1) return;
+  const auto to_others = [&](const auto& bytes_for) {
+    for (int hop = 1; hop < size; ++hop) head_start.plan((rank + hop) % size, bytes_for((rank + hop) % size).span());
+  };
+  if (chosen == Algo::ring && call.kind == Kind::allreduce) return algo::plan_ring(net, call.in, head_start);
+  if (chosen == Algo::pairwise && call.kind == Kind::allreduce)
+    return algo::plan_pairwise(net, call.in, layout_of(Partition{call.in.count, size_t(size)}), head_start);
+  if (chosen == Algo::pairwise && call.kind == Kind::reduce_scatter)
+    return algo::plan_pairwise(net, call.in, call.layout, head_start);
+  if (call.in.bytes() > kMostBytes) return;
+  const bool at_root = rank == call.root;
+  const auto whole = [&](int) { return call.in; };
+  const auto chunk = [&](int peer) { return call.in[call.layout[size_t(peer)]]; };
+  if (size == 2 && chosen == Algo::doubling) return to_others(whole);
+  if (size == 2 && chosen == Algo::tree && call.kind == Kind::broadcast && at_root) return to_others(whole);
+  if (chosen != Algo::pairwise) return;
+  if (call.kind == Kind::allgather) return to_others([&](int) { return algo::first_segment_shown(call.in); });
+  if (call.kind == Kind::gather && !at_root) return head_start.plan(call.root, call.in.span());
+  if ((call.kind == Kind::scatter && at_root) || (call.kind == Kind::alltoall && !call.uneven)) to_others(chunk);
+}
+
 Dispatcher::Dispatcher(Transport& world, Transport* node, std::vector<int> node_of, DeviceStream* stream)
     : world_(world),
       node_(node),

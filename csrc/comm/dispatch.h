@@ -18,6 +18,9 @@ inline algo::Reduction reduction_of(const Call& call, int size) {
   return {call.op, call.op == ReduceOp::avg ? size : 1};
 }
 
+// What the algorithm sends first, and may send while ranks compare their calls.
+void plan_head_start(const Net& net, const Call& call, Algo chosen, HeadStart& head_start);
+
 // Runs algorithms on calls that are complete and that all ranks agree on.
 class Dispatcher {
  public:

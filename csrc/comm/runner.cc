@@ -57,10 +57,10 @@ Call CollectiveRunner::prepare(const Call& call, bool widen) {
 }
 
 void CollectiveRunner::begin_timed(const Call& call, Ticks started) const {
-  Signature shown = plan_.signature;
+  Signature shown = plan_->signature;
   if (call.kind == Kind::alltoall) shown.count = total_of(call.layout);  // also where ranks differ in it
   call.trace->begin(shown, started);
-  call.trace->time_phases(plan_.algo, plan_.encoded ? call.compression.codec->describe() : "");
+  call.trace->time_phases(plan_->algo, plan_->encoded ? call.compression.codec->describe() : "");
 }
 
 // Packs lists, scales and widens where that is needed, runs, and puts the result where the user wants it.
@@ -71,16 +71,17 @@ void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
     call.in = pack(call.pieces_in, pack_);
     call.out = {const_cast<std::byte*>(call.in.data), call.in.count, call.in.dtype, call.in.device};
   }
-  if (!repeats) plan_ = plan_of(call, planning_);
-  peers_.start(plan_.signature);
-  const bool plain = memory_ && !packed && !plan_.premul && !plan_.widen && !plan_.encoded;
-  if (call.trace && plain && plan_.eager && plan_.bytes < kTimedBytes)
-    call.trace->begin(plan_.signature, ticks());
+  plan_ = &plans_[size_t(call.kind)];
+  if (!repeats) *plan_ = plan_of(call, planning_);
+  peers_.start(plan_->signature);
+  const bool plain = memory_ && !packed && !plan_->premul && !plan_->widen && !plan_->encoded;
+  if (call.trace && plain && plan_->eager && plan_->bytes < kTimedBytes)
+    call.trace->begin(plan_->signature, ticks());
   else if (call.trace)
     begin_timed(call, packed ? before_packing : ticks());
   if (plain) {
-    run_sharing(call, call, plan_, deadline);
-    if (!plan_.eager) dispatcher_.trim(kScratchKept);
+    run_sharing(call, call, *plan_, deadline);
+    if (!plan_->eager) dispatcher_.trim(kScratchKept);
   } else {
     prepare_and_run(call, deadline);
   }
@@ -88,50 +89,43 @@ void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
 }
 
 void CollectiveRunner::prepare_and_run(Call& call, Deadline deadline) {
-  const bool prepared = plan_.widen || plan_.premul, packed = !call.pieces_in.empty();
-  Call inner = prepared ? prepare(call, plan_.widen) : call;
+  const bool prepared = plan_->widen || plan_->premul, packed = !call.pieces_in.empty();
+  Call inner = prepared ? prepare(call, plan_->widen) : call;
   if (memory_) {
     Plan plan = plan_of(inner, planning_);
-    plan.signature = plan_.signature;
-    plan.algo = plan_.algo;
+    plan.signature = plan_->signature;
+    plan.algo = plan_->algo;
     run_sharing(inner, call, plan, deadline);
   } else {
     open(inner, call, deadline);
-    if (!plan_.eager)
-      carry_out(inner, plan_.algo, deadline);
-    else if (plan_.encoded)
+    if (!plan_->eager)
+      carry_out(inner, plan_->algo, deadline);
+    else if (plan_->encoded)
       dispatcher_.decode(inner, inputs_);
     else
       dispatcher_.run_eager(inner, inputs_);
   }
-  if (plan_.widen && inner.out.count) kernels::narrow_into(call.out, reinterpret_cast<const float*>(inner.out.data));
+  if (plan_->widen && inner.out.count) kernels::narrow_into(call.out, reinterpret_cast<const float*>(inner.out.data));
   if (packed && (call.kind != Kind::reduce || rank() == call.root)) unpack(call.pieces_out, call.in);
   for (Scratch* scratch : {&pack_, &wide_in_, &wide_out_}) scratch->trim(kScratchKept);
   dispatcher_.trim(kScratchKept);
-}
-
-// Over long ways algorithms begin while ranks agree.
-void CollectiveRunner::plan_head_start(const Net& net, const Call& call) {
-  head_start_.clear();
-  if (call.kind != Kind::allreduce || plan_.eager || plan_.encoded || !call.device.is_host()) return;
-  if (net.round_trip() < kLongWay || size() > algo::kMostOpening) return;
-  if (plan_.algo == Algo::pairwise) algo::plan_pairwise(net, call.in, head_start_);
-  if (plan_.algo == Algo::ring) algo::plan_ring(net, call.in, head_start_);
 }
 
 // Ranks that share no memory compare what they mean to do, and show short inputs.
 void CollectiveRunner::open(const Call& inner, const Call& call, Deadline deadline) {
   Net net(world_, deadline);
   ConstBytes own(inner.in.data, inner.in.bytes());
-  if (plan_.eager && plan_.encoded) own = dispatcher_.encode(inner);
-  const ConstBytes shown = plan_.eager && gives(call, rank()) ? own : ConstBytes();
-  plan_head_start(net, inner);
+  if (plan_->eager && plan_->encoded) own = dispatcher_.encode(inner);
+  const ConstBytes shown = plan_->eager && gives(call, rank()) ? own : ConstBytes();
+  head_start_.clear();
+  if (!plan_->eager && !plan_->encoded && size() <= algo::kMostOpening)
+    plan_head_start(net, inner, plan_->algo, head_start_);
   const bool agreed = size() > algo::kMostOpening
-                          ? algo::dissemination_equal(net, std::as_bytes(std::span(&plan_.signature, 1)))
-                          : algo::open_operation(net, plan_.signature, shown, head_start_, inputs_, shown_);
+                          ? algo::dissemination_equal(net, std::as_bytes(std::span(&plan_->signature, 1)))
+                          : algo::open_operation(net, plan_->signature, shown, head_start_, inputs_, shown_);
   net.all_came();
-  if (!agreed) report_mismatch(net, call, plan_.signature);
-  world_.peers().agree(plan_.signature);
+  if (!agreed) report_mismatch(net, call, plan_->signature);
+  world_.peers().agree(plan_->signature);
   inputs_.resize(size_t(size()));
   inputs_[size_t(rank())] = own.data();
 }
@@ -144,7 +138,7 @@ void CollectiveRunner::carry_out(const Call& call, Algo algo, Deadline deadline)
     Net net(world_, deadline);
     complete.largest = check_pairs(net, call);
   }
-  dispatcher_.run(complete, algo, deadline);
+  dispatcher_.run(complete, algo, deadline, &head_start_);
 }
 
 // Every rank shows on arrival what it means to do, and its whole input or where its arrays are.

@@ -1,6 +1,7 @@
 // Runs collectives on arrays of one device, or of the host: agrees with the other ranks, selects, prepares the arrays,
 // runs the algorithm.
 #pragma once
+#include <array>
 #include <memory>
 #include <vector>
 
@@ -26,9 +27,9 @@ class CollectiveRunner {
   CollectiveRunner(Routes host, Routes arrays, Planning planning, std::vector<int> node_of,
                    DeviceStream* stream = nullptr, DeviceBounce* devices = nullptr);
 
-  // `repeats`: the call is like the last one.
+  // `repeats`: the call is like the last one of its kind.
   void run(Call& call, bool repeats, Deadline deadline);
-  bool repeats(const Call& call) const { return plan_.fits(call); }
+  bool repeats(const Call& call) const { return plans_[size_t(call.kind)].fits(call); }
   const Planning& planning() const { return planning_; }
 
   // After a failure: this rank's device waits for nobody any more.
@@ -41,7 +42,6 @@ class CollectiveRunner {
   void begin_timed(const Call& call, Ticks started) const;
   Call prepare(const Call& call, bool widen);
   void prepare_and_run(Call& call, Deadline deadline);
-  void plan_head_start(const Net& net, const Call& call);
   void open(const Call& inner, const Call& call, Deadline deadline);
   void carry_out(const Call& call, Algo algo, Deadline deadline);
   void run_sharing(const Call& inner, const Call& call, const Plan& plan, Deadline deadline);
@@ -55,7 +55,8 @@ class CollectiveRunner {
   SharedMemory* const memory_;   // the same for arrays
   DeviceBounce* const devices_;  // `memory_`, where devices have them
   Planning planning_;
-  Plan plan_;  // of the last collective
+  std::array<Plan, kKinds> plans_;  // of the last collective of each kind
+  Plan* plan_ = nullptr;            // of the one under way
   Dispatcher dispatcher_;
   ZeroCopy zero_copy_;
   Scratch pack_, wide_in_, wide_out_;

@@ -1,5 +1,4 @@
-// What an algorithm sends first, sent before all ranks have agreed to the operation: where the way is long, that saves
-// half a round trip.
+// What an algorithm sends first, sent before all ranks have agreed to the operation: that saves half a round trip.
 #pragma once
 #include <vector>
 

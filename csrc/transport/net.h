@@ -47,7 +47,7 @@ class Net {
   // stack.
   Transport::Ticket post_send(int to, ConstBytes out) {
     if (head_start_ && head_start_->waits()) {
-      assert(head_start_->next().to == to && head_start_->next().bytes.data() == out.data());
+      assert(head_start_->next().to == to && head_start_->next().bytes.size() == out.size());
       return head_start_->take();
     }
     transport_.account(out.size());

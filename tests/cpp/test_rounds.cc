@@ -201,7 +201,7 @@ TEST("rounds: rooted double tree") {
       };
       expect("tree_broadcast", count,
              record(size, [&](Net& net, Scratch&) { algo::tree_broadcast(net, arena.output(), root); }),
-             per_rank(rounds, size, sent));
+             per_rank(size == 2 ? std::min(rounds, 1) : rounds, size, sent));
       if (half.bytes[0] == half.bytes[1])
         for (int r = 0; r < size; ++r) CHECK(sent(r) <= 4 * count, "rank ", r, " of ", size, " from root ", root);
     }
