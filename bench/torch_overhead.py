@@ -2,9 +2,9 @@
 
     torchrun --nproc-per-node=2 bench/torch_overhead.py
 
-The backend that does nothing returns one ready Work, so its time is that of torch's own Python. Rounds of the
-contestants in turn; the slowest rank's microseconds a call, medians over the rounds. Even ranks send and odd ones
-receive: a sender cannot stay ahead for long, so that time is also the receiver's. Each round's result is checked.
+The backend that does nothing returns one ready Work, so its time is that of torch's own Python; "reading" also reads
+the call's options. Rounds of the contestants in turn; the slowest rank's microseconds a call, medians over the rounds.
+Even ranks send and odd ones receive, so that time is the longer of the two. Each round's result is checked.
 Exits with 1 if a target is missed.
 """
 
@@ -25,6 +25,8 @@ import pycoll
 
 MOST_OVER = 3.0  # microseconds that a blocking call may take longer than with the backend that does nothing
 MOST_ASYNCHRONOUS = 2.0  # times the blocking call
+BACKENDS = ("nothing", "reading", "pycoll", "gloo")
+SUM = dist.ReduceOp.SUM
 
 
 class Ready(dist.Work):
@@ -44,6 +46,20 @@ class Nothing(dist.ProcessGroup):
         return self.ready
 
     all_gather_single = _allgather_base = send = recv = allreduce
+
+
+class Reading(Nothing):
+    """Only reads the options that any backend must obey: the least that one in Python costs."""
+
+    def allreduce(self, tensors: Any, opts: Any, third: Any = None) -> Ready:
+        _ = opts.reduceOp == SUM, opts.asyncOp, opts.timeout
+        return self.ready
+
+    def all_gather_single(self, output: Any, input: Any, opts: Any = None) -> Ready:
+        _ = opts.asyncOp, opts.timeout
+        return self.ready
+
+    _allgather_base = all_gather_single
 
 
 class Calls:
@@ -93,7 +109,8 @@ def microseconds(call: Callable[[], Any], calls: int) -> float:
 def measure(options: argparse.Namespace) -> dict[tuple[str, int, str], float]:
     """By call, form and backend."""
     dist.Backend.register_backend("nothing", Nothing, devices=["cpu"])
-    backends = {name: Calls(dist.new_group(backend=name), options.elements) for name in ("nothing", "pycoll", "gloo")}
+    dist.Backend.register_backend("reading", Reading, devices=["cpu"])
+    backends = {name: Calls(dist.new_group(backend=name), options.elements) for name in BACKENDS}
     times: dict[tuple[str, int, str], list[float]] = {}
     for turn in range(-2, options.rounds):  # the first two warm up
         for backend, contestant in backends.items():
@@ -103,7 +120,7 @@ def measure(options: argparse.Namespace) -> dict[tuple[str, int, str], float]:
                     contestant.prepare()
                     dist.barrier()
                     spent = torch.tensor([microseconds(call, calls)], dtype=torch.float64)
-                    if backend != "nothing" and not contestant.is_right(name, calls):
+                    if backend in ("pycoll", "gloo") and not contestant.is_right(name, calls):
                         sys.exit(f"{name} over {backend}: rank {dist.get_rank()} got a wrong result")
                     dist.all_reduce(spent, dist.ReduceOp.MAX)
                     if turn >= 0:
@@ -113,15 +130,16 @@ def measure(options: argparse.Namespace) -> dict[tuple[str, int, str], float]:
 
 def report(times: dict[tuple[str, int, str], float]) -> bool:
     """True if all targets are met."""
-    print(f"{'':32}{'nothing':>9}{'pycoll':>9}{'Gloo':>9}")
+    print(f"{'':32}{'nothing':>9}{'reading':>9}{'pycoll':>9}{'Gloo':>9}")
     all_met = True
     for name, form in dict.fromkeys(key[:2] for key in times):
-        nothing, ours, gloo = (times[name, form, backend] for backend in ("nothing", "pycoll", "gloo"))
+        nothing, reading, ours, gloo = (times[name, form, backend] for backend in BACKENDS)
         figure, most = (ours / times[name, 0, "pycoll"], MOST_ASYNCHRONOUS) if form else (ours - nothing, MOST_OVER)
         all_met &= figure <= most
         verdict = f"{figure:.2f} {'x blocking' if form else 'over nothing'}, at most {most:g}"
         verdict += ": met" if figure <= most else ": MISSED"
-        print(f"{name + (', async' if form else ''):32}{nothing:9.2f}{ours:9.2f}{gloo:9.1f}   {verdict}")
+        label = f"{name}, async" if form else name
+        print(f"{label:32}{nothing:9.2f}{reading:9.2f}{ours:9.2f}{gloo:9.1f}   {verdict}")
     return all_met
 
 

@@ -11,9 +11,20 @@ from ..comm import Communicator
 from ..comm.point_to_point import ANY_SOURCE
 from . import profile
 from .calls import Tensors
-from .plain import PlainCollectives
+from .plain import DROPPED, PlainCollectives, torch_caller
 from .staging import Staging, only
 from .work import InPlace, Work
+
+
+def _work_of(message: Any, tensors: Tensors) -> Work:
+    """dist.send and dist.recv call isend or irecv, which call the group, and then wait at once.
+
+    They are no blocking calls of the core, as those would hold up the messages of other threads.
+    """
+    if torch_caller(3) not in ("send", "recv"):
+        return InPlace(message, tensors)
+    message.wait()
+    return DROPPED
 
 
 class Messages(PlainCollectives):
@@ -23,14 +34,14 @@ class Messages(PlainCollectives):
 
     def send(self, tensors: Tensors, dst: int, tag: int = 0) -> Work:
         if self._goes_in_place(tensors):
-            return InPlace(self._comm._call("send", tensors[0], None, tensors[0], False, root=dst, tag=tag), tensors)
+            return _work_of(self._comm._call("send", tensors[0], None, tensors[0], False, root=dst, tag=tag), tensors)
         x, staging = only("send", tensors), Staging("send")
         call = partial(self._comm.send, staging.read(x), dst, tag=tag, wait=False)
         return self._begin("send", call, tensors, staging)
 
     def recv(self, tensors: Tensors, src: int, tag: int = 0) -> Work:
         if self._goes_in_place(tensors) and src not in (None, ANY_SOURCE):
-            return InPlace(self._comm._call("recv", None, tensors[0], tensors[0], False, root=src, tag=tag), tensors)
+            return _work_of(self._comm._call("recv", None, tensors[0], tensors[0], False, root=src, tag=tag), tensors)
         return self._receive("recv", tensors, src, tag)
 
     def recv_anysource(self, tensors: Tensors, tag: int = 0) -> Work:

@@ -22,18 +22,23 @@ from .staging import lies_ready
 from .work import Done, InPlace, Work
 
 _NO_TIMEOUT = c10d.AllreduceOptions().timeout
+_SUM = c10d.ReduceOp.RedOpType.SUM
 _OF_TORCH = vars(c10d)
-_DROPPED = Done([])
+#: For torch's own blocking functions. They only wait for it, and a new one costs as much as a short operation.
+DROPPED = Done([])
+
+
+def torch_caller(depth: int) -> str:
+    """The function of torch.distributed that is so many frames above the caller; "" if that frame is another's."""
+    try:
+        frame = sys._getframe(depth + 1)
+    except ValueError:  # A thread of C++ has called.
+        return ""
+    return frame.f_code.co_name if frame.f_globals is _OF_TORCH else ""
 
 
 def _done(result: Tensors) -> Work:
-    """Of a blocking call. torch's own functions only wait for it, and a new one costs as much as a short operation."""
-    try:
-        if sys._getframe(2).f_globals is _OF_TORCH:
-            return _DROPPED
-    except ValueError:  # A thread of C++ has called.
-        pass
-    return Done(result)
+    return DROPPED if torch_caller(2) else Done(result)
 
 
 class PlainCollectives(Collectives):
@@ -54,11 +59,17 @@ class PlainCollectives(Collectives):
     def allreduce(self, tensors: Tensors, opts: Any = None, *rest: Any, **named: Any) -> Any:
         if type(opts) is c10d.AllreduceOptions and type(tensors) is list and len(tensors) == 1:
             x = tensors[0]
-            if (is_plain(x) or lies_ready(x)) and self._is_ordinary(opts) and (op := name_of(opts.reduceOp)):
-                if opts.asyncOp:
-                    return self._start("allreduce", x, x, tensors, op=op)
-                self._comm.allreduce(x, op)
-                return None if op == "sum" else _done(tensors)  # None, as from torch's backends where all is done
+            if (is_plain(x) or lies_ready(x)) and self._is_ordinary(opts):
+                if opts.reduceOp == _SUM:  # The core's default, which it need not parse.
+                    if opts.asyncOp:
+                        return self._start("allreduce", x, x, tensors)
+                    self._comm.allreduce(x)
+                    return None  # as torch's backends do where asyncOp is false and all is done
+                if op := name_of(opts.reduceOp):
+                    if opts.asyncOp:
+                        return self._start("allreduce", x, x, tensors, op=op)
+                    self._comm.allreduce(x, op)
+                    return _done(tensors)
         return super().allreduce(tensors, opts, *rest, **named)
 
     def reduce(self, tensors: Tensors, opts: Any = None) -> Work:

@@ -127,9 +127,11 @@ class Work(dist.Work):
 class InPlace(Work):
     """One operation of the core, with no copies that go back and no profiler: the least that a short call needs."""
 
+    _lock = threading.Lock()  # one for all: with nothing to copy, it is held only to make a future
+
     def __init__(self, part: _core.Work, result: list[torch.Tensor]) -> None:
         _begin(self)
-        self._parts, self._result, self._lock = (part,), result, threading.Lock()
+        self._parts, self._result = (part,), result
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         if timeout is not None:
