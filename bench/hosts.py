@@ -4,6 +4,8 @@
 
     sudo .venv/bin/python bench/hosts.py --rates 100mbit --delay 25ms --loss 0.1% --congestion cubic --sizes 64K,16M
 
+    sudo .venv/bin/python bench/hosts.py --hosts 2 --rates 1gbit --flow-rate 250mbit --sizes 16M
+
 Hosts are network namespaces of this machine (tools/hosts), so it needs root and iproute2. For each number of hosts and
 rate they are made, and every MPI starts its ranks on them once: in those processes pycoll and the MPI's own allreduce
 take turns. For each size it prints
@@ -31,9 +33,7 @@ import signal
 import statistics
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
-from math import inf
+from math import inf, sqrt
 from pathlib import Path
 from typing import Any
 
@@ -47,6 +47,9 @@ sys.path.insert(0, str(ROOT / "tools" / "hosts"))
 from hosts import Hosts, missing  # noqa: E402
 
 UNITS = {"gbit": 1e9, "mbit": 1e6, "kbit": 1e3}
+SECONDS = {"ms": 1e-3, "us": 1e-6}
+PACKET = 1448 * 8  # bits of payload
+CALLS = 8  # that hosts_rank.py makes at least, of each size by each contestant
 
 
 def main() -> None:
@@ -57,8 +60,9 @@ def main() -> None:
     results: list[dict[str, Any]] = []
     for count in args.hosts:
         for rate in args.rates:
-            with Hosts(count, rate, args.delay, args.loss) as hosts, congestion(hosts, args.congestion):
-                tcp, around = plain_tcp(hosts)
+            with Hosts(count, rate, args.delay, args.loss) as hosts:
+                shape(hosts, args)
+                tcp, around = plain_tcp(hosts, args)
                 print(f"# {count} hosts, {rate}: tcp {tcp:.3f} Gbit/s each way, 8 bytes go round in {around:.1f} us")
                 for prefix in args.mpi:
                     for row in allreduce(hosts, prefix, args):
@@ -82,12 +86,15 @@ def parse() -> argparse.Namespace:
     add("--rates", type=lambda text: text.split(","), default="1gbit,10gbit", help="of links (1gbit,10gbit)")
     add("--delay", default="", help="one way, for example 25ms (none)")
     add("--loss", default="", help="share of packets, where there is a delay, for example 0.1%% (none)")
+    add("--flow-rate", default="none", help="of each connection, as in a cloud, for example 250mbit (none)")
     add("--congestion", default="", help="the only control of TCP that ranks may use, for example cubic (the system's)")
     add("--sizes", type=parse_sizes, default="64K,1M,64M", help="bytes: 8:64M doubles, or 64K,1M,64M (64K,1M,64M)")
     add("--algos", type=lambda text: ["auto", *(name for name in text.split(",") if name)], default="")
     add("--mpi", type=Path, action="append", help="environments, each with an MPI, mpi4py and pycoll (this Python's)")
     add("--seconds", type=float, default=1.5, help="for a size and contestant (1.5)")
     args = _with_json(parser)
+    if args.flow_rate != "none" and args.delay:
+        parser.error("--flow-rate is for near hosts, and --delay makes them far")
     args.mpi = [prefix.resolve() for prefix in args.mpi or [Path(sys.prefix)]]
     return args
 
@@ -97,33 +104,48 @@ def _with_json(parser: argparse.ArgumentParser) -> argparse.Namespace:
     return parser.parse_args()
 
 
-@contextmanager
-def congestion(hosts: Hosts, name: str) -> Iterator[None]:
-    """Hosts use this control of TCP's speed, and programs without rights may choose no other."""
-    if not name:
-        yield
-        return
-    allowed = Path("/proc/sys/net/ipv4/tcp_allowed_congestion_control")
-    for host in range(hosts.count):
-        choose = f"echo {name} > /proc/sys/net/ipv4/tcp_congestion_control"
-        if hosts.run(hosts.on(host, ["sh", "-c", choose]), timeout=30).returncode != 0:
-            sys.exit(f"bench/hosts.py: this system has no congestion control {name}")
-    before = allowed.read_text()
-    allowed.write_text(f"reno {name}")
+def shape(hosts: Hosts, args: argparse.Namespace) -> None:
+    """Holds connections to the rate and the congestion control that were asked for."""
     try:
-        yield
-    finally:
-        allowed.write_text(before)
+        if args.congestion:
+            hosts.force_congestion(args.congestion)
+    except subprocess.CalledProcessError:
+        sys.exit(f"bench/hosts.py: this system has no congestion control {args.congestion}")
+    try:
+        if args.flow_rate != "none":
+            hosts.cap_flows(args.flow_rate)
+    except subprocess.CalledProcessError:
+        sys.exit(f"bench/hosts.py: flows cannot be held to {args.flow_rate}, which needs htb and cls_bpf in the kernel")
+
+
+def round_trip(hosts: Hosts) -> float:
+    """Seconds, by the delay that was set."""
+    if not hosts.delay:
+        return 0.0
+    unit = hosts.delay[-2:]
+    return 2 * (float(hosts.delay[:-2]) * SECONDS[unit] if unit in SECONDS else float(hosts.delay))
+
+
+def one_flow(hosts: Hosts, args: argparse.Namespace) -> float:
+    """Bits a second that one connection can count on, even if it takes losses for a full line (Mathis's formula)."""
+    loss = float(hosts.loss.replace("%", "e-2") or 0)
+    lossy = PACKET / round_trip(hosts) / sqrt(loss) if loss and round_trip(hosts) else inf
+    return min(bits(hosts.rate), bits(args.flow_rate), lossy, 1e10)
+
+
+def time_limit(hosts: Hosts, args: argparse.Namespace) -> float:
+    """Seconds after which ranks must hang: a few times what their calls take, be they slow or many."""
+    rounds = 10 * hosts.count * round_trip(hosts)
+    calls = [2 * args.per_host * nbytes * 8 / one_flow(hosts, args) + rounds for nbytes in args.sizes]
+    contestants = 3 + len(args.algos)
+    return 60 + 4 * contestants * sum(args.seconds + CALLS * call for call in calls)
 
 
 def allreduce(hosts: Hosts, prefix: Path, args: argparse.Namespace) -> list[dict[str, Any]]:
     """One start of ranks: a row a size."""
     worker = [str(prefix / "bin" / "python"), str(ROOT / "bench" / "hosts_rank.py")]
     worker += [",".join(map(str, args.sizes)), ",".join(args.algos), str(args.seconds)]
-    if args.congestion:
-        worker = ["setpriv", "--bounding-set=-net_admin", "--inh-caps=-net_admin", *worker]
-    measuring = len(args.sizes) * (1 + len(args.algos)) * args.seconds * (20 if args.delay else 5)
-    result = hosts.run(hosts.ranks(prefix, args.per_host, worker), timeout=60 + measuring)
+    result = hosts.run(hosts.ranks(prefix, args.per_host, worker), timeout=time_limit(hosts, args))
     if result.returncode != 0:
         sys.exit(f"bench/hosts.py: ranks of {prefix} ended with {result.returncode}\n{result.stdout}{result.stderr}")
     rows = [json.loads(line) for line in result.stdout.splitlines() if line.startswith("{")]
@@ -134,9 +156,9 @@ def allreduce(hosts: Hosts, prefix: Path, args: argparse.Namespace) -> list[dict
     return rows
 
 
-def plain_tcp(hosts: Hosts) -> tuple[float, float]:
+def plain_tcp(hosts: Hosts, args: argparse.Namespace) -> tuple[float, float]:
     """Gbit/s of payload that each host sends, and receives; microseconds that 8 bytes take from host to host."""
-    nbytes = int(min(bits(hosts.rate), 1e10) / 8 / 4)  # a quarter of a second
+    nbytes = int(one_flow(hosts, args) / 8 * max(0.25, 20 * round_trip(hosts)))
     script = [sys.executable, str(ROOT / "bench" / "hosts_socket.py")]
     lines = [hosts.on(i, [*script, str(i), str(nbytes), *hosts.names]) for i in range(hosts.count)]
     others = [subprocess.Popen(line, stderr=subprocess.DEVNULL) for line in lines[1:]]  # the first one sees failures

@@ -12,10 +12,12 @@ import statistics
 import sys
 import threading
 import time
+from collections.abc import Iterator
 
 PORT = 7919
 PATIENCE = 30.0  # seconds for anything to happen
-TURNS, ROUNDS = 5, 2000
+TURNS, ROUNDS = 5, 2000  # at most
+TURNS_SECONDS, ROUNDS_SECONDS = 10.0, 1.0  # after which no other is begun
 
 
 def main(index: int, nbytes: int, names: list[str]) -> None:
@@ -39,8 +41,27 @@ def main(index: int, nbytes: int, names: list[str]) -> None:
                 raise ConnectionError(f"{names[index - 1]} has gone")
             left -= taken
 
+    def repeated(most: int, seconds: float) -> Iterator[float]:
+        """Host 0 sends 8 bytes round that say whether to go on. Yields the microseconds that they took."""
+        end = time.monotonic() + seconds
+        for done in range(most + 1):
+            begin = time.perf_counter()
+            if index == 0:
+                following.sendall(bytes([done < most and time.monotonic() < end]) * 8)
+            word = b""
+            while len(word) < 8:
+                if not (part := preceding.recv(8 - len(word))):
+                    raise ConnectionError(f"{names[index - 1]} has gone")
+                word += part
+            taken = time.perf_counter() - begin
+            if index:
+                following.sendall(word)
+            if not word[0]:
+                return
+            yield round(taken * 1e6, 2)
+
     times = []
-    for _ in range(TURNS):
+    for _ in repeated(TURNS, TURNS_SECONDS):
         for _ in names:  # a byte that goes round: all have begun
             send(1)
             receive(1)
@@ -50,15 +71,7 @@ def main(index: int, nbytes: int, names: list[str]) -> None:
         receive(nbytes)
         sender.join()
         times.append(round((time.perf_counter() - begin) * 1e6, 2))
-    rounds = []
-    for _ in range(ROUNDS):
-        begin = time.perf_counter()
-        if index == 0:
-            send(8)
-        receive(8)
-        rounds.append(round((time.perf_counter() - begin) * 1e6, 2))
-        if index:
-            send(8)
+    rounds = list(repeated(ROUNDS, ROUNDS_SECONDS))
     if index == 0:
         print(json.dumps({"us": times, "round_us": statistics.median(rounds)}))
 

@@ -121,6 +121,24 @@ print("right")"""
     assert sorted(result.stdout.splitlines()) == ["[0] right", "[1] right", "[2] right"], result
 
 
+def test_routes_choose_the_congestion_control():
+    """Also one that the machine does not allow to everybody, and against a program's own choice."""
+    if "cubic" not in Path("/proc/sys/net/ipv4/tcp_available_congestion_control").read_text():
+        pytest.skip("this kernel has no cubic")
+    program = """
+import contextlib, socket
+with socket.socket() as connection:
+    connection.setblocking(False)
+    connection.connect_ex(("10.231.0.2", 7000))
+    with contextlib.suppress(PermissionError):
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
+    print(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(bytes(1)).decode())"""
+    with Hosts(2) as hosts:
+        hosts.force_congestion("cubic")
+        result = hosts.run(hosts.on(0, [sys.executable, "-c", program]), DEADLINE)
+    assert result.stdout.split() == ["cubic"], result
+
+
 def test_an_interface_that_one_rank_lacks():
     with Hosts(2) as hosts:
         program = (

@@ -16,6 +16,7 @@ from typing import IO
 
 HERE = Path(__file__).resolve().parent
 SCRIPT, LAUNCHER = str(HERE / "hosts.sh"), str(HERE / "launcher.sh")
+FLOWS = 251  # that a host can tell apart; a prime
 
 
 def missing() -> str:
@@ -102,9 +103,30 @@ class Hosts:
         ):
             subprocess.run(["ip", "netns", "exec", self.names[source], "tc", *shape.split()], check=True, timeout=30)
 
+    def cap_flows(self, rate: str) -> None:
+        """From now on each connection sends at this rate at most, as in a cloud. For near hosts with one interface."""
+        parent = "root" if self.rate == "none" else "parent 1:1"
+        # Not every kernel has fq. A classic BPF program gives each packet the class 2:(1 + the sum of its ports modulo
+        # FLOWS), so that two flows seldom share one.
+        ports = f"7,40 0 0 34,7 0 0 0,40 0 0 36,12 0 0 0,148 0 0 {FLOWS},4 0 0 {0x20001},22 0 0 0"
+        shapes = [f"qdisc add dev eth0 {parent} handle 2: htb"]
+        each = f"htb rate {rate} burst 64kb cburst 64kb quantum 65536"
+        shapes += [f"class add dev eth0 parent 2: classid 2:{flow + 1:x} {each}" for flow in range(FLOWS)]
+        shapes += [f'filter add dev eth0 parent 2: protocol ip bpf bytecode "{ports}"']
+        for name in self.names:
+            _batch("tc", name, shapes)
+
+    def force_congestion(self, control: str) -> None:
+        """From now on new connections between hosts have this control of TCP's speed, whichever programs ask for.
+
+        It is set on the hosts' routes: their default could only be one that the whole machine allows to everybody.
+        """
+        for name in self.names:
+            lines = range(len(self.rate.split(",")))
+            _batch("ip", name, [f"route replace 10.231.{i}.0/24 dev eth{i} congctl lock {control}" for i in lines])
+
     def _at_switch(self, tool: str, *commands: str) -> None:
-        line = [tool, "-n", f"{self.group}-switch", "-batch", "-"]
-        subprocess.run(line, input="\n".join(commands), text=True, check=True, timeout=30)
+        _batch(tool, f"{self.group}-switch", commands)
 
     def ranks(self, prefix: Path, per_host: int, command: Sequence[str], survive: bool = False) -> list[str]:
         """The command line that runs `command` on `per_host` ranks a host, with the MPI installed in `prefix`.
@@ -160,6 +182,11 @@ class Hosts:
             out.seek(0)
             err.seek(0)
             return Result(code, out.read(), err.read())
+
+
+def _batch(tool: str, namespace: str, commands: Sequence[str]) -> None:
+    line = [tool, "-n", namespace, "-batch", "-"]
+    subprocess.run(line, input="\n".join(commands), text=True, check=True, timeout=30)
 
 
 def sweep() -> None:
