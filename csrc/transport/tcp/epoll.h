@@ -26,6 +26,10 @@ class Epoll {
     epoll_event event{events, {.u64 = name}};
     return epoll_ctl(fd_, EPOLL_CTL_ADD, fd, &event) == 0;
   }
+  bool change(int fd, uint32_t events, uint64_t name) {
+    epoll_event event{events, {.u64 = name}};
+    return epoll_ctl(fd_, EPOLL_CTL_MOD, fd, &event) == 0;
+  }
   void drop(int fd) { epoll_ctl(fd_, EPOLL_CTL_DEL, fd, nullptr); }
 
  private:

@@ -12,6 +12,15 @@ void Incoming::add(Socket socket, uint32_t number) {
   streams_.push_back(std::make_unique<Stream>());
   streams_.back()->socket = std::move(socket);
   streams_.back()->number = number;
+  called_ = true;
+}
+
+void Incoming::add_way_back(Socket socket) {
+  streams_.push_back(std::make_unique<Stream>());
+  streams_.back()->socket = std::move(socket);
+  streams_.back()->number = ~0u;
+  streams_.back()->readable = false;  // a read would take away the reason why the connection cannot be made
+  ordered_ |= !called_;
 }
 
 bool Incoming::has(uint32_t number) const {
@@ -33,6 +42,18 @@ void Incoming::read() {
     }
 }
 
+void Incoming::try_read() {
+  if (!last_ || !ordered_) return;
+  Stream& stream = *last_;
+  stream.readable = true;
+  while (stream.socket && advance(stream)) {
+  }
+}
+
+void Incoming::delay_acknowledgements() {
+  if (last_ && ordered_) last_->socket.delay_acknowledgements();
+}
+
 // False if the stream has to wait: for the peer, or for somebody who wants the next message.
 bool Incoming::advance(Stream& stream) {
   if (!stream.within) return begin_chunk(stream);
@@ -48,14 +69,15 @@ bool Incoming::begin_chunk(Stream& stream) {
   const Frame& frame = stream.frame;
   PYCOLL_CHECK_AS(TransportError, frame.bytes <= Frame::kMost, "tcp: got a chunk of ", uint32_t(frame.bytes), " bytes");
   // Other connections may not be here yet, and have brought nothing; this one may bring a chunk twice all the same.
-  const bool spare = (streams_.size() > 1 || frame.again) && is_spare(frame);
+  const bool spare = !ordered_ && (streams_.size() > 1 || frame.again) && is_spare(frame);
   const uint32_t place = frame.message - first_;
   const bool early = !spare && place >= wanted_.size() && int32_t(place) >= 0;
   // Behind an early chunk there may be one that another stream has failed to bring, of the message that is waited for.
-  stream.held_up = early && (streams_.size() == 1 || wanted_.empty());
+  stream.held_up = early && (ordered_ || streams_.size() == 1 || wanted_.empty());
   if (stream.held_up) return false;
   stream.begin += sizeof(Frame);
   stream.within = true;
+  last_ = &stream;
   if (spare) {
     make_spare(stream, frame.bytes);
   } else if (early) {
@@ -120,7 +142,7 @@ bool Incoming::receive(Stream& stream) {
   if (!got) return stream.readable = false;
   if (*got == 0) {  // the end
     if (stream.within && !stream.frame.again) cut_.push_back(stream.frame);
-    if (!stream.within && stream.end > 0 && streams_.size() == 1) cut_.push_back({first_, 0, 0, 0, 0});
+    if (!stream.within && stream.end > 0 && (ordered_ || streams_.size() == 1)) cut_.push_back({first_, 0, 0, 0, 0});
     stream.socket.close();
     return false;
   }
@@ -153,7 +175,8 @@ void Incoming::land(const Frame& frame) {
         (last || other->frame.at == frame.at))
       make_spare(*other, other->rest.size());
   wanted.missing -= frame.bytes;
-  if (wanted.missing) return wanted.chunks.push_back(frame.at);
+  if (wanted.missing && !ordered_) wanted.chunks.push_back(frame.at);
+  if (wanted.missing) return;
   *wanted.done = true;
   wanted.done = nullptr;
   for (; !wanted_.empty() && !wanted_.front().done; wanted_.pop_front()) ++first_;

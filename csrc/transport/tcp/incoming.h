@@ -19,6 +19,10 @@ class Incoming {
 
   // The next stream; ready() calls it by its place among them. number: as the sender numbers it.
   void add(Socket socket, uint32_t number);
+  // The way back of a connection that this rank has made, and that the peer may come to use.
+  void add_way_back(Socket socket);
+  // Whether no chunk comes twice, and each stream keeps the order of messages. Then none has to be put aside.
+  void expect_order(bool ordered) { ordered_ = ordered; }
   size_t streams() const { return streams_.size(); }
   bool has(uint32_t number) const;
   // The stream can be read again. ending: nothing will come behind what is there.
@@ -28,10 +32,16 @@ class Incoming {
   }
   // Takes what there is. Raises TransportError if it cannot be right.
   void read();
+  // The same without being told that there is something, of the ordered stream that has brought the last chunk.
+  void try_read();
+  // For that stream, if nothing is sent back over it that acknowledgements could travel with.
+  void delay_acknowledgements();
 
   // Whether a message that is wanted may still come: some stream has not ended, nor is it held up by one that nobody
   // wants.
   bool open() const;
+  // Whether the peer has connected, or has sent something.
+  bool begun() const { return called_ || last_; }
   // Whether a stream has ended within a chunk that no other has brought; that may yet come.
   bool broken() const;
 
@@ -75,6 +85,8 @@ class Incoming {
   void finish_chunk(Stream& stream);
 
   std::vector<std::unique_ptr<Stream>> streams_;
+  Stream* last_ = nullptr;  // that has brought the last chunk
+  bool ordered_ = false, called_ = false;
   std::deque<Wanted> wanted_;
   uint32_t first_ = 0;              // the number of the first wanted message
   std::vector<std::byte> nowhere_;  // what is spare

@@ -1,7 +1,6 @@
 #include "transport/tcp/outgoing.h"
 
 #include <algorithm>
-#include <cstring>
 #include <utility>
 
 #include "core/deadline.h"
@@ -17,6 +16,8 @@ constexpr double kSlow = 0.25;     // of the mean speed
 constexpr int kLongestPause = 64;  // calls of share()
 constexpr double kLook = 0.002;    // seconds between two looks for what takes long
 constexpr double kUrgent = 4;  // times the patience after which it comes before what is new: the peer may wait for it
+constexpr size_t kShort = 4 << 10;   // bytes that are not worth a stream's turn
+constexpr size_t kAtOnce = 1 << 20;  // bytes of a batch
 
 }  // namespace
 
@@ -27,8 +28,56 @@ void Outgoing::send(ConstBytes bytes, bool& done) {
 void Outgoing::add(Socket socket, const Hello& hello) {
   Stream& stream = *streams_.emplace_back(std::make_unique<Stream>());
   stream.socket = std::move(socket);
-  std::memcpy(stream.head.data(), &hello, sizeof hello);
-  stream.head_end = sizeof hello;
+  stream.hello = hello;
+  stream.hello_left = sizeof hello;
+  stream.welcome = hello.use != Hello::Use::added;
+}
+
+bool Outgoing::move_to(const Socket& socket) {
+  if (broken_) return false;
+  if (streams_.empty()) streams_.push_back(std::make_unique<Stream>());
+  Stream& stream = *streams_.front();
+  if (stream.pending() || (stream.socket && stream.socket.unanswered())) return false;
+  stream.socket = socket.share();
+  stream.writable = true;
+  spread(spread_);
+  return true;
+}
+
+// What a stream loses is lost, where chunks are not kept. So one that is added gets none before the peer has taken it:
+// the peer may have refused it, because it was late to say who it is.
+void Outgoing::ready(size_t place) {
+  Stream& stream = *streams_[place];
+  stream.writable = bool(stream.socket);
+  if (stream.welcome || !stream.socket) return;
+  std::byte answer;
+  const iovec to[] = {{&answer, 1}};
+  try {
+    stream.welcome = stream.socket.read(to) == 1u;
+  } catch (const Socket::Broken& error) {
+    lose(stream, error.what());
+  }
+}
+
+// The system holds little for each, so that one that is slow misses its turns.
+void Outgoing::spread(size_t streams) {
+  spread_ = std::min(streams, streams_.size());
+  turn_ = 0;
+  for (const auto& stream : streams_) {
+    stream->chunk = spread_ > 1 ? Flows::kChunk : Frame::kMost;
+    stream->socket.limit_unsent(spread_ > 1 ? 4 * Flows::kChunk : 0);
+  }
+}
+
+Backlog Outgoing::backlog() const {
+  Backlog all;
+  for (const auto& stream : streams_) {
+    const uint64_t waiting = std::min<uint64_t>(stream->socket.unanswered(), stream->given);
+    all.arrived += stream->given - waiting;
+    all.waiting += waiting;
+    all.stalled += stream->socket.stalled();
+  }
+  return all;
 }
 
 bool Outgoing::greeting() const {
@@ -74,14 +123,41 @@ void Outgoing::share() {
 
 // A chunk a stream and turn, so that streams share a message.
 void Outgoing::write() {
-  if (keeps_) look();
+  if (!keeps_) return write_in_turns();
+  look();
   for (bool moved = true; moved;) {
     moved = false;
     for (const auto& stream : streams_)
-      if (stream->writable && (stream->within || begin_late(*stream, kUrgent) || begin_chunk(*stream) ||
+      if (stream->writable && (stream->chunks || begin_late(*stream, kUrgent) || begin_chunk(*stream) ||
                                begin_late(*stream, 1) || stream->pending()))
         moved |= write(*stream);
   }
+}
+
+// Until no stream takes any more. Short messages go by the first one, where the peer looks for them.
+void Outgoing::write_in_turns() {
+  for (const auto& stream : streams_)
+    if (stream->writable && stream->pending()) write(*stream);
+  if (streams_.empty() || sending_.empty()) return;
+  if (sending_.back().bytes.size() < kShort) turn_ = 0;
+  for (size_t passed = 0; passed < spread_; turn_ = (turn_ + 1) % spread_) {
+    Stream& stream = *streams_[turn_];
+    if (!stream.writable || !stream.welcome) {
+      ++passed;
+      continue;
+    }
+    if (!begin_batch(stream)) return;
+    write(stream);
+    passed = 0;
+  }
+}
+
+// Chunks that leave in one call of the system fill their packets, and a header shares one with what follows it.
+bool Outgoing::begin_batch(Stream& stream) {
+  const size_t enough = spread_ > 1 ? kShort : kAtOnce;
+  for (size_t bytes = 0; bytes < enough && stream.chunks < kBatch && begin_chunk(stream);)
+    bytes += stream.batch[stream.chunks - 1].bytes.size();
+  return stream.chunks;
 }
 
 bool Outgoing::begin_chunk(Stream& stream) {
@@ -101,23 +177,15 @@ bool Outgoing::begin_chunk(Stream& stream) {
   if (keeps_)
     begin(stream, frame, std::make_shared<Kept::Copy>(std::vector<std::byte>(bytes.begin(), bytes.end())));
   else
-    begin(stream, frame, bytes);
+    stream.batch[stream.chunks++] = {frame, bytes};
   return true;
 }
 
-void Outgoing::begin(Stream& stream, const Frame& frame, ConstBytes bytes) {
-  std::memcpy(stream.head.data() + stream.head_end, &frame, sizeof frame);
-  stream.head_end += sizeof frame;
-  stream.rest = bytes;
-  stream.message = frame.message;
-  stream.within = true;
-}
-
 void Outgoing::begin(Stream& stream, const Frame& frame, std::shared_ptr<Kept::Copy> copy) {
-  begin(stream, frame, copy->bytes);
+  stream.batch[stream.chunks++] = {frame, copy->bytes};
   stream.copy = copy;
   stream.kept.drop(stream.given - stream.socket.unanswered());
-  const uint64_t end = stream.given + stream.head_end - stream.head_begin + copy->bytes.size();
+  const uint64_t end = stream.given + stream.hello_left + sizeof frame + copy->bytes.size();
   stream.kept.add(frame, std::move(copy), Deadline::now(), end);
 }
 
@@ -161,40 +229,56 @@ bool Outgoing::begin_late(Stream& stream, double times_patience) {
 
 // True if all that was pending is written.
 bool Outgoing::write(Stream& stream) {
-  const iovec from[] = {{stream.head.data() + stream.head_begin, stream.head_end - stream.head_begin},
-                        {const_cast<std::byte*>(stream.rest.data()), stream.rest.size()}};
+  std::array<iovec, 1 + 2 * kBatch> from;
+  size_t parts = 0, skip = sizeof(Hello) - stream.hello_left + stream.written;
+  const auto add = [&](const void* data, size_t bytes) {
+    if (skip < bytes) from[parts++] = {static_cast<std::byte*>(const_cast<void*>(data)) + skip, bytes - skip};
+    skip -= std::min(skip, bytes);
+  };
+  add(&stream.hello, sizeof(Hello));
+  for (const Chunk& chunk : std::span(stream.batch).first(stream.chunks)) {
+    add(&chunk.frame, sizeof(Frame));
+    add(chunk.bytes.data(), chunk.bytes.size());
+  }
   std::optional<size_t> put;
   try {
-    put = stream.socket.write(from);
+    put = stream.socket.write(std::span(from).first(parts));
   } catch (const Socket::Broken& error) {
     return lose(stream, error.what());
   }
   if (!put) return stream.writable = false;
-  const size_t head = std::min(*put, from[0].iov_len);
+  const size_t of_hello = std::min(*put, stream.hello_left);
   stream.given += *put;
-  stream.head_begin += head;
-  stream.rest = stream.rest.subspan(*put - head);
-  if (!stream.rest.empty() || stream.head_begin < stream.head_end) return stream.writable = false;
-  stream.head_begin = stream.head_end = 0;
-  if (stream.within) finish_chunk(stream);
-  return true;
+  stream.hello_left -= of_hello;
+  stream.written += *put - of_hello;
+  size_t whole = 0;
+  for (; whole < stream.chunks && stream.written >= sizeof(Frame) + stream.batch[whole].bytes.size(); ++whole) {
+    stream.written -= sizeof(Frame) + stream.batch[whole].bytes.size();
+    finish_chunk(stream, stream.batch[whole].frame);
+  }
+  std::shift_left(stream.batch.begin(), stream.batch.begin() + stream.chunks, ptrdiff_t(whole));
+  stream.chunks -= whole;
+  return stream.writable = !stream.pending();
 }
 
-// The others do without it, and send what it has not brought; if there are none, nothing can be sent any more. A peer
-// may have refused it, because it was late to say who it is. Returns false.
+// The others do without it, and send what it has not brought. If there are none, or its chunks were not kept, nothing
+// can be sent any more. A peer may have refused it, because it was late to say who it is. Returns false.
 bool Outgoing::lose(Stream& stream, const char* why) {
-  stream.socket.close();
-  stream.writable = stream.within = false;
-  stream.head_begin = stream.head_end = 0;
+  const bool all = !keeps_ && stream.welcome;
+  for (const auto& each : streams_) {
+    if (!all && each.get() != &stream) continue;
+    each->socket.close();
+    each->writable = false;
+    each->chunks = each->written = each->hello_left = 0;
+  }
   if (std::none_of(streams_.begin(), streams_.end(), [](const auto& each) { return bool(each->socket); }))
     broken_ = why;
   return false;
 }
 
-void Outgoing::finish_chunk(Stream& stream) {
-  stream.within = false;
+void Outgoing::finish_chunk(Stream& stream, const Frame& frame) {
   if (stream.copy && std::exchange(stream.copy->written, true)) return;  // by another one, before
-  Message& message = sending_[stream.message - sending_.front().number];
+  Message& message = sending_[frame.message - sending_.front().number];
   --message.open;
   if (message.complete()) *message.done = true;
   while (!sending_.empty() && sending_.front().complete()) sending_.pop_front();

@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "core/bytes.h"
+#include "transport/tcp/flows.h"
 #include "transport/tcp/frame.h"
 #include "transport/tcp/hello.h"
 #include "transport/tcp/kept.h"
@@ -21,19 +22,27 @@ class Outgoing {
 
   // The next stream; ready() calls it by its place among them. The connection may still be under way; hello goes first.
   void add(Socket socket, const Hello& hello);
+  // The first stream goes on over the way back of a connection that the peer has made. False, and nothing changes,
+  // while its own connection still has something to bring.
+  bool move_to(const Socket& socket);
   size_t streams() const { return streams_.size(); }
   // Whether some stream has not said yet who it is.
   bool greeting() const;
   // Of all streams; busy: the busiest one.
   Progress progress() const;
-  // The stream can be written again.
-  void ready(size_t place) { streams_[place]->writable = bool(streams_[place]->socket); }
+  Backlog backlog() const;
+  // The stream can be written again, or the peer has answered on it.
+  void ready(size_t place);
   // Gives the system what it takes.
   void write();
+
+  // Where chunks are not kept: from now on so many streams take turns.
+  void spread(size_t streams);
 
   // From now on chunks are kept until they have arrived. One that takes long goes over another stream as well; write(),
   // called now and then, sees to it.
   void keep() { keeps_ = true; }
+  bool keeps() const { return keeps_; }
   // From now on streams share messages, each by its speed, which is looked at now.
   void share();
 
@@ -51,36 +60,43 @@ class Outgoing {
     bool begun = false;  // one without bytes has a chunk, too
     bool complete() const { return begun && open == 0 && given == bytes.size(); }
   };
+  struct Chunk {
+    Frame frame;
+    ConstBytes bytes;
+  };
+  static constexpr size_t kBatch = 8;  // chunks that the system is given at once
   struct Stream {
     Socket socket;
     bool writable = true;
+    bool welcome = true;            // the peer will read it
     size_t chunk = Frame::kMost;    // bytes
     double speed = 0;               // bytes a second; 0: the connection is not made yet
     int pause = 0, next_pause = 1;  // calls of share() until it gets something again, as it is slow; and the next time
-    std::array<std::byte, sizeof(Hello) + sizeof(Frame)> head{};
-    size_t head_begin = 0, head_end = 0;
-    ConstBytes rest{};
-    uint32_t message = 0;
-    bool within = false;                 // a chunk
+    Hello hello{};
+    size_t hello_left = 0;  // bytes
+    std::array<Chunk, kBatch> batch{};
+    size_t chunks = 0, written = 0;      // in the batch; bytes of the first, with its frame
     std::shared_ptr<Kept::Copy> copy{};  // of the chunk, where they are kept
     uint64_t given = 0;                  // bytes, to the system
     Kept kept{};
     double patience = 1;  // seconds after which a chunk that another stream was given later should have arrived
-    bool pending() const { return within || head_begin < head_end; }
+    bool pending() const { return chunks || hello_left; }
   };
 
+  void write_in_turns();
+  bool begin_batch(Stream& stream);
   bool begin_chunk(Stream& stream);
-  void begin(Stream& stream, const Frame& frame, ConstBytes bytes);
   void begin(Stream& stream, const Frame& frame, std::shared_ptr<Kept::Copy> copy);
   void look();
   bool begin_late(Stream& stream, double times_patience);
   bool write(Stream& stream);
   bool lose(Stream& stream, const char* why);
-  void finish_chunk(Stream& stream);
+  void finish_chunk(Stream& stream, const Frame& frame);
 
   std::vector<std::unique_ptr<Stream>> streams_;
   std::deque<Message> sending_;
-  uint32_t next_ = 0;  // number of the next message
+  uint32_t next_ = 0;             // number of the next message
+  size_t spread_ = 1, turn_ = 0;  // streams that take turns, and whose turn it is
   bool keeps_ = false;
   double looked_ = 0;  // when, for chunks that take long
   const char* broken_ = nullptr;

@@ -61,22 +61,24 @@ const char* Socket::Broken::what() const {
   return std::strerror(error);
 }
 
-Socket::Socket(int fd) : fd_(fd) {
+Socket::Socket(int fd) {
   if (fd < 0) return;
+  descriptor_ = std::make_shared<const Descriptor>(fd);
   set(fd, IPPROTO_TCP, TCP_NODELAY, 1);
   // What is between two machines may forget a connection over which nothing goes for minutes. Not TCP_USER_TIMEOUT: it
   // also ends connections with a peer that is there but busy, and signs of life tell whether it is there.
   set(fd, SOL_SOCKET, SO_KEEPALIVE, 1);
   set(fd, IPPROTO_TCP, TCP_KEEPIDLE, kKeepAlive);
   set(fd, IPPROTO_TCP, TCP_KEEPINTVL, kKeepAlive);
+}
+
+Socket::Descriptor::Descriptor(int fd) : fd(fd) {
   Open& open = open_sockets();
   const std::lock_guard lock(open.mutex);
   open.all.insert(fd);
 }
 
-void Socket::close() {
-  const int fd = std::exchange(fd_, -1);
-  if (fd < 0) return;
+Socket::Descriptor::~Descriptor() {
   Open& open = open_sockets();
   const std::lock_guard lock(open.mutex);
   if (open.all.erase(fd)) ::close(fd);  // else this is a fork, which has closed it
@@ -88,19 +90,19 @@ Socket Socket::bound(int type, uint16_t port) {
   sockaddr_in6 any{};
   any.sin6_family = AF_INET6;
   any.sin6_port = htons(port);
-  set(socket.fd_, IPPROTO_IPV6, IPV6_V6ONLY, 0);
-  if (socket && bind(socket.fd_, reinterpret_cast<sockaddr*>(&any), sizeof any) == 0) return socket;
+  set(socket.fd(), IPPROTO_IPV6, IPV6_V6ONLY, 0);
+  if (socket && bind(socket.fd(), reinterpret_cast<sockaddr*>(&any), sizeof any) == 0) return socket;
   socket = Socket(::socket(AF_INET, type | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
   sockaddr_in only{};
   only.sin_family = AF_INET;
   only.sin_port = htons(port);
-  if (socket && bind(socket.fd_, reinterpret_cast<sockaddr*>(&only), sizeof only) != 0) socket.close();
+  if (socket && bind(socket.fd(), reinterpret_cast<sockaddr*>(&only), sizeof only) != 0) socket.close();
   return socket;
 }
 
 Socket Socket::listen() {
   Socket listening = bound(SOCK_STREAM, 0);
-  PYCOLL_CHECK_AS(TransportError, listening && ::listen(listening.fd_, kBacklog) == 0,
+  PYCOLL_CHECK_AS(TransportError, listening && ::listen(listening.fd(), kBacklog) == 0,
                   "tcp: no port to listen on: ", std::strerror(errno));
   return listening;
 }
@@ -116,41 +118,49 @@ Socket Socket::datagrams_to(int family) {
 Socket Socket::connect(const Address& to, const std::string& interface) {
   Socket socket(::socket(to.family(), SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
   if (!interface.empty())
-    setsockopt(socket.fd_, SOL_SOCKET, SO_BINDTODEVICE, interface.data(), socklen_t(interface.size()));
-  if (!socket || (::connect(socket.fd_, to.raw(), to.bytes()) != 0 && errno != EINPROGRESS)) throw broken();
+    setsockopt(socket.fd(), SOL_SOCKET, SO_BINDTODEVICE, interface.data(), socklen_t(interface.size()));
+  if (!socket || (::connect(socket.fd(), to.raw(), to.bytes()) != 0 && errno != EINPROGRESS)) throw broken();
   return socket;
 }
 
 Socket Socket::accept() {
-  return Socket(accept4(fd_, nullptr, nullptr, SOCK_NONBLOCK | SOCK_CLOEXEC));
+  return Socket(accept4(fd(), nullptr, nullptr, SOCK_NONBLOCK | SOCK_CLOEXEC));
 }
 
 int Socket::error() const {
   int error = 0;
   socklen_t bytes = sizeof error;
-  return getsockopt(fd_, SOL_SOCKET, SO_ERROR, &error, &bytes) == 0 ? error : errno;
+  return getsockopt(fd(), SOL_SOCKET, SO_ERROR, &error, &bytes) == 0 ? error : errno;
 }
 
 double Socket::round_trip() const {
-  return info(fd_).tcpi_min_rtt * 1e-6;
+  return info(fd()).tcpi_min_rtt * 1e-6;
 }
 
 double Socket::patience() const {  // RFC 6298
-  const tcp_info now = info(fd_);
+  const tcp_info now = info(fd());
   return (now.tcpi_rtt + 4 * now.tcpi_rttvar) * 1e-6;
 }
 
 size_t Socket::unanswered() const {
   int bytes = 0;
-  return ioctl(fd_, SIOCOUTQ, &bytes) == 0 ? size_t(bytes) : 0;
+  return ioctl(fd(), SIOCOUTQ, &bytes) == 0 ? size_t(bytes) : 0;
 }
 
 void Socket::acknowledge() {
-  set(fd_, IPPROTO_TCP, TCP_QUICKACK, 1);
+  set(fd(), IPPROTO_TCP, TCP_QUICKACK, 1);
+}
+
+void Socket::delay_acknowledgements() {
+  set(fd(), IPPROTO_TCP, TCP_QUICKACK, 0);
+}
+
+double Socket::stalled() const {
+  return double(info(fd()).tcpi_rwnd_limited) * 1e-6;
 }
 
 Progress Socket::progress() const {
-  const tcp_info now = info(fd_);
+  const tcp_info now = info(fd());
   const double round_trip = now.tcpi_rtt * 1e-6, window = double(now.tcpi_snd_cwnd) * now.tcpi_snd_mss;
   return {now.tcpi_bytes_acked, now.tcpi_total_retrans, now.tcpi_busy_time * 1e-6, round_trip,
           round_trip > 0 ? std::min(window / round_trip, double(now.tcpi_pacing_rate)) : 0};
@@ -159,18 +169,24 @@ Progress Socket::progress() const {
 bool Socket::make_far() {
   constexpr char kBbr[] = "bbr";
   constexpr unsigned kAnyRate = ~0u - 1;  // bytes a second; that there is a limit makes the system pace
-  setsockopt(fd_, SOL_SOCKET, SO_MAX_PACING_RATE, &kAnyRate, sizeof kAnyRate);
-  return setsockopt(fd_, IPPROTO_TCP, TCP_CONGESTION, kBbr, sizeof kBbr - 1) == 0;
+  setsockopt(fd(), SOL_SOCKET, SO_MAX_PACING_RATE, &kAnyRate, sizeof kAnyRate);
+  return setsockopt(fd(), IPPROTO_TCP, TCP_CONGESTION, kBbr, sizeof kBbr - 1) == 0;
+}
+
+void Socket::make_local(const Address& peer) {
+  constexpr char kReno[] = "reno";
+  if (own_address().with_port(peer.port()).text() == peer.text())
+    setsockopt(fd(), IPPROTO_TCP, TCP_CONGESTION, kReno, sizeof kReno - 1);
 }
 
 void Socket::limit_unsent(size_t bytes) {
-  set(fd_, IPPROTO_TCP, TCP_NOTSENT_LOWAT, int(bytes));
+  set(fd(), IPPROTO_TCP, TCP_NOTSENT_LOWAT, int(bytes));
 }
 
 Address Socket::own_address() const {
   sockaddr_storage raw{};
   socklen_t bytes = sizeof raw;
-  PYCOLL_CHECK_AS(TransportError, getsockname(fd_, reinterpret_cast<sockaddr*>(&raw), &bytes) == 0,
+  PYCOLL_CHECK_AS(TransportError, getsockname(fd(), reinterpret_cast<sockaddr*>(&raw), &bytes) == 0,
                   "tcp: a socket has no address: ", std::strerror(errno));
   return {raw, bytes};
 }
@@ -178,7 +194,7 @@ Address Socket::own_address() const {
 Address Socket::peer_address() const {
   sockaddr_storage raw{};
   socklen_t bytes = sizeof raw;
-  if (getpeername(fd_, reinterpret_cast<sockaddr*>(&raw), &bytes) != 0) throw broken();
+  if (getpeername(fd(), reinterpret_cast<sockaddr*>(&raw), &bytes) != 0) throw broken();
   return {raw, bytes};
 }
 
@@ -186,7 +202,7 @@ std::optional<size_t> Socket::write(std::span<const iovec> from) {
   msghdr message{};
   message.msg_iov = const_cast<iovec*>(from.data());
   message.msg_iovlen = from.size();
-  const ssize_t moved = sendmsg(fd_, &message, MSG_DONTWAIT | MSG_NOSIGNAL);
+  const ssize_t moved = sendmsg(fd(), &message, MSG_DONTWAIT | MSG_NOSIGNAL);
   if (moved >= 0) return size_t(moved);
   if (errno == EAGAIN || errno == EINTR || errno == ENOTCONN) return {};
   throw broken();
@@ -196,7 +212,7 @@ std::optional<size_t> Socket::read(std::span<const iovec> to) {
   msghdr message{};
   message.msg_iov = const_cast<iovec*>(to.data());
   message.msg_iovlen = to.size();
-  const ssize_t moved = recvmsg(fd_, &message, MSG_DONTWAIT);
+  const ssize_t moved = recvmsg(fd(), &message, MSG_DONTWAIT);
   if (moved >= 0) return size_t(moved);
   if (errno == EAGAIN || errno == EINTR) return {};
   throw broken();

@@ -4,6 +4,7 @@
 #include <sys/types.h>
 #include <sys/uio.h>
 
+#include <memory>
 #include <optional>
 #include <span>
 #include <utility>
@@ -16,12 +17,10 @@ namespace pycoll::tcp {
 class Socket {
  public:
   Socket() = default;
-  Socket(Socket&& other) noexcept : fd_(std::exchange(other.fd_, -1)) {}
-  Socket& operator=(Socket&& other) noexcept {
-    std::swap(fd_, other.fd_);
-    return *this;
-  }
-  ~Socket() { close(); }
+  Socket(Socket&&) = default;
+  Socket& operator=(Socket&&) = default;
+  // The same connection, for who uses its other direction. It ends when both are closed.
+  Socket share() const { return *this; }
 
   // On a free port, for IPv4 and IPv6 where the system has both. Raises TransportError.
   static Socket listen();
@@ -35,9 +34,9 @@ class Socket {
   // Who has come to this listening socket; none if nobody has.
   Socket accept();
 
-  int fd() const { return fd_; }
-  explicit operator bool() const { return fd_ >= 0; }
-  void close();
+  int fd() const { return descriptor_ ? descriptor_->fd : -1; }
+  explicit operator bool() const { return bool(descriptor_); }
+  void close() { descriptor_.reset(); }
 
   // What went wrong with it, as errno; 0: nothing.
   int error() const;
@@ -49,12 +48,19 @@ class Socket {
   size_t unanswered() const;
   // Acknowledges what has come now, where the system would wait up to 40 ms for data to send that with.
   void acknowledge();
+  // The opposite, until nothing has come for that long: only every second short message is acknowledged.
+  void delay_acknowledgements();
   Progress progress() const;
+  // Seconds in which the receiver has had no room for what was to be sent.
+  double stalled() const;
   // For a connection over which much is under way at once: it sends at a steady pace, since the answers to a burst come
   // as one, and stand behind the bursts of the other direction. True if its speed follows what arrives and not what is
   // lost, which not all systems permit.
   bool make_far();
-  // It takes no more than so many bytes before it can send them, so that they can go elsewhere.
+  // For a connection to that address, if it is this machine's own: no line is there to share, so the simplest control
+  // of its speed will do. BBR would pace it by timers.
+  void make_local(const Address& peer);
+  // It takes no more than so many bytes before it can send them, so that they can go elsewhere. 0: as the system likes.
   void limit_unsent(size_t bytes);
   Address own_address() const;
   Address peer_address() const;
@@ -70,10 +76,17 @@ class Socket {
   };
 
  private:
+  struct Descriptor {
+    explicit Descriptor(int fd);
+    ~Descriptor();
+    const int fd;
+  };
+
   explicit Socket(int fd);
+  Socket(const Socket&) = default;
   static Socket bound(int type, uint16_t port);
 
-  int fd_ = -1;
+  std::shared_ptr<const Descriptor> descriptor_;
 };
 
 }  // namespace pycoll::tcp

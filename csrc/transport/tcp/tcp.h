@@ -6,6 +6,7 @@
 #include "transport/remote_peers.h"
 #include "transport/tcp/incoming.h"
 #include "transport/tcp/outgoing.h"
+#include "transport/tcp/spin.h"
 #include "transport/tcp/tcp_link.h"
 #include "transport/tcp/width.h"
 #include "transport/transport.h"
@@ -13,7 +14,8 @@
 
 namespace pycoll {
 
-// Connections are made when they are first needed, by who sends: one a peer and traffic class, or several if it is far.
+// Connections are made when they are first needed, by who sends: one a peer and traffic class, or several if it is far
+// or if each is held to a rate.
 // Bytes move while a thread of the communicator's waits or looks; the system's buffers hold what comes meanwhile.
 class TcpTransport final : public Transport, private Wakeup {
  public:
@@ -28,6 +30,7 @@ class TcpTransport final : public Transport, private Wakeup {
   Pipeline pipeline() const override;
   double round_trip() const override { return round_trip_; }
   Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override;
+  Ticket post_header(int peer, ConstBytes bytes, Traffic traffic) override;
   Ticket post_recv(int peer, Bytes bytes, Traffic traffic) override;
   void wait(Ticket ticket, Deadline deadline) override;
   void wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) override;
@@ -37,6 +40,8 @@ class TcpTransport final : public Transport, private Wakeup {
   Wakeup* wakeup() override { return this; }
 
  private:
+  static constexpr double kAgain = 0.005;  // seconds between two looks at what goes to far peers
+
   // What travels between this rank and a peer in one traffic class.
   struct Channel {
     Channel() = default;
@@ -45,11 +50,17 @@ class TcpTransport final : public Transport, private Wakeup {
     tcp::Incoming incoming;
     tcp::Outgoing outgoing;
     tcp::Width width;   // to a far peer
+    tcp::Flows flows;   // to a near one
     double looked = 0;  // when, at what its connections have done
+    bool bulk = false;  // the last message sent was long
+    // A connection of the peer's that `outgoing` is to move to, and its place in `incoming`.
+    tcp::Socket offered;
+    size_t offered_place = 0;
   };
   struct Transfer {
     bool done;
     int peer;
+    tcp::Incoming* from;  // of a short message that is received; else null
   };
 
   void prepare() override {}
@@ -58,14 +69,19 @@ class TcpTransport final : public Transport, private Wakeup {
 
   static size_t index_of(int peer, Traffic traffic) { return size_t(kTraffics) * size_t(peer) + size_t(traffic); }
   Channel& channel(int peer, Traffic traffic) { return channels_[index_of(peer, traffic)]; }
-  Ticket new_ticket(int peer);
+  Ticket new_ticket(int peer, tcp::Incoming* from = nullptr);
+  Ticket queue(int peer, ConstBytes bytes, Traffic traffic);
+  void release_headers();
+  void take_offer(int peer, Traffic traffic);
   void connect(int peer, Traffic traffic);
   void share(int peer, Traffic traffic);
   void look_at_width(int peer, Traffic traffic);
-  bool add_stream(int peer, Traffic traffic);
+  void look_at_flows(int peer, Traffic traffic);
+  bool add_stream(int peer, Traffic traffic, tcp::Hello::Use use);
   void watch(const tcp::Socket& socket, uint32_t events, uint64_t name);
   void take_visits();
-  void poll(double seconds);
+  void welcome(int peer, const tcp::Hello& hello, tcp::Socket socket);
+  bool poll(double seconds);
   RemotePeers::Coming coming(int peer);
   void look_around(const std::function<bool()>& ready, int peer, Deadline deadline);
 
@@ -73,14 +89,16 @@ class TcpTransport final : public Transport, private Wakeup {
   const std::shared_ptr<tcp::Visits> visits_;
   tcp::Epoll& epoll_;
   RemotePeers peers_;
-  const int spins_;
+  tcp::Spin spin_;
   const double round_trip_;
   bool shares_ = false;    // messages to some peer go over several connections
   bool has_lost_ = false;  // a rank has been lost that nobody waited for when it was news: the next wait may be for it
   std::vector<Channel> channels_;
   std::deque<Transfer> transfers_;
   std::vector<Ticket> free_;
-  bool news_ = false;  // the link has some that nobody has looked at
+  std::vector<tcp::Outgoing*> held_;  // with a header that waits for what follows it
+  bool waiting_ = false;              // in wait_until(), which looks at the connections for all who test
+  bool news_ = false;                 // the link has some that nobody has looked at
 };
 
 }  // namespace pycoll

@@ -1,0 +1,62 @@
+// How long a wait looks again and again before it sleeps: what is near comes sooner than a sleeper wakes.
+#pragma once
+#include <sched.h>
+
+#include <algorithm>
+
+#include "core/deadline.h"
+
+namespace pycoll::tcp {
+
+class Spin {
+ public:
+  // crowded: ranks share cores, and a rank that waits must sleep.
+  explicit Spin(bool crowded) : crowded_(crowded) {}
+
+  // A wait begins.
+  void begin() {
+    last_ = Deadline::now();
+    until_ = last_ + (crowded_ ? 0 : may_yield() ? kLong : kShort);
+    next_yield_ = last_ + (crowded_ ? 0 : kYield);
+    yielded_ = false;
+  }
+
+  // After each look; moved: it has found work. False if the wait should sleep until something comes.
+  bool again(bool moved) {
+    double now = Deadline::now();
+    // Work earns twice its time in looks. So a transfer that keeps the core busy never sleeps, and a slow one does.
+    if (moved && !crowded_) until_ = std::max(until_, now + std::min(kLong, 2 * (now - last_)));
+    if (now >= until_ && (yielded_ || !may_yield())) return false;
+    if (now >= next_yield_ && may_yield()) now = yield(now);
+    last_ = now;
+    return true;
+  }
+
+  // The wait has slept.
+  void woke() { last_ = Deadline::now(); }
+
+ private:
+  static constexpr double kLong = 250e-6, kShort = 30e-6;  // seconds of looks: with yields between them, and without
+  static constexpr double kYield = 3e-6;                   // seconds between two yields
+  static constexpr double kSlice = 1e-3;                   // seconds: who keeps the core so long is not waiting
+  static constexpr double kShun = 30;                      // times what a yield has lost, until the next one
+
+  bool may_yield() const { return last_ >= shunned_until_; }
+
+  // Who is to send may need this core. But a process that computes keeps it for a whole slice of time, while a sleeper
+  // gets it back when its message comes.
+  double yield(double before) {
+    sched_yield();
+    const double now = Deadline::now();
+    if (now - before > kSlice) shunned_until_ = now + kShun * std::min(now - before, 10 * kSlice);
+    next_yield_ = now + kYield;
+    yielded_ = true;
+    return now;
+  }
+
+  const bool crowded_;
+  bool yielded_ = false;
+  double last_ = 0, until_ = 0, next_yield_ = 0, shunned_until_ = 0;
+};
+
+}  // namespace pycoll::tcp
