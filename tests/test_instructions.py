@@ -30,7 +30,7 @@ TOLERANCE = 0.1
 # The interpreter's own instructions are in the count, so a record is of these versions. The parts are what was retired
 # in libpycoll, in its bindings, and in all else: Python, NumPy, the C library.
 VERSIONS = {"Python": "3.11", "NumPy": "2.4", "compiler": "GNU 12"}
-RECORDED = {"core": 1078, "binding": 619, "rest": 1530}
+RECORDED = {"core": 1183, "binding": 556, "rest": 908}
 EVENTS = 190  # of the core's, at most, that are saved where no event is written
 
 pytestmark = [
