@@ -10,7 +10,7 @@ import torch
 from torch.utils._pytree import tree_flatten
 
 from ..errors import InvalidArgument
-from ..optim.parameter_names import _by_plain_name, match_names
+from ..optim.parameter_names import by_plain_name, match_names
 from .state_tree import is_dtensor
 from .step_log import parameters_of
 
@@ -24,10 +24,10 @@ def renamed(state: Any, own: Mapping[str, Any]) -> Any:
     names = match_names(state, own)
     result: Any = OrderedDict((names.get(name, name), value) for name, value in state.items())
     # Modules read their versions here. A wrapper has the plain name of what it wraps, so pairs begin innermost.
-    versions, ours = getattr(state, "_metadata", {}), _by_plain_name(getattr(own, "_metadata", {}))
+    versions, ours = getattr(state, "_metadata", {}), by_plain_name(getattr(own, "_metadata", {}))
     result._metadata = {
         new: versions[old]
-        for plain, saved in _by_plain_name(versions).items()
+        for plain, saved in by_plain_name(versions).items()
         for old, new in zip(reversed(saved), reversed(ours.get(plain, [])), strict=False)
     }
     return result

@@ -12,9 +12,9 @@ def match_names(saved: Iterable[str], own: Iterable[str]) -> dict[str, str]:
 
     A model may itself have a part called "module". Names that differ only by such parts are paired by length.
     """
-    candidates = _by_plain_name(own)
+    candidates = by_plain_name(own)
     matched: dict[str, str] = {}
-    for plain, names in _by_plain_name(saved).items():
+    for plain, names in by_plain_name(saved).items():
         ours = candidates.get(plain, [])
         if len(ours) == len(names):
             matched.update(zip(names, ours, strict=True))
@@ -23,7 +23,7 @@ def match_names(saved: Iterable[str], own: Iterable[str]) -> dict[str, str]:
     return matched
 
 
-def _by_plain_name(names: Iterable[str]) -> dict[str, list[str]]:
+def by_plain_name(names: Iterable[str]) -> dict[str, list[str]]:
     groups: dict[str, list[str]] = {}
     for name in sorted(set(names), key=lambda name: (len(name), name)):
         groups.setdefault(".".join(part for part in name.split(".") if part not in _WRAPPERS), []).append(name)
