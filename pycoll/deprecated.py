@@ -140,8 +140,9 @@ def _gate() -> type:
 
 def keep_abbreviations(parsers: Mapping[str, ArgumentParser]) -> None:
     """argparse refuses an ambiguous start of an option, even among the arguments of the program that is run."""
-    for command, options in ABBREVIATED.items():
-        known = parsers[command]._option_string_actions  # add_argument() has no names that help leaves out.
+    for command, parser in parsers.items():
+        known = parser._option_string_actions  # add_argument() has no names that help leaves out.
+        options = ABBREVIATED.get(command, {})
         known.update({short: known[option] for option, starts in options.items() for short in starts})
 
 

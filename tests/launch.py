@@ -341,7 +341,7 @@ class Start:
             transport = "tcp" if self.launcher == "tcp" else "auto"
             ranks = run_forked(self.n, lambda comm: cases.run(comm, self.names), 240, 60, transport)
             return all(rank.code == 0 for rank in ranks), "".join(rank.output for rank in ranks)
-        workers = [importlib.import_module(f"workers.{name.partition('.')[0]}") for name in self.names]
+        workers = [sys.modules.get(f"workers.{name.partition('.')[0]}") for name in self.names]
         env = self.env | (IMPORTS_TORCH if any(hasattr(worker, "torch") for worker in workers) else {})
         done = run_ranks(RUN_CASES, self.n, self.launcher, self.names, timeout=240, env=env)
         return done.ok and not done.leftovers, f"{done}\n{done.leftovers}"

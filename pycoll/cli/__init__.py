@@ -5,15 +5,24 @@
 from __future__ import annotations
 
 import argparse
+import importlib
 import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from types import ModuleType
 
 from .._build_info import VERSION
 from ..deprecated import keep_abbreviations
-from . import advise, bench, check, doctor, explain, run, status, timeline, top, tune
 from .error import CommandError
+
+COMMANDS = ("doctor", "run", "bench", "tune", "advise", "check", "status", "top", "timeline", "explain")
+
+
+def __getattr__(name: str) -> ModuleType:
+    if name in COMMANDS:
+        return importlib.import_module(f".{name}", __name__)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -21,10 +30,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="pycoll", description=__doc__)
     parser.add_argument("--version", action="version", version=f"pycoll {VERSION}")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    for command in (doctor, run, bench, tune, advise, check, status, top, timeline, explain):
-        command.add_parser(commands)
-    keep_abbreviations(commands.choices)
     words = sys.argv[1:] if argv is None else list(argv)
+    # To import the other commands would take a fifth of the time in which this one starts.
+    for name in words[:1] if words and words[0] in COMMANDS else COMMANDS:
+        importlib.import_module(f".{name}", __name__).add_parser(commands)
+    keep_abbreviations(commands.choices)
     args = parser.parse_args(words, argparse.Namespace(words=words))  # for commands that start themselves as ranks
     for name, value in vars(args).items():
         if isinstance(value, Path):  # a shell leaves the ~ of --option=~/file as it is

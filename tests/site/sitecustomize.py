@@ -1,8 +1,8 @@
 """Imported by every Python that a test starts, before its program: makes large imports cheap.
 
-Tests start several hundred processes that import torch. A program that has done nothing but import when it comes to
-torch is handed to fork_server.py. In the others the garbage collector is kept out of the import, which makes a million
-objects that live to the end: it would walk them again and again while they are made, and for a second at exit.
+Tests start about two thousand processes. A program that has done nothing but import when it comes to torch is handed
+to fork_server.py. In the others the garbage collector is kept out of large imports, whose objects live to the end: it
+would walk them again and again while they are made, and at exit.
 """
 
 import gc
@@ -13,7 +13,10 @@ from importlib.util import find_spec, module_from_spec, spec_from_file_location
 
 FOLDER = os.path.dirname(__file__)
 ENVIRONMENT = dict(os.environ)
-LARGE = {"torch", "torch._dynamo", "sklearn", "sklearn.datasets", "matplotlib.pyplot", "lightning", "accelerate"}
+LARGE = {
+    *("numpy", "pycoll", "pycoll.cli", "matplotlib.pyplot"),
+    *("torch", "torch._dynamo", "sklearn", "sklearn.datasets", "lightning", "accelerate"),
+}
 
 
 def hand_over():

@@ -136,7 +136,7 @@ void stand_in_add_watched_body(const char* type, RunBody run) {
 }
 
 bool stand_in_pause() {
-  std::this_thread::sleep_for(std::chrono::microseconds(20));
+  std::this_thread::sleep_for(std::chrono::microseconds(100));
   return Clock::now() - begun < settings().patience;
 }
 

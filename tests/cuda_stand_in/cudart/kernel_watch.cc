@@ -26,6 +26,7 @@ KernelWatch::~KernelWatch() {
       if (!page) continue;
       const uintptr_t first = number * kPage - page->shift;
       const Bytes& bytes = page->touched[size_t(how)];
+      if (bytes == Bytes{}) continue;
       const auto is_touched = [&](uintptr_t i) { return bytes[i / 64] >> i % 64 & 1; };
       for (uintptr_t i = 0, end; i < kPage; i = end) {
         for (end = i + 1; end < kPage && is_touched(end) == is_touched(i); ++end) {
