@@ -55,7 +55,16 @@ check: build/core $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test $(OPENMPI)/li
 	.venv/bin/python tools/check_python_layers.py
 	PYCOLL_TEST_QUICK=1 $(call PYTEST,.venv) -m quick $(PYTEST_ARGS)
 
-test: cpp-test py-test mpich-test ## every test: C++, Python, and MPI under both Open MPI and MPICH
+PY_TEST_NEEDS := $(addprefix $(OPENMPI)/,build demo test frameworks viewers) stand-in
+MPICH_TEST_NEEDS := $(MPICH)/build $(MPICH)/test
+# What ranks do in shared memory does not depend on who started them, but for the starting itself; nor does Python.
+UNDER_MPICH := -m mpi -k "bootstrap or not (shm or optim or advise or choices or instructions or memory or overlap or \
+  federated or gossip or server or mapreduce or device or cuda or nccl)"
+
+# The tests under MPICH mostly wait, so one process runs them beside the others. A pipe keeps both within reach of Ctrl-C.
+test: cpp-test $(PY_TEST_NEEDS) $(MPICH_TEST_NEEDS) ## every test: C++, Python, and MPI under both Open MPI and MPICH
+	trap 'echo "Under MPICH:"; cat build/mpich-test.log' EXIT; \
+	.venv-mpich/bin/pytest tests $(UNDER_MPICH) $(PYTEST_ARGS) >build/mpich-test.log 2>&1 | $(call PYTEST,.venv) $(PYTEST_ARGS)
 
 # _cuda once more, linked to a CUDA runtime that needs no GPU. Without nvcc there is none, and its tests are skipped.
 stand-in: $(OPENMPI)/build ## what the tests of CUDA run on where there is no GPU
@@ -66,13 +75,11 @@ mutations: $(OPENMPI)/build $(OPENMPI)/test stand-in ## what the tests of CUDA f
 	mkdir -p out
 	.venv/bin/python tests/cuda_stand_in/mutations.py $(ONLY) | tee out/mutations.txt
 
-py-test: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test $(OPENMPI)/frameworks $(OPENMPI)/viewers stand-in
+py-test: $(PY_TEST_NEEDS)
 	$(call PYTEST,.venv) $(PYTEST_ARGS)
 
-# What ranks do in shared memory does not depend on who started them, but for the starting itself; nor does Python.
-mpich-test: $(MPICH)/build $(MPICH)/test ## the tests that start ranks by MPI or send over it, under MPICH
-	$(call PYTEST,.venv-mpich) -m mpi -k "bootstrap or not (shm or optim or advise or choices or instructions or memory \
-	  or overlap or federated or gossip or server or mapreduce or device or cuda or nccl)" $(PYTEST_ARGS)
+mpich-test: $(MPICH_TEST_NEEDS) ## the tests that start ranks by MPI or send over it, under MPICH
+	$(call PYTEST,.venv-mpich) $(UNDER_MPICH) $(PYTEST_ARGS)
 
 # Which transport is chosen is not asked there.
 tcp-test: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test ## collectives, codecs, optimizers, torch's backend and systems, with TCP between all ranks

@@ -71,7 +71,7 @@ def cases_of(name: str) -> Iterator[tuple[str, Callable[[], None]]]:
 
 
 def ramp(rank: int, count: int, dtype: Any = np.float64) -> np.ndarray:
-    return (np.arange(count) % 97 + rank).astype(dtype)
+    return np.tile((np.arange(97) + rank).astype(dtype), count // 97 + 1)[:count].copy()
 
 
 def total(count: int, dtype: Any = np.float64) -> np.ndarray:

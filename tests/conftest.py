@@ -3,7 +3,7 @@
 import contextlib
 import gc
 import os
-from collections.abc import Generator, Iterator
+from collections.abc import Generator
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -20,7 +20,7 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 # Ranks fail all the time here: their flight records are not to push the user's own out.
 os.environ["XDG_CACHE_HOME"] = str(Path(__file__).parents[1] / "build" / "cache")
-# Processes that tests start are spared the import of torch, or a third of it.
+# Processes that tests start are spared the imports of pycoll and torch, or a part of them.
 _paths = [str(Path(__file__).parent / "site"), os.environ.get("PYTHONPATH")]
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, _paths))
 # In place of a GPU: from here on pycoll finds one, but ranks that a test starts do so only where the test says it.
@@ -32,11 +32,12 @@ def pytest_configure(config: pytest.Config) -> None:
     # What the stand-in reports is the last that this process says: pytest would have kept it, and lost it.
     if not cuda_stand_in.why_not():
         runtime.library().stand_in_report_to(os.dup(2))
-    # One server for all workers. A real GPU's tests are not to depend on what a driver does in a fork.
-    if fork_server.ADDRESS not in os.environ and find_spec("torch") and not cuda_stand_in.has_gpu():
-        stack = contextlib.ExitStack()
-        config.add_cleanup(stack.close)
-        stack.enter_context(fork_server.running())
+    # The servers serve all workers. A real GPU's tests are not to depend on what a driver does in a fork.
+    stack = contextlib.ExitStack()
+    config.add_cleanup(stack.close)
+    for server, address in fork_server.SERVERS.items():
+        if address not in os.environ and find_spec(server) and not cuda_stand_in.has_gpu():
+            stack.enter_context(fork_server.running(server))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -50,12 +51,14 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-@pytest.fixture(autouse=True)
-def cold_starts(request: pytest.FixtureRequest) -> Iterator[None]:
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """The mark `cold` holds for a test's fixtures too."""
     with pytest.MonkeyPatch.context() as patch:
-        if request.node.get_closest_marker("cold"):
-            patch.delenv(fork_server.ADDRESS, raising=False)
-        yield
+        for mark in item.iter_markers("cold"):
+            for server in mark.args or fork_server.SERVERS:
+                patch.delenv(fork_server.SERVERS[server], raising=False)
+        return (yield)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

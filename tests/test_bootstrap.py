@@ -246,6 +246,7 @@ os.write(1, f"rank {comm.rank} restart {restart} sums {comm.allreduce(numpy.ones
     assert {f"rank {rank} restart 1 sums 2.0 2.0" for rank in range(2)} <= set(run.stdout.splitlines()), run
 
 
+@pytest.mark.cold("pycoll")
 @pytest.mark.parametrize(("case", "words"), [("raises", "ZeroDivisionError"), ("killed", "PeerFailed")])
 @pytest.mark.parametrize("launcher", [*over_mpi, torchrun])
 def test_nothing_is_left_behind(launcher, case, words):

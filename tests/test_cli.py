@@ -76,6 +76,7 @@ def test_what_an_exit_code_says():
     assert fate(3) == "ended with exit code 3"
 
 
+@pytest.mark.cold("pycoll")
 @pytest.mark.parametrize("launcher", LAUNCHERS)
 class TestRun:
     def test_ranks_get_arguments_and_environment(self, launcher, script):

@@ -46,7 +46,7 @@ def test_without_mpi(per_host):
     [
         ("leaves", "left"),
         ("dies", "exited or was killed"),
-        ("stops", "has not answered"),
+        pytest.param("stops", "has not answered", marks=pytest.mark.cold),  # The launcher is to see that it is stopped.
         ("is cut off", "has not answered"),
     ],
 )
@@ -80,6 +80,7 @@ def test_one_side_of_a_partition_goes_on(how, fates):
     assert sorted(re.findall(r"^\[\d\] (\d .*)", result.stdout, re.MULTILINE)) == fates, result
 
 
+@pytest.mark.cold  # A rank kills its parent.
 def test_hosts_may_be_lost():
     """One rank is started again on its host; then a host goes altogether, and the others end well."""
     program = """

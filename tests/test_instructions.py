@@ -34,6 +34,7 @@ RECORDED = {"core": 1183, "binding": 556, "rest": 908}
 EVENTS = 190  # of the core's, at most, that are saved where no event is written
 
 pytestmark = [
+    pytest.mark.cold("pycoll"),
     pytest.mark.mpi,
     pytest.mark.skipif(not available("mpi"), reason="no mpirun"),
     pytest.mark.skipif(not shutil.which("valgrind"), reason="no valgrind to count instructions with"),

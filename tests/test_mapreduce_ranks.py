@@ -22,6 +22,7 @@ def write_corpus(folder, words):
 @pytest.mark.slow
 @pytest.mark.mpi
 @pytest.mark.skipif(not available("mpi"), reason="no mpirun in this environment")
+@pytest.mark.cold  # A fork has the pages of its server.
 def test_memory_stays_within_its_budget(tmp_path):
     write_corpus(tmp_path, 1_200_000)
     run = run_ranks(WORKER, 2, "mpi", [str(tmp_path), "80MB"], timeout=120)

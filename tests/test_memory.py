@@ -12,7 +12,7 @@ WORKER = Path(__file__).parent / "workers" / "memory.py"
 SHARED_MOST = 8 << 20  # bytes, of slots and flags of a communicator of two ranks
 OPERATIONS = 100_000
 
-pytestmark = [pytest.mark.mpi, pytest.mark.skipif(not available("mpi"), reason="no mpirun")]
+pytestmark = [pytest.mark.cold("pycoll"), pytest.mark.mpi, pytest.mark.skipif(not available("mpi"), reason="no mpirun")]
 
 
 def facts_of(args, env=None):

@@ -18,7 +18,7 @@ missing = [
     if not ((path / "bin/mpiexec").exists() and list(path.glob("lib/python*/site-packages/*pycoll*")))
 ]
 pytestmark = [
-    pytest.mark.mpi,  # so that it also runs once both are there: "make test" sets MPICH up last
+    pytest.mark.cold("pycoll"),
     pytest.mark.skipif(bool(missing), reason=f"not set up in the checkout: {', '.join(missing)}"),
 ]
 

@@ -21,7 +21,7 @@ class WrongResult(AssertionError):
 
 def numbers(rank: int, count: int) -> np.ndarray:
     """What a rank gives: small whole numbers, whose sums are exact in every type and order."""
-    return ((np.arange(count) + 5 * rank) % 31).astype(np.float32)
+    return np.tile((np.arange(31, dtype=np.float32) + 5 * rank) % 31, count // 31 + 1)[:count]
 
 
 def total(comm: pycoll.Communicator, count: int) -> np.ndarray:

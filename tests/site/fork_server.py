@@ -1,14 +1,16 @@
-"""A process that has imported torch, and forks the programs that tests start: each would need seconds to import it.
+"""Processes that have imported pycoll, or torch, and fork the programs that tests start: to import takes longer than
+most of these run.
 
-The Python that a test has started hands its program over (see sitecustomize.py), and stays as its proxy: it passes
-signals on, and ends as the program ends. The program gets the proxy's arguments, environment, folder, open files,
-processors and namespaces, and ends with it. What it cannot get is the proxy's process id, and so its SIGSTOP: tests
-that need these, or whose subject is how a process starts, are marked `cold`. The server does not import pycoll.
+A program comes from fork_proxy.py. It gets the proxy's arguments, environment, folder, open files, processors and
+namespaces, and ends with it. What it cannot get is the proxy's process id, and so its SIGSTOP: tests that need these,
+or whose subject is how a process starts, are marked `cold`.
 """
 
+import atexit
 import contextlib
 import ctypes
 import fcntl
+import gc
 import importlib
 import io
 import marshal
@@ -20,77 +22,17 @@ import socket
 import sys
 import types
 
-ADDRESS = "PYCOLL_TEST_FORK_SERVER"  # Where it listens; without it every program starts by itself.
-AT_ONCE = "PYCOLL_TEST_IMPORTS_TORCH"  # Scripts will import torch, if not in their first lines.
+from fork_proxy import AT_ONCE, NAMESPACES, SERVERS, circumstances, namespace, note_start
+
 MARK = "PYCOLL_TEST_RUN"  # By this variable launch.py finds the processes of a run.
-MODULES = ("torch", "torch._dynamo", "torch.distributed.run", "sklearn.datasets", "sklearn.model_selection")
-# Variables that are read while Python starts or these modules are imported, by how their names begin.
-READ_EARLY = ("PYTHON", "OMP_", "MKL_", "OPENBLAS_", "GLIBC_", "MALLOC_", "LD_PRELOAD", "TORCH_", "LANG", "LC_")
-READ_AGAIN = ("PYTHONPATH", "PYTHONUNBUFFERED", "TORCH_NCCL_")
-NAMESPACES = ("net", "uts", "ipc", "mnt")
-PASSED_ON = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+# Torch's server does not import pycoll, since torch is to find the backend by itself.
+MODULES = {
+    "pycoll": ("numpy.random", "numpy.testing", "pycoll", "pycoll.cli.run"),
+    "torch": ("torch", "torch._dynamo", "torch.distributed.run", "sklearn.datasets", "sklearn.model_selection"),
+}
+HOLD_GROUPS = ("pycoll", "torch.distributed.distributed_c10d")  # What these modules do at exit is under test.
 MOST_FILES = 250  # Linux passes 253 in one message.
 MOST_BYTES = 128 << 10
-
-
-def circumstances():
-    """What a fork cannot change; a program that was started under others runs by itself."""
-    early = {name: value for name, value in os.environ.items() if name.startswith(READ_EARLY)}
-    early = sorted(pair for pair in early.items() if not pair[0].startswith(READ_AGAIN))
-    with open("/proc/self/status") as status:
-        rights = [line for line in status if line.startswith(("Uid", "Gid", "CapEff", "Seccomp", "NoNewPrivs"))]
-    with open("/proc/self/limits") as limits:
-        return sys.prefix, tuple(sys.flags), sys.warnoptions, early, rights, limits.read(), namespace("pid")
-
-
-def namespace(kind):
-    return os.readlink(f"/proc/self/ns/{kind}")
-
-
-# ---- The proxy
-
-
-def hand_over(path, environment):
-    """Returns only if the server does not take the program. path, environment: as they were before it began."""
-    files = [fd for fd in map(int, os.listdir("/proc/self/fd")) if os.path.exists(f"/proc/self/fd/{fd}")]
-    try:
-        server = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        server.connect(os.environ[ADDRESS])
-        spaces = [os.open(f"/proc/self/ns/{kind}", os.O_RDONLY) for kind in NAMESPACES]
-        program = {
-            "circumstances": circumstances(),
-            "words": sys.orig_argv[1:],
-            "path": path,
-            "environment": environment,
-            "folder": os.getcwd(),
-            "files": files,
-            "processors": os.sched_getaffinity(0),
-            "ignored": [int(number) for number in PASSED_ON if signal.getsignal(number) == signal.SIG_IGN],
-        }
-        socket.send_fds(server, [marshal.dumps(program)], [*spaces, *files])
-        for fd in spaces:
-            os.close(fd)
-        pid = int(server.recv(32))
-    except (OSError, ValueError):
-        return server.close()
-    for number in PASSED_ON:
-        signal.signal(number, lambda number, _: pass_on(pid, number))
-    for fd in files:  # Who reads a pipe sees its end when the program closes it.
-        os.close(fd)
-    code = int(server.recv(32) or -signal.SIGKILL)
-    if code < 0:
-        with contextlib.suppress(OSError):  # SIGKILL has no handler.
-            signal.signal(-code, signal.SIG_DFL)
-        os.kill(os.getpid(), -code)
-    os._exit(code)
-
-
-def pass_on(pid, number):
-    with contextlib.suppress(ProcessLookupError):
-        os.kill(pid, number)
-
-
-# ---- The server
 
 
 def serve(listener):
@@ -116,7 +58,7 @@ def fork_program(proxy):
     if pid == 0:
         proxy.close()
         take_over(program, fds)
-        return program["words"]
+        return sys.orig_argv[1:]
     for fd in fds:
         os.close(fd)
     with contextlib.suppress(OSError):
@@ -150,17 +92,22 @@ def take_over(program, fds):
     mark = program["environment"].get(MARK, "").encode()[: len(os.environ[MARK])]
     ctypes.memmove(libc.getenv(MARK.encode()), mark + b"\0", len(mark) + 1)
     os.environ.clear()
-    os.environ.update(program["environment"], **{AT_ONCE: "1"})
+    os.environ.update(program["environment"])
     sys.modules["tempfile"].tempdir = None
     sys.path[:] = program["path"]
     sys.path_importer_cache.clear()
-    unbuffered = bool(os.environ.get("PYTHONUNBUFFERED")) or "-u" in program["words"][:1]
+    sys.orig_argv = program["command"]
+    note_start()
+    unbuffered = bool(os.environ.get("PYTHONUNBUFFERED")) or sys.orig_argv[1] == "-u"
     sys.stdout.reconfigure(line_buffering=os.isatty(1))
     for stream in (sys.stdout, sys.stderr):
         stream.reconfigure(write_through=unbuffered, line_buffering=stream.line_buffering or unbuffered)
     # Each process draws its own seeds, and ranks that forget to agree on their weights are to differ.
-    sys.modules["torch"].seed()
     sys.modules["numpy"].random.seed()
+    if "torch" in sys.modules:
+        sys.modules["torch"].seed()
+        sys.modules["torch.distributed"].set_debug_level_from_env()
+        os.environ[AT_ONCE] = "1"
 
 
 def run(words):
@@ -170,7 +117,8 @@ def run(words):
     if words[0] == "-m":
         sys.argv = ["-m", *words[2:]]
         sys.path.insert(0, os.getcwd())
-        sys.modules.pop(words[1], None)
+        if not hasattr(sys.modules.get(words[1]), "__path__"):  # Of a package, Python runs the __main__.
+            sys.modules.pop(words[1], None)
         runpy._run_module_as_main(words[1])
     elif words[0] == "-c":
         sys.argv = ["-c", *words[2:]]
@@ -185,17 +133,33 @@ def run(words):
         exec(code, vars(main))
 
 
+def spare(names):
+    """Keeps modules from being taken apart at exit, which would make a fork copy all their pages."""
+    for name in names:
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(sys.modules.get(name)))
+        sys.modules[name] = None
+
+
 def main():
-    listener = socket.socket(fileno=int(sys.argv[1]))
-    for name in MODULES:
+    listener, server = socket.socket(fileno=int(sys.argv[1])), sys.argv[2]
+    sys.modules["__main__"].__name__ = "server"  # The proxy looks for the frames of a program.
+    before, imported = set(sys.modules), []
+    atexit.register(spare, imported)  # What is registered first runs last.
+    for name in MODULES[server]:
         with contextlib.suppress(ModuleNotFoundError):
             importlib.import_module(name)
-    assert "pycoll" not in sys.modules
+    assert SERVERS.keys() & sys.modules.keys() == {server}
+    imported += [name for name in sys.modules.keys() - before if not name.startswith(HOLD_GROUPS)]
+    gc.freeze()
+    if server == "torch":
+        # The destructors of torch's libraries are skipped too. Those of libraries that a program loads come earlier.
+        libc = ctypes.CDLL(None)
+        libc.on_exit(libc._exit, None)
     run(serve(listener))
 
 
 @contextlib.contextmanager
-def running():
+def running(server):
     """For programs that are started meanwhile. It listens at once, and answers when it has imported all."""
     import subprocess
     import tempfile
@@ -204,15 +168,15 @@ def running():
         address = os.path.join(folder, "socket")
         listener.bind(address)
         listener.listen(128)
-        command = [sys.executable, "-c", "import fork_server; fork_server.main()", str(listener.fileno())]
-        env = {name: value for name, value in os.environ.items() if name != ADDRESS} | {MARK: "-" * 32}
+        command = [sys.executable, "-c", "import fork_server; fork_server.main()", str(listener.fileno()), server]
+        env = {name: value for name, value in os.environ.items() if name not in SERVERS.values()} | {MARK: "-" * 32}
         options = {"cwd": os.path.dirname(__file__), "pass_fds": [listener.fileno()], "start_new_session": True}
-        server = subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, **options)
+        process = subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, **options)
         listener.close()
-        os.environ[ADDRESS] = address
+        os.environ[SERVERS[server]] = address
         try:
             yield
         finally:
-            del os.environ[ADDRESS]
-            server.kill()
-            server.communicate(timeout=60)
+            del os.environ[SERVERS[server]]
+            process.kill()
+            process.communicate(timeout=60)

@@ -19,7 +19,7 @@ UNEVEN = 6  # elements more, so that the last cache line of a chunk is not full
 
 
 def of(rank: int, count: int) -> np.ndarray:
-    return ((np.arange(count) + 5 * rank) % 97).astype(np.float32)
+    return np.tile((np.arange(97, dtype=np.float32) + 5 * rank) % 97, count // 97 + 1)[:count]
 
 
 def check(comm: pycoll.Communicator, count: int) -> None:
