@@ -22,11 +22,11 @@ pytestmark = pytest.mark.skipif(bool(cuda_stand_in.why_not()), reason=cuda_stand
 
 REPORTED = 97  # the code that a process ends with, cudart/call.h
 PRELUDE = """
-import ctypes, time
+import ctypes, threading, time
 import numpy as np
 from cuda_stand_in.arrays import *
 from cuda_stand_in.runtime import *
-x, s, host = DeviceArray(np.arange(1000.0)), Stream(), np.ones(1000)
+x, s, host, go = DeviceArray(np.arange(1000.0)), Stream(), np.ones(1000), threading.Event()
 """
 
 
@@ -63,15 +63,15 @@ def copy(to, source, stream):
         ("call('cudaFree', x.address + 8)", "cudaFree got .*, which is not allocated"),
         ("call('cudaStreamSynchronize', x.address)", "cudaStreamSynchronize got .*, which is no stream"),
         (
-            "y = DeviceArray(host, stream=s); s.synchronize(); other = Stream(); other.call(lambda: time.sleep(0.3))\n"
+            "y = DeviceArray(host, stream=s); s.synchronize(); other = Stream(); other.call(lambda: go.wait(50))\n"
             "call('cudaMemsetAsync', y.address, 0, 8000, other.handle)\n"
-            "del y; s.synchronize(); other.synchronize()",
+            "del y; s.synchronize(); go.set(); other.synchronize()",
             r"work on a stream touched device memory .* no longer\n  cudaMemsetAsync, called by",
         ),
         (
-            "call('cudaHostRegister', host.ctypes.data, 8000, 0); s.call(lambda: time.sleep(0.3))\n"
+            "call('cudaHostRegister', host.ctypes.data, 8000, 0); s.call(lambda: go.wait(50))\n"
             "call('cudaMemcpyAsync', x.address, host.ctypes.data, 8000, 1, s.handle)\n"
-            "call('cudaHostUnregister', host.ctypes.data); s.synchronize()",
+            "call('cudaHostUnregister', host.ctypes.data); go.set(); s.synchronize()",
             "was unregistered or freed before a copy of 8000 bytes was done",
         ),
         ("configure(patience=1); s.call(lambda: time.sleep(9)); s.synchronize()", "has waited for 1 s"),
@@ -158,14 +158,14 @@ def held(stream):
 
 
 def test_pinned_memory_is_read_late_and_pageable_memory_at_once():
-    stream, x = Stream(), DeviceArray(np.zeros(1000))
-    late = pinned(1000)
+    stream = Stream()
+    x, late = DeviceArray(np.zeros(1000), stream=stream), pinned(1000)  # On another stream the zeros could come last.
     for host, seen in ((late, 2), (np.empty(1000), 1)):
         host[:] = 1
         with held(stream):
             copy(x, host, stream)
             host[:] = 2
-        assert (x.on(stream).get() == seen).all()
+        assert (x.get() == seen).all()
     with held(stream):
         copy(late, x, stream)
         late[:] = 3
