@@ -147,7 +147,7 @@ void plan_pairwise(const Net& net, ConstBuffer in, const Layout& layout, HeadSta
 void pairwise_alltoall(Net& net, ConstBuffer in, const Layout& sent, Buffer out, const Layout& received) {
   const int rank = net.rank(), size = net.size();
   const pattern::Rotation rotation{rank, size};
-  copy_into(out[received[size_t(rank)]], in[sent[size_t(rank)]]);
+  copy_into(out[received[size_t(rank)]], in[sent[size_t(rank)]], result_stores(net, out.bytes()));
   Window window(net, window_of(net));
   for (int distance = 1; distance < size; ++distance) {
     window.make_room();
@@ -163,7 +163,7 @@ void pairwise_gather(Net& net, ConstBuffer in, Buffer out, int root, const Layou
   if (net.rank() != root) {
     window.exchange(root, in.span(), root, {});
   } else {
-    copy_into(out[layout[size_t(root)]], in);
+    copy_into(out[layout[size_t(root)]], in, result_stores(net, out.bytes()));
     for (int distance = 1; distance < size; ++distance) {
       window.make_room();
       const int from = pattern::Rotation{root, size}.to(distance);
@@ -179,12 +179,13 @@ void pairwise_scatter(Net& net, ConstBuffer in, Buffer out, int root, const Layo
   if (net.rank() != root) {
     window.exchange(root, {}, root, out.span());
   } else {
-    copy_into(out, in[layout[size_t(root)]]);
     for (int distance = 1; distance < size; ++distance) {
       window.make_room();
       const int to = pattern::Rotation{root, size}.to(distance);
       window.exchange(to, in[layout[size_t(to)]].span(), to, {});
     }
+    // This comes last, so that the others receive meanwhile.
+    copy_into(out, in[layout[size_t(root)]], result_stores(net, out.bytes()));
   }
   window.finish_all();
 }

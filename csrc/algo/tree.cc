@@ -4,7 +4,7 @@
 // Cost of P ranks, S bytes, halves h_t of trees t = 0, 1 (Partition{count, 2}; all in tree 0 if S < 8 KiB, or if P = 2
 // and there is a root), n_t = ceil(h_t / 64 KiB) segments, d = floor(log2 P), e = floor(log2(P-1)):
 //   allreduce  max(2d + n_0 - 1, n_0 + n_1) rounds   for tree t, h_t to the parent and to each child
-//   reduce     e + n_0 rounds                        S by all but the root
+//   reduce     e + n_0 rounds; S / 256 KiB if P = 2  S by all but the root
 //   broadcast  e + n_0 rounds; 1 if P = 2            for tree t, h_t to each child
 // No rank sends more than 2S in an allreduce, S in a broadcast, if the halves are equal. The trees of an allreduce
 // share some links, hence n_0 + n_1; waiting for them adds a round or two at P = 19, 35 to 39 and 51 of the first 64.
@@ -24,6 +24,8 @@ using pattern::none;
 using pattern::Place;
 
 constexpr size_t kSegment = 64 << 10;
+// Two ranks pass nothing on, so small segments would save no time and cost a system call each.
+constexpr size_t kPairSegment = 256 << 10;
 constexpr size_t kHalve = 8 << 10;  // below, two messages of half the size take longer than one
 constexpr size_t kSlots = 4;        // segments of each child in scratch: landing, being summed, two on their way up
 
@@ -41,7 +43,7 @@ enum class Trees { one, two };
 Part part_of(size_t count, DType dtype, int tree, Trees trees) {
   const bool halved = trees == Trees::two && count * size_of(dtype) >= kHalve;
   const Range range = halved ? Partition{count, 2}[size_t(tree)] : tree == 0 ? Range{0, count} : Range{count, 0};
-  return {range, ptrdiff_t(segments_of(range.count, dtype, kSegment))};
+  return {range, ptrdiff_t(segments_of(range.count, dtype, trees == Trees::one ? kPairSegment : kSegment))};
 }
 
 // Sends of segments 0, 1, ..., waited for in that order.

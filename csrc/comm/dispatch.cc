@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <optional>
 
+#include "algo/local.h"
 #include "comm/nccl_collectives.h"
 #include "core/copy.h"
 #include "kernels/reduce.h"
@@ -11,8 +12,8 @@ namespace pycoll {
 namespace {
 
 // allgather algorithms work in the gathered array; a rank's own chunk has to be there first.
-void place_own(const Call& call, int rank) {
-  copy_into(call.out[call.layout[size_t(rank)]], call.in);
+void place_own(const Net& net, const Call& call) {
+  copy_into(call.out[call.layout[size_t(net.rank())]], call.in, algo::result_stores(net, call.out.bytes()));
 }
 
 std::vector<int> ranks_of(const std::vector<int>& node_of, int node) {
@@ -98,7 +99,7 @@ void Dispatcher::run(const Call& call, Algo chosen, Deadline deadline, HeadStart
       }
     case Kind::allgather:
       if (chosen == Algo::direct) return algo::direct_allgather(net, in, out, call.layout);
-      place_own(call, world_.rank());
+      place_own(net, call);
       switch (chosen) {
         case Algo::ring: return algo::ring_allgather(net, out, call.layout);
         case Algo::circulant: return algo::circulant_allgather(net, out, call.layout, scratch_);

@@ -39,6 +39,13 @@ template <Stores stores>
   if (stores == Stores::streaming) _mm_sfence();
 }
 
+// The same for processors without AVX2, as virtual machines often show them.
+void stream_lines_by_sse2(std::byte* dst, const std::byte* src, size_t bytes) {
+  for (size_t at = 0; at < bytes; at += sizeof(__m128i))
+    _mm_stream_si128(reinterpret_cast<__m128i*>(dst + at), _mm_loadu_si128(reinterpret_cast<const __m128i*>(src + at)));
+  _mm_sfence();
+}
+
 const bool has_avx2 = (__builtin_cpu_init(), __builtin_cpu_supports("avx2"));
 #endif
 
@@ -46,11 +53,13 @@ const bool has_avx2 = (__builtin_cpu_init(), __builtin_cpu_supports("avx2"));
 
 void copy_into(std::byte* dst, const std::byte* src, size_t bytes, [[maybe_unused]] Stores stores) {
 #if defined(__x86_64__)
-  if (bytes >= kLongBytes && has_avx2) {
+  const bool streams = stores == Stores::streaming && bytes > kUnstreamedBytes;
+  if (bytes >= kLongBytes && (has_avx2 || streams)) {
     const size_t head = -reinterpret_cast<uintptr_t>(dst) % kLine, lines = (bytes - head) / (2 * kLine) * (2 * kLine);
     if (head) std::memcpy(dst, src, head);
-    const auto copy = stores == Stores::streaming && bytes > kUnstreamedBytes ? copy_lines<Stores::streaming>
-                                                                              : copy_lines<Stores::ordinary>;
+    const auto copy = !has_avx2 ? stream_lines_by_sse2
+                      : streams ? copy_lines<Stores::streaming>
+                                : copy_lines<Stores::ordinary>;
     copy(dst + head, src + head, lines);
     dst += head + lines, src += head + lines, bytes -= head + lines;
   }

@@ -182,7 +182,8 @@ TEST("rounds: rooted double tree") {
     if (size == 1) return;
     const Halves half(count, size == 2);
     const auto nodes = in_order_tree(size - 1);
-    const int rounds = count == 0 ? 0 : floor_log2(size - 1) + half.segments(0);
+    const int segments = size == 2 ? int(ceil_div(4 * count, 256 * KiB)) : half.segments(0);
+    const int rounds = count == 0 ? 0 : floor_log2(size - 1) + segments;
     Arena arena(count);
     for (const int root : {0, size / 2, size - 1}) {
       expect("tree_reduce", count,
