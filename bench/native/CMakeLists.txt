@@ -14,6 +14,9 @@ add_executable(bare bare.cc)
 target_compile_options(bare PRIVATE -O3 -march=native)
 target_link_libraries(bare PRIVATE pycoll_flags)
 
+add_executable(exchange exchange.cc)
+target_link_libraries(exchange PRIVATE pycoll pycoll_flags)
+
 add_executable(codec_topk codec_topk.cc)
 target_compile_options(codec_topk PRIVATE -O3 -march=native)
 target_link_libraries(codec_topk PRIVATE pycoll pycoll_flags)

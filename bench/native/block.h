@@ -192,7 +192,7 @@ static FILE* open_pipe(const char* kind, int rank, const char* mode) {
 }
 
 /* Serves orders until there are no more. */
-static void serve(const struct contestant* c) {
+static inline void serve(const struct contestant* c) {
   char line[256];
   if (!getenv("PEERS_FOLDER")) {
     fprintf(stderr, "PEERS_FOLDER is not set: this program is started by bench/peers.py\n");
