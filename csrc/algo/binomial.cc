@@ -50,7 +50,7 @@ void tree_gather(Net& net, ConstBuffer in, Buffer out, int root, const Layout& l
   };
   std::vector<Transport::Ticket> tickets;
   for (int c = 0; c < tree.children(); ++c) tickets.push_back(net.post_recv(tree.child(c), place_of(c).span()));
-  copy_into(tree.is_root() ? out[layout[size_t(root)]] : spare[{0, in.count}], in);
+  copy_into(tree.is_root() ? out[layout[size_t(root)]] : spare[{0, in.count}], in, result_stores(net, out.bytes()));
   for (const auto ticket : tickets) net.wait(ticket);
   if (!tree.is_root()) return net.send(tree.parent(), spare.span());
   for (int c = 0; c < tree.children(); ++c) unpack(out, subtree.child(c), place_of(c));
@@ -70,7 +70,7 @@ void tree_scatter(Net& net, ConstBuffer in, Buffer out, int root, const Layout& 
     const ConstBuffer given = tree.is_root() ? packed(in, subtree.child(c), spare) : spare[subtree.range(c)];
     tickets.push_back(net.post_send(tree.child(c), given.span()));
   }
-  copy_into(out, tree.is_root() ? in[layout[size_t(root)]] : spare[{0, out.count}]);
+  copy_into(out, tree.is_root() ? in[layout[size_t(root)]] : spare[{0, out.count}], result_stores(net, out.bytes()));
   for (const auto ticket : tickets) net.wait(ticket);
 }
 

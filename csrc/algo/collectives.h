@@ -96,6 +96,9 @@ void direct_alltoall(Net& net, ConstBuffer in, const Layout& sent, Buffer out, c
 struct Places {
   std::vector<const std::byte*> in;
   std::vector<std::byte*> out;
+  // They are private, and mean something to their owner alone: peers go through SharedMemory::read(). The functions
+  // that only copy take such places too; sums of them are in single_copy.cc.
+  bool by_kernel = false;
 };
 void symmetric_allreduce(Net& net, const Places& places, ConstBuffer in, Reduction reduction);
 void symmetric_reduce_scatter(Net& net, const Places& places, Buffer out, const Layout& layout, Reduction reduction);
@@ -106,14 +109,11 @@ void symmetric_scatter(Net& net, const Places& places, Buffer out, int root, con
 void symmetric_alltoall(Net& net, const Places& places, Buffer out, const Layout& layout);  // even counts
 void symmetric_broadcast(Net& net, const Places& places, Buffer x, int root);
 
-// single_copy.cc: as above for private memory, which ranks read through SharedMemory::read(); `places` holds addresses
-// that mean something to their owner alone.
+// single_copy.cc
 void single_copy_allreduce(Net& net, const Places& places, ConstBuffer in, Buffer out, Reduction reduction,
                            Scratch& scratch);
 void single_copy_reduce_scatter(Net& net, const Places& places, ConstBuffer in, Buffer out, const Layout& layout,
                                 Reduction reduction, Scratch& scratch);
-void single_copy_allgather(Net& net, const Places& places, ConstBuffer in, Buffer out, const Layout& layout);
-void single_copy_broadcast(Net& net, const Places& places, Buffer x, int root);
 
 // dense.cc: allreduce by the algorithm named, or one that suits the count if none is. Not direct, not hierarchical.
 void dense_allreduce(Net& net, Algo algo, ConstBuffer in, Buffer out, Reduction reduction, Scratch& scratch);

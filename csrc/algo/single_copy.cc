@@ -1,13 +1,10 @@
-// Direct collectives over private memory that ranks may read with the kernel's help: one copy instead of two, no bounce
-// buffer.
+// Sums over private memory that ranks may read with the kernel's help: one copy instead of two, no bounce buffer.
 // Entering ranks have met, so inputs are ready; a barrier at the end keeps everybody's memory still until all have read
 // it.
 //
 // Cost for S bytes, chunk c on rank r being Partition(S, P)[r]: allreduce 2 barriers, c(P-1) + S - c bytes read;
-// reduce_scatter 1 barrier, c(P-1); allgather and broadcast 1 barrier, what they end with, less their own. Sums run in
-// rank order and are rounded once.
+// reduce_scatter 1 barrier, c(P-1). Sums run in rank order and are rounded once.
 #include "algo/collectives.h"
-#include "core/copy.h"
 #include "kernels/reduce.h"
 
 namespace pycoll::algo {
@@ -61,20 +58,6 @@ void single_copy_allreduce(Net& net, const Places& places, ConstBuffer in, Buffe
 void single_copy_reduce_scatter(Net& net, const Places& places, ConstBuffer in, Buffer out, const Layout& layout,
                                 Reduction reduction, Scratch& scratch) {
   reduce_range(net, places, in, out, layout[size_t(net.rank())], reduction, scratch);
-  net.shared()->barrier(net.deadline());
-}
-
-void single_copy_allgather(Net& net, const Places& places, ConstBuffer in, Buffer out, const Layout& layout) {
-  copy_into(out[layout[size_t(net.rank())]], in);
-  for (int hop = 1; hop < net.size(); ++hop) {
-    const int peer = (net.rank() + hop) % net.size();
-    read(net, peer, out[layout[size_t(peer)]].span(), places.in[size_t(peer)]);
-  }
-  net.shared()->barrier(net.deadline());
-}
-
-void single_copy_broadcast(Net& net, const Places& places, Buffer x, int root) {
-  if (net.rank() != root) read(net, root, x.span(), places.in[size_t(root)]);
   net.shared()->barrier(net.deadline());
 }
 

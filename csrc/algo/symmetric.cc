@@ -37,7 +37,10 @@ void reduce_pair(Net& net, const Places& places, ConstBuffer in, Range range, Re
 void copy_from(Net& net, const Places& places, Buffer out, int peer, size_t first, Stores stores) {
   if (!out.count) return;
   if (peer != net.rank()) net.shared()->note_access(peer, out.bytes());
-  copy_into(out, {places.in[size_t(peer)] + first * size_of(out.dtype), out.count, out.dtype, out.device}, stores);
+  const std::byte* const from = places.in[size_t(peer)] + first * size_of(out.dtype);
+  if (places.by_kernel && peer != net.rank())
+    return net.shared()->read(peer, out.span(), reinterpret_cast<uint64_t>(from));
+  copy_into(out, {from, out.count, out.dtype, out.device}, stores);
 }
 
 // Chunk r of `out` comes from rank r, beginning there at element `first`. Peers come in turn, so that nobody is read by

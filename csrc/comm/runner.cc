@@ -157,7 +157,7 @@ void CollectiveRunner::run_sharing(const Call& inner, const Call& call, const Pl
     placed = plan.algo == Algo::direct && plan.bytes >= kZeroCopyBytes && !(devices_ && plan.eager);
     Place place{.device = call.device};
     if (placed)
-      place = &inner == &call && call.pieces_in.empty() ? zero_copy_.place_of(inner) : ZeroCopy::addresses_of(inner);
+      place = &inner == &call && call.pieces_in.empty() ? zero_copy_.place_of(inner) : zero_copy_.addresses_of(inner);
     if (eager) bounce = memory.allocate(plan.bytes);
     if (eager && gives(call, rank()) && !place.in_region && inner.in.count)
       algo::eager_show(memory, memory.bounce(rank(), bounce), inner.in, own_chunk(inner));

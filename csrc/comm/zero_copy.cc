@@ -6,12 +6,8 @@
 namespace pycoll {
 namespace {
 
-// Where a single copy was found to be faster than bounce buffers, it is from here on: below, the kernel's work for it
-// counts.
-constexpr size_t kSingleCopyBytes = 2 << 20;
-
-bool has_single_copy(Kind kind) {
-  return kind == Kind::allreduce || kind == Kind::reduce_scatter || kind == Kind::allgather || kind == Kind::broadcast;
+bool is_exchange(Kind kind, int ranks) {
+  return kind == Kind::alltoall || kind == Kind::scatter || (kind == Kind::allgather && ranks == 2);
 }
 
 }  // namespace
@@ -28,8 +24,11 @@ void ZeroCopy::release_region(uint32_t id) {
   regions_.erase(id);
 }
 
-Place ZeroCopy::addresses_of(const Call& call) {
-  return {0, 0, reinterpret_cast<uint64_t>(call.in.data), reinterpret_cast<uint64_t>(call.out.data), call.device};
+Place ZeroCopy::addresses_of(const Call& call) const {
+  Place place{0, 0, reinterpret_cast<uint64_t>(call.in.data), reinterpret_cast<uint64_t>(call.out.data), call.device};
+  place.offered = !devices_ && call.kind != Kind::reduce &&
+                  transport_.shared()->offers(call.in.span(), is_exchange(call.kind, transport_.size()));
+  return place;
 }
 
 Place ZeroCopy::place_of(const Call& call) const {
@@ -53,17 +52,14 @@ bool ZeroCopy::run(const Call& call, const std::vector<Place>& places, Deadline 
   if (call.kind == Kind::alltoall && call.uneven)
     return false;  // where a peer's chunk for this rank begins is not known
   const bool from_root = call.kind == Kind::broadcast || call.kind == Kind::scatter;
-  bool symmetric = true, none_symmetric = true;
+  bool symmetric = true, offered = true;
   for (int peer = 0; peer < transport_.size(); ++peer) {
     if (from_root && peer != call.root) continue;
     const Place& place = places[size_t(peer)];
     symmetric &= place.in_region && (call.kind != Kind::allreduce || place.out_region);
-    none_symmetric &= !place.in_region && !place.out_region;
+    offered &= place.offered && !place.in_region && !place.out_region;  // of a region only an offset was shown
   }
-  if (!symmetric && !none_symmetric) return false;  // of what is in a region only an offset was shown
-  if (!symmetric &&
-      (!has_single_copy(call.kind) || !transport_.shared()->single_copy() || contribution(call) < kSingleCopyBytes))
-    return false;
+  if (!symmetric && !offered) return false;
 
   std::vector<std::shared_ptr<void>> held;  // while they are read
   const auto resolve = [&](int peer, uint32_t id, uint64_t at) -> std::byte* {
@@ -75,6 +71,7 @@ bool ZeroCopy::run(const Call& call, const std::vector<Place>& places, Deadline 
     return region->second.parts[size_t(peer)] + at;
   };
   algo::Places resolved;
+  resolved.by_kernel = !symmetric;
   for (int peer = 0; peer < transport_.size(); ++peer) {
     const Place& place = places[size_t(peer)];
     resolved.in.push_back(resolve(peer, place.in_region, place.in));
@@ -83,15 +80,17 @@ bool ZeroCopy::run(const Call& call, const std::vector<Place>& places, Deadline 
   Net net(transport_, deadline);
   if (devices_)
     two_shot(call, resolved, *devices_, deadline);
-  else if (symmetric)
-    run_symmetric(net, call, resolved);
   else
-    run_single_copy(net, call, resolved, scratch);
+    run_in_place(net, call, resolved, scratch);
   return true;
 }
 
-void ZeroCopy::run_symmetric(Net& net, const Call& call, const algo::Places& places) {
+void ZeroCopy::run_in_place(Net& net, const Call& call, const algo::Places& places, Scratch& scratch) {
   const algo::Reduction reduction = reduction_of(call, net.size());
+  if (places.by_kernel && call.kind == Kind::allreduce)
+    return algo::single_copy_allreduce(net, places, call.in, call.out, reduction, scratch);
+  if (places.by_kernel && call.kind == Kind::reduce_scatter)
+    return algo::single_copy_reduce_scatter(net, places, call.in, call.out, call.layout, reduction, scratch);
   switch (call.kind) {
     case Kind::allreduce: algo::symmetric_allreduce(net, places, call.in, reduction); break;
     case Kind::reduce: algo::symmetric_reduce(net, places, call.out, call.root, reduction); break;
@@ -101,18 +100,6 @@ void ZeroCopy::run_symmetric(Net& net, const Call& call, const algo::Places& pla
     case Kind::scatter: algo::symmetric_scatter(net, places, call.out, call.root, call.layout); break;
     case Kind::alltoall: algo::symmetric_alltoall(net, places, call.out, call.layout); break;
     default: algo::symmetric_broadcast(net, places, call.out, call.root);
-  }
-}
-
-void ZeroCopy::run_single_copy(Net& net, const Call& call, const algo::Places& places, Scratch& scratch) {
-  const algo::Reduction reduction = reduction_of(call, net.size());
-  switch (call.kind) {
-    case Kind::allreduce: algo::single_copy_allreduce(net, places, call.in, call.out, reduction, scratch); break;
-    case Kind::reduce_scatter:
-      algo::single_copy_reduce_scatter(net, places, call.in, call.out, call.layout, reduction, scratch);
-      break;
-    case Kind::allgather: algo::single_copy_allgather(net, places, call.in, call.out, call.layout); break;
-    default: algo::single_copy_broadcast(net, places, call.out, call.root);
   }
 }
 

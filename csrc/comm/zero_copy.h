@@ -34,6 +34,7 @@ struct Place {
   uint32_t in_region = 0, out_region = 0;
   uint64_t in = 0, out = 0;
   Device device = {};
+  bool offered = false;  // peers had best read the private input where it is
 };
 
 class ZeroCopy {
@@ -46,14 +47,13 @@ class ZeroCopy {
   void release_region(uint32_t id);
 
   Place place_of(const Call& call) const;
-  static Place addresses_of(const Call& call);
+  Place addresses_of(const Call& call) const;
   // Runs the call if all ranks' arrays can be reached where they are. Every rank decides alike, from the places that
   // all showed on arrival.
   bool run(const Call& call, const std::vector<Place>& places, Deadline deadline, Scratch& scratch);
 
  private:
-  void run_symmetric(Net& net, const Call& call, const algo::Places& places);
-  void run_single_copy(Net& net, const Call& call, const algo::Places& places, Scratch& scratch);
+  void run_in_place(Net& net, const Call& call, const algo::Places& places, Scratch& scratch);
 
   Transport& transport_;
   DeviceBounce* const devices_;

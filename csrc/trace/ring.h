@@ -37,6 +37,9 @@ class Ring {
     for (size_t word = 7; word < kWords; word += 8) __builtin_prefetch(place(index + 2) + word, 1);
   }
 
+  // Before the first push: maps the first pages now, each of which would take longer than a short collective.
+  void touch(size_t bytes) { std::memset(words_.get(), 0, std::min(bytes, (mask_ + 1) * sizeof(Record))); }
+
   uint64_t written() const { return written_.load(std::memory_order_acquire); }
   // How many have been overwritten, or are about to be.
   uint64_t dropped() const {

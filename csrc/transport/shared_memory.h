@@ -60,8 +60,9 @@ class SharedMemory {
   // Which stores into a bounce buffer bring data to a peer sooner.
   virtual Stores bounce_stores() const { return Stores::ordinary; }
 
-  // True if read() works between all ranks, and is faster than a bounce buffer.
-  virtual bool single_copy() const { return false; }
+  // True if peers can read() this rank's array, and that is faster than a bounce buffer or the user wants it.
+  // exchanged: each byte has one reader, who only copies it, while this rank has as much to copy.
+  virtual bool offers(ConstBytes array, bool exchanged) const { return (void)array, (void)exchanged, false; }
   // Copies from `from`, an address in rank `peer`'s private memory. Raises TransportError.
   virtual void read(int peer, Bytes to, uint64_t from) { (void)peer, (void)to, (void)from; }
 

@@ -35,9 +35,9 @@ struct Receiver {
   std::optional<size_t> done = {};
   bool step() {
     if (!done) {
-      const auto bytes = channel.read_length();
-      if (!bytes) return false;
-      all.assign(*bytes, std::byte{0});
+      const auto head = channel.read_head();
+      if (!head) return false;
+      all.assign(head->bytes, std::byte{0});
       done = 0;
     }
     if (!all.empty()) *done += channel.read(Bytes(all).subspan(*done), Stores::ordinary);

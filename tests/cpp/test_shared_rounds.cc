@@ -89,7 +89,6 @@ void check_in_place(int size, size_t count) {
             " read ", recording.bytes_accessed(r), " bytes, the formula says ", 4 * elements(r));
   };
   const auto chunk = [&](Net& net) { return arena.output()[layout[size_t(net.rank())]]; };
-  const auto in_chunk = [&](Net& net) { return ConstBuffer(arena.input())[layout[size_t(net.rank())]]; };
   const algo::Reduction sum{ReduceOp::sum};
   const auto reduced = [&](int r) { return own(r) * (p - 1); };
   const auto both = [&](int r) { return 2 * own(r) * (p - 1); };
@@ -120,10 +119,10 @@ void check_in_place(int size, size_t count) {
   expect("single_copy_reduce_scatter", 1, reduced, [&](Net& net, Scratch& s) {
     algo::single_copy_reduce_scatter(net, places, arena.input(), chunk(net), layout, sum, s);
   });
-  expect("single_copy_allgather", 1, rest,
-         [&](Net& net, Scratch&) { algo::single_copy_allgather(net, places, in_chunk(net), arena.output(), layout); });
-  expect("single_copy_broadcast", 1, all_but_root,
-         [&](Net& net, Scratch&) { algo::single_copy_broadcast(net, places, arena.output(), 0); });
+  algo::Places in_private = places;
+  in_private.by_kernel = true;
+  expect("allgather by the kernel", 1, rest,
+         [&](Net& net, Scratch&) { algo::symmetric_allgather(net, in_private, arena.output(), layout); });
 }
 
 TEST("barriers and reads: in place") {

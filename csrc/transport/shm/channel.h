@@ -15,6 +15,11 @@ namespace pycoll::shm {
 // One rank's end of a channel: it only writes, or only reads.
 class Channel {
  public:
+  struct Head {
+    uint64_t bytes;
+    uint64_t address;  // in the sender's memory, of a message that is offered; else 0
+  };
+
   // What a channel with a ring of so many bytes takes. Each counter has two lines, since processors fetch pairs.
   static constexpr size_t bytes_of(size_t ring) { return kCounters + ring; }
 
@@ -22,7 +27,9 @@ class Channel {
   Channel(std::byte* at, size_t ring)
       : filled_(reinterpret_cast<std::atomic<uint64_t>*>(at)),
         restarted_(filled_ + 1),
+        withdrawn_(filled_ + 2),
         emptied_(reinterpret_cast<std::atomic<uint64_t>*>(at + 2 * kLine)),
+        taken_(emptied_ + 1),
         ring_(at + kCounters),
         bytes_(ring) {}
 
@@ -36,6 +43,20 @@ class Channel {
     place_ += offset_of(bytes);
     return true;
   }
+  // Begins a message that the receiver may read where it lies. Nothing more is written until taken() has an answer.
+  bool write_offer(ConstBytes message) {
+    if (!write_length(kOffer)) return false;
+    const Head head{message.size(), reinterpret_cast<uint64_t>(message.data())};
+    std::memcpy(ring_ + ((place_ - kLine) & (bytes_ - 1)) + sizeof kOffer, &head, sizeof head);
+    return true;
+  }
+  // Whether the receiver has read the message that was offered. If it has not, the message follows in the ring.
+  std::optional<bool> taken() const {
+    if (emptied_->load(std::memory_order_acquire) != place_) return {};
+    return taken_->load(std::memory_order_relaxed) != 0;
+  }
+  // What was offered may change from now on. The channel is not used again.
+  void withdraw() { withdrawn_->store(1); }
   // The next piece of the message; how many bytes it has. The receiver sees nothing before publish().
   size_t write(ConstBytes rest, Stores stores) {
     if (!has_room()) return 0;
@@ -53,12 +74,20 @@ class Channel {
 
   // ---- The receiver's
 
-  std::optional<uint64_t> read_length() {
+  std::optional<Head> read_head() {
     if (!has_bytes()) return {};
-    uint64_t bytes;
-    std::memcpy(&bytes, here(), sizeof bytes);
-    place_ += offset_of(bytes);
-    return bytes;
+    Head head{0, 0};
+    std::memcpy(&head.bytes, here(), sizeof head.bytes);
+    const size_t offset = offset_of(head.bytes);
+    if (head.bytes == kOffer) std::memcpy(&head, here() + sizeof kOffer, sizeof head);
+    place_ += offset;
+    return head;
+  }
+  // To be asked after an offered message was read: if so, those bytes count for nothing.
+  bool withdrawn() const { return withdrawn_->fetch_add(0) != 0; }
+  void answer(bool taken) {
+    taken_->store(taken, std::memory_order_relaxed);
+    give_back();
   }
   size_t read(Bytes rest, Stores stores) {
     if (!has_bytes()) return 0;
@@ -76,7 +105,8 @@ class Channel {
   static constexpr size_t kCounters = 4096;
   static constexpr size_t kPiece = 32 << 10;  // the receiver copies one while the sender copies the next
   static constexpr size_t kRestart = 16 << 10;
-  static constexpr size_t kFetched = 8;  // lines
+  static constexpr size_t kFetched = 8;           // lines
+  static constexpr uint64_t kOffer = UINT64_MAX;  // in place of a length
 
   // A short message shares a line with its length.
   static size_t offset_of(uint64_t bytes) { return bytes <= kLine - sizeof bytes ? sizeof bytes : kLine; }
@@ -104,7 +134,8 @@ class Channel {
     return place_ < seen_;
   }
 
-  std::atomic<uint64_t>*filled_, *restarted_, *emptied_;  // bytes since the start, always whole lines
+  // `filled_`, `restarted_` and `emptied_` count bytes since the start, always whole lines.
+  std::atomic<uint64_t>*filled_, *restarted_, *withdrawn_, *emptied_, *taken_;
   std::byte* ring_;
   size_t bytes_;
   uint64_t place_ = 0, seen_ = 0;  // this end's count of bytes, and the other's

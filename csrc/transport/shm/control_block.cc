@@ -171,7 +171,7 @@ void ControlBlock::check_deaths(const std::function<bool()>& ready) {
 }
 
 Life ControlBlock::life(int rank) {
-  if (has_left(rank) || processes_[size_t(rank)].end()) return Life::gone;
+  if (is_gone(rank)) return Life::gone;
   if (!stopped(rank)) return Life::alive;
   const double patience = patience_.load(std::memory_order_relaxed);
   return patience >= 0 && processes_[size_t(rank)].seconds_stopped() >= patience ? Life::silent : Life::stopped;

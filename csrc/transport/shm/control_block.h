@@ -59,6 +59,7 @@ class ControlBlock final : public Peers, public Wakeup {
   void leave_out_stopped(double seconds) override { patience_.store(seconds, std::memory_order_relaxed); }
   bool stopped(int rank) const override { return processes_[size_t(rank)].stopped(); }
   Life life(int rank) override;
+  bool is_gone(int rank) { return has_left(rank) || processes_[size_t(rank)].end(); }
 
   void prepare() override;
   bool wait(double seconds) override;

@@ -1,10 +1,13 @@
-// Reading the private memory of a peer: whether all ranks can, and doing so.
+// Reading the private memory of a peer: whether all ranks can, when it pays, and doing so.
+#include <sys/prctl.h>
 #include <sys/uio.h>
 
+#include <algorithm>
 #include <cerrno>
 #include <cstring>
 #include <ctime>
 
+#include "core/pages.h"
 #include "transport/shm/shm.h"
 
 namespace pycoll {
@@ -12,16 +15,11 @@ namespace {
 
 // How long a process that is being killed may seem to live without its memory.
 constexpr int kDyingMilliseconds = 1500;
-
-}  // namespace
+// More than a channel holds, so that a send that fits still returns without its receiver.
+constexpr size_t kLeastOffered = 1 << 20;
 
 // The kernel copies from one process to another where its security settings let it (the same that a debugger needs).
-bool ShmTransport::try_read(int peer, Bytes to, uint64_t from) const {
-  const pid_t pid = control_.member(peer).process.pid;
-  if (pid == 0) {
-    std::memcpy(to.data(), reinterpret_cast<const void*>(from), to.size());
-    return true;
-  }
+bool read_process(pid_t pid, Bytes to, uint64_t from) {
   for (size_t done = 0; done < to.size();) {
     const iovec local{to.data() + done, to.size() - done};
     const iovec remote{reinterpret_cast<void*>(from + done), to.size() - done};
@@ -30,6 +28,58 @@ bool ShmTransport::try_read(int peer, Bytes to, uint64_t from) const {
     done += size_t(bytes);
   }
   return true;
+}
+
+// The kernel copies by `rep movsb`, which on Zen 3 takes three times as long where the destination lies less than a
+// line behind the source's place in a page. Such bytes make a stop in the cache.
+bool read_at_any_distance(pid_t pid, Bytes to, uint64_t from) {
+  constexpr size_t kPage = 4096, kStop = 128 << 10;
+  const auto distance = [from](const std::byte* at) { return (reinterpret_cast<uint64_t>(at) - from) % kPage; };
+  if (to.size() < kStop || distance(to.data()) == 0 || distance(to.data()) >= shm::kLine)
+    return read_process(pid, to, from);
+  const auto room = std::make_unique_for_overwrite<std::byte[]>(kStop + kPage);
+  std::byte* const stop = room.get() + (kPage + kPage / 2 - distance(room.get())) % kPage;
+  for (size_t at = 0; at < to.size(); at += kStop) {
+    const size_t bytes = std::min(kStop, to.size() - at);
+    if (!read_process(pid, {stop, bytes}, from + at)) return false;
+    copy_into(to.data() + at, stop, bytes, Stores::streaming);
+  }
+  return true;
+}
+
+// Not of a process that has changed its user since it began, nor of memory that a driver has mapped.
+bool kernel_reads(ConstBytes array) {
+  std::byte first;
+  return prctl(PR_GET_DUMPABLE) == 1 &&
+         (array.empty() || read_process(getpid(), {&first, 1}, reinterpret_cast<uint64_t>(array.data())));
+}
+
+}  // namespace
+
+// The kernel pins each page that it reads, so on small pages its one copy costs as much as two of pycoll's. But those
+// two need both ranks on a core at once.
+bool ShmTransport::offers(ConstBytes array, bool exchanged) const {
+  if (array.size() < kLeastOffered || !all_read_private_ || (chosen_ & shm::kNoSingleCopy)) return false;
+  const bool pays =
+      (chosen_ & shm::kSingleCopy) || (exchanged && (crowded_ || is_in_huge_page(&array[array.size() / 2])));
+  return pays && kernel_reads(array);
+}
+
+// A sender that has a core, and nothing to receive, shares the work if the message goes through the ring.
+bool ShmTransport::take_offer(Queue& queue, Bytes to, uint64_t from) {
+  const auto has_offer = [this](size_t index) { return transfers_[queues_[index].tickets.front()].offered; };
+  const bool wanted =
+      crowded_ || (chosen_ & shm::kSingleCopy) || std::any_of(active_.begin(), active_.end(), has_offer);
+  const bool taken =
+      wanted && try_read(queue.peer, to, from) && !queue.channel.withdrawn() && !control_.is_gone(queue.peer);
+  queue.channel.answer(taken);
+  notify(queue);
+  return taken;
+}
+
+bool ShmTransport::try_read(int peer, Bytes to, uint64_t from) const {
+  const pid_t pid = control_.member(peer).process.pid;
+  return read_at_any_distance(pid ? pid : getpid(), to, from);
 }
 
 void ShmTransport::read(int peer, Bytes to, uint64_t from) {

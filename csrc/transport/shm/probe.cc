@@ -20,9 +20,6 @@ constexpr int kFlags = 32, kTurns = 3;
 // always show it: after something else had the caches, it is streaming stores that need them least.
 constexpr float kFarNs = 150;
 constexpr double kSwitchSeconds = 1e-6;  // less than going from one rank to another on the same core takes
-// A single copy of large arrays misses caches more often than the probe's few pages do.
-constexpr float kWorthIt = 0.7f;
-enum Way { kOrdinary, kStreaming, kSingleCopy, kWays };
 
 double seconds() {
   return std::chrono::duration<double>(Deadline::Clock::now().time_since_epoch()).count();
@@ -44,12 +41,10 @@ int wanted(const char* variable, std::string_view no, std::string_view yes) {
 std::string describe(const Findings& f) {
   if (f.flag_ns == 0) return concat("not probed; stores ", f.streams ? "streaming" : "ordinary");
   const std::string flag = concat("a flag takes ", f.flag_ns, " ns to the farthest rank");
-  const std::string chosen = concat("; chosen: ", f.streams ? "streaming" : "ordinary", " stores",
-                                    f.single_copy ? ", single copy of large arrays" : "");
+  const std::string chosen = concat("; chosen: ", f.streams ? "streaming" : "ordinary", " stores");
   if (f.ordinary_us == 0) return flag + chosen;
-  const std::string copy = f.single_copy_us > 0 ? concat(f.single_copy_us, " us by single copy") : "no single copy";
   return concat(flag, "; ", kProbedBytes >> 10, " KiB both ways take ", f.ordinary_us, " us by ordinary stores, ",
-                f.streaming_us, " us by streaming ones, ", copy, chosen);
+                f.streaming_us, " us by streaming ones", chosen);
 }
 
 std::string ShmTransport::warm_up(Deadline deadline) {
@@ -63,16 +58,16 @@ void ShmTransport::read_environment() {
   forced_stores_ = wanted("PYCOLL_STORES", "ordinary", "streaming");
   forced_single_copy_ = wanted("PYCOLL_SINGLE_COPY", "0", "1");
   findings_.streams = forced_stores_ == 1;
-  findings_.single_copy = forced_single_copy_ == 1;
 }
 
 void ShmTransport::allow_probe(size_t moved) {
-  if (rank() != 0 || size() == 1 || (forced_stores_ >= 0 && forced_single_copy_ >= 0)) return;
+  if (rank() != 0 || size() == 1 || forced_stores_ >= 0) return;
   if (pace_.due(seconds(), moved)) asking_ = true;
 }
 
 uint8_t ShmTransport::choices() const {
-  return uint8_t((findings_.streams ? shm::kStreams : 0) | (findings_.single_copy ? shm::kSingleCopy : 0));
+  const uint8_t copies = forced_single_copy_ < 0 ? 0 : forced_single_copy_ ? shm::kSingleCopy : shm::kNoSingleCopy;
+  return uint8_t((findings_.streams ? shm::kStreams : 0) | copies);
 }
 
 // All go by what rank 0 found from here on, the operation that waits for it among the first.
@@ -100,28 +95,19 @@ void ShmTransport::barrier_with(int peer, Deadline deadline) {
   wait_until([&] { return int32_t(other.load(std::memory_order_acquire) - count) >= 0; }, peer, deadline);
 }
 
-// Seconds in which kProbedBytes came to the peer and as many from it; 0 if that way is not open.
-double ShmTransport::exchange(int peer, int way, size_t place, Deadline deadline) {
-  const auto* const own = reinterpret_cast<const std::byte*>(probed_array_.data());
+// Seconds in which kProbedBytes came to the peer and as many from it.
+double ShmTransport::exchange(int peer, Stores stores, size_t place, Deadline deadline) {
   std::byte landed[4096];
-  bool came = true;
   barrier_with(peer, deadline);
   const double begin = seconds();
-  if (way != kSingleCopy) {
-    copy_into(bounce(rank(), place), own, kProbedBytes, way == kStreaming ? Stores::streaming : Stores::ordinary);
-    barrier_with(peer, deadline);
-  }
+  copy_into(bounce(rank(), place), reinterpret_cast<const std::byte*>(probed_array_.data()), kProbedBytes, stores);
+  barrier_with(peer, deadline);
   for (size_t at = 0; at < kProbedBytes; at += sizeof landed) {
-    if (way != kSingleCopy) {
-      copy_into(landed, bounce(peer, place) + at, sizeof landed, Stores::ordinary);
-    } else if (came) {
-      came =
-          all_read_private_ && try_read(peer, landed, probe_flags_[peer].memory.load(std::memory_order_acquire) + at);
-    }
+    copy_into(landed, bounce(peer, place) + at, sizeof landed, Stores::ordinary);
     asm volatile("" : : "r"(landed) : "memory");  // the copy is meant
   }
   barrier_with(peer, deadline);
-  return came ? seconds() - begin : 0;
+  return seconds() - begin;
 }
 
 // The time of one flag each way, the least of many; 0 if the two seem to take turns on one core.
@@ -138,7 +124,7 @@ float ShmTransport::flag_ns(int peer, Deadline deadline) {
 // Rank 0 with each of the others in turn, then, where each has a core of its own, with the farthest.
 void ShmTransport::probe(Deadline deadline) {
   asking_ = false;
-  const size_t places = allocate(kWays * kProbedBytes);
+  const size_t places = allocate(2 * kProbedBytes);
   Findings found;
   int farthest = 1;
   for (int peer = 1; peer < size(); ++peer) {
@@ -154,24 +140,20 @@ void ShmTransport::probe(Deadline deadline) {
     if (rank() == 0) probe_flags_[peer].farthest.store(peer == farthest, std::memory_order_relaxed);
     barrier_with(other, deadline);
     if (!probe_flags_[peer].farthest.load(std::memory_order_relaxed)) continue;
-    double least[kWays] = {1, 1, 1};
-    for (int turn = 0; turn < kTurns; ++turn)
-      for (int way = 0; way < kWays; ++way)
-        least[way] = std::min(least[way], exchange(other, way, places + size_t(way) * kProbedBytes, deadline));
-    found.ordinary_us = float(least[kOrdinary] * 1e6);
-    found.streaming_us = float(least[kStreaming] * 1e6);
-    found.single_copy_us = float(least[kSingleCopy] * 1e6);
+    double ordinary = 1, streaming = 1;
+    for (int turn = 0; turn < kTurns; ++turn) {
+      ordinary = std::min(ordinary, exchange(other, Stores::ordinary, places, deadline));
+      streaming = std::min(streaming, exchange(other, Stores::streaming, places + kProbedBytes, deadline));
+    }
+    found.ordinary_us = float(ordinary * 1e6);
+    found.streaming_us = float(streaming * 1e6);
   }
   if (rank() == 0 && found.flag_ns > 0) choose(found);
   take_findings(deadline);
 }
 
 void ShmTransport::choose(Findings found) {
-  const float staged = std::min(found.ordinary_us, found.streaming_us);
   found.streams = found.flag_ns > kFarNs && (crowded_ || found.streaming_us < found.ordinary_us);
-  found.single_copy = found.single_copy_us > 0 && found.single_copy_us < kWorthIt * staged;
-  if (forced_stores_ >= 0) found.streams = forced_stores_ == 1;
-  if (forced_single_copy_ >= 0) found.single_copy = forced_single_copy_ == 1;
   findings_ = found;
 }
 

@@ -1,5 +1,5 @@
 // What this machine's cores are like to one another, found out by trying: a flag there and back, then the same bytes
-// brought to the other rank in each of the ways there are. Ranks move between cores, so it is tried again now and then.
+// brought to the other rank by each kind of store. Ranks move between cores, so it is tried again now and then.
 #pragma once
 #include <cstdint>
 #include <string>
@@ -10,9 +10,7 @@ struct Findings {
   float flag_ns = 0;      // one way, to the farthest rank; 0: never probed
   float ordinary_us = 0;  // kProbedBytes both ways through bounce buffers, by each kind of store
   float streaming_us = 0;
-  float single_copy_us = 0;  // the same, each reading the other's private memory; 0: not permitted
-  bool streams = false;      // into bounce buffers
-  bool single_copy = false;  // for large private arrays
+  bool streams = false;  // into bounce buffers
 };
 
 // "a flag takes 26 ns to the farthest rank; 32 KiB both ways take 2.1 us by ordinary stores, ..."

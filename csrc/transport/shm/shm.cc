@@ -166,7 +166,8 @@ Transport::Ticket ShmTransport::post(int peer, Traffic traffic, bool sending, Co
     ticket = free_.back();
     free_.pop_back();
   }
-  transfers_[ticket] = {const_cast<std::byte*>(bytes.data()), bytes.size(), 0, peer, false, false, followed};
+  const bool offered = sending && offers(bytes, true);
+  transfers_[ticket] = {const_cast<std::byte*>(bytes.data()), bytes.size(), 0, peer, false, false, followed, offered};
   if (queue.tickets.empty()) active_.push_back(size_t(&queue - queues_.data()));
   queue.tickets.push_back(ticket);
   progress();
@@ -197,8 +198,14 @@ void ShmTransport::notify(const Queue& queue) {
 bool ShmTransport::push(Queue& queue) {
   Transfer& transfer = transfers_[queue.tickets.front()];
   shm::Channel& to = queue.channel;
-  transfer.begun = transfer.begun || to.write_length(transfer.bytes);
-  while (transfer.begun && !transfer.complete) {
+  if (!transfer.begun)
+    transfer.begun =
+        transfer.offered ? to.write_offer({transfer.data, transfer.bytes}) : to.write_length(transfer.bytes);
+  if (const auto taken = transfer.begun && transfer.offered ? to.taken() : std::nullopt) {
+    transfer.offered = false;
+    transfer.complete = *taken;
+  }
+  while (transfer.begun && !transfer.offered && !transfer.complete) {
     const size_t rest = transfer.bytes - transfer.done;
     const size_t bytes = to.write({transfer.data + transfer.done, rest}, bounce_stores());
     if (rest && !bytes) break;
@@ -218,11 +225,12 @@ bool ShmTransport::pull(Queue& queue) {
   Transfer& transfer = transfers_[queue.tickets.front()];
   shm::Channel& from = queue.channel;
   if (!transfer.begun) {
-    const std::optional<uint64_t> bytes = from.read_length();
-    if (!bytes) return false;
-    PYCOLL_CHECK_AS(TransportError, *bytes == transfer.bytes, "shm: rank ", control_.world_rank(rank()), " got ",
-                    *bytes, " bytes from rank ", control_.world_rank(queue.peer), ", wanted ", transfer.bytes);
+    const auto head = from.read_head();
+    if (!head) return false;
+    PYCOLL_CHECK_AS(TransportError, head->bytes == transfer.bytes, "shm: rank ", control_.world_rank(rank()), " got ",
+                    head->bytes, " bytes from rank ", control_.world_rank(queue.peer), ", wanted ", transfer.bytes);
     transfer.begun = true;
+    if (head->address) transfer.complete = take_offer(queue, {transfer.data, transfer.bytes}, head->address);
   }
   const Stores stores = transfer.bytes >= kUncachedBytes ? Stores::streaming : Stores::ordinary;
   while (!transfer.complete) {
@@ -283,8 +291,11 @@ void ShmTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
 }
 
 void ShmTransport::abandon() {
-  for (Queue& queue : queues_)
-    if (queue.traffic != Traffic::membership) queue.tickets.clear();
+  for (Queue& queue : queues_) {
+    if (queue.traffic == Traffic::membership) continue;
+    if (queue.sending && !queue.tickets.empty()) queue.channel.withdraw();
+    queue.tickets.clear();
+  }
   std::erase_if(active_, [this](size_t index) { return queues_[index].tickets.empty(); });
 }
 

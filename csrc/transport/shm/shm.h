@@ -34,9 +34,10 @@ inline constexpr uint8_t kReadsPrivate = 1;  // it can read all its peers' memor
 inline constexpr uint8_t kIsReached = 2;     // heavy fences reach it
 
 // Bits of Arrival::chosen: of rank 0, what all go by from this barrier on.
-inline constexpr uint8_t kProbe = 1;       // all probe now
-inline constexpr uint8_t kStreams = 2;     // into bounce buffers by streaming stores
-inline constexpr uint8_t kSingleCopy = 4;  // large private arrays are read where they are
+inline constexpr uint8_t kProbe = 1;         // all probe now
+inline constexpr uint8_t kStreams = 2;       // into bounce buffers by streaming stores
+inline constexpr uint8_t kSingleCopy = 4;    // the user wants large private arrays to be read where they are
+inline constexpr uint8_t kNoSingleCopy = 8;  // the user wants none to be
 
 // Flags of a probe, a rank's two: from rank 0 to it, and back.
 struct ProbeFlags {
@@ -78,7 +79,7 @@ class ShmTransport final : public Transport, public SharedMemory {
   // Where ranks share cores each barrier takes a switch from one to another.
   size_t block_bytes() const override { return crowded_ ? 256 << 10 : SharedMemory::block_bytes(); }
   Stores bounce_stores() const override { return chosen_ & shm::kStreams ? Stores::streaming : Stores::ordinary; }
-  bool single_copy() const override { return all_read_private_ && (chosen_ & shm::kSingleCopy); }
+  bool offers(ConstBytes array, bool exchanged) const override;
   void read(int peer, Bytes to, uint64_t from) override;
   // Rank 0 then asks for a probe at the next barrier, if one is due.
   void allow_probe(size_t moved = 0) override;
@@ -91,6 +92,7 @@ class ShmTransport final : public Transport, public SharedMemory {
     int peer;
     bool begun, complete;
     bool followed;  // by another at once, with which the receiver gets to see it
+    bool offered;   // to be read where it lies, and the receiver has not answered yet
   };
   struct Queue {
     std::deque<Ticket> tickets;
@@ -109,13 +111,14 @@ class ShmTransport final : public Transport, public SharedMemory {
   uint8_t choices() const;
   void barrier_with(int peer, Deadline deadline);
   float flag_ns(int peer, Deadline deadline);
-  double exchange(int peer, int way, size_t place, Deadline deadline);
+  double exchange(int peer, Stores stores, size_t place, Deadline deadline);
   bool try_read(int peer, Bytes to, uint64_t from) const;
   Ticket post(int peer, Traffic traffic, bool sending, ConstBytes bytes, bool followed);
   void progress();
   void notify(const Queue& queue);
   bool push(Queue& queue);
   bool pull(Queue& queue);
+  bool take_offer(Queue& queue, Bytes to, uint64_t from);
   shm::Channel channel(int from, int to, Traffic traffic) const;
 
   std::shared_ptr<Segment> segment_;
@@ -129,7 +132,7 @@ class ShmTransport final : public Transport, public SharedMemory {
   Findings findings_;  // of rank 0; on others, what it found is known by its choices alone
   Pace pace_;          // of probes
   uint32_t probes_ = 0;
-  std::vector<uint64_t> probed_array_;  // private memory that peers read to see if they can; begins with its address
+  std::vector<uint64_t> probed_array_;  // private memory that probes copy; begins with its address
   bool probed_ = false, reads_private_ = false, all_read_private_ = false;
   std::vector<uint64_t> moved_;  // bytes of long messages, to and from each peer
   std::deque<Transfer> transfers_;

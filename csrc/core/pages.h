@@ -1,0 +1,9 @@
+// What the kernel knows of this process's memory.
+#pragma once
+
+namespace pycoll {
+
+// False also where the kernel cannot tell, which is before Linux 6.7.
+bool is_in_huge_page(const void* address);
+
+}  // namespace pycoll
