@@ -19,6 +19,12 @@ class Work:
 # at a glance. `other` must be one too, of the same element type and `times` as long.
 def is_plain(x: Any, other: Any = ..., times: int = ..., /) -> bool: ...
 
+# An operation on plain tensors. True: it is done. None: nothing has happened, since a tensor is not plain or does not
+# fit. A Work if `wait` is false, and for a message that would have to wait for its peer. root: or that peer.
+def call_plain(
+    comm: Communicator, operation: str, x: Any, out: Any, op: str | None, root: int, tag: int, wait: bool, /
+) -> Any: ...
+
 class Segment:
     @staticmethod
     def create(bytes: int) -> Segment: ...

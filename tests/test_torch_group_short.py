@@ -10,6 +10,7 @@ import pytest
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
 from test_torch_group import run  # noqa: E402
+from waiting import until  # noqa: E402
 
 import pycoll  # noqa: E402
 
@@ -124,5 +125,58 @@ def test_threads_send_and_receive_beside_collectives():
         for thread in threads:
             thread.join()
         assert got == list(range(count)) and total == 2 * count
+
+    run(2, body)
+
+
+def test_blocking_messages_keep_their_order_among_others():
+    """A blocking receive takes what has come only after those that were posted before it."""
+
+    def body(group):
+        if group.rank() == 0:
+            for value, tag in ((1, 5), (2, 0), (3, 0), (4, 0), (5, 0)):
+                dist.send(torch.tensor([value]), 1, tag=tag)
+            dist.barrier()
+            return
+        got = [torch.zeros(1, dtype=torch.int64) for _ in range(4)]
+        early = dist.irecv(got[0], 0)
+        dist.barrier()
+        dist.recv(got[1], 0)
+        with pytest.raises(pycoll.MismatchError, match=r"recv i64\[2\] from rank 0"):
+            dist.recv(torch.zeros(2, dtype=torch.int64), 0)
+        dist.recv(got[2], 0, tag=5)
+        dist.recv(got[3], 0)
+        early.wait()
+        assert torch.cat(got).tolist() == [2, 3, 1, 5]
+
+    run(2, body)
+
+
+def test_a_send_that_finds_no_room_holds_up_no_other_thread():
+    """The receiver begins only when another thread of the sender has told it to."""
+    count, length = 12, 15_000  # Together they are more than a channel holds.
+
+    def body(group):
+        if group.rank() == 1:
+            dist.send(torch.ones(1), 0)
+            dist.barrier()
+            for i in range(count):
+                dist.recv(x := torch.zeros(length), 0)
+                assert (x == i).all()
+            return
+        sent = []
+
+        def send():
+            for i in range(count):
+                dist.send(torch.full((length,), float(i)), 1)
+                sent.append(i)
+
+        thread = threading.Thread(target=send)
+        thread.start()
+        until(lambda: len(sent) == 4)
+        dist.recv(torch.zeros(1), 1)
+        dist.barrier()
+        thread.join()
+        assert len(sent) == count
 
     run(2, body)

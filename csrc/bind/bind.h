@@ -10,7 +10,7 @@ void bind_communicator(pybind11::module_& m);
 // Communicator._call, which all operations go through.
 void bind_call(pybind11::handle communicator_class);
 void bind_trace(pybind11::module_& m);
-void bind_glance(pybind11::module_& m);
+void bind_plain_call(pybind11::module_& m);
 void bind_work(pybind11::module_& m);
 void bind_device(pybind11::module_& m);
 void bind_codec(pybind11::module_& m);

@@ -24,6 +24,8 @@ class Borrowed {
  public:
   // `operation` names the call in errors. The GIL is held, here and at destruction.
   Borrowed(py::handle array, const char* operation, Access access, Use use = Use::computed);
+  // Of a tensor that glance_at() accepts and whose storage has its elements; else none.
+  static std::optional<Borrowed> at_a_glance(py::handle tensor);
   ~Borrowed();
   Borrowed(Borrowed&& other) noexcept;
   Borrowed(const Borrowed&) = delete;
@@ -37,6 +39,8 @@ class Borrowed {
   operator Buffer() const { return buffer_; }
 
  private:
+  Borrowed() = default;
+  bool hold(const Buffer& elements, py::handle tensor);
   bool from_known_ndarray(py::handle array, Access access);
   bool from_buffer(py::handle array, const char* operation, Access access);
   bool from_tensor(py::handle array, const char* operation, Access access, Use use);

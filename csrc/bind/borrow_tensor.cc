@@ -162,8 +162,17 @@ bool Borrowed::from_tensor(py::handle array, const char* operation, Access acces
 // False for all but a contiguous tensor of the host that is right in every way: from_torch() says what is wrong.
 bool Borrowed::from_plain_tensor(py::handle tensor, Access access) {
   const auto elements = described(tensor);
-  if (!elements || (access == Access::write && is_recorded(tensor))) return false;
-  buffer_ = *elements;
+  return elements && !(access == Access::write && is_recorded(tensor)) && hold(*elements, tensor);
+}
+
+std::optional<Borrowed> Borrowed::at_a_glance(py::handle tensor) {
+  const auto elements = glance_at(tensor);
+  if (Borrowed borrowed; elements && borrowed.hold(*elements, tensor)) return borrowed;
+  return {};
+}
+
+bool Borrowed::hold(const Buffer& elements, py::handle tensor) {
+  buffer_ = elements;
   try {
     keep_ = storage_with(buffer_, tensor);
   } catch (const py::error_already_set&) {  // Tensors inside torch.func's transforms show no storage.

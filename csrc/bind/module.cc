@@ -37,7 +37,7 @@ PYBIND11_MODULE(_core, m) {
   pycoll::set_log_hook(log);
   pycoll::set_nccl_finder(nccl_files);
   pycoll::bind::bind_work(m);
-  pycoll::bind::bind_glance(m);
+  pycoll::bind::bind_plain_call(m);
   pycoll::bind::bind_transport(m);
   pycoll::bind::bind_tcp(m);
   pycoll::bind::bind_device(m);

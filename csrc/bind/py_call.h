@@ -23,10 +23,24 @@ struct Keywords {
   PyObject* const* values;
 };
 
+// Null if it is none. pybind11's own cast looks the class up in a table, which takes a tenth of a short call.
+inline Communicator* communicator_of(PyObject* self) {
+  static auto* const owner = reinterpret_cast<PyTypeObject*>(py::type::of<Communicator>().ptr());
+  if (!PyObject_TypeCheck(self, owner)) return nullptr;
+  auto* const instance = reinterpret_cast<py::detail::instance*>(self);
+  return instance->simple_layout ? static_cast<Communicator*>(instance->simple_value_holder[0]) : nullptr;
+}
+
 class PyCall {
  public:
   // x and out: an array, a list of arrays, or None. options: those that _core.pyi names; None is not given.
   PyCall(Communicator& communicator, Kind kind, Object x, Object out, const Keywords& options);
+  // Of a call on the host that is complete, and whose arrays are these.
+  PyCall(Communicator& communicator, Call&& call, std::vector<Borrowed> borrowed)
+      : communicator_(communicator),
+        name_(name_of(call.kind)),
+        call_(std::move(call)),
+        borrowed_(std::move(borrowed)) {}
 
   void run();
   // result: what the Work gives when the operation is done.

@@ -31,7 +31,6 @@ struct ShortCall {
   vectorcallfunc call;
   PyObject* full;        // the method in Python, which holds the parameters' names and defaults
   PyObject* attributes;  // __wrapped__, __doc__ and so on
-  PyTypeObject* owner;   // of the core's communicator
   Kind kind;
   size_t positional, required, count;  // of the parameters after self
   Parameter parameters[16];
@@ -96,13 +95,6 @@ bool is_single(PyObject* array) {
   return !array || (array != Py_None && !PyList_CheckExact(array) && !PyTuple_CheckExact(array));
 }
 
-// pybind11's own cast looks the class up in a table, which takes a tenth of a short call.
-Communicator* communicator_of(PyObject* self, PyTypeObject* owner) {
-  if (!PyObject_TypeCheck(self, owner)) return nullptr;
-  auto* const instance = reinterpret_cast<py::detail::instance*>(self);
-  return instance->simple_layout ? static_cast<Communicator*>(instance->simple_value_holder[0]) : nullptr;
-}
-
 // What the call returns, borrowed; null if it is not short, and nothing has happened.
 PyObject* run_short(Communicator& communicator, Kind kind, const Given& given) {
   Call call;
@@ -130,7 +122,7 @@ PyObject* run_short(Communicator& communicator, Kind kind, const Given& given) {
 PyObject* call_short_or_full(PyObject* self, PyObject* const* arguments, size_t flagged, PyObject* keywords) {
   const ShortCall& method = *reinterpret_cast<ShortCall*>(self);
   const size_t count = size_t(PyVectorcall_NARGS(flagged));
-  Communicator* const communicator = count ? communicator_of(arguments[0], method.owner) : nullptr;
+  Communicator* const communicator = count ? communicator_of(arguments[0]) : nullptr;
   PyObject* result = nullptr;
   try {
     Given given{};
@@ -206,7 +198,6 @@ py::object shortened(const py::function& full) {
   made->full = py::object(full).release().ptr();
   made->attributes = nullptr;
   const auto method = py::reinterpret_steal<py::object>(reinterpret_cast<PyObject*>(made));
-  made->owner = reinterpret_cast<PyTypeObject*>(py::type::of<Communicator>().ptr());
   made->kind = parse_kind(std::string(py::str(full.attr("__name__"))));
   read_parameters(*made, full);
   for (const char* name : {"__module__", "__name__", "__qualname__", "__doc__", "__annotations__"})

@@ -205,6 +205,21 @@ void Communicator::run(Call& call) {
   if (const auto failed = work->exception()) std::rethrow_exception(failed);
 }
 
+bool Communicator::run_if_ready(Call& call) {
+  if (in_fork() || !is_short(call)) return false;
+  validate(call);
+  bool ready = false;
+  engine_->run_here([&] {
+    try {
+      ready = !failure_ && p2p_.is_ready(call);
+    } catch (...) {
+      fail();
+    }
+    if (ready) execute(call, false, nullptr);
+  });
+  return ready;
+}
+
 std::shared_ptr<Work> Communicator::submit(Call call, std::shared_ptr<void> kept) {
   if (in_fork()) raise_fork(call.kind);
   const auto work = std::make_shared<Work>();

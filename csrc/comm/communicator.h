@@ -47,6 +47,9 @@ class Communicator {
 
   // Blocking: on this thread if nothing else is under way, else behind what is.
   void run(Call& call);
+  // The same for a send or recv with a named peer, but false where it would wait, and so hold up other threads'
+  // messages.
+  bool run_if_ready(Call& call);
   std::shared_ptr<Work> submit(Call call, std::shared_ptr<void> kept);
   // Arguments of a collective were wrong on this rank. The others would wait for it; they raise the sentence instead.
   // Returns at once.

@@ -98,20 +98,42 @@ bool PointToPoint::listens(int peer) const {
 
 // Takes the headers that have come from `peer`, as long as a receive waits for one.
 void PointToPoint::listen(int peer) {
+  while (listens(peer) && hear(peer)) {
+  }
+}
+
+// False if no header has come.
+bool PointToPoint::hear(int peer) {
   Inbox& inbox = inboxes_[size_t(peer)];
-  while (listens(peer)) {
-    if (!inbox.listening) inbox.ticket = transport_.post_recv(peer, bytes_of(inbox.header), Traffic::p2p);
-    inbox.listening = true;
-    if (!transport_.test(inbox.ticket)) return;
-    inbox.listening = false;
-    ++inbox.heard;
-    PYCOLL_CHECK_AS(TransportError, inbox.header.magic == MessageHeader{}.magic && inbox.header.version == 1,
-                    "recv: rank ", name(transport_.rank()), " got a damaged header from rank ", name(peer));
-    const Signature& sent = inbox.header.signature;
-    if (Operation* const operation = first_wanting(peer, sent.detail))
-      begin_payload(*operation, peer, sent);
-    else
-      inbox.aside.push_back(take(peer, sent));
+  if (!inbox.listening) inbox.ticket = transport_.post_recv(peer, bytes_of(inbox.header), Traffic::p2p);
+  inbox.listening = true;
+  if (!transport_.test(inbox.ticket)) return false;
+  inbox.listening = false;
+  ++inbox.heard;
+  PYCOLL_CHECK_AS(TransportError, inbox.header.magic == MessageHeader{}.magic && inbox.header.version == 1,
+                  "recv: rank ", name(transport_.rank()), " got a damaged header from rank ", name(peer));
+  const Signature& sent = inbox.header.signature;
+  if (Operation* const operation = first_wanting(peer, sent.detail))
+    begin_payload(*operation, peer, sent);
+  else
+    inbox.aside.push_back(take(peer, sent));
+  return true;
+}
+
+std::list<PointToPoint::Message>::iterator PointToPoint::find_aside(int peer, uint64_t tag) {
+  return std::ranges::find(inboxes_[size_t(peer)].aside, tag, [](const Message& m) { return m.signature.detail; });
+}
+
+bool PointToPoint::is_ready(const Call& call) {
+  constexpr double kMoment = 10e-6;  // seconds; about what it takes to leave a receive to the engine
+  if (call.kind == Kind::send) return transport_.has_room(call.root, call.in.bytes());
+  for (double end = 0;;) {
+    const auto found = find_aside(call.root, call.tag);
+    if (found != inboxes_[size_t(call.root)].aside.end()) return complete(found->parts);
+    if (hear(call.root)) continue;
+    const double now = Deadline::now();
+    if (end == 0) end = now + kMoment;
+    if (now > end) return false;
   }
 }
 
@@ -142,8 +164,7 @@ void PointToPoint::adopt(Operation& operation) {
   for (int peer = 0; peer < transport_.size(); ++peer) {
     if (d.peer != peer && d.peer != kAnySource) continue;
     std::list<Message>& aside = inboxes_[size_t(peer)].aside;
-    const auto found =
-        std::find_if(aside.begin(), aside.end(), [&](const Message& m) { return m.signature.detail == d.tag; });
+    const auto found = find_aside(peer, d.tag);
     if (found == aside.end()) continue;
     d.message.splice(d.message.end(), aside, found);
     d.state = Direction::State::aside;

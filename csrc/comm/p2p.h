@@ -32,6 +32,8 @@ class PointToPoint {
 
   // Starts a send, recv or sendrecv. `work` is finished by poll(); null: the caller completes it with finish().
   void start(const Call& call, Deadline deadline, std::shared_ptr<Work> work);
+  // Whether a send or recv would be done at once. For a message that has not come it looks for a few microseconds.
+  bool is_ready(const Call& call);
   // Waits for the last one started, which had no Work; raises its error. The transport calls poll() meanwhile.
   void finish();
   // Moves operations on; those that are done finish their Work. True if some are still under way. Raises what is wrong
@@ -100,6 +102,8 @@ class PointToPoint {
   bool advance_send(Direction& d);
   bool advance_recv(Operation& operation);
   void listen(int peer);
+  bool hear(int peer);
+  std::list<Message>::iterator find_aside(int peer, uint64_t tag);
   Operation* first_wanting(int peer, uint64_t tag);
   bool listens(int peer) const;
   Message take(int peer, const Signature& sent);

@@ -81,11 +81,11 @@ bool ZeroCopy::run(const Call& call, const std::vector<Place>& places, Deadline 
   if (devices_)
     two_shot(call, resolved, *devices_, deadline);
   else
-    run_in_place(net, call, resolved, scratch);
+    run_at(net, call, resolved, scratch);
   return true;
 }
 
-void ZeroCopy::run_in_place(Net& net, const Call& call, const algo::Places& places, Scratch& scratch) {
+void ZeroCopy::run_at(Net& net, const Call& call, const algo::Places& places, Scratch& scratch) {
   const algo::Reduction reduction = reduction_of(call, net.size());
   if (places.by_kernel && call.kind == Kind::allreduce)
     return algo::single_copy_allreduce(net, places, call.in, call.out, reduction, scratch);

@@ -53,7 +53,7 @@ class ZeroCopy {
   bool run(const Call& call, const std::vector<Place>& places, Deadline deadline, Scratch& scratch);
 
  private:
-  void run_in_place(Net& net, const Call& call, const algo::Places& places, Scratch& scratch);
+  void run_at(Net& net, const Call& call, const algo::Places& places, Scratch& scratch);
 
   Transport& transport_;
   DeviceBounce* const devices_;

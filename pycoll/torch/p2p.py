@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from .._core import is_plain
+from .._core import call_plain
 from ..comm import Communicator
 from ..comm.point_to_point import ANY_SOURCE
 from . import profile
@@ -16,39 +16,40 @@ from .staging import Staging, only
 from .work import InPlace, Work
 
 
-def _work_of(message: Any, tensors: Tensors) -> Work:
-    """dist.send and dist.recv call isend or irecv, which call the group, and then wait at once.
-
-    They are no blocking calls of the core, as those would hold up the messages of other threads.
-    """
-    if torch_caller(3) not in ("send", "recv"):
-        return InPlace(message, tensors)
-    message.wait()
-    return DROPPED
-
-
 class Messages(PlainCollectives):
     """send and recv. Messages of one rank and one tag arrive in the order sent."""
 
     _comm: Communicator
 
     def send(self, tensors: Tensors, dst: int, tag: int = 0) -> Work:
-        if self._goes_in_place(tensors):
-            return _work_of(self._comm._call("send", tensors[0], None, tensors[0], False, root=dst, tag=tag), tensors)
+        if len(tensors) == 1 and (work := self._plain_message("send", tensors, tensors[0], None, dst, tag)):
+            return work
         x, staging = only("send", tensors), Staging("send")
         call = partial(self._comm.send, staging.read(x), dst, tag=tag, wait=False)
         return self._begin("send", call, tensors, staging)
 
     def recv(self, tensors: Tensors, src: int, tag: int = 0) -> Work:
-        if self._goes_in_place(tensors) and src not in (None, ANY_SOURCE):
-            return _work_of(self._comm._call("recv", None, tensors[0], tensors[0], False, root=src, tag=tag), tensors)
+        named = len(tensors) == 1 and src not in (None, ANY_SOURCE)
+        if named and (work := self._plain_message("recv", tensors, None, tensors[0], src, tag)):
+            return work
         return self._receive("recv", tensors, src, tag)
 
     def recv_anysource(self, tensors: Tensors, tag: int = 0) -> Work:
         return self._receive("recvAnySource", tensors, None, tag)
 
-    def _goes_in_place(self, tensors: Tensors) -> bool:
-        return len(tensors) == 1 and is_plain(tensors[0]) and self._coalesced is None and not profile.watched()
+    def _plain_message(self, operation: str, tensors: Tensors, x: Any, out: Any, peer: int, tag: int) -> Work | None:
+        """dist.send and dist.recv call isend or irecv, which call the group, and then wait at once."""
+        if self._coalesced is not None or profile.watched():
+            return None
+        blocking = torch_caller(3) == operation
+        begun = call_plain(self._comm, operation, x, out, None, peer, tag, blocking)
+        if begun is None:
+            return None
+        if not blocking:
+            return InPlace(begun, tensors)
+        if begun is not True:
+            begun.wait()
+        return DROPPED
 
     def _receive(self, name: str, tensors: Tensors, source: int | None, tag: int) -> Work:
         staging = Staging(name)

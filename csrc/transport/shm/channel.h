@@ -35,6 +35,11 @@ class Channel {
 
   // ---- The sender's
 
+  // The other's counter is read only when what it last said is used up: each look takes its line away from it.
+  bool has_room(size_t bytes = 1) {
+    if (place_ + bytes > seen_ + bytes_) seen_ = std::max(seen_, emptied_->load(std::memory_order_acquire));
+    return place_ + bytes <= seen_ + bytes_;
+  }
   // Begins a message; false if there is no room yet.
   bool write_length(uint64_t bytes) {
     if (size_t(here() - ring_) >= kRestart && emptied_->load(std::memory_order_acquire) == place_) restart();
@@ -118,11 +123,6 @@ class Channel {
   void restart() {
     place_ = published_ = seen_ = (place_ | (bytes_ - 1)) + 1;
     restarted_->store(place_, std::memory_order_relaxed);
-  }
-  // The other's counter is read only when what it last said is used up: each look takes its line away from it.
-  bool has_room() {
-    if (place_ == seen_ + bytes_) seen_ = std::max(seen_, emptied_->load(std::memory_order_acquire));
-    return place_ < seen_ + bytes_;
   }
   bool has_bytes() {
     if (place_ < seen_) return true;

@@ -157,7 +157,7 @@ shm::Channel ShmTransport::channel(int from, int to, Traffic traffic) const {
 }
 
 Transport::Ticket ShmTransport::post(int peer, Traffic traffic, bool sending, ConstBytes bytes, bool followed) {
-  Queue& queue = queues_[size_t((peer * kTraffics + int(traffic)) * 2 + sending)];
+  Queue& queue = queue_of(peer, traffic, sending);
   Ticket ticket;
   if (free_.empty()) {
     ticket = transfers_.size();
@@ -180,6 +180,11 @@ Transport::Ticket ShmTransport::post_send(int peer, ConstBytes bytes, Traffic tr
 
 Transport::Ticket ShmTransport::post_header(int peer, ConstBytes bytes, Traffic traffic) {
   return post(peer, traffic, true, bytes, true);
+}
+
+bool ShmTransport::has_room(int peer, size_t bytes) {
+  Queue& queue = queue_of(peer, Traffic::p2p, true);
+  return queue.tickets.empty() && queue.channel.has_room(bytes + 3 * shm::kLine);  // for header, length and padding
 }
 
 Transport::Ticket ShmTransport::post_recv(int peer, Bytes bytes, Traffic traffic) {

@@ -59,6 +59,7 @@ class ShmTransport final : public Transport, public SharedMemory {
   std::string name() const override { return "shm"; }
   Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override;
   Ticket post_header(int peer, ConstBytes bytes, Traffic traffic) override;
+  bool has_room(int peer, size_t bytes) override;
   Ticket post_recv(int peer, Bytes bytes, Traffic traffic) override;
   void wait(Ticket ticket, Deadline deadline) override;
   bool test(Ticket ticket) override;
@@ -114,6 +115,9 @@ class ShmTransport final : public Transport, public SharedMemory {
   double exchange(int peer, Stores stores, size_t place, Deadline deadline);
   bool try_read(int peer, Bytes to, uint64_t from) const;
   Ticket post(int peer, Traffic traffic, bool sending, ConstBytes bytes, bool followed);
+  Queue& queue_of(int peer, Traffic traffic, bool sending) {
+    return queues_[size_t((peer * kTraffics + int(traffic)) * 2 + sending)];
+  }
   void progress();
   void notify(const Queue& queue);
   bool push(Queue& queue);

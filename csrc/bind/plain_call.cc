@@ -1,0 +1,93 @@
+// The calls of the torch.distributed backend on plain tensors. They take their arguments as Python has them: by way of
+// pybind11 that would cost more than a short operation.
+#include "bind/bind.h"
+#include "bind/errors.h"
+#include "bind/parse.h"
+#include "bind/py_call.h"
+
+namespace pycoll::bind {
+namespace {
+
+// is_plain(x) and is_plain(x, other, times): see _core.pyi.
+PyObject* is_plain(PyObject*, PyObject* const* given, Py_ssize_t count) {
+  try {
+    PYCOLL_CHECK(count == 1 || count == 3, "is_plain: got ", count, " arguments, wanted x, or x, other and times");
+    const auto x = glance_at(given[0]);
+    if (!x || count == 1) return PyBool_FromLong(x.has_value());
+    const auto other = glance_at(given[1]);
+    return PyBool_FromLong(other && other->dtype == x->dtype && other->count == x->count * py::cast<size_t>(given[2]));
+  } catch (...) {
+    py::detail::try_translate_exceptions();
+    return nullptr;
+  }
+}
+
+// False for what is not plain, or wrong: the backend's other way copies it, or says what is wrong in torch's terms.
+bool take_tensors(PyObject* x, PyObject* out, const Communicator& communicator, Call& call,
+                  std::vector<Borrowed>& borrowed) {
+  const bool gives = call.kind != Kind::barrier && call.kind != Kind::recv;
+  if (gives == (x == Py_None)) return false;
+  borrowed.reserve(2);
+  for (PyObject* const tensor : {x, out == x ? Py_None : out}) {
+    if (tensor == Py_None) continue;
+    std::optional<Borrowed> plain = Borrowed::at_a_glance(tensor);
+    if (!plain) return false;
+    borrowed.push_back(std::move(*plain));
+  }
+  if (borrowed.empty()) return call.kind == Kind::barrier;
+  if (borrowed.front().buffer().dtype != borrowed.back().buffer().dtype) return false;
+  call.in.dtype = borrowed.front().buffer().dtype;
+  if (x != Py_None) call.in = borrowed.front().buffer();
+  if (out != Py_None) call.out = borrowed.back().buffer();
+  try {
+    set_counts(call, communicator.rank(), communicator.size(), {}, {});
+  } catch (const InvalidArgument&) {
+    return false;
+  }
+  return true;
+}
+
+bool run_blocking(Communicator& communicator, Call& call) {
+  call.site = call_site;
+  const py::gil_scoped_release unlocked;
+  if (point_to_point(call.kind)) return communicator.run_if_ready(call);
+  communicator.run(call);
+  return true;
+}
+
+// call_plain(communicator, operation, x, out, op, root, tag, wait): see _core.pyi.
+PyObject* call_plain(PyObject*, PyObject* const* given, Py_ssize_t count) {
+  Call call;
+  try {
+    Communicator* const communicator = count == 8 ? communicator_of(given[0]) : nullptr;
+    if (!communicator) Py_RETURN_NONE;
+    const std::string_view name = text_of(given[1], "operation");
+    call.kind = parse_kind(name);
+    if (given[4] != Py_None) call.op = parse_op(given[4]);
+    call.root = whole<int>(given[5], name, "root");
+    call.tag = whole<uint64_t>(given[6], name, "tag");
+    std::vector<Borrowed> borrowed;
+    if (!take_tensors(given[2], given[3], *communicator, call, borrowed)) Py_RETURN_NONE;
+    InFlight::check(call, *communicator);
+    if (given[7] == Py_True && run_blocking(*communicator, call)) Py_RETURN_TRUE;
+    return py::cast(PyCall(*communicator, std::move(call), std::move(borrowed)).submit(py::none())).release().ptr();
+  } catch (...) {
+    py::detail::try_translate_exceptions();
+  }
+  if (!point_to_point(call.kind)) share_error(given[0]);
+  return nullptr;
+}
+
+template <auto function>
+PyMethodDef fast(const char* name) {
+  return {name, reinterpret_cast<PyCFunction>(reinterpret_cast<void (*)()>(function)), METH_FASTCALL, nullptr};
+}
+
+}  // namespace
+
+void bind_plain_call(py::module_& m) {
+  static PyMethodDef functions[] = {fast<is_plain>("is_plain"), fast<call_plain>("call_plain"), {}};
+  if (PyModule_AddFunctions(m.ptr(), functions) != 0) throw py::error_already_set();
+}
+
+}  // namespace pycoll::bind
