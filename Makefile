@@ -140,7 +140,7 @@ torch-suite: $(OPENMPI)/build $(OPENMPI)/demo ## PyTorch's own distributed tests
 	mkdir -p out
 	.venv/bin/python tests/torch_suite.py --json out/torch-suite.json
 
-bench: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/setup ## every call in ordinary use, beside mpi4py and Gloo; 4 minutes; out/ordinary.json and .png
+bench: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/setup ## every call in ordinary use, beside mpi4py and Gloo; 5 minutes; out/ordinary.json and .png
 	.venv/bin/python bench/ordinary.py --plot out/ordinary.png
 
 bench-peers: $(OPENMPI)/build $(OPENMPI)/demo ## repeated calls beside tuned peers, 2 and 4 ranks: the table, out/peers/*.json, plots

@@ -61,8 +61,8 @@ def parse(words: list[str] | None) -> argparse.Namespace:
     for option, known in (("--settings", SETTINGS), ("--calls", CALLS), ("--peers", PEERS)):
         add(option, type=some_of(known), default=list(known), help=f"some of {', '.join(known)} (all)")
     add("--arrays", type=some_of(ARRAYS), help=f"some of {', '.join(ARRAYS)} (all; beside MPICH the first)")
-    add("--sizes", type=sizes, help="bytes, like 8,10000,64K,1M (8 to 64M for NumPy, two sizes a type for torch)")
-    add("--seconds", type=seconds, default=0.04, help="for each library in each cell, roughly (%(default)s)")
+    add("--sizes", type=sizes, help="bytes, like 8,10000,64K,1M (8 to 64M for NumPy, fewer for torch)")
+    add("--seconds", type=seconds, default=0.1, help="for each library in each cell, roughly (%(default)s)")
     add("--mpich", type=Path, default=ROOT / ".venv-mpich", metavar="FOLDER", help="the environment that has MPICH")
     add("--times", action="store_true", help="print microseconds in place of ratios")
     add("--json", type=Path, default=ROOT / "out" / "ordinary.json", metavar="FILE", help="(out/ordinary.json)")

@@ -17,9 +17,10 @@ MIXED = ("broadcast", "allgather", "allreduce", "alltoall", "sendrecv", "reduce_
 LARGEST_MIXED = 4 * MIB  # Beyond, a change of kind costs nothing that could be seen.
 
 # NumPy has no bfloat16. torch's tensors differ in how they are passed and summed, which two sizes each show.
+# Its long ones lie on small pages, where NumPy asks for huge ones.
 SIZES = {
     "numpy-float32": (8, KIB, 10_000, 64 * KIB, MIB, 3_000_000, 16 * MIB, 64 * MIB),
-    "torch-float32": (KIB, MIB),
+    "torch-float32": (KIB, MIB, 16 * MIB),
     "torch-bfloat16": (10_000, 3_000_000),
 }
 ARRAYS = tuple(SIZES)

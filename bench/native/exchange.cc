@@ -17,7 +17,7 @@ using pycoll::Stores;
 
 constexpr size_t kPiece = 32 << 10, kPieces = 8, kHugePage = 2 << 20;
 constexpr size_t kUncachedBytes = 8 << 20;  // From here on results are written past the caches.
-constexpr int kRounds = 15;
+constexpr int kRounds = 15, kFlags = 20;
 enum Way { kOrdinary, kStreaming, kSingleCopy, kWays };
 
 // What a rank shows its peer.
@@ -63,12 +63,15 @@ void measure(Side* sides, Flags& flags, int rank, size_t bytes, bool huge) {
   madvise(memory, mapped, huge ? MADV_HUGEPAGE : MADV_NOHUGEPAGE);
   own.pid = getpid(), own.array = memory + 16;  // NumPy's large arrays begin there.
   std::byte* const out = own.array + mapped / 2;
-  std::vector<double> times[kWays];
+  std::vector<double> times[kWays + 1];  // The last ones are nanoseconds of a flag.
   for (int turn = 0; turn < kRounds * kWays; ++turn) {
     const int way = turn % kWays;
     std::memset(own.array, 2 * turn + rank, bytes);
     flags.meet(rank, 2);
+    const auto before = std::chrono::steady_clock::now();
+    for (int i = 0; i < kFlags; ++i) flags.meet(rank, 2);
     const auto begin = std::chrono::steady_clock::now();
+    times[kWays].push_back(std::chrono::duration<double, std::nano>(begin - before).count() / kFlags);
     if (way == kSingleCopy)
       by_the_kernel(peer, out, bytes);
     else
@@ -83,7 +86,7 @@ void measure(Side* sides, Flags& flags, int rank, size_t bytes, bool huge) {
   printf("%6zu KiB %6s", bytes >> 10, huge ? "huge" : "small");
   for (auto& each : times) {
     std::ranges::sort(each);
-    printf(" %16.1f", each[kRounds / 2]);
+    printf(" %16.1f", each[each.size() / 2]);
   }
   printf("\n");
 }
@@ -94,7 +97,8 @@ int main() {
   Side* const sides = new (map(2 * sizeof(Side), MAP_SHARED)) Side[2];
   Flags* const flags = Flags::create();
   if (!flags) return perror("exchange: shared memory"), 1;
-  printf("%10s %6s %16s %16s %16s\n", "", "pages", "ring, ordinary", "ring, streaming", "single copy");
+  printf("%10s %6s %16s %16s %16s %16s\n", "", "pages", "ring, ordinary", "ring, streaming", "single copy",
+         "a flag, ns");
   fflush(stdout);
   return fork_ranks(2, [&](int rank) {
     alarm(120);  // Flags have no deadline, and the peer may have failed.

@@ -11,8 +11,9 @@ namespace pycoll::algo {
 // How a rank writes `bytes` bytes of a result that it has not read before: past the caches where all ranks' results do
 // not stay in them anyway, since an ordinary store fetches a line from memory before it overwrites it.
 inline Stores result_stores(const Net& net, size_t bytes) {
-  constexpr size_t kCachedBytes = 16 << 20;  // half of a common third-level cache
-  return bytes * size_t(net.size()) >= kCachedBytes ? Stores::streaming : Stores::ordinary;
+  constexpr size_t kCachedBytes = 16 << 20;                      // half of a common third-level cache
+  const size_t sharing = net.shared() ? size_t(net.size()) : 2;  // Over messages it is not known who shares the cache.
+  return bytes * sharing >= kCachedBytes ? Stores::streaming : Stores::ordinary;
 }
 
 // The end of a reduction: a divisor of 1 divides nothing.
