@@ -16,7 +16,7 @@ class Trace {
  public:
   // ranks: more than any member's number in the job.
   Trace(size_t capacity, size_t ranks) : events_(capacity), transfers_(2 * capacity), totals_(ranks) {
-    events_.touch(128 << 10);  // all of the default capacity
+    events_.touch(128 << 10);  // for the first thousand events
   }
 
   // ---- A collective, in this order
