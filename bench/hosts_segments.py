@@ -3,7 +3,7 @@
     sudo .venv/bin/python bench/hosts_segments.py [RATE]      prints Gbit/s of payload each way; RATE is 1gbit
 
 Plain MPI_Isend and MPI_Irecv, tested in the order posted, as a transport does. Segments and depth of
-csrc/transport/mpi.cc come from here.
+csrc/transport/mpi/mpi.cc come from here.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ target_link_options(_records PRIVATE LINKER:--gc-sections)
 set_target_properties(_records PROPERTIES INSTALL_RPATH "$ORIGIN")
 install(TARGETS _records DESTINATION pycoll)
 
-file(GLOB mpi_sources CONFIGURE_DEPENDS csrc/transport/mpi*.cc)
+file(GLOB mpi_sources CONFIGURE_DEPENDS csrc/transport/mpi/*.cc)
 foreach(abi IN LISTS PYCOLL_MPIS)
   pybind11_add_module(_mpi_${abi} csrc/bind/mpi_module.cc ${mpi_sources})
   target_include_directories(_mpi_${abi} SYSTEM PRIVATE ${PYCOLL_MPI_HEADER_${abi}})

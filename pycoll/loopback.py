@@ -7,10 +7,10 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from .arguments import check_whole, wait_limit
+from .bootstrap.group import make_group
+from .bootstrap.rendezvous import Rendezvous
 from .comm import Communicator
-from .comm.bootstrap import make_group
-from .comm.rendezvous import Rendezvous
-from .comm.settings import Settings
+from .environment.settings import Settings
 from .errors import PeerFailed, Timeout
 from .trace.journal import begin_thread
 

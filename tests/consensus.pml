@@ -1,4 +1,4 @@
-/* csrc/elastic/consensus.cc for Spin: N ranks, of which up to DEATHS die at any step. `make model-check` runs it.
+/* csrc/membership/consensus.cc for Spin: N ranks, of which up to DEATHS die at any step. `make model-check` runs it.
 
    It is written apart from tests/cpp/test_membership.cc, which explores the code itself, with cut lines, but cannot come
    to an end with five ranks. Sets of ranks are bits; a ballot is 8 * round + rank. A death loses any tail of what the

@@ -31,10 +31,10 @@ import cases
 import pytest
 
 import pycoll
+from pycoll.bootstrap.group import make_group
+from pycoll.bootstrap.rendezvous import Rendezvous
 from pycoll.comm import world
-from pycoll.comm.bootstrap import make_group
-from pycoll.comm.rendezvous import Rendezvous
-from pycoll.comm.settings import Settings
+from pycoll.environment.settings import Settings
 
 LAUNCHERS = ("shm", "mpi", "torchrun", "python")
 OVER = os.environ.get("PYCOLL_TEST_OVER")  # a transport that all ranks are to use, whatever a test says

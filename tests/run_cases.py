@@ -24,12 +24,12 @@ def by_torch(method):
 
 def by_pycoll(ranks_per_node):
     import pycoll
-    from pycoll.comm import bootstrap
+    from pycoll.bootstrap import group
 
     if ranks_per_node:
-        here = bootstrap.node_key()
+        here = group.node_key()
         node = int(os.environ.get("OMPI_COMM_WORLD_RANK") or os.environ["PMI_RANK"]) // ranks_per_node
-        bootstrap.node_key = lambda: f"{here} {node}"
+        group.node_key = lambda: f"{here} {node}"
     return pycoll.init(timeout=60)
 
 

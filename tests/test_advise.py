@@ -14,7 +14,7 @@ import pycoll
 from pycoll.cli.advise import report, speeds, workload
 from pycoll.cli.advise.cost import Bucket, Group, Link, Speed, compressed, dense, exposed
 from pycoll.cli.error import CommandError
-from pycoll.comm.mpi_library import find_mpirun
+from pycoll.environment.mpi_library import find_mpirun
 
 ROOT = Path(__file__).parent.parent
 sys.path.insert(0, str(ROOT / "tools" / "hosts"))

@@ -15,8 +15,8 @@ from launch import run_forked
 
 from pycoll.cli.check import check, ranks
 from pycoll.cli.check.ranks import Figures, odd_ranks
-from pycoll.elastic.links import Link, side_by_side, tournament
-from pycoll.elastic.odd_links import odd_links
+from pycoll.elastic.slowness.links import Link, side_by_side, tournament
+from pycoll.elastic.slowness.odd_links import odd_links
 
 ROOT = Path(__file__).parent.parent
 sys.path.insert(0, str(ROOT / "tools" / "hosts"))

@@ -8,9 +8,9 @@ import pytest
 from launch import available, run_ranks
 
 from pycoll import InvalidArgument
-from pycoll.comm.bootstrap import make_group
-from pycoll.comm.rendezvous import AloneRendezvous
-from pycoll.comm.settings import Settings
+from pycoll.bootstrap.group import make_group
+from pycoll.bootstrap.rendezvous import AloneRendezvous
+from pycoll.environment.settings import Settings
 
 WORKER = Path(__file__).parent / "workers" / "choices.py"
 BLOCK = 512 << 10  # bytes of a stage that a large array takes at a time

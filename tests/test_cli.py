@@ -13,7 +13,7 @@ import pytest
 import pycoll.cli
 from pycoll.cli.run.mpirun import Mpi, Placement, command
 from pycoll.cli.run.supervise import fate
-from pycoll.comm.mpi_library import find_mpirun
+from pycoll.environment.mpi_library import find_mpirun
 
 PYCOLL = [sys.executable, "-m", "pycoll.cli"]
 LAUNCHERS = [pytest.param("mpi", marks=pytest.mark.mpi), "env"]

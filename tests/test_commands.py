@@ -19,7 +19,7 @@ from pycoll.cli.bench.collectives import COLLECTIVES
 from pycoll.cli.doctor import check_mpi, check_software
 from pycoll.cli.run.mpirun import Mpi
 from pycoll.cli.run.summary import summary
-from pycoll.comm.mpi_library import Library, built_for
+from pycoll.environment.mpi_library import Library, built_for
 
 
 def test_launch():

@@ -17,8 +17,8 @@ from test_survivors import well
 
 import pycoll
 from pycoll import gossip
-from pycoll.comm.rendezvous import GroupRendezvous
-from pycoll.comm.survivors import Survivors
+from pycoll.bootstrap.rendezvous import GroupRendezvous
+from pycoll.membership.survivors import Survivors
 
 
 def split_at(thing: Any, method: str, comm: Any, line: pycoll.Communicator, skip: int = 0) -> None:

@@ -73,7 +73,7 @@ def ask():
         os.kill(os.getpid(), 9)
 
 import pycoll
-from pycoll.comm import launcher
+from pycoll.environment import launcher
 from pycoll.trace.journal import journal
 from pycoll.trace.observer import observer
 launcher.finalize = lambda *_: ask()  # what a rank does after its own record

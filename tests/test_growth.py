@@ -21,11 +21,11 @@ from test_survivors import well
 
 import pycoll
 from pycoll.cli.run.elastic import PAUSE, TRIES, Elastic
-from pycoll.comm import lobby
 from pycoll.comm.members import join
-from pycoll.comm.settings import Settings
-from pycoll.comm.visitor import knock
-from pycoll.messages.line import Line
+from pycoll.control.connection import Line
+from pycoll.environment.settings import Settings
+from pycoll.membership import join_server
+from pycoll.membership.join_client import knock
 
 WORKER = Path(__file__).parent / "workers" / "elastic.py"
 EXAMPLE = Path(__file__).parent.parent / "examples" / "elastic_digits.py"
@@ -103,8 +103,8 @@ def test_who_does_not_know_the_secret_is_not_let_in() -> None:
 
 def test_who_is_slow_to_knock_is_heard_at_the_next_look(monkeypatch: pytest.MonkeyPatch) -> None:
     """Members look at the end of a step; that may take longer than anybody is given to say what he wants."""
-    monkeypatch.setattr(lobby, "_GREETING_SECONDS", 0.1)
-    place = lobby.Lobby(Settings())
+    monkeypatch.setattr(join_server, "_GREETING_SECONDS", 0.1)
+    place = join_server.Lobby(Settings())
     with socket.create_connection(("127.0.0.1", int(place.address.rpartition(":")[2])), 5) as connection:
         line = Line(connection, "")
 
@@ -116,7 +116,7 @@ def test_who_is_slow_to_knock_is_heard_at_the_next_look(monkeypatch: pytest.Monk
             return found
 
         line.greet(0, 0, wait)
-        line.send(lobby.KNOCK, 5)
+        line.send(join_server.KNOCK, 5)
         time.sleep(0.2)
         place.look()
         assert place.waiting == 1

@@ -20,11 +20,11 @@ torch = pytest.importorskip("torch")
 
 import pycoll  # noqa: E402
 from pycoll import gossip  # noqa: E402
-from pycoll.comm.bootstrap import make_group  # noqa: E402
-from pycoll.comm.confirmation import confirm  # noqa: E402
-from pycoll.comm.rendezvous import AloneRendezvous  # noqa: E402
-from pycoll.comm.settings import Settings  # noqa: E402
-from pycoll.elastic import background_copy, handover, step_log  # noqa: E402, F401 - imported once, before ranks are forked
+from pycoll.bootstrap.group import make_group  # noqa: E402
+from pycoll.bootstrap.rendezvous import AloneRendezvous  # noqa: E402
+from pycoll.elastic.handover import background_copy, handover, step_log  # noqa: E402, F401 - imported once, before ranks are forked
+from pycoll.environment.settings import Settings  # noqa: E402
+from pycoll.membership.confirmation import confirm  # noqa: E402
 
 importlib.import_module("torch._dynamo")  # a process's first optimizer does, for seconds: once for all ranks
 

@@ -13,7 +13,7 @@ import pytest
 from launch import available, mpi_kind
 
 from pycoll.cli.doctor.check_hosts import line_of
-from pycoll.comm.tuning import load_rules, rules_over
+from pycoll.environment.tuning import load_rules, rules_over
 
 ROOT = Path(__file__).parent.parent
 sys.path.insert(0, str(ROOT / "tools" / "hosts"))

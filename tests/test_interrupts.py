@@ -13,8 +13,8 @@ from launch import available, run_forked, run_ranks
 from waiting import NEVER, Flags, until
 
 import pycoll
-from pycoll.comm import settings, tuning
-from pycoll.messages.threads import start_thread
+from pycoll.environment import settings, tuning
+from pycoll.threads import start_thread
 
 FORKS = Path(__file__).parent / "workers" / "forks.py"
 CALLS = {

@@ -6,8 +6,8 @@ import threading
 
 import pytest
 
-from pycoll.comm.job import Job, find_job, first_host, job_at
-from pycoll.comm.tcp_rendezvous import TcpRendezvous
+from pycoll.bootstrap.tcp_rendezvous import TcpRendezvous
+from pycoll.environment.job import Job, find_job, first_host, job_at
 from pycoll.errors import InvalidArgument, Timeout, TransportError
 
 TORCHRUN = {"RANK": "1", "WORLD_SIZE": "4", "MASTER_ADDR": "a", "MASTER_PORT": "5"}

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from pycoll.comm.job import find_job
+from pycoll.environment.job import find_job
 
 ROOT = Path(__file__).parents[1]
 LAUNCH = ROOT / "examples" / "launch"

@@ -54,7 +54,7 @@ def test_what_is_allowed_passes(tmp_path):
     for file, include in {
         "core/buffer.h": '"core/dtype.h"',
         "algo/ring.cc": '"transport/net.h"',
-        "transport/mpi.cc": "<mpi.h>",
+        "transport/mpi/mpi.cc": "<mpi.h>",
         "kernels/device/reduce_cuda.cu": "<cuda_runtime.h>",
         "bind/module.cc": "<pybind11/pybind11.h>",
         "comm/engine.cc": '"transport/wakeup.h"',

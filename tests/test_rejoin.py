@@ -18,15 +18,15 @@ from launch import run_forked
 from test_survivors import well
 
 import pycoll
-from pycoll.comm import visitor
-from pycoll.comm.dial import first_to_answer
-from pycoll.comm.directions import Directions, UnderWay, program
-from pycoll.comm.directory import Directory
-from pycoll.comm.job import job_at
-from pycoll.comm.lobby import Invitation, Lobby
-from pycoll.comm.settings import Settings
-from pycoll.comm.signpost import Signpost
-from pycoll.comm.tcp_rendezvous import TcpRendezvous
+from pycoll.bootstrap.redirect import Directions, UnderWay, program
+from pycoll.bootstrap.tcp_rendezvous import TcpRendezvous
+from pycoll.control.dial import first_to_answer
+from pycoll.environment.job import job_at
+from pycoll.environment.settings import Settings
+from pycoll.membership import join_client
+from pycoll.membership.directory import Directory
+from pycoll.membership.join_server import Invitation, Lobby
+from pycoll.membership.redirect_server import Signpost
 from pycoll.trace.journal import journal
 
 WORKER = Path(__file__).parent / "workers" / "restarted.py"
@@ -121,11 +121,11 @@ def test_members_that_do_not_answer_delay_nobody() -> None:
 
 def test_a_member_that_falls_silent_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first one has heard the knock, and is stopped; the other one goes on."""
-    monkeypatch.setattr(visitor, "_SILENCE", 0.1)
+    monkeypatch.setattr(join_client, "_SILENCE", 0.1)
     first, other = Lobby(Settings()), Lobby(Settings())
     invitation = Invitation(1, 2, "a:1", [0, 1], 1)
     with ThreadPoolExecutor(1) as thread:
-        asked = thread.submit(visitor.knock, [first.address, other.address], Settings(10))
+        asked = thread.submit(join_client.knock, [first.address, other.address], Settings(10))
         for lobby in (first, other):
             while not (lobby.waiting or asked.done()):
                 lobby.look()

@@ -21,7 +21,7 @@ from released.workloads import AFTER, BEFORE, Training
 
 import pycoll
 from pycoll import cli, loopback, mapreduce
-from pycoll.comm.tuning import load_rules
+from pycoll.environment.tuning import load_rules
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 

@@ -19,7 +19,7 @@ torch = pytest.importorskip("torch")
 from torch.utils.data import DataLoader  # noqa: E402
 
 import pycoll  # noqa: E402
-from pycoll.elastic import folder, snapshot  # noqa: E402
+from pycoll.elastic.snapshot import folder, snapshot  # noqa: E402
 
 importlib.import_module("torch._dynamo")  # a process's first optimizer does, for seconds: once for all ranks
 

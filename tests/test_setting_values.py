@@ -11,13 +11,13 @@ import pytest
 
 import pycoll
 import pycoll.cli
+from pycoll.bootstrap.tcp_rendezvous import TcpRendezvous
 from pycoll.cli import tune
 from pycoll.cli.run import history
 from pycoll.cli.run.processes import free_port
-from pycoll.comm.job import Job
-from pycoll.comm.settings import Settings
-from pycoll.comm.tcp_rendezvous import TcpRendezvous
-from pycoll.comm.tuning import load_rules
+from pycoll.environment.job import Job
+from pycoll.environment.settings import Settings
+from pycoll.environment.tuning import load_rules
 from pycoll.logger import log, set_format
 
 ENTRY = {"collective": "allreduce", "transport": "shm", "ranks": 2, "bytes": 64, "algo": "ring"}

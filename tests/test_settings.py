@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from pycoll.comm.settings import FROM_COMMAND, NAMES
+from pycoll.environment.settings import FROM_COMMAND, NAMES
 
 ROOT = Path(__file__).parent.parent
 
@@ -22,7 +22,7 @@ def test_what_is_read_is_declared():
     in_python = found("pycoll", (".py", ".sh"), r"(?<!cmake\.define\.)\b(PYCOLL_[A-Z_]+)")
     assert in_core | in_python <= {*NAMES, *FROM_COMMAND}
     # What nobody reads elsewhere is read in settings.py itself.
-    own = set(re.findall(r'\w\("(PYCOLL_[A-Z_]+[A-Z])"', (ROOT / "pycoll/comm/settings.py").read_text()))
+    own = set(re.findall(r'\w\("(PYCOLL_[A-Z_]+[A-Z])"', (ROOT / "pycoll/environment/settings.py").read_text()))
     assert {*NAMES, *FROM_COMMAND} == in_core | own | {name for name in in_python if name in FROM_COMMAND}
 
 

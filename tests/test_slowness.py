@@ -11,10 +11,10 @@ import pytest
 from launch import run_forked
 
 import pycoll
-from pycoll.elastic import slowness
-from pycoll.elastic.links import Link
-from pycoll.elastic.odd_links import degraded_links
-from pycoll.elastic.slow_ranks import SlowLinks, SlowRanks, Window
+from pycoll.elastic.slowness import watch as slowness
+from pycoll.elastic.slowness.links import Link
+from pycoll.elastic.slowness.odd_links import degraded_links
+from pycoll.elastic.slowness.slow_ranks import SlowLinks, SlowRanks, Window
 from pycoll.logger import log
 
 STEPS = 10

@@ -9,7 +9,7 @@ import pytest
 dist = pytest.importorskip("torch.distributed")
 
 from pycoll import MismatchError, Timeout  # noqa: E402
-from pycoll.comm.store_rendezvous import StoreRendezvous  # noqa: E402
+from pycoll.bootstrap.store_rendezvous import StoreRendezvous  # noqa: E402
 
 SIZE = 3
 

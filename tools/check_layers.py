@@ -19,7 +19,7 @@ LAYERS: dict[str, set[str]] = {
     "transport": {"core", "trace", "pattern"},
     "codec": {"core", "kernels"},
     "records": {"core"},  # a library of its own
-    "elastic": {"core", "transport"},
+    "membership": {"core", "transport"},
     "device": {"core", "kernels", "transport"},
     "algo": {"core", "trace", "pattern", "kernels", "codec", "transport"},
     "comm": {"core", "trace", "kernels", "codec", "transport", "device", "algo"},
@@ -29,11 +29,11 @@ LAYERS["bind"] = set(LAYERS)
 INTERFACES = {
     "algo": {"transport/transport.h", "transport/net.h", "transport/shared_memory.h"},
     "comm": {"transport/transport.h", "transport/net.h", "transport/shared_memory.h", "transport/wakeup.h"},
-    "elastic": {"transport/transport.h", "transport/wakeup.h"},
+    "membership": {"transport/transport.h", "transport/wakeup.h"},
 }
 # Foreign headers and the only files that may include them.
 FOREIGN = [
-    (re.compile(r"mpi\.h$"), re.compile(r"transport/mpi(_link|_end|_request)?\.(h|cc)$")),
+    (re.compile(r"mpi\.h$"), re.compile(r"transport/mpi/")),
     (re.compile(r"(cuda|cub/|thrust/|nccl)"), re.compile(r"_cuda\.cu$")),
     (re.compile(r"(pybind11/|Python\.h$)"), re.compile(r"bind/[^/]+$")),
     (re.compile(r"(torch|ATen|c10)/"), re.compile(r"(?!)")),

@@ -15,8 +15,9 @@ from typing import NamedTuple
 
 # A room is a package or a module of pycoll/. What is compiled (_core, for example) is free to all.
 GROUND = {"errors", "arguments", "deprecated", "device_arrays", "files", "formats", "logger", "quantities"}
-GROUND |= {"torch_versions"}
-TALK = GROUND | {"messages", "codec", "trace", "comm"}
+GROUND |= {"threads", "torch_versions"}
+TALK = GROUND | {"messages", "codec", "trace", "comm", "membership"}
+START = {"bootstrap", "environment"}
 SYSTEM = TALK | {"data", "optim"}  # not on each other
 LAYERS: dict[str, set[str]] = {
     "errors": set(),
@@ -28,21 +29,26 @@ LAYERS: dict[str, set[str]] = {
     "files": {"errors"},
     "formats": {"errors"},
     "torch_versions": {"errors"},
+    "threads": {"errors"},
+    "environment": GROUND,
+    "control": GROUND,
     "messages": GROUND,
     "codec": GROUND | {"messages"},
-    "trace": GROUND | {"messages"},
-    "comm": GROUND | {"messages", "codec", "trace"},
-    "loopback": TALK,
+    "trace": GROUND | {"messages", "control", "environment"},
+    "bootstrap": GROUND | {"environment", "control", "trace"},
+    "membership": GROUND | START | {"control", "messages"},
+    "comm": TALK | START,
+    "loopback": TALK | START,
     "data": TALK,
     "optim": TALK | {"data"},
-    "torch": TALK | {"optim"},
+    "torch": TALK | START | {"optim"},
     "torchft": {"torch", "torch_versions"},
     "parameter_server": SYSTEM,
     "federated": SYSTEM,
     "gossip": SYSTEM,
     "mapreduce": SYSTEM,
     "pool": SYSTEM,
-    "elastic": SYSTEM,
+    "elastic": SYSTEM | {"control"},
 }
 LAYERS["cli"] = set(LAYERS)
 LAYERS["__init__"] = set(LAYERS)

@@ -33,7 +33,7 @@ WORDS = [
     Word("parcel", "pickled message, alltoallv"),
     Word("parcels", "alltoallv"),
     Word("exchange", "rendezvous", "pycoll"),
-    Word("replica", "model_averaging", "pycoll"),
+    Word("replica", "model_averaging", "pycoll/optim"),
     Word("replicate", "broadcast", "pycoll"),
     Word("alike", "fingerprint, agreement"),
     Word("wrapped", "wrapper, inner", "pycoll/optim"),

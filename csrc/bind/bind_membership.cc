@@ -1,7 +1,7 @@
 #include <pybind11/stl.h>
 
 #include "bind/bind.h"
-#include "elastic/membership.h"
+#include "membership/membership.h"
 
 namespace pycoll::bind {
 namespace py = pybind11;

@@ -25,7 +25,7 @@ void log(const std::string& sentence) {
 
 std::vector<std::string> nccl_files() {
   const pybind11::gil_scoped_acquire locked;
-  return pybind11::module_::import("pycoll.comm.nccl").attr("files")().cast<std::vector<std::string>>();
+  return pybind11::module_::import("pycoll.environment.nccl").attr("files")().cast<std::vector<std::string>>();
 }
 
 }  // namespace

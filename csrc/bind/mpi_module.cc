@@ -18,8 +18,8 @@
 
 #include "bind/errors.h"
 #include "core/interrupt.h"
-#include "transport/mpi.h"
-#include "transport/mpi_link.h"
+#include "transport/mpi/mpi.h"
+#include "transport/mpi/mpi_link.h"
 
 namespace py = pybind11;
 

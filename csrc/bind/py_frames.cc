@@ -33,7 +33,7 @@ Code& code_of(const py::object& frame) {
   const bool decorates = module == "contextlib" || module == "torch.utils._contextlib";
   const py::object old = std::move(place.code);
   place = {std::move(code),
-           module.starts_with("pycoll.comm."),
+           module.starts_with("pycoll.comm.") || module.starts_with("pycoll.membership."),
            of_package,
            of_package || decorates || module == "pycoll",
            file.substr(file.rfind('/') + 1),

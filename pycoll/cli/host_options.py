@@ -7,7 +7,7 @@ import shlex
 import shutil
 from pathlib import Path
 
-from ..comm.hostlist import Host, parse_hosts, read_hostfile
+from ..environment.hostlist import Host, parse_hosts, read_hostfile
 from ..errors import InvalidArgument
 from .error import CommandError
 

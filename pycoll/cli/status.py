@@ -10,7 +10,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from ..comm.attendance import join_addresses, member_of, said
+from ..environment.rank_state import join_addresses, member_of, said
 from ..errors import InvalidArgument
 from .run.history import read
 from .run.supervise import states

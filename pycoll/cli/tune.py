@@ -30,9 +30,9 @@ from typing import Any, NamedTuple
 
 from .. import _core
 from ..comm import init
-from ..comm.launcher import is_launched
-from ..comm.settings import tuned_path
-from ..comm.tuning import VERSION, Rule, check_table_version, rules_of
+from ..environment.launcher import is_launched
+from ..environment.settings import tuned_path
+from ..environment.tuning import VERSION, Rule, check_table_version, rules_of
 from ..errors import InvalidArgument
 from ..files import read_json
 from . import values

@@ -1,4 +1,4 @@
-"""Communicators, and all that happens before there is one: who started the ranks, where they are, how they meet."""
+"""The public communicator: collectives, symmetric memory, init() and ContinuingCommunicator."""
 
 from .communicator import Communicator
 from .continuing import ContinuingCommunicator

@@ -13,27 +13,27 @@ from typing import Any
 
 import numpy as np
 
+from ..bootstrap.group import Group, connect, make_group
+from ..bootstrap.rendezvous import GroupRendezvous, MpiRendezvous
+from ..bootstrap.segment import skip_segment
+from ..environment import launcher
+from ..environment.rank_state import State, note
+from ..environment.settings import Settings
+from ..environment.tuning import rules_over
 from ..errors import InvalidArgument, TransportError
 from ..logger import log
+from ..membership.confirmation import give_up_spare
 from ..messages.agreement import agreement
 from ..messages.objects import ObjectCollectives
 from ..messages.requests import announce
-from . import launcher
-from .attendance import State, note
-from .bootstrap import Group, connect, make_group
-from .confirmation import give_up_spare
 from .device_memory import as_array, cuda_device
 from .exchanges import Exchanges
 from .members import ChangingMembers
 from .point_to_point import PointToPoint
 from .reductions import Reductions
 from .refusal import share
-from .rendezvous import GroupRendezvous, MpiRendezvous
-from .segment import skip_segment
-from .settings import Settings
 from .symmetric import SymmetricHeap
 from .traced import Traced
-from .tuning import rules_over
 
 #: All that this process has, for who closes them at exit.
 live: weakref.WeakSet[Communicator] = weakref.WeakSet()

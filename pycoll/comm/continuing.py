@@ -13,10 +13,10 @@ from typing import Any, TypeVar
 
 from ..arguments import wait_limit
 from ..errors import Error, PeerFailed, Timeout
+from ..membership.backup import Kept, overlap
+from ..membership.confirmation import LOSSES
+from ..membership.recovery import Continuation
 from .communicator import Communicator
-from .confirmation import LOSSES
-from .continuation import Continuation
-from .kept import Kept, overlap
 
 Result = TypeVar("Result")
 

@@ -14,21 +14,22 @@ import numpy as np
 
 from .. import _core
 from ..arguments import check_number
+from ..bootstrap import tcp_link
+from ..bootstrap.group import connect, make_group
+from ..bootstrap.rendezvous import AloneRendezvous, allgather_bytes
+from ..bootstrap.roster import Roster
+from ..bootstrap.tcp_rendezvous import TcpRendezvous
+from ..environment import launcher
+from ..environment.job import job_at
+from ..environment.rank_state import note_member, publish
+from ..environment.settings import Settings
 from ..errors import Error, InvalidArgument, PeerFailed, TransportError
 from ..logger import log, set_rank
+from ..membership.confirmation import LOSSES, confirm, give_up_spares
+from ..membership.join_client import knock
+from ..membership.join_server import Invitation, Lobby
+from ..membership.survivors import Survivors
 from ..messages.agreement import agreement
-from . import launcher, tcp
-from .attendance import note_member, publish
-from .bootstrap import connect, make_group
-from .confirmation import LOSSES, confirm, give_up_spares
-from .job import job_at
-from .lobby import Invitation, Lobby
-from .rendezvous import AloneRendezvous, allgather_bytes
-from .roster import Roster
-from .settings import Settings
-from .survivors import Survivors
-from .tcp_rendezvous import TcpRendezvous
-from .visitor import knock
 
 if TYPE_CHECKING:
     from .communicator import Communicator
@@ -167,7 +168,7 @@ class ChangingMembers(_core.Communicator):
             raise InvalidArgument(f"rejoin: rank {self.rank} knows no member's address, wanted an earlier grow()")
         settings = replace(last._settings, timeout=last.timeout)
         last._leave_job()  # type: ignore[attr-defined]
-        tcp.forget_links()
+        tcp_link.forget_links()
         return last._hand_on(enter(settings, type(self), wait))
 
     def _look_into_lobby(self) -> Lobby:

@@ -8,12 +8,12 @@ from functools import partial
 from typing import Any
 
 from .. import _core
+from ..bootstrap.rendezvous import allgather_bytes
+from ..bootstrap.segment import SharedSegment
 from ..errors import DeviceError
 from ..logger import log
 from ..messages.agreement import agreement
 from .device_memory import DeviceMemory
-from .rendezvous import allgather_bytes
-from .segment import SharedSegment
 
 _PAGE = 4096
 

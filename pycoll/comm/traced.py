@@ -10,6 +10,8 @@ from typing import Any
 import numpy as np
 
 from .. import _core
+from ..bootstrap.group import Group
+from ..environment.settings import Settings
 from ..errors import InvalidArgument
 from ..logger import set_generation
 from ..messages.agreement import agreement
@@ -20,8 +22,6 @@ from ..trace.journal import journal
 from ..trace.metrics import metrics_of
 from ..trace.observer import observer
 from ..trace.report import Report
-from .bootstrap import Group
-from .settings import Settings
 
 
 class Traced(_core.Communicator):

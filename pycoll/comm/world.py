@@ -11,26 +11,27 @@ from dataclasses import replace
 from typing import Literal, overload
 
 from ..arguments import check_name
+from ..bootstrap import tcp_link
+from ..bootstrap.arrivals import meet as meet_by_mpi
+from ..bootstrap.group import Group, make_group
+from ..bootstrap.redirect import UnderWay
+from ..bootstrap.rendezvous import AloneRendezvous, MpiRendezvous, Rendezvous, TorchRendezvous
+from ..bootstrap.store_rendezvous import at_environments_store
+from ..bootstrap.tcp_rendezvous import TcpRendezvous
+from ..environment import launcher
+from ..environment.job import Job, find_job, job_at
+from ..environment.rank_state import State, note, note_error, own_file
+from ..environment.settings import Settings, transport_named, warn_of_unknown
+from ..environment.variables import checked_seconds
 from ..errors import Error, InvalidArgument
 from ..logger import log, set_rank
 from ..messages.agreement import headline
 from ..messages.requests import announce
 from ..trace.journal import journal
 from ..trace.observer import observer
-from . import launcher, tcp
-from .arrivals import meet as meet_by_mpi
-from .attendance import State, note, note_error, own_file
-from .bootstrap import Group, make_group
 from .communicator import Communicator, forked, live
 from .continuing import ContinuingCommunicator
-from .directions import UnderWay
-from .job import Job, find_job, job_at
 from .members import enter
-from .rendezvous import AloneRendezvous, MpiRendezvous, Rendezvous, TorchRendezvous
-from .settings import Settings, transport_named, warn_of_unknown
-from .store_rendezvous import at_environments_store
-from .tcp_rendezvous import TcpRendezvous
-from .variables import checked_seconds
 
 _AGAIN = 5.0  # seconds between two attempts at an address that another job has
 
@@ -226,7 +227,7 @@ def _leave() -> None:
             comm.close()
         except Error:
             healthy = False
-    tcp.flush()
+    tcp_link.flush()
     if watching := observer():
         watching.end(healthy)
     launcher.finalize(healthy, failed)

@@ -113,3 +113,7 @@ def check_state(who: str, what: str, thing: Any) -> None:
             )
         if who == "Handover" and _is_plain(parameter) and (why := lacks_storage(parameter)):
             raise InvalidArgument(f"{who}: parameter '{name}' of {what} is {why}")
+
+
+def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]

@@ -12,10 +12,10 @@ from ..arguments import check_flag, check_name, check_whole
 from ..codec import Codec
 from ..codec.parse import named
 from ..comm import init
-from ..comm.confirmation import LOSSES, confirm
 from ..deprecated import takes_former_names
 from ..errors import InvalidArgument
 from ..logger import log
+from ..membership.confirmation import LOSSES, confirm
 from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION, Entries
 from ..optim.buckets import Named

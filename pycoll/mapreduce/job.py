@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from ..arguments import check_name
 from ..comm import init
-from ..comm.confirmation import LOSSES
-from ..comm.continuation import Continuation
 from ..errors import error_context
+from ..membership.confirmation import LOSSES
+from ..membership.recovery import Continuation
 from ..messages.agreement import agreement
 from .arguments import FOLDS, check, facts
 from .groups import Reducer

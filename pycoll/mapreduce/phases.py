@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from .._records import Collector, Merge, RecordLog, Segments
-from ..comm.confirmation import LOSSES
 from ..errors import Error, InvalidArgument
 from ..logger import log
+from ..membership.confirmation import LOSSES
 from ..messages.agreement import agreement
 from ..messages.watchdog import Watchdog
 from ..trace import record

@@ -16,7 +16,7 @@ import numpy as np
 
 from ..arguments import wait_limit
 from ..errors import Error, Timeout
-from .threads import start_thread
+from ..threads import start_thread
 
 if TYPE_CHECKING:
     from ..comm import Communicator

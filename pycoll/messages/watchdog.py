@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, TypeVar
 import numpy as np
 
 from ..errors import Error, PeerFailed, Timeout
+from ..threads import start_thread
 from .agreement import describe
-from .threads import start_thread
 
 if TYPE_CHECKING:
     from ..comm import Communicator

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from ..comm.kept import Kept
 from ..errors import Error
+from ..membership.backup import Kept
 
 if TYPE_CHECKING:
     from ..comm import Communicator

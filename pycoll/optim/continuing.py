@@ -8,9 +8,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ..arguments import check_name
-from ..comm.confirmation import LOSSES
-from ..comm.continuation import Continuation
 from ..data.ledger import note_average
+from ..membership.confirmation import LOSSES
+from ..membership.recovery import Continuation
 from .data_parallel import DataParallelOptimizer
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ import torch
 
 from ..codec import Codec
 from ..comm import init
-from ..comm.confirmation import LOSSES, confirm
+from ..membership.confirmation import LOSSES, confirm
 from ..messages.agreement import agreement
 from .broadcast import broadcast_state_dict
 from .buckets import Bucket, Named, plan

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from ..comm.confirmation import LOSSES, confirm
-from ..comm.keepers import keepers
 from ..errors import Error
+from ..membership.confirmation import LOSSES, confirm
+from ..membership.replicas import keepers
 from .broadcast import on_host
 from .buckets import Named, plan
 from .continuing import ContinuingOptimizer

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from ..errors import Error, PeerFailed, Timeout
 from ..messages.pickling import loads
 from ..messages.requests import Requester, announce
-from ..messages.threads import start_thread
+from ..threads import start_thread
 from .holders import Holders
 from .protocol import Reply, Request
 from .server import Server

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from ..comm.keepers import keepers
+from ..membership.replicas import keepers
 from ..messages.pickling import dumps
 from ..messages.requests import Requester
 

@@ -13,9 +13,9 @@ import torch
 from ..codec import Codec
 from ..codec.parse import named
 from ..comm import init
-from ..comm.continuation import Continuation
 from ..errors import Error, InvalidArgument, PeerFailed, error_context
 from ..logger import log
+from ..membership.recovery import Continuation
 from ..messages.agreement import agreement
 from ..messages.requests import announce
 from ..optim.broadcast import broadcast_state_dict, broadcast_tensors, group_facts

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from ..errors import PeerFailed, Timeout
 from ..messages.pickling import dumps, loads
 from ..messages.requests import Message, Requester, Responder, announce
-from ..messages.threads import start_thread
+from ..threads import start_thread
 from .copies import Copies
 from .dispatcher import Dispatcher
 from .holders import Holders

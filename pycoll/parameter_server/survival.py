@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 
-from ..comm.confirmation import LOSSES
-from ..comm.continuation import Continuation
 from ..errors import Error
+from ..membership.confirmation import LOSSES
+from ..membership.recovery import Continuation
 from ..messages.pickling import dumps, loads
 from .dispatcher import Dispatcher
 from .holders import Holders

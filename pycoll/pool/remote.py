@@ -11,7 +11,7 @@ from ..errors import PeerFailed, Timeout
 from ..logger import log
 from ..messages.pickling import dumps, loads
 from ..messages.requests import Requester, announce
-from ..messages.threads import start_thread
+from ..threads import start_thread
 from .outcome import Raised, RetryOn
 from .task import Task, as_many
 from .task_queue import TaskQueue

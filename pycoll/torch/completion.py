@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from ..messages.threads import start_thread
+from ..threads import start_thread
 
 _PATIENCE = 0.002  # seconds with futures to complete, and none completed, until a second thread comes
 

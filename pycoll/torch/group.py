@@ -9,9 +9,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ..comm import Communicator, bootstrap, launcher
-from ..comm.settings import Settings
-from ..comm.store_rendezvous import StoreRendezvous
+from ..bootstrap import group as bootstrap
+from ..bootstrap.store_rendezvous import StoreRendezvous
+from ..comm import Communicator
+from ..environment import launcher
+from ..environment.settings import Settings
 from .monitored_barrier import monitored_barrier
 from .p2p import Messages
 

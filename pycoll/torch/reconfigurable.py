@@ -8,10 +8,11 @@ from typing import Any
 
 import torch.distributed as dist
 
-from ..comm import Communicator, bootstrap
-from ..comm.rendezvous import AloneRendezvous
-from ..comm.settings import Settings
-from ..comm.store_rendezvous import StoreRendezvous
+from ..bootstrap.group import make_group
+from ..bootstrap.rendezvous import AloneRendezvous
+from ..bootstrap.store_rendezvous import StoreRendezvous
+from ..comm import Communicator
+from ..environment.settings import Settings
 from ..errors import InvalidArgument
 from .group import ProcessGroup
 from .work import Done, Work, seconds_of
@@ -26,7 +27,7 @@ class ReconfigurableGroup(ProcessGroup):
     supports_reconfigure = True
 
     def __init__(self, store: Any, rank: int, size: int, timeout: float, name: str) -> None:
-        alone = Communicator(bootstrap.make_group(AloneRendezvous(), Settings.from_environment(timeout)))
+        alone = Communicator(make_group(AloneRendezvous(), Settings.from_environment(timeout)))
         alone._abort("has a process group without members: call reconfigure first")
         super().__init__(store, "", alone, name)
         self._meeting_place, self._place = store, (rank, size)
@@ -63,7 +64,7 @@ class ReconfigurableGroup(ProcessGroup):
         store, timeout = dist.PrefixStore(name, self._meeting_place), self._comm.timeout
         place = handles.index(self._handle), len(handles)
         rendezvous = StoreRendezvous(store, *place, seconds_of(opts.timeout) or timeout)
-        comm = Communicator(bootstrap.make_group(rendezvous, Settings.from_environment(timeout)))
+        comm = Communicator(make_group(rendezvous, Settings.from_environment(timeout)))
         if self._comm._trace.state()["under_way"]:
             self._comm._abort("has reconfigured its process group")
         self._comm.close()

@@ -10,9 +10,9 @@ from urllib.parse import urlparse
 
 import torch.distributed as dist
 
-from ..comm import launcher
-from ..comm.arrivals import meet
-from ..comm.rendezvous import MpiRendezvous
+from ..bootstrap.arrivals import meet
+from ..bootstrap.rendezvous import MpiRendezvous
+from ..environment import launcher
 from ..errors import TransportError
 
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from ..messages.line import Line
+from ..control.connection import Line
 from . import clock
 from .monitor import CLOCK, HELLO, Address, user_of
 

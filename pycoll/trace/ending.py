@@ -12,13 +12,13 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 
+from ..environment.trace_settings import TraceSettings
 from ..logger import log
 from . import timeline
 from .breakdown import breakdown
 from .client import Client
 from .monitor import HELLO, Address
 from .report import Report
-from .settings import TraceSettings
 
 _REACH = 1.0  # seconds in which a rank that lives answers
 _TRANSFER = 60.0  # seconds for all the events of a timeline

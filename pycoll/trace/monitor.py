@@ -18,9 +18,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from ..control.connection import MOST_BYTES, Line
 from ..logger import log
-from ..messages.line import MOST_BYTES, Line
-from ..messages.threads import start_thread
+from ..threads import start_thread
 from . import clock
 
 HELLO, CLOCK = b"hello", b"clock"  # the first request; the last one, after which only the time is asked for

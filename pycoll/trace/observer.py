@@ -21,10 +21,11 @@ from pathlib import Path
 from typing import Any
 
 from .. import _core
+from ..environment.trace_settings import TraceSettings
 from ..errors import Error
 from ..logger import log
 from ..messages.agreement import headline
-from ..messages.threads import start_thread
+from ..threads import start_thread
 from . import clock, flight
 from .client import Client
 from .draft import replacing
@@ -33,7 +34,6 @@ from .exporters import OpenTelemetry, serve_prometheus
 from .journal import is_thread, journal
 from .monitor import Address, Monitor
 from .report import Report
-from .settings import TraceSettings
 
 _LOOK_EVENTS = 512  # of a communicator, at most, for who looks on
 _DRAIN = 0.05  # seconds between two

@@ -9,7 +9,7 @@
 #include <vector>
 
 #include "check.h"
-#include "kernels/device/fibers.h"
+#include "on_fibers/fibers.h"
 
 namespace device_test {
 

@@ -2,7 +2,7 @@
 #include <vector>
 
 #include "check.h"
-#include "kernels/device/fibers.h"
+#include "on_fibers/fibers.h"
 
 using namespace pycoll;
 using namespace pycoll::kernels::device;

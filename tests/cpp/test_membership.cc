@@ -7,7 +7,7 @@
 #include <unordered_set>
 
 #include "check.h"
-#include "elastic/consensus.h"
+#include "membership/consensus.h"
 
 using namespace pycoll;
 using elastic::Consensus, elastic::Losses, elastic::Message, elastic::Ranks;

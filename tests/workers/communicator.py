@@ -9,7 +9,7 @@ import torch
 from cases import RANK, SIZE, Cases, comm, raises, ramp, total
 
 import pycoll
-from pycoll.comm import launcher
+from pycoll.environment import launcher
 
 CASES = Cases()
 case = CASES.add

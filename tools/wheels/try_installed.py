@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from pycoll.comm.mpi_library import PACKAGES, built_for
+from pycoll.environment.mpi_library import PACKAGES, built_for
 
 ROOT = Path(__file__).resolve().parents[2]
 RANK = """

@@ -1,6 +1,6 @@
 // What a kernel body may ask of the machine that runs it, and what bodies build from that.
 //
-// A body is a template over a Context, so that the same text runs on CUDA (cuda_context.h) and on the CPU (fibers.h).
+// A body is a template over a Context, so that the same text runs on CUDA (cuda_context.h) and on the CPU (in tests).
 // Its words are CUDA's: a grid of blocks, a block of threads, warps of 32 lanes. All lanes of a warp take part in every
 // warp operation, all threads of a block in every sync().
 #pragma once

@@ -17,7 +17,7 @@ from typing import Any
 
 from ...codec import Codec, parse
 from ...comm import init
-from ...comm.launcher import is_launched
+from ...environment.launcher import is_launched
 from ...errors import InvalidArgument
 from .. import values
 from ..error import CommandError

@@ -10,7 +10,7 @@ import json
 import sys
 
 from ...comm import init
-from ...comm.launcher import is_launched
+from ...environment.launcher import is_launched
 from ...errors import InvalidArgument
 from ...messages.agreement import agreement
 from ..run.launch import run_command

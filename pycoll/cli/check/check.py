@@ -19,9 +19,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ...comm import init
-from ...comm.launcher import is_launched
-from ...elastic.links import Link, Pair, measure, side_by_side, tournament
-from ...elastic.odd_links import OddLink, odd_links
+from ...elastic.slowness.links import Link, Pair, measure, side_by_side, tournament
+from ...elastic.slowness.odd_links import OddLink, odd_links
+from ...environment.launcher import is_launched
 from .. import machine, values
 from ..error import CommandError
 from ..table import table

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ...elastic.odd_links import below
-from ...elastic.outliers import usual_speed
+from ...elastic.slowness.odd_links import below
+from ...elastic.slowness.outliers import usual_speed
 from .. import machine
 
 SIDE, MATRICES = 64, 32  # BLAS multiplies matrices as small as these on one thread, as ranks do that share a machine

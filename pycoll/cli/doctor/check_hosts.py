@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from ...comm.hostlist import Host, place
+from ...environment.hostlist import Host, place
 from .check import Check, as_root, fail, ok, warn
 
 TIMEOUT = 300.0  # seconds for all of it

@@ -8,8 +8,8 @@ import subprocess
 import sys
 import tempfile
 
-from ...comm.mpi_library import PACKAGES, built_for, find_mpirun, load
-from ...comm.settings import named_mpi_library
+from ...environment.mpi_library import PACKAGES, built_for, find_mpirun, load
+from ...environment.settings import named_mpi_library
 from ...errors import TransportError
 from .. import machine
 from ..run.mpirun import AS_ROOT, Mpi, Placement, command, identify

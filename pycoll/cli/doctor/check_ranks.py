@@ -7,8 +7,8 @@ import subprocess
 import sys
 from collections.abc import Sequence
 
-from ...comm.launcher import is_launched
-from ...comm.settings import NAMES
+from ...environment.launcher import is_launched
+from ...environment.settings import NAMES
 from .check import Check, fail, ok
 from .check_software import reinstall
 

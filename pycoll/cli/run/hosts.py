@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from ...comm.hostlist import Host, is_local
+from ...environment.hostlist import Host, is_local
 from .elastic import Elastic
 from .supervise import ENDING, FORWARDED, Job, exit_code, say
 

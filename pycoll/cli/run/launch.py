@@ -13,8 +13,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from ..._build_info import VERSION
-from ...comm.hostlist import Host, place
-from ...comm.mpi_library import built_for, find_mpirun
+from ...environment.hostlist import Host, place
+from ...environment.mpi_library import built_for, find_mpirun
 from .. import host_options, machine, values
 from ..error import CommandError
 from .elastic import Elastic

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 
-from ...comm.hostlist import Host, place
+from ...environment.hostlist import Host, place
 from ..error import CommandError
 
 # Open MPI's mpirun refuses root unless told twice; in a container root is all there is.

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...comm.attendance import ended_early, error_of, only_joining
+from ...environment.rank_state import ended_early, error_of, only_joining
 from .elastic import Elastic
 from .history import History, LastWords
 from .outputs import last_lines

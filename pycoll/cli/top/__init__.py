@@ -12,7 +12,7 @@ from contextlib import closing, suppress
 from itertools import islice
 from pathlib import Path
 
-from ...comm.settings import Settings
+from ...environment.settings import Settings
 from ...logger import counted
 from ...trace import flight
 from .. import values

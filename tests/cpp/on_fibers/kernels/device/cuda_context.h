@@ -2,7 +2,7 @@
 #pragma once
 #include <algorithm>
 
-#include "kernels/device/fibers.h"
+#include "fibers.h"
 #include "kernels/device/runtime_cuda.h"
 
 namespace pycoll::kernels::device {

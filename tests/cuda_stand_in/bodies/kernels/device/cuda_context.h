@@ -4,8 +4,8 @@
 #pragma once
 #include <typeinfo>
 
+#include "../../../../cpp/on_fibers/fibers.h"
 #include "cudart/interface.h"
-#include "kernels/device/fibers.h"
 #include "kernels/device/runtime_cuda.h"
 
 namespace pycoll::kernels::device {

@@ -1,0 +1,92 @@
+// How the survivors of a failure agree on who goes on: the members of the next generation.
+//
+// One decree of Paxos (Lamport, "Paxos Made Simple", 2001), in which the lowest survivor proposes, whoever that is.
+// docs/membership.md says what holds, and why. Nothing here communicates or waits: the owner passes on what others say,
+// what he finds out about them, and sends what there is to send.
+#pragma once
+#include <compare>
+#include <cstdint>
+#include <optional>
+#include <tuple>
+#include <utility>
+#include <vector>
+
+#include "membership/losses.h"
+
+namespace pycoll::elastic {
+
+// Of proposals, the higher one counts.
+struct Ballot {
+  uint32_t round = 0;  // 0: none
+  int rank = -1;
+  auto operator<=>(const Ballot&) const = default;
+};
+
+struct Message {
+  enum class Kind : uint8_t { losses, ask, promise, offer, accept, refuse, decided };
+  Kind kind;
+  Ballot ballot;    // that it is about; refuse: the one that stands in its way
+  Ballot accepted;  // promise: in which `members` were accepted
+  Ranks members;    // promise, offer, decided
+  Losses losses;    // all that the sender knows
+  auto operator<=>(const Message&) const = default;
+};
+
+class Consensus {
+ public:
+  // Of a generation whose ranks, from 0 on, have these weights.
+  Consensus(int rank, Weights weights) : rank_(rank), size_(int(weights.size())), weights_(std::move(weights)) {}
+
+  // To be called first. The ranks agree whether somebody is lost or not.
+  void begin() { consider(); }
+  // What this rank finds out. dead: its machine has said that it has ended, which must be true. silent: nothing is
+  // heard of it, or it cannot be reached.
+  void find_dead(int rank);
+  void find_silent(int rank);
+  // Messages between two ranks arrive in the order sent, or not any more.
+  void hear(int from, const Message& message);
+  // To whom, in this order.
+  std::vector<std::pair<int, Message>> take_outgoing() { return std::exchange(outgoing_, {}); }
+
+  // Those who go on, once that is known; this rank may not be among them.
+  const std::optional<Ranks>& members() const { return members_; }
+  const Losses& losses() const { return losses_; }
+  // As far as is known, those who hear each other are too few to go on, or this rank is not among them.
+  bool is_cut_off() const;
+
+  // All that decides what it will do.
+  auto state() const {
+    return std::tie(losses_, members_, promised_, accepted_, accepted_members_, phase_, ballot_, group_, replies_,
+                    found_, proposal_);
+  }
+
+ private:
+  using Kind = Message::Kind;
+  enum class Phase : uint8_t { idle, asking, offering };
+
+  void learn(const Losses& losses);
+  void tell_all();
+  void consider();
+  void proceed();
+  bool may_go_on(const Ranks& group) const;
+  bool proposes(int rank) const;
+  void send(int to, Kind kind, Ballot ballot, Ballot accepted = {}, const Ranks& members = {});
+
+  int rank_, size_;
+  Weights weights_;
+  Losses losses_;
+  std::optional<Ranks> members_;
+  // As one who is asked.
+  Ballot promised_;  // no lower one is heard
+  Ballot accepted_;  // of accepted_members_
+  Ranks accepted_members_;
+  // As one who proposes.
+  Phase phase_ = Phase::idle;
+  Ballot ballot_;
+  Ranks group_, replies_;  // who has to answer, and has
+  Ballot found_;           // the highest that somebody has accepted before, and what
+  Ranks proposal_;
+  std::vector<std::pair<int, Message>> outgoing_;
+};
+
+}  // namespace pycoll::elastic

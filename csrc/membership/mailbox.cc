@@ -1,0 +1,118 @@
+#include "membership/mailbox.h"
+
+#include <thread>
+
+#include "transport/wakeup.h"
+
+namespace pycoll::elastic {
+namespace {
+
+constexpr double kRest = 0.0002;        // between two looks, where nothing wakes this thread
+constexpr uint64_t kLongest = 1 << 26;  // bytes of a letter
+
+template <class T>
+Bytes bytes_of(T& object) {
+  return {reinterpret_cast<std::byte*>(&object), sizeof object};
+}
+Bytes bytes_of(std::string& text) {
+  return {reinterpret_cast<std::byte*>(text.data()), text.size()};
+}
+
+}  // namespace
+
+Mailbox::Mailbox(std::shared_ptr<Transport> transport)
+    : transport_(std::move(transport)), incoming_(size_t(transport_->size())) {
+  for (int peer = 0; peer < transport_->size(); ++peer) listen(peer);
+}
+
+// A rank whose messages fail is gone, or cut off: its Peers say so, and here it is only not heard any more.
+void Mailbox::listen(int peer) {
+  Incoming& incoming = incoming_[size_t(peer)];
+  incoming.in_body = false;
+  if (peer == transport_->rank()) return;
+  try {
+    incoming.ticket = transport_->post_recv(peer, bytes_of(incoming.header), Traffic::membership);
+  } catch (const Error&) {
+    incoming.broken = true;
+  }
+}
+
+void Mailbox::send(int to, uint32_t generation, Letter::Kind kind, std::string bytes) {
+  Outgoing& letter = outgoing_.emplace_back(Outgoing{to, {generation, kind, bytes.size()}, std::move(bytes), 0, 0});
+  try {
+    letter.header_ticket = transport_->post_send(to, bytes_of(letter.header), Traffic::membership);
+    if (!letter.body.empty())
+      letter.body_ticket = transport_->post_send(to, bytes_of(letter.body), Traffic::membership);
+  } catch (const Error&) {
+    letter.sent = true;
+  }
+}
+
+bool Mailbox::has_sent(int to) const {
+  for (const Outgoing& letter : outgoing_)
+    if (letter.to == to && !letter.sent) return false;
+  return true;
+}
+
+void Mailbox::move_on() {
+  for (Outgoing& letter : outgoing_) {
+    try {
+      if (!letter.header_sent) letter.header_sent = transport_->test(letter.header_ticket);
+      if (letter.header_sent) letter.sent = letter.body.empty() || transport_->test(letter.body_ticket);
+    } catch (const Error&) {
+      letter.sent = true;
+    }
+  }
+  outgoing_.remove_if([](const Outgoing& letter) { return letter.sent; });
+}
+
+std::optional<Letter> Mailbox::take_from(int peer) {
+  Incoming& incoming = incoming_[size_t(peer)];
+  if (peer == transport_->rank() || incoming.broken) return {};
+  try {
+    if (!transport_->test(incoming.ticket)) return {};
+    if (!incoming.in_body) {
+      const uint64_t bytes = incoming.header.bytes;
+      PYCOLL_CHECK_AS(TransportError, bytes <= kLongest, "membership: a letter of ", bytes, " bytes came");
+      incoming.body.resize(bytes);
+      incoming.in_body = bytes > 0;
+      if (incoming.in_body) {
+        incoming.ticket = transport_->post_recv(peer, bytes_of(incoming.body), Traffic::membership);
+        if (!transport_->test(incoming.ticket)) return {};
+      }
+    }
+  } catch (const Error&) {
+    incoming.broken = true;
+    return {};
+  }
+  Letter letter{peer, incoming.header.generation, incoming.header.kind, std::move(incoming.body)};
+  listen(peer);
+  return letter;
+}
+
+std::optional<Letter> Mailbox::take() {
+  move_on();
+  for (int i = 0; i < transport_->size(); ++i) {
+    turn_ = (turn_ + 1) % transport_->size();
+    if (auto letter = take_from(turn_)) return letter;
+  }
+  return {};
+}
+
+std::optional<Letter> Mailbox::next(double seconds) {
+  if (auto letter = take()) return letter;
+  Wakeup* const wakeup = transport_->wakeup();
+  if (!wakeup) {
+    for (const Deadline deadline = Deadline::after(seconds); !deadline.passed();) {
+      rest(kRest);
+      if (auto letter = take()) return letter;
+    }
+    return {};
+  }
+  wakeup->prepare();
+  std::optional<Letter> letter = take();
+  wakeup->wait(letter ? 0 : seconds);
+  return letter ? std::move(letter) : take();
+}
+
+}  // namespace pycoll::elastic

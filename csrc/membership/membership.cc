@@ -1,0 +1,195 @@
+#include "membership/membership.h"
+
+#include <algorithm>
+#include <numeric>
+
+#include "core/error.h"
+#include "core/interrupt.h"
+#include "membership/coding.h"
+
+namespace pycoll::elastic {
+namespace {
+
+constexpr double kLook = 0.02;     // seconds between two looks at who lives
+constexpr double kStopped = 0.25;  // that a process may be stopped
+constexpr double kCutOff = 1;      // in which a rank that is cut off may hear that others have ended
+constexpr double kLast = 5;        // that an agreement may take after its deadline
+
+}  // namespace
+
+Membership::Membership(std::shared_ptr<Transport> transport)
+    : transport_(transport), mailbox_(std::move(transport)), members_(size_t(transport_->size())) {
+  std::iota(members_.begin(), members_.end(), 0);
+}
+
+int Membership::place_of(int rank, const std::vector<int>& members) const {
+  const auto found = std::lower_bound(members.begin(), members.end(), rank);
+  return found != members.end() && *found == rank ? int(found - members.begin()) : -1;
+}
+
+std::string Membership::name_of(int rank) const {
+  const Member& member = transport_->peers().member(rank);
+  return concat("rank ", member.world_rank, " on host ", member.host);
+}
+
+// The next letter of this generation. Those of the last one are answered here, and older ones dropped.
+std::optional<Letter> Membership::next(double seconds) {
+  const auto due = [this](const Letter& letter) { return letter.generation <= generation_; };
+  const auto kept = std::find_if(early_.begin(), early_.end(), due);
+  std::optional<Letter> letter;
+  if (kept != early_.end()) {
+    letter = std::move(*kept);
+    early_.erase(kept);
+  } else {
+    letter = mailbox_.next(seconds);
+  }
+  if (!letter) return {};
+  if (!due(*letter)) {
+    early_.push_back(std::move(*letter));
+    return {};
+  }
+  if (letter->generation == generation_ && place_of(letter->from, members_) >= 0) return letter;
+  hear_late(*letter);
+  return {};
+}
+
+void Membership::hear_late(const Letter& letter) {
+  const int from = place_of(letter.from, last_members_);
+  if (!last_consensus_ || letter.generation + 1 != generation_ || letter.kind != Kind::consensus || from < 0) {
+    ++dropped_;
+    return;
+  }
+  last_consensus_->hear(from, decode(letter.bytes, int(last_members_.size())));
+  post(*last_consensus_, letter.generation, last_members_);
+}
+
+void Membership::post(Consensus& consensus, uint32_t generation, const std::vector<int>& members) {
+  for (const auto& [to, message] : consensus.take_outgoing())
+    mailbox_.send(members[size_t(to)], generation, Kind::consensus, encode(message));
+}
+
+bool Membership::Sight::is_gone(Life life) {
+  const double now = Deadline::now();
+  if (life != Life::stopped) stopped_since = -1;
+  if (life == Life::stopped && stopped_since < 0) stopped_since = now;
+  return life == Life::gone || life == Life::silent || (life == Life::stopped && now - stopped_since > kStopped);
+}
+
+// late: who has not come by now is waited for no longer.
+void Membership::look_around(Consensus& consensus, std::vector<Sight>& sights, bool late) {
+  for (size_t i = 0; i < members_.size(); ++i) {
+    Sight& sight = sights[i];
+    if (members_[i] == transport_->rank() || sight.lost) continue;
+    const Life life = transport_->peers().life(members_[i]);
+    sight.lost = sight.is_gone(life) || (late && !sight.came);
+    if (!sight.lost) continue;
+    if (life == Life::gone)
+      consensus.find_dead(int(i));
+    else
+      consensus.find_silent(int(i));
+  }
+}
+
+void Membership::give_up(const Consensus& consensus) const {
+  const int self = place_of(transport_->rank(), members_);
+  std::string lost;
+  for (int place = 0; place < int(members_.size()); ++place)
+    if (consensus.losses().dead.contains(place) || consensus.losses().silent.contains(std::minmax(self, place)))
+      lost += concat(lost.empty() ? "" : ", ", name_of(members_[size_t(place)]));
+  throw PartitionLost(concat("shrink: ", name_of(transport_->rank()), " may not go on: it does not hear ",
+                             lost.empty() ? "all others" : lost, ", and of the last ", members_.size(),
+                             " ranks more than half have to hear each other (by PYCOLL_WEIGHT, where it is set)"));
+}
+
+// To be caught by whoever makes the next group.
+void Membership::begin_anew(int lost, const char* why) const {
+  const Member& member = transport_->peers().member(lost);
+  throw PeerFailed(concat("shrink: ", name_of(lost), " ", why, " while the next group was made"), member.world_rank,
+                   member.host, "");
+}
+
+void Membership::agree(Deadline deadline) {
+  Weights weights;
+  for (const int member : members_) weights.push_back(transport_->peers().member(member).weight);
+  Consensus consensus(place_of(transport_->rank(), members_), std::move(weights));
+  std::vector<Sight> sights(members_.size());
+  for (const int member : members_)
+    if (member != transport_->rank()) mailbox_.send(member, generation_, Kind::came, "");
+  consensus.begin();
+  const Deadline last = Deadline::after(deadline.left() + kLast);
+  double heard = Deadline::now();  // when this rank could go on, as far as it knew
+  double looked = 0;
+  bool quiet = false;  // nothing has come for a while: who has ended may have said more before
+  while (!consensus.members()) {
+    if (const double now = Deadline::now(); quiet && now - looked > kLook) {
+      looked = now;
+      look_around(consensus, sights, deadline.passed());
+      poll_interrupt();
+      PYCOLL_CHECK_AS(Timeout, !last.passed(), "shrink: ", name_of(transport_->rank()),
+                      " passed its timeout while ranks agreed on who goes on");
+      if (!consensus.is_cut_off()) heard = now;
+      if (now - heard > kCutOff) give_up(consensus);
+    }
+    post(consensus, generation_, members_);
+    const std::optional<Letter> letter = next(quiet ? kLook : 0);
+    quiet = !letter;
+    if (quiet || letter->kind == Kind::gathered) continue;
+    const int from = place_of(letter->from, members_);
+    sights[size_t(from)].came = true;
+    if (letter->kind == Kind::consensus) consensus.hear(from, decode(letter->bytes, int(members_.size())));
+  }
+  post(consensus, generation_, members_);
+  if (!consensus.members()->contains(place_of(transport_->rank(), members_))) give_up(consensus);
+  last_members_ = members_;
+  members_.clear();
+  has_strays_ = consensus.members()->size() + consensus.losses().dead.size() < last_members_.size();
+  for (const int place : *consensus.members()) members_.push_back(last_members_[size_t(place)]);
+  last_consensus_ = std::move(consensus);
+  gathered_.assign(members_.size(), {});
+  ++generation_;
+}
+
+std::vector<std::string> Membership::allgather(const std::string& mine, Deadline deadline) {
+  const size_t self = size_t(place_of(transport_->rank(), members_));
+  for (const int member : members_)
+    if (member != transport_->rank()) mailbox_.send(member, generation_, Kind::gathered, mine);
+  // What is on its way from here moves on only while this rank is here, too.
+  const auto is_open = [&](size_t place) {
+    return place != self && (gathered_[place].empty() || !mailbox_.has_sent(members_[place]));
+  };
+  std::vector<Sight> sights(members_.size());
+  for (double looked = Deadline::now();;) {
+    size_t awaited = 0;
+    while (awaited < members_.size() && !is_open(awaited)) ++awaited;
+    if (awaited == members_.size()) break;
+    if (const double now = Deadline::now(); now - looked > kLook) {
+      looked = now;
+      poll_interrupt();
+      for (size_t place = awaited; place < members_.size(); ++place)
+        if (is_open(place) && sights[place].is_gone(transport_->peers().life(members_[place])))
+          begin_anew(members_[place], "was lost");
+      PYCOLL_CHECK_AS(Timeout, !deadline.passed(), "shrink: ", name_of(transport_->rank()),
+                      " passed its timeout waiting for ", name_of(members_[awaited]));
+    }
+    std::optional<Letter> letter = next(kLook);
+    if (!letter) continue;
+    const int from = letter->from;
+    if (letter->kind != Kind::gathered) {
+      early_.push_front(std::move(*letter));
+      begin_anew(from, "has lost another rank");
+    }
+    gathered_[size_t(place_of(from, members_))].push_back(std::move(letter->bytes));
+  }
+  std::vector<std::string> all;
+  for (size_t place = 0; place < members_.size(); ++place) {
+    if (place != self) {
+      all.push_back(std::move(gathered_[place].front()));
+      gathered_[place].pop_front();
+    } else {
+      all.push_back(mine);
+    }
+  }
+  return all;
+}
+
+}  // namespace pycoll::elastic

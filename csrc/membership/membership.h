@@ -1,0 +1,72 @@
+// The ranks of a group that has lost some, until the next group is made: they agree on who goes on, and tell each other
+// what that takes. docs/membership.md says what holds.
+#pragma once
+#include <cstdint>
+#include <deque>
+#include <memory>
+#include <string>
+#include <vector>
+
+#include "core/deadline.h"
+#include "membership/consensus.h"
+#include "membership/mailbox.h"
+
+namespace pycoll::elastic {
+
+class Membership {
+ public:
+  // Of all ranks of the transport, which nothing else uses from now on. They are generation 0.
+  explicit Membership(std::shared_ptr<Transport> transport);
+  // The others see that this rank takes part no more.
+  ~Membership() { leave(); }
+  void leave() { transport_->peers().leave(); }
+
+  // How often the members have changed.
+  uint32_t generation() const { return generation_; }
+  // As ranks of the transport, ascending.
+  const std::vector<int>& members() const { return members_; }
+  // Whether some who are not members any more may live, and not know it yet.
+  bool has_strays() const { return has_strays_; }
+  // Messages that came too late for what they were about.
+  uint64_t dropped() const { return dropped_; }
+
+  // The members agree on those who go on, and these are the members from then on. Whoever has not come by the deadline
+  // is left out. Raises PartitionLost if this rank may not go on.
+  void agree(Deadline deadline);
+  // Every member's bytes, in their order. Raises PeerFailed if one of them is lost, or has given up on this generation:
+  // then it is time to agree again.
+  std::vector<std::string> allgather(const std::string& mine, Deadline deadline);
+
+ private:
+  using Kind = Letter::Kind;
+  // What is known of a member while the next generation is agreed on, or made.
+  struct Sight {
+    bool came = false, lost = false;
+    double stopped_since = -1;
+    // Whether it can still be waited for. A process that is stopped gets a moment.
+    bool is_gone(Life life);
+  };
+
+  int place_of(int rank, const std::vector<int>& members) const;
+  std::optional<Letter> next(double seconds);
+  void post(Consensus& consensus, uint32_t generation, const std::vector<int>& members);
+  void hear_late(const Letter& letter);
+  void look_around(Consensus& consensus, std::vector<Sight>& sights, bool late);
+  [[noreturn]] void give_up(const Consensus& consensus) const;
+  [[noreturn]] void begin_anew(int lost, const char* why) const;
+  std::string name_of(int rank) const;
+
+  const std::shared_ptr<Transport> transport_;
+  Mailbox mailbox_;
+  uint32_t generation_ = 0;
+  std::vector<int> members_;
+  // How these were agreed on, for members that have not heard of it.
+  std::optional<Consensus> last_consensus_;
+  std::vector<int> last_members_;
+  std::deque<Letter> early_;                       // about what this rank has not come to
+  std::vector<std::deque<std::string>> gathered_;  // of each member, what was not asked for yet
+  uint64_t dropped_ = 0;
+  bool has_strays_ = false;
+};
+
+}  // namespace pycoll::elastic

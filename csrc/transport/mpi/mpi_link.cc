@@ -1,0 +1,235 @@
+#include "transport/mpi/mpi_link.h"
+
+#include <dlfcn.h>
+#include <sched.h>
+
+#include <algorithm>
+#include <cstdio>
+#include <system_error>
+#include <thread>
+#include <utility>
+
+#include "core/deadline.h"
+#include "core/interrupt.h"
+#include "transport/mpi/mpi_end.h"
+#include "transport/transport.h"
+
+#if __has_include(<mpi-ext.h>)
+#include <mpi-ext.h>  // Open MPI declares its extensions apart
+#endif
+
+namespace pycoll {
+namespace {
+
+constexpr int kNoteTag = 0;         // the last barrier has 1, and inboxes those that follow
+constexpr double kRest = 0.02;      // seconds between two looks of the thread
+constexpr double kAsk = 0.5;        // between two questions
+constexpr double kLastWords = 0.5;  // that notes get to be sent
+
+// MPI_Finalize calls it first, whoever has called that.
+int before_finalize(MPI_Comm, int, void* link, void*) {
+  const std::string obstacle = static_cast<MpiLink*>(link)->end();
+  if (obstacle.empty()) return MPI_SUCCESS;
+  std::fprintf(stderr, "pycoll: %s; this process ends without MPI_Finalize, which would wait for it\n",
+               obstacle.c_str());
+  std::fflush(nullptr);
+  _exit(1);
+}
+
+}  // namespace
+
+void check_mpi(int code, const char* call) {
+  if (code == MPI_SUCCESS) return;
+  char text[MPI_MAX_ERROR_STRING];
+  int length = 0;
+  MPI_Error_string(code, text, &length);
+  throw TransportError(
+      concat(std::string(call).substr(0, std::string(call).find('(')), ": ", std::string(text, size_t(length))));
+}
+
+MpiLink::MpiLink(MPI_Comm comm, double silence) : Link(silence), comm_(comm) {
+  PYCOLL_MPI(MPI_Comm_set_errhandler(comm_, MPI_ERRORS_RETURN));
+  int size = 0, there = 0, key = 0;
+  PYCOLL_MPI(MPI_Comm_rank(comm_, &rank_));
+  PYCOLL_MPI(MPI_Comm_size(comm_, &size));
+  others_ = std::vector<Other>(size_t(size));
+  void* most_tags = nullptr;
+  PYCOLL_MPI(MPI_Comm_get_attr(comm_, MPI_TAG_UB, &most_tags, &there));
+  most_inboxes_ = uint32_t((there ? *static_cast<int*>(most_tags) : 32767) / kTraffics - 1);
+  PYCOLL_MPI(MPI_Comm_create_keyval(MPI_COMM_NULL_COPY_FN, &before_finalize, &key, nullptr));
+  PYCOLL_MPI(MPI_Comm_set_attr(MPI_COMM_SELF, key, this));
+}
+
+uint32_t MpiLink::new_inbox() {
+  PYCOLL_CHECK_AS(TransportError, last_inbox_ < most_inboxes_, "mpi: rank ", rank_, " has made ", last_inbox_,
+                  " groups, and this MPI has no tags for another");
+  return Link::new_inbox();
+}
+
+void MpiLink::introduce(int rank, ProcessId process) {
+  {
+    const std::lock_guard lock(mutex_);
+    Other& other = others_[size_t(rank)];
+    if (rank == rank_ || other.introduced) return;
+    other.introduced = true;
+    other.process = Process(process);
+    other.remote = process.pid == 0;
+    if (!other.remote || listening_) return;
+  }
+  listen();
+}
+
+// Ranks of other hosts ask this one while it computes.
+void MpiLink::listen() {
+  if (listening_.exchange(true)) return;
+  const auto answer_all = [this] {
+    auto before = Deadline::Clock::now();
+    while (!stopping_) {
+      poll();
+      rest(kRest);
+      const auto now = Deadline::Clock::now();
+      const std::lock_guard lock(mutex_);
+      lived_ += std::min(Deadline::Seconds(now - before).count(), 5 * kRest);
+      before = now;
+    }
+    listening_ = false;
+  };
+  try {
+    std::thread(answer_all).detach();  // which a fork of the process can destroy
+  } catch (const std::system_error& refused) {
+    throw TransportError(
+        concat("mpi: rank ", rank_, " could not start the thread that answers other hosts: ", refused.what()));
+  }
+}
+
+void MpiLink::tell(int rank, const Note& note) {
+  const std::lock_guard lock(mutex_);
+  if (!ended_) send(rank, note);
+}
+
+void MpiLink::flush() {
+  const Deadline deadline = Deadline::after(kLastWords);
+  for (bool empty = false; !empty && !deadline.passed(); sched_yield()) {
+    const std::lock_guard lock(mutex_);
+    listen_for_notes();
+    empty = outgoing_.empty();
+  }
+}
+
+bool MpiLink::has_delivered(int rank) {
+  const std::lock_guard lock(mutex_);
+  return std::none_of(outgoing_.begin(), outgoing_.end(), [&](const Outgoing& sent) { return sent.to == rank; });
+}
+
+void MpiLink::send(int rank, const Note& note) {
+  Outgoing& sent = outgoing_.emplace_back(Outgoing{rank, note, MPI_REQUEST_NULL});
+  // Synchronous: done when it has arrived. Of others MPI says so while they still wait for a connection.
+  if (MPI_Issend(&sent.note, int(sizeof sent.note), MPI_BYTE, rank, kNoteTag, comm_, &sent.request) != MPI_SUCCESS)
+    outgoing_.pop_back();  // it has died
+}
+
+void MpiLink::poll() {
+  const std::lock_guard lock(mutex_);
+  listen_for_notes();
+}
+
+void MpiLink::listen_for_notes() {
+  outgoing_.remove_if([](Outgoing& sent) {
+    int done = 0;
+    return MPI_Test(&sent.request, &done, MPI_STATUS_IGNORE) != MPI_SUCCESS || done;
+  });
+  take_deaths();
+  // Asked for, not waited for by a receive from any rank: one of these may never end, in Open MPI 5.0 after a death, in
+  // MPICH 4 over UCX though a note has come.
+  for (;;) {
+    int there = 0;
+    MPI_Message message;
+    MPI_Status status;
+    Note note;
+    if (MPI_Improbe(MPI_ANY_SOURCE, kNoteTag, comm_, &there, &message, &status) != MPI_SUCCESS || !there) return;
+    if (MPI_Mrecv(&note, int(sizeof note), MPI_BYTE, &message, &status) != MPI_SUCCESS) return;
+    others_[size_t(status.MPI_SOURCE)].asked = -1;
+    if (Note answer; take(note, answer) && !silent_) send(status.MPI_SOURCE, answer);
+  }
+}
+
+// ULFM holds up what may come from any rank until it is told that a death was heard.
+void MpiLink::take_deaths() {
+#if defined(OPEN_MPI) && defined(MPIX_ERR_PROC_FAILED)  // MPICH 5.0 has these calls, and aborts in them
+  // Open MPI 4 has the same ABI, but not these.
+  static const auto acknowledge = reinterpret_cast<int (*)(MPI_Comm)>(dlsym(RTLD_DEFAULT, "MPIX_Comm_failure_ack"));
+  static const auto acknowledged =
+      reinterpret_cast<int (*)(MPI_Comm, MPI_Group*)>(dlsym(RTLD_DEFAULT, "MPIX_Comm_failure_get_acked"));
+  MPI_Group dead, all;
+  if (!acknowledge || acknowledge(comm_) != MPI_SUCCESS || acknowledged(comm_, &dead) != MPI_SUCCESS) return;
+  int count = 0;
+  MPI_Group_size(dead, &count);
+  MPI_Comm_group(comm_, &all);
+  for (int i = 0; i < count; ++i) {
+    int rank = MPI_UNDEFINED;
+    MPI_Group_translate_ranks(dead, 1, &i, all, &rank);
+    if (rank >= 0 && !others_[size_t(rank)].gone) others_[size_t(rank)].gone = ++deaths_;
+  }
+  MPI_Group_free(&dead);
+  MPI_Group_free(&all);
+#endif
+}
+
+MpiLink::Life MpiLink::look_at(int rank, const Note& question) {
+  const std::lock_guard lock(mutex_);
+  listen_for_notes();
+  Other& other = others_[size_t(rank)];
+  if (other.gone) return Life::gone;
+  if (!other.remote) return other.process.end() ? Life::gone : other.process.stopped() ? Life::stopped : Life::alive;
+  if (ended_ || silent_) return Life::alive;
+  if (other.asked >= 0 && lived_ - other.asked > silence()) return Life::silent;
+  if (other.last_asked < 0 || lived_ - other.last_asked >= kAsk) {
+    other.last_asked = lived_;
+    if (other.asked < 0) other.asked = lived_;
+    send(rank, question);
+  }
+  return Life::alive;
+}
+
+int MpiLink::first_gone(const std::vector<int>& ranks) {
+  const std::lock_guard lock(mutex_);
+  int first = -1, least = deaths_ + 1;
+  for (size_t i = 0; i < ranks.size(); ++i) {
+    const int gone = others_[size_t(ranks[i])].gone;
+    if (gone == 0 || gone >= least) continue;
+    first = int(i);
+    least = gone;
+  }
+  return first;
+}
+
+void MpiLink::heard(int rank) {
+  const std::lock_guard lock(mutex_);
+  others_[size_t(rank)].asked = -1;
+}
+
+std::string MpiLink::end() {
+  if (birth_.in_fork() || ended_) return obstacle_;
+  obstacle_ = last_barrier(*this);
+  if (obstacle_.empty()) {  // nobody asks any more; what was said arrives, for MPICH complains of what nobody received
+    {
+      const std::lock_guard lock(mutex_);
+      silent_ = true;
+    }
+    flush();
+    last_barrier(*this, kLastWords);
+  }
+  stop();
+  return obstacle_;
+}
+
+void MpiLink::stop() {
+  stopping_ = true;
+  const Deadline deadline = Deadline::after(kLastWords);
+  while (listening_ && !deadline.passed()) rest(kRest / 10);
+  flush();
+  const std::lock_guard lock(mutex_);
+  ended_ = true;
+}
+
+}  // namespace pycoll

@@ -1,0 +1,127 @@
+"""Ranks that MPI's launcher has started, before MPI can tell anything: who has come to init(), and a deadline."""
+
+from __future__ import annotations
+
+import functools
+import os
+import socket
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from pathlib import Path
+from typing import TypeVar
+
+from ..errors import PeerFailed, Timeout
+from ..logger import log
+from ..threads import start_thread
+
+T = TypeVar("T")
+_PATIENCE = 10.0  # seconds between two warnings about ranks that have not come
+_LOOK = 0.25  # seconds between two looks at who has died
+
+
+class Arrivals:
+    """The ranks of this job that have come to init() on this host, and whether one has given up.
+
+    Each holds a socket whose name says so, in Linux's abstract namespace: the name goes when the process does.
+    """
+
+    def __init__(self, rank: int, size: int, here: int, job: str) -> None:
+        """rank of size; `here` of them are on this host; job: a name that no other job has."""
+        self.rank, self.size = rank, size
+        self._here, self._prefix = here, f"pycoll/{job}/"
+        self._sockets: list[socket.socket] = []
+        self._show(str(rank))
+
+    @staticmethod
+    @functools.cache  # a second init() finds the same names
+    def from_environment() -> Arrivals | None:
+        """None where the launcher does not say who is who."""
+        env = os.environ
+        job = env.get("PYCOLL_RUN_DIR") or env.get("PMIX_NAMESPACE")
+        rank = env.get("OMPI_COMM_WORLD_RANK") or env.get("PMI_RANK") or env.get("PMIX_RANK")
+        size = env.get("OMPI_COMM_WORLD_SIZE") or env.get("PMI_SIZE")
+        here = env.get("OMPI_COMM_WORLD_LOCAL_SIZE") or env.get("MPI_LOCALNRANKS")
+        if not (job and rank and size and here):
+            return None
+        try:
+            return Arrivals(int(rank), int(size), int(here), job.replace("/", ":"))
+        except (OSError, ValueError):
+            return None  # no such sockets, or out of descriptors: a deadline without names
+
+    def _show(self, word: str) -> None:
+        shown = socket.socket(socket.AF_UNIX)
+        self._sockets.append(shown)
+        shown.bind(f"\0{self._prefix}{word}")
+
+    def _words(self) -> list[str]:
+        prefix = f"@{self._prefix}"
+        try:
+            names = [line.split(maxsplit=7)[-1] for line in Path("/proc/net/unix").read_text().splitlines()]
+        except OSError:
+            return [str(self.rank)]
+        return [name.removeprefix(prefix) for name in names if name.startswith(prefix)]
+
+    def present(self) -> set[int]:
+        """World ranks."""
+        return {int(word) for word in self._words() if word.isdigit()}
+
+    def missing(self) -> str:
+        """Who has not come: "rank 2, 3", "1 of the 4 ranks on host node7", or "a rank on another host"."""
+        present = self.present()
+        if late := self._here - len(present):
+            if self._here == self.size:
+                return "rank " + ", ".join(str(rank) for rank in range(self.size) if rank not in present)
+            return f"{late} of the {self._here} ranks on host {socket.gethostname()}"
+        return "a rank" if self._here == self.size else "a rank on another host"
+
+    def give_up(self, missing: str) -> None:
+        """Tells the others, before they see this process go."""
+        self._show(f"without {missing}"[:60])
+        time.sleep(2 * _LOOK)
+
+    def given_up(self) -> str:
+        """Who was missing when another rank gave up; "" if none has."""
+        return next((word.removeprefix("without ") for word in self._words() if word.startswith("without ")), "")
+
+
+def meet(start: Callable[[], T], timeout: float) -> T:
+    """What `start` returns, which waits for all ranks.
+
+    Raises PeerFailed if one of this host dies meanwhile, and Timeout after `timeout` seconds; `start` is then left to
+    its thread.
+    """
+    arrivals = Arrivals.from_environment()
+    outcome: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            outcome.set_result(start())
+        except BaseException as error:
+            outcome.set_exception(error)
+
+    start_thread("init", run)
+    log.info("init: waits for the others")
+    begin = said = time.monotonic()
+    seen: set[int] = set()
+    while not wait([outcome], _LOOK).done:
+        now = time.monotonic()
+        if arrivals is None:
+            if now - begin >= timeout:
+                raise Timeout(f"init: not all ranks have come within {timeout:g} s")
+            continue
+        if missing := arrivals.given_up():
+            raise Timeout(f"init: {missing} has not come within {timeout:g} s")
+        present = arrivals.present()
+        if dead := seen - present:
+            host = socket.gethostname()
+            raise PeerFailed(f"init: rank {min(dead)} on host {host} exited or was killed", min(dead), host, "")
+        seen = present
+        if now - begin >= timeout:
+            missing = arrivals.missing()
+            arrivals.give_up(missing)
+            raise Timeout(f"init: {missing} has not come within {timeout:g} s")
+        if now - said >= _PATIENCE:
+            said = now
+            log.warning("init: rank %d waits for %s", arrivals.rank, arrivals.missing())
+    return outcome.result()

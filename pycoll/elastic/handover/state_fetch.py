@@ -1,0 +1,209 @@
+"""What a newcomer does before it is let in: it fetches the state from all members at once, and takes the steps that
+they have taken since."""
+
+from __future__ import annotations
+
+import pickle
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+
+import numpy as np
+import torch
+
+from ... import _core
+from ...arguments import wait_limit
+from ...control.connection import Line
+from ...threads import start_thread
+from ..state_tree import parameters_of
+from .pieces import BYTES, Pieces
+from .state_source import CHECKSUM, REQUEST, Image, Shapes
+from .step_log import share_of, take_step, unpack
+
+_AHEAD = 2  # requests to a member that are not answered yet, so that its link does not rest
+_LATE = 4.0  # times what a piece took here: who has waited so long asks for another member's piece as well
+# Seconds without a byte after which a member counts as gone: for the state, and for steps, which all may wait for.
+_SILENCE, _STEP_SILENCE = 10.0, 2.0
+
+
+class StateFetch:
+    """From the StateSources at `addresses`, in the order of the members.
+
+    Its methods raise OSError where a member has gone that is needed.
+    """
+
+    def __init__(self, addresses: Sequence[str], secret: str) -> None:
+        self._addresses, self._secret = addresses, secret
+        self.steps = 0  # taken, of those in the log
+        self._lines: list[SourceLine] = []
+
+    def image(self) -> Image:
+        """The state as it was at one step."""
+        first = self._call(self._addresses[0])
+        with first.socket:
+            outline = pickle.loads(first.ask(b"a", 0))
+        common, others = _empty(outline.common), _empty(outline.others)
+        _Download(self._call, b"c", Pieces(common.values())).run(self._addresses)
+        _Download(self._call, b"o", Pieces(others.values())).run(self._addresses[:1])
+        return Image(outline.trees, common, others)
+
+    def follow(self, optimizer: torch.optim.Optimizer) -> None:
+        """Takes the steps that the members have taken since, until there are no more. Raises OSError also where they
+        have given up their log."""
+        self._lines = self._lines or [self._call(address, _STEP_SILENCE) for address in self._addresses]
+        while self._take_step(optimizer):
+            self.steps += 1
+
+    def _take_step(self, optimizer: torch.optim.Optimizer) -> bool:
+        """False if not all members have taken it yet."""
+        for line in self._lines:
+            line.send_request(b"s", self.steps)
+        taken, gradients = True, None
+        for rank, line in enumerate(self._lines):
+            if not (text := line.receive(_STEP_SILENCE)):
+                taken = False
+                continue
+            step = pickle.loads(text)
+            if gradients is None:
+                gradients = [
+                    _like(p) if has else None for p, has in zip(parameters_of(optimizer), step.has, strict=True)
+                ]
+            given = [gradient for gradient in gradients if gradient is not None]
+            for part, length in zip(share_of(given, rank, len(self._lines)), step.lengths, strict=True):
+                packed = np.empty(length, np.uint8)
+                line.receive_into(packed)
+                unpack(packed, part)
+        if taken and gradients is not None:
+            take_step(optimizer, step.options, gradients)
+        return taken
+
+    def close(self) -> None:
+        for line in self._lines:
+            line.socket.close()
+        self._lines = []
+
+    def _call(self, address: str, silence: float = _SILENCE) -> SourceLine:
+        host, _, port = address.rpartition(":")
+        connection = socket.create_connection((host.strip("[]"), int(port)), silence)
+        return SourceLine(connection, self._secret, silence)
+
+
+class SourceLine(Line):
+    """To a StateSource."""
+
+    def __init__(self, connection: socket.socket, secret: str, timeout: float) -> None:
+        super().__init__(connection, secret)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._timeout = timeout
+        self.greet(0, 0, self._wait)
+
+    def _wait(self, ready: Callable[[], bytes | None]) -> bytes:
+        while (found := ready()) is None:
+            if not self.fill(1):
+                raise ConnectionResetError("a member has ended, or does not know us")
+        return found
+
+    def send_request(self, kind: bytes, number: int) -> None:
+        self.send(REQUEST.pack(kind, number), self._timeout)
+
+    def ask(self, kind: bytes, number: int) -> bytes:
+        """The message that answers."""
+        self.send_request(kind, number)
+        return self.receive(self._timeout)
+
+    def receive_into(self, array: np.ndarray) -> None:
+        """What comes behind a message, until the array is full: uint8[bytes]."""
+        self.socket.settimeout(wait_limit(self._timeout))
+        view = array.data
+        while view:
+            if not (count := self.socket.recv_into(view)):
+                raise ConnectionResetError("a member has ended")
+            view = view[count:]
+
+
+class _Download:
+    """Of pieces that several members have, each from whoever is free."""
+
+    def __init__(self, call: Callable[[str], SourceLine], kind: bytes, pieces: Pieces) -> None:
+        self._call, self._kind, self._pieces = call, kind, pieces
+        self._wanted = deque(range(len(pieces)))
+        self._lacking = set(self._wanted)
+        self._change = threading.Condition()
+        self._callers = 0
+        self._lines: list[Line] = []
+        self._why: Exception | None = None
+
+    def run(self, addresses: Sequence[str]) -> None:
+        """Returns once all are there. Raises OSError if nobody is left to ask."""
+        self._callers = len(addresses)
+        for address in addresses if self._lacking else ():
+            start_thread(f"StateFetch from {address}", partial(self._work, address))
+        with self._change:  # it ends, as each caller gives up on a member that is silent
+            self._change.wait_for(lambda: not self._lacking or not self._callers)
+            if self._lacking:
+                raise ConnectionError(f"no member is left that has the state: {self._why}")
+            for line in self._lines:  # some may still be at a piece that has come from another member
+                with suppress(OSError):
+                    line.socket.shutdown(socket.SHUT_RDWR)
+
+    def _work(self, address: str) -> None:
+        asked: deque[int] = deque()
+        try:
+            line = self._call(address)
+            with self._change:
+                self._lines.append(line)
+            with line.socket:
+                self._receive_all(line, asked)
+        except (OSError, ValueError) as error:
+            self._why = error
+        finally:
+            with self._change:
+                self._wanted += asked
+                self._callers -= 1
+                self._change.notify_all()
+
+    def _receive_all(self, line: SourceLine, asked: deque[int]) -> None:
+        """Until there is nothing more to ask for."""
+        memory, patience = np.empty(BYTES, np.uint8), 1.0
+        while True:
+            while len(asked) < _AHEAD and (number := self._next(asked, 0 if asked else patience)) >= 0:
+                line.send_request(self._kind, number)
+                asked.append(number)
+            if not asked:
+                return
+            began, number = time.monotonic(), asked[0]
+            wanted = CHECKSUM.unpack(line.receive(line._timeout))[0]
+            content = memory[: self._pieces.bytes_at(number)]
+            line.receive_into(content)
+            if _core.checksum(content) != wanted:
+                raise ConnectionError(f"piece {number} of the state came damaged")
+            asked.popleft()
+            patience = _LATE * (time.monotonic() - began)
+            with self._change:
+                if number in self._lacking:  # else it is in use already
+                    self._pieces.write(number, content)
+                    self._lacking.remove(number)
+                    self._change.notify_all()
+
+    def _next(self, asked: deque[int], patience: float) -> int:
+        """A piece to ask for; -1 if there is none now. With patience it waits for one, and then takes one that another
+        member is late with."""
+        with self._change:
+            if patience:
+                self._change.wait_for(lambda: self._wanted or not self._lacking, patience)
+            if self._wanted:
+                return self._wanted.popleft()
+            return min(self._lacking.difference(asked), default=-1) if patience else -1
+
+
+def _empty(shapes: Shapes) -> dict[str, torch.Tensor]:
+    return {name: torch.empty(shape, dtype=dtype) for name, (shape, dtype) in shapes.items()}
+
+
+def _like(parameter: torch.Tensor) -> torch.Tensor:
+    """Contiguous, in host memory."""
+    return torch.empty(parameter.shape, dtype=parameter.dtype)

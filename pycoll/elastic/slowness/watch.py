@@ -1,0 +1,240 @@
+"""Names a rank that has become slow, or a link, while training goes on."""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from ...arguments import check_name, check_whole
+from ...comm import init
+from ...deprecated import comm_was_first
+from ...errors import Error, InvalidArgument
+from ...logger import log
+from ...membership.confirmation import LOSSES, confirm
+from ...messages.agreement import agreement
+from ...messages.requests import announce
+from .links import Link, measure, tournament
+from .odd_links import degraded_links
+from .slow_ranks import SlowLinks, Slowness, SlowRanks, Window
+
+if TYPE_CHECKING:
+    from ...comm import Communicator
+
+SLOW = 0.7  # of what a link carried at the beginning: one that has degraded
+LOOKING = 1.0  # seconds, about, for a look at all links between hosts
+
+
+class SlownessWatch:
+    """Compares the ranks of synchronous training every few steps, and reports which became slow or recovered.
+
+    ::
+
+        optimizer = pycoll.DistributedOptimizer(optimizer, model.named_parameters())
+        pycoll.SlownessWatch(optimizer, comm=comm)  # all it takes
+
+    It works for any torch optimizer of parameters on the CPU, under DistributedDataParallel as well: a rank is busy
+    from the last synchronization point to its last gradient, and then waits until the optimizer can step. In other
+    programs, mark the waiting and the end of each step yourself::
+
+        watch = pycoll.SlownessWatch(comm=comm)
+        for x, y in batches:
+            gradient = compute(x, y)
+            with watch.waiting():
+                comm.allreduce(gradient)
+            watch.step()
+
+    A rank is slow if its median over a window of steps is far from the median of the ranks, measured in median absolute
+    deviations, in two windows in a row. Links between hosts are measured at the beginning, for a second at most, and
+    again when communication takes much longer than in the windows before: links with lower bandwidth are reported. Rank
+    0 logs slowdowns and recoveries as warnings to the logger "pycoll".
+
+    Construction is collective, and so is every `window`-th step: an allgather of 24 bytes on a communicator of its own.
+
+    Args:
+        optimizer: the optimizer to monitor; it keeps the watch alive.
+        comm: the ranks, which take equally many steps; by default ``pycoll.init()``.
+        window: steps from one comparison to the next, at least 3.
+        on_slow: "warn", or "evict": the slow rank's step raises an Error, and the others continue as if it were lost.
+            Eviction requires an optimizer with ``on_failure="continue"``.
+        callback: called on every rank with a :class:`Slowness` each time that something has changed.
+
+    Raises:
+        InvalidArgument: an argument is invalid. A step raises it if no waiting was ever marked.
+        MismatchError: ranks have different windows.
+    """
+
+    @comm_was_first
+    def __init__(
+        self,
+        optimizer: Any = None,
+        comm: Communicator | None = None,
+        *,
+        window: int = 10,
+        on_slow: str = "warn",
+        callback: Callable[[Slowness], object] | None = None,
+    ) -> None:
+        comm = init() if comm is None else comm
+        with agreement(comm, "SlownessWatch") as facts:
+            facts["window"] = self._steps = check_whole("SlownessWatch", "window", window, 3)
+            facts["on_slow"] = check_name("SlownessWatch", "on_slow", on_slow, ["warn", "evict"])
+            parameters = [] if optimizer is None else _watched(optimizer)
+            # Whose communicator changes when ranks are lost, if they go on then.
+            self._continuing = optimizer if getattr(optimizer, "_continuation", None) else None
+            if on_slow == "evict" and not self._continuing:
+                raise InvalidArgument(
+                    "SlownessWatch: on_slow is 'evict', wanted an optimizer with on_failure=\"continue\" beside it"
+                )
+        self._evicts, self._callback = on_slow == "evict", callback
+        self._begin_with(comm.dup())
+        self._busy: list[float] = []  # seconds, by step of this window
+        self._waits: list[float] = []
+        self._waited = 0.0  # in this step
+        self._begin: float | None = None  # of this step; None before the first one
+        self._arrived: float | None = None  # when the last gradient came
+        self._handles = [p.register_post_accumulate_grad_hook(self._on_gradient) for p in parameters]
+        if optimizer is not None:
+            self._handles.append(optimizer.register_step_pre_hook(self._on_step))
+
+    def _begin_with(self, comm: Communicator) -> None:
+        """Compares these ranks from now on, over a communicator that nobody else uses."""
+        self._comm, self._members = comm, comm.members
+        self._hosts = comm.hosts
+        names = [f"rank {comm.world_rank(rank)} on host {host}" for rank, host in enumerate(self._hosts)]
+        self._ranks, self._links = SlowRanks(names, self._steps), SlowLinks(self._steps)
+        firsts = [rank for rank, host in enumerate(self._hosts) if host not in self._hosts[:rank]]
+        self._rounds = list(tournament(firsts))  # none on a single host
+        self._before = self._measure()
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Context manager for calls in which this rank waits for others. Their time does not count as busy time."""
+        begin = time.perf_counter()
+        try:
+            yield
+        finally:
+            self._waited += time.perf_counter() - begin
+
+    def step(self) -> None:
+        """Ends a step of this rank. Collective at the end of a window. Called by the optimizer, if there is one."""
+        now = time.perf_counter()
+        if self._begin is not None:  # what came before the first one is no step
+            self._busy.append(now - self._begin - self._waited)
+            self._waits.append(self._waited)
+        if len(self._busy) == self._steps or self._has_newcomers():
+            self._compare_or_regroup()
+            now = time.perf_counter()
+        self._begin, self._waited = now, 0.0
+
+    def close(self) -> None:
+        """Stops monitoring. Idempotent; collective in the same way as closing a communicator."""
+        for handle in self._handles:
+            handle.remove()
+        self._handles.clear()
+        self._comm.close()
+
+    # Inside.
+
+    def _on_gradient(self, _: Any) -> None:
+        self._arrived = time.perf_counter()
+
+    def _on_step(self, *_: object) -> None:
+        """Gradients are averages: all ranks have met."""
+        if self._arrived is not None:
+            self._waited += time.perf_counter() - self._arrived
+            self._arrived = None
+        self.step()
+
+    def _has_newcomers(self) -> bool:
+        """Their windows are out of step, so all begin anew at once."""
+        comm = self._continuing._comm if self._continuing else self._comm
+        return not set(comm.members) <= set(self._members)
+
+    def _compare_or_regroup(self) -> None:
+        """The optimizer sees to it that all ranks have the same communicator when they come here."""
+        if not self._continuing:
+            self._compare()
+            return
+        try:
+            comm, newcomers = self._continuing._comm, self._has_newcomers()
+            if comm.members != self._members:
+                self._comm.close()
+                own = comm.dup()
+                confirm(comm)  # else some would try again at the next step, and others not
+                self._begin_with(own)
+            if not newcomers:
+                self._compare()
+        except LOSSES as loss:  # which the optimizer will hear of in its next step
+            log.info("SlownessWatch: %s", loss)
+        self._busy.clear()
+        self._waits.clear()
+
+    def _compare(self) -> None:
+        busy = statistics.median(self._busy)
+        mad = statistics.median(abs(seconds - busy) for seconds in self._busy)
+        mine = np.array([busy, mad, statistics.fmean(self._waits)])
+        self._busy.clear()
+        self._waits.clear()
+        if self._comm.size == 1:
+            return
+        windows = [Window(*row) for row in self._comm.allgather(mine).reshape(-1, 3).tolist()]
+        if not any(window.waiting for window in windows):
+            raise InvalidArgument(
+                "SlownessWatch: no rank has said when it waits for others: give it the optimizer, or put the calls in "
+                "which ranks meet into `with watch.waiting():`"
+            )
+        changed = self._ranks.compare(windows)
+        if self._rounds and (links := self._links.compare(windows)):
+            blamed = self._degraded() if links.slow else []
+            if links.slow and not blamed:
+                self._links = SlowLinks(self._steps)  # this is the usual from now on
+            else:
+                changed.append(links._replace(evidence="; ".join([links.evidence, *blamed])))
+        for each in changed:
+            if self._comm.rank == 0:
+                log.warning("%s", each.evidence)
+            if self._callback:
+                self._callback(each)
+            if self._evicts and each.slow and each.rank == self._comm.rank:
+                left_out = Error(f"SlownessWatch: left out, since {each.evidence}")
+                announce(self._continuing._comm, left_out)  # type: ignore[union-attr]
+                raise left_out
+
+    def _degraded(self) -> list[str]:
+        """Sentences on links that carry less than at the beginning. Collective: all ranks have seen the same.
+
+        None where communication is slow for another reason: ranks that want the same core, or longer messages.
+        """
+        found: list[str] = []
+        best: list[Link] = []
+        for _ in range(2):  # the better one counts, since others may use the network, too
+            now = self._measure()
+            best = [old.best(new) for old, new in zip(best or now, now, strict=True)]
+            found = degraded_links(self._before, best, SLOW, lambda rank: f"host {self._hosts[rank]}")
+            if not found:
+                break
+        return found
+
+    def _measure(self) -> list[Link]:
+        return measure(self._comm, self._rounds, min(0.1, LOOKING / max(1, len(self._rounds))))
+
+
+def _watched(optimizer: Any) -> list[Any]:
+    """The parameters whose gradients tell when a rank has come."""
+    if not hasattr(optimizer, "register_step_pre_hook"):
+        raise InvalidArgument(f"SlownessWatch: got optimizer {optimizer!r}, wanted a torch optimizer")
+    trained = [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
+    device = next((p.device for p in trained if p.device.type != "cpu"), None)
+    if device is not None:
+        raise InvalidArgument(
+            f"SlownessWatch: got parameters on {device}, wanted the CPU: when a device waits is not seen from here; "
+            "use waiting() and step(), with the device synchronized before each"
+        )
+    return trained
+
+
+__all__ = ["Slowness", "SlownessWatch"]

@@ -1,0 +1,5 @@
+"""Snapshots of a training run."""
+
+from .snapshot import Snapshot
+
+__all__ = ["Snapshot"]

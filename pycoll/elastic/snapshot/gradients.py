@@ -1,0 +1,66 @@
+"""Gradients that have been accumulated for a step to come, as a part of the state."""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any
+
+import torch
+
+from ..state_tree import parameters_of
+
+NAME = "rank_gradients"  # in a snapshot; no user's object can have a name that begins with "rank"
+
+
+class PendingGradients:
+    """Those that have changed since the optimizer's last step. After a step there are none, and nothing is saved."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
+        self._optimizer = optimizer
+        self._stepped: dict[int, tuple[weakref.ref[torch.Tensor], int]] = {}
+        self._note()
+        me = weakref.ref(self)
+
+        def note(*_: Any) -> None:
+            if (this := me()) is not None:
+                this._note()
+
+        self._hook = optimizer.register_step_post_hook(note)
+
+    def state_dict(self) -> dict[int, torch.Tensor]:
+        if getattr(self._optimizer, "_started", False):  # they are being averaged in place
+            return {}
+        gradients = self._gradients()
+        same = all(self._is_as_stepped(i, gradient) for i, gradient in gradients.items())
+        # zero_grad(set_to_none=False) changes them too.
+        return {} if same or not any(g.is_sparse or _local(g).any() for g in gradients.values()) else gradients
+
+    def load_state_dict(self, state: dict[int, Any]) -> None:
+        for i, parameter in enumerate(parameters_of(self._optimizer)):
+            if i in state:
+                parameter.grad = state[i].to(parameter.device, parameter.dtype)
+
+    def close(self) -> None:
+        self._hook.remove()
+
+    def _gradients(self) -> dict[int, torch.Tensor]:
+        return {i: p.grad for i, p in enumerate(parameters_of(self._optimizer)) if p.grad is not None}
+
+    def _is_as_stepped(self, i: int, gradient: torch.Tensor) -> bool:
+        if i not in self._stepped:
+            return False
+        stepped, version = self._stepped[i]
+        return stepped() is gradient and version == _version(gradient)
+
+    def _note(self) -> None:
+        self._stepped = {i: (weakref.ref(g), _version(g)) for i, g in self._gradients().items()}
+
+
+def _version(gradient: torch.Tensor) -> int:
+    """Grows with each change in place, which a DTensor and its shard count separately."""
+    return gradient._version + _local(gradient)._version
+
+
+def _local(gradient: torch.Tensor) -> torch.Tensor:
+    """This rank's shard of a DTensor: fully_shard accumulates there, and to look at it needs no other rank."""
+    return getattr(gradient, "_local_tensor", gradient)

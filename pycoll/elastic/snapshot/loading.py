@@ -1,0 +1,218 @@
+"""Finds the last complete snapshot and opens its files, without changing anything where it looks."""
+
+from __future__ import annotations
+
+import itertools
+import shutil
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import IO, TYPE_CHECKING
+
+from ...data import by_size
+from ...errors import Error, InvalidArgument, Timeout
+from ...logger import log
+from ...messages.agreement import agreement
+from .folder import all_or_none, complete_in, number_of, snapshots_in
+from .manifest import MANIFEST, METADATA, File, Manifest, NewerSnapshot
+from .transfer import Transfer, transfer
+
+if TYPE_CHECKING:
+    from ...comm import Communicator
+
+_MOST_OPEN = 256  # files of a snapshot; many systems let a process have 1024
+
+
+class Files(ExitStack):
+    """Files of a snapshot, by name. They are held open, so a writer may remove the snapshot while it is being read."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.paths: dict[str, Path] = {}
+        self._held: dict[str, IO[bytes]] = {}
+
+    def add(self, path: Path) -> None:
+        """Takes the file in place of any other of its name. Raises OSError."""
+        self._held.pop(path.name, None)
+        if len(self._held) < _MOST_OPEN:
+            self._held[path.name] = self.enter_context(path.open("rb"))
+        else:
+            path.stat()
+        self.paths[path.name] = path
+
+    @contextmanager
+    def open(self, name: str) -> Iterator[IO[bytes]]:
+        """A file, at its start."""
+        if name in self._held:
+            self._held[name].seek(0)
+            yield self._held[name]
+        else:
+            with self.paths[name].open("rb") as stream:
+                yield stream
+
+
+class Found(Files):
+    """A whole snapshot."""
+
+    path: Path
+    manifest: Manifest
+
+
+def recover(comm: Communicator, disk: Path, memory: Path | None) -> Found | None:
+    """The newest complete snapshot that has all of its files somewhere; None if there is no snapshot. Collective.
+
+    What is damaged is named in a warning. The caller closes the result.
+
+    Raises:
+        Error: there are snapshots, but all are damaged.
+        InvalidArgument: the directory cannot be read, or a later release has written the newest snapshot.
+    """
+    damaged: dict[str, str] = {}
+    deadline = time.monotonic() + comm.timeout
+    names = _names(comm, disk)
+    while name := next((name for name in names if name not in damaged), None):
+        with ExitStack() as failing:
+            found = failing.enter_context(Found())
+            if not (why := _open(comm, disk, memory, name, found)):
+                failing.pop_all()
+                return found
+        names = _names(comm, disk)
+        if name in names:
+            damaged[name] = why
+            if comm.rank == 0:
+                log.warning("Snapshot: %s in %s cannot be loaded: %s; trying the one before", name, disk, why)
+        elif any(comm.allgather_object(time.monotonic() > deadline)):
+            raise Timeout(f"Snapshot: for {comm.timeout:g} s each snapshot in {disk} was removed before it was open")
+    if damaged:
+        causes = "; ".join(f"{name}: {why}" for name, why in damaged.items())
+        raise Error(f"Snapshot: no snapshot in {disk} can be loaded: {causes}")
+    return None
+
+
+def _names(comm: Communicator, disk: Path) -> list[str]:
+    """Of the complete snapshots on any disk, the newest first; "." if the directory is a snapshot itself."""
+    # Memory helps out with files, but names are those of disks: who empties the directory wants to begin anew.
+    with agreement(comm, "Snapshot"):
+        try:
+            mine = complete_in(disk)
+            is_one = (disk / MANIFEST).exists() and (disk / METADATA).exists()
+        except OSError as error:
+            raise InvalidArgument(f"Snapshot: rank {comm.rank} cannot read {disk}: {error.strerror}") from error
+    every, are_one = zip(*comm.allgather_object((mine, is_one)), strict=True)
+    names = sorted(set(itertools.chain(*every)), key=lambda name: (number_of(name), name), reverse=True)
+    return names or ["."] * any(are_one)
+
+
+def _place(folder: Path, name: str) -> Path:
+    """A node that ended before it could give a snapshot its name has the files all the same."""
+    with suppress(OSError):
+        return snapshots_in(folder).get(name, folder / name)
+    return folder / name
+
+
+def _open(comm: Communicator, disk: Path, memory: Path | None, name: str, found: Found) -> str:
+    """Gives `found` all files on all ranks, or says what is lacking. Collective."""
+    found.path = _place(disk, name)
+    manifest = _manifest(comm, found.path / MANIFEST)
+    if isinstance(manifest, str):
+        return f"it has no manifest that is whole: {manifest}"
+    found.manifest = manifest
+    flaws: dict[str, str] = {}
+    whole = _look(comm, found.path, manifest, list(manifest.files), found, flaws)
+    with Files() as spare:
+        # Memory is looked at only for what no disk has.
+        wanted = [file for file in manifest.files if not any(file in each for each in whole)]
+        kept = _look(comm, _place(memory, name) if memory else None, manifest, wanted, spare, flaws)
+        if missing := [file for file in wanted if not any(file in each for each in kept)]:
+            return ", ".join(flaws.get(file, f"{file} is missing") for file in missing)
+        if comm.rank == 0 and flaws:
+            log.warning("Snapshot: in %s %s; there is another copy", name, ", ".join(flaws.values()))
+        sources = {file: rank for has in (kept, whole) for rank, files in enumerate(has) for file in files}
+        lacking = [[file for file in manifest.files if file not in files] for files in whole]
+        if any(lacking):
+            _fetch(comm, found, lacking, sources, spare)
+    return ""
+
+
+def _manifest(comm: Communicator, path: Path) -> Manifest | str:
+    """The first that is whole, or else what is wrong with one. Collective."""
+    mine: Manifest | str
+    with agreement(comm, "Snapshot"):
+        try:
+            mine = Manifest.read(path)
+        except NewerSnapshot:
+            raise
+        except InvalidArgument as error:
+            mine = str(error).removeprefix("Snapshot: ")
+    every: list[Manifest | str] = comm.allgather_object(mine)
+    return next((each for each in every if isinstance(each, Manifest)), every[0])
+
+
+def _look(
+    comm: Communicator,
+    place: Path | None,
+    manifest: Manifest,
+    wanted: Sequence[str],
+    files: Files,
+    flaws: dict[str, str],
+) -> list[set[str]]:
+    """Opens what is there of the wanted files; returns those that are whole, for each rank, and adds to `flaws` what is
+    wrong with others. Ranks that see the same files share the reading. Collective."""
+    seen, wrong = {}, {}
+    for path in [place / file for file in wanted] if place else []:
+        try:
+            about = path.stat()
+            files.add(path)
+            seen[path.name] = about.st_ino, about.st_size, about.st_ctime_ns
+        except FileNotFoundError:
+            continue  # another node's
+        except OSError as error:
+            wrong[path.name] = f"{path} cannot be read: {error.strerror}"
+    view = hash(tuple((i, *seen[file]) for i, file in enumerate(wanted) if file in seen))  # the same in any process
+    views, there = comm.allgather_object(view), list(seen)
+    readers = [rank for rank, other in enumerate(views) if other == view]
+    share = [there[i] for i in by_size([seen[file][1] for file in there], len(readers))[readers.index(comm.rank)]]
+    wrong.update({file: why for file in share if (why := _flaw(files, file, manifest.files[file]))})
+    whole: dict[int, set[str]] = {}
+    checked = comm.allgather_object(([file for file in share if file not in wrong], wrong))
+    for other, (right, causes) in zip(views, checked, strict=True):
+        whole.setdefault(other, set()).update(right)
+        flaws.update({file: why for file, why in causes.items() if file not in flaws})
+    return [whole[other] for other in views]
+
+
+def _flaw(files: Files, name: str, wanted: File) -> str:
+    """What is wrong with a file, or ""."""
+    path = files.paths[name]
+    try:
+        with files.open(name) as stream:
+            found = File.of(stream)
+    except OSError as error:
+        return f"{path} cannot be read: {error.strerror}"
+    if found.bytes != wanted.bytes:
+        return f"{path} has {found.bytes} bytes, wanted {wanted.bytes}"
+    if found != wanted:
+        return f"{path} is damaged: its checksum is {found.sha256[:12]}, wanted {wanted.sha256[:12]}"
+    return ""
+
+
+def _fetch(comm: Communicator, found: Found, lacking: list[list[str]], sources: dict[str, int], spare: Files) -> None:
+    """Brings what ranks lack to a temporary folder of their node. Collective."""
+    leaders = [list(comm._node_of).index(node) for node in comm._node_of]
+    pairs = sorted({(leaders[rank], file) for rank, files in enumerate(lacking) for file in files})
+    scratch = None
+    with all_or_none(comm, "make a temporary folder for", found.path):
+        if any(leader == comm.rank for leader, _ in pairs):
+            scratch = Path(tempfile.mkdtemp(prefix="pycoll-snapshot-"))
+            found.callback(shutil.rmtree, scratch, ignore_errors=True)
+    folders = comm.allgather_object(scratch)
+    transfers = [Transfer(file, found.manifest.files[file].bytes, sources[file], to, folders[to]) for to, file in pairs]
+    if refused := transfer(comm, transfers, lambda file: (spare if file in spare.paths else found).open(file)):
+        # The snapshot is whole, so an older one must not be loaded instead.
+        raise Error(f"Snapshot: {found.path} cannot be loaded: {next(iter(refused.values()))}; TMPDIR names the place")
+    comm.barrier()
+    with all_or_none(comm, "open the fetched files of", found.path):
+        for file in lacking[comm.rank]:
+            found.add(folders[leaders[comm.rank]] / file)

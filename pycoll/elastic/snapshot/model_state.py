@@ -1,0 +1,67 @@
+"""A saved state for a model that is wrapped or sharded in another way than it was."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+from torch.utils._pytree import tree_flatten
+
+from ...errors import InvalidArgument
+from ...optim.parameter_names import by_plain_name, match_names
+from ..state_tree import is_dtensor, parameters_of
+
+
+def renamed(state: Any, own: Mapping[str, Any]) -> Any:
+    """A module's state under the names in `own`, with or without the prefixes of DDP and torch.compile."""
+    if not isinstance(state, Mapping) or state.keys() == own.keys():
+        return state
+    if not all(isinstance(name, str) for name in (*state, *own)):
+        return state
+    names = match_names(state, own)
+    result: Any = OrderedDict((names.get(name, name), value) for name, value in state.items())
+    # Modules read their versions here. A wrapper has the plain name of what it wraps, so pairs begin innermost.
+    versions, ours = getattr(state, "_metadata", {}), by_plain_name(getattr(own, "_metadata", {}))
+    result._metadata = {
+        new: versions[old]
+        for plain, saved in by_plain_name(versions).items()
+        for old, new in zip(reversed(saved), reversed(ours.get(plain, [])), strict=False)
+    }
+    return result
+
+
+def check_shards(what: str, state: Any, thing: Any, rank: int, size: int, saved_ranks: int) -> None:
+    """Raises InvalidArgument unless DTensors are sharded as they were: a rank reads only the shard that it saved."""
+    advice = "torch.distributed.checkpoint can reshard"
+    for tensor in filter(is_dtensor, tree_flatten(state)[0]):
+        if rank >= saved_ranks or tensor.device_mesh.mesh.max() >= size:
+            raise InvalidArgument(
+                f"Snapshot: rank {rank} got DTensors (fully_shard?) of {saved_ranks} ranks for '{what}', wanted those "
+                f"of {size}; {advice}"
+            )
+    for name, saved, own in _pairs(state, thing):
+        if _sharding(saved) != _sharding(own):
+            raise InvalidArgument(
+                f"Snapshot: rank {rank} got {_sharding(saved)} for '{what}.{name}', wanted {_sharding(own)}; {advice}"
+            )
+
+
+def _pairs(state: Any, thing: Any) -> Iterator[tuple[str, Any, Any]]:
+    """Names and saved tensors, each with the tensor that it must be sharded like."""
+    if not isinstance(state, Mapping):
+        return
+    if isinstance(thing, torch.nn.Module):
+        yield from ((name, state[name], own) for name, own in thing.state_dict().items() if name in state)
+    elif isinstance(thing, torch.optim.Optimizer):
+        for i, parameter in enumerate(parameters_of(thing)):
+            for key, saved in state.get("state", {}).get(i, {}).items():
+                if torch.is_tensor(saved) and saved.dim() and saved.shape == parameter.shape:
+                    yield f"state.{i}.{key}", saved, parameter
+
+
+def _sharding(tensor: Any) -> str:
+    if not is_dtensor(tensor):
+        return "a plain tensor"
+    return f"a DTensor with {list(tensor.placements)} over ranks {tensor.device_mesh.mesh.tolist()}"

@@ -1,0 +1,161 @@
+"""A snapshot that is complete, and what each rank takes of it, also where there were more of them or fewer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
+from functools import partial
+from pathlib import Path
+from typing import IO, Any
+
+import torch
+from torch.distributed.checkpoint import DefaultLoadPlanner, FileSystemReader
+from torch.distributed.checkpoint.filesystem import FileSystem
+
+from ...errors import InvalidArgument
+from ...optim import DistributedOptimizer, ShardedOptimizer
+from ...optim.checkpoint import warn_of_loss
+from ...optim.local_optimizer import LocalOptimizer
+from ...optim.shard_state import by_parameter
+from ...optim.state_parts import Elements, assemble
+from ...optim.wrapper import OptimizerWrapper
+from ..state_tree import rebuild, take_apart
+from .gradients import PendingGradients
+from .loading import Found
+from .model_state import check_shards, renamed
+
+Prune = Callable[[Any], Any]
+
+
+class _OpenFiles(FileSystem):
+    """Gives torch's reader the files that were checked, wherever they are."""
+
+    def __init__(self, found: Found) -> None:
+        self._found = found
+
+    def create_stream(self, path: Any, mode: str) -> AbstractContextManager[IO[bytes]]:  # type: ignore[override]
+        return self._found.open(Path(path).name)
+
+
+class Saved:
+    """A snapshot whose files are open."""
+
+    def __init__(self, found: Found) -> None:
+        self.ranks = found.manifest.ranks
+        self._reader = FileSystemReader(found.path)
+        self._reader.fs = _OpenFiles(found)
+        self._metadata = self._reader.read_metadata()
+        self._reader.set_up_storage_reader(self._metadata, True)
+        self._table = self._metadata.state_dict_metadata
+
+    def has(self, what: str) -> bool:
+        return f"trees.{what}" in self._table
+
+    def read(self, what: str, rank: int, prune: Prune = lambda state: state) -> Any:
+        """What state_dict() of `what` gave on rank `rank` then, of which only what `prune` leaves is read."""
+        tree = self._empty(f"trees.{what}", rank)
+        self._fill(dict([tree]))
+        names: dict[int, str] = {}
+        kept = []  # an id holds as long as its tensor
+
+        def empty(name: str, strides: tuple[int, ...]) -> torch.Tensor:
+            key, tensor = self._empty(f"{what}.{name}", rank, strides)
+            names[id(tensor)] = key
+            kept.append(tensor)
+            return tensor
+
+        state = prune(rebuild(tree[1].numpy().tobytes(), empty))
+        # A tensor without a name has come whole out of the pickle, as those do that were NumPy arrays.
+        self._fill({names[id(tensor)]: tensor for tensor in take_apart(state)[1].values() if id(tensor) in names})
+        return state
+
+    def _empty(self, name: str, rank: int, strides: tuple[int, ...] | None = None) -> tuple[str, torch.Tensor]:
+        """The key of a tensor, and memory for it, which costs nothing as long as it is not filled."""
+        own = f"rank{rank}.{name}"
+        key = own if own in self._table else name
+        about = self._table[key]
+        if strides is None:
+            return key, torch.empty(about.size, dtype=about.properties.dtype)
+        return key, torch.empty_strided(about.size, strides, dtype=about.properties.dtype)
+
+    def _fill(self, tensors: dict[str, torch.Tensor]) -> None:
+        planner = DefaultLoadPlanner()
+        planner.set_up_planner(tensors, self._metadata, True)
+        plan = planner.finish_plan(planner.create_global_plan([planner.create_local_plan()])[0])
+        self._reader.read_data(plan, planner).wait()
+
+
+def state_for(saved: Saved, what: str, thing: Any, rank: int, size: int) -> Any:
+    """What `thing`, on rank `rank` of `size`, is to load: what the rank of that number saved.
+
+    Where there were fewer, ranks take turns with what there is. What was divided over ranks is divided anew. Raises
+    InvalidArgument for what cannot be; nothing is changed.
+    """
+    state = _state_for(saved, what, thing, rank, size)
+    check_shards(what, state, thing, rank, size, saved.ranks)
+    return state
+
+
+def _state_for(saved: Saved, what: str, thing: Any, rank: int, size: int) -> Any:
+    own = rank % saved.ranks
+    if isinstance(thing, PendingGradients) and saved.ranks != size:
+        means: dict[int, torch.Tensor] = {}  # the step will take the mean over ranks, which has to stay what it was
+        for r in range(saved.ranks):
+            for i, gradient in saved.read(what, r).items():
+                means[i] = means[i] + gradient / saved.ranks if i in means else gradient / saved.ranks
+        return means
+    if isinstance(thing, torch.nn.Module):
+        return renamed(saved.read(what, own), thing.state_dict())
+    if not isinstance(thing, torch.optim.Optimizer):
+        return saved.read(what, own)
+    if isinstance(thing, ShardedOptimizer):
+        mine = thing.state_dict()["shards"]
+        first = saved.read(what, 0, lambda state: _overlapping(state, mine))
+        if "shards" not in first:
+            return first
+        others = [saved.read(what, r, lambda state: _overlapping(state, mine)) for r in range(1, saved.ranks)]
+        return [first, *others]
+    state = saved.read(what, own)
+    if "shards" in state:
+        return _joined([state if r == own else saved.read(what, r) for r in range(saved.ranks)], thing)
+    if isinstance(thing, DistributedOptimizer) and "pycoll" in state and saved.ranks != size:
+        return [saved.read(what, r, lambda state: _residuals(state, rank, size)) for r in range(saved.ranks)]
+    if isinstance(thing, LocalOptimizer) and saved.ranks != size:  # the inner optimizer's state is needed of one only
+        return [state if r == own else saved.read(what, r, lambda s: {**s, "state": {}}) for r in range(saved.ranks)]
+    ours = state.get("pycoll", {})
+    if ours and hasattr(thing, "_from_snapshot"):  # The optimizers of other systems know what they need.
+        return thing._from_snapshot(state, [partial(saved.read, what, r) for r in range(saved.ranks)])
+    owed = ours.get("residuals") or any(each["residual"] is not None for each in ours.get("fragments", ()))
+    if owed and not isinstance(thing, OptimizerWrapper):
+        warn_of_loss("Snapshot", rank, f"drops the saved residuals, because {type(thing).__name__} has no codec")
+    return state
+
+
+def _overlapping(state: Any, mine: Mapping[int, tuple[int, int, Any]]) -> Any:
+    """Of a ShardedOptimizer's state, what has elements of this rank's parts."""
+    if "shards" not in state:
+        return state
+    shards = {
+        i: part for i, part in state["shards"].items() if i in mine and part[0] < mine[i][1] and mine[i][0] < part[1]
+    }
+    return {**state, "shards": shards}
+
+
+def _residuals(state: Any, rank: int, size: int) -> Any:
+    """Of a DistributedOptimizer's state, what `rank` takes over; that of rank 0 is needed for all the rest."""
+    saved = state["pycoll"]
+    if saved["rank"] == 0:
+        return state
+    if saved["rank"] % size != rank:
+        saved = {**saved, "residuals": {}, "velocities": {}}
+    return {"pycoll": saved}
+
+
+def _joined(states: list[Any], optimizer: torch.optim.Optimizer) -> dict[str, Any]:
+    """The state of an optimizer that is not sharded, from the parts of one that was."""
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    parts = by_parameter([state["shards"] for state in states])
+    if any(i >= len(parameters) for i in parts):
+        raise InvalidArgument(f"Snapshot: the optimizer has {len(parameters)} parameters, wanted {max(parts) + 1}")
+    state = {i: assemble(own, Elements(parameters[i]), 0, parameters[i].numel()) for i, own in parts.items()}
+    return {"state": state, "param_groups": states[0]["param_groups"]}

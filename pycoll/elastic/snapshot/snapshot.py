@@ -1,0 +1,295 @@
+"""Snapshots of a training's state, taken while it goes on."""
+
+from __future__ import annotations
+
+import atexit
+import errno
+import os
+import shutil
+import sys
+import threading
+import time
+import weakref
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from ...arguments import check_number, check_whole, wait_limit
+from ...comm import init
+from ...comm.communicator import forked
+from ...errors import Error, InvalidArgument, MismatchError, PeerFailed, Timeout, error_context
+from ...logger import log
+from ...messages.agreement import agreement, describe
+from ...messages.requests import announce
+from ...threads import start_thread
+from ..ownership import State, share_of, tell_apart
+from ..random_state import RandomState
+from ..staging import Staging
+from ..state_tree import check_state
+from . import gradients
+from .folder import Folder, Refusal
+from .loading import recover
+from .peer_memory import memory_of, peer_memory
+from .saved import Saved, state_for
+from .writing import write
+
+if TYPE_CHECKING:
+    from ...comm import Communicator
+
+__all__ = ["Snapshot"]
+
+
+class Snapshot:
+    """Saves the training state to files and to another node's memory, so that training can resume after a crash.
+
+    ::
+
+        snapshot = pycoll.Snapshot(model, optimizer, batches, "snapshots", scheduler=scheduler)
+        step = snapshot.load() or 0
+        while step < steps:
+            train()
+            step += 1
+            if step % 500 == 0:
+                snapshot.save(step)
+        snapshot.close()
+
+    :meth:`save` copies the state to host memory and returns; background threads write it, using their own communicator.
+    A snapshot gets its final name only when all ranks' parts are on disk, so a crash at any moment leaves the last
+    complete one intact. It loads on any number of ranks. Construction is collective. Nothing but save() changes
+    the directory, so another process may load from it while a training writes there.
+
+    Args:
+        model: a module, or None.
+        optimizer: a torch or pycoll optimizer, or None.
+        data: an object that tracks the position in the data, a ``pycoll.data.Batches`` for example, or None.
+        directory: the same path on all ranks, on a shared or a node-local file system. The first save() creates it,
+            but its parent must exist.
+        comm: the communicator, by default ``pycoll.init()``.
+        keep: the number of complete snapshots to keep. An older one is deleted once a newer one is complete.
+        timeout: deadline in seconds for each operation between ranks, and for writing a whole snapshot; by default the
+            communicator's.
+        others: other objects with ``state_dict()`` and ``load_state_dict()``, passed by keyword.
+
+    Raises:
+        InvalidArgument: an argument is invalid, or the directory's parent is missing. Raised on all ranks.
+        MismatchError: ranks have different directories, or save different objects.
+    """
+
+    def __init__(
+        self,
+        model: Any = None,
+        optimizer: Any = None,
+        data: Any = None,
+        directory: str | os.PathLike[str] = "snapshots",
+        comm: Communicator | None = None,
+        *,
+        keep: int = 2,
+        timeout: float | None = None,
+        **others: Any,
+    ) -> None:
+        comm = init() if comm is None else comm
+        given = {"model": model, "optimizer": optimizer, "data": data, **others}
+        self._things = {what: thing for what, thing in given.items() if thing is not None}
+        with agreement(comm, "Snapshot") as facts:
+            facts["what is saved"] = ", ".join(self._things)
+            facts["keep"] = check_whole("Snapshot", "keep", keep, 1)
+            if timeout is not None:
+                check_number("Snapshot", "timeout", timeout, above=0)
+            for what, thing in self._things.items():
+                check_state("Snapshot", what, thing)
+            facts["the directory"] = str(_check_directory(Path(directory).absolute(), comm.rank))
+        self._gradients = None
+        if isinstance(optimizer, torch.optim.Optimizer):
+            self._gradients = self._things[gradients.NAME] = gradients.PendingGradients(optimizer)
+        self._things["random"] = RandomState()
+        self._path, self._keep, self._timeout = Path(directory).absolute(), keep, timeout
+        self._take_ranks(comm)
+        self._saved = False
+        self._met = threading.Event()  # all ranks have called save() for the latest snapshot
+        self._staging = Staging()
+        self._thread: threading.Thread | None = None
+        self._error: Exception | None = None
+        _live.add(self)
+
+    def move(self, comm: Communicator) -> None:
+        """Switches to the communicator `comm` after a lost rank or ``comm.grow()``. Collective over `comm`. Waits for a
+        snapshot in progress and logs its errors."""
+        try:
+            self.wait()
+        except Error as error:
+            log.warning("%s", error)
+        before = self._comm
+        self._take_ranks(comm)
+        before.close()
+
+    def _take_ranks(self, comm: Communicator) -> None:
+        self._comm = comm.dup()
+        self._comm.timeout = comm.timeout if self._timeout is None else self._timeout
+        self._folders: tuple[Folder, Folder | None] | None = None  # on disk and in memory, from the first save() on
+
+    def save(self, step: int, *, batches: int | None = None) -> None:
+        """Starts a snapshot of the current state. All ranks call it at the same step.
+
+        Returns once the state is copied. If the previous snapshot is still being written, waits for it first.
+
+        Args:
+            step: what load() will return, at least 0.
+            batches: the batches completed in the latest pass through `data`, if something else than a DataLoader has
+                prefetched more; ``data.state_dict(batches)`` is saved.
+
+        Raises:
+            Error: the previous snapshot failed; the message names the rank and the cause. The snapshot before it is
+                intact, and the next call starts a new one.
+            PeerFailed, Timeout: a rank was lost or did not arrive while the previous snapshot was being written. This
+                object cannot save any more.
+        """
+        check_whole("Snapshot", "step", step, 0)
+        self.wait()
+        state = self._copy(int(step), batches)
+        self._saved = True
+        self._met.clear()
+        self._thread = start_thread(f"Snapshot of step {step} of rank {self._comm.rank}", lambda: self._write(state))
+
+    def wait(self) -> None:
+        """Waits until the latest snapshot is complete. Raises the same errors as save()."""
+        thread = self._thread
+        if thread:
+            begin = time.monotonic()
+            thread.join(wait_limit(self._comm.timeout))
+            if not self._met.is_set():  # the thread is about to give up, and knows who has not come
+                thread.join(_LAST_SECONDS)
+            if thread.is_alive():
+                seconds = time.monotonic() - begin
+                raise Timeout(
+                    f"Snapshot: rank {self._comm.rank} has waited {seconds:.0f} s for a snapshot in {self._path}, "
+                    "which is still being written; large ones want a longer timeout"
+                )
+            self._thread = None
+        error, self._error = self._error, None
+        if error:
+            raise error
+
+    @property
+    def writing(self) -> bool:
+        """True while the latest snapshot is being written; save() would wait."""
+        return self._thread is not None and self._thread.is_alive()
+
+    def load(self) -> int | None:
+        """Loads the last complete snapshot and returns its step. If there is none, returns None and changes nothing.
+        Collective.
+
+        With the same number of ranks, each rank restores its own state, including the random state; for a different
+        number, see docs/snapshots.md. A damaged file is named in a warning and recovered from another node's memory;
+        failing that, the previous snapshot is loaded.
+
+        Raises:
+            Error: there are snapshots, but none is intact.
+            InvalidArgument: an object to be loaded was not saved, DTensors were sharded in another way, or a later
+                release has written the snapshot.
+            Any exception from an object's load_state_dict() if its state does not match.
+        """
+        self.wait()
+        found = recover(self._comm, self._path, memory_of(self._comm, self._path))
+        if found is None:
+            return None
+        with found, agreement(self._comm, "Snapshot"):
+            saved = Saved(found)
+            things = {what: thing for what, thing in self._things.items() if what != gradients.NAME or saved.has(what)}
+            for what in things:
+                if not saved.has(what):
+                    raise InvalidArgument(f"Snapshot: {found.path} has no '{what}'")
+            # Two ranks with the same random numbers would be one: those that are new keep their own.
+            if self._comm.rank >= saved.ranks:
+                del things["random"]
+            states = {
+                what: state_for(saved, what, thing, self._comm.rank, self._comm.size) for what, thing in things.items()
+            }
+        with agreement(self._comm, "Snapshot"):  # No rank has changed anything unless all have found their states.
+            for what, thing in things.items():
+                thing.load_state_dict(states.pop(what))
+        return found.manifest.step
+
+    def close(self) -> None:
+        """Waits for a snapshot in progress, then closes. Raises the same errors as wait().
+
+        If all ranks of a training that has saved call this, it has succeeded: the copies in other nodes' memory are
+        freed, and files remain.
+        """
+        try:
+            self.wait()
+            if (memory := memory_of(self._comm, self._path)) and not self._comm.failed:
+                with suppress(Error):  # whoever does not come may need it
+                    self._comm.timeout = _LAST_SECONDS
+                    if any(self._comm.allgather_object(self._saved)):
+                        shutil.rmtree(memory, ignore_errors=True)
+        finally:
+            _live.discard(self)
+            if self._gradients:
+                self._gradients.close()
+            self._comm.close()
+
+    # Inside.
+
+    def _copy(self, step: int, batches: int | None) -> State:
+        """The state in host memory. No rank waits for another one here."""
+        states = {
+            what: thing.state_dict(batches) if what == "data" and batches is not None else thing.state_dict()
+            for what, thing in self._things.items()
+        }
+        trees, common, others = tell_apart(states, self._things, self._comm.size)
+        for what, tree in trees.items():
+            others[f"trees.{what}"] = torch.frombuffer(bytearray(tree), dtype=torch.uint8)
+        names = list(common)
+        share = share_of(common, names, self._comm.rank, self._comm.size)
+        copies = self._staging.copy({**share, **others})
+        return State(step, names, {name: copies[name] for name in share}, {name: copies[name] for name in others})
+
+    def _write(self, state: State) -> None:
+        """In a thread of its own."""
+        what = f"Snapshot: step {state.step} was not saved, {self._path} has what it had before"
+        try:
+            with error_context(what, (MismatchError, PeerFailed, Timeout)):
+                self._meet()
+                if self._folders is None:
+                    self._folders = Folder(self._comm, self._path, self._keep), peer_memory(self._comm, self._path)
+                write(self._comm, *self._folders, state)
+        except Refusal as error:
+            self._error = Error(f"{what}: {error}")
+        except Error as error:
+            self._error = error
+        except Exception as error:  # of this rank alone: the others wait for it
+            announce(self._comm, error)
+            self._error = Error(f"{what}: rank {self._comm.rank} failed: {describe(error)}")
+            self._error.__cause__ = error
+
+    def _meet(self) -> None:
+        errors = MismatchError, PeerFailed, Timeout
+        with error_context("all ranks must call save()", errors), agreement(self._comm, "Snapshot.save"):
+            pass
+        self._met.set()
+
+
+def _check_directory(path: Path, rank: int) -> Path:
+    """Raises InvalidArgument where nothing was saved and nothing can be."""
+    if not os.path.isdir(path) and (os.path.exists(path) or not os.path.isdir(path.parent)):  # noqa: PTH110, PTH112
+        cause = os.strerror(errno.ENOTDIR if os.path.exists(path) else errno.ENOENT)  # noqa: PTH110
+        raise InvalidArgument(f"Snapshot: rank {rank} cannot write to the directory {path}: {cause}")
+    return path
+
+
+_LAST_SECONDS = 10.0  # that ranks wait for each other once all is written
+
+#: Those of this process that may have something to write.
+_live: weakref.WeakSet[Snapshot] = weakref.WeakSet()
+
+
+@atexit.register
+def _finish() -> None:
+    """A program that ends well has its last snapshot."""
+    for snapshot in list(_live) if getattr(sys, "last_value", None) is None and not forked() else ():
+        try:
+            snapshot.close()
+        except Error as error:
+            log.warning("%s", error)

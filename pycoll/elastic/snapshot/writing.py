@@ -1,0 +1,127 @@
+"""Writes a snapshot: what all ranks do together in the background, on a communicator of their own.
+
+Each rank writes its part and brings it to the disk. Only once all have, the snapshot gets its name; only once it has
+that everywhere, older ones are removed. So one is complete at any moment, whoever ends when.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from torch.distributed.checkpoint import DefaultSavePlanner, FileSystemWriter, SavePlan
+
+from ...logger import log
+from ...messages.agreement import agreement
+from ..ownership import State, Tensors, part_of
+from .folder import Folder, Refusal, all_or_none, complete_in, name_of, number_of, put, snapshots_in, step_of
+from .manifest import MANIFEST, METADATA, File, Manifest
+from .peer_memory import keep_for_peers
+
+if TYPE_CHECKING:
+    from ...comm import Communicator
+
+
+def write(comm: Communicator, disk: Folder, memory: Folder | None, state: State) -> None:
+    """Collective. Where it raises, the snapshots before are there as they were.
+
+    Raises Refusal that says who could not write and why, or MismatchError where ranks save different steps, on all
+    ranks; PeerFailed or Timeout.
+    """
+    with agreement(comm, "Snapshot") as facts:
+        facts.update({"the step": state.step, "what all ranks have": state.common})
+    led = [folder for folder in (disk, memory) if folder and folder.leads]
+    with all_or_none(comm, "read", disk.path):
+        numbers = [number_of(name) for folder in led for name in snapshots_in(folder.path)]
+        mine = max(numbers, default=0), complete_in(disk.path) if disk.leads else []
+    highest, every = zip(*comm.allgather_object(mine), strict=True)
+    name, complete = name_of(max(highest) + 1, state.step), {name for names in every for name in names}
+    for folder in led:
+        with _tidying(comm, folder):
+            folder.remove_all_but(complete, 0 if folder is disk else max(highest))
+    part = part_of(comm, state)
+    try:
+        _write_all(comm, disk, memory, name, part)
+        for folder in led:
+            with _tidying(comm, folder):
+                if folder is memory:
+                    folder.begin(name)  # where there was no room, it has nothing
+                    folder.finish(name)
+                folder.remove_old({*complete, name})
+    except Refusal:
+        for folder in led:
+            folder.discard(name)
+        raise
+    finally:
+        for folder in led:
+            folder.end()
+
+
+@contextmanager
+def _tidying(comm: Communicator, folder: Folder) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        log.warning("Snapshot: rank %d could not remove old ones in %s: %s", comm.rank, folder.path, error)
+
+
+def _write_all(comm: Communicator, disk: Folder, memory: Folder | None, name: str, part: Tensors) -> None:
+    """Until the snapshot is complete on disks."""
+    folder = disk.unfinished(name)
+    with all_or_none(comm, "write to", folder):
+        if disk.leads:
+            disk.begin(name)
+    with all_or_none(comm, "write to", folder):
+        folder.mkdir(exist_ok=True)  # a network file system may not show it to this node yet
+        written = _write_part(folder, part, comm.rank, comm.size)
+        files = {path.name: File.at(path) for path in folder.glob(f"__{comm.rank}_*")}
+    parts = comm.allgather_object(files)
+    if memory:
+        keep_for_peers(comm, disk, memory, name, parts)
+    everything, tables = comm.gather_object(written), {}
+    with all_or_none(comm, "write to", folder):
+        if everything:
+            tables[METADATA] = _metadata(folder, everything)
+            about = {file: about for each in parts for file, about in each.items()}
+            about[METADATA] = File.at(folder / METADATA)
+            tables[MANIFEST] = Manifest(step_of(name), comm.size, about).text().encode()
+    tables = comm.broadcast_object(tables)
+    with all_or_none(comm, "write to", folder):
+        if disk.leads:
+            for file, content in tables.items():
+                put(folder / file, content)
+    # All that it consists of is on disks now: from the first name on that is given, it is complete.
+    with all_or_none(comm, "give its name to", folder):
+        if disk.leads:
+            disk.finish(name)
+
+
+def _write_part(folder: Path, part: Tensors, rank: int, size: int) -> tuple[Any, Any]:
+    """Writes tensors as torch.distributed.checkpoint does; returns its plan, and where it put them."""
+    nested: dict[str, Tensors] = {}
+    for name, tensor in part.items():
+        what, _, way = name.partition(".")
+        nested.setdefault(what, {})[way] = tensor
+    planner, writer = DefaultSavePlanner(), _writer(folder)
+    planner.set_up_planner(state_dict=nested, is_coordinator=True)
+    plans = [SavePlan([])] * size
+    plans[rank] = planner.create_local_plan()
+    plan = planner.finish_plan(writer.prepare_global_plan(plans)[rank])  # which names the file after the rank
+    return plan, writer.write_data(plan, planner).wait()
+
+
+def _metadata(folder: Path, written: list[tuple[Any, Any]]) -> bytes:
+    """The table of what all ranks have written."""
+    plans, results = zip(*written, strict=True)
+    _, metadata = DefaultSavePlanner().create_global_plan(list(plans))
+    _writer(folder).finish(metadata, list(results))
+    return (folder / METADATA).read_bytes()
+
+
+def _writer(folder: Path) -> FileSystemWriter:
+    return FileSystemWriter(folder, per_thread_copy_ahead=0)  # all is in host memory
+
+
+__all__ = ["write"]

@@ -1,0 +1,217 @@
+"""Settings from the environment: all names that there are, and what Python reads of them, once when a world is made."""
+
+from __future__ import annotations
+
+import difflib
+import importlib.util
+import os
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from ..arguments import check_name
+from ..errors import InvalidArgument
+from ..logger import FORMATS, log, set_format
+from . import variables
+from .job import Job
+from .trace_settings import TraceSettings
+from .tuning import Rule, algorithm_names, load_rules
+
+#: What users may set. docs/transports.md says what each means; a test compares.
+NAMES = (
+    "PYCOLL_ALGO",
+    "PYCOLL_CUDA_MPI",
+    "PYCOLL_EVENTS",
+    "PYCOLL_FLIGHT_DIR",
+    "PYCOLL_FLIGHT_PREFIX",
+    "PYCOLL_HEARTBEAT",
+    "PYCOLL_INTERFACE",
+    "PYCOLL_INTERFACES",
+    "PYCOLL_JOIN",
+    "PYCOLL_LIBMPI",
+    "PYCOLL_LOG",
+    "PYCOLL_LOG_FORMAT",
+    "PYCOLL_METRICS",
+    "PYCOLL_NCCL",  # read by csrc/device/nccl_library.cc
+    "PYCOLL_SECRET",
+    "PYCOLL_SILENCE",
+    "PYCOLL_SIMD",  # read by csrc/kernels/simd.cc
+    "PYCOLL_SINGLE_COPY",  # read by csrc/transport/shm/probe.cc, as is the next one
+    "PYCOLL_STORES",
+    "PYCOLL_TIMELINE",
+    "PYCOLL_TIMEOUT",
+    "PYCOLL_TRANSPORT",
+    "PYCOLL_TUNED",
+    "PYCOLL_WEIGHT",
+)
+#: What the command `pycoll` tells the processes that it starts.
+FROM_COMMAND = (
+    "PYCOLL_DOCTOR_GPU",
+    "PYCOLL_RUN_BREAKDOWN",
+    "PYCOLL_RUN_DIR",
+    "PYCOLL_RUN_LOGS",
+    "PYCOLL_RUN_RANK",
+    "PYCOLL_RUN_TAG",
+)
+
+_LEVELS = ("debug", "info", "warning", "error", "critical", "notset")
+_LEVEL_SYNONYMS = {"warn": "warning", "fatal": "critical"}  # Python's logging knows them
+_TRANSPORTS = ("auto", "shm", "mpi", "tcp")
+_LONGEST_SILENCE = 1e8  # seconds, three years: the core adds multiples of it to a clock of nanoseconds
+
+
+@dataclass(frozen=True)
+class Settings:
+    """transport "auto", "shm", "mpi" or "tcp"; algo a name or None; rules: the measured table.
+
+    timeout: seconds that an operation may take. silence: seconds that a rank of another host may leave a question
+    without an answer over MPI. heartbeat: seconds that it may give no sign of life. interface: names of the
+    network interfaces for TCP, with commas; "": any. interfaces: that data take at the same time. secret: that ranks
+    know who meet without MPI or torch. join: addresses of members of a job under way, one of whom lets this process in.
+    weight: this rank's votes on which side of a partition goes on. job: where ranks come that are started again.
+    lobby_port: at which others have known this rank before it rejoined.
+    expects_losses: ranks go on when one is lost, so one that is stopped is lost after `heartbeat` on this node, too.
+    cuda_mpi: whether MPI is tried with the memory of CUDA devices; None: if it says that it takes that. refusal: a
+    sentence that says what was wrong with all this, or "": make_group() raises it on all ranks. warning: one that
+    it logs on rank 0, or "".
+    """
+
+    timeout: float = 300.0
+    silence: float = 4.0
+    transport: str = "auto"
+    algo: str | None = None
+    rules: list[Rule] = field(default_factory=list)
+    refusal: str = ""
+    cuda_mpi: bool | None = None
+    heartbeat: float = 0.25
+    interface: str = ""
+    secret: str = field(default="", repr=False)
+    interfaces: tuple[str, ...] = ()
+    join: tuple[str, ...] = ()
+    weight: int = 1
+    trace: TraceSettings = field(default_factory=TraceSettings)
+    expects_losses: bool = False
+    job: Job | None = None
+    lobby_port: int = 0
+    warning: str = ""
+
+    @staticmethod
+    def from_environment(timeout: float | None = None, transport: str | None = None) -> Settings:
+        """Arguments win over PYCOLL_TIMEOUT, PYCOLL_TRANSPORT, PYCOLL_ALGO; these over what is shipped."""
+        try:
+            return Settings._read(timeout, transport)
+        except InvalidArgument as wrong:
+            return Settings(refusal=str(wrong))
+
+    @staticmethod
+    def _read(timeout: float | None, transport: str | None) -> Settings:
+        if level := variables.choice("PYCOLL_LOG", _LEVELS, _LEVEL_SYNONYMS):
+            log.setLevel(level.upper())
+        set_format(variables.choice("PYCOLL_LOG_FORMAT", FORMATS) or "text")
+        if timeout is not None:
+            seconds = variables.checked_seconds("timeout", timeout)
+        else:
+            seconds = variables.seconds("PYCOLL_TIMEOUT", Settings.timeout)
+        interface, interfaces = ",".join(variables.items("PYCOLL_INTERFACE")), variables.items("PYCOLL_INTERFACES")
+        secret = os.environ.get("PYCOLL_SECRET", "")  # every character of it counts
+        rules, warning = _measured()
+        return Settings(
+            timeout=seconds,
+            silence=min(variables.seconds("PYCOLL_SILENCE", Settings.silence), _LONGEST_SILENCE),
+            heartbeat=min(variables.seconds("PYCOLL_HEARTBEAT", Settings.heartbeat), _LONGEST_SILENCE),
+            transport=transport_named(transport) if transport else _transport(),
+            algo=_algo(),
+            rules=rules,
+            warning=warning,
+            cuda_mpi=variables.flag("PYCOLL_CUDA_MPI"),
+            interface=interface,
+            secret=secret,
+            interfaces=interfaces,
+            join=variables.items("PYCOLL_JOIN"),
+            weight=variables.count("PYCOLL_WEIGHT", 1),
+            trace=_trace(interface or ",".join(interfaces), secret),
+        )
+
+
+def transport_named(given: str) -> str:
+    """One of "auto", "shm", "mpi" and "tcp"."""
+    return check_name("init", "transport", given.strip().lower() if isinstance(given, str) else given, _TRANSPORTS)
+
+
+def _transport() -> str:
+    try:
+        return transport_named(variables.text("PYCOLL_TRANSPORT") or "auto")
+    except InvalidArgument as wrong:
+        raise InvalidArgument(f"{wrong} in PYCOLL_TRANSPORT") from None
+
+
+def _algo() -> str | None:
+    given = variables.text("PYCOLL_ALGO")
+    if given and given.lower() not in algorithm_names():
+        raise InvalidArgument(f'algo is "{given}", wanted one of {", ".join(algorithm_names())} in PYCOLL_ALGO')
+    return given.lower() or None
+
+
+def _trace(interface: str, secret: str) -> TraceSettings:
+    timeline = variables.path("PYCOLL_TIMELINE")
+    if timeline and timeline.exists() and not timeline.is_file():
+        raise InvalidArgument(f"init: PYCOLL_TIMELINE is {timeline}, wanted a regular file such as out.json.gz")
+    events = 65000 if timeline else TraceSettings.events  # it is emptied twenty times a second
+    return TraceSettings(
+        variables.count("PYCOLL_EVENTS", events),
+        timeline,
+        _metrics(variables.text("PYCOLL_METRICS")),
+        variables.path("PYCOLL_FLIGHT_DIR"),
+        (variables.text("PYCOLL_FLIGHT_PREFIX") or TraceSettings.flight_prefix).removesuffix(":"),
+        variables.path("PYCOLL_RUN_DIR"),
+        bool(variables.flag("PYCOLL_RUN_BREAKDOWN")),
+        interface,
+        secret,
+    )
+
+
+def _metrics(given: str) -> tuple[str, int] | None:
+    if not given:
+        return None
+    host, _, port = given.rpartition(":")
+    if not port.isdecimal() or not 0 < int(port) < 1 << 16:
+        raise InvalidArgument(f'init: PYCOLL_METRICS is {given!r}, wanted ":port" or "host:port"')
+    if not importlib.util.find_spec("prometheus_client"):
+        raise InvalidArgument("init: PYCOLL_METRICS needs prometheus-client: pip install prometheus-client")
+    return host.strip("[]"), int(port)
+
+
+def _measured() -> tuple[list[Rule], str]:
+    """The table, and a warning if the one that was asked for is not there."""
+    try:
+        path = tuned_path()
+    except RuntimeError:  # a user without a home folder has not tuned
+        return [], ""
+    # Not an error: a job may name the file that `pycoll tune` is yet to write. /dev/null asks for no table.
+    if variables.text("PYCOLL_TUNED") and str(path) != os.devnull and not os.path.isfile(path):  # noqa: PTH113
+        return [], f"init: PYCOLL_TUNED is {path}, which is no file that can be read; algorithms are chosen by default"
+    return load_rules(path), ""
+
+
+def tuned_path() -> Path:
+    """Where `pycoll tune` writes this machine's table; PYCOLL_TUNED names another file."""
+    if named := variables.file_name("PYCOLL_TUNED"):
+        return Path(named)
+    return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "pycoll" / "tuned.json"
+
+
+def named_mpi_library() -> str:
+    """The file that PYCOLL_LIBMPI names, or ""."""
+    return variables.file_name("PYCOLL_LIBMPI")
+
+
+def warn_of_unknown() -> None:
+    """One warning for all PYCOLL_* in the environment that nothing reads; PYCOLL_TEST_* are the tests' own."""
+    known = {*NAMES, *FROM_COMMAND}
+    unknown = sorted(
+        name
+        for name in os.environ
+        if name.startswith("PYCOLL_") and name not in known and not name.startswith("PYCOLL_TEST_")
+    )
+    if unknown:
+        nearest = [f"{name} (the nearest is {difflib.get_close_matches(name, NAMES, 1, 0)[0]})" for name in unknown]
+        log.warning("init: the environment has settings that pycoll does not know: %s", ", ".join(nearest))

@@ -1,0 +1,23 @@
+"""What the environment asks to be shown; environment/settings.py reads it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+
+@dataclass(frozen=True)
+class TraceSettings:
+    """events: that a communicator's ring keeps. timeline: written at the job's end. metrics: host and first port for
+    Prometheus. flight_dir: None: in the user's cache. run_dir: of the `pycoll run` that has started the rank.
+    breakdown: it wants to know where the time went. interface, secret: as the transports have them."""
+
+    events: int = 4000
+    timeline: Path | None = None
+    metrics: tuple[str, int] | None = None
+    flight_dir: Path | None = None
+    flight_prefix: str = "gloo"
+    run_dir: Path | None = None
+    breakdown: bool = False
+    interface: str = ""
+    secret: str = field(default="", repr=False)

@@ -1,0 +1,1 @@
+"""From one group to the next: survivors, newcomers, confirmation and recovery."""

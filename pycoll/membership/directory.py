@@ -1,0 +1,76 @@
+"""What a member knows of the others, so that lost ranks find their way back: where their lobbies are, and which of the
+job's first ranks they are."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from ..bootstrap.redirect import Directions, program
+from ..environment.job import Job
+from .redirect_server import Signpost
+
+_MOST = 32  # addresses in directions
+
+
+class _Card(NamedTuple):
+    lobby: str
+    rank: int | None  # that it was started as; None if it has no rendezvous address
+    program: str
+    rendezvous: tuple[str, int, int] | None  # host, port, and the number of first ranks
+
+
+class Directory:
+    """Of the member whose lobby is at `lobby`. job: what it was started as, if ranks met at rank 0."""
+
+    def __init__(self, lobby: str, job: Job | None, secret: str) -> None:
+        self._own = _Card(lobby, job.rank if job else None, program(), (job.host, job.port, job.size) if job else None)
+        self._secret = secret
+        self._cards: dict[int, _Card] = {}  # by member number; replaced, never changed
+        self._programs: dict[int, str] = {}  # by first rank, also of those that are gone
+        self._signpost: Signpost | None = None
+
+    def card(self) -> bytes:
+        """For the other members' learn()."""
+        return json.dumps(self._own).encode()
+
+    def learn(self, cards: Mapping[int, bytes]) -> None:
+        """cards: of all members, by their numbers."""
+        self._cards = {member: _Card(*json.loads(card)) for member, card in cards.items()}
+        for card in self._cards.values():
+            self._own = self._own._replace(rendezvous=self._own.rendezvous or card.rendezvous)
+            if card.rank is not None:
+                self._programs[card.rank] = card.program
+
+    def knows(self, members: Sequence[int]) -> bool:
+        """Whether it has the cards of all these."""
+        return all(member in self._cards for member in members)
+
+    def others(self) -> list[str]:
+        """The addresses of the other members' lobbies."""
+        return [card.lobby for card in self._cards.values() if card.lobby != self._own.lobby]
+
+    def update(self, members: Sequence[int]) -> None:
+        """These are the members now. While a first rank is missing, the rendezvous address leads to their lobbies."""
+        if not self.knows(members):
+            return
+        self._cards = {member: self._cards[member] for member in members}
+        if not (self._own.rendezvous and self._vacancies()):
+            self.close()
+        elif self._signpost is None:
+            host, port, size = self._own.rendezvous
+            self._signpost = Signpost(host, port, size, self._own.rank == 0, self._secret, self._directions)
+
+    def close(self) -> None:
+        if self._signpost:
+            self._signpost.close()
+            self._signpost = None
+
+    def _vacancies(self) -> dict[int, str]:
+        size = self._own.rendezvous[2] if self._own.rendezvous else 0
+        present = {card.rank for card in self._cards.values()}
+        return {rank: self._programs.get(rank, "") for rank in range(size) if rank not in present}
+
+    def _directions(self) -> Directions:
+        return Directions([self._own.lobby, *self.others()][:_MOST], self._vacancies())

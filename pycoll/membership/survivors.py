@@ -1,0 +1,54 @@
+"""Those that are left of a group which has lost ranks, on their way to the next one. See docs/membership.md."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from .. import _core
+from ..bootstrap.rendezvous import Rendezvous
+
+
+class Survivors(Rendezvous):
+    """What groups that follow each other share: the messages by which their ranks agree on the next.
+
+    They go over what joined the first of these groups, and its ranks have the numbers that they had there.
+    """
+
+    def __init__(self, comm: Any) -> None:
+        self._names = [comm.world_rank(rank) for rank in range(comm.size)]
+        self._own = comm.rank
+        self._membership = _core.Membership(comm._hand_over())
+        self._deadline = 0.0
+
+    @property
+    def generation(self) -> int:
+        """How often the members have changed."""
+        return self._membership.generation
+
+    @property
+    def has_strays(self) -> bool:
+        """Whether ranks that were left out may live, and not know yet that they were."""
+        return self._membership.has_strays
+
+    @property
+    def dropped(self) -> int:
+        """Messages about older generations that came too late."""
+        return self._membership.dropped
+
+    def agree(self, deadline: float) -> None:
+        """On who goes on: from here on this is a rendezvous of theirs. deadline: of time.monotonic()."""
+        self._deadline = deadline
+        self._membership.agree(max(deadline - time.monotonic(), 0))
+        members = self._membership.members
+        self.rank, self.size = members.index(self._own), len(members)
+
+    def allgather(self, mine: bytes) -> list[bytes]:
+        return self._membership.allgather(mine, max(self._deadline - time.monotonic(), 0))
+
+    def world_rank(self, rank: int) -> int:
+        return self._names[self._membership.members[rank]]
+
+    def leave(self) -> None:
+        """The others see that this rank takes part no more."""
+        self._membership.leave()
