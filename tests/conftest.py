@@ -12,6 +12,8 @@ import fork_server
 import pytest
 from cuda_stand_in import runtime
 
+pytest.register_assert_rewrite("support")
+
 # Ranks write to one stream: unbuffered, a line and its end would be two writes, and lines of ranks would mix.
 os.environ.pop("PYTHONUNBUFFERED", None)
 # Each rank that starts imports what it needs. Compiling torch's modules anew would double the seconds that takes.

@@ -4,19 +4,17 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import time
 from pathlib import Path
 
 import pytest
+from support.commands import LAUNCHERS, PYCOLL, run
 
 import pycoll.cli
 from pycoll.cli.run.mpirun import Mpi, Placement, command
 from pycoll.cli.run.supervise import fate
 from pycoll.environment.mpi_library import find_mpirun
 
-PYCOLL = [sys.executable, "-m", "pycoll.cli"]
-LAUNCHERS = [pytest.param("mpi", marks=pytest.mark.mpi), "env"]
 RANK = 'next(int(os.environ[n]) for n in ("OMPI_COMM_WORLD_RANK", "PMI_RANK", "RANK") if n in os.environ)'
 
 pytestmark = pytest.mark.skipif(find_mpirun() is None, reason="no mpirun")
@@ -32,10 +30,6 @@ def script(tmp_path):
         return str(path)
 
     return write
-
-
-def run(*words: str, timeout: float = 60) -> subprocess.CompletedProcess:
-    return subprocess.run([*PYCOLL, "run", *words], capture_output=True, text=True, timeout=timeout)
 
 
 def alive(mark: str) -> list[str]:

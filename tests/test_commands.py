@@ -12,7 +12,7 @@ import time
 
 import numpy as np
 import pytest
-from test_cli import LAUNCHERS, PYCOLL, run
+from support.commands import LAUNCHERS, PYCOLL, run
 
 import pycoll
 from pycoll.cli.bench.collectives import COLLECTIVES

@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 import pytest
 from launch import run_forked
-from test_handover import Program, run
-from test_survivors import well
+from support.growing_training import Program, run
+from support.survivors import well
 
 import pycoll
 from pycoll import gossip

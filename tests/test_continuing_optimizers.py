@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 from launch import run_forked
-from test_continuation import FIRST, STEPS, Training
-from test_survivors import die_within, well
+from support.continued_training import FIRST, STEPS, Training
+from support.survivors import die_within, well
 
 import pycoll
 from pycoll import gossip

@@ -11,7 +11,7 @@ import torch
 import torch._dynamo  # a process's first optimizer imports it, for seconds: once for all forks
 import torch.distributed as dist
 from launch import run_forked
-from test_survivors import well
+from support.survivors import well
 
 import pycoll
 

@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 from launch import run_forked
-from test_handover import KINDS, Program, count_samples, run, torch
-from test_server_losses import counting
-from test_survivors import well
+from support.counting_server import counting
+from support.growing_training import KINDS, Program, count_samples, run, torch
+from support.survivors import well
 from waiting import NEVER
 
 import pycoll

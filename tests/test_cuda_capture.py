@@ -11,7 +11,7 @@ import pytest
 from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DEFAULT, DeviceArray, Event, Stream
 from cuda_stand_in.runtime import CudaError, call, get
-from test_cuda_stand_in import copy, launch
+from support.cuda_calls import copy, launch
 
 pytestmark = pytest.mark.skipif(bool(cuda_stand_in.why_not()), reason=cuda_stand_in.why_not())
 

@@ -10,9 +10,10 @@ import cuda_stand_in
 import numpy as np
 import pytest
 from cuda_stand_in import runtime
-from cuda_stand_in.arrays import DEFAULT, DeviceArray, Stream, handle_of
+from cuda_stand_in.arrays import DeviceArray, Stream
 from cuda_stand_in.runtime import CudaError, call, get
 from launch import run_forked
+from support.cuda_meeting import kernel, meet, places
 
 pytestmark = pytest.mark.skipif(bool(cuda_stand_in.why_not()), reason=cuda_stand_in.why_not())
 
@@ -24,43 +25,6 @@ def settings():
     """Changes settings for one test."""
     yield runtime.configure
     runtime.configure(devices=1, no_peer=0, no_ipc=0, patience=60)
-
-
-class Dim3(ctypes.Structure):
-    _fields_ = [(axis, ctypes.c_uint32) for axis in "xyz"]
-
-
-class Meeting(ctypes.Structure):
-    """The parameter of the kernel in cuda_stand_in/bodies/meeting.cc."""
-
-    _fields_ = [(name, ctypes.c_uint64) for name in ("places", "count", "first", "value", "abort", "sums")]
-
-
-KERNEL = ctypes.c_char(b"\0")  # the kernel is known by an address
-
-
-def kernel():
-    import pycoll._cuda  # noqa: F401  # knows the bodies
-
-    name = b"run_body<cuda_stand_in::Meeting>(cuda_stand_in::Meeting)"
-    getattr(runtime.library(), "__cudaRegisterFunction")(None, ctypes.byref(KERNEL), None, name, 0, *[None] * 5)
-    return ctypes.byref(KERNEL)
-
-
-def meet(places, first, value, blocks=1, abort=0, stream=DEFAULT):
-    """Launches it; returns what its blocks will have seen."""
-    sums = DeviceArray(np.full(blocks, 77, np.uint64), stream=stream)
-    address, count = places if isinstance(places, tuple) else (places.address, places.size)
-    parameter = Meeting(address, count, first, value, abort, sums.address)
-    parameters = (ctypes.c_void_p * 1)(ctypes.addressof(parameter))
-    call("cudaLaunchKernel", kernel(), Dim3(blocks, 1, 1), Dim3(256, 1, 1), parameters, 0, handle_of(stream))
-    return sums
-
-
-def places(count):
-    made = DeviceArray(np.zeros(count, np.uint64))
-    call("cudaDeviceSynchronize")
-    return made
 
 
 def most_resident():

@@ -15,8 +15,8 @@ import ctypes
 import numpy as np
 from cuda_stand_in.arrays import *
 from cuda_stand_in.runtime import *
-from test_cuda_peers import meet, places
-from test_cuda_stand_in import copy, pinned
+from support.cuda_meeting import meet, places
+from support.cuda_calls import copy, pinned
 
 def fill(x, stream, bytes=None):
     call("cudaMemsetAsync", x.address, 1, bytes or x.nbytes, stream.handle)

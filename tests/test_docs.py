@@ -13,8 +13,8 @@ import pytest
 from devices import on_device
 from launch import run_forked, run_ranks
 from snippets import FIRST, ROOT, all_blocks, blocks_of, follow, shell
-from test_hosts import LAUNCHER, Hosts, missing
-from test_survivors import well
+from support.namespaces import LAUNCHER, Hosts, missing
+from support.survivors import well
 from workers import fragments
 
 from pycoll import __version__

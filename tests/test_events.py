@@ -17,7 +17,7 @@ import torch
 import torch._dynamo  # a process's first optimizer imports it, for seconds: once for all forks
 from launch import run_forked
 from prometheus_client.parser import text_string_to_metric_families
-from test_survivors import well
+from support.survivors import well
 from waiting import Flags
 
 import pycoll

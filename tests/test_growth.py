@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import pytest
 from launch import patience, run_forked
-from test_survivors import well
+from support.survivors import well
 
 import pycoll
 from pycoll.cli.run.elastic import PAUSE, TRIES, Elastic

@@ -11,15 +11,12 @@ from pathlib import Path
 
 import pytest
 from launch import available, mpi_kind
+from support.namespaces import LAUNCHER, Hosts, missing
 
 from pycoll.cli.doctor.check_hosts import line_of
 from pycoll.environment.tuning import load_rules, rules_over
 
 ROOT = Path(__file__).parent.parent
-sys.path.insert(0, str(ROOT / "tools" / "hosts"))
-
-from hosts import LAUNCHER, Hosts, missing  # noqa: E402
-
 WORKER = str(ROOT / "tests" / "workers" / "hosts.py")
 DEADLINE = 90.0
 

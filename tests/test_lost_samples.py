@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
-from test_handover import run
+from support.growing_training import run
 
 torch = pytest.importorskip("torch")
 from torch.utils.data import DataLoader  # noqa: E402

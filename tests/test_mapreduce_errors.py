@@ -5,7 +5,7 @@ import time
 
 import numpy as np
 import pytest
-from test_mapreduce import fails, halves, no_budget, over  # noqa: F401
+from support.mapreduce_jobs import fails, halves, no_budget, over  # noqa: F401
 
 import pycoll
 from pycoll import loopback, mapreduce

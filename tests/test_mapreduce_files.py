@@ -8,7 +8,7 @@ import math
 import zipfile
 
 import pytest
-from test_mapreduce import fails, no_budget, over  # noqa: F401
+from support.mapreduce_jobs import fails, no_budget, over  # noqa: F401
 
 import pycoll
 from pycoll import mapreduce

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 from launch import run_forked
-from test_survivors import die_within, well
+from support.survivors import die_within, well
 
 import pycoll
 from pycoll import mapreduce

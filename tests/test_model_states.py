@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from launch import run_forked
-from test_survivors import well
+from support.survivors import well
 
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402

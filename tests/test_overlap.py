@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 from launch import run_forked
-from test_survivors import well
+from support.survivors import well
 from waiting import Flags, until
 
 COUNT = 16 << 18  # float32: 16 MiB

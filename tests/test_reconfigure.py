@@ -9,7 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from launch import run_forked
-from test_survivors import well
+from support.survivors import well
 
 import pycoll
 from pycoll.torch.reconfigurable import ReconfigurableGroup

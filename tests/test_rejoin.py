@@ -15,7 +15,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 from launch import run_forked
-from test_survivors import well
+from support.stops import stop_for
+from support.survivors import well
 
 import pycoll
 from pycoll.bootstrap.redirect import Directions, UnderWay, program
@@ -30,11 +31,6 @@ from pycoll.membership.redirect_server import Signpost
 from pycoll.trace.journal import journal
 
 WORKER = Path(__file__).parent / "workers" / "restarted.py"
-
-
-def stop_for(seconds: float) -> None:
-    subprocess.Popen(["sh", "-c", f"sleep {seconds}; kill -CONT {os.getpid()}"])
-    os.kill(os.getpid(), signal.SIGSTOP)
 
 
 def free_address() -> str:

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 from launch import run_forked
-from test_survivors import well
+from support.survivors import well
 
 torch = pytest.importorskip("torch")
 from torch.utils.data import DataLoader  # noqa: E402

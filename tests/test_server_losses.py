@@ -12,8 +12,9 @@ from typing import Any
 
 import pytest
 from launch import run_forked
-from test_rejoin import stop_for
-from test_survivors import die_within, well
+from support.counting_server import PUSHES, SIZE, counting
+from support.stops import stop_for
+from support.survivors import die_within, well
 from waiting import NEVER
 
 import pycoll
@@ -21,20 +22,12 @@ import pycoll
 torch = pytest.importorskip("torch")
 importlib.import_module("torch._dynamo")  # a process's first optimizer does, for seconds: once for all children
 
-SIZE, PUSHES = 3000, 60
 MODES: dict[str, dict[str, Any]] = {
     "sync": {"mode": "sync"},
     "async": {"mode": "async"},
     "pull codec": {"mode": "async", "pull_codec": pycoll.Int8()},
     "servers of their own": {"mode": "async", "servers": [0, 1], "workers": [2, 3]},
 }
-
-
-def counting(comm: pycoll.Communicator, **options: Any) -> pycoll.ParameterServer:
-    """Every push of ones adds one to all parameters."""
-    named = [(name, torch.nn.Parameter(torch.zeros(SIZE))) for name in "abcd"]
-    optimizer = torch.optim.SGD([p for _, p in named], lr=1.0)
-    return pycoll.ParameterServer(optimizer, named, comm, on_failure="continue", piece_bytes=4000, **options)
 
 
 @pytest.mark.parametrize("how", MODES)

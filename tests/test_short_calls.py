@@ -6,7 +6,7 @@ import sys
 import numpy as np
 import pytest
 from launch import run_forked
-from test_survivors import well
+from support.survivors import well
 
 import pycoll
 

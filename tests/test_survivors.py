@@ -7,9 +7,7 @@ import hashlib
 import itertools
 import json
 import os
-import random
 import signal
-import threading
 import time
 import weakref
 from dataclasses import replace
@@ -18,7 +16,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from launch import Outcome, mpi_kind, run_forked, run_ranks
+from launch import mpi_kind, run_forked, run_ranks
+from support.survivors import die_within, well
 from waiting import NEVER, Flags, is_stopped, until
 
 import pycoll
@@ -27,18 +26,6 @@ from pycoll.comm.continuing import ContinuingCommunicator
 
 SEEDS = 12
 COUNT = 50_000
-
-
-def die_within(seconds: float, seed: int, how: int = signal.SIGKILL) -> None:
-    """At a random moment, whatever this process is doing then."""
-    threading.Timer(random.Random(seed).uniform(0, seconds), os.kill, (os.getpid(), how)).start()
-
-
-def well(outcomes: list[Outcome], lost: set[int]) -> list[str]:
-    """What the survivors printed, all of whom must have ended well."""
-    text = "\n".join(f"rank {rank}: {each.code}\n{each.output}" for rank, each in enumerate(outcomes))
-    assert all(each.code == (-signal.SIGKILL if rank in lost else 0) for rank, each in enumerate(outcomes)), text
-    return [each.output for rank, each in enumerate(outcomes) if rank not in lost]
 
 
 def sums(comm: pycoll.Communicator, least: int) -> pycoll.Communicator:

@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 import torch
 from launch import run_forked
-from test_hosts import missing
-from test_survivors import well
+from support.namespaces import missing
+from support.survivors import well
 from watching import CULPRIT, browser_page, command
 
 import pycoll

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 from launch import run_forked
-from test_hosts import missing
-from test_survivors import well
+from support.namespaces import missing
+from support.survivors import well
 from watching import browser_page, command, faulty_job, running, view_with
 
 from pycoll.trace.client import Client

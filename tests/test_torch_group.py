@@ -2,12 +2,11 @@
 
 import itertools
 import os
-import tempfile
 import threading
 import time
 
 import pytest
-from launch import run_forked
+from support.torch_ranks import run
 
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
@@ -20,20 +19,6 @@ from pycoll.torch.completion import completions  # noqa: E402
 
 SIZE = 3
 F8 = torch.float8_e5m2  # can be moved, not reduced
-
-
-def run(size, body, ends=(0, 0, 0)):
-    """body(group) on ranks that torch.distributed knows; they end with these codes."""
-    with tempfile.TemporaryDirectory(prefix="pycoll-test-") as folder:
-
-        def rank(comm):
-            torch.set_num_threads(1)
-            dist.init_process_group("pycoll", f"file://{folder}/store", rank=comm.rank, world_size=comm.size)
-            body(dist.group.WORLD)
-            dist.destroy_process_group()
-
-        ranks = run_forked(size, rank, timeout=60)
-    assert [one.code for one in ranks] == list(ends[:size]), "\n".join(one.output for one in ranks)
 
 
 def ones(count, dtype=torch.float32):

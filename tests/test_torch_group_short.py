@@ -9,7 +9,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
-from test_torch_group import run  # noqa: E402
+from support.torch_ranks import run  # noqa: E402
 from waiting import until  # noqa: E402
 
 import pycoll  # noqa: E402

@@ -6,7 +6,7 @@ import warnings
 import numpy as np
 import pytest
 from launch import run_forked
-from test_survivors import well
+from support.survivors import well
 
 
 def with_a_late_peer(early, late):
