@@ -14,7 +14,7 @@ from waiting import Flags, until
 from watching import CULPRIT, command, faulty_job, view_with
 
 import pycoll
-from pycoll.cli.run.launch import free_port
+from pycoll.control.sockets import free_port
 from pycoll.trace import flight
 
 HERE = next(f"culprit.py:{i}" for i, line in enumerate(CULPRIT.read_text().splitlines(), 1) if "# here" in line)
@@ -67,7 +67,7 @@ def ask():
     opened, open_at_once, Path.open = threading.Event(), Path.open, open_slowly
     journal().error += " again"
     answer = observer()._answer
-    threading.Thread(target=answer, args=("record", b"1"), daemon=True).start()
+    threading.Thread(target=answer, args=("record", b"1", True), daemon=True).start()
     assert opened.wait(60)
     if sys.argv[3] == "killed":
         os.kill(os.getpid(), 9)

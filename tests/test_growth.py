@@ -12,7 +12,6 @@ import sys
 import time
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
@@ -22,9 +21,8 @@ from support.survivors import well
 import pycoll
 from pycoll.cli.run.elastic import PAUSE, TRIES, Elastic
 from pycoll.comm.members import join
-from pycoll.control.connection import Line
 from pycoll.environment.settings import Settings
-from pycoll.membership import join_server
+from pycoll.key import Key
 from pycoll.membership.join_client import knock
 
 WORKER = Path(__file__).parent / "workers" / "elastic.py"
@@ -45,7 +43,9 @@ def test_newcomers_join(transport: str) -> None:
         part = comm.split(0 if comm.rank < 2 else None)
         address = comm.broadcast_object(part.join_address if part else None, root=1)
         if part is None:
-            strange = socket.create_connection((address.rpartition(":")[0], int(address.rpartition(":")[2])), 5)
+            strange = socket.create_connection(
+                (address.rpartition("@")[2].rpartition(":")[0], int(address.rpartition(":")[2])), 5
+            )
             strange.sendall(b"GET / HTTP/1.1\r\n\r\n" * 10)
             settings = Settings(30, transport=transport, heartbeat=patience(transport), join=("127.0.0.1:1", address))
             joined = join(settings, pycoll.Communicator)
@@ -86,11 +86,11 @@ def test_who_does_not_know_the_secret_is_not_let_in() -> None:
     def body(comm: pycoll.Communicator) -> None:
         part = comm.split(0 if comm.rank == 0 else None)
         if part:
-            part._settings = replace(part._settings, secret="ours")
+            part._settings = replace(part._settings, key=Key("ours", "given"))
         address = comm.broadcast_object(part.join_address if part else None)
         if part is None:
             with pytest.raises(pycoll.Timeout, match="was not let in at"):
-                knock([address], Settings(0.5, secret="theirs"))
+                knock([address], Settings(0.5, key=Key("theirs", "given")))
             comm.barrier()
             return
         until = time.monotonic() + 0.6
@@ -99,28 +99,6 @@ def test_who_does_not_know_the_secret_is_not_let_in() -> None:
         comm.barrier()
 
     well(run_forked(2, body, 30), set())
-
-
-def test_who_is_slow_to_knock_is_heard_at_the_next_look(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Members look at the end of a step; that may take longer than anybody is given to say what he wants."""
-    monkeypatch.setattr(join_server, "_GREETING_SECONDS", 0.1)
-    place = join_server.Lobby(Settings())
-    with socket.create_connection(("127.0.0.1", int(place.address.rpartition(":")[2])), 5) as connection:
-        line = Line(connection, "")
-
-        def wait(ready: Any) -> bytes:
-            place.look()
-            assert place.waiting == 0
-            while (found := ready()) is None:
-                assert line.fill()
-            return found
-
-        line.greet(0, 0, wait)
-        line.send(join_server.KNOCK, 5)
-        time.sleep(0.2)
-        place.look()
-        assert place.waiting == 1
-    place.close()
 
 
 def test_lost_members_are_left_out_by_grow() -> None:

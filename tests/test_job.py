@@ -9,6 +9,7 @@ import pytest
 from pycoll.bootstrap.tcp_rendezvous import TcpRendezvous
 from pycoll.environment.job import Job, find_job, first_host, job_at
 from pycoll.errors import InvalidArgument, Timeout, TransportError
+from pycoll.key import Key
 
 TORCHRUN = {"RANK": "1", "WORLD_SIZE": "4", "MASTER_ADDR": "a", "MASTER_PORT": "5"}
 
@@ -72,7 +73,7 @@ def gather(jobs, timeout=10, secrets=None):
 
     def be(i):
         try:
-            meeting = TcpRendezvous(jobs[i], timeout, secrets[i] if secrets else "")
+            meeting = TcpRendezvous(jobs[i], timeout, Key(secrets[i], "given") if secrets else None)
             outcomes[i] = [meeting.allgather(bytes([i]) * i), meeting.allgather(b"x")]
         except Exception as error:
             outcomes[i] = error
@@ -106,7 +107,7 @@ def test_two_with_one_rank(port):
 def test_a_rank_that_ends_while_others_come(port):
     def leave():
         one = TcpRendezvous(Job(1, 3, "localhost", port, ""), 20)
-        one._lines[0].send(b"here", 5)  # and its connection ends with it
+        one._connections[0].request("gather", b"here", 5)  # and its connection ends with it
 
     leaving = threading.Thread(target=leave)
     leaving.start()

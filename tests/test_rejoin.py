@@ -21,13 +21,14 @@ from support.survivors import well
 import pycoll
 from pycoll.bootstrap.redirect import Directions, UnderWay, program
 from pycoll.bootstrap.tcp_rendezvous import TcpRendezvous
-from pycoll.control.dial import first_to_answer
+from pycoll.control.dial import dial
 from pycoll.environment.job import job_at
 from pycoll.environment.settings import Settings
+from pycoll.key import Key
 from pycoll.membership import join_client
 from pycoll.membership.directory import Directory
 from pycoll.membership.join_server import Invitation, Lobby
-from pycoll.membership.redirect_server import Signpost
+from pycoll.membership.redirect_server import RedirectServer
 from pycoll.trace.journal import journal
 
 WORKER = Path(__file__).parent / "workers" / "restarted.py"
@@ -105,7 +106,7 @@ def test_members_that_do_not_answer_delay_nobody() -> None:
 
     (thread := threading.Thread(target=look)).start()
     try:
-        line = first_to_answer([silent.address, "127.0.0.1:1", "no port", answering.address], "", 20)
+        line = dial([silent.address, "127.0.0.1:1", "no port", answering.address], Key(), 20, request="watch")
         with line.socket:
             assert answering.address.endswith(f":{line.socket.getpeername()[1]}")
     finally:
@@ -121,11 +122,13 @@ def test_a_member_that_falls_silent_is_given_up(monkeypatch: pytest.MonkeyPatch)
     first, other = Lobby(Settings()), Lobby(Settings())
     invitation = Invitation(1, 2, "a:1", [0, 1], 1)
     with ThreadPoolExecutor(1) as thread:
-        asked = thread.submit(join_client.knock, [first.address, other.address], Settings(10))
+        addresses = [first.address]
+        asked = thread.submit(join_client.knock, addresses, Settings(10))
         for lobby in (first, other):
             while not (lobby.waiting or asked.done()):
                 lobby.look()
                 time.sleep(0.01)
+            addresses.append(other.address)
         other.invite([invitation])
         assert asked.result() == invitation
     first.close()
@@ -173,11 +176,11 @@ def test_restarted_ranks_join_by_the_rendezvous_address(victims: str, joiners: i
 def test_only_ranks_that_are_missed_follow_directions(rank: int) -> None:
     port = int(free_address().rpartition(":")[2])
     directions = Directions(["a:1", "b:2"], {})
-    signpost = Signpost("127.0.0.1", port, 2, rank != 0, "ours", lambda: directions)
+    signpost = RedirectServer("127.0.0.1", port, 2, rank != 0, Key("ours", "given"), lambda: directions)
 
     def is_directed(size: int, secret: str, seconds: float) -> bool:
         with pytest.raises(pycoll.Error) as raised:
-            TcpRendezvous(job_at(rank, size, f"127.0.0.1:{port}"), seconds, secret).allgather(b"")
+            TcpRendezvous(job_at(rank, size, f"127.0.0.1:{port}"), seconds, Key(secret, "given")).allgather(b"")
         return isinstance(raised.value, UnderWay) and raised.value.directions.are_for(rank)
 
     try:
@@ -193,8 +196,8 @@ def test_only_ranks_that_are_missed_follow_directions(rank: int) -> None:
 
 def test_those_who_joined_call_for_rank_0() -> None:
     """They have the rendezvous address from the first ranks."""
-    job = job_at(0, 2, free_address())
-    first, joined = Directory("a:1", job, ""), Directory("b:2", None, "")
+    job, key = job_at(0, 2, free_address()), Key("drawn by the first rank 0", "local")
+    first, joined = Directory("a:1", job, key), Directory("b:2", None, key)
     joined.learn({0: first.card(), 1: joined.card()})
     joined.update([1])
     try:

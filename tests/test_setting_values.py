@@ -14,7 +14,7 @@ import pycoll.cli
 from pycoll.bootstrap.tcp_rendezvous import TcpRendezvous
 from pycoll.cli import tune
 from pycoll.cli.run import history
-from pycoll.cli.run.processes import free_port
+from pycoll.control.sockets import free_port
 from pycoll.environment.job import Job
 from pycoll.environment.settings import Settings
 from pycoll.environment.tuning import load_rules
@@ -76,7 +76,11 @@ def test_levels_lists_and_paths(read, tmp_path):
     for name, level in (("warn", logging.WARNING), ("FATAL", logging.CRITICAL), ("notset", logging.NOTSET)):
         assert not read(PYCOLL_LOG=name).refusal and log.level == level
     settings = read(HOME=str(tmp_path), PYCOLL_FLIGHT_DIR="~/f", PYCOLL_INTERFACES="eth0, eth1,", PYCOLL_SECRET=" S")
-    assert (settings.trace.flight_dir, settings.interfaces, settings.secret) == (tmp_path / "f", ("eth0", "eth1"), " S")
+    assert (settings.trace.flight_dir, settings.interfaces, settings.key.secret) == (
+        tmp_path / "f",
+        ("eth0", "eth1"),
+        " S",
+    )
 
 
 @pytest.mark.parametrize("timeout", [math.inf, 1e30, 1e7])

@@ -68,21 +68,21 @@ def test_the_page_in_a_browser():
 
 def ask(address):
     with closing(Client()) as client:
-        return list(client.ask([address], b"echo this", 10).values())
+        return list(client.ask([address], b"record 7", 10).values())
 
 
 def test_only_the_job_is_answered():
     def body(comm):
-        monitor = Monitor(lambda _, rest: rest, ["127.0.0.1"], "key")
-        far = monitor.address._replace(name="elsewhere")
-        assert ask(monitor.address) == [b"this"] and not ask(far)
-        monitor.open_port()
+        monitor = Monitor(lambda _, body, is_local: body + b" local" * is_local, ["127.0.0.1"])
+        far = monitor.address._replace(name="elsewhere", secret="key")
+        assert ask(monitor.address) == [b"7 local"] and not ask(far)
+        monitor.open_port("key")
         with (
             socket.create_connection(("127.0.0.1", far.port)),
             socket.create_connection(("127.0.0.1", far.port)) as junk,
         ):
             junk.sendall(os.urandom(1000))
-            assert ask(far) == [b"this"] and not ask(far._replace(key="other"))
+            assert ask(far) == [b"7"] and not ask(far._replace(secret="other"))
         if os.geteuid() == 0:
             with socket.socket(socket.AF_UNIX) as stranger:
                 if not (child := os.fork()):

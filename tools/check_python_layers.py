@@ -15,12 +15,13 @@ from typing import NamedTuple
 
 # A room is a package or a module of pycoll/. What is compiled (_core, for example) is free to all.
 GROUND = {"errors", "arguments", "deprecated", "device_arrays", "files", "formats", "logger", "quantities"}
-GROUND |= {"threads", "torch_versions"}
+GROUND |= {"key", "threads", "torch_versions"}
 TALK = GROUND | {"messages", "codec", "trace", "comm", "membership"}
 START = {"bootstrap", "environment"}
 SYSTEM = TALK | {"data", "optim"}  # not on each other
 LAYERS: dict[str, set[str]] = {
     "errors": set(),
+    "key": set(),
     "logger": set(),
     "quantities": set(),
     "arguments": {"errors"},

@@ -17,7 +17,7 @@ from typing import Any
 from contest import machine
 from contest.contestants import AS_ROOT, OPEN_MPI_OPTIONS
 
-from pycoll.cli.run.launch import free_port
+from pycoll.control.sockets import free_port
 
 from .plan import CORES, Cell, Setting
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import secrets
@@ -16,6 +17,7 @@ from typing import Any
 from .. import _core
 from ..environment.settings import Settings
 from ..errors import Error, InvalidArgument, MismatchError, TransportError
+from ..key import Key, draw
 from ..logger import counted, log
 from ..trace.journal import journal
 from ..trace.observer import observer
@@ -68,9 +70,10 @@ def make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None = No
     peers = [_peer(rendezvous.world_rank(rank), fact) for rank, fact in enumerate(facts)]
     roster = Roster(peers, facts[0]["first_group"], link)
     transport, neighbours = roster.transport(settings.transport), roster.neighbours(rendezvous.rank)
+    _agree_on_key(settings, facts, len(neighbours) == len(peers))
     if watching:
         cards = {rendezvous.world_rank(rank): fact["observer"] for rank, fact in enumerate(facts) if fact["observer"]}
-        watching.introduce(cards, len(neighbours) < len(peers))
+        watching.introduce(cards, len(neighbours) < len(peers), settings.key)
     if link:
         for rank, fact in enumerate(facts):
             link.introduce(fact["mpi_rank"], fact["pid"] if rank in neighbours else 0, fact["started"])
@@ -149,6 +152,8 @@ def _gather_facts(rendezvous: Rendezvous, settings: Settings, link: Any | None, 
         "mpi_rank": link and link.rank,
         "tcp_links": known_links(),
         "job": secrets.token_hex(16),
+        "key": hashlib.sha256(settings.key.secret.encode()).hexdigest() if settings.key.is_drawn else "",
+        "new_key": draw().secret if rendezvous.rank == 0 else "",
         "observer": card,
         "first_group": journal().job,
         "devices": link is not None and (link.claims_devices if settings.cuda_mpi is None else settings.cuda_mpi),
@@ -158,6 +163,15 @@ def _gather_facts(rendezvous: Rendezvous, settings: Settings, link: Any | None, 
     if troubles := [fact["trouble"] for fact in facts if fact["trouble"]]:
         raise TransportError(troubles[0])
     return facts
+
+
+def _agree_on_key(settings: Settings, facts: list[dict[str, Any]], on_one_node: bool) -> None:
+    """Ranks that have no key in common take rank 0's new one, unless that has crossed a network."""
+    key = settings.key
+    if key.kind == "unknown" and settings.join:  # The members will tell.
+        return
+    if key.kind == "unknown" or (key.is_drawn and len({fact["key"] for fact in facts}) > 1):
+        key.adopt(Key(facts[0]["new_key"], "drawn") if on_one_node else Key("", "open"))
 
 
 def _peer(number: int, fact: dict[str, Any]) -> Peer:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import time
 import weakref
 from collections.abc import Callable, Iterable
@@ -77,6 +76,10 @@ class ChangingMembers(_core.Communicator):
         if self._lobby is None:
             self._lobby = Lobby(self._settings)
             publish(self._lobby.address)
+            if self._lobby.key.kind == "open" and self.rank == 0:
+                log.warning(
+                    "grow: anybody who reaches this job can join it and run code in it; set PYCOLL_SECRET on all ranks"
+                )
         return self._lobby
 
     def shrink(self, timeout: float | None = None) -> Communicator:
@@ -195,7 +198,7 @@ class ChangingMembers(_core.Communicator):
             confirm(comm)
             return comm
         size = self.size + sum(waiting)
-        place = comm.broadcast_object(_free_place(lobby.address) if self.rank == 0 else None)
+        place = comm.broadcast_object(lobby.meeting_place() if self.rank == 0 else None)
         newest = max(self._highest, *members)
         numbers = [*members, *range(newest + 1, newest + 1 + sum(waiting))]
         first = self.size + sum(waiting[: self.rank])
@@ -272,7 +275,7 @@ def join(settings: Settings, kind: Any, learn: Callable[[Any], object] | None = 
 def meet(invitation: Invitation, settings: Settings, kind: Any) -> Any:
     """The communicator of all who have the same invitation, but for its rank. Collective over them."""
     job = job_at(invitation.rank, invitation.size, invitation.address)
-    rendezvous = _Meeting(job, min(settings.timeout, _MEETING_SECONDS), settings.secret)
+    rendezvous = _Meeting(job, min(settings.timeout, _MEETING_SECONDS), settings.key)
     rendezvous.numbers = invitation.numbers
     grown = kind(make_group(rendezvous, settings))
     grown._first_generation, grown._highest = invitation.generation, invitation.numbers[-1]
@@ -285,10 +288,3 @@ class _Meeting(TcpRendezvous):
 
     def world_rank(self, rank: int) -> int:
         return self.numbers[rank]
-
-
-def _free_place(own: str) -> str:
-    """Where rank 0 will listen: at another port of its own address."""
-    with socket.socket() as probe:
-        probe.bind(("", 0))
-        return f"{own.rpartition(':')[0]}:{probe.getsockname()[1]}"

@@ -24,6 +24,7 @@ from ..environment.rank_state import State, note, note_error, own_file
 from ..environment.settings import Settings, transport_named, warn_of_unknown
 from ..environment.variables import checked_seconds
 from ..errors import Error, InvalidArgument
+from ..key import Key
 from ..logger import log, set_rank
 from ..messages.agreement import headline
 from ..messages.requests import announce
@@ -133,6 +134,8 @@ def _init(
         elif rank is None or size is None or address is None:
             raise InvalidArgument("init: rank, size and address are given together, or none of them")
         else:
+            if settings.key.is_drawn:  # by the launcher of this process, which need not have started the others
+                settings = replace(settings, key=Key())
             _world = _meet_at_rank_0(job_at(rank, size, address), settings, wait)
         set_rank(_world.world_rank(_world.rank))
         return _world
@@ -146,7 +149,7 @@ def _meet_at_rank_0(job: Job, settings: Settings, wait: bool) -> Communicator:
     while True:
         try:
             # What ranks meet at ends before they meet in the constructor: none can take it for the next world's.
-            return Communicator(make_group(TcpRendezvous(job, settings.timeout, settings.secret), settings))
+            return Communicator(make_group(TcpRendezvous(job, settings.timeout, settings.key), settings))
         except UnderWay as under_way:
             if under_way.directions.are_for(job.rank):
                 lobbies = tuple(under_way.directions.lobbies)

@@ -1,133 +1,179 @@
-"""A connection between two processes, without MPI or torch: messages that only who knows the secret can write.
+"""A connection between two processes that prove to each other that they have the key, without sending it.
 
-First they greet each other:
+    caller  "pycoll", version, rank, size, 16 random bytes, and the HMAC of all that
+    callee  16 random bytes and the HMAC of the session; zeros if the greeting's HMAC is wrong
+    caller  the HMAC of the session
 
-    who calls     "pycoll", version, rank, size, 16 random bytes
-    who is called 16 random bytes
-
-and then they send messages:
-
-    length (4 bytes, big-endian), HMAC-SHA256 (32), payload
-
-The hash is also of the session, which both have drawn, of who sends, and of how many messages there were.
+The session is the greeting with the callee's random bytes, so neither proof is good for another connection. A message
+is its length, an HMAC and its payload. That HMAC also covers the session, the direction and the message's number.
 """
 
 from __future__ import annotations
 
-import hashlib
 import hmac
 import secrets
 import socket
 import struct
+import threading
 import time
-from collections.abc import Callable
 
 from ..arguments import wait_limit
+from ..key import Key
+from .requests import MOST_BYTES
 
 _GREETING = struct.Struct("!6sHII16s")
-_MAGIC, _VERSION = b"pycoll", 1
+_MAGIC, _VERSION = b"pycoll", 2
+_NONCE, _MAC = 16, 32  # bytes
 _HEAD = struct.Struct("!I32s")
-MOST_BYTES = 1 << 28  # of a payload
+_CALLER, _CALLEE = b"caller", b"callee"
 
 
-class Line:
-    """secret: "" where there is none."""
+class Refused(ConnectionError):
+    """The two ends have different keys."""
 
-    def __init__(self, connection: socket.socket, secret: str) -> None:
-        self._secret = secret.encode()
-        self.socket, self.opened = connection, time.monotonic()
-        self.rank, self.size = -1, 0  # what the other says of itself
-        self.sends_first = False  # the one that has called
+
+class Connection:
+    """Methods raise OSError when it has ended, and ValueError for bytes that no holder of the key has sent.
+
+    One thread may send while another one reads or closes.
+    """
+
+    def __init__(self, connected: socket.socket, key: Key) -> None:
+        self.socket, self.key, self.opened = connected, key, time.monotonic()
+        self.rank, self.size = -1, 0  # what the caller says of itself
+        self.most_bytes = MOST_BYTES  # of a message that comes
+        self._own, self._other = _CALLEE, _CALLER
         self._session, self._sent, self._got = b"", 0, 0
         self._buffer = bytearray()
-        self.most_bytes = MOST_BYTES
+        self._sending = threading.Lock()
+        if connected.family != socket.AF_UNIX:
+            connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
-    def greet(self, rank: int, size: int, wait: Callable[[Callable[[], bytes | None]], bytes]) -> None:
-        """Who calls says who it is. wait: until what it is given gives something."""
-        self.call(rank, size)
-        wait(self.take_answer)
+    @property
+    def closed(self) -> bool:
+        return self.socket.fileno() < 0
 
-    def call(self, rank: int, size: int) -> None:
-        """The first half of greet()."""
-        self._session = secrets.token_bytes(16)
-        self.socket.sendall(_GREETING.pack(_MAGIC, _VERSION, rank, size, self._session))
+    def close(self) -> None:
+        with self._sending:  # Else a send could write to whatever gets the descriptor next.
+            self.socket.close()
 
-    def take_answer(self) -> bytes | None:
-        """The second half; None while the answer is not there."""
-        if answer := self.take(16):
-            self._session, self.sends_first = self._session + answer, True
-        return answer
+    # ---- The handshake. It reads only what it needs, and is called when the socket is readable.
 
+    def greet(self, rank: int, size: int) -> None:
+        self._own, self._other = _CALLER, _CALLEE
+        self._session = _GREETING.pack(_MAGIC, _VERSION, rank, size, secrets.token_bytes(_NONCE))
+        self.socket.sendall(self._session + self._mac(b"greeting"))
+
+    def hear_callee(self) -> bool:
+        """True once the callee has proven itself, and has been sent the caller's proof."""
+        if (answer := self._read(_NONCE + _MAC)) is None:
+            return False
+        if not any(answer):
+            raise Refused("it has another key; PYCOLL_SECRET must be the same on all ranks")
+        self._session += answer[:_NONCE]
+        self._check(answer[_NONCE:], _CALLEE)
+        self.socket.sendall(self._mac(_CALLER))
+        return True
+
+    @property
     def is_greeted(self) -> bool:
-        """Who is called answers the greeting once it is there; then `rank` and `size` are what the other says it is.
-        Raises ValueError if it is no greeting."""
-        if self.rank < 0 and (greeting := self.take(_GREETING.size)) is not None:
-            magic, version, rank, size, nonce = _GREETING.unpack(greeting)
-            if (magic, version) != (_MAGIC, _VERSION):
-                raise ValueError("no greeting")
-            own = secrets.token_bytes(16)
-            self.socket.sendall(own)
-            self._session, self.rank, self.size = nonce + own, rank, size
+        """The caller has the key, or replays the greeting of one that has."""
         return self.rank >= 0
 
-    def _mac(self, first: bool, number: int, payload: bytes) -> bytes:
-        about = self._session + struct.pack("!?Q", first, number)
-        return hmac.new(self._secret, about + payload, hashlib.sha256).digest()
+    def hear_caller(self) -> bool:
+        """True once the caller has proven itself."""
+        if self.is_greeted:
+            if (proof := self._read(_MAC)) is not None:
+                self._check(proof, _CALLER)
+            return proof is not None
+        if (greeting := self._read(_GREETING.size + _MAC)) is not None:
+            self._session = greeting[: _GREETING.size]
+            magic, version, rank, size, _ = _GREETING.unpack(self._session)
+            if (magic, version) != (_MAGIC, _VERSION):
+                raise ValueError("it sent no greeting")
+            if not hmac.compare_digest(greeting[_GREETING.size :], self._mac(b"greeting")):
+                self.socket.sendall(bytes(_NONCE + _MAC))
+                raise Refused(f"it says that it is rank {rank}, and has another key")
+            self._session += secrets.token_bytes(_NONCE)
+            self.socket.sendall(self._session[-_NONCE:] + self._mac(_CALLEE))
+            self.rank, self.size = rank, size
+        return False
 
-    def send(self, payload: bytes, timeout: float) -> None:
-        head = _HEAD.pack(len(payload), self._mac(self.sends_first, self._sent, payload))
-        self._sent += 1
-        self.socket.settimeout(wait_limit(timeout))
-        self.socket.sendall(head + payload)
+    def _read(self, count: int) -> bytes | None:
+        self.fill(count - len(self._buffer))
+        return self._take(count) if len(self._buffer) == count else None
 
-    def fill(self, most: int = 1 << 20) -> bool:
-        """Takes what has come, at most so many bytes; false at the end."""
-        data = self.socket.recv(most)
-        self._buffer += data
-        return bool(data)
-
-    def receive(self, seconds: float) -> bytes:
-        """The next message, and nothing of what comes behind it. Raises ValueError if it is not one of ours, and
-        OSError if there is none."""
-        self.socket.settimeout(wait_limit(seconds))
-        while (found := self.message()) is None:
-            if not self.fill(self._lacking()):
-                raise ConnectionResetError("the other has ended")
-        return found
-
-    def _lacking(self) -> int:
-        """Bytes of the next message, or of its head, that are not there."""
-        if len(self._buffer) < _HEAD.size:
-            return _HEAD.size - len(self._buffer)
-        return _HEAD.size + int(_HEAD.unpack_from(self._buffer)[0]) - len(self._buffer)
-
-    def take(self, count: int) -> bytes | None:
-        if len(self._buffer) < count:
-            return None
-        data = bytes(self._buffer[:count])
+    def _take(self, count: int) -> bytes:
+        data = bytes(memoryview(self._buffer)[:count])
         del self._buffer[:count]
         return data
 
+    def _mac(self, *parts: bytes | memoryview) -> bytes:
+        mac = hmac.new(self.key.secret.encode(), self._session, "sha256")
+        for part in parts:
+            mac.update(part)
+        return mac.digest()
+
+    def _check(self, mac: bytes, *parts: bytes | memoryview) -> None:
+        if not hmac.compare_digest(mac, self._mac(*parts)):
+            raise ValueError("it sent bytes that were not signed with the job's key")
+
+    # ---- Messages
+
+    def send(self, payload: bytes | memoryview, seconds: float) -> None:
+        with self._sending:
+            head = _HEAD.pack(len(payload), self._mac(self._own, self._sent.to_bytes(8, "big"), payload))
+            self._sent += 1
+            self.socket.settimeout(wait_limit(seconds))
+            for part in (head + payload,) if len(payload) < 1 << 16 else (head, payload):
+                self.socket.sendall(part)
+
+    def request(self, name: str, body: bytes, seconds: float) -> None:
+        self.send(name.encode() + b" " + body, seconds)
+
+    def fill(self, most: int = 1 << 16) -> None:
+        """Reads what has come, for message()."""
+        if not (data := self.socket.recv(most)):
+            raise ConnectionResetError("the other end has closed the connection")
+        self._buffer += data
+
     def message(self) -> bytes | None:
-        """The next one, if all of it is there. Raises ValueError if it is not one of ours."""
+        """The next one, if all of it has been read."""
         if len(self._buffer) < _HEAD.size:
             return None
         length, mac = _HEAD.unpack_from(self._buffer)
         if length > self.most_bytes:
-            raise ValueError(f"a message of {length} bytes")
+            raise ValueError(f"it announced a message of {length} bytes, wanted at most {self.most_bytes}")
         if len(self._buffer) < _HEAD.size + length:
             return None
-        self.take(_HEAD.size)
-        payload = self.take(length)
-        assert payload is not None
-        if not hmac.compare_digest(mac, self._mac(not self.sends_first, self._got, payload)):
-            raise ValueError("another secret")
-        self._got += 1
+        del self._buffer[: _HEAD.size]
+        payload = self._take(length)
+        self._accept(mac, payload)
         return payload
 
+    def receive(self, seconds: float) -> bytes:
+        """The next message. After a TimeoutError, for so long a silence, it may be called again."""
+        self.socket.settimeout(wait_limit(seconds))
+        while (found := self.message()) is None:
+            self.fill()
+        return found
 
-def listen(port: int = 0) -> socket.socket:
-    """At this port, or a free one, of all addresses of this machine."""
-    dual = socket.has_dualstack_ipv6()
-    family = socket.AF_INET6 if dual else socket.AF_INET
-    return socket.create_server(("", port), family=family, dualstack_ipv6=dual, backlog=256)
+    def receive_into(self, view: memoryview, seconds: float) -> None:
+        """The next message, which must be as long as the view."""
+        self.socket.settimeout(wait_limit(seconds))
+        while len(self._buffer) < _HEAD.size:
+            self.fill(_HEAD.size)
+        length, mac = _HEAD.unpack(self._take(_HEAD.size))
+        if length != len(view):
+            raise ValueError(f"it announced a message of {length} bytes, wanted {len(view)}")
+        done = min(len(self._buffer), length)
+        view[:done] = self._take(done)
+        while done < length:
+            if not (count := self.socket.recv_into(view[done:])):
+                raise ConnectionResetError("the other end has closed the connection")
+            done += count
+        self._accept(mac, view)
+
+    def _accept(self, mac: bytes, payload: bytes | memoryview) -> None:
+        self._check(mac, self._other, self._got.to_bytes(8, "big"), payload)
+        self._got += 1

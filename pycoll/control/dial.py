@@ -1,4 +1,4 @@
-"""Calls several addresses at once, so that one which is down or stopped delays nobody."""
+"""Calls control ports, several at once, so that one which is down or stopped delays nobody."""
 
 from __future__ import annotations
 
@@ -9,93 +9,158 @@ import socket
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import Any
 
-from .connection import Line
+from ..key import Key, split_address
+from .connection import Connection, Refused
+from .sockets import is_loopback, key_socket_of, user_of
 
 _AT_ONCE = 8  # addresses
-_ROUND = 1.0  # seconds after which a connection that is not made yet is tried anew
+_ROUND = 2.5  # seconds after which a connection that is not made yet is tried anew
 _TURN = 10.0  # seconds after which an address that is silent makes room for another
-_PAUSE = 0.1  # seconds between two attempts at an address that refuses
+_PAUSE = 0.02  # seconds between two attempts, for each address that refuses
+_KEY_SECONDS = 1.0  # for a process of this machine to tell its key
 
 
-def first_to_answer(addresses: Sequence[str], secret: str, seconds: float, unless: Line | None = None) -> Line | None:
-    """The line to whichever "host:port" answers the greeting first; None if something comes over `unless` before.
+class Call:
+    """One attempt, which never waits. It belongs in a selector, with itself as the data, until advance() is true.
 
-    Raises TimeoutError, with the last reason.
+    place: as connect() takes it. If `key` is unknown, the connection gets the one that the callee tells this user, or
+    none. rank, size: what the caller says of itself. Raises OSError.
+    """
+
+    def __init__(self, family: int, place: Any, key: Key, rank: int = 0, size: int = 0) -> None:
+        connecting = socket.socket(family)
+        connecting.setblocking(False)
+        self.connection, self.events = Connection(connecting, key), selectors.EVENT_WRITE
+        self._rank, self._size = rank, size
+        refused = connecting.connect_ex(place)
+        if family == socket.AF_UNIX and (refused or os.geteuid() not in (0, user_of(connecting))):
+            connecting.close()
+            raise ConnectionRefusedError("no process of this user listens there")
+
+    def advance(self, selector: selectors.BaseSelector) -> bool:
+        """When the selector says so. True once both ends are proven. Raises OSError and ValueError."""
+        connection = self.connection
+        if self.events == selectors.EVENT_READ:
+            return connection.hear_callee()
+        if code := connection.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+            raise OSError(code, os.strerror(code))
+        if connection.key.kind == "unknown":
+            connection.key = _key_of_callee(connection.socket) or connection.key
+        connection.greet(self._rank, self._size)
+        self.events = selectors.EVENT_READ
+        selector.modify(connection.socket, self.events, selector.get_key(connection.socket).data)
+        return False
+
+
+def _key_of_callee(connected: socket.socket) -> Key | None:
+    host, port = connected.getpeername()[:2]
+    if host != connected.getsockname()[0] and not is_loopback(host):
+        return None
+    with socket.socket(socket.AF_UNIX) as local:
+        local.settimeout(_KEY_SECONDS)
+        if local.connect_ex(f"\0{key_socket_of(port)}") or user_of(local) != os.geteuid():
+            return None
+        kind, _, secret = local.recv(256).decode().partition(" ")
+    return Key(secret, "local" if kind == "local" else "drawn") if secret else None
+
+
+def dial(
+    addresses: Sequence[str],
+    key: Key,
+    seconds: float,
+    *,
+    caller: tuple[int, int] = (0, 0),
+    request: str = "",
+    unless: Connection | None = None,
+    once: bool = False,
+) -> Connection:
+    """The connection to whichever "host:port" or "key@host:port" proves itself first.
+
+    caller: its rank and size. request: the first to reply to this wins. unless: raises InterruptedError when something
+    comes over that connection. once: a call that fails is not made again.
+    Raises TimeoutError with the last reason; Refused if the only address has another key; with `once` any OSError.
     """
     until = time.monotonic() + seconds
     with selectors.DefaultSelector() as selector:
-        calls = _Calls(selector, secret)
+        calls = _Calls(selector, key, caller, request)
+        if unless:
+            selector.register(unless.socket, selectors.EVENT_READ)
         try:
-            while (left := until - time.monotonic()) > 0:
-                if unless and _is_readable(unless):
-                    return None
-                calls.renew(addresses)
-                pause = time.monotonic() + min(_PAUSE, left)
-                while (left := pause - time.monotonic()) > 0:
-                    for key, _ in selector.select(left):
-                        if line := calls.advance(key):
-                            return line
+            renewal = 0.0
+            while (now := time.monotonic()) < until:
+                if now >= renewal:
+                    calls.renew(addresses, anew=not once)
+                    renewal = until if once else now + _PAUSE * min(len(addresses), _AT_ONCE)
+                for ready, _ in selector.select(min(renewal, until) - now if calls.under_way or not once else 0):
+                    if ready.data is None:
+                        raise InterruptedError("another connection has something to say")
+                    if connection := calls.advance(ready.data):
+                        return connection
+                if not calls.under_way and (once or (len(addresses) == 1 and isinstance(calls.why, Refused))):
+                    raise calls.why
         finally:
-            for key in list(selector.get_map().values()):
-                calls.end(key)
-    raise TimeoutError(calls.why)
-
-
-def _is_readable(line: Line) -> bool:
-    with selectors.DefaultSelector() as selector:
-        selector.register(line.socket, selectors.EVENT_READ)
-        return bool(selector.select(0))
+            for call in list(calls.under_way):
+                calls.end(call)
+    raise TimeoutError(calls.why.strerror or str(calls.why))
 
 
 class _Calls:
-    """Those under way. The data of a selector's key are the address and the line."""
+    def __init__(self, selector: selectors.BaseSelector, key: Key, caller: tuple[int, int], request: str) -> None:
+        self._selector, self._key, self._caller, self._request = selector, key, caller, request
+        self.under_way: dict[Call, str] = {}  # with their addresses
+        self._asked: set[Call] = set()
+        self.why: OSError = ConnectionError("nobody answers")
 
-    def __init__(self, selector: selectors.BaseSelector, secret: str) -> None:
-        self._selector, self._secret = selector, secret
-        self.why = "nobody answers"
-
-    def renew(self, addresses: Sequence[str]) -> None:
-        for key in list(self._selector.get_map().values()):
-            age, connected = time.monotonic() - key.data[1].opened, key.events == selectors.EVENT_READ
+    def renew(self, addresses: Sequence[str], *, anew: bool) -> None:
+        for call in list(self.under_way) if anew else ():
+            age, connected = time.monotonic() - call.connection.opened, call.events == selectors.EVENT_READ
             if (age > _TURN and len(addresses) > _AT_ONCE) if connected else age > _ROUND:
-                self.end(key)
-        called = {key.data[0] for key in self._selector.get_map().values()}
+                self.end(call)
+        called = set(self.under_way.values())
         others = [address for address in dict.fromkeys(addresses) if address not in called]
         for address in random.SystemRandom().sample(others, min(len(others), _AT_ONCE - len(called))):
             try:
                 self._begin(address)
             except (OSError, ValueError, OverflowError) as error:
-                self.why = str(error)
+                self.why = ConnectionError(str(error))
 
     def _begin(self, address: str) -> None:
-        host, _, port = address.rpartition(":")
-        for family, kind, _, _, place in socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM):
-            with suppress(OSError):  # this machine lacks the family
-                connection = socket.socket(family, kind)
-                connection.setblocking(False)
-                connection.connect_ex(place)
-                self._selector.register(connection, selectors.EVENT_WRITE, (address, Line(connection, self._secret)))
+        carried, rest = split_address(address)
+        host, _, port = rest.rpartition(":")
+        for family, _, _, _, place in socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM):
+            with suppress(OSError):  # This machine lacks the family.
+                call = Call(family, place, carried or self._key, *self._caller)
+                self._selector.register(call.connection.socket, call.events, call)
+                self.under_way[call] = address
 
-    def advance(self, key: selectors.SelectorKey) -> Line | None:
-        """The line, once it is answered; it is the caller's then."""
-        line: Line = key.data[1]
+    def advance(self, call: Call) -> Connection | None:
+        """The connection once it has won; it is the caller's then."""
+        connection = call.connection
         try:
-            if key.events == selectors.EVENT_WRITE:
-                if code := line.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
-                    raise OSError(code, os.strerror(code))
-                line.call(0, 0)  # a newcomer has no rank yet
-                self._selector.modify(line.socket, selectors.EVENT_READ, key.data)
-            elif not line.fill():
-                raise ConnectionResetError("the member has ended")
-            elif line.take_answer():
-                self._selector.unregister(line.socket)
-                return line
-        except OSError as error:
-            self.why = str(error)
-            self.end(key)
-        return None
+            if call in self._asked:
+                connection.fill()
+                if connection.message() is None:
+                    return None
+            elif not call.advance(self._selector):
+                return None
+            elif self._request:
+                connection.request(self._request, b"", _KEY_SECONDS)
+                self._asked.add(call)
+                return None
+        except (OSError, ValueError) as error:
+            if not isinstance(self.why, Refused):  # Another address of the same name says less.
+                # A traceback would keep the callers' frames, and all that they hold, until the next collection.
+                self.why = error.with_traceback(None) if isinstance(error, OSError) else ConnectionError(str(error))
+            self.end(call)
+            return None
+        self._selector.unregister(connection.socket)
+        del self.under_way[call]
+        return connection
 
-    def end(self, key: selectors.SelectorKey) -> None:
-        self._selector.unregister(key.fileobj)
-        key.data[1].socket.close()
+    def end(self, call: Call) -> None:
+        self._selector.unregister(call.connection.socket)
+        call.connection.close()
+        del self.under_way[call]
+        self._asked.discard(call)

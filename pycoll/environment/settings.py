@@ -10,6 +10,7 @@ from pathlib import Path
 
 from ..arguments import check_name
 from ..errors import InvalidArgument
+from ..key import Key
 from ..logger import FORMATS, log, set_format
 from . import variables
 from .job import Job
@@ -48,6 +49,7 @@ FROM_COMMAND = (
     "PYCOLL_DOCTOR_GPU",
     "PYCOLL_RUN_BREAKDOWN",
     "PYCOLL_RUN_DIR",
+    "PYCOLL_RUN_KEY",
     "PYCOLL_RUN_LOGS",
     "PYCOLL_RUN_RANK",
     "PYCOLL_RUN_TAG",
@@ -65,8 +67,8 @@ class Settings:
 
     timeout: seconds that an operation may take. silence: seconds that a rank of another host may leave a question
     without an answer over MPI. heartbeat: seconds that it may give no sign of life. interface: names of the
-    network interfaces for TCP, with commas; "": any. interfaces: that data take at the same time. secret: that ranks
-    know who meet without MPI or torch. join: addresses of members of a job under way, one of whom lets this process in.
+    network interfaces for TCP, with commas; "": any. interfaces: that data take at the same time. key: of the
+    job. join: addresses of members of a job under way, one of whom lets this process in.
     weight: this rank's votes on which side of a partition goes on. job: where ranks come that are started again.
     lobby_port: at which others have known this rank before it rejoined.
     expects_losses: ranks go on when one is lost, so one that is stopped is lost after `heartbeat` on this node, too.
@@ -84,9 +86,9 @@ class Settings:
     cuda_mpi: bool | None = None
     heartbeat: float = 0.25
     interface: str = ""
-    secret: str = field(default="", repr=False)
+    key: Key = field(default_factory=Key)
     interfaces: tuple[str, ...] = ()
-    join: tuple[str, ...] = ()
+    join: tuple[str, ...] = field(default=(), repr=False)
     weight: int = 1
     trace: TraceSettings = field(default_factory=TraceSettings)
     expects_losses: bool = False
@@ -112,7 +114,7 @@ class Settings:
         else:
             seconds = variables.seconds("PYCOLL_TIMEOUT", Settings.timeout)
         interface, interfaces = ",".join(variables.items("PYCOLL_INTERFACE")), variables.items("PYCOLL_INTERFACES")
-        secret = os.environ.get("PYCOLL_SECRET", "")  # every character of it counts
+        join = variables.items("PYCOLL_JOIN")
         rules, warning = _measured()
         return Settings(
             timeout=seconds,
@@ -124,11 +126,11 @@ class Settings:
             warning=warning,
             cuda_mpi=variables.flag("PYCOLL_CUDA_MPI"),
             interface=interface,
-            secret=secret,
+            key=_key(joins=bool(join)),
             interfaces=interfaces,
-            join=variables.items("PYCOLL_JOIN"),
+            join=join,
             weight=variables.count("PYCOLL_WEIGHT", 1),
-            trace=_trace(interface or ",".join(interfaces), secret),
+            trace=_trace(interface or ",".join(interfaces)),
         )
 
 
@@ -151,7 +153,14 @@ def _algo() -> str | None:
     return given.lower() or None
 
 
-def _trace(interface: str, secret: str) -> TraceSettings:
+def _key(*, joins: bool) -> Key:
+    if secret := os.environ.get("PYCOLL_SECRET", ""):  # every character of it counts
+        return Key(secret, "given")
+    drawn = "" if joins else os.environ.get("PYCOLL_RUN_KEY", "")  # The job to be joined may be another launcher's.
+    return Key(drawn, "drawn") if drawn else Key()
+
+
+def _trace(interface: str) -> TraceSettings:
     timeline = variables.path("PYCOLL_TIMELINE")
     if timeline and timeline.exists() and not timeline.is_file():
         raise InvalidArgument(f"init: PYCOLL_TIMELINE is {timeline}, wanted a regular file such as out.json.gz")
@@ -165,7 +174,6 @@ def _trace(interface: str, secret: str) -> TraceSettings:
         variables.path("PYCOLL_RUN_DIR"),
         bool(variables.flag("PYCOLL_RUN_BREAKDOWN")),
         interface,
-        secret,
     )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 
@@ -10,7 +10,7 @@ from pathlib import Path
 class TraceSettings:
     """events: that a communicator's ring keeps. timeline: written at the job's end. metrics: host and first port for
     Prometheus. flight_dir: None: in the user's cache. run_dir: of the `pycoll run` that has started the rank.
-    breakdown: it wants to know where the time went. interface, secret: as the transports have them."""
+    breakdown: it wants to know where the time went. interface: as the transports have it."""
 
     events: int = 4000
     timeline: Path | None = None
@@ -20,4 +20,3 @@ class TraceSettings:
     run_dir: Path | None = None
     breakdown: bool = False
     interface: str = ""
-    secret: str = field(default="", repr=False)

@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 from ..bootstrap.redirect import Directions, program
 from ..environment.job import Job
-from .redirect_server import Signpost
+from ..key import Key
+from .redirect_server import RedirectServer
 
 _MOST = 32  # addresses in directions
 
@@ -24,12 +25,12 @@ class _Card(NamedTuple):
 class Directory:
     """Of the member whose lobby is at `lobby`. job: what it was started as, if ranks met at rank 0."""
 
-    def __init__(self, lobby: str, job: Job | None, secret: str) -> None:
+    def __init__(self, lobby: str, job: Job | None, key: Key) -> None:
         self._own = _Card(lobby, job.rank if job else None, program(), (job.host, job.port, job.size) if job else None)
-        self._secret = secret
+        self._key = key
         self._cards: dict[int, _Card] = {}  # by member number; replaced, never changed
         self._programs: dict[int, str] = {}  # by first rank, also of those that are gone
-        self._signpost: Signpost | None = None
+        self._redirect: RedirectServer | None = None
 
     def card(self) -> bytes:
         """For the other members' learn()."""
@@ -58,14 +59,14 @@ class Directory:
         self._cards = {member: self._cards[member] for member in members}
         if not (self._own.rendezvous and self._vacancies()):
             self.close()
-        elif self._signpost is None:
+        elif self._redirect is None:
             host, port, size = self._own.rendezvous
-            self._signpost = Signpost(host, port, size, self._own.rank == 0, self._secret, self._directions)
+            self._redirect = RedirectServer(host, port, size, self._own.rank == 0, self._key, self._directions)
 
     def close(self) -> None:
-        if self._signpost:
-            self._signpost.close()
-            self._signpost = None
+        if self._redirect:
+            self._redirect.close()
+            self._redirect = None
 
     def _vacancies(self) -> dict[int, str]:
         size = self._own.rendezvous[2] if self._own.rendezvous else 0

@@ -1,19 +1,21 @@
-"""The other side of lobby.py: a process that asks a job under way to let it in."""
+"""The other side of join_server.py: a process that asks a job under way to let it in."""
 
 from __future__ import annotations
 
 import json
 import time
 from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
 from typing import Any
 
-from ..control.connection import Line
-from ..control.dial import first_to_answer
+from ..control.connection import Connection
+from ..control.dial import dial
 from ..environment.rank_state import State, note
 from ..environment.settings import Settings
 from ..errors import InvalidArgument, Timeout
+from ..key import Key, split_address
 from ..logger import log
-from .join_server import ASK, ASK_FIRST, KNOCK, Invitation
+from .join_server import ASK_FIRST, Invitation
 
 _SENDING = 5.0  # seconds for a few bytes
 _PAUSE = 0.1  # seconds between two attempts
@@ -22,47 +24,50 @@ _ROUNDS = 3  # of grow() that others may have had without an answer from this me
 
 
 def knock(addresses: Sequence[str], settings: Settings, learn: Callable[[Any], object] | None = None) -> Invitation:
-    """Waits at the first of these lobbies that answers, until it is let in.
+    """Waits at the first of these members that answers, until it is let in. The settings then have the job's key.
 
     learn: is given what members tell those who ask, before they are let in; where it raises an OSError, all begins
     anew. Its time does not count towards the timeout.
 
     Raises Timeout; InvalidArgument if the members want newcomers to learn first, and there is no `learn`.
     """
-    visitor, why = _Visitor(addresses, settings), "nobody answers"
+    client, why = _JoinClient(addresses, settings), "nobody answers"
+    places = " or ".join(split_address(address)[1] for address in addresses)
     note(State.JOINING)
-    log.info("init: waits to be let in at %s", " or ".join(addresses))
-    while visitor.seconds_left > 0:
+    log.info("init: waits to be let in at %s", places)
+    while client.seconds_left > 0:
         try:
-            return visitor.visit(learn)
+            return client.join(learn)
         except InvalidArgument:  # what it was told does not fit
             raise
         except (OSError, ValueError) as error:
             why = str(error)
         time.sleep(_PAUSE)
-    raise Timeout(f"init: was not let in at {' or '.join(addresses)} within {settings.timeout:g} s: {why}")
+    raise Timeout(f"init: was not let in at {places} within {settings.timeout:g} s: {why}")
 
 
-class _Visitor:
+class _JoinClient:
     def __init__(self, addresses: Sequence[str], settings: Settings) -> None:
-        self._addresses, self._secret = addresses, settings.secret
+        self._addresses, self._key = addresses, settings.key
+        self._known = Key(self._key.secret, self._key.kind)  # What one attempt learns is not used for the next.
         self._until = time.monotonic() + settings.timeout
+        self._active: Connection | None = None  # to a member that went on while another one was silent
 
     @property
     def seconds_left(self) -> float:
         return self._until - time.monotonic()
 
-    def visit(self, learn: Callable[[Any], object] | None) -> Invitation:
-        line = first_to_answer(self._addresses, self._secret, self.seconds_left)
-        assert line
-        with line.socket:
+    def join(self, learn: Callable[[Any], object] | None) -> Invitation:
+        member, self._active = self._active or dial(self._addresses, self._known, self.seconds_left), None
+        with closing(member):
+            self._key.adopt(Key("", "open") if member.key.kind == "unknown" else member.key)
             if learn:
-                answer, since = self._ask(line, ASK), time.monotonic()
+                answer, since = self._ask(member, "ask"), time.monotonic()
                 try:
                     learn(json.loads(answer))
                 finally:
                     self._until += time.monotonic() - since
-            answer = self._ask(line, KNOCK)
+            answer = self._ask(member, "knock")
         if answer == ASK_FIRST:
             raise InvalidArgument(
                 "init: the job admits newcomers by a pycoll.Handover; got wait=True, wanted wait=False in "
@@ -70,19 +75,16 @@ class _Visitor:
             )
         return Invitation(**json.loads(answer))
 
-    def _ask(self, line: Line, question: bytes) -> bytes:
+    def _ask(self, member: Connection, request: str) -> bytes:
         """The answer. A member's step may take any time, so it counts as lost only when others have taken several."""
-        line.send(question, _SENDING)
+        member.request(request, b"", _SENDING)
         rounds = 0
-        while (answer := line.message()) is None:
-            line.socket.settimeout(min(_SILENCE, max(self.seconds_left, 0.001)))
-            try:
-                if not line.fill():
-                    raise ConnectionResetError("the member has ended, or does not know us")
-            except TimeoutError:
-                if other := first_to_answer(self._addresses, self._secret, self.seconds_left, unless=line):
-                    other.socket.close()
-                    rounds += 1
-                if rounds == _ROUNDS:
-                    raise ConnectionError("the member is silent while others go on") from None
-        return answer
+        while True:
+            with suppress(TimeoutError):
+                return member.receive(min(_SILENCE, max(self.seconds_left, 0.001)))
+            with suppress(InterruptedError):
+                other = dial(self._addresses, self._known, self.seconds_left, request="watch", unless=member)
+                if (rounds := rounds + 1) == _ROUNDS:
+                    self._active = other
+                    raise ConnectionError("the member is silent while others go on")
+                other.close()

@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
-import os
 import selectors
 import socket
 import time
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
-from ..control.connection import Line
+from ..control.dial import Call
+from ..key import Key
 from . import clock
-from .monitor import CLOCK, HELLO, Address, user_of
+from .monitor import Address
 
 
 @dataclass(eq=False)
 class _Connection:
     name: str
-    line: Line
-    trusted: bool = False  # it has answered the hello, so it is the one that was meant
+    call: Call
+    trusted: bool = False  # it has proven itself, so it is the one that was meant
     round: int = 0  # of the request that it has not answered; 0: none
 
 
@@ -55,11 +56,11 @@ class Client:
 
     def sample_clock(self, address: Address, seconds: float) -> clock.Sample | None:
         """None if it does not answer."""
-        if not self.ask([address], CLOCK, seconds):
+        if not self.ask([address], b"clock", seconds):
             return None
         (connection,) = self._connections[address.name]
         try:
-            return clock.measure(connection.line.socket)
+            return clock.measure(connection.call.connection.socket)
         except OSError:
             return None
         finally:
@@ -72,60 +73,38 @@ class Client:
 
     def _dial(self, address: Address) -> None:
         self._connections[address.name] = []
-        if self._connect(address, socket.AF_UNIX, address.path):
+        with suppress(OSError):
+            self._connect(address.name, socket.AF_UNIX, address.path, Key("", "open"))
             return
         for host in address.hosts:
             with suppress(OSError):
                 family, *_, where = socket.getaddrinfo(host, address.port, flags=socket.AI_NUMERICHOST)[0]
-                self._connect(address, family, where)
+                self._connect(address.name, family, where, address.key)
 
-    def _connect(self, address: Address, family: int, where: str | tuple) -> bool:
-        near, connection = family == socket.AF_UNIX, socket.socket(family)
-        connection.setblocking(False)
-        refused = connection.connect_ex(where)
-        if not near:
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        elif refused or os.geteuid() not in (0, user_of(connection)):
-            connection.close()
-            return False
-        new = _Connection(address.name, Line(connection, "" if near else address.key))
-        self._selector.register(connection, selectors.EVENT_WRITE, new)
-        self._connections[address.name].append(new)
-        return True
+    def _connect(self, name: str, family: int, where: Any, key: Key) -> None:
+        new = _Connection(name, Call(family, where, key))
+        self._selector.register(new.call.connection.socket, new.call.events, new)
+        self._connections[name].append(new)
 
     def _advance(self, connection: _Connection, events: int) -> None:
-        line = connection.line
         try:
-            if events and not line.sends_first:
-                self._greet(connection, events)
-            elif events:
+            if events and connection.trusted:
                 self._read(connection)
+            elif events and connection.call.advance(self._selector):
+                connection.trusted = True
+                for other in set(self._connections[connection.name]) - {connection}:
+                    self._drop(other)
             if connection.trusted and not connection.round and connection.name in self._open:
                 connection.round = self._round
-                line.send(self._request, max(self._deadline - time.monotonic(), 0.01))
+                connection.call.connection.send(self._request, max(self._deadline - time.monotonic(), 0.01))
         except (OSError, ValueError):
             self._drop(connection)
 
-    def _greet(self, connection: _Connection, events: int) -> None:
-        line = connection.line
-        if events & selectors.EVENT_WRITE:
-            line.call(0, 0)
-            self._selector.modify(line.socket, selectors.EVENT_READ, connection)
-        elif not line.fill(16):
-            raise ConnectionResetError
-        elif line.take_answer():
-            line.send(HELLO, 1)
-
     def _read(self, connection: _Connection) -> None:
-        if not connection.line.fill(1 << 16):
-            raise ConnectionResetError
-        if (answer := connection.line.message()) is None:
+        connection.call.connection.fill()
+        if (answer := connection.call.connection.message()) is None:
             return
-        if not connection.trusted:
-            connection.trusted = True
-            for other in set(self._connections[connection.name]) - {connection}:
-                self._drop(other)
-        elif connection.round == self._round:  # else it is too old
+        if connection.round == self._round:  # else it is too old
             self._answers[connection.name], self.answered = answer, time.monotonic()
             self._open.discard(connection.name)
         connection.round = 0
@@ -134,7 +113,7 @@ class Client:
         several = self._connections[connection.name]
         if connection in several:
             several.remove(connection)
-            self._selector.unregister(connection.line.socket)
-            connection.line.socket.close()
+            self._selector.unregister(connection.call.connection.socket)
+            connection.call.connection.socket.close()
         if not several:
             self._open.discard(connection.name)

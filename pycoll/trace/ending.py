@@ -17,7 +17,7 @@ from ..logger import log
 from . import timeline
 from .breakdown import breakdown
 from .client import Client
-from .monitor import HELLO, Address
+from .monitor import Address
 from .report import Report
 
 _REACH = 1.0  # seconds in which a rank that lives answers
@@ -37,12 +37,10 @@ class Ending:
         self._fetched = False
 
     def answer(self, word: str, rest: bytes) -> bytes:
-        """On the monitor's thread. Raises ValueError for other requests."""
+        """To "fetch" and "hand-in", on the control server's thread."""
         if word == "fetch":
             self._fetched = True
             return self._report().pack()
-        if word != "hand-in":
-            raise ValueError(f"no such request: {word}")
         report = Report.unpack(rest)
         self._handed_in[report.rank] = report
         return b""
@@ -74,7 +72,7 @@ class Ending:
     def _hand_in(self, client: Client, own: Report, lower: list[Address]) -> bool:
         """False if this rank is the collector."""
         for asked in (lower[:1], lower[1:_CANDIDATES]):
-            there = client.ask(asked, HELLO, _REACH) if not self._fetched else {}
+            there = client.ask(asked, b"hello", _REACH) if not self._fetched else {}
             for address in (each for each in asked if each.name in there):
                 if client.ask([address], b"hand-in " + own.pack(), self._seconds):
                     return True
@@ -84,7 +82,7 @@ class Ending:
         until = time.monotonic() + (0 if not self._settings.timeline else _OTHERS if healthy else _REACH)
         while True:
             missing = [address for rank, address in others.items() if rank not in self._handed_in]
-            there = client.ask(missing, HELLO, _REACH)
+            there = client.ask(missing, b"hello", _REACH)
             if not there or time.monotonic() >= until:
                 break
             time.sleep(0.05)

@@ -9,7 +9,6 @@ import atexit
 import hmac
 import json
 import os
-import secrets
 import signal
 import socket
 import sys
@@ -23,6 +22,7 @@ from typing import Any
 from .. import _core
 from ..environment.trace_settings import TraceSettings
 from ..errors import Error
+from ..key import Key
 from ..logger import log
 from ..messages.agreement import headline
 from ..threads import start_thread
@@ -52,7 +52,7 @@ class Observer:
         self._settings, self._journal = settings, journal()
         self._journal.keeps_history = settings.timeline is not None
         self._peers: dict[int, Address] = {}  # by number in the job; replaced, never changed
-        self._token, self._clock = secrets.token_hex(16), clock.identity()
+        self._clock = clock.identity()
         self._reference: tuple[str, Address] | None = None  # whose clock the timeline has
         self._samples: list[clock.Sample] = []
         self._lock = threading.Lock()
@@ -67,7 +67,7 @@ class Observer:
         hosts = []
         with suppress(Error):  # the transport says what is wrong with the interface
             hosts = _core.own_hosts(settings.interface)
-        self._monitor = Monitor(self._answer, hosts, self._key(self._token))
+        self._monitor = Monitor(self._answer, hosts, hosts[0] if settings.interface and len(hosts) == 1 else "")
         start_thread("pycoll flight recorder", self._watch)
         _core.set_alarm(self._ringer.fileno())
         if "multiprocessing.util" in sys.modules and sys.modules["multiprocessing"].parent_process():
@@ -77,17 +77,18 @@ class Observer:
 
     def card(self) -> list[Any]:
         """What the other ranks of a new group are told."""
-        return [*self._monitor.address[:3], self._token, self._clock]
+        return [*self._monitor.address[:4], self._clock]
 
-    def introduce(self, cards: dict[int, list[Any]], spans_nodes: bool) -> None:
-        """cards: of a new group's members, by their numbers."""
+    def introduce(self, cards: dict[int, list[Any]], spans_nodes: bool, key: Key) -> None:
+        """cards: of a new group's members, by their numbers. key: the job's."""
+        secret = hmac.new(key.secret.encode(), b"monitor", "sha256").hexdigest()  # Who may watch may not join.
         if spans_nodes:
-            self._monitor.open_port()
+            self._monitor.open_port(secret)
         known = {address.name for address in self._peers.values()}
         if len(cards) < 2 or all(card[0] in known for card in cards.values()):
             return
         new = {
-            rank: Address(name, hosts if spans_nodes else [], port, self._key(token))
+            rank: Address(name, hosts if spans_nodes else [], port, token, secret)
             for rank, (name, hosts, port, token, _) in cards.items()
         }
         self._lost = self._lost.difference(new)  # a later job of this process has the same numbers
@@ -119,16 +120,12 @@ class Observer:
             except (OSError, OverflowError) as error:
                 log.warning("init: no metrics are served at %s:%d: %s", host, first + node_rank, error)
 
-    def _key(self, token: str) -> str:
-        """Tokens cross the network as they are; with a secret, who has seen one has nothing."""
-        return hmac.new(self._settings.secret.encode(), token.encode(), "sha256").hexdigest()
-
     def _everybody(self) -> dict[int, Address]:
         return self._peers or {self._journal.rank: self._monitor.address}
 
     # ---- Answers
 
-    def _answer(self, word: str, rest: bytes) -> bytes:
+    def _answer(self, word: str, rest: bytes, is_local: bool) -> bytes:
         own = self._journal
         if word == "look":
             return own.report(_LOOK_EVENTS).recent().pack()
@@ -139,8 +136,16 @@ class Observer:
                 self._record()
             return b""
         if word == "job":
-            about = {"id": own.job, "program": " ".join(sys.argv), "seconds": (clock.now() - own.began) / 1e9}
-            about |= {"run_dir": str(self._settings.run_dir or ""), "ranks": list(self._everybody().items())}
+            about: dict[str, Any] = {
+                "id": own.job,
+                "program": " ".join(sys.argv),
+                "seconds": (clock.now() - own.began) / 1e9,
+            }
+            about |= {
+                "run_dir": str(self._settings.run_dir or ""),
+                "secret": self._monitor.address.secret if is_local else "",
+            }
+            about["ranks"] = [(rank, address[:4]) for rank, address in self._everybody().items()]
             return json.dumps(about).encode()
         return self._ending.answer(word, rest)
 

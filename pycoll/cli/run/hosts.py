@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
+import json
 import os
 import secrets
+import select
 import shlex
 import signal
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from ...environment.hostlist import Host, is_local
+from ..error import CommandError
 from .elastic import Elastic
 from .supervise import ENDING, FORWARDED, Job, exit_code, say
+
+_KEY_SECONDS = 60
 
 
 @dataclass(frozen=True)
@@ -61,12 +66,16 @@ def commands(
     return lines
 
 
-def run_on_hosts(lines: Sequence[Sequence[str]], grace: float, hosts: Sequence[Host], least: int) -> int:
+def run_on_hosts(
+    lines: Sequence[Sequence[str]], keys: Mapping[str, str], grace: float, hosts: Sequence[Host], least: int
+) -> int:
     """Runs them until all have ended; returns the exit code of the first that failed, as Job.code() does.
 
-    least: hosts may be lost while the others had so many ranks; 0: none may.
+    keys: variables for read_keys(). least: hosts may be lost while the others had so many ranks; 0: none may.
     """
     processes = [subprocess.Popen(line, stdin=subprocess.PIPE, start_new_session=True) for line in lines]
+    for process in processes:
+        _tell(process, json.dumps(keys) + "\n")
     ended_by, give_up, first_code = 0, float("inf"), 0
     alone: subprocess.Popen | None = None
     lost: set[int] = set()
@@ -128,6 +137,16 @@ def _end(processes: Sequence[subprocess.Popen]) -> None:
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
+
+
+def read_keys() -> dict[str, str]:
+    """On a host: the variables that no command line may show. They are the first line of the connection."""
+    try:
+        if select.select([sys.stdin], [], [], _KEY_SECONDS)[0]:
+            return dict(json.loads(sys.stdin.readline()))
+    except ValueError:
+        pass
+    raise CommandError("the job's key did not come by standard input; wanted a remote shell that passes it on")
 
 
 def follow_connection(job: Job) -> None:

@@ -13,16 +13,18 @@ from dataclasses import replace
 from pathlib import Path
 
 from ..._build_info import VERSION
+from ...control.sockets import free_port
 from ...environment.hostlist import Host, place
 from ...environment.mpi_library import built_for, find_mpirun
+from ...key import draw
 from .. import host_options, machine, values
 from ..error import CommandError
 from .elastic import Elastic
 from .history import NAME, History
-from .hosts import Part, commands, follow_connection, run_on_hosts
+from .hosts import Part, commands, follow_connection, read_keys, run_on_hosts
 from .mpirun import AS_ROOT, Mpi, Placement, command, host_list, identify, marked
 from .outputs import outputs_of
-from .processes import free_port, rank_environment, start_mpi, start_ranks
+from .processes import rank_environment, start_mpi, start_ranks
 from .supervise import say
 
 RANK_SCRIPT = str(Path(__file__).with_name("rank.sh"))
@@ -55,6 +57,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
     add("--dry-run", action="store_true", help="print the command and stop")
     add("--version", action="version", version=f"pycoll {VERSION}")
     add("--part", type=Part.parse, help=argparse.SUPPRESS)  # of a job on several hosts
+    add("--keys-by-input", action="store_true", help=argparse.SUPPRESS)
     add("-m", dest="module", action="store_true", help="the program is a Python module")
     add("program", help="a Python script, a module (with -m), or any program")
     add("arguments", nargs=argparse.REMAINDER, help="its arguments")
@@ -73,6 +76,11 @@ def main(args: argparse.Namespace) -> int:
     mpi = None if args.elastic and args.launcher == "auto" else choose("mpi" if entries else args.launcher)
     program, at = program_of(args), placement_of(args, entries, mpi)
     env = environment_of(args, elsewhere=bool(entries))
+    keys = take_keys(env)
+    if args.part:
+        keys = read_keys() if args.keys_by_input else {}
+    elif entries and mpi and mpi.vendor == "unknown":  # It may not pass the environment on.
+        del keys["PYCOLL_RUN_KEY"]
     if "OMP_NUM_THREADS" not in os.environ:  # else every rank would start a thread for every core
         env = {"OMP_NUM_THREADS": str(max(1, at.cores // at.here))} | env
     # Ranks then have a pipe, into which Python would write late.
@@ -83,7 +91,8 @@ def main(args: argparse.Namespace) -> int:
         if mpi:
             # Where torch's rank 0 is to listen; rank.sh says the rest.
             master = {"MASTER_ADDR": entries[0].address if entries else part.host, "MASTER_PORT": str(free_port())}
-            line = command(mpi, at, master | env | {"PYCOLL_RUN_DIR": folder}, ["sh", RANK_SCRIPT, *marked(program)])
+            passed = master | env | {"PYCOLL_RUN_DIR": folder}
+            line = command(mpi, at, passed, ["sh", RANK_SCRIPT, *marked(program)], inherited=keys if entries else ())
             shown = AS_ROOT if mpi.vendor == "Open MPI" and os.geteuid() == 0 else {}
         else:
             line, shown = program, env | rank_environment(part, 0, args.ranks)  # of rank 0, its port still to be found
@@ -96,7 +105,10 @@ def main(args: argparse.Namespace) -> int:
         except OSError as error:
             raise CommandError(f"--history {args.history}: {error.strerror}") from None
         listens = bool(args.elastic or args.history)
-        job = start_mpi(line, Path(folder)) if mpi else start_ranks(program, env, at, Path(folder), part, listens)
+        if mpi:
+            job = start_mpi(line, Path(folder), keys)
+        else:
+            job = start_ranks(program, env | keys, at, Path(folder), part, listens)
         job.history = history
         job.history.note("started", program=program, ranks=args.ranks, pid=os.getpid())
         job.grace, job.has_timeline = args.grace, bool((os.environ | env).get("PYCOLL_TIMELINE"))
@@ -171,13 +183,19 @@ def on_hosts(args: argparse.Namespace, entries: Sequence[Host]) -> int:
     options = ["--bind", args.bind, "--grace", f"{args.grace:g}", "--tag"]
     if args.log_dir:
         options += ["--log-dir", str(args.log_dir.resolve())]
-    for name, value in environment_of(args, elsewhere=True).items():
+    env = environment_of(args, elsewhere=True)
+    keys = take_keys(env)
+    if not args.dry_run:  # Nobody sends keys to a command that the user starts by hand.
+        options += ["--keys-by-input"]
+    for name, value in env.items():
         options += ["--env", f"{name}={value}"]
     program = [*(["-m"] if args.module else []), args.program, *args.arguments]
     lines = commands(hosts, host_options.remote_shell(args.ssh), options, program, args.elastic)
     if args.verbose or args.dry_run:
         show(lines, args)
-    return 0 if args.dry_run else run_on_hosts(lines, args.grace, hosts, args.elastic.least if args.elastic else 0)
+    return (
+        0 if args.dry_run else run_on_hosts(lines, keys, args.grace, hosts, args.elastic.least if args.elastic else 0)
+    )
 
 
 def show(lines: Sequence[Sequence[str]], args: argparse.Namespace) -> None:
@@ -204,7 +222,6 @@ def environment_of(args: argparse.Namespace, *, elsewhere: bool) -> dict[str, st
     if elsewhere:
         passed = ("PYCOLL_", "PYTHONPATH", "OMP_NUM_THREADS")
         env |= {name: value for name, value in os.environ.items() if name.startswith(passed)}
-        env.pop("PYCOLL_SECRET", None)  # everybody on a machine sees its command lines
     env |= outputs_of(args)
     if args.transport:
         env["PYCOLL_TRANSPORT"] = args.transport
@@ -218,6 +235,14 @@ def environment_of(args: argparse.Namespace, *, elsewhere: bool) -> dict[str, st
             raise CommandError(f"--env {name}: not set here; give it as {name}=VALUE")
         env[name] = value if given else os.environ[name]
     return env
+
+
+def take_keys(env: dict[str, str]) -> dict[str, str]:
+    """Takes out what grants access, since everybody on a machine sees its command lines, and adds a new key."""
+    keys: dict[str, str] = {
+        name: env.pop(name) for name in ("PYCOLL_SECRET", "PYCOLL_JOIN", "PYCOLL_RUN_KEY") if name in env
+    }
+    return keys | {"PYCOLL_RUN_KEY": draw().secret}
 
 
 def placement_of(args: argparse.Namespace, entries: Sequence[Host], mpi: Mpi | None) -> Placement:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 
@@ -70,13 +70,18 @@ def identify(mpirun: str) -> Mpi:
     return Mpi(mpirun, "unknown", ())
 
 
-def command(mpi: Mpi, at: Placement, env: Mapping[str, str], program: Sequence[str]) -> list[str]:
+def command(
+    mpi: Mpi, at: Placement, env: Mapping[str, str], program: Sequence[str], inherited: Iterable[str] = ()
+) -> list[str]:
     """The command line that starts `program` on every rank, with `env` added to its environment.
 
+    inherited: variables of mpirun's own environment that ranks of other hosts need. MPICH passes all on by itself.
     Survivors of a rank's death go on, so that they can raise.
     """
     build = {"Open MPI": _open_mpi, "MPICH": _mpich}.get(mpi.vendor)
     flags = build(mpi, at, env) if build else []
+    for name in inherited if mpi.vendor == "Open MPI" else ():
+        flags += ["-x", name]
     return [mpi.mpirun, *flags, "-n", str(at.ranks), *program]
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -11,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import IO
 
+from ...control.sockets import free_port
 from .. import machine
 from .elastic import Elastic
 from .history import LastWords
@@ -19,11 +19,13 @@ from .mpirun import AS_ROOT, Placement
 from .supervise import Job, die_with_parent, exit_code, reports
 
 
-def start_mpi(line: Sequence[str], folder: Path) -> Job:
+def start_mpi(line: Sequence[str], folder: Path, keys: Mapping[str, str]) -> Job:
     # The command line says what becomes of the ranks' lines, and not a `pycoll run` that has started us.
     ours = {name: value for name, value in os.environ.items() if name not in ("PYCOLL_RUN_TAG", "PYCOLL_RUN_LOGS")}
     # Its own session: a Ctrl-C comes to us alone, who pass it to the ranks.
-    process = subprocess.Popen(line, env=ours | AS_ROOT, start_new_session=True, preexec_fn=die_with_parent)
+    process = subprocess.Popen(
+        line, env={**ours, **AS_ROOT, **keys}, start_new_session=True, preexec_fn=die_with_parent
+    )
     return Job([process], folder, lambda: reports(folder))
 
 
@@ -91,13 +93,6 @@ def editor_of(rank: int, env: Mapping[str, str]) -> IO[bytes] | None:
         with first.stdin as lines:
             first = subprocess.Popen(copy, stdin=subprocess.PIPE, stdout=lines, start_new_session=True)
     return first.stdin
-
-
-def free_port() -> int:
-    """On this machine."""
-    with socket.socket() as probe:
-        probe.bind(("", 0))
-        return probe.getsockname()[1]
 
 
 def rank_environment(part: Part, local: int, here: int) -> dict[str, str]:

@@ -19,7 +19,8 @@ _LATER = 0.15  # seconds for an answer, beyond twice what all of them took last
 class RunningJob:
     def __init__(self, about: dict[str, Any]) -> None:
         self.id, self.program, self.run_dir = about["id"], about["program"], about["run_dir"]
-        self.ranks = _addresses(about)
+        self._secret = about["secret"]  # Only a rank of this machine tells it.
+        self.ranks = _addresses(about, self._secret)
         self._patience, self._generation = _FIRST, 0
 
     @cached_property
@@ -37,7 +38,7 @@ class RunningJob:
             self._patience = _FIRST
         elif reports[newest].generation > self._generation:
             for answer in self._client.ask([self.ranks[newest]], b"job", _FIRST).values():
-                self.ranks, self._generation = _addresses(json.loads(answer)), reports[newest].generation
+                self.ranks, self._generation = _addresses(json.loads(answer), self._secret), reports[newest].generation
                 reports = self._ask(b"look", _FIRST)
         return reports
 
@@ -57,8 +58,8 @@ class RunningJob:
         return {rank: Report.unpack(answers[at.name]) for rank, at in self.ranks.items() if at.name in answers}
 
 
-def _addresses(about: dict[str, Any]) -> dict[int, Address]:
-    return {rank: Address(*address) for rank, address in sorted(about["ranks"])}
+def _addresses(about: dict[str, Any], secret: str) -> dict[int, Address]:
+    return {rank: Address(*address)._replace(secret=secret) for rank, address in sorted(about["ranks"])}
 
 
 def running_jobs() -> list[RunningJob]:

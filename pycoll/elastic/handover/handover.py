@@ -195,9 +195,7 @@ class Handover:
             nbytes = sum(tensor.nbytes for tensor in (*image.common.values(), *image.others.values()))
             steps = StepLog(self._inner, comm.rank, comm.size, nbytes) if self._inner else None
             stepping = getattr(self._things.get("optimizer"), "optimizer", None)
-            self._source = StateSource(
-                image, stepping, steps, comm.members, lobby.host, comm._settings.secret, comm.timeout
-            )
+            self._source = StateSource(image, stepping, steps, comm.members, lobby, comm.timeout)
         own = self._source.address
         addresses = comm._repeat(lambda ranks: ranks.allgather_object(own))
         lobby.tell(addresses)
@@ -218,7 +216,7 @@ class Handover:
     def _learn(self, addresses: list[str]) -> None:
         """Before it is let in."""
         self._close_fetch()
-        self._fetch = StateFetch(addresses, self._comm._settings.secret)
+        self._fetch = StateFetch(addresses, self._comm._settings.key)
         begin = time.monotonic()
         image = self._fetch.image()
         self._stats["fetch_seconds"] = time.monotonic() - begin

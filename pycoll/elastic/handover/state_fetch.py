@@ -9,19 +9,19 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 
 import numpy as np
 import torch
 
-from ... import _core
-from ...arguments import wait_limit
-from ...control.connection import Line
+from ...control.connection import Connection
+from ...control.dial import dial
+from ...key import Key
 from ...threads import start_thread
 from ..state_tree import parameters_of
 from .pieces import BYTES, Pieces
-from .state_source import CHECKSUM, REQUEST, Image, Shapes
+from .state_source import Image, Shapes
 from .step_log import share_of, take_step, unpack
 
 _AHEAD = 2  # requests to a member that are not answered yet, so that its link does not rest
@@ -36,35 +36,35 @@ class StateFetch:
     Its methods raise OSError where a member has gone that is needed.
     """
 
-    def __init__(self, addresses: Sequence[str], secret: str) -> None:
-        self._addresses, self._secret = addresses, secret
+    def __init__(self, addresses: Sequence[str], key: Key) -> None:
+        self._addresses, self._key = addresses, key
         self.steps = 0  # taken, of those in the log
-        self._lines: list[SourceLine] = []
+        self._connections: list[Connection] = []
 
     def image(self) -> Image:
         """The state as it was at one step."""
-        first = self._call(self._addresses[0])
-        with first.socket:
-            outline = pickle.loads(first.ask(b"a", 0))
+        with closing(self._call(self._addresses[0])) as first:
+            first.request("outline", b"", _SILENCE)
+            outline = pickle.loads(first.receive(_SILENCE))
         common, others = _empty(outline.common), _empty(outline.others)
-        _Download(self._call, b"c", Pieces(common.values())).run(self._addresses)
-        _Download(self._call, b"o", Pieces(others.values())).run(self._addresses[:1])
+        _Download(self._call, "common", Pieces(common.values())).run(self._addresses)
+        _Download(self._call, "other", Pieces(others.values())).run(self._addresses[:1])
         return Image(outline.trees, common, others)
 
     def follow(self, optimizer: torch.optim.Optimizer) -> None:
         """Takes the steps that the members have taken since, until there are no more. Raises OSError also where they
         have given up their log."""
-        self._lines = self._lines or [self._call(address, _STEP_SILENCE) for address in self._addresses]
+        self._connections = self._connections or [self._call(address, _STEP_SILENCE) for address in self._addresses]
         while self._take_step(optimizer):
             self.steps += 1
 
     def _take_step(self, optimizer: torch.optim.Optimizer) -> bool:
         """False if not all members have taken it yet."""
-        for line in self._lines:
-            line.send_request(b"s", self.steps)
+        for connection in self._connections:
+            connection.request("step", b"%d" % self.steps, _STEP_SILENCE)
         taken, gradients = True, None
-        for rank, line in enumerate(self._lines):
-            if not (text := line.receive(_STEP_SILENCE)):
+        for rank, connection in enumerate(self._connections):
+            if not (text := connection.receive(_STEP_SILENCE)):
                 taken = False
                 continue
             step = pickle.loads(text)
@@ -73,68 +73,33 @@ class StateFetch:
                     _like(p) if has else None for p, has in zip(parameters_of(optimizer), step.has, strict=True)
                 ]
             given = [gradient for gradient in gradients if gradient is not None]
-            for part, length in zip(share_of(given, rank, len(self._lines)), step.lengths, strict=True):
+            for part, length in zip(share_of(given, rank, len(self._connections)), step.lengths, strict=True):
                 packed = np.empty(length, np.uint8)
-                line.receive_into(packed)
+                connection.receive_into(packed.data, _STEP_SILENCE)
                 unpack(packed, part)
         if taken and gradients is not None:
             take_step(optimizer, step.options, gradients)
         return taken
 
     def close(self) -> None:
-        for line in self._lines:
-            line.socket.close()
-        self._lines = []
+        for connection in self._connections:
+            connection.close()
+        self._connections = []
 
-    def _call(self, address: str, silence: float = _SILENCE) -> SourceLine:
-        host, _, port = address.rpartition(":")
-        connection = socket.create_connection((host.strip("[]"), int(port)), silence)
-        return SourceLine(connection, self._secret, silence)
-
-
-class SourceLine(Line):
-    """To a StateSource."""
-
-    def __init__(self, connection: socket.socket, secret: str, timeout: float) -> None:
-        super().__init__(connection, secret)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._timeout = timeout
-        self.greet(0, 0, self._wait)
-
-    def _wait(self, ready: Callable[[], bytes | None]) -> bytes:
-        while (found := ready()) is None:
-            if not self.fill(1):
-                raise ConnectionResetError("a member has ended, or does not know us")
-        return found
-
-    def send_request(self, kind: bytes, number: int) -> None:
-        self.send(REQUEST.pack(kind, number), self._timeout)
-
-    def ask(self, kind: bytes, number: int) -> bytes:
-        """The message that answers."""
-        self.send_request(kind, number)
-        return self.receive(self._timeout)
-
-    def receive_into(self, array: np.ndarray) -> None:
-        """What comes behind a message, until the array is full: uint8[bytes]."""
-        self.socket.settimeout(wait_limit(self._timeout))
-        view = array.data
-        while view:
-            if not (count := self.socket.recv_into(view)):
-                raise ConnectionResetError("a member has ended")
-            view = view[count:]
+    def _call(self, address: str, silence: float = _SILENCE) -> Connection:
+        return dial([address], self._key, silence, once=True)
 
 
 class _Download:
     """Of pieces that several members have, each from whoever is free."""
 
-    def __init__(self, call: Callable[[str], SourceLine], kind: bytes, pieces: Pieces) -> None:
-        self._call, self._kind, self._pieces = call, kind, pieces
+    def __init__(self, call: Callable[[str], Connection], request: str, pieces: Pieces) -> None:
+        self._call, self._request, self._pieces = call, request, pieces
         self._wanted = deque(range(len(pieces)))
         self._lacking = set(self._wanted)
         self._change = threading.Condition()
         self._callers = 0
-        self._lines: list[Line] = []
+        self._connections: list[Connection] = []
         self._why: Exception | None = None
 
     def run(self, addresses: Sequence[str]) -> None:
@@ -146,18 +111,18 @@ class _Download:
             self._change.wait_for(lambda: not self._lacking or not self._callers)
             if self._lacking:
                 raise ConnectionError(f"no member is left that has the state: {self._why}")
-            for line in self._lines:  # some may still be at a piece that has come from another member
+            for connection in self._connections:  # some may still be at a piece that has come from another member
                 with suppress(OSError):
-                    line.socket.shutdown(socket.SHUT_RDWR)
+                    connection.socket.shutdown(socket.SHUT_RDWR)
 
     def _work(self, address: str) -> None:
         asked: deque[int] = deque()
         try:
-            line = self._call(address)
+            connection = self._call(address)
             with self._change:
-                self._lines.append(line)
-            with line.socket:
-                self._receive_all(line, asked)
+                self._connections.append(connection)
+            with closing(connection):
+                self._receive_all(connection, asked)
         except (OSError, ValueError) as error:
             self._why = error
         finally:
@@ -166,21 +131,18 @@ class _Download:
                 self._callers -= 1
                 self._change.notify_all()
 
-    def _receive_all(self, line: SourceLine, asked: deque[int]) -> None:
+    def _receive_all(self, connection: Connection, asked: deque[int]) -> None:
         """Until there is nothing more to ask for."""
         memory, patience = np.empty(BYTES, np.uint8), 1.0
         while True:
             while len(asked) < _AHEAD and (number := self._next(asked, 0 if asked else patience)) >= 0:
-                line.send_request(self._kind, number)
+                connection.request(self._request, b"%d" % number, _SILENCE)
                 asked.append(number)
             if not asked:
                 return
             began, number = time.monotonic(), asked[0]
-            wanted = CHECKSUM.unpack(line.receive(line._timeout))[0]
             content = memory[: self._pieces.bytes_at(number)]
-            line.receive_into(content)
-            if _core.checksum(content) != wanted:
-                raise ConnectionError(f"piece {number} of the state came damaged")
+            connection.receive_into(content.data, _SILENCE)
             asked.popleft()
             patience = _LATE * (time.monotonic() - began)
             with self._change:

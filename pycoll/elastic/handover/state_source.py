@@ -1,39 +1,31 @@
 """Gives newcomers what they ask for, while training goes on: a copy of the state at one step, and the steps since.
 
-They call at a port of each member's, and send requests over a Line, each a letter and a number. An answer is a message
-and, behind it, bytes:
-
-    request         message                                    bytes
-    "a" 0           pickle of an Outline                       none
-    "c" or "o", i   their checksum                             piece i of the tensors that are common, or others
-    "s", i          pickle of Step i, or nothing               its share of the gradients, packed
+They call the "state" service of each member (control/requests.py). A step's message is followed by one for each part
+of this member's share of its gradients.
 """
 
 from __future__ import annotations
 
 import pickle
 import socket
-import struct
-import threading
-import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
-from functools import partial
 
 import torch
 
-from ... import _core
-from ...arguments import wait_limit
-from ...control.connection import Line, listen
+from ...control import requests
+from ...control.connection import Connection
+from ...control.server import Listener
+from ...control.sockets import bind
 from ...logger import log
+from ...membership.join_server import Lobby
 from ...threads import start_thread
 from ..staging import Staging
 from .background_copy import BackgroundCopy
 from .pieces import Pieces
 from .step_log import StepLog
 
-REQUEST, CHECKSUM = struct.Struct("!cQ"), struct.Struct("!Q")
 Shapes = dict[str, tuple[tuple[int, ...], torch.dtype]]  # of tensors, by name
 
 
@@ -64,10 +56,10 @@ def shapes_of(tensors: dict[str, torch.Tensor]) -> Shapes:
 
 
 class StateSource:
-    """Of one member, in threads of its own. Its address is where newcomers call.
+    """Of one member, with a thread for each newcomer. Its address is where newcomers call.
 
     image: is copied. optimizer: the only one that changes what is common, if there is one. steps: its log.
-    members: that have a source each.
+    members: that have a source each. lobby: whose host and key it has.
     """
 
     def __init__(
@@ -76,78 +68,60 @@ class StateSource:
         optimizer: torch.optim.Optimizer | None,
         steps: StepLog | None,
         members: Sequence[int],
-        host: str,
-        secret: str,
+        lobby: Lobby,
         timeout: float,
     ) -> None:
         self.members, self._steps, self._outline = members, steps, image.outline()
-        self._secret, self._timeout = secret, timeout
+        self._timeout = timeout
         self._common: BackgroundCopy | Pieces
         if optimizer and BackgroundCopy.takes(image.common.values()):
             self._common = BackgroundCopy(image.common.values(), optimizer)
         else:
             self._common = Pieces(Staging().copy(image.common).values())
         self._others = Pieces(Staging().copy(image.others).values())
-        self._listener = listen()
-        self.address = f"{host}:{self._listener.getsockname()[1]}"
-        self._lines: list[Line] = []
-        self._closed = threading.Event()
-        start_thread("StateSource", self._listen)
+        self._connections: list[Connection] = []
+        self._closed = False
+        self._listener = Listener(bind(lobby.bound), "state", lobby.key, self._begin)
+        self.address = f"{lobby.host}:{self._listener.port}"
 
     def close(self) -> None:
         """Ends all connections, and forgets the state."""
-        self._closed.set()
+        self._closed = True
         if self._steps is not None:
             self._steps.close()
         if isinstance(self._common, BackgroundCopy):
             self._common.close()
-        with suppress(OSError):
-            self._listener.shutdown(socket.SHUT_RDWR)  # which wakes the thread
         self._listener.close()
-        for line in self._lines:
+        for connection in self._connections:
             with suppress(OSError):
-                line.socket.shutdown(socket.SHUT_RDWR)
+                connection.socket.shutdown(socket.SHUT_RDWR)  # which wakes its thread
 
-    def _listen(self) -> None:
-        while not self._closed.is_set():
-            try:
-                connection, _ = self._listener.accept()
-            except OSError:
-                return
-            line = Line(connection, self._secret)
-            self._lines.append(line)
-            start_thread("StateSource of a newcomer", partial(self._serve, line))
+    def _begin(self, connection: Connection, request: str, body: bytes) -> None:
+        """The control server's thread must not wait for long transfers."""
+        self._listener.release(connection)
+        self._connections.append(connection)
+        start_thread("StateSource of a newcomer", lambda: self._serve(connection, request, body))
 
-    def _serve(self, line: Line) -> None:
-        with line.socket:
+    def _serve(self, connection: Connection, request: str, body: bytes) -> None:
+        with closing(connection):
             try:
-                line.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                line.socket.settimeout(wait_limit(self._timeout))
-                until = time.monotonic() + self._timeout
-                while not line.is_greeted():
-                    if not line.fill() or time.monotonic() > until:
-                        return
-                while True:
-                    kind, number = REQUEST.unpack(line.receive(self._timeout))
-                    self._answer(line, kind, number)
-            except ConnectionResetError:
-                return
-            except (OSError, ValueError, LookupError, struct.error) as strange:
-                if not self._closed.is_set():
+                while not self._closed:
+                    self._answer(connection, request, int(body or 0))
+                    request, body = requests.parse("state", connection.receive(self._timeout))
+            except (OSError, ValueError, LookupError) as strange:
+                if not self._closed and not isinstance(strange, ConnectionResetError):
                     log.info("a newcomer's connection to %s has ended: %s", self.address, strange)
 
-    def _answer(self, line: Line, kind: bytes, number: int) -> None:
+    def _answer(self, connection: Connection, request: str, number: int) -> None:
         """Raises LookupError for what there is not."""
-        if kind == b"a":
-            line.send(pickle.dumps(self._outline), self._timeout)
-        elif kind == b"s":
+        if request == "outline":
+            connection.send(pickle.dumps(self._outline), self._timeout)
+        elif request == "step":
             if self._steps is None:
                 raise LookupError("there is no log")
             step = self._steps.step(number)
-            line.send(pickle.dumps(replace(step, share=[])) if step else b"", self._timeout)
+            connection.send(pickle.dumps(replace(step, share=[])) if step else b"", self._timeout)
             for part in step.share if step else ():
-                line.socket.sendall(part.data)
+                connection.send(part.data, self._timeout)
         else:
-            content = {b"c": self._common, b"o": self._others}[kind].read(number)
-            line.send(CHECKSUM.pack(_core.checksum(content)), self._timeout)
-            line.socket.sendall(content.data)
+            connection.send((self._common if request == "common" else self._others).read(number).data, self._timeout)

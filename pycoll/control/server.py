@@ -1,0 +1,214 @@
+"""The control server: one thread of the process accepts at all its listeners, authenticates, and reads requests.
+
+Until it has proven itself, a caller has a descriptor, less than a hundred bytes of buffer, and a few seconds.
+"""
+
+from __future__ import annotations
+
+import os
+import selectors
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+
+from ..key import Key
+from ..logger import log
+from ..threads import start_thread
+from . import requests
+from .connection import Connection, Refused
+from .sockets import bind_local, key_socket_of, user_of
+
+PATIENCE = 5  # seconds for a caller to prove itself, and to take a reply
+# Callers that may wait at once. Only those with the key can greet, so the silent ones never push a rank out.
+_MOST_SILENT, _MOST_GREETED = 128, 512
+
+#: Takes a request's connection, name and body, on the server's thread. If it raises, the connection is closed.
+Handler = Callable[[Connection, str, bytes], object]
+
+
+class Listener:
+    """Offers a service of requests.py at a bound socket, which it owns. At a Unix socket, to this user and root only.
+
+    ended: is told of each connection that has ended after its proof. shares_key: processes of this user on this
+    machine may ask for a key that pycoll drew. Raises OSError, and TransportError if the system gives no thread.
+    """
+
+    def __init__(
+        self,
+        bound: socket.socket,
+        service: str,
+        key: Key,
+        handler: Handler,
+        *,
+        ended: Callable[[Connection], object] | None = None,
+        shares_key: bool = False,
+    ) -> None:
+        self.service, self.key, self.handler, self.ended = service, key, handler, ended
+        self.socket, self.has_refused = bound, False
+        self.port = 0 if bound.family == socket.AF_UNIX else bound.getsockname()[1]
+        with ExitStack() as failure:
+            self._sockets = [failure.enter_context(bound)]
+            if shares_key and key.is_drawn:  # First, so that whoever finds the port finds this, too.
+                self._sockets.insert(0, failure.enter_context(bind_local(key_socket_of(self.port))))
+            if self.port:  # The kernel keeps callers to itself for as long as they send nothing.
+                bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, PATIENCE)
+            for each in self._sockets:
+                each.listen(socket.SOMAXCONN)
+                each.setblocking(False)
+            self._server = _own_server()
+            self._server.add(self, self._sockets)
+            failure.pop_all()
+
+    def stop_listening(self) -> None:
+        """Frees the port at once. Callers that have proven themselves are still heard."""
+        self._server.remove(self, self._sockets, proven=False)
+
+    def close(self) -> None:
+        self._server.remove(self, self._sockets, proven=True)
+
+    def release(self, connection: Connection) -> None:
+        """For a handler: from now on the connection is the caller's to read and to close."""
+        self._server.forget(connection)
+
+
+class _Server:
+    def __init__(self) -> None:
+        self._selector = selectors.EpollSelector()  # It takes a socket while another thread waits.
+        # A listener may be closed by the garbage collector, on any thread. Handlers run without the lock.
+        self._lock = threading.RLock()
+        self._listener_of: dict[Connection, Listener] = {}
+        self._silent: dict[Connection, None] = {}  # oldest first, as is the next
+        self._greeted: dict[Connection, None] = {}
+        self._abandoned = False
+        start_thread("pycoll control", self._serve)
+
+    def add(self, listener: Listener, sockets: list[socket.socket]) -> None:
+        with self._lock:
+            for each in sockets:
+                self._selector.register(each, selectors.EVENT_READ, listener)
+
+    def remove(self, listener: Listener, sockets: list[socket.socket], *, proven: bool) -> None:
+        if self._abandoned:
+            return
+        with self._lock:
+            for each in reversed(sockets):
+                if each.fileno() >= 0:
+                    self._selector.unregister(each)
+                    each.close()
+            for connection, its in list(self._listener_of.items()):
+                if its is listener and (proven or not self._is_proven(connection)):
+                    self._drop(connection)
+
+    def forget(self, connection: Connection) -> None:
+        with self._lock:
+            if self._listener_of.pop(connection, None):
+                self._selector.unregister(connection.socket)
+                self._silent.pop(connection, None)
+                self._greeted.pop(connection, None)
+
+    def abandon(self) -> None:
+        """In a fork, whose copies of the sockets would outlive the process."""
+        self._abandoned = True
+        for key in list(self._selector.get_map().values()):
+            with suppress(OSError):
+                key.fileobj.close()  # type: ignore[union-attr]
+        self._selector.close()
+
+    def _is_proven(self, connection: Connection) -> bool:
+        return connection not in self._silent and connection not in self._greeted
+
+    def _drop(self, connection: Connection) -> None:
+        self.forget(connection)
+        connection.close()
+
+    def _serve(self) -> None:
+        with suppress(OSError):  # The program has closed all its descriptors.
+            while True:
+                for key, _ in self._selector.select(1 if self._silent or self._greeted else None):
+                    if isinstance(key.data, Listener):
+                        self._accept(key.fileobj, key.data)  # type: ignore[arg-type]
+                    else:
+                        self._hear(key.data)
+                with self._lock:
+                    for callers, most in ((self._silent, _MOST_SILENT), (self._greeted, _MOST_GREETED)):
+                        while callers and (len(callers) > most or _is_late(next(iter(callers)))):
+                            self._drop(next(iter(callers)))
+
+    def _accept(self, listening: socket.socket, listener: Listener) -> None:
+        try:
+            with self._lock, ExitStack() as refusal:
+                if listening.fileno() < 0:
+                    return
+                connected = refusal.enter_context(listening.accept()[0])
+                connected.settimeout(PATIENCE)
+                if listening is not listener.socket:
+                    if user_of(connected) == os.geteuid():
+                        connected.sendall(f"{listener.key.kind} {listener.key.secret}".encode())
+                elif listener.port or user_of(connected) in (os.geteuid(), 0):
+                    connection = Connection(connected, listener.key)
+                    connection.most_bytes = requests.most_bytes(listener.service)
+                    self._selector.register(connected, selectors.EVENT_READ, connection)
+                    self._listener_of[connection], self._silent[connection] = listener, None
+                    refusal.pop_all()
+        except (BlockingIOError, ConnectionError):  # The caller has gone.
+            return
+        except OSError:  # No descriptor is left, and the caller stays in the backlog.
+            time.sleep(0.05)
+
+    def _hear(self, connection: Connection) -> None:
+        if (listener := self._listener_of.get(connection)) is None:
+            return None
+        proven = self._is_proven(connection)
+        try:
+            with self._lock:
+                if not proven:
+                    return self._authenticate(connection)
+                connection.fill()
+            while connection in self._listener_of and (message := connection.message()) is not None:
+                listener.handler(connection, *requests.parse(listener.service, message))
+        except Exception as error:  # Whatever one caller has sent, the others are served.
+            if isinstance(error, Refused) and not listener.has_refused:
+                listener.has_refused = True
+                log.warning(
+                    "%s: port %d refused a caller, and names no more: %s", listener.service, listener.port, error
+                )
+            with self._lock:
+                self._drop(connection)
+            if proven:
+                log.debug("%s: a connection has ended: %r", listener.service, error)
+                if listener.ended:
+                    listener.ended(connection)
+
+    def _authenticate(self, connection: Connection) -> None:
+        if connection.hear_caller():
+            del self._greeted[connection]
+        elif connection.is_greeted and connection in self._silent:
+            self._greeted[connection] = self._silent.pop(connection)
+
+
+def _is_late(connection: Connection) -> bool:
+    return time.monotonic() > connection.opened + PATIENCE
+
+
+_server: _Server | None = None
+_starting = threading.Lock()
+
+
+def _own_server() -> _Server:
+    global _server
+    with _starting:
+        _server = _server or _Server()
+        return _server
+
+
+def _forget() -> None:
+    global _server, _starting
+    if _server:
+        with suppress(OSError):
+            _server.abandon()
+    _server, _starting = None, threading.Lock()
+
+
+os.register_at_fork(after_in_child=_forget)

@@ -1,0 +1,37 @@
+"""The key of a job, by which its processes tell each other from strangers. See docs/security.md."""
+
+from __future__ import annotations
+
+import secrets
+from dataclasses import dataclass, field
+from typing import Literal
+
+#: given: by the user, in PYCOLL_SECRET. drawn: by pycoll. local: drawn for a job that met at a loopback address, which
+#: stays on its machine. open: the job has no key. unknown: this process has yet to learn it.
+Kind = Literal["given", "drawn", "local", "open", "unknown"]
+
+
+@dataclass(eq=False)
+class Key:
+    """Copies of a process's settings share one Key, so that all have it once it is learned."""
+
+    secret: str = field(default="", repr=False)
+    kind: Kind = "unknown"
+
+    @property
+    def is_drawn(self) -> bool:
+        """Nobody was told such a key, so addresses carry it, and the job's user gets it on the job's machines."""
+        return self.kind in ("drawn", "local")
+
+    def adopt(self, other: Key) -> None:
+        self.secret, self.kind = other.secret, other.kind
+
+
+def draw(kind: Kind = "drawn") -> Key:
+    return Key(secrets.token_hex(16), kind)
+
+
+def split_address(address: str) -> tuple[Key | None, str]:
+    """The key and the rest of "key@host:port" or "host:port"."""
+    secret, _, rest = address.rpartition("@")
+    return Key(secret, "drawn") if secret else None, rest

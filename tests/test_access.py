@@ -1,0 +1,181 @@
+"""Who gets into a job, and what it listens at."""
+
+import json
+import os
+import re
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+
+import pytest
+from support.namespaces import LAUNCHER, Hosts, missing
+
+from pycoll.control.connection import Refused
+from pycoll.control.dial import dial
+from pycoll.control.sockets import free_port
+from pycoll.key import Key, split_address
+
+WORKER = str(Path(__file__).parent / "workers" / "listening.py")
+PAGE = (Path(__file__).parents[1] / "docs" / "security.md").read_text()
+RUN = [sys.executable, "-m", "pycoll.cli", "run", "--quiet"]
+
+
+def listening(pid):
+    """The TCP and UDP ports at which the process listens, and the names of its Unix sockets that do."""
+    inodes = set()
+    for entry in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(OSError):
+            inodes |= set(re.findall(r"socket:\[(\d+)\]", os.readlink(entry)))
+    found = {"tcp": set(), "udp": set(), "unix": set()}
+    for table in filter(Path.exists, (Path("/proc/net", name) for name in ("tcp", "tcp6", "udp", "udp6"))):
+        for row in map(str.split, table.read_text().splitlines()[1:]):
+            if row[9] in inodes and (row[3] == "0A" or table.name.startswith("udp")):
+                found[table.name[:3]].add(int(row[1].rpartition(":")[2], 16))
+    for row in map(str.split, Path("/proc/net/unix").read_text(errors="replace").splitlines()[1:]):
+        if row[6] in inodes and len(row) > 7:
+            found["unix"].add(row[7])
+    return found
+
+
+@contextmanager
+def job(folder, kind, *options):
+    (running := folder / "running").touch()
+    line = [*RUN, "--launcher", "env", "-n", "2", *options, WORKER, str(running), kind]
+    with subprocess.Popen(line, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield [json.loads(process.stdout.readline()) for _ in range(2)]
+        finally:
+            running.unlink()
+        assert process.wait(60) == 0
+
+
+@pytest.mark.cold
+@pytest.mark.parametrize("kind", ["plain", "elastic", "handover", "traced"])
+def test_every_listener_is_documented_and_guarded(kind, tmp_path):
+    if kind in ("handover", "traced"):
+        pytest.importorskip("torch" if kind == "handover" else "prometheus_client")
+    metrics = free_port()
+    options = {"elastic": ["--elastic", "1:2"], "traced": ["--env", f"PYCOLL_METRICS=127.0.0.1:{metrics}"]}
+    with job(tmp_path, kind, *options.get(kind, [])) as ranks, ExitStack() as newcomer:
+        names = {port: name for rank in ranks for name, port in rank["ports"].items()} | {metrics: "metrics"}
+        names |= {int(rank["join"].rpartition(":")[2]): "join" for rank in ranks if rank["join"]}
+        if kind == "handover":
+            asking = newcomer.enter_context(closing(dial([ranks[0]["join"]], Key(), 60)))
+            asking.request("ask", b"", 5)
+            names |= {int(address.rpartition(":")[2]): "state" for address in json.loads(asking.receive(60))}
+        seen = set()
+        for rank in ranks:
+            found = listening(rank["pid"])
+            assert len(found["udp"] - {rank["ports"]["data"]}) <= 1  # Heartbeats leave by a socket that nobody reads.
+            assert all(f"`{name[1:].rpartition('-')[0]}-" in PAGE for name in found["unix"]), found
+            for port in found["tcp"]:
+                seen.add(name := names[port])
+                (row,) = re.findall(rf"^\| {name} \|.*", PAGE, re.MULTILINE)
+                if name == "metrics":
+                    assert "public" in row
+                    continue
+                with pytest.raises(ConnectionError if name == "data" else Refused):
+                    dial([f"127.0.0.1:{port}"], Key("", "open"), 60, once=True)
+        more = {"plain": [], "elastic": ["join"], "handover": ["join", "state"], "traced": ["join", "monitor"]}[kind]
+        assert seen - {"metrics"} == {"data", *more}
+
+
+MEMBER = """
+import sys, pycoll
+comm = pycoll.init(60, rank=0, size=1, address=sys.argv[1]) if sys.argv[1:] else pycoll.init(60)
+if comm.rank == 0:
+    print(comm.join_address, flush=True)
+size = comm.size
+while comm.size == size:
+    comm = comm.grow()
+comm.barrier()
+"""
+NEWCOMER = """
+import os, sys, pycoll
+"".encode("idna")
+os.setuid(int(sys.argv[1]))
+pycoll.init(float(sys.argv[2])).barrier()
+"""
+
+
+def joins(address, user=None, seconds=60):
+    line = [sys.executable, "-c", NEWCOMER, str(os.geteuid() if user is None else user), str(seconds)]
+    done = subprocess.run(line, env=os.environ | {"PYCOLL_JOIN": address}, capture_output=True, text=True, timeout=90)
+    assert done.returncode == 0 or "was not let in" in done.stderr, done
+    assert "@" not in done.stderr.splitlines()[-1] if done.returncode else True
+    return done.returncode == 0
+
+
+@contextmanager
+def member(line):
+    with subprocess.Popen(line, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process.stdout.readline().strip()
+            assert process.wait(60) == 0
+        finally:
+            process.kill()
+
+
+def test_a_job_at_a_loopback_address_admits_its_user_only():
+    with member([sys.executable, "-c", MEMBER, f"127.0.0.1:{free_port()}"]) as address:
+        assert re.fullmatch(r"127\.0\.0\.1:\d+", address)
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(("127.0.0.2", int(address.rpartition(":")[2])), 5)
+        assert os.geteuid() != 0 or not joins(address, 65534, seconds=0.5)
+        assert joins(address)
+
+
+@pytest.mark.parametrize("with_key", [False, True])
+def test_a_launched_job_admits_its_user_and_who_has_its_address(with_key):
+    with member([*RUN, "--launcher", "env", "-n", "2", sys.executable, "-c", MEMBER]) as address:
+        key, bare = split_address(address)
+        assert key and (os.geteuid() != 0 or not joins(bare, 65534, seconds=0.5))
+        assert joins(address if with_key else bare)
+
+
+KEYS = """
+import os, pathlib, pycoll
+comm = pycoll.init(60)
+secret = comm._settings.key.secret
+assert len(secret) >= 6 and len(set(comm.allgather_object(secret))) == 1
+assert secret == os.environ.get("PYCOLL_SECRET", secret)
+for line in pathlib.Path("/proc").glob("[0-9]*/cmdline"):
+    try:
+        assert secret.encode() not in line.read_bytes()
+    except OSError:
+        pass
+comm.grow()
+"""
+
+
+@pytest.mark.skipif(bool(missing()), reason="no hosts on this machine")
+@pytest.mark.parametrize("secret", [False, True])
+def test_keys_reach_other_hosts_without_a_command_line(secret, monkeypatch):
+    if secret:
+        monkeypatch.setenv("PYCOLL_SECRET", os.urandom(8).hex())
+    with Hosts(2) as hosts:
+        line = [*RUN, "--ssh", LAUNCHER, "--hosts", ",".join(hosts.names), "--env", "PYCOLL_HEARTBEAT=30"]
+        result = hosts.run(hosts.on(0, [*line, sys.executable, "-c", KEYS]), 90)
+    assert result.returncode == 0 and "PYCOLL_SECRET" not in result.stdout + result.stderr, result
+
+
+OPEN = """
+import os, sys, pycoll
+from pycoll.bootstrap import group
+group.node_key = lambda: str(os.getpid())
+comm = pycoll.init(60, rank=int(sys.argv[1]), size=2, address=sys.argv[2])
+print("began", file=sys.stderr)
+for _ in range(3):
+    comm.grow()
+"""
+
+
+def test_a_job_without_a_key_warns_once_when_it_opens():
+    address = f"0.0.0.0:{free_port()}"  # It is reached over loopback, without being a loopback address.
+    lines = [[sys.executable, "-c", OPEN, str(rank), address] for rank in range(2)]
+    ranks = [subprocess.Popen(line, stderr=subprocess.PIPE, text=True) for line in lines]
+    first, second = (rank.communicate(timeout=90)[1] for rank in ranks)
+    assert [rank.returncode for rank in ranks] == [0, 0], (first, second)
+    assert first.startswith("began") and (first + second).count("set PYCOLL_SECRET") == 1

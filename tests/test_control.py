@@ -1,0 +1,180 @@
+"""The control server: who is heard, and what the others cost."""
+
+import os
+import re
+import socket
+import threading
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+from waiting import until
+
+from pycoll.control import server
+from pycoll.control.connection import Connection, Refused
+from pycoll.control.dial import dial
+from pycoll.control.requests import REQUESTS
+from pycoll.control.sockets import bind
+from pycoll.key import Key, draw
+
+KEY = Key("ours", "given")
+NOBODY = 65534
+
+
+class Echo:
+    def __init__(self, key=KEY):
+        self.heard = []
+        self.listener = server.Listener(bind("127.0.0.1"), "monitor", key, self._answer, shares_key=True)
+        self.place = "127.0.0.1", self.listener.port
+        self.address = f"127.0.0.1:{self.listener.port}"
+
+    def _answer(self, caller, request, body):
+        self.heard.append((request, body))
+        caller.send(body, 5)
+
+    def echoes(self, key=KEY, address=None):
+        with closing(dial([address or self.address], key, 30)) as connection:
+            connection.request("record", b"7", 5)
+            return connection.receive(30) == b"7"
+
+    def close(self):
+        self.listener.close()
+
+
+@pytest.fixture
+def echo():
+    with closing(Echo()) as service:
+        yield service
+
+
+def is_closed(connected):
+    connected.settimeout(30)
+    try:
+        while connected.recv(4096):
+            pass
+    except ConnectionResetError:
+        pass
+    return True
+
+
+def test_another_key_is_refused_and_named_once(echo, caplog):
+    for key in (Key("theirs", "given"), Key("", "open"), Key()):
+        with pytest.raises(Refused, match="another key"):
+            echo.echoes(key)
+    assert echo.echoes() and len(echo.heard) == 1
+    assert len([record for record in caplog.records if "refused a caller" in record.message]) == 1
+
+
+class Recording(socket.socket):
+    sent = b""
+
+    def sendall(self, data):
+        self.sent += data
+        super().sendall(data)
+
+
+def test_a_recorded_conversation_is_good_for_nothing(echo):
+    with Recording() as recording:
+        recording.settimeout(30)
+        recording.connect(echo.place)
+        connection = Connection(recording, KEY)
+        connection.greet(0, 0)
+        until(connection.hear_callee)
+        before = len(recording.sent)
+        connection.request("record", b"1", 5)
+        assert connection.receive(30) == b"1" and b"ours" not in recording.sent
+        recording.sendall(recording.sent[before:])
+        assert is_closed(recording)
+    with socket.create_connection(echo.place) as again:
+        again.sendall(recording.sent)
+        assert is_closed(again)
+    assert echo.heard == [("record", b"1")]
+
+
+def test_a_callee_without_the_key_is_not_believed():
+    with socket.create_server(("127.0.0.1", 0)) as impostor:
+
+        def answer():
+            with impostor.accept()[0] as connected:
+                connected.sendall(connected.recv(48).ljust(48, b"x"))
+                is_closed(connected)
+
+        threading.Thread(target=answer).start()
+        with pytest.raises(ConnectionError, match="not signed"):
+            dial([f"127.0.0.1:{impostor.getsockname()[1]}"], KEY, 30, once=True)
+
+
+@pytest.mark.parametrize(("request_", "body"), [("knock", b""), ("look", b"x"), ("record", b"1" * 21), ("", b"")])
+def test_only_requests_of_the_table_are_taken(echo, request_, body):
+    with closing(dial([echo.address], KEY, 30)) as connection:
+        connection.request(request_, body, 5)
+        assert is_closed(connection.socket) and not echo.heard
+
+
+def test_the_table_is_documented():
+    page = (Path(__file__).parents[1] / "docs" / "wire.md").read_text()
+    for service, requests in REQUESTS.items():
+        for name, request in requests.items():
+            assert (
+                f"| {service} | `{name}` | {request.body or '–'} | {request.most_bytes:,} | {request.reply} |" in page
+            )
+
+
+@pytest.mark.parametrize("said", [b"", b"pyc", b"\xff" * 200], ids=["idle", "slow", "garbage"])
+def test_strangers_take_few_descriptors_and_no_thread(echo, said, caplog):
+    def descriptors():
+        return len(os.listdir("/proc/self/fd"))
+
+    threads, before, count = threading.active_count(), descriptors(), 500
+    with ExitStack() as strangers:
+        for _ in range(count):
+            strangers.enter_context(socket.create_connection(echo.place, 30)).sendall(said)
+        assert echo.echoes()
+        assert descriptors() - before - count <= 130 and threading.active_count() <= threads
+    assert not caplog.records
+
+
+def test_a_silent_caller_is_dropped(echo, monkeypatch):
+    monkeypatch.setattr(server, "PATIENCE", 0.1)
+    with socket.create_connection(echo.place) as slow:
+        slow.sendall(b"pyc")
+        assert is_closed(slow)
+
+
+def as_nobody(attempt):
+    "".encode("idna")  # Its module may not be readable afterwards.
+    if not (child := os.fork()):
+        try:
+            os.setuid(NOBODY)
+            os._exit(0 if attempt() else 1)
+        except Refused:
+            os._exit(2)
+        finally:
+            os._exit(3)
+    return ("heard", "wrong", "refused", "failed")[os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])]
+
+
+def test_a_drawn_key_is_told_to_its_user_and_carried_by_the_address():
+    key = draw()
+    with closing(Echo(key)) as echo:
+        assert echo.echoes(Key())
+        if os.geteuid() == 0:
+            assert as_nobody(lambda: echo.echoes(Key())) == "refused"
+            assert as_nobody(lambda: echo.echoes(Key(), f"{key.secret}@{echo.address}")) == "heard"
+
+
+def test_a_fork_does_not_keep_the_port(echo):
+    reading, writing = os.pipe()
+    if not (child := os.fork()):
+        os.write(writing, b"x")
+        threading.Event().wait(60)
+        os._exit(0)
+    try:
+        os.read(reading, 1)
+        assert echo.echoes()
+        echo.close()
+        assert not re.search(rf":{echo.place[1]:04X} \S+ 0A ", Path("/proc/net/tcp").read_text())
+    finally:
+        os.kill(child, 9)
+        os.waitpid(child, 0)
+        os.close(reading), os.close(writing)

@@ -1,0 +1,27 @@
+"""A job that admits newcomers until a file is gone: listening.py FILE KIND. Each rank prints its ports as JSON."""
+
+import json
+import os
+import sys
+import time
+from pathlib import Path
+
+import numpy as np
+
+import pycoll
+from pycoll.bootstrap import group
+from pycoll.trace.observer import observer
+
+running, kind = Path(sys.argv[1]), sys.argv[2]
+if kind == "traced":  # Monitors open a port only in a job of several machines.
+    group.node_key = lambda: f"node {os.getpid()}"
+comm = pycoll.init(60, "tcp", on_failure="continue")
+handover = pycoll.Handover(comm=comm) if kind == "handover" else None
+ports = {"data": comm._roster.tcp_link.port, "monitor": observer().card()[2]}
+about = {"pid": os.getpid(), "ports": ports, "join": comm.join_address if kind != "plain" else ""}
+print(json.dumps(about), flush=True)
+while comm.allreduce(np.array([running.exists()]), "min")[0]:
+    assert comm.allreduce(np.ones(1000))[0] == comm.size == 2
+    if kind != "plain":
+        handover.grow(0) if handover else comm.grow()
+    time.sleep(0.01)
