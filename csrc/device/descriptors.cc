@@ -31,11 +31,11 @@ struct Address {
   const sockaddr* get() const { return reinterpret_cast<const sockaddr*>(&name); }
 };
 
-// The sender's name, and room for a descriptor beside it.
+// The sender's name, and room beside it for a descriptor and for the credentials that the kernel adds.
 struct Letter {
   InboxName from;
   iovec text{&from, sizeof from};
-  alignas(cmsghdr) char control[CMSG_SPACE(sizeof(int))] = {};
+  alignas(cmsghdr) char control[CMSG_SPACE(sizeof(int)) + CMSG_SPACE(sizeof(ucred))] = {};
   msghdr header{};
 
   Letter() {
@@ -51,7 +51,10 @@ DescriptorInbox::DescriptorInbox() {
   name_ = {getpid(), ++last};
   socket_ = socket(AF_UNIX, SOCK_DGRAM | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
   const Address address(name_);
-  PYCOLL_CHECK_AS(DeviceError, socket_ >= 0 && bind(socket_, address.get(), address.bytes) == 0,
+  const int on = 1;
+  PYCOLL_CHECK_AS(DeviceError,
+                  socket_ >= 0 && setsockopt(socket_, SOL_SOCKET, SO_PASSCRED, &on, sizeof on) == 0 &&
+                      bind(socket_, address.get(), address.bytes) == 0,
                   "no socket for device memory that processes share: ", std::strerror(errno));
 }
 
@@ -65,6 +68,7 @@ bool DescriptorInbox::send(const InboxName& to, int descriptor) const {
   Letter letter;
   letter.from = name_;
   letter.header.msg_name = const_cast<sockaddr*>(address.get()), letter.header.msg_namelen = address.bytes;
+  letter.header.msg_controllen = CMSG_SPACE(sizeof descriptor);
   cmsghdr* const enclosed = CMSG_FIRSTHDR(&letter.header);
   enclosed->cmsg_level = SOL_SOCKET, enclosed->cmsg_type = SCM_RIGHTS, enclosed->cmsg_len = CMSG_LEN(sizeof descriptor);
   std::memcpy(CMSG_DATA(enclosed), &descriptor, sizeof descriptor);
@@ -74,16 +78,27 @@ bool DescriptorInbox::send(const InboxName& to, int descriptor) const {
   return false;
 }
 
-// -1 if there is none.
+// -1 if there is none. Every user may write to an abstract socket, so the kernel's word on the sender decides.
 int DescriptorInbox::receive(InboxName& from) const {
   Letter letter;
-  if (recvmsg(socket_, &letter.header, MSG_CMSG_CLOEXEC) != ssize_t(sizeof letter.from)) return -1;
-  const cmsghdr* const enclosed = CMSG_FIRSTHDR(&letter.header);
-  if (!enclosed || enclosed->cmsg_type != SCM_RIGHTS) return -1;
-  int descriptor;
-  std::memcpy(&descriptor, CMSG_DATA(enclosed), sizeof descriptor);
+  const ssize_t bytes = recvmsg(socket_, &letter.header, MSG_CMSG_CLOEXEC);
+  if (bytes < 0) return -1;
+  bool same_user = false;
+  std::vector<int> descriptors;
+  for (cmsghdr* part = CMSG_FIRSTHDR(&letter.header); part; part = CMSG_NXTHDR(&letter.header, part)) {
+    if (part->cmsg_type == SCM_CREDENTIALS) {
+      ucred sender;
+      std::memcpy(&sender, CMSG_DATA(part), sizeof sender);
+      same_user = sender.uid == getuid();
+    } else if (part->cmsg_type == SCM_RIGHTS) {
+      for (size_t at = 0; CMSG_LEN(at + sizeof(int)) <= part->cmsg_len; at += sizeof(int))
+        std::memcpy(&descriptors.emplace_back(), CMSG_DATA(part) + at, sizeof(int));
+    }
+  }
   from = letter.from;
-  return descriptor;
+  if (same_user && bytes == ssize_t(sizeof from) && descriptors.size() == 1) return descriptors.front();
+  for (const int descriptor : descriptors) close(descriptor);
+  return -1;
 }
 
 std::vector<int> DescriptorInbox::exchange(const std::vector<InboxName>& peers, int own, Deadline deadline) {
@@ -96,12 +111,15 @@ std::vector<int> DescriptorInbox::exchange(const std::vector<InboxName>& peers, 
       InboxName from;
       const int descriptor = receive(from);
       const auto sender = std::ranges::find(peers, from);
-      if (descriptor >= 0 && sender != peers.end()) {
+      if (descriptor >= 0 && sender != peers.end() && all[size_t(sender - peers.begin())] < 0) {
         all[size_t(sender - peers.begin())] = descriptor;
         ++received;
-      } else if (!gave) {
+        continue;
+      }
+      if (descriptor >= 0) close(descriptor);
+      if (!gave) {
         PYCOLL_CHECK_AS(DeviceError, !deadline.passed(), "got the device memory of ", received, " of ", peers.size(),
-                        " other processes in time");
+                        " other processes of this user in time");
         std::this_thread::sleep_for(std::chrono::milliseconds(1));
       }
     }

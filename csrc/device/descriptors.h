@@ -1,5 +1,5 @@
 // File descriptors on their way between processes. A process of another container is no debugger of this one, and need
-// not see it in /proc: what passes them on is a socket.
+// not see it in /proc: what passes them on is a socket. It takes them only from processes of the same user.
 #pragma once
 #include <cstdint>
 #include <vector>
