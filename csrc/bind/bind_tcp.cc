@@ -9,11 +9,13 @@ namespace pycoll::bind {
 namespace py = pybind11;
 namespace {
 
-std::shared_ptr<TcpLink> make_link(const std::string& job, int rank, int size, double silence) {
-  tcp::Job bytes{};
-  PYCOLL_CHECK(job.size() == bytes.size(), "TcpLink: got a job of ", job.size(), " bytes, wanted ", bytes.size());
-  std::copy(job.begin(), job.end(), bytes.begin());
-  return {new TcpLink(bytes, rank, size, silence), [](TcpLink* last) {
+using Hosts = std::vector<std::string>;
+
+std::shared_ptr<TcpLink> make_link(const std::string& key, int rank, int size, double silence, const Hosts& hosts) {
+  tcp::Key bytes{};
+  PYCOLL_CHECK(key.size() == bytes.size(), "TcpLink: got a key of ", key.size(), " bytes, wanted ", bytes.size());
+  std::ranges::copy(std::as_bytes(std::span(key)), bytes.begin());
+  return {new TcpLink(bytes, rank, size, silence, hosts), [](TcpLink* last) {
             if (last->in_fork()) return;  // its thread is not there to be joined
             if (!PyGILState_Check()) return delete last;
             const py::gil_scoped_release unlocked;
@@ -21,11 +23,11 @@ std::shared_ptr<TcpLink> make_link(const std::string& job, int rank, int size, d
           }};
 }
 
-using PlaceTuple = std::tuple<std::string, std::vector<std::string>, uint16_t, std::vector<std::string>>;
+using PlaceTuple = std::tuple<std::string, Hosts, uint16_t, Hosts, Hosts>;
 
 void connect(TcpLink& link, const std::vector<PlaceTuple>& given, std::vector<std::string> interfaces, double seconds) {
   std::vector<tcp::Place> places;
-  for (const auto& [name, hosts, port, rails] : given) places.push_back({name, hosts, port, rails});
+  for (const auto& [name, hosts, port, rails, unbound] : given) places.push_back({name, hosts, port, rails, unbound});
   const py::gil_scoped_release unlocked;
   link.connect(places, Deadline::after(seconds), std::move(interfaces));
 }
@@ -51,13 +53,13 @@ void bind_tcp(py::module_& m) {
   m.def("own_hosts", &tcp::own_hosts, py::arg("interfaces"),
         "Addresses of this machine, the most promising first; of the interfaces \"eth0,eth1\", or of any.");
   py::class_<TcpLink, std::shared_ptr<TcpLink>>(m, "TcpLink", "What the groups of some ranks share that talk over TCP.")
-      .def(py::init(&make_link), py::arg("job"), py::arg("rank"), py::arg("size"), py::arg("silence"))
+      .def(py::init(&make_link), py::arg("key"), py::arg("rank"), py::arg("size"), py::arg("silence"), py::arg("hosts"))
       .def_property_readonly("rank", &TcpLink::rank)
       .def_property_readonly("size", &TcpLink::size)
       .def_property_readonly("port", &TcpLink::port)
       .def_property_readonly("round_trip", &TcpLink::round_trip, "Seconds, there and back, to the farthest rank.")
       .def_property_readonly("refused", &TcpLink::refused,
-                             "Connections of strangers, and of those who did not say who they are.")
+                             "Connections and datagrams that brought no valid proof, or none in time.")
       .def("connect", &connect, py::arg("places"), py::arg("interfaces"), py::arg("seconds"))
       .def("new_inbox", &TcpLink::new_inbox)
       .def("drop_inbox", &drop, py::arg("inbox"))

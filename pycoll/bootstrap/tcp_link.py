@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import hashlib
+import hmac
 import json
+import os
 import socket
 import weakref
+from pathlib import Path
 from typing import Any
 
 from .. import _core, errors
 from ..environment.settings import Settings
 from .rendezvous import Rendezvous
+
+_LOOPBACK = "127.0.0.1"
 
 #: Those of this process, by their jobs. Groups that are made without a parent find theirs here.
 _links: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
@@ -34,23 +40,60 @@ def join(rendezvous: Rendezvous, settings: Settings, known: list[dict[str, int]]
 
 def _make_link(rendezvous: Rendezvous, settings: Settings, job: str) -> Any:
     """Collective; what is wrong on one rank, such as an interface that it does not have, all raise."""
+    key = hmac.digest(os.fsencode(settings.secret), b"pycoll link " + bytes.fromhex(job), "sha256")
+    local = _compare_ranks(rendezvous, key)
     link: Any = None
     mine: list[Any] = []
     wrong = ["", ""]
     try:
-        rails = [_core.own_hosts(name)[0] for name in settings.interfaces]
-        hosts = _core.own_hosts(settings.interface or ",".join(settings.interfaces))
-        link = _core.TcpLink(bytes.fromhex(job), rendezvous.rank, rendezvous.size, settings.heartbeat)
-        mine = [socket.gethostname(), hosts, link.port, rails]
+        hosts, rails, bound = _addresses(settings)  # which also checks the names where they are not needed
+        if local:
+            hosts, rails, bound = [_LOOPBACK], [], [_LOOPBACK]
+        link = _core.TcpLink(key, rendezvous.rank, rendezvous.size, settings.heartbeat, bound or [""])
+        unbound = [host for host in _core.own_hosts("") if host not in bound] if bound else []
+        mine = [socket.gethostname(), hosts, link.port, rails, unbound]
     except errors.Error as error:
         wrong = [type(error).__name__, str(error)]
     facts = [json.loads(fact) for fact in rendezvous.allgather(json.dumps([mine, wrong]).encode())]
     for rank, (_, (name, sentence)) in enumerate(facts):
         if name:
             raise getattr(errors, name)(f"{sentence} (on rank {rank})")
-    link.connect([tuple(place) for place, _ in facts], settings.interfaces, settings.timeout)
+    link.connect([tuple(place) for place, _ in facts], () if local else settings.interfaces, settings.timeout)
     _links[job] = link
     return link
+
+
+def _compare_ranks(rendezvous: Rendezvous, key: bytes) -> bool:
+    """Whether the loopback interface joins all ranks. Collective; raises MismatchError on all if their keys differ."""
+    mine = [hmac.digest(key, b"pycoll key check", "sha256")[:8].hex(), _network_namespace()]
+    checks, spaces = zip(*map(json.loads, rendezvous.allgather(json.dumps(mine).encode())), strict=True)
+    for rank, check in enumerate(checks):
+        if check != checks[0]:
+            raise errors.MismatchError(
+                f"init: rank {rank} has another secret than rank 0; PYCOLL_SECRET must be the same on all ranks"
+            )
+    return all(space and space == spaces[0] for space in spaces)
+
+
+def _network_namespace() -> str:
+    """Equal for ranks that share a loopback interface; "" where the system does not tell.
+
+    The addresses count too, because virtual machines that were cloned while running have the same boot id.
+    """
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text()
+        facts = [boot, str(Path("/proc/thread-self/ns/net").readlink()), _core.own_hosts("")]
+    except (OSError, errors.Error):
+        return ""
+    return hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:32]
+
+
+def _addresses(settings: Settings) -> tuple[list[str], list[str], list[str]]:
+    """Those that others call, those that data go to at the same time, and those to listen at (none: all)."""
+    rails = [_core.own_hosts(name)[0] for name in settings.interfaces]
+    names = settings.interface or ",".join(settings.interfaces)
+    hosts = _core.own_hosts(names)
+    return hosts, rails, list(dict.fromkeys(hosts + rails)) if names else []
 
 
 def forget_links() -> None:

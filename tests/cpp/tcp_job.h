@@ -10,13 +10,14 @@ namespace tcp_job {
 
 using namespace pycoll;
 
-inline const tcp::Job kJob{1, 2, 3};
+inline const tcp::Key kKey{std::byte{1}, std::byte{2}, std::byte{3}};
+inline const std::vector<std::string> kLoopback{"127.0.0.1"};
 
 struct Job {
   explicit Job(int ranks, double silence = 60) : links(size_t(ranks)) {
     std::vector<tcp::Place> places;
     for (int rank = 0; rank < ranks; ++rank) {
-      links[size_t(rank)] = std::make_shared<TcpLink>(kJob, rank, ranks, silence);
+      links[size_t(rank)] = std::make_shared<TcpLink>(kKey, rank, ranks, silence, kLoopback);
       places.push_back({"here", {"127.0.0.1"}, links[size_t(rank)]->port()});
     }
     threads::run(ranks, [&](int rank) { links[size_t(rank)]->connect(places, Deadline::after(20)); });

@@ -25,7 +25,7 @@ class Sender {
 
   Socket connect() {
     int pair[2];
-    Socket socket = Socket::datagrams_to(AF_INET);
+    Socket socket = Socket::datagrams("127.0.0.1", 0);
     CHECK(socketpair(AF_UNIX, SOCK_STREAM, 0, pair) == 0 && dup2(pair[0], socket.fd()) >= 0);
     close(pair[0]);
     fd_ = pair[1];

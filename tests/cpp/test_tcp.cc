@@ -16,7 +16,7 @@
 #include "tcp_job.h"
 
 using namespace pycoll;
-using tcp_job::Job, tcp_job::kJob, tcp_job::sum;
+using tcp_job::Job, tcp_job::kKey, tcp_job::kLoopback, tcp_job::sum;
 
 namespace {
 
@@ -100,7 +100,7 @@ double seconds_until_known(int signal, double silence, const char* words) {
   Shared& shared = *new (memory) Shared{};
   const auto now = [] { return int64_t(Clock::now().time_since_epoch().count()); };
   const auto be = [&](int rank) {
-    const auto link = std::make_shared<TcpLink>(kJob, rank, kRanks, silence);
+    const auto link = std::make_shared<TcpLink>(kKey, rank, kRanks, silence, kLoopback);
     const uint32_t inbox = link->new_inbox();  // others may send there as soon as they are joined
     shared.ports[size_t(rank)] = link->port();
     std::vector<tcp::Place> places;
@@ -162,14 +162,14 @@ TEST("a rank that gives no sign of life is lost") {
 TEST("signs of life as datagrams") {
   const tcp::Socket listener = tcp::Socket::listen();
   const uint16_t port = listener.own_address().port();
-  tcp::Datagrams hearing(port), sending(0);
+  tcp::Datagrams hearing(kLoopback, port), sending({}, 0);
   tcp::Hello hello;
   hello.from = 7;
   sending.send({"127.0.0.1", port}, hello);
   std::optional<tcp::Hello> heard;
-  for (const Deadline deadline = Deadline::after(30); !heard && !deadline.passed();) heard = hearing.next();
+  for (const Deadline deadline = Deadline::after(30); !heard && !deadline.passed();) heard = hearing.next(0);
   CHECK(heard && heard->from == 7);
-  CHECK(tcp::Datagrams(port).fd() < 0);  // the port has its listener
+  CHECK(tcp::Datagrams(kLoopback, port).sockets().empty());  // the port has its listener
 }
 
 // Whatever a stranger sends, it is refused, and the job goes on.
@@ -196,7 +196,7 @@ TEST("strangers") {
   int wanted = 0;
   for (int i = 0; i < count; ++i) {
     tcp::Socket stranger = call_at(*job.links[1]);
-    tcp::Hello hello = job.links[0]->hello_to(1);
+    tcp::Hello hello = job.links[0]->sign({}, 1);
     switch (i % 6) {
       case 0: {  // garbage, longer than a greeting
         std::array<uint32_t, 40> words;
@@ -204,12 +204,13 @@ TEST("strangers") {
         say(stranger, words.data(), sizeof words);
         break;
       }
-      case 1: say(stranger, &hello, 1 + random() % (sizeof hello - 1)); break;  // broken off
-      case 2: hello.job[5] ^= 1, say(stranger, &hello, sizeof hello); break;    // of another job
+      case 1: say(stranger, &hello, 1 + random() % (sizeof hello - 1)); break;             // broken off
+      case 2: hello.proof[5] ^= std::byte{1}, say(stranger, &hello, sizeof hello); break;  // of another job
       case 3: ++hello.version, say(stranger, &hello, sizeof hello); break;
-      case 4: say(stranger, &hello, sizeof hello); break;  // what rank 0 has said already
+      case 4: say(stranger, &hello, sizeof hello); break;  // only the higher rank calls
       default: {
-        hello.purpose = tcp::Hello::Purpose::data, hello.inbox = 1;  // as well
+        hello.purpose = tcp::Hello::Purpose::data, hello.inbox = 1;  // a stream that is there already
+        hello = job.links[0]->sign(hello, 1);
         say(stranger, &hello, sizeof hello);
         std::array<uint64_t, 20> frames;
         for (uint64_t& word : frames) word = random();

@@ -3,6 +3,8 @@
 #pragma once
 #include <map>
 #include <optional>
+#include <string>
+#include <vector>
 
 #include "transport/tcp/hello.h"
 #include "transport/tcp/socket.h"
@@ -11,17 +13,19 @@ namespace pycoll::tcp {
 
 class Datagrams {
  public:
-  // Hears what comes to this port, unless somebody else does.
-  explicit Datagrams(uint16_t port) : hearing_(Socket::datagrams(port)) {}
+  // Hears what comes to the port at each of these addresses ("": at any), unless somebody else does.
+  Datagrams(const std::vector<std::string>& hosts, uint16_t port);
 
-  // Readable when something has come; negative if this process hears nothing.
-  int fd() const { return hearing_.fd(); }
-  std::optional<Hello> next();
+  // Each is readable when something has come.
+  const std::vector<Socket>& sockets() const { return hearing_; }
+  // What has come next to one of them. A datagram of another length than a hello's has no magic.
+  std::optional<Hello> next(size_t socket);
+  // to: the address of rank hello.to, which does not change.
   void send(const Address& to, const Hello& hello);
 
  private:
-  Socket hearing_;
-  std::map<int, Socket> sending_;  // by the family of addresses
+  std::vector<Socket> hearing_;
+  std::map<int, Socket> sending_;  // by rank; a socket that is not connected would be one more open port
 };
 
 }  // namespace pycoll::tcp

@@ -19,7 +19,7 @@ constexpr int kTurn = 10;        // milliseconds between two looks at all of the
 // One callee, until it has answered.
 class Call {
  public:
-  Call(const Callee& callee, const Hello& hello) : callee_(callee), hello_(hello) { hello_.to = callee.rank; }
+  Call(const Callee& callee, Authenticator& authenticator) : callee_(callee), authenticator_(authenticator) {}
 
   int rank() const { return callee_.rank; }
   const Address& address() const { return *address_; }
@@ -61,6 +61,7 @@ class Call {
   bool step() {
     if (!greeted_) {
       if (const int error = socket_.error()) throw Socket::Broken{error};
+      hello_ = authenticator_.sign({}, rank());
       const iovec from[] = {{&hello_, sizeof hello_}};
       greeted_ = socket_.write(from) == sizeof hello_;
       return false;
@@ -69,10 +70,8 @@ class Call {
     const auto got = socket_.read(to);
     if (!got) return false;
     got_ += *got;
-    const bool wrong = got_ == sizeof answer_ && (answer_.from != hello_.to || answer_.to != hello_.from ||
-                                                  answer_.job != hello_.job || answer_.magic != Hello::kMagic);
-    if (*got == 0 || wrong) {
-      give_up("somebody else answers there");
+    if (*got == 0 || (got_ == sizeof answer_ && !authenticator_.is_answer(answer_, hello_))) {
+      give_up("somebody else answers there, who does not have this job's key");
       return false;
     }
     return got_ == sizeof answer_;
@@ -86,7 +85,8 @@ class Call {
   }
 
   const Callee& callee_;
-  Hello hello_, answer_{};
+  Authenticator& authenticator_;
+  Hello hello_{}, answer_{};
   std::optional<Address> address_;
   Socket socket_;
   size_t turn_ = 0, got_ = 0;
@@ -97,10 +97,10 @@ class Call {
 
 }  // namespace
 
-void dial(const std::vector<Callee>& callees, Hello hello,
+void dial(const std::vector<Callee>& callees, Authenticator& authenticator,
           const std::function<void(int rank, Socket, const Address&)>& made, Deadline deadline) {
   std::vector<std::unique_ptr<Call>> calls;
-  for (const Callee& callee : callees) calls.push_back(std::make_unique<Call>(callee, hello));
+  for (const Callee& callee : callees) calls.push_back(std::make_unique<Call>(callee, authenticator));
   while (!calls.empty()) {
     std::vector<pollfd> entries;
     for (const auto& call : calls) entries.push_back({call->socket().fd(), call->awaits(), 0});
@@ -114,8 +114,8 @@ void dial(const std::vector<Callee>& callees, Hello hello,
     if (!deadline.passed()) continue;
     for (const Callee& callee : callees)
       for (const auto& call : calls)
-        PYCOLL_CHECK_AS(TransportError, call->rank() != callee.rank, "init: rank ", hello.from, " cannot reach rank ",
-                        callee.rank, " on host ", callee.place.name, " (", call->trouble(), ")");
+        PYCOLL_CHECK_AS(TransportError, call->rank() != callee.rank, "init: rank ", authenticator.rank(),
+                        " cannot reach rank ", callee.rank, " on host ", callee.place.name, " (", call->trouble(), ")");
   }
 }
 

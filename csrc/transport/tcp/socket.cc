@@ -19,7 +19,6 @@ namespace pycoll::tcp {
 namespace {
 
 constexpr int kKeepAlive = 30;  // seconds without a packet
-constexpr int kBacklog = 4096;  // the system's own limit may be lower
 
 // What a fork has to close. Never destroyed: sockets may outlive it at the end of the process.
 struct Open {
@@ -84,35 +83,38 @@ Socket::Descriptor::~Descriptor() {
   if (open.all.erase(fd)) ::close(fd);  // else this is a fork, which has closed it
 }
 
-// For IPv4 and IPv6 where the system has both; port 0: any that is free. None if there is none.
-Socket Socket::bound(int type, uint16_t port) {
-  Socket socket(::socket(AF_INET6, type | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
-  sockaddr_in6 any{};
-  any.sin6_family = AF_INET6;
-  any.sin6_port = htons(port);
-  set(socket.fd(), IPPROTO_IPV6, IPV6_V6ONLY, 0);
-  if (socket && bind(socket.fd(), reinterpret_cast<sockaddr*>(&any), sizeof any) == 0) return socket;
-  socket = Socket(::socket(AF_INET, type | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
-  sockaddr_in only{};
-  only.sin_family = AF_INET;
-  only.sin_port = htons(port);
-  if (socket && bind(socket.fd(), reinterpret_cast<sockaddr*>(&only), sizeof only) != 0) socket.close();
-  return socket;
+// None if the system refuses, and errno says why.
+Socket Socket::bound(int type, const std::string& host, uint16_t port) {
+  const Address address(host.empty() ? "::" : host, port);
+  Socket socket(::socket(address.family(), type | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
+  if (socket) {
+    set(socket.fd(), IPPROTO_IPV6, IPV6_V6ONLY, 0);
+    set(socket.fd(), IPPROTO_IP, IP_FREEBIND, 1);  // an address of IPv6 is listed before the system lets it be bound
+    if (bind(socket.fd(), address.raw(), address.bytes()) == 0) return socket;
+  }
+  return host.empty() ? bound(type, "0.0.0.0", port) : Socket();
 }
 
-Socket Socket::listen() {
-  Socket listening = bound(SOCK_STREAM, 0);
+Socket Socket::listen(const std::string& host, uint16_t port) {
+  Socket listening = bound(SOCK_STREAM, host, port);
+  if (!listening && port != 0 && errno == EADDRINUSE) return {};
   PYCOLL_CHECK_AS(TransportError, listening && ::listen(listening.fd(), kBacklog) == 0,
                   "tcp: no port to listen on: ", std::strerror(errno));
   return listening;
 }
 
-Socket Socket::datagrams(uint16_t port) {
-  return bound(SOCK_DGRAM, port);
+Socket Socket::datagrams(const std::string& host, uint16_t port) {
+  return bound(SOCK_DGRAM, host, port);
 }
 
-Socket Socket::datagrams_to(int family) {
-  return Socket(::socket(family, SOCK_DGRAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
+Socket Socket::datagrams_to(const Address& to) {
+  Socket socket(::socket(to.family(), SOCK_DGRAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
+  if (socket && ::connect(socket.fd(), to.raw(), to.bytes()) != 0) socket.close();
+  return socket;
+}
+
+void Socket::defer_accept(int seconds) {
+  set(fd(), IPPROTO_TCP, TCP_DEFER_ACCEPT, seconds);
 }
 
 Socket Socket::connect(const Address& to, const std::string& interface) {

@@ -16,21 +16,27 @@ namespace pycoll::tcp {
 
 class Socket {
  public:
+  static constexpr int kBacklog = 4096;  // callers that wait to be accepted; the system's own limit may be lower
+
   Socket() = default;
   Socket(Socket&&) = default;
   Socket& operator=(Socket&&) = default;
   // The same connection, for who uses its other direction. It ends when both are closed.
   Socket share() const { return *this; }
 
-  // On a free port, for IPv4 and IPv6 where the system has both. Raises TransportError.
-  static Socket listen();
+  // host: an address of this machine; "": all, of IPv4 and IPv6 where the system has both. port 0: any that is free.
+  // None if another socket has the port. Raises TransportError.
+  static Socket listen(const std::string& host = "", uint16_t port = 0);
   // Begins a connection, which is made once the socket can be written to; error() then tells. interface: that it leaves
   // by, where the system permits to choose; "": by the route.
   static Socket connect(const Address& to, const std::string& interface = "");
   // For datagrams that come to a port; none if another program has it.
-  static Socket datagrams(uint16_t port);
-  // For datagrams to addresses of a family.
-  static Socket datagrams_to(int family);
+  static Socket datagrams(const std::string& host, uint16_t port);
+  // For datagrams to one address; none if there is no route.
+  static Socket datagrams_to(const Address& to);
+  // The system keeps a caller of this listening socket to itself until its first byte has come, or about so many
+  // seconds have passed.
+  void defer_accept(int seconds);
   // Who has come to this listening socket; none if nobody has.
   Socket accept();
 
@@ -84,7 +90,7 @@ class Socket {
 
   explicit Socket(int fd);
   Socket(const Socket&) = default;
-  static Socket bound(int type, uint16_t port);
+  static Socket bound(int type, const std::string& host, uint16_t port);
 
   std::shared_ptr<const Descriptor> descriptor_;
 };

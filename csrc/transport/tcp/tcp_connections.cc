@@ -95,7 +95,7 @@ void TcpTransport::look_at_width(int peer, Traffic traffic) {
 bool TcpTransport::add_stream(int peer, Traffic traffic, Use use) {
   tcp::Outgoing& outgoing = channel(peer, traffic).outgoing;
   const LinkAddress& address = peers_.address(peer);
-  tcp::Hello hello = link_->hello_to(address.rank);
+  tcp::Hello hello;
   hello.purpose = tcp::Hello::Purpose::data;
   hello.traffic = traffic;
   hello.inbox = address.inbox;
@@ -118,7 +118,7 @@ bool TcpTransport::add_stream(int peer, Traffic traffic, Use use) {
   const Name name{index_of(peer, traffic), use == Use::two_way ? incoming.streams() : Name::kNone, outgoing.streams()};
   watch(socket, use == Use::two_way || use == Use::added ? kReadable | EPOLLOUT : uint32_t(EPOLLOUT), name.number());
   if (use == Use::two_way) incoming.add_way_back(socket.share());
-  outgoing.add(std::move(socket), hello);
+  outgoing.add(std::move(socket), link_->sign(hello, address.rank));
   return steady;
 }
 

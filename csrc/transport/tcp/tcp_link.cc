@@ -18,34 +18,60 @@ constexpr double kLastWords = 0.5;  // that notes get to arrive at the end
 constexpr double kProof = 0.1;      // that a machine gets to say that a process has ended, beside a few round trips
 constexpr double kFewTrips = 4;
 constexpr size_t kKeptPorts = 64;
+constexpr int kPortAttempts = 32;
 
 // A rank that was silent may come back long after the others have gone over to another link. Were this one's ports
 // closed, it would take all for dead, and go on alone beside them.
-void keep_open(tcp::Socket listener) {
+void keep_open(std::vector<tcp::Socket> listeners) {
   static std::mutex mutex;
-  static auto& kept = *new std::deque<tcp::Socket>;  // links may end while the process does
+  static auto& kept = *new std::deque<std::vector<tcp::Socket>>;  // links may end while the process does
   const std::lock_guard lock(mutex);
-  kept.push_back(std::move(listener));
+  kept.push_back(std::move(listeners));
   if (kept.size() > kKeptPorts) kept.pop_front();
+}
+
+// The port that is free at the first address may be taken at another.
+std::vector<tcp::Socket> listen_at_one_port(const std::vector<std::string>& hosts, int rank) {
+  PYCOLL_CHECK(!hosts.empty(), "tcp: rank ", rank, " got no address to listen at, wanted at least one");
+  for (int attempt = 0; attempt < kPortAttempts; ++attempt) {
+    std::vector<tcp::Socket> listeners;
+    for (const std::string& host : hosts) {
+      tcp::Socket listener = tcp::Socket::listen(host, listeners.empty() ? 0 : listeners.front().own_address().port());
+      if (!listener) break;
+      // A rank's connection then comes with its hello, and never waits among the visitors, where others could push it
+      // out.
+      listener.defer_accept(tcp::Visitor::kGreeting);
+      listeners.push_back(std::move(listener));
+    }
+    if (listeners.size() == hosts.size()) return listeners;
+  }
+  throw TransportError(
+      concat("tcp: rank ", rank, " found no port that is free at all of its ", hosts.size(), " addresses"));
+}
+
+// The route may have given a rank's call a source address at which that rank does not listen.
+tcp::Address way_back(const tcp::Address& source, const tcp::Place& place) {
+  const bool unbound = std::ranges::find(place.unbound, source.host()) != place.unbound.end();
+  return {unbound ? place.hosts.front() : source.host(), place.port};
 }
 
 }  // namespace
 
-TcpLink::TcpLink(const tcp::Job& job, int rank, int size, double silence)
+TcpLink::TcpLink(const tcp::Key& key, int rank, int size, double silence, const std::vector<std::string>& hosts)
     : Link(silence),
-      job_(job),
       rank_(rank),
-      listener_(tcp::Socket::listen()),
-      port_(listener_.own_address().port()),
-      datagrams_(port_),
+      listeners_(listen_at_one_port(hosts, rank)),
+      port_(listeners_.front().own_address().port()),
+      datagrams_(hosts, port_),
+      authenticator_(key, rank, size),
       others_(size_t(size)) {
   // Few watch each other, and no set of ranks is watched by its own members only.
   const pattern::Dissemination graph{rank, size};
   for (int round = 0; round < graph.rounds(); ++round)
     for (const int other : {graph.above(round), graph.below(round)}) others_[size_t(other)].watched = true;
-  watch(listener_.fd(), kListener);
+  for (size_t i = 0; i < listeners_.size(); ++i) watch(listeners_[i].fd(), kListener + i);
   watch(stop_.fd(), kStop);
-  if (datagrams_.fd() >= 0) watch(datagrams_.fd(), kDatagrams);
+  for (size_t i = 0; i < datagrams_.sockets().size(); ++i) watch(datagrams_.sockets()[i].fd(), kDatagrams + i);
   try {
     thread_ = std::thread([this] { run(); });
   } catch (const std::system_error& refused) {
@@ -59,7 +85,7 @@ TcpLink::~TcpLink() {
   stop_.notify();
   thread_.join();
   const auto may_come_back = [](const Other& other) { return other.gone && !other.ended.value_or(!other.silent); };
-  if (std::any_of(others_.begin(), others_.end(), may_come_back)) keep_open(std::move(listener_));
+  if (std::any_of(others_.begin(), others_.end(), may_come_back)) keep_open(std::move(listeners_));
 }
 
 void TcpLink::watch(int fd, uint64_t name) {
@@ -74,7 +100,7 @@ void TcpLink::connect(const std::vector<tcp::Place>& places, Deadline deadline, 
   std::vector<tcp::Callee> callees;
   for (int other = 0; other < rank_; ++other) callees.push_back({other, places[size_t(other)]});
   tcp::dial(
-      callees, hello_to(rank_),
+      callees, authenticator_,
       [this](int other, tcp::Socket socket, const tcp::Address& address) {
         const std::lock_guard lock(mutex_);
         others_[size_t(other)].address = address;
@@ -97,9 +123,12 @@ void TcpLink::connect(const std::vector<tcp::Place>& places, Deadline deadline, 
     }
     PYCOLL_CHECK_AS(TransportError, peer.address, "init: rank ", rank_, " was not called by rank ", other, " on host ",
                     places[size_t(other)].name, ": it did not come, or cannot reach port ", port_, " here");
-    peer.address = peer.address->with_port(places[size_t(other)].port);
+    peer.address = way_back(*peer.address, places[size_t(other)]);
   }
-  for (int other = 0; other < size(); ++other) others_[size_t(other)].rails = places[size_t(other)].rails;
+  for (int other = 0; other < size(); ++other) {
+    others_[size_t(other)].rails = places[size_t(other)].rails;
+    others_[size_t(other)].listens = true;
+  }
 }
 
 // Pairs the interfaces of both sides in the order in which they were named.
@@ -141,14 +170,6 @@ std::shared_ptr<tcp::Visits> TcpLink::visits(uint32_t inbox) {
 void TcpLink::drop(uint32_t inbox) {
   const std::lock_guard lock(mutex_);
   visits_.erase(inbox);
-}
-
-tcp::Hello TcpLink::hello_to(int rank) const {
-  tcp::Hello hello;
-  hello.job = job_;
-  hello.from = rank_;
-  hello.to = rank;
-  return hello;
 }
 
 // ---- For the groups

@@ -13,6 +13,7 @@
 #include "core/deadline.h"
 #include "core/fork.h"
 #include "transport/link.h"
+#include "transport/tcp/authenticator.h"
 #include "transport/tcp/datagrams.h"
 #include "transport/tcp/dial.h"
 #include "transport/tcp/epoll.h"
@@ -25,9 +26,9 @@ namespace pycoll {
 
 class TcpLink final : public Link {
  public:
-  // Listens from now on. job: the same for all ranks. silence: seconds without a sign of life after which a rank is
-  // lost.
-  TcpLink(const tcp::Job& job, int rank, int size, double silence);
+  // Listens from now on, at one port of each of the addresses in `hosts`; "" stands for all of the machine. silence:
+  // seconds without a sign of life after which a rank is lost.
+  TcpLink(const tcp::Key& key, int rank, int size, double silence, const std::vector<std::string>& hosts);
   // Not to be called in a fork, which does not have the thread.
   ~TcpLink() override;
   uint16_t port() const { return port_; }
@@ -65,10 +66,10 @@ class TcpLink final : public Link {
     std::string interface;  // "": that of the system's choice
   };
   std::vector<Route> routes_to(int rank) const;
-  // How a connection to the rank begins.
-  tcp::Hello hello_to(int rank) const;
+  // What one connection to the rank begins with.
+  tcp::Hello sign(const tcp::Hello& hello, int rank) { return authenticator_.sign(hello, rank); }
 
-  // Connections of strangers, and of those who did not say who they are.
+  // Connections and datagrams that brought no valid proof, or none in time.
   uint64_t refused() const { return refused_; }
   // One that only a transport could tell.
   void refuse() { ++refused_; }
@@ -82,6 +83,7 @@ class TcpLink final : public Link {
     std::optional<tcp::Address> caller;   // whence it has called
     std::optional<tcp::Address> address;  // that leads to its port, once the two are joined
     std::vector<std::string> rails;       // tcp::Place::rails
+    bool listens = false;                 // at `address`, which has the caller's source port until connect() ends
     bool here = false;                    // on this node, where others see whether it lives
     bool watched = false;                 // gives this rank signs of life, and gets some
     tcp::Heartbeat heartbeat;
@@ -97,15 +99,17 @@ class TcpLink final : public Link {
     }
   };
 
-  // What epoll calls what the thread waits for; a rank's connection has the rank's number.
+  // What epoll calls what the thread waits for; a rank's connection has the rank's number. The lower half tells
+  // several of a kind apart.
   static constexpr uint64_t kListener = 1ull << 32, kStop = 2ull << 32, kDatagrams = 3ull << 32, kVisitor = 4ull << 32;
 
   void run();
   void handle(uint64_t name);
-  bool accept();
+  bool accept(tcp::Socket& listener);
   void let_all_in();
-  void hear_datagrams();
+  void hear_datagrams(size_t socket);
   void greet(int fd);
+  void admit_or_refuse(tcp::Visitor visitor);
   void admit(const tcp::Hello& hello, tcp::Socket socket);
   void hear(int rank);
   void lose(int rank, bool silent);
@@ -113,13 +117,13 @@ class TcpLink final : public Link {
   void watch(int fd, uint64_t name);
 
   const Birth birth_;
-  const tcp::Job job_;
   const int rank_;
-  tcp::Socket listener_;
+  std::vector<tcp::Socket> listeners_;
   const uint16_t port_;
   tcp::Datagrams datagrams_;
   tcp::Epoll epoll_;
   // Of what follows, too, Link::mutex_.
+  tcp::Authenticator authenticator_;
   std::vector<Other> others_;
   std::vector<std::string> interfaces_;
   tcp::Visitors visitors_;

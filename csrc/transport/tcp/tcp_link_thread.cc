@@ -12,8 +12,10 @@
 namespace pycoll {
 namespace {
 
-constexpr int kBeats = 8;     // signs of life in the time after which a rank that gives none is lost
-constexpr int kRepeats = 10;  // round trips in which a sign that the network loses gets through
+constexpr int kBeats = 8;             // signs of life in the time after which a rank that gives none is lost
+constexpr int kRepeats = 10;          // round trips in which a sign that the network loses gets through
+constexpr int kDatagramsAtOnce = 64;  // so that a flood of them does not hold the mutex
+constexpr double kLongestSleep = 1;   // seconds, so that visitors leave in time however rare heartbeats are
 
 }  // namespace
 
@@ -24,10 +26,11 @@ void TcpLink::run() {
   const double pause = silence() / kBeats;
   while (!stopping_) {
     epoll_event events[64];
-    const double until = next_beat_ - Deadline::now();
+    const double until = std::min(next_beat_ - Deadline::now(), kLongestSleep);
     const int count = epoll_wait(epoll_.fd(), events, 64, int(std::ceil(1000 * std::clamp(until, 0.0, pause))));
     const std::lock_guard lock(mutex_);
     for (int i = 0; i < count; ++i) handle(events[i].data.u64);
+    while (visitors_.oldest_must_leave()) admit_or_refuse(visitors_.take_oldest());
     if (const double time = Deadline::now(); time >= next_beat_) {
       beat(time);
       next_beat_ = time + pause;
@@ -36,19 +39,26 @@ void TcpLink::run() {
 }
 
 void TcpLink::handle(uint64_t name) {
-  if (name == kListener) return void(accept());
-  if (name == kStop) return;
-  if (name == kDatagrams) return hear_datagrams();
-  if (name >= kVisitor) return greet(int(name - kVisitor));
-  hear(int(name));
+  const uint32_t which = uint32_t(name);
+  switch (name - which) {
+    case kListener: return void(accept(listeners_[which]));
+    case kStop: return;
+    case kDatagrams: return hear_datagrams(which);
+    case kVisitor: return greet(int(which));
+    default: return hear(int(which));
+  }
 }
 
-// True if somebody was there.
-bool TcpLink::accept() {
-  tcp::Socket socket = listener_.accept();
+// True if somebody was there, or may be. The oldest visitor makes room, since the newest may be a rank.
+bool TcpLink::accept(tcp::Socket& listener) {
+  tcp::Socket socket = listener.accept();
   const int fd = socket.fd();
   if (fd < 0 && (errno == EAGAIN || errno == EWOULDBLOCK)) return false;
   const bool starved = fd < 0 && (errno == EMFILE || errno == ENFILE);
+  if (starved && !visitors_.empty()) {
+    admit_or_refuse(visitors_.take_oldest());
+    return true;
+  }
   if (starved_.exchange(starved) != starved)
     for (const auto& [inbox, visits] : visits_) visits->notify();
   if (fd < 0) {  // perhaps the visitor is still there
@@ -56,30 +66,38 @@ bool TcpLink::accept() {
     return false;
   }
   watch(fd, kVisitor + uint64_t(fd));
-  if (!visitors_.add(std::move(socket))) refuse();
+  visitors_.add(std::move(socket));
+  greet(fd);
+  if (visitors_.oldest_must_leave()) admit_or_refuse(visitors_.take_oldest());
   return true;
 }
 
+// No more than the backlog can have waited when this began, so a flood does not keep it going.
 void TcpLink::let_all_in() {
-  while (accept()) {
-  }
+  for (tcp::Socket& listener : listeners_)
+    for (int i = 0; i <= tcp::Socket::kBacklog && accept(listener); ++i) {
+    }
   for (const int fd : visitors_.sockets()) greet(fd);
 }
 
 void TcpLink::greet(int fd) {
-  std::optional<tcp::Visitor> visitor = visitors_.read(fd);
-  if (!visitor) return;
-  epoll_.drop(fd);
-  if (visitor->has_greeted() && visitor->hello.is_for(rank_, size(), job_))
-    admit(visitor->hello, std::move(visitor->socket));
+  if (std::optional<tcp::Visitor> visitor = visitors_.read(fd)) admit_or_refuse(std::move(*visitor));
+}
+
+void TcpLink::admit_or_refuse(tcp::Visitor visitor) {
+  epoll_.drop(visitor.socket.fd());
+  if (visitor.has_greeted() && visitor.hello.purpose != tcp::Hello::Purpose::alive &&
+      authenticator_.accept(visitor.hello))
+    admit(visitor.hello, std::move(visitor.socket));
   else
     refuse();
 }
 
-// Datagrams of strangers are counted, too.
-void TcpLink::hear_datagrams() {
-  while (const std::optional<tcp::Hello> hello = datagrams_.next()) {
-    if (hello->purpose != tcp::Hello::Purpose::alive || !hello->is_for(rank_, size(), job_))
+void TcpLink::hear_datagrams(size_t socket) {
+  for (int i = 0; i < kDatagramsAtOnce; ++i) {
+    const std::optional<tcp::Hello> hello = datagrams_.next(socket);
+    if (!hello) return;
+    if (hello->purpose != tcp::Hello::Purpose::alive || !authenticator_.accept(*hello))
       refuse();
     else if (others_[size_t(hello->from)].address)
       others_[size_t(hello->from)].heartbeat.heard(Deadline::now());
@@ -93,9 +111,8 @@ void TcpLink::admit(const tcp::Hello& hello, tcp::Socket socket) {
     return group->second->add(hello, std::move(socket));
   }
   Other& other = others_[size_t(hello.from)];
-  if (hello.purpose != tcp::Hello::Purpose::notes || hello.from <= rank_ || other.address)
-    return refuse();  // who has been here already
-  const tcp::Hello answer = hello_to(hello.from);
+  if (hello.from <= rank_ || other.address) return refuse();  // who has been here already
+  const tcp::Hello answer = authenticator_.answer(hello);
   const iovec from[] = {{const_cast<tcp::Hello*>(&answer), sizeof answer}};
   try {
     if (socket.write(from) != sizeof answer) return;
@@ -148,9 +165,9 @@ void TcpLink::beat(double time) {
     other.notes.write();
     if (!other.watched || !other.address || other.gone || other.here) continue;
     other.notes.send({tcp::Word::Kind::heartbeat, 0});
-    tcp::Hello alive = hello_to(rank);
+    tcp::Hello alive;
     alive.purpose = tcp::Hello::Purpose::alive;
-    datagrams_.send(*other.address, alive);
+    if (other.listens) datagrams_.send(*other.address, sign(alive, rank));
     other.heartbeat.excuse(late);
     if (!other.heartbeat.silent(time, silence()) ||
         !other.heartbeat.silent(time, silence() + kRepeats * other.notes.socket().round_trip()))
@@ -159,7 +176,6 @@ void TcpLink::beat(double time) {
     for (Other& each : others_)
       if (!each.gone) each.notes.send({tcp::Word::Kind::lost, rank});
   }
-  refused_ += visitors_.expire();
 }
 
 }  // namespace pycoll

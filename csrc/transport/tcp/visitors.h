@@ -1,6 +1,6 @@
-// Connections that have not said yet who they are. They get a moment for it, and are few at a time.
+// Connections whose hello has not come whole yet. They get a moment for it, and are few at a time.
 #pragma once
-#include <map>
+#include <list>
 #include <optional>
 #include <vector>
 
@@ -11,8 +11,10 @@
 namespace pycoll::tcp {
 
 struct Visitor {
+  static constexpr int kGreeting = 5;  // seconds
+
   Socket socket;
-  Deadline until;
+  Deadline until = Deadline::after(kGreeting);
   Hello hello{};
   size_t got = 0;  // bytes of the greeting
   bool has_greeted() const { return got == sizeof hello; }
@@ -20,20 +22,26 @@ struct Visitor {
 
 class Visitors {
  public:
-  // False if there are too many.
-  bool add(Socket socket);
-  std::vector<int> sockets() const {
-    std::vector<int> numbers;
-    for (const auto& [fd, visitor] : all_) numbers.push_back(fd);
-    return numbers;
-  }
+  Visitors();
+  ~Visitors();
+  Visitors(const Visitors&) = delete;
+  Visitors& operator=(const Visitors&) = delete;
+
+  void add(Socket socket);
+  bool empty() const { return all_.empty(); }
+  std::vector<int> sockets() const;
   // Of one that can be read, by its socket's number: the visitor, once it has greeted or gone.
   std::optional<Visitor> read(int fd);
-  // Sends those away that have been silent for too long; how many.
-  size_t expire();
+  // Whether the oldest has to leave, because its time is over or too many wait.
+  bool oldest_must_leave() const;
+  // With all that has come from it by now, which may be its whole hello.
+  Visitor take_oldest();
 
  private:
-  std::map<int, Visitor> all_;  // by the numbers of their sockets
+  Visitor take(std::list<Visitor>::iterator visitor);
+
+  const size_t most_;       // of all links of the process together
+  std::list<Visitor> all_;  // the oldest first
 };
 
 }  // namespace pycoll::tcp
