@@ -20,6 +20,7 @@ import pycoll
 from pycoll import _core
 from pycoll.bootstrap.group import make_group
 from pycoll.environment.settings import Settings
+from pycoll.key import Key
 
 KEY = bytes(range(32))
 NOTES, HEARTBEAT, ANSWER = 0, 2, 3
@@ -65,7 +66,7 @@ def test_a_heartbeat_needs_the_key_and_counts_once():
 
 def test_all_ranks_name_the_one_with_another_secret(tmp_path):
     def be(rank):
-        settings = Settings(20, transport="tcp", secret="theirs" if rank == 2 else "ours")
+        settings = Settings(20, transport="tcp", key=Key("theirs" if rank == 2 else "ours", "given"))
         with pytest.raises(pycoll.MismatchError, match="rank 2 has another secret than rank 0"):
             make_group(FileRendezvous(tmp_path, rank, 3, 30), settings)
 

@@ -40,7 +40,7 @@ def join(rendezvous: Rendezvous, settings: Settings, known: list[dict[str, int]]
 
 def _make_link(rendezvous: Rendezvous, settings: Settings, job: str) -> Any:
     """Collective; what is wrong on one rank, such as an interface that it does not have, all raise."""
-    key = hmac.digest(os.fsencode(settings.secret), b"pycoll link " + bytes.fromhex(job), "sha256")
+    key = hmac.digest(os.fsencode(settings.key.secret), b"pycoll link " + bytes.fromhex(job), "sha256")
     local = _compare_ranks(rendezvous, key)
     link: Any = None
     mine: list[Any] = []
