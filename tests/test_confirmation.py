@@ -173,8 +173,8 @@ def test_the_end_of_grow(method: str, skip: int) -> None:
             going._enter(lambda _: None)
             going.allreduce(np.ones(1))
         else:
-            line, lobby = comm.dup(), comm._open_lobby()
-            while not going.allreduce(np.array([comm._look_into_lobby().waiting]))[0]:
+            line, lobby = comm.dup(), comm._lineage.open_lobby()
+            while not going.allreduce(np.array([comm._lineage.poll_lobby().waiting]))[0]:
                 lobby.tell([])
             split_at(comm, method, comm, line, skip)
             going.grow()

@@ -23,6 +23,7 @@ from ..environment.tuning import rules_over
 from ..errors import InvalidArgument, TransportError
 from ..logger import log
 from ..membership.confirmation import give_up_spare
+from ..membership.lineage import Lineage
 from ..messages.agreement import agreement
 from ..messages.objects import ObjectCollectives
 from ..messages.requests import announce
@@ -58,7 +59,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         super().__init__(
             group.node, group.world, settings.timeout, settings.algo, self._node_of, rules, settings.trace.events
         )
-        self._settings = settings
+        self._settings, self._lineage = settings, Lineage(self)
         self._mpi_handle, self._owns_mpi_handle = mpi_handle, False
         self._heap = SymmetricHeap(self)
         self._derived: weakref.WeakSet[Communicator] = weakref.WeakSet()  # split from it, and from these in turn
@@ -192,11 +193,8 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         if forked():
             return
         give_up_spare(self)
-        if self._survivors:
-            self._survivors.leave()
-        if self._lobby:
-            self._lobby.close()
-            self._lobby = None
+        if self._lineage.current is self:
+            self._lineage.close()
         self._heap.close()
         if self._owns_mpi_handle and not self.failed:
             launcher.load_mpi().release(self._mpi_handle)

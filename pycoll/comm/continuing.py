@@ -128,11 +128,11 @@ class ContinuingCommunicator:
 
     def _enter(self, learn: Callable[[Any], object]) -> None:
         """As the communicator's."""
-        self._follow(self._comm._enter(learn))
+        self._follow(self._comm._lineage.join(learn))
 
     def _move(self, comm: Communicator) -> None:
         """To the ranks of another communicator. Collective over them."""
-        self._follow(self._comm._hand_on(comm.dup()))
+        self._follow(self._comm._lineage.move(comm))
 
     def _follow(self, comm: Communicator) -> None:
         """Its ranks are the members from now on."""

@@ -26,13 +26,13 @@ from ..environment.variables import checked_seconds
 from ..errors import Error, InvalidArgument
 from ..key import Key
 from ..logger import log, set_rank
+from ..membership.join import enter
 from ..messages.agreement import headline
 from ..messages.requests import announce
 from ..trace.journal import journal
 from ..trace.observer import observer
 from .communicator import Communicator, forked, live
 from .continuing import ContinuingCommunicator
-from .members import enter
 
 _AGAIN = 5.0  # seconds between two attempts at an address that another job has
 
@@ -111,8 +111,8 @@ def _init(
 ) -> Communicator:
     global _world
     with _world_lock:
-        while _world is not None and _world._successor is not None:
-            _world = _world._successor
+        if _world is not None:
+            _world = _world._lineage.current
         if _world is not None and not _world.closed:
             if timeout is not None and checked_seconds("timeout", timeout) != _world.timeout:
                 raise InvalidArgument(

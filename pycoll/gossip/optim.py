@@ -16,6 +16,7 @@ from ..deprecated import takes_former_names
 from ..errors import InvalidArgument
 from ..logger import log
 from ..membership.confirmation import LOSSES, confirm
+from ..membership.lineage import lineage_of
 from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION, Entries
 from ..optim.buckets import Named
@@ -165,7 +166,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
         if not self.goes_on:
             super().move(comm)  # which refuses
         self.gossip.close()
-        self._comm = self._comm._hand_on(comm.dup())
+        self._comm = lineage_of(self._comm).move(comm)
         self._options.move(self._comm)
         self._resume = 0
         self.gossip = Gossip(_fitting(self.gossip.topology, self._comm.size), comm=self._comm, **self._how)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from ..arguments import check_name
 from ..data.ledger import note_average
 from ..membership.confirmation import LOSSES
+from ..membership.lineage import lineage_of
 from ..membership.recovery import Continuation
 from .data_parallel import DataParallelOptimizer
 
@@ -53,7 +54,7 @@ class ContinuingOptimizer(DataParallelOptimizer):
     def _go_over_to(self, comm: Communicator) -> None:
         if not self._continuation:
             super().move(comm)  # which refuses
-        self._comm = self._comm._hand_on(comm.dup())
+        self._comm = lineage_of(self._comm).move(comm)
         self._continuation = Continuation(self._on_members)  # newcomers count from here, and so do all
         self._options.move(self._comm)
         self._rounds, self._averaged_over = 0, []

@@ -27,7 +27,7 @@ def outside(addresses: Sequence[str], transport: str) -> pycoll.Communicator:
     """What pycoll.init(wait=False) gives where PYCOLL_JOIN has these addresses."""
     settings = Settings(20, transport=OVER or transport, heartbeat=patience(OVER or transport), join=tuple(addresses))
     comm = pycoll.Communicator(make_group(AloneRendezvous(), settings))
-    comm._outside = True
+    comm._lineage.outside = True
     return comm
 
 
@@ -48,7 +48,7 @@ class Program:
     """One for all: members and those who join run the same."""
 
     def __init__(self, comm: pycoll.Communicator, kind: Any, width: int = 300, **options: Any) -> None:
-        torch.manual_seed(comm._outside)  # what a newcomer has at first is no good
+        torch.manual_seed(comm._lineage.outside)  # what a newcomer has at first is no good
         self.model = torch.nn.Sequential(torch.nn.Linear(16, width), torch.nn.Tanh(), torch.nn.Linear(width, 4))
         self.model.register_buffer("statistics", torch.zeros(100))  # which each rank has its own of
         inner = torch.optim.AdamW(self.model.parameters(), 0.01)

@@ -15,6 +15,7 @@ from ...data import Batches
 from ...data.batches import Move
 from ...errors import Error, InvalidArgument, MismatchError
 from ...logger import log
+from ...membership.lineage import lineage_of
 from ...messages.agreement import agreement
 from ...optim import DistributedOptimizer
 from ...optim.continuing import ContinuingOptimizer
@@ -81,6 +82,7 @@ class Handover:
     ) -> None:
         comm = init(on_failure="continue", wait=False) if comm is None else comm
         self._comm = comm if isinstance(comm, ContinuingCommunicator) else ContinuingCommunicator(comm)
+        self._lineage = lineage_of(self._comm)
         given = {"model": model, "optimizer": optimizer, "data": data, **others}
         self._things = {what: thing for what, thing in given.items() if thing is not None}
         self._followers = list(followers)
@@ -90,7 +92,7 @@ class Handover:
                 check_state("Handover", what, thing)
             if isinstance(optimizer, OptimizerWrapper) and not optimizer.goes_on:
                 raise InvalidArgument('Handover: the optimizer has on_failure="raise", wanted "continue"')
-            if isinstance(optimizer, OptimizerWrapper) and self._comm._outside and optimizer._comm.size > 1:
+            if isinstance(optimizer, OptimizerWrapper) and self._lineage.outside and optimizer._comm.size > 1:
                 raise InvalidArgument("Handover: the optimizer was made before comm.rejoin(), wanted a new one")
         if isinstance(optimizer, OptimizerWrapper):
             optimizer._in_step = True
@@ -103,7 +105,7 @@ class Handover:
             self._hook = optimizer.register_step_post_hook(lambda *_: stepped.__setitem__(0, time.perf_counter_ns()))
         self._source: StateSource | None = None  # while somebody fetches the state
         self._fetch: StateFetch | None = None  # of a newcomer
-        self._members = [] if self._comm._outside else self._comm.members  # that know the state
+        self._members = [] if self._lineage.outside else self._comm.members  # that know the state
         self._moving = False  # things have begun to move, and have to arrive even if the newcomers are lost
         self._stats = {"fetched_bytes": 0, "fetch_seconds": 0.0, "steps_taken": 0, "different_bytes": 0, "seconds": 0.0}
 
@@ -123,7 +125,7 @@ class Handover:
             MismatchError: ranks are at different steps. Raised on all ranks.
             PartitionLost: this rank is not allowed to continue.
         """
-        if self._comm._outside:
+        if self._lineage.outside:
             if self._members:
                 raise InvalidArgument("Handover.grow: it was made before comm.rejoin(), wanted a new one")
             self._comm._enter(self._learn)
@@ -154,8 +156,8 @@ class Handover:
 
     def close(self) -> None:
         """Releases the state kept for newcomers. Nothing else is closed."""
-        if self._comm._lobby:
-            self._comm._lobby.teaches = False
+        if self._lineage.lobby:
+            self._lineage.lobby.teaches = False
         if self._hook:
             self._hook.remove()
         self._close_source()
@@ -169,8 +171,8 @@ class Handover:
             check_whole("Handover.grow", "step", step, 0)
         except InvalidArgument as wrong:
             step, refusal = -1, wrong
-        self._comm._open_lobby().teaches = True
-        lobby = self._comm._look_into_lobby()
+        self._lineage.open_lobby().teaches = True
+        lobby = self._lineage.poll_lobby()
         waiting = lobby.waiting or not lobby.directory.knows(self._comm.members)  # comm.grow() sees to both
         # 32 bytes, which travel in one cache line.
         here = np.array([step, -step, lobby.asking, 2 * bool(waiting) + bool(lobby.learning)])
@@ -189,7 +191,7 @@ class Handover:
 
     def _answer(self) -> None:
         """Says to those who ask where they can fetch the state as it is now, or was for the one who asked first."""
-        lobby, comm = self._comm._open_lobby(), self._comm
+        lobby, comm = self._lineage.open_lobby(), self._comm
         if not self._source:
             image = self._image(comm.size)
             nbytes = sum(tensor.nbytes for tensor in (*image.common.values(), *image.others.values()))
@@ -216,7 +218,7 @@ class Handover:
     def _learn(self, addresses: list[str]) -> None:
         """Before it is let in."""
         self._close_fetch()
-        self._fetch = StateFetch(addresses, self._comm._settings.key)
+        self._fetch = StateFetch(addresses, self._lineage.settings.key)
         begin = time.monotonic()
         image = self._fetch.image()
         self._stats["fetch_seconds"] = time.monotonic() - begin

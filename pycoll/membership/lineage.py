@@ -1,0 +1,161 @@
+"""What outlives a communicator when its members change. See docs/membership.md."""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+import weakref
+from collections.abc import Callable, Collection
+from typing import Any
+
+from ..bootstrap import tcp_link
+from ..bootstrap.group import connect
+from ..environment import launcher
+from ..environment.rank_state import publish
+from ..environment.settings import Settings
+from ..errors import InvalidArgument, PeerFailed
+from ..logger import log
+from ..messages.agreement import agreement
+from .communicator import Communicator
+from .confirmation import give_up_spares
+from .join import admit, enter, join
+from .join_server import Lobby
+from .survivors import Survivors
+
+
+class Lineage:
+    """Shared by a communicator and all its successors. Every change of members passes through _replace()."""
+
+    def __init__(self, comm: Communicator) -> None:
+        self._current = weakref.ref(comm)  # A strong reference would keep a dropped communicator open.
+        self._retired: weakref.WeakKeyDictionary[Communicator, int] = weakref.WeakKeyDictionary()  # With generations.
+        self._generation = 0
+        self._highest = -1  # The highest member number in the groups that the current one is left of.
+        self.survivors: Survivors | None = None
+        self.lobby: Lobby | None = None
+        self.outside = False  # The process is alone until join().
+
+    @property
+    def current(self) -> Any:
+        """The latest communicator."""
+        return self._current()
+
+    @property
+    def settings(self) -> Settings:
+        return self.current._settings
+
+    def generation_of(self, comm: Communicator) -> int:
+        return self._retired.get(comm, self._generation)
+
+    def set_generation(self, generation: int, lost: Collection[int] = ()) -> None:
+        """For a communicator that was just made. lost: the members that the generation before had besides."""
+        self._generation = generation
+        self.current._note_generation(generation, lost)
+
+    def open_lobby(self) -> Lobby:
+        if self.lobby is None:
+            self.lobby = Lobby(self.settings)
+            publish(self.lobby.address)
+            if self.lobby.key.kind == "open" and self.current.rank == 0:
+                log.warning("grow: anybody who reaches this job can join it and run code in it; set PYCOLL_SECRET")
+        return self.lobby
+
+    def poll_lobby(self) -> Lobby:
+        """Returns the lobby, which has heard all who have called so far."""
+        lobby = self.open_lobby()
+        lobby.directory.update(self.current.members)
+        lobby.look()
+        return lobby
+
+    def shrink(self, comm: Communicator, seconds: float) -> Any:
+        """As Communicator.shrink(). comm: the caller, which raises if it is closed."""
+        deadline = time.monotonic() + seconds
+        give_up_spares()  # Others may come here only when they have stopped waiting for this rank on a spare.
+        survivors = self.survivors or Survivors(comm)
+        if self.survivors:
+            comm._hand_over()
+        before, settings = survivors.generation, dataclasses.replace(comm._settings, timeout=comm.timeout)
+        rank_of = {member: rank for rank, member in enumerate(comm.members)}
+        try:
+            while True:
+                survivors.agree(deadline)
+                if survivors.has_strays:  # They may be in the middle of an operation on arrays here.
+                    comm._heap.detach()
+                roster = comm._roster.only(rank_of[survivors.world_rank(rank)] for rank in range(survivors.size))
+                try:
+                    successor = type(self.current)(connect(survivors, settings, roster, roster.shares_memory()))
+                    break
+                except PeerFailed as error:  # The others hear of this further loss too.
+                    log.info("%s", error)
+        except BaseException:
+            survivors.leave()
+            raise
+        give_up_spares()  # Other threads may have ended confirmations meanwhile.
+        launcher.note_loss()
+        lost = rank_of.keys() - successor.members
+        successor._lineage.set_generation(self._generation + survivors.generation - before, lost)
+        if successor.rank == 0:
+            log.info("%d of %d go on: %s", successor.size, comm.size, successor.members)
+        return self._replace(successor, survivors)
+
+    def grow(self, comm: Communicator) -> Any:
+        """As Communicator.grow(). comm: the caller, which raises if it is closed."""
+        while True:
+            try:
+                with agreement(comm, "grow"):
+                    lobby = self.poll_lobby()
+                grown = admit(comm, lobby, self._generation + 1, max(self._highest, *comm.members) + 1)
+                return comm if grown is None else self._replace(grown)
+            except PeerFailed as error:
+                log.info("grow: %s", error)
+                comm = comm.shrink()
+
+    def rejoin(self, wait: bool) -> Any:
+        """As Communicator.rejoin()."""
+        comm = self.current
+        if self.lobby:
+            known = tuple(self.lobby.directory.others()) or self.settings.join
+            comm._settings = dataclasses.replace(self.settings, join=known, lobby_port=self.lobby.port)
+        if not self.settings.join:
+            raise InvalidArgument(f"rejoin: rank {comm.rank} knows no member's address, wanted an earlier grow()")
+        comm._leave_job()
+        tcp_link.forget_links()
+        return self._replace(enter(dataclasses.replace(self.settings, timeout=comm.timeout), type(comm), wait))
+
+    def join(self, learn: Callable[[Any], object]) -> Any:
+        """Brings a process that is outside into the job, at the members' next grow(). learn: as in knock()."""
+        return self._replace(join(self.settings, type(self.current), learn))
+
+    def move(self, comm: Communicator) -> Any:
+        """Goes on with a duplicate of `comm`. Collective over `comm`."""
+        return self._replace(comm.dup())
+
+    def close(self) -> None:
+        """The current communicator has closed, and has no successor."""
+        if self.survivors:
+            self.survivors.leave()
+        if self.lobby:
+            self.lobby.close()
+            self.lobby = None
+
+    def _replace(self, successor: Communicator, survivors: Survivors | None = None) -> Communicator:
+        """Closes the current communicator and adopts a new one. survivors: their channel, if they have made it."""
+        old, fresh = self.current, successor._lineage
+        self._retired[old] = self._generation
+        self._current, successor._lineage = weakref.ref(successor), self
+        if not old.closed:
+            old.close()
+        for each in self._retired:  # They hold only the latest, so that nothing keeps the connections of those between.
+            each._successor = successor
+        if self.survivors and not survivors:
+            self.survivors.leave()
+        if self.lobby and fresh.lobby:  # A process that has joined has told the members of a new one.
+            self.lobby.close()
+        self.survivors, self.lobby, self.outside = survivors, fresh.lobby or self.lobby, fresh.outside
+        self._generation, self._highest = fresh._generation, max(self._highest, *old.members) if survivors else -1
+        return successor
+
+
+def lineage_of(comm: Any) -> Lineage:
+    """The lineage of a Communicator or a ContinuingCommunicator."""
+    return comm._lineage
