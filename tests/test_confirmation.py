@@ -18,6 +18,7 @@ from support.survivors import well
 import pycoll
 from pycoll import gossip
 from pycoll.bootstrap.rendezvous import GroupRendezvous
+from pycoll.comm.continuing import recovery_of
 from pycoll.membership.survivors import Survivors
 
 
@@ -170,7 +171,7 @@ def test_the_end_of_grow(method: str, skip: int) -> None:
     def body(comm: pycoll.Communicator, me: int, _: Any) -> None:
         going = pycoll.ContinuingCommunicator(comm)
         if me == 3:
-            going._enter(lambda _: None)
+            recovery_of(going).follow(comm._lineage.join(lambda _: None))
             going.allreduce(np.ones(1))
         else:
             line, lobby = comm.dup(), comm._lineage.open_lobby()

@@ -20,6 +20,7 @@ torch = pytest.importorskip("torch")
 
 import pycoll  # noqa: E402
 from pycoll.elastic.handover import background_copy, handover, step_log  # noqa: E402, F401 - imported once, before ranks are forked
+from pycoll.membership import recovery  # noqa: E402
 from pycoll.membership.confirmation import confirm  # noqa: E402
 
 importlib.import_module("torch._dynamo")  # a process's first optimizer does, for seconds: once for all ranks
@@ -134,7 +135,7 @@ def test_a_loss_that_only_some_see_in_grow() -> None:
         grow = pycoll.Handover(data=batches, comm=going).grow
 
         def interrupted(ranks: pycoll.Communicator) -> None:
-            del going._continuation.confirm
+            recovery.confirm = confirm
             confirm(ranks)
             time.sleep(0.2)
             if me == 2:
@@ -145,7 +146,7 @@ def test_a_loss_that_only_some_see_in_grow() -> None:
         for step, mine in enumerate(batches, 1):
             counted += going.allreduce(np.bincount(mine, minlength=60))
             if step == 2 and me != 1:
-                going._continuation.confirm = interrupted
+                recovery.confirm = interrupted
             grow(step)
         assert going.members == [0, 1] and (counted == 1).all(), counted
 

@@ -22,7 +22,7 @@ from waiting import NEVER, Flags, is_stopped, until
 
 import pycoll
 from pycoll import _core
-from pycoll.comm.continuing import ContinuingCommunicator
+from pycoll.comm.continuing import ContinuingCommunicator, recovery_of
 
 SEEDS = 12
 COUNT = 50_000
@@ -346,10 +346,10 @@ def test_an_operation_that_never_ends_is_not_repeated_for_ever() -> None:
     def body(comm: pycoll.Communicator) -> None:
         going = ContinuingCommunicator(comm)
 
-        def deadlock(ranks: pycoll.Communicator) -> None:
-            ranks.recv(np.empty(1), 1 - ranks.rank, timeout=0.1)
+        def deadlock() -> None:
+            going.recv(np.empty(1), 1 - going.rank, timeout=0.1)
 
         with pytest.raises(pycoll.Timeout, match="interrupted 3 times in one operation although all 2 ranks are there"):
-            going._repeat(deadlock)
+            recovery_of(going).run(deadlock)
 
     well(run_forked(2, body, 30), set())

@@ -9,16 +9,13 @@ from collections.abc import Callable
 from concurrent import futures
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from ..arguments import wait_limit
 from ..errors import Error, PeerFailed, Timeout
 from ..membership.backup import Kept, overlap
-from ..membership.confirmation import LOSSES
-from ..membership.recovery import Continuation
+from ..membership.recovery import Recovery
 from .communicator import Communicator
-
-Result = TypeVar("Result")
 
 
 class ContinuingWork:
@@ -82,9 +79,7 @@ class ContinuingCommunicator:
     """
 
     def __init__(self, comm: Communicator, on_members: Callable[[list[int]], object] | None = None) -> None:
-        comm._expect_losses()
-        self._comm, self._on_members = comm, on_members
-        self._continuation = Continuation(on_members)
+        self._recovery = Recovery(comm, on_members)
         self._kept = Kept()
         self._thread: ThreadPoolExecutor | None = None
         self._last: Future[Any] | None = None  # that was given to the thread
@@ -92,77 +87,48 @@ class ContinuingCommunicator:
     @property
     def current(self) -> Communicator:
         """The current underlying communicator."""
-        return self._comm
+        return self._recovery.comm
 
     @property
     def timeout(self) -> float:
         """The deadline of an operation in seconds. It also applies to recovery after a rank is lost."""
-        return self._comm.timeout
+        return self._recovery.comm.timeout
 
     @timeout.setter
     def timeout(self, seconds: float) -> None:
-        self._comm.timeout = seconds
+        self._recovery.comm.timeout = seconds
 
     def __getattr__(self, name: str) -> Any:
-        if name == "_comm":
+        if name == "_recovery":
             raise AttributeError(name)
-        return getattr(self._comm, name)
+        return getattr(self._recovery.comm, name)
 
     def __repr__(self) -> str:
-        return f"<pycoll.ContinuingCommunicator over {self._comm!r}>"
+        return f"<pycoll.ContinuingCommunicator over {self._recovery.comm!r}>"
 
     def grow(self) -> ContinuingCommunicator:
         """Admits processes that have asked to join and removes lost ranks, like Communicator.grow(). Returns self;
         `generation` shows whether the membership has changed."""
-        if self._last:
-            self._last.exception()  # what is under way comes first
-        self._follow(self._comm.grow())
+        self._drain()
+        self._recovery.follow(self._recovery.comm.grow())
         return self
 
     def rejoin(self, wait: bool = True) -> ContinuingCommunicator:
         """After PartitionLost, asks to be admitted again, like Communicator.rejoin(). Returns self."""
-        if self._last:
-            self._last.exception()  # what is under way comes first
-        self._follow(self._comm.rejoin(wait))
+        self._drain()
+        self._recovery.follow(self._recovery.comm.rejoin(wait))
         return self
 
-    def _enter(self, learn: Callable[[Any], object]) -> None:
-        """As the communicator's."""
-        self._follow(self._comm._lineage.join(learn))
-
-    def _move(self, comm: Communicator) -> None:
-        """To the ranks of another communicator. Collective over them."""
-        self._follow(self._comm._lineage.move(comm))
-
-    def _follow(self, comm: Communicator) -> None:
-        """Its ranks are the members from now on."""
-        if comm is not self._comm:
-            self._comm = comm
-            self._continuation = Continuation(self._on_members)  # newcomers count from here, and so do all
-            if self._on_members:
-                self._on_members(comm.members)
-
-    def _repeat(self, work: Callable[[Communicator], Result]) -> Result:
-        """Until no rank is lost in it."""
+    def _drain(self) -> None:
+        """Waits for the operations under way, which come before whatever the caller does next."""
         if self._last:
-            self._last.exception()  # what is under way comes first
-        while True:
-            complete, result = False, None
-            try:
-                result = work(self._comm)
-                complete = True
-                self._continuation.confirm(self._comm)
-                return result
-            except LOSSES:
-                self._comm, holds = self._continuation.recover(self._comm, complete)
-                if holds:
-                    return result  # type: ignore[return-value]
+            self._last.exception()
 
     def close(self) -> None:
         """Waits for pending operations, then leaves the group."""
         if self._thread:
             self._thread.shutdown()
-        self._comm.close()
+        self._recovery.comm.close()
 
     def __enter__(self) -> ContinuingCommunicator:
         return self
@@ -170,11 +136,11 @@ class ContinuingCommunicator:
     def __exit__(self, kind: Any, error: Any, trace: Any) -> None:
         if self._thread:
             self._thread.shutdown(wait=error is None, cancel_futures=error is not None)
-        self._comm.__exit__(kind, error, trace)
+        self._recovery.comm.__exit__(kind, error, trace)
 
     def _run(self, name: str, *given: Any, wait: bool = True, **named: Any) -> Any:
         """An operation, in the order of the calls."""
-        call = _SIGNATURES[name].bind(self._comm, *given, **named)
+        call = _SIGNATURES[name].bind(self._recovery.comm, *given, **named)
         if wait and (self._last is None or self._last.done()):
             return self._finish(name, call, self._chief(name, call))[0]
         if self._thread is None:
@@ -185,33 +151,36 @@ class ContinuingCommunicator:
     def _chief(self, name: str, call: inspect.BoundArguments) -> int | None:
         """The root's number in the job, which does not change; None if there is none, or no such rank."""
         parameter = _SIGNATURES[name].parameters.get("root")
-        root = call.arguments.get("root", parameter.default) if parameter else None
-        return self._comm.world_rank(root) if isinstance(root, int) and 0 <= root < self._comm.size else None
+        root, comm = call.arguments.get("root", parameter.default) if parameter else None, self._recovery.comm
+        return comm.world_rank(root) if isinstance(root, int) and 0 <= root < comm.size else None
 
     def _finish(self, name: str, call: inspect.BoundArguments, chief: int | None) -> tuple[Any, list[int]]:
         """The operation from its beginning to its end; also the members that its result is of."""
+
+        def work() -> tuple[Any, list[int]]:
+            comm = self._recovery.comm
+            members = comm.members
+            if chief is not None:
+                call.arguments["root"] = members.index(chief)
+            return getattr(comm, name)(*call.args[1:], **call.kwargs), members
+
+        def undo(loss: Error) -> None:
+            self._kept.restore()
+            if name not in REPEATED or (chief is not None and chief not in self._recovery.comm.members):
+                raise _unfinished(name, loss, self._recovery.comm.size) from loss
+
         with suppress(TypeError, ValueError):  # of what is no array; the operation says so on all ranks
             self._kept.keep(_changed(name, call.arguments))
         try:
-            while True:
-                comm, complete, result = self._comm, False, None
-                members = comm.members
-                if chief is not None:
-                    call.arguments["root"] = members.index(chief)
-                try:
-                    result = getattr(comm, name)(*call.args[1:], **call.kwargs)
-                    complete = True
-                    self._continuation.confirm(comm)
-                    return result, members
-                except LOSSES as error:
-                    self._comm, holds = self._continuation.recover(comm, complete)
-                    if holds:
-                        return result, members
-                    self._kept.restore()
-                    if name not in REPEATED or (chief is not None and chief not in self._comm.members):
-                        raise _unfinished(name, error, self._comm.size) from error
+            return self._recovery.run(work, undo)
         finally:
             self._kept.release()
+
+
+def recovery_of(comm: ContinuingCommunicator) -> Recovery:
+    """Returns the communicator's recovery loop, once no operation under way is using it."""
+    comm._drain()
+    return comm._recovery
 
 
 def _unfinished(name: str, error: Error, left: int) -> PeerFailed:

@@ -15,8 +15,9 @@ from ..comm import init
 from ..deprecated import takes_former_names
 from ..errors import InvalidArgument
 from ..logger import log
-from ..membership.confirmation import LOSSES, confirm
+from ..membership.confirmation import confirm
 from ..membership.lineage import lineage_of
+from ..membership.recovery import Recovery
 from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION, Entries
 from ..optim.buckets import Named
@@ -92,7 +93,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
         self._overlap, self._sync_every, self._steps = overlap, sync_every, 0
         self.goes_on, self._on_members = on_failure == "continue", on_members
         if self.goes_on:
-            self._comm._expect_losses()
+            self._recovery = Recovery(self._comm, on_members)
         self._resume = 0  # step before which there are no exchanges any more: others are ahead
         self._flat = Flat(self._trained, "cpu")  # from where it is sent
         self._options = OptionWatch("GossipOptimizer", self._comm, optimizer)
@@ -133,33 +134,21 @@ class GossipOptimizer(ModelAveragingOptimizer):
     def _repeat(self, work: Callable[[], Any], step: int, confirmed: bool = True) -> Any:
         """Until no rank is lost in it. step: what it belongs to; it is left out if the others have done it without
         this rank. confirmed: no survivor goes on while another one needs it to regroup."""
-        while step >= self._resume:
-            try:
-                result = work()
-                if confirmed and self.goes_on:
-                    confirm(self._comm)
-                return result
-            except LOSSES:
-                if not self.goes_on:
-                    raise
-                self._regroup(step)
-        return None
+        if not self.goes_on:
+            return work()
+        return self._recovery.run(
+            lambda: work() if step >= self._resume else None,
+            regroup=lambda comm: self._regroup(comm, step),
+            release=lambda: self.gossip.close(),  # Its neighbours hear of the loss, if they have not yet.
+            confirmed=confirmed,
+        )
 
-    def _regroup(self, step: int) -> None:
+    def _regroup(self, comm: Communicator, step: int) -> None:
         """Those that are left gossip on from the latest step that one of them has come to."""
-        while True:
-            self.gossip.close()  # whose neighbours hear of the loss, if they have not yet
-            self._comm = self._comm.shrink()
-            self._options.move(self._comm)
-            try:
-                self._resume = int(self._comm.allreduce(np.array([step]), "max")[0])
-                self.gossip = Gossip(_fitting(self.gossip.topology, self._comm.size), comm=self._comm, **self._how)
-                confirm(self._comm)
-                break
-            except LOSSES:  # one more
-                continue
-        if self._on_members:
-            self._on_members(self._comm.members)
+        self._comm = comm
+        self._resume = int(comm.allreduce(np.array([step]), "max")[0])
+        self._rebuild()
+        confirm(comm)
 
     def move(self, comm: Communicator) -> None:
         """Switches to the communicator `comm`. Collective over `comm`; a newcomer then loads a common_state()."""
@@ -167,8 +156,11 @@ class GossipOptimizer(ModelAveragingOptimizer):
             super().move(comm)  # which refuses
         self.gossip.close()
         self._comm = lineage_of(self._comm).move(comm)
+        self._recovery, self._resume = Recovery(self._comm, self._on_members), 0
+        self._rebuild()
+
+    def _rebuild(self) -> None:
         self._options.move(self._comm)
-        self._resume = 0
         self.gossip = Gossip(_fitting(self.gossip.topology, self._comm.size), comm=self._comm, **self._how)
 
     def common_state(self) -> Any:

@@ -10,8 +10,6 @@ from typing import TYPE_CHECKING, Any, Literal
 from ..arguments import check_name
 from ..comm import init
 from ..errors import error_context
-from ..membership.confirmation import LOSSES
-from ..membership.recovery import Continuation
 from ..messages.agreement import agreement
 from .arguments import FOLDS, check, facts
 from .groups import Reducer
@@ -103,7 +101,7 @@ def run(
         return job.reduce(sources, _reducer(reduce, combine))
 
     try:
-        return _until_done(job, work, source) if job.continues else work()
+        return job.until_done(work, source) if job.continues else work()
     except BaseException:
         if out:
             with contextlib.suppress(Exception):  # the error that counts is the first one
@@ -112,26 +110,6 @@ def run(
             raise
     finally:
         job.close()
-
-
-def _until_done(job: Phases, work: Callable[[], Result], source: Source) -> Result:
-    """What ranks that are lost had done is done again, until all that are left have their results."""
-    continuation = Continuation()
-    while True:
-        result, has_all, confirmed = None, False, False
-        try:
-            result = work()
-            has_all = job.output is not None  # else the results of a rank that is lost now are missing
-            continuation.confirm(job.comm)
-            confirmed = True
-            job.comm.barrier()  # nobody leaves whom another one may have to ask whether all have theirs
-            return result
-        except LOSSES:
-            job.watchdog.close()  # another rank's may still look for this one
-            comm, holds = continuation.recover(job.comm, has_all)
-            if result is not None and (holds or confirmed):
-                return result
-            job.regroup(comm, source)
 
 
 def _reducer(reduce: Any, combine: Any) -> Reducer | None:

@@ -15,7 +15,7 @@ import numpy as np
 from .._records import Collector, Merge, RecordLog, Segments
 from ..errors import Error, InvalidArgument
 from ..logger import log
-from ..membership.confirmation import LOSSES
+from ..membership.recovery import Recovery
 from ..messages.agreement import agreement
 from ..messages.watchdog import Watchdog
 from ..trace import record
@@ -49,12 +49,12 @@ class Phases:
     ) -> None:
         self.comm = comm.dup() if continues else comm  # which changes when ranks are lost
         if continues:
-            self.comm._expect_losses()
+            self._recovery = Recovery(self.comm)
         self.fold, self.order, self.output = fold, order, output
         self.folder, self.progress = folder or tempfile.gettempdir(), progress
         self.stats = Stats()
         self.continues = continues
-        self.watchdog = Watchdog(self.comm, "mapreduce", continues)
+        self.watchdog = self._make_watchdog()
         self._dealt: dict[int, list[Split]] = {}  # which member has mapped what, or is to
         self._splits: list[Split] = []  # that this rank is to map
         self._total = 0  # bytes of all splits
@@ -97,24 +97,41 @@ class Phases:
         if self.continues:
             self.comm.close()
 
-    def regroup(self, comm: Communicator, source: Source) -> None:
+    def until_done(self, work: Callable[[], Result], source: Source) -> Result:
+        """Does again what lost ranks had done, until all survivors have their results. Collective."""
+        recovery = self._recovery
+
+        def attempt() -> Result:
+            if self.comm is not recovery.comm:  # Not as regroup: it deletes the files of a result that stands.
+                self._redistribute(recovery.comm, source)
+            result = work()
+            if not self.output:  # Ranks keep their results, so none stands unless a lost rank had its own.
+                self.comm.barrier()
+            return result
+
+        result = recovery.run(attempt, release=lambda: self.watchdog.close())
+        # Nobody leaves whom another rank may have to ask whether all have their results.
+        recovery.run(lambda: recovery.comm.barrier(), confirmed=False)
+        return result
+
+    def _redistribute(self, comm: Communicator, source: Source) -> None:
         """After a loss: those that are left map what the lost ones had, and shuffle anew. Collective."""
-        while True:
-            self.comm = comm
-            lost = [member for member in self._dealt if member not in self.comm.members]
-            if isinstance(source, Records):
-                raise Error("mapreduce: ranks are lost, and with them records that they alone had")
-            log.info("mapreduce: in %s, ranks %s were lost; %d go on", self.phase, lost, self.comm.size)
-            self._deal([split for member in lost for split in self._dealt.pop(member)])
-            try:
-                self.watchdog = Watchdog(self.comm, "mapreduce", True)
-                # Where one has not heard of the splits, all begin anew.
-                self.prepared = bool(comm.allreduce(np.array([self.prepared]), "min")[0])
-                if self.output:
-                    self.output.move(self.comm, begun=self.prepared)
-                return
-            except LOSSES:  # one more
-                comm = comm.shrink()
+        self.comm = comm
+        lost = [member for member in self._dealt if member not in comm.members]
+        if isinstance(source, Records):
+            raise Error("mapreduce: ranks are lost, and with them records that they alone had")
+        log.info("mapreduce: in %s, ranks %s were lost; %d go on", self.phase, lost, comm.size)
+        self._deal([split for member in lost for split in self._dealt.pop(member)])
+        self.watchdog = self._make_watchdog()
+        # Where one has not heard of the splits, all begin anew.
+        self.prepared = bool(comm.allreduce(np.array([self.prepared]), "min")[0])
+        if self.output:
+            self.output.move(comm, begun=self.prepared)
+
+    def _make_watchdog(self) -> Watchdog:
+        own = self.comm.dup()
+        repeat = functools.partial(Recovery(own).run, confirmed=False) if self.continues else None
+        return Watchdog(own, "mapreduce", repeat)
 
     def _find(self, source: Source, map: Any) -> list[Split]:
         """All ranks' splits, once the output is known to have room for them."""

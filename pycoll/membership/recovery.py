@@ -1,64 +1,110 @@
-"""What it takes to finish an operation when ranks are lost in it."""
+"""The one loop in which survivors finish work that a loss has interrupted. See docs/membership-protocol.md."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from contextlib import suppress
+from typing import Any, TypeVar
 
 import numpy as np
 
-from ..errors import Timeout
+from ..errors import Error, Timeout
 from ..logger import log
+from .communicator import Communicator
 from .confirmation import LOSSES, confirm
 
-_ATTEMPTS = 3  # at a round that is interrupted although no rank is lost
+Result = TypeVar("Result")
+
+_ATTEMPTS = 3  # Work that is interrupted this often, although no rank is lost, raises Timeout.
 
 
-class Continuation:
-    """Of rounds in which all ranks make one result: those that survive a failure either all have it, or none goes by it
-    and all repeat the round.
+class Recovery:
+    """Runs collective work on `comm` and its successors. Survivors either all keep its result, or all repeat it.
 
-    For nobody goes on before all ranks have said that they have the result. If one goes on, all do.
-
-    on_members: called with the members' numbers in the job after every change.
+    on_members: called with the member numbers after every change.
     """
 
-    def __init__(self, on_members: Callable[[list[int]], object] | None = None) -> None:
+    def __init__(self, comm: Communicator, on_members: Callable[[list[int]], object] | None = None) -> None:
+        comm._expect_losses()
+        self.comm: Any = comm
         self._on_members = on_members
-        self._rounds = 0  # that this rank knows to be over
-        self._in_vain = 0  # attempts at the round under way
+        self._rounds = 0  # How much confirmed work this rank knows to be over.
 
-    def confirm(self, comm: Any) -> None:
-        """This rank has the round's result; returns once all have theirs, on all survivors or on none. Collective."""
-        confirm(comm)
-        self._rounds, self._in_vain = self._rounds + 1, 0
+    def run(
+        self,
+        work: Callable[[], Result],
+        undo: Callable[[Error], object] | None = None,
+        regroup: Callable[[Any], object] | None = None,
+        *,
+        release: Callable[[], object] | None = None,
+        confirmed: bool = True,
+    ) -> Result:
+        """Returns the result of ``work()``, which is repeated until all survivors have it. Collective.
 
-    def recover(self, comm: Any, complete: bool) -> tuple[Any, bool]:
-        """The survivors' communicator, and whether the result of the round under way holds. Collective over them.
+        After a loss it calls `release`, shrinks `self.comm`, and then calls `undo` and `regroup`.
 
-        complete: this rank has the result. Raises Timeout if the round is interrupted again and again without a loss.
+        undo: is given the loss, and restores what the work has changed, unless the result stands. It may raise.
+        regroup: moves the caller to the survivors' communicator. It is called again if a further loss interrupts it.
+        release: closes the caller's other communicators, on which survivors may be waiting for this rank.
+        confirmed: with False a rank returns as soon as it has the result, and others may still be interrupted.
         """
-        size = comm.size
+        attempts, stands, regrouping = 0, False, False
+        result: Any = None
         while True:
-            comm = comm.shrink()
+            complete = False
             try:
-                states = comm.allgather(np.array([self._rounds, complete], np.int64)).reshape(-1, 2)
+                if regrouping and regroup:
+                    regroup(self.comm)
+                regrouping = False
+                if not stands:
+                    result = work()
+                    if confirmed:
+                        complete = True
+                        confirm(self.comm)
+                        self._rounds += 1
+                return result
+            except LOSSES as loss:
+                if self.comm.closed:  # A run() inside this one has given up.
+                    raise
+                if release:
+                    release()
+                agreed, attempts = self.shrink(complete, attempts)
+                if not regrouping:
+                    stands, regrouping = agreed, True
+                    if undo and not stands:
+                        undo(loss)
+
+    def shrink(self, complete: bool = False, attempts: int = 0) -> tuple[bool, int]:
+        """Goes on with the survivors. Returns whether the result stands, and the attempts so far. Collective over them.
+
+        complete: this rank has the result. attempts: how often the work was interrupted since a rank was last lost.
+        """
+        comm, states = self.comm, None
+        while states is None:
+            comm = comm.shrink()
+            with suppress(*LOSSES):
+                gathered = comm.allgather(np.array([self._rounds, complete, attempts], np.int64))
                 confirm(comm)
-            except LOSSES:  # one more
-                continue
-            # Ranks are in different rounds only if one was not heard while a confirmation was decided, and is again.
-            ahead = states[:, 0].max() > self._rounds
-            holds = bool(ahead or states.sum(axis=1).min() > self._rounds)
-            self._rounds += holds
-            self._in_vain = 0 if holds or comm.size < size else self._in_vain + 1
-            if self._in_vain >= _ATTEMPTS:
-                comm.close()
-                raise Timeout(
-                    f"continue: rank {comm.members[comm.rank]} was interrupted {_ATTEMPTS} times in one operation "
-                    f"although all {size} ranks are there; wanted it to end within its timeout"
-                )
-            if self._in_vain and comm.rank == 0:
-                log.warning("continue: an operation was interrupted although all %d ranks are there", size)
+                states = gathered.reshape(-1, 3).T
+        # Ranks are in different rounds only if one was not heard while a confirmation was decided, and is again.
+        stands = bool(states[0].max() > self._rounds or (states[0] + states[1]).min() > self._rounds)
+        attempts = 0 if stands or comm.size < self.comm.size else int(states[2].max()) + 1
+        self.comm, self._rounds = comm, self._rounds + stands
+        if attempts >= _ATTEMPTS:
+            comm.close()
+            raise Timeout(
+                f"continue: rank {comm.members[comm.rank]} was interrupted {_ATTEMPTS} times in one operation "
+                f"although all {comm.size} ranks are there; wanted it to end within its timeout"
+            )
+        if attempts and comm.rank == 0:
+            log.warning("continue: an operation was interrupted although all %d ranks are there", comm.size)
+        if self._on_members:
+            self._on_members(comm.members)
+        return stands, attempts
+
+    def follow(self, comm: Communicator) -> None:
+        """Goes on with `comm`, which may have newcomers. They count rounds from here, and so do all."""
+        if comm is not self.comm:
+            self.comm, self._rounds = comm, 0
             if self._on_members:
                 self._on_members(comm.members)
-            return comm, holds

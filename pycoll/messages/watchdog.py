@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 
-from ..errors import Error, PeerFailed, Timeout
+from ..errors import Error
 from ..threads import start_thread
 from .agreement import describe
 
@@ -21,20 +22,20 @@ _PERIOD = 0.05  # seconds between two looks at the others
 
 
 class Watchdog:
-    """Lets work end on all ranks, or on none. Construction is collective.
+    """Lets work end on all ranks, or on none.
 
     A thread of each rank meets those of the others every 50 ms, on a communicator of their own. So a rank may work for
     hours without a deadline passing; only one whose thread does not come for comm's timeout counts as failed.
 
     Args:
-        comm: the ranks.
+        comm: the ranks; the watchdog alone uses it, and closes it.
         subject: opens the messages, "mapreduce" for example.
-        continues: when ranks are lost, the others' work comes to its end all the same, and then run() raises.
+        repeat: ``repeat(work, undo, regroup)`` repeats a collective among the survivors of a loss. With it, their work
+            comes to its end all the same, and then run() raises the loss.
     """
 
-    def __init__(self, comm: Communicator, subject: str, continues: bool = False) -> None:
-        self._comm, self._subject = comm.dup(), subject
-        self._continues = continues
+    def __init__(self, comm: Communicator, subject: str, repeat: Callable[..., object] | None = None) -> None:
+        self._comm, self._subject, self._repeat = comm, subject, repeat
         self._loss: Exception | None = None  # of ranks, in the work under way
         #: Why this rank's work is to end, or None.
         self.error: BaseException | None = None
@@ -68,17 +69,19 @@ class Watchdog:
         self._loss = None
         ended = threading.Event()
         failure: list[BaseException] = []  # of this rank
+        state = np.zeros(3, np.int64)
+
+        def add_up() -> None:
+            state[:] = not ended.is_set(), bool(failure), done()
+            self._comm.allreduce(state)
 
         def meet() -> None:
-            state = np.zeros(3, np.int64)
             ends = 0  # once all have ended they meet again: a report may have failed until then
             try:
                 while ends < 2:
-                    over = ended.wait(_PERIOD)
-                    state[:] = not over, bool(failure), done()
-                    if not self._sum(state):
+                    ended.wait(_PERIOD)
+                    if self._run_collective(add_up):
                         ends = 0
-                        continue
                     if state[1]:
                         self._raise_first(what, failure)
                     ends += not state[0]
@@ -108,17 +111,14 @@ class Watchdog:
             raise self._loss
         return result
 
-    def _sum(self, state: np.ndarray) -> bool:
-        """In place, over ranks. False if some were lost, and the others are to meet again."""
-        try:
-            self._comm.allreduce(state)
-            return True
-        except (PeerFailed, Timeout) as loss:
-            if not self._continues:
-                raise
-            self._loss = loss
-            self._comm = self._comm.shrink()
-            return False
+    def _run_collective(self, collective: Callable[[], None]) -> bool:
+        """Runs a collective. True if it was interrupted, and the survivors have repeated it."""
+        before = self._comm
+        if self._repeat:
+            self._repeat(collective, partial(setattr, self, "_loss"), partial(setattr, self, "_comm"))
+        else:
+            collective()
+        return self._comm is not before
 
     def _raise_first(self, what: str, failure: list[BaseException]) -> None:
         """Raises on all ranks what the lowest one that has failed did."""

@@ -9,7 +9,7 @@ import torch
 
 from ..codec import Codec
 from ..comm import init
-from ..membership.confirmation import LOSSES, confirm
+from ..membership.confirmation import confirm
 from ..messages.agreement import agreement
 from .broadcast import broadcast_state_dict
 from .buckets import Bucket, Named, plan
@@ -226,7 +226,7 @@ class DistributedOptimizer(ContinuingOptimizer):
 
     def _make_buckets(self, trained: list[Named]) -> list[Bucket | CompressedBucket]:  # type: ignore[override]
         how = self._compression
-        if self._comm.size == 1 and not how and not self._continuation:
+        if self._comm.size == 1 and not how and not self.goes_on:
             return []
         buckets: list[Bucket | CompressedBucket] = []
         for members in plan(trained, self._bucket_bytes, lambda p: (p.dtype, bool(how and how.takes(p)))):
@@ -280,7 +280,7 @@ class DistributedOptimizer(ContinuingOptimizer):
             clip_(self._gradients(), self._compression.clip_norm, scale)  # type: ignore[union-attr]
         rounds = self._rounds
 
-        def restore() -> None:
+        def restore(_: object) -> None:
             for bucket in self._buckets[: self._launched]:
                 bucket.restore()
             self._rounds, self._launched = rounds, 0
@@ -303,14 +303,10 @@ class DistributedOptimizer(ContinuingOptimizer):
     def _averaging(self) -> list[Bucket | CompressedBucket | UsedParameters]:
         return [*self._buckets, *([self._used] if self._used else [])]
 
-    def _take_ranks(self) -> None:
-        while True:
-            try:
-                self._move_buckets()
-                confirm(self._comm)
-                return
-            except LOSSES:  # one more
-                self._recover(False)
+    def _regroup(self, comm: Communicator) -> None:
+        self._use(comm)
+        self._move_buckets()
+        confirm(comm)  # Where the result stands, no other confirmation follows.
 
     def _move_buckets(self) -> None:
         for each in self._averaging():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -10,7 +11,7 @@ import numpy as np
 import torch
 
 from ..errors import Error
-from ..membership.confirmation import LOSSES, confirm
+from ..membership.confirmation import confirm
 from ..membership.replicas import keepers
 from .broadcast import on_host
 from .buckets import Named, plan
@@ -27,12 +28,16 @@ VALUES, MEANS = "pycoll.values", "pycoll.means"  # of a piece; they travel with 
 
 @dataclass
 class Division:
-    """Of everything over `members`, whose numbers are those in the job."""
+    """Of everything over the ranks of `comm`."""
 
-    members: list[int]
+    comm: Communicator
     buckets: list[ShardedBucket]
     shards: Shards
     states: dict[torch.Tensor, State]  # by what is stepped
+
+
+class _Behind(Exception):
+    """Other survivors have taken a step that this rank has yet to take."""
 
 
 class DividedOptimizer(ContinuingOptimizer):
@@ -54,7 +59,7 @@ class DividedOptimizer(ContinuingOptimizer):
     # Buckets.
 
     def _make_buckets(self, trained: list[Named]) -> list[ShardedBucket]:  # type: ignore[override]
-        self._members = self._comm.members
+        self._divided_on, self._members = self._comm, self._comm.members
         self._loads = self._loads or [0] * self._comm.size
         group_of = {id(p): g for g, group in enumerate(self.param_groups) for p in group["params"]}
         planned = plan(trained, self._bucket_bytes, lambda p: (group_of[id(p)], p.dtype))
@@ -74,7 +79,7 @@ class DividedOptimizer(ContinuingOptimizer):
 
     def _make_bucket(self, members: list[Named], layout: Layout, buffers: BounceBuffers | None = None) -> ShardedBucket:
         buffers = buffers or BounceBuffers(self._comm, layout.count, members[0][1], 1)
-        keeper_of = keepers(self._comm._node_of) if self._continuation and self._comm.size > 1 else []
+        keeper_of = keepers(self._comm._node_of) if self.goes_on and self._comm.size > 1 else []
         return ShardedBucket(self._comm, members, layout, buffers, not self._shards_gradients, keeper_of)
 
     # A step.
@@ -87,7 +92,7 @@ class DividedOptimizer(ContinuingOptimizer):
     def _finish(self) -> None:
         rounds = self._rounds
 
-        def restore() -> None:
+        def restore(_: object) -> None:
             for bucket in self._buckets:
                 bucket.restore()
             self._forget()
@@ -108,20 +113,20 @@ class DividedOptimizer(ContinuingOptimizer):
             bucket.finish()
         for work in [work for bucket in self._buckets for work in bucket.copy_means()]:
             work.wait()
-        if stale and self._continuation:
+        if stale and self.goes_on:
             self._refresh_copies()
         self._whole, self._unapplied = False, True
 
     @torch.no_grad()
     def _step(self, closure: Callable[[], Any] | None) -> Any:
-        for bucket in self._buckets:
-            bucket.bring_home()
+        self._bring_home()
         if self._whole:
             self._take_back()
         with self._shards.as_parameters():
             result = self.optimizer.step() if closure is None else self.optimizer.step(closure)
         self._unapplied = False
-        self._gather()
+        self._reshard()  # Others may have waited for this rank's step, to divide all anew.
+        self._repeat(self._gather)
         for bucket in self._buckets:
             for entry in bucket.entries:
                 entry.parameter.grad = None
@@ -131,19 +136,8 @@ class DividedOptimizer(ContinuingOptimizer):
 
     def _gather(self) -> None:
         """Every rank gets all parameters."""
-        if self._members != self._comm.members:  # others wait for this rank's step, to divide all anew
-            self._take_ranks()  # which brings the parameters, too
-            return
-        try:
-            for work in [bucket.gather() for bucket in self._buckets]:
-                work.wait()
-            if self._continuation:
-                confirm(self._comm)  # who lacks parameters needs the others here
-        except LOSSES:
-            if not self._continuation:
-                raise
-            self._recover(False)
-            self._take_ranks()
+        for work in [bucket.gather() for bucket in self._buckets]:
+            work.wait()
 
     def _gather_gradients(self) -> None:
         for bucket in self._buckets:
@@ -175,8 +169,7 @@ class DividedOptimizer(ContinuingOptimizer):
         before = self._comm.members[self._comm.rank]
         if self._comm.size == 1 and comm.members[comm.rank] != before:
             self._members = []  # nobody needs what a newcomer has
-        for bucket in self._buckets:
-            bucket.bring_home()
+        self._bring_home()
         self._go_over_to(comm)
         division = self._divide()
         confirm(self._comm)  # else survivors of a loss might have parts of two divisions
@@ -191,42 +184,40 @@ class DividedOptimizer(ContinuingOptimizer):
         for group, options in zip(self.param_groups, state, strict=True):
             group.update({**options, "params": group["params"]})
 
-    def _take_ranks(self) -> None:
-        """Divides all anew, if members have changed. Where others have stepped and this rank has not, it does so first,
-        and comes here again."""
-        while self._members != self._comm.members:
-            complete = False
-            try:
-                if self._is_behind():
-                    return
-                division = self._divide()
-                complete = True
-                self._continuation.confirm(self._comm)  # type: ignore[union-attr]
-            except LOSSES:
-                if not self._recover(complete):
-                    for bucket in self._buckets:
-                        bucket.bring_home()
-                    continue
-            self._take_division(division)
+    def _regroup(self, comm: Communicator) -> None:
+        self._use(comm)
+        self._reshard()
+
+    def _reshard(self) -> None:
+        """Divides all anew, if the communicator has changed. Where others have stepped and this rank has not, it does
+        so first, and comes here again."""
+        with suppress(_Behind):
+            while self._divided_on is not self._comm:
+                self._take_division(self._recovery.run(self._divide_in_step, lambda _: self._bring_home(), self._use))
 
     def _take_division(self, division: Division) -> None:
-        self._buckets, self._shards, self._members = division.buckets, division.shards, division.members
+        self._buckets, self._shards = division.buckets, division.shards
+        self._divided_on, self._members = division.comm, division.comm.members
         self._shards.give(self._shards.groups(), division.states, copies=True)
 
-    def _is_behind(self) -> bool:
-        """Whether others wait for this rank's step. Returns when all are at the same."""
+    def _divide_in_step(self) -> Division:
+        """Divides once all ranks are at the same step. Raises _Behind if others wait for this rank's."""
         while True:
             unapplied = self._comm.allgather(np.array([self._unapplied]))
             if unapplied.all() or not unapplied.any():
-                return False
+                return self._divide()
             if self._unapplied:
-                return True
+                raise _Behind
+
+    def _bring_home(self) -> None:
+        for bucket in self._buckets:
+            bucket.bring_home()
 
     def _divide(self) -> Division:
         """All pieces go to those that are left: of ranks that are lost, their copies do. Collective."""
         self._loads = [0] * self._comm.size
         lost = {rank for rank, member in enumerate(self._members) if member not in self._comm.members}
-        division = Division(self._comm.members, [], Shards(self.optimizer), {})
+        division = Division(self._comm, [], Shards(self.optimizer), {})
         number = self._shards.numbers()
         for bucket in self._buckets:
             mine = [*bucket.pieces, *(piece for piece in bucket.copies if piece.rank in lost)]

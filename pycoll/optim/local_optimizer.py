@@ -13,7 +13,9 @@ from ..codec import Codec
 from ..codec.parse import named
 from ..codec.powersgd import PowerSGD
 from ..comm import ContinuingCommunicator, init
+from ..comm.continuing import recovery_of
 from ..errors import InvalidArgument
+from ..membership.lineage import lineage_of
 from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION
 from ..trace.journal import journal
@@ -139,7 +141,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
         for fragment in self._fragments:
             fragment.wait()
         self._options.wait()
-        ranks._move(comm)
+        recovery_of(ranks).follow(lineage_of(ranks).move(comm))
         return None
 
     def residuals(self) -> list[torch.Tensor]:

@@ -106,7 +106,7 @@ class ShardedOptimizer(DividedOptimizer):
             self._split, self._shards_gradients = split, bool(shard_gradients)
             facts.update(split=split, shard_gradients=self._shards_gradients)
             facts["on_failure"] = self._take_continuation(on_failure, on_members)
-            if self._shards_gradients and self._continuation:
+            if self._shards_gradients and self.goes_on:
                 raise InvalidArgument(
                     "ShardedOptimizer: on_failure is 'continue', which keeps gradients to average them again, and "
                     "shard_gradients lets them go; wanted one of the two"
@@ -206,7 +206,7 @@ class ShardedOptimizer(DividedOptimizer):
             )
         self._average()
         if not self._whole:
-            self._repeat(self._gather_gradients, lambda: None)
+            self._repeat(self._gather_gradients)
         self._whole = True
 
     @torch.no_grad()
@@ -222,7 +222,7 @@ class ShardedOptimizer(DividedOptimizer):
         self._average()
         if self._whole:
             self._take_back()
-        total = self._repeat(lambda: self._norm(norm_type), lambda: None)
+        total = self._repeat(lambda: self._norm(norm_type))
         if error_if_nonfinite and not total.isfinite():
             raise RuntimeError(f"clip_grad_norm_: the norm of order {norm_type} of the gradients is {total}")
         torch.nn.utils.clip_grads_with_norm_([piece.own for piece in self._shards.all()], max_norm, total)

@@ -15,7 +15,7 @@ from ..codec.parse import named
 from ..comm import init
 from ..errors import Error, InvalidArgument, PeerFailed, error_context
 from ..logger import log
-from ..membership.recovery import Continuation
+from ..membership.recovery import Recovery
 from ..messages.agreement import agreement
 from ..messages.requests import announce
 from ..optim.broadcast import broadcast_state_dict, broadcast_tensors, group_facts
@@ -134,8 +134,7 @@ class ParameterServer(Ending):
         self._server: Server | None = None
         survival = None
         if on_failure == "continue":
-            comm._expect_losses()
-            survival = Survival(self._holders, Continuation(on_members), self._settings.workers, self._follow)
+            survival = Survival(self._holders, Recovery(comm, on_members), self._settings.workers, self._follow)
         if self.is_server:
             mine = first_shards(self._holders, self._settings, pieces, optimizer, parameters)
             self._server = Server(self._holders, mine, survival)

@@ -9,8 +9,7 @@ from typing import Any
 import numpy as np
 
 from ..errors import Error
-from ..membership.confirmation import LOSSES
-from ..membership.recovery import Continuation
+from ..membership.recovery import Recovery
 from ..messages.pickling import dumps, loads
 from .dispatcher import Dispatcher
 from .holders import Holders
@@ -23,6 +22,7 @@ from .server import Server
 class _Arrangement:
     """Who has which shard from now on, and what this rank gets of them."""
 
+    comm: Any  # On which it was made.
     of: dict[int, list[int]]
     received: dict[int, Dispatcher] = field(default_factory=dict)
 
@@ -36,31 +36,20 @@ class Survival:
     workers: ranks. changed: called when others are there than before.
     """
 
-    def __init__(
-        self, holders: Holders, continuation: Continuation, workers: list[int], changed: Callable[[], None]
-    ) -> None:
+    def __init__(self, holders: Holders, recovery: Recovery, workers: list[int], changed: Callable[[], None]) -> None:
         self.meeting = Meeting(self._regroup, lambda: holders.comm.timeout)
         self.server: Server | None = None
-        self._holders, self._continuation = holders, continuation
+        self._holders, self._recovery = holders, recovery
         self._workers, self._changed = workers, changed
 
     def _regroup(self) -> None:
         """Collective over those that are left. Nobody else uses the communicator of this rank meanwhile."""
-        complete, arranged = False, None
-        while True:
-            comm, holds = self._continuation.recover(self._holders.comm, complete)
-            self._holders.move(comm)
-            if holds and arranged:
-                self._adopt(arranged)
-            complete = False
-            try:
-                arranged = self._arrange()
-                complete = True
-                self._continuation.confirm(self._holders.comm)
-                break
-            except LOSSES:  # one more
-                continue
-        self._adopt(arranged)
+        self._recovery.shrink()
+        self._holders.move(self._recovery.comm)
+        arranged = None
+        while arranged is None or arranged.comm is not self._holders.comm:  # One may stand despite a further loss.
+            arranged = self._recovery.run(self._arrange, regroup=self._holders.move)
+            self._adopt(arranged)
 
     def _adopt(self, arranged: _Arrangement) -> None:
         self._holders.of = arranged.of
@@ -72,7 +61,7 @@ class Survival:
     def _arrange(self) -> _Arrangement:
         """Brings copies up to date, and makes those that are missing. Collective."""
         left = self._holders.ranks
-        arranged = _Arrangement({})
+        arranged = _Arrangement(self._holders.comm, {})
         for shard, before in self._holders.of.items():
             its = [rank for rank in before if rank in left]
             if not its:

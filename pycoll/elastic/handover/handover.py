@@ -11,6 +11,7 @@ import torch
 
 from ...arguments import check_whole
 from ...comm import ContinuingCommunicator, init
+from ...comm.continuing import recovery_of
 from ...data import Batches
 from ...data.batches import Move
 from ...errors import Error, InvalidArgument, MismatchError
@@ -128,7 +129,7 @@ class Handover:
         if self._lineage.outside:
             if self._members:
                 raise InvalidArgument("Handover.grow: it was made before comm.rejoin(), wanted a new one")
-            self._comm._enter(self._learn)
+            recovery_of(self._comm).follow(self._lineage.join(self._learn))
             return self._take_in(step, time.monotonic())
         begin = time.monotonic()
         members, asking, learning, waiting = self._look(step)
@@ -176,7 +177,8 @@ class Handover:
         waiting = lobby.waiting or not lobby.directory.knows(self._comm.members)  # comm.grow() sees to both
         # 32 bytes, which travel in one cache line.
         here = np.array([step, -step, lobby.asking, 2 * bool(waiting) + bool(lobby.learning)])
-        members, most = self._comm._repeat(lambda comm: (comm.members, comm.allreduce(here.copy(), "max")))
+        recovery = recovery_of(self._comm)
+        members, most = recovery.run(lambda: (recovery.comm.members, recovery.comm.allreduce(here.copy(), "max")))
         latest, earliest, asking, others = most.tolist()
         if refusal:
             raise refusal
@@ -198,9 +200,7 @@ class Handover:
             steps = StepLog(self._inner, comm.rank, comm.size, nbytes) if self._inner else None
             stepping = getattr(self._things.get("optimizer"), "optimizer", None)
             self._source = StateSource(image, stepping, steps, comm.members, lobby, comm.timeout)
-        own = self._source.address
-        addresses = comm._repeat(lambda ranks: ranks.allgather_object(own))
-        lobby.tell(addresses)
+        lobby.tell(comm.allgather_object(self._source.address))
 
     def _close_source(self) -> None:
         if self._source:
@@ -261,8 +261,9 @@ class Handover:
 
     def _take_in(self, step: int, begin: float) -> int:
         """All that there is goes over to the ranks that there are now; newcomers get the state of the others."""
-        rank, self._members, (step, moves) = self._comm._repeat(
-            lambda comm: (comm.rank, comm.members, self._pass_on(comm, step))
+        recovery = recovery_of(self._comm)
+        rank, self._members, (step, moves) = recovery.run(
+            lambda: (recovery.comm.rank, recovery.comm.members, self._pass_on(recovery.comm, step))
         )
         # Only here is it certain that all survivors have the same moves, and that no others will follow instead.
         for batches, move in zip(self._batches, moves, strict=True):

@@ -84,7 +84,7 @@ class SlownessWatch:
             facts["on_slow"] = check_name("SlownessWatch", "on_slow", on_slow, ["warn", "evict"])
             parameters = [] if optimizer is None else _watched(optimizer)
             # Whose communicator changes when ranks are lost, if they go on then.
-            self._continuing = optimizer if getattr(optimizer, "_continuation", None) else None
+            self._continuing = optimizer if getattr(optimizer, "_on_failure", None) == "continue" else None
             if on_slow == "evict" and not self._continuing:
                 raise InvalidArgument(
                     "SlownessWatch: on_slow is 'evict', wanted an optimizer with on_failure=\"continue\" beside it"
