@@ -68,6 +68,12 @@ def test_what_is_allowed_passes(tmp_path):
 # ---- Python
 
 PYTHON_CHECK = ROOT / "tools" / "check_python_layers.py"
+SOCKETS, PRIVATE = "only control/ opens network sockets", "only comm/ uses a communicator's private attributes"
+COMMUNICATOR = {
+    "comm/members.py": "class Members:\n    def _leave(self): ...",
+    "comm/communicator.py": "class Communicator(Members):\n    def __init__(self):\n        self._roster = []",
+}
+PROTOCOL = {"messages/communicator.py": "class Communicator(Protocol):\n    def _abort(self): ..."}
 
 
 def check_python(package: Path) -> subprocess.CompletedProcess:
@@ -107,6 +113,26 @@ def test_the_package_keeps_its_rules():
             {"codec/__init__.py": "from .base import Codec", "codec/base.py": "from . import Codec"},
             "in a circle: codec -> codec.base -> codec",
         ),
+        ({"messages/objects.py": "if TYPE_CHECKING:\n    from ..comm import Communicator"}, "messages may import"),
+        (
+            {"codec/a.py": "if TYPE_CHECKING:\n    from .b import B", "codec/b.py": "from .a import A"},
+            "in a circle: codec.a -> codec.b -> codec.a",
+        ),
+        ({"pool/pool.py": "import socket\nsocket.socket()"}, SOCKETS),
+        ({"pool/pool.py": "from socket import create_connection as dial\ndial(place)"}, SOCKETS),
+        ({"pool/pool.py": "from http.server import HTTPServer\nclass Page(HTTPServer): ..."}, SOCKETS),
+        ({"torch/group.py": "import torch.distributed as dist\ndist.TCPStore(host, 0)"}, SOCKETS),
+        ({"pool/pool.py": "import pickle\npickle.loads(data)"}, "load pickles"),
+        ({"pool/pool.py": "from pickle import loads\nmap(loads, data)"}, "load pickles"),
+        ({"pool/pool.py": "import pickle\nclass Reader(pickle.Unpickler): ..."}, "load pickles"),
+        ({"optim/checkpoint.py": "import torch\ntorch.load(path)"}, "load pickles"),
+        ({"data/shards.py": "import numpy as np\nnp.load(path, allow_pickle=True)"}, "load pickles"),
+        ({"pool/pool.py": "self._comm._anything"}, PRIVATE),
+        ({"pool/pool.py": "getattr(comm, '_anything')"}, PRIVATE),
+        ({**COMMUNICATOR, "pool/pool.py": "ranks._roster"}, PRIVATE),
+        ({**COMMUNICATOR, "pool/pool.py": "ranks._leave()"}, PRIVATE),
+        ({**PROTOCOL, "messages/requests.py": "comm._roster"}, PRIVATE),
+        ({**PROTOCOL, "pool/pool.py": "comm._abort()"}, PRIVATE),
     ],
     ids=str,
 )
@@ -123,9 +149,24 @@ def test_imports_that_are_allowed_pass(tmp_path):
         "codec/__init__.py": "from .base import Codec",
         "codec/base.py": "from .. import _core\nfrom ..errors import Error\n\ndef parse():\n    from . import parse",
         "codec/parse.py": "from .base import Codec",
-        "messages/objects.py": "if TYPE_CHECKING:\n    from ..comm import Communicator",
         "gossip/mixing.py": "from .. import codec\nfrom ..comm import Communicator",
         "cli/tune.py": "from ..gossip import mixing",
+    }
+    write(tmp_path, files)
+    done = check_python(tmp_path)
+    assert done.returncode == 0, done.stdout
+
+
+def test_sockets_pickles_and_private_names_that_are_allowed_pass(tmp_path):
+    files = {
+        **COMMUNICATOR,
+        **PROTOCOL,
+        "control/dial.py": "import socket\nsocket.socket()",
+        "pool/worker.py": "import pickle, socket\nsocket.socket(socket.AF_UNIX), socket.gethostname(), pickle.dumps(1)",
+        "messages/pickling.py": "import pickle\npickle.loads(data)",
+        "messages/requests.py": "comm._abort()",
+        "comm/world.py": "comm._roster",
+        "pool/pool.py": "class Pool:\n    _roster = []\n\npool._roster, self._comm.rank, comm.__class__",
     }
     write(tmp_path, files)
     done = check_python(tmp_path)

@@ -1,15 +1,17 @@
 #!/usr/bin/env python3
 """Who may import whom in pycoll/: the table of docs/architecture.md, checked; and that nothing is imported in a circle.
 
-What stands under `if TYPE_CHECKING:` is free. What a function imports counts for the table, but makes no circle.
-Prints one line for each import that breaks a rule and exits with 1 if there is any.
+Imports under `if TYPE_CHECKING:` count like any other. What a function imports counts for the table, but makes no
+circle. Three more rules: only control/ opens network sockets, only listed modules load a pickle, and only comm/ uses a
+communicator's private attributes. Prints one line for each broken rule and exits with 1 if there is any.
 """
 
 from __future__ import annotations
 
 import ast
+import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -54,21 +56,54 @@ LAYERS: dict[str, set[str]] = {
 LAYERS["cli"] = set(LAYERS)
 LAYERS["__init__"] = set(LAYERS)
 
+# Below, a path that ends with a slash stands for all files in the folder.
+SOCKET_NAMES = re.compile(
+    r"socket\.(socket|create_connection|create_server|fromfd)|(socketserver|http\.server)\.\w*Server"
+    r"|http\.client\.\w+Connection|urllib\.request\.urlopen|asyncio\.(open_connection|start_server)"
+    r"|multiprocessing\.connection\.(Listener|Client)|.*\.(TCPStore|start_http_server)"
+)
+OPENS_SOCKETS = (
+    "control/",
+    "cli/top/web.py",  # The two HTTP servers.
+    "trace/exporters.py",
+    "bootstrap/store_rendezvous.py",  # torch's store.
+    "torch/rendezvous.py",
+    "cli/doctor/hosts_rank.py",  # Probes of addresses and ports.
+    "cli/run/processes.py",
+)
+# These have yet to hand their sockets to control/. In join.py it is only the probe of _free_place().
+STILL_OPENS_SOCKETS = (
+    "bootstrap/",
+    "trace/",
+    "membership/join.py",
+    "membership/redirect_server.py",
+    "elastic/handover/state_fetch.py",
+)
+
+PICKLE_NAMES = re.compile(r"(_?pickle|cloudpickle|dill)\.(_?loads?|_?Unpickler)|torch\.load|shelve\.open")
+LOADS_PICKLES = (
+    "messages/pickling.py",
+    "elastic/state_tree.py",
+    "elastic/handover/state_fetch.py",
+    "cli/run/function.py",
+)
+
+# These rooms lie below comm/. Each may use the private names that the Protocol in its communicator.py declares.
+HAS_PROTOCOL = ("messages", "membership")
+
 
 class Import(NamedTuple):
     line: int
     module: str  # from the package on, with dots: "comm.world"; "" is the package itself
     names: list[str]
     relative: bool
-    at_start: bool  # runs when the module is imported
+    at_start: bool  # outside all functions
 
 
-def imports(source: Path, package: list[str]) -> Iterator[Import]:
+def imports(tree: ast.AST, package: list[str]) -> Iterator[Import]:
     """Imports of pycoll's modules. package: that of the source, as names below pycoll/."""
 
     def look(node: ast.AST, at_start: bool) -> Iterator[Import]:
-        if isinstance(node, ast.If) and ast.unparse(node.test).endswith("TYPE_CHECKING"):
-            return
         if isinstance(node, ast.Import):
             for name in (alias.name for alias in node.names if alias.name.split(".")[0] == "pycoll"):
                 yield Import(node.lineno, name.partition(".")[2], [], False, at_start)
@@ -83,7 +118,7 @@ def imports(source: Path, package: list[str]) -> Iterator[Import]:
         for child in ast.iter_child_nodes(node):
             yield from look(child, at_start and not inside)
 
-    return look(ast.parse(source.read_text()), True)
+    return look(tree, True)
 
 
 def complaint(room: str, found: Import) -> str | None:
@@ -130,9 +165,94 @@ def circle(graph: dict[str, set[str]]) -> list[str]:
     return next((found for name in sorted(graph) if name not in done and (found := walk([name]))), [])
 
 
+def uses(tree: ast.AST) -> Iterator[tuple[int, str, str]]:
+    """Every call and base class: its line, its dotted name with imports resolved, and its text."""
+    origin = {}
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            origin |= {alias.asname: alias.name for alias in node.names if alias.asname}
+        elif isinstance(node, ast.ImportFrom) and not node.level:
+            origin |= {alias.asname or alias.name: f"{node.module}.{alias.name}" for alias in node.names}
+    for node in ast.walk(tree):
+        used = [node.func] if isinstance(node, ast.Call) else node.bases if isinstance(node, ast.ClassDef) else []
+        if isinstance(node, ast.Call) and ast.unparse(node.func) in ("map", "partial", "functools.partial"):
+            used = node.args[:1]
+        for each in used:
+            first, dot, rest = ast.unparse(each).partition(".")
+            text = ast.unparse(node if isinstance(node, ast.Call) else each)
+            yield each.lineno, origin.get(first, first) + dot + rest, text
+
+
+def sockets_and_pickles(path: str, tree: ast.AST) -> Iterator[str]:
+    for line, name, text in uses(tree):
+        opens = SOCKET_NAMES.fullmatch(name) and "AF_UNIX" not in text
+        if opens and not path.startswith(OPENS_SOCKETS + STILL_OPENS_SOCKETS):
+            yield f"{path}:{line}: uses {name}: only control/ opens network sockets"
+        loads = PICKLE_NAMES.fullmatch(name) or (name == "numpy.load" and "allow_pickle=True" in text)
+        if loads and not path.startswith(LOADS_PICKLES):
+            yield f"{path}:{line}: uses {name}: only {', '.join(LOADS_PICKLES)} load pickles"
+
+
+def is_private(name: str) -> bool:
+    return name.startswith("_") and not name.startswith("__")
+
+
+def private_names(classes: Iterable[ast.ClassDef]) -> set[str]:
+    """The private methods and attributes that these classes define."""
+    names = set()
+    for each in classes:
+        for node in each.body:
+            if isinstance(node, ast.FunctionDef):
+                names.add(node.name)
+            elif isinstance(node, (ast.Assign, ast.AnnAssign)):
+                names.update(map(ast.unparse, node.targets if isinstance(node, ast.Assign) else [node.target]))
+        stored = (n for n in ast.walk(each) if isinstance(n, ast.Attribute) and isinstance(n.ctx, ast.Store))
+        names |= {node.attr for node in stored if ast.unparse(node.value) == "self"}
+    return set(filter(is_private, names))
+
+
+def classes_in(trees: dict[str, ast.Module], *paths: str) -> list[ast.ClassDef]:
+    files = (tree for path, tree in trees.items() if path.startswith(paths))
+    return [node for tree in files for node in ast.walk(tree) if isinstance(node, ast.ClassDef)]
+
+
+def private_uses(tree: ast.AST) -> Iterator[tuple[int, str, str]]:
+    """The line, the owner and the name of every private attribute of another object, also in getattr() and its like."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute):
+            owner, name = node.value, node.attr
+        elif isinstance(node, ast.Call) and re.fullmatch("(get|has|set)attr", ast.unparse(node.func)):
+            owner, name = node.args[0], str(getattr(node.args[1], "value", ""))
+        else:
+            continue
+        if is_private(name) and ast.unparse(owner) not in ("self", "cls", "super()"):
+            yield node.lineno, ast.unparse(owner), name
+
+
+def private_attributes(trees: dict[str, ast.Module]) -> Iterator[str]:
+    """Types are not inferred. An attribute is a communicator's if its owner is named like one, or if a communicator
+    has that name and no class outside comm/ has."""
+    classes = classes_in(trees, "comm/", "_core.pyi")
+    communicators = [each for each in classes if each.name.endswith("Communicator")]
+    bases = {ast.unparse(base) for each in communicators for base in each.bases}
+    theirs = private_names([*communicators, *(each for each in classes if each.name in bases)])
+    others = (path for path in trees if not path.startswith(("comm/", "_core.pyi")) and "/communicator.py" not in path)
+    only_theirs = theirs - private_names(classes_in(trees, *others))
+    for path, tree in trees.items():
+        room = path.partition("/")[0]
+        if room == "comm":
+            continue
+        declared = private_names(classes_in(trees, f"{room}/communicator.py")) if room in HAS_PROTOCOL else set()
+        for line, owner, name in private_uses(tree):
+            named_so = re.search(r"(\b|_)(comm|communicator)$", owner, re.IGNORECASE)
+            if name not in declared and (named_so or name in only_theirs):
+                yield f"{path}:{line}: uses {owner}.{name}: only comm/ uses a communicator's private attributes"
+
+
 def complaints(root: Path) -> list[str]:
     """All broken rules below the package's folder, one line each."""
     lines, found = [], {}
+    trees = {stub.name: ast.parse(stub.read_text()) for stub in root.glob("_core.pyi")}
     for source in sorted(root.rglob("*.py")):
         parts = source.relative_to(root).with_suffix("").parts
         if parts[0] == "_build_info":
@@ -141,10 +261,14 @@ def complaints(root: Path) -> list[str]:
             lines.append(f"{'/'.join(parts)}.py: no such room; the rooms are {', '.join(LAYERS)}")
             continue
         name = ".".join(parts).removesuffix("__init__").rstrip(".")
-        found[name] = list(imports(source, list(parts[:-1])))
+        path = source.relative_to(root).as_posix()
+        trees[path] = ast.parse(source.read_text())
+        lines += sockets_and_pickles(path, trees[path])
+        found[name] = list(imports(trees[path], list(parts[:-1])))
         for each in found[name]:
             if why := complaint(parts[0], each):
-                lines.append(f"{'/'.join(parts)}.py:{each.line}: imports {each.module or ', '.join(each.names)}: {why}")
+                lines.append(f"{path}:{each.line}: imports {each.module or ', '.join(each.names)}: {why}")
+    lines += private_attributes(trees)
     graph = {
         name: set().union(*(needs(name, each, set(found)) for each in those if each.at_start))
         for name, those in found.items()

@@ -11,11 +11,11 @@ import time
 import weakref
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 
 from ..errors import PartitionLost, PeerFailed, Timeout
+from .communicator import Communicator
 from .survivors import Survivors
 
 LOSSES = (PeerFailed, Timeout)
@@ -23,16 +23,16 @@ LOSSES = (PeerFailed, Timeout)
 
 @dataclass
 class _Spare:
-    comm: Any
+    comm: Communicator
     known: int = 0  # confirmations since it was made, to which this rank knows that all have come
 
 
 #: Of communicators that are in no confirmation. A spare belongs to the thread that takes it out.
-_spares: weakref.WeakKeyDictionary[Any, _Spare] = weakref.WeakKeyDictionary()
+_spares: weakref.WeakKeyDictionary[Communicator, _Spare] = weakref.WeakKeyDictionary()
 _given_up = 0  # how often all of them were
 
 
-def confirm(comm: Any) -> None:
+def confirm(comm: Communicator) -> None:
     """Returns on all survivors, once all ranks have come; or raises the loss on all that have. Collective.
 
     Where it returns in spite of a loss, the communicator's next operation raises that.
@@ -59,7 +59,7 @@ def confirm(comm: Any) -> None:
                 give_up_spare(comm)
 
 
-def give_up_spare(comm: Any) -> None:
+def give_up_spare(comm: Communicator) -> None:
     """Nobody waits for this rank's word on the communicator's confirmations so far. The next one makes a new spare."""
     if spare := _spares.pop(comm, None):
         spare.comm.close()
@@ -74,7 +74,7 @@ def give_up_spares() -> None:
             _spares.popitem()[1].comm.close()
 
 
-def _make_spare(comm: Any) -> _Spare:
+def _make_spare(comm: Communicator) -> _Spare:
     spare = comm.dup()
     try:
         comm.barrier()  # nobody may wait there for a rank that has none to give up

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-from typing import Any
 
 from .. import _core
 from ..bootstrap.rendezvous import Rendezvous
+from .communicator import Communicator
 
 
 class Survivors(Rendezvous):
@@ -15,8 +15,8 @@ class Survivors(Rendezvous):
     They go over what joined the first of these groups, and its ranks have the numbers that they had there.
     """
 
-    def __init__(self, comm: Any) -> None:
-        self._names = [comm.world_rank(rank) for rank in range(comm.size)]
+    def __init__(self, comm: Communicator) -> None:
+        self._names = comm.members
         self._own = comm.rank
         self._membership = _core.Membership(comm._hand_over())
         self._deadline = 0.0

@@ -9,15 +9,13 @@ import hashlib
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
 from ..errors import Error, InvalidArgument, MismatchError
+from .communicator import Communicator
 from .fingerprint import fingerprint
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 
 @contextmanager

@@ -3,52 +3,50 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from .. import _core
 from ..errors import InvalidArgument
+from .communicator import Communicator
 from .pickling import dumps, loads
 
-if TYPE_CHECKING:
-    from ..comm.exchanges import Exchanges as Arrays
-else:
-    Arrays = _core.Communicator  # comm/ stands on this room; its collectives are there once a Communicator is made
 
-
-class ObjectCollectives(Arrays):
+class ObjectCollectives(_core.Communicator):
     """Collectives on picklable objects. The data of arrays and tensors inside them is sent without pickling.
 
     If a rank's object cannot be pickled, that rank raises pickle's exception and the others raise InvalidArgument.
     timeout: seconds that each underlying operation may take; None: the communicator's.
     """
 
-    def broadcast_object(self, thing: Any = None, root: int = 0, *, timeout: float | None = None) -> Any:
+    def broadcast_object(self: Communicator, thing: Any = None, root: int = 0, *, timeout: float | None = None) -> Any:
         """Returns rank `root`'s object on every rank. The other ranks' `thing` is ignored. Collective."""
         packed = _Packed(self, "broadcast_object", lambda: dumps(thing)) if self.rank == root else None
         size = np.array([packed.size if packed else 0], np.int64)
         self.broadcast(size, root, timeout=timeout)
-        self._raise_refusal([int(size[0])], root, packed, timeout)
+        _raise_refusal(self, [int(size[0])], root, packed, timeout)
         message = packed.message if packed else np.empty(int(size[0]), np.uint8)
         self.broadcast(message, root, timeout=timeout)
         return thing if packed else loads(message)
 
-    def allgather_object(self, thing: Any, *, timeout: float | None = None) -> list[Any]:
+    def allgather_object(self: Communicator, thing: Any, *, timeout: float | None = None) -> list[Any]:
         """Returns every rank's object, in rank order, on every rank. Collective."""
         packed = _Packed(self, "allgather_object", lambda: dumps(thing))
-        counts = self._sizes(packed, timeout)
+        counts = _sizes(self, packed, timeout)
         return _unpacked(self.allgather(packed.message, counts=counts, timeout=timeout), counts)
 
-    def gather_object(self, thing: Any, root: int = 0, *, timeout: float | None = None) -> list[Any] | None:
+    def gather_object(
+        self: Communicator, thing: Any, root: int = 0, *, timeout: float | None = None
+    ) -> list[Any] | None:
         """Returns every rank's object, in rank order, on rank `root`; None on the others. Collective."""
         packed = _Packed(self, "gather_object", lambda: dumps(thing))
-        counts = self._sizes(packed, timeout)
+        counts = _sizes(self, packed, timeout)
         everything = self.gather(packed.message, root=root, counts=counts, timeout=timeout)
         return _unpacked(everything, counts) if self.rank == root else None
 
     def scatter_object(
-        self, things: Sequence[Any] | None = None, root: int = 0, *, timeout: float | None = None
+        self: Communicator, things: Sequence[Any] | None = None, root: int = 0, *, timeout: float | None = None
     ) -> Any:
         """Returns item r of `root`'s `things` (one per rank) on rank r. Others' `things` are ignored. Collective."""
         messages: list[np.ndarray] = []
@@ -67,32 +65,36 @@ class ObjectCollectives(Arrays):
         if packed:
             sizes[:] = packed.size if packed.error else [message.size for message in messages]
         self.broadcast(sizes, root, timeout=timeout)
-        self._raise_refusal(sizes[:1].tolist(), root, packed, timeout)
+        _raise_refusal(self, sizes[:1].tolist(), root, packed, timeout)
         mine = np.empty(int(sizes[self.rank]), np.uint8)
         self.scatter(packed.message if packed else None, mine, root, counts=sizes.tolist(), timeout=timeout)
         return loads(mine)
 
-    def _sizes(self, packed: _Packed, timeout: float | None) -> list[int]:
-        """Bytes of every rank's message. Raises on all ranks what one could not pack."""
-        sizes = self.allgather(np.array([packed.size], np.int64), timeout=timeout).tolist()
-        self._raise_refusal(sizes, 0, packed, timeout)
-        return sizes
 
-    def _raise_refusal(self, sizes: list[int], first: int, packed: _Packed | None, timeout: float | None) -> None:
-        """Raises on all ranks if a size is below 0: then it is of a sentence. first: the rank of the first size."""
-        refused = next((i for i, size in enumerate(sizes) if size < 0), None)
-        if refused is None:
-            return
-        root = first + refused
-        sentence = packed.message if packed and self.rank == root else np.empty(-sizes[refused], np.uint8)
-        self.broadcast(sentence, root, timeout=timeout)
-        raise (packed and packed.error) or InvalidArgument(sentence.tobytes().decode())
+def _sizes(comm: Communicator, packed: _Packed, timeout: float | None) -> list[int]:
+    """Bytes of every rank's message. Raises on all ranks what one could not pack."""
+    sizes = comm.allgather(np.array([packed.size], np.int64), timeout=timeout).tolist()
+    _raise_refusal(comm, sizes, 0, packed, timeout)
+    return sizes
+
+
+def _raise_refusal(
+    comm: Communicator, sizes: list[int], first: int, packed: _Packed | None, timeout: float | None
+) -> None:
+    """Raises on all ranks if a size is below 0: then it is of a sentence. first: the rank of the first size."""
+    refused = next((i for i, size in enumerate(sizes) if size < 0), None)
+    if refused is None:
+        return
+    root = first + refused
+    sentence = packed.message if packed and comm.rank == root else np.empty(-sizes[refused], np.uint8)
+    comm.broadcast(sentence, root, timeout=timeout)
+    raise (packed and packed.error) or InvalidArgument(sentence.tobytes().decode())
 
 
 class _Packed:
     """A message, or the sentence that says why there is none; then `size` is below 0."""
 
-    def __init__(self, comm: _core.Communicator, operation: str, pack: Callable[[], np.ndarray]) -> None:
+    def __init__(self, comm: Communicator, operation: str, pack: Callable[[], np.ndarray]) -> None:
         self.error: Exception | None = None
         try:
             self.message = pack()

@@ -10,16 +10,14 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from ..arguments import wait_limit
 from ..errors import Error, Timeout
 from ..threads import start_thread
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
+from .communicator import Communicator
 
 _REQUEST, _REPLY = 0, 2  # tags of a message's size; the message has the next one
 _FOREVER = 1e8  # seconds

@@ -5,16 +5,14 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 import numpy as np
 
 from ..errors import Error
 from ..threads import start_thread
 from .agreement import describe
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
+from .communicator import Communicator
 
 T = TypeVar("T")
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from ..comm.internal import node_of
 from ..errors import Error
 from ..membership.backup import Kept
 
@@ -202,7 +203,7 @@ class Bucket(BucketBase):
         """Averages over other ranks from now on, in memory that these reach. Collective over them."""
         super().move(comm)
         old = self._memory
-        if comm._roster.shares_memory() or old.is_cuda:
+        if len(set(node_of(comm))) < comm.size or old.is_cuda:  # Some ranks share memory.
             self._memory = comm.empty(old.numel(), old.dtype, device=old.device).copy_(old)
         elif self._shared:
             self._memory = old.clone()

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
+from ..comm.internal import node_of
 from ..errors import Error
 from ..membership.confirmation import confirm
 from ..membership.replicas import keepers
@@ -79,7 +80,7 @@ class DividedOptimizer(ContinuingOptimizer):
 
     def _make_bucket(self, members: list[Named], layout: Layout, buffers: BounceBuffers | None = None) -> ShardedBucket:
         buffers = buffers or BounceBuffers(self._comm, layout.count, members[0][1], 1)
-        keeper_of = keepers(self._comm._node_of) if self.goes_on and self._comm.size > 1 else []
+        keeper_of = keepers(node_of(self._comm)) if self.goes_on and self._comm.size > 1 else []
         return ShardedBucket(self._comm, members, layout, buffers, not self._shards_gradients, keeper_of)
 
     # A step.

@@ -8,21 +8,18 @@ import sys
 import warnings
 import weakref
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.utils.hooks import RemovableHandle
-
-if TYPE_CHECKING:
-    from .wrapper import OptimizerWrapper
 
 
 class FirstPass:
     """Looks for wrappers of the model at the first gradient, or at a first step that no gradient came before; and
     again at the first gradient after the model was put into DistributedDataParallel."""
 
-    def __init__(self, wrapper: OptimizerWrapper, optimizer: torch.optim.Optimizer) -> None:
+    def __init__(self, wrapper: torch.optim.Optimizer, optimizer: torch.optim.Optimizer) -> None:
         parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
         if named := getattr(vars(wrapper).get("server"), "named_parameters", None):
             # A parameter server has put its shards into the optimizer.
@@ -39,7 +36,7 @@ class FirstPass:
         _watch_registrations()
         _watchers[wrapper] = self
 
-    def _await_gradient(self, wrapper: OptimizerWrapper) -> None:
+    def _await_gradient(self, wrapper: torch.optim.Optimizer) -> None:
         self._handles = [parameter.register_post_accumulate_grad_hook(self._on_gradient) for parameter in self._alive()]
         self._unhook = weakref.finalize(wrapper, remove_hooks, self._handles)
 
@@ -65,7 +62,7 @@ class FirstPass:
             _warn_of_fully_shard(wrapper, self._alive())
 
 
-_watchers: weakref.WeakKeyDictionary[OptimizerWrapper, FirstPass] = weakref.WeakKeyDictionary()
+_watchers: weakref.WeakKeyDictionary[torch.optim.Optimizer, FirstPass] = weakref.WeakKeyDictionary()
 
 
 @functools.cache
@@ -107,7 +104,7 @@ def ddp_models_of(parameters: list[torch.Tensor]) -> list[Any]:
     ]
 
 
-def _members_of(wrapper: OptimizerWrapper) -> list[int]:
+def _members_of(wrapper: torch.optim.Optimizer) -> list[int]:
     """The numbers in the job of the ranks that train together; none once the optimizer is closed."""
     own = vars(wrapper)
     if "_comm" in own:
@@ -116,7 +113,7 @@ def _members_of(wrapper: OptimizerWrapper) -> list[int]:
     return own["server"]._settings.workers if "server" in own else []
 
 
-def _warn_of_ddp(wrapper: OptimizerWrapper, parameters: list[torch.Tensor]) -> None:
+def _warn_of_ddp(wrapper: torch.optim.Optimizer, parameters: list[torch.Tensor]) -> None:
     members = _members_of(wrapper)
     if not members:
         return
@@ -142,7 +139,7 @@ def _warn_of_ddp(wrapper: OptimizerWrapper, parameters: list[torch.Tensor]) -> N
         return
 
 
-def _warn_of_fully_shard(wrapper: OptimizerWrapper, parameters: list[torch.Tensor]) -> None:
+def _warn_of_fully_shard(wrapper: torch.optim.Optimizer, parameters: list[torch.Tensor]) -> None:
     """fully_shard replaces a model's parameters, and remembers only the shapes of the former ones."""
     module = sys.modules.get("torch.distributed.fsdp._fully_shard._fsdp_param")
     if module is None or not parameters or any(parameter.grad is not None for parameter in parameters):

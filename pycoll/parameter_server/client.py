@@ -7,19 +7,16 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from ..errors import Error, PeerFailed, Timeout
 from ..messages.pickling import loads
 from ..messages.requests import Requester, announce
 from ..threads import start_thread
 from .holders import Holders
+from .meeting import Meeting
 from .protocol import Reply, Request
 from .server import Server
-
-if TYPE_CHECKING:
-    from .meeting import Meeting
-    from .survival import Survival
 
 T = TypeVar("T")
 _LOOK = 0.05  # seconds between two looks at the other ranks, while there is no job
@@ -29,12 +26,12 @@ _GRACE = 5.0  # seconds by which a server is the first to pass a deadline: it kn
 class Client:
     """Runs jobs in the order given, in one thread: each encodes, asks servers, waits for all replies, decodes."""
 
-    def __init__(self, holders: Holders, local: Server | None, survival: Survival | None) -> None:
+    def __init__(self, holders: Holders, local: Server | None, meeting: Meeting | None) -> None:
         self.rank, self.servers = holders.own, holders.servers
         self._holders, self._local = holders, local
         self._number = 0  # of the last request
         self.connect()
-        self._meeting = survival.meeting if survival else None
+        self._meeting = meeting
         if self._meeting:
             self._meeting.join(self.connect)
         self._jobs: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = queue.SimpleQueue()

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from ..comm.internal import node_of
 from ..membership.replicas import keepers
 from ..messages.pickling import dumps
 from ..messages.requests import Requester
@@ -29,7 +30,7 @@ class Holders:
         self.move(comm)
         self.of = {server: [server] for server in servers}
         if copies and len(servers) > 1:
-            for server, keeper in zip(servers, keepers([comm._node_of[server] for server in servers]), strict=True):
+            for server, keeper in zip(servers, keepers([node_of(comm)[server] for server in servers]), strict=True):
                 self.of[server].append(servers[keeper])
 
     def move(self, comm: Communicator) -> None:

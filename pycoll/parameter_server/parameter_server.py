@@ -132,14 +132,17 @@ class ParameterServer(Ending):
             raise
         self._worker: Worker | None = None
         self._server: Server | None = None
-        survival = None
+        meeting = None
         if on_failure == "continue":
             survival = Survival(self._holders, Recovery(comm, on_members), self._settings.workers, self._follow)
+            meeting = survival.meeting
         if self.is_server:
             mine = first_shards(self._holders, self._settings, pieces, optimizer, parameters)
-            self._server = Server(self._holders, mine, survival)
+            self._server = Server(self._holders, mine, meeting)
+            if meeting:
+                survival.server = self._server
         if self.is_worker:
-            client = Client(self._holders, self._server, survival)
+            client = Client(self._holders, self._server, meeting)
             self._worker = Worker(client, self._named, pieces, self._settings.codec, self._settings.pull_codec)
             self._follow()
             if self._server is not None:

@@ -8,7 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..errors import PeerFailed, Timeout
 from ..messages.pickling import dumps, loads
@@ -17,10 +17,8 @@ from ..threads import start_thread
 from .copies import Copies
 from .dispatcher import Dispatcher
 from .holders import Holders
+from .meeting import Meeting
 from .protocol import Forwarded, Reply, Request, Stored
-
-if TYPE_CHECKING:
-    from .survival import Survival
 
 _LOOK = 0.02  # seconds between two looks at deadlines
 
@@ -29,10 +27,10 @@ class Server:
     """Serves dispatchers to the workers among the ranks; one of them may be this process's other thread.
 
     dispatchers: of the shards that this rank has, which it answers for or has the copies of.
-    survival: what happens when ranks are lost; None: all raise.
+    meeting: where this thread regroups when ranks are lost; None: all raise.
     """
 
-    def __init__(self, holders: Holders, dispatchers: dict[int, Dispatcher], survival: Survival | None) -> None:
+    def __init__(self, holders: Holders, dispatchers: dict[int, Dispatcher], meeting: Meeting | None) -> None:
         self.error: BaseException | None = None
         self.dispatchers = dispatchers
         self.copies = Copies()
@@ -42,10 +40,9 @@ class Server:
         self._called = time.monotonic()
         self._thread: threading.Thread | None = None
         self.connect()
-        self._meeting = survival.meeting if survival else None
-        if survival:
-            survival.server = self
-            survival.meeting.join(self.connect)
+        self._meeting = meeting
+        if meeting:
+            meeting.join(self.connect)
 
     def connect(self) -> None:
         """Listens to the communicator of now."""

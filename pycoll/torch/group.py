@@ -12,6 +12,7 @@ import torch.distributed as dist
 from ..bootstrap import group as bootstrap
 from ..bootstrap.store_rendezvous import StoreRendezvous
 from ..comm import Communicator
+from ..comm.internal import abort
 from ..environment import launcher
 from ..environment.settings import Settings
 from .monitored_barrier import monitored_barrier
@@ -138,7 +139,7 @@ class ProcessGroup(Messages, dist.ProcessGroup):
 
     def abort(self) -> None:
         """Leaves the group at once; the peers' operations raise PeerFailed."""
-        self._comm._abort("aborted its process group")
+        abort(self._comm, "aborted its process group")
         self._comm.close()
 
 

@@ -13,6 +13,7 @@ import torch
 from torch.distributed import distributed_c10d as c10d
 
 from .._core import call_plain, is_plain
+from ..comm.internal import call
 from ..errors import InvalidArgument
 from .calls import Tensors
 from .collectives import Collectives
@@ -58,7 +59,7 @@ class PlainCollectives(Collectives):
     def _general(self, operation: str, opts: Any, x: Any, out: Any, **options: Any) -> Work:
         """For what lies ready, but needs more of the core than call_plain() passes on."""
         try:
-            begun = self._comm._call(operation, x, out, None, not opts.asyncOp, **options)
+            begun = call(self._comm, operation, x, out, None, not opts.asyncOp, **options)
         except InvalidArgument as error:
             self._share(error)
             raise

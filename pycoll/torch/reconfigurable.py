@@ -12,6 +12,7 @@ from ..bootstrap.group import make_group
 from ..bootstrap.rendezvous import AloneRendezvous
 from ..bootstrap.store_rendezvous import StoreRendezvous
 from ..comm import Communicator
+from ..comm.internal import abort, has_pending
 from ..environment.settings import Settings
 from ..errors import InvalidArgument
 from .group import ProcessGroup
@@ -28,7 +29,7 @@ class ReconfigurableGroup(ProcessGroup):
 
     def __init__(self, store: Any, rank: int, size: int, timeout: float, name: str) -> None:
         alone = Communicator(make_group(AloneRendezvous(), Settings.from_environment(timeout)))
-        alone._abort("has a process group without members: call reconfigure first")
+        abort(alone, "has a process group without members: call reconfigure first")
         super().__init__(store, "", alone, name)
         self._meeting_place, self._place = store, (rank, size)
         self._handle = f"pycoll:{rank:08d}:{uuid.uuid4().hex}"  # a set of them is put in the order of the ranks
@@ -65,8 +66,8 @@ class ReconfigurableGroup(ProcessGroup):
         place = handles.index(self._handle), len(handles)
         rendezvous = StoreRendezvous(store, *place, seconds_of(opts.timeout) or timeout)
         comm = Communicator(make_group(rendezvous, Settings.from_environment(timeout)))
-        if self._comm._trace.state()["under_way"]:
-            self._comm._abort("has reconfigured its process group")
+        if has_pending(self._comm):
+            abort(self._comm, "has reconfigured its process group")
         self._comm.close()
         self._place = place
         self._adopt(store, rendezvous.session, comm)

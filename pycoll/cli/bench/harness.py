@@ -40,6 +40,7 @@ from typing import Any
 import numpy as np
 
 from ...comm import Communicator
+from ...comm.internal import started_by_mpi
 from ...errors import InvalidArgument
 from .case import CHECK_CHUNK, Case, Collective, check, fill
 
@@ -233,7 +234,7 @@ def _peer(comm: Any, arguments: argparse.Namespace) -> Any:
         impossible = "mpi4py is not installed"
     elif arguments.dtype in ("float16", "bfloat16") or arguments.op == "avg":
         impossible = f"MPI has no {'avg' if arguments.op == 'avg' else arguments.dtype}"
-    elif comm.transport == "alone" or comm._link is None:
+    elif comm.transport == "alone" or not started_by_mpi(comm):
         impossible = "ranks were not started by MPI"
     if arguments.peer == "none" or (arguments.peer is None and impossible):
         return None

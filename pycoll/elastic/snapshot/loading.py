@@ -11,6 +11,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING
 
+from ...comm.internal import node_of
 from ...data import by_size
 from ...errors import Error, InvalidArgument, Timeout
 from ...logger import log
@@ -200,7 +201,7 @@ def _flaw(files: Files, name: str, wanted: File) -> str:
 
 def _fetch(comm: Communicator, found: Found, lacking: list[list[str]], sources: dict[str, int], spare: Files) -> None:
     """Brings what ranks lack to a temporary folder of their node. Collective."""
-    leaders = [list(comm._node_of).index(node) for node in comm._node_of]
+    leaders = [node_of(comm).index(node) for node in node_of(comm)]
     pairs = sorted({(leaders[rank], file) for rank, files in enumerate(lacking) for file in files})
     scratch = None
     with all_or_none(comm, "make a temporary folder for", found.path):

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ...comm.internal import node_of
 from ...errors import InvalidArgument
 from ...logger import log
 from ...membership.replicas import keepers
@@ -49,7 +50,7 @@ def keep_for_peers(
     on disks all the same."""
     transfers = [
         Transfer(file, about.bytes, rank, keeper, memory.unfinished(name))
-        for (rank, part), keeper in zip(enumerate(parts), keepers(comm._node_of), strict=True)
+        for (rank, part), keeper in zip(enumerate(parts), keepers(node_of(comm)), strict=True)
         for file, about in part.items()
     ]
     for i, why in transfer(comm, transfers, lambda file: (disk.unfinished(name) / file).open("rb")).items():
