@@ -5,12 +5,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from ..arguments import check_name, check_whole
-from ..comm import init
+from ..comm import Communicator, init
 from ..errors import InvalidArgument
 from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION, Entries
@@ -18,9 +18,6 @@ from .ledger import Ledger
 from .loader import Loader, loader_of
 from .plan import Epochs, Plan, Position, Shares
 from .shards import fractions
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 
 @dataclass(frozen=True)

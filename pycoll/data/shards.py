@@ -6,17 +6,14 @@ import hashlib
 import heapq
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from ..arguments import check_whole
-from ..comm import init
+from ..comm import Communicator, init
 from ..deprecated import comm_was_first
 from ..errors import InvalidArgument
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 
 def by_index(count: int, parts: int, weights: Sequence[float] | None = None) -> list[range]:

@@ -5,18 +5,16 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
+from ..comm import Communicator
 from ..data import by_size
 from ..device_arrays import lacks_storage
 from ..errors import InvalidArgument
 from ..optim import DistributedOptimizer, ShardedOptimizer
 from .state_tree import take_apart
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 Tensors = dict[str, torch.Tensor]
 

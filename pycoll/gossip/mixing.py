@@ -5,23 +5,19 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from ..codec import Codec, decode, encode, most_bytes
 from ..codec.parse import named
-from ..comm import init
+from ..comm import Communicator, init
 from ..deprecated import comm_was_first
 from ..errors import InvalidArgument, error_context
 from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION, Entries, stored
 from .arguments import check, default_gamma
 from .topology import Topology, checked_peers
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
-
 
 _HEADER = 32  # bytes of a message before its elements: docs/wire.md
 

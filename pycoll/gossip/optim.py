@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -11,7 +11,7 @@ import torch
 from ..arguments import check_flag, check_name, check_whole
 from ..codec import Codec
 from ..codec.parse import named
-from ..comm import init
+from ..comm import Communicator, init
 from ..deprecated import takes_former_names
 from ..errors import InvalidArgument
 from ..logger import log
@@ -26,9 +26,6 @@ from ..optim.model_averaging import Flat, ModelAveragingOptimizer
 from ..optim.option_watch import OptionWatch
 from .mixing import Gossip
 from .topology import Exponential, Topology
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 _EXCHANGES = 32  # from one comparison of options to the next
 

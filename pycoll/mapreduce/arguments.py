@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..arguments import check_name
+from ..comm import Communicator
 from ..errors import InvalidArgument
 from .maps import Positions, Words
 from .output import FORMATS
 from .sources.source import Records, Source
 from .sources.text import Text
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 FOLDS = {"sum": "sum", "count": "sum", "min": "min", "max": "max", "set": "set"}  # of the core, by what reduce says
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from ..arguments import check_name
-from ..comm import init
+from ..comm import Communicator, init
 from ..errors import error_context
 from ..messages.agreement import agreement
 from .arguments import FOLDS, check, facts
@@ -19,9 +19,6 @@ from .pairs import Pairs
 from .phases import Phases
 from .result import Result
 from .sources.source import Records, Source
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 
 def run(

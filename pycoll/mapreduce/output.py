@@ -9,18 +9,16 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import PurePosixPath
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from .._records import Merge
+from ..comm import Communicator
 from ..errors import InvalidArgument
 from ..messages.agreement import agreement
 from .parquet_output import write_parquet
 from .sources.source import file_system
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 #: What each format can hold: types of keys, and kinds of values (see csrc/records/value.h).
 FORMATS = {

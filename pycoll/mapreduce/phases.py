@@ -8,11 +8,12 @@ import resource
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from .._records import Collector, Merge, RecordLog, Segments
+from ..comm import Communicator
 from ..errors import Error, InvalidArgument
 from ..logger import log
 from ..membership.recovery import Recovery
@@ -28,9 +29,6 @@ from .result import Result, Stats
 from .shuffle import Cut, cut_by_hash, cut_by_range, shuffle
 from .sources.source import Records, Source, Split, share
 from .sources.text import Text, check_positions
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 
 class Phases:

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import numpy as np
 
 from .._records import Collector, Merge, RecordLog, Segments
+from ..comm import Communicator
 from ..data import by_size
 from ..errors import Error, InvalidArgument
 from ..messages.agreement import agreement
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
-    from .memory import Memory
+from .memory import Memory
 
 _SAMPLE = 4096  # keys of all ranks together, of which the bounds of ranges are chosen
 

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
-if TYPE_CHECKING:
-    from ..comm import Communicator
+from ..comm import Communicator
 
 
 def broadcast_tensors(comm: Communicator, tensors: Iterable[torch.Tensor], root: int) -> None:

@@ -7,16 +7,14 @@ import warnings
 from abc import abstractmethod
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
+from ..comm import Communicator
 from ..comm.internal import node_of
 from ..errors import Error
 from ..membership.backup import Kept
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 Named = tuple[str, torch.Tensor]
 

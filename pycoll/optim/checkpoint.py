@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
+from ..comm import Communicator
 from ..messages.state_dicts import Entries
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 State = dict[str, Any]
 _EVERY = "pycoll_ranks"  # in a full state: for each rank, the entries that are its own

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
 
 from ..codec import Codec, RandomK, TopK
+from ..comm import Communicator
 from ..logger import log
 from .buckets import BucketBase, Entry, Named, drop_non_finite_, view_of
 from .compressed_mean import CompressedMean
 from .compression import Compression
 from .loss_scaling import LossScaling, spread_overflow_
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 
 class CompressedBucket(BucketBase):

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from ..codec.feedback import Feedback
 from ..codec.powersgd import PowerSGD
+from ..comm import Communicator
 from .compression import Compression
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 
 class CompressedMean:

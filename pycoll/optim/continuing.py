@@ -5,17 +5,15 @@ from __future__ import annotations
 import time
 from abc import abstractmethod
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from ..arguments import check_name
+from ..comm import Communicator
 from ..data.ledger import note_average
 from ..errors import Error
 from ..membership.lineage import lineage_of
 from ..membership.recovery import Recovery
 from .data_parallel import DataParallelOptimizer
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 Result = TypeVar("Result")
 

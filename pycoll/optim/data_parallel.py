@@ -6,12 +6,13 @@ import weakref
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch.utils.hooks import RemovableHandle
 
 from ..arguments import check_whole
+from ..comm import Communicator
 from ..errors import Error, InvalidArgument
 from ..messages.agreement import agreement
 from ..trace.journal import journal
@@ -20,9 +21,6 @@ from .buckets import BucketBase, Named
 from .option_watch import OptionWatch
 from .parameters import check_named, check_optimizer, check_parameters, describe
 from .wrapper import OptimizerWrapper
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 _ROUNDS = 32  # of averaging, from one comparison of options to the next
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import torch
 
 from ..codec import Codec
-from ..comm import init
+from ..comm import Communicator, init
 from ..membership.confirmation import confirm
 from ..messages.agreement import agreement
 from .broadcast import broadcast_state_dict
@@ -20,9 +20,6 @@ from .continuing import ContinuingOptimizer
 from .feedback_state import broadcast_feedback, load_feedback, read_feedback, save_feedback
 from .loss_scaling import LossScaling, all_finite
 from .parameters import check_no_momentum
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 __all__ = ["DistributedOptimizer"]
 

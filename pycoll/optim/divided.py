@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
 
+from ..comm import Communicator
 from ..comm.internal import node_of
 from ..errors import Error
 from ..membership.confirmation import confirm
@@ -20,9 +21,6 @@ from .continuing import ContinuingOptimizer
 from .shard_state import Shards
 from .sharded_bucket import BounceBuffers, Layout, Piece, ShardedBucket, bounce_buffers_of, by_elements, by_parameters
 from .state_parts import Elements, Part, State, assemble, missing
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 VALUES, MEANS = "pycoll.values", "pycoll.means"  # of a piece; they travel with its state
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
+from ..comm import Communicator
 from ..errors import InvalidArgument
 from ..messages.state_dicts import VERSION, Entries
 from .broadcast import broadcast_tensors
@@ -22,9 +23,6 @@ from .checkpoint import (
 )
 from .compressed_bucket import CompressedBucket
 from .parameter_names import match_names
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 BY_NAME = ("residuals", "velocities")  # the entries that have a tensor for each parameter's name
 

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from ..codec import Codec
+from ..comm import Communicator
 from ..messages.fingerprint import fingerprint
 from ..messages.state_dicts import Entries
 from .checkpoint import check_torch_state
 from .compressed_mean import CompressedMean
 from .compression import Compression
 from .model_averaging import Flat
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 #: Makes the outer optimizer of a list of parameters.
 OuterOptimizer = Callable[[list[torch.nn.Parameter]], torch.optim.Optimizer]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import torch
 
@@ -12,7 +12,7 @@ from ..arguments import check_name, check_number, check_whole
 from ..codec import Codec
 from ..codec.parse import named
 from ..codec.powersgd import PowerSGD
-from ..comm import ContinuingCommunicator, init
+from ..comm import Communicator, ContinuingCommunicator, init
 from ..comm.continuing import recovery_of
 from ..errors import InvalidArgument
 from ..membership.lineage import lineage_of
@@ -25,9 +25,6 @@ from .feedback_state import inherited
 from .fragment import Fragment, OuterOptimizer, deal
 from .model_averaging import ModelAveragingOptimizer
 from .option_watch import OptionWatch
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 
 @dataclass(frozen=True)

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import torch
 
 from ..codec import Codec
+from ..comm import Communicator
 from ..deprecated import takes_former_names
 from .buckets import Named
 from .fragment import OuterOptimizer
 from .local_optimizer import LocalOptimizer, Rounds
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 
 class DiLoCo(LocalOptimizer):

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
+from ..codec import Codec
+from ..comm import Communicator
 from ..errors import InvalidArgument
 from .broadcast import broadcast_state_dict, broadcast_tensors, group_facts
 from .buckets import Named
@@ -14,10 +16,6 @@ from .checkpoint import entries_of, gather_states
 from .parameters import check_named, check_parameters, describe
 from .skipped_steps import unscale
 from .wrapper import OptimizerWrapper
-
-if TYPE_CHECKING:
-    from ..codec import Codec
-    from ..comm import Communicator
 
 
 class Flat:

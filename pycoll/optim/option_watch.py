@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
 
+from ..comm import Communicator
 from ..errors import MismatchError
 from ..messages.agreement import agreement, all_equal, extremes_of
 from ..messages.fingerprint import fingerprint
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 
 class OptionWatch:

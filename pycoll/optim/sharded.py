@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import torch
 
 from ..arguments import check_name
 from ..codec.parse import named
-from ..comm import init
+from ..comm import Communicator, init
 from ..errors import Error, InvalidArgument
 from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION
@@ -21,9 +21,6 @@ from .checkpoint import states_of, warn_of_loss
 from .divided import DividedOptimizer
 from .shard_state import Shards, by_parameter, check_saved
 from .state_parts import Elements, assemble
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 __all__ = ["ShardedOptimizer"]
 

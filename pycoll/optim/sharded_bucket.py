@@ -5,15 +5,13 @@ from __future__ import annotations
 import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
+from ..comm import Communicator
 from ..errors import Error
 from .buckets import BucketBase, Entry, Named, view_of
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 # Bytes: two vectors of AVX-512. Torch's elementwise loops take so much at once, and the rest of an array one by one,
 # which may round differently. Parameters, and the parts of them that ranks have, begin at multiples of it.

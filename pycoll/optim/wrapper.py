@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
+from ..comm import Communicator
 from ..errors import InvalidArgument
 from ..torch_versions import CLIPPING, OLDEST, check_torch
 from .model_wrappers import FirstPass
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 
 class OptimizerWrapper(torch.optim.Optimizer):

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from ..comm import Communicator
 from ..comm.internal import node_of
 from ..membership.replicas import keepers
 from ..messages.pickling import dumps
 from ..messages.requests import Requester
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 
 class Holders:

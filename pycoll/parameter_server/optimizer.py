@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from ..arguments import check_whole
-from ..comm import init
+from ..comm import Communicator, init
 from ..errors import InvalidArgument
 from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION, Entries
@@ -23,9 +23,6 @@ from .ending import Ending
 from .parameter_server import ParameterServer
 from .saved_residuals import heir_of
 from .worker import Pending
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 
 class PSOptimizer(Ending, OptimizerWrapper):

@@ -6,13 +6,13 @@ import atexit
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import torch
 
 from ..codec import Codec
 from ..codec.parse import named
-from ..comm import init
+from ..comm import Communicator, init
 from ..errors import Error, InvalidArgument, PeerFailed, error_context
 from ..logger import log
 from ..membership.recovery import Recovery
@@ -34,9 +34,6 @@ from .settings import Settings
 from .staleness import Mode
 from .survival import Survival
 from .worker import Pending, Worker
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 
 class ParameterServer(Ending):

@@ -6,10 +6,10 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor, Future
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..arguments import check_number, check_whole
-from ..comm import init
+from ..comm import Communicator, init
 from ..deprecated import PoolStats
 from ..errors import InvalidArgument
 from ..messages.agreement import agreement
@@ -19,9 +19,6 @@ from .remote import RemoteWorker
 from .task import Task
 from .task_queue import TaskQueue
 from .worker import Worker
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 
 class TaskPool(Executor):

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING
 
 import numpy as np
 
+from ..comm import Communicator
 from ..errors import PeerFailed, Timeout
 from ..logger import log
 from ..messages.pickling import dumps, loads
@@ -15,9 +15,6 @@ from ..threads import start_thread
 from .outcome import Raised, RetryOn
 from .task import Task, as_many
 from .task_queue import TaskQueue
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 _AHEAD = 4096  # bytes a batch may have to be sent before the one before is answered: no send of it has to wait
 _IDLE = 1.0  # seconds between two looks at whether a worker lives that has nothing to do

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING
 
+from ..comm import Communicator
 from ..errors import Error, error_context
 from ..messages.pickling import dumps, loads
 from ..messages.requests import Responder, announce
 from .outcome import Outcome, attempt, pack_outcomes
-
-if TYPE_CHECKING:
-    from ..comm import Communicator
 
 LONG = 0.025  # seconds after which no further task of a batch is begun: others may take them
 

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 
 from ... import _core
+from ...comm import Communicator
 from ...errors import TransportError
 from .pieces import Pieces, count_of
 from .state_source import Image, Shapes
-
-if TYPE_CHECKING:
-    from ...comm import Communicator
 
 
 def complete(comm: Communicator, mine: Image, members: Sequence[int]) -> tuple[Image | None, int]:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
 
 from ...arguments import check_whole
-from ...comm import ContinuingCommunicator, init
+from ...comm import Communicator, ContinuingCommunicator, init
 from ...comm.continuing import recovery_of
 from ...data import Batches
 from ...data.batches import Move
@@ -28,9 +28,6 @@ from .difference import complete, share_residuals
 from .state_fetch import StateFetch
 from .state_source import Image, StateSource
 from .step_log import StepLog
-
-if TYPE_CHECKING:
-    from ...comm import Communicator
 
 __all__ = ["Handover"]
 

@@ -6,12 +6,12 @@ import statistics
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from ...arguments import check_name, check_whole
-from ...comm import init
+from ...comm import Communicator, init
 from ...deprecated import comm_was_first
 from ...errors import Error, InvalidArgument
 from ...logger import log
@@ -21,9 +21,6 @@ from ...messages.requests import announce
 from .links import Link, measure, tournament
 from .odd_links import degraded_links
 from .slow_ranks import SlowLinks, Slowness, SlowRanks, Window
-
-if TYPE_CHECKING:
-    from ...comm import Communicator
 
 SLOW = 0.7  # of what a link carried at the beginning: one that has degraded
 LOOKING = 1.0  # seconds, about, for a look at all links between hosts

@@ -12,15 +12,13 @@ import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import IO
 
+from ...comm import Communicator
 from ...errors import Error, InvalidArgument
 from ...logger import log
 from ...messages.agreement import agreement, describe
 from .manifest import MANIFEST, Manifest, NewerSnapshot
-
-if TYPE_CHECKING:
-    from ...comm import Communicator
 
 UNFINISHED = ".unfinished"  # behind the name of a snapshot that is being written, or removed
 _LOCK = ".lock"  # in such a folder; the process that writes or removes it holds the lock

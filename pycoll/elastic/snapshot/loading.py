@@ -9,8 +9,9 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import IO
 
+from ...comm import Communicator
 from ...comm.internal import node_of
 from ...data import by_size
 from ...errors import Error, InvalidArgument, Timeout
@@ -19,9 +20,6 @@ from ...messages.agreement import agreement
 from .folder import all_or_none, complete_in, number_of, snapshots_in
 from .manifest import MANIFEST, METADATA, File, Manifest, NewerSnapshot
 from .transfer import Transfer, transfer
-
-if TYPE_CHECKING:
-    from ...comm import Communicator
 
 _MOST_OPEN = 256  # files of a snapshot; many systems let a process have 1024
 

@@ -6,8 +6,8 @@ import hashlib
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from ...comm import Communicator
 from ...comm.internal import node_of
 from ...errors import InvalidArgument
 from ...logger import log
@@ -15,9 +15,6 @@ from ...membership.replicas import keepers
 from .folder import Folder
 from .manifest import File
 from .transfer import Transfer, transfer
-
-if TYPE_CHECKING:
-    from ...comm import Communicator
 
 #: Files here are memory that outlives processes, as it must: after a loss, launchers start the ranks of all nodes anew.
 MEMORY = Path("/dev/shm")

@@ -12,12 +12,12 @@ import time
 import weakref
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from ...arguments import check_number, check_whole, wait_limit
-from ...comm import init
+from ...comm import Communicator, init
 from ...comm.communicator import forked
 from ...errors import Error, InvalidArgument, MismatchError, PeerFailed, Timeout, error_context
 from ...logger import log
@@ -34,9 +34,6 @@ from .loading import recover
 from .peer_memory import memory_of, peer_memory
 from .saved import Saved, state_for
 from .writing import write
-
-if TYPE_CHECKING:
-    from ...comm import Communicator
 
 __all__ = ["Snapshot"]
 

@@ -9,19 +9,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch.distributed.checkpoint import DefaultSavePlanner, FileSystemWriter, SavePlan
 
+from ...comm import Communicator
 from ...logger import log
 from ...messages.agreement import agreement
 from ..ownership import State, Tensors, part_of
 from .folder import Folder, Refusal, all_or_none, complete_in, name_of, number_of, put, snapshots_in, step_of
 from .manifest import MANIFEST, METADATA, File, Manifest
 from .peer_memory import keep_for_peers
-
-if TYPE_CHECKING:
-    from ...comm import Communicator
 
 
 def write(comm: Communicator, disk: Folder, memory: Folder | None, state: State) -> None:
