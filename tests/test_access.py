@@ -31,7 +31,7 @@ def listening(pid):
     found = {"tcp": set(), "udp": set(), "unix": set()}
     for table in filter(Path.exists, (Path("/proc/net", name) for name in ("tcp", "tcp6", "udp", "udp6"))):
         for row in map(str.split, table.read_text().splitlines()[1:]):
-            if row[9] in inodes and (row[3] == "0A" or table.name.startswith("udp")):
+            if row[9] in inodes and row[3] == ("0A" if table.name.startswith("tcp") else "07"):
                 found[table.name[:3]].add(int(row[1].rpartition(":")[2], 16))
     for row in map(str.split, Path("/proc/net/unix").read_text(errors="replace").splitlines()[1:]):
         if row[6] in inodes and len(row) > 7:
@@ -68,7 +68,7 @@ def test_every_listener_is_documented_and_guarded(kind, tmp_path):
         seen = set()
         for rank in ranks:
             found = listening(rank["pid"])
-            assert len(found["udp"] - {rank["ports"]["data"]}) <= 1  # Heartbeats leave by a socket that nobody reads.
+            assert found["udp"] == {rank["ports"]["data"]}
             assert all(f"`{name[1:].rpartition('-')[0]}-" in PAGE for name in found["unix"]), found
             for port in found["tcp"]:
                 seen.add(name := names[port])

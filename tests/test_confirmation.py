@@ -174,13 +174,13 @@ def test_the_end_of_grow(method: str, skip: int) -> None:
             recovery_of(going).follow(comm._lineage.join(lambda _: None))
             going.allreduce(np.ones(1))
         else:
-            line, lobby = comm.dup(), comm._lineage.open_lobby()
-            while not going.allreduce(np.array([comm._lineage.poll_lobby().waiting]))[0]:
-                lobby.tell([])
+            line, join_server = comm.dup(), comm._lineage.open_join_server()
+            while not going.allreduce(np.array([comm._lineage.poll_join_server().waiting]))[0]:
+                join_server.tell([])
             split_at(comm, method, comm, line, skip)
             going.grow()
             while going.allreduce(np.ones(1))[0] < 3:
-                lobby.tell([])
+                join_server.tell([])
                 going.grow()
         print(going.size, going.members)
 

@@ -20,9 +20,9 @@ from support.survivors import well
 
 import pycoll
 from pycoll.cli.run.elastic import PAUSE, TRIES, Elastic
-from pycoll.membership.join import join
 from pycoll.environment.settings import Settings
 from pycoll.key import Key
+from pycoll.membership.join import join
 from pycoll.membership.join_client import knock
 
 WORKER = Path(__file__).parent / "workers" / "elastic.py"

@@ -27,7 +27,7 @@ from pycoll.environment.settings import Settings
 from pycoll.key import Key
 from pycoll.membership import join_client
 from pycoll.membership.directory import Directory
-from pycoll.membership.join_server import Invitation, Lobby
+from pycoll.membership.join_server import Invitation, JoinServer
 from pycoll.membership.redirect_server import RedirectServer
 from pycoll.trace.journal import journal
 
@@ -98,7 +98,7 @@ def test_nobody_is_left_to_let_it_in() -> None:
 
 
 def test_members_that_do_not_answer_delay_nobody() -> None:
-    silent, answering, done = Lobby(Settings()), Lobby(Settings()), threading.Event()
+    silent, answering, done = JoinServer(Settings()), JoinServer(Settings()), threading.Event()
 
     def look() -> None:
         while not done.wait(0.01):
@@ -119,14 +119,14 @@ def test_members_that_do_not_answer_delay_nobody() -> None:
 def test_a_member_that_falls_silent_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first one has heard the knock, and is stopped; the other one goes on."""
     monkeypatch.setattr(join_client, "_SILENCE", 0.1)
-    first, other = Lobby(Settings()), Lobby(Settings())
+    first, other = JoinServer(Settings()), JoinServer(Settings())
     invitation = Invitation(1, 2, "a:1", [0, 1], 1)
     with ThreadPoolExecutor(1) as thread:
         addresses = [first.address]
         asked = thread.submit(join_client.knock, addresses, Settings(10))
-        for lobby in (first, other):
-            while not (lobby.waiting or asked.done()):
-                lobby.look()
+        for join_server in (first, other):
+            while not (join_server.waiting or asked.done()):
+                join_server.look()
                 time.sleep(0.01)
             addresses.append(other.address)
         other.invite([invitation])

@@ -68,16 +68,7 @@ OPENS_SOCKETS = (
     "trace/exporters.py",
     "bootstrap/store_rendezvous.py",  # torch's store.
     "torch/rendezvous.py",
-    "cli/doctor/hosts_rank.py",  # Probes of addresses and ports.
-    "cli/run/processes.py",
-)
-# These have yet to hand their sockets to control/. In join.py it is only the probe of _free_place().
-STILL_OPENS_SOCKETS = (
-    "bootstrap/",
-    "trace/",
-    "membership/join.py",
-    "membership/redirect_server.py",
-    "elastic/handover/state_fetch.py",
+    "cli/doctor/hosts_rank.py",  # A probe of addresses.
 )
 
 PICKLE_NAMES = re.compile(r"(_?pickle|cloudpickle|dill)\.(_?loads?|_?Unpickler)|torch\.load|shelve\.open")
@@ -186,7 +177,7 @@ def uses(tree: ast.AST) -> Iterator[tuple[int, str, str]]:
 def sockets_and_pickles(path: str, tree: ast.AST) -> Iterator[str]:
     for line, name, text in uses(tree):
         opens = SOCKET_NAMES.fullmatch(name) and "AF_UNIX" not in text
-        if opens and not path.startswith(OPENS_SOCKETS + STILL_OPENS_SOCKETS):
+        if opens and not path.startswith(OPENS_SOCKETS):
             yield f"{path}:{line}: uses {name}: only control/ opens network sockets"
         loads = PICKLE_NAMES.fullmatch(name) or (name == "numpy.load" and "allow_pickle=True" in text)
         if loads and not path.startswith(LOADS_PICKLES):

@@ -19,21 +19,21 @@ def program() -> str:
 
 @dataclass(frozen=True)
 class Directions:
-    """lobbies: where members let others in. vacancies: the program() of each missing rank, or "" if it is unknown."""
+    """addresses: where members let others in. vacancies: the program() of each missing rank, or "" if it is unknown."""
 
-    lobbies: list[str]
+    addresses: list[str]
     vacancies: dict[int, str]
 
     def pack(self) -> bytes:
-        return _MARK + json.dumps([self.lobbies, list(self.vacancies.items())]).encode()
+        return _MARK + json.dumps([self.addresses, list(self.vacancies.items())]).encode()
 
     @staticmethod
     def unpack(message: bytes) -> Directions | None:
         """None if the message is something else."""
         if not message.startswith(_MARK):
             return None
-        lobbies, vacancies = json.loads(message.removeprefix(_MARK))
-        return Directions(lobbies, dict(vacancies))
+        addresses, vacancies = json.loads(message.removeprefix(_MARK))
+        return Directions(addresses, dict(vacancies))
 
     def are_for(self, rank: int) -> bool:
         """Whether this process, as that rank, is one that the job misses."""
@@ -47,5 +47,5 @@ class UnderWay(TransportError):
         self.directions = directions
         super().__init__(
             f"init: rank {rank} found a job under way at the rendezvous address, which misses no such rank with this "
-            f"command line; use another port, or join that job with PYCOLL_JOIN={directions.lobbies[0]}"
+            f"command line; use another port, or join that job with PYCOLL_JOIN={directions.addresses[0]}"
         )

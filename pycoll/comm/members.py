@@ -36,8 +36,9 @@ class ChangingMembers(_core.Communicator):
     @property
     def join_address(self) -> str:
         """The ``host:port`` where this rank accepts join requests. In a process with PYCOLL_JOIN set to this address,
-        pycoll.init() waits for the members' next grow()."""
-        return self._lineage.open_lobby().address
+        pycoll.init() waits for the members' next grow(). If pycoll drew the job's key, the address may begin with
+        ``key@``: treat it as a password."""
+        return self._lineage.open_join_server().address
 
     def shrink(self, timeout: float | None = None) -> Self:
         """Returns a communicator of the survivors of a failure, and closes this one. Collective over the survivors.

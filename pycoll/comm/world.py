@@ -152,14 +152,14 @@ def _meet_at_rank_0(job: Job, settings: Settings, wait: bool) -> Communicator:
             return Communicator(make_group(TcpRendezvous(job, settings.timeout, settings.key), settings))
         except UnderWay as under_way:
             if under_way.directions.are_for(job.rank):
-                lobbies = tuple(under_way.directions.lobbies)
+                addresses = tuple(under_way.directions.addresses)
                 break
             if time.monotonic() > until:
                 raise
             log.warning("%s", under_way)
             time.sleep(min(_AGAIN, settings.timeout / 4))  # the members may not have missed this rank yet
     log.warning("init: the job at %s:%d is under way, so rank %d joins it", job.host, job.port, job.rank)
-    return enter(replace(settings, join=lobbies), Communicator, wait)
+    return enter(replace(settings, join=addresses), Communicator, wait)
 
 
 def _make_world(settings: Settings, wait: bool) -> Communicator:

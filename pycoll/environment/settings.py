@@ -70,7 +70,7 @@ class Settings:
     network interfaces for TCP, with commas; "": any. interfaces: that data take at the same time. key: of the
     job. join: addresses of members of a job under way, one of whom lets this process in.
     weight: this rank's votes on which side of a partition goes on. job: where ranks come that are started again.
-    lobby_port: at which others have known this rank before it rejoined.
+    join_port: at which others have known this rank before it rejoined.
     expects_losses: ranks go on when one is lost, so one that is stopped is lost after `heartbeat` on this node, too.
     cuda_mpi: whether MPI is tried with the memory of CUDA devices; None: if it says that it takes that. refusal: a
     sentence that says what was wrong with all this, or "": make_group() raises it on all ranks. warning: one that
@@ -93,7 +93,7 @@ class Settings:
     trace: TraceSettings = field(default_factory=TraceSettings)
     expects_losses: bool = False
     job: Job | None = None
-    lobby_port: int = 0
+    join_port: int = 0
     warning: str = ""
 
     @staticmethod

@@ -1,4 +1,4 @@
-"""What a member knows of the others, so that lost ranks find their way back: where their lobbies are, and which of the
+"""What a member knows of the others, so that lost ranks find their way back: where their join servers are, and which of the
 job's first ranks they are."""
 
 from __future__ import annotations
@@ -16,17 +16,19 @@ _MOST = 32  # addresses in directions
 
 
 class _Card(NamedTuple):
-    lobby: str
+    address: str
     rank: int | None  # that it was started as; None if it has no rendezvous address
     program: str
     rendezvous: tuple[str, int, int] | None  # host, port, and the number of first ranks
 
 
 class Directory:
-    """Of the member whose lobby is at `lobby`. job: what it was started as, if ranks met at rank 0."""
+    """Of the member whose join server is at `address`. job: what it was started as, if ranks met at rank 0."""
 
-    def __init__(self, lobby: str, job: Job | None, key: Key) -> None:
-        self._own = _Card(lobby, job.rank if job else None, program(), (job.host, job.port, job.size) if job else None)
+    def __init__(self, address: str, job: Job | None, key: Key) -> None:
+        self._own = _Card(
+            address, job.rank if job else None, program(), (job.host, job.port, job.size) if job else None
+        )
         self._key = key
         self._cards: dict[int, _Card] = {}  # by member number; replaced, never changed
         self._programs: dict[int, str] = {}  # by first rank, also of those that are gone
@@ -49,11 +51,11 @@ class Directory:
         return all(member in self._cards for member in members)
 
     def others(self) -> list[str]:
-        """The addresses of the other members' lobbies."""
-        return [card.lobby for card in self._cards.values() if card.lobby != self._own.lobby]
+        """The addresses of the other members' join servers."""
+        return [card.address for card in self._cards.values() if card.address != self._own.address]
 
     def update(self, members: Sequence[int]) -> None:
-        """These are the members now. While a first rank is missing, the rendezvous address leads to their lobbies."""
+        """These are the members now. While a first rank is missing, the rendezvous address leads to their join servers."""
         if not self.knows(members):
             return
         self._cards = {member: self._cards[member] for member in members}
@@ -74,4 +76,4 @@ class Directory:
         return {rank: self._programs.get(rank, "") for rank in range(size) if rank not in present}
 
     def _directions(self) -> Directions:
-        return Directions([self._own.lobby, *self.others()][:_MOST], self._vacancies())
+        return Directions([self._own.address, *self.others()][:_MOST], self._vacancies())

@@ -21,28 +21,28 @@ from ..logger import log, set_rank
 from .communicator import Communicator
 from .confirmation import LOSSES, confirm
 from .join_client import knock
-from .join_server import Invitation, Lobby
+from .join_server import Invitation, JoinServer
 
 _MEETING_SECONDS = 5.0  # Invited newcomers have this long for each step of making the group.
 
 
-def admit(comm: Communicator, lobby: Lobby, generation: int, first_number: int) -> Communicator | None:
-    """Returns the group of the members and all who wait in their lobbies, or None if nobody has joined. Collective.
+def admit(comm: Communicator, join_server: JoinServer, generation: int, first_number: int) -> Communicator | None:
+    """Returns the group of the members and all who wait in their join servers, or None if nobody has joined. Collective.
 
     generation: of that group. first_number: the member number of the first newcomer.
     """
-    here = np.array([lobby.waiting, lobby.directory.knows(comm.members)])
+    here = np.array([join_server.waiting, join_server.directory.knows(comm.members)])
     waiting, knows = comm.allgather(here).reshape(-1, 2).T.tolist()
     if not all(knows):
-        _share_addresses(comm, lobby)
+        _share_addresses(comm, join_server)
     if not any(waiting):
         confirm(comm)
         return None
-    place = comm.broadcast_object(lobby.meeting_place() if comm.rank == 0 else None)
+    place = comm.broadcast_object(join_server.meeting_place() if comm.rank == 0 else None)
     numbers = [*comm.members, *range(first_number, first_number + sum(waiting))]
     own = Invitation(comm.rank, len(numbers), place, numbers, generation)
     first = comm.size + sum(waiting[: comm.rank])
-    lobby.invite([replace(own, rank=first + i) for i in range(waiting[comm.rank])])
+    join_server.invite([replace(own, rank=first + i) for i in range(waiting[comm.rank])])
     grown, all_there = None, False
     try:
         grown = meet(own, replace(comm._settings, timeout=comm.timeout), type(comm))
@@ -58,7 +58,7 @@ def admit(comm: Communicator, lobby: Lobby, generation: int, first_number: int) 
     if grown is None or not all_there:
         return None
     with suppress(*LOSSES):  # The group's next operation raises the loss.
-        _share_addresses(grown, lobby)  # Newcomers wait there for this decision.
+        _share_addresses(grown, join_server)  # Newcomers wait there for this decision.
     return grown
 
 
@@ -80,7 +80,7 @@ def join(settings: Settings, kind: Any, learn: Callable[[Any], object] | None = 
         grown = None
         try:
             grown = meet(invitation, settings, kind)
-            _share_addresses(grown, grown._lineage.open_lobby())  # Members come only if they go on in this group.
+            _share_addresses(grown, grown._lineage.open_join_server())  # Members come only if they go on in this group.
             note_member(invitation.numbers[invitation.rank])
             return grown
         except (*LOSSES, TransportError) as error:  # A member was lost just then; the others admit newcomers again.
@@ -99,10 +99,10 @@ def meet(invitation: Invitation, settings: Settings, kind: Any) -> Any:
     return grown
 
 
-def _share_addresses(comm: Communicator, lobby: Lobby) -> None:
+def _share_addresses(comm: Communicator, join_server: JoinServer) -> None:
     """Every rank learns where all others admit newcomers. Collective, and a barrier."""
-    cards = allgather_bytes(comm, lobby.directory.card())
-    lobby.directory.learn(dict(zip(comm.members, cards, strict=True)))
+    cards = allgather_bytes(comm, join_server.directory.card())
+    join_server.directory.learn(dict(zip(comm.members, cards, strict=True)))
 
 
 class _Meeting(TcpRendezvous):

@@ -35,7 +35,7 @@ class Invitation:
     generation: int
 
 
-class Lobby:
+class JoinServer:
     """Of one member. Only the member's grow() looks at the requests, so callers wait until the next one."""
 
     def __init__(self, settings: Settings) -> None:
@@ -44,7 +44,7 @@ class Lobby:
         #: What this member's listeners bind; "" is all interfaces.
         self.bound = self.host if interfaces or self.key.kind == "local" else ""
         try:
-            bound = bind(self.bound, settings.lobby_port)
+            bound = bind(self.bound, settings.join_port)
         except OSError:  # it is taken
             bound = bind(self.bound)
         self._requests: queue.SimpleQueue[tuple[Connection, str]] = queue.SimpleQueue()

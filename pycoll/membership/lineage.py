@@ -19,7 +19,7 @@ from ..messages.agreement import agreement
 from .communicator import Communicator
 from .confirmation import give_up_spares
 from .join import admit, enter, join
-from .join_server import Lobby
+from .join_server import JoinServer
 from .survivors import Survivors
 
 
@@ -32,7 +32,7 @@ class Lineage:
         self._generation = 0
         self._highest = -1  # The highest member number in the groups that the current one is left of.
         self.survivors: Survivors | None = None
-        self.lobby: Lobby | None = None
+        self.join_server: JoinServer | None = None
         self.outside = False  # The process is alone until join().
 
     @property
@@ -52,20 +52,20 @@ class Lineage:
         self._generation = generation
         self.current._note_generation(generation, lost)
 
-    def open_lobby(self) -> Lobby:
-        if self.lobby is None:
-            self.lobby = Lobby(self.settings)
-            publish(self.lobby.address)
-            if self.lobby.key.kind == "open" and self.current.rank == 0:
+    def open_join_server(self) -> JoinServer:
+        if self.join_server is None:
+            self.join_server = JoinServer(self.settings)
+            publish(self.join_server.address)
+            if self.join_server.key.kind == "open" and self.current.rank == 0:
                 log.warning("grow: anybody who reaches this job can join it and run code in it; set PYCOLL_SECRET")
-        return self.lobby
+        return self.join_server
 
-    def poll_lobby(self) -> Lobby:
-        """Returns the lobby, which has heard all who have called so far."""
-        lobby = self.open_lobby()
-        lobby.directory.update(self.current.members)
-        lobby.look()
-        return lobby
+    def poll_join_server(self) -> JoinServer:
+        """Returns the join server, which has heard all who have called so far."""
+        join_server = self.open_join_server()
+        join_server.directory.update(self.current.members)
+        join_server.look()
+        return join_server
 
     def shrink(self, comm: Communicator, seconds: float) -> Any:
         """As Communicator.shrink(). comm: the caller, which raises if it is closed."""
@@ -103,8 +103,8 @@ class Lineage:
         while True:
             try:
                 with agreement(comm, "grow"):
-                    lobby = self.poll_lobby()
-                grown = admit(comm, lobby, self._generation + 1, max(self._highest, *comm.members) + 1)
+                    join_server = self.poll_join_server()
+                grown = admit(comm, join_server, self._generation + 1, max(self._highest, *comm.members) + 1)
                 return comm if grown is None else self._replace(grown)
             except PeerFailed as error:
                 log.info("grow: %s", error)
@@ -113,9 +113,9 @@ class Lineage:
     def rejoin(self, wait: bool) -> Any:
         """As Communicator.rejoin()."""
         comm = self.current
-        if self.lobby:
-            known = tuple(self.lobby.directory.others()) or self.settings.join
-            comm._settings = dataclasses.replace(self.settings, join=known, lobby_port=self.lobby.port)
+        if self.join_server:
+            known = tuple(self.join_server.directory.others()) or self.settings.join
+            comm._settings = dataclasses.replace(self.settings, join=known, join_port=self.join_server.port)
         if not self.settings.join:
             raise InvalidArgument(f"rejoin: rank {comm.rank} knows no member's address, wanted an earlier grow()")
         comm._leave_job()
@@ -134,9 +134,9 @@ class Lineage:
         """The current communicator has closed, and has no successor."""
         if self.survivors:
             self.survivors.leave()
-        if self.lobby:
-            self.lobby.close()
-            self.lobby = None
+        if self.join_server:
+            self.join_server.close()
+            self.join_server = None
 
     def _replace(self, successor: Communicator, survivors: Survivors | None = None) -> Communicator:
         """Closes the current communicator and adopts a new one. survivors: their channel, if they have made it."""
@@ -149,9 +149,9 @@ class Lineage:
             each._successor = successor
         if self.survivors and not survivors:
             self.survivors.leave()
-        if self.lobby and fresh.lobby:  # A process that has joined has told the members of a new one.
-            self.lobby.close()
-        self.survivors, self.lobby, self.outside = survivors, fresh.lobby or self.lobby, fresh.outside
+        if self.join_server and fresh.join_server:  # A process that has joined has told the members of a new one.
+            self.join_server.close()
+        self.survivors, self.join_server, self.outside = survivors, fresh.join_server or self.join_server, fresh.outside
         self._generation, self._highest = fresh._generation, max(self._highest, *old.members) if survivors else -1
         return successor
 

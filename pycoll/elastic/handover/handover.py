@@ -154,8 +154,8 @@ class Handover:
 
     def close(self) -> None:
         """Releases the state kept for newcomers. Nothing else is closed."""
-        if self._lineage.lobby:
-            self._lineage.lobby.teaches = False
+        if self._lineage.join_server:
+            self._lineage.join_server.teaches = False
         if self._hook:
             self._hook.remove()
         self._close_source()
@@ -169,11 +169,11 @@ class Handover:
             check_whole("Handover.grow", "step", step, 0)
         except InvalidArgument as wrong:
             step, refusal = -1, wrong
-        self._lineage.open_lobby().teaches = True
-        lobby = self._lineage.poll_lobby()
-        waiting = lobby.waiting or not lobby.directory.knows(self._comm.members)  # comm.grow() sees to both
+        self._lineage.open_join_server().teaches = True
+        join_server = self._lineage.poll_join_server()
+        waiting = join_server.waiting or not join_server.directory.knows(self._comm.members)  # comm.grow() sees to both
         # 32 bytes, which travel in one cache line.
-        here = np.array([step, -step, lobby.asking, 2 * bool(waiting) + bool(lobby.learning)])
+        here = np.array([step, -step, join_server.asking, 2 * bool(waiting) + bool(join_server.learning)])
         recovery = recovery_of(self._comm)
         members, most = recovery.run(lambda: (recovery.comm.members, recovery.comm.allreduce(here.copy(), "max")))
         latest, earliest, asking, others = most.tolist()
@@ -190,14 +190,14 @@ class Handover:
 
     def _answer(self) -> None:
         """Says to those who ask where they can fetch the state as it is now, or was for the one who asked first."""
-        lobby, comm = self._lineage.open_lobby(), self._comm
+        join_server, comm = self._lineage.open_join_server(), self._comm
         if not self._source:
             image = self._image(comm.size)
             nbytes = sum(tensor.nbytes for tensor in (*image.common.values(), *image.others.values()))
             steps = StepLog(self._inner, comm.rank, comm.size, nbytes) if self._inner else None
             stepping = getattr(self._things.get("optimizer"), "optimizer", None)
-            self._source = StateSource(image, stepping, steps, comm.members, lobby, comm.timeout)
-        lobby.tell(comm.allgather_object(self._source.address))
+            self._source = StateSource(image, stepping, steps, comm.members, join_server, comm.timeout)
+        join_server.tell(comm.allgather_object(self._source.address))
 
     def _close_source(self) -> None:
         if self._source:

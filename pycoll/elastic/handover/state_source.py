@@ -19,7 +19,7 @@ from ...control.connection import Connection
 from ...control.server import Listener
 from ...control.sockets import bind
 from ...logger import log
-from ...membership.join_server import Lobby
+from ...membership.join_server import JoinServer
 from ...threads import start_thread
 from ..staging import Staging
 from .background_copy import BackgroundCopy
@@ -59,7 +59,7 @@ class StateSource:
     """Of one member, with a thread for each newcomer. Its address is where newcomers call.
 
     image: is copied. optimizer: the only one that changes what is common, if there is one. steps: its log.
-    members: that have a source each. lobby: whose host and key it has.
+    members: that have a source each. join_server: whose host and key it has.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class StateSource:
         optimizer: torch.optim.Optimizer | None,
         steps: StepLog | None,
         members: Sequence[int],
-        lobby: Lobby,
+        join_server: JoinServer,
         timeout: float,
     ) -> None:
         self.members, self._steps, self._outline = members, steps, image.outline()
@@ -81,8 +81,8 @@ class StateSource:
         self._others = Pieces(Staging().copy(image.others).values())
         self._connections: list[Connection] = []
         self._closed = False
-        self._listener = Listener(bind(lobby.bound), "state", lobby.key, self._begin)
-        self.address = f"{lobby.host}:{self._listener.port}"
+        self._listener = Listener(bind(join_server.bound), "state", join_server.key, self._begin)
+        self.address = f"{join_server.host}:{self._listener.port}"
 
     def close(self) -> None:
         """Ends all connections, and forgets the state."""
