@@ -1,4 +1,4 @@
-"""What a member knows of the others, so that lost ranks find their way back: where their join servers are, and which of the
+"""What a member knows of the others, so that lost ranks find their way back: their join addresses, and which of the
 job's first ranks they are."""
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class Directory:
         return [card.address for card in self._cards.values() if card.address != self._own.address]
 
     def update(self, members: Sequence[int]) -> None:
-        """These are the members now. While a first rank is missing, the rendezvous address leads to their join servers."""
+        """These are the members now. While a first rank is missing, the rendezvous address leads to them."""
         if not self.knows(members):
             return
         self._cards = {member: self._cards[member] for member in members}

@@ -27,7 +27,7 @@ _MEETING_SECONDS = 5.0  # Invited newcomers have this long for each step of maki
 
 
 def admit(comm: Communicator, join_server: JoinServer, generation: int, first_number: int) -> Communicator | None:
-    """Returns the group of the members and all who wait in their join servers, or None if nobody has joined. Collective.
+    """Returns the group of the members and all who wait to join, or None if nobody has joined. Collective.
 
     generation: of that group. first_number: the member number of the first newcomer.
     """

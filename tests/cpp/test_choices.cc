@@ -33,6 +33,7 @@ void run(Communicator& comm, Kind kind, size_t count, ReduceOp op) {
   if (kind == Kind::broadcast) call.in = call.out;
   call.layout = layout_of(chunks);
   call.received = {{0, own.count}, {own.count, own.count}};
+  call.uneven = kind == Kind::alltoall && count % kRanks != 0;
   comm.run(call);
 
   const auto wanted = [&](size_t i) {
