@@ -87,9 +87,10 @@ import sys, pycoll
 comm = pycoll.init(60, rank=0, size=1, address=sys.argv[1]) if sys.argv[1:] else pycoll.init(60)
 if comm.rank == 0:
     print(comm.join_address, flush=True)
-size = comm.size
+size, secret = comm.size, comm._settings.key.secret
 while comm.size == size:
     comm = comm.grow()
+assert comm._settings.key.secret == secret != ""
 comm.barrier()
 """
 NEWCOMER = """
@@ -100,9 +101,10 @@ pycoll.init(float(sys.argv[2])).barrier()
 """
 
 
-def joins(address, user=None, seconds=60):
+def joins(address, user=None, seconds=60, **variables):
     line = [sys.executable, "-c", NEWCOMER, str(os.geteuid() if user is None else user), str(seconds)]
-    done = subprocess.run(line, env=os.environ | {"PYCOLL_JOIN": address}, capture_output=True, text=True, timeout=90)
+    variables |= {"PYCOLL_JOIN": address}
+    done = subprocess.run(line, env=os.environ | variables, capture_output=True, text=True, timeout=90)
     assert done.returncode == 0 or "was not let in" in done.stderr, done
     assert "@" not in done.stderr.splitlines()[-1] if done.returncode else True
     return done.returncode == 0
@@ -127,12 +129,20 @@ def test_a_job_at_a_loopback_address_admits_its_user_only():
         assert joins(address)
 
 
-@pytest.mark.parametrize("with_key", [False, True])
-def test_a_launched_job_admits_its_user_and_who_has_its_address(with_key):
+@pytest.mark.parametrize("key_by", ["user", "address", "secret"])
+def test_a_launched_job_admits_its_user_and_who_has_its_key(key_by):
     with member([*RUN, "--launcher", "env", "-n", "2", sys.executable, "-c", MEMBER]) as address:
         key, bare = split_address(address)
         assert key and (os.geteuid() != 0 or not joins(bare, 65534, seconds=0.5))
-        assert joins(address if with_key else bare)
+        secret = {"PYCOLL_SECRET": key.secret} if key_by == "secret" else {}
+        assert joins(address if key_by == "address" else bare, **secret)
+
+
+def test_a_wrong_setting_of_rank_0_is_named_by_all():
+    program = "import os, pycoll\nos.environ['PYCOLL_ALGO'] = '' if int(os.environ['RANK']) else 'x'\npycoll.init(60)"
+    line = [*RUN, "--launcher", "env", "-n", "2", sys.executable, "-c", program]
+    done = subprocess.run(line, capture_output=True, text=True, timeout=90)
+    assert done.stderr.count('InvalidArgument: algo is "x"') >= 2 and "another key" not in done.stderr, done
 
 
 KEYS = """

@@ -98,6 +98,10 @@ def test_ranks_meet(port):
     assert gather([Job(rank, 9, "localhost", port, "") for rank in range(9)]) == [wanted] * 9
 
 
+def test_ranks_may_spell_the_address_differently(port):
+    assert gather([Job(0, 2, "0.0.0.0", port, ""), Job(1, 2, "127.0.0.1", port, "")])[1] == [[b"", b"\1"], [b"x"] * 2]
+
+
 def test_two_with_one_rank(port):
     first, *others = gather([Job(rank, 3, "localhost", port, "RANK") for rank in (0, 1, 1)])
     assert isinstance(first, TransportError) and "RANK must count processes, not nodes" in str(first)

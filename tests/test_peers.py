@@ -93,7 +93,7 @@ def test_a_file_has_figures_and_not_each_block(tmp_path: Path) -> None:
 
 
 def test_tables_and_pictures_of_what_was_kept(tmp_path: Path) -> None:
-    file = next((BENCH / "results").glob("*peers-allreduce-2-ranks.json"))
+    file = next((BENCH / "results").glob("*peers-2-ranks.json"))
     command = [sys.executable, BENCH / "peers.py", "--show", file, "--plots", tmp_path]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=120)
     assert ran.returncode == 0, ran.stderr

@@ -90,8 +90,8 @@ void Communicator::close() {
 void Communicator::finish() {
   if (!engine_->stop(timeout_)) return;
   devices_.finish(Deadline::after(timeout_));
+  world_->abandon();  // first, since whoever learns that a send has ended may change its array
   p2p_.fail(std::make_exception_ptr(Error("the communicator was closed before this operation was done")));
-  world_->abandon();
   trace_->closed = true;
 }
 

@@ -82,6 +82,8 @@ bool ZeroCopy::run(const Call& call, const std::vector<Place>& places, Deadline 
     two_shot(call, resolved, *devices_, deadline);
   else
     run_at(net, call, resolved, scratch);
+  // A rank that gave up in the last barrier has its array back, and may have changed it before this one read it.
+  if (resolved.by_kernel && transport_.peers().failed()) transport_.peers().failure()->raise();
   return true;
 }
 

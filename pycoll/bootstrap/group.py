@@ -25,6 +25,7 @@ from .rendezvous import Rendezvous
 from .roster import Peer, Roster
 from .segment import SharedSegment
 from .tcp_link import join, known_links
+from .tcp_rendezvous import TcpRendezvous
 
 
 @dataclass(frozen=True)
@@ -70,7 +71,8 @@ def make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None = No
     peers = [_peer(rendezvous.world_rank(rank), fact) for rank, fact in enumerate(facts)]
     roster = Roster(peers, facts[0]["first_group"], link)
     transport, neighbours = roster.transport(settings.transport), roster.neighbours(rendezvous.rank)
-    _agree_on_key(settings, facts, len(neighbours) == len(peers))
+    if settings.key.kind == "unknown" or not isinstance(rendezvous, TcpRendezvous):  # There all have proven theirs.
+        _agree_on_key(settings, facts, len(neighbours) == len(peers))
     if watching:
         cards = {rendezvous.world_rank(rank): fact["observer"] for rank, fact in enumerate(facts) if fact["observer"]}
         watching.introduce(cards, len(neighbours) < len(peers), settings.key)

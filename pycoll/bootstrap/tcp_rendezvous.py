@@ -176,7 +176,7 @@ class TcpRendezvous(Rendezvous):
                         f"init: rank {self.rank} found no rank 0 at {place} within {self._timeout:g} s: {why}"
                     ) from None
                 log.warning("init: rank %d finds nobody at %s, where rank 0 is to listen: %s", self.rank, place, why)
-        if connection.key.kind == "unknown" and is_loopback(self._job.host):
+        if connection.key is key and key.kind == "unknown" and is_loopback(self._job.host):
             connection.close()
             raise TransportError(
                 f"init: rank {self.rank} found a job of another user at {place}, wanted one of its own user, or the "

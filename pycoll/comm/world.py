@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import os
 import sys
 import threading
 import time
@@ -134,7 +135,8 @@ def _init(
         elif rank is None or size is None or address is None:
             raise InvalidArgument("init: rank, size and address are given together, or none of them")
         else:
-            if settings.key.is_drawn:  # by the launcher of this process, which need not have started the others
+            launched = os.environ.get("RANK"), os.environ.get("WORLD_SIZE")
+            if settings.key.is_drawn and launched != (str(rank), str(size)):  # The others have another launcher's.
                 settings = replace(settings, key=Key())
             _world = _meet_at_rank_0(job_at(rank, size, address), settings, wait)
         set_rank(_world.world_rank(_world.rank))

@@ -55,6 +55,7 @@ class Call:
 
 
 def _key_of_callee(connected: socket.socket) -> Key | None:
+    """None unless it is a process of this user on this machine."""
     host, port = connected.getpeername()[:2]
     if host != connected.getsockname()[0] and not is_loopback(host):
         return None
@@ -63,7 +64,7 @@ def _key_of_callee(connected: socket.socket) -> Key | None:
         if local.connect_ex(f"\0{key_socket_of(port)}") or user_of(local) != os.geteuid():
             return None
         kind, _, secret = local.recv(256).decode().partition(" ")
-    return Key(secret, "local" if kind == "local" else "drawn") if secret else None
+    return Key(secret, "local" if kind == "local" else "drawn") if secret else Key()
 
 
 def dial(

@@ -32,7 +32,7 @@ class Listener:
     """Offers a service of requests.py at a bound socket, which it owns. At a Unix socket, to this user and root only.
 
     ended: is told of each connection that has ended after its proof. shares_key: processes of this user on this
-    machine may ask for a key that pycoll drew. Raises OSError, and TransportError if the system gives no thread.
+    machine may ask for the key, unless the user gave it. Raises OSError, and TransportError if the system gives no thread.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class Listener:
         self.port = 0 if bound.family == socket.AF_UNIX else bound.getsockname()[1]
         with ExitStack() as failure:
             self._sockets = [failure.enter_context(bound)]
-            if shares_key and key.is_drawn:  # First, so that whoever finds the port finds this, too.
+            if shares_key and key.kind != "given":  # First, so that whoever finds the port finds this, too.
                 self._sockets.insert(0, failure.enter_context(bind_local(key_socket_of(self.port))))
             if self.port:  # The kernel keeps callers to itself for as long as they send nothing.
                 bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, PATIENCE)

@@ -59,7 +59,8 @@ def own_file(kind: str) -> Path | None:
 def _write(kind: str, text: str) -> None:
     if file := own_file(kind):
         with suppress(OSError):  # the folder is on another machine
-            file.write_text(text, errors="replace")
+            if file.parent.lstat().st_uid == os.geteuid():  # There, another user may have made one of that name.
+                file.write_text(text, errors="replace")
 
 
 def join_addresses(folder: Path, ended: Collection[int]) -> list[str]:

@@ -102,7 +102,7 @@ class Settings:
         try:
             return Settings._read(timeout, transport)
         except InvalidArgument as wrong:
-            return Settings(refusal=str(wrong))
+            return Settings(refusal=str(wrong), key=_key(joins=False))  # Without it the others would not hear why.
 
     @staticmethod
     def _read(timeout: float | None, transport: str | None) -> Settings:

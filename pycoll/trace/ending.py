@@ -37,7 +37,7 @@ class Ending:
         self._fetched = False
 
     def answer(self, word: str, rest: bytes) -> bytes:
-        """To "fetch" and "hand-in", on the control server's thread."""
+        """To "fetch" and "hand-in", on the monitor's thread."""
         if word == "fetch":
             self._fetched = True
             return self._report().pack()

@@ -7,8 +7,10 @@ machines it has a TCP port too, for who knows its key.
 from __future__ import annotations
 
 import hmac
+import queue
 import re
 import secrets
+import socket
 from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
@@ -17,7 +19,9 @@ from typing import NamedTuple
 from ..control.connection import Connection
 from ..control.server import PATIENCE, Listener
 from ..control.sockets import bind, bind_local
+from ..errors import TransportError
 from ..key import Key
+from ..logger import log
 from ..threads import start_thread
 from . import clock
 
@@ -60,7 +64,9 @@ class Monitor:
         self._port = bind(bound)  # Nobody listens there before open_port().
         self.address = Address(secrets.token_hex(8), hosts, self._port.getsockname()[1], secrets.token_hex(16))
         self._remote: Listener | None = None
-        self._local = Listener(bind_local(self.address.path[1:]), "monitor", Key("", "open"), self._reply)
+        self._requests: queue.SimpleQueue[tuple[Connection, str, bytes]] = queue.SimpleQueue()
+        start_thread("pycoll monitor", self._serve)
+        self._local = Listener(bind_local(self.address.path[1:]), "monitor", Key("", "open"), self._take)
 
     def open_port(self, secret: str) -> None:
         """For other machines, which have the secret of the latest call."""
@@ -69,21 +75,40 @@ class Monitor:
             self._remote.key = self.address.key
         else:
             with suppress(OSError):
-                self._remote = Listener(self._port, "monitor", self.address.key, self._reply)
+                self._remote = Listener(self._port, "monitor", self.address.key, self._take)
 
     def abandon(self) -> None:
         """In a fork, which would keep the port."""
         self._port.close()
 
+    def _take(self, caller: Connection, request: str, body: bytes) -> None:
+        """Reports and files can take long, and the control server has other ports to serve."""
+        self._requests.put((caller, request, body))
+
+    def _serve(self) -> None:
+        while True:
+            caller, request, body = self._requests.get()
+            try:
+                self._reply(caller, request, body)
+            except Exception as error:  # Whatever one has asked, the others are answered.
+                log.debug("monitor: a connection is closed: %r", error)
+                with suppress(OSError):
+                    caller.socket.shutdown(socket.SHUT_RDWR)
+
     def _reply(self, caller: Connection, request: str, body: bytes) -> None:
-        answer = b"" if request in ("hello", "clock") else self._answer(request, body, caller.key is self._local.key)
-        caller.send(answer, PATIENCE)
-        if request == "clock":
-            self._local.release(caller)
+        if request != "clock":
+            is_local = caller.socket.family == socket.AF_UNIX
+            caller.send(b"" if request == "hello" else self._answer(request, body, is_local), PATIENCE)
+            return
+        self._local.release(caller)
+        try:
             start_thread("pycoll clock", lambda: _tell_time(caller))
+        except TransportError:  # Python starts none once the program has ended.
+            _tell_time(caller)
 
 
 def _tell_time(caller: Connection) -> None:
     with closing(caller), suppress(OSError):
+        caller.send(b"", PATIENCE)
         while clock.answer(caller.socket):
             pass

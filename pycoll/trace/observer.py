@@ -84,6 +84,8 @@ class Observer:
         secret = hmac.new(key.secret.encode(), b"monitor", "sha256").hexdigest()  # Who may watch may not join.
         if spans_nodes:
             self._monitor.open_port(secret)
+            self._peers = {rank: address._replace(secret=secret) for rank, address in self._peers.items()}
+            self._reference = self._reference and (self._reference[0], self._reference[1]._replace(secret=secret))
         known = {address.name for address in self._peers.values()}
         if len(cards) < 2 or all(card[0] in known for card in cards.values()):
             return

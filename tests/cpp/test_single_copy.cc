@@ -169,6 +169,25 @@ TEST("a message is not received once its sender has given it up, or has left") {
   }
 }
 
+TEST("a collective fails if the root has given up before its array was read") {
+  Pair pair(1);
+  Array in(2 * kBytes), out(kBytes);
+  Call call;
+  call.kind = Kind::scatter, call.in = in.buffer(), call.out = out.buffer();
+  call.layout = layout_of(Partition{2 * kBytes, 2});
+  const Place place{.in = reinterpret_cast<uint64_t>(in.all.data()), .offered = true};
+  for (int rank = 0; rank < 2 && kernel_copies(); ++rank) {
+    Scratch scratch;
+    bool raised = false;
+    try {
+      ZeroCopy(*pair.ranks[rank], nullptr).run(call, {place, place}, Deadline::after(0), scratch);
+    } catch (const Timeout&) {
+      raised = true;
+    }
+    CHECK(raised, "rank ", rank);
+  }
+}
+
 TEST("collectives that only copy, also where the kernel cannot read one rank's array") {
   for (const char* forced : {"", "1"})
     for (const int size : {2, 3}) {
