@@ -176,7 +176,7 @@ def test_restarted_ranks_join_by_the_rendezvous_address(victims: str, joiners: i
 def test_only_ranks_that_are_missed_follow_directions(rank: int) -> None:
     port = int(free_address().rpartition(":")[2])
     directions = Directions(["a:1", "b:2"], {})
-    signpost = RedirectServer("127.0.0.1", port, 2, rank != 0, Key("ours", "given"), lambda: directions)
+    redirect = RedirectServer("127.0.0.1", port, 2, rank != 0, Key("ours", "given"), lambda: directions)
 
     def is_directed(size: int, secret: str, seconds: float) -> bool:
         with pytest.raises(pycoll.Error) as raised:
@@ -191,7 +191,7 @@ def test_only_ranks_that_are_missed_follow_directions(rank: int) -> None:
         assert not is_directed(3, "ours", 1.2) and not is_directed(2, "theirs", 1.2)
         assert is_directed(2, "ours", 10)
     finally:
-        signpost.close()
+        redirect.close()
 
 
 def test_those_who_joined_call_for_rank_0() -> None:
