@@ -171,6 +171,19 @@ def test_keys_reach_other_hosts_without_a_command_line(secret, monkeypatch):
     assert result.returncode == 0 and "PYCOLL_SECRET" not in result.stdout + result.stderr, result
 
 
+ONE_MACHINE = """
+import sys, pycoll
+comm = pycoll.init(60, "tcp", rank=int(sys.argv[1]), size=3, address=sys.argv[2])
+assert len(set(comm.allgather_object(comm.join_address.rpartition("@")[0])) - {""}) == 1 and "@" in comm.join_address
+"""
+
+
+def test_ranks_of_one_machine_draw_a_key_while_they_meet():
+    address = f"0.0.0.0:{free_port()}"
+    ranks = [subprocess.Popen([sys.executable, "-c", ONE_MACHINE, str(rank), address]) for rank in range(3)]
+    assert [rank.wait(90) for rank in ranks] == [0, 0, 0]
+
+
 OPEN = """
 import os, sys, pycoll
 from pycoll.bootstrap import group

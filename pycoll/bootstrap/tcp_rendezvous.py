@@ -198,7 +198,8 @@ class TcpRendezvous(Rendezvous):
         if answer[:1] != b"+":
             name, _, sentence = answer[1:].decode().partition(" ")
             raise getattr(errors, name, TransportError)(sentence)
-        self._key.adopt(connection.key)
+        if self._key.kind == "unknown":
+            self._key.adopt(connection.key)
         everything = zlib.decompress(answer[1:])
         counts = struct.unpack_from(f"!{self.size}I", everything)
         ends = [4 * self.size]

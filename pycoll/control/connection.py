@@ -43,6 +43,7 @@ class Connection:
         self.rank, self.size = -1, 0  # what the caller says of itself
         self.most_bytes = MOST_BYTES  # of a message that comes
         self._own, self._other = _CALLEE, _CALLER
+        self._secret = key.secret  # A job may draw its key while its ranks are connected.
         self._session, self._sent, self._got = b"", 0, 0
         self._buffer = bytearray()
         self._sending = threading.Lock()
@@ -60,6 +61,7 @@ class Connection:
     # ---- The handshake. It reads only what it needs, and is called when the socket is readable.
 
     def greet(self, rank: int, size: int) -> None:
+        self._secret = self.key.secret
         self._own, self._other = _CALLER, _CALLEE
         self._session = _GREETING.pack(_MAGIC, _VERSION, rank, size, secrets.token_bytes(_NONCE))
         self.socket.sendall(self._session + self._mac(b"greeting"))
@@ -109,7 +111,7 @@ class Connection:
         return data
 
     def _mac(self, *parts: bytes | memoryview) -> bytes:
-        mac = hmac.new(self.key.secret.encode(), self._session, "sha256")
+        mac = hmac.new(self._secret.encode(), self._session, "sha256")
         for part in parts:
             mac.update(part)
         return mac.digest()

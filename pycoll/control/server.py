@@ -32,7 +32,7 @@ class Listener:
     """Offers a service of requests.py at a bound socket, which it owns. At a Unix socket, to this user and root only.
 
     ended: is told of each connection that has ended after its proof. shares_key: processes of this user on this
-    machine may ask for the key, unless the user gave it. Raises OSError, and TransportError if the system gives no thread.
+    machine may ask for the key, unless the user gave it. Raises OSError and TransportError.
     """
 
     def __init__(
