@@ -107,6 +107,23 @@ def test_the_others_wait_for_what_is_different_only(codec: str | None) -> None:
     assert len(set(run(2, 1, body, "tcp"))) == 1
 
 
+def test_a_member_is_lost_while_the_others_divide_their_log() -> None:
+    """They have divided it by three, so two of them must not offer it."""
+
+    def body(comm: pycoll.Communicator, me: int, everybody: pycoll.Communicator) -> None:
+        program = Program(comm, pycoll.DistributedOptimizer, 1000)
+        image, learn, look = program.handover._image, program.handover._learn, program.handover._look
+        program.handover._image = lambda size: os.kill(os.getpid(), signal.SIGKILL) if me == 0 else image(size)
+        program.handover._learn = lambda addresses: (time.sleep(0.1), learn(addresses))  # A step is logged by then.
+        # The sources last until the next look.
+        program.handover._look = lambda step: (time.sleep(0.4 * program.handover.stats()["serving"]), look(step))[1]
+        everybody.barrier()
+        program.train(3, 5, 0)
+        print(program.state())
+
+    assert len(set(run(3, 1, body, lost=frozenset({0})))) == 1
+
+
 @pytest.mark.parametrize("seed", range(8))
 def test_ranks_are_lost_meanwhile(seed: int) -> None:
     """A member, or one who is about to be, at any moment: the others go on, and those who are there have the same."""

@@ -197,7 +197,13 @@ class Handover:
             steps = StepLog(self._inner, comm.rank, comm.size, nbytes) if self._inner else None
             stepping = getattr(self._things.get("optimizer"), "optimizer", None)
             self._source = StateSource(image, stepping, steps, comm.members, join_server, comm.timeout)
-        join_server.tell(comm.allgather_object(self._source.address))
+        addresses, divided_among = zip(
+            *comm.allgather_object((self._source.address, self._source.members)), strict=True
+        )
+        if all(len(members) == len(addresses) for members in divided_among):
+            join_server.tell(addresses)
+        else:  # A member was lost with its share of the log. The next grow() answers with new sources.
+            self._close_source()
 
     def _close_source(self) -> None:
         if self._source:
