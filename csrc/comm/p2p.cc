@@ -1,6 +1,7 @@
 #include "comm/p2p.h"
 
 #include <algorithm>
+#include <utility>
 
 #include "core/copy.h"
 
@@ -127,10 +128,12 @@ std::list<PointToPoint::Message>::iterator PointToPoint::find_aside(int peer, ui
 bool PointToPoint::is_ready(const Call& call) {
   constexpr double kMoment = 10e-6;  // seconds; about what it takes to leave a receive to the engine
   if (call.kind == Kind::send) return transport_.has_room(call.root, call.in.bytes());
+  bool first = true;
   for (double end = 0;;) {
     const auto found = find_aside(call.root, call.tag);
     if (found != inboxes_[size_t(call.root)].aside.end()) return complete(found->parts);
-    if (hear(call.root)) continue;
+    // The first message costs no look at the clock; those with other tags must not keep this going.
+    if (hear(call.root) && std::exchange(first, false)) continue;
     const double now = Deadline::now();
     if (end == 0) end = now + kMoment;
     if (now > end) return false;
