@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable
+from contextlib import suppress
+from typing import Generic, TypeVar
 
 from .errors import TransportError
+
+T = TypeVar("T")
 
 
 def start_thread(who: str, work: Callable[[], object]) -> threading.Thread:
@@ -21,4 +26,21 @@ def start_thread(who: str, work: Callable[[], object]) -> threading.Thread:
     return thread
 
 
-__all__ = ["start_thread"]
+class PerProcess(Generic[T]):
+    """Holds an object that has threads and sockets. A fork has none of its threads, so it calls `abandon` on it."""
+
+    def __init__(self, abandon: Callable[[T], object]) -> None:
+        self.made: T | None = None
+        self._abandon, self._making = abandon, threading.Lock()
+        os.register_at_fork(after_in_child=self._forget)
+
+    def get(self, make: Callable[[], T]) -> T:
+        with self._making:
+            self.made = self.made or make()
+            return self.made
+
+    def _forget(self) -> None:
+        made, self.made, self._making = self.made, None, threading.Lock()
+        if made:
+            with suppress(OSError):
+                self._abandon(made)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import threading
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ import pycoll
 from pycoll import gossip, mapreduce
 from pycoll.mapreduce.output import Output
 from pycoll.mapreduce.phases import Phases
+from pycoll.membership import lineage, recovery
 from pycoll.optim.buckets import Bucket
 from pycoll.optim.sharded_bucket import ShardedBucket
 
@@ -24,13 +26,13 @@ LIMIT = "interrupted 3 times in one operation although all 2 ranks are there"
 FAR_MORE = 20  # Without a limit the work then succeeds, so that the test fails and does not hang.
 
 
-def time_out(owner: type, name: str, times: int) -> None:
-    """Makes the method's next calls raise Timeout."""
+def time_out(owner: Any, name: str, times: int, error: type[Exception] = pycoll.Timeout) -> None:
+    """Makes the method's next calls raise."""
     method, calls = getattr(owner, name), itertools.count()
 
     def call(*given: Any, **named: Any) -> Any:
         if next(calls) < times:
-            raise pycoll.Timeout(f"{name}: too late")
+            raise error(f"{name}: too late")
         return method(*given, **named)
 
     setattr(owner, name, call)
@@ -98,6 +100,23 @@ def test_each_step_of_gossip_has_its_own_attempts() -> None:
         for _ in range(3):
             time_out(gossip.Gossip, "mix", 2)
             optimizer.step()
+
+    well(run_forked(2, body, 60), set())
+
+
+@pytest.mark.parametrize("times", [2, FAR_MORE])
+@pytest.mark.parametrize("where", ["continue", "grow"])
+def test_a_change_of_members_has_three_attempts(where: str, times: int) -> None:
+    def body(comm: pycoll.Communicator) -> None:
+        with nullcontext() if times == 2 else pytest.raises(pycoll.Timeout, match=f"{where}: .*{LIMIT}"):
+            if where == "grow":
+                time_out(lineage, "admit", times, pycoll.PeerFailed)
+                comm = comm.grow()
+            else:
+                time_out(recovery, "confirm", times)
+                (loop := recovery.Recovery(comm)).shrink()
+                comm = loop.comm
+            assert comm.allgather_object(comm.rank) == [0, 1]
 
     well(run_forked(2, body, 60), set())
 

@@ -4,11 +4,13 @@ import os
 import re
 import socket
 import threading
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from waiting import until
+from launch import run_forked
+from support.survivors import well
+from waiting import NEVER, until
 
 from pycoll.control import server
 from pycoll.control.connection import Connection, Refused
@@ -16,6 +18,9 @@ from pycoll.control.dial import dial
 from pycoll.control.requests import REQUESTS
 from pycoll.control.sockets import bind
 from pycoll.key import Key, draw
+from pycoll.trace.client import Client
+from pycoll.trace.monitor import Monitor
+from pycoll.trace.observer import observer
 
 KEY = Key("ours", "given")
 NOBODY = 65534
@@ -30,7 +35,7 @@ class Echo:
 
     def _answer(self, caller, request, body):
         self.heard.append((request, body))
-        caller.send(body, 5)
+        server.reply(caller, body)
 
     def echoes(self, key=KEY, address=None):
         with closing(dial([address or self.address], key, 30)) as connection:
@@ -139,6 +144,115 @@ def test_a_silent_caller_is_dropped(echo, monkeypatch):
     with socket.create_connection(echo.place) as slow:
         slow.sendall(b"pyc")
         assert is_closed(slow)
+
+
+LONG = bytes(range(256)) * (1 << 16)  # more than the sockets of a connection hold
+
+
+def long_replies(handler=lambda caller, *_: server.reply(caller, LONG), ended=None):
+    return closing(server.Listener(bind("127.0.0.1"), "monitor", KEY, handler, ended=ended))
+
+
+def asks_without_reading(port, key=KEY):
+    """Returns once the reply has begun to come."""
+    connection = dial([f"127.0.0.1:{port}"], key, 30)
+    connection.request("report", b"", 30)
+    connection.socket.recv(1, socket.MSG_PEEK)
+    return closing(connection)
+
+
+def test_a_caller_that_takes_no_reply_holds_up_nobody(echo, monkeypatch):
+    with long_replies() as listener:
+        monkeypatch.setattr(server, "PATIENCE", NEVER)
+        with asks_without_reading(listener.port) as slow:
+            assert echo.echoes()
+            assert slow.receive(30) == LONG
+            slow.request("report", b"", 30)
+            assert slow.receive(30) == LONG
+
+
+@pytest.mark.parametrize("why", ["is late", "asks again"])
+def test_a_caller_that_takes_no_reply_is_dropped(why, monkeypatch):
+    def answer(caller, *_):
+        monkeypatch.setattr(server, "PATIENCE", 0 if why == "is late" else NEVER)
+        server.reply(caller, LONG)
+
+    ended = []
+    with long_replies(answer, ended.append) as listener, asks_without_reading(listener.port) as slow:
+        if why == "asks again":
+            slow.request("report", b"", 30)
+        assert until(lambda: ended)[0].closed
+
+
+def test_a_connection_ends_while_another_thread_sends_on_it(echo):
+    def send(caller):
+        with suppress(OSError):
+            caller.send(LONG, NEVER)
+
+    ended = []
+    with (
+        long_replies(lambda caller, *_: threading.Thread(target=send, args=[caller]).start(), ended.append) as listener,
+        asks_without_reading(listener.port) as slow,
+    ):
+        slow.socket.shutdown(socket.SHUT_WR)
+        assert until(lambda: ended) and echo.echoes()
+
+
+@pytest.mark.parametrize("error", [OSError, RuntimeError])
+def test_a_service_that_fails_at_a_connections_end_ends_no_other(echo, error, caplog):
+    def ended(_):
+        raise error("of the service")
+
+    with long_replies(ended=ended) as listener:
+        dial([f"127.0.0.1:{listener.port}"], KEY, 30).close()
+        until(lambda: "of the service" in caplog.text)
+        assert echo.echoes()
+
+
+@contextmanager
+def monitor_with(answer):
+    monitor = Monitor(answer, ["127.0.0.1"], "127.0.0.1")
+    monitor.open_port("first")
+    with closing(monitor._local), closing(monitor._remote):
+        yield monitor
+
+
+def test_a_monitor_answers_while_one_caller_takes_no_reply(monkeypatch):
+    with monitor_with(lambda *_: LONG) as monitor, closing(Client()) as client:
+        monkeypatch.setattr(server, "PATIENCE", NEVER)
+        with asks_without_reading(monitor.address.port, monitor.address.key) as slow:
+            assert client.ask([monitor.address], b"hello", 30)
+            assert slow.receive(30) == LONG
+
+
+def test_a_monitor_at_work_holds_up_no_other_port(echo):
+    begun, done = threading.Event(), threading.Event()
+
+    def answer(*_):
+        begun.set()
+        return b"%d" % done.wait(60)
+
+    with (
+        monitor_with(answer) as monitor,
+        closing(dial([f"127.0.0.1:{monitor.address.port}"], monitor.address.key, 30)) as caller,
+    ):
+        caller.request("report", b"", 30)
+        assert begun.wait(30) and echo.echoes()
+        done.set()
+        assert caller.receive(30) == b"1"
+
+
+def test_monitors_are_reached_after_a_second_key():
+    def body(_):
+        watching = observer()
+        cards = {0: watching.card(), 1: ["elsewhere", [], 0, "token", "clock"]}
+        for secret in ("first", "second"):
+            watching.introduce(cards, True, Key(secret, "given"))
+            own = watching._peers[0]
+            dial([f"127.0.0.1:{own.port}"], own.key, 30, once=True).close()
+            assert watching._peers[1].secret == watching._reference[1].secret == own.secret
+
+    well(run_forked(1, body), set())
 
 
 def as_nobody(attempt):

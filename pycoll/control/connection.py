@@ -122,10 +122,14 @@ class Connection:
 
     # ---- Messages
 
+    def sign(self, payload: bytes | memoryview) -> bytes:
+        """The head of the next message that is sent."""
+        self._sent += 1
+        return _HEAD.pack(len(payload), self._mac(self._own, (self._sent - 1).to_bytes(8, "big"), payload))
+
     def send(self, payload: bytes | memoryview, seconds: float) -> None:
         with self._sending:
-            head = _HEAD.pack(len(payload), self._mac(self._own, self._sent.to_bytes(8, "big"), payload))
-            self._sent += 1
+            head = self.sign(payload)
             self.socket.settimeout(wait_limit(seconds))
             for part in (head + payload,) if len(payload) < 1 << 16 else (head, payload):
                 self.socket.sendall(part)

@@ -23,10 +23,10 @@ _KEY_SECONDS = 1.0  # for a process of this machine to tell its key
 
 
 class Call:
-    """One attempt, which never waits. It belongs in a selector, with itself as the data, until advance() is true.
+    """One attempt. It belongs in a selector, with itself as the data, until advance() is true.
 
-    place: as connect() takes it. If `key` is unknown, the connection gets the one that the callee tells this user, or
-    none. rank, size: what the caller says of itself. Raises OSError.
+    place: as connect() takes it. If `key` is unknown, a callee on this machine gets a second to tell it, which is the
+    only wait. rank, size: what the caller says of itself. Raises OSError.
     """
 
     def __init__(self, family: int, place: Any, key: Key, rank: int = 0, size: int = 0) -> None:
@@ -79,6 +79,7 @@ def dial(
 ) -> Connection:
     """The connection to whichever "host:port" or "key@host:port" proves itself first.
 
+    seconds: may be exceeded by the lookup of a name, which has the resolver's own timeout, and by a Call's one wait.
     caller: its rank and size. request: the first to reply to this wins. unless: raises InterruptedError when something
     comes over that connection. once: a call that fails is not made again.
     Raises TimeoutError with the last reason; Refused if the only address has another key; with `once` any OSError.

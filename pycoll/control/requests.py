@@ -25,10 +25,10 @@ REQUESTS = {
         "watch": Request("", 0, "empty, at the next `grow()`"),
     },
     "state": {
-        "outline": Request("", 0, "the state without its tensors' contents"),
+        "outline": Request("", 0, "JSON: the state's parts and tensors; then each part without its tensors"),
         "common": Request("a number", 20, "that piece of the tensors that all members have"),
         "other": Request("a number", 20, "that piece of the other tensors"),
-        "step": Request("a number", 20, "that step of the optimizer, then its gradients; empty if it is not taken yet"),
+        "step": Request("a number", 20, "JSON: that step, then its options and gradients; empty if not taken yet"),
     },
     "monitor": {
         "hello": Request("", 0, "empty"),

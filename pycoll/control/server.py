@@ -15,16 +15,16 @@ from contextlib import ExitStack, suppress
 
 from ..key import Key
 from ..logger import log
-from ..threads import start_thread
+from ..threads import PerProcess, start_thread
 from . import requests
 from .connection import Connection, Refused
 from .sockets import bind_local, key_socket_of, user_of
 
-PATIENCE = 5  # seconds for a caller to prove itself, and to take a reply
+PATIENCE = 5  # seconds for a caller to prove itself, and to take more of a reply
 # Callers that may wait at once. Only those with the key can greet, so the silent ones never push a rank out.
 _MOST_SILENT, _MOST_GREETED = 128, 512
 
-#: Takes a request's connection, name and body, on the server's thread. If it raises, the connection is closed.
+#: Takes a request's connection, name and body on the server's thread. It must not wait; raising ends the connection.
 Handler = Callable[[Connection, str, bytes], object]
 
 
@@ -57,7 +57,7 @@ class Listener:
             for each in self._sockets:
                 each.listen(socket.SOMAXCONN)
                 each.setblocking(False)
-            self._server = _own_server()
+            self._server = _server.get(_Server)
             self._server.add(self, self._sockets)
             failure.pop_all()
 
@@ -73,6 +73,12 @@ class Listener:
         self._server.forget(connection)
 
 
+def reply(caller: Connection, payload: bytes) -> None:
+    """From any thread, without waiting. A caller that has yet to take its last reply is dropped instead."""
+    if _server.made:
+        _server.made.reply(caller, payload)
+
+
 class _Server:
     def __init__(self) -> None:
         self._selector = selectors.EpollSelector()  # It takes a socket while another thread waits.
@@ -81,6 +87,7 @@ class _Server:
         self._listener_of: dict[Connection, Listener] = {}
         self._silent: dict[Connection, None] = {}  # oldest first, as is the next
         self._greeted: dict[Connection, None] = {}
+        self._unsent: dict[Connection, tuple[memoryview, float]] = {}  # the rest of a reply, and its deadline
         self._abandoned = False
         start_thread("pycoll control", self._serve)
 
@@ -105,8 +112,16 @@ class _Server:
         with self._lock:
             if self._listener_of.pop(connection, None):
                 self._selector.unregister(connection.socket)
-                self._silent.pop(connection, None)
-                self._greeted.pop(connection, None)
+                for callers in (self._silent, self._greeted, self._unsent):
+                    callers.pop(connection, None)
+
+    def reply(self, connection: Connection, payload: bytes) -> None:
+        message = memoryview(connection.sign(payload) + payload)
+        with self._lock:
+            if connection in self._unsent:
+                self._end(connection, "it asks before it has taken its reply")
+            elif connection in self._listener_of:
+                self._write(connection, message)
 
     def abandon(self) -> None:
         """In a fork, whose copies of the sockets would outlive the process."""
@@ -121,17 +136,50 @@ class _Server:
 
     def _drop(self, connection: Connection) -> None:
         self.forget(connection)
+        with suppress(OSError):  # This wakes a thread that sends, for which close() would wait.
+            connection.socket.shutdown(socket.SHUT_RDWR)
         connection.close()
+
+    def _end(self, connection: Connection, why: object) -> None:
+        with self._lock:
+            listener = self._listener_of.get(connection) if self._is_proven(connection) else None
+            self._drop(connection)
+        if listener:
+            log.debug("%s: a connection has ended: %r", listener.service, why)
+            try:
+                if listener.ended:
+                    listener.ended(connection)
+            except Exception as error:  # The other services need this thread.
+                log.warning("%s: port %d failed at a connection's end: %r", listener.service, listener.port, error)
+
+    def _write(self, connection: Connection, rest: memoryview) -> None:
+        """Sends what the socket takes now. The caller holds the lock."""
+        try:
+            with suppress(BlockingIOError):
+                rest = rest[connection.socket.send(rest) :]
+        except OSError as error:
+            self._end(connection, error)
+            return
+        self._selector.modify(connection.socket, selectors.EVENT_READ | selectors.EVENT_WRITE * bool(rest), connection)
+        self._unsent.pop(connection, None)
+        if rest:
+            self._unsent[connection] = rest, time.monotonic() + PATIENCE
 
     def _serve(self) -> None:
         with suppress(OSError):  # The program has closed all its descriptors.
             while True:
-                for key, _ in self._selector.select(1 if self._silent or self._greeted else None):
+                for key, events in self._selector.select(1 if self._listener_of else None):
                     if isinstance(key.data, Listener):
                         self._accept(key.fileobj, key.data)  # type: ignore[arg-type]
-                    else:
+                    elif events & selectors.EVENT_READ:
                         self._hear(key.data)
+                    else:
+                        with self._lock:
+                            if key.data in self._unsent:
+                                self._write(key.data, self._unsent[key.data][0])
                 with self._lock:
+                    for late in [each for each, (_, until) in self._unsent.items() if time.monotonic() > until]:
+                        self._end(late, "it takes no reply")
                     for callers, most in ((self._silent, _MOST_SILENT), (self._greeted, _MOST_GREETED)):
                         while callers and (len(callers) > most or _is_late(next(iter(callers)))):
                             self._drop(next(iter(callers)))
@@ -142,7 +190,7 @@ class _Server:
                 if listening.fileno() < 0:
                     return
                 connected = refusal.enter_context(listening.accept()[0])
-                connected.settimeout(PATIENCE)
+                connected.setblocking(False)
                 if listening is not listener.socket:
                     if user_of(connected) == os.geteuid():
                         connected.sendall(f"{listener.key.kind} {listener.key.secret}".encode())
@@ -160,10 +208,9 @@ class _Server:
     def _hear(self, connection: Connection) -> None:
         if (listener := self._listener_of.get(connection)) is None:
             return None
-        proven = self._is_proven(connection)
         try:
             with self._lock:
-                if not proven:
+                if not self._is_proven(connection):
                     return self._authenticate(connection)
                 connection.fill()
             while connection in self._listener_of and (message := connection.message()) is not None:
@@ -174,12 +221,7 @@ class _Server:
                 log.warning(
                     "%s: port %d refused a caller, and names no more: %s", listener.service, listener.port, error
                 )
-            with self._lock:
-                self._drop(connection)
-            if proven:
-                log.debug("%s: a connection has ended: %r", listener.service, error)
-                if listener.ended:
-                    listener.ended(connection)
+            self._end(connection, error)
 
     def _authenticate(self, connection: Connection) -> None:
         if connection.hear_caller():
@@ -192,23 +234,4 @@ def _is_late(connection: Connection) -> bool:
     return time.monotonic() > connection.opened + PATIENCE
 
 
-_server: _Server | None = None
-_starting = threading.Lock()
-
-
-def _own_server() -> _Server:
-    global _server
-    with _starting:
-        _server = _server or _Server()
-        return _server
-
-
-def _forget() -> None:
-    global _server, _starting
-    if _server:
-        with suppress(OSError):
-            _server.abandon()
-    _server, _starting = None, threading.Lock()
-
-
-os.register_at_fork(after_in_child=_forget)
+_server = PerProcess(_Server.abandon)

@@ -9,13 +9,12 @@ from __future__ import annotations
 import json
 import queue
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any
 
 from .. import _core
 from ..control.connection import Connection
-from ..control.server import PATIENCE, Listener
+from ..control.server import Listener, reply
 from ..control.sockets import LOOPBACK, bind, free_port
 from ..environment.settings import Settings
 from .directory import Directory
@@ -79,14 +78,14 @@ class JoinServer:
         while not self._requests.empty():
             caller, request = self._requests.get()
             if request == "watch":
-                _reply(caller, b"")
+                reply(caller, b"")
             elif request == "ask":
                 self._asking.append(caller)
             elif caller in self._learning:
                 self._learning.remove(caller)
                 self._waiting.append(caller)
             elif self.teaches:
-                _reply(caller, ASK_FIRST)
+                reply(caller, ASK_FIRST)
             else:
                 self._waiting.append(caller)
         for callers in (self._asking, self._learning, self._waiting):
@@ -95,7 +94,7 @@ class JoinServer:
     def tell(self, answer: Any) -> None:
         """Something that JSON can say to all who were asking at look()."""
         for caller in self._asking:
-            _reply(caller, json.dumps(answer).encode())
+            reply(caller, json.dumps(answer).encode())
         self._learning += self._asking
         self._asking = []
 
@@ -106,14 +105,9 @@ class JoinServer:
     def invite(self, invitations: Sequence[Invitation]) -> None:
         """Lets in as many as were waiting at look(). Who has gone since will be missed where they meet."""
         for caller, invitation in zip(self._waiting, invitations, strict=True):
-            _reply(caller, json.dumps(asdict(invitation)).encode())
+            reply(caller, json.dumps(asdict(invitation)).encode())
         self._waiting = []
 
     def close(self) -> None:
         self._listener.close()
         self.directory.close()
-
-
-def _reply(caller: Connection, message: bytes) -> None:
-    with suppress(OSError):  # It has gone.
-        caller.send(message, PATIENCE)

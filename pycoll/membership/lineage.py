@@ -20,6 +20,7 @@ from .communicator import Communicator
 from .confirmation import give_up_spares
 from .join import admit, enter, join
 from .join_server import JoinServer
+from .recovery import repeat
 from .survivors import Survivors
 
 
@@ -100,15 +101,13 @@ class Lineage:
 
     def grow(self, comm: Communicator) -> Any:
         """As Communicator.grow(). comm: the caller, which raises if it is closed."""
-        while True:
-            try:
-                with agreement(comm, "grow"):
-                    join_server = self.poll_join_server()
-                grown = admit(comm, join_server, self._generation + 1, max(self._highest, *comm.members) + 1)
-                return comm if grown is None else self._replace(grown)
-            except PeerFailed as error:
-                log.info("grow: %s", error)
-                comm = comm.shrink()
+        return repeat("grow", comm, self._admit, (PeerFailed,))
+
+    def _admit(self, comm: Communicator) -> Communicator:
+        with agreement(comm, "grow"):
+            join_server = self.poll_join_server()
+        grown = admit(comm, join_server, self._generation + 1, max(self._highest, *comm.members) + 1)
+        return comm if grown is None else self._replace(grown)
 
     def rejoin(self, wait: bool) -> Any:
         """As Communicator.rejoin()."""

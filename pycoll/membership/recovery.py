@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, TypeVar
 
 import numpy as np
@@ -79,23 +78,18 @@ class Recovery:
 
         complete: this rank has the result. attempts: how often the work was interrupted since a rank was last lost.
         """
-        comm, states = self.comm, None
-        while states is None:
-            comm = comm.shrink()
-            with suppress(*LOSSES):
-                gathered = comm.allgather(np.array([self._rounds, complete, attempts], np.int64))
-                confirm(comm)
-                states = gathered.reshape(-1, 3).T
+
+        def compare(comm: Communicator) -> tuple[Communicator, np.ndarray]:
+            gathered = comm.allgather(np.array([self._rounds, complete, attempts], np.int64))
+            confirm(comm)
+            return comm, gathered.reshape(-1, 3).T
+
+        comm, states = repeat("continue", self.comm.shrink(), compare, LOSSES)
         # Ranks are in different rounds only if one was not heard while a confirmation was decided, and is again.
         stands = bool(states[0].max() > self._rounds or (states[0] + states[1]).min() > self._rounds)
         attempts = 0 if stands or comm.size < self.comm.size else int(states[2].max()) + 1
         self.comm, self._rounds = comm, self._rounds + stands
-        if attempts >= _ATTEMPTS:
-            comm.close()
-            raise Timeout(
-                f"continue: rank {comm.members[comm.rank]} was interrupted {_ATTEMPTS} times in one operation "
-                f"although all {comm.size} ranks are there; wanted it to end within its timeout"
-            )
+        _check_attempts("continue", comm, attempts)
         if attempts and comm.rank == 0:
             log.warning("continue: an operation was interrupted although all %d ranks are there", comm.size)
         if self._on_members:
@@ -108,3 +102,25 @@ class Recovery:
             self.comm, self._rounds = comm, 0
             if self._on_members:
                 self._on_members(comm.members)
+
+
+def repeat(who: str, comm: Communicator, work: Callable[[Any], Result], losses: tuple[type[Error], ...]) -> Result:
+    """Returns ``work(comm)``, and shrinks after each of `losses`. For membership's own work, which confirms itself."""
+    attempts = 0
+    while True:
+        try:
+            return work(comm)
+        except losses as loss:
+            log.info("%s: %s", who, loss)
+        size, comm = comm.size, comm.shrink()
+        attempts = 0 if comm.size < size else attempts + 1
+        _check_attempts(who, comm, attempts)
+
+
+def _check_attempts(who: str, comm: Communicator, attempts: int) -> None:
+    if attempts >= _ATTEMPTS:
+        comm.close()
+        raise Timeout(
+            f"{who}: rank {comm.members[comm.rank]} was interrupted {_ATTEMPTS} times in one operation "
+            f"although all {comm.size} ranks are there; wanted it to end within its timeout"
+        )

@@ -15,11 +15,11 @@ from ..bootstrap.redirect import Directions
 from ..bootstrap.tcp_rendezvous import listen_at
 from ..control.connection import Connection
 from ..control.dial import dial
-from ..control.server import Listener
+from ..control.server import Listener, reply
 from ..key import Key
 from ..threads import start_thread
 
-_PATIENCE = 1.0  # seconds for a caller, or for one who is called
+_PATIENCE = 1.0  # seconds for one who is called, and between two attempts at the port
 _CALLS = 4  # a second, by all members together
 
 
@@ -52,7 +52,7 @@ class RedirectServer:
     def _answer(self, caller: Connection, request: str, _: bytes) -> None:
         if request != "gather" or caller.size != self._size:
             raise ValueError("it is no rank of this job")
-        caller.send(self._directions().pack(), _PATIENCE)
+        reply(caller, self._directions().pack())
 
     def _call(self) -> None:
         # A new rank 0 does not have a key that pycoll drew. It is told addresses only, and asks for the key there.

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ..control.connection import Connection
-from ..control.server import PATIENCE, Listener
+from ..control.server import PATIENCE, Listener, reply
 from ..control.sockets import bind, bind_local
 from ..errors import TransportError
 from ..key import Key
@@ -98,7 +98,7 @@ class Monitor:
     def _reply(self, caller: Connection, request: str, body: bytes) -> None:
         if request != "clock":
             is_local = caller.socket.family == socket.AF_UNIX
-            caller.send(b"" if request == "hello" else self._answer(request, body, is_local), PATIENCE)
+            reply(caller, b"" if request == "hello" else self._answer(request, body, is_local))
             return
         self._local.release(caller)
         try:

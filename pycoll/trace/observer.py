@@ -25,7 +25,7 @@ from ..errors import Error
 from ..key import Key
 from ..logger import log
 from ..messages.agreement import headline
-from ..threads import start_thread
+from ..threads import PerProcess, start_thread
 from . import clock, flight
 from .client import Client
 from .draft import replacing
@@ -283,36 +283,21 @@ class Observer:
             each.close()
 
 
-_observer: Observer | None = None
-_starting = threading.Lock()
+_observer = PerProcess(Observer.abandon)
 
 
 def observer(settings: TraceSettings | None = None) -> Observer | None:
     """Of the rank that calls, unless that is a thread. It is started by the first call that has settings."""
-    global _observer
     if is_thread():
         return None
-    with _starting:
-        if _observer is None and settings is not None:
-            try:
-                _observer = Observer(settings)
-            except (OSError, Error) as error:
-                log.info("init: this rank cannot be looked at while it runs: %s", error)
-    return _observer
+    try:
+        return _observer.get(lambda: Observer(settings)) if settings else _observer.made
+    except (OSError, Error) as error:
+        log.info("init: this rank cannot be looked at while it runs: %s", error)
+        return None
 
 
 @atexit.register  # before the world's handler is registered, so it runs after that
 def _finish_records() -> None:
-    if _observer:
-        _observer.finish_records()
-
-
-def _forget() -> None:
-    global _observer, _starting
-    if _observer:
-        with suppress(OSError):
-            _observer.abandon()
-    _observer, _starting = None, threading.Lock()
-
-
-os.register_at_fork(after_in_child=_forget)
+    if _observer.made:
+        _observer.made.finish_records()

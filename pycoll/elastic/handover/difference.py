@@ -22,11 +22,11 @@ def complete(comm: Communicator, mine: Image, members: Sequence[int]) -> tuple[I
     members: ranks that have the state. What is common comes from all of them, the rest from the first.
     """
     is_new = comm.rank not in members
-    outline = comm.broadcast_object(mine.outline() if comm.rank == members[0] else None, root=members[0])
+    trees, common, others = comm.broadcast_object(mine.outline() if comm.rank == members[0] else None, root=members[0])
     if is_new:
-        mine = Image(outline.trees, _fitted(mine.common, outline.common), _fitted(mine.others, outline.others))
-    came = _send_differences(comm, mine.common, outline.common, members, is_new)
-    came += _send_differences(comm, mine.others, outline.others, members[:1], is_new)
+        mine = Image(trees, _fitted(mine.common, common), _fitted(mine.others, others))
+    came = _send_differences(comm, mine.common, common, members, is_new)
+    came += _send_differences(comm, mine.others, others, members[:1], is_new)
     return mine if is_new else None, came
 
 

@@ -3,6 +3,7 @@ they have taken since."""
 
 from __future__ import annotations
 
+import json
 import pickle
 import socket
 import threading
@@ -21,13 +22,14 @@ from ...key import Key
 from ...threads import start_thread
 from ..state_tree import parameters_of
 from .pieces import BYTES, Pieces
-from .state_source import Image, Shapes
+from .state_source import Image
 from .step_log import share_of, take_step, unpack
 
 _AHEAD = 2  # requests to a member that are not answered yet, so that its link does not rest
 _LATE = 4.0  # times what a piece took here: who has waited so long asks for another member's piece as well
 # Seconds without a byte after which a member counts as gone: for the state, and for steps, which all may wait for.
 _SILENCE, _STEP_SILENCE = 10.0, 2.0
+_DTYPES = {str(each): each for each in vars(torch).values() if type(each) is torch.dtype}
 
 
 class StateFetch:
@@ -45,11 +47,12 @@ class StateFetch:
         """The state as it was at one step."""
         with closing(self._call(self._addresses[0])) as first:
             first.request("outline", b"", _SILENCE)
-            outline = pickle.loads(first.receive(_SILENCE))
-        common, others = _empty(outline.common), _empty(outline.others)
+            things, *shapes = json.loads(first.receive(_SILENCE))
+            trees = {what: first.receive(_SILENCE) for what in things}
+        common, others = map(_empty, shapes)
         _Download(self._call, "common", Pieces(common.values())).run(self._addresses)
         _Download(self._call, "other", Pieces(others.values())).run(self._addresses[:1])
-        return Image(outline.trees, common, others)
+        return Image(trees, common, others)
 
     def follow(self, optimizer: torch.optim.Optimizer) -> None:
         """Takes the steps that the members have taken since, until there are no more. Raises OSError also where they
@@ -67,18 +70,16 @@ class StateFetch:
             if not (text := connection.receive(_STEP_SILENCE)):
                 taken = False
                 continue
-            step = pickle.loads(text)
+            (has, lengths), options = json.loads(text), connection.receive(_STEP_SILENCE)
             if gradients is None:
-                gradients = [
-                    _like(p) if has else None for p, has in zip(parameters_of(optimizer), step.has, strict=True)
-                ]
+                gradients = [_like(p) if it else None for p, it in zip(parameters_of(optimizer), has, strict=True)]
             given = [gradient for gradient in gradients if gradient is not None]
-            for part, length in zip(share_of(given, rank, len(self._connections)), step.lengths, strict=True):
+            for part, length in zip(share_of(given, rank, len(self._connections)), lengths, strict=True):
                 packed = np.empty(length, np.uint8)
                 connection.receive_into(packed.data, _STEP_SILENCE)
                 unpack(packed, part)
         if taken and gradients is not None:
-            take_step(optimizer, step.options, gradients)
+            take_step(optimizer, pickle.loads(options), gradients)
         return taken
 
     def close(self) -> None:
@@ -162,8 +163,8 @@ class _Download:
             return min(self._lacking.difference(asked), default=-1) if patience else -1
 
 
-def _empty(shapes: Shapes) -> dict[str, torch.Tensor]:
-    return {name: torch.empty(shape, dtype=dtype) for name, (shape, dtype) in shapes.items()}
+def _empty(shapes: dict[str, tuple[list[int], str]]) -> dict[str, torch.Tensor]:
+    return {name: torch.empty(shape, dtype=_DTYPES[dtype]) for name, (shape, dtype) in shapes.items()}
 
 
 def _like(parameter: torch.Tensor) -> torch.Tensor:

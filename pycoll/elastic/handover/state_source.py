@@ -1,16 +1,16 @@
 """Gives newcomers what they ask for, while training goes on: a copy of the state at one step, and the steps since.
 
-They call the "state" service of each member (control/requests.py). A step's message is followed by one for each part
-of this member's share of its gradients.
+They call the "state" service of each member (control/requests.py). docs/wire.md has the replies.
 """
 
 from __future__ import annotations
 
+import json
 import pickle
 import socket
 from collections.abc import Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import torch
 
@@ -38,17 +38,9 @@ class Image:
     common: dict[str, torch.Tensor]
     others: dict[str, torch.Tensor]
 
-    def outline(self) -> Outline:
-        return Outline(self.trees, shapes_of(self.common), shapes_of(self.others))
-
-
-@dataclass(frozen=True)
-class Outline:
-    """An Image without the contents of its tensors."""
-
-    trees: dict[str, bytes]
-    common: Shapes
-    others: Shapes
+    def outline(self) -> tuple[dict[str, bytes], Shapes, Shapes]:
+        """Its fields without the contents of the tensors."""
+        return self.trees, shapes_of(self.common), shapes_of(self.others)
 
 
 def shapes_of(tensors: dict[str, torch.Tensor]) -> Shapes:
@@ -115,13 +107,17 @@ class StateSource:
     def _answer(self, connection: Connection, request: str, number: int) -> None:
         """Raises LookupError for what there is not."""
         if request == "outline":
-            connection.send(pickle.dumps(self._outline), self._timeout)
-        elif request == "step":
-            if self._steps is None:
-                raise LookupError("there is no log")
-            step = self._steps.step(number)
-            connection.send(pickle.dumps(replace(step, share=[])) if step else b"", self._timeout)
-            for part in step.share if step else ():
+            trees, *shapes = self._outline
+            for message in (json.dumps([list(trees), *shapes], default=str).encode(), *trees.values()):
+                connection.send(message, self._timeout)
+        elif request != "step":
+            connection.send((self._common if request == "common" else self._others).read(number).data, self._timeout)
+        elif self._steps is None:
+            raise LookupError("there is no log")
+        elif step := self._steps.step(number):
+            connection.send(json.dumps([step.has, [part.nbytes for part in step.share]]).encode(), self._timeout)
+            connection.send(pickle.dumps(step.options), self._timeout)
+            for part in step.share:
                 connection.send(part.data, self._timeout)
         else:
-            connection.send((self._common if request == "common" else self._others).read(number).data, self._timeout)
+            connection.send(b"", self._timeout)

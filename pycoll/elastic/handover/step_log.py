@@ -20,11 +20,10 @@ from .pieces import bytes_of
 @dataclass(frozen=True)
 class Step:
     """options: of each parameter group. has: whether each parameter had a gradient. share: this rank's part of all
-    gradients, each as pack() gives it. lengths: of these, in bytes."""
+    gradients, each as pack() gives it."""
 
     options: list[dict[str, Any]]
     has: list[bool]
-    lengths: list[int]
     share: list[np.ndarray]
 
 
@@ -69,7 +68,7 @@ class StepLog:
         options = [
             {name: copy.deepcopy(v) for name, v in g.items() if name != "params"} for g in optimizer.param_groups
         ]
-        step = Step(options, [g is not None for g in gradients], [part.nbytes for part in mine], mine)
+        step = Step(options, [g is not None for g in gradients], mine)
         with self._lock:
             self._steps.append(step)
 
