@@ -3,18 +3,25 @@
 import json
 import os
 import re
+import resource
 import socket
 import subprocess
 import sys
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 
+import numpy as np
 import pytest
+from launch import run_forked
 from support.namespaces import LAUNCHER, Hosts, missing
+from support.survivors import well
+from waiting import Flags, until
 
+import pycoll
 from pycoll.control.connection import Refused
 from pycoll.control.dial import dial
 from pycoll.control.sockets import free_port
+from pycoll.environment import rank_state
 from pycoll.key import Key, split_address
 
 WORKER = str(Path(__file__).parent / "workers" / "listening.py")
@@ -42,18 +49,39 @@ def listening(pid):
 @contextmanager
 def job(folder, kind, *options):
     (running := folder / "running").touch()
-    line = [*RUN, "--launcher", "env", "-n", "2", *options, WORKER, str(running), kind]
+    line = [*RUN, "--launcher", "env", "-n", "3" if kind == "vacant" else "2", "--env", "PYCOLL_HEARTBEAT=30"]
+    line += [*options, WORKER, str(running), kind]
     with subprocess.Popen(line, stdout=subprocess.PIPE, text=True) as process:
         try:
-            yield [json.loads(process.stdout.readline()) for _ in range(2)]
+            yield sorted((json.loads(process.stdout.readline()) for _ in range(2)), key=lambda each: each["rank"])
         finally:
             running.unlink()
         assert process.wait(60) == 0
 
 
+@contextmanager
+def strangers_at(port, takes_datagrams):
+    """1,000 of them, idle, slow or with garbage."""
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with ExitStack() as held, socket.socket(type=socket.SOCK_DGRAM) as datagrams:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
+        held.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        for i in range(1000):
+            said = os.urandom((0, 3, 300)[i % 3])
+            held.enter_context(socket.create_connection(("127.0.0.1", port), 30)).sendall(said)
+            if takes_datagrams:
+                datagrams.sendto(said, ("127.0.0.1", port))
+        yield
+
+
+def resident_bytes(pid):
+    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * resource.getpagesize()
+
+
 @pytest.mark.cold
-@pytest.mark.parametrize("kind", ["plain", "elastic", "handover", "traced"])
+@pytest.mark.parametrize("kind", ["plain", "elastic", "handover", "traced", "vacant"])
 def test_every_listener_is_documented_and_guarded(kind, tmp_path):
+    """Also among strangers, who come to each of rank 0's ports. The ranks check their sums meanwhile."""
     if kind in ("handover", "traced"):
         pytest.importorskip("torch" if kind == "handover" else "prometheus_client")
     metrics = free_port()
@@ -65,9 +93,11 @@ def test_every_listener_is_documented_and_guarded(kind, tmp_path):
             asking = newcomer.enter_context(closing(dial([ranks[0]["join"]], Key(), 60)))
             asking.request("ask", b"", 5)
             names |= {int(address.rpartition(":")[2]): "state" for address in json.loads(asking.receive(60))}
+        if kind == "vacant":
+            until(lambda: ranks[0]["ports"]["rendezvous"] in listening(ranks[0]["pid"])["tcp"])
         seen = set()
         for rank in ranks:
-            found = listening(rank["pid"])
+            found, memory = listening(rank["pid"]), resident_bytes(rank["pid"])
             assert found["udp"] == {rank["ports"]["data"]}
             assert all(f"`{name[1:].rpartition('-')[0]}-" in PAGE for name in found["unix"]), found
             for port in found["tcp"]:
@@ -76,10 +106,12 @@ def test_every_listener_is_documented_and_guarded(kind, tmp_path):
                 if name == "metrics":
                     assert "public" in row
                     continue
-                with pytest.raises(ConnectionError if name == "data" else Refused):
-                    dial([f"127.0.0.1:{port}"], Key("", "open"), 60, once=True)
-        more = {"plain": [], "elastic": ["join"], "handover": ["join", "state"], "traced": ["join", "monitor"]}[kind]
-        assert seen - {"metrics"} == {"data", *more}
+                with nullcontext() if rank["rank"] else strangers_at(port, port in found["udp"]):
+                    with pytest.raises(ConnectionError if name == "data" else Refused):
+                        dial([f"127.0.0.1:{port}"], Key("", "open"), 60, once=True)
+                    assert resident_bytes(rank["pid"]) - memory <= 10e6
+        more = {"handover": ["state"], "traced": ["monitor"], "vacant": ["rendezvous"]}.get(kind, [])
+        assert seen - {"metrics"} == {"data", *["join"] * (kind != "plain"), *more}
 
 
 MEMBER = """
@@ -202,3 +234,48 @@ def test_a_job_without_a_key_warns_once_when_it_opens():
     first, second = (rank.communicate(timeout=90)[1] for rank in ranks)
     assert [rank.returncode for rank in ranks] == [0, 0], (first, second)
     assert first.startswith("began") and (first + second).count("set PYCOLL_SECRET") == 1
+
+
+def test_a_join_address_is_not_written_to_a_folder_of_another_user(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYCOLL_RUN_DIR", str(tmp_path))
+    monkeypatch.setenv("PYCOLL_RUN_RANK", "0")
+    rank_state.publish("own")
+    monkeypatch.setattr(os, "geteuid", lambda: tmp_path.stat().st_uid + 1)
+    rank_state.publish("KEY@host:1")
+    assert (tmp_path / "join.0").read_text() == "own"
+
+
+def test_a_message_is_not_received_once_close_has_ended_its_send(monkeypatch):
+    """The receiver comes while the sender's close() is still under way."""
+    monkeypatch.setenv("PYCOLL_SINGLE_COPY", "1")
+    flags = Flags()
+
+    def body(comm):
+        x = np.ones(8 << 20, np.uint8)
+        comm.barrier()
+        if comm.rank == 0:
+            comm.send(x, 1, wait=False)._when_done(lambda: (x.fill(2), flags.set(0), flags.wait(1)))
+            comm.timeout = 0.05  # for which close() waits; the send keeps its own
+            comm.close()
+        else:
+            flags.wait(0)
+            work = comm.recv(x, 0, wait=False)
+            with suppress(pycoll.Error):
+                work.wait(0.2)
+            flags.set(1)
+            assert isinstance(work.exception(), pycoll.Error)
+
+    well(run_forked(2, body), set())
+
+
+@pytest.mark.parametrize(("transport", "each"), [("shm", 1), ("tcp", 4)])
+def test_a_rank_has_as_many_descriptors_as_documented(transport, each):
+    """docs/transports.md has these numbers."""
+
+    def body(comm):
+        comm.alltoall(np.ones(1024 * comm.size))
+        assert len(os.listdir("/proc/self/fd")) - inherited <= 20 + each * comm.size
+        comm.barrier()
+
+    inherited = len(os.listdir("/proc/self/fd"))
+    well(run_forked(32, body, transport=transport, heartbeat=30), set())

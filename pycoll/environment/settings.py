@@ -17,7 +17,7 @@ from .job import Job
 from .trace_settings import TraceSettings
 from .tuning import Rule, algorithm_names, load_rules
 
-#: What users may set. docs/transports.md says what each means; a test compares.
+#: What users may set. docs/settings.md says what each means; a test compares.
 NAMES = (
     "PYCOLL_ALGO",
     "PYCOLL_CUDA_MPI",

@@ -15,10 +15,18 @@ from pycoll.trace.observer import observer
 running, kind = Path(sys.argv[1]), sys.argv[2]
 if kind == "traced":  # Monitors open a port only in a job of several machines.
     group.node_key = lambda: f"node {os.getpid()}"
+if kind == "vacant":  # As under another launcher: `pycoll run` tells new ranks itself where to join.
+    del os.environ["PYCOLL_RUN_RANK"]
 comm = pycoll.init(60, "tcp", on_failure="continue")
+if kind == "vacant":  # The rendezvous opens again while a first rank is missing.
+    if comm.grow().rank == 2:
+        comm.close()
+        sys.exit()
+    comm.grow().grow()
 handover = pycoll.Handover(comm=comm) if kind == "handover" else None
 ports = {"data": comm._roster.tcp_link.port, "monitor": observer().card()[2]}
-about = {"pid": os.getpid(), "ports": ports, "join": comm.join_address if kind != "plain" else ""}
+ports["rendezvous"] = int(os.environ["MASTER_PORT"])
+about = {"rank": comm.rank, "pid": os.getpid(), "ports": ports, "join": comm.join_address if kind != "plain" else ""}
 print(json.dumps(about), flush=True)
 while comm.allreduce(np.array([running.exists()]), "min")[0]:
     assert comm.allreduce(np.ones(1000))[0] == comm.size == 2
