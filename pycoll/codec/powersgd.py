@@ -7,6 +7,7 @@ import math
 import sys
 import time
 from dataclasses import dataclass
+from operator import methodcaller
 from typing import Any
 
 import numpy as np
@@ -68,7 +69,6 @@ class _Run:
     ) -> None:
         self._clock = _Clock()
         self._comm, self._options, self._feedback, self._result = comm, options, feedback, out
-        self._divisor = comm.size if options["op"] == "avg" else 1
         inputs = [_plain(array, comm.rank) for array in _listed(x)]
         self._outputs = [_plain(array, comm.rank) for array in _listed(out)]
         self._library = _library_of(inputs)
@@ -230,17 +230,11 @@ class _NumPy:
 class _Torch:
     """The same of tensors on a CUDA device."""
 
+    finite, copy = methodcaller("isfinite"), methodcaller("clone")
+
     @staticmethod
     def join(parts: list[Any]) -> Any:
         return sys.modules["torch"].cat(parts)
-
-    @staticmethod
-    def finite(x: Any) -> Any:
-        return x.isfinite()
-
-    @staticmethod
-    def copy(x: Any) -> Any:
-        return x.clone()
 
     @staticmethod
     def like(x: np.ndarray, other: Any) -> Any:

@@ -9,6 +9,7 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -271,10 +272,7 @@ class Federation:
         from .secure.round import TooFewShares, secure_sum
 
         assert self.method.secure is not None
-
-        def ask(kind: Kind, clients: dict[int, np.ndarray], common: np.ndarray) -> Iterator[Reply]:
-            return self._ask(link, report, kind, clients, common)
-
+        ask = partial(self._ask, link, report)
         try:
             total, weight, report.reported = secure_sum(
                 ask, report.round, report.asked, self.method.secure, self.parameters

@@ -165,10 +165,9 @@ class Gossip:
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's state, which differs between ranks. Waits for a pending exchange."""
         self._receive()
-        arrays = {name: stored(array) for name, array in self._state.items()}
-        pending = None if self._correction is None else stored(self._correction)
         who = {"version": VERSION, "rank": self._comm.rank, "ranks": self._comm.size}
-        return {**who, "step": self.step, "weight": self.weight, "arrays": arrays, "pending": pending}
+        own = {"step": self.step, "weight": self.weight, "arrays": self._state, "pending": self._correction}
+        return _with_arrays({**who, **own})
 
     def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
         """The states of all ranks, on rank `root`; None on the others. Collective."""
@@ -308,7 +307,7 @@ class Gossip:
 
 
 def _with_arrays(state: dict[str, Any]) -> dict[str, Any]:
-    """A state that has come from another rank, with arrays again where pickling has made tensors of them."""
+    """The state with copies of its arrays, also where pickling has made tensors of them."""
     pending = None if state["pending"] is None else stored(state["pending"])
     return {**state, "arrays": {name: stored(array) for name, array in state["arrays"].items()}, "pending": pending}
 

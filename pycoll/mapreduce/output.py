@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import PurePosixPath
+from posixpath import basename
 from typing import Any
 
 import numpy as np
@@ -75,7 +75,7 @@ class Output:
         system, path = self._place()
         system.makedirs(path, exist_ok=True)
         entries = system.ls(path, detail=True)
-        self.old = [e["name"] for e in entries if e["type"] == "file" and _SHARD.fullmatch(_last(e["name"]))]
+        self.old = [e["name"] for e in entries if e["type"] == "file" and _SHARD.fullmatch(basename(e["name"]))]
         if self.old and not self._overwrite:
             raise InvalidArgument(
                 f"mapreduce: {self.folder} has {len(self.old)} shards already; overwrite=True replaces them"
@@ -104,7 +104,7 @@ class Output:
         with agreement(self._comm, "mapreduce"):
             new = {self._name(rank) for rank in range(self._comm.size)}
             for old in self.old:
-                if _last(old) not in new and system.exists(old):
+                if basename(old) not in new and system.exists(old):
                     with suppress(FileNotFoundError):  # another rank that sees this folder was first
                         system.rm(old)
 
@@ -116,7 +116,7 @@ class Output:
         system, path = self._place()
         written = [self._name(rank) for rank in range(self._comm.size) if begun]
         with agreement(comm, "mapreduce"):
-            self._written, kept = None, set(map(_last, self.old))
+            self._written, kept = None, set(map(basename, self.old))
             for name in [f".{name}.draft" for name in written] + [name for name in written if name not in kept]:
                 if comm.rank == 0 and system.exists(f"{path}/{name}"):
                     system.rm(f"{path}/{name}")
@@ -136,10 +136,6 @@ class Output:
     def _place(self) -> tuple[Any, str]:
         system, path = file_system(self.folder, self.options)
         return system, path.rstrip("/")
-
-
-def _last(path: str) -> str:
-    return PurePosixPath(path).name
 
 
 def _lines(merge: Merge, bytes: int) -> Iterator[Any]:

@@ -83,7 +83,7 @@ class BucketBase:
     waiting: int  # gradients that this round still lacks
     _comm: Communicator
     _memory: torch.Tensor
-    _work: Any
+    _work: Any = None
     _version = 0
 
     def __init__(self) -> None:
@@ -121,6 +121,14 @@ class BucketBase:
     def wait(self) -> None:
         """Until the average is there; finish() is still to come."""
         self._work.wait()
+
+    def finish(self) -> None:
+        """Waits for the average, and is ready for the gradients of the next round."""
+        self._work.wait()
+        self._work = None
+        for entry in self.entries:
+            entry.ready = False
+        self.waiting = len(self.entries)
 
     # For rounds that are repeated.
 
@@ -187,7 +195,6 @@ class Bucket(BucketBase):
         self._shared = comm.node_size > 1  # other ranks have mapped the memory
         self._present = self._memory[count:]
         self._comm = comm
-        self._work: Any = None
         self.entries = [
             Entry(name, parameter, view_of(self._memory, begin, parameter))
             for (name, parameter), begin in zip(named, begins, strict=True)
@@ -215,10 +222,6 @@ class Bucket(BucketBase):
                 entry.parameter.grad = entry.view
         self.note()
 
-    @property
-    def bytes(self) -> int:
-        return self._memory.numel() * self._memory.itemsize
-
     def launch(self) -> None:
         """Starts averaging. Gradients that have not come are taken as they are now: zeros where there is none."""
         self._present.fill_(1)
@@ -230,19 +233,17 @@ class Bucket(BucketBase):
 
     def finish(self) -> None:
         """Waits for the average and hands it to parameters that had no gradient here but had one elsewhere."""
-        self._work.wait()
-        self._work = None
-        if self.waiting:
+        lacked = self.waiting
+        super().finish()
+        if lacked:
             for entry, present in zip(self.entries, self._present.tolist(), strict=True):
                 if entry.parameter.grad is None and present:
                     entry.parameter.grad = entry.view
         for entry in self.entries:
-            entry.ready = False
             if self._momentum and entry.parameter.grad is not None:
                 velocity = self.velocities[entry.name].mul_(self._momentum).add_(entry.view)
                 entry.view.copy_(velocity)
                 drop_non_finite_(velocity)
-        self.waiting = len(self.entries)
 
 
 def drop_non_finite_(memory: torch.Tensor) -> None:

@@ -96,9 +96,6 @@ def check_residuals(who: str, rank: int, ranks: int, states: Sequence[State]) ->
 def warn_of_residuals(who: str, rank: int, lacking: Collection[int]) -> None:
     """lacking: ranks of the time when the checkpoint was saved."""
     if lacking:
-        warnings.warn(
-            f"{who}: rank {rank} goes on without the residuals of rank {', '.join(map(str, sorted(lacking)))}, so what "
-            "error feedback had not sent there is lost; a full_state_dict(), loaded by as many ranks, keeps them",
-            RuntimeWarning,
-            stacklevel=4,
-        )
+        ranks = ", ".join(map(str, sorted(lacking)))
+        cause = f"goes on without the residuals of rank {ranks}, so what error feedback had not sent there is lost"
+        warn_of_loss(who, rank, f"{cause}; a full_state_dict(), loaded by as many ranks, keeps them")

@@ -35,7 +35,6 @@ class CompressedBucket(BucketBase):
         self.residual = self._mean.residual
         self.velocity = torch.zeros(begin, device=first.device) if how.momentum else None
         self._meant: Any = None  # velocity + residual of the operation under way, where what is sent is masked
-        self._work: Any = None
         self.waiting = len(named)
         self._dense = False  # some sparse payload of the last operation travelled dense
         self.step = 0  # number of the next operation
@@ -76,8 +75,7 @@ class CompressedBucket(BucketBase):
 
     def finish(self) -> None:
         """Waits for the mean."""
-        self._work.wait()
-        self._work = None
+        super().finish()
         self._log_density()
         if self.velocity is not None:
             drop_non_finite_(self.velocity)
@@ -86,9 +84,6 @@ class CompressedBucket(BucketBase):
             sent = (self.residual.abs() * 2 <= self._meant.abs()) & (self._meant != 0)
             self.velocity.masked_fill_(sent, 0)
             self._meant = None
-        for entry in self.entries:
-            entry.ready = False
-        self.waiting = len(self.entries)
 
     def _log_density(self) -> None:
         """Says once when sparse chunks have become cheaper dense, and once when they are sparse again."""

@@ -231,9 +231,7 @@ class ShardedOptimizer(DividedOptimizer):
         if self._comm.size == 1:
             return
         self._broadcast_parameters(root)
-        groups = self._comm.broadcast_object(self._shards.groups(), root)
-        for group, saved in zip(self.param_groups, groups, strict=True):
-            group.update({**saved, "params": group["params"]})
+        self.load_common_state(self._comm.broadcast_object(self.common_state(), root))
 
     def close(self) -> None:
         """Removes the hooks, gives parameters memory of their own, and closes the gradients' communicator. The wrapped

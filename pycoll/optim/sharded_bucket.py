@@ -146,7 +146,6 @@ class ShardedBucket(BucketBase):
         self.copies = [piece for rank in self._kept_for for piece in self._pieces_of(rank, self._gradients[rank])]
         self._before: list[torch.Tensor | None] = []  # gradients as they came, where a round may be repeated
         self.waiting = len(named)
-        self._work: Any = None
 
     def _pieces_of(self, rank: int, means: torch.Tensor) -> list[Piece]:
         """What lies in the chunk of a rank, whose gradients' means come to be in `means`."""
@@ -194,11 +193,7 @@ class ShardedBucket(BucketBase):
 
     def finish(self) -> None:
         """Waits for the means of this rank's pieces, of parameters that are present."""
-        self._work.wait()
-        self._work = None
-        for entry in self.entries:
-            entry.ready = False
-        self.waiting = len(self.entries)
+        super().finish()
         for piece in (*self.pieces, *self.copies):
             piece.own.grad = piece.mean if piece.entry.present else None
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -11,6 +12,11 @@ from ..comm import Communicator
 from ..errors import InvalidArgument
 from ..torch_versions import CLIPPING, OLDEST, check_torch
 from .model_wrappers import FirstPass
+
+
+def _delegated(name: str, doc: str) -> Any:
+    """A property that reads and writes the wrapped optimizer's attribute."""
+    return property(attrgetter(f"optimizer.{name}"), lambda self, value: setattr(self.optimizer, name, value), doc=doc)
 
 
 class OptimizerWrapper(torch.optim.Optimizer):
@@ -72,32 +78,9 @@ class OptimizerWrapper(torch.optim.Optimizer):
 
     # What the wrapped one has.
 
-    @property
-    def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
-        """The wrapped optimizer's parameter groups."""
-        return self.optimizer.param_groups
-
-    @param_groups.setter
-    def param_groups(self, groups: list[dict[str, Any]]) -> None:
-        self.optimizer.param_groups = groups
-
-    @property
-    def state(self) -> Any:  # type: ignore[override]
-        """The wrapped optimizer's state."""
-        return self.optimizer.state
-
-    @state.setter
-    def state(self, state: Any) -> None:
-        self.optimizer.state = state
-
-    @property
-    def defaults(self) -> dict[str, Any]:  # type: ignore[override]
-        """The wrapped optimizer's default options."""
-        return self.optimizer.defaults
-
-    @defaults.setter
-    def defaults(self, defaults: dict[str, Any]) -> None:
-        self.optimizer.defaults = defaults
+    param_groups = _delegated("param_groups", "The wrapped optimizer's parameter groups.")
+    state = _delegated("state", "The wrapped optimizer's state.")
+    defaults = _delegated("defaults", "The wrapped optimizer's default options.")
 
     def __getattr__(self, name: str) -> Any:
         # For what is missing here: above all the dictionaries of hooks, so that a hook registered on either runs once.

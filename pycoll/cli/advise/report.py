@@ -57,13 +57,9 @@ def rows_of(
         row(HALVES, lambda b, group: dense(b.count, group, add, 2), None),
     ]
     for name, codec in codecs.items():
-        cost = partial(_compressed, codec, speeds[name], add)
+        cost = partial(compressed, codec, speed=speeds[name], add=add)
         rows.append(row(name, cost, pays_below(codec, buckets, group, speeds[name], add)))
     return rows
-
-
-def _compressed(codec: Codec, speed: Speed, add: float, bucket: Bucket, group: Group) -> Cost:
-    return compressed(codec, bucket, group, speed, add)
 
 
 def total(costs: Iterable[Cost]) -> Cost:

@@ -211,10 +211,9 @@ class Bench:
         return np.empty(count, dtype) if isinstance(dtype, str) else torch.empty(count, dtype=dtype)
 
     def _check(self, case: Case, contestant: Contestant) -> tuple[int | None, int | None, float | None]:
-        if self.arguments.no_check or not self.collective.has_data:
-            contestant.call()
-            return None, None, None
         contestant.call()
+        if self.arguments.no_check or not self.collective.has_data:
+            return None, None, None
         wrong, checked, error = check(case, self.collective, contestant.array)
         wrong, checked = (int(value) for value in self.total(wrong, checked))
         return wrong, checked, self.largest(error)
