@@ -32,6 +32,14 @@ class Refused(ConnectionError):
     """The two ends have different keys."""
 
 
+def may_greet(connected: socket.socket) -> bool:
+    """False if the caller's first bytes show that it sends no greeting. It does not wait. Raises OSError."""
+    try:
+        return _MAGIC.startswith(connected.recv(len(_MAGIC), socket.MSG_PEEK | socket.MSG_DONTWAIT))
+    except BlockingIOError:
+        return True
+
+
 class Connection:
     """Methods raise OSError when it has ended, and ValueError for bytes that no holder of the key has sent.
 

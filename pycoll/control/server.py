@@ -17,12 +17,13 @@ from ..key import Key
 from ..logger import log
 from ..threads import PerProcess, start_thread
 from . import requests
-from .connection import Connection, Refused
+from .connection import Connection, Refused, may_greet
 from .sockets import bind_local, key_socket_of, user_of
 
 PATIENCE = 5  # seconds for a caller to prove itself, and to take more of a reply
 # Callers that may wait at once. Only those with the key can greet, so the silent ones never push a rank out.
 _MOST_SILENT, _MOST_GREETED = 128, 512
+_AT_ONCE = 16  # callers that are accepted before the others are heard again
 
 #: Takes a request's connection, name and body on the server's thread. It must not wait; raising ends the connection.
 Handler = Callable[[Connection, str, bytes], object]
@@ -186,24 +187,33 @@ class _Server:
 
     def _accept(self, listening: socket.socket, listener: Listener) -> None:
         try:
-            with self._lock, ExitStack() as refusal:
-                if listening.fileno() < 0:
-                    return
-                connected = refusal.enter_context(listening.accept()[0])
-                connected.setblocking(False)
-                if listening is not listener.socket:
-                    if user_of(connected) == os.geteuid():
-                        connected.sendall(f"{listener.key.kind} {listener.key.secret}".encode())
-                elif listener.port or user_of(connected) in (os.geteuid(), 0):
-                    connection = Connection(connected, listener.key)
-                    connection.most_bytes = requests.most_bytes(listener.service)
-                    self._selector.register(connected, selectors.EVENT_READ, connection)
-                    self._listener_of[connection], self._silent[connection] = listener, None
-                    refusal.pop_all()
-        except (BlockingIOError, ConnectionError):  # The caller has gone.
+            with self._lock:
+                for _ in range(_AT_ONCE if listening.fileno() >= 0 else 0):
+                    connected, kept = listening.accept()[0], False
+                    try:
+                        kept = self._take(connected, listener, listening)
+                    finally:
+                        if not kept:
+                            connected.close()
+        except (BlockingIOError, ConnectionError):  # Nobody else is there, or the caller has gone.
             return
         except OSError:  # No descriptor is left, and the caller stays in the backlog.
             time.sleep(0.05)
+
+    def _take(self, connected: socket.socket, listener: Listener, listening: socket.socket) -> bool:
+        """True if the caller is heard from now on. Garbage is turned away before anything is made for it."""
+        if listening is not listener.socket:
+            if user_of(connected) == os.geteuid():
+                connected.send(f"{listener.key.kind} {listener.key.secret}".encode(), socket.MSG_DONTWAIT)
+            return False
+        if not (may_greet(connected) if listener.port else user_of(connected) in (os.geteuid(), 0)):
+            return False
+        connected.setblocking(False)
+        connection = Connection(connected, listener.key)
+        connection.most_bytes = requests.most_bytes(listener.service)
+        self._selector.register(connected, selectors.EVENT_READ, connection)
+        self._listener_of[connection], self._silent[connection] = listener, None
+        return True
 
     def _hear(self, connection: Connection) -> None:
         if (listener := self._listener_of.get(connection)) is None:
