@@ -125,8 +125,16 @@ class Peers {
   virtual void leave_out_stopped(double) {}
   // True if the peer's process is stopped (SIGSTOP, a debugger), as far as that is known.
   virtual bool stopped(int rank) const { return rank < 0; }
-  // What is known of a rank by itself, whatever has failed. gone: that is certain.
+  // What is known of a rank by itself, whatever has failed. gone: that is certain. silent: for longer than the
+  // patience; it is alive again once it is heard again.
   virtual Life life(int rank) { return has_left(rank) ? Life::gone : Life::alive; }
+  // Seconds for which a rank has been silent or stopped; 0 if it is not, infinite if it will never be heard again.
+  virtual double silence(int) { return 0; }
+  // The others have agreed to go on without the rank. It is told as soon as it can be reached, whatever this one does
+  // by then. Where messages always arrive, those of the agreement do that.
+  virtual void exclude(int) {}
+  // Whether a peer has told this rank so.
+  virtual bool is_excluded() const { return false; }
 
  protected:
   // For those whose status and failure lie in memory that ranks share.
