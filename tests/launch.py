@@ -240,7 +240,7 @@ class Outcome:
 
 def patience(transport: str) -> float:
     """Seconds of silence that forked ranks allow. Over TCP a busy machine makes healthy ranks silent, too."""
-    return 30.0 if transport == "tcp" else Settings.heartbeat
+    return 30.0 if transport == "tcp" else 0.25
 
 
 def run_forked(

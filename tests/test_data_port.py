@@ -23,19 +23,19 @@ from pycoll.environment.settings import Settings
 from pycoll.key import Key
 
 KEY = bytes(range(32))
-NOTES, HEARTBEAT, ANSWER = 0, 2, 3
+NOTES, HEARTBEAT, ANSWER = 0, 1, 2
 
 
 def hello(purpose, serial, sender=1, receiver=0, key=KEY):
     """As docs/wire.md has it."""
-    head = struct.pack("<IHBBQiiIHH", 0x50434F54, 3, purpose, 0, serial, sender, receiver, 0, 0, 0)
+    head = struct.pack("<IHBBQii16x", 0x50434F54, 4, purpose, 0, serial, sender, receiver)
     return head + hmac.digest(key, head, "sha256")
 
 
 def reply_to(link, message):
     with socket.create_connection(("127.0.0.1", link.port), 30) as connection:
         connection.sendall(message)
-        return connection.recv(64)
+        return connection.recv(72)
 
 
 def eventually(holds):
@@ -46,7 +46,7 @@ def eventually(holds):
 
 
 def test_a_hello_needs_the_key_and_counts_once():
-    link = _core.TcpLink(KEY, 0, 3, 30, ["127.0.0.1"])
+    link = _core.TcpLink(KEY, 0, 3, (30, 30), ["127.0.0.1"])
     assert reply_to(link, hello(NOTES, 1, key=bytes(32))) == b""
     assert reply_to(link, hello(NOTES, 1, sender=2, receiver=1)) == b""
     assert reply_to(link, hello(NOTES, 1)) == hello(ANSWER, 1, sender=0, receiver=1)
@@ -55,7 +55,7 @@ def test_a_hello_needs_the_key_and_counts_once():
 
 
 def test_a_heartbeat_needs_the_key_and_counts_once():
-    link = _core.TcpLink(KEY, 0, 2, 30, ["127.0.0.1"])
+    link = _core.TcpLink(KEY, 0, 2, (30, 30), ["127.0.0.1"])
     wrong = [hello(HEARTBEAT, 5), hello(HEARTBEAT, 4), hello(HEARTBEAT, 9, key=bytes(32)), hello(HEARTBEAT, 9) + b"!"]
     with socket.socket(type=socket.SOCK_DGRAM) as sender:
         for message in [hello(HEARTBEAT, 5), hello(HEARTBEAT, 6), *wrong]:

@@ -42,6 +42,10 @@ std::shared_ptr<Communicator> make(std::shared_ptr<Transport> node, std::shared_
           }};
 }
 
+void set_patience(Communicator& self, double stopped, double silent, bool needs_quorum) {
+  self.set_patience({stopped, silent, needs_quorum});
+}
+
 void add_region(Communicator& self, uint32_t id, const std::shared_ptr<Segment>& segment, size_t stride) {
   self.add_region(id, Region::of({segment, segment->data()}, stride, self.node_size()), {});
 }
@@ -69,7 +73,7 @@ void bind_communicator(py::module_& m) {
       .def("_close", &Communicator::close, py::call_guard<py::gil_scoped_release>())
       .def("_hand_over", &Communicator::hand_over, py::call_guard<py::gil_scoped_release>())
       .def("_abort", &Communicator::abort, py::arg("why"), py::call_guard<py::gil_scoped_release>())
-      .def("_leave_out_stopped", &Communicator::leave_out_stopped, py::arg("seconds"))
+      .def("_set_patience", &set_patience, py::arg("stopped"), py::arg("silent"), py::arg("needs_quorum"))
       .def_property_readonly("_trace", &Communicator::trace)
       .def("_refuse", &Communicator::refuse, py::arg("sentence"), py::call_guard<py::gil_scoped_release>())
       .def_property_readonly("failed", &Communicator::failed, "True after a failure that the group cannot go on after.")

@@ -11,25 +11,26 @@ namespace {
 
 using Hosts = std::vector<std::string>;
 
-std::shared_ptr<TcpLink> make_link(const std::string& key, int rank, int size, double silence, const Hosts& hosts) {
+std::shared_ptr<TcpLink> make_link(const std::string& key, int rank, int size, std::pair<double, double> silence,
+                                   const Hosts& hosts) {
   tcp::Key bytes{};
   PYCOLL_CHECK(key.size() == bytes.size(), "TcpLink: got a key of ", key.size(), " bytes, wanted ", bytes.size());
   std::ranges::copy(std::as_bytes(std::span(key)), bytes.begin());
-  return {new TcpLink(bytes, rank, size, silence, hosts), [](TcpLink* last) {
+  return {new TcpLink(bytes, rank, size, {silence.first, silence.second}, hosts), [](TcpLink* last) {
             if (last->in_fork()) return;  // its thread is not there to be joined
-            if (!PyGILState_Check()) return delete last;
-            const py::gil_scoped_release unlocked;
-            delete last;
+            std::optional<py::gil_scoped_release> unlocked;
+            if (PyGILState_Check()) unlocked.emplace();
+            TcpLink::retire(std::unique_ptr<TcpLink>(last));
           }};
 }
 
-using PlaceTuple = std::tuple<std::string, Hosts, uint16_t, Hosts, Hosts>;
+using PlaceTuple = std::tuple<std::string, Hosts, uint16_t, Hosts, Hosts, std::string>;
 
-void connect(TcpLink& link, const std::vector<PlaceTuple>& given, std::vector<std::string> interfaces, double seconds) {
+void connect(TcpLink& link, const std::vector<PlaceTuple>& given, const std::vector<std::string>& interfaces) {
   std::vector<tcp::Place> places;
-  for (const auto& [name, hosts, port, rails, unbound] : given) places.push_back({name, hosts, port, rails, unbound});
-  const py::gil_scoped_release unlocked;
-  link.connect(places, Deadline::after(seconds), std::move(interfaces));
+  for (const auto& [name, hosts, port, rails, unbound, prefix] : given)
+    places.push_back({name, hosts, port, rails, unbound, prefix});
+  link.connect(places, interfaces);
 }
 
 std::shared_ptr<Transport> transport(const std::shared_ptr<TcpLink>& link, int rank, std::vector<Member> members,
@@ -60,7 +61,9 @@ void bind_tcp(py::module_& m) {
       .def_property_readonly("round_trip", &TcpLink::round_trip, "Seconds, there and back, to the farthest rank.")
       .def_property_readonly("refused", &TcpLink::refused,
                              "Connections and datagrams that brought no valid proof, or none in time.")
-      .def("connect", &connect, py::arg("places"), py::arg("interfaces"), py::arg("seconds"))
+      .def("connect", &connect, py::arg("places"), py::arg("interfaces"))
+      .def("await_joined", &TcpLink::await_joined, py::arg("seconds"), unlocked)
+      .def("adopt", &TcpLink::adopt, py::arg("fd"))
       .def("new_inbox", &TcpLink::new_inbox)
       .def("drop_inbox", &drop, py::arg("inbox"))
       .def(
@@ -68,7 +71,7 @@ void bind_tcp(py::module_& m) {
           py::arg("pid"))
       .def("transport", &transport, py::arg("rank"), py::arg("members"), py::arg("addresses"), py::arg("node"),
            py::arg("crowded"), py::arg("round_trip"))
-      .def("flush", &TcpLink::flush, unlocked);
+      .def("linger", [](TcpLink& link) { link.linger(true); }, unlocked);
 }
 
 }  // namespace pycoll::bind

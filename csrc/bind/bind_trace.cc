@@ -3,6 +3,7 @@
 
 #include "bind/bind.h"
 #include "trace/alarm.h"
+#include "trace/silences.h"
 #include "trace/trace.h"
 
 namespace pycoll::bind {
@@ -63,6 +64,14 @@ py::list names_of_all(int count) {
   return names;
 }
 
+py::list silences() {
+  constexpr const char* kStates[] = {"silent", "heard", "lost"};
+  py::list all;
+  for (const trace::Silence& each : trace::silences())
+    all.append(py::make_tuple(each.rank, each.host, kStates[int(each.state)], each.seconds, each.count));
+  return all;
+}
+
 }  // namespace
 
 void bind_trace(py::module_& m) {
@@ -75,6 +84,10 @@ void bind_trace(py::module_& m) {
       .def_readwrite("paused", &Trace::paused);
   m.def("describe_event", &describe_event, py::arg("event"));
   m.def("set_alarm", &trace::set_alarm, py::arg("socket"));
+  m.def(
+      "silences", &silences,
+      "The latest silence of each rank: its number, its host, \"silent\", \"heard\" or \"lost\", seconds, and how many "
+      "it has had.");
   m.attr("KINDS") = names_of_all<Kind>(kKinds);
   m.attr("ALGOS") = names_of_all<Algo>(kAlgos);
   m.attr("DTYPES") = names_of_all<DType>(kDTypes);

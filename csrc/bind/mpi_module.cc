@@ -90,12 +90,12 @@ void complete(MPI_Request request, const char* what, double seconds) {
 }
 
 // Over a communicator of the same ranks for pycoll alone.
-MpiLink* make_link(uintptr_t handle, double seconds, double silence) {
+MpiLink* make_link(uintptr_t handle, double seconds, std::pair<double, double> silence) {
   MPI_Comm copy;
   MPI_Request request;
   PYCOLL_MPI(MPI_Comm_idup(comm_of(handle), &copy, &request));
   complete(request, "MPI_Comm_idup", seconds);
-  return new MpiLink(copy, silence);
+  return new MpiLink(copy, {silence.first, silence.second});
 }
 
 // True if all ranks of the communicator are ranks of the link.

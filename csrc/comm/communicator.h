@@ -63,7 +63,10 @@ class Communicator {
   // too.
   void abort(const std::string& why);
   // As of its peers.
-  void leave_out_stopped(double seconds) { peers_.leave_out_stopped(seconds); }
+  void set_patience(const Patience& patience) {
+    peers_.set_patience(patience);
+    world_->peers().set_patience(patience);
+  }
   bool closed() const { return closed_.load(); }
   // True in a fork of the rank, which is no rank: its operations raise, and it must not destroy the communicator, whose
   // threads stayed behind.

@@ -3,7 +3,7 @@
 
 namespace pycoll::trace {
 
-enum class Alarm : char { failure = 'f', signal = 's' };
+enum class Alarm : char { failure = 'f', signal = 's', silence = 'q' };
 
 // -1: nobody listens. With a socket, SIGUSR1 rings too, and then goes on to the handler that it had.
 void set_alarm(int socket);

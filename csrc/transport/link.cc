@@ -4,6 +4,35 @@
 
 namespace pycoll {
 
+Link::~Link() {
+  while (!reported_.empty()) report_end_of_silence(reported_.begin()->first, trace::Silence::State::lost);
+}
+
+void Link::give_up(int rank) {
+  const std::lock_guard lock(mutex_);
+  given_up_.insert(rank);
+  report_end_of_silence(rank, trace::Silence::State::lost);
+}
+
+void Link::take_back(int rank) {
+  const std::lock_guard lock(mutex_);
+  given_up_.erase(rank);
+}
+
+// Only a group knows what people call the rank, and the newest knows best.
+void Link::report_silence(int rank, double seconds) {
+  if (has_given_up(rank) || reported_.contains(rank)) return;
+  for (auto group = groups_.rbegin(); group != groups_.rend(); ++group)
+    if (const Member* const member = group->second ? group->second->find_member(rank) : nullptr) {
+      reported_[rank] = member->world_rank;
+      return trace::begin_silence(member->world_rank, member->host, seconds);
+    }
+}
+
+void Link::report_end_of_silence(int rank, trace::Silence::State how) {
+  if (const auto found = reported_.extract(rank)) trace::end_silence(found.mapped(), how);
+}
+
 uint32_t Link::new_inbox() {
   const std::lock_guard lock(mutex_);
   groups_[++last_inbox_] = nullptr;

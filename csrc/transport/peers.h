@@ -57,6 +57,12 @@ enum class Life { alive, gone, stopped, silent };
 inline constexpr const char* kLeft = "left (its communicator was closed or its process is exiting)";
 inline constexpr const char* kDied = "exited or was killed";
 
+// How a group that goes on after losses bears with ranks that give no sign of life.
+struct Patience {
+  double stopped, silent;  // seconds, for a rank of this node and for one of another
+  bool needs_quorum;       // A wait fails only where enough ranks hear each other to go on; else it waits for them.
+};
+
 class Peers {
  public:
   // Member i is rank i of the transport; `rank` is this one.
@@ -120,9 +126,9 @@ class Peers {
   virtual void check_deaths(const std::function<bool()>& ready) { check({}, ready); }
   // What to raise at the deadline of a wait for `awaited`, once all have been told.
   [[noreturn]] virtual void expire(const std::vector<int>& awaited);
-  // From now on a rank that is stopped (SIGSTOP) for so long counts as lost. Else only the deadline tells, where
-  // processes are looked at; where they have to give signs of life, that is so anyway.
-  virtual void leave_out_stopped(double) {}
+  // Without it only the deadline tells of a rank of this node that is stopped (SIGSTOP), and ranks of other nodes get
+  // the patience of their link.
+  virtual void set_patience(const Patience&) {}
   // True if the peer's process is stopped (SIGSTOP, a debugger), as far as that is known.
   virtual bool stopped(int rank) const { return rank < 0; }
   // What is known of a rank by itself, whatever has failed. gone: that is certain. silent: for longer than the

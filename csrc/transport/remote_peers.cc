@@ -3,6 +3,8 @@
 #include <sched.h>
 
 #include <algorithm>
+#include <cmath>
+#include <utility>
 
 namespace pycoll {
 namespace {
@@ -10,7 +12,7 @@ namespace {
 // Between a rank's word that it has left and the failure of who waits for it: what it sent before may be on its way.
 constexpr double kLastMessages = 0.2;
 constexpr double kAnswers = 0.3;   // that peers get to say how far they are, once time is up
-constexpr double kOutcome = 0.25;  // that a collective gets in which a rank has died whom this one does not wait for
+constexpr double kOutcome = 0.25;  // after a death in a collective, before ranks are asked whether they have begun it
 constexpr int kLooks = 16;         // at ranks of other nodes in one look around, where any is waited for
 
 }  // namespace
@@ -22,15 +24,22 @@ RemotePeers::RemotePeers(Link& link, int rank, std::vector<Member> members, std:
       addresses_(std::move(addresses)),
       node_(std::move(node)),
       node_rank_(size_t(size()), -1),
+      patience_(link.limits().patience),
       words_(size_t(size())) {
   for (int peer = 0; node_ && peer < size(); ++peer)
     for (int i = 0; i < node_->size(); ++i)
       if (node_->world_rank(i) == world_rank(peer)) node_rank_[size_t(peer)] = i;
+  for (const LinkAddress& member : addresses_) link_.take_back(member.rank);
   link_.serve(address(rank).inbox, this);
 }
 
 RemotePeers::~RemotePeers() {
   link_.serve(address(rank()).inbox, nullptr);
+}
+
+const Member* RemotePeers::find_member(int link_rank) const {
+  const auto found = std::ranges::find(addresses_, link_rank, &LinkAddress::rank);
+  return found == addresses_.end() ? nullptr : &member(int(found - addresses_.begin()));
 }
 
 std::vector<int> RemotePeers::node_ranks(const std::vector<int>& ranks) const {
@@ -61,25 +70,64 @@ bool RemotePeers::stopped(int rank) const {
   return on_this_node(rank) && node_->stopped(node_rank_[size_t(rank)]);
 }
 
+// How a rank of this node has gone is taken from the link where that tells, behind all that the rank said before.
 Life RemotePeers::life(int rank) {
   link_.poll();
-  if (on_this_node(rank)) return node_->life(node_rank_[size_t(rank)]);
-  if (has_left(rank)) return Life::gone;
+  if (rank == this->rank()) return Peers::life(rank);
+  if (on_this_node(rank))
+    if (const Life life = node_->life(node_rank_[size_t(rank)]); life != Life::gone || !link_.hears_at_once())
+      return life;
   const int other = address(rank).rank;
-  const Life life = rank == this->rank() ? Life::alive : link_.look_at(other, question_to(rank));
-  return life == Life::gone && !link_.has_ended(other) ? Life::silent : life;
+  const Life life = has_left(rank) ? Life::gone : link_.look_at(other, question_to(rank));
+  if (std::isinf(silence(rank))) return Life::silent;
+  return life == Life::silent && link_.silence(other) < patience_ ? Life::alive : life;
+}
+
+double RemotePeers::silence(int rank) {
+  const int other = address(rank).rank;
+  const bool cut_off = link_.first_gone({other}) == 0 && !link_.has_ended(other);
+  {
+    const std::lock_guard lock(mutex_);
+    const Word& word = words_[size_t(rank)];
+    if (word.went_on || (cut_off && !word.left)) return INFINITY;
+  }
+  return on_this_node(rank) ? node_->silence(node_rank_[size_t(rank)]) : link_.silence(other);
+}
+
+void RemotePeers::set_patience(const Patience& patience) {
+  patience_ = patience.silent;
+  needs_quorum_ = patience.needs_quorum;
+}
+
+void RemotePeers::exclude(int rank) {
+  Note note{};
+  note.kind = Note::Kind::excluded;
+  note.inbox = address(rank).inbox;
+  note.member = this->rank();
+  if (const auto known = failure()) note.failure.write(*known);
+  link_.give_up(address(rank).rank);
+  link_.tell(address(rank).rank, note);
 }
 
 void RemotePeers::leave() {
   const bool first = !left();
   Peers::leave();
   if (node_) node_->leave();
-  if (!first || !link_.hears_at_once()) return;
+  if (!first) return;
+  if (has_failed()) {
+    link_.note_failed_group();
+    for (const LinkAddress& member : addresses_)
+      if (link_.silence(member.rank) > 0) link_.give_up(member.rank);
+  }
+  if (!link_.hears_at_once()) return;
   Note note{};
   note.kind = Note::Kind::answer;
   note.member = rank();
   answer(note);
-  tell_others(note);
+  for (const LinkAddress& member : addresses_) {
+    note.inbox = member.inbox;
+    if (member.rank != link_.rank()) link_.tell(member.rank, note);
+  }
 }
 
 bool RemotePeers::has_left(int rank) const {
@@ -90,13 +138,15 @@ bool RemotePeers::has_left(int rank) const {
 
 void RemotePeers::hear(const Note& note) {
   if (note.failure.kind) record(note.failure.read());
+  if (note.kind == Note::Kind::excluded) excluded_ = true;
   if (note.kind == Note::Kind::failure || note.member < 0 || note.member >= size()) return;
   const std::lock_guard lock(mutex_);
   Word& word = words_[size_t(note.member)];
   word.abandoned |= note.kind == Note::Kind::abandoned;
   if (note.kind != Note::Kind::answer) return;
   if (note.left && !word.left) word.since = Deadline::Clock::now();
-  word.left = note.left;
+  word.left |= note.left != 0;
+  word.went_on |= note.left == Note::kWentOn;
   if (note.status[0]) word.status = note.status;
   word.started = note.started;
 }
@@ -110,21 +160,71 @@ void RemotePeers::answer(Note& note) const {
 
 void RemotePeers::check(const std::vector<int>& awaited, const std::function<bool()>& ready) {
   const bool any = is_any(awaited), all_here = node_ && node_->size() == size();
-  if (node_ && any && !all_here) {
-    node_->check_deaths(ready);
-  } else if (node_) {
-    node_->check(any ? awaited : node_ranks(awaited), ready);
-  }
+  if (node_) check_node(awaited, ready);
   link_.poll();
   Peers::check(awaited, ready);
   if (all_here) return;
-  if (link_.hears_at_once() && in_collective()) look_at_others(ready);
+  if (link_.hears_at_once() && in_collective()) look_at_others(!awaited.empty(), ready);
   if (any) {
     for (int i = 0; i < std::min(size(), kLooks); ++i) look_at(next_++ % size(), ready);
   } else {
     for (const int peer : awaited) look_at(peer, ready);
   }
   if (const int peer = departed(awaited); peer >= 0 && !ready()) fail(end_of(peer, kLeft));
+}
+
+// The node knows of a rank's end before the messages have come that it sent by this transport.
+void RemotePeers::check_node(const std::vector<int>& awaited, const std::function<bool()>& ready) {
+  const bool any = is_any(awaited);
+  const auto ready_or_coming = [&] {
+    bool coming = false;
+    for (int peer = 0; peer < size() && !coming; ++peer)
+      coming = peer != rank() && on_this_node(peer) && (any || std::ranges::find(awaited, peer) != awaited.end()) &&
+               node_->life(node_rank_[size_t(peer)]) == Life::gone && is_coming(peer);
+    return ready() || coming;
+  };
+  if (any && node_->size() < size())
+    node_->check_deaths(ready_or_coming);
+  else
+    node_->check(any ? awaited : node_ranks(awaited), ready_or_coming);
+}
+
+// Of a rank that has left or ended: whether messages that it sent before may still come.
+bool RemotePeers::is_coming(int rank) {
+  if (const Coming coming = coming_(rank); coming != Coming::unknown) return coming == Coming::yes;
+  const bool left_node = on_this_node(rank) && node_->has_left(node_rank_[size_t(rank)]);
+  const std::lock_guard lock(mutex_);
+  Word& word = words_[size_t(rank)];
+  const auto now = Deadline::Clock::now();
+  if (left_node && !std::exchange(word.left, true)) word.since = now;
+  return word.left && now - word.since <= Deadline::Seconds(kLastMessages);
+}
+
+void RemotePeers::heard(int rank) {
+  link_.heard(address(rank).rank);
+  const std::lock_guard lock(mutex_);
+  words_[size_t(rank)].since = Deadline::Clock::now();
+}
+
+// Of a rank that is suspected. When an outage ends, ranks are heard one after the other, so the patience begins anew.
+bool RemotePeers::is_past_patience(int rank) {
+  const double now = Deadline::now();
+  if (needs_quorum_ && !has_quorum()) without_quorum_ = now;
+  return link_.silence(address(rank).rank) >= patience_ && (without_quorum_ == 0 || now - without_quorum_ >= patience_);
+}
+
+// Whether this rank hears more than half of all weight, or half with rank 0. Those that have left do not count.
+bool RemotePeers::has_quorum() {
+  int64_t lead = 0;
+  bool hears_first = true;
+  for (int peer = 0; peer < size(); ++peer) {
+    if (has_left(peer)) continue;
+    const bool heard =
+        peer == rank() || on_this_node(peer) || link_.look_at(address(peer).rank, question_to(peer)) == Life::alive;
+    lead += heard ? member(peer).weight : -member(peer).weight;
+    if (peer == 0) hears_first = heard;
+  }
+  return lead > 0 || (lead == 0 && hears_first);
 }
 
 Note RemotePeers::question_to(int rank) const {
@@ -139,44 +239,47 @@ Note RemotePeers::question_to(int rank) const {
 void RemotePeers::look_at(int rank, const std::function<bool()>& ready) {
   if (on_this_node(rank) || rank == this->rank()) return;
   const Link::Life life = link_.look_at(address(rank).rank, question_to(rank));
-  if (life != Link::Life::gone && life != Link::Life::silent) return;
-  if (link_.hears_at_once() && (has_left(rank) || (life == Link::Life::gone && coming_(rank) == Coming::yes))) return;
+  if (life == Life::silent) {
+    if ((has_left(rank) && !is_coming(rank)) || !is_past_patience(rank)) return;
+  } else if (life != Life::gone || (link_.hears_at_once() && (has_left(rank) || is_coming(rank)))) {
+    return;
+  }
   if (!ready()) lose(rank);
 }
 
 // A rank that has died may have done its part in the collective under way, which then ends without it. If it has not,
-// those who wait for it say so; unless they are late themselves.
-void RemotePeers::look_at_others(const std::function<bool()>& ready) {
+// those who wait for it say so; unless they have not even begun, and then it cannot have been done.
+// names_peers: waits of this kind say whom they are for. Those for a device do not, so any death ends them.
+void RemotePeers::look_at_others(bool names_peers, const std::function<bool()>& ready) {
   std::vector<int> ranks, members;
   for (int peer = 0; peer < size(); ++peer) {
     if (on_this_node(peer) || peer == rank() || has_left(peer)) continue;
+    if (link_.silence(address(peer).rank) > 0) look_at(peer, ready);
     members.push_back(peer);
     ranks.push_back(address(peer).rank);
   }
   const int first = link_.first_gone(ranks);
-  if (first < 0) return outcome_.reset();
-  if (!outcome_) outcome_ = Deadline::after(kOutcome);
-  if (outcome_->passed() && !ready()) lose(members[size_t(first)]);
+  const uint32_t operation = *started(rank());
+  if (first < 0 || (names_peers && operation == operations_)) return;
+  if (!outcome_ || outcome_->operation != operation) outcome_ = {operation, Deadline::after(kOutcome)};
+  if (!outcome_->due.passed()) return;
+  if (names_peers && !std::exchange(outcome_->asked, true)) ask_all();
+  bool hopeless = !names_peers;
+  for (int peer = 0; peer < size(); ++peer) hopeless |= is_behind(peer) && !has_left(peer);
+  if (hopeless && !ready()) lose(members[size_t(first)]);
 }
 
 // A rank that has left, so that the wait cannot end; -1 if it can. What it sent before has come by now.
-int RemotePeers::departed(const std::vector<int>& awaited) const {
-  const std::lock_guard lock(mutex_);
-  const auto now = Deadline::Clock::now();
-  const auto has_left = [&](int peer) {
-    const Word& word = words_[size_t(peer)];
-    if (!word.left) return false;
-    const Coming coming = coming_(peer);
-    return coming == Coming::no || (coming == Coming::unknown && now - word.since > Deadline::Seconds(kLastMessages));
-  };
+int RemotePeers::departed(const std::vector<int>& awaited) {
+  const auto is_over = [&](int peer) { return peer != rank() && has_left(peer) && !is_coming(peer); };
   if (!is_any(awaited)) {
-    const auto found = std::find_if(awaited.begin(), awaited.end(), has_left);
+    const auto found = std::find_if(awaited.begin(), awaited.end(), is_over);
     return found == awaited.end() ? -1 : *found;
   }
   int last = -1;
   for (int peer = 0; peer < size(); ++peer) {
     if (peer == rank()) continue;
-    if (!has_left(peer)) return -1;
+    if (!is_over(peer)) return -1;
     last = peer;
   }
   return last;
@@ -185,14 +288,17 @@ int RemotePeers::departed(const std::vector<int>& awaited) const {
 // It may only have gone because another had failed, and said so before; or another had, and it had no group to say so.
 void RemotePeers::lose(int rank) {
   const Deadline deadline = Deadline::after(kLastMessages);
+  const double seconds = link_.silence(address(rank).rank);
   do {
     link_.poll();
     if (const auto known = failure()) known->raise();
   } while (!link_.hears_at_once() && !deadline.passed() && sched_yield() == 0);
-  const int first = first_gone(), lost = first < 0 ? rank : first;
-  const bool silent = link_.look_at(address(lost).rank, question_to(lost)) == Link::Life::silent;
-  fail(end_of(lost, silent ? concat("has not answered for ", link_.silence(), " s: its host, or the way there, is down")
-                           : kDied));
+  if (const int first = first_gone(); seconds == 0 || link_.first_gone({address(rank).rank}) == 0)
+    fail(end_of(first < 0 ? rank : first, kDied));
+  const std::string trouble = link_.trouble(address(rank).rank);
+  fail(end_of(
+      rank, concat("has not answered for ", std::round(10 * seconds) / 10, " s: its host, or the way there from host ",
+                   member(this->rank()).host, ", is down", trouble.empty() ? "" : " (" + trouble + ")")));
 }
 
 int RemotePeers::first_gone() const {
@@ -219,7 +325,7 @@ void RemotePeers::announce(const Failure& failure) {
 }
 
 void RemotePeers::announce_abandoned() {
-  if (has_abandoned(rank()) || !(failed() || (node_ && node_->failed()))) return;
+  if (has_abandoned(rank()) || !has_failed()) return;
   Note note{};
   note.kind = Note::Kind::abandoned;
   note.member = rank();
@@ -235,10 +341,8 @@ bool RemotePeers::has_abandoned(int rank) const {
   return words_[size_t(rank)].abandoned;
 }
 
-// Ranks that have not come to the collective under way, or do not say: whoever is waited for may wait for them.
-std::vector<int> RemotePeers::behind() {
-  std::vector<int> late;
-  if (!in_collective()) return late;
+// How many collectives each has begun. Until it answers, that is not known.
+void RemotePeers::ask_all() {
   for (int peer = 0; peer < size(); ++peer) {
     if (on_this_node(peer) || peer == rank()) continue;
     {
@@ -247,21 +351,45 @@ std::vector<int> RemotePeers::behind() {
     }
     link_.tell(address(peer).rank, question_to(peer));
   }
-  const uint32_t mine = *started(rank());
+}
+
+bool RemotePeers::is_behind(int rank) const {
+  const auto theirs = started(rank);
+  return theirs && int32_t(*started(this->rank()) - *theirs) > 0;
+}
+
+// Ranks that have not come to the collective under way, or do not say: whoever is waited for may wait for them.
+std::vector<int> RemotePeers::behind() {
+  std::vector<int> late;
+  if (!in_collective()) return late;
+  ask_all();
   for (const Deadline deadline = Deadline::after(kAnswers);; sched_yield()) {
     link_.poll();
     late.clear();
     bool all_known = true;
     for (int peer = 0; peer < size(); ++peer) {
-      const auto theirs = started(peer);
-      all_known &= theirs.has_value();
-      if (!theirs || int32_t(mine - *theirs) > 0) late.push_back(peer);
+      const bool known = started(peer).has_value();
+      all_known &= known;
+      if (!known || is_behind(peer)) late.push_back(peer);
     }
     if (all_known || deadline.passed()) return late;
   }
 }
 
 void RemotePeers::expire(const std::vector<int>& awaited) {
+  const auto holds_up = [&](int peer) {
+    return peer != rank() && (std::ranges::find(awaited, peer) != awaited.end() ||
+                              ((in_collective() || is_any(awaited)) && !has_left(peer)));
+  };
+  for (int peer = 0; peer < size(); ++peer)
+    if (holds_up(peer) && link_.silence(address(peer).rank) > 0) lose(peer);
+  for (int peer = 0; peer < size(); ++peer)
+    if (const std::string trouble = holds_up(peer) && !stopped(peer) ? link_.trouble(address(peer).rank) : "";
+        !trouble.empty())
+      fail({Failure::Kind::timeout, -1, "", "",
+            concat(current(), ": rank ", world_rank(rank()), " on host ", member(rank()).host,
+                   " passed its timeout, and cannot reach rank ", world_rank(peer), " on host ", member(peer).host,
+                   " (", trouble, ")")});
   const std::vector<int> late = behind(), &ranks = late.empty() ? awaited : late;
   if (const std::vector<int> here = node_ranks(ranks); !here.empty()) node_->expire(here);
   Peers::expire(ranks);

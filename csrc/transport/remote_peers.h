@@ -1,6 +1,7 @@
 // What the ranks of a group on several nodes know of each other's life: those of the same node see it, the others hear
 // it over the link, or ask.
 #pragma once
+#include <atomic>
 #include <memory>
 #include <vector>
 
@@ -37,8 +38,16 @@ class RemotePeers final : public Peers {
   [[noreturn]] void expire(const std::vector<int>& awaited) override;
   bool stopped(int rank) const override;
   Life life(int rank) override;
+  double silence(int rank) override;
+  void set_patience(const Patience& patience) override;
+  void exclude(int rank) override;
+  bool is_excluded() const override { return excluded_; }
 
   const LinkAddress& address(int rank) const { return addresses_[size_t(rank)]; }
+  // The member that has this rank in the link; null if none has.
+  const Member* find_member(int link_rank) const;
+  // Also if only this node knows so far.
+  bool has_failed() const { return failed() || (node_ && node_->failed()); }
   // The link says that the rank has ended, or is silent.
   [[noreturn]] void lose(int rank);
   // The rank lives, but a connection with it is lost.
@@ -48,10 +57,10 @@ class RemotePeers final : public Peers {
   // Whether messages that a rank sent before its end may still come. Where that is not known, they get a moment.
   enum class Coming { no, yes, unknown };
   void set_coming(std::function<Coming(int)> coming) { coming_ = std::move(coming); }
-  // Whether some rank of another node has ended, or is silent.
+  // Whether some rank of another node has ended.
   bool has_lost() const { return first_gone() >= 0; }
   // Something has come from the rank.
-  void heard(int rank) { link_.heard(address(rank).rank); }
+  void heard(int rank);
 
   // After a failure: tells the others, once, that this rank receives nothing more of what was under way.
   void announce_abandoned();
@@ -65,21 +74,27 @@ class RemotePeers final : public Peers {
  private:
   // What a rank on another host said of itself.
   struct Word {
-    bool left = false, abandoned = false;
-    Deadline::Clock::time_point since;  // it has left
+    bool left = false, went_on = false, abandoned = false;
+    Deadline::Clock::time_point since;  // it has left, or something has last come from it
     std::string status;
     std::optional<uint32_t> started;  // null until it answers
   };
 
   bool on_this_node(int rank) const { return node_rank_[size_t(rank)] >= 0; }
   std::vector<int> node_ranks(const std::vector<int>& ranks) const;
+  void check_node(const std::vector<int>& awaited, const std::function<bool()>& ready);
+  bool is_coming(int rank);
+  bool is_past_patience(int rank);
+  bool has_quorum();
   void look_at(int rank, const std::function<bool()>& ready);
-  void look_at_others(const std::function<bool()>& ready);
+  void look_at_others(bool names_peers, const std::function<bool()>& ready);
   bool has_left(int rank) const override;
-  int departed(const std::vector<int>& awaited) const;
+  int departed(const std::vector<int>& awaited);
   int first_gone() const;
   Note question_to(int rank) const;
   void tell_others(Note& note);
+  void ask_all();
+  bool is_behind(int rank) const;
   std::vector<int> behind();
 
   Link& link_;
@@ -88,10 +103,20 @@ class RemotePeers final : public Peers {
   std::vector<int> node_rank_;  // of each rank; -1: it is on another node
   int next_ = 0;                // to be looked at, where any rank is waited for
   std::function<Coming(int)> coming_ = [](int) { return Coming::unknown; };
-  Signature agreed_;                 // of the last operation that all have begun
-  uint32_t operations_ = 0;          // that all have begun
-  std::optional<Deadline> outcome_;  // when a collective has to be over that a rank has died in
-  mutable std::mutex mutex_;         // of words_
+  Signature agreed_;         // of the last operation that all have begun
+  uint32_t operations_ = 0;  // that all have begun
+  // Of a collective that a rank has died in: when the others are asked whether they have begun it, and whether they
+  // were.
+  struct Outcome {
+    uint32_t operation;
+    Deadline due;
+    bool asked = false;
+  };
+  std::optional<Outcome> outcome_;
+  std::atomic<double> patience_;
+  std::atomic<bool> needs_quorum_{false}, excluded_{false};
+  double without_quorum_ = 0;  // when this rank last heard too few to go on
+  mutable std::mutex mutex_;   // of words_
   std::vector<Word> words_;
 };
 

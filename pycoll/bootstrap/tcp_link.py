@@ -12,10 +12,13 @@ from pathlib import Path
 from typing import Any
 
 from .. import _core, errors
+from ..environment.patience import limits_of
 from ..environment.settings import Settings
+from ..logger import log
 from .rendezvous import Rendezvous
 
 _LOOPBACK = "127.0.0.1"
+_ROUNDS, _ROUND = 3, 4.0  # in which a pair of ranks gets no connection before init() gives up, and the seconds of each
 
 #: Those of this process, by their jobs. Groups that are made without a parent find theirs here.
 _links: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
@@ -49,7 +52,7 @@ def _make_link(rendezvous: Rendezvous, settings: Settings, job: str) -> Any:
         hosts, rails, bound = _addresses(settings)  # which also checks the names where they are not needed
         if local:
             hosts, rails, bound = [_LOOPBACK], [], [_LOOPBACK]
-        link = _core.TcpLink(key, rendezvous.rank, rendezvous.size, settings.heartbeat, bound or [""])
+        link = _core.TcpLink(key, rendezvous.rank, rendezvous.size, limits_of(settings, "tcp"), bound or [""])
         unbound = [host for host in _core.own_hosts("") if host not in bound] if bound else []
         mine = [socket.gethostname(), hosts, link.port, rails, unbound]
     except errors.Error as error:
@@ -58,9 +61,35 @@ def _make_link(rendezvous: Rendezvous, settings: Settings, job: str) -> Any:
     for rank, (_, (name, sentence)) in enumerate(facts):
         if name:
             raise getattr(errors, name)(f"{sentence} (on rank {rank})")
-    link.connect([tuple(place) for place, _ in facts], () if local else settings.interfaces, settings.timeout)
+    link.connect([(*place, b"") for place, _ in facts], () if local else settings.interfaces)
+    _await_joined(link, rendezvous, [place[0] for place, _ in facts], settings.timeout)
     _links[job] = link
     return link
+
+
+def _await_joined(link: Any, rendezvous: Rendezvous, hosts: list[str], timeout: float) -> None:
+    """Collective; raises TransportError on all ranks if two cannot reach each other, whichever of them dials.
+
+    Between two rounds the ranks meet. That takes as long as an outage does, and shows that all are running, so what is
+    left after a few rounds is a fault of the network's set-up.
+    """
+    sentence = ""
+    for attempt in range(_ROUNDS):
+        missing = link.await_joined(min(_ROUND, timeout / (_ROUNDS + 1)))
+        troubles = [dict(json.loads(each)) for each in rendezvous.allgather(json.dumps(missing).encode())]
+        pairs = [(rank, other) for rank, found in enumerate(troubles) for other in found]
+        if not pairs:
+            return
+        pair = max(pairs, key=lambda each: "MTU" in troubles[each[0]][each[1]])
+        name = {rank: f"rank {rendezvous.world_rank(rank)} on host {hosts[rank]}" for rank in pair}
+        sentence = "init: " + ", and ".join(
+            f"{name[one]} cannot reach {name[other]} ({troubles[one][other] or 'no answer yet'})"
+            for one, other in (pair, pair[::-1])
+            if other in troubles[one]
+        )
+        if attempt == 0 and rendezvous.rank == pair[0]:
+            log.warning("%s; it tries on", sentence)
+    raise errors.TransportError(sentence)
 
 
 def _compare_ranks(rendezvous: Rendezvous, key: bytes) -> bool:
@@ -101,7 +130,7 @@ def forget_links() -> None:
     _links.clear()
 
 
-def flush() -> None:
-    """At exit: until what this process has told others has arrived; not for long."""
+def linger() -> None:
+    """At exit: until what this process has sent has arrived."""
     for link in list(_links.values()):
-        link.flush()
+        link.linger()

@@ -17,6 +17,7 @@ from ..bootstrap.group import Group, connect, make_group
 from ..bootstrap.rendezvous import GroupRendezvous, MpiRendezvous
 from ..bootstrap.segment import skip_segment
 from ..environment import launcher
+from ..environment.patience import patience_of
 from ..environment.rank_state import State, note
 from ..environment.settings import Settings
 from ..environment.tuning import rules_over
@@ -66,7 +67,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         # Of it and all that it was split from.
         self._within: tuple[weakref.WeakSet[Communicator], ...] = (self._derived,)
         if settings.expects_losses:
-            self._leave_out_stopped(settings.heartbeat)
+            self._set_patience(*patience_of(settings, self.transport))
         live.add(self)
         self._begin_trace(group)
         note(State.MEMBER)
@@ -146,7 +147,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
     def _expect_losses(self) -> None:
         """Survivors of a failure go on here, and in all that comes from this communicator: Settings.expects_losses."""
         self._settings = replace(self._settings, expects_losses=True)
-        self._leave_out_stopped(self._settings.heartbeat)
+        self._set_patience(*patience_of(self._settings, self.transport))
 
     # ---- Symmetric memory
 

@@ -232,7 +232,7 @@ def _leave() -> None:
             comm.close()
         except Error:
             healthy = False
-    tcp_link.flush()
+    tcp_link.linger()
     if watching := observer():
         watching.end(healthy)
     launcher.finalize(healthy, failed)

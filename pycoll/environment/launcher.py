@@ -13,6 +13,7 @@ from ..errors import TransportError
 from ..logger import log
 from .job import find_job
 from .mpi_library import MPICH, OPEN_MPI, load
+from .patience import limits_of
 from .settings import Settings
 
 
@@ -137,7 +138,7 @@ def world_link(mpi: Any, settings: Settings) -> Any:
     global _link
     initialize(mpi)
     if _link is None:
-        _link = mpi.Link(mpi.world(), settings.timeout, settings.silence)
+        _link = mpi.Link(mpi.world(), settings.timeout, limits_of(settings, "mpi"))
     return _link
 
 
@@ -150,7 +151,7 @@ def link_of(mpi: Any, handle: int, settings: Settings) -> Any:
     """An _mpi.Link that has the ranks of an MPI communicator: the world's, if there is one. Collective over them."""
     if _link is not None and _link.covers(handle):
         return _link
-    return mpi.Link(handle, settings.timeout, settings.silence)
+    return mpi.Link(handle, settings.timeout, limits_of(settings, "mpi"))
 
 
 def warn_of_fatal_losses() -> None:

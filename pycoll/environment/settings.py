@@ -65,26 +65,26 @@ _LONGEST_SILENCE = 1e8  # seconds, three years: the core adds multiples of it to
 class Settings:
     """transport "auto", "shm", "mpi" or "tcp"; algo a name or None; rules: the measured table.
 
-    timeout: seconds that an operation may take. silence: seconds that a rank of another host may leave a question
-    without an answer over MPI. heartbeat: seconds that it may give no sign of life. interface: names of the
+    timeout: seconds that an operation may take. silence, heartbeat: seconds that a rank may give no sign of life over
+    MPI and over TCP; None: as patience.py has it. interface: names of the
     network interfaces for TCP, with commas; "": any. interfaces: that data take at the same time. key: of the
     job. join: addresses of members of a job under way, one of whom lets this process in.
     weight: this rank's votes on which side of a partition goes on. job: where ranks come that are started again.
     join_port: at which others have known this rank before it rejoined.
-    expects_losses: ranks go on when one is lost, so one that is stopped is lost after `heartbeat` on this node, too.
+    expects_losses: ranks go on when one is lost, so they have less patience with one that is silent or stopped.
     cuda_mpi: whether MPI is tried with the memory of CUDA devices; None: if it says that it takes that. refusal: a
     sentence that says what was wrong with all this, or "": make_group() raises it on all ranks. warning: one that
     it logs on rank 0, or "".
     """
 
     timeout: float = 300.0
-    silence: float = 4.0
+    silence: float | None = None
     transport: str = "auto"
     algo: str | None = None
     rules: list[Rule] = field(default_factory=list)
     refusal: str = ""
     cuda_mpi: bool | None = None
-    heartbeat: float = 0.25
+    heartbeat: float | None = None
     interface: str = ""
     key: Key = field(default_factory=Key)
     interfaces: tuple[str, ...] = ()
@@ -118,8 +118,8 @@ class Settings:
         rules, warning = _measured()
         return Settings(
             timeout=seconds,
-            silence=min(variables.seconds("PYCOLL_SILENCE", Settings.silence), _LONGEST_SILENCE),
-            heartbeat=min(variables.seconds("PYCOLL_HEARTBEAT", Settings.heartbeat), _LONGEST_SILENCE),
+            silence=_silence("PYCOLL_SILENCE"),
+            heartbeat=_silence("PYCOLL_HEARTBEAT"),
             transport=transport_named(transport) if transport else _transport(),
             algo=_algo(),
             rules=rules,
@@ -137,6 +137,10 @@ class Settings:
 def transport_named(given: str) -> str:
     """One of "auto", "shm", "mpi" and "tcp"."""
     return check_name("init", "transport", given.strip().lower() if isinstance(given, str) else given, _TRANSPORTS)
+
+
+def _silence(name: str) -> float | None:
+    return min(variables.seconds(name, 0), _LONGEST_SILENCE) if variables.text(name) else None
 
 
 def _transport() -> str:

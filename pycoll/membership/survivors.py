@@ -6,6 +6,7 @@ import time
 
 from .. import _core
 from ..bootstrap.rendezvous import Rendezvous
+from ..environment.patience import patience_of
 from .communicator import Communicator
 
 
@@ -18,6 +19,9 @@ class Survivors(Rendezvous):
     def __init__(self, comm: Communicator) -> None:
         self._names = comm.members
         self._own = comm.rank
+        patience = patience_of(comm._settings, comm.transport)
+        comm._set_patience(*patience)  # Whoever shrinks wants to go on, whatever the group was made for.
+        self._healing = comm.timeout if patience.needs_quorum else 0.0  # seconds that a partition may take to heal
         self._membership = _core.Membership(comm._hand_over())
         self._deadline = 0.0
 

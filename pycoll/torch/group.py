@@ -14,6 +14,7 @@ from ..bootstrap.store_rendezvous import StoreRendezvous
 from ..comm import Communicator
 from ..comm.internal import abort
 from ..environment import launcher
+from ..environment.patience import limits_of
 from ..environment.settings import Settings
 from .monitored_barrier import monitored_barrier
 from .p2p import Messages
@@ -176,4 +177,4 @@ def _link(rendezvous: StoreRendezvous, settings: Settings, name: str) -> Any:
         return launcher.world_link(mpi, settings)
     ranks = [int(rank) for rank in rendezvous.allgather(str(own).encode())]
     handle = mpi.create_group(world, ranks, sum(name.encode()) % 32000, settings.timeout)
-    return mpi.Link(handle, settings.timeout, settings.silence)
+    return mpi.Link(handle, settings.timeout, limits_of(settings, "mpi"))

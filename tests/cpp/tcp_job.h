@@ -13,14 +13,47 @@ using namespace pycoll;
 inline const tcp::Key kKey{std::byte{1}, std::byte{2}, std::byte{3}};
 inline const std::vector<std::string> kLoopback{"127.0.0.1"};
 
+inline bool eventually(const std::function<bool()>& holds) {
+  for (const Deadline deadline = Deadline::after(30); !deadline.passed(); rest(0.001))
+    if (holds()) return true;
+  return false;
+}
+
+inline void join(TcpLink& link, const std::vector<tcp::Place>& places) {
+  link.connect(places);
+  PYCOLL_CHECK_AS(Error, link.await_joined(30).empty(), "rank ", link.rank(), " has not joined all");
+}
+
+// The caller's end and the callee's.
+inline std::pair<tcp::Socket, tcp::Socket> sockets() {
+  tcp::Socket listener = tcp::Socket::listen("127.0.0.1");
+  tcp::Socket caller = tcp::Socket::connect(listener.own_address()), called;
+  while (!called) called = listener.accept();
+  return {std::move(caller), std::move(called)};
+}
+
+// The same as connections, without a link that would give them other sockets.
+inline std::pair<tcp::SharedConnection, tcp::SharedConnection> connections(
+    std::pair<tcp::Socket, tcp::Socket> ends = sockets()) {
+  const auto caller = std::make_shared<tcp::Connection>(), called = std::make_shared<tcp::Connection>();
+  caller->attach(std::move(ends.first));
+  called->attach(std::move(ends.second));
+  for (const auto& end : {caller, called})
+    while (end->state() != tcp::Connection::State::open) end->advance(false);
+  return {caller, called};
+}
+
 struct Job {
-  explicit Job(int ranks, double silence = 60) : links(size_t(ranks)) {
+  // move: changes the place at which a rank is said to be.
+  explicit Job(int ranks, double silence = 60, const std::function<void(tcp::Place&, int rank)>& move = {})
+      : links(size_t(ranks)) {
     std::vector<tcp::Place> places;
     for (int rank = 0; rank < ranks; ++rank) {
-      links[size_t(rank)] = std::make_shared<TcpLink>(kKey, rank, ranks, silence, kLoopback);
+      links[size_t(rank)] = std::make_shared<TcpLink>(kKey, rank, ranks, Silence{silence, silence}, kLoopback);
       places.push_back({"here", {"127.0.0.1"}, links[size_t(rank)]->port()});
+      if (move) move(places.back(), rank);
     }
-    threads::run(ranks, [&](int rank) { links[size_t(rank)]->connect(places, Deadline::after(20)); });
+    threads::run(ranks, [&](int rank) { join(*links[size_t(rank)], places); });
   }
 
   // One more group of all ranks, which take the way between them for so long a one.

@@ -14,7 +14,7 @@
 
 using namespace pycoll;
 using tcp::Authenticator, tcp::Hello, tcp::Socket;
-using tcp_job::kKey, tcp_job::kLoopback;
+using tcp_job::eventually, tcp_job::kKey, tcp_job::kLoopback;
 
 namespace {
 
@@ -28,12 +28,6 @@ std::string hex(const Digest& digest) {
   std::string text;
   for (const std::byte each : digest) text += {"0123456789abcdef"[int(each) / 16], "0123456789abcdef"[int(each) % 16]};
   return text;
-}
-
-bool eventually(const std::function<bool()>& holds) {
-  for (const Deadline deadline = Deadline::after(30); !deadline.passed(); rest(0.001))
-    if (holds()) return true;
-  return false;
 }
 
 void await(const Socket& socket, short events) {
@@ -60,18 +54,21 @@ Hello hear(Socket& socket) {
   return hello;
 }
 
+// With an inbox it is for a new connection of the higher rank.
 Hello hello_for(Hello::Purpose purpose, uint32_t inbox = 0) {
+  static uint32_t opened = 0;
   Hello hello;
   hello.purpose = purpose;
-  hello.inbox = inbox;
+  hello.description.inbox = inbox;
+  hello.number = inbox ? 2 * ++opened - 1 : 0;
   return hello;
 }
 
 // Rank 0 of two, with a group that only collects connections. The test plays rank 1.
 struct Callee {
-  explicit Callee(double silence = 60) : link(kKey, 0, 2, silence, kLoopback) {}
+  explicit Callee(double silence = 60) : link(kKey, 0, 2, {silence, silence}, kLoopback) {}
 
-  Hello data() { return caller.sign(hello_for(Hello::Purpose::data, inbox), 0); }
+  Hello data() { return caller.sign(hello_for(Hello::Purpose::connect, inbox), 0); }
   bool admits(const Hello& hello, Socket socket) {
     const uint64_t refused = link.refused();
     say(socket, hello);
@@ -175,7 +172,7 @@ TEST("serial numbers count once, in any order, and take no room once the gaps ar
 
 TEST("a hello counts only unchanged, and only at its receiver") {
   Authenticator sender(kKey, 1, 3), receiver(kKey, 0, 3), third(kKey, 2, 3), other_link(kOtherKey, 0, 3);
-  const Hello hello = sender.sign(hello_for(Hello::Purpose::data), 0);
+  const Hello hello = sender.sign(hello_for(Hello::Purpose::connect), 0);
   for (size_t bit = 0; bit < 8 * sizeof hello; ++bit) {
     Hello changed = hello;
     reinterpret_cast<std::byte*>(&changed)[bit / 8] ^= std::byte(1 << bit % 8);
@@ -188,7 +185,7 @@ TEST("a hello counts only unchanged, and only at its receiver") {
 
 TEST("the port refuses another key and a replayed hello, and admits one that was overtaken") {
   Callee callee;
-  CHECK(!callee.admits(Authenticator(kOtherKey, 1, 2).sign(hello_for(Hello::Purpose::data, callee.inbox), 0)));
+  CHECK(!callee.admits(Authenticator(kOtherKey, 1, 2).sign(hello_for(Hello::Purpose::connect, callee.inbox), 0)));
   const Hello first = callee.data();
   for (int i = 0; i < 10'000; ++i) callee.data();
   const Hello later = callee.data();
@@ -203,10 +200,10 @@ TEST("the port refuses another key and a replayed hello, and admits one that was
 
 TEST("a caller takes no answer that is reflected, made with another key, or replayed") {
   Socket listener = Socket::listen("127.0.0.1");
-  TcpLink link(kKey, 1, 2, 60, kLoopback);
+  TcpLink link(kKey, 1, 2, Silence{60, 60}, kLoopback);
   threads::run(2, [&](int thread) {
     const tcp::Place place{"here", kLoopback, listener.own_address().port()};
-    if (thread == 0) return link.connect({place, place}, Deadline::after(30));
+    if (thread == 0) return tcp_job::join(link, {place, place});
     const Authenticator right(kKey, 0, 2), wrong(kOtherKey, 0, 2);
     Hello earlier;
     for (int attempt = 0; attempt < 4; ++attempt) {  // it calls again only after an answer that it has not taken
@@ -214,6 +211,8 @@ TEST("a caller takes no answer that is reflected, made with another key, or repl
       Socket socket = listener.accept();
       const Hello hello = hear(socket);
       say(socket, std::array{hello, wrong.answer(hello), right.answer(earlier), right.answer(hello)}[size_t(attempt)]);
+      const tcp::Preamble preamble{};
+      if (attempt == 3) send(socket.fd(), &preamble, sizeof preamble, 0);
       await(socket, POLLIN);
       earlier = hello;
     }
@@ -225,11 +224,11 @@ TEST("replayed and forged heartbeats do not keep a silent rank alive") {
   Socket control = call(callee.link);
   say(control, callee.caller.sign({}, 0));
   hear(control);
-  tcp::NoteStream notes(std::move(control));
-  notes.send({tcp::Word::Kind::heartbeat, 0});
+  const tcp::Preamble preamble{};
+  CHECK(::send(control.fd(), &preamble, sizeof preamble, 0) == sizeof preamble);
   const tcp::Place place{"here", kLoopback, callee.link.port()};
   const Socket unread = Socket::datagrams("127.0.0.1", 0);
-  callee.link.connect({place, {"here", kLoopback, unread.own_address().port()}}, Deadline::after(30));
+  tcp_job::join(callee.link, {place, {"here", kLoopback, unread.own_address().port()}});
 
   tcp::Datagrams datagrams({}, 0);
   const auto send = [&](const Hello& hello) { datagrams.send({"127.0.0.1", place.port}, hello); };
@@ -242,7 +241,7 @@ TEST("replayed and forged heartbeats do not keep a silent rank alive") {
   CHECK(eventually([&] {
     ++renumbered.serial;
     for (const Hello& hello : {older, newer, renumbered, forger.sign(alive, 0), callee.data()}) send(hello);
-    return callee.link.first_gone({1}) == 0;
+    return callee.link.silence(1) > 0;
   }));
 }
 
@@ -273,7 +272,7 @@ TEST(
 
 TEST("a link listens at one port of each of its addresses") {
   const std::vector<std::string> hosts{"127.0.0.2", "127.0.0.3"};
-  TcpLink link(kKey, 0, 2, 60, hosts);
+  TcpLink link(kKey, 0, 2, Silence{60, 60}, hosts);
   for (const std::string& host : hosts) {
     const uint64_t before = link.refused();
     Socket socket = Socket::connect({host, link.port()});
@@ -286,12 +285,12 @@ TEST("a link listens at one port of each of its addresses") {
 }
 
 TEST("a rank is called back where it listens, whatever address its call came from") {
-  const auto first = std::make_shared<TcpLink>(kKey, 0, 2, 60, kLoopback);
-  const auto second = std::make_shared<TcpLink>(kKey, 1, 2, 60, std::vector<std::string>{"127.0.0.2"});
-  const std::vector<tcp::Place> places{{"here", kLoopback, first->port()},
-                                       {"here", {"127.0.0.2"}, second->port(), {}, kLoopback}};
-  threads::run(2, [&](int rank) { (rank ? second : first)->connect(places, Deadline::after(30)); });
-  CHECK(first->routes_to(1).front().to.text() == concat("127.0.0.2:", second->port()));
+  for (const bool listens_there : {false, true}) {
+    tcp::Routes routes;
+    routes.set_place({"here", {"10.0.0.2"}, 7, {}, {listens_there ? "10.0.0.9" : "10.0.1.2"}}, {});
+    routes.note_caller({"10.0.1.2", 50'000}, false);
+    CHECK(routes.best().text() == (listens_there ? "10.0.1.2:7" : "10.0.0.2:7"));
+  }
 }
 
 TEST("descriptors are taken from the same user only") {

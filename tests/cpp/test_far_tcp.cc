@@ -19,20 +19,13 @@ constexpr double kRoundTrip = 0.05;
 // Connections of a process to itself, that carry at most so many bytes a second each.
 struct Line {
   explicit Line(const std::vector<unsigned>& rates) {
-    tcp::Socket listener = tcp::Socket::listen();
     outgoing.keep();
     for (const unsigned rate : rates) {
-      tcp::Socket caller = tcp::Socket::connect({"127.0.0.1", listener.own_address().port()}), called;
-      while (!called) called = listener.accept();
-      setsockopt(caller.fd(), SOL_SOCKET, SO_MAX_PACING_RATE, &rate, sizeof rate);
-      outgoing.add(std::move(caller), {});
-      outgoing.write();
-      tcp::Hello hello;  // which the link would read
-      const iovec to[] = {{&hello, sizeof hello}};
-      while (!called.read(to)) {
-      }
-      this->called.push_back(called.fd());
-      incoming.add(std::move(called), uint32_t(incoming.streams()));
+      const auto [caller, called] = tcp_job::connections();
+      setsockopt(caller->on_socket(&tcp::Socket::fd), SOL_SOCKET, SO_MAX_PACING_RATE, &rate, sizeof rate);
+      outgoing.add(caller);
+      this->called.push_back(called->on_socket(&tcp::Socket::fd));
+      incoming.add(called, uint32_t(incoming.streams()));
     }
     outgoing.share();
   }
@@ -151,15 +144,9 @@ TEST("a slow connection of several holds up nobody") {
 }
 
 TEST("what nobody wants yet does not stand before what another connection has failed to bring") {
-  tcp::Socket listener = tcp::Socket::listen();
-  std::array<tcp::Socket, 2> callers;
+  const std::array ends{tcp_job::connections(), tcp_job::connections()};
   tcp::Incoming incoming;
-  for (tcp::Socket& caller : callers) {
-    caller = tcp::Socket::connect({"127.0.0.1", listener.own_address().port()});
-    tcp::Socket called;
-    while (!called) called = listener.accept();
-    incoming.add(std::move(called), uint32_t(incoming.streams()));
-  }
+  for (const auto& [caller, called] : ends) incoming.add(called, uint32_t(incoming.streams()));
   struct {
     tcp::Frame second{1, 8, 0, 0, 8};
     uint64_t two = 2;
@@ -167,7 +154,7 @@ TEST("what nobody wants yet does not stand before what another connection has fa
     uint64_t one = 1;
   } sent;
   const iovec from[] = {{&sent, sizeof sent}};
-  CHECK(callers[1].write(from) == sizeof sent);
+  CHECK(ends[1].first->write(from) == sizeof sent);
   for (const uint64_t wanted : {1, 2}) {
     uint64_t got = 0;
     bool done = false;

@@ -23,13 +23,16 @@ class Sender {
   Sender(const Sender&) = delete;
   ~Sender() { end(); }
 
-  Socket connect() {
+  SharedConnection connect() {
     int pair[2];
-    Socket socket = Socket::datagrams("127.0.0.1", 0);
-    CHECK(socketpair(AF_UNIX, SOCK_STREAM, 0, pair) == 0 && dup2(pair[0], socket.fd()) >= 0);
-    close(pair[0]);
+    CHECK(socketpair(AF_UNIX, SOCK_STREAM, 0, pair) == 0);
     fd_ = pair[1];
-    return socket;
+    const Preamble preamble{};
+    CHECK(::send(fd_, &preamble, sizeof preamble, 0) == sizeof preamble);
+    connection_->attach(Socket::adopt(pair[0]));
+    connection_->orphan();
+    connection_->advance(false);
+    return connection_;
   }
   void append(const void* from, size_t count) {
     const auto* const begin = static_cast<const std::byte*>(from);
@@ -38,7 +41,7 @@ class Sender {
   // The next piece, and the end of the stream behind the last one.
   void send(Random& random) {
     const size_t count = std::min(data.size() - sent_, 1 + random.below(random.one_in(2) ? 40 : 6000));
-    if (!count) return end();
+    if (!count) return end(), void(connection_->advance(true));
     CHECK(::send(fd_, &data[sent_], count, MSG_DONTWAIT | MSG_NOSIGNAL) == ssize_t(count));
     sent_ += count;
   }
@@ -51,6 +54,7 @@ class Sender {
     if (!ended()) close(std::exchange(fd_, -1));
   }
 
+  const SharedConnection connection_ = std::make_shared<Connection>();
   int fd_ = -1;
   size_t sent_ = 0;
 };
@@ -134,7 +138,7 @@ TEST("mutated notes have texts that end, or close their connection") {
     Sender sender;
     const size_t words = 1 + random.below(6);
     for (size_t i = 0; i < words; ++i) {
-      const Word word{Word::Kind(random.below(3)), int32_t(i)};
+      const Word word{Word::Kind(random.below(5)), uint32_t(i)};
       sender.append(&word, sizeof word);
       if (word.kind == Word::Kind::note) sender.append(random.bytes(sizeof(Note)).data(), sizeof(Note));
     }
@@ -144,7 +148,7 @@ TEST("mutated notes have texts that end, or close their connection") {
     size_t taken = 0;
     const auto ends = [](const auto& text) { return std::memchr(text, 0, sizeof text) != nullptr; };
     const auto take = [&](const Word& word, const Note& note) {
-      CHECK(word.kind <= Word::Kind::lost && (garbled || word.rank == int32_t(taken)));
+      CHECK(word.kind <= Word::Kind::close && (garbled || word.number == taken));
       CHECK(ends(note.status) && ends(note.failure.host) && ends(note.failure.operation) && ends(note.failure.text));
       ++taken;
     };

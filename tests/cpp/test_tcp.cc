@@ -100,7 +100,7 @@ double seconds_until_known(int signal, double silence, const char* words) {
   Shared& shared = *new (memory) Shared{};
   const auto now = [] { return int64_t(Clock::now().time_since_epoch().count()); };
   const auto be = [&](int rank) {
-    const auto link = std::make_shared<TcpLink>(kKey, rank, kRanks, silence, kLoopback);
+    const auto link = std::make_shared<TcpLink>(kKey, rank, kRanks, Silence{silence, silence}, kLoopback);
     const uint32_t inbox = link->new_inbox();  // others may send there as soon as they are joined
     shared.ports[size_t(rank)] = link->port();
     std::vector<tcp::Place> places;
@@ -108,7 +108,7 @@ double seconds_until_known(int signal, double silence, const char* words) {
       while (!port) std::this_thread::sleep_for(std::chrono::milliseconds(1));
       places.push_back({"here", {"127.0.0.1"}, port});
     }
-    link->connect(places, Deadline::after(20));
+    tcp_job::join(*link, places);
     std::vector<LinkAddress> addresses;
     for (int peer = 0; peer < kRanks; ++peer) addresses.push_back({peer, inbox});
     Options options;
@@ -172,19 +172,19 @@ TEST("signs of life as datagrams") {
   CHECK(tcp::Datagrams(kLoopback, port).sockets().empty());  // the port has its listener
 }
 
-// Whatever a stranger sends, it is refused, and the job goes on.
 TEST("notes are flushed while later heartbeats are not") {
-  const tcp::Socket listener = tcp::Socket::listen();
-  tcp::NoteStream stream(tcp::Socket::connect({"127.0.0.1", listener.own_address().port()}));
+  const auto [caller, called] = tcp_job::connections();
+  tcp::NoteStream stream(caller);
   const Note note{};
-  stream.send({tcp::Word::Kind::note, 0}, &note);
-  for (int i = 0; i < 10'000'000 && stream.socket().unanswered() < 100'000; ++i)  // nobody reads
-    stream.send({tcp::Word::Kind::heartbeat, 0});
-  PYCOLL_CHECK_AS(Error, stream.socket().unanswered() > 0 && stream.flushed(), "heartbeats are waited for");
-  stream.send({tcp::Word::Kind::note, 0}, &note);
+  stream.send({tcp::Word::Kind::note}, &note);
+  for (int i = 0; i < 10'000'000 && stream.backlog() < 100'000; ++i)  // nobody reads
+    stream.send({tcp::Word::Kind::heartbeat});
+  PYCOLL_CHECK_AS(Error, stream.backlog() > 0 && stream.flushed(), "heartbeats are waited for");
+  stream.send({tcp::Word::Kind::note}, &note);
   PYCOLL_CHECK_AS(Error, !stream.flushed(), "a note that cannot arrive is not waited for");
 }
 
+// Whatever a stranger sends, it is refused, and the job goes on.
 TEST("strangers") {
   Job job(2);
   const auto comms = job.communicators();
@@ -194,9 +194,12 @@ TEST("strangers") {
   std::vector<tcp::Socket> silent;
   const uint64_t before = job.links[1]->refused();
   int wanted = 0;
+  tcp::Authenticator copier(kKey, 0, 2);
+  const tcp::Hello seen = copier.sign({}, 1);         // with the serial number of rank 0's first call
+  for (int i = 0; i < 1000; ++i) copier.sign({}, 1);  // Rank 0 will use these.
   for (int i = 0; i < count; ++i) {
     tcp::Socket stranger = call_at(*job.links[1]);
-    tcp::Hello hello = job.links[0]->sign({}, 1);
+    tcp::Hello hello = copier.sign({}, 1);
     switch (i % 6) {
       case 0: {  // garbage, longer than a greeting
         std::array<uint32_t, 40> words;
@@ -207,11 +210,11 @@ TEST("strangers") {
       case 1: say(stranger, &hello, 1 + random() % (sizeof hello - 1)); break;             // broken off
       case 2: hello.proof[5] ^= std::byte{1}, say(stranger, &hello, sizeof hello); break;  // of another job
       case 3: ++hello.version, say(stranger, &hello, sizeof hello); break;
-      case 4: say(stranger, &hello, sizeof hello); break;  // only the higher rank calls
+      case 4:
+        hello.number = 999, hello = copier.sign(hello, 1), say(stranger, &hello, sizeof hello);
+        break;  // not its own
       default: {
-        hello.purpose = tcp::Hello::Purpose::data, hello.inbox = 1;  // a stream that is there already
-        hello = job.links[0]->sign(hello, 1);
-        say(stranger, &hello, sizeof hello);
+        say(stranger, &seen, sizeof seen);
         std::array<uint64_t, 20> frames;
         for (uint64_t& word : frames) word = random();
         say(stranger, frames.data(), sizeof frames);

@@ -126,29 +126,19 @@ TEST("sums stay right while flows are added") {
 }
 
 TEST("a connection that the peer never takes gets no chunk") {
-  tcp::Socket listener = tcp::Socket::listen();
   tcp::Outgoing outgoing;
   tcp::Incoming incoming;
-  std::array<tcp::Socket, 2> called;
-  tcp::Hello hello;
-  for (tcp::Socket& each : called) {
-    hello.use = outgoing.streams() ? tcp::Hello::Use::added : tcp::Hello::Use::one_way;
-    outgoing.add(tcp::Socket::connect({"127.0.0.1", listener.own_address().port()}), hello);
-    while (!each) each = listener.accept();
-    outgoing.write();
-    const iovec to[] = {{&hello, sizeof hello}};
-    while (!each.read(to)) {
-    }
-  }
-  called[1].close();
-  incoming.add(std::move(called[0]), 0);
+  const auto [caller, called] = tcp_job::connections();
+  outgoing.add(caller);
+  outgoing.add(std::make_shared<tcp::Connection>());
+  incoming.add(called, 0);
   outgoing.spread(2);
   std::vector<std::byte> out(1'000'000, std::byte(7)), in(out.size());
   bool sent = false, received = false;
   outgoing.send(out, sent);
   incoming.want(in, received);
   for (const Deadline deadline = Deadline::after(30); !received && !deadline.passed(); incoming.read()) {
-    outgoing.ready(0), outgoing.ready(1), incoming.ready(0, false);
+    outgoing.ready(0), incoming.ready(0, false);
     outgoing.write();
   }
   CHECK(sent && received && in == out && !outgoing.broken());

@@ -45,6 +45,7 @@ std::string wait_for(MpiLink& link, int rank, MPI_Request (&requests)[2], Deadli
     const MpiLink::Life life = link.look_at(rank, Note{});
     stopped = life == MpiLink::Life::stopped ? stopped + kLookAtEnd : 0;
     if (life == MpiLink::Life::alive || (life == MpiLink::Life::stopped && stopped < kStopped)) continue;
+    if (life == MpiLink::Life::silent && !link.is_past_patience(rank)) continue;
     // What it sent before its end may just have come.
     if (ended() > 0) return "";
     return life == MpiLink::Life::gone

@@ -47,7 +47,7 @@ void check_mpi(int code, const char* call) {
       concat(std::string(call).substr(0, std::string(call).find('(')), ": ", std::string(text, size_t(length))));
 }
 
-MpiLink::MpiLink(MPI_Comm comm, double silence) : Link(silence), comm_(comm) {
+MpiLink::MpiLink(MPI_Comm comm, Silence limits) : Link(limits), comm_(comm) {
   PYCOLL_MPI(MPI_Comm_set_errhandler(comm_, MPI_ERRORS_RETURN));
   int size = 0, there = 0, key = 0;
   PYCOLL_MPI(MPI_Comm_rank(comm_, &rank_));
@@ -123,6 +123,7 @@ bool MpiLink::has_delivered(int rank) {
 
 void MpiLink::send(int rank, const Note& note) {
   Outgoing& sent = outgoing_.emplace_back(Outgoing{rank, note, MPI_REQUEST_NULL});
+  amend(sent.note, rank);
   // Synchronous: done when it has arrived. Of others MPI says so while they still wait for a connection.
   if (MPI_Issend(&sent.note, int(sizeof sent.note), MPI_BYTE, rank, kNoteTag, comm_, &sent.request) != MPI_SUCCESS)
     outgoing_.pop_back();  // it has died
@@ -148,7 +149,7 @@ void MpiLink::listen_for_notes() {
     Note note;
     if (MPI_Improbe(MPI_ANY_SOURCE, kNoteTag, comm_, &there, &message, &status) != MPI_SUCCESS || !there) return;
     if (MPI_Mrecv(&note, int(sizeof note), MPI_BYTE, &message, &status) != MPI_SUCCESS) return;
-    others_[size_t(status.MPI_SOURCE)].asked = -1;
+    note_answer(status.MPI_SOURCE);
     if (Note answer; take(note, answer) && !silent_) send(status.MPI_SOURCE, answer);
   }
 }
@@ -182,7 +183,10 @@ MpiLink::Life MpiLink::look_at(int rank, const Note& question) {
   if (other.gone) return Life::gone;
   if (!other.remote) return other.process.end() ? Life::gone : other.process.stopped() ? Life::stopped : Life::alive;
   if (ended_ || silent_) return Life::alive;
-  if (other.asked >= 0 && lived_ - other.asked > silence()) return Life::silent;
+  if (const double seconds = silence_of(other); seconds > 0) {
+    report_silence(rank, seconds);
+    return Life::silent;
+  }
   if (other.last_asked < 0 || lived_ - other.last_asked >= kAsk) {
     other.last_asked = lived_;
     if (other.asked < 0) other.asked = lived_;
@@ -205,7 +209,27 @@ int MpiLink::first_gone(const std::vector<int>& ranks) {
 
 void MpiLink::heard(int rank) {
   const std::lock_guard lock(mutex_);
+  note_answer(rank);
+}
+
+void MpiLink::note_answer(int rank) {
   others_[size_t(rank)].asked = -1;
+  report_end_of_silence(rank, trace::Silence::State::heard);
+}
+
+double MpiLink::silence_of(const Other& other) const {
+  return other.asked >= 0 && lived_ - other.asked > limits().suspicion ? lived_ - other.asked : 0;
+}
+
+double MpiLink::silence(int rank) {
+  const std::lock_guard lock(mutex_);
+  return silence_of(others_[size_t(rank)]);
+}
+
+// After a failure, ranks may have ended without a word.
+bool MpiLink::is_past_patience(int rank) {
+  const std::lock_guard lock(mutex_);
+  return has_seen_failure() || silence_of(others_[size_t(rank)]) >= limits().patience;
 }
 
 std::string MpiLink::end() {

@@ -20,9 +20,9 @@ void check_mpi(int code, const char* call);
 // wait for ranks that have died, or die of them.
 class MpiLink final : public Link {
  public:
-  // `comm` becomes the link's own. silence: seconds that ranks of other hosts may leave a question without an answer.
+  // `comm` becomes the link's own. Ranks of other hosts are silent while they leave a question without an answer.
   // A link lives as long as its process.
-  MpiLink(MPI_Comm comm, double silence);
+  MpiLink(MPI_Comm comm, Silence limits);
 
   MPI_Comm comm() const { return comm_; }
   // To be held during each call of MPI's: Open MPI 5.0 crashes in a send while another thread finds out that the
@@ -38,6 +38,9 @@ class MpiLink final : public Link {
   // Whether the rank had all notes from here at the last poll().
   bool has_delivered(int rank);
   Life look_at(int rank, const Note& question) override;
+  double silence(int rank) override;
+  // Whether the end of the job is to wait no longer for a rank that is silent.
+  bool is_past_patience(int rank);
   int first_gone(const std::vector<int>& ranks) override;
   void heard(int rank) override;
   // Without other hosts nobody else takes notes.
@@ -63,6 +66,8 @@ class MpiLink final : public Link {
     MPI_Request request;
   };
 
+  double silence_of(const Other& other) const;
+  void note_answer(int rank);
   void listen();
   void listen_for_notes();
   void take_deaths();

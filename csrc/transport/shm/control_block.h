@@ -56,7 +56,8 @@ class ControlBlock final : public Peers, public Wakeup {
   void check(const std::vector<int>& awaited, const std::function<bool()>& ready) override;
   void check_deaths(const std::function<bool()>& ready) override;
   [[noreturn]] void expire(const std::vector<int>& awaited) override;
-  void leave_out_stopped(double seconds) override { patience_.store(seconds, std::memory_order_relaxed); }
+  void set_patience(const Patience& patience) override { patience_.store(patience.stopped, std::memory_order_relaxed); }
+  double silence(int rank) override { return std::max(0.0, processes_[size_t(rank)].seconds_stopped()); }
   bool stopped(int rank) const override { return processes_[size_t(rank)].stopped(); }
   Life life(int rank) override;
   bool is_gone(int rank) { return has_left(rank) || processes_[size_t(rank)].end(); }

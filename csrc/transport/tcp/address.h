@@ -3,6 +3,7 @@
 #include <sys/socket.h>
 
 #include <cstdint>
+#include <cstring>
 #include <string>
 #include <vector>
 
@@ -21,7 +22,9 @@ class Address {
   std::string host() const;
   // "10.0.0.1:4000", "[fe80::1%eth0]:4000"
   std::string text() const;
-  Address with_port(uint16_t port) const { return {host(), port}; }
+  bool operator==(const Address& other) const {
+    return bytes_ == other.bytes_ && std::memcmp(&raw_, &other.raw_, bytes_) == 0;
+  }
 
  private:
   sockaddr_storage raw_{};

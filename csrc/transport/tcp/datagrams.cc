@@ -1,5 +1,7 @@
 #include "transport/tcp/datagrams.h"
 
+#include <cerrno>
+
 namespace pycoll::tcp {
 
 Datagrams::Datagrams(const std::vector<std::string>& hosts, uint16_t port) {
@@ -17,9 +19,14 @@ std::optional<Hello> Datagrams::next(size_t socket) {
 
 // One that is not sent is like one that is lost.
 void Datagrams::send(const Address& to, const Hello& hello) {
-  Socket& socket = sending_[hello.to];
-  if (!socket) socket = Socket::datagrams_to(to);
-  if (socket) ::send(socket.fd(), &hello, sizeof hello, MSG_DONTWAIT | MSG_NOSIGNAL);
+  Sender& sender = sending_.try_emplace(hello.to, Sender{to}).first->second;
+  if (!sender.socket || sender.to != to) sender = {to, Socket::datagrams_to(to)};
+  if (sender.socket) ::send(sender.socket.fd(), &hello, sizeof hello, MSG_DONTWAIT | MSG_NOSIGNAL);
+}
+
+bool Datagrams::was_refused(int rank) {
+  const auto sender = sending_.find(rank);
+  return sender != sending_.end() && sender->second.socket.error() == ECONNREFUSED;
 }
 
 }  // namespace pycoll::tcp

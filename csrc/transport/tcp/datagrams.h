@@ -20,12 +20,19 @@ class Datagrams {
   const std::vector<Socket>& sockets() const { return hearing_; }
   // What has come next to one of them. A datagram of another length than a hello's has no magic.
   std::optional<Hello> next(size_t socket);
-  // to: the address of rank hello.to, which does not change.
+  // to: the address of rank hello.to.
   void send(const Address& to, const Hello& hello);
+  // Whether the rank's machine has answered one with the news that nobody listens, since this was last asked.
+  bool was_refused(int rank);
 
  private:
+  struct Sender {
+    Address to;
+    Socket socket{};
+  };
+
   std::vector<Socket> hearing_;
-  std::map<int, Socket> sending_;  // by rank; a socket that is not connected would be one more open port
+  std::map<int, Sender> sending_;  // by rank; a socket that is not connected would be one more open port
 };
 
 }  // namespace pycoll::tcp

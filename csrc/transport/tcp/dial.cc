@@ -1,122 +1,86 @@
 #include "transport/tcp/dial.h"
 
-#include <poll.h>
+#include <cerrno>
+#include <utility>
 
-#include <cstring>
-#include <memory>
-#include <optional>
-
+#include "core/deadline.h"
 #include "core/error.h"
-#include "core/interrupt.h"
 
 namespace pycoll::tcp {
-namespace {
 
-constexpr double kAnswer = 2;    // seconds that an address gets before the next is tried
-constexpr double kPause = 0.05;  // between two attempts, where nobody listens yet
-constexpr int kTurn = 10;        // milliseconds between two looks at all of them
-
-// One callee, until it has answered.
-class Call {
- public:
-  Call(const Callee& callee, Authenticator& authenticator) : callee_(callee), authenticator_(authenticator) {}
-
-  int rank() const { return callee_.rank; }
-  const Address& address() const { return *address_; }
-  const std::string& trouble() const { return trouble_; }
-  Socket& socket() { return socket_; }
-  // What to poll for.
-  short awaits() const { return greeted_ ? POLLIN : POLLOUT; }
-
-  // True once the callee has answered.
-  bool advance(bool is_ready) {
-    if (!socket_) {
-      if (next_.passed()) begin();
-      return false;
-    }
-    try {
-      if (is_ready && step()) return true;
-    } catch (const Socket::Broken& error) {
-      give_up(error.what());
-      return false;
-    }
-    if (socket_ && until_.passed()) give_up("no answer");
-    return false;
+Dial::Dial(Route route, double seconds)
+    : route_(std::move(route)), seconds_(seconds), until_(Deadline::now() + seconds) {
+  try {
+    socket_ = Socket::connect(route_.to, route_.interface);
+  } catch (const Socket::Broken& broken) {
+    fail(broken.error);
   }
+}
 
- private:
-  void begin() {
-    const std::vector<std::string>& hosts = callee_.place.hosts;
-    address_.emplace(hosts[turn_++ % hosts.size()], callee_.place.port);
-    until_ = Deadline::after(kAnswer);
-    greeted_ = false;
-    got_ = 0;
-    try {
-      socket_ = Socket::connect(*address_);
-    } catch (const Socket::Broken& error) {
-      give_up(error.what());
-    }
+Dial::Step Dial::advance(const Authenticator& authenticator) {
+  if (step_ == Step::connecting) {
+    if (const int error = socket_.error())
+      fail(error);
+    else if (socket_.is_connected())
+      step_ = Step::connected;
   }
+  if (step_ == Step::greeted) read_answer(authenticator);
+  if (step_ == Step::connecting && Deadline::now() > until_) fail(Why::unanswered);
+  if (step_ == Step::greeted && Deadline::now() > until_) fail(Why::mute);
+  return step_;
+}
 
-  bool step() {
-    if (!greeted_) {
-      if (const int error = socket_.error()) throw Socket::Broken{error};
-      hello_ = authenticator_.sign({}, rank());
-      const iovec from[] = {{&hello_, sizeof hello_}};
-      greeted_ = socket_.write(from) == sizeof hello_;
-      return false;
-    }
-    const iovec to[] = {{reinterpret_cast<std::byte*>(&answer_) + got_, sizeof answer_ - got_}};
-    const auto got = socket_.read(to);
-    if (!got) return false;
-    got_ += *got;
-    if (*got == 0 || (got_ == sizeof answer_ && !authenticator_.is_answer(answer_, hello_))) {
-      give_up("somebody else answers there, who does not have this job's key");
-      return false;
-    }
-    return got_ == sizeof answer_;
+void Dial::greet(const std::string& prefix, const Hello& hello) {
+  hello_ = hello;
+  step_ = Step::greeted;
+  until_ = Deadline::now() + 2 * seconds_;
+  const iovec from[] = {{const_cast<char*>(prefix.data()), prefix.size()}, {&hello_, sizeof hello_}};
+  try {
+    if (socket_.write(from) != prefix.size() + sizeof hello_) fail(ENOBUFS);
+  } catch (const Socket::Broken&) {
+    fail(Why::dropped);
   }
+}
 
-  void give_up(const std::string& why) {
-    trouble_ = concat(address_->text(), ": ", why);
-    socket_.close();
-    // All addresses in turn, then a pause.
-    next_ = Deadline::after(turn_ % callee_.place.hosts.size() ? 0 : kPause);
+void Dial::read_answer(const Authenticator& authenticator) {
+  const iovec to[] = {{reinterpret_cast<std::byte*>(&answer_) + got_, sizeof answer_ - got_}};
+  std::optional<size_t> got = 0;
+  try {
+    got = socket_.read(to);
+  } catch (const Socket::Broken&) {
   }
+  if (got == 0u) return fail(Why::dropped);
+  got_ += got.value_or(0);
+  if (got_ < sizeof answer_) return;
+  if (!authenticator.is_answer(answer_, hello_)) return fail(Why::stranger);
+  step_ = Step::answered;
+}
 
-  const Callee& callee_;
-  Authenticator& authenticator_;
-  Hello hello_{}, answer_{};
-  std::optional<Address> address_;
-  Socket socket_;
-  size_t turn_ = 0, got_ = 0;
-  bool greeted_ = false;
-  Deadline next_ = Deadline::after(-1), until_ = next_;
-  std::string trouble_ = "not tried";
-};
+void Dial::fail(Why why) {
+  step_ = Step::failed;
+  why_ = why;
+  socket_.reset();
+}
 
-}  // namespace
+void Dial::fail(int error) {
+  error_ = error;
+  const bool starved = error == EMFILE || error == ENFILE;
+  fail(error == ECONNREFUSED ? Why::refused : error == ECONNRESET ? Why::dropped : starved ? Why::starved : Why::other);
+}
 
-void dial(const std::vector<Callee>& callees, Authenticator& authenticator,
-          const std::function<void(int rank, Socket, const Address&)>& made, Deadline deadline) {
-  std::vector<std::unique_ptr<Call>> calls;
-  for (const Callee& callee : callees) calls.push_back(std::make_unique<Call>(callee, authenticator));
-  while (!calls.empty()) {
-    std::vector<pollfd> entries;
-    for (const auto& call : calls) entries.push_back({call->socket().fd(), call->awaits(), 0});
-    ::poll(entries.data(), entries.size(), kTurn);
-    for (size_t i = calls.size(); i-- > 0;) {
-      if (!calls[i]->advance(entries[i].revents != 0)) continue;
-      made(calls[i]->rank(), std::move(calls[i]->socket()), calls[i]->address());
-      calls.erase(calls.begin() + ptrdiff_t(i));
+std::string Dial::trouble() const {
+  const auto words = [this]() -> std::string {
+    switch (why_) {
+      case Why::refused: return "Connection refused, as when the address is another machine's or a firewall rejects it";
+      case Why::unanswered: return "no answer, as when a firewall drops packets or the address is wrong";
+      case Why::mute:
+        return "connected, but nobody answers, as when the rank is stopped or another program has the port";
+      case Why::dropped:
+      case Why::stranger: return "somebody else answers there, who does not have this job's key";
+      default: return Socket::Broken{error_}.what();
     }
-    poll_interrupt();
-    if (!deadline.passed()) continue;
-    for (const Callee& callee : callees)
-      for (const auto& call : calls)
-        PYCOLL_CHECK_AS(TransportError, call->rank() != callee.rank, "init: rank ", authenticator.rank(),
-                        " cannot reach rank ", callee.rank, " on host ", callee.place.name, " (", call->trouble(), ")");
-  }
+  };
+  return concat(route_.to.text(), ": ", words());
 }
 
 }  // namespace pycoll::tcp

@@ -1,33 +1,55 @@
-// Connects to several processes at once, each by the first of its addresses that leads there: every machine may have
-// the same address for its containers, so whoever answers must prove who it is.
+// One attempt to reach a rank at one address. Every machine may have the same address for its containers, so whoever
+// answers must prove who it is.
 #pragma once
-#include <functional>
 #include <string>
-#include <vector>
 
-#include "core/deadline.h"
 #include "transport/tcp/authenticator.h"
 #include "transport/tcp/socket.h"
 
 namespace pycoll::tcp {
 
-// Where a rank can be reached.
-struct Place {
-  std::string name;                // of its host, for people
-  std::vector<std::string> hosts;  // addresses, the most promising first
-  uint16_t port = 0;
-  std::vector<std::string> rails{};    // addresses that data go to at the same time; none: to the one that was reached
-  std::vector<std::string> unbound{};  // addresses of its machine at which it does not listen
+struct Route {
+  Address to;
+  std::string interface{};  // "": that of the system's choice
 };
 
-struct Callee {
-  int rank;  // of the link
-  Place place;
-};
+class Dial {
+ public:
+  enum class Step { connecting, connected, greeted, answered, failed };
+  // Of one that has failed. dropped: somebody took the call and ended it. stranger: the answer was not the rank's.
+  enum class Why { refused, unanswered, mute, dropped, stranger, starved, other };
 
-// made() gets each connection once the other has answered. Raises TransportError, which names who was not reached, and
-// why.
-void dial(const std::vector<Callee>& callees, Authenticator& authenticator,
-          const std::function<void(int rank, Socket, const Address&)>& made, Deadline deadline);
+  // seconds: for the connection to be made, and twice that for the answer. Nothing here waits.
+  Dial(Route route, double seconds);
+
+  const Route& route() const { return route_; }
+  Socket& socket() { return socket_; }
+  Step step() const { return step_; }
+  // When it fails unless it gets further, and when its hello was sent.
+  double until() const { return until_; }
+  double greeted() const { return until_ - 2 * seconds_; }
+  Why why() const { return why_; }
+  // The address, what happened there, and the likely cause.
+  std::string trouble() const;
+
+  // It stays at `connected` until greet().
+  Step advance(const Authenticator& authenticator);
+  // prefix: bytes that go before the hello.
+  void greet(const std::string& prefix, const Hello& hello);
+
+ private:
+  void read_answer(const Authenticator& authenticator);
+  void fail(Why why);
+  void fail(int error);
+
+  Route route_;
+  double seconds_, until_;
+  Socket socket_;
+  Step step_ = Step::connecting;
+  Why why_ = Why::other;
+  int error_ = 0;
+  Hello hello_{}, answer_{};
+  size_t got_ = 0;  // bytes of the answer
+};
 
 }  // namespace pycoll::tcp

@@ -21,14 +21,11 @@ class Epoll {
   Epoll& operator=(const Epoll&) = delete;
 
   int fd() const { return fd_; }
-  // name: what its events say. False if the system refuses.
-  bool add(int fd, uint32_t events, uint64_t name) {
+  // Adds it, or changes what is waited for. name: what its events say. False if the system refuses.
+  bool set(int fd, uint32_t events, uint64_t name) {
     epoll_event event{events, {.u64 = name}};
-    return epoll_ctl(fd_, EPOLL_CTL_ADD, fd, &event) == 0;
-  }
-  bool change(int fd, uint32_t events, uint64_t name) {
-    epoll_event event{events, {.u64 = name}};
-    return epoll_ctl(fd_, EPOLL_CTL_MOD, fd, &event) == 0;
+    return epoll_ctl(fd_, EPOLL_CTL_ADD, fd, &event) == 0 ||
+           (errno == EEXIST && epoll_ctl(fd_, EPOLL_CTL_MOD, fd, &event) == 0);
   }
   void drop(int fd) { epoll_ctl(fd_, EPOLL_CTL_DEL, fd, nullptr); }
 

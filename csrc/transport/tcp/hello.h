@@ -1,4 +1,4 @@
-// The first bytes of every connection: they tell ranks of the job from strangers. See docs/wire.md.
+// The first bytes on every socket: they tell ranks of the job from strangers. See docs/wire.md.
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -8,41 +8,51 @@
 
 namespace pycoll::tcp {
 
+// What a connection for data carries.
+struct Description {
+  // On all but the first kind, chunks come once and in the order of their messages.
+  enum class Use : uint8_t {
+    repeating,  // It may bring again what another one is slow to bring.
+    one_way,
+    two_way  // The other end may send its own chunks back over it.
+  };
+
+  uint32_t inbox = 0;   // the group, as the receiver numbers it
+  uint16_t stream = 0;  // the connection's number among those of a sender and a traffic class
+  Traffic traffic = Traffic::collective;
+  Use use = Use::repeating;
+
+  bool is_valid() const { return use <= Use::two_way && int(traffic) < kTraffics; }
+};
+static_assert(sizeof(Description) == 8);
+
 struct Hello {
   static constexpr uint32_t kMagic = 0x50434f54;  // "TOCP"
-  static constexpr uint16_t kVersion = 3;
+  static constexpr uint16_t kVersion = 4;
   enum class Purpose : uint8_t {
-    notes,
-    data,
-    alive,  // a datagram, and all that there is to say
-    answer  // to a hello for notes, whose serial number it has
-  };
-  // Of a connection for data. On all but the first kind, chunks come once and in the order of their messages.
-  enum class Use : uint16_t {
-    repeating,  // it may bring again what another one is slow to bring
-    one_way,
-    two_way,  // who is called may send its own chunks back over it
-    added     // it carries nothing until who is called has answered with one byte
+    connect,  // This socket is to carry the connection `number`.
+    alive,    // a datagram, and all that there is to say
+    answer    // to a hello that connects, whose serial number it has
   };
 
   uint32_t magic = kMagic;
   uint16_t version = kVersion;
-  Purpose purpose = Purpose::notes;
-  Traffic traffic = Traffic::collective;  // of data
-  uint64_t serial = 0;                    // counts the connections, or the heartbeats, from one rank to another
-  int32_t from = 0, to = 0;               // ranks of the link
-  uint32_t inbox = 0;                     // of data: the group, as the receiver numbers it
-  uint16_t stream = 0;  // of data: the connection's number among those of a sender and a traffic class
-  Use use = Use::repeating;
+  Purpose purpose = Purpose::connect;
+  uint8_t asks = 0;          // of a heartbeat: 1 if it wants one back at once
+  uint64_t serial = 0;       // counts the sockets, or the heartbeats, from one rank to another
+  int32_t from = 0, to = 0;  // ranks of the link
+  uint32_t number = 0;       // 0 for notes; odd for data of the higher rank, even for those of the lower
+  uint32_t unheard = 0;      // of a heartbeat: milliseconds since its sender last heard its receiver
+  Description description{};
   Digest proof{};  // HMAC of all that stands before it, under the link's key
 
   ConstBytes signed_bytes() const { return {reinterpret_cast<const std::byte*>(this), offsetof(Hello, proof)}; }
   // Whether it is well formed, names another rank as its sender, and is meant for this one.
   bool is_for(int rank, int size) const {
-    return magic == kMagic && version == kVersion && purpose <= Purpose::answer && use <= Use::added &&
-           int(traffic) < kTraffics && to == rank && from >= 0 && from < size && from != rank;
+    return magic == kMagic && version == kVersion && purpose <= Purpose::answer && description.is_valid() &&
+           to == rank && from >= 0 && from < size && from != rank;
   }
 };
-static_assert(sizeof(Hello) == 64 && offsetof(Hello, proof) == 32);
+static_assert(sizeof(Hello) == 72 && offsetof(Hello, proof) == 40);
 
 }  // namespace pycoll::tcp

@@ -8,18 +8,18 @@
 
 namespace pycoll::tcp {
 
-void Incoming::add(Socket socket, uint32_t number) {
+void Incoming::add(SharedConnection connection, uint32_t number) {
   streams_.push_back(std::make_unique<Stream>());
-  streams_.back()->socket = std::move(socket);
+  streams_.back()->connection = std::move(connection);
   streams_.back()->number = number;
   called_ = true;
 }
 
-void Incoming::add_way_back(Socket socket) {
+void Incoming::add_way_back(SharedConnection connection) {
   streams_.push_back(std::make_unique<Stream>());
-  streams_.back()->socket = std::move(socket);
+  streams_.back()->connection = std::move(connection);
   streams_.back()->number = ~0u;
-  streams_.back()->readable = false;  // a read would take away the reason why the connection cannot be made
+  streams_.back()->readable = false;
   ordered_ |= !called_;
 }
 
@@ -29,16 +29,16 @@ bool Incoming::has(uint32_t number) const {
 
 bool Incoming::open() const {
   return std::any_of(streams_.begin(), streams_.end(),
-                     [](const auto& stream) { return stream->socket && !stream->held_up; });
+                     [](const auto& stream) { return stream->connection && !stream->held_up; });
 }
 
 bool Incoming::broken() const {
-  return std::any_of(cut_.begin(), cut_.end(), [&](const Frame& frame) { return !is_spare(frame); });
+  return failed_ || std::any_of(cut_.begin(), cut_.end(), [&](const Frame& frame) { return !is_spare(frame); });
 }
 
 void Incoming::read() {
   for (const auto& stream : streams_)
-    while (stream->socket && advance(*stream)) {
+    while (stream->connection && advance(*stream)) {
     }
 }
 
@@ -46,12 +46,12 @@ void Incoming::try_read() {
   if (!last_ || !ordered_) return;
   Stream& stream = *last_;
   stream.readable = true;
-  while (stream.socket && advance(stream)) {
+  while (stream.connection && advance(stream)) {
   }
 }
 
 void Incoming::delay_acknowledgements() {
-  if (last_ && ordered_) last_->socket.delay_acknowledgements();
+  if (last_ && last_->connection && ordered_) last_->connection->on_socket(&Socket::delay_acknowledgements);
 }
 
 // False if the stream has to wait: for the peer, or for somebody who wants the next message.
@@ -135,15 +135,16 @@ bool Incoming::receive(Stream& stream) {
                       {stream.ahead.data() + stream.end, stream.ahead.size() - stream.end}};
   std::optional<size_t> got;
   try {
-    got = stream.socket.read(to);
+    got = stream.connection->read(to);
   } catch (const Socket::Broken&) {
+    failed_ = true;
     got = 0;
   }
-  if (!got) return stream.readable = false;
+  if (!got) return stream.readable = stream.ending = false;
   if (*got == 0) {  // the end
     if (stream.within && !stream.frame.again) cut_.push_back(stream.frame);
     if (!stream.within && stream.end > 0 && (ordered_ || streams_.size() == 1)) cut_.push_back({first_, 0, 0, 0, 0});
-    stream.socket.close();
+    stream.connection.reset();
     return false;
   }
   const size_t direct = std::min(*got, stream.rest.size());

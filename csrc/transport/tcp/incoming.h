@@ -7,8 +7,8 @@
 #include <vector>
 
 #include "core/bytes.h"
+#include "transport/tcp/connection.h"
 #include "transport/tcp/frame.h"
-#include "transport/tcp/socket.h"
 
 namespace pycoll::tcp {
 
@@ -18,15 +18,16 @@ class Incoming {
   void want(Bytes to, bool& done);
 
   // The next stream; ready() calls it by its place among them. number: as the sender numbers it.
-  void add(Socket socket, uint32_t number);
+  void add(SharedConnection connection, uint32_t number);
   // The way back of a connection that this rank has made, and that the peer may come to use.
-  void add_way_back(Socket socket);
+  void add_way_back(SharedConnection connection);
   // Whether no chunk comes twice, and each stream keeps the order of messages. Then none has to be put aside.
   void expect_order(bool ordered) { ordered_ = ordered; }
   size_t streams() const { return streams_.size(); }
   bool has(uint32_t number) const;
-  // The stream can be read again. ending: nothing will come behind what is there.
+  // The stream can be read again. ending: a short read may not be the last.
   void ready(size_t place, bool ending) {
+    if (place >= streams_.size()) return;
     streams_[place]->readable = true;
     streams_[place]->ending |= ending;
   }
@@ -40,9 +41,7 @@ class Incoming {
   // Whether a message that is wanted may still come: some stream has not ended, nor is it held up by one that nobody
   // wants.
   bool open() const;
-  // Whether the peer has connected, or has sent something.
-  bool begun() const { return called_ || last_; }
-  // Whether a stream has ended within a chunk that no other has brought; that may yet come.
+  // Whether a stream has lost bytes, or has ended within a chunk that no other has brought; that may yet come.
   bool broken() const;
 
  private:
@@ -53,7 +52,7 @@ class Incoming {
     std::vector<uint64_t> chunks;  // where those lie that have come
   };
   struct Stream {
-    Socket socket;
+    SharedConnection connection;
     uint32_t number;
     bool readable = true, ending = false, held_up = false;
     Frame frame{};
@@ -86,7 +85,7 @@ class Incoming {
 
   std::vector<std::unique_ptr<Stream>> streams_;
   Stream* last_ = nullptr;  // that has brought the last chunk
-  bool ordered_ = false, called_ = false;
+  bool ordered_ = false, called_ = false, failed_ = false;
   std::deque<Wanted> wanted_;
   uint32_t first_ = 0;              // the number of the first wanted message
   std::vector<std::byte> nowhere_;  // what is spare

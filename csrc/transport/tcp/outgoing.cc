@@ -25,38 +25,28 @@ void Outgoing::send(ConstBytes bytes, bool& done) {
   sending_.push_back({next_++, bytes, &done});
 }
 
-void Outgoing::add(Socket socket, const Hello& hello) {
-  Stream& stream = *streams_.emplace_back(std::make_unique<Stream>());
-  stream.socket = std::move(socket);
-  stream.hello = hello;
-  stream.hello_left = sizeof hello;
-  stream.welcome = hello.use != Hello::Use::added;
+void Outgoing::add(SharedConnection connection) {
+  streams_.emplace_back(std::make_unique<Stream>())->connection = std::move(connection);
 }
 
-bool Outgoing::move_to(const Socket& socket) {
+bool Outgoing::move_to(const SharedConnection& connection) {
   if (broken_) return false;
   if (streams_.empty()) streams_.push_back(std::make_unique<Stream>());
   Stream& stream = *streams_.front();
-  if (stream.pending() || (stream.socket && stream.socket.unanswered())) return false;
-  stream.socket = socket.share();
+  if (stream.chunks || stream.arrived() < stream.given) return false;
+  stream.connection = connection;
   stream.writable = true;
   spread(spread_);
   return true;
 }
 
-// What a stream loses is lost, where chunks are not kept. So one that is added gets none before the peer has taken it:
-// the peer may have refused it, because it was late to say who it is.
 void Outgoing::ready(size_t place) {
-  Stream& stream = *streams_[place];
-  stream.writable = bool(stream.socket);
-  if (stream.welcome || !stream.socket) return;
-  std::byte answer;
-  const iovec to[] = {{&answer, 1}};
-  try {
-    stream.welcome = stream.socket.read(to) == 1u;
-  } catch (const Socket::Broken& error) {
-    lose(stream, error.what());
-  }
+  if (place < streams_.size()) streams_[place]->writable = bool(streams_[place]->connection);
+}
+
+void Outgoing::discard() {
+  for (const auto& stream : streams_)
+    if (stream->connection) stream->connection->discard();
 }
 
 // The system holds little for each, so that one that is slow misses its turns.
@@ -65,30 +55,25 @@ void Outgoing::spread(size_t streams) {
   turn_ = 0;
   for (const auto& stream : streams_) {
     stream->chunk = spread_ > 1 ? Flows::kChunk : Frame::kMost;
-    stream->socket.limit_unsent(spread_ > 1 ? 4 * Flows::kChunk : 0);
+    if (stream->connection) stream->connection->limit_unsent(spread_ > 1 ? 4 * Flows::kChunk : 0);
   }
 }
 
 Backlog Outgoing::backlog() const {
   Backlog all;
   for (const auto& stream : streams_) {
-    const uint64_t waiting = std::min<uint64_t>(stream->socket.unanswered(), stream->given);
-    all.arrived += stream->given - waiting;
-    all.waiting += waiting;
-    all.stalled += stream->socket.stalled();
+    const uint64_t arrived = stream->arrived();
+    all.arrived += arrived;
+    all.waiting += stream->given - arrived;
+    if (stream->connection) all.stalled += stream->connection->on_socket(&Socket::stalled);
   }
   return all;
-}
-
-bool Outgoing::greeting() const {
-  return std::any_of(streams_.begin(), streams_.end(),
-                     [](const auto& stream) { return stream->socket && stream->given == 0; });
 }
 
 Progress Outgoing::progress() const {
   Progress all;
   for (const auto& stream : streams_) {
-    const Progress one = stream->socket.progress();
+    const Progress one = stream->progress();
     all.arrived += one.arrived;
     all.repeated += one.repeated;
     all.busy = std::max(all.busy, one.busy);
@@ -102,14 +87,14 @@ Progress Outgoing::progress() const {
 void Outgoing::share() {
   double all = 0, made = 0;
   for (const auto& stream : streams_) {
-    stream->speed = stream->socket.progress().speed;
+    stream->speed = stream->progress().speed;
     all += stream->speed;
     made += stream->speed > 0;
   }
   for (const auto& stream : streams_) {
     const size_t soon = stream->speed > 0 ? size_t(stream->speed * kSoon) : kUnknown / streams_.size();
     stream->chunk = std::clamp(soon, kLeast, kMostShared);
-    stream->socket.limit_unsent(std::max(soon, kLeast));
+    if (stream->connection) stream->connection->limit_unsent(std::max(soon, kLeast));
     if (stream->pause > 0) {
       --stream->pause;
     } else if (stream->speed > 0 && stream->speed * made < kSlow * all) {
@@ -128,8 +113,8 @@ void Outgoing::write() {
   for (bool moved = true; moved;) {
     moved = false;
     for (const auto& stream : streams_)
-      if (stream->writable && (stream->chunks || begin_late(*stream, kUrgent) || begin_chunk(*stream) ||
-                               begin_late(*stream, 1) || stream->pending()))
+      if (stream->writable &&
+          (stream->chunks || begin_late(*stream, kUrgent) || begin_chunk(*stream) || begin_late(*stream, 1)))
         moved |= write(*stream);
   }
 }
@@ -137,12 +122,12 @@ void Outgoing::write() {
 // Until no stream takes any more. Short messages go by the first one, where the peer looks for them.
 void Outgoing::write_in_turns() {
   for (const auto& stream : streams_)
-    if (stream->writable && stream->pending()) write(*stream);
+    if (stream->writable && stream->chunks) write(*stream);
   if (streams_.empty() || sending_.empty()) return;
   if (sending_.back().bytes.size() < kShort) turn_ = 0;
   for (size_t passed = 0; passed < spread_; turn_ = (turn_ + 1) % spread_) {
     Stream& stream = *streams_[turn_];
-    if (!stream.writable || !stream.welcome) {
+    if (!stream.writable) {
       ++passed;
       continue;
     }
@@ -184,8 +169,8 @@ bool Outgoing::begin_chunk(Stream& stream) {
 void Outgoing::begin(Stream& stream, const Frame& frame, std::shared_ptr<Kept::Copy> copy) {
   stream.batch[stream.chunks++] = {frame, copy->bytes};
   stream.copy = copy;
-  stream.kept.drop(stream.given - stream.socket.unanswered());
-  const uint64_t end = stream.given + stream.hello_left + sizeof frame + copy->bytes.size();
+  stream.kept.drop(stream.arrived());
+  const uint64_t end = stream.given + sizeof frame + copy->bytes.size();
   stream.kept.add(frame, std::move(copy), Deadline::now(), end);
 }
 
@@ -196,13 +181,13 @@ void Outgoing::look() {
   looked_ = now;
   bool stuck = true;
   for (const auto& stream : streams_) {
-    if (!stream->socket) continue;
-    stream->kept.drop(stream->given - stream->socket.unanswered());
+    if (!stream->connection) continue;
+    stream->kept.drop(stream->arrived());
     if (stream->kept.since(now) == now) {
       stuck &= stream->pause > 0;
       continue;
     }
-    stream->patience = stream->socket.patience();
+    stream->patience = stream->connection->on_socket(&Socket::patience);
     stuck &= stream->pause > 0 || stream->kept.since(now) < now - stream->patience;
   }
   // Where those that are not slow bring nothing, as their line is cut, the slow ones have to.
@@ -229,28 +214,25 @@ bool Outgoing::begin_late(Stream& stream, double times_patience) {
 
 // True if all that was pending is written.
 bool Outgoing::write(Stream& stream) {
-  std::array<iovec, 1 + 2 * kBatch> from;
-  size_t parts = 0, skip = sizeof(Hello) - stream.hello_left + stream.written;
+  std::array<iovec, 2 * kBatch> from;
+  size_t parts = 0, skip = stream.written;
   const auto add = [&](const void* data, size_t bytes) {
     if (skip < bytes) from[parts++] = {static_cast<std::byte*>(const_cast<void*>(data)) + skip, bytes - skip};
     skip -= std::min(skip, bytes);
   };
-  add(&stream.hello, sizeof(Hello));
   for (const Chunk& chunk : std::span(stream.batch).first(stream.chunks)) {
     add(&chunk.frame, sizeof(Frame));
     add(chunk.bytes.data(), chunk.bytes.size());
   }
   std::optional<size_t> put;
   try {
-    put = stream.socket.write(std::span(from).first(parts));
+    put = stream.connection->write(std::span(from).first(parts));
   } catch (const Socket::Broken& error) {
-    return lose(stream, error.what());
+    return lose(error.what());
   }
   if (!put) return stream.writable = false;
-  const size_t of_hello = std::min(*put, stream.hello_left);
   stream.given += *put;
-  stream.hello_left -= of_hello;
-  stream.written += *put - of_hello;
+  stream.written += *put;
   size_t whole = 0;
   for (; whole < stream.chunks && stream.written >= sizeof(Frame) + stream.batch[whole].bytes.size(); ++whole) {
     stream.written -= sizeof(Frame) + stream.batch[whole].bytes.size();
@@ -258,21 +240,17 @@ bool Outgoing::write(Stream& stream) {
   }
   std::shift_left(stream.batch.begin(), stream.batch.begin() + stream.chunks, ptrdiff_t(whole));
   stream.chunks -= whole;
-  return stream.writable = !stream.pending();
+  return stream.writable = !stream.chunks;
 }
 
-// The others do without it, and send what it has not brought. If there are none, or its chunks were not kept, nothing
-// can be sent any more. A peer may have refused it, because it was late to say who it is. Returns false.
-bool Outgoing::lose(Stream& stream, const char* why) {
-  const bool all = !keeps_ && stream.welcome;
+// A connection ends only when the peer takes nothing more. Returns false.
+bool Outgoing::lose(const char* why) {
   for (const auto& each : streams_) {
-    if (!all && each.get() != &stream) continue;
-    each->socket.close();
+    each->connection.reset();
     each->writable = false;
-    each->chunks = each->written = each->hello_left = 0;
+    each->chunks = each->written = 0;
   }
-  if (std::none_of(streams_.begin(), streams_.end(), [](const auto& each) { return bool(each->socket); }))
-    broken_ = why;
+  broken_ = why;
   return false;
 }
 

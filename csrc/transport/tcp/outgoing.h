@@ -7,11 +7,10 @@
 #include <vector>
 
 #include "core/bytes.h"
+#include "transport/tcp/connection.h"
 #include "transport/tcp/flows.h"
 #include "transport/tcp/frame.h"
-#include "transport/tcp/hello.h"
 #include "transport/tcp/kept.h"
-#include "transport/tcp/socket.h"
 
 namespace pycoll::tcp {
 
@@ -20,18 +19,16 @@ class Outgoing {
   // done is set to true when the system has taken all of it.
   void send(ConstBytes bytes, bool& done);
 
-  // The next stream; ready() calls it by its place among them. The connection may still be under way; hello goes first.
-  void add(Socket socket, const Hello& hello);
+  // The next stream; ready() calls it by its place among them. It gets no chunk before that.
+  void add(SharedConnection connection);
   // The first stream goes on over the way back of a connection that the peer has made. False, and nothing changes,
   // while its own connection still has something to bring.
-  bool move_to(const Socket& socket);
+  bool move_to(const SharedConnection& connection);
   size_t streams() const { return streams_.size(); }
-  // Whether some stream has not said yet who it is.
-  bool greeting() const;
   // Of all streams; busy: the busiest one.
   Progress progress() const;
   Backlog backlog() const;
-  // The stream can be written again, or the peer has answered on it.
+  // The stream can be written.
   void ready(size_t place);
   // Gives the system what it takes.
   void write();
@@ -48,7 +45,8 @@ class Outgoing {
 
   // Why messages will never be sent, in the system's words; null if nothing stands in their way.
   const char* broken() const { return sending_.empty() ? nullptr : broken_; }
-  void fail(const char* why) { broken_ = why; }
+  // What has been sent need not arrive any more.
+  void discard();
 
  private:
   struct Message {
@@ -66,21 +64,19 @@ class Outgoing {
   };
   static constexpr size_t kBatch = 8;  // chunks that the system is given at once
   struct Stream {
-    Socket socket;
-    bool writable = true;
-    bool welcome = true;            // the peer will read it
+    SharedConnection connection;  // null once it has ended
+    bool writable = false;
     size_t chunk = Frame::kMost;    // bytes
     double speed = 0;               // bytes a second; 0: the connection is not made yet
     int pause = 0, next_pause = 1;  // calls of share() until it gets something again, as it is slow; and the next time
-    Hello hello{};
-    size_t hello_left = 0;  // bytes
     std::array<Chunk, kBatch> batch{};
     size_t chunks = 0, written = 0;      // in the batch; bytes of the first, with its frame
     std::shared_ptr<Kept::Copy> copy{};  // of the chunk, where they are kept
     uint64_t given = 0;                  // bytes, to the system
     Kept kept{};
     double patience = 1;  // seconds after which a chunk that another stream was given later should have arrived
-    bool pending() const { return chunks || hello_left; }
+    uint64_t arrived() const { return given - std::min<uint64_t>(given, connection ? connection->unanswered() : 0); }
+    Progress progress() const { return connection ? connection->on_socket(&Socket::progress) : Progress(); }
   };
 
   void write_in_turns();
@@ -90,7 +86,7 @@ class Outgoing {
   void look();
   bool begin_late(Stream& stream, double times_patience);
   bool write(Stream& stream);
-  bool lose(Stream& stream, const char* why);
+  bool lose(const char* why);
   void finish_chunk(Stream& stream, const Frame& frame);
 
   std::vector<std::unique_ptr<Stream>> streams_;

@@ -3,6 +3,7 @@
 #include <linux/sockios.h>
 #include <linux/tcp.h>  // that of the C library does not know the shortest round trip
 #include <netinet/in.h>
+#include <poll.h>
 #include <pthread.h>
 #include <sys/ioctl.h>
 #include <unistd.h>
@@ -135,6 +136,40 @@ int Socket::error() const {
   return getsockopt(fd(), SOL_SOCKET, SO_ERROR, &error, &bytes) == 0 ? error : errno;
 }
 
+void Socket::reset() {
+  const linger none{1, 0};
+  if (descriptor_) setsockopt(fd(), SOL_SOCKET, SO_LINGER, &none, sizeof none);
+  close();
+}
+
+bool Socket::is_connected() const {
+  sockaddr_storage raw;
+  socklen_t bytes = sizeof raw;
+  return getpeername(fd(), reinterpret_cast<sockaddr*>(&raw), &bytes) == 0;
+}
+
+bool Socket::has_ended() const {
+  pollfd entry{fd(), POLLRDHUP, 0};
+  return poll(&entry, 1, 0) == 1;
+}
+
+bool Socket::is_local() const {
+  try {
+    const Address peer = peer_address();
+    return peer.family() == AF_UNIX || own_address().host() == peer.host();
+  } catch (const Broken&) {
+    return false;
+  }
+}
+
+size_t Socket::segment_bytes() const {
+  return info(fd()).tcpi_snd_mss;
+}
+
+int Socket::retransmissions() const {
+  return info(fd()).tcpi_retransmits;
+}
+
 double Socket::round_trip() const {
   return info(fd()).tcpi_min_rtt * 1e-6;
 }
@@ -175,10 +210,13 @@ bool Socket::make_far() {
   return setsockopt(fd(), IPPROTO_TCP, TCP_CONGESTION, kBbr, sizeof kBbr - 1) == 0;
 }
 
-void Socket::make_local(const Address& peer) {
+bool Socket::can_be_steady() {
+  return Socket(::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0)).make_far();
+}
+
+void Socket::make_local() {
   constexpr char kReno[] = "reno";
-  if (own_address().with_port(peer.port()).text() == peer.text())
-    setsockopt(fd(), IPPROTO_TCP, TCP_CONGESTION, kReno, sizeof kReno - 1);
+  setsockopt(fd(), IPPROTO_TCP, TCP_CONGESTION, kReno, sizeof kReno - 1);
 }
 
 void Socket::limit_unsent(size_t bytes) {

@@ -21,7 +21,7 @@ class Socket {
   Socket() = default;
   Socket(Socket&&) = default;
   Socket& operator=(Socket&&) = default;
-  // The same connection, for who uses its other direction. It ends when both are closed.
+  // The same socket once more. It ends when both are closed.
   Socket share() const { return *this; }
 
   // host: an address of this machine; "": all, of IPv4 and IPv6 where the system has both. port 0: any that is free.
@@ -30,6 +30,8 @@ class Socket {
   // Begins a connection, which is made once the socket can be written to; error() then tells. interface: that it leaves
   // by, where the system permits to choose; "": by the route.
   static Socket connect(const Address& to, const std::string& interface = "");
+  // One that somebody else has accepted.
+  static Socket adopt(int fd) { return Socket(fd); }
   // For datagrams that come to a port; none if another program has it.
   static Socket datagrams(const std::string& host, uint16_t port);
   // For datagrams to one address; none if there is no route.
@@ -43,9 +45,20 @@ class Socket {
   int fd() const { return descriptor_ ? descriptor_->fd : -1; }
   explicit operator bool() const { return bool(descriptor_); }
   void close() { descriptor_.reset(); }
+  // Closes it, and drops what it has not sent. The other end gets ECONNRESET.
+  void reset();
 
   // What went wrong with it, as errno; 0: nothing.
   int error() const;
+  bool is_connected() const;
+  // Whether the other end has closed or reset it, or the system has given it up.
+  bool has_ended() const;
+  // Whether both ends have the same address.
+  bool is_local() const;
+  // Bytes that fill a packet.
+  size_t segment_bytes() const;
+  // How often the oldest packet that has not arrived was sent again after a timeout.
+  int retransmissions() const;
   // Seconds that a packet takes there and back, as measured so far.
   double round_trip() const;
   // Seconds after which an answer is late, as the system would judge if it could send again at any moment.
@@ -63,9 +76,11 @@ class Socket {
   // as one, and stand behind the bursts of the other direction. True if its speed follows what arrives and not what is
   // lost, which not all systems permit.
   bool make_far();
-  // For a connection to that address, if it is this machine's own: no line is there to share, so the simplest control
-  // of its speed will do. BBR would pace it by timers.
-  void make_local(const Address& peer);
+  // What make_far() returns on this system.
+  static bool can_be_steady();
+  // Within a machine no line is there to share, so the simplest control of its speed will do. BBR would pace it by
+  // timers.
+  void make_local();
   // It takes no more than so many bytes before it can send them, so that they can go elsewhere. 0: as the system likes.
   void limit_unsent(size_t bytes);
   Address own_address() const;

@@ -33,11 +33,12 @@ TcpTransport::TcpTransport(std::shared_ptr<TcpLink> link, int rank, std::vector<
       spin_(crowded),
       round_trip_(round_trip),
       channels_(size_t(kTraffics) * size_t(size())) {
-  epoll_.add(visits_->fd(), EPOLLIN | EPOLLET, tcp::Name::kNews);
+  epoll_.set(visits_->fd(), EPOLLIN | EPOLLET, tcp::Name::kNews);
   peers_.set_coming([this](int peer) { return coming(peer); });
 }
 
 TcpTransport::~TcpTransport() {
+  channels_.clear();
   link_->drop(peers_.address(rank()).inbox);
 }
 
@@ -111,26 +112,30 @@ bool TcpTransport::poll(double seconds) {
   epoll_event events[32];
   const int count = epoll_wait(epoll_.fd(), events, 32, int(std::ceil(seconds * 1000)));
   for (int i = 0; i < count; ++i) {
-    if (events[i].data.u64 == tcp::Name::kNews) {
-      take_visits();
-      news_ = true;
+    if (events[i].data.u64 != tcp::Name::kNews) {
+      move(events[i].data.u64, events[i].events);
       continue;
     }
-    const tcp::Name name = tcp::Name::of(events[i].data.u64);
-    Channel& channel = channels_[name.channel];
-    const bool ending = events[i].events & (EPOLLRDHUP | EPOLLHUP | EPOLLERR);
-    news_ |= ending;  // nothing more comes from who has died
-    if (name.out != tcp::Name::kNone && (ending || events[i].events & EPOLLOUT)) {
-      if (channel.bulk) look_at_flows(int(name.channel / kTraffics), Traffic(name.channel % kTraffics));
-      channel.outgoing.ready(name.out);
-      channel.outgoing.write();
-    }
-    if (name.in != tcp::Name::kNone && (ending || events[i].events & EPOLLIN)) {
-      channel.incoming.ready(name.in, ending);
-      channel.incoming.read();
-    }
+    take_visits();
+    news_ = true;
   }
   return count > 0;
+}
+
+// On the connection of that name.
+void TcpTransport::move(uint64_t number, uint32_t events) {
+  const tcp::Name name = tcp::Name::of(number);
+  Channel& channel = channels_[name.channel];
+  const bool ending = events & (EPOLLRDHUP | EPOLLHUP | EPOLLERR);
+  if (name.out != tcp::Name::kNone && (ending || events & EPOLLOUT)) {
+    if (channel.bulk) look_at_flows(int(name.channel / kTraffics), Traffic(name.channel % kTraffics));
+    channel.outgoing.ready(name.out);
+    channel.outgoing.write();
+  }
+  if (name.in != tcp::Name::kNone && (ending || events & EPOLLIN)) {
+    channel.incoming.ready(name.in, ending);
+    channel.incoming.read();
+  }
 }
 
 bool TcpTransport::test(Ticket ticket) {
@@ -186,11 +191,10 @@ void TcpTransport::look_around(const std::function<bool()>& ready, int peer, Dea
   news_ = false;
   has_lost_ = peers_.has_lost();
   PYCOLL_CHECK_AS(TransportError, !link_->starved() || ready(),
-                  "tcp: it cannot take connections: too many files are open");
+                  "tcp: it cannot make or take connections: too many files are open");
   // Of who has left or ended, all that it sent counts first.
   const auto ready_at_last = [&] {
     if (ready()) return true;
-    link_->let_in();
     poll(0);
     return ready();
   };
@@ -211,14 +215,11 @@ void TcpTransport::look_around(const std::function<bool()>& ready, int peer, Dea
   if (deadline.passed() && !ready()) peers_.expire({peer});
 }
 
-// Of a peer that has ended: its streams end behind all that it sent. Where none has come, it has sent nothing,
-// or what it sent is still on its way through the net.
+// Of a peer that has left or ended. Its connections were here before it wrote to them, and end behind all that it sent.
 RemotePeers::Coming TcpTransport::coming(int peer) {
   take_visits();
-  const tcp::Incoming &steps = channel(peer, Traffic::collective).incoming,
-                      &messages = channel(peer, Traffic::p2p).incoming;
-  if (steps.open() || messages.open()) return RemotePeers::Coming::yes;
-  return steps.begun() || messages.begun() ? RemotePeers::Coming::no : RemotePeers::Coming::unknown;
+  const bool open = channel(peer, Traffic::collective).incoming.open() || channel(peer, Traffic::p2p).incoming.open();
+  return open ? RemotePeers::Coming::yes : RemotePeers::Coming::no;
 }
 
 bool TcpTransport::wait(double seconds) {
@@ -226,9 +227,16 @@ bool TcpTransport::wait(double seconds) {
   return ::poll(&entry, 1, int(std::ceil(seconds * 1000))) > 0;
 }
 
+// What has been sent still arrives, unless the group has failed: then it would only stand in the way of the next one.
 void TcpTransport::abandon() {
+  abandoned_ = true;
+  held_.clear();
   for (int peer = 0; peer < size(); ++peer)
-    for (const Traffic traffic : {Traffic::collective, Traffic::p2p}) channel(peer, traffic) = {};
+    for (const Traffic traffic : {Traffic::collective, Traffic::p2p}) {
+      if (peers_.has_failed()) channel(peer, traffic).outgoing.discard();
+      channel(peer, traffic) = {};
+    }
+  take_visits();
 }
 
 }  // namespace pycoll

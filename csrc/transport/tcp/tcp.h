@@ -54,7 +54,7 @@ class TcpTransport final : public Transport, private Wakeup {
     double looked = 0;  // when, at what its connections have done
     bool bulk = false;  // the last message sent was long
     // A connection of the peer's that `outgoing` is to move to, and its place in `incoming`.
-    tcp::Socket offered;
+    tcp::SharedConnection offered;
     size_t offered_place = 0;
   };
   struct Transfer {
@@ -77,10 +77,10 @@ class TcpTransport final : public Transport, private Wakeup {
   void share(int peer, Traffic traffic);
   void look_at_width(int peer, Traffic traffic);
   void look_at_flows(int peer, Traffic traffic);
-  bool add_stream(int peer, Traffic traffic, tcp::Hello::Use use);
-  void watch(const tcp::Socket& socket, uint32_t events, uint64_t name);
+  void add_stream(int peer, Traffic traffic, tcp::Description::Use use);
   void take_visits();
-  void welcome(int peer, const tcp::Hello& hello, tcp::Socket socket);
+  void welcome(int peer, const tcp::Description& description, tcp::SharedConnection connection);
+  void move(uint64_t name, uint32_t events);
   bool poll(double seconds);
   RemotePeers::Coming coming(int peer);
   void look_around(const std::function<bool()>& ready, int peer, Deadline deadline);
@@ -99,6 +99,7 @@ class TcpTransport final : public Transport, private Wakeup {
   std::vector<tcp::Outgoing*> held_;  // with a header that waits for what follows it
   bool waiting_ = false;              // in wait_until(), which looks at the connections for all who test
   bool news_ = false;                 // the link has some that nobody has looked at
+  bool abandoned_ = false;
 };
 
 }  // namespace pycoll

@@ -1,9 +1,6 @@
 #include "transport/tcp/tcp_link.h"
 
-#include <poll.h>
-
 #include <algorithm>
-#include <cerrno>
 #include <deque>
 #include <system_error>
 
@@ -14,20 +11,21 @@ namespace pycoll {
 namespace {
 
 constexpr double kAsk = 0.5;        // seconds between two questions
-constexpr double kLastWords = 0.5;  // that notes get to arrive at the end
-constexpr double kProof = 0.1;      // that a machine gets to say that a process has ended, beside a few round trips
-constexpr double kFewTrips = 4;
-constexpr size_t kKeptPorts = 64;
+constexpr double kLastWords = 0.5;  // that notes get to arrive after a failure
+constexpr double kLastNotes = 10;   // that they get at the end
+constexpr size_t kKeptLinks = 8, kKeptPorts = 64;
+constexpr size_t kMostNamed = 4;  // ranks that cannot be reached
 constexpr int kPortAttempts = 32;
 
-// A rank that was silent may come back long after the others have gone over to another link. Were this one's ports
-// closed, it would take all for dead, and go on alone beside them.
-void keep_open(std::vector<tcp::Socket> listeners) {
-  static std::mutex mutex;
-  static auto& kept = *new std::deque<std::vector<tcp::Socket>>;  // links may end while the process does
-  const std::lock_guard lock(mutex);
-  kept.push_back(std::move(listeners));
-  if (kept.size() > kKeptPorts) kept.pop_front();
+// What stays for ranks that were given up. Never destroyed: links may end while the process does.
+struct Retired {
+  std::mutex mutex;
+  std::deque<std::unique_ptr<TcpLink>> links;
+  std::deque<std::vector<tcp::Socket>> ports;
+};
+Retired& retired() {
+  static Retired& all = *new Retired;
+  return all;
 }
 
 // The port that is free at the first address may be taken at another.
@@ -49,28 +47,25 @@ std::vector<tcp::Socket> listen_at_one_port(const std::vector<std::string>& host
       concat("tcp: rank ", rank, " found no port that is free at all of its ", hosts.size(), " addresses"));
 }
 
-// The route may have given a rank's call a source address at which that rank does not listen.
-tcp::Address way_back(const tcp::Address& source, const tcp::Place& place) {
-  const bool unbound = std::ranges::find(place.unbound, source.host()) != place.unbound.end();
-  return {unbound ? place.hosts.front() : source.host(), place.port};
-}
-
 }  // namespace
 
-TcpLink::TcpLink(const tcp::Key& key, int rank, int size, double silence, const std::vector<std::string>& hosts)
+TcpLink::TcpLink(const tcp::Key& key, int rank, int size, Silence silence, const std::vector<std::string>& hosts)
     : Link(silence),
       rank_(rank),
       listeners_(listen_at_one_port(hosts, rank)),
       port_(listeners_.front().own_address().port()),
       datagrams_(hosts, port_),
       authenticator_(key, rank, size),
+      connections_(*this, authenticator_, epoll_, size),
       others_(size_t(size)) {
+  for (int other = 0; other < size; ++other)
+    if (other != rank) others_[size_t(other)].notes = tcp::NoteStream(connections_.notes(other));
   // Few watch each other, and no set of ranks is watched by its own members only.
   const pattern::Dissemination graph{rank, size};
   for (int round = 0; round < graph.rounds(); ++round)
     for (const int other : {graph.above(round), graph.below(round)}) others_[size_t(other)].watched = true;
   for (size_t i = 0; i < listeners_.size(); ++i) watch(listeners_[i].fd(), kListener + i);
-  watch(stop_.fd(), kStop);
+  watch(connections_.signal().fd(), kWake);
   for (size_t i = 0; i < datagrams_.sockets().size(); ++i) watch(datagrams_.sockets()[i].fd(), kDatagrams + i);
   try {
     thread_ = std::thread([this] { run(); });
@@ -79,72 +74,87 @@ TcpLink::TcpLink(const tcp::Key& key, int rank, int size, double silence, const 
   }
 }
 
+// The ports close first, so that whoever sees a socket end and calls is refused.
 TcpLink::~TcpLink() {
-  flush();
   stopping_ = true;
-  stop_.notify();
+  connections_.signal().notify();
   thread_.join();
-  const auto may_come_back = [](const Other& other) { return other.gone && !other.ended.value_or(!other.silent); };
-  if (std::any_of(others_.begin(), others_.end(), may_come_back)) keep_open(std::move(listeners_));
+  listeners_.clear();
+}
+
+// A rank that was silent may come back long after the others have gone over to another link. It is told then that they
+// have. Of older links the ports stay open at least: else it would take all for dead, and go on alone beside them.
+void TcpLink::retire(std::unique_ptr<TcpLink> link) {
+  link->linger(false);
+  if (!link->has_strays()) return;
+  {
+    const std::lock_guard lock(link->mutex_);
+    for (int rank = 0; rank < link->size(); ++rank)
+      if (rank != link->rank_ && !link->has_given_up(rank) && !link->others_[size_t(rank)].gone) {
+        link->connections_.drop(rank);
+        link->lose(rank, true);
+      }
+  }
+  Retired& all = retired();
+  const std::lock_guard lock(all.mutex);
+  for (auto& each : all.links)
+    if (each->in_fork()) (void)each.release();
+  std::erase_if(all.links, [](const auto& each) { return !each || !each->has_strays(); });
+  all.links.push_back(std::move(link));
+  if (all.links.size() <= kKeptLinks) return;
+  TcpLink& oldest = *all.links.front();
+  std::vector<tcp::Socket>& ports = all.ports.emplace_back();
+  for (const tcp::Socket& listener : oldest.listeners_) ports.push_back(listener.share());
+  all.links.pop_front();
+  if (all.ports.size() > kKeptPorts) all.ports.pop_front();
+}
+
+bool TcpLink::has_strays() {
+  const std::lock_guard lock(mutex_);
+  for (int rank = 0; rank < size(); ++rank)
+    if (const Other& other = others_[size_t(rank)];
+        has_given_up(rank) && !other.ended && (other.gone || !other.notes.flushed()))
+      return true;
+  return false;
 }
 
 void TcpLink::watch(int fd, uint64_t name) {
-  epoll_.add(fd, EPOLLIN | EPOLLRDHUP, name);
+  epoll_.set(fd, EPOLLIN | EPOLLRDHUP, name);
 }
 
 // ---- At the start
 
-// Each calls those before it, and is called by those behind it.
-void TcpLink::connect(const std::vector<tcp::Place>& places, Deadline deadline, std::vector<std::string> interfaces) {
-  interfaces_ = std::move(interfaces);
-  std::vector<tcp::Callee> callees;
-  for (int other = 0; other < rank_; ++other) callees.push_back({other, places[size_t(other)]});
-  tcp::dial(
-      callees, authenticator_,
-      [this](int other, tcp::Socket socket, const tcp::Address& address) {
-        const std::lock_guard lock(mutex_);
-        others_[size_t(other)].address = address;
-        const int fd = socket.fd();
-        others_[size_t(other)].notes = tcp::NoteStream(std::move(socket));
-        others_[size_t(other)].notes.send({tcp::Word::Kind::heartbeat, 0});  // which says that this is the connection
-        others_[size_t(other)].heartbeat = tcp::Heartbeat(Deadline::now());
-        watch(fd, uint64_t(other));
-      },
-      deadline);
-  std::unique_lock lock(mutex_);
-  others_[size_t(rank_)].address.emplace("127.0.0.1", port_);
-  for (int other = rank_ + 1; other < size(); ++other) {
-    Other& peer = others_[size_t(other)];
-    while (!peer.address && !deadline.passed()) {
-      joined_.wait_for(lock, std::chrono::milliseconds(20));
-      lock.unlock();
-      poll_interrupt();
-      lock.lock();
-    }
-    PYCOLL_CHECK_AS(TransportError, peer.address, "init: rank ", rank_, " was not called by rank ", other, " on host ",
-                    places[size_t(other)].name, ": it did not come, or cannot reach port ", port_, " here");
-    peer.address = way_back(*peer.address, places[size_t(other)]);
+void TcpLink::connect(const std::vector<tcp::Place>& places, const std::vector<std::string>& interfaces) {
+  PYCOLL_CHECK(int(places.size()) == size(), "tcp: rank ", rank_, " got ", places.size(), " places, wanted ", size());
+  for (const tcp::Place& place : places) {  // The thread could not raise what is wrong with an address.
+    PYCOLL_CHECK(!place.hosts.empty(), "tcp: rank ", rank_, " got no address of host ", place.name, ", wanted one");
+    for (const auto* hosts : {&place.hosts, &place.rails})
+      for (const std::string& host : *hosts) tcp::Address(host, place.port);
   }
-  for (int other = 0; other < size(); ++other) {
-    others_[size_t(other)].rails = places[size_t(other)].rails;
-    others_[size_t(other)].listens = true;
-  }
+  const std::lock_guard lock(mutex_);
+  connections_.connect(places, interfaces);
 }
 
-// Pairs the interfaces of both sides in the order in which they were named.
-std::vector<TcpLink::Route> TcpLink::routes_to(int rank) const {
-  const Other& other = others_[size_t(rank)];
-  std::vector<Route> routes;
-  for (size_t i = 0; i < std::max({size_t(1), interfaces_.size(), other.rails.size()}); ++i)
-    routes.push_back({other.rails.empty() ? *other.address
-                                          : tcp::Address(other.rails[i % other.rails.size()], other.address->port()),
-                      interfaces_.empty() ? "" : interfaces_[i % interfaces_.size()]});
-  return routes;
+std::vector<std::pair<int, std::string>> TcpLink::await_joined(double seconds) {
+  std::unique_lock lock(mutex_);
+  int joined = joined_;
+  for (Deadline deadline = Deadline::after(seconds); joined_ < size() - 1 && !deadline.passed();) {
+    changed_.wait_for(lock, std::chrono::milliseconds(20));
+    if (std::exchange(joined, joined_) != joined_) deadline = Deadline::after(seconds);
+    lock.unlock();
+    poll_interrupt();
+    lock.lock();
+  }
+  std::vector<std::pair<int, std::string>> missing;
+  for (int rank = 0; rank < size() && missing.size() < kMostNamed; ++rank)
+    if (rank != rank_ && !others_[size_t(rank)].joined) missing.emplace_back(rank, connections_.trouble(rank));
+  return missing;
 }
 
 void TcpLink::introduce(int rank, ProcessId process) {
   const std::lock_guard lock(mutex_);
   others_[size_t(rank)].here = process.pid != 0;
+  if (process.pid != 0 && is_suspected(rank)) set_silence(rank, 0);
 }
 
 uint32_t TcpLink::new_inbox() {
@@ -157,10 +167,12 @@ uint32_t TcpLink::new_inbox() {
 double TcpLink::round_trip() {
   const std::lock_guard lock(mutex_);
   double longest = 0;
-  for (const Other& other : others_)
-    if (other.notes) longest = std::max(longest, other.notes.socket().round_trip());
+  for (int rank = 0; rank < size(); ++rank)
+    if (rank != rank_) longest = std::max(longest, connections_.round_trip(rank));
   return longest;
 }
+
+// ---- For the groups
 
 std::shared_ptr<tcp::Visits> TcpLink::visits(uint32_t inbox) {
   const std::lock_guard lock(mutex_);
@@ -172,57 +184,79 @@ void TcpLink::drop(uint32_t inbox) {
   visits_.erase(inbox);
 }
 
-// ---- For the groups
+tcp::SharedConnection TcpLink::open(int rank, const tcp::Description& description) {
+  const std::lock_guard lock(mutex_);
+  return connections_.open(rank, description);
+}
+
+size_t TcpLink::rails(int rank) {
+  const std::lock_guard lock(mutex_);
+  return connections_.routes(rank).rails();
+}
 
 void TcpLink::tell(int rank, const Note& note) {
   const std::lock_guard lock(mutex_);
-  others_[size_t(rank)].tell(note);
+  send(rank, note);
 }
 
 void TcpLink::flush() {
-  for (const Deadline deadline = Deadline::after(kLastWords); !deadline.passed(); rest(0.001)) {
-    const std::lock_guard lock(mutex_);
-    const auto flushed = [](Other& other) {
-      other.notes.write();
-      return other.gone || other.notes.flushed();
-    };
-    if (std::all_of(others_.begin(), others_.end(), flushed)) return;
-  }
+  const auto flushed = [this] {
+    for (int rank = 0; rank < size(); ++rank) {
+      const Other& other = others_[size_t(rank)];
+      if (other.joined && !other.gone && !is_suspected(rank) && !other.notes.flushed()) return false;
+    }
+    return true;
+  };
+  std::unique_lock lock(mutex_);
+  for (const Deadline deadline = Deadline::after(kLastWords); !flushed() && !deadline.passed();)
+    changed_.wait_for(lock, std::chrono::milliseconds(1));
+}
+
+void TcpLink::linger(bool interruptible) {
+  const Deadline for_notes = Deadline::after(kLastNotes), for_data = Deadline::after(limits().patience);
+  const auto is_done = [&](int rank) {
+    const Other& other = others_[size_t(rank)];
+    if (!other.joined || other.gone || has_given_up(rank) || other.silence >= limits().patience) return true;
+    return (for_notes.passed() || other.notes.flushed()) && connections_.has_delivered(rank);
+  };
+  std::unique_lock lock(mutex_);
+  for (int rank = 0; rank < size(); ++rank)
+    while (!is_done(rank) && !for_data.passed()) {
+      changed_.wait_for(lock, std::chrono::milliseconds(1));
+      lock.unlock();
+      if (interruptible) poll_interrupt();
+      lock.lock();
+    }
+  lock.unlock();
+  flush();
 }
 
 Link::Life TcpLink::look_at(int rank, const Note& question) {
   const std::lock_guard lock(mutex_);
   Other& other = others_[size_t(rank)];
-  if (other.gone) return other.silent ? Life::silent : Life::gone;
+  if (other.gone) return Life::gone;
+  probe(rank);
+  if (is_suspected(rank)) return Life::silent;
   if (const double time = Deadline::now(); time - other.asked > kAsk) {
     other.asked = time;
-    other.notes.send({tcp::Word::Kind::note, 0}, &question);
+    send(rank, question);
   }
   return Life::alive;
 }
 
-// A machine that is up refuses connections to a port at which nobody listens. Whoever is about to end may still listen.
+double TcpLink::silence(int rank) {
+  const std::lock_guard lock(mutex_);
+  return others_[size_t(rank)].silence;
+}
+
 bool TcpLink::has_ended(int rank) {
-  std::unique_lock lock(mutex_);
-  Other& other = others_[size_t(rank)];
-  if (other.ended || !other.gone || !other.address) return other.ended.value_or(false);
-  const tcp::Address address = *other.address;
-  lock.unlock();
-  bool ended = false;
-  for (const Deadline moment = Deadline::after(kProof + kFewTrips * round_trip()); !ended && !moment.passed();) {
-    try {
-      const tcp::Socket socket = tcp::Socket::connect(address);
-      pollfd entry{socket.fd(), POLLOUT, 0};
-      ::poll(&entry, 1, int(1000 * moment.left()) + 1);
-      ended = socket.error() == ECONNREFUSED;
-    } catch (const tcp::Socket::Broken& broken) {
-      ended = broken.error == ECONNREFUSED;
-    }
-    if (!ended) rest(0.001);
-  }
-  lock.lock();
-  other.ended = ended;
-  return ended;
+  const std::lock_guard lock(mutex_);
+  return others_[size_t(rank)].ended;
+}
+
+std::string TcpLink::trouble(int rank) {
+  const std::lock_guard lock(mutex_);
+  return rank == rank_ ? "" : connections_.trouble(rank);
 }
 
 int TcpLink::first_gone(const std::vector<int>& ranks) {

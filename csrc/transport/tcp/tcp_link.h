@@ -1,5 +1,5 @@
-// A link made of a TCP connection between any two ranks, and the port to which all connections of a process come. A
-// thread hears what others tell, gives signs of life, and notices who gives none.
+// A link made of a connection for notes between any two ranks, and the port to which all sockets of a process come. A
+// thread keeps all connections going, hears what others tell, gives signs of life, and notices who gives none.
 #pragma once
 #include <atomic>
 #include <condition_variable>
@@ -14,8 +14,8 @@
 #include "core/fork.h"
 #include "transport/link.h"
 #include "transport/tcp/authenticator.h"
+#include "transport/tcp/connections.h"
 #include "transport/tcp/datagrams.h"
-#include "transport/tcp/dial.h"
 #include "transport/tcp/epoll.h"
 #include "transport/tcp/heartbeat.h"
 #include "transport/tcp/note_stream.h"
@@ -24,17 +24,24 @@
 
 namespace pycoll {
 
-class TcpLink final : public Link {
+class TcpLink final : public Link, private tcp::Connections::Owner {
  public:
-  // Listens from now on, at one port of each of the addresses in `hosts`; "" stands for all of the machine. silence:
-  // seconds without a sign of life after which a rank is lost.
-  TcpLink(const tcp::Key& key, int rank, int size, double silence, const std::vector<std::string>& hosts);
+  // Listens from now on, at one port of each of the addresses in `hosts`; "" stands for all of the machine.
+  TcpLink(const tcp::Key& key, int rank, int size, Silence silence, const std::vector<std::string>& hosts);
   // Not to be called in a fork, which does not have the thread.
   ~TcpLink() override;
+  // In place of delete. A link stays for ranks that were given up and do not know it yet.
+  static void retire(std::unique_ptr<TcpLink> link);
+
   uint16_t port() const { return port_; }
-  // Joins all ranks, whose places are in rank order. Collective; raises on who cannot reach another. interfaces: by
-  // which this rank's data leave, all at the same time; none: by the route.
-  void connect(const std::vector<tcp::Place>& places, Deadline deadline, std::vector<std::string> interfaces = {});
+  // Begins to join all ranks, whose places are in rank order. Collective. interfaces: by which this rank's data leave,
+  // all at the same time; none: by the route.
+  void connect(const std::vector<tcp::Place>& places, const std::vector<std::string>& interfaces = {});
+  // Waits until all are joined, or no further one has been for so many seconds. Returns the first ranks that are not,
+  // each with what was tried and the likely cause.
+  std::vector<std::pair<int, std::string>> await_joined(double seconds);
+  // A caller whom a shared port has passed on. The descriptor is the link's from now on.
+  void adopt(int fd);
 
   int rank() const override { return rank_; }
   int size() const override { return int(others_.size()); }
@@ -44,77 +51,88 @@ class TcpLink final : public Link {
   void tell(int rank, const Note& note) override;
   void flush() override;
   Life look_at(int rank, const Note& question) override;
+  double silence(int rank) override;
   bool has_ended(int rank) override;
   int first_gone(const std::vector<int>& ranks) override;
+  std::string trouble(int rank) override;
   void heard(int) override {}
   void poll() override {}
 
+  // Before the process ends: until all has arrived that groups sent before they were closed, unless the receiver has
+  // ended, was given up, or is silent for longer than the patience.
+  void linger(bool interruptible);
   // Seconds that a packet takes there and back, to the farthest rank.
   double round_trip();
 
   // For a group's transport: what comes for the inbox, until it is dropped.
   std::shared_ptr<tcp::Visits> visits(uint32_t inbox);
   void drop(uint32_t inbox);
-  // All who have called so far and said who they are, whether the thread has seen them or not.
-  void let_in() {
-    const std::lock_guard lock(mutex_);
-    let_all_in();
-  }
-  // Ways that data may take to the rank's port, at the same time.
-  struct Route {
-    tcp::Address to;
-    std::string interface;  // "": that of the system's choice
-  };
-  std::vector<Route> routes_to(int rank) const;
-  // What one connection to the rank begins with.
-  tcp::Hello sign(const tcp::Hello& hello, int rank) { return authenticator_.sign(hello, rank); }
+  tcp::SharedConnection open(int rank, const tcp::Description& description);
+  // How many ways data may take to the rank at the same time.
+  size_t rails(int rank);
 
-  // Connections and datagrams that brought no valid proof, or none in time.
+  // Sockets and datagrams that brought no valid proof, or none in time.
   uint64_t refused() const { return refused_; }
   // One that only a transport could tell.
   void refuse() { ++refused_; }
-  // Somebody has come, and this process has no file descriptor left for him.
+  // This process has no file descriptor left for a connection.
   bool starved() const { return starved_; }
   bool in_fork() const { return birth_.in_fork(); }
 
  private:
+  // What is known while the socket for notes has broken and no new one is there.
+  struct Break {
+    double since;          // or since the rank was last heard, if that was later
+    bool refused = false;  // Nobody listens at its port.
+    bool dropped = false;  // Whoever listens there does not know this link.
+  };
   struct Other {
     tcp::NoteStream notes;
-    std::optional<tcp::Address> caller;   // whence it has called
-    std::optional<tcp::Address> address;  // that leads to its port, once the two are joined
-    std::vector<std::string> rails;       // tcp::Place::rails
-    bool listens = false;                 // at `address`, which has the caller's source port until connect() ends
-    bool here = false;                    // on this node, where others see whether it lives
-    bool watched = false;                 // gives this rank signs of life, and gets some
+    bool joined = false;
+    bool here = false;        // on this node, where others see whether it lives
+    bool watched = false;     // gives this rank signs of life, and gets some
+    double probed_until = 0;  // It is asked for signs of life until then, though it is not watched.
     tcp::Heartbeat heartbeat;
-    int gone = 0;  // its place among those that have ended or are silent, from 1; 0: it lives
-    bool silent = false;
-    std::optional<bool> ended;  // of one that is gone: whether its machine has said so
-    double asked = -1;          // when it was last asked
-
-    // Who was given up is not told that this rank has left their group: it may have gone on in another one.
-    void tell(Note note) {
-      if (gone) note.left = false;
-      notes.send({tcp::Word::Kind::note, 0}, &note);
-    }
+    double silence = 0;  // at the last beat, if it is suspected; else 0
+    std::optional<Break> broken;
+    int gone = 0;        // its place among those that are lost for good, from 1; 0: it lives
+    bool ended = false;  // of one that is gone: its machine has said so
+    double asked = -1;   // when it was last asked
   };
 
-  // What epoll calls what the thread waits for; a rank's connection has the rank's number. The lower half tells
-  // several of a kind apart.
-  static constexpr uint64_t kListener = 1ull << 32, kStop = 2ull << 32, kDatagrams = 3ull << 32, kVisitor = 4ull << 32;
+  // What epoll calls what the thread waits for, beside the connections. The lower half tells several of a kind apart.
+  static constexpr uint64_t kListener = 1ull << 32, kWake = 2ull << 32, kDatagrams = 3ull << 32, kVisitor = 4ull << 32;
 
+  void send(int rank, const tcp::Word& word) override;
+  void welcome(int rank, const tcp::Description& description, tcp::SharedConnection connection) override;
+  void attend(int rank) override;
+  void note_failure(int rank, const tcp::Dial& dial) override;
+  bool is_suspected(int rank) const override { return others_[size_t(rank)].silence > 0; }
+  void set_starved(bool starved) override;
+
+  // tcp_link_thread.cc
   void run();
-  void handle(uint64_t name);
-  bool accept(tcp::Socket& listener);
-  void let_all_in();
-  void hear_datagrams(size_t socket);
+  void handle(const epoll_event& event);
+  void accept(tcp::Socket& listener);
+  void take_visitor(tcp::Socket socket);
   void greet(int fd);
   void admit_or_refuse(tcp::Visitor visitor);
-  void admit(const tcp::Hello& hello, tcp::Socket socket);
-  void hear(int rank);
-  void lose(int rank, bool silent);
-  void beat(double now);
+  void hear(int rank, const tcp::Word& word, const Note& note);
+  void send(int rank, Note note);
   void watch(int fd, uint64_t name);
+  void notify_groups();
+
+  // tcp_link_liveness.cc
+  void hear_datagrams(size_t socket);
+  void hear_heartbeat(int rank, uint32_t unheard, bool asks);
+  void send_heartbeat(int rank, bool asks);
+  void probe(int rank);
+  void beat(double now);
+  void set_silence(int rank, double seconds);
+  void judge_break(int rank, double now);
+  void lose(int rank, bool ended);
+
+  bool has_strays();
 
   const Birth birth_;
   const int rank_;
@@ -124,16 +142,15 @@ class TcpLink final : public Link {
   tcp::Epoll epoll_;
   // Of what follows, too, Link::mutex_.
   tcp::Authenticator authenticator_;
+  tcp::Connections connections_;
   std::vector<Other> others_;
-  std::vector<std::string> interfaces_;
   tcp::Visitors visitors_;
   std::map<uint32_t, std::shared_ptr<tcp::Visits>> visits_;
-  std::condition_variable joined_;
-  int ends_ = 0;
-  double next_beat_ = 0;
+  std::condition_variable changed_;  // A rank has joined, or has sent a word.
+  int joined_ = 0, ends_ = 0, breaks_ = 0;
+  double next_beat_ = 0, next_judgement_ = 0;
   std::atomic<uint64_t> refused_{0};
   std::atomic<bool> starved_{false}, stopping_{false};
-  tcp::Signal stop_;
   std::thread thread_;  // last: what it uses is there
 };
 

@@ -1,4 +1,4 @@
-// What the link's thread does: it lets connections in, hears what others tell, and gives signs of life.
+// What the link's thread does: it lets sockets in, keeps connections going, and hears what others tell.
 #include <pthread.h>
 #include <sched.h>
 
@@ -12,10 +12,10 @@
 namespace pycoll {
 namespace {
 
-constexpr int kBeats = 8;             // signs of life in the time after which a rank that gives none is lost
-constexpr int kRepeats = 10;          // round trips in which a sign that the network loses gets through
-constexpr int kDatagramsAtOnce = 64;  // so that a flood of them does not hold the mutex
-constexpr double kLongestSleep = 1;   // seconds, so that visitors leave in time however rare heartbeats are
+constexpr int kBeats = 8;         // signs of life in the time after which a rank that gives none is suspected
+constexpr double kJudge = 0.005;  // seconds between two looks at a rank whose socket has broken
+// Questions are asked again, so they may be left out for a rank that has not read so many bytes.
+constexpr size_t kMostQuestions = 64 << 10;
 
 }  // namespace
 
@@ -23,61 +23,62 @@ void TcpLink::run() {
   // Where it may, it comes before who computes: then nobody is silent because his machine is busy.
   const sched_param urgent{.sched_priority = 1};
   pthread_setschedparam(pthread_self(), SCHED_RR | SCHED_RESET_ON_FORK, &urgent);
-  const double pause = silence() / kBeats;
-  while (!stopping_) {
+  for (double next = 0; !stopping_;) {
     epoll_event events[64];
-    const double until = std::min(next_beat_ - Deadline::now(), kLongestSleep);
-    const int count = epoll_wait(epoll_.fd(), events, 64, int(std::ceil(1000 * std::clamp(until, 0.0, pause))));
+    const int count = epoll_wait(epoll_.fd(), events, 64, int(std::ceil(1000 * std::max(0.0, next - Deadline::now()))));
     const std::lock_guard lock(mutex_);
-    for (int i = 0; i < count; ++i) handle(events[i].data.u64);
+    for (int i = 0; i < count; ++i) handle(events[i]);
     while (visitors_.oldest_must_leave()) admit_or_refuse(visitors_.take_oldest());
-    if (const double time = Deadline::now(); time >= next_beat_) {
-      beat(time);
-      next_beat_ = time + pause;
+    const double now = Deadline::now();
+    if (now >= next_beat_) {
+      beat(now);
+      next_beat_ = now + limits().suspicion / kBeats;
     }
+    if (breaks_ && now >= next_judgement_) {
+      for (int rank = 0; rank < size(); ++rank)
+        if (others_[size_t(rank)].broken) judge_break(rank, now);
+      next_judgement_ = now + kJudge;
+    }
+    next = std::min(connections_.advance(now), next_beat_);
+    if (breaks_) next = std::min(next, next_judgement_);
   }
 }
 
-void TcpLink::handle(uint64_t name) {
+void TcpLink::handle(const epoll_event& event) {
+  const uint64_t name = event.data.u64;
+  if (name & tcp::Connections::kName) return connections_.handle(name, event.events);
   const uint32_t which = uint32_t(name);
   switch (name - which) {
-    case kListener: return void(accept(listeners_[which]));
-    case kStop: return;
+    case kListener: return accept(listeners_[which]);
+    case kWake: return connections_.signal().quiet();
     case kDatagrams: return hear_datagrams(which);
-    case kVisitor: return greet(int(which));
-    default: return hear(int(which));
+    default: return greet(int(which));
   }
 }
 
-// True if somebody was there, or may be. The oldest visitor makes room, since the newest may be a rank.
-bool TcpLink::accept(tcp::Socket& listener) {
+// The oldest visitor makes room, since the newest may be a rank.
+void TcpLink::accept(tcp::Socket& listener) {
   tcp::Socket socket = listener.accept();
+  if (!socket && (errno == EAGAIN || errno == EWOULDBLOCK)) return;
+  const bool starved = !socket && (errno == EMFILE || errno == ENFILE);
+  if (starved && !visitors_.empty()) return admit_or_refuse(visitors_.take_oldest());
+  set_starved(starved);
+  if (socket) return take_visitor(std::move(socket));
+  std::this_thread::sleep_for(std::chrono::milliseconds(1));  // The caller may still be there.
+}
+
+void TcpLink::adopt(int fd) {
+  const std::lock_guard lock(mutex_);
+  take_visitor(tcp::Socket::adopt(fd));
+  connections_.signal().notify();
+}
+
+void TcpLink::take_visitor(tcp::Socket socket) {
   const int fd = socket.fd();
-  if (fd < 0 && (errno == EAGAIN || errno == EWOULDBLOCK)) return false;
-  const bool starved = fd < 0 && (errno == EMFILE || errno == ENFILE);
-  if (starved && !visitors_.empty()) {
-    admit_or_refuse(visitors_.take_oldest());
-    return true;
-  }
-  if (starved_.exchange(starved) != starved)
-    for (const auto& [inbox, visits] : visits_) visits->notify();
-  if (fd < 0) {  // perhaps the visitor is still there
-    std::this_thread::sleep_for(std::chrono::milliseconds(1));
-    return false;
-  }
   watch(fd, kVisitor + uint64_t(fd));
   visitors_.add(std::move(socket));
   greet(fd);
   if (visitors_.oldest_must_leave()) admit_or_refuse(visitors_.take_oldest());
-  return true;
-}
-
-// No more than the backlog can have waited when this began, so a flood does not keep it going.
-void TcpLink::let_all_in() {
-  for (tcp::Socket& listener : listeners_)
-    for (int i = 0; i <= tcp::Socket::kBacklog && accept(listener); ++i) {
-    }
-  for (const int fd : visitors_.sockets()) greet(fd);
 }
 
 void TcpLink::greet(int fd) {
@@ -86,96 +87,70 @@ void TcpLink::greet(int fd) {
 
 void TcpLink::admit_or_refuse(tcp::Visitor visitor) {
   epoll_.drop(visitor.socket.fd());
-  if (visitor.has_greeted() && visitor.hello.purpose != tcp::Hello::Purpose::alive &&
-      authenticator_.accept(visitor.hello))
-    admit(visitor.hello, std::move(visitor.socket));
-  else
-    refuse();
+  const bool proven = visitor.has_greeted() && visitor.hello.purpose == tcp::Hello::Purpose::connect &&
+                      authenticator_.accept(visitor.hello);
+  if (!proven || !connections_.admit(visitor.hello, std::move(visitor.socket))) refuse();
 }
 
-void TcpLink::hear_datagrams(size_t socket) {
-  for (int i = 0; i < kDatagramsAtOnce; ++i) {
-    const std::optional<tcp::Hello> hello = datagrams_.next(socket);
-    if (!hello) return;
-    if (hello->purpose != tcp::Hello::Purpose::alive || !authenticator_.accept(*hello))
-      refuse();
-    else if (others_[size_t(hello->from)].address)
-      others_[size_t(hello->from)].heartbeat.heard(Deadline::now());
-  }
+void TcpLink::welcome(int rank, const tcp::Description& description, tcp::SharedConnection connection) {
+  if (const auto group = visits_.find(description.inbox); group != visits_.end())
+    group->second->add({rank, description, std::move(connection)});
 }
 
-void TcpLink::admit(const tcp::Hello& hello, tcp::Socket socket) {
-  if (hello.purpose == tcp::Hello::Purpose::data) {
-    const auto group = visits_.find(hello.inbox);
-    if (group == visits_.end()) return refuse();
-    return group->second->add(hello, std::move(socket));
-  }
-  Other& other = others_[size_t(hello.from)];
-  if (hello.from <= rank_ || other.address) return refuse();  // who has been here already
-  const tcp::Hello answer = authenticator_.answer(hello);
-  const iovec from[] = {{const_cast<tcp::Hello*>(&answer), sizeof answer}};
-  try {
-    if (socket.write(from) != sizeof answer) return;
-    other.caller = socket.peer_address();
-  } catch (const tcp::Socket::Broken&) {
-    return;
-  }
-  const int fd = socket.fd();
-  other.notes = tcp::NoteStream(std::move(socket));
-  watch(fd, uint64_t(hello.from));
+void TcpLink::set_starved(bool starved) {
+  if (starved_.exchange(starved) != starved) notify_groups();
 }
 
-void TcpLink::hear(int rank) {
-  Other& other = others_[size_t(rank)];
-  if (!other.notes) return;
-  const bool open = other.notes.read([&](const tcp::Word& word, const Note& note) {
-    if (!other.address) {  // its first word: it has chosen this connection
-      other.address = other.caller;
-      other.heartbeat = tcp::Heartbeat(Deadline::now());
-      joined_.notify_all();
-    }
-    other.heartbeat.heard(Deadline::now());
-    // A rank that was cut off has found all others silent, and its reports arrive when the partition heals.
-    if (word.kind == tcp::Word::Kind::lost && !other.silent && word.rank >= 0 && word.rank < size() &&
-        word.rank != rank_)
-      lose(word.rank, true);
-    if (word.kind != tcp::Word::Kind::note) return;
-    if (Note answer; take(note, answer)) other.tell(answer);
-    if (const auto group = visits_.find(note.inbox); group != visits_.end()) group->second->notify();
-  });
-  if (open) return;
-  other.notes.close();
-  let_all_in();  // its last data may have come by connections that nobody has looked at yet
-  if (other.address) lose(rank, false);
-}
-
-void TcpLink::lose(int rank, bool silent) {
-  Other& other = others_[size_t(rank)];
-  if (other.gone) return;
-  other.gone = ++ends_;
-  other.silent = silent;
+void TcpLink::notify_groups() {
   for (const auto& [inbox, visits] : visits_) visits->notify();
 }
 
-// Signs of life to those who watch this rank, and a look at those whom it watches.
-void TcpLink::beat(double time) {
-  const double late = std::max(0.0, next_beat_ > 0 ? time - next_beat_ : 0);
-  for (int rank = 0; rank < size(); ++rank) {
-    Other& other = others_[size_t(rank)];
-    other.notes.write();
-    if (!other.watched || !other.address || other.gone || other.here) continue;
-    other.notes.send({tcp::Word::Kind::heartbeat, 0});
-    tcp::Hello alive;
-    alive.purpose = tcp::Hello::Purpose::alive;
-    if (other.listens) datagrams_.send(*other.address, sign(alive, rank));
-    other.heartbeat.excuse(late);
-    if (!other.heartbeat.silent(time, silence()) ||
-        !other.heartbeat.silent(time, silence() + kRepeats * other.notes.socket().round_trip()))
-      continue;
-    lose(rank, true);
-    for (Other& each : others_)
-      if (!each.gone) each.notes.send({tcp::Word::Kind::lost, rank});
+void TcpLink::attend(int rank) {
+  using State = tcp::Connection::State;
+  Other& other = others_[size_t(rank)];
+  const tcp::Connection& connection = other.notes.connection();
+  const bool readable = other.notes.read([&](const tcp::Word& word, const Note& note) { hear(rank, word, note); });
+  other.notes.write();
+  changed_.notify_all();
+  if (other.gone) return;
+  if (!readable) return lose(rank, false);
+  const bool up = connection.state() == State::open || connection.state() == State::replaying;
+  const tcp::Connection::Break how = connection.last_break();
+  const bool broken = how == tcp::Connection::Break::closed || how == tcp::Connection::Break::reset;
+  if ((up || broken) && !std::exchange(other.joined, true)) {
+    other.heartbeat = tcp::Heartbeat(limits().suspicion, Deadline::now());
+    ++joined_;
   }
+  if (broken == other.broken.has_value()) return;
+  breaks_ += broken ? 1 : -1;
+  other.broken = broken ? std::optional(Break{Deadline::now()}) : std::nullopt;
+}
+
+void TcpLink::hear(int rank, const tcp::Word& word, const Note& note) {
+  using Kind = tcp::Word::Kind;
+  switch (word.kind) {
+    case Kind::heartbeat: return hear_heartbeat(rank, word.number, word.value);
+    case Kind::suspect:  // The sender may be the one that is cut off, so this rank finds out for itself.
+      if (word.number < uint32_t(size()) && int(word.number) != rank_) probe(int(word.number));
+      return;
+    case Kind::note:
+      if (Note answer; take(note, answer)) send(rank, answer);
+      if (const auto group = visits_.find(note.inbox); group != visits_.end()) group->second->notify();
+      return;
+    default: return connections_.hear(rank, word);
+  }
+}
+
+void TcpLink::send(int rank, const tcp::Word& word) {
+  if (!others_[size_t(rank)].gone) others_[size_t(rank)].notes.send(word);
+}
+
+void TcpLink::send(int rank, Note note) {
+  Other& other = others_[size_t(rank)];
+  if (rank == rank_ || other.gone || (note.kind == Note::Kind::question && other.notes.backlog() > kMostQuestions))
+    return;
+  amend(note, rank);
+  other.notes.send({tcp::Word::Kind::note}, &note);
 }
 
 }  // namespace pycoll

@@ -1,6 +1,7 @@
 // Connections that the link has accepted for one group, on their way to the group's transport; and how its threads are
 // woken for them, and for news.
 #pragma once
+#include <memory>
 #include <mutex>
 #include <utility>
 #include <vector>
@@ -8,30 +9,46 @@
 #include "transport/tcp/epoll.h"
 #include "transport/tcp/hello.h"
 #include "transport/tcp/signal.h"
-#include "transport/tcp/socket.h"
 
 namespace pycoll::tcp {
 
+class Connection;
+
 class Visits : public Signal {
  public:
+  struct Visit {
+    int from;  // rank of the link
+    Description description;
+    std::shared_ptr<Connection> connection;
+  };
+
   // For the group's transport. Made with the group, while ranks still tell each other what went wrong.
   Epoll& epoll() { return epoll_; }
-  void add(const Hello& hello, Socket socket) {
+  void add(Visit visit) { put(waiting_, std::move(visit)); }
+  std::vector<Visit> take() { return take(waiting_); }
+  // The connection of that name has something to do that its socket will not tell.
+  void wake(uint64_t name) { put(woken_, name); }
+  std::vector<uint64_t> take_woken() { return take(woken_); }
+
+ private:
+  template <class T>
+  void put(std::vector<T>& list, T item) {
     {
       const std::lock_guard lock(mutex_);
-      waiting_.emplace_back(hello, std::move(socket));
+      list.push_back(std::move(item));
     }
     notify();
   }
-  std::vector<std::pair<Hello, Socket>> take() {
+  template <class T>
+  std::vector<T> take(std::vector<T>& list) {
     const std::lock_guard lock(mutex_);
-    return std::exchange(waiting_, {});
+    return std::exchange(list, {});
   }
 
- private:
   Epoll epoll_;
   std::mutex mutex_;
-  std::vector<std::pair<Hello, Socket>> waiting_;
+  std::vector<Visit> waiting_;
+  std::vector<uint64_t> woken_;
 };
 
 }  // namespace pycoll::tcp

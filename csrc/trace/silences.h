@@ -1,0 +1,24 @@
+// Ranks that this process has not heard for a while, for its log and its monitor. Any thread may call these.
+#pragma once
+#include <cstdint>
+#include <string>
+#include <vector>
+
+namespace pycoll::trace {
+
+// The latest silence of a rank.
+struct Silence {
+  enum class State : uint8_t { silent, heard, lost };
+  int rank;  // in the job
+  std::string host;
+  State state = State::silent;
+  double seconds = 0;  // that it has lasted
+  uint64_t count = 0;  // of this rank's silences
+};
+
+// Both ring the alarm. seconds: for which it has been silent already.
+void begin_silence(int rank, const std::string& host, double seconds);
+void end_silence(int rank, Silence::State how);
+std::vector<Silence> silences();
+
+}  // namespace pycoll::trace

@@ -1,0 +1,318 @@
+#include "transport/tcp/connection.h"
+
+#include <array>
+#include <cerrno>
+#include <utility>
+#include <vector>
+
+namespace pycoll::tcp {
+namespace {
+
+// Copying fewer bytes than these costs less than asking the system what has arrived.
+constexpr uint64_t kUnasked = 16 << 10;
+
+}  // namespace
+
+// ---- For its user
+
+std::optional<size_t> Connection::write(std::span<const iovec> from) {
+  const std::lock_guard lock(mutex_);
+  if (state_ == State::ended || orphaned_ || incoming_total_) throw Socket::Broken{failed_ ? ECONNRESET : EPIPE};
+  if (!is_writable()) return {};
+  try {
+    const std::optional<size_t> put = socket_.write(from);
+    if (put) keep(from, *put);
+    return put;
+  } catch (const Socket::Broken& broken) {
+    note_break(broken.error);
+    return {};
+  }
+}
+
+// Only what is not acknowledged at once is copied, which within a machine is little.
+void Connection::keep(std::span<const iovec> from, size_t bytes) {
+  const uint64_t begin = written_;
+  written_ += bytes;
+  if (written_ - asked_ >= kUnasked) acknowledge(written_);
+  size_t skip = sent_.end() - begin;
+  for (const iovec& part : from) {
+    const ConstBytes taken(static_cast<const std::byte*>(part.iov_base), std::min(part.iov_len, bytes));
+    bytes -= taken.size();
+    if (skip < taken.size()) sent_.append(taken.subspan(skip));
+    skip -= std::min(skip, taken.size());
+  }
+}
+
+// What the other's system has acknowledged can be read there even after a reset.
+void Connection::acknowledge(uint64_t written) {
+  asked_ = written;
+  acknowledged_ = std::max(acknowledged_, written - std::min<uint64_t>(written, socket_.unanswered()));
+  sent_.drop_before(acknowledged_ - std::min<uint64_t>(acknowledged_, slack_));
+}
+
+std::optional<size_t> Connection::read(std::span<const iovec> to) {
+  const std::lock_guard lock(mutex_);
+  if (drained_.size()) return read_drained(to);
+  if (state_ == State::ended && failed_) throw Socket::Broken{ECONNRESET};
+  if (state_ == State::ended) return 0;
+  if (state_ == State::down || state_ == State::greeting) return {};
+  try {
+    const std::optional<size_t> got = socket_.read(to);
+    received_ += got.value_or(0);
+    if (got != 0u) return got;
+    note_break(0);
+  } catch (const Socket::Broken& broken) {
+    note_break(broken.error);
+  }
+  return {};
+}
+
+size_t Connection::read_drained(std::span<const iovec> to) {
+  size_t got = 0;
+  for (const iovec& part : to)
+    for (size_t at = 0; at < part.iov_len && drained_.size();) {
+      const ConstBytes piece = drained_.from(drained_.begin());
+      const size_t count = std::min(piece.size(), part.iov_len - at);
+      std::memcpy(static_cast<std::byte*>(part.iov_base) + at, piece.data(), count);
+      drained_.drop_before(drained_.begin() + count);
+      at += count;
+      got += count;
+    }
+  drained_.shrink();
+  if (!drained_.size()) wake();  // A short read does not mean here that the socket has nothing.
+  return got;
+}
+
+void Connection::watch(std::shared_ptr<Visits> visits, uint32_t events, uint64_t name) {
+  const std::lock_guard lock(mutex_);
+  visits_ = std::move(visits);
+  events_ = events | EPOLLET;
+  name_ = name;
+  PYCOLL_CHECK_AS(TransportError, !socket_ || visits_->epoll().set(socket_.fd(), events_, name_),
+                  "tcp: a connection cannot be watched: ", std::strerror(errno));
+  if (state_ == State::ended || drained_.size()) wake();
+}
+
+size_t Connection::unanswered() {
+  const std::lock_guard lock(mutex_);
+  if (state_ == State::ended || discards_) return 0;
+  if (is_writable() && acknowledged_ < written_) acknowledge(written_);
+  return sent_.end() - acknowledged_;
+}
+
+void Connection::make_far() {
+  const std::lock_guard lock(mutex_);
+  far_ = true;
+  tune();
+}
+
+void Connection::limit_unsent(size_t bytes) {
+  const std::lock_guard lock(mutex_);
+  unsent_limit_ = bytes;
+  socket_.limit_unsent(bytes);
+}
+
+void Connection::discard() {
+  const std::lock_guard lock(mutex_);
+  discards_ = true;
+}
+
+void Connection::release() {
+  const std::lock_guard lock(mutex_);
+  if (visits_ && socket_) visits_->epoll().drop(socket_.fd());
+  visits_.reset();
+  drained_ = {};
+  released_ = true;
+}
+
+// ---- For the link's thread
+
+Connection::State Connection::state() const {
+  const std::lock_guard lock(mutex_);
+  return suspended_ && state_ != State::ended ? State::down : state_;
+}
+
+Connection::Break Connection::last_break() const {
+  const std::lock_guard lock(mutex_);
+  return last_break_;
+}
+
+bool Connection::has_failed() const {
+  const std::lock_guard lock(mutex_);
+  return failed_;
+}
+
+std::optional<uint64_t> Connection::total() const {
+  const std::lock_guard lock(mutex_);
+  if (!released_) return {};
+  return discards_ ? 0 : sent_.end();
+}
+
+void Connection::suspend() {
+  const std::lock_guard lock(mutex_);
+  suspended_ = true;
+}
+
+// The padding fills a packet, so a way that loses large ones shows before any data are trusted to it.
+void Connection::attach(Socket socket) {
+  const std::lock_guard lock(mutex_);
+  sever();
+  if (state_ == State::ended) return;
+  socket_ = std::move(socket);
+  state_ = State::greeting;
+  suspended_ = false;
+  preamble_read_ = 0;
+  tune();
+  std::vector<std::byte> padding(socket_.is_local() ? 0 : socket_.segment_bytes());
+  Preamble own{received_, padding.size()};
+  const iovec from[] = {{&own, sizeof own}, {padding.data(), padding.size()}};
+  try {
+    if (socket_.write(from) != sizeof own + padding.size()) note_break(ENOBUFS);
+  } catch (const Socket::Broken& broken) {
+    note_break(broken.error);
+  }
+  if (visits_ && !visits_->epoll().set(socket_.fd(), events_, name_)) note_break(ENOSPC);
+}
+
+uint32_t Connection::advance(bool ending) {
+  const std::lock_guard lock(mutex_);
+  if (state_ == State::greeting && read_preamble()) resume();
+  if (state_ == State::replaying) replay();
+  const bool carries = state_ == State::replaying || state_ == State::open;
+  if (carries && incoming_total_) drain();
+  if (socket_ && (break_ != Break::none || (ending && socket_.has_ended()))) sever();
+  if ((incoming_total_ && received_ >= *incoming_total_) || (released_ && discards_)) end();
+  if (state_ == State::down && orphaned_) end();
+  return EPOLLRDHUP | (state_ == State::greeting || incoming_total_ ? uint32_t(EPOLLIN) : 0) |
+         (state_ == State::replaying ? uint32_t(EPOLLOUT) : 0);
+}
+
+int Connection::look() {
+  const std::lock_guard lock(mutex_);
+  const bool idle = std::exchange(looked_, written_) == written_;
+  if (is_writable() && acknowledged_ < written_) acknowledge(written_);
+  if (idle) sent_.shrink();
+  return acknowledged_ < sent_.end() ? socket_.retransmissions() : 0;
+}
+
+void Connection::finish(uint64_t total) {
+  const std::lock_guard lock(mutex_);
+  incoming_total_ = released_ ? 0 : total;
+}
+
+void Connection::orphan() {
+  const std::lock_guard lock(mutex_);
+  orphaned_ = true;
+}
+
+void Connection::fail() {
+  const std::lock_guard lock(mutex_);
+  failed_ = true;
+  end();
+}
+
+// The first error counts, since the system tells it once. EPIPE answers a write after the other end has closed.
+void Connection::note_break(int error) {
+  if (break_ != Break::none) return;
+  const bool closed = error == 0 || error == EPIPE, reset = error == ECONNRESET;
+  break_ = closed ? Break::closed : reset ? Break::reset : Break::other;
+}
+
+// True once all of it is there. It reads no further, since the stream's bytes follow.
+bool Connection::read_preamble() {
+  std::array<std::byte, 2048> padding;
+  try {
+    for (;;) {
+      const bool in_head = preamble_read_ < sizeof preamble_;
+      const uint64_t left = sizeof preamble_ + (in_head ? 0 : preamble_.padding) - preamble_read_;
+      if (left == 0) return true;
+      const iovec to[] = {{in_head ? reinterpret_cast<std::byte*>(&preamble_) + preamble_read_ : padding.data(),
+                           std::min<size_t>(left, padding.size())}};
+      const std::optional<size_t> got = socket_.read(to);
+      if (got == 0u) note_break(0);
+      if (!got || *got == 0) return false;
+      preamble_read_ += *got;
+    }
+  } catch (const Socket::Broken& broken) {
+    note_break(broken.error);
+    return false;
+  }
+}
+
+void Connection::resume() {
+  state_ = State::replaying;
+  last_break_ = Break::none;
+  written_ = acknowledged_ = asked_ = preamble_.received;
+  failed_ = written_ < sent_.begin() || written_ > sent_.end();
+  if (failed_) return end();
+  wake();
+}
+
+void Connection::replay() {
+  try {
+    while (written_ < sent_.end()) {
+      const ConstBytes piece = sent_.from(written_);
+      const iovec from[] = {{const_cast<std::byte*>(piece.data()), piece.size()}};
+      const std::optional<size_t> put = socket_.write(from);
+      if (!put) return;
+      written_ += *put;
+    }
+  } catch (const Socket::Broken& broken) {
+    return note_break(broken.error);
+  }
+  state_ = State::open;
+  wake();
+}
+
+void Connection::drain() {
+  std::array<std::byte, 16384> buffer;
+  const iovec to[] = {{buffer.data(), buffer.size()}};
+  const uint64_t before = received_;
+  try {
+    std::optional<size_t> got;
+    while ((got = socket_.read(to)) && *got) {
+      received_ += *got;
+      if (!released_) drained_.append({buffer.data(), *got});
+    }
+    if (got) note_break(0);
+  } catch (const Socket::Broken& broken) {
+    note_break(broken.error);
+  }
+  if (received_ > before) wake();
+}
+
+// What the socket has acknowledged is taken first. It is reset, since a close would look like this process's end.
+void Connection::sever() {
+  if (!socket_) return;
+  if (state_ != State::greeting || read_preamble()) {
+    if (state_ != State::ended) drain();
+    last_break_ = break_;
+  }
+  if (visits_) visits_->epoll().drop(socket_.fd());
+  socket_.reset();
+  break_ = Break::none;
+  if (state_ != State::ended) state_ = State::down;
+}
+
+void Connection::end() {
+  if (std::exchange(state_, State::ended) == State::ended) return;
+  sever();
+  sent_.drop_before(sent_.end());
+  sent_.shrink();
+  wake();
+}
+
+void Connection::tune() {
+  if (!socket_) return;
+  if (far_)
+    socket_.make_far();
+  else if (socket_.is_local())
+    socket_.make_local();
+  if (unsent_limit_) socket_.limit_unsent(unsent_limit_);
+}
+
+void Connection::wake() {
+  if (visits_) visits_->wake(name_);
+}
+
+}  // namespace pycoll::tcp

@@ -1,0 +1,134 @@
+// How the link knows who lives. Silence is a suspicion, which the next sign of life lifts; groups decide how long they
+// bear it. Only a socket that the other side has ended, and that cannot be made again, loses a rank for good.
+#include <algorithm>
+#include <cmath>
+
+#include "transport/tcp/tcp_link.h"
+
+namespace pycoll {
+namespace {
+
+constexpr int kRepeats = 10;          // round trips in which a sign that the network loses gets through
+constexpr int kDatagramsAtOnce = 64;  // so that a flood of them does not hold the mutex
+constexpr double kProbes = 4;         // times the time to a suspicion for which a rank is asked for signs of life
+constexpr size_t kMostBeats = 1024;   // bytes of heartbeats that may wait in the connection to a silent rank
+// Seconds, beside a few round trips, that a rank gets to show that it lives after a break: if nobody knows it at its
+// port; if the socket was closed; if the socket was reset, and this rank cannot dial it.
+constexpr double kAfterRefusal = 0.25, kAfterClose = 1, kAfterReset = 5;
+constexpr double kFewTrips = 4;
+
+}  // namespace
+
+void TcpLink::hear_datagrams(size_t socket) {
+  for (int i = 0; i < kDatagramsAtOnce; ++i) {
+    const std::optional<tcp::Hello> hello = datagrams_.next(socket);
+    if (!hello) return;
+    if (hello->purpose != tcp::Hello::Purpose::alive || !authenticator_.accept(*hello)) {
+      refuse();
+      continue;
+    }
+    if (std::optional<Break>& broken = others_[size_t(hello->from)].broken) broken = Break{Deadline::now()};
+    hear_heartbeat(hello->from, hello->unheard, hello->asks);
+  }
+}
+
+void TcpLink::hear_heartbeat(int rank, uint32_t unheard, bool asks) {
+  Other& other = others_[size_t(rank)];
+  if (other.gone) return;
+  const double now = Deadline::now();
+  other.heartbeat.heard(now, unheard * 1e-3);
+  if (other.silence > 0 && other.heartbeat.silence(now) < limits().suspicion + kRepeats * connections_.round_trip(rank))
+    set_silence(rank, 0);
+  if (asks) send_heartbeat(rank, false);
+}
+
+void TcpLink::send_heartbeat(int rank, bool asks) {
+  Other& other = others_[size_t(rank)];
+  tcp::Hello alive;
+  alive.purpose = tcp::Hello::Purpose::alive;
+  alive.asks = asks;
+  alive.unheard = uint32_t(std::min(1e3 * other.heartbeat.unheard(Deadline::now()), 4e9));
+  if (!other.broken && (other.silence == 0 || other.notes.backlog() < kMostBeats))
+    other.notes.send({tcp::Word::Kind::heartbeat, alive.unheard, asks});
+  if (const tcp::Routes& routes = connections_.routes(rank); routes.has_place() && routes.place().prefix.empty())
+    datagrams_.send(routes.best(), authenticator_.sign(alive, rank));
+}
+
+void TcpLink::probe(int rank) {
+  Other& other = others_[size_t(rank)];
+  if (other.watched || other.here) return;
+  const double now = Deadline::now();
+  if (now > other.probed_until && other.silence == 0) other.heartbeat = tcp::Heartbeat(limits().suspicion, now);
+  other.probed_until = now + kProbes * limits().suspicion;
+}
+
+// Signs of life to those who watch this rank, and a look at those whom it watches or probes.
+void TcpLink::beat(double now) {
+  const double late = std::max(0.0, next_beat_ > 0 ? now - next_beat_ : 0);
+  for (int rank = 0; rank < size(); ++rank) {
+    Other& other = others_[size_t(rank)];
+    const bool suspected = other.silence > 0;
+    if (!other.joined || other.gone || other.here || !(other.watched || suspected || now < other.probed_until))
+      continue;
+    other.heartbeat.excuse(late, now);
+    send_heartbeat(rank, !other.watched);
+    if (suspected) {
+      other.silence = std::max(other.silence, other.heartbeat.silence(now));
+    } else if (other.heartbeat.is_silent(now) &&
+               other.heartbeat.is_silent(now, kRepeats * connections_.round_trip(rank))) {
+      set_silence(rank, other.heartbeat.silence(now));
+      for (int each = 0; each < size() && other.watched; ++each)
+        if (each != rank_ && !is_suspected(each)) send(each, tcp::Word{tcp::Word::Kind::suspect, uint32_t(rank)});
+    }
+  }
+}
+
+void TcpLink::set_silence(int rank, double seconds) {
+  using State = trace::Silence::State;
+  others_[size_t(rank)].silence = seconds;
+  if (seconds > 0)
+    report_silence(rank, seconds);
+  else
+    report_end_of_silence(rank, others_[size_t(rank)].gone ? State::lost : State::heard);
+  notify_groups();
+}
+
+// Only an address that is known to be the rank's own can say that nobody is there.
+void TcpLink::note_failure(int rank, const tcp::Dial& dial) {
+  using Why = tcp::Dial::Why;
+  std::optional<Break>& broken = others_[size_t(rank)].broken;
+  const tcp::Routes& routes = connections_.routes(rank);
+  if (!broken || routes.is_undialable() || dial.route().to != routes.best()) return;
+  broken->refused |= dial.why() == Why::refused;
+  broken->dropped |= dial.why() == Why::dropped || dial.why() == Why::stranger;
+  next_judgement_ = 0;
+}
+
+// A machine that is up refuses calls to a port at which nobody listens. A firewall that resets connections may do the
+// same, so after a reset the rank's datagrams are heard first, unless the machine refuses those too.
+void TcpLink::judge_break(int rank, double now) {
+  Other& other = others_[size_t(rank)];
+  const tcp::Routes& routes = connections_.routes(rank);
+  const bool closed = other.notes.connection().last_break() == tcp::Connection::Break::closed;
+  const Break& broken = *other.broken;
+  if (broken.refused && (closed || (routes.is_verified() && datagrams_.was_refused(rank)))) return lose(rank, true);
+  const double waited = now - broken.since - kFewTrips * connections_.round_trip(rank);
+  if ((broken.refused || broken.dropped) && waited > kAfterRefusal) return lose(rank, true);
+  if (closed ? waited > (routes.is_undialable() ? kAfterRefusal : kAfterClose)
+             : routes.is_undialable() && waited > kAfterReset)
+    return lose(rank, false);
+  if (waited < kAfterRefusal) send_heartbeat(rank, true);
+}
+
+void TcpLink::lose(int rank, bool ended) {
+  Other& other = others_[size_t(rank)];
+  other.gone = ++ends_;
+  other.ended = ended;
+  breaks_ -= other.broken.has_value();
+  other.broken.reset();
+  connections_.orphan(rank);
+  set_silence(rank, 0);
+  changed_.notify_all();
+}
+
+}  // namespace pycoll
