@@ -19,7 +19,7 @@ class Limits(NamedTuple):
 
 
 class Patience(NamedTuple):
-    """Of a group whose survivors go on: seconds until a rank is lost that is stopped on this node, or silent on another.
+    """Of a group whose survivors go on: seconds that a rank may be stopped on this node, or silent on another.
 
     needs_quorum: ranks that are too few to go on wait for the others until their timeout.
     """
