@@ -30,8 +30,9 @@ void bind_membership(py::module_& m) {
       .def_property_readonly("has_strays", &Membership::has_strays)
       .def_property_readonly("dropped", &Membership::dropped)
       .def(
-          "agree", [](Membership& self, double seconds) { self.agree(Deadline::after(seconds)); }, py::arg("seconds"),
-          unlocked)
+          "agree",
+          [](Membership& self, double seconds, double healing) { self.agree(Deadline::after(seconds), healing); },
+          py::arg("seconds"), py::arg("healing"), unlocked)
       .def("allgather", &allgather, py::arg("mine"), py::arg("seconds"))
       .def("leave", &Membership::leave, unlocked);
 }

@@ -1,5 +1,6 @@
 #include "membership/coding.h"
 
+#include <bit>
 #include <cstring>
 
 #include "core/error.h"
@@ -14,6 +15,9 @@ class Writer {
   void put(const Ranks& ranks) {
     put(uint32_t(ranks.size()));
     for (const int rank : ranks) put(uint32_t(rank));
+  }
+  void put(const RankBits& ranks) {
+    for (const uint64_t word : ranks.words()) put(uint32_t(word)), put(uint32_t(word >> 32));
   }
   std::string take() { return std::move(bytes_); }
 
@@ -31,11 +35,7 @@ class Reader {
     at_ += sizeof number;
     return number;
   }
-  int rank() {
-    const uint32_t rank = number();
-    want(rank < uint32_t(size_));
-    return int(rank);
-  }
+  int rank() { return int(below(uint32_t(size_))); }
   Ballot ballot() {
     const uint32_t round = number();
     const int rank = int(number());
@@ -46,6 +46,29 @@ class Reader {
     Ranks all;
     for (uint32_t left = number(); left > 0; --left) all.insert(rank());
     return all;
+  }
+  RankBits bits() {
+    RankBits all(size_);
+    for (int first = 0; first < 64 * int(all.words().size()); first += 32)
+      for (uint32_t word = number(); word; word &= word - 1) {
+        const int rank = first + std::countr_zero(word);
+        want(rank < size_);
+        all.insert(rank);
+      }
+    return all;
+  }
+  uint32_t below(uint32_t limit) {
+    const uint32_t value = number();
+    want(value < limit);
+    return value;
+  }
+  std::pair<int, Report> report() {
+    const int owner = rank();
+    const uint32_t version = number();
+    const bool overdue = below(2);
+    RankBits silent = bits();
+    want(!silent.contains(owner));
+    return {owner, {version, std::move(silent), overdue}};
   }
   void end() const { want(at_ == bytes_.size()); }
 
@@ -67,21 +90,21 @@ std::string encode(const Message& message) {
   writer.put(uint32_t(message.kind));
   writer.put(message.ballot), writer.put(message.accepted);
   writer.put(message.members), writer.put(message.losses.dead);
-  writer.put(uint32_t(message.losses.silent.size()));
-  for (const auto& [lower, higher] : message.losses.silent) writer.put(uint32_t(lower)), writer.put(uint32_t(higher));
+  writer.put(uint32_t(message.losses.reports.size()));
+  for (const auto& [rank, report] : message.losses.reports) {
+    writer.put(uint32_t(rank)), writer.put(report.version), writer.put(uint32_t(report.overdue));
+    writer.put(report.silent);
+  }
   return writer.take();
 }
 
 Message decode(const std::string& bytes, int size) {
   Reader reader(bytes, size);
   Message message{};
-  message.kind = Message::Kind(reader.number());
+  message.kind = Message::Kind(reader.below(uint32_t(Message::Kind::decided) + 1));
   message.ballot = reader.ballot(), message.accepted = reader.ballot();
   message.members = reader.ranks(), message.losses.dead = reader.ranks();
-  for (uint32_t left = reader.number(); left > 0; --left) {
-    const int one = reader.rank(), other = reader.rank();
-    message.losses.add_silence(one, other);
-  }
+  for (uint32_t left = reader.number(); left > 0; --left) message.losses.reports.insert(reader.report());
   reader.end();
   return message;
 }

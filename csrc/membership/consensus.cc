@@ -4,60 +4,57 @@
 
 namespace pycoll::elastic {
 
-void Consensus::find_dead(int rank) {
-  Losses found;
-  found.dead.insert(rank);
+void Consensus::find(Ranks dead, Report report) {
+  Losses found{std::move(dead), {}};
+  const auto last = losses_.reports.find(rank_);
+  const bool is_first = last == losses_.reports.end();
+  report.version = is_first ? 0 : last->second.version;
+  if (is_first ? !report.silent.empty() : report != last->second) {
+    ++report.version;
+    found.reports[rank_] = std::move(report);
+  }
   learn(found);
 }
 
-void Consensus::find_silent(int rank) {
-  Losses found;
-  found.add_silence(rank_, rank);
-  learn(found);
-}
-
-// News is told to all, with the decision if there is one: who has decided may have died before others heard of it.
 void Consensus::learn(const Losses& losses) {
   if (!losses_.merge(losses)) return;
-  tell_all();
+  has_news_ = true;
+  if (members_) return;
+  survivors_ = find_quorum(losses_, weights_);
+  cut_off_ = !survivors_.contains(rank_) && find_quorum(losses_, weights_, rank_).empty();
+  held_ = cut_off_ || (held_ && survivors_.size() + losses_.dead.size() < size_t(size_));
   consider();
 }
 
-void Consensus::tell_all() {
-  for (int other = 0; other < size_; ++other)
-    if (other != rank_ && !losses_.dead.contains(other))
-      send(other, members_ ? Kind::decided : Kind::losses, {}, {}, members_.value_or(Ranks{}));
+void Consensus::settle() {
+  held_ = cut_off_;
+  consider();
 }
 
-// Any two groups that may go on have a rank in common, or of one of them nobody lives: more than half of all weight,
-// half of it with the lowest, or all that live.
-bool Consensus::may_go_on(const Ranks& group) const {
-  int64_t lead = 0;  // over all others
-  for (int rank = 0; rank < size_; ++rank) lead += weights_[size_t(rank)] * (group.contains(rank) ? 1 : -1);
-  return lead > 0 || (lead == 0 && group.contains(0)) || group.size() + losses_.dead.size() == size_t(size_);
+// News is told to all, with the decision if there is one: who has decided may have died before others heard of it.
+// Losses are not piled up for a silent rank. It gets them with the news that it is heard again.
+std::vector<std::pair<int, Message>> Consensus::take_outgoing() {
+  if (std::exchange(has_news_, false))
+    for (int other = 0; other < size_; ++other)
+      if (other != rank_ && !losses_.dead.contains(other) && (members_ || !losses_.misses(rank_, other)))
+        send(other, members_ ? Kind::decided : Kind::losses, {}, {}, members_.value_or(Ranks{}));
+  return std::exchange(outgoing_, {});
 }
 
 // Only one at a time: who asks wrongly learns why from the losses that the answer brings.
 bool Consensus::proposes(int rank) const {
-  const Ranks group = losses_.survivors(weights_);
-  return !group.empty() && *group.begin() == rank;
-}
-
-bool Consensus::is_cut_off() const {
-  const Ranks group = losses_.survivors(weights_);
-  return !members_ && (!group.contains(rank_) || !may_go_on(group));
+  return !survivors_.empty() && *survivors_.begin() == rank;
 }
 
 // Proposes if that is this rank's to do, anew if the survivors are not those any more who were asked.
 void Consensus::consider() {
   if (members_) return;
-  Ranks group = losses_.survivors(weights_);
-  if (!proposes(rank_) || !may_go_on(group)) {
+  if (!proposes(rank_) || held_) {
     phase_ = Phase::idle;
     return;
   }
-  if (phase_ != Phase::idle && group == group_ && ballot_ == promised_) return;
-  group_ = std::move(group);
+  if (phase_ != Phase::idle && survivors_ == group_ && ballot_ == promised_) return;
+  group_ = survivors_;
   ballot_ = promised_ = {promised_.round + 1, rank_};
   phase_ = Phase::asking;
   replies_ = {rank_};
@@ -80,14 +77,21 @@ void Consensus::proceed() {
   }
   if (phase_ != Phase::offering || replies_ != group_) return;
   members_ = proposal_;
-  tell_all();
+  has_news_ = true;
+}
+
+// Takes over the decision that another rank tells of.
+void Consensus::adopt(int from, const Ranks& members) {
+  const bool is_dead = losses_.dead.contains(from);
+  // Once a whole quorum has died the rest may decide otherwise, and this rank's acceptance may be part of that.
+  if (is_dead && accepted_ != Ballot{} && accepted_members_ != members) return;
+  members_ = members;
+  // Those whom this rank has asked wait for it, and the sender may not have reached everybody.
+  has_news_ |= phase_ != Phase::idle || is_dead || !losses_.reports.empty();
 }
 
 void Consensus::hear(int from, const Message& message) {
-  if (message.kind == Kind::decided && !members_) {
-    members_ = message.members;
-    if (phase_ != Phase::idle) tell_all();  // those whom this rank has asked wait for it
-  }
+  if (message.kind == Kind::decided && !members_) adopt(from, message.members);
   learn(message.losses);
   const Ballot ballot = message.ballot;
   const bool asks = message.kind == Kind::ask || message.kind == Kind::offer;
@@ -95,7 +99,7 @@ void Consensus::hear(int from, const Message& message) {
     if (asks) send(from, Kind::decided, {}, {}, *members_);
     return;
   }
-  if (asks && (!proposes(from) || ballot < promised_)) return send(from, Kind::refuse, promised_);
+  if (asks && (!proposes(from) || ballot < promised_)) return send(from, Kind::refuse, promised_, ballot);
   switch (message.kind) {
     case Kind::ask: promised_ = ballot; return send(from, Kind::promise, ballot, accepted_, accepted_members_);
     case Kind::offer:
@@ -111,7 +115,11 @@ void Consensus::hear(int from, const Message& message) {
       if (phase_ != Phase::offering || ballot != ballot_) return;
       replies_.insert(from);
       return proceed();
-    case Kind::refuse: promised_ = std::max(promised_, ballot); return consider();
+    case Kind::refuse:
+      promised_ = std::max(promised_, ballot);
+      // The silence that was the reason may have been taken back since, so that nothing else would end this ballot.
+      if (message.accepted == ballot_) phase_ = Phase::idle;
+      return consider();
     default: return;
   }
 }

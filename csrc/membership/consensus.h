@@ -1,8 +1,8 @@
 // How the survivors of a failure agree on who goes on: the members of the next generation.
 //
 // One decree of Paxos (Lamport, "Paxos Made Simple", 2001), in which the lowest survivor proposes, whoever that is.
-// docs/membership.md says what holds, and why. Nothing here communicates or waits: the owner passes on what others say,
-// what he finds out about them, and sends what there is to send.
+// docs/membership-protocol.md says what holds, and why. Nothing here communicates or waits: the owner passes on what
+// others say, what he finds out about them, and sends what there is to send.
 #pragma once
 #include <compare>
 #include <cstdint>
@@ -11,7 +11,7 @@
 #include <utility>
 #include <vector>
 
-#include "membership/losses.h"
+#include "membership/quorum.h"
 
 namespace pycoll::elastic {
 
@@ -26,38 +26,43 @@ struct Message {
   enum class Kind : uint8_t { losses, ask, promise, offer, accept, refuse, decided };
   Kind kind;
   Ballot ballot;    // that it is about; refuse: the one that stands in its way
-  Ballot accepted;  // promise: in which `members` were accepted
+  Ballot accepted;  // promise: in which `members` were accepted; refuse: the one that is refused
   Ranks members;    // promise, offer, decided
   Losses losses;    // all that the sender knows
-  auto operator<=>(const Message&) const = default;
 };
 
 class Consensus {
  public:
   // Of a generation whose ranks, from 0 on, have these weights.
-  Consensus(int rank, Weights weights) : rank_(rank), size_(int(weights.size())), weights_(std::move(weights)) {}
+  Consensus(int rank, Weights weights)
+      : rank_(rank), size_(int(weights.size())), weights_(std::move(weights)), survivors_(find_quorum({}, weights_)) {}
+  int rank() const { return rank_; }
+  const Weights& weights() const { return weights_; }
 
   // To be called first. The ranks agree whether somebody is lost or not.
   void begin() { consider(); }
-  // What this rank finds out. dead: its machine has said that it has ended, which must be true. silent: nothing is
-  // heard of it, or it cannot be reached.
-  void find_dead(int rank);
-  void find_silent(int rank);
-  // Messages between two ranks arrive in the order sent, or not any more.
+  // What this rank finds out. dead: their machines have said that they have ended, which must be true. The report
+  // replaces this rank's last one, and gets its version here.
+  void find(Ranks dead, Report report);
+  // Messages between two ranks arrive in the order sent, however late, unless one of the two dies.
   void hear(int from, const Message& message);
-  // To whom, in this order.
-  std::vector<std::pair<int, Message>> take_outgoing() { return std::exchange(outgoing_, {}); }
+  // To whom, in this order. All news since the last call goes into one message for each rank.
+  std::vector<std::pair<int, Message>> take_outgoing();
 
   // Those who go on, once that is known; this rank may not be among them.
   const std::optional<Ranks>& members() const { return members_; }
   const Losses& losses() const { return losses_; }
-  // As far as is known, those who hear each other are too few to go on, or this rank is not among them.
-  bool is_cut_off() const;
+  // As far as is known, no quorum has this rank in it.
+  bool is_cut_off() const { return !members_ && cut_off_; }
+  // This rank was cut off and is not any more, but some are still silent. They may be about to come back too, so it
+  // proposes nothing until settle().
+  bool is_settling() const { return !members_ && !cut_off_ && held_; }
+  void settle();
 
   // All that decides what it will do.
   auto state() const {
     return std::tie(losses_, members_, promised_, accepted_, accepted_members_, phase_, ballot_, group_, replies_,
-                    found_, proposal_);
+                    found_, proposal_, held_);
   }
 
  private:
@@ -65,16 +70,18 @@ class Consensus {
   enum class Phase : uint8_t { idle, asking, offering };
 
   void learn(const Losses& losses);
-  void tell_all();
+  void adopt(int from, const Ranks& members);
   void consider();
   void proceed();
-  bool may_go_on(const Ranks& group) const;
   bool proposes(int rank) const;
   void send(int to, Kind kind, Ballot ballot, Ballot accepted = {}, const Ranks& members = {});
 
   int rank_, size_;
   Weights weights_;
   Losses losses_;
+  Ranks survivors_;  // the quorum that follows from the losses, if there is one
+  bool cut_off_ = false, held_ = false;
+  bool has_news_ = false;  // for all others
   std::optional<Ranks> members_;
   // As one who is asked.
   Ballot promised_;  // no lower one is heard

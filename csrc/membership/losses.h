@@ -1,26 +1,31 @@
-// What ranks know of who is lost. Whoever knows the same losses comes to the same survivors.
+// What ranks know of who is lost. A death is final, and a silence can be taken back.
 #pragma once
-#include <algorithm>
-#include <compare>
 #include <cstdint>
+#include <map>
 #include <set>
-#include <utility>
-#include <vector>
+
+#include "membership/rank_bits.h"
 
 namespace pycoll::elastic {
 
 using Ranks = std::set<int>;
-using Weights = std::vector<int64_t>;  // of each rank: its votes, at least 1
+
+// Whom a rank does not hear. Only that rank changes its report, and the higher version counts.
+struct Report {
+  uint32_t version = 0;
+  RankBits silent;
+  bool overdue = false;  // this rank's deadline has passed, and some of them have not come
+  bool operator==(const Report&) const = default;
+};
 
 struct Losses {
-  Ranks dead;                            // their machines say that they have ended
-  std::set<std::pair<int, int>> silent;  // (lower, higher): one of the two does not hear the other
+  Ranks dead;                     // their machines say that they have ended
+  std::map<int, Report> reports;  // of the live ranks that have ever missed another
 
-  void add_silence(int one, int other) { silent.emplace(std::min(one, other), std::max(one, other)); }
   // True if there was news.
   bool merge(const Losses& other);
-  // Those who live and all hear each other: who is silent to most weight goes first, of several the highest.
-  Ranks survivors(const Weights& weights) const;
+  // True if `rank` says that it does not hear `other`.
+  bool misses(int rank, int other) const;
 };
 
 }  // namespace pycoll::elastic

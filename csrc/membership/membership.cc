@@ -10,10 +10,8 @@
 namespace pycoll::elastic {
 namespace {
 
-constexpr double kLook = 0.02;     // seconds between two looks at who lives
-constexpr double kStopped = 0.25;  // that a process may be stopped
-constexpr double kCutOff = 1;      // in which a rank that is cut off may hear that others have ended
-constexpr double kLast = 5;        // that an agreement may take after its deadline
+constexpr double kLook = 0.02;  // seconds between two looks at who lives
+constexpr double kLast = 5;     // that an agreement may take after its deadline
 
 }  // namespace
 
@@ -68,33 +66,28 @@ void Membership::post(Consensus& consensus, uint32_t generation, const std::vect
     mailbox_.send(members[size_t(to)], generation, Kind::consensus, encode(message));
 }
 
-bool Membership::Sight::is_gone(Life life) {
-  const double now = Deadline::now();
-  if (life != Life::stopped) stopped_since = -1;
-  if (life == Life::stopped && stopped_since < 0) stopped_since = now;
-  return life == Life::gone || life == Life::silent || (life == Life::stopped && now - stopped_since > kStopped);
-}
-
-// late: who has not come by now is waited for no longer.
-void Membership::look_around(Consensus& consensus, std::vector<Sight>& sights, bool late) {
-  for (size_t i = 0; i < members_.size(); ++i) {
-    Sight& sight = sights[i];
-    if (members_[i] == transport_->rank() || sight.lost) continue;
-    const Life life = transport_->peers().life(members_[i]);
-    sight.lost = sight.is_gone(life) || (late && !sight.came);
-    if (!sight.lost) continue;
-    if (life == Life::gone)
-      consensus.find_dead(int(i));
-    else
-      consensus.find_silent(int(i));
+// A process that a debugger holds is waited for until the deadline.
+std::vector<Sight> Membership::look_around(const Waiting& waiting) const {
+  Peers& peers = transport_->peers();
+  std::vector<Sight> sights(members_.size());
+  for (size_t place = 0; place < members_.size(); ++place) {
+    if (members_[place] == transport_->rank()) continue;
+    const Life life = peers.life(members_[place]);
+    const bool silent = life == Life::silent || (life == Life::stopped && waiting.has_expired());
+    sights[place] = {life == Life::gone, silent, silent ? peers.silence(members_[place]) : 0};
   }
+  return sights;
 }
 
 void Membership::give_up(const Consensus& consensus) const {
   const int self = place_of(transport_->rank(), members_);
+  const Losses& losses = consensus.losses();
+  if (consensus.members() || transport_->peers().is_excluded())
+    throw PartitionLost(concat("shrink: ", name_of(transport_->rank()),
+                               " may not go on: the others have gone on without it, as it was silent or late"));
   std::string lost;
   for (int place = 0; place < int(members_.size()); ++place)
-    if (consensus.losses().dead.contains(place) || consensus.losses().silent.contains(std::minmax(self, place)))
+    if (losses.dead.contains(place) || losses.misses(self, place) || losses.misses(place, self))
       lost += concat(lost.empty() ? "" : ", ", name_of(members_[size_t(place)]));
   throw PartitionLost(concat("shrink: ", name_of(transport_->rank()), " may not go on: it does not hear ",
                              lost.empty() ? "all others" : lost, ", and of the last ", members_.size(),
@@ -108,41 +101,57 @@ void Membership::begin_anew(int lost, const char* why) const {
                    member.host, "");
 }
 
-void Membership::agree(Deadline deadline) {
-  Weights weights;
-  for (const int member : members_) weights.push_back(transport_->peers().member(member).weight);
-  Consensus consensus(place_of(transport_->rank(), members_), std::move(weights));
-  std::vector<Sight> sights(members_.size());
-  for (const int member : members_)
-    if (member != transport_->rank()) mailbox_.send(member, generation_, Kind::came, "");
-  consensus.begin();
+// Returns when the consensus has a decision.
+void Membership::decide(Consensus& consensus, Deadline deadline, double healing) {
+  Waiting waiting(int(members_.size()), healing);
   const Deadline last = Deadline::after(deadline.left() + kLast);
-  double heard = Deadline::now();  // when this rank could go on, as far as it knew
   double looked = 0;
-  bool quiet = false;  // nothing has come for a while: who has ended may have said more before
+  bool quiet = false;  // all that has come was read: who has ended may have said more before
   while (!consensus.members()) {
     if (const double now = Deadline::now(); quiet && now - looked > kLook) {
       looked = now;
-      look_around(consensus, sights, deadline.passed());
+      if (deadline.passed()) waiting.expire();
+      const std::vector<Sight> sights = look_around(waiting);
+      // Only after the look: those who went on without this rank have said so before they left.
+      if (transport_->peers().is_excluded()) give_up(consensus);
+      waiting.look(consensus, sights, now);
+      if (consensus.members()) return;
+      if (waiting.gives_up(consensus, sights, now)) give_up(consensus);
       poll_interrupt();
       PYCOLL_CHECK_AS(Timeout, !last.passed(), "shrink: ", name_of(transport_->rank()),
                       " passed its timeout while ranks agreed on who goes on");
-      if (!consensus.is_cut_off()) heard = now;
-      if (now - heard > kCutOff) give_up(consensus);
     }
-    post(consensus, generation_, members_);
+    if (quiet) post(consensus, generation_, members_);
     const std::optional<Letter> letter = next(quiet ? kLook : 0);
     quiet = !letter;
     if (quiet || letter->kind == Kind::gathered) continue;
     const int from = place_of(letter->from, members_);
-    sights[size_t(from)].came = true;
+    waiting.note_arrival(from);
     if (letter->kind == Kind::consensus) consensus.hear(from, decode(letter->bytes, int(members_.size())));
   }
+}
+
+void Membership::agree(Deadline deadline, double healing) {
+  Peers& peers = transport_->peers();
+  Weights weights;
+  for (const int member : members_) weights.push_back(peers.member(member).weight);
+  Consensus consensus(place_of(transport_->rank(), members_), std::move(weights));
+  for (const int member : members_)
+    if (member != transport_->rank()) mailbox_.send(member, generation_, Kind::came, "");
+  consensus.begin();
   post(consensus, generation_, members_);
-  if (!consensus.members()->contains(place_of(transport_->rank(), members_))) give_up(consensus);
+  decide(consensus, deadline, healing);
+  if (peers.is_excluded()) give_up(consensus);
+  post(consensus, generation_, members_);
+  if (!consensus.members()->contains(consensus.rank())) give_up(consensus);
+  has_strays_ = false;
+  for (int place = 0; place < int(members_.size()); ++place) {
+    if (consensus.members()->contains(place) || consensus.losses().dead.contains(place)) continue;
+    peers.exclude(members_[size_t(place)]);
+    has_strays_ = true;
+  }
   last_members_ = members_;
   members_.clear();
-  has_strays_ = consensus.members()->size() + consensus.losses().dead.size() < last_members_.size();
   for (const int place : *consensus.members()) members_.push_back(last_members_[size_t(place)]);
   last_consensus_ = std::move(consensus);
   gathered_.assign(members_.size(), {});
@@ -157,7 +166,7 @@ std::vector<std::string> Membership::allgather(const std::string& mine, Deadline
   const auto is_open = [&](size_t place) {
     return place != self && (gathered_[place].empty() || !mailbox_.has_sent(members_[place]));
   };
-  std::vector<Sight> sights(members_.size());
+  const Deadline last = Deadline::after(deadline.left() + kLast);  // The agreement may have waited until the deadline.
   for (double looked = Deadline::now();;) {
     size_t awaited = 0;
     while (awaited < members_.size() && !is_open(awaited)) ++awaited;
@@ -165,10 +174,14 @@ std::vector<std::string> Membership::allgather(const std::string& mine, Deadline
     if (const double now = Deadline::now(); now - looked > kLook) {
       looked = now;
       poll_interrupt();
-      for (size_t place = awaited; place < members_.size(); ++place)
-        if (is_open(place) && sights[place].is_gone(transport_->peers().life(members_[place])))
-          begin_anew(members_[place], "was lost");
-      PYCOLL_CHECK_AS(Timeout, !deadline.passed(), "shrink: ", name_of(transport_->rank()),
+      if (transport_->peers().is_excluded()) begin_anew(transport_->rank(), "was left out");
+      // A member that has done its part may end. One that is silent would fail the next group, and may be what the
+      // awaited one waits for. The next agreement keeps it if it is heard again by then.
+      for (size_t place = 0; place < members_.size(); ++place) {
+        const Life life = place == self ? Life::alive : transport_->peers().life(members_[place]);
+        if (life == Life::silent || (life == Life::gone && is_open(place))) begin_anew(members_[place], "was lost");
+      }
+      PYCOLL_CHECK_AS(Timeout, !last.passed(), "shrink: ", name_of(transport_->rank()),
                       " passed its timeout waiting for ", name_of(members_[awaited]));
     }
     std::optional<Letter> letter = next(kLook);

@@ -1,5 +1,5 @@
 // The ranks of a group that has lost some, until the next group is made: they agree on who goes on, and tell each other
-// what that takes. docs/membership.md says what holds.
+// what that takes. docs/membership-protocol.md says what holds.
 #pragma once
 #include <cstdint>
 #include <deque>
@@ -10,6 +10,7 @@
 #include "core/deadline.h"
 #include "membership/consensus.h"
 #include "membership/mailbox.h"
+#include "membership/waiting.h"
 
 namespace pycoll::elastic {
 
@@ -31,27 +32,22 @@ class Membership {
   uint64_t dropped() const { return dropped_; }
 
   // The members agree on those who go on, and these are the members from then on. Whoever has not come by the deadline
-  // is left out. Raises PartitionLost if this rank may not go on.
-  void agree(Deadline deadline);
+  // is left out. Raises PartitionLost if the others go on without this rank, or if it has no quorum at the deadline, or
+  // once the silences that keep it from one have lasted `healing` seconds.
+  void agree(Deadline deadline, double healing);
   // Every member's bytes, in their order. Raises PeerFailed if one of them is lost, or has given up on this generation:
   // then it is time to agree again.
   std::vector<std::string> allgather(const std::string& mine, Deadline deadline);
 
  private:
   using Kind = Letter::Kind;
-  // What is known of a member while the next generation is agreed on, or made.
-  struct Sight {
-    bool came = false, lost = false;
-    double stopped_since = -1;
-    // Whether it can still be waited for. A process that is stopped gets a moment.
-    bool is_gone(Life life);
-  };
 
   int place_of(int rank, const std::vector<int>& members) const;
   std::optional<Letter> next(double seconds);
   void post(Consensus& consensus, uint32_t generation, const std::vector<int>& members);
   void hear_late(const Letter& letter);
-  void look_around(Consensus& consensus, std::vector<Sight>& sights, bool late);
+  std::vector<Sight> look_around(const Waiting& waiting) const;
+  void decide(Consensus& consensus, Deadline deadline, double healing);
   [[noreturn]] void give_up(const Consensus& consensus) const;
   [[noreturn]] void begin_anew(int lost, const char* why) const;
   std::string name_of(int rank) const;

@@ -1,0 +1,55 @@
+// The times of an agreement: when a rank counts as silent, how long a network may take to heal, and when this rank
+// gives up. Nothing here reads a clock or communicates. Times are in seconds.
+#pragma once
+#include <map>
+#include <optional>
+#include <vector>
+
+#include "membership/consensus.h"
+
+namespace pycoll::elastic {
+
+// What the transport says of a rank.
+struct Sight {
+  bool dead = false;
+  bool silent = false;
+  double silence = 0;  // for how long
+};
+
+class Waiting {
+ public:
+  static constexpr double kCutOff = 1;    // in which a rank without a quorum may hear that others have ended
+  static constexpr double kSettle = 2.5;  // in which the rest of a network heals, once a quorum is back
+  static constexpr double kHasty = 0.25;  // the same at least, where little healing is waited for
+
+  // healing: how long a silence may last before it is taken to be for good.
+  Waiting(int size, double healing) : healing_(healing), came_(size) {}
+
+  void note_arrival(int rank) { came_.insert(rank); }
+  const RankBits& came() const { return came_; }
+  // The deadline has passed: whoever has not come counts as silent, and healing is waited for no longer.
+  void expire() { expired_ = true; }
+  bool has_expired() const { return expired_; }
+
+  // Tells the consensus what is seen of each rank. To be called every few milliseconds.
+  void look(Consensus& consensus, const std::vector<Sight>& sights, double now);
+  // After look(), with the same arguments: true if this rank has no quorum, and waiting will not bring one.
+  bool gives_up(const Consensus& consensus, const std::vector<Sight>& sights, double now) const;
+
+ private:
+  struct Seen {
+    uint32_t version = 0;
+    double since = 0;
+  };
+
+  void report(Consensus& consensus, const std::vector<Sight>& sights) const;
+
+  double healing_;
+  RankBits came_;
+  bool expired_ = false;
+  std::optional<double> cut_off_since_;
+  std::optional<double> back_since_;  // when a quorum came back
+  std::map<int, Seen> seen_;          // of each report
+};
+
+}  // namespace pycoll::elastic
