@@ -43,7 +43,7 @@ class Survivors(Rendezvous):
     def agree(self, deadline: float) -> None:
         """On who goes on: from here on this is a rendezvous of theirs. deadline: of time.monotonic()."""
         self._deadline = deadline
-        self._membership.agree(max(deadline - time.monotonic(), 0))
+        self._membership.agree(max(deadline - time.monotonic(), 0), self._healing)
         members = self._membership.members
         self.rank, self.size = members.index(self._own), len(members)
 
