@@ -26,7 +26,7 @@ void Consensus::learn(const Losses& losses) {
   consider();
 }
 
-void Consensus::settle() {
+void Consensus::release() {
   held_ = cut_off_;
   consider();
 }

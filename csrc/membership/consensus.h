@@ -55,9 +55,9 @@ class Consensus {
   // As far as is known, no quorum has this rank in it.
   bool is_cut_off() const { return !members_ && cut_off_; }
   // This rank was cut off and is not any more, but some are still silent. They may be about to come back too, so it
-  // proposes nothing until settle().
-  bool is_settling() const { return !members_ && !cut_off_ && held_; }
-  void settle();
+  // proposes nothing until release().
+  bool is_holding() const { return !members_ && !cut_off_ && held_; }
+  void release();
 
   // All that decides what it will do.
   auto state() const {

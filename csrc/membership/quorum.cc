@@ -55,17 +55,17 @@ class QuorumSearch {
  private:
   // Ranks with the same silences are all in the best set or all out, so the half of a partition takes one step.
   std::optional<RankBits> branch(const RankBits& ranks, int worst, int64_t least) {
-    RankBits alike = none_;
+    RankBits twins = none_;
     ranks.each([&](int rank) {
-      if (silent_to(rank).equals_within(silent_to(worst), ranks)) alike.insert(rank);
+      if (silent_to(rank).equals_within(silent_to(worst), ranks)) twins.insert(rank);
     });
-    const RankBits others = ranks.without(alike);
+    const RankBits others = ranks.without(twins);
     const std::optional<RankBits> out = find_best(others, least);
     if (steps_ > kSearchSteps && weigh(others) >= least) return out;
     if (out) least = weigh(*out);
-    std::optional<RankBits> in = find_best(others.without(silent_to(worst)), least - weigh(alike));
+    std::optional<RankBits> in = find_best(others.without(silent_to(worst)), least - weigh(twins));
     if (!in) return out;
-    *in |= alike;
+    *in |= twins;
     return !out || weigh(*in) > least || in->has_lower_ranks(*out) ? in : out;
   }
 

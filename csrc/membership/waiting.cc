@@ -35,10 +35,10 @@ void Waiting::look(Consensus& consensus, const std::vector<Sight>& sights, doubl
     since = holds ? std::optional(since.value_or(now)) : std::nullopt;
   };
   note(cut_off_since_, consensus.is_cut_off());
-  note(back_since_, consensus.is_settling());
-  if (back_since_ && (expired_ || now - *back_since_ >= std::clamp(healing_, kHasty, kSettle))) {
+  note(back_since_, consensus.is_holding());
+  if (back_since_ && (expired_ || now - *back_since_ >= std::clamp(healing_, kHasty, kHold))) {
     back_since_.reset();
-    consensus.settle();
+    consensus.release();
   }
 }
 

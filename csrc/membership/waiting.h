@@ -19,7 +19,7 @@ struct Sight {
 class Waiting {
  public:
   static constexpr double kCutOff = 1;    // in which a rank without a quorum may hear that others have ended
-  static constexpr double kSettle = 2.5;  // in which the rest of a network heals, once a quorum is back
+  static constexpr double kHold = 2.5;    // in which the rest of a network heals, once a quorum is back
   static constexpr double kHasty = 0.25;  // the same at least, where little healing is waited for
 
   // healing: how long a silence may last before it is taken to be for good.

@@ -73,11 +73,11 @@ class World {
   }
 
   struct Event {
-    // Those up to `settle` happen sooner or later, and the others may never. cut: nothing passes from one rank to the
+    // Those up to `release` happen sooner or later, and the others may never. cut: nothing passes from one rank to the
     // other. leak: a message passes in the other direction, which nobody can rely on.
-    enum Kind { deliver, hear_end, notice, settle, leak, come, expire, die, cut, heal } kind;
+    enum Kind { deliver, hear_end, notice, release, leak, come, expire, die, cut, heal } kind;
     int from, to;
-    bool is_certain() const { return kind <= settle; }
+    bool is_certain() const { return kind <= release; }
   };
   std::vector<Event> events() const {
     std::vector<Event> all;
@@ -87,7 +87,7 @@ class World {
       if (faults_.deaths) all.push_back({Event::die, to, to});
       if (!is_here(to)) all.push_back({Event::come, to, to});
       if (looks && late_ && faults_.deadlines && !at(to).waiting.has_expired()) all.push_back({Event::expire, to, to});
-      if (at(to).consensus.is_settling()) all.push_back({Event::settle, to, to});
+      if (at(to).consensus.is_holding()) all.push_back({Event::release, to, to});
       for (int from = 0; from < size_; ++from) {
         if (from == to) continue;
         const elastic::Sight& sight = at(to).sights[size_t(from)];
@@ -120,7 +120,7 @@ class World {
         change(to).consensus.begin();
         break;
       case Event::expire: --faults_.deadlines, may_drop_ = true, change(to).waiting.expire(); break;
-      case Event::settle: change(to).consensus.settle(); break;
+      case Event::release: change(to).consensus.release(); break;
       case Event::hear_end:  // behind some of what it had sent
         messages.clear();
         change(to).sights[size_t(from)] = {.dead = true};

@@ -169,11 +169,11 @@ TEST("the first quorum after an outage waits a moment for the rest") {
   rank.sights[1] = silent_for(3);
   CHECK(!rank.asks(1));
   rank.sights[1] = {};
-  CHECK(!rank.asks(10) && !rank.asks(10 + Waiting::kSettle / 2));
+  CHECK(!rank.asks(10) && !rank.asks(10 + Waiting::kHold / 2));
   Watcher healed = rank, ended = rank;
   healed.sights[2] = {}, ended.sights[2] = {.dead = true};
-  CHECK(healed.asks(10 + Waiting::kSettle / 2) && ended.asks(10 + Waiting::kSettle / 2));
-  CHECK(rank.asks(10 + Waiting::kSettle));
+  CHECK(healed.asks(10 + Waiting::kHold / 2) && ended.asks(10 + Waiting::kHold / 2));
+  CHECK(rank.asks(10 + Waiting::kHold));
 }
 
 TEST("a decision of the dead does not undo what the rest have accepted since") {
