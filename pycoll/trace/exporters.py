@@ -24,6 +24,9 @@ METRICS = {
     "collective_seconds_total": "Time in operations",
     "phase_seconds_total": "Time in operations, by phase",
     "waited_seconds_total": "Time until a peer had come",
+    "silent_ranks": "Peers that are silent now",
+    "silent_seconds": "Time for which a peer that is silent now has been so",
+    "silences_total": "Times that a peer has fallen silent",
     "exposed_seconds_total": "Time that the program waited for operations",
     "steps_total": "Training steps",
     "step_seconds": "Time of the last step",
@@ -42,6 +45,7 @@ METRICS = {
     "value": "Other values that the program has recorded",
 }
 _VALUES = ("accuracy", "loss", "residual_norm", "staleness", "server_queue_length", "spilled_bytes")
+_SPLIT_BY = {"phase_seconds_total": "phase", "waited_seconds_total": "peer", "silent_seconds": "peer"}
 _LABELS = ("comm", "collective", "size", "algo", "codec", "transport")
 
 
@@ -60,9 +64,9 @@ def samples_of(own: Journal) -> dict[str, list[tuple[dict[str, str], float]]]:
         for series in metrics["collectives"]:
             if (value := series.get(key.removeprefix("collective_"))) is not None:
                 add(metric, value, **{label: series[label] for label in _LABELS})
-    for key, label in (("phase_seconds", "phase"), ("waited_seconds", "peer")):
-        for which, seconds in metrics[key].items():
-            add(f"{key}_total", seconds, **{label: which})
+    for metric, label in _SPLIT_BY.items():
+        for which, seconds in metrics[metric.removesuffix("_total")].items():
+            add(metric, seconds, **{label: which})
     for name, value in metrics["values"].items():
         if name in _VALUES:
             add(name, value)

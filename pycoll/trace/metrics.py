@@ -11,6 +11,7 @@ from .. import _core
 from .events import PHASES, SUMS, bus_factor
 from .group import TracedGroup
 from .journal import Journal
+from .silences import latest_silences, still_silent
 
 
 def metrics_of(journal: Journal) -> dict[str, Any]:
@@ -18,7 +19,8 @@ def metrics_of(journal: Journal) -> dict[str, Any]:
     sums = journal.sums()
     states = [group.trace.state() for group in journal.groups]
     training = difference(sums, journal.before_training) if journal.steps > 1 and journal.before_training else sums
-    ends = journal.step_ends
+    ends, silences = journal.step_ends, latest_silences()
+    silent = {each.rank: each.seconds for each in still_silent(silences)}
     return {
         "rank": journal.rank,
         "generation": journal.generation,
@@ -33,6 +35,9 @@ def metrics_of(journal: Journal) -> dict[str, Any]:
         "exposed_seconds": sums["exposed"] / 1e9,
         "phase_seconds": {phase: spent / 1e9 for phase, spent in phases_of(sums).items()},
         "waited_seconds": {rank: spent / 1e9 for rank, spent in sums["waited_for"]},
+        "silent_ranks": len(silent),
+        "silent_seconds": silent,
+        "silences": sum(each.number for each in silences),
         "queue_length": sum(state["queued"] for state in states),
         "dropped_events": sum(state["dropped"] for state in states),
         "values": _of_systems(journal) | journal.values,

@@ -9,6 +9,7 @@ import atexit
 import hmac
 import json
 import os
+import queue
 import signal
 import socket
 import sys
@@ -34,6 +35,7 @@ from .exporters import OpenTelemetry, serve_prometheus
 from .journal import is_thread, journal
 from .monitor import Address, Monitor
 from .report import Report
+from .silences import SilenceLog, latest_silences, still_silent
 
 _LOOK_EVENTS = 512  # of a communicator, at most, for who looks on
 _DRAIN = 0.05  # seconds between two
@@ -42,7 +44,7 @@ _BETWEEN_RECORDS = 5.0  # seconds, for programs that fail and go on all the time
 _ANSWER = 0.3  # seconds that a rank gets to write its record
 _LAST_RECORD = 10.0  # seconds that a process waits at exit for a record that is being written
 _ASKED = 32  # ranks that a failing one asks for theirs
-_SIGNAL = b"s"  # csrc/trace/alarm.h
+_SIGNAL, _SILENCE = b"s", b"q"  # csrc/trace/alarm.h
 
 
 class Observer:
@@ -64,11 +66,14 @@ class Observer:
         self._prometheus: Any = None
         self._ending = Ending(settings, self._last_report)
         self._alarm, self._ringer = socket.socketpair()
+        self._reasons: queue.SimpleQueue[bytes] = queue.SimpleQueue()  # of alarms, for the flight recorder
+        self._silence_log = SilenceLog()
         hosts = []
         with suppress(Error):  # the transport says what is wrong with the interface
             hosts = _core.own_hosts(settings.interface)
         self._monitor = Monitor(self._answer, hosts, hosts[0] if settings.interface and len(hosts) == 1 else "")
         start_thread("pycoll flight recorder", self._watch)
+        start_thread("pycoll alarm", self._listen)
         _core.set_alarm(self._ringer.fileno())
         if "multiprocessing.util" in sys.modules and sys.modules["multiprocessing"].parent_process():
             sys.modules["multiprocessing.util"].Finalize(None, self._end_child, exitpriority=0)
@@ -130,7 +135,8 @@ class Observer:
     def _answer(self, word: str, rest: bytes, is_local: bool) -> bytes:
         own = self._journal
         if word == "look":
-            return own.report(_LOOK_EVENTS).recent().pack()
+            silent = json.dumps(still_silent(latest_silences())).encode()  # beside the report, whose layout is stored
+            return silent + b"\n" + own.report(_LOOK_EVENTS).recent().pack()
         if word == "report":
             return own.report(flight.EVENTS).pack()
         if word == "record":
@@ -165,6 +171,19 @@ class Observer:
             with suppress(OSError), closing(Client()) as client:
                 self._samples += filter(None, [client.sample_clock(self._reference[1], 1.0)])
 
+    # ---- Alarms
+
+    def _listen(self) -> None:
+        """Silences are logged here, since the flight recorder may be waiting for the very rank that is silent."""
+        with suppress(OSError):  # the program has closed all its descriptors
+            while True:
+                self._alarm.settimeout(self._silence_log.update(latest_silences(), time.monotonic()))
+                with suppress(TimeoutError):
+                    if not (reasons := self._alarm.recv(4096)):
+                        return
+                    if reasons := reasons.replace(_SILENCE, b""):
+                        self._reasons.put(reasons)
+
     # ---- Flight records
 
     def _watch(self) -> None:
@@ -172,10 +191,8 @@ class Observer:
         with suppress(OSError):  # the program has closed all its descriptors
             while True:
                 reasons = b""
-                self._alarm.settimeout(_DRAIN if self._journal.drains or due < float("inf") else None)
-                with suppress(TimeoutError):
-                    if not (reasons := self._alarm.recv(4096)):
-                        return
+                with suppress(queue.Empty):
+                    reasons = self._reasons.get(timeout=_DRAIN if self._journal.drains or due < float("inf") else None)
                 now = time.monotonic()
                 if _SIGNAL in reasons and (file := self._record(again=True)):
                     log.info("SIGUSR1: the flight record is in %s", file)  # MPICH sends it whenever a rank ends early
@@ -258,6 +275,7 @@ class Observer:
     def finish_records(self) -> None:
         """Other threads write records, too, and would be cut off by the process's end with a draft left behind."""
         self._exiting = True
+        self._silence_log.close(latest_silences())
         if self._lock.acquire(timeout=_LAST_RECORD):
             self._lock.release()
 

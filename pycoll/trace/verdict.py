@@ -12,8 +12,9 @@ Views = dict[int, tuple[Report, GroupReport]]
 
 
 class Verdict(NamedTuple):
-    """kind: "mismatch", "failure", "hang", "deadlock", "straggler", "slow codec" or "slow link". ranks: the culprits.
-    operation: "allreduce f32[8] sum (operation 3)"; "" if there was none. sentence: all of it, with the evidence."""
+    """kind: "mismatch", "failure", "silence", "hang", "deadlock", "straggler", "slow codec" or "slow link". ranks: the
+    culprits. operation: "allreduce f32[8] sum (operation 3)"; "" if there was none. sentence: all of it, with the
+    evidence."""
 
     kind: str
     ranks: list[int]

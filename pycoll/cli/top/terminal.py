@@ -11,7 +11,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from ...logger import counted, named_ranks
-from ...trace.units import size
+from ...trace.units import duration, size
 from .view import View
 
 _SHARES = ("compute", "waiting", "wire", "codec")
@@ -57,6 +57,9 @@ def _draw(view: View, width: int, most_rows: int) -> Group:
 
 
 def _cells(row: dict[str, Any]) -> dict[str, Any]:
+    if "host" not in row and (silence := row.get("silence")):
+        state = f"silent for {duration(silence['seconds'] * 1e9)}"
+        return {"rank": row["rank"], "host": silence["host"], "operation": state}
     if "host" not in row:
         return {"rank": row["rank"], "operation": row["state"]}
     return {

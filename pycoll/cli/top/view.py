@@ -12,6 +12,7 @@ from ...trace.diagnosis import diagnose_live
 from ...trace.events import describe
 from ...trace.metrics import difference
 from ...trace.report import Report
+from ...trace.silences import longest
 from ...trace.stalls import Wait, waits_of
 from .job import RunningJob
 
@@ -42,12 +43,15 @@ def _with_sums(reports: dict[int, Report]) -> dict[int, Report]:
 
 
 def _view(job: RunningJob, reports: Mapping[int, Report], before: Mapping[int, Report]) -> View:
-    waits, verdict = waits_of(list(reports.values())), diagnose_live(list(reports.values()))
+    waits, verdict = waits_of(list(reports.values())), diagnose_live(list(reports.values()), job.missed)
     rows = {rank: _row(report, before.get(rank, report), waits.get(rank)) for rank, report in reports.items()}
     compute = {rank: row["shares"]["compute"] for rank, row in rows.items()}
     even = not compute or max(compute.values()) - min(compute.values()) < _NOTICEABLE
     for rank in job.ranks.keys() - rows.keys():
         rows[rank] = {"state": "has ended" if job.has_ended(rank) else "does not answer"}
+    for rank, seen in job.missed.items():
+        silence = longest(seen.values())
+        rows[rank]["silence"] = {"host": silence.host, "seconds": round(silence.seconds, 3), "seen_by": sorted(seen)}
     return {
         "job": job.id,
         "program": job.program,
