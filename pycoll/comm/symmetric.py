@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import weakref
 from collections.abc import Callable
 from functools import partial
@@ -15,7 +16,7 @@ from ..logger import log
 from ..messages.agreement import agreement
 from .device_memory import DeviceMemory
 
-_PAGE = 4096
+_PAGE = os.sysconf("SC_PAGESIZE")  # 64 KiB on some Arm machines
 
 
 class SymmetricHeap:

@@ -79,7 +79,7 @@ def _library(module: str, package: str) -> Any:
 
 
 class Prometheus:
-    """This rank's metrics as a collector of prometheus_client. PYCOLL_METRICS=:9400 makes one, and serves it.
+    """This rank's metrics as a collector of prometheus_client. PYCOLL_METRICS=:9500 makes one, and serves it.
 
     registry: the registry to register with, by default the library's. Raises ImportError without the library.
     """
