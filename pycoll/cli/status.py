@@ -13,7 +13,7 @@ from typing import Any
 from ..environment.rank_state import join_addresses, member_of, said
 from ..errors import InvalidArgument
 from .run.history import read
-from .run.supervise import states
+from .run.members import states
 from .top.job import running_jobs
 from .top.view import View, views
 

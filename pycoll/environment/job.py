@@ -12,6 +12,7 @@ from ..errors import InvalidArgument
 from .hostlist import parse_hosts
 
 PORT = 29500  # where nothing names one: torchrun's
+BY_RANK = "RANK and WORLD_SIZE"  # the launcher of a Job with torchrun's variables
 
 
 @dataclass(frozen=True)
@@ -60,7 +61,7 @@ def _by_torchrun(env: Mapping[str, str]) -> Job | None:
             f"init: WORLD_SIZE is {size} and LOCAL_WORLD_SIZE {here}, so WORLD_SIZE and RANK seem to count nodes; "
             "wanted the number of all processes, and this one's among them"
         )
-    return Job(_number(env, "RANK"), size, env["MASTER_ADDR"], _number(env, "MASTER_PORT"), "RANK and WORLD_SIZE")
+    return Job(_number(env, "RANK"), size, env["MASTER_ADDR"], _number(env, "MASTER_PORT"), BY_RANK)
 
 
 def _by_kubeflow(env: Mapping[str, str]) -> Job | None:

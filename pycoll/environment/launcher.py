@@ -11,7 +11,7 @@ from typing import Any
 
 from ..errors import TransportError
 from ..logger import log
-from .job import find_job
+from .job import BY_RANK, find_job
 from .mpi_library import MPICH, OPEN_MPI, load
 from .settings import Settings
 
@@ -41,10 +41,12 @@ def starting_mpi() -> str | None:
     by_mpi, job = mpi_launcher(), find_job()
     if not by_mpi or not job:
         return by_mpi
-    if job.size > 1 and mpi_size() != job.size:
+    # Only RANK overrules an mpirun: in a Slurm job it starts its daemons by srun, whose variables count those.
+    if job.launcher == BY_RANK and job.size > 1 and mpi_size() != job.size:
         _warn_of_left_variables(by_mpi, job.size)
         return None
-    by_srun = "SLURM_STEP_NUM_TASKS" in os.environ and "OMPI_COMM_WORLD_SIZE" not in os.environ
+    by_mpirun = "OMPI_COMM_WORLD_SIZE" in os.environ or "MPI_LOCALNRANKS" in os.environ or mpi_size() != job.size
+    by_srun = "SLURM_STEP_NUM_TASKS" in os.environ and not by_mpirun
     try:
         if by_srun:
             load_mpi()
@@ -155,12 +157,13 @@ def link_of(mpi: Any, handle: int, settings: Settings) -> Any:
 
 def warn_of_fatal_losses() -> None:
     """Says so where the launcher ends all ranks when one is lost: nobody can go on then."""
-    if "PYCOLL_RUN_DIR" in os.environ:  # which tells an MPI not to
+    ulfm = os.environ.get("OMPI_MCA_mpi_ft_enable")  # noqa: SIM112
+    if "PYCOLL_RUN_DIR" in os.environ and ulfm != "0":  # `pycoll run` tells an MPI not to, unless `--ulfm off`.
         return
     by_mpi = mpi_launcher()
     if "TORCHELASTIC_RUN_ID" in os.environ:
         who = "torchrun"
-    elif by_mpi and os.environ.get("OMPI_MCA_mpi_ft_enable") != "1":  # noqa: SIM112
+    elif by_mpi and ulfm != "1":
         who = f"{by_mpi}'s mpirun"
     else:
         return

@@ -23,6 +23,12 @@ class State(Enum):
 def note(state: State) -> None:
     """Of this rank."""
     _write("state", state.value)
+    _write(f"process.{os.getpid()}", "")
+
+
+def processes_of(folder: Path) -> set[int]:
+    """The ids of the processes that have noted a state."""
+    return {int(file.name.split(".")[1]) for file in folder.glob("process.*")}
 
 
 def publish(join_address: str) -> None:

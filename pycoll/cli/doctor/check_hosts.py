@@ -11,6 +11,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from ...environment.hostlist import Host, place
+from ..addresses import host_name
+from ..host_options import remote_shell
 from .check import Check, as_root, fail, ok, warn
 
 TIMEOUT = 300.0  # seconds for all of it
@@ -20,7 +22,8 @@ SLOW = 0.5  # a host is slow whose speed is below so much of what the others hav
 def everything(entries: Sequence[Host], ssh: str) -> list[Check]:
     """With one rank on each host, whatever its slots."""
     names = [host.name for host in place(entries)]
-    checks = [name_of(name) for name in names]
+    found_at = {host: host_name(host, remote_shell(ssh)) for host in place(entries)}
+    checks = [name_of(host.name if name == host.address else name) for host, name in found_at.items()]
     if any(check.status == "fail" for check in checks):
         return checks
     where = ",".join(str(Host(name, 1)) for name in names)

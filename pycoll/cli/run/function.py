@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import os
 import pickle
 import subprocess
@@ -70,13 +71,15 @@ def _run(options: list[str]) -> None:
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
-        errors="replace",
         start_new_session=True,
         preexec_fn=die_with_parent,
     )
+    assert job.stdout
+    decoder = codecs.getincrementaldecoder("utf-8")("replace")
     try:
-        for line in job.stdout or ():  # a notebook shows only what passes through sys.stdout
-            print(line, end="", flush=True)
+        while chunk := os.read(job.stdout.fileno(), 1 << 16):  # A notebook shows only what passes through sys.stdout.
+            with suppress(OSError, ValueError):  # It may be full or closed.
+                print(decoder.decode(chunk), end="", flush=True)
     finally:
         job.terminate()
         job.communicate(timeout=_GRACE + 20)

@@ -3,63 +3,53 @@
 from __future__ import annotations
 
 import json
-import sys
-import threading
-from collections import deque
+import os
 from collections.abc import Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
 from ...formats import check_version
+from .lines import File, warn_unwritable
+from .outputs import refuse_unless_full
 
 NAME = "history"  # of the file in a job's folder
 VERSION = 1  # of a line; one without a version is of version 1
-_LINES, _BYTES = 5, 500  # that are kept of a rank's last words; of a line, so many
-
-
-class LastWords:
-    """Passes on what a rank writes to stderr, and keeps its last lines."""
-
-    def __init__(self, source: IO[bytes], to: IO[bytes]) -> None:
-        self._lines: deque[str] = deque(maxlen=_LINES)
-        self._thread = threading.Thread(target=self._listen, args=(source, to), daemon=True)
-        self._thread.start()
-
-    def _listen(self, source: IO[bytes], to: IO[bytes]) -> None:
-        for line in source:
-            try:
-                to.write(line)
-                to.flush()
-            except (OSError, ValueError):  # nobody reads it any more
-                pass
-            if text := line.decode(errors="replace").strip():
-                self._lines.append(text[:_BYTES])
-        if to is not sys.stderr.buffer:  # what puts the rank's number in front ends with it
-            to.close()
-
-    def __call__(self) -> list[str]:
-        """Of a rank that has ended."""
-        self._thread.join(0.2)  # its children may have the pipe still
-        return list(self._lines)
 
 
 class History:
-    """Written to all these files."""
+    """Written to the job's folder, and to the file that the user has named."""
 
-    def __init__(self, files: Sequence[Path]) -> None:
-        self._files = [file.open("a") for file in files]
+    def __init__(self, files: Sequence[File] = ()) -> None:
+        self._files = files
+
+    @staticmethod
+    def open(folder: Path, named: Path | None) -> History:
+        """Raises CommandError if the named file cannot be made, though its disk has room."""
+        files = []
+        for path in filter(None, (named, folder / NAME)):
+            try:
+                files.append(File(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666), str(path)))
+            except OSError as error:
+                if path is named:
+                    refuse_unless_full("--history", path, error)
+                else:
+                    warn_unwritable(str(path), error)
+        return History(files)
+
+    def close(self) -> None:
+        for file in self._files:
+            os.close(file.fd)
 
     def note(self, event: str, **about: Any) -> None:
         time = datetime.now().astimezone().isoformat("T", "milliseconds")
         line = json.dumps({"version": VERSION, "time": time, "event": event, **about})
         for file in self._files:
-            file.write(line + "\n")
-            file.flush()
+            file.write(f"{line}\n".encode())
 
 
 def read(folder: Path) -> list[dict[str, Any]]:
-    """What has become of a job so far; the last line may be on its way.
+    """What has become of a job so far; a line may be on its way, or cut off by a full disk.
 
     Raises InvalidArgument if a later release has started the job.
     """
@@ -68,6 +58,6 @@ def read(folder: Path) -> list[dict[str, Any]]:
         try:
             found.append(json.loads(line))
         except ValueError:
-            break
+            continue
         check_version("history", folder / NAME, found[-1].get("version", 1), VERSION)
     return found

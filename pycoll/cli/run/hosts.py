@@ -18,9 +18,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ...environment.hostlist import Host, is_local
+from ..addresses import first_address
 from ..error import CommandError
 from .elastic import Elastic
-from .supervise import ENDING, FORWARDED, Job, exit_code, say
+from .lines import say
+from .members import ENDING, FORWARDED, forwarded
+from .relay import Relay
+from .supervise import Job, exit_code
 
 _KEY_SECONDS = 60
 
@@ -53,12 +57,14 @@ def commands(
 ) -> list[list[str]]:
     """What to run here for each host. ssh: the words before a host's name. options: of `pycoll run` there."""
     total, first = sum(host.ranks for host in hosts), 0
-    master, port = hosts[0].address, 20000 + secrets.randbelow(12000)
+    master, port = first_address(hosts, ssh), 20000 + secrets.randbelow(12000)
     lines = []
     for host in hosts:
         run = [sys.executable, "-m", "pycoll.cli", "run", "--launcher", "env", "-n", str(host.ranks)]
         if elastic:  # a host goes on while it has a rank, and may start as many again as it had
             run += ["--elastic", f"1:{host.ranks}" if elastic.most else "1"]
+        if master != hosts[0].address:
+            run += [f"--name-of-first={hosts[0].address}"]
         run += ["--part", str(Part(first, total, master, port)), *options, *program]
         shell = ["sh", "-c"] if is_local(host) else [*ssh, host.name]
         lines.append([*shell, f"cd {shlex.quote(str(Path.cwd()))} && exec {shlex.join(run)}"])
@@ -73,7 +79,16 @@ def run_on_hosts(
 
     keys: variables for read_keys(). least: hosts may be lost while the others had so many ranks; 0: none may.
     """
-    processes = [subprocess.Popen(line, stdin=subprocess.PIPE, start_new_session=True) for line in lines]
+    output, processes = Relay({}), []
+    for line in lines:
+        with output.pipes() as (out, errors):
+            try:
+                process = subprocess.Popen(
+                    line, stdin=subprocess.PIPE, stdout=out, stderr=errors, start_new_session=True
+                )
+            except OSError as error:
+                raise CommandError(f"{line[0]} cannot be started: {error.strerror}; --ssh names another") from None
+        processes.append(process)
     for process in processes:
         _tell(process, json.dumps(keys) + "\n")
     ended_by, give_up, first_code = 0, float("inf"), 0
@@ -88,7 +103,8 @@ def run_on_hosts(
         for process in processes:
             _tell(process, f"signal {number}\n")
 
-    before = {number: signal.signal(number, pass_on) for number in FORWARDED}
+    before = {number: signal.signal(number, pass_on) for number in forwarded()}
+    output.begin()
     try:
         while any(process.poll() is None for process in processes) and time.monotonic() < give_up:
             failed = {i: code for i, code in enumerate(map(exit_code, processes)) if code}
@@ -108,6 +124,7 @@ def run_on_hosts(
         _end(processes)
         for number, handler in before.items():
             signal.signal(number, handler)
+    output.finish(hurried=bool(ended_by))
     if ended_by or first_code:
         return 128 + ended_by if ended_by else first_code
     well = sum(host.ranks for host, process in zip(hosts, processes, strict=True) if not exit_code(process))
@@ -140,7 +157,7 @@ def _end(processes: Sequence[subprocess.Popen]) -> None:
 
 
 def read_keys() -> dict[str, str]:
-    """On a host: the variables that no command line may show. They are the first line of the connection."""
+    """On a host: the ranks' variables, keys among them. They are the first line of the connection."""
     try:
         if select.select([sys.stdin], [], [], _KEY_SECONDS)[0]:
             return dict(json.loads(sys.stdin.readline()))

@@ -7,8 +7,8 @@ import os
 import shlex
 import shutil
 import sys
-import tempfile
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,16 +16,18 @@ from ..._build_info import VERSION
 from ...control.sockets import free_port
 from ...environment.hostlist import Host, place
 from ...environment.mpi_library import built_for, find_mpirun
-from ...key import draw
 from .. import host_options, machine, values
+from ..addresses import first_address, preferred
 from ..error import CommandError
 from .elastic import Elastic
-from .history import NAME, History
+from .history import History
 from .hosts import Part, commands, follow_connection, read_keys, run_on_hosts
-from .mpirun import AS_ROOT, Mpi, Placement, command, host_list, identify, marked
-from .outputs import outputs_of
+from .lines import say, standard_sinks
+from .mpirun import AS_ROOT, Mpi, Placement, command, has_fast_network, host_list, identify, marked
+from .outputs import job_folder
 from .processes import rank_environment, start_mpi, start_ranks
-from .supervise import say
+from .relay import Relay
+from .variables import adopt, variables_of
 
 RANK_SCRIPT = str(Path(__file__).with_name("rank.sh"))
 
@@ -36,6 +38,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
     add("-n", "-np", "--ranks", type=int, help="how many ranks (default 2, or one for each slot of the hosts)")
     host_options.add_to(parser, "where")
     add("--launcher", type=str.lower, choices=("auto", "mpi", "env"), default="auto", help="default auto: MPI if there")
+    add("--ulfm", choices=("on", "off"), help="off: Open MPI 5 may use UCX, OFI and PSM2, but a lost rank ends all")
     add("--bind", choices=("auto", "core", "none"), default="auto", help="auto: shared out if there are enough")
     add("--transport", type=str.lower, choices=("auto", "shm", "mpi", "tcp"), help="sets PYCOLL_TRANSPORT")
     add("--timeout", type=values.deadline, metavar="S", help="deadline of an operation: sets PYCOLL_TIMEOUT")
@@ -57,6 +60,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
     add("--dry-run", action="store_true", help="print the command and stop")
     add("--version", action="version", version=f"pycoll {VERSION}")
     add("--part", type=Part.parse, help=argparse.SUPPRESS)  # of a job on several hosts
+    add("--name-of-first", default="", help=argparse.SUPPRESS)
     add("--keys-by-input", action="store_true", help=argparse.SUPPRESS)
     add("-m", dest="module", action="store_true", help="the program is a Python module")
     add("program", help="a Python script, a module (with -m), or any program")
@@ -65,6 +69,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
 
 
 def main(args: argparse.Namespace) -> int:
+    standard_sinks()  # before a file is opened, which would take the place of a closed one
     entries = host_options.entries_of(args)
     check(args, entries)
     if entries and not wants_mpirun(args, entries):
@@ -74,25 +79,27 @@ def main(args: argparse.Namespace) -> int:
     check_elastic(args)
     # An MPI has a say in how ranks end, and nobody can join its job.
     mpi = None if args.elastic and args.launcher == "auto" else choose("mpi" if entries else args.launcher)
+    if mpi and args.ulfm:
+        mpi = replace(mpi, ulfm=args.ulfm == "on")
+    elif mpi and mpi.has_ulfm and entries and has_fast_network():
+        say("Open MPI may fall back to TCP: `--ulfm off` allows UCX, OFI and PSM2; `--ulfm on` keeps survivors")
+    sent = adopt(read_keys()) if args.keys_by_input else {}
     program, at = program_of(args), placement_of(args, entries, mpi)
-    env = environment_of(args, elsewhere=bool(entries))
-    keys = take_keys(env)
-    if args.part:
-        keys = read_keys() if args.keys_by_input else {}
-    elif entries and mpi and mpi.vendor == "unknown":  # It may not pass the environment on.
-        del keys["PYCOLL_RUN_KEY"]
+    variables = variables_of(args, elsewhere=bool(entries))
+    env, private = variables.public, variables.private
+    # The hosts of a job have the key that they are sent, and an unknown mpirun may not pass the environment on.
+    if args.part or (entries and mpi and mpi.vendor == "unknown"):
+        del private["PYCOLL_RUN_KEY"]
     if "OMP_NUM_THREADS" not in os.environ:  # else every rank would start a thread for every core
         env = {"OMP_NUM_THREADS": str(max(1, at.cores // at.here))} | env
-    # Ranks then have a pipe, into which Python would write late.
-    if args.tag or args.log_dir or (mpi and mpi.vendor == "MPICH"):
-        env["PYTHONUNBUFFERED"] = "1"
-    part = args.part or Part(0, args.ranks, "127.0.0.1", 0)
-    with tempfile.TemporaryDirectory(prefix="pycoll-run-") as folder:
+    part = part_of(args, entries)
+    with job_folder() as folder:
         if mpi:
             # Where torch's rank 0 is to listen; rank.sh says the rest.
-            master = {"MASTER_ADDR": entries[0].address if entries else part.host, "MASTER_PORT": str(free_port())}
-            passed = master | env | {"PYCOLL_RUN_DIR": folder}
-            line = command(mpi, at, passed, ["sh", RANK_SCRIPT, *marked(program)], inherited=keys if entries else ())
+            master = {"MASTER_ADDR": part.host, "MASTER_PORT": str(free_port())}
+            passed = {name: value for name, value in master.items() if name not in private} | env
+            rank = ["sh", RANK_SCRIPT, f"--python={sys.executable}", *marked(program)]
+            line = command(mpi, at, passed | {"PYCOLL_RUN_DIR": folder}, rank, inherited=private)
             shown = AS_ROOT if mpi.vendor == "Open MPI" and os.geteuid() == 0 else {}
         else:
             line, shown = program, env | rank_environment(part, 0, args.ranks)  # of rank 0, its port still to be found
@@ -100,24 +107,32 @@ def main(args: argparse.Namespace) -> int:
             show([[*(f"{name}={value}" for name, value in shown.items()), *line]], args)
         if args.dry_run:
             return 0
-        try:
-            history = History([Path(folder, NAME), *([args.history] if args.history else [])])
-        except OSError as error:
-            raise CommandError(f"--history {args.history}: {error.strerror}") from None
-        listens = bool(args.elastic or args.history)
-        if mpi:
-            job = start_mpi(line, Path(folder), keys)
-        else:
-            job = start_ranks(program, env | keys, at, Path(folder), part, listens)
-        job.history = history
-        job.history.note("started", program=program, ranks=args.ranks, pid=os.getpid())
-        job.grace, job.has_timeline = args.grace, bool((os.environ | env).get("PYCOLL_TIMELINE"))
-        if args.elastic:
-            job.elastic = replace(args.elastic, start=job.elastic.start)
-        if args.part:
-            follow_connection(job)
-        job.relay = job.processes[0].send_signal if entries else None
-        return job.wait()
+        env |= private | sent
+        with closing(History.open(Path(folder), args.history)) as history:
+            output = Relay(env, listens=bool(args.elastic or args.history))
+            if mpi:
+                job = start_mpi(line, private, at, Path(folder), output)
+            else:
+                job = start_ranks(program, env, at, Path(folder), part, output)
+            job.history = history
+            job.history.note("started", program=program, ranks=args.ranks, pid=os.getpid())
+            job.grace, job.has_timeline = args.grace, bool((os.environ | env).get("PYCOLL_TIMELINE"))
+            if args.elastic:
+                job.elastic = replace(args.elastic, start=job.elastic.start)
+            if args.part:
+                follow_connection(job)
+            job.forward = job.processes[0].send_signal if entries else None
+            return job.wait()
+
+
+def part_of(args: argparse.Namespace, entries: Sequence[Host]) -> Part:
+    """Which ranks we start, and where rank 0 is."""
+    if args.part:
+        return replace(args.part, host=preferred(args.name_of_first or args.part.host, args.part.host))
+    if entries:
+        address = first_address(entries, host_options.remote_shell(args.ssh))
+        return Part(0, args.ranks, preferred(entries[0].address, address), 0)
+    return Part(0, args.ranks, "127.0.0.1", 0)
 
 
 def run_command(ranks: int, words: Sequence[str]) -> int:
@@ -136,6 +151,8 @@ def check(args: argparse.Namespace, entries: Sequence[Host]) -> None:
         raise CommandError(f"{args.program}: a program cannot begin with -; write a file as ./{args.program}")
     if entries and args.elastic and args.launcher == "mpi":
         raise CommandError("--elastic with --hosts starts ranks by ssh: leave --launcher mpi out")
+    if args.elastic and args.launcher == "mpi" and args.ulfm == "off":
+        raise CommandError("--elastic with --ulfm off: without ULFM, Open MPI ends all ranks when one is lost")
     if entries and args.history:
         raise CommandError("--history is for ranks of one machine; on each host, `pycoll status` tells")
 
@@ -183,19 +200,19 @@ def on_hosts(args: argparse.Namespace, entries: Sequence[Host]) -> int:
     options = ["--bind", args.bind, "--grace", f"{args.grace:g}", "--tag"]
     if args.log_dir:
         options += ["--log-dir", str(args.log_dir.resolve())]
-    env = environment_of(args, elsewhere=True)
-    keys = take_keys(env)
-    if not args.dry_run:  # Nobody sends keys to a command that the user starts by hand.
+    variables = variables_of(args, elsewhere=True)
+    env = variables.public | variables.private
+    if args.dry_run:  # Nobody sends variables to a command that the user starts by hand.
+        options += [word for name, value in variables.public.items() for word in ("--env", f"{name}={value}")]
+        if hidden := sorted(variables.private.keys() - {"PYCOLL_RUN_KEY"}):
+            say(f"the values of {', '.join(hidden)} are not shown; set them on each host")
+    else:
         options += ["--keys-by-input"]
-    for name, value in env.items():
-        options += ["--env", f"{name}={value}"]
     program = [*(["-m"] if args.module else []), args.program, *args.arguments]
     lines = commands(hosts, host_options.remote_shell(args.ssh), options, program, args.elastic)
     if args.verbose or args.dry_run:
         show(lines, args)
-    return (
-        0 if args.dry_run else run_on_hosts(lines, keys, args.grace, hosts, args.elastic.least if args.elastic else 0)
-    )
+    return 0 if args.dry_run else run_on_hosts(lines, env, args.grace, hosts, args.elastic.least if args.elastic else 0)
 
 
 def show(lines: Sequence[Sequence[str]], args: argparse.Namespace) -> None:
@@ -214,35 +231,6 @@ def program_of(args: argparse.Namespace) -> list[str]:
     if not shutil.which(args.program):
         raise CommandError(f"{args.program} is neither a .py script nor a program; for a module: -m {args.program}")
     return [args.program, *args.arguments]
-
-
-def environment_of(args: argparse.Namespace, *, elsewhere: bool) -> dict[str, str]:
-    """What the ranks' environment has beyond ours. elsewhere: they are on other hosts, which inherit nothing."""
-    env: dict[str, str] = {}
-    if elsewhere:
-        passed = ("PYCOLL_", "PYTHONPATH", "OMP_NUM_THREADS")
-        env |= {name: value for name, value in os.environ.items() if name.startswith(passed)}
-    env |= outputs_of(args)
-    if args.transport:
-        env["PYCOLL_TRANSPORT"] = args.transport
-    if args.timeout is not None:
-        env["PYCOLL_TIMEOUT"] = f"{args.timeout:g}"
-    for setting in args.env:
-        name, given, value = setting.partition("=")
-        if not name or name.startswith("-"):
-            raise CommandError(f"--env {setting}: wanted NAME or NAME=VALUE, and a name that does not begin with -")
-        if not given and name not in os.environ:
-            raise CommandError(f"--env {name}: not set here; give it as {name}=VALUE")
-        env[name] = value if given else os.environ[name]
-    return env
-
-
-def take_keys(env: dict[str, str]) -> dict[str, str]:
-    """Takes out what grants access, since everybody on a machine sees its command lines, and adds a new key."""
-    keys: dict[str, str] = {
-        name: env.pop(name) for name in ("PYCOLL_SECRET", "PYCOLL_JOIN", "PYCOLL_RUN_KEY") if name in env
-    }
-    return keys | {"PYCOLL_RUN_KEY": draw().secret}
 
 
 def placement_of(args: argparse.Namespace, entries: Sequence[Host], mpi: Mpi | None) -> Placement:

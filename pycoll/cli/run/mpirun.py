@@ -8,6 +8,7 @@ import subprocess
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
+from pathlib import Path
 
 from ...environment.hostlist import Host, place
 from ..error import CommandError
@@ -19,11 +20,19 @@ _MARK = "pycoll-argument="  # which rank.sh takes off
 
 @dataclass(frozen=True)
 class Mpi:
-    """An MPI's launcher: its path, "Open MPI", "MPICH" or "unknown", and the version as numbers."""
+    """An MPI's launcher: its path, "Open MPI", "MPICH" or "unknown", and the version as numbers.
+
+    ulfm: Open MPI 5 is to let survivors of a rank's death go on. It then excludes UCX, OFI's matching layer and PSM2.
+    """
 
     mpirun: str
     vendor: str
     version: tuple[int, ...]
+    ulfm: bool = True
+
+    @property
+    def has_ulfm(self) -> bool:
+        return self.vendor == "Open MPI" and self.version >= (5,)
 
     def __str__(self) -> str:
         return f"{self.vendor} {'.'.join(map(str, self.version))}".strip()
@@ -85,6 +94,11 @@ def command(
     return [mpi.mpirun, *flags, "-n", str(at.ranks), *program]
 
 
+def has_fast_network() -> bool:
+    """Whether this machine has an adapter for InfiniBand, RoCE, EFA, Omni-Path or Slingshot."""
+    return any(any(Path("/sys/class", kind).glob("*")) for kind in ("infiniband", "cxi"))
+
+
 def marked(program: Sequence[str]) -> list[str]:
     """The program's words as rank.sh takes them.
 
@@ -109,7 +123,10 @@ def host_list(mpi: Mpi, entries: Sequence[Host], ranks: int) -> str:
 
 
 def _open_mpi(mpi: Mpi, at: Placement, env: Mapping[str, str]) -> list[str]:
-    flags = ["--with-ft", "ulfm"] if mpi.version >= (5,) else ["--mca", "orte_enable_recovery", "1"]
+    if mpi.has_ulfm:
+        flags = ["--with-ft", "ulfm"] if mpi.ulfm else ["-x", "OMPI_MCA_mpi_ft_enable=0"]  # Ranks read this too.
+    else:
+        flags = ["--mca", "orte_enable_recovery", "1"]
     if at.hosts:
         flags += ["--host", at.hosts]
     if at.crowded:

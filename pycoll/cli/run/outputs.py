@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import errno
 import shlex
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 from ..error import CommandError
+from .lines import warn_unwritable
 
 
 def outputs_of(args: argparse.Namespace) -> dict[str, str]:
@@ -31,8 +34,25 @@ def _folder(option: str, path: Path) -> Path:
         path.mkdir(parents=True, exist_ok=True)
         tempfile.TemporaryFile(dir=path).close()
     except OSError as error:
-        raise CommandError(f"{option} {path}: {error.strerror}") from None
+        refuse_unless_full(option, path, error)
     return path.resolve()
+
+
+def refuse_unless_full(option: str, path: Path, error: OSError) -> None:
+    """A wrong path is the user's to correct, but a job that is started again should not fail for a full disk."""
+    if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+        raise CommandError(f"{option} {path}: {error.strerror}") from None
+    warn_unwritable(f"{option} {path}", error)
+
+
+def job_folder() -> tempfile.TemporaryDirectory[str]:
+    """Where the ranks leave word for `pycoll run`; in memory if no temporary folder has room."""
+    try:
+        return tempfile.TemporaryDirectory(prefix="pycoll-run-", ignore_cleanup_errors=True)
+    except OSError as error:
+        with suppress(OSError):
+            return tempfile.TemporaryDirectory(prefix="pycoll-run-", dir="/dev/shm", ignore_cleanup_errors=True)
+        raise CommandError(f"the job's folder cannot be made: {error.strerror}; set TMPDIR to a writable one") from None
 
 
 def last_lines(folder: Path, failed: bool) -> list[str]:

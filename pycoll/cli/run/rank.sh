@@ -1,5 +1,5 @@
-# One rank that `pycoll run` starts through mpirun: runs the program that it is given and writes its exit code into
-# $PYCOLL_RUN_DIR/<rank>, since an mpirun that lets survivors go on does not pass it on.
+# One rank that `pycoll run` starts through mpirun: runs the program that it is given and leaves its exit code in
+# $PYCOLL_RUN_DIR, since an mpirun that lets survivors go on does not pass it on.
 rank=${OMPI_COMM_WORLD_RANK:-${PMI_RANK:-0}}
 export PYCOLL_RUN_RANK="$rank"
 # What torchrun would say, beside MASTER_ADDR and MASTER_PORT, for scripts that ask torch.
@@ -13,39 +13,40 @@ else
   trap : USR1
 fi
 
+python=
+case $1 in --python=*) python=${1#--python=} && shift ;; esac
 # pycoll/cli/run/mpirun.py marks the arguments that mpirun would take for its own.
 for word; do
   shift
   set -- "$@" "${word#pycoll-argument=}"
 done
 
-# Lines pass whole through sed: for --log-dir, for --tag with the rank in front; under MPICH always: its ranks write into
-# one pipe, where the parts of their lines would mix. The name of the log is tee's argument, and no part of sed's script.
-edited=$PYCOLL_RUN_LOGS$PYCOLL_RUN_TAG
-prefix=
-[ -n "$PYCOLL_RUN_TAG" ] && prefix="s/^/[$rank] /"
-if [ -n "$edited$PMI_RANK" ]; then
-  pipe=$(mktemp -u) && mkfifo "$pipe" || exit 1
+# On the machine of `pycoll run` the output goes straight to it, past mpirun, which holds unfinished lines back or mixes
+# them. Elsewhere lines.py tags and logs it, and gives mpirun whole lines.
+own=$rank.$(uname -n)
+out=$PYCOLL_RUN_DIR/out.$own errors=$PYCOLL_RUN_DIR/errors.$own
+if [ -O "$PYCOLL_RUN_DIR" ] && [ -e "$out" ]; then
+  [ -e "$errors" ] || errors=$out
+  "$@" >"$out" 2>"$errors"
+  code=$?
+elif [ -x "$python" ] && pipe=$(mktemp -u) && mkfifo "$pipe"; then
   (
     trap '' TERM INT HUP USR1 USR2
-    [ -z "$PYCOLL_RUN_LOGS" ] && exec sed -u "$prefix"
-    tee -- "$PYCOLL_RUN_LOGS/rank$rank.log" | sed -u "$prefix"
-  ) <"$pipe" &
-  exec >"$pipe"
-  rm "$pipe"
-  [ -n "$edited" ] && exec 2>&1
-fi
-"$@"
-code=$?
-if [ -n "$edited$PMI_RANK" ]; then
-  exec >&-
-  [ -n "$edited" ] && exec 2>&-
+    exec <"$pipe"
+    rm "$pipe"
+    exec "$python" -I -S "${0%/*}/lines.py" "$rank"
+  ) &
+  if [ -n "$PYCOLL_RUN_LOGS$PYCOLL_RUN_TAG" ]; then "$@" >"$pipe" 2>&1; else "$@" >"$pipe"; fi
+  code=$?
   wait
+else
+  "$@"
+  code=$?
 fi
 
-{ echo "$code" >"$PYCOLL_RUN_DIR/$rank"; } 2>/dev/null
+{ true >"$PYCOLL_RUN_DIR/exit.$rank.$code"; } 2>/dev/null # An empty file can be made on a full disk.
 [ "$code" = 0 ] && exit 0
 # Open MPI tells the other ranks of a death by signal only; MPICH leaves the others alone on an exit code only.
 ulimit -c 0
-[ -n "$OMPI_COMM_WORLD_RANK" ] && kill -9 $$
+[ -n "$OMPI_COMM_WORLD_RANK" ] && [ "$OMPI_MCA_mpi_ft_enable" != 0 ] && kill -9 $$
 exit "$code"

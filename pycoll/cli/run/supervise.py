@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 import ctypes
-import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Collection
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from ...environment.rank_state import ended_early, error_of, only_joining
 from .elastic import Elastic
-from .history import History, LastWords
+from .history import History
+from .lines import say
+from .members import ENDING, forwarded, kill, members, recipients, states
 from .outputs import last_lines
+from .relay import Relay
 from .summary import summary
 
-ENDING = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
-FORWARDED = ENDING | {signal.SIGUSR1, signal.SIGUSR2}
 _libc = ctypes.CDLL(None)
 _WRITING = 600.0  # seconds that a timeline may take
 _MOMENT = 1.0  # seconds between two looks at a rank that ended well; those that end together are less apart
@@ -39,21 +37,21 @@ class Job:
     processes: the launcher, or the ranks where we are the launcher; they end when the ranks do
     folder: what every process of the job on this machine has as PYCOLL_RUN_DIR in its environment
     ended: the ranks that have ended so far, with their exit codes
-    relay: sends a signal to ranks on other machines
+    output: passes on what they write
+    forward: sends a signal to ranks on other machines
     grace: seconds that the other ranks get to end once one failed
     elastic: how many may be lost, and who is started again
-    last_words: of ranks, by number
     history: what becomes of them
     """
 
     processes: list[subprocess.Popen]
     folder: Path
     ended: Callable[[], dict[int, int]]
-    relay: Callable[[int], None] | None = None
+    output: Relay
+    forward: Callable[[int], None] | None = None
     grace: float = 10.0
     elastic: Elastic = field(default_factory=Elastic)
-    last_words: dict[int, LastWords] = field(default_factory=dict)
-    history: History = field(default_factory=lambda: History([]))
+    history: History = field(default_factory=History)
     number: Callable[[int], int] = int  # of the rank that is a process
     noted: set[int] = field(default_factory=set)  # ranks whose end is in the history
     deaths: dict[int, int] = field(default_factory=dict)  # rank -> exit code, in the order seen
@@ -63,6 +61,7 @@ class Job:
     dismissed: set[int] = field(default_factory=set)  # ranks that nobody could let in any more
     others_ended: bool = False  # those on other machines
     interrupted: int = 0  # the ending signal that we were sent
+    ending: set[int] = field(default_factory=set)  # the processes that it was passed on to
     give_up: float | None = None  # when everything is ended
     has_timeline: bool = False
     cut_short: bool = False  # ranks had to be ended
@@ -97,7 +96,7 @@ class Job:
         """In the history."""
         for rank in ended.keys() - self.noted:
             self.noted.add(rank)
-            words = self.last_words[rank]() if rank in self.last_words else []
+            words = self.output.last_words(rank)
             code, error = ended[rank], error_of(self.folder, rank)
             self.history.note("rank ended", rank=rank, code=code, how=fate(code), error=error, last_words=words)
 
@@ -153,17 +152,25 @@ class Job:
                 return
             self.interrupted = number
             self.give_up = min(self.give_up or float("inf"), time.monotonic() + self.grace)
+        found = recipients(self.folder, number)
+        if number in ENDING:
+            self.ending = found
         # Where /proc is hidden nobody is found: then our own children, a launcher hands it on.
-        for pid in members(self.folder) or [process.pid for process in self.processes if process.poll() is None]:
+        for pid in found or self.children():
             kill(pid, number)
-        if self.relay:
-            self.relay(number)
+        if self.forward:
+            self.forward(number)
+
+    def children(self) -> set[int]:
+        return {process.pid for process in self.processes if process.poll() is None}
 
     def wait(self) -> int:
         """Returns the job's exit code once no process of it is left."""
-        before = {number: signal.signal(number, self.signalled) for number in FORWARDED}
+        before = {number: signal.signal(number, self.signalled) for number in forwarded()}
+        self.output.begin()
         try:
-            while any(process.poll() is None for process in self.processes):
+            # A signal ends a wrapper at once, while the rank inside it still saves its work.
+            while self.children() or (self.ending and self.ending & members(self.folder).keys()):
                 self.look()
                 if self.give_up is not None and time.monotonic() >= self.give_up:
                     say("ending the ranks that are left")
@@ -179,6 +186,7 @@ class Job:
         finally:
             for number, handler in before.items():
                 signal.signal(number, handler)
+        self.output.finish(hurried=bool(self.interrupted))
         for line in last_lines(self.folder, bool(self.code())):
             say(line)
         if self.code() and not self.interrupted:
@@ -189,9 +197,8 @@ class Job:
 
     def wait_for_timeline(self) -> None:
         """Ranks write it when they get SIGTERM, and an MPI's launcher would not leave them the time."""
-        for pid, rank in members(self.folder).items():
-            if rank is not None:
-                kill(pid, signal.SIGTERM)
+        for pid in recipients(self.folder, signal.SIGTERM):
+            kill(pid, signal.SIGTERM)
         begin = time.monotonic()
         self.give_up = begin + _WRITING  # a signal shortens it
         while time.monotonic() < self.give_up and (left := members(self.folder)):
@@ -200,18 +207,20 @@ class Job:
             time.sleep(0.1)
 
     def end(self) -> None:
-        """SIGTERM, a moment, SIGKILL: to the launcher and to whatever the ranks left behind."""
-        for number, seconds in ((signal.SIGTERM, 2.0), (signal.SIGKILL, 5.0)):
-            until = time.monotonic() + seconds
-            running = [process for process in self.processes if process.poll() is None]
-            for process in running:
-                process.send_signal(number)
-            for pid in members(self.folder):
+        """SIGTERM to the ranks and their launcher, then to whatever they left behind, then SIGKILL to all."""
+        ranks = self.children() | recipients(self.folder, signal.SIGTERM)
+        self.end_by(signal.SIGTERM, 2.0, lambda pid: pid in ranks)
+        self.end_by(signal.SIGTERM, 2.0, lambda pid: pid not in ranks)
+        self.end_by(signal.SIGKILL, 5.0, lambda _: True)
+
+    def end_by(self, number: int, seconds: float, is_meant: Callable[[int], bool]) -> None:
+        """Sends the signal once to each process that is meant, and waits so long at most for their end."""
+        until, sent = time.monotonic() + seconds, set[int]()
+        while time.monotonic() < until and (left := set(filter(is_meant, {*self.children(), *members(self.folder)}))):
+            for pid in left - sent:
                 kill(pid, number)
-            while time.monotonic() < until:
-                if all(process.poll() is not None for process in self.processes) and not members(self.folder):
-                    return
-                time.sleep(0.02)
+            sent |= left
+            time.sleep(0.02)
 
     def code(self) -> int:
         """128 + the signal we were ended by, else that of the first rank that failed, else the launcher's.
@@ -226,35 +235,6 @@ class Job:
         return next((code for code in codes if code), int(self.cut_short))
 
 
-def members(folder: Path) -> dict[int, int | None]:
-    """Processes that the job started on this machine and that still run, with their ranks; a launcher's has none.
-
-    They carry the job's folder in their environment.
-    """
-    found: dict[int, int | None] = {}
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdigit() and int(entry.name) != os.getpid():
-            try:
-                words = (entry / "environ").read_bytes().split(b"\0")
-            except OSError:  # gone, or somebody else's
-                continue
-            if f"PYCOLL_RUN_DIR={folder}".encode() in words:
-                mark = b"PYCOLL_RUN_RANK="
-                found[int(entry.name)] = next((int(w.removeprefix(mark)) for w in words if w.startswith(mark)), None)
-    return found
-
-
-def states(folder: Path) -> dict[int, str]:
-    """Of each rank on this machine, the state that Linux gives its process: "T" if it, or a child of it, is stopped."""
-    found: dict[int, str] = {}
-    for pid, rank in members(folder).items():
-        with suppress(OSError):
-            state = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0]
-            if rank is not None and found.get(rank) != "T":
-                found[rank] = state
-    return found
-
-
 def exit_code(process: subprocess.Popen) -> int:
     """As a shell would give it: 128 + signal; 0 while running."""
     code = process.poll() or 0
@@ -263,15 +243,7 @@ def exit_code(process: subprocess.Popen) -> int:
 
 def reports(folder: Path) -> dict[int, int]:
     """What rank.sh wrote down."""
-    texts = {int(report.name): report.read_text().strip() for report in sorted(folder.glob("[0-9]*"))}
-    return {rank: int(text) for rank, text in texts.items() if text}
-
-
-def kill(pid: int, number: int) -> None:
-    try:
-        os.kill(pid, number)
-    except ProcessLookupError:
-        pass
+    return dict(sorted((int(file.name.split(".")[1]), int(file.suffix[1:])) for file in folder.glob("exit.*")))
 
 
 def fate(code: int) -> str:
@@ -282,7 +254,3 @@ def fate(code: int) -> str:
         except ValueError:
             pass
     return f"ended with exit code {code}"
-
-
-def say(sentence: str) -> None:
-    print(f"pycoll run: {sentence}", file=sys.stderr, flush=True)

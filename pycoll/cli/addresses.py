@@ -1,0 +1,57 @@
+"""The network address behind a host's name for ssh, which may be an alias or `localhost`."""
+
+from __future__ import annotations
+
+import re
+import socket
+import subprocess
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from ..control.sockets import is_loopback
+from ..environment.hostlist import Host, is_local
+
+
+def host_name(host: Host, ssh: Sequence[str]) -> str:
+    """The HostName that ssh's configuration gives it. ssh: the words before a host's name. Nothing is connected to."""
+    if is_local(host):
+        return host.address
+    # A script in the place of ssh may take its first argument for the host.
+    program, *options = [word for word in ssh if word != "--"] if Path(ssh[0]).name == "ssh" else ["ssh"]
+    with suppress(OSError, subprocess.SubprocessError):
+        line = [program, "-G", *options, "--", host.name]
+        said = subprocess.run(line, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", timeout=10).stdout
+        if (found := re.search(r"^hostname (\S+)$", said, re.MULTILINE)) and found[1] != host.address.lower():
+            return found[1]
+    return host.address
+
+
+def first_address(hosts: Sequence[Host], ssh: Sequence[str]) -> str:
+    """Where the other hosts reach the first."""
+    first = host_name(hosts[0], ssh)
+    if not is_loopback(first.lower()):
+        return first
+    for other in hosts[1:]:
+        if not is_loopback((name := host_name(other, ssh)).lower()) and not is_loopback(own := _own_address(name)):
+            return own
+    return first
+
+
+def preferred(name: str, address: str) -> str:
+    """The name if this machine knows it: a cluster may have a faster network for it than the one that ssh takes."""
+    if name != address and not is_loopback(name.lower()):
+        with suppress(OSError, UnicodeError):
+            socket.getaddrinfo(name, None)
+            return name
+    return address
+
+
+def _own_address(other: str) -> str:
+    """Of the interface by which this machine reaches the other; this machine's name if no route is known."""
+    with suppress(OSError, UnicodeError):
+        for family, kind, _, _, address in socket.getaddrinfo(other, 22, type=socket.SOCK_DGRAM):
+            with suppress(OSError), socket.socket(family, kind) as probe:
+                probe.connect(address)  # This chooses a route, and sends nothing.
+                return probe.getsockname()[0]
+    return socket.gethostname()

@@ -1,0 +1,238 @@
+"""Merges what several processes write into one stream, in which lines stay whole and progress bars move.
+
+An unfinished line is shown after a moment, and other sources then wait for its end. If that does not come they
+interrupt it, and it is repeated from its start when it goes on. Nobody waits for a progress bar.
+
+rank.sh runs this file for ranks that mpirun has started on other machines, so it imports nothing of pycoll.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import select
+import sys
+import threading
+import time
+from contextlib import suppress
+from functools import cache
+
+HOLD = 0.1  # seconds before an unfinished line is shown
+PATIENCE = 3.0  # seconds that others wait for its end
+_BLOCK = 4096  # bytes; a program that buffers its output cuts it at multiples of this
+_MOST_HELD = 16 << 20  # bytes of an unfinished line
+_LINE_START = re.compile(rb"(?<=\n)(?=[^\r])|(?<=\r)(?=[^\r\n])")
+_REDRAWS = re.compile(rb"\r(?!\n)")
+
+
+class File:
+    """A descriptor that may refuse what is written: its disk is full, or its reader has left. No job ends for that."""
+
+    def __init__(self, fd: int, name: str) -> None:
+        self.fd, self._name = fd, name
+        self._warned = self._cut = False
+
+    def write(self, text: bytes) -> None:
+        """Every call tries again, since a disk may get room."""
+        whole = left = memoryview(b"\n" + text if self._cut else text)
+        try:
+            while left:
+                try:
+                    left = left[os.write(self.fd, left) :]
+                except BlockingIOError:  # Another program has made the shared descriptor non-blocking.
+                    select.select([], [self.fd], [], 1.0)
+            self._cut = False
+        except OSError as error:
+            self._cut |= len(left) < len(whole)
+            if not self._warned:
+                self._warned = True
+                warn_unwritable(self._name, error)
+
+
+class Sink:
+    """A file that several sources share.
+
+    whole: it leads to an mpirun, which holds unfinished lines back or mixes them. So each update of a bar is a line.
+    """
+
+    def __init__(self, file: File, *, whole: bool = False) -> None:
+        self.file, self.whole = file, whole
+        self.open: Source | None = None  # whose unfinished line is the last that was written
+        self._changed = threading.Condition()
+        self._erase = b"\r\x1b[K" if os.isatty(file.fd) else b"\r"
+
+    def is_free_for(self, source: Source) -> bool:
+        return self.open is None or self.open is source or not self.open.is_awaited
+
+    def put(self, source: Source, text: bytes) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: self.is_free_for(source), PATIENCE)
+            if self.open is not source and not _REDRAWS.match(text):
+                text = source.shown + text
+            replaces = b"\r" in text and b"\n" not in text
+            before = b"" if self.open is source else self._interrupt(by_bar=replaces)
+            source.note_shown(text, continued=self.open is source)
+            self.open = None if text.endswith(b"\n") else source
+            if self.whole:
+                for line in re.findall(rb"[^\n]*\n", text + self._interrupt(by_bar=False)):
+                    self.file.write(line)
+            else:
+                self.file.write(before + text)
+            self._changed.notify_all()
+
+    def offer(self, source: Source, text: bytes) -> bool:
+        """Puts an unfinished line if that interrupts none that is awaited."""
+        with self._changed:
+            if is_free := self.is_free_for(source) and not self.whole:
+                self.put(source, text)
+            return is_free
+
+    def release(self, source: Source) -> None:
+        """Of a source that has ended."""
+        with self._changed:
+            source.may_be_interrupted = True
+            self._changed.notify_all()
+
+    def put_line(self, line: bytes) -> None:
+        with self._changed:
+            self.file.write(self._interrupt(by_bar=False) + line)
+            self._changed.notify_all()
+
+    def _interrupt(self, *, by_bar: bool) -> bytes:
+        """Returns what ends the open line. Bars take each other's place, as they would scroll a terminal otherwise."""
+        other, self.open = self.open, None
+        if other is None:
+            return b""
+        other.may_be_interrupted = True
+        return self._erase if by_bar and other.is_bar else b"\n"
+
+
+class Source:
+    """A pipe or pseudo-terminal that a process writes to. tag: for the start of each line. log: gets a plain copy."""
+
+    def __init__(self, fd: int, sink: Sink, tag: bytes = b"", log: File | None = None) -> None:
+        self._fd, self._sink, self._tag, self._log = fd, sink, tag, log
+        self._previous = b"\n"  # the last byte that was read
+        self._poll = select.poll()
+        self._poll.register(fd, select.POLLIN)
+        self._reads_left = math.inf
+        self.last_bytes = b""
+        self.shown = b""  # of the unfinished line; nothing if that is too long to be repeated
+        self.is_bar = self.may_be_interrupted = False
+
+    @property
+    def is_awaited(self) -> bool:
+        return not (self.is_bar or self.may_be_interrupted)
+
+    def note_shown(self, text: bytes, *, continued: bool) -> None:
+        _, ended, line = text.rpartition(b"\n")
+        if ended:
+            self.is_bar = self.may_be_interrupted = False
+        self.is_bar |= b"\r" in line
+        shown = (self.shown + line if continued and not ended else line).rpartition(b"\r")[2]
+        self.shown = shown if len(shown) <= _BLOCK else b""
+
+    def copy(self, stop: int | None = None) -> None:
+        """Until all writers have closed it, or until the descriptor `stop` is readable and what was written is read."""
+        if stop is not None:
+            self._poll.register(stop, select.POLLIN)
+        held, due = bytearray(), math.inf
+        while (chunk := self._read(due)) is not None:
+            lines, ended, rest = self._tagged(chunk).rpartition(b"\n")
+            if ended:
+                self._sink.put(self, bytes(held) + lines + ended)
+                held, due = bytearray(), math.inf
+            held += rest
+            now, is_bar = time.monotonic(), self.is_bar or b"\r" in held[-_BLOCK:]
+            if not held:
+                continue
+            if len(held) > _MOST_HELD or (is_bar and now >= due):
+                self._sink.put(self, bytes(held))
+            elif chunk and len(chunk) % _BLOCK == 0 and not is_bar:  # The rest is in the program's buffer.
+                due = math.inf
+                continue
+            elif is_bar or (now < due and self._sink.open is not self):
+                due = min(due, now + HOLD * (10 if self._sink.whole else 1))
+                continue
+            elif not self._sink.offer(self, bytes(held)):
+                due = now + HOLD
+                continue
+            held, due = bytearray(), math.inf
+        if held:
+            self._sink.put(self, bytes(held))
+        self._sink.release(self)
+
+    def _read(self, due: float) -> bytes | None:
+        """Nothing if it is `due` first; None at the end."""
+        ready = dict(self._poll.poll(None if due == math.inf else max(0.0, due - time.monotonic()) * 1e3))
+        if not ready:
+            return b""
+        if ready.keys() - {self._fd}:  # A process that has escaped the job may write for ever.
+            self._reads_left = min(self._reads_left, 64) - 1
+        if self._fd not in ready or self._reads_left < 0:
+            return None
+        try:
+            chunk = os.read(self._fd, 1 << 16)
+        except OSError:  # This is how a pseudo-terminal ends.
+            return None
+        self.last_bytes = (self.last_bytes + chunk)[-4 * _BLOCK :]
+        if self._log:
+            self._log.write(chunk)
+        return chunk or None
+
+    def _tagged(self, chunk: bytes) -> bytes:
+        if not (self._tag and chunk):
+            return chunk
+        text, self._previous = self._previous + chunk, chunk[-1:]
+        return _LINE_START.sub(self._tag, text)[1:]
+
+
+def standard_sinks() -> tuple[Sink, Sink]:
+    """Of standard output and error; one for both where they lead to the same place."""
+    for fd in range(3):
+        try:
+            os.fstat(fd)
+        except OSError:  # It was closed, and the next file that is opened would take its number.
+            os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)
+    return _sinks(same=os.path.sameopenfile(1, 2))
+
+
+@cache
+def _sinks(*, same: bool) -> tuple[Sink, Sink]:
+    errors = Sink(File(2, "standard error"))
+    return errors if same else Sink(File(1, "standard output")), errors
+
+
+def say(sentence: str) -> None:
+    standard_sinks()[1].put_line(f"pycoll run: {sentence}\n".encode(errors="backslashreplace"))
+
+
+def warn_unwritable(name: str, error: OSError) -> None:
+    say(f"{name} cannot be written: {error.strerror}; the job goes on without it")
+
+
+def log_of(folder: str, rank: int) -> File | None:
+    """None if there is no folder, or the file cannot be made."""
+    name = f"{folder}/rank{rank}.log"
+    try:
+        return File(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666), name) if folder else None
+    except OSError as error:
+        warn_unwritable(name, error)
+        return None
+
+
+def tag_of(rank: int) -> bytes:
+    return b"[%d] " % rank
+
+
+def _filter(rank: int) -> None:
+    if logs := os.environ.get("PYCOLL_RUN_LOGS", ""):
+        with suppress(OSError):  # log_of() says what is wrong.
+            os.makedirs(logs, exist_ok=True)  # noqa: PTH103 (pathlib would double the time that this takes to start)
+    tag = tag_of(rank) if os.environ.get("PYCOLL_RUN_TAG") else b""
+    Source(0, Sink(File(1, "standard output"), whole=True), tag, log_of(logs, rank)).copy()
+
+
+if __name__ == "__main__":
+    _filter(int(sys.argv[1]))

@@ -1,0 +1,141 @@
+"""The pipes by which the output of a job's processes comes to `pycoll run`, and the threads that pass it on."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import subprocess
+import termios
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from .lines import File, Sink, Source, log_of, standard_sinks, tag_of
+
+_LINES, _CHARACTERS = 5, 500  # that are kept of a rank's last words; of a line, so many
+
+
+class Relay:
+    """env: of the ranks, which says whether their lines are tagged and logged. listens: to their last words."""
+
+    def __init__(self, env: Mapping[str, str], *, listens: bool = False) -> None:
+        self._out, self._errors = standard_sinks()
+        self._tags, self._logs, self._listens = "PYCOLL_RUN_TAG" in env, env.get("PYCOLL_RUN_LOGS", ""), listens
+        self._stop, self._running = os.pipe()  # The first is readable once the second is closed.
+        self._begun = threading.Event()
+        self._threads: list[threading.Thread] = []
+        self._standbys: list[subprocess.Popen] = []
+        self._words: dict[int, tuple[Source, threading.Thread]] = {}
+        self._kept: list[int] = []  # descriptors that are closed at the end
+
+    @contextmanager
+    def pipes(self, rank: int | None = None) -> Iterator[tuple[int, int]]:
+        """Standard output and error for a process that is started meanwhile: a rank, or an mpirun or ssh."""
+        ends: list[int] = []
+
+        def make(sink: Sink, _name: str) -> int:
+            ours, theirs = _terminal_like(sink.file.fd) or os.pipe()
+            ends.append(theirs)
+            return ours
+
+        try:
+            self._connect(rank, make)
+            yield ends[0], ends[-1]
+        finally:
+            for end in ends:
+                os.close(end)
+
+    def named_pipes(self, folder: Path, rank: int) -> None:
+        """For rank.sh, which leaves the output to mpirun where it finds none.
+
+        They have this machine's name, since a pipe in a shared folder does not lead to another machine.
+        """
+
+        def make(sink: Sink, name: str) -> int:
+            path = folder / f"{name}.{rank}.{os.uname().nodename}"
+            if terminal := _terminal_like(sink.file.fd):
+                self._kept.append(terminal[1])
+                path.symlink_to(os.ttyname(terminal[1]))
+                return terminal[0]
+            os.mkfifo(path, 0o600)
+            ours = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+            os.set_blocking(ours, True)
+            return ours
+
+        with suppress(OSError):
+            self._connect(rank, make)
+
+    def begin(self) -> None:
+        """Nothing is shown before: whoever sees output and sends a signal is to find our handlers in place."""
+        self._begun.set()
+
+    def last_words(self, rank: int) -> list[str]:
+        """What a rank that has ended wrote last to standard error."""
+        if rank not in self._words:
+            return []
+        source, thread = self._words[rank]
+        thread.join(0.2)  # Its children may have the pipe still.
+        lines = (line.strip().rpartition("\r")[2] for line in source.last_bytes.decode(errors="replace").split("\n"))
+        return [line[:_CHARACTERS] for line in lines if line][-_LINES:]
+
+    def finish(self, *, hurried: bool) -> None:
+        """Passes on what is left. As any program does, it waits for a slow reader, unless it is hurried."""
+        for standby in self._standbys:
+            standby.kill()
+            standby.wait()
+        os.close(self._running)
+        until = time.monotonic() + 5
+        for thread in self._threads:
+            thread.join(max(0.0, until - time.monotonic()) if hurried else None)
+        if not any(thread.is_alive() for thread in self._threads):
+            for fd in (self._stop, *self._kept):
+                os.close(fd)
+
+    def _connect(self, rank: int | None, make: Callable[[Sink, str], int]) -> None:
+        tag = tag_of(rank) if rank is not None and self._tags else b""
+        log = None if rank is None else log_of(self._logs, rank)
+        self._kept += [log.fd] if log else []
+        errors = self._out if rank is not None and (self._tags or self._logs) else self._errors
+        self._follow(make(self._out, "out"), self._out, tag, log)
+        if errors is not self._out or self._listens:  # Else one pipe serves both, which keeps their order.
+            following = self._follow(make(errors, "errors"), errors, tag, log)
+            if rank is not None and self._listens:
+                self._words[rank] = following
+
+    def _follow(self, fd: int, sink: Sink, tag: bytes, log: File | None) -> tuple[Source, threading.Thread]:
+        # If we are killed, `cat` takes our place: a rank that prints while it saves its work must not fail for it.
+        standby = subprocess.Popen(
+            ["/bin/sh", "-c", "read -r _; exec cat <&2 2>/dev/null"],
+            stdin=self._stop,
+            stdout=sink.file.fd,
+            stderr=fd,
+            start_new_session=True,
+        )
+        source = Source(fd, sink, tag, log)
+
+        def copy() -> None:
+            self._begun.wait()
+            source.copy(self._stop)
+            standby.kill()
+            os.close(fd)
+
+        thread = threading.Thread(target=copy, daemon=True)
+        thread.start()
+        self._standbys.append(standby)
+        self._threads.append(thread)
+        return source, thread
+
+
+def _terminal_like(fd: int) -> tuple[int, int] | None:
+    """Both ends of a pseudo-terminal if `fd` is a terminal, so that programs keep their colours and their width."""
+    with suppress(OSError, termios.error):
+        size = fcntl.ioctl(fd, termios.TIOCGWINSZ, bytes(8))
+        ours, theirs = os.openpty()
+        modes = termios.tcgetattr(theirs)
+        modes[1] &= ~termios.OPOST  # The real terminal turns \n into \r\n.
+        termios.tcsetattr(theirs, termios.TCSANOW, modes)
+        fcntl.ioctl(theirs, termios.TIOCSWINSZ, size)
+        return ours, theirs
+    return None

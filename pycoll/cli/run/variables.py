@@ -1,0 +1,85 @@
+"""What the ranks' environment has beyond ours, and what of ours travels to other hosts."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from ...key import draw
+from ..error import CommandError
+from .outputs import outputs_of
+
+_SEARCH_PATHS = ("PATH", "LD_LIBRARY_PATH")
+_PREFIXES = (
+    "PYCOLL_",
+    "PYTHON",
+    "OMP_",
+    "MKL_",
+    "OPENBLAS_",
+    "TORCH_",
+    "PYTORCH_",
+    "NCCL_",
+    "GLOO_",
+    "CUDA_",
+    "CUBLAS_",
+)
+_OF_THIS_HOST = ("PYCOLL_ADDRESS", "CUDA_VISIBLE_DEVICES")
+_SECRET = re.compile("(KEY|TOKEN|SECRET|PASSWORD|PASSWD|CREDENTIAL)S?(_|$)|^PYCOLL_JOIN$")
+
+
+@dataclass
+class Variables:
+    """public: may stand in a command line, which everybody on a machine sees. private: may not."""
+
+    public: dict[str, str]
+    private: dict[str, str]
+
+
+def variables_of(args: argparse.Namespace, *, elsewhere: bool) -> Variables:
+    """Options win over what is inherited. elsewhere: ranks are on other hosts, which inherit nothing."""
+    named, given = _settings(args.env)
+    chosen = {"PYTHONUNBUFFERED": "1"} | outputs_of(args)  # Python would write late into a pipe.
+    if args.transport:
+        chosen["PYCOLL_TRANSPORT"] = args.transport
+    if args.timeout is not None:
+        chosen["PYCOLL_TIMEOUT"] = f"{args.timeout:g}"
+    chosen |= given
+    env = {
+        name: value for name, value in os.environ.items() if name in named or (elsewhere and _travels(name))
+    } | chosen
+    private = {name: env.pop(name) for name in list(env) if _SECRET.search(name) or name in named - chosen.keys()}
+    return Variables(env, private | {"PYCOLL_RUN_KEY": draw().secret})
+
+
+def adopt(sent: Mapping[str, str]) -> dict[str, str]:
+    """On a host: makes what the launcher has sent our own, and returns it. Its search paths come before this host's."""
+    env = dict(sent)
+    for name in env.keys() & os.environ.keys() & {*_SEARCH_PATHS}:
+        folders = [folder for path in (env[name], os.environ[name]) if path for folder in path.split(os.pathsep)]
+        env[name] = os.pathsep.join(dict.fromkeys(folders))
+    os.environ.update(env)
+    return env
+
+
+def _travels(name: str) -> bool:
+    is_setting = name.startswith(_PREFIXES) and not name.startswith("PYCOLL_RUN_")
+    return name in _SEARCH_PATHS or (is_setting and name not in _OF_THIS_HOST)
+
+
+def _settings(settings: list[str]) -> tuple[set[str], dict[str, str]]:
+    """Of --env: the names that stand alone, and those with values."""
+    named, given = set(), {}
+    for setting in settings:
+        name, equals, value = setting.partition("=")
+        if not name or name.startswith("-"):
+            raise CommandError(f"--env {setting}: wanted NAME or NAME=VALUE, and a name that does not begin with -")
+        if equals:
+            given[name] = value
+        elif name in os.environ:
+            named.add(name)
+        else:
+            raise CommandError(f"--env {name}: not set here; give it as {name}=VALUE")
+    return named, given
