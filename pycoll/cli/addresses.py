@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from ..control.route import own_address
 from ..control.sockets import is_loopback
 from ..environment.hostlist import Host, is_local
 
@@ -33,7 +34,7 @@ def first_address(hosts: Sequence[Host], ssh: Sequence[str]) -> str:
     if not is_loopback(first.lower()):
         return first
     for other in hosts[1:]:
-        if not is_loopback((name := host_name(other, ssh)).lower()) and not is_loopback(own := _own_address(name)):
+        if not is_loopback((name := host_name(other, ssh)).lower()) and not is_loopback(own := own_address(name)):
             return own
     return first
 
@@ -45,13 +46,3 @@ def preferred(name: str, address: str) -> str:
             socket.getaddrinfo(name, None)
             return name
     return address
-
-
-def _own_address(other: str) -> str:
-    """Of the interface by which this machine reaches the other; this machine's name if no route is known."""
-    with suppress(OSError, UnicodeError):
-        for family, kind, _, _, address in socket.getaddrinfo(other, 22, type=socket.SOCK_DGRAM):
-            with suppress(OSError), socket.socket(family, kind) as probe:
-                probe.connect(address)  # This chooses a route, and sends nothing.
-                return probe.getsockname()[0]
-    return socket.gethostname()

@@ -18,24 +18,21 @@ VERSION = 1  # of a line; one without a version is of version 1
 
 
 class History:
-    """Written to the job's folder, and to the file that the user has named."""
+    """Written to all these files, and to the one that the user has named.
 
-    def __init__(self, files: Sequence[File] = ()) -> None:
-        self._files = files
+    Raises CommandError if that one cannot be made, though its disk has room.
+    """
 
-    @staticmethod
-    def open(folder: Path, named: Path | None) -> History:
-        """Raises CommandError if the named file cannot be made, though its disk has room."""
-        files = []
-        for path in filter(None, (named, folder / NAME)):
+    def __init__(self, files: Sequence[Path] = (), named: Path | None = None) -> None:
+        self._files: list[File] = []
+        for path in filter(None, (named, *files)):
             try:
-                files.append(File(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666), str(path)))
+                self._files.append(File(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666), str(path)))
             except OSError as error:
                 if path is named:
                     refuse_unless_full("--history", path, error)
                 else:
                     warn_unwritable(str(path), error)
-        return History(files)
 
     def close(self) -> None:
         for file in self._files:

@@ -20,7 +20,7 @@ from .. import host_options, machine, values
 from ..addresses import first_address, preferred
 from ..error import CommandError
 from .elastic import Elastic
-from .history import History
+from .history import NAME, History
 from .hosts import Part, commands, follow_connection, read_keys, run_on_hosts
 from .lines import say, standard_sinks
 from .mpirun import AS_ROOT, Mpi, Placement, command, has_fast_network, host_list, identify, marked
@@ -108,7 +108,7 @@ def main(args: argparse.Namespace) -> int:
         if args.dry_run:
             return 0
         env |= private | sent
-        with closing(History.open(Path(folder), args.history)) as history:
+        with closing(History([Path(folder, NAME)], args.history)) as history:
             output = Relay(env, listens=bool(args.elastic or args.history))
             if mpi:
                 job = start_mpi(line, private, at, Path(folder), output)
