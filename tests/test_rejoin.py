@@ -10,6 +10,8 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -17,15 +19,16 @@ import pytest
 from launch import run_forked
 from support.stops import stop_for
 from support.survivors import well
+from waiting import Flags, until
 
 import pycoll
 from pycoll.bootstrap.redirect import Directions, UnderWay, program
 from pycoll.bootstrap.tcp_rendezvous import TcpRendezvous
 from pycoll.control.dial import dial
-from pycoll.environment.job import job_at
+from pycoll.environment.job import Job, job_at
 from pycoll.environment.settings import Settings
 from pycoll.key import Key
-from pycoll.membership import join_client
+from pycoll.membership import former_members, join_client
 from pycoll.membership.directory import Directory
 from pycoll.membership.join_server import Invitation, JoinServer
 from pycoll.membership.redirect_server import RedirectServer
@@ -148,7 +151,7 @@ def test_a_rank_keeps_its_address() -> None:
     well(run_forked(2, body), set())
 
 
-@pytest.mark.parametrize(("victims", "joiners"), [("0", 0), ("0,1", 0), ("2", 1)])
+@pytest.mark.parametrize(("victims", "joiners"), [("0", 0), ("0,1", 0), ("2", 1), ("0,1,2", 1)])
 def test_restarted_ranks_join_by_the_rendezvous_address(victims: str, joiners: int) -> None:
     """As the pods of a Kubernetes Job are restarted: with the variables that they had."""
     job = {"WORLD_SIZE": "3", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_address().rpartition(":")[2]}
@@ -176,7 +179,7 @@ def test_restarted_ranks_join_by_the_rendezvous_address(victims: str, joiners: i
 def test_only_ranks_that_are_missed_follow_directions(rank: int) -> None:
     port = int(free_address().rpartition(":")[2])
     directions = Directions(["a:1", "b:2"], {})
-    redirect = RedirectServer("127.0.0.1", port, 2, rank != 0, Key("ours", "given"), lambda: directions)
+    redirect = RedirectServer(job_at(1 - rank, 2, f"127.0.0.1:{port}"), None, Key("ours", "given"), lambda: directions)
 
     def is_directed(size: int, secret: str, seconds: float) -> bool:
         with pytest.raises(pycoll.Error) as raised:
@@ -206,3 +209,60 @@ def test_those_who_joined_call_for_rank_0() -> None:
         assert raised.value.directions == Directions(["b:2"], {0: program(), 1: ""})
     finally:
         joined.close()
+
+
+def lose(job: Job, key: Key, joined: JoinServer) -> None:
+    """A process that is that first rank learns of a member, and is killed."""
+
+    def body(_: pycoll.Communicator) -> None:
+        first = Directory("a:1", job, key)
+        first.learn({0: first.card(), 1: joined.directory.card()})
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    well(run_forked(1, body), {0})
+    joined.directory.learn({0: Directory("a:1", job, key).card(), 1: joined.directory.card()})
+
+
+def test_a_restarted_rank_asks_the_members_that_it_knew(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    job, key = job_at(1, 2, free_address()), Key("ours", "given")
+    with closing(JoinServer(Settings(key=key))) as joined:
+        lose(job, key, joined)
+        assert former_members.find(replace(job, rank=0), key, 30) is None
+        assert former_members.find(job, key, 0.3) is None  # The loss is not noticed yet.
+        joined.directory.update([1])
+        assert former_members.find(job, key, 30).addresses == [joined.address]
+    assert former_members.find(job, key, 30) is None and not list(tmp_path.rglob("members/*"))
+
+
+def test_a_later_member_serves_the_address_while_rank_0_is_away() -> None:
+    job, key = job_at(1, 2, free_address()), Key("ours", "given")
+    with closing(Directory("b:2", None, key)) as joined:
+        joined.learn({0: Directory("a:1", job, key).card(), 1: joined.card()})
+        joined.update([1])
+        for rank in (1, 0):
+            with pytest.raises(UnderWay) as raised:
+                TcpRendezvous(replace(job, rank=rank), 30, key).allgather(b"")
+            assert raised.value.directions.are_for(rank)
+
+
+def test_ranks_that_were_directed_to_a_job_that_ends_begin_their_own() -> None:
+    address, flags = free_address(), Flags()
+
+    def body(comm: pycoll.Communicator) -> None:
+        if comm.rank == 2:
+            key = Key("ours", "given")
+            with closing(JoinServer(Settings(key=key))) as last:
+                first = Directory("a:1", job_at(0, 2, address), key)
+                last.directory.learn({0: first.card(), 1: last.directory.card()})
+                last.directory.update([1])
+                until(lambda: last.directory._redirect._listener)
+                flags.set(2)
+                until(lambda: last.look() or last.waiting == 2)
+            return
+        flags.wait(2)
+        os.environ["PYCOLL_SECRET"], pycoll.comm.world._world = "ours", None
+        with pycoll.init(30, rank=comm.rank, size=2, address=address) as own:
+            assert own.allreduce(np.ones(1))[0] == 2
+
+    well(run_forked(3, body), set())

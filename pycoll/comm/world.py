@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace
 from typing import Literal, overload
 
@@ -20,14 +21,16 @@ from ..bootstrap.rendezvous import AloneRendezvous, MpiRendezvous, Rendezvous, T
 from ..bootstrap.store_rendezvous import at_environments_store
 from ..bootstrap.tcp_rendezvous import TcpRendezvous
 from ..environment import launcher
-from ..environment.job import Job, find_job, job_at
+from ..environment.job import Job, find_job, job_at, launchers_id
 from ..environment.rank_state import State, note, note_error, own_file
 from ..environment.settings import Settings, transport_named, warn_of_unknown
 from ..environment.variables import checked_seconds
 from ..errors import Error, InvalidArgument
 from ..key import Key
 from ..logger import log, set_rank
+from ..membership import former_members
 from ..membership.join import enter
+from ..membership.join_client import JobEnded
 from ..messages.agreement import headline
 from ..messages.requests import announce
 from ..trace.journal import journal
@@ -36,6 +39,7 @@ from .communicator import Communicator, forked, live
 from .continuing import ContinuingCommunicator
 
 _AGAIN = 5.0  # seconds between two attempts at an address that another job has
+_LINGER = 0.5  # seconds in which members on other machines call a rank 0 that they miss
 
 _world: Communicator | None = None
 _going: ContinuingCommunicator | None = None  # that stands in for it
@@ -145,23 +149,33 @@ def _init(
 
 def _meet_at_rank_0(job: Job, settings: Settings, wait: bool) -> Communicator:
     """Or joins, if this rank was started again while the others went on."""
+    # Only ranks of one `pycoll run` have the key that it drew.
+    job = replace(job, id="pycoll run" if settings.key.is_drawn else settings.job_id or launchers_id(job))
+    until, directions, linger = time.monotonic() + settings.timeout, None, 0.0
     if not own_file("join"):  # `pycoll run` says where to join
         settings = replace(settings, job=job)
-    until = time.monotonic() + settings.timeout
+        directions = former_members.find(job, settings.key, settings.timeout / 2)
+        linger = 0.0 if settings.key.is_drawn else _LINGER
     while True:
+        if directions:
+            log.warning("init: the job at %s:%d is under way, so rank %d joins it", job.host, job.port, job.rank)
+            joining = replace(settings, join=tuple(directions.addresses), directed=wait, key=replace(settings.key))
+            try:
+                return enter(joining, Communicator, wait)
+            except JobEnded as ended:  # This rank is one of the next job, then.
+                log.warning("%s", ended)
         try:
             # What ranks meet at ends before they meet in the constructor: none can take it for the next world's.
-            return Communicator(make_group(TcpRendezvous(job, settings.timeout, settings.key), settings))
+            with closing(TcpRendezvous(job, settings.timeout, settings.key, settings.ports, linger)) as rendezvous:
+                group = make_group(rendezvous, settings)
+            return Communicator(group)
         except UnderWay as under_way:
-            if under_way.directions.are_for(job.rank):
-                addresses = tuple(under_way.directions.addresses)
-                break
             if time.monotonic() > until:
                 raise
-            log.warning("%s", under_way)
-            time.sleep(min(_AGAIN, settings.timeout / 4))  # the members may not have missed this rank yet
-    log.warning("init: the job at %s:%d is under way, so rank %d joins it", job.host, job.port, job.rank)
-    return enter(replace(settings, join=addresses), Communicator, wait)
+            directions = under_way.directions if under_way.directions.are_for(job.rank) else None
+            if not directions:
+                log.warning("%s", under_way)
+                time.sleep(min(_AGAIN, settings.timeout / 4))  # the members may not have missed this rank yet
 
 
 def _make_world(settings: Settings, wait: bool) -> Communicator:

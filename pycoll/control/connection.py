@@ -26,16 +26,40 @@ _MAGIC, _VERSION = b"pycoll", 2
 _NONCE, _MAC = 16, 32  # bytes
 _HEAD = struct.Struct("!I32s")
 _CALLER, _CALLEE = b"caller", b"callee"
+_PREFIX = _MAGIC + b"->"  # in place of a greeting's version; the name of an inner listener follows
+HEAD_BYTES = 16  # of a prefix, and of a greeting up to its size
 
 
 class Refused(ConnectionError):
     """The two ends have different keys."""
 
 
+def prefix_of(inner: str) -> bytes:
+    """What a caller of a shared port sends first. Raises ValueError for what is no name of an inner listener."""
+    if inner and not (inner.isascii() and inner.isalnum() and len(_PREFIX) + len(inner) <= HEAD_BYTES):
+        raise ValueError(f"{inner!r} is no name of a listener, wanted up to 8 letters and digits")
+    return (_PREFIX + inner.encode()).ljust(HEAD_BYTES) if inner else b""
+
+
+def inner_named(head: bytearray) -> str:
+    """By a caller's first bytes; "" if they are no prefix."""
+    return head[len(_PREFIX) :].decode("latin-1").rstrip() if head.startswith(_PREFIX) else ""
+
+
+def size_claimed(head: bytearray) -> int:
+    """By the first bytes of a greeting."""
+    return _GREETING.unpack(head.ljust(_GREETING.size))[3]
+
+
+def may_begin(head: bytes | bytearray) -> bool:
+    """Whether a greeting or a prefix begins so."""
+    return _MAGIC.startswith(head[: len(_MAGIC)])
+
+
 def may_greet(connected: socket.socket) -> bool:
     """False if the caller's first bytes show that it sends no greeting. It does not wait. Raises OSError."""
     try:
-        return _MAGIC.startswith(connected.recv(len(_MAGIC), socket.MSG_PEEK | socket.MSG_DONTWAIT))
+        return may_begin(connected.recv(len(_MAGIC), socket.MSG_PEEK | socket.MSG_DONTWAIT))
     except BlockingIOError:
         return True
 
@@ -43,17 +67,17 @@ def may_greet(connected: socket.socket) -> bool:
 class Connection:
     """Methods raise OSError when it has ended, and ValueError for bytes that no holder of the key has sent.
 
-    One thread may send while another one reads or closes.
+    One thread may send while another one reads or closes. head: what has been read from the socket already.
     """
 
-    def __init__(self, connected: socket.socket, key: Key) -> None:
+    def __init__(self, connected: socket.socket, key: Key, head: bytes = b"") -> None:
         self.socket, self.key, self.opened = connected, key, time.monotonic()
         self.rank, self.size = -1, 0  # what the caller says of itself
         self.most_bytes = MOST_BYTES  # of a message that comes
         self._own, self._other = _CALLEE, _CALLER
         self._secret = key.secret  # A job may draw its key while its ranks are connected.
         self._session, self._sent, self._got = b"", 0, 0
-        self._buffer = bytearray()
+        self._buffer = bytearray(head)
         self._sending = threading.Lock()
         if connected.family != socket.AF_UNIX:
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -68,11 +92,11 @@ class Connection:
 
     # ---- The handshake. It reads only what it needs, and is called when the socket is readable.
 
-    def greet(self, rank: int, size: int) -> None:
+    def greet(self, rank: int, size: int, prefix: bytes = b"") -> None:
         self._secret = self.key.secret
         self._own, self._other = _CALLER, _CALLEE
         self._session = _GREETING.pack(_MAGIC, _VERSION, rank, size, secrets.token_bytes(_NONCE))
-        self.socket.sendall(self._session + self._mac(b"greeting"))
+        self.socket.sendall(prefix + self._session + self._mac(b"greeting"))
 
     def hear_callee(self) -> bool:
         """True once the callee has proven itself, and has been sent the caller's proof."""

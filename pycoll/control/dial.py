@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import random
 import selectors
 import socket
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Any
 
 from ..key import Key, split_address
-from .connection import Connection, Refused
-from .sockets import is_loopback, key_socket_of, user_of
+from .connection import Connection, Refused, prefix_of
+from .shared_port import shortcut
+from .sockets import call_local, is_loopback, key_socket_of, user_of
 
 _AT_ONCE = 8  # addresses
 _ROUND = 2.5  # seconds after which a connection that is not made yet is tried anew
@@ -26,14 +27,17 @@ class Call:
     """One attempt. It belongs in a selector, with itself as the data, until advance() is true.
 
     place: as connect() takes it. If `key` is unknown, a callee on this machine gets a second to tell it, which is the
-    only wait. rank, size: what the caller says of itself. Raises OSError.
+    only wait. caller: the rank and size that it says it has. inner: the listener, if the port is a shared one.
+    Raises OSError and ValueError.
     """
 
-    def __init__(self, family: int, place: Any, key: Key, rank: int = 0, size: int = 0) -> None:
+    def __init__(self, family: int, place: Any, key: Key, caller: tuple[int, int] = (0, 0), inner: str = "") -> None:
+        self._caller, self._inner, self._prefix = caller, inner, prefix_of(inner)
+        if family != socket.AF_UNIX:
+            family, place = shortcut(family, place)
         connecting = socket.socket(family)
         connecting.setblocking(False)
         self.connection, self.events = Connection(connecting, key), selectors.EVENT_WRITE
-        self._rank, self._size = rank, size
         refused = connecting.connect_ex(place)
         if family == socket.AF_UNIX and (refused or os.geteuid() not in (0, user_of(connecting))):
             connecting.close()
@@ -47,22 +51,23 @@ class Call:
         if code := connection.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
             raise OSError(code, os.strerror(code))
         if connection.key.kind == "unknown":
-            connection.key = _key_of_callee(connection.socket) or connection.key
-        connection.greet(self._rank, self._size)
+            connection.key = _key_of_callee(connection.socket, self._inner) or connection.key
+        connection.greet(*self._caller, self._prefix)
         self.events = selectors.EVENT_READ
         selector.modify(connection.socket, self.events, selector.get_key(connection.socket).data)
         return False
 
 
-def _key_of_callee(connected: socket.socket) -> Key | None:
+def _key_of_callee(connected: socket.socket, inner: str) -> Key | None:
     """None unless it is a process of this user on this machine."""
     host, port = connected.getpeername()[:2]
     if host != connected.getsockname()[0] and not is_loopback(host):
         return None
-    with socket.socket(socket.AF_UNIX) as local:
-        local.settimeout(_KEY_SECONDS)
-        if local.connect_ex(f"\0{key_socket_of(port)}") or user_of(local) != os.geteuid():
-            return None
+    try:
+        local = call_local(key_socket_of(port, inner), _KEY_SECONDS)
+    except (ConnectionRefusedError, BlockingIOError):
+        return None
+    with local:
         kind, _, secret = local.recv(256).decode().partition(" ")
     return Key(secret, "local" if kind == "local" else "drawn") if secret else Key()
 
@@ -78,6 +83,8 @@ def dial(
     once: bool = False,
 ) -> Connection:
     """The connection to whichever "host:port" or "key@host:port" proves itself first.
+
+    "/name" after the port names a listener behind a shared port.
 
     seconds: may be exceeded by the lookup of a name, which has the resolver's own timeout, and by a Call's one wait.
     caller: its rank and size. request: the first to reply to this wins. unless: raises InterruptedError when something
@@ -130,12 +137,17 @@ class _Calls:
 
     def _begin(self, address: str) -> None:
         carried, rest = split_address(address)
+        rest, _, inner = rest.partition("/")
         host, _, port = rest.rpartition(":")
         for family, _, _, _, place in socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM):
-            with suppress(OSError):  # This machine lacks the family.
-                call = Call(family, place, carried or self._key, *self._caller)
-                self._selector.register(call.connection.socket, call.events, call)
-                self.under_way[call] = address
+            try:
+                call = Call(family, place, carried or self._key, self._caller, inner)
+            except OSError as error:
+                if error.errno == errno.EAFNOSUPPORT:
+                    continue
+                raise
+            self._selector.register(call.connection.socket, call.events, call)
+            self.under_way[call] = address
 
     def advance(self, call: Call) -> Connection | None:
         """The connection once it has won; it is the caller's then."""

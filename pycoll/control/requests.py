@@ -16,11 +16,15 @@ class Request(NamedTuple):
 #: By service, and by name.
 REQUESTS = {
     "rendezvous": {
-        "gather": Request("the rank's bytes of this round", MOST_BYTES, "those of all ranks, an error, or a redirect"),
+        "identify": Request("JSON: fingerprints of the caller's job", 256, "none"),
+        "gather": Request(
+            "the rank's bytes of this round", MOST_BYTES, "those of all ranks, an error, a redirect, or `~`"
+        ),
         "redirect": Request("JSON: join addresses and vacant ranks", 1 << 20, "a redirect, or none"),
     },
     "join": {
-        "knock": Request("", 0, "JSON: an invitation, at the next `grow()`"),
+        "knock": Request("the newcomer's name", 64, "JSON: an invitation, at a `grow()`; before it, why it waits"),
+        "directions": Request("", 0, "a redirect"),
         "ask": Request("", 0, "JSON: where the members serve their state"),
         "watch": Request("", 0, "empty, at the next `grow()`"),
     },

@@ -5,6 +5,8 @@ Until it has proven itself, a caller has a descriptor, less than a hundred bytes
 
 from __future__ import annotations
 
+import errno
+import math
 import os
 import selectors
 import socket
@@ -12,21 +14,68 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from ..key import Key
 from ..logger import log
 from ..threads import PerProcess, start_thread
 from . import requests
 from .connection import Connection, Refused, may_greet
-from .sockets import bind_local, key_socket_of, user_of
+from .sockets import bind_local, key_socket_of, receive_socket, user_of
 
 PATIENCE = 5  # seconds for a caller to prove itself, and to take more of a reply
 # Callers that may wait at once. Only those with the key can greet, so the silent ones never push a rank out.
 _MOST_SILENT, _MOST_GREETED = 128, 512
 _AT_ONCE = 16  # callers that are accepted before the others are heard again
+_RECOVERED = 2.0  # seconds without a lack of descriptors after which it counts as over
 
 #: Takes a request's connection, name and body on the server's thread. It must not wait; raising ends the connection.
 Handler = Callable[[Connection, str, bytes], object]
+
+
+class Inner(NamedTuple):
+    """The place of a listener behind a shared port. socket: the Unix socket to which its callers are passed."""
+
+    socket: socket.socket
+    port: int
+    name: str
+
+
+class Acceptor:
+    """Takes callers that have one short thing to say, at a bound socket, which it owns. At a Unix socket, of this user.
+
+    hear: is given a caller and a buffer of its own, on the server's thread. It is called again as long as it raises
+    BlockingIOError, and then the caller is closed. Raises OSError and TransportError.
+    """
+
+    def __init__(self, bound: socket.socket, hear: Callable[[socket.socket, bytearray], object]) -> None:
+        self.hear, self._bound = hear, bound
+        with ExitStack() as failure:
+            _listen(failure.enter_context(bound))
+            self._server = _server.get(_Server)
+            self._server.add({bound: self})
+            failure.pop_all()
+
+    def close(self) -> None:
+        self._server.remove(self, [self._bound], proven=False)
+
+
+@dataclass(eq=False)
+class _Arrival:
+    """An Acceptor's caller."""
+
+    socket: socket.socket
+    acceptor: Acceptor
+    head: bytearray = field(default_factory=bytearray)
+    opened: float = field(default_factory=time.monotonic)
+
+
+def _listen(bound: socket.socket) -> None:
+    if bound.family != socket.AF_UNIX:  # The kernel keeps callers to itself for as long as they send nothing.
+        bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, PATIENCE)
+    bound.listen(socket.SOMAXCONN)
+    bound.setblocking(False)
 
 
 class Listener:
@@ -38,7 +87,7 @@ class Listener:
 
     def __init__(
         self,
-        bound: socket.socket,
+        bound: socket.socket | Inner,
         service: str,
         key: Key,
         handler: Handler,
@@ -47,20 +96,31 @@ class Listener:
         shares_key: bool = False,
     ) -> None:
         self.service, self.key, self.handler, self.ended = service, key, handler, ended
-        self.socket, self.has_refused = bound, False
-        self.port = 0 if bound.family == socket.AF_UNIX else bound.getsockname()[1]
+        self.has_refused = False
+        if isinstance(bound, Inner):
+            self.socket, self.port, self.inner = bound
+        else:
+            self.socket, self.inner = bound, ""
+            self.port = 0 if bound.family == socket.AF_UNIX else bound.getsockname()[1]
         with ExitStack() as failure:
-            self._sockets = [failure.enter_context(bound)]
+            self._sockets = [failure.enter_context(self.socket)]
             if shares_key and key.kind != "given":  # First, so that whoever finds the port finds this, too.
-                self._sockets.insert(0, failure.enter_context(bind_local(key_socket_of(self.port))))
-            if self.port:  # The kernel keeps callers to itself for as long as they send nothing.
-                bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, PATIENCE)
-            for each in self._sockets:
-                each.listen(socket.SOMAXCONN)
-                each.setblocking(False)
+                self._sockets.insert(0, failure.enter_context(bind_local(key_socket_of(self.port, self.inner))))
             self._server = _server.get(_Server)
-            self._server.add(self, self._sockets)
+            own = self._sockets[:-1] if isinstance(bound, Inner) else self._sockets
+            for each in own:
+                _listen(each)
+            self._server.add(dict.fromkeys(own, self))
+            failure.callback(self.close)
+            if isinstance(bound, Inner):
+                Acceptor(self.socket, lambda sharer, _: self._server.take_passed(self, *receive_socket(sharer)))
             failure.pop_all()
+
+    @property
+    def starved(self) -> float:
+        """Seconds for which this process has had no descriptor for its callers."""
+        first, last = self._server.starvation
+        return last - first if time.monotonic() < last + _RECOVERED else 0.0
 
     def stop_listening(self) -> None:
         """Frees the port at once. Callers that have proven themselves are still heard."""
@@ -86,24 +146,26 @@ class _Server:
         # A listener may be closed by the garbage collector, on any thread. Handlers run without the lock.
         self._lock = threading.RLock()
         self._listener_of: dict[Connection, Listener] = {}
-        self._silent: dict[Connection, None] = {}  # oldest first, as is the next
-        self._greeted: dict[Connection, None] = {}
+        self._silent: dict[Connection | _Arrival, None] = {}  # oldest first, as is the next
+        self._greeted: dict[Connection | _Arrival, None] = {}
         self._unsent: dict[Connection, tuple[memoryview, float]] = {}  # the rest of a reply, and its deadline
         self._abandoned = False
+        self.starvation = -math.inf, -math.inf  # the first and the last moment of the latest lack of descriptors
         start_thread("pycoll control", self._serve)
 
-    def add(self, listener: Listener, sockets: list[socket.socket]) -> None:
+    def add(self, sockets: dict[socket.socket, Listener | Acceptor]) -> None:
         with self._lock:
-            for each in sockets:
+            for each, listener in sockets.items():
                 self._selector.register(each, selectors.EVENT_READ, listener)
 
-    def remove(self, listener: Listener, sockets: list[socket.socket], *, proven: bool) -> None:
+    def remove(self, listener: Listener | Acceptor, sockets: list[socket.socket], *, proven: bool) -> None:
         if self._abandoned:
             return
         with self._lock:
             for each in reversed(sockets):
                 if each.fileno() >= 0:
-                    self._selector.unregister(each)
+                    with suppress(KeyError):  # Its listener could not be made.
+                        self._selector.unregister(each)
                     each.close()
             for connection, its in list(self._listener_of.items()):
                 if its is listener and (proven or not self._is_proven(connection)):
@@ -135,7 +197,12 @@ class _Server:
     def _is_proven(self, connection: Connection) -> bool:
         return connection not in self._silent and connection not in self._greeted
 
-    def _drop(self, connection: Connection) -> None:
+    def _drop(self, connection: Connection | _Arrival) -> None:
+        if isinstance(connection, _Arrival):  # A shutdown would also end it for the listener that it was passed to.
+            del self._silent[connection]
+            self._selector.unregister(connection.socket)
+            connection.socket.close()
+            return
         self.forget(connection)
         with suppress(OSError):  # This wakes a thread that sends, for which close() would wait.
             connection.socket.shutdown(socket.SHUT_RDWR)
@@ -169,9 +236,11 @@ class _Server:
     def _serve(self) -> None:
         with suppress(OSError):  # The program has closed all its descriptors.
             while True:
-                for key, events in self._selector.select(1 if self._listener_of else None):
-                    if isinstance(key.data, Listener):
+                for key, events in self._selector.select(1 if self._listener_of or self._silent else None):
+                    if isinstance(key.data, Listener | Acceptor):
                         self._accept(key.fileobj, key.data)  # type: ignore[arg-type]
+                    elif isinstance(key.data, _Arrival):
+                        self._hear_arrival(key.data)
                     elif events & selectors.EVENT_READ:
                         self._hear(key.data)
                     else:
@@ -185,7 +254,7 @@ class _Server:
                         while callers and (len(callers) > most or _is_late(next(iter(callers)))):
                             self._drop(next(iter(callers)))
 
-    def _accept(self, listening: socket.socket, listener: Listener) -> None:
+    def _accept(self, listening: socket.socket, listener: Listener | Acceptor) -> None:
         try:
             with self._lock:
                 for _ in range(_AT_ONCE if listening.fileno() >= 0 else 0):
@@ -197,22 +266,63 @@ class _Server:
                             connected.close()
         except (BlockingIOError, ConnectionError):  # Nobody else is there, or the caller has gone.
             return
-        except OSError:  # No descriptor is left, and the caller stays in the backlog.
+        except OSError as error:  # No descriptor is left, and the caller stays in the backlog.
+            self._note_lack(error)
             time.sleep(0.05)
 
-    def _take(self, connected: socket.socket, listener: Listener, listening: socket.socket) -> bool:
+    def _note_lack(self, error: Exception) -> None:
+        if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
+            now, (first, last) = time.monotonic(), self.starvation
+            self.starvation = first if now < last + _RECOVERED else now, now
+
+    def _take(self, connected: socket.socket, listener: Listener | Acceptor, listening: socket.socket) -> bool:
         """True if the caller is heard from now on. Garbage is turned away before anything is made for it."""
+        if isinstance(listener, Acceptor):
+            if listening.family == socket.AF_UNIX and user_of(connected) != os.geteuid():
+                return False
+            connected.setblocking(False)
+            if self._is_heard(arrival := _Arrival(connected, listener)):
+                return False
+            self._selector.register(connected, selectors.EVENT_READ, arrival)
+            self._silent[arrival] = None
+            return True
         if listening is not listener.socket:
             if user_of(connected) == os.geteuid():
                 connected.send(f"{listener.key.kind} {listener.key.secret}".encode(), socket.MSG_DONTWAIT)
             return False
         if not (may_greet(connected) if listener.port else user_of(connected) in (os.geteuid(), 0)):
             return False
+        self._begin(listener, connected)
+        return True
+
+    def take_passed(self, listener: Listener, connected: socket.socket, head: bytes) -> None:
+        """A caller of a shared port. The lock is held."""
+        with ExitStack() as failure:
+            failure.enter_context(connected)
+            if listener.socket.fileno() >= 0:
+                self._begin(listener, connected, head)
+                failure.pop_all()
+
+    def _begin(self, listener: Listener, connected: socket.socket, head: bytes = b"") -> None:
         connected.setblocking(False)
-        connection = Connection(connected, listener.key)
+        connection = Connection(connected, listener.key, head)
         connection.most_bytes = requests.most_bytes(listener.service)
         self._selector.register(connected, selectors.EVENT_READ, connection)
         self._listener_of[connection], self._silent[connection] = listener, None
+
+    def _hear_arrival(self, arrival: _Arrival) -> None:
+        with self._lock:
+            if arrival in self._silent and self._is_heard(arrival):
+                self._drop(arrival)
+
+    def _is_heard(self, arrival: _Arrival) -> bool:
+        try:
+            arrival.acceptor.hear(arrival.socket, arrival.head)
+        except BlockingIOError:
+            return False
+        except Exception as error:  # Whatever one caller has sent, the others are served.
+            self._note_lack(error)
+            log.debug("a caller of a shared port was not passed on: %r", error)
         return True
 
     def _hear(self, connection: Connection) -> None:
@@ -240,7 +350,7 @@ class _Server:
             self._greeted[connection] = self._silent.pop(connection)
 
 
-def _is_late(connection: Connection) -> bool:
+def _is_late(connection: Connection | _Arrival) -> bool:
     return time.monotonic() > connection.opened + PATIENCE
 
 

@@ -16,13 +16,19 @@ PORT = 29500  # where nothing names one: torchrun's
 
 @dataclass(frozen=True)
 class Job:
-    """host, port: where rank 0 listens. launcher: whose variables say so."""
+    """host, port: where rank 0 listens. launcher: whose variables say so. id: that no other job has, or "".
+
+    root: the rank that listens in place of rank 0. inner: its listener's name behind a shared port, or "".
+    """
 
     rank: int
     size: int
     host: str
     port: int
     launcher: str
+    id: str = ""
+    root: int = 0
+    inner: str = ""
 
     def __post_init__(self) -> None:
         if not (self.size > 0 and 0 <= self.rank < self.size and 0 < self.port < 1 << 16):
@@ -38,6 +44,16 @@ def find_job(env: Mapping[str, str] = os.environ) -> Job | None:
     Raises InvalidArgument where they are wrong, or contradict each other.
     """
     return _by_torchrun(env) or _by_kubeflow(env) or _by_indexed_job(env) or _by_slurm(env)
+
+
+def launchers_id(job: Job, env: Mapping[str, str] = os.environ) -> str:
+    """The id of a launcher that has started all ranks of the job, or "". Ranks of several Slurm steps have none."""
+    if (run := env.get("TORCHELASTIC_RUN_ID", "none")) != "none" and env.get("WORLD_SIZE") == str(job.size):
+        return f"torchrun {run}"
+    step = env.get("SLURM_PROCID"), env.get("SLURM_STEP_NUM_TASKS")
+    if "SLURM_JOB_ID" in env and step == (str(job.rank), str(job.size)):
+        return f"Slurm {env['SLURM_JOB_ID']}.{env.get('SLURM_STEP_ID', '')}"
+    return ""
 
 
 def job_at(rank: int, size: int, address: str) -> Job:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import difflib
 import importlib.util
 import os
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from ..arguments import check_name
@@ -14,11 +15,13 @@ from ..key import Key
 from ..logger import FORMATS, log, set_format
 from . import variables
 from .job import Job
+from .ports import PortSettings, parse_ports
 from .trace_settings import TraceSettings
 from .tuning import Rule, algorithm_names, load_rules
 
 #: What users may set. docs/settings.md says what each means; a test compares.
 NAMES = (
+    "PYCOLL_ADDRESS",
     "PYCOLL_ALGO",
     "PYCOLL_CUDA_MPI",
     "PYCOLL_EVENTS",
@@ -27,12 +30,14 @@ NAMES = (
     "PYCOLL_HEARTBEAT",
     "PYCOLL_INTERFACE",
     "PYCOLL_INTERFACES",
+    "PYCOLL_JOB_ID",
     "PYCOLL_JOIN",
     "PYCOLL_LIBMPI",
     "PYCOLL_LOG",
     "PYCOLL_LOG_FORMAT",
     "PYCOLL_METRICS",
     "PYCOLL_NCCL",  # read by csrc/device/nccl_library.cc
+    "PYCOLL_PORT",
     "PYCOLL_SECRET",
     "PYCOLL_SILENCE",
     "PYCOLL_SIMD",  # read by csrc/kernels/simd.cc
@@ -70,7 +75,8 @@ class Settings:
     network interfaces for TCP, with commas; "": any. interfaces: that data take at the same time. key: of the
     job. join: addresses of members of a job under way, one of whom lets this process in.
     weight: this rank's votes on which side of a partition goes on. job: where ranks come that are started again.
-    join_port: at which others have known this rank before it rejoined.
+    join_port: at which others have known this rank before it rejoined. ports: of its shared port, if it has
+    one. job_id: that the user gave. directed: `join` is of a job that the rendezvous address has led to.
     expects_losses: ranks go on when one is lost, so one that is stopped is lost after `heartbeat` on this node, too.
     cuda_mpi: whether MPI is tried with the memory of CUDA devices; None: if it says that it takes that. refusal: a
     sentence that says what was wrong with all this, or "": make_group() raises it on all ranks. warning: one that
@@ -95,6 +101,9 @@ class Settings:
     job: Job | None = None
     join_port: int = 0
     warning: str = ""
+    ports: PortSettings | None = None
+    job_id: str = ""
+    directed: bool = False
 
     @staticmethod
     def from_environment(timeout: float | None = None, transport: str | None = None) -> Settings:
@@ -102,7 +111,11 @@ class Settings:
         try:
             return Settings._read(timeout, transport)
         except InvalidArgument as wrong:
-            return Settings(refusal=str(wrong), key=_key(joins=False))  # Without it the others would not hear why.
+            # Without the key, the id and the ports, the others would not hear why.
+            refused = Settings(refusal=str(wrong), key=_key(joins=False), job_id=variables.text("PYCOLL_JOB_ID"))
+            with suppress(InvalidArgument):
+                return replace(refused, ports=_ports(""))
+            return refused
 
     @staticmethod
     def _read(timeout: float | None, transport: str | None) -> Settings:
@@ -131,6 +144,8 @@ class Settings:
             join=join,
             weight=variables.count("PYCOLL_WEIGHT", 1),
             trace=_trace(interface or ",".join(interfaces)),
+            ports=_ports(interface or ",".join(interfaces)),
+            job_id=variables.text("PYCOLL_JOB_ID"),
         )
 
 
@@ -160,6 +175,10 @@ def _key(*, joins: bool) -> Key:
     return Key(drawn, "drawn") if drawn else Key()
 
 
+def _ports(interface: str) -> PortSettings | None:
+    return parse_ports(variables.text("PYCOLL_PORT"), variables.text("PYCOLL_ADDRESS"), interface)
+
+
 def _trace(interface: str) -> TraceSettings:
     timeline = variables.path("PYCOLL_TIMELINE")
     if timeline and timeline.exists() and not timeline.is_file():
@@ -174,6 +193,7 @@ def _trace(interface: str) -> TraceSettings:
         variables.path("PYCOLL_RUN_DIR"),
         bool(variables.flag("PYCOLL_RUN_BREAKDOWN")),
         interface,
+        _ports(interface),
     )
 
 

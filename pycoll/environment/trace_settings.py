@@ -5,12 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from .ports import PortSettings
+
 
 @dataclass(frozen=True)
 class TraceSettings:
     """events: that a communicator's ring keeps. timeline: written at the job's end. metrics: host and first port for
     Prometheus. flight_dir: None: in the user's cache. run_dir: of the `pycoll run` that has started the rank.
-    breakdown: it wants to know where the time went. interface: as the transports have it."""
+    breakdown: it wants to know where the time went. interface, ports: as the transports have them."""
 
     events: int = 4000
     timeline: Path | None = None
@@ -20,3 +22,4 @@ class TraceSettings:
     run_dir: Path | None = None
     breakdown: bool = False
     interface: str = ""
+    ports: PortSettings | None = None

@@ -4,12 +4,15 @@ job's first ranks they are."""
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from ..bootstrap.redirect import Directions, program
 from ..environment.job import Job
+from ..environment.ports import PortSettings
 from ..key import Key
+from . import former_members
 from .redirect_server import RedirectServer
 
 _MOST = 32  # addresses in directions
@@ -25,11 +28,12 @@ class _Card(NamedTuple):
 class Directory:
     """Of the member whose join server is at `address`. job: what it was started as, if ranks met at rank 0."""
 
-    def __init__(self, address: str, job: Job | None, key: Key) -> None:
+    def __init__(self, address: str, job: Job | None, key: Key, ports: PortSettings | None = None) -> None:
         self._own = _Card(
             address, job.rank if job else None, program(), (job.host, job.port, job.size) if job else None
         )
-        self._key = key
+        self._job, self._key, self._ports = job, key, ports
+        self._remembered: list[str] = []
         self._cards: dict[int, _Card] = {}  # by member number; replaced, never changed
         self._programs: dict[int, str] = {}  # by first rank, also of those that are gone
         self._redirect: RedirectServer | None = None
@@ -45,6 +49,7 @@ class Directory:
             self._own = self._own._replace(rendezvous=self._own.rendezvous or card.rendezvous)
             if card.rank is not None:
                 self._programs[card.rank] = card.program
+        self._remember()
 
     def knows(self, members: Sequence[int]) -> bool:
         """Whether it has the cards of all these."""
@@ -59,13 +64,29 @@ class Directory:
         if not self.knows(members):
             return
         self._cards = {member: self._cards[member] for member in members}
+        self._remember()
         if not (self._own.rendezvous and self._vacancies()):
-            self.close()
+            self._end_redirect()
         elif self._redirect is None:
             host, port, size = self._own.rendezvous
-            self._redirect = RedirectServer(host, port, size, self._own.rank == 0, self._key, self._directions)
+            job = Job(0 if self._own.rank == 0 else size - 1, size, host, port, "the members")
+            self._redirect = RedirectServer(job, self._ports, self._key, self.directions)
+
+    def directions(self) -> Directions:
+        return Directions([self._own.address, *self.others()][:_MOST], self._vacancies())
 
     def close(self) -> None:
+        self._end_redirect()
+        if self._job and self._remembered and getattr(sys, "last_value", None) is None:  # Who fails may be restarted.
+            former_members.forget(self._job)
+            self._remembered = []
+
+    def _remember(self) -> None:
+        if self._job and (others := self.others()[-_MOST:]) != self._remembered:
+            former_members.remember(self._job, others)
+            self._remembered = others
+
+    def _end_redirect(self) -> None:
         if self._redirect:
             self._redirect.close()
             self._redirect = None
@@ -74,6 +95,3 @@ class Directory:
         size = self._own.rendezvous[2] if self._own.rendezvous else 0
         present = {card.rank for card in self._cards.values()}
         return {rank: self._programs.get(rank, "") for rank in range(size) if rank not in present}
-
-    def _directions(self) -> Directions:
-        return Directions([self._own.address, *self.others()][:_MOST], self._vacancies())

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -18,12 +19,14 @@ from ..environment.rank_state import note_member
 from ..environment.settings import Settings
 from ..errors import Error, TransportError
 from ..logger import log, set_rank
+from .backoff import Candidate, choose
 from .communicator import Communicator
 from .confirmation import LOSSES, confirm
 from .join_client import knock
 from .join_server import Invitation, JoinServer
 
 _MEETING_SECONDS = 5.0  # Invited newcomers have this long for each step of making the group.
+_REASONS = 3  # of members, which a newcomer is told
 
 
 def admit(comm: Communicator, join_server: JoinServer, generation: int, first_number: int) -> Communicator | None:
@@ -38,28 +41,43 @@ def admit(comm: Communicator, join_server: JoinServer, generation: int, first_nu
     if not any(waiting):
         confirm(comm)
         return None
-    place = comm.broadcast_object(join_server.meeting_place() if comm.rank == 0 else None)
-    numbers = [*comm.members, *range(first_number, first_number + sum(waiting))]
-    own = Invitation(comm.rank, len(numbers), place, numbers, generation)
-    first = comm.size + sum(waiting[: comm.rank])
-    join_server.invite([replace(own, rank=first + i) for i in range(waiting[comm.rank])])
-    grown, all_there = None, False
+    candidates = _gather_candidates(comm, join_server)
+    chosen = choose([candidate for _, candidate in candidates])
+    contact, first = candidates[chosen[0]]
+    # The newcomer has reached its contact. If they failed to meet there, not all members may be able to.
+    root = contact if first.failures % 2 == 0 else (contact + 1 + first.failures // 2) % comm.size
+    place = allgather_bytes(comm, join_server.meeting_place().encode() if comm.rank == root else b"")[root].decode()
+    numbers = [*comm.members, *range(first_number, first_number + len(chosen))]
+    own = Invitation(comm.rank, len(numbers), place, numbers, generation, root)
+    invitations = {index: replace(own, rank=rank) for rank, index in enumerate(chosen, comm.size)}
+    join_server.invite([invitations.get(i) for i, (member, _) in enumerate(candidates) if member == comm.rank])
+    grown, why, all_there, begin = None, "", False, time.monotonic()
     try:
         grown = meet(own, replace(comm._settings, timeout=comm.timeout), type(comm))
     except Error as error:
-        log.warning("grow: %d newcomers did not come to the end: %s", sum(waiting), error)
+        why = f"{type(error).__name__}: {error}"
+        log.warning("grow: %d newcomers did not come to the end: %s", len(chosen), error)
     try:
-        met = comm.allreduce(np.array([grown is not None]), "min")[0]
+        whys = [each.decode() for each in allgather_bytes(comm, why.encode(errors="replace")) if each]
         confirm(comm)  # Without it, some might go on in the new group, and others in what is left of this one.
-        all_there = bool(met)
+        all_there = not whys
     finally:
         if grown is not None and not all_there:
             grown.close()
+    names = [candidates[index][1].name for index in chosen]
     if grown is None or not all_there:
+        join_server.backoff.note_failure(names, time.monotonic() - begin, "; ".join([*dict.fromkeys(whys)][:_REASONS]))
         return None
+    join_server.backoff.note_success(names)
     with suppress(*LOSSES):  # The group's next operation raises the loss.
         _share_addresses(grown, join_server)  # Newcomers wait there for this decision.
     return grown
+
+
+def _gather_candidates(comm: Communicator, join_server: JoinServer) -> list[tuple[int, Candidate]]:
+    """All who may be invited, each with the rank at which it waits. Collective."""
+    lists = allgather_bytes(comm, json.dumps(join_server.candidates()).encode())
+    return [(rank, Candidate(*each)) for rank, packed in enumerate(lists) for each in json.loads(packed)]
 
 
 def enter(settings: Settings, kind: Any, wait: bool) -> Any:
@@ -73,28 +91,33 @@ def enter(settings: Settings, kind: Any, wait: bool) -> Any:
 
 def join(settings: Settings, kind: Any, learn: Callable[[Any], object] | None = None) -> Any:
     """The communicator, of class `kind`, of a job that is under way, once its members let this process in."""
-    until = time.monotonic() + settings.timeout
+    until, failure = time.monotonic() + settings.timeout, ""
     while True:
-        invitation = knock(settings.join, replace(settings, timeout=max(until - time.monotonic(), 0)), learn)
+        invitation = knock(settings.join, replace(settings, timeout=max(until - time.monotonic(), 0)), learn, failure)
         set_rank(invitation.numbers[invitation.rank])
         grown = None
         try:
-            grown = meet(invitation, settings, kind)
+            grown = meet(invitation, replace(settings, directed=False), kind)
             _share_addresses(grown, grown._lineage.open_join_server())  # Members come only if they go on in this group.
             note_member(invitation.numbers[invitation.rank])
             return grown
         except (*LOSSES, TransportError) as error:  # A member was lost just then; the others admit newcomers again.
             log.warning("init: joining as rank %d was interrupted: %s", invitation.rank, error)
+            failure = str(error)
             if grown is not None:
                 grown.close()
 
 
 def meet(invitation: Invitation, settings: Settings, kind: Any) -> Any:
     """The communicator of all who have the same invitation, but for its rank. Collective over them."""
-    job = job_at(invitation.rank, invitation.size, invitation.address)
-    rendezvous = _Meeting(job, min(settings.timeout, _MEETING_SECONDS), settings.key)
-    rendezvous.numbers = invitation.numbers
-    grown = kind(make_group(rendezvous, settings))
+    address, _, inner = invitation.address.partition("/")
+    job = job_at(invitation.rank, invitation.size, address)
+    job = replace(job, id=f"{invitation.address} {invitation.generation}", root=invitation.root, inner=inner)
+    brief = replace(settings, timeout=min(settings.timeout, _MEETING_SECONDS))
+    with closing(_Meeting(job, brief.timeout, settings.key, settings.ports)) as rendezvous:
+        rendezvous.numbers = invitation.numbers
+        grown = kind(make_group(rendezvous, brief))
+    grown.timeout, grown._settings = settings.timeout, replace(grown._settings, timeout=settings.timeout)
     grown._lineage.set_generation(invitation.generation)
     return grown
 

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
+import socket
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from typing import Any
 
+from .. import _core
+from ..bootstrap.redirect import program
 from ..control.connection import Connection
 from ..control.dial import dial
+from ..control.shared_port import shared_port
 from ..environment.rank_state import State, note
 from ..environment.settings import Settings
-from ..errors import InvalidArgument, Timeout
+from ..errors import Error, InvalidArgument, Timeout, TransportError
 from ..key import Key, split_address
 from ..logger import log
-from .join_server import ASK_FIRST, Invitation
+from .join_server import ASK_FIRST, PAUSED, Invitation
 
 _SENDING = 5.0  # seconds for a few bytes
 _PAUSE = 0.1  # seconds between two attempts
@@ -23,14 +28,23 @@ _SILENCE = 1.0  # seconds of a member, after which others are tried
 _ROUNDS = 3  # of grow() that others may have had without an answer from this member
 
 
-def knock(addresses: Sequence[str], settings: Settings, learn: Callable[[Any], object] | None = None) -> Invitation:
+class JobEnded(TransportError):
+    """The members to which a restarted rank was directed have all ended."""
+
+
+def knock(
+    addresses: Sequence[str], settings: Settings, learn: Callable[[Any], object] | None = None, failure: str = ""
+) -> Invitation:
     """Waits at the first of these members that answers, until it is let in. The settings then have the job's key.
 
     learn: is given what members tell those who ask, before they are let in; where it raises an OSError, all begins
-    anew. Its time does not count towards the timeout.
+    anew. Its time does not count towards the timeout. failure: why the last meeting failed, if there was one.
 
-    Raises Timeout; InvalidArgument if the members want newcomers to learn first, and there is no `learn`.
+    Raises Timeout; InvalidArgument if the members want newcomers to learn first, and there is no `learn`; JobEnded
+    if `settings.directed`.
     """
+    if settings.ports:  # If that fails, it is better that the members do not wait for this process.
+        shared_port(settings.ports)
     client, why = _JoinClient(addresses, settings), "nobody answers"
     places = " or ".join(split_address(address)[1] for address in addresses)
     note(State.JOINING)
@@ -38,36 +52,51 @@ def knock(addresses: Sequence[str], settings: Settings, learn: Callable[[Any], o
     while client.seconds_left > 0:
         try:
             return client.join(learn)
-        except InvalidArgument:  # what it was told does not fit
+        except (InvalidArgument, JobEnded):
             raise
         except (OSError, ValueError) as error:
             why = str(error)
         time.sleep(_PAUSE)
+    why = client.pause or (f"{why}; its last meeting with the members failed: {failure}" if failure else why)
     raise Timeout(f"init: was not let in at {places} within {settings.timeout:g} s: {why}")
+
+
+def _own_name() -> bytes:
+    """The same for a process that is started again in this one's place."""
+    hosts: list[str] = []
+    with suppress(Error):
+        hosts = _core.own_hosts("")
+    return hashlib.sha256(repr((socket.gethostname(), hosts[:1], program())).encode()).hexdigest()[:16].encode()
 
 
 class _JoinClient:
     def __init__(self, addresses: Sequence[str], settings: Settings) -> None:
-        self._addresses, self._key = addresses, settings.key
+        self._addresses, self._key, self._directed = addresses, settings.key, settings.directed
         self._known = Key(self._key.secret, self._key.kind)  # What one attempt learns is not used for the next.
         self._until = time.monotonic() + settings.timeout
         self._active: Connection | None = None  # to a member that went on while another one was silent
+        self.pause = ""  # what the members have said of their back-off
 
     @property
     def seconds_left(self) -> float:
         return self._until - time.monotonic()
 
     def join(self, learn: Callable[[Any], object] | None) -> Invitation:
-        member, self._active = self._active or dial(self._addresses, self._known, self.seconds_left), None
+        member, self._active = self._active or self._call(), None
         with closing(member):
             self._key.adopt(Key("", "open") if member.key.kind == "unknown" else member.key)
             if learn:
-                answer, since = self._ask(member, "ask"), time.monotonic()
+                member.request("ask", b"", _SENDING)
+                answer, since = self._answer(member), time.monotonic()
                 try:
                     learn(json.loads(answer))
                 finally:
                     self._until += time.monotonic() - since
-            answer = self._ask(member, "knock")
+            member.request("knock", _own_name(), _SENDING)
+            while (answer := self._answer(member)).startswith(PAUSED):
+                if sentence := answer.removeprefix(PAUSED).decode():
+                    self.pause = sentence
+                    log.warning("init: %s", sentence)
         if answer == ASK_FIRST:
             raise InvalidArgument(
                 "init: the job admits newcomers by a pycoll.Handover; got wait=True, wanted wait=False in "
@@ -75,9 +104,14 @@ class _JoinClient:
             )
         return Invitation(**json.loads(answer))
 
-    def _ask(self, member: Connection, request: str) -> bytes:
-        """The answer. A member's step may take any time, so it counts as lost only when others have taken several."""
-        member.request(request, b"", _SENDING)
+    def _call(self) -> Connection:
+        try:
+            return dial(self._addresses, self._known, self.seconds_left, once=self._directed)
+        except (ConnectionRefusedError, ConnectionResetError) as error:
+            raise JobEnded(f"init: the job under way has ended: {error}") from None
+
+    def _answer(self, member: Connection) -> bytes:
+        """A member's step may take any time, so it counts as lost only when others have taken several."""
         rounds = 0
         while True:
             with suppress(TimeoutError):

@@ -97,6 +97,8 @@ class Lineage:
         successor._lineage.set_generation(self._generation + survivors.generation - before, lost)
         if successor.rank == 0:
             log.info("%d of %d go on: %s", successor.size, comm.size, successor.members)
+        if self.join_server:  # Lost ranks may be started again before the next grow().
+            self.join_server.directory.update(successor.members)
         return self._replace(successor, survivors)
 
     def grow(self, comm: Communicator) -> Any:

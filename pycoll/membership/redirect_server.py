@@ -1,7 +1,7 @@
 """Tells ranks that were started again, and come to the job's rendezvous address, where they can join.
 
-The address is on the host of the job's first rank 0. The process that has that place listens there and answers callers.
-If that process is the one that was started again, it is listening there itself, so the other members call it.
+A member on the address's machine listens there and answers callers. If a rank 0 that was started again has got the port
+first, it is listening there itself, so the members call it.
 """
 
 from __future__ import annotations
@@ -16,48 +16,55 @@ from ..bootstrap.tcp_rendezvous import listen_at
 from ..control.connection import Connection
 from ..control.dial import dial
 from ..control.server import Listener, reply
+from ..control.sockets import is_own
+from ..environment.job import Job
+from ..environment.ports import PortSettings
 from ..key import Key
 from ..threads import start_thread
 
-_PATIENCE = 1.0  # seconds for one who is called, and between two attempts at the port
-_CALLS = 4  # a second, by all members together
+_PATIENCE = 1.0  # seconds for one who is called
+_CALLS = 12  # a second, by all members together
 
 
 class RedirectServer:
-    """host, port: the address. size: the number of first ranks. listens: this process has the place of rank 0."""
+    """job: the address, and the number of first ranks; its rank is 0 if this process has the place of rank 0."""
 
-    def __init__(
-        self, host: str, port: int, size: int, listens: bool, key: Key, directions: Callable[[], Directions]
-    ) -> None:
-        self._host, self._port, self._size = host, port, size
-        self._key, self._directions = key, directions
+    def __init__(self, job: Job, ports: PortSettings | None, key: Key, directions: Callable[[], Directions]) -> None:
+        self._job, self._ports, self._key, self._directions = job, ports, key, directions
         self._closed = threading.Event()
         self._listener: Listener | None = None
-        start_thread("pycoll redirect", self._listen if listens else self._call)
+        start_thread("pycoll redirect", self._serve)
 
     def close(self) -> None:
         self._closed.set()
         if self._listener:
             self._listener.close()
 
-    def _listen(self) -> None:
-        while not self._listener and not self._closed.is_set():
-            try:
-                self._listener = listen_at(self._host, self._port, self._key, self._answer)
-            except OSError:  # Somebody else has the port.
-                self._closed.wait(_PATIENCE)
+    def _serve(self) -> None:
+        listens = self._job.rank == 0 or self._has_address()
+        while not self._closed.is_set():
+            if listens:
+                with suppress(OSError):  # Somebody else has the port.
+                    self._listener = listen_at(self._job, self._ports, self._key, self._answer)
+                    break
+            self._call()
+            self._closed.wait(random.SystemRandom().uniform(0.5, 1.5) * len(self._directions().addresses) / _CALLS)
         if self._closed.is_set():
             self.close()
 
+    def _has_address(self) -> bool:
+        job, ports = self._job, self._ports
+        return is_own(job.host) or bool(ports and ports.host == job.host and job.port - ports.shift in ports.ports)
+
     def _answer(self, caller: Connection, request: str, _: bytes) -> None:
-        if request != "gather" or caller.size != self._size:
+        if request == "redirect" or caller.size != self._job.size:
             raise ValueError("it is no rank of this job")
-        reply(caller, self._directions().pack())
+        if request == "gather":
+            reply(caller, self._directions().pack())
 
     def _call(self) -> None:
         # A new rank 0 does not have a key that pycoll drew. It is told addresses only, and asks for the key there.
         key = Key() if self._key.is_drawn else self._key
-        address, size = f"{self._host}:{self._port}", self._size
-        while not self._closed.wait(random.SystemRandom().uniform(0, 2 * size / _CALLS)):
-            with suppress(OSError), closing(dial([address], key, _PATIENCE, caller=(size, size), once=True)) as rank_0:
-                rank_0.request("redirect", self._directions().pack(), _PATIENCE)
+        address, size = f"{self._job.host}:{self._job.port}", self._job.size
+        with suppress(OSError), closing(dial([address], key, _PATIENCE, caller=(size, size), once=True)) as rank_0:
+            rank_0.request("redirect", self._directions().pack(), _PATIENCE)

@@ -79,10 +79,10 @@ class Client:
         for host in address.hosts:
             with suppress(OSError):
                 family, *_, where = socket.getaddrinfo(host, address.port, flags=socket.AI_NUMERICHOST)[0]
-                self._connect(address.name, family, where, address.key)
+                self._connect(address.name, family, where, address.key, address.inner)
 
-    def _connect(self, name: str, family: int, where: Any, key: Key) -> None:
-        new = _Connection(name, Call(family, where, key))
+    def _connect(self, name: str, family: int, where: Any, key: Key, inner: str = "") -> None:
+        new = _Connection(name, Call(family, where, key, inner=inner))
         self._selector.register(new.call.connection.socket, new.call.events, new)
         self._connections[name].append(new)
 

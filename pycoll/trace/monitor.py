@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ..control.connection import Connection
-from ..control.server import PATIENCE, Listener, reply
+from ..control.server import PATIENCE, Inner, Listener, reply
+from ..control.shared_port import SharedPort
 from ..control.sockets import bind, bind_local
 from ..errors import TransportError
 from ..key import Key
@@ -26,6 +27,7 @@ from ..threads import start_thread
 from . import clock
 
 _PREFIX = "pycoll-monitor-"
+_SHARED = "m"  # begins the name of a monitor that is behind a shared port; others are hexadecimal
 
 
 class Address(NamedTuple):
@@ -40,6 +42,11 @@ class Address(NamedTuple):
     @property
     def path(self) -> str:
         return f"\0{_PREFIX}{self.name}"
+
+    @property
+    def inner(self) -> str:
+        """The name of its listener, if its port is a shared one."""
+        return self.name[:8] if self.name.startswith(_SHARED) else ""
 
     @property
     def key(self) -> Key:
@@ -57,12 +64,20 @@ def on_this_machine() -> list[Address]:
 
 class Monitor:
     """answer: to a request's name and body, and whether the caller is on this machine. bound: the address that the
-    port binds. Raises OSError and TransportError where the system refuses."""
+    port binds, or the shared port. Raises OSError and TransportError where the system refuses."""
 
-    def __init__(self, answer: Callable[[str, bytes, bool], bytes], hosts: list[str], bound: str = "") -> None:
+    def __init__(
+        self, answer: Callable[[str, bytes, bool], bytes], hosts: list[str], bound: str | SharedPort = ""
+    ) -> None:
         self._answer = answer
-        self._port = bind(bound)  # Nobody listens there before open_port().
-        self.address = Address(secrets.token_hex(8), hosts, self._port.getsockname()[1], secrets.token_hex(16))
+        name, token = secrets.token_hex(8), secrets.token_hex(16)
+        self._port: socket.socket | Inner  # Nobody listens there before open_port().
+        if isinstance(bound, SharedPort):
+            self.address = Address(_SHARED + name, bound.hosts, bound.port, token)
+            self._port = bound.inner(self.address.inner)
+        else:
+            self._port = bind(bound)
+            self.address = Address(name, hosts, self._port.getsockname()[1], token)
         self._remote: Listener | None = None
         self._requests: queue.SimpleQueue[tuple[Connection, str, bytes]] = queue.SimpleQueue()
         start_thread("pycoll monitor", self._serve)
@@ -79,7 +94,7 @@ class Monitor:
 
     def abandon(self) -> None:
         """In a fork, which would keep the port."""
-        self._port.close()
+        (self._port.socket if isinstance(self._port, Inner) else self._port).close()
 
     def _take(self, caller: Connection, request: str, body: bytes) -> None:
         """Reports and files can take long, and the control server has other ports to serve."""

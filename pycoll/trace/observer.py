@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from .. import _core
+from ..control.shared_port import shared_port
 from ..environment.trace_settings import TraceSettings
 from ..errors import Error
 from ..key import Key
@@ -67,7 +68,8 @@ class Observer:
         hosts = []
         with suppress(Error):  # the transport says what is wrong with the interface
             hosts = _core.own_hosts(settings.interface)
-        self._monitor = Monitor(self._answer, hosts, hosts[0] if settings.interface and len(hosts) == 1 else "")
+        bound = hosts[0] if settings.interface and len(hosts) == 1 else ""
+        self._monitor = Monitor(self._answer, hosts, shared_port(settings.ports) if settings.ports else bound)
         start_thread("pycoll flight recorder", self._watch)
         _core.set_alarm(self._ringer.fileno())
         if "multiprocessing.util" in sys.modules and sys.modules["multiprocessing"].parent_process():

@@ -45,14 +45,21 @@ class StateFetch:
 
     def image(self) -> Image:
         """The state as it was at one step."""
-        with closing(self._call(self._addresses[0])) as first:
+        with closing(self._call(source := self._first_source())) as first:
             first.request("outline", b"", _SILENCE)
             things, *shapes = json.loads(first.receive(_SILENCE))
             trees = {what: first.receive(_SILENCE) for what in things}
         common, others = map(_empty, shapes)
         _Download(self._call, "common", Pieces(common.values())).run(self._addresses)
-        _Download(self._call, "other", Pieces(others.values())).run(self._addresses[:1])
+        _Download(self._call, "other", Pieces(others.values())).run([source])
         return Image(trees, common, others)
+
+    def _first_source(self) -> str:
+        """The first member that can be called: some may only be able to call out."""
+        for address in self._addresses[:-1]:
+            with suppress(OSError), closing(self._call(address, _STEP_SILENCE)):
+                return address
+        return self._addresses[-1]
 
     def follow(self, optimizer: torch.optim.Optimizer) -> None:
         """Takes the steps that the members have taken since, until there are no more. Raises OSError also where they

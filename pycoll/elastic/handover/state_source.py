@@ -17,7 +17,6 @@ import torch
 from ...control import requests
 from ...control.connection import Connection
 from ...control.server import Listener
-from ...control.sockets import bind
 from ...logger import log
 from ...membership.join_server import JoinServer
 from ...threads import start_thread
@@ -73,8 +72,8 @@ class StateSource:
         self._others = Pieces(Staging().copy(image.others).values())
         self._connections: list[Connection] = []
         self._closed = False
-        self._listener = Listener(bind(join_server.bound), "state", join_server.key, self._begin)
-        self.address = f"{join_server.host}:{self._listener.port}"
+        self._listener = Listener(join_server.new_place(), "state", join_server.key, self._begin)
+        self.address = join_server.address_of(self._listener)
 
     def close(self) -> None:
         """Ends all connections, and forgets the state."""

@@ -1,0 +1,119 @@
+"""Which of the processes that come to rank 0 are ranks of its job, and not of another one with the same address.
+
+A launcher's job id decides. Without one, a process is *sure* to belong if it runs what rank 0 runs, and else *unsure*.
+Unsure ones count only if no sign of a second job appears within a few seconds. See docs/networks.md.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+import socket
+import sys
+import time
+from contextlib import suppress
+from typing import NamedTuple
+
+from ..control.connection import Connection
+from ..environment.job import Job
+from ..errors import TransportError
+from ..logger import log
+
+DOUBT = 3.0  # seconds in which a second job may show itself, or end
+_ADVICE = "give each job its own port, or its own PYCOLL_JOB_ID"
+
+
+class Identity(NamedTuple):
+    """What a process says of its job. All are fingerprints, and `job` is "" if it has no id."""
+
+    job: str
+    command: str
+    host: str
+    folder: str
+
+    @staticmethod
+    def own(job_id: str) -> Identity:
+        command, folder = re.sub(r"(?i)(rank\W+)\d+", r"\1", " ".join(sys.argv)), ""
+        with suppress(OSError):  # It has been removed.
+            folder = os.getcwd()  # noqa: PTH109
+        facts = job_id, command, socket.gethostname(), folder
+        return Identity(*(fact and hashlib.sha256(os.fsencode(fact)).hexdigest()[:16] for fact in facts))
+
+    def pack(self) -> bytes:
+        return json.dumps(self).encode()
+
+    def excludes(self, other: Identity) -> bool:
+        return bool(self.job and other.job and self.job != other.job)
+
+    def matches(self, other: Identity) -> bool:
+        if self.job and other.job:
+            return self.job == other.job
+        return self.command == other.command and (self.host != other.host or self.folder == other.folder)
+
+
+class Applicants:
+    """Those who wait for the first round's answer. doubt: seconds, as DOUBT."""
+
+    def __init__(self, job: Job, own: Identity, doubt: float) -> None:
+        self._job, self._own, self._doubt = job, own, doubt
+        self.waiting: dict[Connection, Identity] = {}
+        self._sure: dict[int, Connection] = {}  # by rank, as is the next
+        self._unsure: dict[int, Connection] = {}
+        self._rivals: list[Identity] = []  # other ranks 0
+        self._contest = ""  # the first sign of a second job
+        self._since = 0.0  # of that sign; before it, of the last unsure arrival
+
+    @property
+    def ranks(self) -> dict[int, Connection]:
+        """Those that count so far."""
+        return self._sure if self._contest else self._sure | self._unsure
+
+    def add(self, connection: Connection, identity: Identity) -> None:
+        """Raises TransportError if the job's own ranks contradict each other."""
+        rank, sure = connection.rank, self._own.matches(identity)
+        self.waiting[connection], peers, conflict = identity, self._sure if sure else self._unsure, ""
+        if rank == self._job.root:
+            self._rivals.append(identity)
+            conflict = f"two processes were told that they are rank {rank} at port {self._job.port}"
+        elif connection.size != self._job.size or rank >= self._job.size:
+            conflict = f"rank {rank} was told of {connection.size} ranks, rank 0 of {self._job.size}"
+            if sure:
+                raise TransportError(f"init: {conflict}")
+        else:
+            if rank in self._sure or rank in self._unsure:
+                conflict = f"two processes were told that they are rank {rank}"
+            if sure and rank in peers:
+                raise TransportError(f"init: {conflict}: {self._advice()}")
+            peers[rank] = connection
+        if not self._contest and (conflict or not sure):
+            self._contest, self._since = conflict, time.monotonic()
+
+    def remove(self, connection: Connection) -> bool:
+        """One has ended. True if it counted as a rank."""
+        self.waiting.pop(connection, None)
+        return self.ranks.get(connection.rank) is connection
+
+    def are_complete(self) -> bool:
+        """Whether `ranks` are the job. Raises TransportError if it cannot be told whose they are."""
+        settled = time.monotonic() > self._since + self._doubt
+        twin = any(self._own.matches(rival) for rival in self._rivals)
+        if not twin and len(self._sure) == self._job.size - 1:
+            return True
+        if self._contest and settled and (twin or not all(map(self._has_job, self.waiting.values()))):
+            raise TransportError(f"init: {self._contest}: {self._advice()}")
+        if self._contest or not settled or len(self.ranks) < self._job.size - 1:
+            return False
+        log.warning(
+            "init: rank %d has another command line or folder than rank 0, and is taken for a rank of this job because "
+            "no other job has come to port %d; set the same PYCOLL_JOB_ID on all ranks to make that certain",
+            *(min(self._unsure), self._job.port),
+        )
+        return True
+
+    def _has_job(self, identity: Identity) -> bool:
+        return any(identity.matches(first) for first in (self._own, *self._rivals))
+
+    def _advice(self) -> str:
+        return f"{self._job.launcher} must count processes, not nodes; if the address is in use by two jobs, {_ADVICE}"

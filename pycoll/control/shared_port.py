@@ -1,0 +1,236 @@
+"""One TCP port for all listeners of a process, or of several processes of one user. See docs/networks.md.
+
+Those processes all have the listening socket, so none depends on another. Whichever accepts a caller reads its prefix,
+and passes the descriptor to the Unix socket of the inner listener that the prefix names. No bytes are relayed.
+"""
+
+from __future__ import annotations
+
+import errno
+import secrets
+import socket
+import time
+import weakref
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from .. import _core
+from ..errors import TransportError
+from ..threads import PerProcess
+from .connection import HEAD_BYTES, inner_named, may_begin, prefix_of, size_claimed
+from .server import Acceptor, Inner
+from .sockets import LOOPBACK, bind, bind_local, call_local, inner_socket_of, receive_socket, send_socket
+
+_SHARERS = 256  # processes at one port that give it to further ones
+_ANSWER = 0.5  # seconds for one of them to do so
+_PATIENCE = 3.0  # seconds for a port to become free, or for its process to offer it
+_JOINS = 16  # join listeners that are tried for a newcomer who names none
+
+
+class Ports(Protocol):
+    """environment.ports.PortSettings"""
+
+    @property
+    def ports(self) -> range: ...
+    @property
+    def host(self) -> str: ...
+    @property
+    def shift(self) -> int: ...
+    @property
+    def interface(self) -> str: ...
+
+
+class SharedPort:
+    """It stays open until the process ends. hosts, port: where others call; numeric. local: where this machine does."""
+
+    def __init__(self, settings: Ports, listening: socket.socket, hosts: list[str]) -> None:
+        self._listening, self._inner_port = listening, listening.getsockname()[1]
+        self.hosts, self.port = hosts, self._inner_port + settings.shift
+        self.local = _bound_host(settings) or LOOPBACK, self._inner_port
+        self._host = settings.host or hosts[0]
+        for number in range(_SHARERS):
+            with suppress(OSError):  # Another process has this number.
+                Acceptor(bind_local(_sharer(self._inner_port, number)), self._give)
+                break
+        Acceptor(listening, self._route)
+
+    def inner(self, name: str | None = None) -> Inner:
+        """For a Listener. name: at most 8 letters and digits; "" is the rendezvous. Raises OSError if it is taken."""
+        name = secrets.token_hex(4) if name is None else name
+        return Inner(bind_local(inner_socket_of(self._inner_port, name)), self._inner_port, name)
+
+    def address(self, name: str) -> str:
+        """Of an inner listener, for dial()."""
+        return f"{self._host}:{self.port}/{name}"
+
+    def _give(self, sharer: socket.socket, _: bytearray) -> None:
+        send_socket(sharer, self._listening)
+
+    def _route(self, caller: socket.socket, head: bytearray) -> None:
+        while len(head) < HEAD_BYTES:
+            head += (more := caller.recv(HEAD_BYTES - len(head)))
+            if not more or not may_begin(head):
+                return
+        if name := inner_named(head):
+            names, head = [name], bytearray()
+        else:  # Ranks say how many they are, and newcomers do not.
+            names = [""] if size_claimed(head) else [join_name(number) for number in range(_JOINS)]
+        for name in names:
+            with suppress(ConnectionError), call_local(inner_socket_of(self._inner_port, name), 0) as inner:
+                send_socket(inner, caller, bytes(head))
+                return
+
+
+def join_name(number: int) -> str:
+    return f"join{number}"
+
+
+def _sharer(port: int, number: int) -> str:
+    return f"pycoll-sharer-{port}-{number}"
+
+
+# ---- The ports of this process
+
+
+class _Ports:
+    def __init__(self) -> None:
+        self.open: dict[int, SharedPort] = {}  # by the port on this machine
+        self.own: dict[Ports, SharedPort] = {}
+        self.hosts: dict[Ports, list[str]] = {}  # that are announced
+
+
+_ports: PerProcess[_Ports] = PerProcess(lambda _: None)  # The control server closes a fork's sockets.
+
+
+def shared_port(settings: Ports) -> SharedPort:
+    """This process's: the first free port of the range, else one that its user has. Raises TransportError."""
+    ports = _ports.get(_Ports)
+    if settings not in ports.own:
+        until = time.monotonic() + _PATIENCE
+        while True:
+            try:
+                ports.own[settings] = _open(settings, settings.ports)
+                break
+            except TransportError:
+                raise
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE or time.monotonic() > until:
+                    first, last = settings.ports[0], settings.ports[-1]
+                    raise TransportError(
+                        f"init: host {socket.gethostname()} cannot listen at port {first}{f'-{last}' * (last > first)}"
+                        f": {error.strerror}; wanted a port in PYCOLL_PORT that is free, or that this user's ranks have"
+                    ) from None
+                time.sleep(0.05)
+    return ports.own[settings]
+
+
+def shared_port_at(settings: Ports, port: int) -> SharedPort | None:
+    """The one that has this number, outside or inside; None if the range has none. Raises OSError."""
+    for inner in (port - settings.shift, port):
+        if inner in settings.ports:
+            return _open(settings, range(inner, inner + 1))
+    return None
+
+
+def announced_hosts(settings: Ports) -> list[str]:
+    """Numeric. From now on, shortcut() knows them. Raises TransportError."""
+    known = _ports.get(_Ports).hosts
+    if settings not in known and not settings.host:
+        known[settings] = _core.own_hosts(settings.interface)
+    elif settings not in known:
+        try:
+            found = socket.getaddrinfo(settings.host, None, type=socket.SOCK_STREAM)
+        except (OSError, UnicodeError) as error:
+            raise TransportError(
+                f"init: PYCOLL_ADDRESS names {settings.host}, which host {socket.gethostname()} cannot resolve: {error}"
+            ) from None
+        known[settings] = list(dict.fromkeys(str(place[0]) for *_, place in found))
+    return known[settings]
+
+
+def shortcut(family: int, place: Any) -> tuple[int, Any]:
+    """The same, unless the place is this machine's own outer address, which many routers do not lead back inside."""
+    for settings, hosts in list(_ports.made.hosts.items()) if _ports.made else ():
+        if settings.host and place[0] in hosts and place[1] - settings.shift in settings.ports:
+            host = _bound_host(settings) or LOOPBACK
+            return socket.AF_INET6 if ":" in host else socket.AF_INET, (host, place[1] - settings.shift)
+    return family, place
+
+
+def _bound_host(settings: Ports) -> str:
+    return _core.own_hosts(settings.interface)[0] if settings.interface else ""
+
+
+def _open(settings: Ports, candidates: range) -> SharedPort:
+    known, hosts = _ports.get(_Ports).open, announced_hosts(settings)
+    if own := next((each for port, each in known.items() if port in candidates), None):
+        return own
+    for obtain in (lambda port: _listen(_bound_host(settings), port), _borrow):
+        for port in candidates:
+            if listening := obtain(port):
+                shared = SharedPort(settings, listening, hosts)
+                return known.setdefault(shared.local[1], shared)
+    raise OSError(errno.EADDRINUSE, "Address already in use")
+
+
+def _listen(host: str, port: int) -> socket.socket | None:
+    """None if the port is taken."""
+    try:
+        with ExitStack() as failure:
+            listening = failure.enter_context(bind(host, port))
+            listening.listen(socket.SOMAXCONN)
+            failure.pop_all()
+    except OSError as error:
+        if error.errno != errno.EADDRINUSE:
+            raise
+        return None
+    return listening
+
+
+def _borrow(port: int) -> socket.socket | None:
+    """The listening socket of another process of this user."""
+    for number in range(_SHARERS):
+        with suppress(OSError), call_local(_sharer(port, number), _ANSWER) as sharer:
+            return receive_socket(sharer)[0]
+    return None
+
+
+# ---- The data port
+
+
+@dataclass(frozen=True)
+class DataPort:
+    """Callers connect to one of `hosts` at `port`, or on this machine to `local`, and send `prefix` first."""
+
+    hosts: list[str]
+    port: int
+    local: tuple[str, int]
+    prefix: bytes
+    close: Callable[[], object]
+
+
+def share(settings: Ports | None, adopt: Any) -> DataPort | None:
+    """Passes callers to a method, `adopt(fd)`, which then owns the descriptor, until the method's object is collected.
+
+    Returns None without settings. Raises TransportError.
+    """
+    if settings is None:
+        return None
+    shared, owner, method = shared_port(settings), weakref.ref(adopt.__self__), adopt.__func__
+
+    def take(sharer: socket.socket, _: bytearray) -> None:
+        with receive_socket(sharer)[0] as caller:
+            if (alive := owner()) is not None:
+                method(alive, caller.detach())
+
+    try:
+        inner = shared.inner()
+        close = weakref.finalize(adopt.__self__, Acceptor(inner.socket, take).close)
+    except OSError as error:
+        raise TransportError(
+            f"init: host {socket.gethostname()} cannot share port {shared.local[1]}: {error}"
+        ) from None
+    close.atexit = False  # Connections may be made again while the last data leave.
+    return DataPort(shared.hosts, shared.port, shared.local, prefix_of(inner.name), close)

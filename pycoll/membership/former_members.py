@@ -1,0 +1,89 @@
+"""A file in which a first rank keeps the others' join addresses, for the process that is started in its place.
+
+With it that process finds the job while nobody serves the rendezvous address. It holds no key.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import socket
+import time
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+
+from ..bootstrap.redirect import Directions, program
+from ..control.dial import dial
+from ..environment.job import Job
+from ..key import Key
+from ..logger import log
+
+_REACH = 1.5  # seconds for a former member to prove that it lives
+_PAUSE = 0.1  # seconds between two questions
+_PATIENCE = 10.0  # seconds between two warnings
+_KEPT = 30 * 86400  # seconds after which the file of a rank that never came back is removed
+_FILE_ERRORS = (OSError, RuntimeError)  # The second is that of a user without a home folder.
+
+
+def remember(job: Job, addresses: Sequence[str]) -> None:
+    with suppress(*_FILE_ERRORS):
+        file = _file(job)
+        file.parent.mkdir(0o700, parents=True, exist_ok=True)
+        if not file.exists():
+            for old in file.parent.iterdir():
+                with suppress(OSError):
+                    if old.stat().st_mtime < time.time() - _KEPT:
+                        old.unlink()
+        fresh = file.with_suffix(f".{os.getpid()}")
+        fresh.write_text(json.dumps([socket.gethostname(), os.getpid(), addresses]))
+        fresh.replace(file)
+
+
+def forget(job: Job) -> None:
+    with suppress(*_FILE_ERRORS):
+        _file(job).unlink()
+
+
+def find(job: Job, key: Key, seconds: float) -> Directions | None:
+    """To the job that has lost this rank. While its members live and have not noticed the loss, it waits."""
+    addresses, begin = _addresses(job), time.monotonic()
+    warning, failures = begin + _PATIENCE, 0
+    while addresses and (left := begin + seconds - time.monotonic()) > 0:
+        try:
+            with closing(dial(addresses, key, min(left, _REACH), once=True)) as member:
+                member.request("directions", b"", _REACH)
+                directions, failures = Directions.unpack(member.receive(_REACH)), 0
+            if directions and directions.are_for(job.rank):
+                return directions
+        except (OSError, ValueError):
+            if (failures := failures + 1) == 2:  # The first time, one member may have ended just then.
+                forget(job)
+                break
+            continue
+        if time.monotonic() > warning:
+            log.warning("init: rank %d waits until the job that has lost it notices that, or ends", job.rank)
+            warning += _PATIENCE
+        time.sleep(_PAUSE)
+    return None
+
+
+def _addresses(job: Job) -> list[str]:
+    """None while the process that wrote them lives: this one is then of a second job."""
+    with suppress(*_FILE_ERRORS, ValueError, TypeError):
+        host, pid, addresses = json.loads(_file(job).read_text())
+        if host != socket.gethostname() or pid == os.getpid() or not _lives(int(pid)):
+            return [str(address) for address in addresses]
+    return []
+
+
+def _lives(pid: int) -> bool:
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][:1] not in "ZX"
+    return False
+
+
+def _file(job: Job) -> Path:
+    name = hashlib.sha256(repr((job.host, job.port, job.size, job.rank, job.id, program())).encode()).hexdigest()[:32]
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "pycoll" / "members" / name
