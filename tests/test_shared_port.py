@@ -163,7 +163,7 @@ def test_data_connections_are_passed_on_while_their_link_lives() -> None:
             assert adopted[0].recv(9) == b"hello"
         del link
         gc.collect()
-        with socket.create_connection(place.local, 30) as caller:
+        with socket.create_connection((place.hosts[0], place.port), 30) as caller:
             caller.sendall(place.prefix)
             assert is_closed(caller) and len(adopted) == 1
 

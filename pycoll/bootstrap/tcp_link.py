@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from .. import _core, errors
+from ..control.shared_port import share
 from ..environment.patience import limits_of
 from ..environment.settings import Settings
 from ..logger import log
@@ -44,25 +45,29 @@ def join(rendezvous: Rendezvous, settings: Settings, known: list[dict[str, int]]
 def _make_link(rendezvous: Rendezvous, settings: Settings, job: str) -> Any:
     """Collective; what is wrong on one rank, such as an interface that it does not have, all raise."""
     key = hmac.digest(os.fsencode(settings.key.secret), b"pycoll link " + bytes.fromhex(job), "sha256")
-    local = _compare_ranks(rendezvous, key)
+    near = _compare_ranks(rendezvous, key)
+    local = all(near)
     link: Any = None
-    mine: list[Any] = []
+    mine: list[Any] = []  # The rank's place for those that are far, and for those that are near.
     wrong = ["", ""]
     try:
         hosts, rails, bound = _addresses(settings)  # which also checks the names where they are not needed
-        if local:
+        if local or settings.ports:
             hosts, rails, bound = [_LOOPBACK], [], [_LOOPBACK]
         link = _core.TcpLink(key, rendezvous.rank, rendezvous.size, limits_of(settings, "tcp"), bound or [""])
         unbound = [host for host in _core.own_hosts("") if host not in bound] if bound else []
-        mine = [socket.gethostname(), hosts, link.port, rails, unbound]
+        mine = [[socket.gethostname(), hosts, link.port, rails, unbound, ""]] * 2
+        if shared := None if local else share(settings.ports, link.adopt):
+            mine[0] = [socket.gethostname(), shared.hosts, shared.port, [], [], shared.prefix.decode()]
     except errors.Error as error:
         wrong = [type(error).__name__, str(error)]
     facts = [json.loads(fact) for fact in rendezvous.allgather(json.dumps([mine, wrong]).encode())]
     for rank, (_, (name, sentence)) in enumerate(facts):
         if name:
             raise getattr(errors, name)(f"{sentence} (on rank {rank})")
-    link.connect([(*place, b"") for place, _ in facts], () if local else settings.interfaces)
-    _await_joined(link, rendezvous, [place[0] for place, _ in facts], settings.timeout)
+    places = [tuple(both[is_near]) for (both, _), is_near in zip(facts, near, strict=True)]
+    link.connect(places, () if local or settings.ports else settings.interfaces)
+    _await_joined(link, rendezvous, [place[0] for place in places], settings.timeout)
     _links[job] = link
     return link
 
@@ -92,8 +97,8 @@ def _await_joined(link: Any, rendezvous: Rendezvous, hosts: list[str], timeout: 
     raise errors.TransportError(sentence)
 
 
-def _compare_ranks(rendezvous: Rendezvous, key: bytes) -> bool:
-    """Whether the loopback interface joins all ranks. Collective; raises MismatchError on all if their keys differ."""
+def _compare_ranks(rendezvous: Rendezvous, key: bytes) -> list[bool]:
+    """Whether each rank has this one's loopback interface. Collective; raises MismatchError on all if keys differ."""
     mine = [hmac.digest(key, b"pycoll key check", "sha256")[:8].hex(), _network_namespace()]
     checks, spaces = zip(*map(json.loads, rendezvous.allgather(json.dumps(mine).encode())), strict=True)
     for rank, check in enumerate(checks):
@@ -101,7 +106,7 @@ def _compare_ranks(rendezvous: Rendezvous, key: bytes) -> bool:
             raise errors.MismatchError(
                 f"init: rank {rank} has another secret than rank 0; PYCOLL_SECRET must be the same on all ranks"
             )
-    return all(space and space == spaces[0] for space in spaces)
+    return [bool(space) and space == spaces[rendezvous.rank] for space in spaces]
 
 
 def _network_namespace() -> str:

@@ -202,11 +202,10 @@ def _borrow(port: int) -> socket.socket | None:
 
 @dataclass(frozen=True)
 class DataPort:
-    """Callers connect to one of `hosts` at `port`, or on this machine to `local`, and send `prefix` first."""
+    """Callers connect to one of `hosts` at `port`, and send `prefix` first."""
 
     hosts: list[str]
     port: int
-    local: tuple[str, int]
     prefix: bytes
     close: Callable[[], object]
 
@@ -233,4 +232,4 @@ def share(settings: Ports | None, adopt: Any) -> DataPort | None:
             f"init: host {socket.gethostname()} cannot share port {shared.local[1]}: {error}"
         ) from None
     close.atexit = False  # Connections may be made again while the last data leave.
-    return DataPort(shared.hosts, shared.port, shared.local, prefix_of(inner.name), close)
+    return DataPort(shared.hosts, shared.port, prefix_of(inner.name), close)
