@@ -1,7 +1,7 @@
 """Tells ranks that were started again, and come to the job's rendezvous address, where they can join.
 
-A member on the address's machine listens there and answers callers. If a rank 0 that was started again has got the port
-first, it is listening there itself, so the members call it.
+Rank 0 listens there and answers callers; while it is away, another member on that machine does. A rank 0 that was
+started again may get the port first, and then listens there itself, so the members call it.
 """
 
 from __future__ import annotations
@@ -41,14 +41,16 @@ class RedirectServer:
             self._listener.close()
 
     def _serve(self) -> None:
-        listens = self._job.rank == 0 or self._has_address()
+        is_first, has_address = self._job.rank == 0, self._has_address()
         while not self._closed.is_set():
-            if listens:
+            directions = self._directions()
+            if is_first or (has_address and 0 in directions.vacancies):
                 with suppress(OSError):  # Somebody else has the port.
                     self._listener = listen_at(self._job, self._ports, self._key, self._answer)
                     break
-            self._call()
-            self._closed.wait(random.SystemRandom().uniform(0.5, 1.5) * len(self._directions().addresses) / _CALLS)
+            if 0 in directions.vacancies:
+                self._call()
+            self._closed.wait(random.SystemRandom().uniform(0.5, 1.5) * len(directions.addresses) / _CALLS)
         if self._closed.is_set():
             self.close()
 
