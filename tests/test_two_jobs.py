@@ -84,6 +84,7 @@ def test_all_fail_where_it_cannot_be_told(commands: tuple[str, ...], monkeypatch
 @pytest.mark.parametrize("job_id", ["", "one"])
 def test_ranks_of_one_job_may_differ(job_id: str, monkeypatch: pytest.MonkeyPatch, caplog) -> None:
     ranks = Ranks(monkeypatch, 0.05)
+    caplog.set_level("INFO", "pycoll")
     for _ in range(2):
         started = [ranks.start(rank, f"script {rank}", job_id, 3) for rank in range(3)]
         assert [len(each.result()) for each in started] == [3] * 3

@@ -105,7 +105,7 @@ class Applicants:
             raise TransportError(f"init: {self._contest}: {self._advice()}")
         if self._contest or not settled or len(self.ranks) < self._job.size - 1:
             return False
-        log.warning(
+        log.info(
             "init: rank %d has another command line or folder than rank 0, and is taken for a rank of this job because "
             "no other job has come to port %d; set the same PYCOLL_JOB_ID on all ranks to make that certain",
             *(min(self._unsure), self._job.port),
