@@ -8,7 +8,6 @@ import itertools
 import os
 import signal
 import sys
-import tempfile
 import time
 import traceback
 from collections.abc import Callable, Sequence
@@ -21,7 +20,7 @@ _ports = itertools.cycle(range(20000, 30000))  # below those that the system dra
 
 
 class Forks:
-    """Inside a `with`, body(rank) runs on the host places[rank], with RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT set.
+    """Inside a `with`, body(rank) runs on the host places[rank], with RANK, WORLD_SIZE and MASTER_* set.
 
     end: called with a rank's exit code, and does not return.
     """
@@ -39,7 +38,7 @@ class Forks:
         self._codes: dict[int, int] = {}
 
     def __enter__(self) -> Forks:
-        self._files = [[tempfile.TemporaryFile() for _ in ("stdout", "stderr")] for _ in self._places]
+        self._files = [(os.memfd_create("stdout"), os.memfd_create("stderr")) for _ in self._places]
         sys.stdout.flush()
         for rank in range(len(self._places)):
             self.pids.append(os.fork() or self._run(rank))
@@ -50,7 +49,7 @@ class Forks:
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
         for file in itertools.chain(*self._files):
-            file.close()
+            os.close(file)
 
     def running(self) -> int:
         """How many ranks have not ended."""
@@ -65,7 +64,7 @@ class Forks:
         deadline = time.monotonic() + seconds
         while self.running() and time.monotonic() < deadline:
             time.sleep(0.005)
-        texts = [[os.pread(file.fileno(), 1 << 20, 0).decode(errors="replace") for file in two] for two in self._files]
+        texts = [[os.pread(file, 1 << 20, 0).decode(errors="replace") for file in two] for two in self._files]
         return [Result(self._codes.get(pid), *two) for pid, two in zip(self.pids, texts, strict=True)]
 
     def _run(self, rank: int) -> NoReturn:
@@ -74,7 +73,7 @@ class Forks:
             gc.freeze()  # A collection would write to every object, and so copy all pages.
             ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
             for number, file in enumerate(self._files[rank], 1):
-                os.dup2(file.fileno(), number)
+                os.dup2(file, number)
             sys.stdout, sys.stderr = (os.fdopen(number, "w", buffering=1, closefd=False) for number in (1, 2))
             self._hosts.enter(self._places[rank])
             os.environ.update(RANK=str(rank), WORLD_SIZE=str(len(self._places)))

@@ -90,7 +90,8 @@ enter() { # inside the host's namespaces
 }
 
 spaces() {
-  ip netns list | awk '{print $1}' | grep -E "^$1(-switch|[0-9]+)\$" || true
+  # ip complains of namespaces that other processes are making just now.
+  ip netns list 2>/dev/null | awk '{print $1}' | grep -E "^$1(-switch|[0-9]+)\$" || true
 }
 
 stop() { # stop NAMESPACE...
