@@ -5,13 +5,15 @@
 
 A rank on each of three hosts (tools/hosts, 100 Mbit/s) sums 2 MiB of random floats twelve times. The fault comes before
 the fifth sum ("idle") or in the middle of it. A job has survived if all ranks end well, and all sums have the bits of
-the same library's undisturbed run. The time lost is how much longer the last eight sums took than in that run.
+the same library's undisturbed run. The time lost is how much longer the last eight sums took than in that run,
+so it means something only on an otherwise idle machine.
 
 Libraries, all with their defaults: pycoll over TCP; "continue", the same with on_failure="continue"; "mpi", pycoll
 under this environment's mpirun; and Gloo by torch.distributed.
 
 JSON: {"schema": "pycoll-outages/1", "environment", "versions", "settings", "results": [{"case", "library", "fate"
-(survived, other bits, ended, hung), "seconds", "lost_seconds", "fork_seconds", "resets" (sockets), "error"}]}
+(survived, other bits, ended, hung), "seconds", "lost_seconds", "resets" (sockets), "error", and of a fork
+"fork_seconds", "fork_cpu_seconds"}]}
 """
 
 from __future__ import annotations
@@ -188,7 +190,8 @@ def measure_all(runs: Sequence[tuple[str, str]], at_once: int) -> list[dict[str,
             if row["fate"] == "survived":
                 row["lost_seconds"] = row["seconds"] - reference["seconds"]
                 words = f"{row['lost_seconds']:5.1f} s lost"
-                words += f"; fork() took {row['fork_seconds']:.2f} s" if row["fork_seconds"] else ""
+            if "fork_seconds" in row:
+                words += "; fork() took {fork_seconds:.2f} s, {fork_cpu_seconds:.2f} s of a core".format(**row)
             print(f"{row['case']:56} {row['library']:9} {row['fate']:10} {words}", flush=True)
             results.append(row)
     return results
@@ -237,18 +240,15 @@ def disturb(job: Job, case: Case, board: Board) -> None:
 
 def summary(ends: Sequence[Result]) -> dict[str, Any]:
     said = [json.loads(line) for end in ends for line in end.stdout.splitlines() if line.startswith("{")]
+    done = [each for each in said if "digest" in each]
     failed = [end for end in ends if end.returncode]
+    hung = len(done) < RANKS or any(end.returncode is None for end in ends)
     return {
-        "fate": "ended"
-        if failed
-        else "hung"
-        if len(said) < RANKS or any(e.returncode is None for e in ends)
-        else "survived",
-        "digests": {each["digest"] for each in said},
-        "seconds": max((each["seconds"] for each in said), default=None),
-        "fork_seconds": max((each["fork_seconds"] for each in said), default=None),
+        "fate": "ended" if failed else "hung" if hung else "survived",
+        "digests": {each["digest"] for each in done},
+        "seconds": max((each["seconds"] for each in done), default=None),
         "error": failed[0].stderr.strip().rpartition("\n")[2][:160] if failed else "",
-    }
+    } | next((each for each in said if "fork_seconds" in each), {})
 
 
 if __name__ == "__main__":

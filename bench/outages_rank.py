@@ -72,30 +72,33 @@ def large_memory() -> mmap.mmap:
     return data
 
 
-def timed_fork() -> float:
-    begin = time.monotonic()
+def say(**what: object) -> None:
+    os.write(1, json.dumps(what).encode() + b"\n")
+
+
+def fork() -> None:
+    begin, computed = time.monotonic(), time.thread_time()
     if not (child := os.fork()):
         os._exit(0)
-    seconds = time.monotonic() - begin
+    say(fork_seconds=time.monotonic() - begin, fork_cpu_seconds=time.thread_time() - computed)
     os.waitpid(child, 0)
-    return seconds
 
 
 def run(library: str, folder: Path, forks: bool = False) -> None:
     """forks: this rank is large, and forks before the faulty step."""
     memory = large_memory() if forks else None
     rank, allreduce, close = connect(library, folder)
-    digest, fork_seconds = hashlib.sha256(), 0.0
+    digest = hashlib.sha256()
     for step in range(STEPS):
         if step == FAULTY_STEP:
             Board(folder).wait(rank)
             begin = time.monotonic()
-            fork_seconds = timed_fork() if memory else 0.0
+            if memory:
+                fork()
         x = np.random.default_rng([step, rank]).random(COUNT, np.float32) - np.float32(0.3)
         allreduce(x)
         digest.update(x.data)
-    said = {"digest": digest.hexdigest(), "seconds": time.monotonic() - begin, "fork_seconds": fork_seconds}
-    os.write(1, json.dumps(said).encode() + b"\n")
+    say(digest=digest.hexdigest(), seconds=time.monotonic() - begin)
     close()
 
 

@@ -36,5 +36,8 @@ class Flags:
     def set(self, rank: int) -> None:
         self._bytes[rank] = 1
 
+    def is_set(self, rank: int) -> bool:
+        return bool(self._bytes[rank])
+
     def wait(self, *ranks: int) -> None:
         until(lambda: all(self._bytes[rank] for rank in ranks))

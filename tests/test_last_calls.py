@@ -1,0 +1,54 @@
+"""A rank that has made its last call and ends does not make its peers fail; bench/last_calls.py tries thousands."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+from support.namespaces import Forks, Hosts, missing
+from waiting import DEADLINE
+
+import pycoll
+
+pytestmark = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
+BENCH = Path(__file__).parent.parent / "bench" / "last_calls.py"
+
+
+def barrier(comm):
+    comm.barrier()
+
+
+def gather(comm):
+    gathered = comm.gather(np.full(25_000, comm.rank))
+    assert comm.rank != 0 or np.array_equal(gathered.ravel(), np.arange(3).repeat(25_000))
+
+
+def send(comm):
+    if comm.rank == 1:
+        comm.send(np.arange(25_000), 0)
+    elif comm.rank == 0:
+        assert np.array_equal(comm.recv(np.full(25_000, -1), 1), np.arange(25_000))
+
+
+@pytest.mark.parametrize(
+    ("call", "places", "rate"),
+    [(send, (0, 0, 1), "20mbit"), (gather, (0, 0, 1), "20mbit"), (barrier, (0, 0, 0), "500kbit")],
+)
+def test_a_farewell_in_shared_memory_does_not_overtake_a_slow_loopback(call, places, rate):
+    def body(_):
+        with pycoll.init(DEADLINE, "tcp") as comm:
+            call(comm)
+
+    with Hosts(2) as hosts:
+        hosts.slow_loopback(0, rate)
+        with Forks(hosts, places, body) as ranks:
+            ends = ranks.wait(2 * DEADLINE)
+    assert all(end.returncode == 0 for end in ends), ends
+
+
+def test_each_call_as_the_last_before_a_plain_exit():
+    one_of_each = ["--jobs", "11", "--setups", "mixed", "--ends", "exit", "--networks", "calm"]
+    command = [sys.executable, BENCH, *one_of_each, "--waits", "only the root waits", "--mpi-jobs", "0"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0 and "0 of 11 jobs failed" in done.stdout, done
