@@ -169,7 +169,8 @@ def main() -> None:
     targets = Targets()
     own = [row for row in results if row["library"] != "gloo"]
     targets.check("pycoll's jobs that did not survive", sum(row["fate"] != "survived" for row in own), most=0)
-    targets.want("resets have found connections", all(row["resets"] for row in own if "reset" in row["case"]))
+    if resets := [row["resets"] for row in own if "reset" in row["case"]]:
+        targets.want("resets have found connections", all(resets))
     targets.exit()
 
 

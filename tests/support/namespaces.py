@@ -2,10 +2,21 @@
 
 import sys
 from pathlib import Path
+from typing import NoReturn
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "tools" / "hosts"))
 
-from forks import Forks
+import forks
 from hosts import LAUNCHER, Hosts, missing
 
+from pycoll.comm import world
+
 __all__ = ["LAUNCHER", "Forks", "Hosts", "missing"]
+
+
+class Forks(forks.Forks):
+    """Ranks do not inherit a world that an earlier test has made in this process."""
+
+    def _run(self, rank: int) -> NoReturn:
+        world._world = None
+        super()._run(rank)
