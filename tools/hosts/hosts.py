@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+import ctypes
+import itertools
 import os
 import re
 import shutil
+import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
+import packets
+
 HERE = Path(__file__).resolve().parent
 SCRIPT, LAUNCHER = str(HERE / "hosts.sh"), str(HERE / "launcher.sh")
 FLOWS = 251  # that a host can tell apart; a prime
+CLONE_NEWUTS = 0x04000000
 
 
 def missing() -> str:
@@ -54,6 +60,7 @@ class Hosts:
             raise ValueError(f"hosts with delay {delay!r} and rates {rate!r}: far hosts have one interface")
         self.count, self.rate, self.delay, self.loss = count, rate, delay, loss
         self.group = f"pc{os.getpid()}h"  # of this process alone, so that two users do not meet
+        self._filters = itertools.count(1)
 
     def __enter__(self) -> Hosts:
         sweep()
@@ -75,6 +82,81 @@ class Hosts:
     def on(self, host: int, command: Sequence[str]) -> list[str]:
         """The command line that runs `command` on one host."""
         return [SCRIPT, "in", self.names[host], *command]
+
+    def address(self, host: int) -> str:
+        return f"10.231.0.{host + 1}"
+
+    def enter(self, host: int) -> None:
+        """Moves this process, a fresh fork, to a host's network and gives it that name. /etc/hosts stays as it is."""
+        libc = ctypes.CDLL(None, use_errno=True)
+        with Path("/run/netns", self.names[host]).open() as space:
+            if libc.setns(space.fileno(), 0) or libc.unshare(CLONE_NEWUTS):
+                raise OSError(ctypes.get_errno(), f"cannot enter host {self.names[host]}")
+        socket.sethostname(self.names[host])
+
+    def cut(self, ways: Iterable[tuple[int, int]]) -> AbstractContextManager[None]:
+        """Meanwhile nothing gets from source to target on these ways, and nobody is told. [(0, 1)] cuts one way."""
+        return self._dropping([(target, packets.sent_by(self.address(source))) for source, target in ways])
+
+    def cut_off(self, some: Sequence[int]) -> AbstractContextManager[None]:
+        """Meanwhile nothing gets from these hosts to the others, or back."""
+        pairs = itertools.permutations(range(self.count), 2)
+        return self.cut([(source, target) for source, target in pairs if (source in some) != (target in some)])
+
+    def firewalled(self, some: Sequence[int]) -> AbstractContextManager[None]:
+        """Meanwhile these hosts can dial, but cannot be dialled, and get no UDP."""
+        return self._dropping([(host, test) for host in some for test in (packets.SYN, packets.UDP)])
+
+    def closed(self, host: int, but: int) -> AbstractContextManager[None]:
+        """As firewalled(), but one port of the host can be dialled."""
+        return self._dropping([(host, packets.SYN + packets.not_to_port(but)), (host, packets.UDP)])
+
+    def without_udp(self) -> AbstractContextManager[None]:
+        return self._dropping([(host, packets.UDP) for host in range(self.count)])
+
+    def black_hole(self, mtu: int = 1400) -> AbstractContextManager[None]:
+        """Meanwhile longer packets vanish between all hosts, and nobody is told."""
+        return self._dropping([(host, packets.longer_than(mtu)) for host in range(self.count)])
+
+    @contextmanager
+    def lossy(self, share: float, device: str = "eth0") -> Iterator[None]:
+        """Meanwhile each host loses this share of the packets that come to it, at random. device may be "lo"."""
+        for name in self.names:  # Otherwise dozens of segments travel, and are lost, as one packet.
+            _batch("ip", name, [f"link set {device} gso_max_segs 1"])
+        with self._dropping([(host, packets.drawn(share)) for host in range(self.count)], device):
+            yield
+        for name in self.names:
+            _batch("ip", name, [f"link set {device} gso_max_segs 65535"])
+
+    def reset(self, host: int, device: str = "eth0") -> int:
+        """Resets the host's TCP connections with other hosts, or those within it ("lo"). Returns how many.
+
+        The host's programs get ECONNABORTED, and the other ends ECONNRESET. The kernel needs INET_DIAG_DESTROY.
+        """
+        own = f"( dst 127.0.0.0/8 or dst {self.address(host)} )"
+        which = own if device == "lo" else f"not {own}"
+        line = ["ip", "netns", "exec", self.names[host], "ss", "-HKtn", "state", "established", which]
+        return len(subprocess.run(line, capture_output=True, text=True, check=True, timeout=30).stdout.splitlines())
+
+    def slow_loopback(self, host: int, rate: str) -> None:
+        """From now on TCP within this host has this rate, in packets of Ethernet's size."""
+        _batch("ip", self.names[host], ["link set lo mtu 1500"])
+        _batch("tc", self.names[host], [f"qdisc replace dev lo root tbf rate {rate} burst 1600 latency 5s"])
+
+    @contextmanager
+    def _dropping(self, rules: Sequence[tuple[int, packets.Test]], device: str = "eth0") -> Iterator[None]:
+        """Packets are dropped where they arrive, since a sender would learn of a drop on its own host."""
+        place = f"dev {device} ingress protocol ip prio {next(self._filters)}"
+        targets = sorted({host for host, _ in rules})
+        for target in targets:
+            drops = [packets.dropping(test) for host, test in rules if host == target]
+            filters = [f'filter add {place} bpf da bytecode "{drop}"' for drop in drops]
+            _batch("tc", self.names[target], [f"qdisc replace dev {device} clsact", *filters])
+        try:
+            yield
+        finally:
+            for target in targets:
+                _batch("tc", self.names[target], [f"filter del {place}"])
 
     @contextmanager
     def parted(self, some: Sequence[int]) -> Iterator[None]:
