@@ -191,8 +191,8 @@ gpu-package: ## the same for a machine without a network: out/pycoll-gpu.tar.xz;
 model-check: ## how ranks agree on who goes on, by Spin
 	tools/model_check.sh
 
-FAULTS ?= --count 1000
-faults: $(OPENMPI)/build $(OPENMPI)/test ## a thousand faults in ranks, drawn by a seed; FAULTS="--help" says what it takes
+FAULTS ?= --transport shm network
+faults: $(OPENMPI)/build $(OPENMPI)/test ## a thousand faults in ranks and 200 between hosts, drawn by a seed; FAULTS="--help" says what it takes
 	cd tests && OMP_NUM_THREADS=1 ../.venv/bin/python -m faults $(FAULTS)
 
 wheel-test: build/core site ## a newcomer installs a wheel in a fresh environment, and follows README and the first tutorial

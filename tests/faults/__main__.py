@@ -6,55 +6,88 @@ import argparse
 import itertools
 import multiprocessing
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Collection
 from datetime import datetime
 from functools import partial
+from typing import Any, NamedTuple
 
 from .driver import TRANSPORTS, adopt_orphans, inject, refusal
 from .injection import Injection
 from .kinds import KINDS
+from .network import injection as network
+from .network import job
+from .network.kinds import KINDS as NETWORK_KINDS
 from .report import table
-from .verdict import SOON
+from .verdict import SOON, Verdict
+
+
+class Family(NamedTuple):
+    """The faults of a transport, and the defaults of their options."""
+
+    kinds: Collection[str]
+    draw: Callable[[int, int], Any]
+    inject: Callable[[float, Any], Verdict]
+    count: int
+    within: float
+    jobs: int
+
+
+FAMILIES = {name: Family(KINDS, Injection.draw, partial(inject, name), 1000, SOON, 2) for name in TRANSPORTS}
+FAMILIES["network"] = Family(NETWORK_KINDS, network.NetworkInjection.draw, network.inject, 200, job.SOON, 12)
 
 
 def main() -> int:
     args = parse()
-    if why := refusal(args.transport):
-        sys.exit(f"faults: {why}")
     verdicts = []
-    with multiprocessing.get_context("fork").Pool(args.jobs, adopt_orphans) as pool:
-        for verdict in pool.imap(partial(inject, args.transport, args.within), chosen(args)):
+    for transport in args.transport:
+        if why := refusal(transport):
+            print(f"faults: --transport {transport} is skipped: {why}", file=sys.stderr)
+        elif args.only and args.only not in FAMILIES[transport].kinds:
+            print(f"faults: --transport {transport} is skipped: it has no kind {args.only}", file=sys.stderr)
+        else:
+            verdicts += run(transport, args)
+    return not verdicts or any(verdict.kind for verdict in verdicts)
+
+
+def run(transport: str, args: argparse.Namespace) -> list[Verdict]:
+    family, verdicts = FAMILIES[transport], []
+    with multiprocessing.get_context("fork").Pool(args.jobs or family.jobs, adopt_orphans) as pool:
+        for verdict in pool.imap(partial(family.inject, args.within or family.within), chosen(family, args)):
             verdicts.append(verdict)
             if verdict.kind:
-                how = f"--transport {args.transport} --replay {verdict.injection}"
+                how = f"--transport {transport} --replay {verdict.injection}"
                 print(f"{verdict.kind}: {how}: {verdict.text}\n", flush=True)
-    print(table(verdicts))
-    return any(verdict.kind for verdict in verdicts)
+    print(table(verdicts), flush=True)
+    return verdicts
 
 
-def chosen(args: argparse.Namespace) -> Iterable[Injection]:
+def chosen(family: Family, args: argparse.Namespace) -> list[Any]:
     if args.replay:
-        return [Injection.at(args.replay)]
-    everything = (Injection.draw(args.seed, index) for index in itertools.count())
+        seed, _, index = args.replay.partition(":")
+        return [family.draw(int(seed), int(index))]
+    everything = (family.draw(args.seed, index) for index in itertools.count())
     wanted = (injection for injection in everything if args.only in (None, injection.name))
-    return list(itertools.islice(wanted, args.count))
+    return list(itertools.islice(wanted, args.count or family.count))
 
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m faults", description="Injects faults into ranks, drawn by a seed.")
     add = parser.add_argument
     add("--seed", type=int, default=int(datetime.now().strftime("%m%d%H%M")), help="same seed, same faults (the time)")
-    add("--count", type=int, default=1000, help="faults (1000)")
-    add("--only", choices=KINDS, metavar="KIND", help=f"one kind: {', '.join(KINDS)}")
+    add("--count", type=int, help="faults (1000; network: 200)")
+    kinds = f"one kind: {', '.join(KINDS)}; network: {', '.join(NETWORK_KINDS)}"
+    add("--only", choices=[*KINDS, *NETWORK_KINDS], metavar="KIND", help=kinds)
     add("--replay", metavar="SEED:INDEX", help="exactly one fault once more")
     add(
         "--transport",
-        choices=TRANSPORTS,
-        default="shm",
-        help="shm, tcp: a start takes milliseconds; mpi: seconds (shm)",
+        choices=FAMILIES,
+        nargs="+",
+        default=["shm"],
+        help="shm, tcp: a start takes milliseconds; mpi, hosts: seconds; network: cuts between hosts, in jobs that go "
+        "on after losses; the last two need root (shm)",
     )
-    add("--within", type=float, default=SOON, help=f"seconds in which all must notice a fault ({SOON:g})")
-    add("--jobs", type=int, default=2, help="faults at a time (2)")
+    add("--within", type=float, help=f"seconds in which all must notice a fault ({SOON:g}; network: {job.SOON:g})")
+    add("--jobs", type=int, help="faults at a time (2; network: 12)")
     return parser.parse_args()
 
 

@@ -38,9 +38,9 @@ def adopt_orphans() -> None:
 
 def refusal(transport: str) -> str:
     """Why this machine starts no ranks over it; empty if it does."""
-    if transport not in ("shm", "tcp") and not available("mpi"):
+    if transport in ("mpi", "hosts") and not available("mpi"):
         return "no mpirun here"
-    return missing() if transport == "hosts" else ""
+    return missing() if transport in ("hosts", "network") else ""
 
 
 def inject(transport: str, soon: float, injection: Injection) -> Verdict:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from .events import events_of
 from .injection import Injection
 from .kinds import SHORT
+
+if TYPE_CHECKING:
+    from .network.injection import NetworkInjection
 
 SOON = 2.0  # seconds from a death to the last exception: the target of `make faults`
 # What a sentence may name as that which was interrupted.
@@ -30,9 +33,9 @@ class Record:
 
 @dataclass
 class Verdict:
-    """kind: "" if all is well, else "hang", "wrong result", "bare error", "wrong error", "late" or "left behind"."""
+    """kind: "" if all is well, else what went wrong: "hang", "wrong result", "split brain", "late", ..."""
 
-    injection: Injection
+    injection: Injection | NetworkInjection
     kind: str = ""
     text: str = ""
     seconds: float | None = None  # from the fault to the last rank that raised

@@ -1,0 +1,271 @@
+"""A job on hosts of its own: what can be done to it, and what it has to do then."""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import mmap
+import os
+import select
+import signal
+import sys
+import time
+import traceback
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from support.namespaces import Hosts
+
+from ..events import events_of, note
+from ..workload import WrongResult
+from .process import MOST, Process
+from .quorum import Damage, quorums
+
+PATIENCE = 2.5  # seconds of silence after which a majority goes on by default
+SOON = 5.0  # seconds in which a removed rank must be told, once the network is whole
+STALL, TIMEOUT = 3, 12  # As multiples of that: the longest wait for a quorum's next steps, and pycoll's timeout.
+_PORT = 20000
+_DEATH_SIGNAL = 1  # PR_SET_PDEATHSIG
+
+Event = dict[str, Any]
+
+
+class Stuck(Exception):
+    """The job has not done what it had to."""
+
+
+@dataclass(frozen=True)
+class Layout:
+    places: Sequence[int]  # the host of each rank
+    count: int = 100  # elements of a sum
+    heartbeat: float | None = None
+
+    @property
+    def patience(self) -> float:
+        return self.heartbeat or PATIENCE
+
+
+class Job:
+    """Runs inside a `with`. Processes are numbered as they are started: the first ranks, then newcomers."""
+
+    def __init__(self, layout: Layout, soon: float = SOON) -> None:
+        self.layout, self.soon, self.places = layout, soon, list(layout.places)
+        self.hosts = Hosts(max(self.places) + 1)
+        self.history = [Damage(time.monotonic())]
+        self.events: list[Event] = []
+        self.diary: list[tuple[float, str]] = []  # what was done, and what processes printed
+        self.late_until = memoryview(mmap.mmap(-1, 8 * MOST)).cast("d")  # shared with the processes
+        self._pids: list[int] = []
+        self._unread = b""
+
+    def __enter__(self) -> Job:
+        with ExitStack() as stack:
+            stack.enter_context(self.hosts)
+            self._folder = stack.enter_context(TemporaryDirectory(prefix="pycoll-test-"))
+            self._cuts = stack.enter_context(ExitStack())
+            self._reading, self._writing = os.pipe()
+            stack.callback(self._end)
+            for rank in range(len(self.places)):
+                self._start(rank=rank, size=len(self.places), address=f"{self.hosts.address(self.places[0])}:{_PORT}")
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
+
+    # ---- Faults
+
+    def kill(self, process: int) -> None:
+        os.kill(self._pids[process], signal.SIGKILL)
+        self._change(f"kill {process}", dead=self.damage.dead | {process}, stopped=self.damage.stopped - {process})
+
+    def stop(self, process: int) -> None:
+        os.kill(self._pids[process], signal.SIGSTOP)
+        self._change(f"stop {process}", stopped=self.damage.stopped | {process})
+
+    def cut(self, ways: Iterable[tuple[int, int]]) -> None:
+        """Drops what the first host of each pair sends to the second."""
+        if new := sorted(set(ways) - self.damage.cuts):
+            self._cuts.enter_context(self.hosts.cut(new))
+            self._change(f"cut {new}", cuts=self.damage.cuts.union(new))
+
+    def reset(self, host: int) -> None:
+        self._record(f"reset {self.hosts.reset(host)} connections of host {host}")
+
+    def delay(self, process: int, seconds: float) -> None:
+        """Keeps a healthy process from its next step, as an evaluation does."""
+        self.late_until[process] = time.monotonic() + seconds
+        self._record(f"delay {process} by {seconds:.2f} s")
+
+    def heal(self) -> None:
+        self._cuts.close()
+        for process in self.damage.stopped:
+            os.kill(self._pids[process], signal.SIGCONT)
+        self._change("heal", stopped=frozenset(), cuts=frozenset())
+
+    def add(self, host: int) -> None:
+        """Starts a newcomer, which is given the addresses of all processes."""
+        addresses = {event["rank"]: event["address"] for event in self.noted("members")}
+        self.places.append(host)
+        self._record(f"start {len(self._pids)} on host {host}")
+        self._start(",".join(addresses.values()))
+
+    # ---- What is known
+
+    @property
+    def damage(self) -> Damage:
+        return self.history[-1]
+
+    @property
+    def living(self) -> list[int]:
+        return [process for process in range(len(self.places)) if process not in self.damage.dead]
+
+    def noted(self, name: str, since: float = 0) -> list[Event]:
+        return [event for event in self.events if event["event"] == name and event["at"] >= since]
+
+    @property
+    def may_end(self) -> bool:
+        """With PYCOLL_HEARTBEAT, ranks without a quorum do not wait for the network to heal."""
+        return bool(self.layout.heartbeat) and not all(self.has_quorum(damage) for damage in self.history)
+
+    def has_quorum(self, damage: Damage) -> bool:
+        """Whether the last generation has one under this damage.
+
+        A fault may interrupt a change of members that is decided, but that no process has reported. So there must be a
+        quorum of each generation that can have been decided, too.
+        """
+        reports = [event for event in self.noted("members") if event["at"] < self._end_of(damage)]
+        if not reports:
+            return True
+        last = max(reports, key=lambda event: event["generation"])
+        process_of = {event["member"]: event["rank"] for event in reports}
+        if not process_of.keys() >= set(last["members"]):
+            return damage.whole
+        members = [process_of[member] for member in last["members"]]
+        asking = [each for each in range(len(self.places)) if each not in members and self._asked(each, damage.since)]
+        possible = [members, *([*members, each] for each in asking), members + asking[::-1]]
+        for earlier in self.history[: self.history.index(damage)]:
+            if self._end_of(earlier) > last["at"]:
+                possible += quorums(members, self.places, earlier)
+        return all(quorums(generation, self.places, damage) for generation in possible)
+
+    def _end_of(self, damage: Damage) -> float:
+        return next((later.since for later in self.history if later.since > damage.since), float("inf"))
+
+    def _asked(self, process: int, before: float) -> bool:
+        return any(event["rank"] == process and event["at"] < before for event in self.noted("asks"))
+
+    # ---- Waits
+
+    def until(self, ready: Callable[[], object], seconds: float) -> bool:
+        """Reads what processes write until ready() holds; False if it does not within so many seconds."""
+        end = time.monotonic() + seconds
+        while not ready():
+            if (left := end - time.monotonic()) <= 0:
+                return False
+            self._read(left)
+        return True
+
+    def wait(self, seconds: float) -> None:
+        self.until(lambda: False, seconds)
+
+    def wait_for(self, name: str, seconds: float) -> bool:
+        """Until a process notes this anew."""
+        since = time.monotonic()
+        return self.until(lambda: self.noted(name, since), seconds)
+
+    def quorum_goes_on(self) -> bool:
+        """Waits for a step that was begun under the present damage. False at once if no quorum has to make one."""
+        self._read(0)
+        step = max((event["step"] for event in self.noted("sum")), default=0) + 2
+
+        def stepped() -> bool:
+            return any(event["step"] >= step for event in self.noted("sum"))
+
+        self._expect(lambda: stepped() or not self.has_quorum(self.damage), "a quorum that hears each other")
+        return stepped()
+
+    def all_go_on(self) -> None:
+        """Waits for a new sum of all processes that live, which each of them has."""
+        since = time.monotonic()
+
+        def summed() -> bool:
+            sums = [event for event in self.noted("sum", since) if [part[0] for part in event["parts"]] == self.living]
+            return {event["rank"] for event in sums} >= set(self.living)
+
+        self._expect(summed, f"processes {self.living} together, on a whole network,")
+
+    def _expect(self, ready: Callable[[], bool], who: str) -> None:
+        seconds = STALL * self.soon
+        late = max(max(self.late_until) - time.monotonic(), 0)
+
+        def hopeless() -> bool:
+            return all(self._is_out(process) for process in self.living)
+
+        self.until(lambda: ready() or self.noted("ended") or (self.may_end and hopeless()), seconds + late)
+        if not ready():
+            raise Stuck(f"{who} made no step within {seconds:g} s")
+
+    def _is_out(self, process: int) -> bool:
+        own = [event["event"] for event in self.events if event["rank"] == process]
+        return own[-1:] == ["asks"]
+
+    def _read(self, seconds: float) -> None:
+        if not select.select([self._reading], [], [], seconds)[0]:
+            return
+        lines, _, self._unread = (self._unread + os.read(self._reading, 1 << 16)).rpartition(b"\n")
+        for line in lines.decode(errors="replace").splitlines():
+            if events := list(events_of(line)):
+                self.events += events
+            elif line:
+                self._record(line)
+
+    def _record(self, text: str) -> None:
+        self.diary.append((time.monotonic(), text))
+
+    def _change(self, text: str, **damage: Any) -> None:
+        self.history.append(replace(self.damage, since=time.monotonic(), **damage))
+        self._record(text)
+
+    # ---- Processes
+
+    def _start(self, join: str = "", **where: Any) -> None:
+        index = len(self._pids)
+        sys.stdout.flush()
+        if pid := os.fork():
+            self._pids.append(pid)
+            return
+        try:
+            gc.freeze()  # A collection would write to every object of the parent, and so copy all its pages.
+            for stream in (1, 2):
+                os.dup2(self._writing, stream)
+            sys.stderr = os.fdopen(2, "w", buffering=1)
+            ctypes.CDLL(None).prctl(_DEATH_SIGNAL, signal.SIGKILL)
+            self.hosts.enter(self.places[index])
+            for name in ("PYCOLL_HEARTBEAT", "PYCOLL_SILENCE"):
+                os.environ.pop(name, None)
+            settings = {"HEARTBEAT": self.layout.heartbeat, "JOIN": join, "FLIGHT_DIR": self._folder, "SECRET": "test"}
+            os.environ.update({f"PYCOLL_{name}": str(value) for name, value in settings.items() if value})
+            Process(index, self.layout.count, lambda: self.late_until[index]).run(TIMEOUT * self.soon, **where)
+        except BaseException as error:
+            text = f"{type(error).__name__}: {error}"[:1000]
+            traceback.print_exc()
+            note(index, "ended", wrong=isinstance(error, WrongResult), text=text)
+        finally:
+            os._exit(1)
+
+    def _end(self) -> None:
+        self._read(0)
+        for process in self.living[: len(self._pids)]:
+            if ended := os.waitid(os.P_PID, self._pids[process], os.WEXITED | os.WNOHANG | os.WNOWAIT):
+                facts = {"wrong": False, "text": f"exit code or signal {ended.si_status}"}
+                self.events.append({"rank": process, "event": "ended", "at": time.monotonic(), **facts})
+        for pid in self._pids:
+            os.kill(pid, signal.SIGKILL)
+        for pid in self._pids:
+            os.waitpid(pid, 0)
+        os.close(self._reading)
+        os.close(self._writing)
