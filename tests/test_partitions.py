@@ -9,7 +9,7 @@ import pytest
 from faults.network.job import PATIENCE, Job, Layout
 from faults.network.kinds import between
 from faults.network.verdict import run
-from support.namespaces import missing
+from support.namespaces import Hosts, missing
 
 pytestmark = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
 
@@ -17,7 +17,8 @@ SOON = 20.0  # seconds; enough for a machine that does something else, and far l
 
 
 def survive(places: list[int], faults: Callable[[Job], None]) -> Job:
-    job, kind, text = run(Layout(places), faults, SOON)
+    with Hosts(max(places) + 1) as hosts:
+        job, kind, text = run(hosts, Layout(places), faults, SOON)
     assert not kind, f"{kind}: {text}"
     return job
 

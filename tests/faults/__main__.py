@@ -57,6 +57,8 @@ def run(transport: str, args: argparse.Namespace) -> list[Verdict]:
             if verdict.kind:
                 how = f"--transport {transport} --replay {verdict.injection}"
                 print(f"{verdict.kind}: {how}: {verdict.text}\n", flush=True)
+        pool.close()
+        pool.join()  # Workers remove their hosts as they end.
     print(table(verdicts), flush=True)
     return verdicts
 

@@ -1,11 +1,14 @@
-"""A job on hosts of its own: what can be done to it, and what it has to do then."""
+"""A job that has some hosts to itself: what can be done to it, and what it has to do then."""
 
 from __future__ import annotations
 
 import ctypes
+import faulthandler
 import gc
+import itertools
 import mmap
 import os
+import re
 import select
 import signal
 import sys
@@ -14,6 +17,7 @@ import traceback
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -27,7 +31,7 @@ from .quorum import Damage, quorums
 PATIENCE = 2.5  # seconds of silence after which a majority goes on by default
 SOON = 5.0  # seconds in which a removed rank must be told, once the network is whole
 STALL, TIMEOUT = 3, 12  # As multiples of that: the longest wait for a quorum's next steps, and pycoll's timeout.
-_PORT = 20000
+_ports = itertools.cycle(range(20000, 30000))  # The last job's connections may linger on the same hosts.
 _DEATH_SIGNAL = 1  # PR_SET_PDEATHSIG
 
 Event = dict[str, Any]
@@ -44,6 +48,10 @@ class Layout:
     heartbeat: float | None = None
 
     @property
+    def hosts(self) -> int:
+        return max(self.places) + 1
+
+    @property
     def patience(self) -> float:
         return self.heartbeat or PATIENCE
 
@@ -51,9 +59,8 @@ class Layout:
 class Job:
     """Runs inside a `with`. Processes are numbered as they are started: the first ranks, then newcomers."""
 
-    def __init__(self, layout: Layout, soon: float = SOON) -> None:
-        self.layout, self.soon, self.places = layout, soon, list(layout.places)
-        self.hosts = Hosts(max(self.places) + 1)
+    def __init__(self, hosts: Hosts, layout: Layout, soon: float = SOON) -> None:
+        self.hosts, self.layout, self.soon, self.places = hosts, layout, soon, list(layout.places)
         self.history = [Damage(time.monotonic())]
         self.events: list[Event] = []
         self.diary: list[tuple[float, str]] = []  # what was done, and what processes printed
@@ -63,13 +70,13 @@ class Job:
 
     def __enter__(self) -> Job:
         with ExitStack() as stack:
-            stack.enter_context(self.hosts)
             self._folder = stack.enter_context(TemporaryDirectory(prefix="pycoll-test-"))
             self._cuts = stack.enter_context(ExitStack())
             self._reading, self._writing = os.pipe()
             stack.callback(self._end)
+            address = f"{self.hosts.address(self.places[0])}:{next(_ports)}"
             for rank in range(len(self.places)):
-                self._start(rank=rank, size=len(self.places), address=f"{self.hosts.address(self.places[0])}:{_PORT}")
+                self._start(rank=rank, size=len(self.places), address=address)
             self._stack = stack.pop_all()
         return self
 
@@ -207,7 +214,20 @@ class Job:
 
         self.until(lambda: ready() or self.noted("ended") or (self.may_end and hopeless()), seconds + late)
         if not ready():
+            self._record_stacks()
             raise Stuck(f"{who} made no step within {seconds:g} s")
+
+    def _record_stacks(self) -> None:
+        """Where each process is, innermost call first."""
+        for process in self.living:
+            os.kill(self._pids[process], signal.SIGUSR1)
+        self.wait(1)
+        for process in self.living:
+            for thread in Path(self._folder, f"stack.{process}").read_text().split("\n\n"):
+                calls = re.findall(r'/(\w+\.py)", line (\d+) in (\w+)', thread)
+                own = itertools.takewhile(lambda call: call[2] != "_start", calls)
+                if any(call[0] in ("process.py", "continuing.py") for call in calls):
+                    self._record(f"process {process} is in {' < '.join(f'{c} ({f}:{n})' for f, n, c in own)}")
 
     def _is_out(self, process: int) -> bool:
         own = [event["event"] for event in self.events if event["rank"] == process]
@@ -234,11 +254,14 @@ class Job:
 
     def _start(self, join: str = "", **where: Any) -> None:
         index = len(self._pids)
+        stack = Path(self._folder, f"stack.{index}")
+        stack.touch()
         sys.stdout.flush()
         if pid := os.fork():
             self._pids.append(pid)
             return
         try:
+            faulthandler.register(signal.SIGUSR1, stack.open("w"))
             gc.freeze()  # A collection would write to every object of the parent, and so copy all its pages.
             for stream in (1, 2):
                 os.dup2(self._writing, stream)

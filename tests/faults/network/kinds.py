@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection
 from itertools import permutations
 
 from .job import Job
+from .process import PAUSE
 
 Fault = Callable[[Job, random.Random], None]
 
@@ -17,7 +18,7 @@ def between(some: Collection[int], others: Collection[int]) -> list[tuple[int, i
 
 
 def _hosts(job: Job, draw: random.Random) -> list[int]:
-    return draw.sample(range(job.hosts.count), job.hosts.count)
+    return draw.sample(range(job.layout.hosts), job.layout.hosts)
 
 
 # ---- Single faults
@@ -61,12 +62,12 @@ def halve(job: Job, draw: random.Random) -> None:
 
 
 def cut_all(job: Job, draw: random.Random) -> None:
-    job.cut(permutations(range(job.hosts.count), 2))
+    job.cut(permutations(range(job.layout.hosts), 2))
 
 
 def reset(job: Job, draw: random.Random) -> None:
     for _ in range(draw.randint(1, 3)):
-        job.reset(draw.randrange(job.hosts.count))
+        job.reset(draw.randrange(job.layout.hosts))
         job.wait(draw.uniform(0, 0.1))
 
 
@@ -103,7 +104,7 @@ def _in_next_grow(job: Job, draw: random.Random) -> None:
 
 
 def in_grow(job: Job, draw: random.Random) -> None:
-    job.add(draw.randrange(job.hosts.count))
+    job.add(draw.randrange(job.layout.hosts))
     _in_next_grow(job, draw)
 
 
@@ -118,7 +119,7 @@ def before_newcomer(job: Job, draw: random.Random) -> None:
     """The newcomer may reach all members, some or none, and a removed rank finds a job that has grown."""
     draw.choice((kill, *SILENCES))(job, draw)
     job.quorum_goes_on()
-    job.add(draw.randrange(job.hosts.count))
+    job.add(draw.randrange(job.layout.hosts))
     job.wait(0.5)
 
 
@@ -144,7 +145,7 @@ def happen(fault: Fault, job: Job, draw: random.Random) -> None:
     """The fault at any moment of a step, and its end: early, after the quorum has gone on, or never."""
     healing = draw.choice(("early", "late", "late", "never"))
     share = draw.random()
-    job.wait(draw.uniform(0, 0.15))
+    job.wait(draw.uniform(0, PAUSE))
     if draw.random() < 0.5:
         job.wait_for("grows", 1)
     fault(job, draw)

@@ -14,7 +14,7 @@ from ..events import note
 from ..workload import WrongResult, numbers, want
 
 MOST = 8  # processes of a job, newcomers included
-PAUSE = 0.15  # seconds between two steps, in which other jobs have the cores
+PAUSE = 0.2  # seconds between two steps, in which other jobs have the cores
 
 
 class Process:

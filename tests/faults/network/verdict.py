@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+from support.namespaces import Hosts
+
 from .job import SOON, Event, Job, Layout, Stuck
 from .quorum import quorums
 
 
-def run(layout: Layout, faults: Callable[[Job], object], soon: float = SOON) -> tuple[Job, str, str]:
+def run(hosts: Hosts, layout: Layout, faults: Callable[[Job], object], soon: float = SOON) -> tuple[Job, str, str]:
     """Starts a job, calls faults(job), and waits until all go on, if the network is whole then.
 
     Returns the job, and the kind and the text of the worst complaint; both are empty if all is well.
     """
     stuck = ""
-    with Job(layout, soon) as job:
+    with Job(hosts, layout, soon) as job:
         try:
             job.all_go_on()
             job.quorum_goes_on()  # Members learn each other's addresses in their first grow().
