@@ -96,8 +96,8 @@ class Job:
     def cut(self, ways: Iterable[tuple[int, int]]) -> None:
         """Drops what the first host of each pair sends to the second."""
         if new := sorted(set(ways) - self.damage.cuts):
-            self._cuts.enter_context(self.hosts.cut(new))
             self._change(f"cut {new}", cuts=self.damage.cuts.union(new))
+            self._cuts.enter_context(self.hosts.cut(new))
 
     def reset(self, host: int) -> None:
         self._record(f"reset {self.hosts.reset(host)} connections of host {host}")

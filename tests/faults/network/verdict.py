@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 from support.namespaces import Hosts
 
-from .job import SOON, Event, Job, Layout, Stuck
+from .job import SOON, TIMEOUT, Event, Job, Layout, Stuck
 from .quorum import quorums
 
 
@@ -18,6 +18,7 @@ def run(hosts: Hosts, layout: Layout, faults: Callable[[Job], object], soon: flo
     stuck = ""
     with Job(hosts, layout, soon) as job:
         try:
+            job.until(lambda: job.noted("sum") or job.noted("ended"), TIMEOUT * soon)
             job.all_go_on()
             job.quorum_goes_on()  # Members learn each other's addresses in their first grow().
             faults(job)
