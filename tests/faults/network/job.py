@@ -29,6 +29,7 @@ from .process import MOST, Process
 from .quorum import Damage, quorums
 
 PATIENCE = 2.5  # seconds of silence after which a majority goes on by default
+PAUSE = 0.2  # seconds between two steps, in which other jobs have the cores
 SOON = 5.0  # seconds in which a removed rank must be told, once the network is whole
 STALL, TIMEOUT = 3, 12  # As multiples of that: the longest wait for a quorum's next steps, and pycoll's timeout.
 _ports = itertools.cycle(range(20000, 30000))  # The last job's connections may linger on the same hosts.
@@ -65,6 +66,7 @@ class Job:
         self.events: list[Event] = []
         self.diary: list[tuple[float, str]] = []  # what was done, and what processes printed
         self.late_until = memoryview(mmap.mmap(-1, 8 * MOST)).cast("d")  # shared with the processes
+        self._hurried = mmap.mmap(-1, 1)
         self._pids: list[int] = []
         self._unread = b""
 
@@ -96,16 +98,25 @@ class Job:
     def cut(self, ways: Iterable[tuple[int, int]]) -> None:
         """Drops what the first host of each pair sends to the second."""
         if new := sorted(set(ways) - self.damage.cuts):
-            self._change(f"cut {new}", cuts=self.damage.cuts.union(new))
+            self._record(f"cut {new}")
+            since = time.monotonic()
             self._cuts.enter_context(self.hosts.cut(new))
+            self._change("the cut is complete", since=since, cuts=self.damage.cuts.union(new))
 
     def reset(self, host: int) -> None:
         self._record(f"reset {self.hosts.reset(host)} connections of host {host}")
+        self._hurried[0] = 0
 
     def delay(self, process: int, seconds: float) -> None:
         """Keeps a healthy process from its next step, as an evaluation does."""
         self.late_until[process] = time.monotonic() + seconds
         self._record(f"delay {process} by {seconds:.2f} s")
+        self.wait_for("sum", 2 * PAUSE)
+
+    def hurry(self) -> None:
+        """Processes make no pause until the next fault, so that it comes at any point of an operation."""
+        self._hurried[0] = 1
+        self.wait_for("sum", 2 * PAUSE)
 
     def heal(self) -> None:
         self._cuts.close()
@@ -117,6 +128,7 @@ class Job:
         """Starts a newcomer, which is given the addresses of all processes."""
         addresses = {event["rank"]: event["address"] for event in self.noted("members")}
         self.places.append(host)
+        self._hurried[0] = 0
         self._record(f"start {len(self._pids)} on host {host}")
         self._start(",".join(addresses.values()))
 
@@ -247,7 +259,8 @@ class Job:
         self.diary.append((time.monotonic(), text))
 
     def _change(self, text: str, **damage: Any) -> None:
-        self.history.append(replace(self.damage, since=time.monotonic(), **damage))
+        self._hurried[0] = 0
+        self.history.append(replace(self.damage, **{"since": time.monotonic(), **damage}))
         self._record(text)
 
     # ---- Processes
@@ -272,13 +285,16 @@ class Job:
                 os.environ.pop(name, None)
             settings = {"HEARTBEAT": self.layout.heartbeat, "JOIN": join, "FLIGHT_DIR": self._folder, "SECRET": "test"}
             os.environ.update({f"PYCOLL_{name}": str(value) for name, value in settings.items() if value})
-            Process(index, self.layout.count, lambda: self.late_until[index]).run(TIMEOUT * self.soon, **where)
+            Process(index, self.layout.count, lambda: self._pause(index)).run(TIMEOUT * self.soon, **where)
         except BaseException as error:
             text = f"{type(error).__name__}: {error}"[:1000]
             traceback.print_exc()
             note(index, "ended", wrong=isinstance(error, WrongResult), text=text)
         finally:
             os._exit(1)
+
+    def _pause(self, process: int) -> float:
+        return max(self.late_until[process] - time.monotonic(), 0 if self._hurried[0] else PAUSE)
 
     def _end(self) -> None:
         self._read(0)

@@ -6,8 +6,7 @@ import random
 from collections.abc import Callable, Collection
 from itertools import permutations
 
-from .job import Job
-from .process import PAUSE
+from .job import PAUSE, Job
 
 Fault = Callable[[Job, random.Random], None]
 
@@ -83,7 +82,7 @@ def any_fault(job: Job, draw: random.Random) -> None:
 
 def with_late_survivor(job: Job, draw: random.Random) -> None:
     job.delay(draw.choice(job.living), job.layout.patience + draw.uniform(0.5, 3))
-    job.wait(draw.uniform(0.1, 0.3))
+    job.wait(draw.uniform(0, PAUSE))
     draw.choice((kill, *SILENCES))(job, draw)
 
 
@@ -145,9 +144,11 @@ def happen(fault: Fault, job: Job, draw: random.Random) -> None:
     """The fault at any moment of a step, and its end: early, after the quorum has gone on, or never."""
     healing = draw.choice(("early", "late", "late", "never"))
     share = draw.random()
-    job.wait(draw.uniform(0, PAUSE))
-    if draw.random() < 0.5:
-        job.wait_for("grows", 1)
+    if draw.random() < 0.7:
+        job.hurry()
+        job.wait(draw.uniform(0, 0.02))
+    else:
+        job.wait(draw.uniform(0, PAUSE))
     fault(job, draw)
     if job.damage.whole:
         return

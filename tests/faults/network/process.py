@@ -14,14 +14,13 @@ from ..events import note
 from ..workload import WrongResult, numbers, want
 
 MOST = 8  # processes of a job, newcomers included
-PAUSE = 0.2  # seconds between two steps, in which other jobs have the cores
 
 
 class Process:
-    """index: among all processes of the job. late_until: returns the time until which it makes no step."""
+    """index: among all processes of the job. pause: returns the seconds until its next step."""
 
-    def __init__(self, index: int, count: int, late_until: Callable[[], float]) -> None:
-        self.index, self.count, self.late_until = index, count, late_until
+    def __init__(self, index: int, count: int, pause: Callable[[], float]) -> None:
+        self.index, self.count, self.pause = index, count, pause
         self.calls = 0
         self.step, self.fresh = 0, True  # The job's step is known from the first sum after joining.
 
@@ -35,8 +34,7 @@ class Process:
         while True:
             try:
                 self._sum()  # A newcomer comes out of the others' grow(), so this is its first call.
-                time.sleep(PAUSE)
-                time.sleep(max(self.late_until() - time.monotonic(), 0))
+                time.sleep(self.pause())
                 note(self.index, "grows")
                 self.comm.grow()
             except pycoll.PartitionLost as error:
