@@ -67,7 +67,8 @@ def test_any_value_is_taken_or_refused_by_name(read):
         name, text = draw.choice(names), "".join(draw.choices([*"019.e-, sk²", "nan", "on"], k=draw.randint(1, 4)))
         settings = read(**{name: text})
         assert name in settings.refusal or not settings.refusal, (name, text)
-        assert min(settings.timeout, settings.silence, settings.heartbeat, settings.weight, settings.trace.events) > 0
+        assert min(settings.timeout, settings.weight, settings.trace.events) > 0
+        assert all(seconds is None or seconds > 0 for seconds in (settings.silence, settings.heartbeat))
         refused += bool(settings.refusal)
     assert 500 < refused < 1000
 

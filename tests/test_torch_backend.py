@@ -32,7 +32,7 @@ def test_torch_multiprocessing(tmp_path):
 import pycoll.comm.world, torch, torch.distributed as dist, torch.multiprocessing as mp
 
 def main(rank):
-    pycoll.comm.world._LAST_SECONDS = 1
+    pycoll.comm.lifetime._LAST_SECONDS = 1
     for method in ("tcp://localhost:{port}", "file://{tmp_path}/store", "tcp://localhost:{port}"):
         dist.init_process_group("pycoll", method, rank=rank, world_size=2)
         x = torch.full((3,), float(rank))

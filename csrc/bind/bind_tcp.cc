@@ -71,7 +71,12 @@ void bind_tcp(py::module_& m) {
           py::arg("pid"))
       .def("transport", &transport, py::arg("rank"), py::arg("members"), py::arg("addresses"), py::arg("node"),
            py::arg("crowded"), py::arg("round_trip"))
-      .def("linger", [](TcpLink& link) { link.linger(true); }, unlocked);
+      .def(
+          "linger",
+          [](TcpLink& link) {
+            if (!link.in_fork()) link.linger(true);
+          },
+          unlocked);
 }
 
 }  // namespace pycoll::bind

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import operator
-import os
 import weakref
 from collections.abc import Sequence
 from dataclasses import replace
@@ -30,16 +29,13 @@ from ..messages.objects import ObjectCollectives
 from ..messages.requests import announce
 from .device_memory import as_array, cuda_device
 from .exchanges import Exchanges
+from .lifetime import forked, live, register
 from .members import ChangingMembers
 from .point_to_point import PointToPoint
 from .reductions import Reductions
 from .refusal import share
 from .symmetric import SymmetricHeap
 from .traced import Traced
-
-#: All that this process has, for who closes them at exit.
-live: weakref.WeakSet[Communicator] = weakref.WeakSet()
-_pid = os.getpid()  # of the process that made the last one
 
 
 class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, ChangingMembers, Traced):
@@ -53,8 +49,6 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
 
     def __init__(self, group: Group, mpi_handle: int = 0) -> None:
         settings = group.settings
-        global _pid
-        _pid = os.getpid()
         rules = rules_over((group.world or group.node).name, settings.rules)
         self._roster, self._node_of, self._link = group.roster, group.roster.node_of(), group.roster.link
         super().__init__(
@@ -68,7 +62,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         self._within: tuple[weakref.WeakSet[Communicator], ...] = (self._derived,)
         if settings.expects_losses:
             self._set_patience(*patience_of(settings, self.transport))
-        live.add(self)
+        register(self)
         self._begin_trace(group)
         note(State.MEMBER)
         found = self._warm_up()
@@ -239,8 +233,3 @@ def _whole(number: Any, name: str, rank: int) -> int:
 
 def _is_torch_dtype(dtype: Any) -> bool:
     return type(dtype).__module__ == "torch"
-
-
-def forked() -> bool:
-    """True in a fork of a rank, which is not a rank."""
-    return os.getpid() != _pid

@@ -13,7 +13,6 @@ from dataclasses import replace
 from typing import Literal, overload
 
 from ..arguments import check_name
-from ..bootstrap import tcp_link
 from ..bootstrap.arrivals import meet as meet_by_mpi
 from ..bootstrap.group import Group, make_group
 from ..bootstrap.redirect import UnderWay
@@ -25,18 +24,18 @@ from ..environment.job import Job, find_job, job_at, launchers_id
 from ..environment.rank_state import State, note, note_error, own_file
 from ..environment.settings import Settings, transport_named, warn_of_unknown
 from ..environment.variables import checked_seconds
-from ..errors import Error, InvalidArgument
+from ..errors import InvalidArgument
 from ..key import Key
 from ..logger import log, set_rank
 from ..membership import former_members
 from ..membership.join import enter
 from ..membership.join_client import JobEnded
 from ..messages.agreement import headline
-from ..messages.requests import announce
 from ..trace.journal import journal
 from ..trace.observer import observer
-from .communicator import Communicator, forked, live
+from .communicator import Communicator
 from .continuing import ContinuingCommunicator
+from .lifetime import close_all, forked
 
 _AGAIN = 5.0  # seconds between two attempts at an address that another job has
 _LINGER = 0.5  # seconds in which members on other machines call a rank 0 that they miss
@@ -220,33 +219,15 @@ def _make_mpi_world(settings: Settings) -> Communicator:
     return Communicator(meet_by_mpi(start, settings.timeout), mpi.world())
 
 
-#: Seconds that operations get at exit: nobody will look at them any more, but a message may still be on its way.
-_LAST_SECONDS = 10.0
-
-
 @atexit.register
 def _leave() -> None:
-    """At exit: a program that ends with an exception tells its peers at once; any other waits for what is under way.
-
-    Not for long: two ranks may each have a receive that the other will never serve.
-    """
     if forked():
         return
     error = getattr(sys, "last_value", None)
     if error is not None:
         journal().error = headline(error)
         note_error(journal().error)
-    healthy, failed = error is None, False
-    for comm in list(live):
-        try:
-            if error is not None:
-                announce(comm, error)
-            failed |= comm.failed
-            comm.timeout = min(comm.timeout, _LAST_SECONDS)
-            comm.close()
-        except Error:
-            healthy = False
-    tcp_link.linger()
+    healthy, failed = close_all(error)
     if watching := observer():
         watching.end(healthy)
     launcher.finalize(healthy, failed)

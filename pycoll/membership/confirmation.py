@@ -88,7 +88,8 @@ def _most_known(spare: _Spare, timeout: float) -> int:
     """Of all that were interrupted. Uses the spare up."""
     give_up_spares()
     deadline = time.monotonic() + timeout / 2  # others may wait in shrink() already
-    known, survivors = spare.known, Survivors(spare.comm)
+    # Those who were not interrupted have left the spare, so the rest may be too few there although a majority lives.
+    known, survivors = spare.known, Survivors(spare.comm, awaits_healing=False)
     try:
         while True:
             with suppress(PeerFailed):  # one more

@@ -16,12 +16,12 @@ class Survivors(Rendezvous):
     They go over what joined the first of these groups, and its ranks have the numbers that they had there.
     """
 
-    def __init__(self, comm: Communicator) -> None:
+    def __init__(self, comm: Communicator, *, awaits_healing: bool = True) -> None:
         self._names = comm.members
         self._own = comm.rank
         patience = patience_of(comm._settings, comm.transport)
         comm._set_patience(*patience)  # Whoever shrinks wants to go on, whatever the group was made for.
-        self._healing = comm.timeout if patience.needs_quorum else 0.0  # seconds that a partition may take to heal
+        self._healing = comm.timeout if awaits_healing and patience.needs_quorum else 0.0  # seconds
         self._membership = _core.Membership(comm._hand_over())
         self._deadline = 0.0
 

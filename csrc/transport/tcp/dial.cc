@@ -77,7 +77,10 @@ std::string Dial::trouble() const {
         return "connected, but nobody answers, as when the rank is stopped or another program has the port";
       case Why::dropped:
       case Why::stranger: return "somebody else answers there, who does not have this job's key";
-      default: return Socket::Broken{error_}.what();
+      default:
+        return concat(Socket::Broken{error_}.what(), error_ == ENETUNREACH || error_ == EHOSTUNREACH
+                                                         ? ", as when the address is wrong or its host is down"
+                                                         : "");
     }
   };
   return concat(route_.to.text(), ": ", words());

@@ -88,7 +88,7 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
   };
   struct Other {
     tcp::NoteStream notes;
-    bool joined = false;
+    bool joined = false, sends_datagrams = false;
     bool here = false;        // on this node, where others see whether it lives
     bool watched = false;     // gives this rank signs of life, and gets some
     double probed_until = 0;  // It is asked for signs of life until then, though it is not watched.

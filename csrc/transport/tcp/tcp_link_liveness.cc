@@ -15,6 +15,7 @@ constexpr size_t kMostBeats = 1024;   // bytes of heartbeats that may wait in th
 // Seconds, beside a few round trips, that a rank gets to show that it lives after a break: if nobody knows it at its
 // port; if the socket was closed; if the socket was reset, and this rank cannot dial it.
 constexpr double kAfterRefusal = 0.25, kAfterClose = 1, kAfterReset = 5;
+constexpr double kWithoutDatagrams = 2;  // in place of the first, where only a new socket can show it
 constexpr double kFewTrips = 4;
 
 }  // namespace
@@ -27,7 +28,9 @@ void TcpLink::hear_datagrams(size_t socket) {
       refuse();
       continue;
     }
-    if (std::optional<Break>& broken = others_[size_t(hello->from)].broken) broken = Break{Deadline::now()};
+    Other& other = others_[size_t(hello->from)];
+    other.sends_datagrams = true;
+    if (other.broken) other.broken = Break{Deadline::now()};
     hear_heartbeat(hello->from, hello->unheard, hello->asks);
   }
 }
@@ -113,7 +116,9 @@ void TcpLink::judge_break(int rank, double now) {
   const Break& broken = *other.broken;
   if (broken.refused && (closed || (routes.is_verified() && datagrams_.was_refused(rank)))) return lose(rank, true);
   const double waited = now - broken.since - kFewTrips * connections_.round_trip(rank);
-  if ((broken.refused || broken.dropped) && waited > kAfterRefusal) return lose(rank, true);
+  if ((broken.refused || broken.dropped) &&
+      waited > (closed || other.sends_datagrams ? kAfterRefusal : kWithoutDatagrams))
+    return lose(rank, true);
   if (closed ? waited > (routes.is_undialable() ? kAfterRefusal : kAfterClose)
              : routes.is_undialable() && waited > kAfterReset)
     return lose(rank, false);

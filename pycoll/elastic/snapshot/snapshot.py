@@ -18,7 +18,7 @@ import torch
 
 from ...arguments import check_number, check_whole, wait_limit
 from ...comm import Communicator, init
-from ...comm.communicator import forked
+from ...comm.lifetime import forked
 from ...errors import Error, InvalidArgument, MismatchError, PeerFailed, Timeout, error_context
 from ...logger import log
 from ...messages.agreement import agreement, describe
