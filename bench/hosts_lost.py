@@ -49,6 +49,7 @@ def main() -> None:
     args = parser.parse_args()
     if why := missing():
         sys.exit(f"bench/hosts_lost.py: {why}")
+    os.environ.setdefault("PYCOLL_HEARTBEAT", "0.25")  # By default a silent rank is waited for until the timeout.
     with Hosts(args.hosts, args.rate) as hosts:
         if args.calm:
             rows = start(hosts, args.calm, "calm", str(args.calm))

@@ -69,6 +69,8 @@ class Link {
   virtual Life look_at(int rank, const Note& question) = 0;
   // Seconds for which a rank that is suspected has not been heard, or has not heard this one; else 0.
   virtual double silence(int rank) = 0;
+  // Whether more than so many ranks are left in the link, and this one hears most of them.
+  virtual bool hears_majority_beyond(int) { return false; }
   // The address that was tried in vain and the likely cause, if something keeps bytes from the rank; else "".
   virtual std::string trouble(int) { return ""; }
   // Nothing waits for the rank any more, until it is in a new group with this one.

@@ -214,6 +214,7 @@ bool RemotePeers::is_past_patience(int rank) {
 }
 
 // Whether this rank hears more than half of all weight, or half with rank 0. Those that have left do not count.
+// In a part of a job the job's majority counts too, since that will wait for this rank.
 bool RemotePeers::has_quorum() {
   int64_t lead = 0;
   bool hears_first = true;
@@ -224,7 +225,7 @@ bool RemotePeers::has_quorum() {
     lead += heard ? member(peer).weight : -member(peer).weight;
     if (peer == 0) hears_first = heard;
   }
-  return lead > 0 || (lead == 0 && hears_first);
+  return lead > 0 || (lead == 0 && hears_first) || link_.hears_majority_beyond(size());
 }
 
 Note RemotePeers::question_to(int rank) const {

@@ -263,6 +263,42 @@ TEST("all that a rank has sent arrives after it has left and its link has ended"
   }
 }
 
+TEST("a collective with a rank that has closed before it began fails, whichever of the two it is") {
+  for (const size_t closed : {0, 1}) {
+    Job job(2);
+    const auto comms = job.communicators();
+    comms[closed]->close();
+    std::string sentence;
+    try {
+      sum(*comms[1 - closed], 10);
+    } catch (const PeerFailed& error) {
+      sentence = error.what();
+    }
+    CHECK(sentence.find(kLeft) != std::string::npos, closed, sentence);
+  }
+}
+
+TEST("a refusal proves a death only at an address that is known to be the rank's own") {
+  const auto is_trusted = [](const char* caller, bool outran) {
+    tcp::Routes routes;
+    routes.set_place({"here", {"10.0.0.2"}, 7}, {});
+    routes.note_caller({caller, 50'000}, outran);
+    return routes.is_trusted();
+  };
+  CHECK(is_trusted("10.0.0.2", false) && !is_trusted("10.0.0.2", true) && !is_trusted("192.0.2.1", false));
+}
+
+TEST("ranks whose proxy ends their sockets and drops their calls do not take each other for dead") {
+  std::deque<Proxy> proxies;
+  Job job(2, 60, [&](tcp::Place& place, int) {
+    place = {"here", place.hosts, proxies.emplace_back(place.port).port(), {}, {}, ">"};
+  });
+  for (Proxy& proxy : proxies) proxy.break_every(1);
+  const auto all = job.transports();
+  CHECK(eventually([&] { return all[0]->peers().life(1) != Life::alive && all[1]->peers().life(0) != Life::alive; }));
+  CHECK(all[0]->peers().life(1) == Life::silent && all[1]->peers().life(0) == Life::silent);
+}
+
 TEST("a rank that was left out is told, and does not take the others for dead when they leave") {
   Job job(2);
   const auto first = job.transports(), second = job.transports();

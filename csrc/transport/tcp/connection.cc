@@ -10,6 +10,7 @@ namespace {
 
 // Copying fewer bytes than these costs less than asking the system what has arrived.
 constexpr uint64_t kUnasked = 16 << 10;
+constexpr double kLastBytes = 5;  // seconds between two packets from the system of a process that has ended
 
 }  // namespace
 
@@ -153,6 +154,11 @@ void Connection::suspend() {
   suspended_ = true;
 }
 
+void Connection::reset_if_suspended() {
+  const std::lock_guard lock(mutex_);
+  if (suspended_) sever();
+}
+
 // The padding fills a packet, so a way that loses large ones shows before any data are trusted to it.
 void Connection::attach(Socket socket) {
   const std::lock_guard lock(mutex_);
@@ -179,16 +185,18 @@ uint32_t Connection::advance(bool ending) {
   if (state_ == State::greeting && read_preamble()) resume();
   if (state_ == State::replaying) replay();
   const bool carries = state_ == State::replaying || state_ == State::open;
-  if (carries && incoming_total_) drain();
+  if (carries && (incoming_total_ || orphaned_)) drain();
   if (socket_ && (break_ != Break::none || (ending && socket_.has_ended()))) sever();
   if ((incoming_total_ && received_ >= *incoming_total_) || (released_ && discards_)) end();
   if (state_ == State::down && orphaned_) end();
-  return EPOLLRDHUP | (state_ == State::greeting || incoming_total_ ? uint32_t(EPOLLIN) : 0) |
+  return EPOLLRDHUP | (state_ == State::greeting || incoming_total_ || orphaned_ ? uint32_t(EPOLLIN) : 0) |
          (state_ == State::replaying ? uint32_t(EPOLLOUT) : 0);
 }
 
-int Connection::look() {
+int Connection::look(double now) {
   const std::lock_guard lock(mutex_);
+  if (std::exchange(received_at_look_, received_) != received_ || !orphaned_ || moved_ == 0) moved_ = now;
+  if (now - moved_ > kLastBytes) end();
   const bool idle = std::exchange(looked_, written_) == written_;
   if (is_writable() && acknowledged_ < written_) acknowledge(written_);
   if (idle) sent_.shrink();

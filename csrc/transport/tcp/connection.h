@@ -68,16 +68,18 @@ class Connection {
   // Called before the other end is asked for a new socket. It may then drop the old one at any moment, with bytes that
   // its system has just acknowledged, so from now on nothing more is written or forgotten.
   void suspend();
+  // The call has come to nothing. The other end may not know of it, and learns by a reset that it has to dial.
+  void reset_if_suspended();
   // Both ends have agreed to go on over this socket.
   void attach(Socket socket);
   // Does what can be done without waiting. ending: the socket may have broken. Returns the events to call it at.
   uint32_t advance(bool ending);
   // Forgets what has arrived. Returns how often the system has sent the oldest of the rest again in vain.
-  int look();
+  int look(double now);
   // The other end reads no more, and has written so much. All of that is taken from the socket, whether the user reads
   // or not, and then the stream ends.
   void finish(uint64_t total);
-  // No other socket will come: the stream ends with this one.
+  // No other socket will come: the stream ends with this one, or when that has brought nothing for some seconds.
   void orphan();
   // It ends now, and has lost bytes.
   void fail();
@@ -110,7 +112,8 @@ class Connection {
   // Offsets in the stream: given to this socket, known to have arrived, at the last question to the system, and at the
   // last look().
   uint64_t written_ = 0, acknowledged_ = 0, asked_ = 0, looked_ = 0;
-  uint64_t received_ = 0;
+  uint64_t received_ = 0, received_at_look_ = 0;
+  double moved_ = 0;  // when a look last found that it was not orphaned, or had received more
   std::optional<uint64_t> incoming_total_;
   Preamble preamble_{};
   size_t preamble_read_ = 0;  // bytes, with the padding

@@ -96,7 +96,9 @@ bool Connections::admit(const Hello& hello, Socket socket) {
   const Hello answer = authenticator_.answer(hello);
   const iovec from[] = {{const_cast<Hello*>(&answer), sizeof answer}};
   try {
-    const bool outran = entry->wants && entry->attempts && Deadline::now() - entry->since > kHeadStart;
+    // After a break of the notes, an outage is the likelier reason.
+    const bool outran = (is_data(key) || entry->attached == 0) && entry->wants && entry->attempts &&
+                        Deadline::now() - entry->since > kHeadStart;
     routes(hello.from).note_caller(socket.peer_address(), outran);
     if (socket.write(from) != sizeof answer) return true;
   } catch (const Socket::Broken&) {  // The caller has given this attempt up.
@@ -109,12 +111,9 @@ bool Connections::admit(const Hello& hello, Socket socket) {
 }
 
 void Connections::attach(Key key, Entry& entry, Socket socket) {
-  if (entry.dial) entry.dial->socket().reset();
-  entry.dial.reset();
-  entry.wants = entry.asked = false;
+  unwant(key, entry);
   entry.attached = Deadline::now();
   entry.events = 0;
-  wanting_.erase(key);
   entry.connection->attach(std::move(socket));
 }
 
@@ -150,7 +149,10 @@ double Connections::advance(double now) {
   }
   if (now >= next_look_) {
     next_look_ = now + kLookAtAll;
-    for (auto& [key, entry] : entries_) look(key, entry, now);
+    for (auto& [key, entry] : entries_) {
+      look(key, entry, now);
+      if (is_data(key) && peer_of(key).orphaned) due.push_back(key);
+    }
     due.insert(due.end(), wanting_.begin(), wanting_.end());
   }
   const auto next_of = [this](Key key) {
@@ -167,7 +169,10 @@ double Connections::advance(double now) {
 
 // A preamble fills a packet. If it stays away although the small packets before it came, the way loses large ones.
 void Connections::look(Key key, Entry& entry, double now) {
-  if (entry.connection->look() >= kStalled) want(key, entry, 0);
+  const int retransmissions = entry.connection->look(now);
+  if (retransmissions >= kStalled) want(key, entry, 0);
+  if (entry.wants && !entry.asked && retransmissions == 0 && entry.connection->state() == State::open)
+    unwant(key, entry);
   if (entry.connection->state() != State::greeting) return;
   const double waited = now - entry.attached - kSomeTrips * round_trip(rank_of(key));
   const Routes& routes = peer_of(key).routes;
@@ -180,6 +185,18 @@ void Connections::want(Key key, Entry& entry, double delay) {
   entry.since = Deadline::now();
   entry.due = entry.since + delay;
   wanting_.insert(key);
+}
+
+void Connections::unwant(Key key, Entry& entry) {
+  if (entry.dial) entry.dial->socket().reset();
+  entry.dial.reset();
+  entry.wants = entry.asked = false;
+  wanting_.erase(key);
+}
+
+double Connections::seconds_down(int rank) const {
+  const Entry& entry = entries_.at(key_of(rank, 0));
+  return entry.wants ? Deadline::now() - entry.since : 0;
 }
 
 // Each end says once that it has closed a connection. The end that hears it first takes all that was sent before it
@@ -203,9 +220,7 @@ void Connections::tend(Key key, bool ending) {
   if (is_data(key) && (total || state == State::ended) && !std::exchange(entry.closed, true))
     owner_.send(rank, {Word::Kind::close, uint32_t(key), connection.has_failed() ? Word::kLost : total.value_or(0)});
   if (state == State::ended || peer_of(key).orphaned || total == 0u) {
-    entry.dial.reset();
-    entry.wants = false;
-    wanting_.erase(key);
+    unwant(key, entry);
   } else {
     if (state == State::down) want(key, entry, is_data(key) ? kAfterBreak : 0);
     if (entry.wants) dial(key, entry);
@@ -257,6 +272,7 @@ void Connections::advance_dial(Key key, Entry& entry) {
     attach(key, entry, std::move(dial.socket()));
   } else if (dial.step() == Dial::Step::failed) {
     routes.note_failure(dial);
+    entry.connection->reset_if_suspended();
     if (dial.why() == Dial::Why::starved && entry.description.stream == 0) owner_.set_starved(true);
     if (!is_data(key)) owner_.note_failure(rank_of(key), dial);
     const double rounds = double(entry.attempts / routes.round());

@@ -61,6 +61,8 @@ class Connections {
   // Ends all connections with the rank at once.
   void drop(int rank);
 
+  // For how long the connection for notes has needed a new socket.
+  double seconds_down(int rank) const;
   // Whether all has arrived that was written to connections with the rank that are released.
   bool has_delivered(int rank);
   // What keeps bytes from reaching the rank, as far as it shows here; "" if nothing does.
@@ -106,6 +108,7 @@ class Connections {
   SharedConnection add(Key key, const Description& description);
   Entry* find_or_welcome(Key key, const Description& description);
   void want(Key key, Entry& entry, double delay);
+  void unwant(Key key, Entry& entry);
   void tend(Key key, bool ending);
   void dial(Key key, Entry& entry);
   void advance_dial(Key key, Entry& entry);

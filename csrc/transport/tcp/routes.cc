@@ -38,6 +38,12 @@ Route Routes::route(size_t attempt, std::optional<size_t> stream) const {
   return {attempt % 2 ? all[1 + attempt / 2 % (all.size() - 1)] : all.front()};
 }
 
+bool Routes::is_trusted() const {
+  const auto has_caller = [this](const auto& hosts) { return std::ranges::find(hosts, caller_) != hosts.end(); };
+  return verified_ ||
+         (!undialable_ && (!place_.prefix.empty() || has_caller(place_.hosts) || has_caller(place_.unbound)));
+}
+
 void Routes::note_answer(const Route& route) {
   troubles_.clear();
   if (verified_ || !route.interface.empty()) return;

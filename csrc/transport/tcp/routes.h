@@ -38,6 +38,8 @@ class Routes {
   const Address& best() const { return addresses_.front(); }
   // Whether the rank has proven itself at best().
   bool is_verified() const { return verified_.has_value(); }
+  // The same, or nothing speaks against it: the rank has announced the address, or has called from one of its own.
+  bool is_trusted() const;
   // Whether the rank had to call because this one's calls did not get through.
   bool is_undialable() const { return undialable_ && !verified_; }
 

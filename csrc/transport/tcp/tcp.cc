@@ -229,14 +229,13 @@ bool TcpTransport::wait(double seconds) {
 
 // What has been sent still arrives, unless the group has failed: then it would only stand in the way of the next one.
 void TcpTransport::abandon() {
-  abandoned_ = true;
+  visits_->abandon();
   held_.clear();
   for (int peer = 0; peer < size(); ++peer)
     for (const Traffic traffic : {Traffic::collective, Traffic::p2p}) {
       if (peers_.has_failed()) channel(peer, traffic).outgoing.discard();
       channel(peer, traffic) = {};
     }
-  take_visits();
 }
 
 }  // namespace pycoll

@@ -99,7 +99,6 @@ class TcpTransport final : public Transport, private Wakeup {
   std::vector<tcp::Outgoing*> held_;  // with a header that waits for what follows it
   bool waiting_ = false;              // in wait_until(), which looks at the connections for all who test
   bool news_ = false;                 // the link has some that nobody has looked at
-  bool abandoned_ = false;
 };
 
 }  // namespace pycoll

@@ -97,7 +97,7 @@ void TcpTransport::take_visits() {
     if (peer == size() || description.stream >= tcp::Width::kMost ||
         channel(peer, description.traffic).incoming.has(description.stream))
       link_->refuse();
-    else if (!abandoned_ || description.traffic == Traffic::membership)
+    else
       welcome(peer, description, std::move(connection));
   }
   for (const uint64_t name : visits_->take_woken()) move(name, kReadable | EPOLLOUT);

@@ -13,6 +13,7 @@ namespace {
 constexpr double kAsk = 0.5;        // seconds between two questions
 constexpr double kLastWords = 0.5;  // that notes get to arrive after a failure
 constexpr double kLastNotes = 10;   // that they get at the end
+constexpr double kLastData = 60;    // that data get at least, as long as their receiver is heard
 constexpr size_t kKeptLinks = 8, kKeptPorts = 64;
 constexpr size_t kMostNamed = 4;  // ranks that cannot be reached
 constexpr int kPortAttempts = 32;
@@ -86,6 +87,11 @@ TcpLink::~TcpLink() {
 // have. Of older links the ports stay open at least: else it would take all for dead, and go on alone beside them.
 void TcpLink::retire(std::unique_ptr<TcpLink> link) {
   link->linger(false);
+  Retired& all = retired();
+  const std::lock_guard retiring(all.mutex);
+  for (auto& each : all.links)
+    if (each->in_fork()) (void)each.release();
+  std::erase_if(all.links, [](const auto& each) { return !each || !each->has_strays(); });
   if (!link->has_strays()) return;
   {
     const std::lock_guard lock(link->mutex_);
@@ -95,11 +101,6 @@ void TcpLink::retire(std::unique_ptr<TcpLink> link) {
         link->lose(rank, true);
       }
   }
-  Retired& all = retired();
-  const std::lock_guard lock(all.mutex);
-  for (auto& each : all.links)
-    if (each->in_fork()) (void)each.release();
-  std::erase_if(all.links, [](const auto& each) { return !each || !each->has_strays(); });
   all.links.push_back(std::move(link));
   if (all.links.size() <= kKeptLinks) return;
   TcpLink& oldest = *all.links.front();
@@ -213,13 +214,15 @@ void TcpLink::flush() {
 }
 
 void TcpLink::linger(bool interruptible) {
-  const Deadline for_notes = Deadline::after(kLastNotes), for_data = Deadline::after(limits().patience);
+  const Deadline for_notes = Deadline::after(kLastNotes),
+                 for_data = Deadline::after(std::max(limits().patience, kLastData));
   const auto is_done = [&](int rank) {
     const Other& other = others_[size_t(rank)];
     if (!other.joined || other.gone || has_given_up(rank) || other.silence >= limits().patience) return true;
     return (for_notes.passed() || other.notes.flushed()) && connections_.has_delivered(rank);
   };
   std::unique_lock lock(mutex_);
+  if (std::exchange(lingered_in_vain_, true)) return;
   for (int rank = 0; rank < size(); ++rank)
     while (!is_done(rank) && !for_data.passed()) {
       changed_.wait_for(lock, std::chrono::milliseconds(1));
@@ -227,6 +230,7 @@ void TcpLink::linger(bool interruptible) {
       if (interruptible) poll_interrupt();
       lock.lock();
     }
+  lingered_in_vain_ = for_notes.passed();
   lock.unlock();
   flush();
 }
@@ -247,6 +251,17 @@ Link::Life TcpLink::look_at(int rank, const Note& question) {
 double TcpLink::silence(int rank) {
   const std::lock_guard lock(mutex_);
   return others_[size_t(rank)].silence;
+}
+
+bool TcpLink::hears_majority_beyond(int ranks) {
+  const std::lock_guard lock(mutex_);
+  int members = 0, lead = 0;  // in halves of a rank; the first one breaks a tie
+  for (int rank = 0; rank < size(); ++rank) {
+    if (others_[size_t(rank)].gone || has_given_up(rank)) continue;
+    if (rank != rank_) probe(rank);
+    lead += (is_suspected(rank) ? -1 : 1) * (members++ ? 2 : 3);
+  }
+  return members > ranks && lead > 0;
 }
 
 bool TcpLink::has_ended(int rank) {

@@ -52,6 +52,7 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
   void flush() override;
   Life look_at(int rank, const Note& question) override;
   double silence(int rank) override;
+  bool hears_majority_beyond(int ranks) override;
   bool has_ended(int rank) override;
   int first_gone(const std::vector<int>& ranks) override;
   std::string trouble(int rank) override;
@@ -83,6 +84,7 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
   // What is known while the socket for notes has broken and no new one is there.
   struct Break {
     double since;          // or since the rank was last heard, if that was later
+    double probed = 0;     // when it was last asked for a sign of life
     bool refused = false;  // Nobody listens at its port.
     bool dropped = false;  // Whoever listens there does not know this link.
   };
@@ -124,6 +126,7 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
 
   // tcp_link_liveness.cc
   void hear_datagrams(size_t socket);
+  void note_life(int rank);
   void hear_heartbeat(int rank, uint32_t unheard, bool asks);
   void send_heartbeat(int rank, bool asks);
   void probe(int rank);
@@ -148,7 +151,8 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
   std::map<uint32_t, std::shared_ptr<tcp::Visits>> visits_;
   std::condition_variable changed_;  // A rank has joined, or has sent a word.
   int joined_ = 0, ends_ = 0, breaks_ = 0;
-  double next_beat_ = 0, next_judgement_ = 0;
+  double next_beat_ = 0, next_judgement_ = 0, last_break_ = 0;
+  bool lingered_in_vain_ = false;
   std::atomic<uint64_t> refused_{0};
   std::atomic<bool> starved_{false}, stopping_{false};
   std::thread thread_;  // last: what it uses is there

@@ -13,9 +13,11 @@ constexpr int kDatagramsAtOnce = 64;  // so that a flood of them does not hold t
 constexpr double kProbes = 4;         // times the time to a suspicion for which a rank is asked for signs of life
 constexpr size_t kMostBeats = 1024;   // bytes of heartbeats that may wait in the connection to a silent rank
 // Seconds, beside a few round trips, that a rank gets to show that it lives after a break: if nobody knows it at its
-// port; if the socket was closed; if the socket was reset, and this rank cannot dial it.
-constexpr double kAfterRefusal = 0.25, kAfterClose = 1, kAfterReset = 5;
-constexpr double kWithoutDatagrams = 2;  // in place of the first, where only a new socket can show it
+// port; the same where only a new socket can show it; if the socket was closed and calls get no answer.
+constexpr double kAfterRefusal = 0.25, kWithoutDatagrams = 2, kAfterClose = 1;
+constexpr double kProbe = 0.03;       // seconds between two questions meanwhile
+constexpr double kMayHaveGoneOn = 2;  // seconds of silence after which a majority may have left this rank out
+constexpr double kUseless = 3;        // seconds without a socket for notes after which datagrams are no sign of life
 constexpr double kFewTrips = 4;
 
 }  // namespace
@@ -30,9 +32,17 @@ void TcpLink::hear_datagrams(size_t socket) {
     }
     Other& other = others_[size_t(hello->from)];
     other.sends_datagrams = true;
-    if (other.broken) other.broken = Break{Deadline::now()};
-    hear_heartbeat(hello->from, hello->unheard, hello->asks);
+    note_life(hello->from);
+    if (connections_.seconds_down(hello->from) < kUseless)
+      hear_heartbeat(hello->from, hello->unheard, hello->asks);
+    else if (hello->asks)
+      send_heartbeat(hello->from, false);
   }
+}
+
+// Whatever calls have come to, the rank's process still runs.
+void TcpLink::note_life(int rank) {
+  if (std::optional<Break>& broken = others_[size_t(rank)].broken) broken = Break{Deadline::now(), broken->probed};
 }
 
 void TcpLink::hear_heartbeat(int rank, uint32_t unheard, bool asks) {
@@ -101,7 +111,7 @@ void TcpLink::note_failure(int rank, const tcp::Dial& dial) {
   using Why = tcp::Dial::Why;
   std::optional<Break>& broken = others_[size_t(rank)].broken;
   const tcp::Routes& routes = connections_.routes(rank);
-  if (!broken || routes.is_undialable() || dial.route().to != routes.best()) return;
+  if (!broken || !routes.is_trusted() || dial.route().to != routes.best()) return;
   broken->refused |= dial.why() == Why::refused;
   broken->dropped |= dial.why() == Why::dropped || dial.why() == Why::stranger;
   next_judgement_ = 0;
@@ -113,16 +123,17 @@ void TcpLink::judge_break(int rank, double now) {
   Other& other = others_[size_t(rank)];
   const tcp::Routes& routes = connections_.routes(rank);
   const bool closed = other.notes.connection().last_break() == tcp::Connection::Break::closed;
-  const Break& broken = *other.broken;
-  if (broken.refused && (closed || (routes.is_verified() && datagrams_.was_refused(rank)))) return lose(rank, true);
+  Break& broken = *other.broken;
+  // One that had been silent for long may have finished the job without this rank, which must not go on alone then.
+  const bool proven = broken.refused && other.silence < std::min(kMayHaveGoneOn, limits().patience);
+  if (broken.refused && (closed || (routes.is_verified() && datagrams_.was_refused(rank)))) return lose(rank, proven);
   const double waited = now - broken.since - kFewTrips * connections_.round_trip(rank);
-  if ((broken.refused || broken.dropped) &&
-      waited > (closed || other.sends_datagrams ? kAfterRefusal : kWithoutDatagrams))
-    return lose(rank, true);
-  if (closed ? waited > (routes.is_undialable() ? kAfterRefusal : kAfterClose)
-             : routes.is_undialable() && waited > kAfterReset)
-    return lose(rank, false);
-  if (waited < kAfterRefusal) send_heartbeat(rank, true);
+  const double after_refusal = closed || other.sends_datagrams ? kAfterRefusal : kWithoutDatagrams;
+  if ((broken.refused || broken.dropped) && waited > after_refusal) return lose(rank, proven);
+  if (closed && waited > (routes.is_trusted() ? kAfterClose : kAfterRefusal)) return lose(rank, false);
+  if (now - broken.probed < kProbe || waited > kWithoutDatagrams) return;
+  broken.probed = now;
+  send_heartbeat(rank, true);
 }
 
 void TcpLink::lose(int rank, bool ended) {

@@ -37,7 +37,7 @@ void TcpLink::run() {
     if (breaks_ && now >= next_judgement_) {
       for (int rank = 0; rank < size(); ++rank)
         if (others_[size_t(rank)].broken) judge_break(rank, now);
-      next_judgement_ = now + kJudge;
+      next_judgement_ = now + (now - last_break_ < 1 ? kJudge : 10 * kJudge);
     }
     next = std::min(connections_.advance(now), next_beat_);
     if (breaks_) next = std::min(next, next_judgement_);
@@ -89,6 +89,7 @@ void TcpLink::admit_or_refuse(tcp::Visitor visitor) {
   epoll_.drop(visitor.socket.fd());
   const bool proven = visitor.has_greeted() && visitor.hello.purpose == tcp::Hello::Purpose::connect &&
                       authenticator_.accept(visitor.hello);
+  if (proven) note_life(visitor.hello.from);
   if (!proven || !connections_.admit(visitor.hello, std::move(visitor.socket))) refuse();
 }
 
@@ -121,7 +122,9 @@ void TcpLink::attend(int rank) {
     other.heartbeat = tcp::Heartbeat(limits().suspicion, Deadline::now());
     ++joined_;
   }
+  if (connection.state() == State::greeting) note_life(rank);
   if (broken == other.broken.has_value()) return;
+  last_break_ = Deadline::now();
   breaks_ += broken ? 1 : -1;
   other.broken = broken ? std::optional(Break{Deadline::now()}) : std::nullopt;
 }
