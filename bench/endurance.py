@@ -69,7 +69,15 @@ def run(args: argparse.Namespace, folder: Path) -> list[tuple[str, float]]:
     """The faults and their times."""
     draw, faults = random.Random(args.seed), []
     with Hosts(args.ranks, "1gbit") as hosts:
-        script = ["env", "OMP_NUM_THREADS=1", "PYCOLL_HEARTBEAT=0.25", sys.executable, str(HERE / "endurance_rank.py"), str(folder), args.model]
+        script = [
+            "env",
+            "OMP_NUM_THREADS=1",
+            "PYCOLL_HEARTBEAT=0.25",
+            sys.executable,
+            str(HERE / "endurance_rank.py"),
+            str(folder),
+            args.model,
+        ]
         agents = [subprocess.Popen(hosts.on(i, [*script, str(i), *hosts.names])) for i in range(args.ranks)]
         wait_for_members(folder, args.ranks)
         time.sleep(CALM + 2)

@@ -47,8 +47,9 @@ def test_a_farewell_in_shared_memory_does_not_overtake_a_slow_loopback(call, pla
     assert all(end.returncode == 0 for end in ends), ends
 
 
-def test_each_call_as_the_last_before_a_plain_exit():
-    one_of_each = ["--jobs", "11", "--setups", "mixed", "--ends", "exit", "--networks", "calm"]
+@pytest.mark.parametrize("end", ["exit", "multiprocessing"])
+def test_each_call_as_the_last_without_a_close(end):
+    one_of_each = ["--jobs", "11", "--setups", "mixed", "--ends", end, "--networks", "calm"]
     command = [sys.executable, BENCH, *one_of_each, "--waits", "only the root waits", "--mpi-jobs", "0"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0 and "0 of 11 jobs failed" in done.stdout, done

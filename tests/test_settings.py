@@ -19,7 +19,7 @@ def found(folder, endings, pattern):
 
 def test_what_is_read_is_declared():
     in_core = found("csrc", (".cc", ".h"), r'"(PYCOLL_[A-Z_]+)"')
-    in_python = found("pycoll", (".py", ".sh"), r"(?<!cmake\.define\.)\b(PYCOLL_[A-Z_]+)")
+    in_python = found("pycoll", (".py", ".sh"), r"(?<!cmake\.define\.)\b(PYCOLL_[A-Z_]*[A-Z])\b")
     assert in_core | in_python <= {*NAMES, *FROM_COMMAND}
     # What nobody reads elsewhere is read in settings.py itself.
     own = set(re.findall(r'\w\("(PYCOLL_[A-Z_]+[A-Z])"', (ROOT / "pycoll/environment/settings.py").read_text()))

@@ -32,7 +32,7 @@ class Patience(NamedTuple):
 def limits_of(settings: Settings, transport: str) -> Limits:
     if (given := _given(settings, transport)) is not None:
         return Limits(given, given)
-    return Limits(_SUSPICION[transport], min(max(settings.timeout, _LEAST), _MOST))
+    return Limits(_SUSPICION[transport], min(max(settings.timeout, settings.later_timeout, _LEAST), _MOST))
 
 
 def patience_of(settings: Settings, transport: str) -> Patience:

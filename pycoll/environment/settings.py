@@ -78,6 +78,7 @@ class Settings:
     join_port: at which others have known this rank before it rejoined. ports: of its shared port, if it has one.
     job_id: that the user gave. directed: `join` is of a job that the rendezvous address has led to.
     expects_losses: ranks go on when one is lost, so they have less patience with one that is silent or stopped.
+    later_timeout: what replaces `timeout` once the group is made, if anything does.
     cuda_mpi: whether MPI is tried with the memory of CUDA devices; None: if it says that it takes that. refusal: a
     sentence that says what was wrong with all this, or "": make_group() raises it on all ranks. warning: one that
     it logs on rank 0, or "".
@@ -98,6 +99,7 @@ class Settings:
     weight: int = 1
     trace: TraceSettings = field(default_factory=TraceSettings)
     expects_losses: bool = False
+    later_timeout: float = 0
     job: Job | None = None
     join_port: int = 0
     warning: str = ""

@@ -113,7 +113,7 @@ def meet(invitation: Invitation, settings: Settings, kind: Any) -> Any:
     address, _, inner = invitation.address.partition("/")
     job = job_at(invitation.rank, invitation.size, address)
     job = replace(job, id=f"{invitation.address} {invitation.generation}", root=invitation.root, inner=inner)
-    brief = replace(settings, timeout=min(settings.timeout, _MEETING_SECONDS))
+    brief = replace(settings, timeout=min(settings.timeout, _MEETING_SECONDS), later_timeout=settings.timeout)
     with closing(_Meeting(job, brief.timeout, settings.key, settings.ports)) as rendezvous:
         rendezvous.numbers = invitation.numbers
         grown = kind(make_group(rendezvous, brief))

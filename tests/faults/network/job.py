@@ -23,6 +23,8 @@ from typing import Any
 
 from support.namespaces import Hosts
 
+from pycoll.comm import world
+
 from ..events import events_of, note
 from ..workload import WrongResult
 from .process import MOST, Process
@@ -280,6 +282,7 @@ class Job:
                 os.dup2(self._writing, stream)
             sys.stderr = os.fdopen(2, "w", buffering=1)
             ctypes.CDLL(None).prctl(_DEATH_SIGNAL, signal.SIGKILL)
+            world._world = None  # An earlier test may have made one in the parent.
             self.hosts.enter(self.places[index])
             for name in ("PYCOLL_HEARTBEAT", "PYCOLL_SILENCE"):
                 os.environ.pop(name, None)
