@@ -5,12 +5,16 @@ from __future__ import annotations
 import itertools
 import os
 import signal
+import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import pytest
+from faults.network.job import PATIENCE
 from launch import run_forked
 from support.growing_training import Program, run
 from support.survivors import well
@@ -98,6 +102,60 @@ def test_another_one_is_lost_while_they_ask_each_other(letters: int) -> None:
         assert going.allreduce(np.array([1]))[0] == 2
 
     well(run_forked(4, body, 60), {2, 3})
+
+
+def stop_between_halves(comm, victim):
+    """In the next confirmation, the victim alone gets through the first half, and is stopped. Returns what wakes it."""
+    pid, real = int(comm.broadcast(np.array([os.getpid()]), root=victim)[0]), comm.allreduce
+
+    def first_half(*given):
+        del comm.allreduce
+        result = real(*given)
+        if comm.rank == victim:
+            os.kill(pid, signal.SIGSTOP)
+        else:
+            comm.recv(np.zeros(1), victim, tag=99)  # which raises
+        return result
+
+    comm.allreduce = first_half
+    return lambda: os.kill(pid, signal.SIGCONT)
+
+
+@pytest.mark.parametrize("transport", ["shm", "tcp"])
+def test_a_rank_that_is_heard_again_after_the_others_have_decided_is_removed(transport) -> None:
+    def body(comm):
+        going = pycoll.ContinuingCommunicator(comm)
+        going.barrier()
+        wake, shrink = stop_between_halves(comm, 2), comm.shrink
+        comm.shrink = lambda: (wake(), time.sleep(0.3), shrink())[-1]
+        try:
+            going.barrier()
+            going.grow()
+            print(going.allreduce(np.array([1])), going.members)
+        except pycoll.PartitionLost:
+            print("removed")
+
+    said = well(run_forked(3, body, 60, transport=transport, heartbeat=1.5), set())
+    assert [each.strip() for each in said] == ["[2] [0, 1]", "[2] [0, 1]", "removed"]
+
+
+def test_ranks_without_a_quorum_wait_for_the_one_that_knows() -> None:
+    def body(comm):
+        comm._settings = replace(comm._settings, heartbeat=None)
+        going = pycoll.ContinuingCommunicator(comm)
+        going.barrier()
+        wake, recv = stop_between_halves(comm, 0), comm.recv
+
+        def interrupted(*given, **named):
+            threading.Timer(PATIENCE + 2, wake).start()
+            return recv(*given, **named)
+
+        comm.recv = interrupted
+        going.barrier()
+        going.grow()
+        print(going.allreduce(np.array([1])), going.members)
+
+    assert {each.strip() for each in well(run_forked(2, body, 60), set())} == {"[2] [0, 1]"}
 
 
 @pytest.mark.parametrize("kind", ["DistributedOptimizer", "ShardedOptimizer", "LocalSGD", "DiLoCo"])

@@ -31,8 +31,10 @@ void bind_membership(py::module_& m) {
       .def_property_readonly("dropped", &Membership::dropped)
       .def(
           "agree",
-          [](Membership& self, double seconds, double healing) { self.agree(Deadline::after(seconds), healing); },
-          py::arg("seconds"), py::arg("healing"), unlocked)
+          [](Membership& self, double seconds, double healing, bool optional) {
+            self.agree(Deadline::after(seconds), healing, optional);
+          },
+          py::arg("seconds"), py::arg("healing"), py::arg("optional") = false, unlocked)
       .def("allgather", &allgather, py::arg("mine"), py::arg("seconds"))
       .def("leave", &Membership::leave, unlocked);
 }

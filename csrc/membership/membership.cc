@@ -101,8 +101,15 @@ void Membership::begin_anew(int lost, const char* why) const {
                    member.host, "");
 }
 
+// One that has come and left may have been excluded, which says nothing about the need for an agreement.
+bool Membership::has_absent_left(const Waiting& waiting) const {
+  for (int place = 0; place < int(members_.size()); ++place)
+    if (!waiting.came().contains(place) && transport_->peers().has_closed(members_[size_t(place)])) return true;
+  return false;
+}
+
 // Returns when the consensus has a decision.
-void Membership::decide(Consensus& consensus, Deadline deadline, double healing) {
+void Membership::decide(Consensus& consensus, Deadline deadline, double healing, bool optional) {
   Waiting waiting(int(members_.size()), healing);
   const Deadline last = Deadline::after(deadline.left() + kLast);
   double looked = 0;
@@ -112,11 +119,15 @@ void Membership::decide(Consensus& consensus, Deadline deadline, double healing)
       looked = now;
       if (deadline.passed()) waiting.expire();
       const std::vector<Sight> sights = look_around(waiting);
+      const bool is_needless = optional && has_absent_left(waiting);
       // Only after the look: those who went on without this rank have said so before they left.
       if (transport_->peers().is_excluded()) give_up(consensus);
       waiting.look(consensus, sights, now);
       if (consensus.members()) return;
-      if (waiting.gives_up(consensus, sights, now)) give_up(consensus);
+      const bool gives_up = waiting.gives_up(consensus, sights, now);
+      if ((is_needless && consensus.is_cut_off()) || (optional && gives_up && waiting.has_expired()))
+        throw Timeout(concat("shrink: too few ranks have come to agree with ", name_of(transport_->rank())));
+      if (gives_up) give_up(consensus);
       poll_interrupt();
       PYCOLL_CHECK_AS(Timeout, !last.passed(), "shrink: ", name_of(transport_->rank()),
                       " passed its timeout while ranks agreed on who goes on");
@@ -131,7 +142,7 @@ void Membership::decide(Consensus& consensus, Deadline deadline, double healing)
   }
 }
 
-void Membership::agree(Deadline deadline, double healing) {
+void Membership::agree(Deadline deadline, double healing, bool optional) {
   Peers& peers = transport_->peers();
   Weights weights;
   for (const int member : members_) weights.push_back(peers.member(member).weight);
@@ -140,7 +151,7 @@ void Membership::agree(Deadline deadline, double healing) {
     if (member != transport_->rank()) mailbox_.send(member, generation_, Kind::came, "");
   consensus.begin();
   post(consensus, generation_, members_);
-  decide(consensus, deadline, healing);
+  decide(consensus, deadline, healing, optional);
   if (peers.is_excluded()) give_up(consensus);
   post(consensus, generation_, members_);
   if (!consensus.members()->contains(consensus.rank())) give_up(consensus);

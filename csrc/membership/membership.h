@@ -34,7 +34,9 @@ class Membership {
   // The members agree on those who go on, and these are the members from then on. Whoever has not come by the deadline
   // is left out. Raises PartitionLost if the others go on without this rank, or if it has no quorum at the deadline, or
   // once the silences that keep it from one have lasted `healing` seconds.
-  void agree(Deadline deadline, double healing);
+  // optional: ranks that have no need of the agreement leave instead. If too few are there once one has, or at the
+  // deadline, that is no partition, and Timeout is raised.
+  void agree(Deadline deadline, double healing, bool optional = false);
   // Every member's bytes, in their order. Raises PeerFailed if one of them is lost, or has given up on this generation:
   // then it is time to agree again.
   std::vector<std::string> allgather(const std::string& mine, Deadline deadline);
@@ -47,7 +49,8 @@ class Membership {
   void post(Consensus& consensus, uint32_t generation, const std::vector<int>& members);
   void hear_late(const Letter& letter);
   std::vector<Sight> look_around(const Waiting& waiting) const;
-  void decide(Consensus& consensus, Deadline deadline, double healing);
+  void decide(Consensus& consensus, Deadline deadline, double healing, bool optional);
+  bool has_absent_left(const Waiting& waiting) const;
   [[noreturn]] void give_up(const Consensus& consensus) const;
   [[noreturn]] void begin_anew(int lost, const char* why) const;
   std::string name_of(int rank) const;

@@ -108,6 +108,8 @@ class Peers {
 
   // True of a rank that takes part in nothing any more, by its own will, as far as that is known.
   virtual bool has_left(int rank) const { return rank == rank_ && left(); }
+  // The same, also if what the rank has sent before is still on its way.
+  virtual bool has_closed(int rank) const { return has_left(rank); }
   // True once leave() was called.
   bool left() const { return own_->left.load() != 0; }
 

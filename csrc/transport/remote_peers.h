@@ -37,6 +37,9 @@ class RemotePeers final : public Peers {
   void check(const std::vector<int>& awaited, const std::function<bool()>& ready) override;
   [[noreturn]] void expire(const std::vector<int>& awaited) override;
   bool stopped(int rank) const override;
+  bool has_closed(int rank) const override {
+    return has_left(rank) || (on_this_node(rank) && node_->has_left(node_rank_[size_t(rank)]));
+  }
   Life life(int rank) override;
   double silence(int rank) override;
   void set_patience(const Patience& patience) override;

@@ -50,7 +50,7 @@ def confirm(comm: Communicator) -> None:
         spare.known = number
         comm.barrier()
     except LOSSES:
-        if spare is None or _most_known(spare, comm.timeout) < number:
+        if spare is None or _most_known(comm, spare) < number:
             raise
     finally:
         if spare and not spare.comm.closed:
@@ -84,12 +84,11 @@ def _make_spare(comm: Communicator) -> _Spare:
     return _Spare(spare)
 
 
-def _most_known(spare: _Spare, timeout: float) -> int:
-    """Of all that were interrupted. Uses the spare up."""
+def _most_known(comm: Communicator, spare: _Spare) -> int:
+    """Of all that were interrupted, or 0 if they decide without this rank. Uses the spare up."""
     give_up_spares()
-    deadline = time.monotonic() + timeout / 2  # others may wait in shrink() already
-    # Those who were not interrupted have left the spare, so the rest may be too few there although a majority lives.
-    known, survivors = spare.known, Survivors(spare.comm, awaits_healing=False)
+    deadline = time.monotonic() + comm.timeout / 2  # others may wait in shrink() already
+    known, survivors = spare.known, Survivors(spare.comm, optional=True)
     try:
         while True:
             with suppress(PeerFailed):  # one more
@@ -97,9 +96,11 @@ def _most_known(spare: _Spare, timeout: float) -> int:
                 known = max(map(int, survivors.allgather(b"%d" % known)))
                 survivors.allgather(b"")  # nobody leaves before all know the same
                 return known
-    except (PartitionLost, Timeout):
-        # Too few have come. If the others were not interrupted, this rank knows what they do; if it is cut off from
-        # them, its shrink() will say so.
-        return known
+    except Timeout:
+        return known  # Some rank was not interrupted here, so all know the same.
+    except PartitionLost as error:
+        # The others may have decided otherwise, so this rank must not go on with them even if it is heard again.
+        comm._lineage.exclusion = str(error)
+        return 0
     finally:
         survivors.leave()

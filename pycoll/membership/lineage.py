@@ -13,7 +13,7 @@ from ..bootstrap.group import connect
 from ..environment import launcher
 from ..environment.rank_state import publish
 from ..environment.settings import Settings
-from ..errors import InvalidArgument, PeerFailed
+from ..errors import InvalidArgument, PartitionLost, PeerFailed
 from ..logger import log
 from ..messages.agreement import agreement
 from .communicator import Communicator
@@ -35,6 +35,7 @@ class Lineage:
         self.survivors: Survivors | None = None
         self.join_server: JoinServer | None = None
         self.outside = False  # The process is alone until join().
+        self.exclusion = ""  # Why the next shrink() must raise PartitionLost, if that is known before.
 
     @property
     def current(self) -> Any:
@@ -78,6 +79,8 @@ class Lineage:
         before, settings = survivors.generation, dataclasses.replace(comm._settings, timeout=comm.timeout)
         rank_of = {member: rank for rank, member in enumerate(comm.members)}
         try:
+            if self.exclusion:
+                raise PartitionLost(self.exclusion)
             while True:
                 survivors.agree(deadline)
                 if survivors.has_strays:  # They may be in the middle of an operation on arrays here.
@@ -153,6 +156,7 @@ class Lineage:
         if self.join_server and fresh.join_server:  # A process that has joined has told the members of a new one.
             self.join_server.close()
         self.survivors, self.join_server, self.outside = survivors, fresh.join_server or self.join_server, fresh.outside
+        self.exclusion = ""
         self._generation, self._highest = fresh._generation, max(self._highest, *old.members) if survivors else -1
         return successor
 

@@ -85,7 +85,7 @@ class Recovery:
             return comm, gathered.reshape(-1, 3).T
 
         comm, states = repeat("continue", self.comm.shrink(), compare, LOSSES)
-        # Ranks are in different rounds only if one was not heard while a confirmation was decided, and is again.
+        # Ranks are in different rounds only if an outage has outlasted their wait in a confirmation.
         stands = bool(states[0].max() > self._rounds or (states[0] + states[1]).min() > self._rounds)
         attempts = 0 if stands or comm.size < self.comm.size else int(states[2].max()) + 1
         self.comm, self._rounds = comm, self._rounds + stands

@@ -14,14 +14,17 @@ class Survivors(Rendezvous):
     """What groups that follow each other share: the messages by which their ranks agree on the next.
 
     They go over what joined the first of these groups, and its ranks have the numbers that they had there.
+
+    optional: ranks that have no need of an agreement leave the group instead. agree() raises Timeout if too few stay.
     """
 
-    def __init__(self, comm: Communicator, *, awaits_healing: bool = True) -> None:
+    def __init__(self, comm: Communicator, *, optional: bool = False) -> None:
         self._names = comm.members
         self._own = comm.rank
         patience = patience_of(comm._settings, comm.transport)
         comm._set_patience(*patience)  # Whoever shrinks wants to go on, whatever the group was made for.
-        self._healing = comm.timeout if awaits_healing and patience.needs_quorum else 0.0  # seconds
+        self._healing = comm.timeout if patience.needs_quorum else 0.0  # seconds
+        self._optional = optional
         self._membership = _core.Membership(comm._hand_over())
         self._deadline = 0.0
 
@@ -43,7 +46,7 @@ class Survivors(Rendezvous):
     def agree(self, deadline: float) -> None:
         """On who goes on: from here on this is a rendezvous of theirs. deadline: of time.monotonic()."""
         self._deadline = deadline
-        self._membership.agree(max(deadline - time.monotonic(), 0), self._healing)
+        self._membership.agree(max(deadline - time.monotonic(), 0), self._healing, self._optional)
         members = self._membership.members
         self.rank, self.size = members.index(self._own), len(members)
 
