@@ -113,12 +113,13 @@ void Membership::decide(Consensus& consensus, Deadline deadline, double healing,
   Waiting waiting(int(members_.size()), healing);
   const Deadline last = Deadline::after(deadline.left() + kLast);
   double looked = 0;
+  std::vector<Sight> sights(members_.size());
   bool quiet = false;  // all that has come was read: who has ended may have said more before
   while (!consensus.members()) {
     if (const double now = Deadline::now(); quiet && now - looked > kLook) {
       looked = now;
       if (deadline.passed()) waiting.expire();
-      const std::vector<Sight> sights = look_around(waiting);
+      sights = look_around(waiting);
       const bool is_needless = optional && has_absent_left(waiting);
       // Only after the look: those who went on without this rank have said so before they left.
       if (transport_->peers().is_excluded()) give_up(consensus);
@@ -138,6 +139,11 @@ void Membership::decide(Consensus& consensus, Deadline deadline, double healing,
     if (quiet || letter->kind == Kind::gathered) continue;
     const int from = place_of(letter->from, members_);
     waiting.note_arrival(from);
+    // An answer that still called the sender silent would make a rank that has just woken up go on without this one.
+    if (Sight& sight = sights[size_t(from)]; sight.silent && transport_->peers().life(letter->from) == Life::alive) {
+      sight = {};
+      waiting.look(consensus, sights, Deadline::now());
+    }
     if (letter->kind == Kind::consensus) consensus.hear(from, decode(letter->bytes, int(members_.size())));
   }
 }
