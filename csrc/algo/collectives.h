@@ -77,8 +77,8 @@ void pairwise_alltoall(Net& net, ConstBuffer in, const Layout& sent, Buffer out,
 void pairwise_gather(Net& net, ConstBuffer in, Buffer out, int root, const Layout& layout);   // out: root only
 void pairwise_scatter(Net& net, ConstBuffer in, Buffer out, int root, const Layout& layout);  // in: root only
 
-// direct.cc: net.shared() is not null. Each rank copies its input block by block into its bounce buffer, where its
-// peers read it; sums run in rank order and are rounded once.
+// direct.cc: net.shared() or net.devices() is not null. Each rank copies its input block by block into its bounce
+// buffer, where its peers read it; sums run in rank order and are rounded once.
 void direct_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction);
 // first: the rank whose input a sum begins with; those of higher ranks follow, then those below it.
 void direct_reduce_scatter(Net& net, ConstBuffer in, Buffer out, const Layout& layout, Reduction reduction,

@@ -10,6 +10,7 @@
 
 #include "algo/collectives.h"
 #include "algo/local.h"
+#include "algo/pipelined.h"
 #include "core/copy.h"
 #include "kernels/reduce.h"
 
@@ -105,6 +106,7 @@ static void allreduce_pair(Net& net, ConstBuffer in, Buffer out, Reduction reduc
 void direct_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction) {
   if (net.size() == 1) return kernels::reduce_all(out, std::array{in.data}, reduction.op, reduction.divisor);
   if (in.count == 0) return;
+  if (net.devices()) return pipelined::allreduce(net, in, out, reduction);
   if (net.size() == 2) return allreduce_pair(net, in, out, reduction);
   BounceBuffers buffers(net, in.dtype);
   const size_t block = allreduce_block(buffers.elements(), buffers.suited(), in.count, net.size()),
@@ -137,6 +139,7 @@ void direct_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction)
 }
 
 void direct_reduce(Net& net, ConstBuffer in, Buffer out, int root, Reduction reduction) {
+  if (net.devices()) return pipelined::reduce(net, in, out, root, reduction);
   BounceBuffers buffers(net, in.dtype);
   const size_t block = std::min(buffers.block(), in.count);
   for (size_t b = 0; b < blocks_of(in.count, block); ++b) {
@@ -149,6 +152,7 @@ void direct_reduce(Net& net, ConstBuffer in, Buffer out, int root, Reduction red
 }
 
 void direct_broadcast(Net& net, Buffer x, int root) {
+  if (net.devices()) return pipelined::broadcast(net, x, root);
   BounceBuffers buffers(net, x.dtype, x.bytes());
   const size_t block = std::min(buffers.block(), x.count);
   for (size_t b = 0; b < blocks_of(x.count, block); ++b) {
@@ -161,6 +165,7 @@ void direct_broadcast(Net& net, Buffer x, int root) {
 }
 
 void direct_allgather(Net& net, ConstBuffer in, Buffer out, const Layout& layout) {
+  if (net.devices()) return pipelined::allgather(net, in, out, layout);
   BounceBuffers buffers(net, out.dtype, out.bytes());
   const size_t block = std::min(buffers.block(), largest_of(layout));
   for (size_t b = 0; b < blocks_of(largest_of(layout), block); ++b) {
@@ -176,6 +181,7 @@ void direct_allgather(Net& net, ConstBuffer in, Buffer out, const Layout& layout
 }
 
 void direct_gather(Net& net, ConstBuffer in, Buffer out, int root, const Layout& layout) {
+  if (net.devices()) return pipelined::gather(net, in, out, root, layout);
   BounceBuffers buffers(net, in.dtype, out.bytes());
   const size_t block = std::min(buffers.block(), largest_of(layout));
   for (size_t b = 0; b < blocks_of(largest_of(layout), block); ++b) {
@@ -194,6 +200,7 @@ void direct_gather(Net& net, ConstBuffer in, Buffer out, int root, const Layout&
 // In the three below a buffer is divided into one slot a peer.
 
 void direct_scatter(Net& net, ConstBuffer in, Buffer out, int root, const Layout& layout) {
+  if (net.devices()) return pipelined::scatter(net, in, out, root, layout);
   BounceBuffers buffers(net, out.dtype, out.bytes());
   const size_t slot = std::min(buffers.slot(), largest_of(layout));
   for (size_t b = 0; b < blocks_of(largest_of(layout), slot); ++b) {
@@ -210,6 +217,7 @@ void direct_scatter(Net& net, ConstBuffer in, Buffer out, int root, const Layout
 }
 
 void direct_reduce_scatter(Net& net, ConstBuffer in, Buffer out, const Layout& layout, Reduction reduction, int first) {
+  if (net.devices()) return pipelined::reduce_scatter(net, in, out, layout, reduction, first);
   BounceBuffers buffers(net, in.dtype);
   const size_t rank = size_t(net.rank()), slot = std::min(buffers.slot(), largest_of(layout));
   for (size_t b = 0; b < blocks_of(largest_of(layout), slot); ++b) {
@@ -223,6 +231,7 @@ void direct_reduce_scatter(Net& net, ConstBuffer in, Buffer out, const Layout& l
 }
 
 void direct_alltoall(Net& net, ConstBuffer in, const Layout& sent, Buffer out, const Layout& received, size_t most) {
+  if (net.devices()) return pipelined::alltoall(net, in, sent, out, received, most);
   BounceBuffers buffers(net, in.dtype, out.bytes());
   const size_t rank = size_t(net.rank()), slot = std::min(buffers.slot(), most);
   for (size_t b = 0; b < blocks_of(most, slot); ++b) {

@@ -31,12 +31,12 @@ std::vector<int> rail_members(const std::vector<int>& node_of, int rail) {
 
 void reduce_scatter_inside(Net& node, ConstBuffer in, Buffer out, const Layout& layout, Reduction reduction,
                            Scratch& scratch) {
-  if (in.device.is_host() || !node.shared()) return ring_reduce_scatter(node, in, out, layout, reduction, scratch);
+  if (!node.devices()) return ring_reduce_scatter(node, in, out, layout, reduction, scratch);
   direct_reduce_scatter(node, in, out, layout, reduction, (node.rank() + 1) % node.size());  // the ring's order
 }
 
 void allgather_inside(Net& node, Buffer x, const Layout& layout) {
-  if (x.device.is_host() || !node.shared()) return ring_allgather(node, x, layout);
+  if (!node.devices()) return ring_allgather(node, x, layout);
   direct_allgather(node, x[layout[size_t(node.rank())]], x, layout);
 }
 

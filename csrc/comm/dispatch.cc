@@ -157,7 +157,7 @@ void Dispatcher::run_eager(const Call& call, algo::Inputs& inputs) {
 template <class Run>
 void Dispatcher::on_levels(Deadline deadline, Run&& run) {
   Net world(world_, deadline);
-  if (node_ && node_->shared()) node_->shared()->begin(deadline);
+  if (node_ && node_->devices()) node_->devices()->begin(deadline);
   Net node = node_ ? Net(*node_, deadline) : world.among(ranks_of(node_of_, node_of_[size_t(world_.rank())]));
   const int rails = algo::rails_of(node_of_);
   std::optional<Net> across;

@@ -7,8 +7,12 @@ namespace {
 
 class OneKernel {
  public:
-  OneKernel(const Call& call, DeviceBounce& node, const DeviceExchange& exchange)
-      : call_(call), node_(node), exchange_(exchange), reduction_(reduction_of(call, int(exchange.meeting.ranks))) {}
+  OneKernel(const Call& call, DeviceBounce& node, const DeviceExchange& exchange, Deadline deadline)
+      : call_(call),
+        node_(node),
+        exchange_(exchange),
+        deadline_(deadline),
+        reduction_(reduction_of(call, int(exchange.meeting.ranks))) {}
 
   // Into this rank's array what it ends with, from those of all ranks.
   void collect(const std::vector<const std::byte*>& inputs) {
@@ -34,30 +38,35 @@ class OneKernel {
         break;
       default: break;  // a barrier
     }
-    device_runtime().copy_with_peers(exchange_, copies_, OnStream::current().handle());
+    node_.run(exchange_, deadline_, [&](const DeviceExchange& exchange) {
+      device_runtime().copy_with_peers(exchange, copies_, current_stream());
+    });
   }
 
   // dst, and each of `also`, = the sum of `dst.count` elements of all inputs, from element `first` on.
   void reduce(Buffer dst, const std::vector<std::byte*>& also, std::vector<const std::byte*> inputs, size_t first) {
     for (size_t peer = 0; peer < inputs.size(); ++peer) {
       inputs[peer] += first * size_of(dst.dtype);
-      if (peer != exchange_.meeting.rank) node_.note_access(int(peer), dst.bytes());
+      if (peer != exchange_.meeting.rank) node_.note_access(dst.bytes());
     }
-    device_runtime().reduce_with_peers(exchange_, dst, also, inputs, reduction_.op, reduction_.divisor,
-                                       OnStream::current().handle());
+    node_.run(exchange_, deadline_, [&](const DeviceExchange& exchange) {
+      device_runtime().reduce_with_peers(exchange, dst, also, inputs, reduction_.op, reduction_.divisor,
+                                         current_stream());
+    });
   }
 
  private:
   void copy(Buffer to, const std::vector<const std::byte*>& inputs, int peer, size_t first) {
     const std::byte* const from = inputs[size_t(peer)] + first * size_of(to.dtype);
     if (to.count == 0 || to.data == from) return;
-    if (peer != int(exchange_.meeting.rank)) node_.note_access(peer, to.bytes());
+    if (peer != int(exchange_.meeting.rank)) node_.note_access(to.bytes());
     copies_.push_back({to.data, from, to.bytes()});
   }
 
   const Call& call_;
   DeviceBounce& node_;
   const DeviceExchange exchange_;
+  const Deadline deadline_;
   const algo::Reduction reduction_;
   std::vector<DeviceCopy> copies_;
 };
@@ -67,12 +76,12 @@ class OneKernel {
 void one_shot(const Call& call, DeviceBounce& node, Deadline deadline) {
   std::vector<const std::byte*> inputs;
   const DeviceExchange exchange = node.show(gives(call, node.rank()) ? call.in : ConstBuffer{}, inputs, deadline);
-  OneKernel(call, node, exchange).collect(inputs);
+  OneKernel(call, node, exchange, deadline).collect(inputs);
 }
 
 void two_shot(const Call& call, const algo::Places& places, DeviceBounce& node, Deadline deadline) {
   const DeviceExchange exchange = node.exchange(deadline);
-  OneKernel kernel(call, node, exchange);
+  OneKernel kernel(call, node, exchange, deadline);
   if (call.kind != Kind::allreduce) return kernel.collect(places.in);
   const size_t rank = exchange.meeting.rank;
   const Range mine = Partition{call.in.count, places.in.size()}[rank];
@@ -80,7 +89,7 @@ void two_shot(const Call& call, const algo::Places& places, DeviceBounce& node, 
   for (size_t peer = 0; peer < places.out.size(); ++peer) {
     if (peer == rank) continue;
     also.push_back(places.out[peer] + mine.begin * size_of(call.in.dtype));
-    node.note_access(int(peer), mine.count * size_of(call.in.dtype));
+    node.note_access(mine.count * size_of(call.in.dtype));
   }
   kernel.reduce(call.out[mine], also, places.in, mine.begin);
 }

@@ -1,5 +1,6 @@
 #include "comm/runner.h"
 
+#include <algorithm>
 #include <cstring>
 
 #include "algo/local.h"
@@ -26,8 +27,8 @@ CollectiveRunner::CollectiveRunner(Routes host, Routes arrays, Planning planning
     : world_(host.world),
       peers_(host.node ? host.node->peers() : host.world.peers()),
       host_(&host.world == host.node ? host.world.shared() : nullptr),
-      memory_(host_ ? arrays.world.shared() : nullptr),
       devices_(host_ ? devices : nullptr),
+      sharing_(stream ? devices_ != nullptr : host_ != nullptr),
       planning_(std::move(planning)),
       dispatcher_(arrays.world, arrays.node, std::move(node_of), stream),
       zero_copy_(arrays.node ? *arrays.node : arrays.world, devices_),
@@ -74,7 +75,7 @@ void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
   plan_ = &plans_[size_t(call.kind)];
   if (!repeats) *plan_ = plan_of(call, planning_);
   peers_.start(plan_->signature);
-  const bool plain = memory_ && !packed && !plan_->premul && !plan_->widen && !plan_->encoded;
+  const bool plain = sharing_ && !packed && !plan_->premul && !plan_->widen && !plan_->encoded;
   if (call.trace && plain && plan_->eager && plan_->bytes < kTimedBytes)
     call.trace->begin(plan_->signature, ticks());
   else if (call.trace)
@@ -91,7 +92,7 @@ void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
 void CollectiveRunner::prepare_and_run(Call& call, Deadline deadline) {
   const bool prepared = plan_->widen || plan_->premul, packed = !call.pieces_in.empty();
   Call inner = prepared ? prepare(call, plan_->widen) : call;
-  if (memory_) {
+  if (sharing_) {
     Plan plan = plan_of(inner, planning_);
     plan.signature = plan_->signature;
     plan.algo = plan_->algo;
@@ -143,10 +144,10 @@ void CollectiveRunner::carry_out(const Call& call, Algo algo, Deadline deadline)
 
 // Every rank shows on arrival what it means to do, and its whole input or where its arrays are.
 void CollectiveRunner::run_sharing(const Call& inner, const Call& call, const Plan& plan, Deadline deadline) {
-  SharedMemory& memory = *memory_;
+  SharedMemory& memory = *host_;
   const Arrivals arrivals = host_->arrivals();
   const bool eager = plan.eager && !devices_;
-  const size_t allocated = memory.allocated(), on_host = host_->allocated();
+  const size_t allocated = memory.allocated();
   Arrival& own = arrivals[rank()];
   size_t bounce = 0;
   bool placed = false;  // arrays may be reached where they are, and ranks show where that is
@@ -158,10 +159,11 @@ void CollectiveRunner::run_sharing(const Call& inner, const Call& call, const Pl
     Place place{.device = call.device};
     if (placed)
       place = &inner == &call && call.pieces_in.empty() ? zero_copy_.place_of(inner) : zero_copy_.addresses_of(inner);
+    place.captured = call.ordering && call.ordering->captured;
     if (eager) bounce = memory.allocate(plan.bytes);
     if (eager && gives(call, rank()) && !place.in_region && inner.in.count)
       algo::eager_show(memory, memory.bounce(rank(), bounce), inner.in, own_chunk(inner));
-    if (plan.bytes >= SharedMemory::kProbingBytes) memory.allow_probe();
+    if (!devices_ && plan.bytes >= SharedMemory::kProbingBytes) memory.allow_probe();
     static_assert(sizeof place <= sizeof own.payload);
     if (placed || devices_) std::memcpy(own.payload, &place, sizeof place);
   }
@@ -172,7 +174,6 @@ void CollectiveRunner::run_sharing(const Call& inner, const Call& call, const Pl
   for (int peer = 0; peer < size(); ++peer) agreed &= arrivals[peer].signature == plan.signature;
   if (!agreed) {
     memory.take_back(allocated);
-    host_->take_back(on_host);
     Net net(world_, deadline);
     report_mismatch(net, call, plan.signature);
   }
@@ -190,18 +191,11 @@ void CollectiveRunner::run_sharing(const Call& inner, const Call& call, const Pl
   if (devices_ && !plan.encoded && plan.algo != Algo::nccl) {
     std::vector<Device> devices;
     for (const Place& place : places) devices.push_back(place.device);
-    devices_->begin(devices, deadline);
+    devices_->begin(devices, std::ranges::any_of(places, &Place::captured), deadline);
     if (plan.eager) return one_shot(inner, *devices_, deadline);
   }
   if (placed && zero_copy_.run(inner, places, deadline, dispatcher_.scratch())) return;
-  if (!eager || !all_bounce) {
-    // A graph has places of its own in the bounce buffers, which may be somebody else's when it is launched.
-    const bool captured = call.ordering && call.ordering->captured;
-    if (captured) memory.barrier(deadline);
-    carry_out(inner, plan.algo, deadline);
-    if (captured) memory.barrier(deadline);
-    return;
-  }
+  if (!eager || !all_bounce) return carry_out(inner, plan.algo, deadline);
   inputs_.resize(size_t(size()));
   for (int peer = 0; peer < size(); ++peer)
     inputs_[size_t(peer)] = plan.in_arrival ? arrivals[peer].payload : memory.bounce(peer, bounce);

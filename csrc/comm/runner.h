@@ -52,8 +52,8 @@ class CollectiveRunner {
   Transport& world_;             // of the host
   Peers& peers_;                 // those who see what this rank is doing
   SharedMemory* const host_;     // of all ranks, or null; ranks show there what they mean to do
-  SharedMemory* const memory_;   // the same for arrays
-  DeviceBounce* const devices_;  // `memory_`, where devices have them
+  DeviceBounce* const devices_;  // of all ranks, or null
+  const bool sharing_;           // Arrays pass through the memory of one of the two.
   Planning planning_;
   std::array<Plan, kKinds> plans_;  // of the last collective of each kind
   Plan* plan_ = nullptr;            // of the one under way

@@ -34,7 +34,8 @@ struct Place {
   uint32_t in_region = 0, out_region = 0;
   uint64_t in = 0, out = 0;
   Device device = {};
-  bool offered = false;  // peers had best read the private input where it is
+  bool offered = false;   // peers had best read the private input where it is
+  bool captured = false;  // into a CUDA graph
 };
 
 class ZeroCopy {

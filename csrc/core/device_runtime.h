@@ -30,6 +30,12 @@ class DeviceRuntime {
   virtual Device owner(const std::byte* memory) = 0;
   // Where the machine has it, whatever number this process gives it: "0000:3b:00.0".
   virtual std::string bus_address(Device device) = 0;
+  virtual uint32_t multiprocessors(Device device) = 0;
+  // Whether kernels of this process run at the same time as those of others, by a Multi-Process Service.
+  virtual bool has_mps(Device device) = 0;
+
+  // Onto the calling thread's device. It waits for the kernels that run there, as the first launch of each would.
+  virtual void load_kernels() = 0;
 
   // Streams wait for no other stream, the default one included.
   virtual Stream create_stream() = 0;
@@ -79,6 +85,8 @@ class DeviceRuntime {
   // In one kernel: meets the others, then does reduce_all and writes the result to each of `also` as well.
   virtual void reduce_with_peers(const DeviceExchange& exchange, Buffer dst, std::span<std::byte* const> also,
                                  std::span<const std::byte* const> srcs, ReduceOp op, int divisor, Stream stream) = 0;
+  // In one kernel: the pipeline's steps.
+  virtual void run_pipeline(const DevicePipeline& pipeline, Stream stream) = 0;
 
   // The contracts of kernels/reduce.h, to the bit. Sources may be pinned.
   virtual void reduce_all(Buffer dst, std::span<const std::byte* const> srcs, ReduceOp op, int divisor,

@@ -2,21 +2,13 @@
 
 #include <cstring>
 
+#include "transport/shared_memory.h"
+
 namespace pycoll {
-namespace {
 
-// A ring, as in ShmTransport: of three allocations in turn none reaches into another.
-constexpr size_t kAllocationMost = NodeMemory::kBounceBytes / 4;
-// Shown at once: between two meetings a copy has to take longer than they do, and as few bytes as possible to be copied
-// before anybody can begin to read.
-constexpr size_t kBlockBytes = 1 << 20;
-constexpr size_t kAlignment = 256;
-
-}  // namespace
-
-void DeviceBounce::begin(const std::vector<Device>& devices, Deadline deadline) {
+void DeviceBounce::begin(const std::vector<Device>& devices, bool captured, Deadline deadline) {
   memory_ = &memories_->of(devices, node_, deadline);
-  allocated_ = &memory_->allocated;
+  hosts_meet_ = memory_->takes_turns() && !captured;
 }
 
 void DeviceBounce::begin(Deadline deadline) {
@@ -28,7 +20,7 @@ void DeviceBounce::begin(Deadline deadline) {
   std::vector<Device> devices(size_t(node_.size()));
   for (int peer = 0; peer < node_.size(); ++peer)
     std::memcpy(&devices[size_t(peer)], arrivals[peer].payload, sizeof own);
-  begin(devices, deadline);
+  begin(devices, false, deadline);
 }
 
 DeviceExchange DeviceBounce::exchange(Deadline deadline) const {
@@ -45,24 +37,43 @@ DeviceExchange DeviceBounce::show(ConstBuffer own, std::vector<const std::byte*>
           .half = NodeMemory::kHalfStage};
 }
 
-void DeviceBounce::barrier(Deadline deadline) {
-  device_runtime().copy_with_peers({.meeting = memory_->meeting(deadline)}, {}, stream_.handle());
+// Where ranks take turns on a device, a kernel that waits for another rank's keeps that one from running for a whole
+// time slice. An operation also begins and ends with such a meeting, since graphs count the halves of the buffers on
+// the devices, and may be using either one.
+void DeviceBounce::meet_on_hosts(Deadline deadline) {
+  stream_.synchronize(deadline, "a collective of ranks that share a device");
+  node_.shared()->barrier(deadline);
 }
 
-size_t DeviceBounce::allocate(size_t bytes) {
-  const size_t rounded = (bytes + kAlignment - 1) / kAlignment * kAlignment;
-  if (*allocated_ + rounded > NodeMemory::kBounceBytes) *allocated_ = 0;
-  const size_t place = *allocated_;
-  *allocated_ += rounded;
-  return place;
+void DeviceBounce::run(const DeviceExchange& exchange, Deadline deadline,
+                       const std::function<void(const DeviceExchange&)>& launch) {
+  if (!hosts_meet_) return launch(exchange);
+  meet_on_hosts(deadline);
+  if (exchange.half) {
+    if (exchange.shown_bytes)
+      device_runtime().copy(exchange.stage, exchange.shown, exchange.shown_bytes, stream_.handle());
+    meet_on_hosts(deadline);
+  }
+  launch({});
+  meet_on_hosts(deadline);
 }
 
-size_t DeviceBounce::bounce_bytes() const {
-  return kAllocationMost;
-}
-
-size_t DeviceBounce::block_bytes() const {
-  return kBlockBytes;
+void DeviceBounce::run(const DeviceRouting& routing, Deadline deadline) {
+  const size_t ranks = size_t(node_.size());
+  DevicePipeline pipeline{.meeting = memory_->meeting(deadline), .routing = routing, .meets = !hosts_meet_};
+  pipeline.slot = DevicePipeline::kRegionBytes / ranks / DevicePipeline::kTileBytes * DevicePipeline::kTileBytes;
+  for (int peer = 0; peer < node_.size(); ++peer) {
+    pipeline.inboxes[peer] = memory_->inbox(peer);
+    const bool is_source = (size_t(peer) + ranks - routing.first) % ranks < routing.sources;
+    if (peer != rank()) note_access(routing.received[peer].bytes + (is_source ? routing.reduced : 0));
+  }
+  const uint32_t steps = pipeline.steps();
+  for (; pipeline.first_step < steps; pipeline.first_step = pipeline.end_step) {
+    if (hosts_meet_) meet_on_hosts(deadline);
+    pipeline.end_step = hosts_meet_ ? pipeline.first_step + 1 : steps;
+    device_runtime().run_pipeline(pipeline, stream_.handle());
+  }
+  if (hosts_meet_) meet_on_hosts(deadline);
 }
 
 }  // namespace pycoll

@@ -1,6 +1,7 @@
-// The devices of a node's ranks: what their kernels meet in and pass arrays through. No host waits: the devices wait
-// for each other.
+// The devices of a node's ranks: what their kernels meet in and pass arrays through. The devices wait for each other;
+// the hosts do that for them only where ranks take turns on a device.
 #pragma once
+#include <functional>
 #include <memory>
 #include <vector>
 
@@ -8,12 +9,12 @@
 #include "core/device_stream.h"
 #include "device/node_memory.h"
 #include "device/watch.h"
-#include "transport/shared_memory.h"
+#include "transport/shared_devices.h"
 #include "transport/transport.h"
 
 namespace pycoll {
 
-class DeviceBounce final : public SharedMemory {
+class DeviceBounce final : public SharedDevices {
  public:
   DeviceBounce(Transport& node, DeviceStream& stream, std::shared_ptr<NodeMemories> memories)
       : node_(node),
@@ -22,8 +23,8 @@ class DeviceBounce final : public SharedMemory {
         watch_(node.peers(), stream.device(), *memories_) {}
 
   int rank() const { return node_.rank(); }
-  // At the start of an operation, by all ranks. devices: of all, if they have told each other.
-  void begin(const std::vector<Device>& devices, Deadline deadline);
+  // At the start of an operation, by all ranks. devices: of all, if they have told each other. captured: by any rank.
+  void begin(const std::vector<Device>& devices, bool captured, Deadline deadline);
   void begin(Deadline deadline) override;
 
   // What a kernel needs to work together with those of the other ranks, on arrays that they reach where they are; or
@@ -32,12 +33,10 @@ class DeviceBounce final : public SharedMemory {
   DeviceExchange show(ConstBuffer own, std::vector<const std::byte*>& inputs, Deadline deadline) const;
   static constexpr size_t kMostShown = NodeMemory::kHalfStage;
 
-  void barrier(Deadline deadline) override;
-  size_t allocate(size_t bytes) override;
-  std::byte* bounce(int peer, size_t place) override { return memory_->bounce(peer) + place; }
-  size_t bounce_bytes() const override;
-  size_t block_bytes() const override;
-  void note_access(int, size_t bytes) override { node_.account(bytes); }
+  // Calls `launch` with the exchange, or with an empty one if the hosts do what it asks for.
+  void run(const DeviceExchange& exchange, Deadline deadline, const std::function<void(const DeviceExchange&)>& launch);
+  void run(const DeviceRouting& routing, Deadline deadline) override;
+  void note_access(size_t bytes) { node_.account(bytes); }
 
   // At the end of an operation: until the stream has come here, somebody looks whether its peers are still there. After
   // one that was captured into a graph, from now on: nobody knows when the graph is launched.
@@ -46,10 +45,13 @@ class DeviceBounce final : public SharedMemory {
   }
 
  private:
+  void meet_on_hosts(Deadline deadline);
+
   Transport& node_;
   DeviceStream& stream_;
   const std::shared_ptr<NodeMemories> memories_;
   NodeMemory* memory_ = nullptr;  // of the operation
+  bool hosts_meet_ = false;       // in the operation
   DeviceWatch watch_;
 };
 

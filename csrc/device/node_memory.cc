@@ -14,10 +14,10 @@
 namespace pycoll {
 namespace {
 
-// A part: the rank's row of cells, its stage, its bounce buffer.
+// A part: the rank's row of cells, its stage, its inbox.
 constexpr size_t kPage = 4096;
-constexpr size_t kStageAt = kPage, kBounceAt = kStageAt + 2 * NodeMemory::kHalfStage;
-constexpr size_t kPartBytes = kBounceAt + NodeMemory::kBounceBytes;
+constexpr size_t kStageAt = kPage, kInboxAt = kStageAt + 2 * NodeMemory::kHalfStage;
+constexpr size_t kPartBytes = kInboxAt + DevicePipeline::kInboxBytes;
 static_assert(DeviceMeeting::kMostRanks * sizeof(uint64_t) <= kPage);
 
 // What every rank says, by rank.
@@ -93,6 +93,7 @@ Leftovers& leftovers() {
 NodeMemory::NodeMemory(Transport& node, Device device, Deadline deadline)
     : rank_(node.rank()), ranks_(node.size()), tickets_(device, 2 * sizeof(uint32_t)) {
   leftovers().release();
+  divide_devices(node, device, deadline);
   Net net(node, deadline);
   bool reached = false;
   for (const PeerMemory::Way way : PeerMemory::kWays) reached = reached || open_parts(node, device, way, deadline);
@@ -101,6 +102,22 @@ NodeMemory::NodeMemory(Transport& node, Device device, Deadline deadline)
   device_runtime().pin(host_->data(), host_->bytes());
   for (int rank = 0; rank < ranks_; ++rank)
     parts_.push_back(reached ? own_->parts()[size_t(rank)] : host_->data() + pages + size_t(rank) * kPartBytes);
+}
+
+// A multiprocessor has room for one block of any kernel, so ranks that share a device divide those among them.
+void NodeMemory::divide_devices(Transport& node, Device device, Deadline deadline) {
+  struct Seat {
+    std::array<char, 32> bus;
+    int32_t pid, has_mps;
+  };
+  Seat own{{}, int32_t(getpid()), device_runtime().has_mps(device)};
+  device_runtime().bus_address(device).copy(own.bus.data(), own.bus.size());
+  Net net(node, deadline);
+  const std::vector<Seat> seats = gather(net, own);
+  for (const Seat& one : seats)
+    for (const Seat& other : seats) takes_turns_ |= one.bus == other.bus && one.pid != other.pid && !one.has_mps;
+  const auto sharing = uint32_t(std::ranges::count(seats, own.bus, &Seat::bus));
+  blocks_ = std::clamp(device_runtime().multiprocessors(device) / sharing, 1u, DeviceMeeting::kMostBlocks);
 }
 
 // Whether every rank reaches the parts of all others.
@@ -159,15 +176,15 @@ DeviceMeeting NodeMemory::meeting(Deadline deadline) const {
   meeting.tickets = reinterpret_cast<uint32_t*>(tickets_.own());
   meeting.gave_up = &life(rank_).gave_up;
   meeting.patience = uint64_t((std::min(deadline.left(), kMost) + kLonger) * 1e9);
-  meeting.rank = uint32_t(rank_), meeting.ranks = uint32_t(ranks_);
+  meeting.rank = uint32_t(rank_), meeting.ranks = uint32_t(ranks_), meeting.blocks = blocks_;
   return meeting;
 }
 
 std::byte* NodeMemory::stage(int rank) const {
   return parts_[size_t(rank)] + kStageAt;
 }
-std::byte* NodeMemory::bounce(int rank) const {
-  return parts_[size_t(rank)] + kBounceAt;
+std::byte* NodeMemory::inbox(int rank) const {
+  return parts_[size_t(rank)] + kInboxAt;
 }
 
 void NodeMemory::give_up() {

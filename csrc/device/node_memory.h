@@ -18,7 +18,6 @@ namespace pycoll {
 class NodeMemory {
  public:
   static constexpr size_t kHalfStage = 256 << 10;  // of the two that a rank shows short arrays in
-  static constexpr size_t kBounceBytes = 16 << 20;
 
   // Made by all ranks of the node together, with none left over of an earlier operation. device: this rank's.
   NodeMemory(Transport& node, Device device, Deadline deadline);
@@ -29,19 +28,22 @@ class NodeMemory {
   DeviceMeeting meeting(Deadline deadline) const;
   // Of any rank, where this one's kernels reach them.
   std::byte* stage(int rank) const;
-  std::byte* bounce(int rank) const;
+  std::byte* inbox(int rank) const;
+  // Whether some ranks share a device on which only one of them runs at a time.
+  bool takes_turns() const { return takes_turns_; }
   // This rank's kernels wait for nobody any more; whether one of them has decided that by itself, or been told.
   void give_up();
   bool gave_up() const;
-
-  size_t allocated = 0;  // of each bounce buffer
 
  private:
   struct Life;  // a page of the host's memory for each rank
   Life& life(int rank) const;
   bool open_parts(Transport& node, Device device, PeerMemory::Way way, Deadline deadline);
+  void divide_devices(Transport& node, Device device, Deadline deadline);
 
   const int rank_, ranks_;
+  uint32_t blocks_ = 1;  // of a kernel that waits for others
+  bool takes_turns_ = false;
   std::unique_ptr<PeerMemory> own_;  // null: parts are the host's
   PeerMemory tickets_;               // of this rank's kernels alone
   std::shared_ptr<Segment> host_;

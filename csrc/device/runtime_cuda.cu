@@ -7,6 +7,7 @@
 #include "core/device_stream.h"
 #include "device/virtual_memory.h"
 #include "kernels/device/copy_cuda.h"
+#include "kernels/device/pipeline_cuda.h"
 #include "kernels/device/reduce_cuda.h"
 #include "kernels/device/runtime_cuda.h"
 
@@ -54,6 +55,20 @@ class CudaRuntime final : public DeviceRuntime {
     PYCOLL_CUDA(cudaDeviceGetPCIBusId(address, sizeof address, device.cuda));
     return address;
   }
+  uint32_t multiprocessors(Device device) override {
+    int count;
+    PYCOLL_CUDA(cudaDeviceGetAttribute(&count, cudaDevAttrMultiProcessorCount, device.cuda));
+    return uint32_t(count);
+  }
+  // Before CUDA 12.3 the question is refused. To say no is always safe.
+  bool has_mps(Device device) override {
+    constexpr auto kMpsEnabled = cudaDeviceAttr(133);  // cudaDevAttrMpsEnabled
+    int enabled = 0;
+    if (cudaDeviceGetAttribute(&enabled, kMpsEnabled, device.cuda) != cudaSuccess) cudaGetLastError();
+    return enabled != 0;
+  }
+
+  void load_kernels() override { kernels::cuda::load_kernels(); }
 
   // Work of collectives is to begin before what was enqueued for later: others wait for it.
   Stream create_stream() override {
@@ -141,6 +156,9 @@ class CudaRuntime final : public DeviceRuntime {
   void reduce_with_peers(const DeviceExchange& exchange, Buffer dst, std::span<std::byte* const> also,
                          std::span<const std::byte* const> srcs, ReduceOp op, int divisor, Stream stream) override {
     kernels::cuda::reduce_with_peers(exchange, dst, also, srcs, op, divisor, stream);
+  }
+  void run_pipeline(const DevicePipeline& pipeline, Stream stream) override {
+    kernels::cuda::run_pipeline(pipeline, stream);
   }
 
   void reduce_all(Buffer dst, std::span<const std::byte* const> srcs, ReduceOp op, int divisor,

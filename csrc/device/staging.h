@@ -35,8 +35,7 @@ class Staging final : public Transport {
   void abandon() override;
 
   Peers& peers() override { return inner_.peers(); }
-  SharedMemory* shared() override { return bounce_.get(); }
-  DeviceBounce* devices() { return bounce_.get(); }
+  DeviceBounce* devices() override { return bounce_.get(); }
   // At the end of an operation.
   void watch(Deadline deadline, bool captured) {
     if (bounce_) bounce_->watch(deadline, captured);

@@ -5,6 +5,7 @@
 
 #include "trace/phases.h"
 #include "transport/head_start.h"
+#include "transport/shared_devices.h"
 #include "transport/shared_memory.h"
 #include "transport/transport.h"
 
@@ -89,6 +90,7 @@ class Net {
 
   // Memory common to all members, or null; a subgroup of a transport has none.
   SharedMemory* shared() const { return members_.empty() ? transport_.shared() : nullptr; }
+  SharedDevices* devices() const { return members_.empty() ? transport_.devices() : nullptr; }
   Deadline deadline() const { return deadline_; }
 
  private:

@@ -37,8 +37,6 @@ class SharedMemory {
  public:
   virtual ~SharedMemory() = default;
 
-  // At the start of an operation for which ranks have not shown each other an arrival.
-  virtual void begin(Deadline deadline) { (void)deadline; }
   // Returns when every rank has called it; memory written before is visible after.
   virtual void barrier(Deadline deadline) = 0;
   // Who came last to the last barrier, by its number in the job; -1: this rank did.
@@ -55,8 +53,8 @@ class SharedMemory {
   // How much of an array is best shown at once.
   virtual size_t block_bytes() const { return 64 << 10; }
   // How far allocations have come, and back to there: of an operation in which ranks have allocated differently.
-  size_t allocated() const { return *allocated_; }
-  void take_back(size_t allocated) { *allocated_ = allocated; }
+  size_t allocated() const { return allocated_; }
+  void take_back(size_t allocated) { allocated_ = allocated; }
   // Which stores into a bounce buffer bring data to a peer sooner.
   virtual Stores bounce_stores() const { return Stores::ordinary; }
 
@@ -80,8 +78,7 @@ class SharedMemory {
   Arrival* arrivals_ = nullptr;  // two a rank, used in turn
   uint32_t barriers_ = 0;
   int last_to_come_ = -1;
-  size_t own_allocated_ = 0;
-  size_t* allocated_ = &own_allocated_;  // of others too, where they share the buffers
+  size_t allocated_ = 0;
 };
 
 }  // namespace pycoll

@@ -12,6 +12,7 @@
 
 namespace pycoll {
 
+class SharedDevices;
 class SharedMemory;
 class Wakeup;
 
@@ -74,6 +75,8 @@ class Transport {
   virtual Peers& peers() = 0;
   // Memory that all ranks can read in place, or null.
   virtual SharedMemory* shared() { return nullptr; }
+  // The same where arrays are in the memory of devices.
+  virtual SharedDevices* devices() { return nullptr; }
   // Notified when a message of the users' may have moved on, or null where nobody does: then it is to be tested for.
   virtual Wakeup* wakeup() { return nullptr; }
   // Collective, at the start: ranks that share a machine try out what it is like. Says what was found.

@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "core/device_runtime.h"
+#include "core/partition.h"
 #include "kernels/reduce.h"
 
 namespace late {
@@ -27,6 +28,9 @@ class LateDevice : public DeviceRuntime {
   Device use(Device) override { return {}; }
   Device owner(const std::byte*) override { return {0}; }
   std::string bus_address(Device) override { return "0000:01:00.0"; }
+  uint32_t multiprocessors(Device) override { return 1; }
+  bool has_mps(Device) override { return false; }
+  void load_kernels() override {}
 
   Stream create_stream() override {
     const std::lock_guard lock(mutex_);
@@ -110,6 +114,14 @@ class LateDevice : public DeviceRuntime {
             if (dst.count) std::memcpy(copy, dst.data, dst.bytes());
         }));
   }
+  // Each step begins with a meeting, which only the first one does not need.
+  void run_pipeline(const DevicePipeline& pipeline, Stream stream) override {
+    const std::lock_guard lock(mutex_);
+    const auto plan = std::make_shared<DevicePipeline>(pipeline);
+    for (uint32_t step = plan->first_step; step < plan->end_step; ++step)
+      put(stream, together({.meeting = plan->meeting, .half = DevicePipeline::kHalfBytes},
+                           [plan, step](size_t read) { take_step(*plan, step, read); }));
+  }
 
   void reduce_all(Buffer dst, std::span<const std::byte* const> srcs, ReduceOp op, int divisor,
                   Stream stream) override {
@@ -145,6 +157,29 @@ class LateDevice : public DeviceRuntime {
   };
   using Queue = std::deque<std::function<bool()>>;  // false: it has to wait
 
+  static void take_step(const DevicePipeline& plan, size_t step, size_t read) {
+    const DeviceRouting& routing = plan.routing;
+    const size_t rank = plan.meeting.rank, ranks = plan.meeting.ranks, slot = plan.slot;
+    const size_t written = DevicePipeline::kHalfBytes - read, lag = routing.sources ? 2 : 1;
+    const size_t results = routing.sources ? DevicePipeline::kRegionBytes : 0;
+    const auto segment = [&](size_t bytes, size_t age) {
+      return step < age ? Range{} : segment_of({0, bytes}, step - age, slot);
+    };
+    std::vector<const std::byte*> sources;
+    for (size_t s = 0; s < routing.sources; ++s)
+      sources.push_back(plan.inboxes[rank] + read + (routing.first + s) % ranks * slot);
+    for (size_t peer = 0; peer < ranks; ++peer) {
+      std::byte* const out = plan.inboxes[peer] + written + rank * slot;
+      if (const Range part = segment(routing.sent[peer].bytes, 0); part.count)
+        std::memcpy(out, routing.sent[peer].data + part.begin, part.count);
+      if (const Range part = segment(routing.received[peer].bytes, lag); part.count)
+        std::memcpy(routing.received[peer].data + part.begin, plan.inboxes[rank] + read + results + peer * slot,
+                    part.count);
+      if (const Range part = segment(routing.reduced, 1); part.count && routing.receivers >> peer & 1)
+        kernels::reduce_all({out + results, part.count / size_of(routing.dtype), routing.dtype}, sources, routing.op,
+                            routing.divisor);
+    }
+  }
   // Goes on, each time it is asked, as far as the other ranks let it.
   static std::function<bool()> together(const DeviceExchange& exchange, std::function<void(size_t shift)> work) {
     return [exchange, work = std::move(work), arrival = uint64_t(0), shift = size_t(0), done = false]() mutable {

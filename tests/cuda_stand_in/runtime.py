@@ -7,6 +7,7 @@ import ctypes
 import functools
 import os
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +50,8 @@ def library() -> ctypes.CDLL:
     loaded = ctypes.CDLL(str(LIBRARY))
     loaded.cudaGetErrorName.restype = ctypes.c_char_p
     loaded.stand_in_launches.restype = ctypes.c_uint64
+    loaded.stand_in_spent_slices.restype = ctypes.c_uint64
+    loaded.stand_in_take_calls.restype = ctypes.c_char_p
     loaded.stand_in_has_context.restype = ctypes.c_bool
     return loaded
 
@@ -94,6 +97,18 @@ def has_context(device: int) -> bool:
 def launches() -> int:
     """Kernels launched by this process."""
     return int(library().stand_in_launches())
+
+
+def calls_of(work: Callable[[], object]) -> list[str]:
+    """The names of the runtime's calls that this thread makes in work()."""
+    library().stand_in_take_calls()
+    work()
+    return library().stand_in_take_calls().decode().split()
+
+
+def spent_slices() -> int:
+    """Time slices at whose end a kernel of this process was waiting for another."""
+    return int(library().stand_in_spent_slices())
 
 
 def configure(**settings: object) -> None:

@@ -36,11 +36,11 @@ def sums_again_and_again() -> None:
 
 @case
 def beside_operations_that_are_still_read() -> None:
-    """A graph shows its arrays in the same place each time, wherever the operations before it have theirs."""
+    """A graph takes the halves of the inboxes in turn with the operations before and after it."""
     stream, count = Stream(), 100_000
     x, y = (DeviceArray(np.zeros(count, F), stream=stream) for _ in range(2))
     graph = Graph(stream, lambda: comm.allreduce(x))
-    for turn in range(2 * (16 << 20) // y.nbytes):
+    for turn in range(12):
         x.set(turn)
         y.set(turn + 1)
         comm.allreduce(y)

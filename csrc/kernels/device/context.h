@@ -9,10 +9,14 @@
 
 #ifdef __CUDACC__
 #define PYCOLL_DEVICE __device__ inline
-#define PYCOLL_UNROLL _Pragma("unroll")       // so that arrays are registers
-#define PYCOLL_NO_UNROLL _Pragma("unroll 1")  // so that they are few
+#define PYCOLL_IN_PLACE __attribute__((always_inline))    // or a kernel's parameter is copied to the stack
+#define PYCOLL_FOR_BOTH _Pragma("nv_exec_check_disable")  // before a template that calls what only one of them has
+#define PYCOLL_UNROLL _Pragma("unroll")                   // so that arrays are registers
+#define PYCOLL_NO_UNROLL _Pragma("unroll 1")              // so that they are few
 #else
 #define PYCOLL_DEVICE inline
+#define PYCOLL_IN_PLACE
+#define PYCOLL_FOR_BOTH
 #define PYCOLL_UNROLL
 #define PYCOLL_NO_UNROLL
 #endif

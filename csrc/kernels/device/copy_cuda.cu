@@ -28,7 +28,7 @@ void copy_with_peers(const DeviceExchange& exchange, std::span<const DeviceCopy>
   std::ranges::copy(copies, body.copy);
   uint64_t most = exchange.shown_bytes;
   for (const DeviceCopy& copy : copies) most = std::max(most, uint64_t(copy.bytes));
-  Machine(stream).run_with_peers(most / (kThreads * kThreadBytes) + 1, exchange.meeting.ranks, body);
+  Machine(stream).run(exchange.meeting.grid_for(most / (kThreads * kThreadBytes) + 1), body);
 }
 
 }  // namespace pycoll::kernels::cuda

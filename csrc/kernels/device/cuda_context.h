@@ -66,6 +66,9 @@ __global__ void __launch_bounds__(kThreads) run_body(const Body body) {
   body(on);
 }
 
+template <class Body>
+const bool kRegistered = cuda::register_kernel(reinterpret_cast<const void*>(run_body<Body>));
+
 // Kernels one after the other on a stream.
 class Machine {
  public:
@@ -77,20 +80,10 @@ class Machine {
   }
   template <class Body>
   void run(uint64_t blocks, const Body& body) {
+    (void)kRegistered<Body>;
     if (blocks == 0) return;
     run_body<<<unsigned(blocks), kThreads, 0, stream_>>>(body);
     PYCOLL_CUDA(cudaGetLastError());
-  }
-  // A kernel that meets those of other ranks. All of its blocks, and of every other rank's, find room at the same time,
-  // even if all ranks share this device: none waits for one that cannot begin.
-  template <class Body>
-  void run_with_peers(uint64_t blocks, uint32_t ranks, const Body& body) {
-    int processors, each;
-    int device;
-    PYCOLL_CUDA(cudaGetDevice(&device));
-    PYCOLL_CUDA(cudaDeviceGetAttribute(&processors, cudaDevAttrMultiProcessorCount, device));
-    PYCOLL_CUDA(cudaOccupancyMaxActiveBlocksPerMultiprocessor(&each, run_body<Body>, kThreads, 0));
-    run(std::clamp<uint64_t>(blocks, 1, std::max(uint64_t(1), uint64_t(processors) * each / ranks)), body);
   }
 
  private:

@@ -2,7 +2,7 @@
 // works together with others (core/device_meeting.h).
 //
 // No rank needs more room on a device than one block to be waited for by the others: a kernel's blocks that wait are so
-// few that those of all ranks fit, even if all ranks share one device (Machine::run_with_peers).
+// few that those of all ranks fit, even if all ranks share one device (DeviceMeeting::blocks).
 //
 // docs/kernels.md says what each of these accesses orders, and tests/cpp/test_meeting.cc runs them on threads.
 #pragma once
@@ -19,29 +19,60 @@ PYCOLL_DEVICE void arrive(C& on, const DeviceMeeting& at, uint64_t arrival) {
   if (peer < at.ranks && peer != at.rank) on.signal(&at.cells[peer][at.rank], arrival);
 }
 
+// Until a cell has come to `arrival`; false if this rank gives up before.
+template <class C>
+PYCOLL_DEVICE bool await_cell(C& on, const DeviceMeeting& at, const uint64_t* cell, uint64_t arrival) {
+  constexpr uint32_t kLooks = 64;  // at a cell, for each one at the clock and over the bus
+  uint64_t began = 0;
+  for (uint32_t looks = 1; on.observe(cell) < arrival; ++looks) {
+    if (looks % kLooks == 0) {
+      if (on.observe(at.gave_up)) return false;
+      const uint64_t now = on.nanoseconds();
+      if (!began) began = now;
+      if (now - began > at.patience) {
+        on.signal(at.gave_up, 1);
+        return false;
+      }
+    }
+    on.relax();
+  }
+  return true;
+}
+
 // Until all have come as often as this rank, or it gives up. Each peer is awaited by one thread; sync() passes on to
 // the block what they have seen.
 template <class C>
 PYCOLL_DEVICE void await(C& on, const DeviceMeeting& at, uint64_t arrival) {
-  constexpr uint32_t kLooks = 64;  // at a cell, for each one at the clock and over the bus
   const uint32_t peer = on.thread();
-  if (peer < at.ranks && peer != at.rank) {
-    const uint64_t* const cell = &at.cells[at.rank][peer];
-    uint64_t began = 0;
-    for (uint32_t looks = 1; on.observe(cell) < arrival; ++looks) {
-      if (looks % kLooks == 0) {
-        if (on.observe(at.gave_up)) break;
-        const uint64_t now = on.nanoseconds();
-        if (!began) began = now;
-        if (now - began > at.patience) {
-          on.signal(at.gave_up, 1);
-          break;
-        }
-      }
-      on.relax();
-    }
-  }
+  if (peer < at.ranks && peer != at.rank) await_cell(on, at, &at.cells[at.rank][peer], arrival);
   on.sync();
+}
+
+// Shared memory of a kernel that meets others many times.
+struct Absences {
+  uint32_t count;
+};
+
+// For such a kernel, before its first meet(): the number of the last meeting.
+template <class C>
+PYCOLL_DEVICE uint64_t begin_meetings(C& on, const DeviceMeeting& at) {
+  if (on.thread() == 0) on.template shared<Absences>().count = 0;
+  return on.observe(&at.cells[at.rank][at.rank]);
+}
+
+// A barrier of all blocks of all ranks. False in the whole block if this rank has given up: it must not go on then, or
+// its peers would take what it sends for a result.
+template <class C>
+PYCOLL_DEVICE bool meet(C& on, const DeviceMeeting& at, uint64_t arrival) {
+  const uint32_t peer = on.thread();
+  if (last_block(on, &at.tickets[0])) {
+    if (peer == at.rank) at.tickets[0] = 0;  // No block draws again before it has seen this thread's signal.
+    if (peer < at.ranks) on.signal(&at.cells[peer][at.rank], arrival);
+  }
+  uint32_t& absences = on.template shared<Absences>().count;
+  if (peer < at.ranks && !await_cell(on, at, &at.cells[at.rank][peer], arrival)) on.add(&absences, 1u);
+  on.sync();
+  return absences == 0;
 }
 
 // `count` words, by the whole grid.

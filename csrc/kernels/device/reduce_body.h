@@ -3,6 +3,8 @@
 // A thread has several vectors of 16 bytes of each array, and loads those of the next source before it adds up these.
 // Where the arrays' addresses differ modulo 16, and before and behind their whole vectors, it has single elements.
 #pragma once
+#include "core/dtype.h"
+#include "core/op.h"
 #include "kernels/device/context.h"
 #include "kernels/device/half.h"
 #include "kernels/device/meeting.h"
@@ -43,6 +45,60 @@ struct Float16 {
 
 template <class E>
 using ValueOf = decltype(E::read({}));
+
+// --- Which of them, and which operator, a reduction has. The host chooses a kernel by this, and a kernel a loop.
+
+PYCOLL_FOR_BOTH template <class E, class Use>
+PYCOLL_IN_PLACE PYCOLL_ELEMENT void with_bitwise(ReduceOp op, const Use& use) {
+  switch (op) {
+    case ReduceOp::band: return use.template operator()<E, And>();
+    case ReduceOp::bor: return use.template operator()<E, Or>();
+    default: return use.template operator()<E, Xor>();
+  }
+}
+
+PYCOLL_FOR_BOTH template <class E, class Use>
+PYCOLL_IN_PLACE PYCOLL_ELEMENT void with_arithmetic(ReduceOp op, const Use& use) {
+  switch (op) {
+    case ReduceOp::sum: return use.template operator()<E, Sum>();
+    case ReduceOp::prod: return use.template operator()<E, Prod>();
+    case ReduceOp::min: return use.template operator()<E, Min>();
+    default: return use.template operator()<E, Max>();
+  }
+}
+
+// Calls use<E, Op>(). op and dtype: as kernel_of() gives them.
+PYCOLL_FOR_BOTH template <class Use>
+PYCOLL_IN_PLACE PYCOLL_ELEMENT void with_reduction(ReduceOp op, DType dtype, const Use& use) {
+  if (dtype == DType::boolean) return with_bitwise<Bool>(op, use);
+  if (op == ReduceOp::band || op == ReduceOp::bor || op == ReduceOp::bxor) {
+    switch (dtype) {
+      case DType::i8:
+      case DType::u8: return with_bitwise<Direct<uint8_t>>(op, use);
+      case DType::i16:
+      case DType::u16: return with_bitwise<Direct<uint16_t>>(op, use);
+      case DType::i32:
+      case DType::u32: return with_bitwise<Direct<uint32_t>>(op, use);
+      default: return with_bitwise<Direct<uint64_t>>(op, use);
+    }
+  }
+  switch (dtype) {
+    case DType::f16: return with_arithmetic<Float16>(op, use);
+    case DType::bf16: return with_arithmetic<BFloat16>(op, use);
+    case DType::f32: return with_arithmetic<Direct<float>>(op, use);
+    case DType::f64: return with_arithmetic<Direct<double>>(op, use);
+    case DType::i8: return with_arithmetic<Direct<int8_t>>(op, use);
+    case DType::i16: return with_arithmetic<Direct<int16_t>>(op, use);
+    case DType::i32: return with_arithmetic<Direct<int32_t>>(op, use);
+    case DType::i64: return with_arithmetic<Direct<int64_t>>(op, use);
+    case DType::u8: return with_arithmetic<Direct<uint8_t>>(op, use);
+    case DType::u16: return with_arithmetic<Direct<uint16_t>>(op, use);
+    case DType::u32: return with_arithmetic<Direct<uint32_t>>(op, use);
+    case DType::u64: return with_arithmetic<Direct<uint64_t>>(op, use);
+    case DType::c64: return use.template operator()<Direct<Complex<float>>, Prod>();
+    default: return use.template operator()<Direct<Complex<double>>, Prod>();
+  }
+}
 
 // --- Who has which elements.
 
@@ -139,6 +195,32 @@ struct Extent {
   }
 };
 
+// What a thread has of (source(0) op source(1) op ...) / divisor.
+template <class E, class Op, bool whole, class Source>
+PYCOLL_DEVICE Rows<typename E::Stored, whole> reduce_rows(const Source& source, uint32_t sources, int32_t divisor,
+                                                          Place at) {
+  using Part = Rows<typename E::Stored, whole>;
+  Part now, next{};  // Without a value it would keep its registers through all loops around this.
+  now.load(source(0), at);
+  if (sources > 1) next.load(source(1), at);
+  ValueOf<E> sum[Part::count];
+  PYCOLL_UNROLL
+  for (uint32_t i = 0; i < Part::count; ++i) sum[i] = E::read(now.get(i));
+  for (uint32_t s = 1; s < sources; ++s) {
+    now = next;
+    if (s + 1 < sources) next.load(source(s + 1), at);
+    PYCOLL_UNROLL
+    for (uint32_t i = 0; i < Part::count; ++i) sum[i] = Op::combine(sum[i], E::read(now.get(i)));
+  }
+  if (divisor != 1) {
+    PYCOLL_UNROLL
+    for (uint32_t i = 0; i < Part::count; ++i) sum[i] = divide(sum[i], divisor);
+  }
+  PYCOLL_UNROLL
+  for (uint32_t i = 0; i < Part::count; ++i) now.put(i, E::write(sum[i]));
+  return now;
+}
+
 // --- The kernels.
 
 // dst = (src[0] op src[1] op ...) / divisor. All of an element is read before it is written, so dst may be a source.
@@ -160,26 +242,7 @@ struct Reduce {
   // What a thread has of the result. shift: of all sources, in bytes.
   template <bool whole>
   PYCOLL_DEVICE Rows<Stored, whole> result(Place at, uint64_t shift) const {
-    using Part = Rows<Stored, whole>;
-    Part now, next;
-    now.load(src[0] + shift, at);
-    if (sources > 1) next.load(src[1] + shift, at);
-    ValueOf<E> sum[Part::count];
-    PYCOLL_UNROLL
-    for (uint32_t i = 0; i < Part::count; ++i) sum[i] = E::read(now.get(i));
-    for (uint32_t s = 1; s < sources; ++s) {
-      now = next;
-      if (s + 1 < sources) next.load(src[s + 1] + shift, at);
-      PYCOLL_UNROLL
-      for (uint32_t i = 0; i < Part::count; ++i) sum[i] = Op::combine(sum[i], E::read(now.get(i)));
-    }
-    if (divisor != 1) {
-      PYCOLL_UNROLL
-      for (uint32_t i = 0; i < Part::count; ++i) sum[i] = divide(sum[i], divisor);
-    }
-    PYCOLL_UNROLL
-    for (uint32_t i = 0; i < Part::count; ++i) now.put(i, E::write(sum[i]));
-    return now;
+    return reduce_rows<E, Op, whole>([&](uint32_t s) { return src[s] + shift; }, sources, divisor, at);
   }
 };
 

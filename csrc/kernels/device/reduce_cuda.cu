@@ -69,59 +69,13 @@ template <class E, class Op>
 void launch_reduce(const Job& job) {
   ReduceWithPeers<E, Op> body{body_of<E, Op>(job), *job.exchange, uint32_t(job.also.size())};
   std::ranges::copy(job.also, body.also);
-  Machine(job.stream).run_with_peers(body.reduce.extent.blocks, body.exchange.meeting.ranks, body);
+  Machine(job.stream).run(body.exchange.meeting.grid_for(body.reduce.extent.blocks), body);
 }
 
 template <class E>
 void scale(const Job& job) {
   const Scale<E> body{job.dst, job.srcs[0], ValueOf<E>(job.factor), extent_of<typename E::Stored>(job)};
   Machine(job.stream).run(body.extent.blocks, body);
-}
-
-template <class E>
-Launch bitwise(ReduceOp op) {
-  switch (op) {
-    case ReduceOp::band: return reduce<E, And>;
-    case ReduceOp::bor: return reduce<E, Or>;
-    default: return reduce<E, Xor>;
-  }
-}
-
-template <class E>
-Launch arithmetic(ReduceOp op) {
-  switch (op) {
-    case ReduceOp::sum: return reduce<E, Sum>;
-    case ReduceOp::prod: return reduce<E, Prod>;
-    case ReduceOp::min: return reduce<E, Min>;
-    default: return reduce<E, Max>;
-  }
-}
-
-template <class T>
-Launch integer(ReduceOp op) {
-  const bool bits = op == ReduceOp::band || op == ReduceOp::bor || op == ReduceOp::bxor;
-  return bits ? bitwise<Direct<BitsOf<T>>>(op) : arithmetic<Direct<T>>(op);
-}
-
-Launch reduction_of(Kernel kernel) {
-  switch (kernel.dtype) {
-    case DType::f16: return arithmetic<Float16>(kernel.op);
-    case DType::bf16: return arithmetic<BFloat16>(kernel.op);
-    case DType::f32: return arithmetic<Direct<float>>(kernel.op);
-    case DType::f64: return arithmetic<Direct<double>>(kernel.op);
-    case DType::i8: return integer<int8_t>(kernel.op);
-    case DType::i16: return integer<int16_t>(kernel.op);
-    case DType::i32: return integer<int32_t>(kernel.op);
-    case DType::i64: return integer<int64_t>(kernel.op);
-    case DType::u8: return integer<uint8_t>(kernel.op);
-    case DType::u16: return integer<uint16_t>(kernel.op);
-    case DType::u32: return integer<uint32_t>(kernel.op);
-    case DType::u64: return integer<uint64_t>(kernel.op);
-    case DType::boolean: return bitwise<Bool>(kernel.op);
-    case DType::c64: return reduce<Direct<Complex<float>>, Prod>;
-    case DType::c128: return reduce<Direct<Complex<double>>, Prod>;
-  }
-  return nullptr;
 }
 
 // What collectives are mostly asked for has a kernel that does it all; null: of the others.
@@ -168,7 +122,9 @@ Job job_of(Buffer dst, std::span<const std::byte* const> srcs, ReduceOp op, int 
 }  // namespace
 
 void reduce_all(Buffer dst, std::span<const std::byte* const> srcs, ReduceOp op, int divisor, Stream stream) {
-  reduction_of(kernel_of(op, dst.dtype))(job_of(dst, srcs, op, divisor, stream));
+  const Job job = job_of(dst, srcs, op, divisor, stream);
+  const Kernel kernel = kernel_of(op, dst.dtype);
+  with_reduction(kernel.op, kernel.dtype, [&]<class E, class Op>() { reduce<E, Op>(job); });
 }
 
 void reduce_with_peers(const DeviceExchange& exchange, Buffer dst, std::span<std::byte* const> also,

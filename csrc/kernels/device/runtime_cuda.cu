@@ -3,6 +3,7 @@
 #include <cstdint>
 #include <map>
 #include <mutex>
+#include <vector>
 
 #include "core/error.h"
 #include "kernels/device/runtime_cuda.h"
@@ -12,6 +13,11 @@ namespace {
 
 std::string version_text(int version) {
   return concat(version / 1000, ".", version % 1000 / 10);
+}
+
+std::vector<const void*>& known_kernels() {
+  static std::vector<const void*> all;
+  return all;
 }
 
 // After these the process can do nothing more on the device.
@@ -93,6 +99,16 @@ void* driver_function(const char* name) {
 
 int runtime_version() {
   return CUDART_VERSION;
+}
+
+bool register_kernel(const void* function) {
+  known_kernels().push_back(function);
+  return true;
+}
+
+void load_kernels() {
+  cudaFuncAttributes attributes;
+  for (const void* const function : known_kernels()) PYCOLL_CUDA(cudaFuncGetAttributes(&attributes, function));
 }
 
 unsigned most_blocks() {

@@ -17,6 +17,11 @@ int device_count();
 void* driver_function(const char* name);
 int runtime_version();  // as CUDA counts: 13000 is 13.0
 
+// Every kernel makes itself known, when the module is loaded.
+bool register_kernel(const void* function);
+// Loads them all onto the current device, which CUDA would do at the first launch of each.
+void load_kernels();
+
 // Enough blocks of 256 threads to fill every multiprocessor of the current device (2048 threads each).
 unsigned most_blocks();
 

@@ -139,9 +139,9 @@ size_t ShmTransport::allocate(size_t bytes) {
   // One word has the places in both rings, so that take_back() restores both.
   const bool is_short = lines <= shm::kShortMost;
   const size_t shift = is_short ? 32 : 0, ring = is_short ? shm::kShortRing : shm::kBounceBytes;
-  size_t place = uint32_t(*allocated_ >> shift);
+  size_t place = uint32_t(allocated_ >> shift);
   if (place + lines > ring) place = 0;
-  *allocated_ = (*allocated_ & ~(size_t(UINT32_MAX) << shift)) | (place + lines) << shift;
+  allocated_ = (allocated_ & ~(size_t(UINT32_MAX) << shift)) | (place + lines) << shift;
   if (!is_short) return place;
   // The next call is likely to be as long as this one.
   for (size_t at = place + lines; at < place + 2 * lines; at += shm::kLine)

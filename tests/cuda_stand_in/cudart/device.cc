@@ -103,7 +103,7 @@ CUDA_API cudaGetDeviceProperties(cudaDeviceProp* all, int device) {
 CUDA_API cudaDeviceGetAttribute(int* value, cudaDeviceAttr attribute, int device) {
   cudaDeviceProp all;
   if (const cudaError_t error = cudaGetDeviceProperties(&all, device)) return error;
-  switch (attribute) {
+  switch (int(attribute)) {
     case cudaDevAttrMaxThreadsPerBlock: *value = all.maxThreadsPerBlock; break;
     case cudaDevAttrMaxSharedMemoryPerBlock: *value = int(all.sharedMemPerBlock); break;
     case cudaDevAttrMaxSharedMemoryPerBlockOptin: *value = int(all.sharedMemPerBlockOptin); break;
@@ -115,6 +115,7 @@ CUDA_API cudaDeviceGetAttribute(int* value, cudaDeviceAttr attribute, int device
     case cudaDevAttrComputeCapabilityMinor: *value = all.minor; break;
     case cudaDevAttrAsyncEngineCount: *value = all.asyncEngineCount; break;
     case cudaDevAttrPciBusId: *value = all.pciBusID; break;
+    case 133: *value = settings().turns.empty(); break;  // cudaDevAttrMpsEnabled, since CUDA 12.3
     case cudaDevAttrPciDeviceId:
     case cudaDevAttrPciDomainId:
     case cudaDevAttrComputeMode:

@@ -32,6 +32,11 @@ STAND_IN_API void stand_in_report_to(int file);
 STAND_IN_API bool stand_in_has_context(int device);
 // Kernels launched by this process.
 STAND_IN_API uint64_t stand_in_launches();
+// Calls of the runtime that this thread has made, by name, with a newline after each; and forgets them. The first time
+// there are none: only from then on are they kept.
+STAND_IN_API const char* stand_in_take_calls();
+// Time slices at whose end a kernel of this process was waiting for another.
+STAND_IN_API uint64_t stand_in_spent_slices();
 // In a forked process: forgets what the parent did, so that devices can be used. CUDA has nothing like it: there, a
 // child of a process that has used a device has none.
 STAND_IN_API void stand_in_forget();

@@ -8,9 +8,11 @@
 #include <regex>
 #include <thread>
 
+#include "kernel_parameter.h"
 #include "kernel_watch.h"
 #include "runtime.h"
 #include "settings.h"
+#include "turns.h"
 
 namespace stand_in {
 namespace {
@@ -64,6 +66,10 @@ struct Launch {
 };
 thread_local std::vector<Launch> pushed;
 
+void want_kernel_image() {
+  refuse_if(settings().capability < 80, cudaErrorNoKernelImageForDevice);
+}
+
 void want_configuration(const Launch& how) {
   const dim3 &grid = how.grid, &block = how.block;
   const bool fits = grid.x && grid.y && grid.z && grid.x <= 0x7fffffff && grid.y <= 65535 && grid.z <= 65535 &&
@@ -73,22 +79,9 @@ void want_configuration(const Launch& how) {
   refuse_if(how.shared > 48 << 10, cudaErrorInvalidValue);
 }
 
-// The parameter as the device sees it. Its addresses of device memory become those that work on streams uses.
-std::shared_ptr<uint64_t[]> parameter_of(const void* body, size_t bytes, const Call& call, int device) {
-  const std::shared_ptr<uint64_t[]> words(new uint64_t[bytes / 8 + 1]);
-  std::memcpy(words.get(), body, bytes);
-  for (size_t i = 0; i < bytes / 8; ++i) {
-    if (!runtime().memory.owns(words[i])) continue;
-    const auto found = runtime().memory.find(reinterpret_cast<const void*>(words[i]));
-    if (found && !runtime().peers.reaches(device, *found))
-      report(text(call.name, " on device ", device, " got an address of device ", found->device), {call, found->made});
-    words[i] += DeviceMemory::kShadow;
-  }
-  return words;
-}
-
 void launch(const void* function, const Launch& how, void** parameters, const Call& call) {
   want_configuration(how);
+  want_kernel_image();
   Stream& stream = runtime().streams.at(how.stream, call);
   refuse_if(stream.device != current_device(), cudaErrorInvalidResourceHandle);
   Body body;
@@ -103,8 +96,10 @@ void launch(const void* function, const Launch& how, void** parameters, const Ca
   const cudaError_t failure = planned_failure("kernel");
   const auto parameter = parameter_of(parameters[0], body.bytes, call, stream.device);
   const uint32_t blocks = how.grid.x, seed = runtime().streams.draw(stream);
+  const int device = stream.device;
   runtime().streams.put(stream, call, [=] {
     if (failure) return runtime().streams.fail(cudaErrorIllegalAddress);
+    const Turn turn(device);
     begun = Clock::now();
     try {
       if (body.run_watched && settings().races) {
@@ -136,6 +131,7 @@ void stand_in_add_watched_body(const char* type, RunBody run) {
 }
 
 bool stand_in_pause() {
+  end_slice_if_due();
   std::this_thread::sleep_for(std::chrono::microseconds(100));
   return Clock::now() - begun < settings().patience;
 }
@@ -183,6 +179,7 @@ CUDA_API cudaFuncGetAttributes(cudaFuncAttributes* all, const void* function) {
   return answer(__func__, [&] {
     const std::lock_guard lock(registry().mutex);
     refuse_if(!registry().kernels.contains(function), cudaErrorInvalidDeviceFunction);
+    want_kernel_image();
     *all = {};
     all->maxThreadsPerBlock = 1024;
     all->binaryVersion = all->ptxVersion = 90;

@@ -14,6 +14,7 @@
 namespace stand_in {
 namespace {
 
+thread_local std::optional<std::string> logged_calls;
 std::atomic<Runtime*> made{nullptr};
 std::atomic<bool> forked{false};  // from a process that had made it
 std::mutex making;
@@ -60,6 +61,7 @@ cudaError_t refusal() {
 }
 
 cudaError_t refusal_of(const char* call) {
+  if (logged_calls) *logged_calls += text(call, '\n');
   if (const cudaError_t error = refusal()) return error;
   if (const cudaError_t error = planned_failure(call)) return error;
   Runtime* const all = made;
@@ -71,6 +73,12 @@ cudaError_t remember(cudaError_t error) {
 }
 
 }  // namespace stand_in
+
+const char* stand_in_take_calls() {
+  thread_local std::string taken;
+  taken = std::exchange(stand_in::logged_calls, "").value_or("");
+  return taken.c_str();
+}
 
 using namespace stand_in;
 

@@ -24,6 +24,13 @@ Settings read() {
   all.no_ipc = number("STAND_IN_NO_IPC", 0) != 0;
   all.no_files = number("STAND_IN_NO_FILES", 0) != 0;
   all.no_peer = number("STAND_IN_NO_PEER", 0) != 0;
+  all.capability = int(number("STAND_IN_CAPABILITY", all.capability));
+  all.broken_peer = int(number("STAND_IN_BROKEN_PEER", all.broken_peer));
+  all.other_address = number("STAND_IN_OTHER_ADDRESS", 0) != 0;
+  all.one_queue = number("STAND_IN_ONE_QUEUE", 0) != 0;
+  all.lazy = number("STAND_IN_LAZY", all.lazy) != 0;
+  all.launches = size_t(number("STAND_IN_LAUNCHES", double(all.launches)));
+  if (const char* const folder = std::getenv("STAND_IN_TURNS")) all.turns = folder;
   all.patience = std::chrono::seconds(int64_t(number("STAND_IN_PATIENCE", double(all.patience.count()))));
   return all;
 }

@@ -3,6 +3,7 @@
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
+#include <string>
 
 namespace stand_in {
 
@@ -17,7 +18,14 @@ struct Settings {
   bool no_files = false;            // STAND_IN_NO_FILES: no memory can be had as a file
   bool no_peer = false;             // STAND_IN_NO_PEER: no device reaches another's memory
   bool races = false;               // STAND_IN_RACES: accesses that nothing orders are reported
-  double bus = 0;                   // STAND_IN_BUS: bytes a second, each way; 0: as fast as the copy is
+  int capability = 90;              // STAND_IN_CAPABILITY: 75 is 7.5; below 80 no kernel has an image
+  int broken_peer = 0;         // STAND_IN_BROKEN_PEER: access to another device's memory is granted, and does not work
+  bool other_address = false;  // STAND_IN_OTHER_ADDRESS: kernels reach registered memory at another address than hosts
+  bool one_queue = false;      // STAND_IN_ONE_QUEUE: the streams of a device share one hardware queue
+  bool lazy = false;           // STAND_IN_LAZY: a kernel is loaded at its first use, which waits for those that run
+  size_t launches = 1024;      // STAND_IN_LAUNCHES: that a stream holds, before the next one blocks
+  std::string turns;  // STAND_IN_TURNS: a folder, by which processes take turns on a device; empty: they have MPS
+  double bus = 0;     // STAND_IN_BUS: bytes a second, each way; 0: as fast as the copy is
   std::chrono::seconds patience{
       60};  // STAND_IN_PATIENCE: for how long the host, or a kernel, waits before that is an error
 };

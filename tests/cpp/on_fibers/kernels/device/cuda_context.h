@@ -18,10 +18,6 @@ class Machine {
   void run(uint64_t blocks, const Body& body) {
     run_on_fibers(uint32_t(blocks), seed_, [&](fibers::Thread& on) { body(on); });
   }
-  template <class Body>
-  void run_with_peers(uint64_t blocks, uint32_t, const Body& body) {
-    run(std::clamp<uint64_t>(blocks, 1, fill()), body);
-  }
 
  private:
   uint64_t seed_;

@@ -34,10 +34,6 @@ class Machine {
   void run(uint64_t, const Body&) {
     (void)OnFibers<Body>::known;
   }
-  template <class Body>
-  void run_with_peers(uint64_t, uint32_t, const Body&) {
-    (void)OnFibers<Body>::known;
-  }
 };
 
 }  // namespace

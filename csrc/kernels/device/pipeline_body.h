@@ -1,0 +1,87 @@
+// A collective on arrays that peers do not reach, in one kernel: core/device_meeting.h says what it does.
+//
+// Ranks write to each other and read only their own memory, since a write over a bus does not wait for an answer. Step
+// s sends segment s, reduces segment s - 1, and takes the oldest one out of the inbox; ranks meet between two steps.
+#pragma once
+#include "kernels/device/meeting.h"
+#include "kernels/device/reduce_body.h"
+
+namespace pycoll::kernels::device {
+namespace {
+
+// One kernel serves all types and operators: it chooses once a segment, and is loaded once.
+struct Pipeline {
+  DevicePipeline plan;
+
+  template <class C>
+  PYCOLL_IN_PLACE PYCOLL_DEVICE void operator()(C& on) const {
+    const DeviceMeeting& at = plan.meeting;
+    uint64_t arrival = plan.meets ? begin_meetings(on, at) : plan.first_step;
+    PYCOLL_NO_UNROLL
+    for (uint32_t step = plan.first_step; step < plan.end_step; ++step) {
+      if (step > plan.first_step && !meet(on, at, ++arrival)) return;
+      const uint64_t read = arrival % 2 * DevicePipeline::kHalfBytes, written = DevicePipeline::kHalfBytes - read;
+      PYCOLL_NO_UNROLL
+      for (uint32_t i = 0; i < 2 * at.ranks; ++i) {
+        const DeviceCopy copy = i < at.ranks ? sending(step, i, written) : taking(step, i - at.ranks, read);
+        if (copy.bytes) copy_bytes(on, copy.to, copy.from, copy.bytes);
+      }
+      if (plan.routing.sources && step > 0) reduce(on, length_of(plan.routing.reduced, step - 1), read, written);
+    }
+  }
+
+ private:
+  // Of a segment of a piece.
+  PYCOLL_DEVICE uint64_t length_of(uint64_t bytes, uint32_t segment) const {
+    const uint64_t begin = segment * plan.slot;
+    return begin >= bytes ? 0 : bytes - begin < plan.slot ? bytes - begin : plan.slot;
+  }
+
+  // Each rank begins with another peer, so that no link has all the traffic at once.
+  PYCOLL_DEVICE DeviceCopy sending(uint32_t step, uint32_t hop, uint64_t half) const {
+    const uint32_t rank = plan.meeting.rank, peer = (rank + hop) % plan.meeting.ranks;
+    const DeviceRouting::Piece& piece = plan.routing.sent[peer];
+    const uint64_t bytes = length_of(piece.bytes, step);
+    return {plan.inboxes[peer] + half + rank * plan.slot, bytes ? piece.data + step * plan.slot : nullptr, bytes};
+  }
+
+  PYCOLL_DEVICE DeviceCopy taking(uint32_t step, uint32_t peer, uint64_t half) const {
+    const bool reduces = plan.routing.sources;
+    const uint32_t lag = reduces ? 2 : 1;
+    const DeviceRouting::Piece& piece = plan.routing.received[peer];
+    const uint64_t bytes = step < lag ? 0 : length_of(piece.bytes, step - lag);
+    const uint64_t place = half + (reduces ? DevicePipeline::kRegionBytes : 0) + peer * plan.slot;
+    return {bytes ? piece.data + (step - lag) * plan.slot : nullptr, plan.inboxes[plan.meeting.rank] + place, bytes};
+  }
+
+  // In whole tiles, for which a slot has room: nobody takes what lies behind the segment's end.
+  template <class C>
+  PYCOLL_IN_PLACE PYCOLL_DEVICE void reduce(C& on, uint64_t bytes, uint64_t read, uint64_t written) const {
+    const DeviceRouting& routing = plan.routing;
+    const uint32_t rank = plan.meeting.rank, ranks = plan.meeting.ranks;
+    const std::byte* const inbox = plan.inboxes[rank] + read;
+    const auto source = [&](uint32_t s) {
+      return inbox + (routing.first + s - (routing.first + s < ranks ? 0 : ranks)) * plan.slot;
+    };
+    const uint64_t result = written + DevicePipeline::kRegionBytes + rank * plan.slot;
+    with_reduction(routing.op, routing.dtype, [&]<class E, class Op>() PYCOLL_IN_PLACE {
+      // Short integers are rare, and their vectors take the most registers and code.
+      constexpr bool whole = sizeof(ValueOf<E>) >= 4;
+      using Part = Rows<typename E::Stored, whole>;
+      constexpr uint64_t kBytes = Part::tile * sizeof(typename E::Stored);
+      static_assert(DevicePipeline::kTileBytes % kBytes == 0);
+      PYCOLL_NO_UNROLL
+      for (uint64_t tile = on.block(); tile * kBytes < bytes; tile += on.blocks()) {
+        const Place at{tile * Part::tile + on.thread() * Part::lanes, ~uint64_t(0)};
+        const Part sum = reduce_rows<E, Op, whole>(source, routing.sources, routing.divisor, at);
+        PYCOLL_NO_UNROLL
+        for (uint32_t peer = 0; peer < ranks; ++peer)
+          if (routing.receivers >> peer & 1) sum.store(plan.inboxes[peer] + result, at);
+      }
+    });
+  }
+};
+static_assert(sizeof(Pipeline) <= 4096, "what CUDA 12.0 allows the parameters of a kernel");
+
+}  // namespace
+}  // namespace pycoll::kernels::device
