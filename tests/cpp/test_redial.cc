@@ -1,11 +1,14 @@
 // Connections outlive their sockets: what a reset has lost is sent again, whichever end can dial, and what a rank has
 // sent before it left still arrives.
 #include <linux/filter.h>
+#include <linux/tcp.h>
 #include <netinet/in.h>
 #include <sys/socket.h>
+#include <unistd.h>
 
 #include <atomic>
 #include <deque>
+#include <filesystem>
 #include <random>
 
 #include "check.h"
@@ -101,10 +104,10 @@ struct Ends {
     one.attach(std::move(caller));
     other.attach(std::move(called));
   }
-  size_t write(ConstBytes bytes) {
+  size_t write(ConstBytes bytes, tcp::Connection::Memory memory = tcp::Connection::Memory::transient) {
     advance();
     const iovec from[] = {{const_cast<std::byte*>(bytes.data()), bytes.size()}};
-    return bytes.empty() ? 0 : one.write(from).value_or(0);
+    return bytes.empty() ? 0 : one.write(from, memory).value_or(0);
   }
   size_t read(Bytes bytes) {
     advance();
@@ -123,6 +126,18 @@ void drop_incoming(int fd) {
   CHECK(setsockopt(fd, SOL_SOCKET, SO_ATTACH_FILTER, &program, sizeof program) == 0);
 }
 
+// Another descriptor for the socket of this process that has received so much.
+tcp::Socket socket_that_got(size_t least) {
+  for (const auto& entry : std::filesystem::directory_iterator("/proc/self/fd")) {
+    const int fd = std::stoi(entry.path().filename());
+    tcp_info info{};
+    socklen_t bytes = sizeof info;
+    if (fd > 2 && getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &bytes) == 0 && info.tcpi_bytes_received >= least)
+      return tcp::Socket::adopt(dup(fd));
+  }
+  return {};
+}
+
 }  // namespace
 
 TEST("a replay buffer gives back what it keeps, while it wraps and grows") {
@@ -138,21 +153,63 @@ TEST("a replay buffer gives back what it keeps, while it wraps and grows") {
   }
 }
 
+TEST("lent bytes are read only when their loan ends, and only if they have not arrived") {
+  const std::vector<std::byte> stream = pattern(300'000, 0);
+  std::vector<std::byte> memory(stream.size());
+  std::minstd_rand random(1);
+  tcp::SentBytes sent;
+  while (sent.end() < stream.size() - 20'000) {
+    const uint64_t first = sent.end();
+    uint64_t lent = 0;
+    for (int part = 0; part < 8; ++part) {
+      const size_t at = sent.end(), bytes = 1 + random() % 2000;
+      if (random() % 2) {
+        sent.append(std::span(stream).subspan(at, bytes));
+        continue;
+      }
+      sent.borrow(std::span(memory).subspan(at, bytes));
+      lent = sent.end();
+    }
+    const uint64_t last = sent.end(), arrived = sent.begin() + random() % (last - sent.begin());
+    const Bytes loan = std::span(memory).subspan(first, last - first);
+    CHECK(sent.end_of_loans(loan) == lent && sent.end_of_loans(std::span(memory).first(first)) == 0);
+    sent.drop_before(arrived);
+    std::ranges::copy(std::span(stream).subspan(first, loan.size()), loan.begin());
+    sent.copy_before(first + random() % loan.size());
+    sent.copy_before(sent.end_of_loans(loan));
+    std::ranges::fill(loan, std::byte(0));
+    CHECK(!sent.has_loans() && sent.begin() == arrived && sent.end() == last);
+    for (uint64_t at = arrived; at < last; at += sent.from(at).size())
+      CHECK(std::ranges::equal(sent.from(at), std::span(stream).subspan(at, sent.from(at).size())), at);
+  }
+}
+
 TEST("a stream goes on over new sockets, whatever the old ones held or had lost") {
   const std::vector<std::byte> sent = pattern(kQuick ? 2'000'000 : 20'000'000, 2);
   std::vector<std::byte> received(sent.size());
   std::minstd_rand random(3);
   Ends ends;
-  size_t put = 0, got = 0;
+  std::vector<std::byte> memory = sent;
+  size_t put = 0, got = 0, reclaimed = 0;
+  const auto write = [&](size_t bytes) {
+    using Memory = tcp::Connection::Memory;
+    put += ends.write(std::span(memory).subspan(put, std::min(bytes, sent.size() - put)),
+                      random() % 3 ? Memory::lent : Memory::transient);
+    if (random() % 4) return;
+    const Bytes reused = std::span(memory).subspan(reclaimed, random() % (put - reclaimed + 1));
+    ends.one.reclaim(reused);
+    std::ranges::fill(reused, std::byte(0));
+    reclaimed += reused.size();
+  };
   for (const Deadline deadline = Deadline::after(120); got < sent.size() && !deadline.passed();) {
     const size_t most = random() % 4 ? 3000 : 400'000;
-    put += ends.write(std::span(sent).subspan(put, std::min(1 + random() % most, sent.size() - put)));
+    write(1 + random() % most);
     if (random() % 3)
       got += ends.read(std::span(received).subspan(got, std::min(1 + random() % most, sent.size() - got)));
     if (random() % 8) continue;
     if (random() % 2) {  // The way is cut for a while before the socket is replaced.
       drop_incoming(ends.other_fd);
-      put += ends.write(std::span(sent).subspan(put, std::min(most, sent.size() - put)));
+      write(most);
     }
     ends.attach();
   }
@@ -210,6 +267,36 @@ TEST("what a reset has lost arrives although its sender does not call again") {
   proxy->break_every(0);
   all[0]->wait(all[0]->post_recv(1, received, Traffic::p2p), deadline);
   CHECK(received == sent);
+}
+
+TEST("a sender may change its memory after wait(), test() or abandon(), although a reset loses what it has sent") {
+  for (const std::string_view end : {"wait", "test", "abandon"}) {
+    Job job(2);
+    const auto all = job.transports();
+    const Deadline deadline = Deadline::after(60);
+    std::vector<std::byte> first(200'000), arrived(first.size());
+    threads::run(2, [&](int rank) {
+      Transport& own = *all[size_t(rank)];
+      own.wait(rank ? own.post_send(0, first, Traffic::p2p) : own.post_recv(1, arrived, Traffic::p2p), deadline);
+    });
+    const tcp::Socket receiving = socket_that_got(first.size());
+    drop_incoming(receiving.fd());
+
+    const std::vector<std::byte> sent = pattern(2 * tcp::Connection::kLeastLent, 7);
+    std::vector<std::byte> memory = sent, received(sent.size());
+    const auto sending = all[1]->post_send(0, memory, Traffic::p2p);
+    if (end == "wait") all[1]->wait(sending, deadline);
+    if (end == "test") CHECK(eventually([&] { return all[1]->test(sending); }));
+    if (end == "abandon") {
+      all[1]->wait(all[1]->post_send(0, {}, Traffic::p2p), deadline);  // so the system has taken all before it
+      all[1]->abandon();
+    }
+    std::ranges::fill(memory, std::byte(0));
+    const sockaddr nowhere{AF_UNSPEC, {}};
+    CHECK(connect(receiving.fd(), &nowhere, sizeof nowhere) == 0);
+    all[0]->wait(all[0]->post_recv(1, received, Traffic::p2p), deadline);
+    CHECK(received == sent, end);
+  }
 }
 
 TEST("one end of a pair is enough to dial") {

@@ -8,21 +8,19 @@
 namespace pycoll::tcp {
 namespace {
 
-// Copying fewer bytes than these costs less than asking the system what has arrived.
-constexpr uint64_t kUnasked = 16 << 10;
 constexpr double kLastBytes = 5;  // seconds between two packets from the system of a process that has ended
 
 }  // namespace
 
 // ---- For its user
 
-std::optional<size_t> Connection::write(std::span<const iovec> from) {
+std::optional<size_t> Connection::write(std::span<const iovec> from, Memory memory) {
   const std::lock_guard lock(mutex_);
   if (state_ == State::ended || orphaned_ || incoming_total_) throw Socket::Broken{failed_ ? ECONNRESET : EPIPE};
   if (!is_writable()) return {};
   try {
     const std::optional<size_t> put = socket_.write(from);
-    if (put) keep(from, *put);
+    if (put) keep(from, *put, memory);
     return put;
   } catch (const Socket::Broken& broken) {
     note_break(broken.error);
@@ -30,25 +28,51 @@ std::optional<size_t> Connection::write(std::span<const iovec> from) {
   }
 }
 
-// Only what is not acknowledged at once is copied, which within a machine is little.
-void Connection::keep(std::span<const iovec> from, size_t bytes) {
+// With slack every byte is copied sooner or later, and that is cheapest while it is still cached.
+void Connection::keep(std::span<const iovec> from, size_t bytes, Memory memory) {
+  const auto is_lent = [&](const iovec& part) {
+    return memory == Memory::lent && !slack_ && part.iov_len >= kLeastLent;
+  };
   const uint64_t begin = written_;
   written_ += bytes;
-  if (written_ - asked_ >= kUnasked) acknowledge(written_);
+  if (written_ - asked_ >= kLeastLent && std::ranges::none_of(from, is_lent)) acknowledge();
   size_t skip = sent_.end() - begin;
   for (const iovec& part : from) {
     const ConstBytes taken(static_cast<const std::byte*>(part.iov_base), std::min(part.iov_len, bytes));
     bytes -= taken.size();
-    if (skip < taken.size()) sent_.append(taken.subspan(skip));
+    if (is_lent(part))
+      sent_.borrow(taken);
+    else if (skip < taken.size())
+      sent_.append(taken.subspan(skip));
     skip -= std::min(skip, taken.size());
   }
 }
 
 // What the other's system has acknowledged can be read there even after a reset.
-void Connection::acknowledge(uint64_t written) {
-  asked_ = written;
-  acknowledged_ = std::max(acknowledged_, written - std::min<uint64_t>(written, socket_.unanswered()));
+void Connection::acknowledge() {
+  asked_ = written_;
+  acknowledged_ = std::max(acknowledged_, written_ - std::min<uint64_t>(written_, socket_.unanswered()));
   sent_.drop_before(acknowledged_ - std::min<uint64_t>(acknowledged_, slack_));
+}
+
+void Connection::reclaim(ConstBytes memory) {
+  const std::lock_guard lock(mutex_);
+  if (const uint64_t end = sent_.end_of_loans(memory)) end_loans(end);
+}
+
+void Connection::reclaim_all() {
+  const std::lock_guard lock(mutex_);
+  if (sent_.has_loans()) end_loans(sent_.end());
+}
+
+void Connection::end_loans(uint64_t before) {
+  if (is_writable()) acknowledge();
+  sent_.copy_before(before);
+}
+
+// The memory may be gone already.
+void Connection::forget_loans() {
+  if (sent_.has_loans()) sent_.drop_before(sent_.end());
 }
 
 std::optional<size_t> Connection::read(std::span<const iovec> to) {
@@ -97,7 +121,7 @@ void Connection::watch(std::shared_ptr<Visits> visits, uint32_t events, uint64_t
 size_t Connection::unanswered() {
   const std::lock_guard lock(mutex_);
   if (state_ == State::ended || discards_) return 0;
-  if (is_writable() && acknowledged_ < written_) acknowledge(written_);
+  if (is_writable() && acknowledged_ < written_) acknowledge();
   return sent_.end() - acknowledged_;
 }
 
@@ -116,6 +140,7 @@ void Connection::limit_unsent(size_t bytes) {
 void Connection::discard() {
   const std::lock_guard lock(mutex_);
   discards_ = true;
+  forget_loans();
 }
 
 void Connection::release() {
@@ -123,6 +148,7 @@ void Connection::release() {
   if (visits_ && socket_) visits_->epoll().drop(socket_.fd());
   visits_.reset();
   drained_ = {};
+  forget_loans();
   released_ = true;
 }
 
@@ -198,7 +224,7 @@ int Connection::look(double now) {
   if (std::exchange(received_at_look_, received_) != received_ || !orphaned_ || moved_ == 0) moved_ = now;
   if (now - moved_ > kLastBytes) end();
   const bool idle = std::exchange(looked_, written_) == written_;
-  if (is_writable() && acknowledged_ < written_) acknowledge(written_);
+  if (is_writable() && acknowledged_ < written_) acknowledge();
   if (idle) sent_.shrink();
   return acknowledged_ < sent_.end() ? socket_.retransmissions() : 0;
 }
@@ -253,6 +279,7 @@ void Connection::resume() {
   written_ = acknowledged_ = asked_ = preamble_.received;
   failed_ = written_ < sent_.begin() || written_ > sent_.end();
   if (failed_) return end();
+  sent_.copy_before(sent_.end());
   wake();
 }
 

@@ -10,6 +10,7 @@
 #include <span>
 
 #include "transport/tcp/replay_buffer.h"
+#include "transport/tcp/sent_bytes.h"
 #include "transport/tcp/socket.h"
 #include "transport/tcp/visits.h"
 
@@ -33,6 +34,10 @@ class Connection {
   // How the last socket that carried the stream has ended. A process that ends closes its sockets, or resets those that
   // it has not read to the end; so may whatever lies between.
   enum class Break { none, closed, reset, other };
+  // Whether write() may go on using the caller's memory. lent: parts of kLeastLent bytes or more, until reclaim().
+  enum class Memory { transient, lent };
+  // Copying fewer bytes than these costs less than asking the system what has arrived.
+  static constexpr size_t kLeastLent = 16 << 10;
 
   // slack: bytes to keep although they are acknowledged, where a proxy may have done that.
   explicit Connection(size_t slack = 0) : slack_(slack) {}
@@ -40,8 +45,11 @@ class Connection {
   // ---- For its user.
 
   // As Socket's. They raise Broken only once the stream has ended; read() gives 0 behind an orderly end.
-  std::optional<size_t> write(std::span<const iovec> from);
+  std::optional<size_t> write(std::span<const iovec> from, Memory memory = Memory::transient);
   std::optional<size_t> read(std::span<const iovec> to);
+  // Takes back that memory, or all that was lent. What has not arrived of it by now is copied.
+  void reclaim(ConstBytes memory);
+  void reclaim_all();
   // From now on the events of its sockets come to that epoll under this name, and so does the news that it is ready
   // again or has ended. Raises TransportError.
   void watch(std::shared_ptr<Visits> visits, uint32_t events, uint64_t name);
@@ -58,7 +66,7 @@ class Connection {
   }
   // What was written need not arrive any more.
   void discard();
-  // Nothing more is written or read.
+  // Nothing more is written or read. If memory is still lent, a socket that breaks from now on fails the stream.
   void release();
 
   // ---- For the link's thread.
@@ -89,8 +97,10 @@ class Connection {
 
  private:
   bool is_writable() const { return state_ == State::open && !suspended_ && break_ == Break::none; }
-  void keep(std::span<const iovec> from, size_t bytes);
-  void acknowledge(uint64_t written);
+  void keep(std::span<const iovec> from, size_t bytes, Memory memory);
+  void acknowledge();
+  void end_loans(uint64_t before);
+  void forget_loans();
   size_t read_drained(std::span<const iovec> to);
   void note_break(int error);
   bool read_preamble();
@@ -108,7 +118,8 @@ class Connection {
   State state_ = State::down;
   Break break_ = Break::none, last_break_ = Break::none;
   bool suspended_ = false, orphaned_ = false, failed_ = false, released_ = false, discards_ = false;
-  ReplayBuffer sent_, drained_;  // The second has what was taken from a socket before the user asked for it.
+  SentBytes sent_;
+  ReplayBuffer drained_;  // what was taken from a socket before the user asked for it
   // Offsets in the stream: given to this socket, known to have arrived, at the last question to the system, and at the
   // last look().
   uint64_t written_ = 0, acknowledged_ = 0, asked_ = 0, looked_ = 0;

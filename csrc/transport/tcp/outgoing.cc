@@ -25,6 +25,16 @@ void Outgoing::send(ConstBytes bytes, bool& done) {
   sending_.push_back({next_++, bytes, &done});
 }
 
+void Outgoing::reclaim(ConstBytes bytes) {
+  for (const auto& stream : streams_)
+    if (stream->connection) stream->connection->reclaim(bytes);
+}
+
+void Outgoing::reclaim_all() {
+  for (const auto& stream : streams_)
+    if (stream->connection) stream->connection->reclaim_all();
+}
+
 void Outgoing::add(SharedConnection connection) {
   streams_.emplace_back(std::make_unique<Stream>())->connection = std::move(connection);
 }
@@ -224,9 +234,10 @@ bool Outgoing::write(Stream& stream) {
     add(&chunk.frame, sizeof(Frame));
     add(chunk.bytes.data(), chunk.bytes.size());
   }
+  const auto memory = lends_ && !stream.copy ? Connection::Memory::lent : Connection::Memory::transient;
   std::optional<size_t> put;
   try {
-    put = stream.connection->write(std::span(from).first(parts));
+    put = stream.connection->write(std::span(from).first(parts), memory);
   } catch (const Socket::Broken& error) {
     return lose(error.what());
   }
@@ -245,6 +256,7 @@ bool Outgoing::write(Stream& stream) {
 
 // A connection ends only when the peer takes nothing more. Returns false.
 bool Outgoing::lose(const char* why) {
+  reclaim_all();
   for (const auto& each : streams_) {
     each->connection.reset();
     each->writable = false;

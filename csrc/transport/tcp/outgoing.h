@@ -18,6 +18,11 @@ class Outgoing {
  public:
   // done is set to true when the system has taken all of it.
   void send(ConstBytes bytes, bool& done);
+  // From now on the memory of long messages stays in use when they are done, until it is reclaimed. The later that is,
+  // the less of it has to be copied.
+  void lend() { lends_ = true; }
+  void reclaim(ConstBytes bytes);
+  void reclaim_all();
 
   // The next stream; ready() calls it by its place among them. It gets no chunk before that.
   void add(SharedConnection connection);
@@ -93,7 +98,7 @@ class Outgoing {
   std::deque<Message> sending_;
   uint32_t next_ = 0;             // number of the next message
   size_t spread_ = 1, turn_ = 0;  // streams that take turns, and whose turn it is
-  bool keeps_ = false;
+  bool keeps_ = false, lends_ = false;
   double looked_ = 0;  // when, for chunks that take long
   const char* broken_ = nullptr;
 };

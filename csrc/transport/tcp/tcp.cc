@@ -59,6 +59,11 @@ Transport::Ticket TcpTransport::new_ticket(int peer, tcp::Incoming* from) {
   return ticket;
 }
 
+void TcpTransport::complete(Ticket ticket) {
+  if (const Transfer& transfer = transfers_[ticket]; transfer.to) transfer.to->reclaim(transfer.lent);
+  free_.push_back(ticket);
+}
+
 Transport::Ticket TcpTransport::queue(int peer, ConstBytes bytes, Traffic traffic) {
   const Ticket ticket = new_ticket(peer);
   Channel& channel = this->channel(peer, traffic);
@@ -70,6 +75,12 @@ Transport::Ticket TcpTransport::queue(int peer, ConstBytes bytes, Traffic traffi
     look_at_width(peer, traffic);
   else if (channel.bulk)
     look_at_flows(peer, traffic);
+  // What survivors tell each other outlasts abandon(), so nothing would end its loans.
+  if (bytes.size() >= tcp::Connection::kLeastLent && traffic != Traffic::membership) {
+    channel.outgoing.lend();
+    transfers_[ticket].to = &channel.outgoing;
+    transfers_[ticket].lent = bytes;
+  }
   channel.outgoing.send(bytes, transfers_[ticket].done);
   return ticket;
 }
@@ -144,7 +155,7 @@ bool TcpTransport::test(Ticket ticket) {
   if (!transfer.done && transfer.from) transfer.from->try_read();
   if (!transfer.done && !waiting_) poll(0);
   if (!transfer.done) return false;
-  free_.push_back(ticket);
+  complete(ticket);
   return true;
 }
 
@@ -155,7 +166,7 @@ void TcpTransport::wait(Ticket ticket, Deadline deadline) {
     return transfer.done;
   };
   if (!transfer.done) wait_until(done, transfer.peer, deadline);
-  free_.push_back(ticket);
+  complete(ticket);
 }
 
 void TcpTransport::wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) {
@@ -234,6 +245,7 @@ void TcpTransport::abandon() {
   for (int peer = 0; peer < size(); ++peer)
     for (const Traffic traffic : {Traffic::collective, Traffic::p2p}) {
       if (peers_.has_failed()) channel(peer, traffic).outgoing.discard();
+      channel(peer, traffic).outgoing.reclaim_all();
       channel(peer, traffic) = {};
     }
 }

@@ -60,7 +60,9 @@ class TcpTransport final : public Transport, private Wakeup {
   struct Transfer {
     bool done;
     int peer;
-    tcp::Incoming* from;  // of a short message that is received; else null
+    tcp::Incoming* from;          // of a short message that is received; else null
+    tcp::Outgoing* to = nullptr;  // of a message whose memory is lent; else null
+    ConstBytes lent{};
   };
 
   void prepare() override {}
@@ -70,6 +72,7 @@ class TcpTransport final : public Transport, private Wakeup {
   static size_t index_of(int peer, Traffic traffic) { return size_t(kTraffics) * size_t(peer) + size_t(traffic); }
   Channel& channel(int peer, Traffic traffic) { return channels_[index_of(peer, traffic)]; }
   Ticket new_ticket(int peer, tcp::Incoming* from = nullptr);
+  void complete(Ticket ticket);
   Ticket queue(int peer, ConstBytes bytes, Traffic traffic);
   void release_headers();
   void take_offer(int peer, Traffic traffic);
