@@ -109,6 +109,30 @@ def test_a_callee_without_the_key_is_not_believed():
             dial([f"127.0.0.1:{impostor.getsockname()[1]}"], KEY, 30, once=True)
 
 
+@pytest.mark.parametrize("once", [False, True])
+def test_a_resolver_that_hangs_holds_up_neither_the_deadline_nor_other_addresses(echo, monkeypatch, once):
+    resolve, answers = socket.getaddrinfo, threading.Event()
+
+    def resolver(host, port, *, flags=0, **hints):
+        if flags & socket.AI_NUMERICHOST:
+            return resolve(host, port, flags=flags, **hints)
+        if host == "known.invalid" or (host == "slow.invalid" and answers.wait(NEVER)):
+            return resolve("127.0.0.1", port, **hints)
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolver)
+    slow, known, unknown = (f"{name}.invalid:{echo.listener.port}" for name in ("slow", "known", "unknown"))
+    try:
+        with pytest.raises(TimeoutError, match=r"the name slow\.invalid was not resolved in time"):
+            dial([slow], KEY, 0.2, once=once)
+        for other in (echo.address, known):
+            dial([slow, unknown, other], KEY, 30, once=once).close()
+        with pytest.raises(ConnectionError, match="Name or service not known"):
+            dial([unknown], KEY, 30, once=True)
+    finally:
+        answers.set()
+
+
 @pytest.mark.parametrize(("request_", "body"), [("knock", b""), ("look", b"x"), ("record", b"1" * 21), ("", b"")])
 def test_only_requests_of_the_table_are_taken(echo, request_, body):
     with closing(dial([echo.address], KEY, 30)) as connection:

@@ -11,7 +11,9 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
+from ..errors import TransportError
 from ..key import Key, split_address
+from ..threads import start_thread
 from .connection import Connection, Refused, prefix_of
 from .shared_port import shortcut
 from .sockets import call_local, is_loopback, key_socket_of, user_of
@@ -20,6 +22,7 @@ _AT_ONCE = 8  # addresses
 _ROUND = 2.5  # seconds after which a connection that is not made yet is tried anew
 _TURN = 10.0  # seconds after which an address that is silent makes room for another
 _PAUSE = 0.02  # seconds between two attempts, for each address that refuses
+_LOOK = 0.002  # seconds between two looks at names that are being resolved
 _KEY_SECONDS = 1.0  # for a process of this machine to tell its key
 
 
@@ -86,7 +89,7 @@ def dial(
 
     "/name" after the port names a listener behind a shared port.
 
-    seconds: may be exceeded by the lookup of a name, which has the resolver's own timeout, and by a Call's one wait.
+    seconds: may be exceeded by a Call's one wait.
     caller: its rank and size. request: the first to reply to this wins. unless: raises InterruptedError when something
     comes over that connection. once: a call that fails is not made again.
     Raises TimeoutError with the last reason; Refused if the only address has another key; with `once` any OSError.
@@ -102,46 +105,89 @@ def dial(
                 if now >= renewal:
                     calls.renew(addresses, anew=not once)
                     renewal = until if once else now + _PAUSE * min(len(addresses), _AT_ONCE)
-                for ready, _ in selector.select(min(renewal, until) - now if calls.under_way or not once else 0):
+                calls.begin_resolved()
+                pause = min(renewal, until) - now if calls.is_busy() or not once else 0
+                for ready, _ in selector.select(min(pause, _LOOK) if calls.lookups else pause):
                     if ready.data is None:
                         raise InterruptedError("another connection has something to say")
                     if connection := calls.advance(ready.data):
                         return connection
-                if not calls.under_way and (once or (len(addresses) == 1 and isinstance(calls.why, Refused))):
+                if not calls.is_busy() and (once or (len(addresses) == 1 and isinstance(calls.why, Refused))):
                     raise calls.why
         finally:
             for call in list(calls.under_way):
                 calls.end(call)
-    raise TimeoutError(calls.why.strerror or str(calls.why))
+    raise TimeoutError(calls.reason())
+
+
+class _Lookup:
+    """Resolves an address. A name gets a thread, since the resolver has no deadline of ours. Raises ValueError."""
+
+    def __init__(self, address: str) -> None:
+        self.key, rest = split_address(address)
+        rest, _, self.inner = rest.partition("/")
+        host, _, port = rest.rpartition(":")
+        self.host, self._port = host.strip("[]"), int(port)
+        self.found: Sequence[Any] | Exception | None = None  # None: not yet
+        self._resolve(socket.AI_NUMERICHOST)
+        if isinstance(self.found, socket.gaierror):
+            self.found = None
+            start_thread("pycoll's resolver", self._resolve)
+
+    def _resolve(self, flags: int = 0) -> None:
+        try:
+            self.found = socket.getaddrinfo(self.host, self._port, type=socket.SOCK_STREAM, flags=flags)
+        except (OSError, ValueError, OverflowError) as error:
+            self.found = error.with_traceback(None)
 
 
 class _Calls:
     def __init__(self, selector: selectors.BaseSelector, key: Key, caller: tuple[int, int], request: str) -> None:
         self._selector, self._key, self._caller, self._request = selector, key, caller, request
         self.under_way: dict[Call, str] = {}  # with their addresses
+        self.lookups: dict[str, _Lookup] = {}  # by their addresses
         self._asked: set[Call] = set()
-        self.why: OSError = ConnectionError("nobody answers")
+        self._no_answer = ConnectionError("nobody answers")
+        self.why: OSError = self._no_answer
+
+    def is_busy(self) -> bool:
+        return bool(self.under_way or self.lookups)
+
+    def reason(self) -> str:
+        if self.lookups and self.why is self._no_answer:
+            return f"the name {next(iter(self.lookups.values())).host} was not resolved in time"
+        return self.why.strerror or str(self.why)
 
     def renew(self, addresses: Sequence[str], *, anew: bool) -> None:
         for call in list(self.under_way) if anew else ():
             age, connected = time.monotonic() - call.connection.opened, call.events == selectors.EVENT_READ
             if (age > _TURN and len(addresses) > _AT_ONCE) if connected else age > _ROUND:
                 self.end(call)
-        called = set(self.under_way.values())
+        called = {*self.under_way.values(), *self.lookups}
         others = [address for address in dict.fromkeys(addresses) if address not in called]
         for address in random.SystemRandom().sample(others, min(len(others), _AT_ONCE - len(called))):
             try:
-                self._begin(address)
+                self.lookups[address] = _Lookup(address)
+            except (ValueError, TransportError) as error:
+                self.why = ConnectionError(str(error))
+
+    def begin_resolved(self) -> None:
+        for address, lookup in list(self.lookups.items()):
+            if (found := lookup.found) is None:
+                continue
+            del self.lookups[address]
+            if isinstance(found, Exception):
+                self.why = ConnectionError(str(found))
+                continue
+            try:
+                self._begin(address, lookup, found)
             except (OSError, ValueError, OverflowError) as error:
                 self.why = ConnectionError(str(error))
 
-    def _begin(self, address: str) -> None:
-        carried, rest = split_address(address)
-        rest, _, inner = rest.partition("/")
-        host, _, port = rest.rpartition(":")
-        for family, _, _, _, place in socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM):
+    def _begin(self, address: str, lookup: _Lookup, found: Sequence[Any]) -> None:
+        for family, _, _, _, place in found:
             try:
-                call = Call(family, place, carried or self._key, self._caller, inner)
+                call = Call(family, place, lookup.key or self._key, self._caller, lookup.inner)
             except OSError as error:
                 if error.errno == errno.EAFNOSUPPORT:
                     continue
