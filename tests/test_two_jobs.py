@@ -5,6 +5,8 @@ from __future__ import annotations
 import itertools
 import os
 import resource
+import subprocess
+import sys
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
@@ -16,7 +18,7 @@ from support.survivors import well
 from waiting import until
 
 import pycoll
-from pycoll.bootstrap import tcp_rendezvous
+from pycoll.bootstrap import command_line, tcp_rendezvous
 from pycoll.bootstrap.applicants import Applicants, Identity
 from pycoll.bootstrap.tcp_rendezvous import TcpRendezvous
 from pycoll.control.sockets import free_port
@@ -34,7 +36,8 @@ class Ranks:
         self.heard: list[object] = []
         add = Applicants.add
         monkeypatch.setattr(tcp_rendezvous, "DOUBT", doubt)
-        monkeypatch.setattr(Identity, "own", lambda job_id: Identity(job_id, self._own.command, "host", "folder"))
+        monkeypatch.setattr(command_line, "own", lambda: self._own.command)
+        monkeypatch.setattr(command_line, "tells_rank", lambda _: False)
         monkeypatch.setattr(Applicants, "add", lambda *given: (self.heard.append(given), add(*given)))
 
     def start(self, rank: int, command: str, job_id: str = "", size: int = 2) -> Future[list[bytes]]:
@@ -86,15 +89,53 @@ def test_ranks_of_one_job_may_differ(job_id: str, monkeypatch: pytest.MonkeyPatc
     ranks = Ranks(monkeypatch, 0.05)
     caplog.set_level("INFO", "pycoll")
     for _ in range(2):
-        started = [ranks.start(rank, f"script {rank}", job_id, 3) for rank in range(3)]
+        started = [ranks.start(rank, f"script {'abc'[rank]}", job_id, 3) for rank in range(3)]
         assert [len(each.result()) for each in started] == [3] * 3
     assert ("PYCOLL_JOB_ID" in caplog.text) == (not job_id)
+
+
+@pytest.mark.parametrize("line", ["a.py {0}", "a.py --epochs 1 --gpu=cuda:{0} --seed 0 -o out{0:02}.txt 2"])
+def test_commands_that_are_numbered_by_rank_raise_no_doubt(line: str, monkeypatch: pytest.MonkeyPatch, caplog) -> None:
+    ranks = Ranks(monkeypatch, 30)
+    caplog.set_level("INFO", "pycoll")
+    started = [ranks.start(rank, line.format(rank), size=3) for rank in range(3)]
+    assert [len(each.result()) for each in started] == [3] * 3 and "PYCOLL_JOB_ID" not in caplog.text
+
+
+def test_seeds_0_and_1_are_not_taken_for_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
+    ranks, looks = Ranks(monkeypatch, 30), []
+    are_complete = Applicants.are_complete
+    monkeypatch.setattr(Applicants, "are_complete", lambda self: looks.append(len(self.ranks)) or are_complete(self))
+    first, stray = ranks.start(0, "a.py 0"), ranks.start(1, "a.py 1")
+    until(lambda: 1 in looks)
+    assert ranks.start(1, "a.py 0").result() == first.result() == [b"a.py 0"] * 2
+    assert ranks.start(0, "a.py 1").result() == stray.result() == [b"a.py 1"] * 2
+
+
+def test_a_pair_that_tells_its_ranks_raises_no_doubt(monkeypatch: pytest.MonkeyPatch, caplog) -> None:
+    ranks = Ranks(monkeypatch, 30)
+    monkeypatch.setattr(command_line, "tells_rank", lambda _: True)
+    caplog.set_level("INFO", "pycoll")
+    started = [ranks.start(rank, f"a.py {rank} 2") for rank in range(2)]
+    assert [len(each.result()) for each in started] == [2] * 2 and "PYCOLL_JOB_ID" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("words", "env", "tells"),
+    [("1 2", {}, True), ("1 2", {"RANK": "1"}, False), ("--rank 1 --seed 1", {}, False), ("1 fork", {}, False)],
+)
+def test_whether_the_command_line_tells_the_rank(words: str, env: dict[str, str], tells: bool) -> None:
+    program = f"""import os, runpy, sys
+if "fork" in sys.argv and os.fork(): sys.exit(os.wait()[1])
+print(runpy.run_path({command_line.__file__!r})["tells_rank"](1))"""
+    done = subprocess.run([sys.executable, "-Sc", program, *words.split()], env=env, capture_output=True, text=True)
+    assert done.stdout == f"{tells}\n", done
 
 
 def test_a_rank_on_the_command_line_is_no_difference(monkeypatch: pytest.MonkeyPatch) -> None:
     def of(line: str) -> Identity:
         monkeypatch.setattr("sys.argv", line.split())
-        return Identity.own("")
+        return Identity.own(Job(0, 2, "a", 1, ""))
 
     assert of("a.py --rank 0 --local_rank=0").matches(of("a.py --rank 13 --local_rank=5"))
     assert not of("a.py --seed 0").matches(of("a.py --seed 1"))

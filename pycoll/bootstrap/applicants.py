@@ -1,7 +1,8 @@
 """Which of the processes that come to rank 0 are ranks of its job, and not of another one with the same address.
 
 A launcher's job id decides. Without one, a process is *sure* to belong if it runs what rank 0 runs, and else *unsure*.
-Unsure ones count only if no sign of a second job appears within a few seconds. See docs/networks.md.
+Unsure ones count only if no sign of a second job appears within a few seconds, or if their command lines are numbered
+by rank in a way that two jobs cannot explain. See docs/networks.md.
 """
 
 from __future__ import annotations
@@ -9,10 +10,9 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import re
 import socket
-import sys
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -20,26 +20,39 @@ from ..control.connection import Connection
 from ..environment.job import Job
 from ..errors import TransportError
 from ..logger import log
+from . import command_line
 
 DOUBT = 3.0  # seconds in which a second job may show itself, or end
 _ADVICE = "give each job its own port, or its own PYCOLL_JOB_ID"
 
 
 class Identity(NamedTuple):
-    """What a process says of its job. All are fingerprints, and `job` is "" if it has no id."""
+    """What a process says of its job. All strings are fingerprints, and `job` is "" if it has no id.
+
+    as_first: the commands that rank 0 may have, if numbers in this one stand for the rank.
+    has_rank_argument: it has its rank from its command line.
+    """
 
     job: str
     command: str
     host: str
     folder: str
+    as_first: Sequence[str] = ()
+    has_rank_argument: bool = False
 
     @staticmethod
-    def own(job_id: str) -> Identity:
-        command, folder = re.sub(r"(?i)(rank\W+)\d+", r"\1", " ".join(sys.argv)), ""
+    def own(job: Job) -> Identity:
+        command, folder = command_line.own(), ""
         with suppress(OSError):  # It has been removed.
             folder = os.getcwd()  # noqa: PTH109
-        facts = job_id, command, socket.gethostname(), folder
-        return Identity(*(fact and hashlib.sha256(os.fsencode(fact)).hexdigest()[:16] for fact in facts))
+        return Identity(
+            _fingerprint(job.id),
+            _fingerprint(command),
+            _fingerprint(socket.gethostname()),
+            _fingerprint(folder),
+            [_fingerprint(each) for each in command_line.as_first(command, job.rank)],
+            command_line.tells_rank(job.rank),
+        )
 
     def pack(self) -> bytes:
         return json.dumps(self).encode()
@@ -50,7 +63,18 @@ class Identity(NamedTuple):
     def matches(self, other: Identity) -> bool:
         if self.job and other.job:
             return self.job == other.job
-        return self.command == other.command and (self.host != other.host or self.folder == other.folder)
+        return self.command == other.command and self._shares_folder(other)
+
+    def is_first_of(self, other: Identity) -> bool:
+        """Whether the other's command is this one, with its own rank in place of 0."""
+        return self.command in other.as_first and self._shares_folder(other)
+
+    def _shares_folder(self, other: Identity) -> bool:
+        return self.host != other.host or self.folder == other.folder
+
+
+def _fingerprint(fact: str) -> str:
+    return fact and hashlib.sha256(os.fsencode(fact)).hexdigest()[:16]
 
 
 class Applicants:
@@ -103,7 +127,11 @@ class Applicants:
             return True
         if self._contest and settled and (twin or not all(map(self._has_job, self.waiting.values()))):
             raise TransportError(f"init: {self._contest}: {self._advice()}")
-        if self._contest or not settled or len(self.ranks) < self._job.size - 1:
+        if self._contest or len(self.ranks) < self._job.size - 1:
+            return False
+        if self._are_numbered():
+            return True
+        if not settled:
             return False
         log.info(
             "init: rank %d has another command line or folder than rank 0, and is taken for a rank of this job because "
@@ -111,6 +139,14 @@ class Applicants:
             *(min(self._unsure), self._job.port),
         )
         return True
+
+    def _are_numbered(self) -> bool:
+        """Commands that end in 0 and 1 may be two jobs with those seeds. Two jobs do not explain a third command."""
+        unsure = [self.waiting.get(connection) for connection in self._unsure.values()]
+        numbered = [each for each in unsure if each and self._own.is_first_of(each)]
+        if len(numbered) < len(unsure):
+            return False
+        return len({each.command for each in numbered}) > 1 or all(each.has_rank_argument for each in numbered)
 
     def _has_job(self, identity: Identity) -> bool:
         return any(identity.matches(first) for first in (self._own, *self._rivals))

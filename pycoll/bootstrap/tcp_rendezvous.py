@@ -78,7 +78,7 @@ class TcpRendezvous(Rendezvous):
         # Requests to rank 0, by name; the name "" says that the connection has ended.
         self._heard: queue.SimpleQueue[tuple[Connection, str, bytes]] = queue.SimpleQueue()
         self._is_heard = False  # by rank 0
-        self._identity = Identity.own(job.id)
+        self._identity = Identity.own(job)
         self._identities: dict[Connection, Identity] = {}
         # Rank 0 has them until the first round is complete.
         self._applicants: Applicants | None = Applicants(job, self._identity, min(DOUBT, timeout / 2))

@@ -1,0 +1,42 @@
+"""What a process's command line says of its job, once the numbers that stand for its rank are set aside."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import re
+import sys
+from pathlib import Path
+
+_MOST_NUMBERS = 8  # that are tried as the rank, in every combination
+_FORKED = 0x40  # PF_FORKNOEXEC, among the flags in /proc/PID/stat
+
+
+def own() -> str:
+    """Without the numbers that follow the word "rank"."""
+    return re.sub(r"(?i)(rank\W+)\d+", r"\1", " ".join(sys.argv))
+
+
+def as_first(command: str, rank: int) -> list[str]:
+    """What rank 0's command may be. A number that equals the rank or the local rank may stand for it, or be chance."""
+    ranks = {str(rank), os.environ.get("LOCAL_RANK", "")} - {"0", ""}
+    words = re.split(r"([0-9]+)", command)
+    places = [place for place, word in enumerate(words) if word.lstrip("0") in ranks][:_MOST_NUMBERS]
+    choices = [[word] for word in words]
+    for place in places:
+        choices[place].append("0" * len(words[place]) if words[place].startswith("0") else "0")
+    return ["".join(each) for each in itertools.product(*choices)][1:]
+
+
+def tells_rank(rank: int) -> bool:
+    """Whether one number of the command line is the rank, and neither a variable nor a parent can have given it."""
+    if re.findall(r"[0-9]+", " ".join(sys.argv[1:])).count(str(rank)) != 1:
+        return False
+    if "multiprocessing" in sys.modules and sys.modules["multiprocessing"].parent_process():
+        return False
+    try:
+        flags = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[6])
+        at_start = Path("/proc/self/environ").read_bytes()  # The program's own changes do not show there.
+    except OSError:
+        return False
+    return not flags & _FORKED and not re.search(rb"(RANK|PROCID|INDEX|TASK_ID)=[0-9]", at_start)
