@@ -67,6 +67,8 @@ class Communicator {
     peers_.set_patience(patience);
     world_->peers().set_patience(patience);
   }
+  // Whether the rank is stopped or suspected just now. Any thread may ask.
+  bool is_silent(int rank) { return peers_.stopped(rank) || world_->peers().silence(rank) > 0; }
   bool closed() const { return closed_.load(); }
   // True in a fork of the rank, which is no rank: its operations raise, and it must not destroy the communicator, whose
   // threads stayed behind.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ..environment.patience import Patience, limits_of, patience_of
 from .communicator import Communicator
 
 #: abort(comm, why) makes all ranks' operations raise. call(comm, ...) starts an operation, as _core.pyi describes.
@@ -20,3 +21,20 @@ def has_pending(comm: Communicator) -> bool:
 
 def started_by_mpi(comm: Communicator) -> bool:
     return comm._link is not None
+
+
+def is_silent(comm: Communicator, rank: int) -> bool:
+    """True while the rank is stopped or suspected."""
+    return comm._is_silent(rank)
+
+
+def shorten_patience(comm: Communicator, heard_for: float) -> None:
+    """This rank loses a silent one as soon as a job that continues does, and needs no quorum for that.
+
+    heard_for: seconds for which it has been in touch with a rank that could stand in. Until that is as long as the
+    short patience, it has the long one of a job that does not continue.
+    """
+    patience = patience_of(comm._settings, comm.transport)
+    if heard_for < patience.silent:
+        patience = Patience(-1, limits_of(comm._settings, "mpi" if comm.transport == "mpi" else "tcp").patience, False)
+    comm._set_patience(patience.stopped, patience.silent, False)

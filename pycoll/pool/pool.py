@@ -13,9 +13,11 @@ from ..comm import Communicator, init
 from ..deprecated import PoolStats
 from ..errors import InvalidArgument
 from ..messages.agreement import agreement
+from ..threads import start_thread
 from .mapping import Mapping
 from .outcome import Call, attempt
 from .remote import RemoteWorker
+from .silence_watch import watch_silences
 from .task import Task
 from .task_queue import TaskQueue
 from .worker import Worker
@@ -45,7 +47,8 @@ class TaskPool(Executor):
         retry_on: exceptions after which the same worker retries a task.
         waiting: `submit` blocks while this many tasks are queued, except in a future's callback.
         timeout: seconds after which a stopped worker process counts as dead. On another node this also applies to a
-            task that holds the GIL, because heartbeats come from a thread there. By default comm's.
+            task that holds the GIL, because heartbeats come from a thread there. By default comm's, but a worker that
+            is stopped or cut off is given up after a few seconds if another one is heard.
 
     Raises:
         InvalidArgument: an argument is invalid on some rank. MismatchError: ranks passed different arguments. Both are
@@ -88,6 +91,9 @@ class TaskPool(Executor):
                 self._workers[rank] = RemoteWorker(pair, self._tasks, retries, kinds)
             else:
                 self._worker = Worker(pair)
+        self._watch: threading.Thread | None = None
+        if len(workers := list(self._workers.values())) > 1 and timeout is None:
+            self._watch = start_thread("TaskPool: silent workers", lambda: watch_silences(workers))
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Returns a future for ``function(*args, **kwargs)``, called on some rank."""
@@ -147,6 +153,8 @@ class TaskPool(Executor):
         if wait:
             for worker in self._workers.values():
                 worker.thread.join()
+            if self._watch:
+                self._watch.join()
 
     def stats(self) -> dict[str, Any]:
         """``comm.stats``, plus ``"tasks"``, the number each worker has answered. A chunk of `map` counts as one."""

@@ -25,7 +25,8 @@ class RemoteWorker:
 
     def __init__(self, pair: Communicator, tasks: TaskQueue, retries: int, retry_on: RetryOn) -> None:
         self.done = 0  # tasks
-        self._pair, self._tasks, self._how = pair, tasks, (retries, retry_on)
+        self.is_dead = False
+        self.pair, self._tasks, self._how = pair, tasks, (retries, retry_on)
         self._rank = pair.world_rank(1)
         self._requests = Requester(pair, 1)
         self._size = 1  # of its next batch
@@ -42,9 +43,9 @@ class RemoteWorker:
                     else:
                         self._requests.next(0)  # raises if the worker has died
             self._requests.send(dumps(None))
-            if self._requests.next(self._pair.timeout) is None:
-                raise Timeout(f"rank {self._rank} did not end within {self._pair.timeout:g} s")
-            self._pair.close()
+            if self._requests.next(self.pair.timeout) is None:
+                raise Timeout(f"rank {self._rank} did not end within {self.pair.timeout:g} s")
+            self.pair.close()
         except BaseException as error:
             self._mark_dead(error)
 
@@ -95,11 +96,12 @@ class RemoteWorker:
 
     def _mark_dead(self, error: BaseException) -> None:
         """What the worker had not answered goes to the others."""
+        self.is_dead = True
         again, failed = self._tasks.lose(self._out)
         log.warning("TaskPool: rank %d failed, %d of its tasks go to others: %s", self._rank, again, error)
         for task in failed:
             task.fail(PeerFailed(f"TaskPool: rank {self._rank} failed: {error}", self._rank))
-        announce(self._pair, error)
+        announce(self.pair, error)
 
 
 __all__ = ["RemoteWorker"]
