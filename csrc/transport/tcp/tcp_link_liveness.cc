@@ -11,6 +11,7 @@ namespace {
 constexpr int kRepeats = 10;          // round trips in which a sign that the network loses gets through
 constexpr int kDatagramsAtOnce = 64;  // so that a flood of them does not hold the mutex
 constexpr double kProbes = 4;         // times the time to a suspicion for which a rank is asked for signs of life
+constexpr double kOverdue = 0.2;      // of that time, after which a rank that has given no sign is asked for one
 constexpr size_t kMostBeats = 1024;   // bytes of heartbeats that may wait in the connection to a silent rank
 // Seconds, beside a few round trips, that a rank gets to show that it lives after a break: if nobody knows it at its
 // port; the same where only a new socket can show it; if the socket was closed and calls get no answer.
@@ -84,7 +85,8 @@ void TcpLink::beat(double now) {
     if (!other.joined || other.gone || other.here || !(other.watched || suspected || now < other.probed_until))
       continue;
     other.heartbeat.excuse(late, now);
-    send_heartbeat(rank, !other.watched);
+    // A rank with more patience than this one beats more rarely by itself.
+    send_heartbeat(rank, !other.watched || other.heartbeat.unheard(now) > kOverdue * limits().suspicion);
     if (suspected) {
       other.silence = std::max(other.silence, other.heartbeat.silence(now));
     } else if (other.heartbeat.is_silent(now) &&
