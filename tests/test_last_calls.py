@@ -6,6 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from launch import command_for, mpi_kind
 from support.namespaces import Forks, Hosts, missing
 from waiting import DEADLINE
 
@@ -13,6 +14,7 @@ import pycoll
 
 pytestmark = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
 BENCH = Path(__file__).parent.parent / "bench" / "last_calls.py"
+LAST_SEND = Path(__file__).parent / "workers" / "last_send.py"
 
 
 def barrier(comm):
@@ -53,3 +55,13 @@ def test_each_call_as_the_last_without_a_close(end):
     command = [sys.executable, BENCH, *one_of_each, "--waits", "only the root waits", "--mpi-jobs", "0"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0 and "0 of 11 jobs failed" in done.stdout, done
+
+
+@pytest.mark.mpi
+@pytest.mark.skipif(mpi_kind() != "openmpi", reason="the options are Open MPI's")
+def test_a_farewell_in_shared_memory_does_not_overtake_mpi():
+    over_loopback = {"OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "tcp,self", "OMPI_MCA_btl_tcp_if_include": "lo"}
+    with Hosts(1) as hosts:
+        hosts.slow_loopback(0, "500kbit")
+        done = hosts.run(hosts.on(0, [*command_for("mpi", 2), str(LAST_SEND)]), 2 * DEADLINE, over_loopback)
+    assert done.returncode == 0, done.stderr

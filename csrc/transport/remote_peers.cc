@@ -13,6 +13,7 @@ namespace {
 constexpr double kLastMessages = 0.2;
 constexpr double kAnswers = 0.3;   // that peers get to say how far they are, once time is up
 constexpr double kOutcome = 0.25;  // after a death in a collective, before ranks are asked whether they have begun it
+constexpr double kPause = 1;       // of silence, as of a fork, that does not explain why an operation's time is up
 constexpr int kLooks = 16;         // at ranks of other nodes in one look around, where any is waited for
 
 }  // namespace
@@ -119,15 +120,20 @@ void RemotePeers::leave() {
     for (const LinkAddress& member : addresses_)
       if (link_.silence(member.rank) > 0) link_.give_up(member.rank);
   }
-  if (!link_.hears_at_once()) return;
+  if (!link_.hears_at_once() && has_failed()) return;
   Note note{};
   note.kind = Note::Kind::answer;
   note.member = rank();
   answer(note);
-  for (const LinkAddress& member : addresses_) {
-    note.inbox = member.inbox;
-    if (member.rank != link_.rank()) link_.tell(member.rank, note);
+  for (int peer = 0; peer < size(); ++peer) {
+    note.inbox = address(peer).inbox;
+    if (peer != rank() && (link_.hears_at_once() || awaits_leave(peer))) link_.tell(address(peer).rank, note);
   }
+}
+
+// Ranks of other nodes ask for it.
+bool RemotePeers::awaits_leave(int rank) {
+  return on_this_node(rank) && node_->life(node_rank_[size_t(rank)]) != Life::gone;
 }
 
 bool RemotePeers::has_left(int rank) const {
@@ -193,10 +199,21 @@ void RemotePeers::check_node(const std::vector<int>& awaited, const std::functio
 bool RemotePeers::is_coming(int rank) {
   if (const Coming coming = coming_(rank); coming != Coming::unknown) return coming == Coming::yes;
   const bool left_node = on_this_node(rank) && node_->has_left(node_rank_[size_t(rank)]);
-  const std::lock_guard lock(mutex_);
+  // The node knows at once that a rank has left, but only its note over the link comes behind its messages.
+  const bool will_tell = left_node && !has_failed() && !has_died(rank);
+  std::unique_lock lock(mutex_);
   Word& word = words_[size_t(rank)];
   const auto now = Deadline::Clock::now();
-  if (left_node && !std::exchange(word.left, true)) word.since = now;
+  if (left_node && !word.left) {
+    if (will_tell) {
+      const bool asked = std::exchange(word.asked_to_confirm, true);
+      lock.unlock();
+      if (!asked) link_.tell(address(rank).rank, question_to(rank));  // It may have come before this group was made.
+      return true;
+    }
+    word.left = true;
+    word.since = now;
+  }
   return word.left && now - word.since <= Deadline::Seconds(kLastMessages);
 }
 
@@ -207,10 +224,10 @@ void RemotePeers::heard(int rank) {
 }
 
 // Of a rank that is suspected. When an outage ends, ranks are heard one after the other, so the patience begins anew.
-bool RemotePeers::is_past_patience(int rank) {
+bool RemotePeers::is_past_patience(double silence) {
   const double now = Deadline::now();
   if (needs_quorum_ && !has_quorum()) without_quorum_ = now;
-  return link_.silence(address(rank).rank) >= patience_ && (without_quorum_ == 0 || now - without_quorum_ >= patience_);
+  return silence >= patience_ && (without_quorum_ == 0 || now - without_quorum_ >= patience_);
 }
 
 // Whether this rank hears more than half of all weight, or half with rank 0. Those that have left do not count.
@@ -241,11 +258,12 @@ void RemotePeers::look_at(int rank, const std::function<bool()>& ready) {
   if (on_this_node(rank) || rank == this->rank()) return;
   const Link::Life life = link_.look_at(address(rank).rank, question_to(rank));
   if (life == Life::silent) {
-    if ((has_left(rank) && !is_coming(rank)) || !is_past_patience(rank)) return;
-  } else if (life != Life::gone || (link_.hears_at_once() && (has_left(rank) || is_coming(rank)))) {
-    return;
+    if (has_left(rank) && !is_coming(rank)) return;
+    if (const double seconds = link_.silence(address(rank).rank); is_past_patience(seconds) && !ready())
+      lose(rank, seconds);
+  } else if (life == Life::gone && !(link_.hears_at_once() && (has_left(rank) || is_coming(rank))) && !ready()) {
+    lose(rank);
   }
-  if (!ready()) lose(rank);
 }
 
 // A rank that has died may have done its part in the collective under way, which then ends without it. If it has not,
@@ -287,18 +305,17 @@ int RemotePeers::departed(const std::vector<int>& awaited) {
 }
 
 // It may only have gone because another had failed, and said so before; or another had, and it had no group to say so.
-void RemotePeers::lose(int rank) {
+void RemotePeers::lose(int rank, double silence) {
   const Deadline deadline = Deadline::after(kLastMessages);
-  const double seconds = link_.silence(address(rank).rank);
   do {
     link_.poll();
     if (const auto known = failure()) known->raise();
   } while (!link_.hears_at_once() && !deadline.passed() && sched_yield() == 0);
-  if (const int first = first_gone(); seconds == 0 || link_.first_gone({address(rank).rank}) == 0)
+  if (const int first = first_gone(); silence == 0 || link_.first_gone({address(rank).rank}) == 0)
     fail(end_of(first < 0 ? rank : first, kDied));
   const std::string trouble = link_.trouble(address(rank).rank);
   fail(end_of(
-      rank, concat("has not answered for ", std::round(10 * seconds) / 10, " s: its host, or the way there from host ",
+      rank, concat("has not answered for ", std::round(10 * silence) / 10, " s: its host, or the way there from host ",
                    member(this->rank()).host, ", is down", trouble.empty() ? "" : " (" + trouble + ")")));
 }
 
@@ -383,7 +400,9 @@ void RemotePeers::expire(const std::vector<int>& awaited) {
                               ((in_collective() || is_any(awaited)) && !has_left(peer)));
   };
   for (int peer = 0; peer < size(); ++peer)
-    if (holds_up(peer) && link_.silence(address(peer).rank) > 0) lose(peer);
+    if (const double seconds = holds_up(peer) ? link_.silence(address(peer).rank) : 0;
+        seconds >= std::min(kPause, patience_.load()))
+      lose(peer, seconds);
   for (int peer = 0; peer < size(); ++peer)
     if (const std::string trouble = holds_up(peer) && !stopped(peer) ? link_.trouble(address(peer).rank) : "";
         !trouble.empty())

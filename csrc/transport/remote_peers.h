@@ -48,8 +48,8 @@ class RemotePeers final : public Peers {
   const Member* find_member(int link_rank) const;
   // Also if only this node knows so far.
   bool has_failed() const { return failed() || (node_ && node_->failed()); }
-  // The link says that the rank has ended, or is silent.
-  [[noreturn]] void lose(int rank);
+  // The link has said that the rank has ended, or that it is silent for so many seconds. It may be heard again by now.
+  [[noreturn]] void lose(int rank, double silence = 0);
   // The rank lives, but a connection with it is lost.
   [[noreturn]] void disconnect(int rank, const std::string& why) {
     fail(end_of(rank, concat("is cut off: a connection with it broke (", why, ")")));
@@ -74,7 +74,7 @@ class RemotePeers final : public Peers {
  private:
   // What a rank on another host said of itself.
   struct Word {
-    bool left = false, went_on = false, abandoned = false;
+    bool left = false, went_on = false, abandoned = false, asked_to_confirm = false;
     Deadline::Clock::time_point since;  // it has left, or something has last come from it
     std::string status;
     std::optional<uint32_t> started;  // null until it answers
@@ -84,7 +84,8 @@ class RemotePeers final : public Peers {
   std::vector<int> node_ranks(const std::vector<int>& ranks) const;
   void check_node(const std::vector<int>& awaited, const std::function<bool()>& ready);
   bool is_coming(int rank);
-  bool is_past_patience(int rank);
+  bool awaits_leave(int rank);
+  bool is_past_patience(double silence);
   bool has_quorum();
   void look_at(int rank, const std::function<bool()>& ready);
   void look_at_others(bool names_peers, const std::function<bool()>& ready);
