@@ -9,6 +9,18 @@ namespace pycoll::bind {
 namespace py = pybind11;
 namespace {
 
+// What a signal handler raises ends the wait, and is only reported, as in __del__.
+void linger_in_destructor(TcpLink& link) {
+  const py::gil_scoped_acquire locked;
+  const py::error_scope under_way;
+  try {
+    const py::gil_scoped_release unlocked;
+    link.linger(true);
+  } catch (const Interrupted&) {
+    PyErr_WriteUnraisable(nullptr);
+  }
+}
+
 using Hosts = std::vector<std::string>;
 
 std::shared_ptr<TcpLink> make_link(const std::string& key, int rank, int size, std::pair<double, double> silence,
@@ -18,6 +30,7 @@ std::shared_ptr<TcpLink> make_link(const std::string& key, int rank, int size, s
   std::ranges::copy(std::as_bytes(std::span(key)), bytes.begin());
   return {new TcpLink(bytes, rank, size, {silence.first, silence.second}, hosts), [](TcpLink* last) {
             if (last->in_fork()) return;  // its thread is not there to be joined
+            if (Py_IsInitialized() && PyGILState_GetThisThreadState()) linger_in_destructor(*last);
             std::optional<py::gil_scoped_release> unlocked;
             if (PyGILState_Check()) unlocked.emplace();
             TcpLink::retire(std::unique_ptr<TcpLink>(last));

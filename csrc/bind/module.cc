@@ -17,10 +17,10 @@ void run_signal_handlers() {
   if (PyErr_CheckSignals() != 0) throw pycoll::Interrupted("interrupted by a signal");
 }
 
-void log(const std::string& sentence) {
+void log(const char* level, const std::string& sentence) {
   if (!Py_IsInitialized()) return;
   const pybind11::gil_scoped_acquire locked;
-  pybind11::module_::import("pycoll.logger").attr("log").attr("info")("%s", sentence);
+  pybind11::module_::import("pycoll.logger").attr("log").attr(level)("%s", sentence);
 }
 
 std::vector<std::string> nccl_files() {

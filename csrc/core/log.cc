@@ -15,7 +15,11 @@ void set_log_hook(LogHook hook) {
 }
 
 void log_info(const std::string& sentence) {
-  if (const LogHook hook = log_hook.load(std::memory_order_relaxed)) hook(sentence);
+  if (const LogHook hook = log_hook.load(std::memory_order_relaxed)) hook("info", sentence);
+}
+
+void log_warning(const std::string& sentence) {
+  if (const LogHook hook = log_hook.load(std::memory_order_relaxed)) hook("warning", sentence);
 }
 
 }  // namespace pycoll

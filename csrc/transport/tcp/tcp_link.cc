@@ -5,6 +5,7 @@
 #include <system_error>
 
 #include "core/interrupt.h"
+#include "core/log.h"
 #include "pattern/dissemination.h"
 
 namespace pycoll {
@@ -15,7 +16,8 @@ constexpr double kLastWords = 0.5;  // that notes get to arrive after a failure
 constexpr double kLastNotes = 10;   // that they get at the end
 constexpr double kLastData = 60;    // that data get at least, as long as their receiver is heard
 constexpr size_t kKeptLinks = 8, kKeptPorts = 64;
-constexpr size_t kMostNamed = 4;  // ranks that cannot be reached
+constexpr size_t kMostNamed = 4;    // ranks that cannot be reached
+constexpr double kUnexplained = 2;  // seconds that the end of a link may take before the log says why
 constexpr int kPortAttempts = 32;
 
 // What stays for ranks that were given up. Never destroyed: links may end while the process does.
@@ -223,10 +225,17 @@ void TcpLink::linger(bool interruptible) {
   };
   std::unique_lock lock(mutex_);
   if (std::exchange(lingered_in_vain_, true)) return;
+  const Deadline unexplained = Deadline::after(kUnexplained);
+  bool explained = false;
   for (int rank = 0; rank < size(); ++rank)
     while (!is_done(rank) && !for_data.passed()) {
       changed_.wait_for(lock, std::chrono::milliseconds(1));
+      const bool explains = interruptible && unexplained.passed() && !std::exchange(explained, true);
       lock.unlock();
+      if (explains)
+        log_warning(concat("rank ", rank_, " waits before it ends, because rank ", rank,
+                           " has not yet taken all that was sent to it; it gives up after ", std::ceil(for_data.left()),
+                           " s, or at Ctrl-C"));
       if (interruptible) poll_interrupt();
       lock.lock();
     }
