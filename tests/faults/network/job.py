@@ -228,7 +228,8 @@ class Job:
 
         self.until(lambda: ready() or self.noted("ended") or (self.may_end and hopeless()), seconds + late)
         if not ready():
-            self._record_stacks()
+            if not self.may_end:  # To print its stacks can crash a process, which would count as a fault.
+                self._record_stacks()
             raise Stuck(f"{who} made no step within {seconds:g} s")
 
     def _record_stacks(self) -> None:
