@@ -32,6 +32,35 @@ def test_device_arrays(start, case):
     start.check(case)
 
 
+@over_ranks(Start("shm", 3, "device_pipeline", **on_device(seed=12)))
+def test_long_arrays(start, case):
+    start.check(case)
+
+
+@pytest.mark.skipif(cuda_stand_in.has_gpu(), reason="the stand-in counts the calls")
+@over_ranks(
+    Start("shm", 2, "device_launches.an_allreduce_is_one_kernel", **on_device(devices=2)),
+    Start("shm", 8, "device_launches.an_allreduce_is_one_kernel", **on_device(devices=8)),
+)
+def test_calls_of_cuda(start, case):
+    start.check(case)
+
+
+@pytest.mark.skipif(cuda_stand_in.has_gpu(), reason="the stand-in counts the time slices")
+@over_ranks(
+    Start(
+        "shm",
+        2,
+        "device_launches.no_kernel_waits_for_a_rank_whose_turn_it_takes",
+        "device_pipeline",
+        "device_graphs",
+        **on_device(seed=13, turns=cuda_stand_in.LIBRARY.parent),
+    )
+)
+def test_ranks_that_take_turns_on_a_device(start, case):
+    start.check(case)
+
+
 @pytest.mark.skipif(cuda_stand_in.has_gpu(), reason="its streams are the stand-in's")
 @over_ranks(
     Start("shm", 2, "device_order", "collectives.uneven", **on_device(seed=5, races=1)),

@@ -1,6 +1,7 @@
 // Ranks whose kernels meet, each with some memory that all of them reach.
 #pragma once
 #include <array>
+#include <atomic>
 #include <vector>
 
 #include "device.h"
@@ -14,6 +15,27 @@ namespace device = kernels::device;
 inline constexpr size_t kHalf = 8192;
 inline constexpr size_t kWords = 1300;  // a second block has some of them
 
+// A kernel that meets others many times. In each round a thread writes a word for the next rank, and checks the one
+// that a thread of another block of the rank before has written.
+struct Relay {
+  DeviceMeeting at;
+  uint32_t *own, *next;  // two halves each
+  uint32_t rounds;
+  std::atomic<int>* wrong;
+
+  template <class C>
+  void operator()(C& on) const {
+    const uint32_t threads = on.blocks() * device::kThreads, thread = on.block() * device::kThreads + on.thread();
+    uint64_t arrival = device::begin_meetings(on, at);
+    for (uint32_t round = 0; round < rounds; ++round) {
+      const size_t half = ++arrival % 2 * threads;
+      next[half + thread] = uint32_t(arrival);
+      if (!device::meet(on, at, arrival)) return;
+      if (own[half + threads - 1 - thread] != arrival) ++*wrong;
+    }
+  }
+};
+
 // The memory of the ranks, of which all reach all.
 struct Ranks {
   explicit Ranks(uint32_t count) : count(count), all(count) {}
@@ -25,6 +47,8 @@ struct Ranks {
     alignas(16) std::array<std::byte, 2 * kHalf> stage{};
     alignas(16) std::array<uint32_t, kWords> own{};
     std::vector<std::array<uint32_t, kWords>> seen;
+    std::array<uint32_t, 2 * 3 * device::kThreads> inbox{};  // for up to three blocks
+    std::atomic<int> missed{0};
   };
 
   DeviceMeeting meeting(uint32_t rank, double patience = 60) {
@@ -50,6 +74,9 @@ struct Ranks {
                          shown ? all[peer].stage.data() : reinterpret_cast<std::byte*>(all[peer].own.data()),
                          sizeof self.own};
     return body;
+  }
+  Relay relay(uint32_t rank, uint32_t rounds, double patience = 60) {
+    return {meeting(rank, patience), all[rank].inbox.data(), all[(rank + 1) % count].inbox.data(), rounds, &all[rank].missed};
   }
   void write(uint32_t rank, uint32_t turn) { all[rank].own.fill(turn * count + rank); }
   int wrong(uint32_t rank, uint32_t turn) const {

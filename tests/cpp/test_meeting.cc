@@ -10,7 +10,8 @@ namespace {
 using namespace meeting;
 
 // All blocks but the first begin late.
-void run_on_fibers(const device::Copies& body, uint32_t blocks, uint64_t seed) {
+template <class Body = device::Copies>
+void run_on_fibers(const Body& body, uint32_t blocks, uint64_t seed) {
   device::run_on_fibers(
       blocks, seed,
       [&](device::fibers::Thread& on) {
@@ -39,6 +40,19 @@ TEST("what a rank shows, or has where it is, all others have behind a meeting, t
     for (std::thread& thread : threads) thread.join();
     CHECK(wrong == 0, count, " ranks: ", wrong.load(), " words were not there yet");
   }
+}
+
+TEST("kernels meet many times, and one that has given up comes to no further meeting") {
+  Ranks ranks(3);
+  std::vector<std::thread> threads;
+  for (uint32_t rank = 0; rank < 3; ++rank)
+    threads.emplace_back([&, rank] {
+      for (uint32_t rounds = 1; rounds <= 4; ++rounds) run_on_fibers(ranks.relay(rank, rounds), 3, rounds + rank);
+    });
+  for (std::thread& thread : threads) thread.join();
+  for (const Ranks::Rank& rank : ranks.all) CHECK(rank.missed == 0 && rank.cells[0] == 10);
+  run_on_fibers(ranks.relay(0, 5, 0.01), 1, 1);
+  CHECK(ranks.all[0].gave_up && ranks.all[1].cells[0] == 11);
 }
 
 TEST("a rank that gives up, or is told to, waits no more, and others still do") {

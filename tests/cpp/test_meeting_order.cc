@@ -27,6 +27,7 @@ class Barrier {
 struct Block {
   Barrier barrier{device::kThreads};
   uint32_t ticket = 0;
+  device::Absences absences{};
 };
 class OnThreads {
  public:
@@ -37,6 +38,7 @@ class OnThreads {
   uint32_t thread() const { return thread_; }
   void sync() { memory_.barrier.wait(); }
   uint32_t count(uint32_t* at) { return std::atomic_ref(*at).fetch_add(1, std::memory_order_acq_rel); }
+  uint32_t add(uint32_t* at, uint32_t value) { return std::atomic_ref(*at).fetch_add(value, std::memory_order_relaxed); }
   void signal(uint64_t* at, uint64_t value) { std::atomic_ref(*at).store(value, std::memory_order_release); }
   uint64_t observe(uint64_t* at) { return std::atomic_ref(*at).load(std::memory_order_acquire); }
   uint64_t observe(const uint64_t* at) { return observe(const_cast<uint64_t*>(at)); }
@@ -44,8 +46,8 @@ class OnThreads {
   uint64_t nanoseconds() { return uint64_t(std::chrono::steady_clock::now().time_since_epoch().count()); }
   template <class T>
   T& shared() {
-    static_assert(std::is_same_v<T, uint32_t>);
-    return memory_.ticket;
+    if constexpr (std::is_same_v<T, uint32_t>) return memory_.ticket;
+ else return memory_.absences;
   }
 
  private:
@@ -76,10 +78,13 @@ TEST("a meeting orders every access of one rank before those of the others") {
           OnThreads on(stream.blocks[block], block, kBlocks, t % device::kThreads);
           stream.body(on);
           stream.kernel.wait();
+          if (turn % 2) ranks.relay(rank, 3)(on);
+          stream.kernel.wait();
           if (t == 0) wrong[rank] += ranks.wrong(rank, turn);
         }
       });
   for (std::thread& thread : threads) thread.join();
+  for (const Ranks::Rank& rank : ranks.all) CHECK(rank.missed == 0);
   for (const int words : wrong) CHECK(words == 0, words, " words were not there yet");
 }
 

@@ -110,20 +110,18 @@ MUTATIONS = [
     # ---- Memory that the ranks of a node share
     Mutation(
         BOUNCE,
-        "devices do not wait for each other",
-        "  device_runtime().copy_with_peers({.meeting = memory_->meeting(deadline)}, {}, stream_.handle());\n",
-        "  (void)deadline;\n",
+        "hosts meet before their devices are done",
+        '  stream_.synchronize(deadline, "a collective of ranks that share a device");\n',
     ),
-    Mutation(BOUNCE, "allocations lie on each other", "  *allocated_ += rounded;\n"),
+    Mutation(
+        BOUNCE,
+        "hosts do not meet between steps",
+        "    if (hosts_meet_) meet_on_hosts(deadline);\n    pipeline",
+        "    pipeline",
+    ),
     Mutation(WATCH, "the watch ends at once", "  end_->record(stream.handle());\n", "  (void)stream;\n"),
     Mutation(WATCH, "a device waits for ever for who is gone", "  wait_.abort();\n"),
     Mutation(WATCH, "nobody looks after graphs", "  staying_ = true;\n"),
-    Mutation(
-        "csrc/comm/runner.cc",
-        "a graph's bounce buffers are still read",
-        "    if (captured) memory.barrier(deadline);\n    carry",
-        "    carry",
-    ),
     Mutation(
         "csrc/device/peer_memory.cc",
         "peers' memory may not be zero yet",
@@ -148,6 +146,12 @@ MUTATIONS = [
         "a stage is overwritten while others read it",
         "arrival % 2 * exchange.half",
         "0 * exchange.half",
+    ),
+    Mutation(
+        KERNELS + "meeting.h",
+        "a step begins before the rank's other blocks have ended theirs",
+        "if (last_block(on, &at.tickets[0])) {",
+        "if (last_block(on, &at.tickets[0]) || on.block() == 0) {",
     ),
     Mutation(KERNELS + "meeting.h", "a kernel ends while others use its memory", "if (exchange.closes)", "if (false)"),
     Mutation(
