@@ -76,7 +76,8 @@ struct Ranks {
     return body;
   }
   Relay relay(uint32_t rank, uint32_t rounds, double patience = 60) {
-    return {meeting(rank, patience), all[rank].inbox.data(), all[(rank + 1) % count].inbox.data(), rounds, &all[rank].missed};
+    return {meeting(rank, patience), all[rank].inbox.data(), all[(rank + 1) % count].inbox.data(), rounds,
+            &all[rank].missed};
   }
   void write(uint32_t rank, uint32_t turn) { all[rank].own.fill(turn * count + rank); }
   int wrong(uint32_t rank, uint32_t turn) const {

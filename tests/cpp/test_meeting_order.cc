@@ -38,7 +38,9 @@ class OnThreads {
   uint32_t thread() const { return thread_; }
   void sync() { memory_.barrier.wait(); }
   uint32_t count(uint32_t* at) { return std::atomic_ref(*at).fetch_add(1, std::memory_order_acq_rel); }
-  uint32_t add(uint32_t* at, uint32_t value) { return std::atomic_ref(*at).fetch_add(value, std::memory_order_relaxed); }
+  uint32_t add(uint32_t* at, uint32_t value) {
+    return std::atomic_ref(*at).fetch_add(value, std::memory_order_relaxed);
+  }
   void signal(uint64_t* at, uint64_t value) { std::atomic_ref(*at).store(value, std::memory_order_release); }
   uint64_t observe(uint64_t* at) { return std::atomic_ref(*at).load(std::memory_order_acquire); }
   uint64_t observe(const uint64_t* at) { return observe(const_cast<uint64_t*>(at)); }
@@ -46,8 +48,10 @@ class OnThreads {
   uint64_t nanoseconds() { return uint64_t(std::chrono::steady_clock::now().time_since_epoch().count()); }
   template <class T>
   T& shared() {
-    if constexpr (std::is_same_v<T, uint32_t>) return memory_.ticket;
- else return memory_.absences;
+    if constexpr (std::is_same_v<T, uint32_t>)
+      return memory_.ticket;
+    else
+      return memory_.absences;
   }
 
  private:
