@@ -133,6 +133,29 @@ TEST("mutated frames bring messages or are refused") {
   });
 }
 
+TEST("a stream may end within a chunk while another is still bringing it") {
+  for (const bool brought : {true, false}) {
+    Random random(1);
+    Sender slow, other;
+    Message message{Data(100, std::byte{7}), Data(100)};
+    const Frame first{0, 100, 0, 0, 100}, again{0, 100, 1, 0, 100};
+    slow.append(&first, sizeof first), slow.append(message.sent.data(), 50);
+    other.append(&again, sizeof again), other.append(message.sent.data(), brought ? 100 : 99);
+    Incoming incoming;
+    incoming.add(slow.connect(), 0), incoming.add(other.connect(), 1);
+    incoming.want(message.room, message.done);
+    const auto deliver = [&](Sender& sender, size_t place) {
+      while (!sender.ended()) sender.send(random);
+      incoming.ready(place, true);
+      incoming.read();
+    };
+    deliver(slow, 0);
+    CHECK(!incoming.broken());
+    deliver(other, 1);
+    CHECK(message.done == brought && incoming.broken() != brought);
+  }
+}
+
 TEST("mutated notes have texts that end, or close their connection") {
   fuzz::run([](Random& random) {
     Sender sender;

@@ -32,8 +32,11 @@ bool Incoming::open() const {
                      [](const auto& stream) { return stream->connection && !stream->held_up; });
 }
 
+// A sender is done with a chunk once any stream has taken a copy of it, and may then leave within another copy.
 bool Incoming::broken() const {
-  return failed_ || std::any_of(cut_.begin(), cut_.end(), [&](const Frame& frame) { return !is_spare(frame); });
+  if (failed_) return true;
+  const auto is_missing = [&](const Frame& frame) { return !is_spare(frame); };
+  return std::ranges::any_of(cut_, is_missing) && (ordered_ || !open());
 }
 
 void Incoming::read() {

@@ -41,7 +41,7 @@ class Incoming {
   // Whether a message that is wanted may still come: some stream has not ended, nor is it held up by one that nobody
   // wants.
   bool open() const;
-  // Whether a stream has lost bytes, or has ended within a chunk that no other has brought; that may yet come.
+  // Whether a stream has lost bytes, or has ended within a chunk that no other has brought or can bring.
   bool broken() const;
 
  private:
