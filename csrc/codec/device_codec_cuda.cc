@@ -20,12 +20,13 @@ device::RandomEntries entries_of(Draw draw, ConstBuffer values) {
   return {draw.seed, draw.step, floats(values)};
 }
 
-// Memory for entries on the device, for what is enqueued while this lives.
+// Memory for entries and their number on the device, for what is enqueued while this lives.
 class DeviceEntries {
  public:
   DeviceEntries(size_t entries, DeviceCodecs::Stream stream)
-      : entries_(entries), stream_(stream), memory_(entries * kBytes, stream) {}
+      : entries_(entries), stream_(stream), memory_(entries * kBytes + sizeof(uint32_t), stream) {}
   Entries at() const { return {reinterpret_cast<uint32_t*>(memory_.data()), values()}; }
+  std::byte* number() const { return memory_.data() + entries_ * kBytes; }
 
   void read(std::span<const uint32_t> index, std::span<const float> value) const {
     copy(at().index, index.data()), copy(at().value, value.data());
@@ -76,11 +77,10 @@ class CudaCodecs final : public DeviceCodecs {
 
   void select(const Selection& what, Entries to, uint32_t* entries, Stream stream) override {
     const DeviceEntries chosen(what.k, stream);
-    const device::Temporary found(sizeof(uint32_t), stream);
     device::select_entries({floats(what.in).data, what.residual, what.in.count, what.k}, what.choice, chosen.at(),
-                           reinterpret_cast<uint32_t*>(found.data()), stream);
+                           reinterpret_cast<uint32_t*>(chosen.number()), stream);
     chosen.write(to);
-    device_runtime().copy(reinterpret_cast<std::byte*>(entries), found.data(), sizeof(uint32_t), stream);
+    device_runtime().copy(reinterpret_cast<std::byte*>(entries), chosen.number(), sizeof(uint32_t), stream);
   }
   void add_entries(Buffer x, std::span<const uint32_t> index, std::span<const float> value, float weight,
                    Stream stream) override {

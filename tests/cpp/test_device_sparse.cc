@@ -18,6 +18,38 @@ using namespace device_test;
 
 namespace {
 
+// --- Phases.
+
+TEST("device: each part of a phase runs once and sees the phase before, however few blocks are resident") {
+  constexpr uint32_t kParts[] = {3, 0, 1, 7, 2};
+  for (const uint32_t blocks : {1, 4, 20}) {
+    for (const uint32_t resident : {1, 3}) {
+      device::PhaseCounters counters{};
+      uint32_t ran[std::size(kParts)][7] = {}, threads = 0, early = 0;
+      const auto body = [&](device::fibers::Thread& on) {
+        device::Phases phases(on, &counters);
+        uint32_t before = 0;  // threads of all parts of earlier phases
+        for (size_t phase = 0; phase < std::size(kParts); ++phase) {
+          phases.run(kParts[phase], [&](auto& part) {
+            early += threads < before;
+            ran[phase][part.block()] += part.blocks() == kParts[phase];
+            part.add(&threads, 1);
+          });
+          before += kParts[phase] * device::kThreads;
+        }
+        phases.wait();
+        early += threads < before;
+      };
+      device::run_on_fibers(blocks, blocks + resident, body, nullptr, resident);
+      const std::string what = concat(resident, " of ", blocks, " blocks");
+      CHECK(early == 0, what);
+      for (size_t phase = 0; phase < std::size(kParts); ++phase)
+        for (uint32_t part = 0; part < 7; ++part)
+          CHECK(ran[phase][part] == (part < kParts[phase] ? device::kThreads : 0), what);
+    }
+  }
+}
+
 // --- Top-k.
 
 struct Topk {
@@ -225,6 +257,36 @@ TEST("device: near top-k goes every way that it has") {
   check_topk_wire({.k = k}, Choice::near, ValueFormat::bf16, high, make(Data::zeros, count, 1), 1);
   CHECK(near(low) == k, "the threshold was too low");
   check_topk_wire({.k = k}, Choice::near, ValueFormat::bf16, low, make(Data::zeros, count, 1), 1);
+}
+
+// A device that other work fills but for one block.
+struct FullMachine : Machine {
+  template <class Body>
+  void run(uint64_t blocks, Body body) {
+    device::run_on_fibers(uint32_t(blocks), seed, body, nullptr, 1);
+  }
+};
+
+TEST("device: near top-k needs neither a second resident block nor clean memory, whatever its candidates") {
+  const size_t count = 13000, k = 2000, room = device::TopkLayout(count, k).room;
+  const TopkSample sample(count, k - k / 4);
+  struct Case {
+    float sampled;        // all elements of the sample, and so the floor
+    size_t fewest, most;  // candidates
+  };
+  const Case cases[] = {{1.6f, k - k / 4, k}, {100, 0, k - k / 4 - 1}, {1, k + 1, room}, {0.001f, room + 1, count}};
+  for (size_t c = 0; c < std::size(cases); ++c) {
+    auto in = make(Data::special, count, 5);
+    for (size_t i = 0; i < sample.count; ++i) in[sample[i]] = cases[c].sampled;
+    const codec::TopK codec({.k = k}, false, kFormats[c]);
+    check_wire(codec, kFormats[c], in, make(Data::zeros, count, 1), 1, [&](Machine& machine, const device::Wire& wire) {
+      FullMachine full{machine};
+      std::vector<uint64_t> scratch(device::topk_wire_layout(count, k).bytes / 8 + 1, ~uint64_t(0));
+      device::encode_topk(full, wire, k, Choice::near, reinterpret_cast<std::byte*>(scratch.data()));
+      const uint32_t candidates = reinterpret_cast<const device::TopkWork*>(scratch.data())->candidates;
+      CHECK(cases[c].fewest <= candidates && candidates <= cases[c].most, "case ", c, ": ", candidates, " candidates");
+    });
+  }
 }
 
 TEST("device: wires of several blocks of a sparse payload") {

@@ -1,49 +1,28 @@
-// Top-k as a sequence of kernels, for whatever machine runs them: a CUDA stream, or fibers.
+// Top-k as one fill with zeros and two kernels, for whatever machine runs them: a CUDA stream, or fibers.
 //
 // A machine has run(blocks, body), in order, zero(memory, bytes), and fill(): how many blocks keep it busy.
 #pragma once
 #include <algorithm>
 
-#include "kernels/device/share.h"
 #include "kernels/device/topk_body.h"
 
 namespace pycoll::kernels::device {
 
-struct Sample {
-  TopkJob job;
-  uint32_t level;
-  template <class C>
-  PYCOLL_DEVICE void operator()(C& on) const {
-    sample(on, job, level);
-  }
-};
 struct Collect {
   TopkJob job;
   template <class C>
   PYCOLL_DEVICE void operator()(C& on) const {
-    collect(on, job);
-  }
-};
-struct Restore {
-  TopkJob job;
-  template <class C>
-  PYCOLL_DEVICE void operator()(C& on) const {
-    restore(on, job);
-  }
-};
-struct Refine {
-  TopkJob job;
-  uint32_t level;
-  template <class C>
-  PYCOLL_DEVICE void operator()(C& on) const {
-    refine(on, job, level);
+    collect(on, job, find_floor(on, job));
   }
 };
 struct Emit {
   TopkJob job;
+  uint32_t* entries;  // or null
   template <class C>
   PYCOLL_DEVICE void operator()(C& on) const {
-    emit(on, job);
+    if (entries && on.block() == 0 && on.thread() == 0) *entries = job.work->entries;
+    Phases<C> phases(on, &job.work->phases[1]);
+    narrow_down(phases, job);
   }
 };
 
@@ -64,17 +43,22 @@ struct Selection {
   Floats in;
   float* residual;    // or null
   size_t k;           // at most in.count
-  TopkKept* kept;     // null: nearly k
+  TopkKept* kept;     // of exact selections that follow each other, or null
   Entries out;        // k
-  uint32_t* entries;  // how many there are
+  uint32_t* entries;  // how many there are, or null
+  Choice choice = Choice::exact;
 };
 
-// `scratch` has TopkLayout(in.count, k).bytes, aligned to 16.
+// A selection whose candidates are being collected, and the blocks of the kernel that is to end it.
+struct Collecting {
+  TopkJob job;
+  uint32_t blocks;
+};
+
+// All but the second kernel. `scratch` has TopkLayout(in.count, k).bytes, aligned to 16.
 template <class Machine>
-void select(Machine& machine, const Selection& what, std::byte* scratch) {
-  const size_t count = what.in.count, k = what.k, fewest = what.kept ? k : k - k / 4;
-  if (k == 0) machine.zero(reinterpret_cast<std::byte*>(what.entries), sizeof(uint32_t));
-  if (k == 0 && !what.residual) return;
+Collecting begin_selection(Machine& machine, const Selection& what, std::byte* scratch) {
+  const size_t count = what.in.count, k = what.k, fewest = what.choice == Choice::exact ? k : k - k / 4;
   const TopkLayout layout(count, k);
   const TopkJob job{.in = what.in,
                     .residual = {what.residual, what.residual ? count : 0},
@@ -82,22 +66,23 @@ void select(Machine& machine, const Selection& what, std::byte* scratch) {
                     .k = uint32_t(k),
                     .sample = {count, fewest},
                     .out = what.out,
-                    .entries = what.entries,
                     .candidates = {reinterpret_cast<uint32_t*>(scratch + layout.index),
                                    reinterpret_cast<float*>(scratch + layout.value)},
                     .room = uint32_t(layout.room),
                     .kept = what.kept,
                     .work = reinterpret_cast<TopkWork*>(scratch),
                     .status = reinterpret_cast<uint64_t*>(scratch + layout.status)};
+  const uint32_t blocks = std::min(machine.fill(), job.tiles());
   machine.zero(scratch, layout.index);
-  const auto blocks = [&](size_t elements) { return std::min<size_t>(machine.fill(), (elements + kTile - 1) / kTile); };
-  if (k == 0) return machine.run(blocks(count), Collect{job});
-  const uint64_t sampling = blocks_for(machine, job.sample.count);  // whose elements lie far apart: one a thread
-  for (uint32_t level = 0; level < 2; ++level) machine.run(sampling, Sample{job, level});
-  machine.run(blocks(count), Collect{job});
-  machine.run(blocks(count), Restore{job});
-  for (uint32_t level = 0; level < 3; ++level) machine.run(blocks(count), Refine{job, level});
-  machine.run(blocks(count), Emit{job});
+  if (k > 0 || what.residual) machine.run(blocks, Collect{job});
+  return {job, std::max(blocks, 1u)};
+}
+
+// `scratch` is that of begin_selection.
+template <class Machine>
+void select(Machine& machine, const Selection& what, std::byte* scratch) {
+  const auto [job, blocks] = begin_selection(machine, what, scratch);
+  machine.run(blocks, Emit{job, what.entries});
 }
 
 }  // namespace pycoll::kernels::device

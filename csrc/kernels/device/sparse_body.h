@@ -151,12 +151,15 @@ struct Unpack {
 };
 
 // body(constant), a std::integral_constant that is `format`, one of sparse values.
+PYCOLL_FOR_BOTH
 template <class Body>
-void with_values(ValueFormat format, Body body) {
+PYCOLL_ANYWHERE PYCOLL_IN_PLACE inline void with_values(ValueFormat format, Body body) {
   switch (format) {
     case ValueFormat::int8: return body(std::integral_constant<ValueFormat, ValueFormat::int8>());
     case ValueFormat::int4: return body(std::integral_constant<ValueFormat, ValueFormat::int4>());
-    default: return with_cast(format, body);
+    case ValueFormat::f32: return body(std::integral_constant<ValueFormat, ValueFormat::f32>());
+    case ValueFormat::f16: return body(std::integral_constant<ValueFormat, ValueFormat::f16>());
+    default: return body(std::integral_constant<ValueFormat, ValueFormat::bf16>());
   }
 }
 

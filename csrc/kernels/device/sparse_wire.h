@@ -36,15 +36,49 @@ inline uint64_t dense_from(uint64_t count, uint64_t k, ValueFormat format) {
   return begin;
 }
 
-// The header of entries whose number the device knows.
-struct SparseHeader {
-  Header sparse, dense;
-  Chosen chosen;
-  uint64_t count;
+// The second kernel of a selection (select.h), with further phases that write the wire of its entries.
+struct EmitWire {
+  TopkJob job;
+  uint64_t dense_from;
   ValueFormat format;
+  Header sparse, dense;
+  uint32_t* wire;
 
-  PYCOLL_DEVICE Header operator()() const {
-    const SparseLayout layout(count, *chosen.entries, format);
+  template <class C>
+  PYCOLL_DEVICE PYCOLL_IN_PLACE void operator()(C& on) const {
+    Phases<C> phases(on, &job.work->phases[1]);
+    if (!job.settled()) narrow_down(phases, job);
+
+    const Chosen chosen{job.settled() ? job.candidates : job.out, &job.work->entries, dense_from, job.residual.data};
+    uint32_t* const payload = wire + Header::kWords;
+    if (chosen.dense()) {
+      phases.run(phases.parts_for(job.in.count),
+                 [&](Part<C>& part) { share(part, job.in.count, [&](uint64_t i) { payload[i] = 0; }); });
+    }
+    // There is a part for each tile of values, and at least one, for the header.
+    const uint32_t entries = *chosen.entries, tiles = (entries + kTile - 1) / kTile;
+    const uint32_t places = phases.parts_for(entries + (job.in.count >> SparseLayout::kLogBlock) + 1);
+    phases.run(tiles > places ? tiles : places, [&](Part<C>& part) PYCOLL_IN_PLACE { pack(part, chosen); });
+
+    const Header header = header_of(chosen);
+    phases.run(phases.parts_for(header.bytes() / 16 + 1), [&](Part<C>& part) { Seal<Known>{wire, {header}}(part); });
+  }
+
+ private:
+  // Writes the payload, and clears the header for Seal.
+  template <class C>
+  PYCOLL_DEVICE PYCOLL_IN_PLACE void pack(C& on, const Chosen& chosen) const {
+    if (on.block() == 0 && on.thread() < Header::kWords) wire[on.thread()] = 0;
+    auto* const payload = reinterpret_cast<std::byte*>(wire + Header::kWords);
+    if (on.block() * kTile < *chosen.entries) {
+      std::byte* const values = payload + SparseLayout(job.in.count, 0, format).values;
+      with_values(format, [&](auto constant) { PackValues<decltype(constant)::value>{chosen, values}(on); });
+    }
+    PackPlaces{chosen, job.in.count, format, payload}(on);
+  }
+
+  PYCOLL_DEVICE PYCOLL_IN_PLACE Header header_of(const Chosen& chosen) const {
+    const SparseLayout layout(job.in.count, *chosen.entries, format);
     Header header = chosen.dense() ? dense : sparse;
     header.describe(chosen.dense() ? layout.dense_bytes() : layout.bytes,
                     chosen.dense() ? 0 : uint32_t(layout.entries));
@@ -54,23 +88,16 @@ struct SparseHeader {
 
 // Memory of an encoder, in this order: what entries are chosen in, these entries, and how many they are.
 struct WireLayout {
-  size_t index, value, entries, kept, bytes;
+  size_t index, value, entries, bytes;
   constexpr WireLayout(size_t choosing, size_t k)
       : index(round_up(choosing, 16)),
         value(index + (k + 3) / 4 * 16),
         entries(value + (k + 3) / 4 * 16),
-        kept(entries + 16),
-        bytes(kept + 16) {}
+        bytes(entries + 16) {}
   Entries at(std::byte* scratch) const {
     return {reinterpret_cast<uint32_t*>(scratch + index), reinterpret_cast<float*>(scratch + value)};
   }
 };
-
-template <class Machine>
-void write_values(Machine& machine, const Chosen& chosen, uint64_t most, ValueFormat format, std::byte* to) {
-  with_values(format,
-              [&](auto constant) { machine.run((most + kTile - 1) / kTile, PackValues<constant()>{chosen, to}); });
-}
 
 inline WireLayout topk_wire_layout(size_t count, size_t k) {
   return {TopkLayout(count, k).bytes, k};
@@ -79,19 +106,11 @@ inline WireLayout topk_wire_layout(size_t count, size_t k) {
 // The k largest of them, exactly or nearly. `scratch` has topk_wire_layout().bytes, aligned to 16; k <= in.count.
 template <class Machine>
 void encode_topk(Machine& machine, const Wire& wire, size_t k, Choice choice, std::byte* scratch) {
-  const WireLayout layout = topk_wire_layout(wire.in.count, k);
-  const SparseLayout most(wire.in.count, k, wire.format);
-  auto* const entries = reinterpret_cast<uint32_t*>(scratch + layout.entries);
-  auto* const kept = reinterpret_cast<TopkKept*>(scratch + layout.kept);
-  const Chosen chosen{layout.at(scratch), entries, dense_from(wire.in.count, k, wire.format), wire.residual};
-  if (choice == Choice::exact) machine.zero(scratch + layout.kept, sizeof(TopkKept));
-  select(machine, {wire.in, wire.residual, k, choice == Choice::exact ? kept : nullptr, chosen.from, entries}, scratch);
-  if (chosen.dense_from <= k) machine.zero(wire.payload(), wire.dense_bytes());
-  write_values(machine, chosen, k, wire.format, wire.payload() + most.values);
-  machine.run(blocks_for(machine, std::max<uint64_t>(k, most.values / 4)),
-              PackPlaces{chosen, wire.in.count, wire.format, wire.payload()});
-  seal(machine, wire.data, std::min(most.bytes, most.dense_bytes()),
-       SparseHeader{wire.sparse, wire.dense, chosen, wire.in.count, wire.format});
+  const Entries out = topk_wire_layout(wire.in.count, k).at(scratch);
+  const auto [job, blocks] =
+      begin_selection(machine, {wire.in, wire.residual, k, nullptr, out, nullptr, choice}, scratch);
+  machine.run(blocks, EmitWire{job, dense_from(wire.in.count, k, wire.format), wire.format, wire.sparse, wire.dense,
+                               reinterpret_cast<uint32_t*>(wire.data)});
 }
 
 // Sends one element of each stratum. `scratch` has WireLayout(0, sample.k).bytes, aligned to 16.
@@ -114,7 +133,10 @@ void encode_random(Machine& machine, const Wire& wire, const StratifiedSample& s
     machine.run(blocks_for(machine, sample.k), PackPlaces{chosen, wire.in.count, wire.format, wire.payload()});
     header.describe(wire.dense_bytes(), 0);
   } else {
-    write_values(machine, chosen, sample.k, wire.format, wire.payload() + StratifiedSample::kHeadBytes);
+    std::byte* const values = wire.payload() + StratifiedSample::kHeadBytes;
+    with_values(wire.format, [&](auto constant) {
+      machine.run((sample.k + kTile - 1) / kTile, PackValues<constant()>{chosen, values});
+    });
     header.describe(bytes, uint32_t(sample.k));
   }
   seal(machine, wire.data, header.bytes(), Known{header});

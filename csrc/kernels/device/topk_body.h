@@ -1,8 +1,10 @@
 // The elements of largest magnitude on a device: the contracts of select_topk and select_near in topk.h.
 //
-// sample    a floor from topk_sample.h, two digits of 11 bits; of an exact selection the first time only
+// Two kernels of phases (phases.h). The first one:
+// sample    twice, 11 bits each: a floor from topk_sample.h, unless an exact selection has kept one
 // collect   one pass over the array: residual += in, entries that reach the floor become candidates and leave the
 //           residual; as a rule at least k, and few more. A near selection ends here if they are as many as it promises
+// The second one, which has only the phases that the number of candidates calls for:
 // restore   if they were too few, or had no room: back into the residual
 // refine    three times, 11, 10 and 10 bits: the k-th magnitude, of the candidates, or then of the whole array
 // emit      what is above it, and the first of what is equal; candidates that are not wanted go back
@@ -12,6 +14,8 @@
 #pragma once
 #include "kernels/device/compact.h"
 #include "kernels/device/histogram.h"
+#include "kernels/device/phases.h"
+#include "kernels/device/share.h"
 #include "kernels/element.h"
 #include "kernels/topk.h"
 #include "kernels/topk_sample.h"
@@ -26,14 +30,16 @@ struct TopkKept {
 
 // Of one selection; zero before it.
 struct TopkWork {
-  uint32_t floor;           // of this selection
+  uint32_t floor;           // of the sample
   uint32_t candidates;      // elements that reached the floor, with room or without
+  uint32_t entries;         // that are selected
   uint32_t from_array;      // 1: candidates were too few or too many, and the whole array is searched
-  uint32_t known;           // 1: the rule is found
+  uint32_t known;           // 1: the rule needs no histograms
   uint32_t prefix, wanted;  // the upper bits of the k-th size, and how many have them or are yet to be found
   Rule rule;
-  uint32_t next[2];     // tiles of collect and emit
-  uint32_t arrived[5];  // blocks of refine and sample
+  uint32_t next;            // tile of collect
+  uint32_t arrived[5];      // parts of refine and sample
+  PhaseCounters phases[2];  // of each kernel
   uint32_t bins[5][kBins];
 };
 
@@ -41,27 +47,30 @@ struct TopkJob {
   Floats in, residual;  // residual.data may be null
   uint32_t fewest, k;   // entries: enough for a near selection, and wanted; at most the count
   TopkSample sample;
-  Entries out;        // k
-  uint32_t* entries;  // how many there are
+  Entries out;  // k
   Entries candidates;
   uint32_t room;   // for candidates
-  TopkKept* kept;  // null: of a near selection
+  TopkKept* kept;  // or null
   TopkWork* work;
   uint64_t* status;  // two for each tile of the array, zero before
 
-  PYCOLL_DEVICE uint32_t tiles() const { return uint32_t((in.count + kTile - 1) / kTile); }
+  PYCOLL_ANYWHERE uint32_t tiles() const { return uint32_t((in.count + kTile - 1) / kTile); }
+
+  // These hold once the first kernel has ended.
   PYCOLL_DEVICE uint32_t collected() const { return work->candidates < room ? work->candidates : room; }
+  // Whether the entries are the candidates, all of them.
+  PYCOLL_DEVICE bool settled() const { return k == 0 || (work->known && !work->from_array); }
+  // What the entries are among.
+  PYCOLL_DEVICE Floats searched() const {
+    if (!work->from_array) return {candidates.value, work->candidates};
+    return {residual.data ? residual.data : in.data, in.count};
+  }
 };
 
 // The digit `level` (0, 1) of the sample's threshold, which becomes the floor.
 template <class C>
 PYCOLL_DEVICE void sample(C& on, const TopkJob& job, uint32_t level) {
   TopkWork& work = *job.work;
-  const bool kept = job.kept && job.kept->floor, first = on.block() == 0 && on.thread() == 0;
-  if (kept || job.sample.rank == 0) {
-    if (first) work.floor = kept ? job.kept->floor : 1;
-    return;
-  }
   constexpr uint32_t width = 11;
   static_assert(1u << width == kBins && TopkSample::kTruncated + 2 * width == 31);
   const Digit digit{work.prefix, TopkSample::kTruncated + (level == 0 ? width : 0), width};
@@ -77,6 +86,20 @@ PYCOLL_DEVICE void sample(C& on, const TopkJob& job, uint32_t level) {
   work.prefix = upto;
   work.wanted = wanted - picked.above;
   if (level == 1) work.floor = upto ? upto << TopkSample::kTruncated : 1;
+}
+
+// The least size of a candidate; 0 if none is wanted.
+template <class C>
+PYCOLL_DEVICE uint32_t find_floor(C& on, const TopkJob& job) {
+  if (job.k == 0) return 0;
+  if (job.kept && job.kept->floor) return job.kept->floor;
+  if (job.sample.rank == 0) return 1;
+  Phases<C> phases(on, &job.work->phases[0]);
+  PYCOLL_NO_UNROLL
+  for (uint32_t level = 0; level < 2; ++level)  // the sample's elements lie far apart: one a thread
+    phases.run(phases.parts_for(job.sample.count), [&](Part<C>& part) { sample(part, job, level); });
+  phases.wait();
+  return job.work->floor;
 }
 
 // A tile's elements that this thread holds, and which tile it is.
@@ -149,34 +172,34 @@ PYCOLL_DEVICE Taken write_wanted(C& on, const Wanted& to, const Held& held, Inde
   return taken;
 }
 
-// Decides from the number of candidates what the next kernels do. By one thread.
-PYCOLL_DEVICE void decide(const TopkJob& job, uint32_t candidates) {
+// Decides from the number of candidates what the second kernel does. By one thread.
+PYCOLL_DEVICE void decide(const TopkJob& job, uint32_t floor, uint32_t candidates) {
   TopkWork& work = *job.work;
   work.candidates = candidates;
   work.prefix = 0, work.wanted = job.k;
-  *job.entries = job.k;
+  work.entries = job.k;
   // A floor of 1 is no threshold, and leaves out the zeros.
-  const bool enough = candidates >= (work.floor > 1 ? job.fewest : job.k);
+  const bool enough = candidates >= (floor > 1 ? job.fewest : job.k);
   work.from_array = !enough || candidates > job.room;
   if (enough && candidates <= job.k) {
-    work.known = 1, work.rule = {work.floor - 1, 0};
-    *job.entries = candidates;
-  } else if (candidates < job.k && work.floor == 1) {  // the candidates are all elements that are not zero
+    work.known = 1, work.rule = {floor - 1, 0};
+    work.entries = candidates;
+  } else if (candidates < job.k && floor == 1) {  // the candidates are all elements that are not zero
     work.known = 1, work.rule = {0, job.k - candidates};
   }
 }
 
 template <class C>
-PYCOLL_DEVICE void collect(C& on, const TopkJob& job) {
-  const Wanted to{{job.k ? job.work->floor - 1 : ~0u, 0}, job.status, job.candidates, job.room};
+PYCOLL_DEVICE void collect(C& on, const TopkJob& job, uint32_t floor) {
+  const Wanted to{{floor - 1, 0}, job.status, job.candidates, job.room};  // no size is above 0 - 1
   const bool fed = job.residual.data;
   uint32_t next;
-  for (uint32_t tile = next_tile(on, &job.work->next[0]); tile < job.tiles(); tile = next) {
+  for (uint32_t tile = next_tile(on, &job.work->next); tile < job.tiles(); tile = next) {
     Held held(on, tile, job.in);
     Packs<float> lost;
     if (fed) job.residual.load(held.first, lost);
     // While these are under way, the next tile is drawn; while this one waits for its place, that comes nearer.
-    next = next_tile(on, &job.work->next[0]);
+    next = next_tile(on, &job.work->next);
     job.in.expect(on, next);
     if (fed) job.residual.expect(on, next), held.add(lost);
     const Taken taken = write_wanted(on, to, held, [&](uint32_t r, uint32_t c) { return held.row(r) + c; });
@@ -188,29 +211,23 @@ PYCOLL_DEVICE void collect(C& on, const TopkJob& job) {
       }
       job.residual.store(held.first, held.x);
     }
-    if (tile == job.tiles() - 1 && on.thread() == 0) decide(job, taken.upto.certain);
+    if (tile == job.tiles() - 1 && on.thread() == 0) decide(job, floor, taken.upto.certain);
   }
 }
 
 template <class C>
 PYCOLL_DEVICE void restore(C& on, const TopkJob& job) {
-  if (!job.work->from_array || !job.residual.data) return;
-  const uint32_t count = job.collected(), stride = on.blocks() * kThreads;
-  for (uint32_t i = on.block() * kThreads + on.thread(); i < count; i += stride)
-    job.residual.data[job.candidates.index[i]] = job.candidates.value[i];
+  share(on, job.collected(), [&](uint64_t i) { job.residual.data[job.candidates.index[i]] = job.candidates.value[i]; });
 }
 
 // The digit `level` (0, 1, 2) of the k-th size.
 template <class C>
 PYCOLL_DEVICE void refine(C& on, const TopkJob& job, uint32_t level) {
   TopkWork& work = *job.work;
-  if (work.known) return;
-  const float* const array = job.residual.data ? job.residual.data : job.in.data;
-  const float* const values = work.from_array ? array : job.candidates.value;
+  const Floats values = job.searched();
   const Digit digit{work.prefix, 20 - 10 * level, level == 0 ? 11u : 10u};
   const uint32_t wanted = work.wanted;
-  histogram(on, work.bins[level], digit, work.from_array ? job.in.count : work.candidates,
-            [&](uint64_t i) { return values[i]; });
+  histogram(on, work.bins[level], digit, values.count, [&](uint64_t i) { return values.data[i]; });
   if (!last_block(on, &work.arrived[level])) return;
   const Picked picked = pick(on, work.bins[level], wanted);
   if (on.thread() != 0) return;
@@ -234,32 +251,40 @@ PYCOLL_DEVICE void keep(const TopkJob& job) {
   *job.kept = kept;
 }
 
+// A block for each tile of job.searched().
 template <class C>
 PYCOLL_DEVICE void emit(C& on, const TopkJob& job) {
-  const TopkWork& work = *job.work;
-  const bool from_array = work.from_array;
-  const Floats array = job.residual.data ? job.residual : job.in;
-  const Floats values = from_array ? array : Floats{job.candidates.value, work.candidates};
-  const Wanted to{work.rule, job.status + job.tiles(), job.out, job.k};
-  const uint32_t tiles = uint32_t((values.count + kTile - 1) / kTile);
+  const bool from_array = job.work->from_array;
+  const Wanted to{job.work->rule, job.status + job.tiles(), job.out, job.k};
   if (job.kept && on.block() == 0 && on.thread() == 0) keep(job);
-  for (uint32_t tile; (tile = next_tile(on, &job.work->next[1])) < tiles;) {
-    const Held held(on, tile, values);
-    const auto index = [&](uint32_t r, uint32_t c) {
-      const uint32_t i = held.row(r) + c;
-      return from_array ? i : job.candidates.index[i];
-    };
-    const Taken taken = write_wanted(on, to, held, index);
-    if (!job.residual.data) continue;
+  const Held held(on, on.block(), job.searched());
+  const auto index = [&](uint32_t r, uint32_t c) {
+    const uint32_t i = held.row(r) + c;
+    return from_array ? i : job.candidates.index[i];
+  };
+  const Taken taken = write_wanted(on, to, held, index);
+  if (!job.residual.data) return;
+  PYCOLL_UNROLL
+  for (uint32_t r = 0; r < kRows; ++r) {
     PYCOLL_UNROLL
-    for (uint32_t r = 0; r < kRows; ++r) {
-      PYCOLL_UNROLL
-      for (uint32_t c = 0; c < kPack; ++c) {
-        const bool there = held.row(r) + c < values.count, wanted = taken.of[r] >> c & 1u;
-        if (there && wanted == from_array) job.residual.data[index(r, c)] = from_array ? 0 : held.x[r][c];
-      }
+    for (uint32_t c = 0; c < kPack; ++c) {
+      const bool there = held.row(r) + c < held.count, wanted = taken.of[r] >> c & 1u;
+      if (there && wanted == from_array) job.residual.data[index(r, c)] = from_array ? 0 : held.x[r][c];
     }
   }
+}
+
+// The phases that lead from the candidates to the entries in job.out.
+template <class C>
+PYCOLL_DEVICE void narrow_down(Phases<C>& phases, const TopkJob& job) {
+  if (job.k == 0) return;
+  if (job.work->from_array && job.residual.data)
+    phases.run(phases.parts_for(job.collected()), [&](Part<C>& part) { restore(part, job); });
+  const uint32_t count = uint32_t(job.searched().count), levels = job.work->known ? 0 : 3;
+  PYCOLL_NO_UNROLL
+  for (uint32_t level = 0; level < levels; ++level)
+    phases.run(phases.parts_for(count), [&](Part<C>& part) { refine(part, job, level); });
+  phases.run((count + kTile - 1) / kTile, [&](Part<C>& part) { emit(part, job); });
 }
 
 }  // namespace pycoll::kernels::device

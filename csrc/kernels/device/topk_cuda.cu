@@ -14,8 +14,14 @@ namespace pycoll::kernels::cuda {
 
 namespace {
 
-// kept: null: nearly k.
-void select(const Selection& what, device::TopkKept* kept, Entries out, uint32_t* entries, Stream stream) {
+// Where a selection's results go; `kept` and `entries` may be null.
+struct Results {
+  device::TopkKept* kept;
+  Entries out;
+  uint32_t* entries;
+};
+
+void select(const Selection& what, Choice choice, const Results& to, Stream stream) {
   PYCOLL_CHECK(what.count < size_t(1) << 31, "cuda: top-k of ", what.count, " elements, wanted fewer than 2^31");
   const size_t k = std::min(what.k, what.count);
   const Temporary scratch(device::TopkLayout(what.count, k).bytes, stream);
@@ -24,9 +30,10 @@ void select(const Selection& what, device::TopkKept* kept, Entries out, uint32_t
                  {.in = {const_cast<float*>(what.in), what.count},
                   .residual = what.residual,
                   .k = k,
-                  .kept = kept,
-                  .out = out,
-                  .entries = entries},
+                  .kept = to.kept,
+                  .out = to.out,
+                  .entries = to.entries,
+                  .choice = choice},
                  scratch.data());
 }
 
@@ -34,15 +41,11 @@ void select(const Selection& what, device::TopkKept* kept, Entries out, uint32_t
 
 void select_topk(const Selection& what, std::byte* kept, Entries out, Stream stream) {
   static_assert(kTopkKeptBytes == sizeof(device::TopkKept));
-  const Temporary entries(sizeof(uint32_t), stream);
-  select(what, reinterpret_cast<device::TopkKept*>(kept), out, reinterpret_cast<uint32_t*>(entries.data()), stream);
+  select(what, Choice::exact, {reinterpret_cast<device::TopkKept*>(kept), out, nullptr}, stream);
 }
 
 void select_entries(const Selection& what, Choice choice, Entries out, uint32_t* entries, Stream stream) {
-  if (choice == Choice::near) return select(what, nullptr, out, entries, stream);
-  const Temporary kept(sizeof(device::TopkKept), stream);
-  device::Machine(stream).zero(kept.data(), sizeof(device::TopkKept));
-  select(what, reinterpret_cast<device::TopkKept*>(kept.data()), out, entries, stream);
+  select(what, choice, {nullptr, out, entries}, stream);
 }
 
 }  // namespace pycoll::kernels::cuda
