@@ -30,7 +30,7 @@ struct Relay {
     for (uint32_t round = 0; round < rounds; ++round) {
       const size_t half = ++arrival % 2 * threads;
       next[half + thread] = uint32_t(arrival);
-      if (!device::meet(on, at, arrival)) return;
+      if (!device::barrier(on, at, arrival)) return;
       if (own[half + threads - 1 - thread] != arrival) ++*wrong;
     }
   }

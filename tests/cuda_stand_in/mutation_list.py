@@ -153,6 +153,7 @@ MUTATIONS = [
         "if (last_block(on, &at.tickets[0])) {",
         "if (last_block(on, &at.tickets[0]) || on.block() == 0) {",
     ),
+    Mutation(KERNELS + "phases.h", "a part begins before the phase before it is complete", "    if (ticket_ < end) wait();\n"),
     Mutation(KERNELS + "meeting.h", "a kernel ends while others use its memory", "if (exchange.closes)", "if (false)"),
     Mutation(
         KERNELS + "check_body.h",

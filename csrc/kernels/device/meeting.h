@@ -53,7 +53,7 @@ struct Absences {
   uint32_t count;
 };
 
-// For such a kernel, before its first meet(): the number of the last meeting.
+// For such a kernel, before its first barrier(): the number of the last meeting.
 template <class C>
 PYCOLL_DEVICE uint64_t begin_meetings(C& on, const DeviceMeeting& at) {
   if (on.thread() == 0) on.template shared<Absences>().count = 0;
@@ -63,7 +63,7 @@ PYCOLL_DEVICE uint64_t begin_meetings(C& on, const DeviceMeeting& at) {
 // A barrier of all blocks of all ranks. False in the whole block if this rank has given up: it must not go on then, or
 // its peers would take what it sends for a result.
 template <class C>
-PYCOLL_DEVICE bool meet(C& on, const DeviceMeeting& at, uint64_t arrival) {
+PYCOLL_DEVICE bool barrier(C& on, const DeviceMeeting& at, uint64_t arrival) {
   const uint32_t peer = on.thread();
   if (last_block(on, &at.tickets[0])) {
     if (peer == at.rank) at.tickets[0] = 0;  // No block draws again before it has seen this thread's signal.

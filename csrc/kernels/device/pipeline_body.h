@@ -19,7 +19,7 @@ struct Pipeline {
     uint64_t arrival = plan.meets ? begin_meetings(on, at) : plan.first_step;
     PYCOLL_NO_UNROLL
     for (uint32_t step = plan.first_step; step < plan.end_step; ++step) {
-      if (step > plan.first_step && !meet(on, at, ++arrival)) return;
+      if (step > plan.first_step && !barrier(on, at, ++arrival)) return;
       const uint64_t read = arrival % 2 * DevicePipeline::kHalfBytes, written = DevicePipeline::kHalfBytes - read;
       PYCOLL_NO_UNROLL
       for (uint32_t i = 0; i < 2 * at.ranks; ++i) {
