@@ -77,8 +77,9 @@ void want_kind(cudaMemcpyKind kind, Side to, Side from) {
 
 // Pageable memory is read before this returns, and written before it returns; all other memory when the stream comes to
 // it. waits: the call returns when the copy is done, unless nothing of it is the host's.
-void enqueue(const Copy& copy, Stream& stream, const Call& call, bool waits) {
+void enqueue(Copy copy, Stream& stream, const Call& call, bool waits) {
   if (!copy.bytes) return;
+  copy.to = runtime().host.host_address(copy.to), copy.from = runtime().host.host_address(copy.from);
   const Side to = side_of(copy.to, copy.bytes, call), from = side_of(copy.from, copy.bytes, call);
   want_kind(copy.kind, to, from);
   if (from.kind == Side::pageable || to.kind == Side::pageable || waits) runtime().captures.refuse_on(stream);
@@ -105,6 +106,7 @@ void enqueue(const Copy& copy, Stream& stream, const Call& call, bool waits) {
 
 void fill(void* at, int value, size_t bytes, cudaStream_t stream, const Call& call) {
   if (!bytes) return;
+  at = runtime().host.host_address(at);
   const Side side = side_of(at, bytes, call);
   refuse_if(side.kind == Side::pageable, cudaErrorInvalidValue);
   runtime().streams.put(runtime().streams.at(stream, call), call,

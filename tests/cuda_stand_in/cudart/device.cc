@@ -91,10 +91,11 @@ CUDA_API cudaGetDeviceProperties(cudaDeviceProp* all, int device) {
     all->warpSize = 32, all->maxThreadsPerBlock = 1024, all->maxThreadsPerMultiProcessor = 2048;
     all->maxThreadsDim[0] = all->maxThreadsDim[1] = 1024, all->maxThreadsDim[2] = 64;
     all->maxGridSize[0] = 0x7fffffff, all->maxGridSize[1] = all->maxGridSize[2] = 65535;
-    all->major = 9, all->minor = 0, all->multiProcessorCount = kProcessors;
+    all->major = settings().capability / 10, all->minor = settings().capability % 10;
+    all->multiProcessorCount = kProcessors;
     all->asyncEngineCount = 2, all->unifiedAddressing = all->canMapHostMemory = all->concurrentKernels = 1;
     all->streamPrioritiesSupported = all->memoryPoolsSupported = all->hostRegisterSupported = 1;
-    all->canUseHostPointerForRegisteredMem = 1;
+    all->canUseHostPointerForRegisteredMem = !settings().other_address;
     all->maxBlocksPerMultiProcessor = kBlocksPerProcessor;
     all->pciBusID = device + 1;
   });
@@ -128,8 +129,8 @@ CUDA_API cudaDeviceGetAttribute(int* value, cudaDeviceAttr attribute, int device
     case cudaDevAttrConcurrentKernels:
     case cudaDevAttrStreamPrioritiesSupported:
     case cudaDevAttrMemoryPoolsSupported:
-    case cudaDevAttrHostRegisterSupported:
-    case cudaDevAttrCanUseHostPointerForRegisteredMem: *value = 1; break;
+    case cudaDevAttrHostRegisterSupported: *value = 1; break;
+    case cudaDevAttrCanUseHostPointerForRegisteredMem: *value = all.canUseHostPointerForRegisteredMem; break;
     default:
       report(text("cudaDeviceGetAttribute: attribute ", attribute, " is not known to the stand-in"), {Call(__func__)});
   }

@@ -5,8 +5,25 @@
 #include <cstring>
 
 #include "runtime.h"
+#include "settings.h"
 
 namespace stand_in {
+namespace {
+
+// No process has such addresses, so a host that uses one faults.
+constexpr uintptr_t kDeviceShift = uintptr_t(0x5a) << 48;
+
+}  // namespace
+
+uintptr_t HostRange::shift() const {
+  return !allocated && settings().other_address ? kDeviceShift : 0;
+}
+
+void* HostMemory::host_address(const void* at) {
+  void* const shifted_back = reinterpret_cast<void*>(reinterpret_cast<uintptr_t>(at) - kDeviceShift);
+  const auto found = find(shifted_back);
+  return found && found->shift() ? shifted_back : const_cast<void*>(at);
+}
 
 // Whole pages, which are unmapped when they are freed: work that still uses them faults.
 void* HostMemory::allocate(size_t bytes, unsigned flags, const Call& call) {
@@ -88,8 +105,9 @@ CUDA_API cudaHostUnregister(void* at) {
 }
 CUDA_API cudaHostGetDevicePointer(void** to, void* at, unsigned flags) {
   return answer(__func__, [&] {
-    refuse_if(flags != 0 || !runtime().host.find(at), cudaErrorInvalidValue);
-    *to = at;
+    const auto found = runtime().host.find(at);
+    refuse_if(flags != 0 || !found, cudaErrorInvalidValue);
+    *to = reinterpret_cast<void*>(reinterpret_cast<uintptr_t>(at) + found->shift());
   });
 }
 CUDA_API cudaHostGetFlags(unsigned* flags, void* at) {

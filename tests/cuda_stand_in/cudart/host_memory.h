@@ -16,6 +16,8 @@ struct HostRange {
   Call made;
 
   uintptr_t end() const { return begin + bytes; }
+  // What devices add to its addresses.
+  uintptr_t shift() const;
 };
 
 class HostMemory {
@@ -27,6 +29,8 @@ class HostMemory {
   std::optional<HostRange> find(const void* at);
   // Whether devices reach all of it.
   bool is_pinned(const void* at, size_t bytes);
+  // The host's address for one that cudaHostGetDevicePointer gave. Any other address stays as it is.
+  void* host_address(const void* at);
 
  private:
   std::mutex mutex_;

@@ -77,7 +77,7 @@ void* Imports::open(const cudaIpcMemHandle_t& handle, const Call& call) {
     if (import.handle == bytes && import.device == device) return ++import.opened, at;
   const int file = open_file(from);
   const Pages pages = runtime().memory.take_addresses(from.pages);
-  runtime().memory.map_pages(pages, file, from.offset);
+  map_peer_pages(pages, file, from.offset, int(from.device));
   const Allocation made = runtime().memory.add(
       {.device = device, .pages = pages, .made = call, .imported = true, .shared = true}, from.bytes);
   void* const at = reinterpret_cast<void*>(made.begin);

@@ -72,10 +72,11 @@ CUDA_API cudaPointerGetAttributes(cudaPointerAttributes* found, const void* at) 
       found->type = cudaMemoryTypeDevice;
       found->device = allocation->device;
       found->devicePointer = pointer;
-    } else if (runtime().host.find(at)) {
+    } else if (const auto range = runtime().host.find(at)) {
       found->type = cudaMemoryTypeHost;
       found->device = current_device();
-      found->devicePointer = found->hostPointer = pointer;
+      found->hostPointer = pointer;
+      found->devicePointer = reinterpret_cast<void*>(reinterpret_cast<uintptr_t>(at) + range->shift());
     }
   });
 }

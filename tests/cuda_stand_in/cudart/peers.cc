@@ -1,5 +1,7 @@
 #include "peers.h"
 
+#include <sys/mman.h>
+
 #include "runtime.h"
 #include "settings.h"
 
@@ -7,6 +9,18 @@ namespace stand_in {
 
 bool can_reach(int device, int peer) {
   return device != peer && !settings().no_peer;
+}
+
+void map_peer_pages(Pages pages, int file, size_t offset, int owner) {
+  runtime().memory.map_pages(pages, file, offset);
+  const int broken = settings().broken_peer;
+  const size_t working = broken == 2 ? DeviceMemory::kPage : 0;
+  if (!broken || owner == current_device() || working == pages.bytes) return;
+  // A private mapping of the file shows what its owner writes, until this process writes to the page.
+  void* const at = reinterpret_cast<void*>(pages.begin + DeviceMemory::kShadow + working);
+  const int flags = MAP_PRIVATE | MAP_FIXED | MAP_NORESERVE | (broken == 3 ? 0 : MAP_ANONYMOUS);
+  if (mmap(at, pages.bytes - working, PROT_READ | PROT_WRITE, flags, broken == 3 ? file : -1, off_t(offset)) != at)
+    report("cannot map another device's memory", {});
 }
 
 // Memory of pools is not meant by cudaDeviceEnablePeerAccess.

@@ -21,5 +21,8 @@ class Peers {
 
 // Whether a device could reach the memory of another one.
 bool can_reach(int device, int peer);
+// Maps memory of device `owner`, which lies in a file, for the current device. Between two devices it is as broken as
+// STAND_IN_BROKEN_PEER says: 1: nothing passes; 2: only the first page does, where flags are; 3: writes are lost.
+void map_peer_pages(Pages pages, int file, size_t offset, int owner);
 
 }  // namespace stand_in

@@ -6,6 +6,7 @@
 #include <unistd.h>
 
 #include <cstring>
+#include <filesystem>
 
 #include "runtime.h"
 #include "settings.h"
@@ -18,6 +19,12 @@ constexpr size_t kPiece = 2 << 20;
 // A handle is the descriptor of a file of its own; 0 is none.
 int file_of(CUmemGenericAllocationHandle handle) {
   return int(handle) - 1;
+}
+
+// The file's name ends with the number of the device that has the memory.
+int owner_of(int file) {
+  const std::string name = std::filesystem::read_symlink(text("/proc/self/fd/", file));
+  return std::stoi(name.substr(name.rfind('.') + 1));
 }
 
 CUresult answer_driver(const char* name, bool fits, auto&& body) {
@@ -39,7 +46,7 @@ CUresult create(CUmemGenericAllocationHandle* handle, size_t bytes, const CUmemA
   const bool fits = bytes && bytes % kPiece == 0 && !flags && of->location.type == CU_MEM_LOCATION_TYPE_DEVICE &&
                     of->requestedHandleTypes == CU_MEM_HANDLE_TYPE_POSIX_FILE_DESCRIPTOR;
   return answer_driver("cuMemCreate", fits, [&] {
-    const int file = memfd_create("cuda_stand_in_file", MFD_CLOEXEC);
+    const int file = memfd_create(text("cuda_stand_in_file.", of->location.id).c_str(), MFD_CLOEXEC);
     if (file < 0 || ftruncate(file, off_t(bytes))) return CUDA_ERROR_OUT_OF_MEMORY;
     *handle = CUmemGenericAllocationHandle(file) + 1;
     return CUDA_SUCCESS;
@@ -82,7 +89,7 @@ CUresult map(CUdeviceptr at, size_t bytes, size_t offset, CUmemGenericAllocation
   struct stat found;
   const bool fits = !offset && fstat(file_of(handle), &found) == 0 && size_t(found.st_size) == bytes;
   return answer_driver("cuMemMap", fits, [&] {
-    runtime().memory.map_pages({uintptr_t(at), bytes}, file_of(handle), 0);
+    map_peer_pages({uintptr_t(at), bytes}, file_of(handle), 0, owner_of(file_of(handle)));
     return CUDA_SUCCESS;
   });
 }
@@ -113,6 +120,14 @@ CUresult free_addresses(CUdeviceptr, size_t) {
   return CUDA_SUCCESS;  // unmap() has given them back
 }
 
+// Only whether cudaIpcGetMemHandle takes the memory.
+CUresult pointer_attribute(void* value, CUpointer_attribute attribute, CUdeviceptr at) {
+  const auto allocation = runtime().memory.find(reinterpret_cast<void*>(at));
+  if (attribute != CU_POINTER_ATTRIBUTE_IS_LEGACY_CUDA_IPC_CAPABLE || !allocation) return CUDA_ERROR_INVALID_VALUE;
+  *static_cast<bool*>(value) = !allocation->pool && !allocation->imported;
+  return CUDA_SUCCESS;
+}
+
 }  // namespace
 
 void* virtual_memory_function(const char* name) {
@@ -127,6 +142,7 @@ void* virtual_memory_function(const char* name) {
       {"cuMemMap", reinterpret_cast<void*>(map)},
       {"cuMemUnmap", reinterpret_cast<void*>(unmap)},
       {"cuMemSetAccess", reinterpret_cast<void*>(allow)},
+      {"cuPointerGetAttribute", reinterpret_cast<void*>(pointer_attribute)},
   };
   for (const auto& [known, function] : all)
     if (!std::strcmp(name, known)) return function;

@@ -6,6 +6,7 @@
 #include <cstring>
 #include <functional>
 #include <span>
+#include <thread>
 #include <vector>
 
 #include "communicator.h"
@@ -37,9 +38,11 @@ void move(const Comm& comm, const Array& array, const std::function<void(Communi
     const size_t bytes = std::min(kPiece, array.bytes - at);
     if (array.in)
       cudaMemcpyAsync(comm->own().gives, static_cast<const char*>(array.in) + at, bytes, cudaMemcpyDefault, stream);
-    auto* const meeting = new std::function<void()>([=] {
+    auto* const meeting = new std::function<void()>([=, fault = trouble()] {
+      while (fault == "hangs" && !comm->aborted) std::this_thread::sleep_for(std::chrono::milliseconds(1));
       if (!comm->meet()) return;
       combine(*comm, bytes);
+      if (fault == "wrong") comm->own().gets[bytes - 1] ^= std::byte{1};
       comm->meet();  // the others have read this rank's
     });
     const auto run = [](void* data) {
@@ -81,6 +84,7 @@ thread_local bool grouped = false;
 template <class Body>
 Result operate(Nccl::Comm handle, Body&& body) {
   const Comm comm = at(handle);
+  if (trouble() == "refuses") return kSystemError;
   const Result result = grouped ? Result::success : begin(*comm);
   if (result != Result::success) return result;
   body(comm);

@@ -19,7 +19,8 @@ constexpr size_t kPiece = 1 << 20;  // bytes of an array that a rank has in its 
 constexpr int kRanksMost = 16;
 
 // What STAND_IN_NCCL says is to go wrong: "never" (a communicator is never ready), "late" (an operation fails when all
-// have been told that it is under way), or a version to pretend.
+// have been told that it is under way: each but the first), "hangs" (no operation ends), "wrong" (a bit of each result
+// is), "refuses" (each operation fails at once), or a version to pretend.
 std::string trouble();
 
 struct Place {
