@@ -3,6 +3,8 @@
 #include "bind/bind.h"
 #include "bind/device_array.h"
 #include "device/peer_memory.h"
+#include "device/peer_trial.h"
+#include "device/trial.h"
 
 namespace pycoll::bind {
 namespace py = pybind11;
@@ -55,6 +57,17 @@ void bind_device(py::module_& m) {
       .def("close", &PeerMemory::close, py::call_guard<py::gil_scoped_release>())
       .def("release", &PeerMemory::release, py::call_guard<py::gil_scoped_release>())
       .def("withdraw", &PeerMemory::withdraw);
+
+  m.def("allows_direct", &allows_direct, "False if PYCOLL_CUDA_DIRECT forces host memory.");
+  py::class_<PeerTrial>(m, "PeerTrial", "Whether kernels reach the memory that peers have shared, in three steps.")
+      .def(py::init([](const PeerMemory& memory, std::vector<int> names, int rank, double seconds) {
+             return PeerTrial(memory, std::move(names), rank, Deadline::after(seconds));
+           }),
+           py::arg("memory"), py::arg("names"), py::arg("rank"), py::arg("seconds"), py::keep_alive<1, 2>())
+      .def_static("bytes_for", &PeerTrial::bytes_for, py::arg("ranks"))
+      .def("prepare", &PeerTrial::prepare, py::call_guard<py::gil_scoped_release>())
+      .def("transfer", &PeerTrial::transfer, py::call_guard<py::gil_scoped_release>())
+      .def("verify", &PeerTrial::verify, py::call_guard<py::gil_scoped_release>());
 }
 
 }  // namespace pycoll::bind

@@ -12,6 +12,7 @@
 #include "core/device_stream.h"
 #include "core/error.h"
 #include "device/runtime_cuda.h"
+#include "kernels/device/capability_cuda.h"
 #include "kernels/device/reduce_cuda.h"
 
 namespace py = pybind11;
@@ -62,6 +63,10 @@ PYBIND11_MODULE(_cuda, module) {
   module.attr("RUNTIME_VERSION") = kernels::cuda::runtime_version();
   module.def("device_count", &kernels::cuda::device_count,
              "Visible CUDA devices. Raises DeviceError, naming what is missing, if there is no driver or no device.");
+  module.def("describe_device", &kernels::cuda::describe_device, py::arg("device"),
+             "A sentence with its name and compute capability.");
+  module.def("why_no_kernels", &kernels::cuda::why_no_kernels, py::arg("device"),
+             "A sentence if the device is too old for the kernels; else empty.");
   module.def("reduce_into", &reduce_into, py::arg("dst"), py::arg("a"), py::arg("b"), py::arg("count"),
              py::arg("dtype"), py::arg("op") = "sum", py::arg("stream") = 0,
              "dst[i] = a[i] op b[i]; dst may be a or b.");

@@ -38,9 +38,9 @@ uint32_t* Payloads::verdict() {
     if (!memory) throw std::bad_alloc();
     std::memset(memory, 0, kPage);
     pinned_ = memory;
-    device_runtime().pin(memory, kPage);
+    mapped_ = device_runtime().pin(memory, kPage);
   }
-  return reinterpret_cast<uint32_t*>(pinned_);
+  return reinterpret_cast<uint32_t*>(mapped_);
 }
 
 size_t Payloads::encode(const Codec& codec, ConstBuffer in, Buffer residual, const Moment& moment, Bytes wire) {
@@ -65,7 +65,7 @@ void Payloads::decode_add(const Codec& codec, Buffer acc, ConstBytes wire, int s
 void Payloads::finish(Deadline deadline, std::string_view operation) {
   OnStream::current().synchronize(deadline, operation);
   if (!pinned_) return;
-  const uint32_t found = std::exchange(*verdict(), 0);
+  const uint32_t found = std::exchange(*reinterpret_cast<uint32_t*>(pinned_), 0);
   PYCOLL_CHECK_AS(TransportError, found == 0, "payload from rank ", found - 1,
                   ": corrupted, or written by another codec, as the CUDA device found");
 }

@@ -29,6 +29,7 @@ class Payloads {
   uint32_t* verdict();
 
   std::byte* pinned_ = nullptr;  // has the verdict of all payloads of an operation
+  std::byte* mapped_ = nullptr;  // the same, where kernels find it
 };
 
 }  // namespace pycoll::codec

@@ -6,6 +6,7 @@
 #include "algo/local.h"
 #include "comm/nccl_collectives.h"
 #include "core/copy.h"
+#include "device/cuda_aware.h"
 #include "kernels/reduce.h"
 
 namespace pycoll {
@@ -59,7 +60,9 @@ Dispatcher::Dispatcher(Transport& world, Transport* node, std::vector<int> node_
       sums_(stream),
       residual_(stream),
       nccl_(stream ? std::make_unique<NcclCollectives>(world.of_host(), (node ? node : &world)->peers(), *stream)
-                   : nullptr) {}
+                   : nullptr) {
+  if (stream) prepare_device_memory(world.of_host(), *stream);
+}
 
 Dispatcher::~Dispatcher() = default;
 
@@ -75,7 +78,7 @@ void Dispatcher::trim(size_t keep) {
 
 void Dispatcher::run(const Call& call, Algo chosen, Deadline deadline, HeadStart* head_start) {
   if (call.compression.codec) return compressed(call, deadline);
-  if (chosen == Algo::nccl) return nccl_->run(call, deadline);
+  if (chosen == Algo::nccl) return run_by_nccl(call, deadline);
   Net net(world_, deadline, head_start);
   const algo::Reduction reduction = reduction_of(call, world_.size());
   const ConstBuffer in = call.in;
@@ -129,6 +132,18 @@ void Dispatcher::run(const Call& call, Algo chosen, Deadline deadline, HeadStart
     default:
       if (chosen == Algo::dissemination) algo::dissemination_barrier(net);  // sharing memory, arrival was the barrier
   }
+}
+
+// Or by an algorithm of pycoll's, on all ranks, once NCCL has failed its trial.
+void Dispatcher::run_by_nccl(const Call& call, Deadline deadline) {
+  try {
+    if (!nccl_unusable_) return nccl_->run(call, deadline);
+  } catch (const NcclUnusable&) {
+    nccl_unusable_ = true;
+  }
+  SharedDevices* const devices = world_.devices();
+  if (devices) devices->begin(deadline);
+  run(call, devices ? Algo::direct : rooted(call.kind) ? Algo::tree : Algo::pairwise, deadline);
 }
 
 void Dispatcher::run_eager(const Call& call, algo::Inputs& inputs) {

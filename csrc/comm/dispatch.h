@@ -47,6 +47,7 @@ class Dispatcher {
 
  private:
   algo::Compression compression_of(const Call& call);
+  void run_by_nccl(const Call& call, Deadline deadline);
   void compressed(const Call& call, Deadline deadline);
   template <class Run>
   void on_levels(Deadline deadline, Run&& run);
@@ -61,6 +62,7 @@ class Dispatcher {
   codec::Feedback unwanted_;  // of calls whose user wants none
   algo::OneShot one_shot_{scratch_};
   const std::unique_ptr<NcclCollectives> nccl_;  // null for arrays of the host
+  bool nccl_unusable_ = false;
 };
 
 }  // namespace pycoll

@@ -2,7 +2,7 @@
 // sets it when it is imported, so that nothing here is linked to CUDA.
 //
 // Whatever takes a stream is enqueued on it and returns. Calls raise DeviceError. Memory that is pinned is host memory
-// that every device reads and writes where it is.
+// that every device reads and writes where it is, though maybe at another address.
 #pragma once
 #include <array>
 #include <cstddef>
@@ -49,6 +49,11 @@ class DeviceRuntime {
   // For what is enqueued on the stream between the two calls. Aligned to 256 bytes.
   virtual std::byte* allocate(size_t bytes, Stream stream) = 0;
   virtual void release(std::byte* memory, Stream stream) noexcept = 0;
+  // Whether other processes could open the memory by a handle. That of pools they cannot, and so many an MPI fails on
+  // it.
+  virtual bool is_shareable(const std::byte* memory) = 0;
+  // From now on allocate() gives such memory for this stream, as far as there is room for it.
+  virtual void prefer_shareable(Stream stream) = 0;
   // Of the calling thread's device, for other processes of the machine too: by its handle they open it, and they close
   // it before it is released.
   using Handle = std::array<std::byte, 64>;
@@ -67,7 +72,8 @@ class DeviceRuntime {
   virtual File allocate_file(size_t bytes) = 0;
   virtual std::byte* map_file(int descriptor, size_t bytes) = 0;
   virtual void unmap_file(std::byte* memory, size_t bytes) noexcept = 0;
-  virtual void pin(std::byte* memory, size_t bytes) = 0;
+  // Returns the address at which kernels find the memory. Copies take both.
+  virtual std::byte* pin(std::byte* memory, size_t bytes) = 0;
   virtual void unpin(std::byte* memory) noexcept = 0;
 
   // One of the two may be pinned.
@@ -88,7 +94,7 @@ class DeviceRuntime {
   // In one kernel: the pipeline's steps.
   virtual void run_pipeline(const DevicePipeline& pipeline, Stream stream) = 0;
 
-  // The contracts of kernels/reduce.h, to the bit. Sources may be pinned.
+  // The contracts of kernels/reduce.h, to the bit. Sources may be pinned, at the address that pin() gave.
   virtual void reduce_all(Buffer dst, std::span<const std::byte* const> srcs, ReduceOp op, int divisor,
                           Stream stream) = 0;
   virtual void scale_into(Buffer dst, ConstBuffer src, double factor, Stream stream) = 0;

@@ -1,86 +1,62 @@
 #include "device/cuda_aware.h"
 
-#include <algorithm>
-#include <vector>
-
 #include "core/error.h"
-#include "device/pinned_pool.h"
+#include "device/trial.h"
 #include "transport/device_memory.h"
-#include "transport/net.h"
 
 namespace pycoll {
 namespace {
 
 // Libraries send short messages at once and long ones in other ways.
 constexpr size_t kTried[] = {8, 40 << 10, 3 << 20};
+constexpr size_t kLongestTried = kTried[std::size(kTried) - 1];
 
-// Whether it is true of all ranks.
-bool all(Net& net, bool own) {
-  std::byte word{own};
-  const Bytes bytes(&word, 1);
-  if (net.rank() != 0) {
-    net.send(0, bytes);
-    net.recv(0, bytes);
-    return bool(word);
-  }
-  for (int peer = 1; peer < net.size(); ++peer) {
-    net.recv(peer, bytes);
-    own &= bool(word);
-  }
-  word = std::byte{own};
-  for (int peer = 1; peer < net.size(); ++peer) net.send(peer, bytes);
-  return own;
-}
-
-// Memory of the device for the time of a trial.
-class Memory {
- public:
-  Memory(size_t bytes, DeviceStream& stream)
-      : stream_(stream), bytes_{device_runtime().allocate(bytes, stream.handle()), bytes} {}
-  ~Memory() { device_runtime().release(bytes_.data(), stream_.handle()); }
-  Memory(const Memory&) = delete;
-  Memory& operator=(const Memory&) = delete;
-  operator Bytes() const { return bytes_; }
-
- private:
-  DeviceStream& stream_;
-  const Bytes bytes_;
-};
-
-std::byte mark_of(int rank) {
-  return std::byte(1 + rank % 250);
-}
-
-// Around the ring: each rank's bytes must come to the next.
-bool travels(Net& net, DeviceStream& stream, size_t bytes) {
-  const int next = (net.rank() + 1) % net.size(), prev = (net.rank() + net.size() - 1) % net.size();
-  const Memory out(bytes, stream), in(bytes, stream);
-  device_runtime().fill(Bytes(out).data(), mark_of(net.rank()), bytes, stream.handle());
-  device_runtime().fill(Bytes(in).data(), std::byte{0}, bytes, stream.handle());
-  stream.synchronize(net.deadline(), "a trial of messages from the device");
-  net.exchange(next, Bytes(out), prev, in);
-  PinnedPool pool;
-  std::byte* const come = pool.take(bytes);
-  device_runtime().copy(come, Bytes(in).data(), bytes, stream.handle());
-  stream.synchronize(net.deadline(), "a trial of messages from the device");
-  return std::all_of(come, come + bytes, [&](std::byte each) { return each == mark_of(prev); });
+// Around the ring: each rank's pattern must come to the next. memory: room for two of the longest messages.
+bool travels(Transport& transport, Trial& trial, DeviceStream& stream, Bytes memory, Deadline deadline) {
+  const int rank = transport.rank(), size = transport.size(), next = (rank + 1) % size, prev = (rank + size - 1) % size;
+  const Bytes out = memory.first(memory.size() / 2), in = memory.last(out.size());
+  trial.run([&] {
+    device_runtime().fill(in.data(), std::byte{0}, in.size(), stream.handle());
+    upload(out.data(), pattern_of(size_t(rank) + 1, out.size()), stream, deadline);
+  });
+  std::vector<Transport::Ticket> tickets;
+  trial.run([&] {
+    tickets.push_back(transport.post_recv(prev, in, DeviceMemory::kTrialTraffic));
+    tickets.push_back(transport.post_send(next, out, DeviceMemory::kTrialTraffic));
+  });
+  const auto done = [&] {
+    std::erase_if(tickets, [&](Transport::Ticket ticket) { return transport.test(ticket); });
+    return tickets.empty();
+  };
+  trial.await(done, concat("a message of ", out.size(), " bytes"));
+  return trial.run([&] {
+    PYCOLL_CHECK_AS(DeviceError,
+                    download(in.data(), in.size(), stream, deadline) == pattern_of(size_t(prev) + 1, in.size()),
+                    "a message of ", in.size(), " bytes came with wrong data");
+  });
 }
 
 }  // namespace
+
+void prepare_device_memory(Transport& transport, DeviceStream& stream) {
+  const auto* const memory = dynamic_cast<DeviceMemory*>(&transport);
+  if (memory && memory->state != DeviceMemory::State::refused) device_runtime().prefer_shareable(stream.handle());
+}
 
 void try_device_memory(Transport& transport, DeviceStream& stream, Deadline deadline) {
   auto* const memory = dynamic_cast<DeviceMemory*>(&transport);
   if (!memory || memory->state != DeviceMemory::State::claimed) return;
   Net net(transport, deadline);
-  bool taken = true;
-  try {
-    for (const size_t bytes : kTried) taken = taken && all(net, travels(net, stream, bytes));
-  } catch (const TransportError& error) {
-    throw TransportError(concat(error.what(),
-                                ", in a trial of messages from the memory of CUDA devices; "
-                                "PYCOLL_CUDA_MPI=0 leaves it out"));
-  }
+  Trial trial(net);
+  std::byte* room = nullptr;
+  bool taken =
+      trial.is_allowed() && trial.run([&] { room = device_runtime().allocate(2 * kLongestTried, stream.handle()); });
+  for (const size_t bytes : kTried) taken = taken && travels(transport, trial, stream, {room, 2 * bytes}, deadline);
   memory->state = taken ? DeviceMemory::State::taken : DeviceMemory::State::refused;
+  if (taken)
+    device_runtime().release(room, stream.handle());
+  else  // Messages may still be under way in the memory, so it stays as long as the stream.
+    trial.log_failure("messages of GPUs go through host memory on their way to MPI");
 }
 
 }  // namespace pycoll

@@ -6,10 +6,13 @@
 
 namespace pycoll {
 
+// Before scratch memory is taken for the stream: if the transport may get to see it, it comes from no pool.
+void prepare_device_memory(Transport& transport, DeviceStream& stream);
+
 // Collective, by ranks that are in step and have nothing under way. Where it is claimed and nobody has tried yet, every
 // rank's device sends messages to the next one's, and what comes there is compared. From then on
-// transport.takes(device) tells, alike on all ranks. It is not tried where nobody claims it: some libraries end the
-// process with a fault.
+// transport.takes(device) tells, alike on all ranks: it is false if a message was wrong, failed or did not come. It is
+// not tried where nobody claims it: some libraries end the process with a fault.
 void try_device_memory(Transport& transport, DeviceStream& stream, Deadline deadline);
 
 }  // namespace pycoll

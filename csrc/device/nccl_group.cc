@@ -9,6 +9,8 @@
 
 #include "core/error.h"
 #include "core/interrupt.h"
+#include "core/scratch.h"
+#include "device/trial.h"
 #include "transport/net.h"
 
 namespace pycoll {
@@ -20,6 +22,8 @@ constexpr double kGroupLook = 0.02;  // seconds between two looks around
 constexpr int kYields = 1000;        // before the thread rests between two looks at NCCL
 constexpr double kEndWithin = 2;     // seconds that NCCL gets to end well
 constexpr double kDying = 0.5;       // that a peer gets to be seen dying, after an error of NCCL's
+
+constexpr size_t kSumTried = 1 << 20;  // bytes
 
 // What a rank brings, and what rank 0 makes of all.
 struct Offer {
@@ -65,10 +69,64 @@ std::string refusal_of(const std::vector<Offer>& offers, const Peers& peers) {
 
 NcclGroup::NcclGroup(Transport& host, Peers& near, DeviceStream& stream, Deadline deadline, std::string_view operation)
     : host_(host), near_(near), stream_(stream) {
-  const Nccl::UniqueId id = agree(deadline, operation);
-  Nccl::Config config;
-  wait(nccl_->comm_init(&comm_, host.size(), id, host.rank(), &config), deadline, operation);
+  Net net(host, deadline);
+  Trial trial(net);
+  try {
+    if (trial.is_allowed()) {
+      connect(trial, agree(deadline, operation));
+      try_sum(trial, deadline);
+    }
+  } catch (...) {
+    abort();
+    throw;
+  }
+  if (!trial.failure().empty()) {
+    abort();
+    stream.synchronize(deadline, operation);
+    trial.log_failure("pycoll's own algorithms take the place of NCCL");
+    throw NcclUnusable(trial.failure());
+  }
   watch_ = std::make_unique<DeviceWatch>(near, stream.device(), *this);
+}
+
+// Many ranks take a long time for it.
+void NcclGroup::connect(Trial& trial, const Nccl::UniqueId& id) {
+  Nccl::Config config;
+  const Result result = nccl_->comm_init(&comm_, host_.size(), id, host_.rank(), &config);
+  trial.await_patiently([&] { return has_ended(result); }, "the start of NCCL");
+}
+
+// The short patience begins when every rank's stream has nothing but the sum left to do. Before that NCCL may connect
+// to its peers, which it does in the first operation.
+void NcclGroup::try_sum(Trial& trial, Deadline deadline) {
+  const auto ranks = size_t(host_.size());
+  Scratch scratch(&stream_);
+  std::byte* x = nullptr;
+  trial.run([&] {
+    x = scratch.get(kSumTried).data();
+    upload(x, pattern_of(size_t(host_.rank()) + 1, kSumTried), stream_, deadline);
+  });
+  Result result = Result::in_progress;
+  trial.run([&] {
+    result =
+        nccl_->allreduce(x, x, kSumTried / sizeof(uint32_t), Nccl::Type::u32, Nccl::Op::sum, comm_, stream_.handle());
+  });
+  trial.await_patiently([&] { return has_ended(result); }, "the first call of NCCL");
+  trial.run([&] { end_.record(stream_.handle()); });
+  trial.await([&] { return has_ended(Result::in_progress) && end_.reached(); }, "its first sum");
+  trial.run([&] {
+    PYCOLL_CHECK_AS(DeviceError,
+                    download(x, kSumTried, stream_, deadline) == pattern_of(ranks * (ranks + 1) / 2, kSumTried),
+                    "it gave a wrong sum");
+  });
+  if (!trial.failure().empty()) abort();  // before the memory is released behind a kernel that may never end
+}
+
+// Whether NCCL is done with a call that returned `result`. Raises DeviceError if it has failed.
+bool NcclGroup::has_ended(Result result) {
+  if (result == Result::in_progress) result = state();
+  PYCOLL_CHECK_AS(DeviceError, result == Result::success || result == Result::in_progress, sentence_of(result));
+  return result == Result::success;
 }
 
 // Ranks show each other what they have, before any of them waits in NCCL.

@@ -10,17 +10,25 @@
 #include <vector>
 
 #include "core/device_stream.h"
+#include "core/error.h"
 #include "device/nccl_library.h"
 #include "device/watch.h"
 #include "transport/transport.h"
 
 namespace pycoll {
 
+class Trial;
+
+// All ranks of a group raise it together, with their streams free and their arrays untouched. The log has said why.
+struct NcclUnusable : Error {
+  using Error::Error;
+};
+
 class NcclGroup final : public DeviceWait {
  public:
   // Collective over `host`, which carries the host's memory. Raises InvalidArgument, the same sentence on all ranks,
-  // where one of them has no NCCL or another version, and where two have one device. `near`: those who see each other's
-  // processes.
+  // where one of them has no NCCL or another version, and where two have one device; NcclUnusable where it fails its
+  // trial, or a rank's setting forbids it. `near`: those who see each other's processes.
   NcclGroup(Transport& host, Peers& near, DeviceStream& stream, Deadline deadline, std::string_view operation);
   ~NcclGroup() override;
 
@@ -35,6 +43,9 @@ class NcclGroup final : public DeviceWait {
 
  private:
   Nccl::UniqueId agree(Deadline deadline, std::string_view operation);
+  void connect(Trial& trial, const Nccl::UniqueId& id);
+  void try_sum(Trial& trial, Deadline deadline);
+  bool has_ended(Nccl::Result result);
   void wait(Nccl::Result result, Deadline deadline, std::string_view operation);
   Nccl::Result state();
   std::string sentence_of(Nccl::Result result) const;

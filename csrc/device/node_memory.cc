@@ -9,6 +9,9 @@
 
 #include "core/device_stream.h"
 #include "core/error.h"
+#include "core/log.h"
+#include "device/peer_trial.h"
+#include "device/trial.h"
 #include "transport/net.h"
 
 namespace pycoll {
@@ -93,15 +96,15 @@ Leftovers& leftovers() {
 NodeMemory::NodeMemory(Transport& node, Device device, Deadline deadline)
     : rank_(node.rank()), ranks_(node.size()), tickets_(device, 2 * sizeof(uint32_t)) {
   leftovers().release();
+  device_runtime().load_kernels();  // A device that has none says so now, and fails no trial.
   divide_devices(node, device, deadline);
   Net net(node, deadline);
-  bool reached = false;
-  for (const PeerMemory::Way way : PeerMemory::kWays) reached = reached || open_parts(node, device, way, deadline);
+  reach_peers(net, device);
   const size_t pages = size_t(ranks_) * kPage;
-  host_ = share_segment(net, pages + (reached ? 0 : size_t(ranks_) * kPartBytes));
-  device_runtime().pin(host_->data(), host_->bytes());
+  host_ = share_segment(net, pages + (own_ ? 0 : size_t(ranks_) * kPartBytes));
+  mapped_ = device_runtime().pin(host_->data(), host_->bytes());
   for (int rank = 0; rank < ranks_; ++rank)
-    parts_.push_back(reached ? own_->parts()[size_t(rank)] : host_->data() + pages + size_t(rank) * kPartBytes);
+    parts_.push_back(own_ ? own_->parts()[size_t(rank)] : mapped_ + pages + size_t(rank) * kPartBytes);
 }
 
 // A multiprocessor has room for one block of any kernel, so ranks that share a device divide those among them.
@@ -120,33 +123,45 @@ void NodeMemory::divide_devices(Transport& node, Device device, Deadline deadlin
   blocks_ = std::clamp(device_runtime().multiprocessors(device) / sharing, 1u, DeviceMeeting::kMostBlocks);
 }
 
-// Whether every rank reaches the parts of all others.
-bool NodeMemory::open_parts(Transport& node, Device device, PeerMemory::Way way, Deadline deadline) {
-  Net net(node, deadline);
-  bool good = true;
-  // Each step is one of all ranks, and is over when one of them fails.
-  const auto attempt = [&](auto&& step) {
-    try {
-      if (good) step();
-    } catch (const DeviceError&) {
-      good = false;
+// By the first way that passes its trial. Without one, own_ stays null.
+void NodeMemory::reach_peers(Net& net, Device device) {
+  constexpr std::string_view kSlower = "collectives between the GPUs of this machine go through host memory";
+  if (Trial setting(net); !setting.is_allowed()) return setting.log_failure(kSlower);
+  std::vector<int> names;
+  for (int rank = 0; rank < ranks_; ++rank) names.push_back(net.world_rank(rank));
+  std::string failures;
+  bool broken = false;  // A way that is only refused is no fault of the machine: containers refuse handles.
+  for (const PeerMemory::Way way : PeerMemory::kWays) {
+    Trial trial(net);
+    if (open_parts(net, trial, device, way)) {
+      PeerTrial steps(*own_, names, rank_, net.deadline());
+      trial.run([&] { steps.prepare(); });
+      trial.run([&] { steps.transfer(); });
+      if (trial.run([&] { steps.verify(); })) break;
+      broken = true;
     }
-    return good = std::ranges::all_of(gather(net, uint8_t(good)), std::identity());
-  };
-  std::array<char, PeerMemory::kOfferBytes> offer{};
-  std::vector<std::string> offers;
-  if (attempt([&] {
-        own_ = std::make_unique<PeerMemory>(device, kPartBytes, way);
-        std::ranges::copy(own_->offer(), offer.begin());
-      })) {
-    for (const auto& one : gather(net, offer)) offers.emplace_back(one.data(), one.size());
-    if (attempt([&] { own_->open(offers); })) return true;
+    failures += concat(way == PeerMemory::Way::handle ? "; by handles: " : "; as files: ", trial.failure());
+    if (own_) own_->close();
+    barrier(net);  // all have
+    if (own_) own_->withdraw();
+    own_ = nullptr;
   }
-  if (own_) own_->close();
-  barrier(net);  // all have
-  if (own_) own_->withdraw();
-  own_ = nullptr;
-  return false;
+  if (rank_ != 0 || failures.empty()) return;
+  const std::string sentence = concat(own_ ? "GPUs share their memory as files" : kSlower, failures);
+  own_ && !broken ? log_info(sentence) : log_warning(sentence);
+}
+
+// Whether every rank has opened the parts of all others.
+bool NodeMemory::open_parts(Net& net, Trial& trial, Device device, PeerMemory::Way way) {
+  std::array<char, PeerMemory::kOfferBytes> offer{};
+  const bool offered = trial.run([&] {
+    own_ = std::make_unique<PeerMemory>(device, kPartBytes, way);
+    std::ranges::copy(own_->offer(), offer.begin());
+  });
+  if (!offered) return false;
+  std::vector<std::string> offers;
+  for (const auto& one : gather(net, offer)) offers.emplace_back(one.data(), one.size());
+  return trial.run([&] { own_->open(offers); });
 }
 
 NodeMemory::~NodeMemory() {
@@ -174,7 +189,7 @@ DeviceMeeting NodeMemory::meeting(Deadline deadline) const {
   DeviceMeeting meeting;
   for (int rank = 0; rank < ranks_; ++rank) meeting.cells[rank] = reinterpret_cast<uint64_t*>(parts_[size_t(rank)]);
   meeting.tickets = reinterpret_cast<uint32_t*>(tickets_.own());
-  meeting.gave_up = &life(rank_).gave_up;
+  meeting.gave_up = &reinterpret_cast<Life*>(mapped_ + size_t(rank_) * kPage)->gave_up;
   meeting.patience = uint64_t((std::min(deadline.left(), kMost) + kLonger) * 1e9);
   meeting.rank = uint32_t(rank_), meeting.ranks = uint32_t(ranks_), meeting.blocks = blocks_;
   return meeting;

@@ -15,6 +15,9 @@
 
 namespace pycoll {
 
+class Net;
+class Trial;
+
 class NodeMemory {
  public:
   static constexpr size_t kHalfStage = 256 << 10;  // of the two that a rank shows short arrays in
@@ -38,7 +41,8 @@ class NodeMemory {
  private:
   struct Life;  // a page of the host's memory for each rank
   Life& life(int rank) const;
-  bool open_parts(Transport& node, Device device, PeerMemory::Way way, Deadline deadline);
+  void reach_peers(Net& net, Device device);
+  bool open_parts(Net& net, Trial& trial, Device device, PeerMemory::Way way);
   void divide_devices(Transport& node, Device device, Deadline deadline);
 
   const int rank_, ranks_;
@@ -47,6 +51,7 @@ class NodeMemory {
   std::unique_ptr<PeerMemory> own_;  // null: parts are the host's
   PeerMemory tickets_;               // of this rank's kernels alone
   std::shared_ptr<Segment> host_;
+  std::byte* mapped_ = nullptr;  // host_, where kernels find it
   std::vector<std::byte*> parts_;
 };
 

@@ -5,6 +5,7 @@
 #include <bit>
 
 #include "core/device_stream.h"
+#include "device/block_cache.h"
 #include "device/virtual_memory.h"
 #include "kernels/device/copy_cuda.h"
 #include "kernels/device/pipeline_cuda.h"
@@ -78,7 +79,10 @@ class CudaRuntime final : public DeviceRuntime {
     PYCOLL_CUDA(cudaStreamCreateWithPriority(&stream, cudaStreamNonBlocking, greatest));
     return stream;
   }
-  void destroy_stream(Stream stream) noexcept override { cudaStreamDestroy(of(stream)); }
+  void destroy_stream(Stream stream) noexcept override {
+    shareable_.remove(stream);
+    cudaStreamDestroy(of(stream));
+  }
 
   Event create_event() override {
     cudaEvent_t event;
@@ -102,8 +106,21 @@ class CudaRuntime final : public DeviceRuntime {
     return true;
   }
 
-  std::byte* allocate(size_t bytes, Stream stream) override { return kernels::cuda::allocate(bytes, stream); }
-  void release(std::byte* memory, Stream stream) noexcept override { kernels::cuda::release(memory, stream); }
+  std::byte* allocate(size_t bytes, Stream stream) override {
+    std::byte* const block = shareable_.take(bytes, stream);
+    return block ? block : kernels::cuda::allocate(bytes, stream);
+  }
+  void release(std::byte* memory, Stream stream) noexcept override {
+    if (!shareable_.give_back(memory, stream)) kernels::cuda::release(memory, stream);
+  }
+  bool is_shareable(const std::byte* memory) override {
+    using GetAttribute = int (*)(void* value, int attribute, unsigned long long address);
+    static const auto get = reinterpret_cast<GetAttribute>(kernels::cuda::driver_function("cuPointerGetAttribute"));
+    constexpr int kIpcCapable = 10;  // CU_POINTER_ATTRIBUTE_IS_LEGACY_CUDA_IPC_CAPABLE
+    uint64_t capable = 0;            // The header does not say how wide its "boolean" is.
+    return get(&capable, kIpcCapable, reinterpret_cast<uintptr_t>(memory)) == 0 && capable;
+  }
+  void prefer_shareable(Stream stream) override { shareable_.add(stream); }
   // Not of a pool: the driver shares only what cudaMalloc gave.
   std::byte* allocate_shared(size_t bytes) override {
     void* memory;
@@ -127,8 +144,13 @@ class CudaRuntime final : public DeviceRuntime {
   std::byte* map_file(int descriptor, size_t bytes) override { return virtual_memory::map(descriptor, bytes); }
   void unmap_file(std::byte* memory, size_t bytes) noexcept override { virtual_memory::unmap(memory, bytes); }
   // Also memory that other processes have pinned.
-  void pin(std::byte* memory, size_t bytes) override {
+  std::byte* pin(std::byte* memory, size_t bytes) override {
     PYCOLL_CUDA(cudaHostRegister(memory, bytes, cudaHostRegisterPortable | cudaHostRegisterMapped));
+    void* mapped = nullptr;
+    const cudaError_t error = cudaHostGetDevicePointer(&mapped, memory, 0);
+    if (error != cudaSuccess) unpin(memory);
+    kernels::cuda::check(error, "cudaHostGetDevicePointer");
+    return static_cast<std::byte*>(mapped);
   }
   void unpin(std::byte* memory) noexcept override { cudaHostUnregister(memory); }
 
@@ -186,6 +208,8 @@ class CudaRuntime final : public DeviceRuntime {
       if (has_context({int16_t(device)})) return {int16_t(device)};
     return {};
   }
+
+  BlockCache shareable_{*this};
 };
 
 }  // namespace

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import os
 import weakref
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from .. import _core
 from ..bootstrap.rendezvous import allgather_bytes
 from ..bootstrap.segment import SharedSegment
-from ..errors import DeviceError
-from ..logger import log
-from ..messages.agreement import agreement
 from .device_memory import DeviceMemory
+from .peer_access import PeerAccess
 
 _PAGE = os.sysconf("SC_PAGESIZE")  # 64 KiB on some Arm machines
 
@@ -29,6 +26,7 @@ class SymmetricHeap:
 
     def __init__(self, comm: Any) -> None:
         self._comm: Any = weakref.proxy(comm)
+        self._peer_access = PeerAccess(self._comm)
         self._next_id = 1
         self._marks: dict[int, tuple[Any, int]] = {}  # segment, and where its marks begin
         self._on_devices: dict[int, tuple[Any, Any]] = {}  # segment of marks, and memory
@@ -52,45 +50,13 @@ class SymmetricHeap:
         comm = self._comm
         self._prune()
         region, self._next_id = self._next_id, self._next_id + 1
-        with agreement(comm, "empty"):  # which one rank alone may not have: too little memory, or no such device
-            memory = _core.PeerMemory(device, max(nbytes, 1))
-        reached = self._open("by handles", lambda: memory)
-        if reached is None:  # containers let nobody open another's memory, but may pass on a file
-            reached = self._open("as files", lambda: _core.PeerMemory(device, max(nbytes, 1), file=True))
-        if reached is None:
+        memory, reached = self._peer_access.allocate(nbytes, device)
+        if not reached:
             return DeviceMemory(memory, nbytes, None)
-        memory = reached
         comm._add_peer_memory(region, memory)
         segment = self._share(_pages(2 * comm.node_size) * _PAGE)  # who has dropped it, and who has closed it
         self._on_devices[region] = (segment, memory)
         return DeviceMemory(memory, nbytes, _core.Part(segment, 0, 1, comm.node_rank))
-
-    def _open(self, how: str, make: Callable[[], Any]) -> Any:
-        """What `make` gives, if all ranks of the node have opened each other's; else None."""
-        comm = self._comm
-        memory: Any = None
-        try:
-            memory = make()
-            offer, error = memory.offer(), ""
-        except DeviceError as failure:
-            offer, error = b"", str(failure)
-        offers = allgather_bytes(comm, offer)
-        here = [offers[rank] for rank in comm._roster.neighbours(comm.rank)]
-        if all(here):
-            try:
-                memory.open(here)
-            except DeviceError as failure:
-                error = str(failure)
-        errors = allgather_bytes(comm, error.encode())
-        if not any(errors):
-            return memory
-        if memory:
-            memory.close()
-        allgather_bytes(comm, b"")  # all have
-        if memory:
-            memory.withdraw()
-        log.info("ranks do not reach each other's devices %s: %s", how, next(filter(None, errors)).decode())
-        return None
 
     def _share(self, nbytes: int) -> Any:
         comm, roster = self._comm, self._comm._roster

@@ -23,6 +23,7 @@ from .tuning import Rule, algorithm_names, load_rules
 NAMES = (
     "PYCOLL_ADDRESS",
     "PYCOLL_ALGO",
+    "PYCOLL_CUDA_DIRECT",  # read by csrc/device/trial.cc
     "PYCOLL_CUDA_MPI",
     "PYCOLL_EVENTS",
     "PYCOLL_FLIGHT_DIR",
@@ -130,6 +131,7 @@ class Settings:
             seconds = variables.seconds("PYCOLL_TIMEOUT", Settings.timeout)
         interface, interfaces = ",".join(variables.items("PYCOLL_INTERFACE")), variables.items("PYCOLL_INTERFACES")
         join = variables.items("PYCOLL_JOIN")
+        variables.flag("PYCOLL_CUDA_DIRECT")  # The core reads it later, when it could refuse no word.
         rules, warning = _measured()
         return Settings(
             timeout=seconds,

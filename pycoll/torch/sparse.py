@@ -16,11 +16,15 @@ from .work import Done
 def allreduce(comm: Communicator, x: torch.Tensor, opts: Any) -> Done:
     """In place, over COO tensors of one shape on all ranks, whose numbers of elements may differ. Ends before it
     returns."""
-    if x.layout is not torch.sparse_coo or not can_reach(x) or opts.reduceOp.op != dist.ReduceOp.RedOpType.SUM:
+    if (
+        x.layout is not torch.sparse_coo
+        or not (x.is_cpu or x.is_cuda)
+        or opts.reduceOp.op != dist.ReduceOp.RedOpType.SUM
+    ):
         raise InvalidArgument(
             f"all_reduce: got a {x.layout} tensor on {x.device}, wanted SUM of torch.sparse_coo on cpu or cuda"
         )
-    mine = x.detach().coalesce()
+    mine = (x.detach() if can_reach(x) else x.detach().cpu()).coalesce()
     sizes = [*mine.shape, mine.sparse_dim()]
     facts = comm.allgather(torch.tensor([mine._nnz(), *sizes])).reshape(comm.size, -1)
     if (facts[:, 1:] != torch.tensor(sizes)).any():
@@ -34,5 +38,5 @@ def allreduce(comm: Communicator, x: torch.Tensor, opts: Any) -> Done:
         indices.reshape(-1, rows).t(), values.reshape(-1, *mine.shape[rows:]), mine.shape, check_invariants=False
     )
     with torch.no_grad():
-        x.copy_(total.coalesce())
+        x.copy_(total.coalesce().to(x.device))
     return Done([x])

@@ -5,6 +5,7 @@ Here is also looked at what torch does not look at. A rank whose tensors are wro
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Sequence
 from typing import Any
 
@@ -13,6 +14,7 @@ import torch
 from .._core import is_plain
 from ..device_arrays import check_storage, has_kernels
 from ..errors import InvalidArgument
+from ..logger import log
 
 #: Element types that the core knows. Others can be moved, as bytes, but not reduced.
 KNOWN = {
@@ -22,15 +24,27 @@ KNOWN = {
 }
 
 
+@functools.cache
+def _runs_kernels(device: int) -> bool:
+    """Whether pycoll has kernels for the GPU with this number."""
+    if not has_kernels():
+        return False
+    from .. import _cuda
+
+    if why := _cuda.why_no_kernels(device):
+        log.warning("%s; its tensors go through host memory", why)
+    return not why
+
+
 def can_reach(tensor: torch.Tensor) -> bool:
     """True if the core reads and writes memory of the tensor's device. That of others passes through the host."""
-    return tensor.is_cpu or (tensor.is_cuda and has_kernels())
+    return tensor.is_cpu or (tensor.is_cuda and _runs_kernels(tensor.get_device()))
 
 
 def lies_ready(tensor: torch.Tensor) -> bool:
     """True if the core can read and write the tensor where it is."""
     return is_plain(tensor) or (
-        (tensor.is_cpu or (tensor.is_cuda and has_kernels()))
+        can_reach(tensor)
         and tensor.layout is torch.strided
         and tensor.is_contiguous()
         and not tensor.requires_grad

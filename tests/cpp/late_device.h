@@ -6,6 +6,7 @@
 #include <cstring>
 #include <deque>
 #include <functional>
+#include <map>
 #include <memory>
 #include <mutex>
 #include <random>
@@ -14,6 +15,7 @@
 
 #include "core/device_runtime.h"
 #include "core/partition.h"
+#include "device/block_cache.h"
 #include "kernels/reduce.h"
 
 namespace late {
@@ -40,6 +42,7 @@ class LateDevice : public DeviceRuntime {
     const std::lock_guard lock(mutex_);
     auto* const queue = static_cast<Queue*>(stream);
     while (!queue->empty()) step();
+    shareable_.remove(stream);
     streams_.erase(queue);
     delete queue;
   }
@@ -67,15 +70,34 @@ class LateDevice : public DeviceRuntime {
     return count->reached >= count->recorded;
   }
 
-  std::byte* allocate(size_t bytes, Stream) override {
+  std::byte* allocate(size_t bytes, Stream stream) override {
+    if (std::byte* const block = shareable_.take(bytes, stream)) return block;
+    std::byte* const memory = allocate_shared(bytes);
+    const std::lock_guard lock(mutex_);
+    pooled_[memory] = bytes;
+    return memory;
+  }
+  void release(std::byte* memory, Stream stream) noexcept override {
+    if (shareable_.give_back(memory, stream)) return;
+    enqueue(stream, [this, memory] {
+      pooled_.erase(memory);
+      std::free(memory);
+    });
+  }
+  void prefer_shareable(Stream stream) override { shareable_.add(stream); }
+  bool is_shareable(const std::byte* memory) override {
+    const std::lock_guard lock(mutex_);
+    return !lies_in(pooled_, memory);
+  }
+  bool is_pinned(const std::byte* memory) {
+    const std::lock_guard lock(mutex_);
+    return lies_in(pinned_, memory);
+  }
+  std::byte* allocate_shared(size_t bytes) override {
     auto* const memory = static_cast<std::byte*>(std::aligned_alloc(256, (bytes + 255) / 256 * 256));
     std::memset(memory, 0x5a, bytes);
     return memory;
   }
-  void release(std::byte* memory, Stream stream) noexcept override {
-    enqueue(stream, [memory] { std::free(memory); });
-  }
-  std::byte* allocate_shared(size_t bytes) override { return allocate(bytes, nullptr); }
   void release_shared(std::byte* memory) noexcept override { std::free(memory); }
   Handle share(std::byte*) override { return {}; }
   std::byte* open(const Handle&) override { throw DeviceError("ranks are threads of one process"); }
@@ -83,8 +105,15 @@ class LateDevice : public DeviceRuntime {
   File allocate_file(size_t) override { throw DeviceError("ranks are threads of one process"); }
   std::byte* map_file(int, size_t) override { throw DeviceError("ranks are threads of one process"); }
   void unmap_file(std::byte*, size_t) noexcept override {}
-  void pin(std::byte*, size_t) override {}
-  void unpin(std::byte*) noexcept override {}
+  std::byte* pin(std::byte* memory, size_t bytes) override {
+    const std::lock_guard lock(mutex_);
+    pinned_[memory] = bytes;
+    return memory;
+  }
+  void unpin(std::byte* memory) noexcept override {
+    const std::lock_guard lock(mutex_);
+    pinned_.erase(memory);
+  }
 
   void copy(std::byte* dst, const std::byte* src, size_t bytes, Stream stream) override {
     enqueue(stream, [=] { std::memcpy(dst, src, bytes); });
@@ -157,6 +186,12 @@ class LateDevice : public DeviceRuntime {
   };
   using Queue = std::deque<std::function<bool()>>;  // false: it has to wait
 
+  using Ranges = std::map<const std::byte*, size_t>;  // with their bytes
+
+  static bool lies_in(const Ranges& ranges, const std::byte* memory) {
+    const auto behind = ranges.upper_bound(memory);
+    return behind != ranges.begin() && memory < std::prev(behind)->first + std::prev(behind)->second;
+  }
   static void take_step(const DevicePipeline& plan, size_t step, size_t read) {
     const DeviceRouting& routing = plan.routing;
     const size_t rank = plan.meeting.rank, ranks = plan.meeting.ranks, slot = plan.slot;
@@ -184,6 +219,7 @@ class LateDevice : public DeviceRuntime {
   static std::function<bool()> together(const DeviceExchange& exchange, std::function<void(size_t shift)> work) {
     return [exchange, work = std::move(work), arrival = uint64_t(0), shift = size_t(0), done = false]() mutable {
       const DeviceMeeting& at = exchange.meeting;
+      if (at.ranks == 0) return work(0), true;  // it is alone
       uint64_t* const own = at.cells[at.rank];
       const auto arrive = [&] {
         for (uint32_t peer = 0; peer < at.ranks; ++peer)
@@ -228,6 +264,8 @@ class LateDevice : public DeviceRuntime {
   std::mutex mutex_;
   std::minstd_rand random_;
   std::set<Queue*> streams_;
+  Ranges pooled_, pinned_;
+  BlockCache shareable_{*this};
 };
 
 }  // namespace late

@@ -1,15 +1,35 @@
 #include <cuda_runtime_api.h>
 
+#include <algorithm>
 #include <cstdint>
 #include <map>
 #include <mutex>
 #include <vector>
 
 #include "core/error.h"
+#include "kernels/device/capability_cuda.h"
 #include "kernels/device/runtime_cuda.h"
 
 namespace pycoll::kernels::cuda {
 namespace {
+
+// The oldest compute capability that the kernels were built for; 800 is 8.0.
+#ifdef __CUDA_ARCH_LIST__
+constexpr int kOldestCapability = std::min({__CUDA_ARCH_LIST__});
+#else
+constexpr int kOldestCapability = 0;
+#endif
+
+int capability_of(int device) {
+  int major, minor;
+  PYCOLL_CUDA(cudaDeviceGetAttribute(&major, cudaDevAttrComputeCapabilityMajor, device));
+  PYCOLL_CUDA(cudaDeviceGetAttribute(&minor, cudaDevAttrComputeCapabilityMinor, device));
+  return 100 * major + 10 * minor;
+}
+
+std::string capability_text(int capability) {
+  return concat(capability / 100, ".", capability % 100 / 10);
+}
 
 std::string version_text(int version) {
   return concat(version / 1000, ".", version % 1000 / 10);
@@ -71,6 +91,12 @@ void check(int code, const char* call) {
                              ", and this machine's NVIDIA driver knows only CUDA ", version_text(driver),
                              ": install a newer driver, or build pycoll with that CUDA"));
   }
+  if (int device; error == cudaErrorNoKernelImageForDevice && cudaGetDevice(&device) == cudaSuccess) {
+    const std::string why = why_no_kernels(device);
+    PYCOLL_CHECK_AS(DeviceError, why.empty(), "cuda: ", why, "; pass arrays in host memory");
+    throw DeviceError(concat("cuda: ", describe_device(device),
+                             ", for which pycoll's kernels were not built (CMAKE_CUDA_ARCHITECTURES)"));
+  }
   PYCOLL_CHECK_AS(DeviceError, error != cudaErrorNoDevice,
                   "cuda: no device is visible (CUDA_VISIBLE_DEVICES, nvidia-smi)");
   throw DeviceError(concat("cuda: ", call, " failed: ", cudaGetErrorName(error), ": ", cudaGetErrorString(error),
@@ -78,6 +104,19 @@ void check(int code, const char* call) {
                                ? "; the device's context is lost: this process cannot use the device any "
                                  "more, and it may be work of an earlier call that failed"
                                : ""));
+}
+
+std::string describe_device(int device) {
+  cudaDeviceProp properties;
+  PYCOLL_CUDA(cudaGetDeviceProperties(&properties, device));
+  return concat("GPU ", device, " (", std::string(properties.name), ") has compute capability ",
+                capability_text(capability_of(device)));
+}
+
+std::string why_no_kernels(int device) {
+  if (capability_of(device) >= kOldestCapability) return "";
+  return concat(describe_device(device), ", and pycoll's kernels want ", capability_text(kOldestCapability),
+                " or newer");
 }
 
 int device_count() {

@@ -30,7 +30,7 @@ constexpr int kFewYields = 8;   // between two looks at the clock
 
 // The receiver's inbox says which group it is.
 constexpr int tag_of(const LinkAddress& receiver, Traffic traffic) {
-  return int(kTraffics * receiver.inbox) + int(traffic);
+  return int(DeviceMemory::kAllTraffics * receiver.inbox) + int(traffic);
 }
 
 // Error classes of User-Level Failure Mitigation, where this MPI has them.

@@ -11,6 +11,7 @@
 
 #include "core/deadline.h"
 #include "core/interrupt.h"
+#include "transport/device_memory.h"
 #include "transport/mpi/mpi_end.h"
 #include "transport/transport.h"
 
@@ -55,7 +56,7 @@ MpiLink::MpiLink(MPI_Comm comm, Silence limits) : Link(limits), comm_(comm) {
   others_ = std::vector<Other>(size_t(size));
   void* most_tags = nullptr;
   PYCOLL_MPI(MPI_Comm_get_attr(comm_, MPI_TAG_UB, &most_tags, &there));
-  most_inboxes_ = uint32_t((there ? *static_cast<int*>(most_tags) : 32767) / kTraffics - 1);
+  most_inboxes_ = uint32_t((there ? *static_cast<int*>(most_tags) : 32767) / DeviceMemory::kAllTraffics - 1);
   PYCOLL_MPI(MPI_Comm_create_keyval(MPI_COMM_NULL_COPY_FN, &before_finalize, &key, nullptr));
   PYCOLL_MPI(MPI_Comm_set_attr(MPI_COMM_SELF, key, this));
 }

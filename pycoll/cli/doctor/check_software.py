@@ -1,9 +1,8 @@
-"""`pycoll doctor`: Python, the compiled core, torch, CUDA, mpi4py."""
+"""`pycoll doctor`: Python, the compiled core, torch, mpi4py."""
 
 from __future__ import annotations
 
 import importlib.metadata
-import importlib.util
 import json
 import os
 import shlex
@@ -102,18 +101,5 @@ def gpu() -> str:
     return next((line.split(":", 1)[1].strip() for line in lines if line.startswith("Model")), "NVIDIA GPU")
 
 
-def cuda() -> Check:
-    name = gpu()
-    if not name:
-        return ok("CUDA", "no GPU")
-    try:
-        there = importlib.util.find_spec("pycoll._cuda") is not None
-    except ImportError:
-        there = False
-    if there:
-        return ok("CUDA", f"{name}, with the CUDA kernels")
-    return warn("CUDA", f"{name}, but pycoll was built without CUDA", reinstall("-C", "cmake.define.PYCOLL_CUDA=ON"))
-
-
 def everything() -> list[Check]:
-    return [python(), *core(), torch(), mpi4py(), cuda()]
+    return [python(), *core(), torch(), mpi4py()]

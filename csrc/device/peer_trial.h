@@ -1,0 +1,36 @@
+// Whether kernels really write to the memory that peers have shared, and read from it. No kernel waits for another
+// rank's, so lost writes show at once, and a busy machine or GPU cannot make the trial fail.
+#pragma once
+#include <vector>
+
+#include "core/device_stream.h"
+#include "device/peer_memory.h"
+
+namespace pycoll {
+
+class PeerTrial {
+ public:
+  // So many bytes at the start of each rank's part are used.
+  static size_t bytes_for(size_t ranks);
+
+  // memory: open on all ranks. names: what messages call them. rank: this one's place among them.
+  PeerTrial(const PeerMemory& memory, std::vector<int> names, int rank, Deadline deadline);
+
+  // The steps, in this order. All ranks are done with one before any begins the next, or uses the memory, which is of
+  // zeros again after the last. Each raises DeviceError if the way does not work.
+  void prepare();
+  void transfer();
+  void verify();
+
+ private:
+  enum Area { shown, written, read };  // by this rank for each peer; by each peer; by this rank from each peer
+  std::byte* slot(size_t owner, Area area, size_t peer) const;
+  size_t factor(size_t from, size_t to) const { return 1 + from * names_.size() + to; }
+
+  const PeerMemory& memory_;
+  const std::vector<int> names_;
+  const size_t rank_;
+  const Deadline deadline_;
+};
+
+}  // namespace pycoll
