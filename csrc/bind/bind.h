@@ -13,6 +13,8 @@ void bind_trace(pybind11::module_& m);
 void bind_plain_call(pybind11::module_& m);
 void bind_work(pybind11::module_& m);
 void bind_device(pybind11::module_& m);
+void bind_backup(pybind11::module_& m);
+void bind_stream_mark(pybind11::module_& m);
 void bind_codec(pybind11::module_& m);
 void bind_kernels(pybind11::module_& m);
 }  // namespace pycoll::bind

@@ -46,6 +46,12 @@ void set_patience(Communicator& self, double stopped, double silent, bool needs_
   self.set_patience({stopped, silent, needs_quorum});
 }
 
+void await_devices(Communicator& self) {
+  if (!self.has_used_devices()) return;
+  const py::gil_scoped_release unlocked;
+  self.await_devices();
+}
+
 void add_region(Communicator& self, uint32_t id, const std::shared_ptr<Segment>& segment, size_t stride) {
   self.add_region(id, Region::of({segment, segment->data()}, stride, self.node_size()), {});
 }
@@ -71,6 +77,7 @@ void bind_communicator(py::module_& m) {
                     "Deadline of an operation, in seconds.")
       .def("_warm_up", &Communicator::warm_up, py::call_guard<py::gil_scoped_release>())
       .def("_close", &Communicator::close, py::call_guard<py::gil_scoped_release>())
+      .def("_await_devices", &await_devices)
       .def("_hand_over", &Communicator::hand_over, py::call_guard<py::gil_scoped_release>())
       .def("_abort", &Communicator::abort, py::arg("why"), py::call_guard<py::gil_scoped_release>())
       .def("_set_patience", &set_patience, py::arg("stopped"), py::arg("silent"), py::arg("needs_quorum"))

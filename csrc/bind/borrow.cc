@@ -78,6 +78,7 @@ Borrowed::Borrowed(Borrowed&& other) noexcept
     : buffer_(other.buffer_),
       stream_(other.stream_),
       host_waits_(other.host_waits_),
+      has_interface_(other.has_interface_),
       view_(other.view_),
       keep_(std::move(other.keep_)) {
   other.view_.obj = nullptr;

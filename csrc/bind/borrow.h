@@ -36,6 +36,8 @@ class Borrowed {
   // be told when a result is there.
   const std::optional<DeviceRuntime::Stream>& stream() const { return stream_; }
   bool host_waits() const { return host_waits_; }
+  // The array, if it was borrowed by its __cuda_array_interface__; else null.
+  py::handle interface() const { return has_interface_ ? py::handle(keep_) : py::handle(); }
   operator Buffer() const { return buffer_; }
 
  private:
@@ -52,7 +54,7 @@ class Borrowed {
 
   Buffer buffer_;
   std::optional<DeviceRuntime::Stream> stream_;
-  bool host_waits_ = false;
+  bool host_waits_ = false, has_interface_ = false;
   Py_buffer view_{};  // held if view_.obj is set
   py::object keep_;   // held otherwise; of a tensor, its storage
 };

@@ -1,11 +1,25 @@
 #include "bind/device_array.h"
 
 #include <map>
+#include <set>
 
 #include "bind/array_facts.h"
 #include "core/error.h"
 
 namespace pycoll::bind {
+namespace {
+
+// In an array's __cuda_array_interface__. 1 and 2 are CUDA's names of its two default streams.
+std::optional<DeviceRuntime::Stream> named_stream(const py::dict& facts, py::handle array, const char* operation) {
+  if (!facts.contains("stream") || facts["stream"].is_none()) return {};
+  const auto stream = facts["stream"].cast<uintptr_t>();
+  PYCOLL_CHECK(stream != 0, operation, ": got a ", type_of(array),
+               " whose __cuda_array_interface__ names stream 0, which says nothing: 1 is the default stream, 2 the "
+               "thread's own");
+  return reinterpret_cast<DeviceRuntime::Stream>(stream);
+}
+
+}  // namespace
 
 void load_device_runtime(const std::string& wanted) {
   if (has_device_runtime()) return;
@@ -60,16 +74,9 @@ void Borrowed::from_cuda_interface(py::handle array, const char* operation, Acce
   PYCOLL_CHECK(!device.is_host(), operation, ": got a ", type_of(array),
                " with a __cuda_array_interface__, whose memory no CUDA device has");
   buffer_ = {data, count, *dtype, device};
-  // 1 and 2 are CUDA's names of its two default streams.
-  if (facts.contains("stream") && !facts["stream"].is_none()) {
-    const auto stream = facts["stream"].cast<uintptr_t>();
-    PYCOLL_CHECK(stream != 0, operation, ": got a ", type_of(array),
-                 " whose __cuda_array_interface__ names stream 0, which says nothing: 1 is the default stream, 2 the "
-                 "thread's own");
-    stream_ = reinterpret_cast<DeviceRuntime::Stream>(stream);
-  } else {
-    host_waits_ = true;
-  }
+  stream_ = named_stream(facts, array, operation);
+  host_waits_ = !stream_;
+  has_interface_ = true;
   keep_ = py::reinterpret_borrow<py::object>(array);
 }
 
@@ -90,12 +97,27 @@ std::shared_ptr<Ordering> ordering_of(const std::vector<Borrowed>& arrays) {
   return ordering;
 }
 
-std::vector<DeviceRuntime::Stream> streams_now(const Ordering& ordering, Device device, const py::object& array) {
-  std::vector<DeviceRuntime::Stream> streams = ordering.streams;
-  const bool list = py::isinstance<py::list>(array) || py::isinstance<py::tuple>(array);
-  const py::object first = list && py::len(array) ? py::object(array[py::int_(0)]) : array;
-  if (py::hasattr(first, "data_ptr")) streams.push_back(torch_stream(device));
-  return streams;
+void CurrentStreams::add(const Borrowed& array) {
+  if (array.buffer().device.is_host()) return;
+  if (array.host_waits())
+    lacks_stream_ = true;
+  else if (array.interface())
+    interfaces_.push_back(py::reinterpret_borrow<py::object>(array.interface()));
+  else
+    of_torch_ = true;
+}
+
+bool CurrentStreams::hold_up(const DeviceEvent& event, Device device) const {
+  bool all = !lacks_stream_;
+  std::set<DeviceRuntime::Stream> streams;
+  if (of_torch_) streams.insert(torch_stream(device));
+  for (const py::object& array : interfaces_) {  // CuPy names its current stream there.
+    const auto stream = named_stream(array.attr("__cuda_array_interface__").cast<py::dict>(), array, "wait");
+    if (stream) streams.insert(*stream);
+    all &= stream.has_value();
+  }
+  for (const auto stream : streams) event.hold_up(stream);
+  return all;
 }
 
 }  // namespace pycoll::bind

@@ -23,8 +23,19 @@ DeviceRuntime::Stream dlpack_stream(Device device);
 void add_to(Ordering& ordering, const Borrowed& array);
 // Null where the arrays are the host's.
 std::shared_ptr<Ordering> ordering_of(const std::vector<Borrowed>& arrays);
-// The caller's streams of an operation whose result is `array`, or a list of arrays: torch's current one may be another
-// than it was at the call.
-std::vector<DeviceRuntime::Stream> streams_now(const Ordering& ordering, Device device, const py::object& array);
+
+// The streams on which the calling thread uses some arrays of one device now. The current stream of torch or CuPy may
+// be another one than at an earlier call, and that of the call is not held up: a backward pass goes on there.
+class CurrentStreams {
+ public:
+  void add(const Borrowed& array);
+  // What they are given from now on runs behind the event. False if some array has no stream. The device is the
+  // thread's.
+  bool hold_up(const DeviceEvent& event, Device device) const;
+
+ private:
+  bool of_torch_ = false, lacks_stream_ = false;
+  std::vector<py::object> interfaces_;
+};
 
 }  // namespace pycoll::bind

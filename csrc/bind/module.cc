@@ -41,6 +41,8 @@ PYBIND11_MODULE(_core, m) {
   pycoll::bind::bind_transport(m);
   pycoll::bind::bind_tcp(m);
   pycoll::bind::bind_device(m);
+  pycoll::bind::bind_backup(m);
+  pycoll::bind::bind_stream_mark(m);
   pycoll::bind::bind_codec(m);
   pycoll::bind::bind_membership(m);
   pycoll::bind::bind_trace(m);

@@ -82,6 +82,11 @@ PyWork PyCall::submit(Object result) {
   work.array = result;
   work.device = call_.device;
   work.ordering = call_.ordering;
+  if (call_.ordering) {
+    for (const Borrowed& array : borrowed_) work.streams.add(array);
+    if (feedback_)
+      if (const auto& residual = feedback_.cast<PyFeedback&>().array) work.streams.add(*residual);
+  }
   work.signature = signature_of(call_);
   for (const ConstBuffer& piece : call_.pieces_in) {
     work.signature.dtype = piece.dtype;

@@ -28,8 +28,9 @@ std::shared_ptr<Thing> held_by_core(Thing&& thing) {
 struct PyWork {
   std::shared_ptr<Work> work;
   py::object array;
-  Device device = {};                            // that has the arrays
-  std::shared_ptr<Ordering> ordering = nullptr;  // null: they are the host's
+  Device device = {};  // that has the arrays
+  CurrentStreams streams = {};
+  std::shared_ptr<Ordering> ordering = nullptr;  // It keeps a device's arrays, also of an operation that has failed.
   Signature signature = {};
   std::string site = {};  // of the call, in the user's program
   double since = Deadline::now();
@@ -78,7 +79,8 @@ struct PyWork {
   }
 
  private:
-  // Arrays of a device: the caller's streams wait for the device; the host does only if `on_host`, or if there is none.
+  // Arrays of a device: the host waits for the device if `on_host`, or if one has no stream; else the current streams
+  // do.
   void wait_for(const py::object& timeout, const char* name, bool on_host) {
     unheeded = false;
     const double seconds = timeout.is_none() ? Work::kForever : number(timeout, name, "timeout");
@@ -92,9 +94,8 @@ struct PyWork {
     if (const auto error = work->exception()) std::rethrow_exception(error);
     if (!work->end()) return;
     const OnDevice on(device);
-    for (const auto stream : streams_now(*ordering, device, array)) work->end()->hold_up(stream);
+    if (!on_host && streams.hold_up(*work->end(), device)) return;
     const py::gil_scoped_release unlocked;
-    if (!on_host && !ordering->host_waits) return;
     work->end()->wait(deadline, name);
     work->check_end();
   }

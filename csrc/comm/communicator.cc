@@ -281,6 +281,27 @@ void Communicator::collective(Call& call, bool repeats, Deadline deadline) {
   if (call.device.is_host()) return on_host_.run(call, repeats, deadline);
   devices_.run(call, deadline);
   if (call.ordering->host_waits && peers_.failed()) peers_.failure()->raise();
+  if (call.ordering->captured) return;
+  const std::lock_guard lock(enqueued_mutex_);
+  enqueued_ = {call.device, deadline};
+  used_devices_ = true;
+}
+
+// Devices::run() goes to another device only when the one before is done, so the last one speaks for all.
+void Communicator::await_devices() {
+  std::optional<Enqueued> last;
+  {
+    const std::lock_guard lock(enqueued_mutex_);
+    last.swap(enqueued_);
+  }
+  if (!last) return;
+  const OnDevice on(last->device);
+  DeviceEvent end;
+  end.record(devices_.at(last->device).stream().handle());
+  end.wait(Deadline::after(std::max(timeout_, last->deadline.left())), "continue");
+  // A kernel also ends when it gives up, or a peer's has. The failure is announced before kernels are told to.
+  for (const Peers* peers : {&peers_, &world_->peers()})
+    if (const auto failure = peers->failure()) failure->raise();
 }
 
 inline void Communicator::traced(Call& call, bool repeats, Deadline deadline, const Work* work) {

@@ -2,6 +2,7 @@
 #pragma once
 #include <atomic>
 #include <memory>
+#include <mutex>
 #include <optional>
 #include <string>
 #include <vector>
@@ -51,6 +52,10 @@ class Communicator {
   // messages.
   bool run_if_ready(Call& call);
   std::shared_ptr<Work> submit(Call call, std::shared_ptr<void> kept);
+  // A collective on a device's arrays returns when it is enqueued. This waits until all that have returned are done,
+  // and raises unless their results are right. It may be called while the engine runs other operations.
+  void await_devices();
+  bool has_used_devices() const { return used_devices_.load(std::memory_order_relaxed); }
   // Arguments of a collective were wrong on this rank. The others would wait for it; they raise the sentence instead.
   // Returns at once.
   void refuse(const std::string& sentence);
@@ -113,6 +118,13 @@ class Communicator {
   const std::shared_ptr<trace::Trace> trace_;
   CollectiveRunner on_host_;
   Devices devices_;
+  struct Enqueued {
+    Device device;
+    Deadline deadline;
+  };
+  std::mutex enqueued_mutex_;
+  std::optional<Enqueued> enqueued_;  // the last collective on a device, until await_devices() takes it
+  std::atomic<bool> used_devices_{false};
   uint64_t encoded_ = 0;                               // operations with a codec
   std::atomic<uint64_t> operations_{0}, failures_{0};  // without the messages that p2p_ finishes on its own
   std::atomic<bool> closed_{false}, failed_{false};

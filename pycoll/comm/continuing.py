@@ -8,21 +8,25 @@ import time
 from collections.abc import Callable
 from concurrent import futures
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from copy import copy
 from typing import Any
 
+from .._core import Work
 from ..arguments import wait_limit
+from ..codec.feedback import Feedback
 from ..errors import Error, PeerFailed, Timeout
 from ..membership.backup import Kept, overlap
 from ..membership.recovery import Recovery
+from .call_streams import CallStreams, streams_of
 from .communicator import Communicator
 
 
 class ContinuingWork:
     """An operation under way. `members`, once it is done: whose numbers are in the result, as numbers in the job."""
 
-    def __init__(self, future: Future[tuple[Any, list[int]]], name: str) -> None:
-        self._future, self._name, self._since = future, name, time.monotonic()
+    def __init__(self, future: Future[tuple[Any, list[int]]], name: str, streams: CallStreams | None = None) -> None:
+        self._future, self._name, self._since, self._streams = future, name, time.monotonic(), streams
 
     def __repr__(self) -> str:
         state = "under way" if not self.done() else "failed" if self.exception() else "done"
@@ -37,6 +41,8 @@ class ContinuingWork:
         operation goes on."""
         if not futures.wait([self._future], wait_limit(timeout)).done:
             raise Timeout(f"wait: the operation was not done within {timeout:g} s; it goes on")
+        if self._streams:
+            self._streams.hold_up()  # also after a failure, which has restored the arrays
         self._future.result()
 
     def exception(self) -> BaseException | None:
@@ -48,11 +54,13 @@ class ContinuingWork:
 
     def result(self) -> Any:
         """Waits; the array with the result."""
+        self.wait()
         return self._future.result()[0]
 
     @property
     def members(self) -> list[int]:
         """Waits; the ranks that the result is of."""
+        self.wait()
         return self._future.result()[1]
 
 
@@ -70,6 +78,8 @@ class ContinuingCommunicator:
     result has a part for every rank (allgather, gather, scatter, reduce_scatter, alltoall) raise PeerFailed on all
     survivors, leave their arrays unchanged, and may be called again at once; `rank`, `size` and `members` describe the
     new group. The same applies to a broadcast or reduce whose root is lost.
+
+    An operation on CUDA arrays is done only when the device is, so the host waits for that.
 
     Everything else is delegated to the current communicator: a failed send or recv must be repeated by its two ranks,
     and groups split from it are ordinary communicators.
@@ -141,12 +151,20 @@ class ContinuingCommunicator:
     def _run(self, name: str, *given: Any, wait: bool = True, **named: Any) -> Any:
         """An operation, in the order of the calls."""
         call = _SIGNATURES[name].bind(self._recovery.comm, *given, **named)
-        if wait and (self._last is None or self._last.done()):
-            return self._finish(name, call, self._chief(name, call))[0]
+        chief = self._chief(name, call)
+        if wait:
+            self._drain()
+            return self._finish(name, call, chief, _blocking)[0]
         if self._thread is None:
             self._thread = ThreadPoolExecutor(1, thread_name_prefix="pycoll-continue")
-        self._last = self._thread.submit(self._finish, name, call, self._chief(name, call))
-        return self._last.result()[0] if wait else ContinuingWork(self._last, name)
+        streams = streams_of(_arrays(call.arguments))
+
+        def finish() -> tuple[Any, list[int]]:
+            with streams.entered() if streams else nullcontext():
+                return self._finish(name, call, chief, _beside_streams if streams else _blocking)
+
+        self._last = self._thread.submit(finish)
+        return ContinuingWork(self._last, name, streams)
 
     def _chief(self, name: str, call: inspect.BoundArguments) -> int | None:
         """The root's number in the job, which does not change; None if there is none, or no such rank."""
@@ -154,23 +172,33 @@ class ContinuingCommunicator:
         root, comm = call.arguments.get("root", parameter.default) if parameter else None, self._recovery.comm
         return comm.world_rank(root) if isinstance(root, int) and 0 <= root < comm.size else None
 
-    def _finish(self, name: str, call: inspect.BoundArguments, chief: int | None) -> tuple[Any, list[int]]:
+    def _finish(
+        self, name: str, call: inspect.BoundArguments, chief: int | None, make: Callable[..., Any]
+    ) -> tuple[Any, list[int]]:
         """The operation from its beginning to its end; also the members that its result is of."""
+
+        feedback = call.arguments.get("feedback")
+        # PowerSGD replaces its factors, also with what an interrupted operation on a device has left.
+        factors = (
+            {key: copy(value) for key, value in feedback.factors.items()} if isinstance(feedback, Feedback) else {}
+        )
 
         def work() -> tuple[Any, list[int]]:
             comm = self._recovery.comm
             members = comm.members
             if chief is not None:
                 call.arguments["root"] = members.index(chief)
-            return getattr(comm, name)(*call.args[1:], **call.kwargs), members
+            return make(getattr(comm, name), call), members
 
         def undo(loss: Error) -> None:
             self._kept.restore()
+            if isinstance(feedback, Feedback):
+                feedback.factors = {key: copy(value) for key, value in factors.items()}
             if name not in REPEATED or (chief is not None and chief not in self._recovery.comm.members):
                 raise _unfinished(name, loss, self._recovery.comm.size) from loss
 
         with suppress(TypeError, ValueError):  # of what is no array; the operation says so on all ranks
-            self._kept.keep(_changed(name, call.arguments))
+            self._kept.keep(_changed(name, call.arguments), self.timeout)
         try:
             return self._recovery.run(work, undo)
         finally:
@@ -181,6 +209,24 @@ def recovery_of(comm: ContinuingCommunicator) -> Recovery:
     """Returns the communicator's recovery loop, once no operation under way is using it."""
     comm._drain()
     return comm._recovery
+
+
+def _blocking(operation: Callable[..., Any], call: inspect.BoundArguments) -> Any:
+    return operation(*call.args[1:], **call.kwargs)
+
+
+def _beside_streams(operation: Callable[..., Any], call: inspect.BoundArguments) -> Any:
+    """A blocking call would hold up the caller's stream, on which the caller has gone on."""
+    work = operation(*call.args[1:], **call.kwargs, wait=False)
+    if isinstance(work, Work):  # and not PowerSGD's, which computes on that stream
+        work.synchronize()
+    return work.result()
+
+
+def _arrays(arguments: dict[str, Any]) -> list[Any]:
+    """All that an operation was given."""
+    given = [arguments.get("x"), arguments.get("out"), getattr(arguments.get("feedback"), "residual", None)]
+    return [x for each in given for x in (each if isinstance(each, (list, tuple)) else [each]) if x is not None]
 
 
 def _unfinished(name: str, error: Error, left: int) -> PeerFailed:

@@ -9,6 +9,11 @@ from .communicator import Communicator
 abort, call = Communicator._abort, Communicator._call
 
 
+def await_devices(comm: Communicator) -> None:
+    """Waits until the collectives that are enqueued on CUDA devices are done. Raises unless their results are right."""
+    comm._await_devices()
+
+
 def node_of(comm: Communicator) -> list[int]:
     """The number of each rank's node."""
     return comm._node_of

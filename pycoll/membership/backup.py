@@ -7,20 +7,25 @@ from typing import Any
 
 import numpy as np
 
-from ..device_arrays import lacks_storage
+from .._core import Backup
+from ..device_arrays import lacks_storage, torch_of
 
 
 class Kept:
-    """Of the arrays last given to keep(). Memory is used again where the next ones are like them."""
+    """Of the arrays last given to keep(). Host memory is used again where the next ones are like them.
+
+    Arrays of a CUDA device are copied and restored in the order of their current streams.
+    """
 
     def __init__(self) -> None:
         self._arrays: list[Any] = []
         self._copies: list[Any] = []
+        self._backups: list[Backup] = []
 
-    def keep(self, arrays: Sequence[Any]) -> None:
-        """Remembers what is in them: NumPy, torch or CuPy arrays, or what has the buffer protocol."""
+    def keep(self, arrays: Sequence[Any], timeout: float = 300.0) -> None:
+        """Remembers what is in them. timeout: of a copy of a device's array that has no stream."""
         # A tensor without storage cannot be copied, and the operation refuses it.
-        self._arrays = [_writable(array) for array in arrays if not lacks_storage(array)]
+        self._arrays = [_writable(array) for array in arrays if not _is_foreign(array) and not lacks_storage(array)]
         copies = self._copies
         self._copies = []
         for i, array in enumerate(self._arrays):
@@ -30,15 +35,19 @@ class Kept:
             else:
                 _copy_into(copy, array)
             self._copies.append(copy)
+        self._backups = [Backup(array, timeout) for array in arrays if _is_foreign(array)]
 
     def restore(self) -> None:
         """Makes the arrays what they were."""
-        for array, copy in zip(self._arrays, self._copies, strict=True):
+        for array, copy in zip(self._arrays, self._copies, strict=False):  # There may be copies of released arrays.
             _copy_into(array, copy)
+        for backup in self._backups:
+            backup.restore()
 
     def release(self) -> None:
-        """Lets go of the arrays, and not of the memory."""
-        self._arrays = []
+        """Lets go of the arrays, and of copies on devices: the next ones may be made on other streams."""
+        self._arrays, self._backups = [], []
+        self._copies = [copy for copy in self._copies if not getattr(copy, "is_cuda", False)]
 
 
 def overlap(one: Any, other: Any) -> bool:
@@ -50,6 +59,13 @@ def overlap(one: Any, other: Any) -> bool:
     if isinstance(one, np.ndarray) and isinstance(other, np.ndarray):
         return np.may_share_memory(one, other)
     return True  # not known
+
+
+def _is_foreign(array: Any) -> bool:
+    """True of arrays of other libraries than NumPy and torch, which have no common way to be copied."""
+    if isinstance(array, np.ndarray) or torch_of(array):
+        return False
+    return hasattr(array, "__cuda_array_interface__") or hasattr(array, "__dlpack__")
 
 
 def _writable(array: Any) -> Any:

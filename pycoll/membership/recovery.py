@@ -24,6 +24,7 @@ class Recovery:
     """
 
     def __init__(self, comm: Communicator, on_members: Callable[[list[int]], object] | None = None) -> None:
+        comm._await_devices()  # Else a recovery would hide that earlier operations have no result.
         comm._expect_losses()
         self.comm: Any = comm
         self._on_members = on_members
@@ -57,6 +58,7 @@ class Recovery:
                 regrouping = False
                 if not stands:
                     result = work()
+                    self.comm._await_devices()  # On a device the work is only enqueued, and may still fail.
                     if confirmed:
                         complete = True
                         confirm(self.comm)

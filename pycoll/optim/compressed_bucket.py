@@ -68,10 +68,15 @@ class CompressedBucket(BucketBase):
     def progress(self, progress: tuple[int, dict[str, Any]]) -> None:
         self.step, self._mean.factors = progress
 
+    def keep(self) -> None:
+        """Also remembers PowerSGD's factors: an interrupted round on a device goes on to replace them."""
+        super().keep()
+        self._kept_progress = self.progress
+
     def restore(self) -> None:
         """Makes all as it was at keep(), which was before the last launch()."""
         super().restore()
-        self.step -= 1
+        self.progress = self._kept_progress
 
     def finish(self) -> None:
         """Waits for the mean."""

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import time
 from abc import abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 from ..arguments import check_name
 from ..comm import Communicator
+from ..comm.internal import await_devices
 from ..data.ledger import note_average
 from ..errors import Error
 from ..membership.lineage import lineage_of
@@ -39,6 +40,16 @@ class ContinuingOptimizer(DataParallelOptimizer):
     @property
     def goes_on(self) -> bool:  # type: ignore[override]
         return self._on_failure == "continue"
+
+    def broadcast(self, tensors: Iterable[Any], root: int = 0) -> None:
+        """Overwrites tensors with rank `root`'s, for example ``model.buffers()``. Collective."""
+        super().broadcast(tensors, root)
+        self._await_unrepeated()
+
+    def _await_unrepeated(self) -> None:
+        """Raises a loss in work outside _repeat(), or the next step would recover and go on with what it has left."""
+        if self.goes_on:
+            await_devices(self._comm)
 
     def _on_gradient(self, b: int, s: int) -> None:
         self._backward_ns = time.perf_counter_ns()

@@ -198,6 +198,7 @@ class DistributedOptimizer(ContinuingOptimizer):
         broadcast_state_dict(self._comm, self.optimizer, root)
         if self._compression:
             broadcast_feedback(self._comm, self._buckets, root)
+            self._await_unrepeated()
 
     def stats(self) -> dict[str, Any]:
         """This rank's statistics for the gradient communicator, including wire bytes. See ``comm.stats``.

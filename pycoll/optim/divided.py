@@ -13,6 +13,7 @@ import torch
 from ..comm import Communicator
 from ..comm.internal import node_of
 from ..errors import Error
+from ..membership.backup import Kept
 from ..membership.confirmation import confirm
 from ..membership.replicas import keepers
 from .broadcast import on_host
@@ -125,13 +126,24 @@ class DividedOptimizer(ContinuingOptimizer):
             result = self.optimizer.step() if closure is None else self.optimizer.step(closure)
         self._unapplied = False
         self._reshard()  # Others may have waited for this rank's step, to divide all anew.
-        self._repeat(self._gather)
+        self._repeat_gather(self._gather, means=False)
         for bucket in self._buckets:
             for entry in bucket.entries:
                 entry.parameter.grad = None
         self._averaged = False
         self._forget()
         return result
+
+    def _repeat_gather(self, gather: Callable[[], None], *, means: bool) -> None:
+        """A gather overwrites replicas with the values that they have. But a kernel that gives up on a lost rank leaves
+        others there, in all that remains of that rank's chunk."""
+        kept = Kept()
+
+        def work() -> None:
+            kept.keep([chunk for bucket in self._buckets for chunk in bucket.replicas(means=means) if chunk.is_cuda])
+            gather()
+
+        self._repeat(work, lambda _: kept.restore())
 
     def _gather(self) -> None:
         """Every rank gets all parameters."""

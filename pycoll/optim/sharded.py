@@ -203,7 +203,7 @@ class ShardedOptimizer(DividedOptimizer):
             )
         self._average()
         if not self._whole:
-            self._repeat(self._gather_gradients)
+            self._repeat_gather(self._gather_gradients, means=True)
         self._whole = True
 
     @torch.no_grad()

@@ -219,6 +219,10 @@ class ShardedBucket(BucketBase):
         """They are not needed any more."""
         self._before = []
 
+    def replicas(self, *, means: bool) -> list[torch.Tensor]:
+        """The chunks of parameters, or of their gradients' means, that this rank has for others in case they die."""
+        return [(self._gradients if means else self._chunks)[rank] for rank in self._kept_for]
+
     def gather_gradients(self) -> None:
         """Gives every rank all means. Only where the bucket keeps them."""
         self._comm.allgather(self._means, self._buffers.arrays[0], counts=self._counts)

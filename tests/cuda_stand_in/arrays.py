@@ -18,6 +18,13 @@ TO_DEVICE, TO_HOST, INSIDE = 1, 2, 3
 _called: list[Any] = []  # kept for good: a stream comes to its work even when it has been destroyed
 
 
+def call_on(stream: int, function: Callable[[], object]) -> None:
+    """As Stream.call(), on the stream with this handle."""
+    callback = ctypes.CFUNCTYPE(None, ctypes.c_void_p)(lambda _: function())
+    _called.append(callback)
+    call("cudaLaunchHostFunc", stream, callback, 0)
+
+
 class Stream:
     """A stream of the current device; blocking: ordered with the default stream, as cudaStreamCreate's are."""
 
@@ -35,8 +42,7 @@ class Stream:
 
     def call(self, function: Callable[[], object]) -> None:
         """Calls a function when the stream comes to it, from another thread."""
-        _called.append(ctypes.CFUNCTYPE(None, ctypes.c_void_p)(lambda _: function()))
-        call("cudaLaunchHostFunc", self.handle, _called[-1], 0)
+        call_on(self.handle, function)
 
     def __del__(self) -> None:
         if hasattr(self, "handle") and not sys.is_finalizing():

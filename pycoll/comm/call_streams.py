@@ -1,0 +1,67 @@
+"""The CUDA streams of a call that another thread makes: the current device and stream are each thread's own."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import numpy as np
+
+from .._core import StreamMark
+from ..device_arrays import cupy_of, is_on_device, torch_of
+
+_DLPACK_CUDA = 2
+
+
+class CallStreams:
+    """Made by the caller, of arrays on a device."""
+
+    def __init__(self, arrays: list[Any]) -> None:
+        self._arrays = arrays
+        self._mark = StreamMark(arrays)
+        self._of_torch: Any = None
+        self._of_cupy: Any = None
+        for x in arrays:
+            if self._of_torch is None and (torch := torch_of(x)):
+                self._of_torch = torch, torch.cuda.current_stream(x.device)
+            elif self._of_cupy is None and (cupy := cupy_of(x)):
+                with x.device:
+                    self._of_cupy = x.device, cupy.cuda.get_current_stream()
+
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        """On the other thread, whose work on the arrays then comes behind the caller's, and ahead of hold_up().
+
+        The thread keeps the device: to go back to device 0 would make a context there.
+        """
+        if self._of_torch:
+            torch, stream = self._of_torch
+            torch.cuda.set_device(stream.device)
+            torch.cuda.set_stream(stream)
+        for each in self._of_cupy or ():
+            each.use()
+        self._mark.hold_up()  # Other libraries may give each thread a stream of its own.
+        try:
+            yield
+        finally:
+            self._mark = StreamMark(self._arrays)
+
+    def hold_up(self) -> None:
+        """The calling thread's current streams wait for what the other thread has done."""
+        self._mark.hold_up()
+
+
+def streams_of(arrays: Sequence[Any]) -> CallStreams | None:
+    """None if no array is on a CUDA device, or if one is such that the operation will refuse it on all ranks."""
+    on_device = [x for x in arrays if _is_on_device(x)]
+    with suppress(TypeError, ValueError):
+        return CallStreams(on_device) if on_device else None
+    return None
+
+
+def _is_on_device(x: Any) -> bool:
+    if isinstance(x, np.ndarray):
+        return False
+    by_dlpack = not torch_of(x) and hasattr(x, "__dlpack_device__")
+    return is_on_device(x) or (by_dlpack and x.__dlpack_device__()[0] == _DLPACK_CUDA)
