@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from .errors import TransportError
 
@@ -16,9 +17,19 @@ T = TypeVar("T")
 def start_thread(who: str, work: Callable[[], object]) -> threading.Thread:
     """A thread that runs `work`, named `who`. A daemon: a program that ends with an exception does not wait for it.
 
-    Raises TransportError where the system gives no thread.
+    It has the caller's CUDA device in torch, so that its tensors make no context on device 0, which may be another
+    rank's. Raises TransportError where the system gives no thread.
     """
-    thread = threading.Thread(target=work, name=who, daemon=True)
+    cuda: Any = sys.modules.get("torch.cuda")
+    device = cuda.current_device() if getattr(cuda, "is_initialized", bool)() else 0
+
+    def run() -> None:
+        if device:  # 0 is every thread's at first, also where the program has not chosen yet.
+            with suppress(RuntimeError):  # The device has failed, which its next use will say.
+                cuda.set_device(device)
+        work()
+
+    thread = threading.Thread(target=run, name=who, daemon=True)
     try:
         thread.start()
     except RuntimeError as error:

@@ -7,6 +7,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -29,22 +30,22 @@ class Completions:
         os.register_at_fork(after_in_child=self._begin)  # no thread of ours is there
 
     def _begin(self) -> None:
-        self._waiting: queue.SimpleQueue[torch.futures.Future[None]] = queue.SimpleQueue()
+        self._waiting: queue.SimpleQueue[tuple[torch.futures.Future[None], torch.device | None]] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._threads = self._completed = 0
         self._free = 0  # threads, less the futures that need one
         self._behind = threading.Event()  # set where that is below 0
         self._watched = False
 
-    def complete(self, future: torch.futures.Future[None]) -> None:
-        """Soon, on another thread."""
+    def complete(self, future: torch.futures.Future[None], device: torch.device | None = None) -> None:
+        """Soon, on another thread. device: a CUDA device of the future's, if it has any."""
         with self._lock:
             self._free -= 1
             behind = self._free < 0
             if not self._watched:
                 self._watched = True
                 start_thread("watch over futures", self._watch)
-        self._waiting.put(future)
+        self._waiting.put((future, device))
         if behind:
             self._behind.set()
 
@@ -64,7 +65,11 @@ class Completions:
 
     def _serve(self) -> None:
         while True:
-            future = self._waiting.get()
+            future, device = self._waiting.get()
+            if device is not None:
+                # Around callbacks torch goes back to the thread's device, which would make a context on device 0.
+                with suppress(RuntimeError):  # The device has failed, and the future will say so.
+                    torch.cuda.set_device(device)
             future.set_result(None)
             del future  # with its tensors
             with self._lock:

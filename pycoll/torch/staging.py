@@ -106,6 +106,11 @@ class Staging:
             self._copies.append((tensor, part.view(tensor.shape)))
         return _as_known(whole)
 
+    @property
+    def has_copies(self) -> bool:
+        """True if copy_back() has something to do."""
+        return bool(self._copies)
+
     def copy_back(self) -> None:
         """What was written into copies goes into the tensors."""
         if not self._copies:

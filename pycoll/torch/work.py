@@ -18,11 +18,24 @@ from .staging import Staging
 
 _begin = dist.Work.__init__
 
+Marks = Sequence[tuple[torch.device, Any]]  # an event for each CUDA device
+
 
 def seconds_of(timeout: timedelta | None) -> float | None:
     """torch's timeout as the core's: None where none was given, which torch writes as 0 or -1 ms."""
     seconds = timeout.total_seconds() if timeout is not None else 0
     return seconds if seconds > 0 else None
+
+
+def _mark(tensors: Sequence[torch.Tensor]) -> Marks:
+    """What the current streams of the tensors' devices have been given so far."""
+    devices = {tensor.device for tensor in tensors if tensor.is_cuda}
+    return [(device, torch.cuda.current_stream(device).record_event()) for device in devices]
+
+
+def _follow(marks: Marks) -> None:
+    for device, event in marks:
+        torch.cuda.current_stream(device).wait_event(event)
 
 
 class Work(dist.Work):
@@ -33,6 +46,7 @@ class Work(dist.Work):
     """
 
     _staging: Staging | None = None
+    _copied: Marks = ()  # behind the copies that went back
     _future: Any = None
     ranges: tuple[Any, ...] = ()  # futures: what a profiler has of this operation is complete
 
@@ -62,9 +76,12 @@ class Work(dist.Work):
 
     def _copy_back(self) -> None:
         with self._lock:
-            if self._staging is not None:
+            if self._staging is None:
+                _follow(self._copied)  # The first to wait has made them, maybe on another stream.
+            elif self._staging.has_copies:
                 self._staging.copy_back()
-                self._staging = None
+                self._copied = _mark(self._result)
+            self._staging = None
 
     def is_completed(self) -> bool:
         if not all(part.done() for part in self._parts):
@@ -103,25 +120,30 @@ class Work(dist.Work):
             if self._future is not None:
                 return self._future
             # Callbacks run on streams that the device's work is awaited by, and so does who waits for the future.
-            devices = list({tensor.device for tensor in self._result if tensor.is_cuda})
+            marks = _mark(self._result)  # Parts of the result may be the current stream's own work.
+            devices: list[Any] = [device for device, _ in marks]
             done: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
+
+            def result(_: object) -> list[torch.Tensor]:
+                _follow(marks)
+                return self.result()
+
             # An error raised in a callback is one for C++ too; one given to set_exception() is not.
             # result() waits for a profiler's ranges: one that ends after the profiler is written to free memory.
-            self._future = done.then(lambda _: self.result())
+            self._future = done.then(result)
         if torch._C._current_graph_task_id() != -1:
             # In a backward pass DistributedDataParallel waits for the future at the end, in C++, where every error is a
             # RuntimeError. What is called at the end as well, and before, raises it as it is.
             torch.autograd.Variable._execution_engine.queue_callback(self._end)
         if all(part.done() for part in self._parts):
-            # Here all is enqueued, maybe by the current stream: futures make others wait for it by what they are given.
             done.set_result(self._result)
         else:
-            self.complete(done)
+            self.complete(done, devices[0] if devices else None)
         return self._future
 
-    def complete(self, future: torch.futures.Future[Any]) -> None:
+    def complete(self, future: torch.futures.Future[Any], device: torch.device | None = None) -> None:
         """Another thread sets the future when the operation has ended, well or not."""
-        when_done(self._parts, partial(completions.complete, future))
+        when_done(self._parts, partial(completions.complete, future, device))
 
 
 class InPlace(Work):
