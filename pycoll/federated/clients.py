@@ -36,7 +36,8 @@ class TorchClients:
     """SGD over each client's samples, `epochs` times, in batches of `batch`; with `proximal` above 0, FedProx.
 
     data[client]: (inputs, targets), tensors with the same number of rows; a rank needs those of the clients that it
-    hosts. loss: f(model(inputs), targets), the mean over a batch. proximal: mu of `mu/2 |w - w_received|^2` added to
+    hosts; batches are moved to the model's device.
+    loss: f(model(inputs), targets), the mean over a batch. proximal: mu of `mu/2 |w - w_received|^2` added to
     the loss (Li et al. 2020). Batches are cut, for each epoch in turn, from a permutation of
     ``numpy.random.default_rng([seed, round, client])``.
 
@@ -101,8 +102,9 @@ class TorchClients:
         import torch
         from torch.nn.utils import vector_to_parameters
 
-        with torch.no_grad():
-            vector_to_parameters(torch.tensor(parameters), self._exchanged())
+        exchanged = self._exchanged()
+        with torch.no_grad():  # Parameters become views of the vector, wherever that is.
+            vector_to_parameters(torch.tensor(parameters, device=exchanged[0].device), exchanged)
 
     def train(self, client: int, parameters: np.ndarray, round: int) -> np.ndarray:
         """The flat parameters after the client's epochs of SGD."""
@@ -114,11 +116,13 @@ class TorchClients:
         received = [w.detach().clone() for w in weights] if self.proximal else []
         velocities: list[Any] = [None] * len(weights)
         inputs, targets = self.data[client]
+        device = self._exchanged()[0].device
         random = np.random.default_rng([self.seed, round, client])
         for _ in range(self.epochs):
             order = torch.from_numpy(random.permutation(len(targets)))
             for rows in order.split(self.batch):
-                loss = self.loss(self.model(inputs[rows]), targets[rows])
+                x, y = (each.to(device) if torch.is_tensor(each) else each for each in (inputs[rows], targets[rows]))
+                loss = self.loss(self.model(x), y)
                 # As torch.optim.SGD does it, which takes longer to make than a client of few samples to train.
                 gradients = torch.autograd.grad(loss, weights, allow_unused=True)
                 with torch.no_grad():
