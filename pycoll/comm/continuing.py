@@ -161,7 +161,7 @@ class ContinuingCommunicator:
 
         def finish() -> tuple[Any, list[int]]:
             with streams.entered() if streams else nullcontext():
-                return self._finish(name, call, chief, _beside_streams if streams else _blocking)
+                return self._finish(name, call, chief, _asynchronous if streams else _blocking)
 
         self._last = self._thread.submit(finish)
         return ContinuingWork(self._last, name, streams)
@@ -215,7 +215,7 @@ def _blocking(operation: Callable[..., Any], call: inspect.BoundArguments) -> An
     return operation(*call.args[1:], **call.kwargs)
 
 
-def _beside_streams(operation: Callable[..., Any], call: inspect.BoundArguments) -> Any:
+def _asynchronous(operation: Callable[..., Any], call: inspect.BoundArguments) -> Any:
     """A blocking call would hold up the caller's stream, on which the caller has gone on."""
     work = operation(*call.args[1:], **call.kwargs, wait=False)
     if isinstance(work, Work):  # and not PowerSGD's, which computes on that stream
