@@ -256,6 +256,7 @@ void Communicator::message(const Call& call, Deadline deadline) {
 void Communicator::start_message(const Call& call, std::shared_ptr<Work> work) {
   if (failure_) failure_->raise();
   const Deadline deadline = Deadline::after(call.timeout > 0 ? call.timeout : timeout_);
+  peers_.call(signature_of(call));
   if (call.device.is_host()) return p2p_.start(call, deadline, std::move(work));
   const auto staged = std::make_shared<DeviceMessage>(call, devices_.at(call.device), deadline);
   const auto on_host = std::make_shared<Work>();

@@ -229,7 +229,8 @@ void PointToPoint::look_around() {
 
 void PointToPoint::look_at(Operation& operation, const Direction& d) {
   Peers& peers = transport_.peers();
-  const auto ready = [&] { return advance(operation); };
+  // A peer whose part is done may leave, although the other direction still takes time.
+  const auto ready = [&] { return advance(operation) || d.state == Direction::State::done; };
   peers.check({d.peer}, ready);
   if (d.peer != kAnySource) look_at_process(d.peer);
   if (!operation.deadline.passed() || ready()) return;

@@ -5,6 +5,7 @@
 #include <thread>
 
 #include "check.h"
+#include "comm/p2p.h"
 #include "threads.h"
 
 using namespace pycoll;
@@ -162,6 +163,40 @@ TEST("what comes after a failure is written nowhere") {
   there.post_send(0, late, Traffic::collective);
   here.test(0);
   CHECK(memory[0] == std::byte(0));
+}
+
+TEST("the source of a sendrecv may leave while the send goes on") {
+  // Rank 1's message comes, and rank 1 leaves, just as it is looked at. Rank 2 takes nothing.
+  struct Slow final : queues::QueueTransport {
+    struct Leaving final : Peers {
+      using Peers::Peers;
+      void check(const std::vector<int>& awaited, const std::function<bool()>& ready) override {
+        if (awaited[0] != 1) return;
+        send();
+        PYCOLL_CHECK_AS(Error, ready(), "rank 1 has left");
+      }
+      std::function<void()> send;
+    } leaving{0, threads::members(0, 3)};
+    using QueueTransport::QueueTransport;
+    Peers& peers() override { return leaving; }
+    bool test(Ticket ticket) override { return ticket != 0 && QueueTransport::test(ticket); }
+  };
+  const auto post = std::make_shared<queues::Post>();
+  Slow here(post, 0, threads::members(0, 3));
+  queues::QueueTransport there(post, 1, threads::members(0, 3));
+  const double patience = 60;
+  trace::Trace trace(16, 3);
+  PointToPoint own(here, patience, trace), other(there, patience, trace);
+  const uint64_t sent = 7;
+  uint64_t received = 0;
+  Call call;
+  call.kind = Kind::sendrecv, call.root = 2, call.source = 1;
+  call.in = {reinterpret_cast<const std::byte*>(&sent), 1, DType::u64};
+  call.out = {reinterpret_cast<std::byte*>(&received), 1, DType::u64};
+  own.start(call, Deadline::after(60), std::make_shared<Work>());
+  call.kind = Kind::send, call.root = 0;
+  here.leaving.send = [&] { other.start(call, Deadline::after(60), nullptr); };
+  CHECK(own.poll() && received == sent);
 }
 
 int main(int argc, char** argv) {
