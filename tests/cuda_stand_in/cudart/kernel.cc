@@ -70,6 +70,11 @@ void want_kernel_image() {
   refuse_if(settings().capability < 80, cudaErrorNoKernelImageForDevice);
 }
 
+void want_kernel(const void* function) {
+  const std::lock_guard lock(registry().mutex);
+  refuse_if(!registry().kernels.contains(function), cudaErrorInvalidDeviceFunction);
+}
+
 void want_configuration(const Launch& how) {
   const dim3 &grid = how.grid, &block = how.block;
   const bool fits = grid.x && grid.y && grid.z && grid.x <= 0x7fffffff && grid.y <= 65535 && grid.z <= 65535 &&
@@ -93,6 +98,8 @@ void launch(const void* function, const Launch& how, void** parameters, const Ca
     if (found == registry().bodies.end()) report("no CPU body is known for the kernel " + kernel->second, {call});
     body = found->second;
   }
+  runtime().streams.load(function, stream.device, call);
+  runtime().streams.wait_for_room(stream, call);
   const cudaError_t failure = planned_failure("kernel");
   const auto parameter = parameter_of(parameters[0], body.bytes, call, stream.device);
   const uint32_t blocks = how.grid.x, seed = runtime().streams.draw(stream);
@@ -176,10 +183,10 @@ CUDA_API __cudaLaunchKernel(cudaKernel_t kernel, dim3 grid, dim3 block, void** p
 }
 
 CUDA_API cudaFuncGetAttributes(cudaFuncAttributes* all, const void* function) {
-  return answer(__func__, [&] {
-    const std::lock_guard lock(registry().mutex);
-    refuse_if(!registry().kernels.contains(function), cudaErrorInvalidDeviceFunction);
+  return answer(__func__, [&](const Call& call) {
+    want_kernel(function);
     want_kernel_image();
+    runtime().streams.load(function, current_device(), call);
     *all = {};
     all->maxThreadsPerBlock = 1024;
     all->binaryVersion = all->ptxVersion = 90;
@@ -187,10 +194,10 @@ CUDA_API cudaFuncGetAttributes(cudaFuncAttributes* all, const void* function) {
 }
 CUDA_API cudaOccupancyMaxActiveBlocksPerMultiprocessorWithFlags(int* blocks, const void* function, int threads, size_t,
                                                                 unsigned) {
-  return answer(__func__, [&] {
-    const std::lock_guard lock(registry().mutex);
-    refuse_if(!registry().kernels.contains(function), cudaErrorInvalidDeviceFunction);
+  return answer(__func__, [&](const Call& call) {
+    want_kernel(function);
     refuse_if(threads <= 0, cudaErrorInvalidValue);
+    runtime().streams.load(function, current_device(), call);
     *blocks = kBlocksPerProcessor;
   });
 }

@@ -65,6 +65,7 @@ cudaError_t refusal_of(const char* call) {
   if (const cudaError_t error = refusal()) return error;
   if (const cudaError_t error = planned_failure(call)) return error;
   Runtime* const all = made;
+  if (all) all->streams.enter_driver();
   return all ? all->captures.refusal(call) : cudaSuccess;
 }
 

@@ -88,6 +88,8 @@ Ticket Streams::put(Stream& stream, const Call& call, std::function<void()> run,
   const auto operation = std::make_shared<Operation>();
   operation->call = call;
   operation->run = std::move(run);
+  if (settings().one_queue)
+    if (Ticket before = std::exchange(newest_[stream.device], operation)) after.push_back(std::move(before));
   operation->after = std::move(after);
   operation->due = Clock::now() + drawn_delay(stream.random);
   operation->line = stream.line;
@@ -163,7 +165,12 @@ void Streams::wait(const Ticket& ticket, const Call& call) {
   runtime().captures.refuse_on(ticket);
   std::unique_lock lock(mutex_);
   if (!ticket) return;
-  if (ticket->done) return host_.join(ticket->clock);
+  await(lock, ticket, call);
+  host_.join(ticket->clock);
+}
+
+void Streams::await(std::unique_lock<std::mutex>& lock, const Ticket& ticket, const Call& call) {
+  if (ticket->done) return;
   want(*ticket);
   ticket->awaited = true;
   const auto patience = settings().patience;
@@ -172,7 +179,39 @@ void Streams::wait(const Ticket& ticket, const Call& call) {
     report(text(call.name, " has waited for ", patience.count(), " s; the stream's next operation is ",
                 ticket->stream->queue.front()->call.name),
            {call, ticket->stream->queue.front()->call});
-  host_.join(ticket->clock);
+}
+
+// The host learns nothing from such a wait, so it hides no race.
+void Streams::stall(std::unique_lock<std::mutex>& lock, const std::vector<Ticket>& tickets, const Call& call) {
+  ++stalled_;
+  for (const Ticket& ticket : tickets) await(lock, ticket, call);
+  --stalled_;
+  done_.notify_all();
+}
+
+void Streams::wait_for_room(Stream& stream, const Call& call) {
+  const size_t most = std::max<size_t>(settings().launches, 1);
+  std::unique_lock lock(mutex_);
+  while (stream.queue.size() >= most) stall(lock, {stream.queue.front()}, call);
+}
+
+void Streams::load(const void* kernel, int device, const Call& call) {
+  const bool lazy = settings().lazy;
+  std::unique_lock lock(mutex_);
+  if (!loaded_.emplace(device, kernel).second || !lazy) return;
+  std::vector<Ticket> launched;
+  for (const Stream* const stream : all_)
+    for (const Ticket& ticket : stream->queue)
+      if (stream->device == device && std::string_view(ticket->call.name) == "cudaLaunchKernel")
+        launched.push_back(ticket);
+  stall(lock, launched, call);
+}
+
+// What a stream itself runs may be what the stalled thread waits for.
+void Streams::enter_driver() {
+  if (stalled_ == 0 || running) return;
+  std::unique_lock lock(mutex_);
+  done_.wait(lock, [&] { return stalled_ == 0 || halted_; });
 }
 
 void Streams::wait_for_device(int device, const Call& call) {
@@ -245,6 +284,7 @@ void Streams::finish(Operation& operation) {
 void Streams::halt() {
   std::unique_lock lock(mutex_);
   halted_ = true;
+  done_.notify_all();
   for (Stream* const stream : all_) stream->changed.notify_one();
   done_.wait_for(lock, std::chrono::milliseconds(500), [&] { return running_ == 0; });
 }

@@ -79,6 +79,14 @@ class Streams {
   void wait_for_device(int device, const Call& call);
   uint32_t draw(Stream& stream);
 
+  // In these two the caller waits inside the driver, and the calls of all other threads wait with it.
+  // Until the stream holds fewer operations than it can.
+  void wait_for_room(Stream& stream, const Call& call);
+  // Where kernels are loaded lazily and this one is not yet: until the device is done with those that were launched.
+  void load(const void* kernel, int device, const Call& call);
+  // At the start of every call.
+  void enter_driver();
+
   // As after a kernel's illegal access: nothing more is done, and all calls return the error.
   void fail(cudaError_t error) { failure_ = error; }
   cudaError_t failure() const { return failure_; }
@@ -93,6 +101,8 @@ class Streams {
   void start(Stream& stream);
   void work(Stream& stream);
   void want(Operation& operation);
+  void await(std::unique_lock<std::mutex>& lock, const Ticket& ticket, const Call& call);
+  void stall(std::unique_lock<std::mutex>& lock, const std::vector<Ticket>& tickets, const Call& call);
   void finish(Operation& operation);
   VectorClock clock_of(int device, std::initializer_list<Kind> kinds);
 
@@ -101,6 +111,9 @@ class Streams {
   std::set<Stream*> all_;          // until their work is done
   std::map<int, Stream*> legacy_;  // the default stream of each device
   std::map<std::pair<std::thread::id, int>, Stream*> per_thread_;
+  std::map<int, Ticket> newest_;                  // of each device whose streams share one queue
+  std::set<std::pair<int, const void*>> loaded_;  // kernels, by device
+  std::atomic<int> stalled_{0};                   // threads that wait inside the driver
   uint64_t created_ = 0;
   VectorClock host_;                                   // what the host knows to be done
   std::map<std::pair<int, Kind>, VectorClock> ended_;  // streams of a device that are no more

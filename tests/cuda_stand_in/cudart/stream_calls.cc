@@ -128,6 +128,7 @@ CUDA_API cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
   return answer(__func__, [&](const Call& call) {
     Stream& on = runtime().streams.at(stream, call);
     refuse_if(events.get(event, call).device != on.device, cudaErrorInvalidResourceHandle);
+    runtime().streams.wait_for_room(on, call);
     events.record(event, runtime().streams.put(on, call, nullptr), call);
   });
 }
