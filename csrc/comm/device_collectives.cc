@@ -1,5 +1,7 @@
 #include "comm/device_collectives.h"
 
+#include <optional>
+
 #include "device/cuda_aware.h"
 #include "device/pinned_pool.h"
 
@@ -7,6 +9,8 @@ namespace pycoll {
 namespace {
 
 constexpr double kMoment = 5;  // seconds that the device gets to end what was enqueued before a failure
+// A stream holds about 1000 pending entries, of which an operation takes 4 or more.
+constexpr uint64_t kMarkEvery = 64;  // operations
 
 std::unique_ptr<DeviceBounce> bounce_of(Transport* node, DeviceStream& stream,
                                         const std::shared_ptr<NodeMemories>& memories) {
@@ -37,9 +41,16 @@ void DeviceCollectives::run(Call& call, Deadline deadline) {
   const OnStream on(&stream_);
   const RelaxedCapture relaxed;
   release_arrays();
+  if (!call.ordering->captured) limit_lead(deadline, name_of(call.kind));
   call.ordering->begin(stream_);
-  runner_.run(call, runner_.repeats(call), deadline);
-  try_device_memory(world_->of_host(), stream_, deadline);
+  try {
+    runner_.run(call, runner_.repeats(call), deadline);
+    try_device_memory(world_->of_host(), stream_, deadline);
+  } catch (...) {
+    for (const auto& staging : {&world_, &node_})
+      if (*staging && (*staging)->devices()) (*staging)->devices()->disarm();
+    throw;
+  }
   for (const auto& staging : {&world_, &node_})
     if (*staging) (*staging)->watch(deadline, call.ordering->captured);
   call.ordering->finish(stream_, deadline, name_of(call.kind));
@@ -50,9 +61,17 @@ void DeviceCollectives::release_arrays() {
   while (!under_way_.empty() && under_way_.front()->end->reached()) under_way_.pop_front();
 }
 
+// A launch into a full stream blocks in the driver, deaf to Ctrl-C. So the host waits here, where it is not, and stays
+// less than two marks ahead of the device.
+void DeviceCollectives::limit_lead(Deadline deadline, std::string_view operation) {
+  if (++operations_ % kMarkEvery != 0) return;
+  mark_.wait(deadline, operation);
+  mark_.record(stream_.handle());
+}
+
 bool DeviceCollectives::finish(Deadline deadline) {
-  const OnStream on(&stream_);
   try {
+    const OnStream on(&stream_);
     stream_.synchronize(deadline, "close");
   } catch (const std::exception&) {
     return false;
@@ -62,8 +81,13 @@ bool DeviceCollectives::finish(Deadline deadline) {
 }
 
 void DeviceCollectives::abandon() {
-  const OnStream on(&stream_);
-  memories_->abort();
+  memories_->abort();  // first, since any CUDA call may block until the kernels have given up
+  std::optional<OnStream> on;
+  try {
+    on.emplace(&stream_);
+  } catch (const DeviceError&) {
+    // The context is lost. What the hosts have under way must end all the same.
+  }
   runner_.abandon();
   for (const auto& staging : {&world_, &node_})
     if (*staging) (*staging)->abandon();

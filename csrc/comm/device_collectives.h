@@ -33,6 +33,7 @@ class DeviceCollectives {
 
  private:
   void release_arrays();
+  void limit_lead(Deadline deadline, std::string_view operation);
 
   DeviceStream stream_;
   PinnedPool pinned_;  // for messages
@@ -40,6 +41,8 @@ class DeviceCollectives {
   const std::unique_ptr<Staging> world_, node_;  // node_: null where it is world_, or there is none
   CollectiveRunner runner_;
   std::deque<std::shared_ptr<Ordering>> under_way_;  // asynchronous, with the arrays that the device still uses
+  DeviceEvent mark_;                                 // of limit_lead()
+  uint64_t operations_ = 0;
 };
 
 }  // namespace pycoll

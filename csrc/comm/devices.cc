@@ -34,8 +34,8 @@ void Devices::release_region(uint32_t id) {
     }
   }
   for (const DeviceStream* stream : streams) {  // without the lock, which the device's next operation needs
-    const OnDevice on(stream->device());
     try {
+      const OnDevice on(stream->device());
       DeviceEvent end;
       end.record(stream->handle());
       end.wait(Deadline::after(kLastUse), "empty");

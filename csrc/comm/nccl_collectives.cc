@@ -4,6 +4,7 @@
 #include <optional>
 
 #include "comm/refusal.h"
+#include "transport/net.h"
 
 namespace pycoll {
 namespace {
@@ -56,6 +57,17 @@ Result as_one(const Nccl& nccl, const Layout& layout, EachRank&& call) {
   return failed == Result::success ? ended : failed;
 }
 
+// By dissemination: before the round with a distance, `stamp` is the largest of so many ranks up to this one.
+LaunchOrder::Stamp largest_stamp(Net net, LaunchOrder::Stamp stamp) {
+  for (int distance = 1; distance < net.size(); distance *= 2) {
+    LaunchOrder::Stamp other;
+    net.exchange((net.rank() + distance) % net.size(), std::as_bytes(std::span(&stamp, 1)),
+                 (net.rank() + net.size() - distance) % net.size(), std::as_writable_bytes(std::span(&other, 1)));
+    stamp = std::max(stamp, other);
+  }
+  return stamp;
+}
+
 }  // namespace
 
 std::string why_not_nccl(const Call& call) {
@@ -67,6 +79,7 @@ std::string why_not_nccl(const Call& call) {
 }
 
 void NcclCollectives::make_group(Deadline deadline, std::string_view kind) {
+  preload_kernels(stream_.device());
   try {
     group_ = std::make_unique<NcclGroup>(host_, near_, stream_, deadline, kind);
   } catch (const InvalidArgument& refusal) {
@@ -77,7 +90,11 @@ void NcclCollectives::make_group(Deadline deadline, std::string_view kind) {
 // What is only moved is moved as bytes, of whatever type.
 void NcclCollectives::run(const Call& call, Deadline deadline) {
   const std::string_view kind = name_of(call.kind);
-  if (!group_) make_group(deadline, kind);
+  const auto largest = [&](LaunchOrder::Stamp own) { return largest_stamp(Net(host_, deadline), own); };
+  if (!group_) {  // in a turn of its own, since a group's start may launch kernels too
+    order_.in_turn(largest, deadline, [&] { make_group(deadline, kind); });
+    largest({});  // A barrier: some rank may still be blocked in a CUDA call.
+  }
   const ConstBuffer in = call.in;
   const Buffer out = call.out;
   const Type type = type_of(in.dtype).value_or(Type::u8);
@@ -103,7 +120,7 @@ void NcclCollectives::run(const Call& call, Deadline deadline) {
         });
     }
   };
-  group_->run(enqueue, deadline, kind);
+  order_.in_turn(largest, deadline, [&] { group_->run(enqueue, deadline, kind); });
 }
 
 }  // namespace pycoll

@@ -5,6 +5,7 @@
 #include <string_view>
 
 #include "comm/call.h"
+#include "device/launch_order.h"
 #include "device/nccl_group.h"
 
 namespace pycoll {
@@ -15,7 +16,8 @@ std::string why_not_nccl(const Call& call);
 class NcclCollectives {
  public:
   // `host` carries the host's memory between all ranks; `near`: those who see each other's processes.
-  NcclCollectives(Transport& host, Peers& near, DeviceStream& stream) : host_(host), near_(near), stream_(stream) {}
+  NcclCollectives(Transport& host, Peers& near, DeviceStream& stream)
+      : host_(host), near_(near), stream_(stream), order_(stream.device(), near) {}
 
   void run(const Call& call, Deadline deadline);
   void abandon() {
@@ -28,6 +30,7 @@ class NcclCollectives {
   Transport& host_;
   Peers& near_;
   DeviceStream& stream_;
+  LaunchOrder order_;
   std::unique_ptr<NcclGroup> group_;  // made by the first call
 };
 

@@ -18,6 +18,21 @@ constexpr double kYield = 1e-4;  // before the thread rests: where others want t
 
 }  // namespace
 
+// Once a context is lost any call may fail. The next one that can raise says so.
+OnDevice::~OnDevice() {
+  try {
+    if (!before_.is_host()) device_runtime().use(before_);
+  } catch (const DeviceError&) {
+  }
+}
+
+RelaxedCapture::~RelaxedCapture() {
+  try {
+    device_runtime().use_capture_mode(before_);
+  } catch (const DeviceError&) {  // as above
+  }
+}
+
 void DeviceEvent::wait(Deadline deadline, std::string_view operation) const {
   const auto began = Deadline::Clock::now();
   auto looked = began;

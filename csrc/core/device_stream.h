@@ -12,9 +12,7 @@ namespace pycoll {
 class OnDevice {
  public:
   explicit OnDevice(Device device) : before_(device.is_host() ? Device{} : device_runtime().use(device)) {}
-  ~OnDevice() {
-    if (!before_.is_host()) device_runtime().use(before_);
-  }
+  ~OnDevice();
   OnDevice(const OnDevice&) = delete;
   OnDevice& operator=(const OnDevice&) = delete;
 
@@ -27,7 +25,7 @@ class OnDevice {
 class RelaxedCapture {
  public:
   RelaxedCapture() : before_(device_runtime().use_capture_mode(kRelaxed)) {}
-  ~RelaxedCapture() { device_runtime().use_capture_mode(before_); }
+  ~RelaxedCapture();
   RelaxedCapture(const RelaxedCapture&) = delete;
   RelaxedCapture& operator=(const RelaxedCapture&) = delete;
 

@@ -1,5 +1,6 @@
 #include "device/bounce.h"
 
+#include <algorithm>
 #include <cstring>
 
 #include "transport/shared_memory.h"
@@ -7,6 +8,8 @@
 namespace pycoll {
 
 void DeviceBounce::begin(const std::vector<Device>& devices, bool captured, Deadline deadline) {
+  if (!memory_) preload_kernels(stream_.device());
+  captured_ = captured;
   memory_ = &memories_->of(devices, node_, deadline);
   hosts_meet_ = memory_->takes_turns() && !captured;
 }
@@ -37,6 +40,28 @@ DeviceExchange DeviceBounce::show(ConstBuffer own, std::vector<const std::byte*>
           .half = NodeMemory::kHalfStage};
 }
 
+// Of a kernel that waits for those of the other ranks. One that goes into a graph is launched by the user.
+void DeviceBounce::launch_waiting(Deadline deadline, const std::function<void()>& launch) {
+  if (captured_) return launch();
+  SharedMemory& host = *node_.shared();
+  const auto largest = [&](LaunchOrder::Stamp stamp) {
+    const Arrivals arrivals = host.arrivals();
+    std::memcpy(arrivals[rank()].payload, &stamp, sizeof stamp);
+    host.barrier(deadline);
+    for (int peer = 0; peer < node_.size(); ++peer) {
+      LaunchOrder::Stamp proposed;
+      std::memcpy(&proposed, arrivals[peer].payload, sizeof proposed);
+      stamp = std::max(stamp, proposed);
+    }
+    return stamp;
+  };
+  host.barrier(deadline);  // Some rank may have been blocked in a CUDA call since they last met.
+  order_.in_turn(largest, deadline, [&] {
+    watch_.arm(deadline);
+    launch();
+  });
+}
+
 // Where ranks take turns on a device, a kernel that waits for another rank's keeps that one from running for a whole
 // time slice. An operation also begins and ends with such a meeting, since graphs count the halves of the buffers on
 // the devices, and may be using either one.
@@ -47,7 +72,7 @@ void DeviceBounce::meet_on_hosts(Deadline deadline) {
 
 void DeviceBounce::run(const DeviceExchange& exchange, Deadline deadline,
                        const std::function<void(const DeviceExchange&)>& launch) {
-  if (!hosts_meet_) return launch(exchange);
+  if (!hosts_meet_) return launch_waiting(deadline, [&] { launch(exchange); });
   meet_on_hosts(deadline);
   if (exchange.half) {
     if (exchange.shown_bytes)
@@ -68,12 +93,15 @@ void DeviceBounce::run(const DeviceRouting& routing, Deadline deadline) {
     if (peer != rank()) note_access(routing.received[peer].bytes + (is_source ? routing.reduced : 0));
   }
   const uint32_t steps = pipeline.steps();
-  for (; pipeline.first_step < steps; pipeline.first_step = pipeline.end_step) {
-    if (hosts_meet_) meet_on_hosts(deadline);
-    pipeline.end_step = hosts_meet_ ? pipeline.first_step + 1 : steps;
-    device_runtime().run_pipeline(pipeline, stream_.handle());
+  const auto launch = [&] { device_runtime().run_pipeline(pipeline, stream_.handle()); };
+  pipeline.end_step = steps;
+  if (!hosts_meet_) return launch_waiting(deadline, launch);
+  for (; pipeline.first_step < steps; ++pipeline.first_step) {
+    meet_on_hosts(deadline);
+    pipeline.end_step = pipeline.first_step + 1;
+    launch();
   }
-  if (hosts_meet_) meet_on_hosts(deadline);
+  meet_on_hosts(deadline);
 }
 
 }  // namespace pycoll

@@ -7,6 +7,7 @@
 
 #include "core/buffer.h"
 #include "core/device_stream.h"
+#include "device/launch_order.h"
 #include "device/node_memory.h"
 #include "device/watch.h"
 #include "transport/shared_devices.h"
@@ -20,6 +21,7 @@ class DeviceBounce final : public SharedDevices {
       : node_(node),
         stream_(stream),
         memories_(std::move(memories)),
+        order_(stream.device(), node.peers()),
         watch_(node.peers(), stream.device(), *memories_) {}
 
   int rank() const { return node_.rank(); }
@@ -43,8 +45,11 @@ class DeviceBounce final : public SharedDevices {
   void watch(Deadline deadline, bool captured) {
     if (memory_) captured ? watch_.stay() : watch_.begin(stream_, deadline);
   }
+  // In its place, if the operation has raised.
+  void disarm() { watch_.disarm(); }
 
  private:
+  void launch_waiting(Deadline deadline, const std::function<void()>& launch);
   void meet_on_hosts(Deadline deadline);
 
   Transport& node_;
@@ -52,6 +57,8 @@ class DeviceBounce final : public SharedDevices {
   const std::shared_ptr<NodeMemories> memories_;
   NodeMemory* memory_ = nullptr;  // of the operation
   bool hosts_meet_ = false;       // in the operation
+  bool captured_ = false;         // by some rank
+  LaunchOrder order_;
   DeviceWatch watch_;
 };
 

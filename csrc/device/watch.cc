@@ -1,7 +1,7 @@
 #include "device/watch.h"
 
+#include <algorithm>
 #include <chrono>
-#include <utility>
 
 #include "core/error.h"
 
@@ -9,6 +9,8 @@ namespace pycoll {
 namespace {
 
 constexpr std::chrono::milliseconds kWatchLook{10};
+// That the driver gets to say that the device is done. Less than the second after which a late kernel gives up itself.
+constexpr std::chrono::milliseconds kAnswerWithin{500};
 
 }  // namespace
 
@@ -18,73 +20,121 @@ DeviceWatch::~DeviceWatch() {
     stopping_ = true;
   }
   changed_.notify_all();
-  if (thread_.joinable()) thread_.join();
+  for (std::thread* const thread : {&watcher_, &querier_})
+    if (thread->joinable()) thread->join();
 }
 
-void DeviceWatch::start() {
-  if (end_) return;
-  end_ = std::make_unique<DeviceEvent>();
-  for (int peer = 0; peer < peers_.size(); ++peer) {
+// With the lock, before there is something more to watch.
+void DeviceWatch::wake() {
+  for (int peer = int(processes_.size()); peer < peers_.size(); ++peer) {
     const ProcessId id = peers_.member(peer).process;
     processes_.push_back(peer != peers_.rank() && id.pid ? Process(id) : Process());
   }
-  thread_ = std::thread([this] { loop(); });
+  if (!watcher_.joinable()) watcher_ = std::thread([this] { watch_peers(); });
+  if (!querier_.joinable()) querier_ = std::thread([this] { query_device(); });
+  if (!watching()) changed_.notify_all();
+}
+
+void DeviceWatch::arm(Deadline deadline) {
+  const std::lock_guard lock(mutex_);
+  wake();
+  launching_ = true;
+  deadline_ = deadline;
 }
 
 void DeviceWatch::begin(DeviceStream& stream, Deadline deadline) {
-  const std::lock_guard lock(mutex_);
-  start();
+  if (!end_) end_ = std::make_unique<DeviceEvent>();
   end_->record(stream.handle());
+  const std::lock_guard lock(mutex_);
+  wake();
+  ++recorded_;
+  answered_ = 0;
+  launching_ = false;
   deadline_ = deadline;
-  if (!std::exchange(watching_, true)) changed_.notify_all();
+  if (aborted_) peers_.failure()->raise();
 }
 
 void DeviceWatch::stay() {
   const std::lock_guard lock(mutex_);
-  start();
+  wake();
   staying_ = true;
-  if (!std::exchange(watching_, true)) changed_.notify_all();
+  launching_ = false;
 }
 
-void DeviceWatch::loop() {
+void DeviceWatch::disarm() {
+  const std::lock_guard lock(mutex_);
+  launching_ = false;
+}
+
+// Until there is something to watch, and it is time to look. False once the threads are to end.
+bool DeviceWatch::await_look(Lock& lock) {
+  do {
+    changed_.wait(lock, [this] { return stopping_ || watching(); });
+    changed_.wait_for(lock, kWatchLook, [this] { return stopping_; });
+  } while (!stopping_ && !watching());
+  return !stopping_;
+}
+
+// A device that has failed needs no more queries: the other thread ends its waits, since the group has failed.
+void DeviceWatch::query_device() try {
   const OnDevice on(device_);
   const RelaxedCapture relaxed;
-  std::unique_lock lock(mutex_);
-  while (!stopping_) {
-    changed_.wait(lock, [this] { return stopping_ || watching_; });
-    changed_.wait_for(lock, kWatchLook, [this] { return stopping_; });
-    if (!stopping_) watching_ = goes_on();
+  for (Lock lock(mutex_); await_look(lock);) {
+    const uint64_t query = ++asked_, recorded = recorded_;
+    const bool open = reached_ < recorded, staying = staying_;
+    lock.unlock();
+    const bool done = !open || end_->reached();
+    if (!done || staying) wait_.look();
+    lock.lock();
+    if (done) reached_ = std::max(reached_, recorded);
+    if (recorded == recorded_) answered_ = query;
+    changed_.notify_all();
+  }
+} catch (...) {
+  peers_.announce(Failure::from(std::current_exception()));
+}
+
+void DeviceWatch::watch_peers() {
+  for (Lock lock(mutex_); await_look(lock);) {
+    const std::optional<Failure> failure = peers_.failed() ? std::nullopt : verdict(lock);
+    lock.unlock();
+    if (failure) peers_.announce(*failure);
+    lock.lock();
+    if (!peers_.failed()) continue;
+    aborted_ = true;
+    launching_ = staying_ = false;
+    reached_ = recorded_;
+    lock.unlock();
+    wait_.abort();
+    lock.lock();
   }
 }
 
-// False once there is nothing more to look after.
-bool DeviceWatch::goes_on() {
-  try {
-    const auto done = [this] { return !staying_ && end_->reached(); };
-    if (done()) return false;
-    for (int peer = 0; peer < peers_.size() && !peers_.failed(); ++peer) {
-      // Who has left has been waited for by its own device; it was there for all that this one waits for.
-      const char* const how = peers_.has_left(peer) ? nullptr : processes_[size_t(peer)].end();
-      if (!how || peers_.has_left(peer) || done()) continue;
-      const Member& gone = peers_.member(peer);
-      peers_.announce({Failure::Kind::peer_failed, gone.world_rank, gone.host, peers_.status(peer),
-                       concat("rank ", gone.world_rank, " on host ", gone.host, ", pid ", gone.process.pid, ", ", how,
-                              " while the device of rank ", peers_.world_rank(peers_.rank()), " waited for its; ",
-                              peers_.status(peer))});
-    }
-    if (deadline_.passed() && !peers_.failed() && !end_->reached())
-      peers_.announce({Failure::Kind::timeout, -1, "", "",
-                       concat("the CUDA device of rank ", peers_.world_rank(peers_.rank()),
-                              " had not done its part of an operation when the time was over")});
-    if (!peers_.failed()) {
-      wait_.look();
-      return true;
-    }
-  } catch (...) {  // the device's
-    peers_.announce(Failure::from(std::current_exception()));
+// What has gone wrong, unless the device has been done since it was last asked.
+std::optional<Failure> DeviceWatch::suspicion() {
+  const int own = peers_.world_rank(peers_.rank());
+  for (int peer = 0; peer < peers_.size(); ++peer) {
+    // Who has left has been waited for by its own device; it was there for all that this one waits for.
+    const char* const how = peers_.has_left(peer) ? nullptr : processes_[size_t(peer)].end();
+    if (!how || peers_.has_left(peer)) continue;
+    const Member& gone = peers_.member(peer);
+    return Failure{Failure::Kind::peer_failed, gone.world_rank, gone.host, peers_.status(peer),
+                   concat("rank ", gone.world_rank, " on host ", gone.host, ", pid ", gone.process.pid, ", ", how,
+                          " while the device of rank ", own, " waited for its; ", peers_.status(peer))};
   }
-  wait_.abort();
-  return false;
+  if (!unfinished() || !deadline_.passed()) return {};
+  return Failure{
+      Failure::Kind::timeout, -1, "", "",
+      concat("the CUDA device of rank ", own, " had not done its part of an operation when the time was over")};
+}
+
+// A peer may end once the operation is done, so the device is asked anew. A driver that does not answer is blocked.
+std::optional<Failure> DeviceWatch::verdict(Lock& lock) {
+  if (!suspicion()) return {};
+  changed_.wait_for(lock, kAnswerWithin, [this, before = asked_] {
+    return stopping_ || !watching() || (answered_ > before && !launching_);
+  });
+  return watching() && !stopping_ ? suspicion() : std::nullopt;
 }
 
 }  // namespace pycoll
