@@ -78,6 +78,7 @@ def test_the_others_go_on_when_a_step_hangs_or_dies(tmp_path, monkeypatch):
     bad = [step("hangs", "time.sleep(99)", 0.2), step("dies", "os.abort()"), step("babbles", "say(7)")]
     monkeypatch.setattr(gpu.run, "STEPS", [*bad, step("is well", COPY)])
     monkeypatch.setattr(gpu.run, "MEET", step("device", ""))
+    monkeypatch.setattr(gpu.run.Run, "_check_beliefs", lambda *_: None)
     given = ["--stand-in", "--python", sys.executable, "--results", str(tmp_path)]
     made = gpu.run.Run(parse_arguments(given))
     made.go(time.monotonic() + 60)
@@ -85,6 +86,21 @@ def test_the_others_go_on_when_a_step_hangs_or_dies(tmp_path, monkeypatch):
     assert states == {"device": "done", "hangs": "failed", "dies": "failed", "babbles": "failed", "is well": "done"}
     made.go(time.monotonic())
     assert {each.why for each in made.report.outcomes[-5:]} == {"no time was left"}
+
+
+def test_on_a_gpu_beliefs_come_before_a_build_that_may_fail(tmp_path, monkeypatch):
+    def step(name: str, code: str) -> Step:
+        return Step(name, lambda place: [place.python, "-c", SAY + code], 60)
+
+    false = {"belief": {"name": "ipc", "says": "It opens.", "outcome": "false", "seen": "it did not"}}
+    monkeypatch.setattr(gpu.run, "BELIEFS", step("beliefs", f"say({json.dumps(false)!r})"))
+    monkeypatch.setattr(gpu.run, "BUILD", step("build", "sys.exit(1)"))
+    monkeypatch.setattr(Mps, "start", lambda self: "there is no nvidia-cuda-mps-control")
+    made = gpu.run.Run(parse_arguments(["--results", str(tmp_path)]))
+    made.go(time.monotonic() + 200)
+    states = [(each.step, each.state) for each in made.report.outcomes]
+    assert states == [("beliefs", "done"), ("beliefs under MPS", "skipped"), ("build", "failed")]
+    assert "| ipc | It opens. | it did not |" in next(tmp_path.glob("*.md")).read_text()
 
 
 def report(folder: Path, device: str = "NVIDIA H200") -> Report:
@@ -200,6 +216,7 @@ def test_all_steps_on_a_stand_in(tmp_path):
     assert document["environment"]["device"] == STAND_IN
     states = {each["step"]: each["state"] for each in document["steps"]}
     assert {step for step, state in states.items() if state != "done"} == {"memcheck", "racecheck"}, states
+    assert list(states)[:3] == ["beliefs", "beliefs under MPS", "device"] and document["beliefs"]
     assert {each["reached"] for each in document["results"]} == {None}
     assert {each["target"] for each in document["results"]} >= {"reduce", "encode", "one-shot", "two-shot", "staging"}
 

@@ -1,10 +1,11 @@
-"""Measures pycoll on this machine's GPU: builds it, tests it, and compares its speed with what was aimed at.
+"""Checks on this machine's GPU what pycoll believes about CUDA; then builds it, tests it, and measures its speed.
 
     make gpu                                        # or python bench/gpu, which needs nothing but nvcc and Python
     python bench/gpu --seconds 240 --results out    # the files that it writes: DATE-gpu.json and DATE-gpu.md
 
 Both files are written anew after each figure, so whoever ends the run early keeps what was measured. What a step lacks,
-torch for example, is said in the table, and the rest goes on. docs/gpu.md has more.
+torch for example, is said in the table, and the rest goes on. So it does after a false belief, which stands at the top.
+The exit code is 1 if a step failed or a belief is false. docs/gpu.md has more.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def main() -> int:
     run.go(begin + arguments.seconds)
     print(run.report.markdown())
     print(f"{run.report.path}.json, {run.report.path}.md")
-    return any(each.state == "failed" for each in run.report.outcomes)
+    return any(each.state == "failed" for each in run.report.outcomes) or bool(run.report.beliefs("false"))
 
 
 if __name__ == "__main__":

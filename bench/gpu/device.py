@@ -16,6 +16,7 @@ from cuda_stand_in.arrays import DeviceArray
 import pycoll
 from pycoll import _build_info
 
+from .beliefs.gpu import says_mps
 from .figures import about, fail
 from .report import STAND_IN
 
@@ -58,6 +59,7 @@ def main() -> None:
         about(
             device=name_of_gpu(),
             devices=runtime.get("cudaGetDeviceCount", ctypes.c_int),
+            ranks_on_one_gpu_wait="in kernels" if says_mps() else "on their hosts, as the GPU reports no MPS",
             driver=driver(),
             driver_has_cuda=version_of("cudaDriverGetVersion"),
             cuda=version_of("cudaRuntimeGetVersion"),

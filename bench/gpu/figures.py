@@ -1,6 +1,7 @@
 """What a step says while it runs: a JSON line each, in the file that GPU_FIGURES names.
 
 say(Figure("copy", 4300, "GB/s"))     a figure, as soon as it is there
+judge(Belief("ipc", "...", "holds"))  what an experiment of gpu.beliefs saw
 about(device="NVIDIA H200")           what the whole report begins with
 leave_out("NCCL", "it is not there")  the step goes on without it
 skip("no torch with CUDA")            this step ends here, and nothing is wrong
@@ -28,6 +29,22 @@ class Figure:
     share: float | None = None
     of: str = ""
     target: str = ""
+
+
+@dataclass(frozen=True)
+class Belief:
+    """outcome: "holds"; "false", with what was `seen`; "not checked", and why; or "property", with the value that was
+    seen and the `setting` by which the stand-in imitates it."""
+
+    name: str
+    says: str
+    outcome: str
+    seen: str = ""
+    setting: str = ""
+
+
+def judge(belief: Belief) -> None:
+    _write("belief", asdict(belief))
 
 
 def say(figure: Figure) -> None:
@@ -66,6 +83,8 @@ def parse(line: str) -> tuple[str, Any]:
         [(kind, content)] = json.loads(line).items()
         if kind == "figure":
             return kind, Figure(**content | {"value": float(content["value"])})
+        if kind == "belief":
+            return kind, Belief(**content)
         if isinstance(content, {"about": dict, "left_out": dict, "skipped": str, "failed": str}[kind]):
             return kind, content
     except (AttributeError, KeyError, TypeError, ValueError):

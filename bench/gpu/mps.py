@@ -1,5 +1,5 @@
-"""NVIDIA's Multi-Process Service while ranks share a GPU: else only one process's kernels run at a time, and the GPU
-changes between processes every few milliseconds, which is then all that a collective's time says."""
+"""NVIDIA's Multi-Process Service while ranks share a GPU: else only one process's kernels run at a time, so the ranks
+wait for each other on their hosts, and a collective's time says little about its kernels."""
 
 from __future__ import annotations
 

@@ -78,6 +78,8 @@ def _take(outcome: Outcome, line: str, heard: Callable[[dict[str, object]], None
         kind, content = "failed", str(error)
     if kind == "figure":
         outcome.figures.append(content)
+    elif kind == "belief":
+        outcome.beliefs.append(content)
     elif kind == "left_out":
         outcome.left_out |= content
     elif kind != "about":

@@ -13,7 +13,7 @@ from contest.machine import describe
 from .mps import Mps
 from .process import run
 from .report import STAND_IN, Outcome, Report
-from .steps import BUILD, ENVIRONMENT, MEET, ROOT, STEPS, Place, Step
+from .steps import BELIEFS, BELIEFS_BY_MPS, BUILD, ENVIRONMENT, MEET, ROOT, STEPS, Place, Step
 
 SLOWNESS = 4  # of a stand-in on a machine that has other work
 COMMIT = ROOT / "COMMIT"  # of an archive that `make gpu-package` made, which has no history
@@ -24,7 +24,7 @@ class Run:
 
     def __init__(self, arguments: argparse.Namespace) -> None:
         self._arguments = arguments
-        self._steps = [each for each in STEPS if each.name in arguments.steps.split(",") or not arguments.steps]
+        self._steps = [each for each in STEPS if self._is_chosen(each)]
         environment = {"device": STAND_IN if arguments.stand_in else "a GPU", **describe()}
         if COMMIT.exists():
             environment |= {"commit": COMMIT.read_text().strip(), "changed": False}
@@ -39,17 +39,37 @@ class Run:
     def go(self, deadline: float) -> None:
         """deadline: of time.monotonic()."""
         self._deadline = deadline
-        python = self._arguments.python
+        python, own = self._arguments.python, Place(sys.executable, self._arguments.stand_in)
+        if not own.tiny:  # Beliefs need no build, which may fail. A stand-in is made by the build.
+            self._check_beliefs(own)
         if not python:
-            built = self._do(BUILD, Place(sys.executable, self._arguments.stand_in))
+            built = self._do(BUILD, own)
             if built.state != "done":
                 return
             python = ENVIRONMENT / "bin" / "python"
+        if own.tiny:
+            self._check_beliefs(own)
         place = Place(str(python), tiny=self._arguments.stand_in)
         try:
             self._begin_sharing(place)
             for step in self._steps:
                 self._do(step, place)
+        finally:
+            self._mps.stop()
+
+    def _is_chosen(self, step: Step) -> bool:
+        return not self._arguments.steps or step.name in self._arguments.steps.split(",")
+
+    def _check_beliefs(self, place: Place) -> None:
+        """Under MPS they have a service that no later step uses: they kill one of its clients."""
+        if not self._is_chosen(BELIEFS):
+            return
+        self._do(BELIEFS, place)
+        try:
+            if why := "" if place.tiny else self._mps.start():
+                self.report.outcomes.append(Outcome(BELIEFS_BY_MPS.name, "skipped", why))
+            else:
+                self._do(BELIEFS_BY_MPS, place)
         finally:
             self._mps.stop()
 
@@ -62,7 +82,7 @@ class Run:
         if not why and self._do(MEET, place).state != "done":
             why = f"by MPS ranks did not meet: {self.report.outcomes.pop().why}"
             self._mps.stop()
-        self.report.environment["ranks_on_one_gpu"] = f"in time slices ({why})" if why else "at the same time, by MPS"
+        self.report.environment["ranks_on_one_gpu"] = f"no MPS of this run ({why})" if why else "by an MPS of this run"
         if why:
             self._do(MEET, place)
 

@@ -41,6 +41,16 @@ def tests(*arguments: str) -> Callable[[Place], list[str]]:
     ]
 
 
+def beliefs(seconds: int, *arguments: str) -> Callable[[Place], list[str]]:
+    """seconds: after which no experiment begins on a GPU. The step has time for the last one to hang."""
+    return lambda place: [
+        *(place.python, "-m", "gpu.beliefs", *arguments),
+        *([] if place.tiny else ["--seconds", str(seconds)]),
+    ]
+
+
+BELIEFS = Step("beliefs", beliefs(35), 50, shares=False)
+BELIEFS_BY_MPS = Step("beliefs under MPS", beliefs(8, "--by-mps"), 20)
 BUILD = Step("build", lambda place: [place.python, "-m", "gpu.build", str(ENVIRONMENT)], 270)
 MEET = Step("device", lambda place: place.ranks(2, "device"), 40)
 STEPS = [

@@ -33,6 +33,13 @@ foreach(bodies cuda_bodies cuda_watched_bodies)
 endforeach()
 target_compile_options(cuda_watched_bodies PRIVATE -fsanitize=thread -Wno-tsan)
 
+# Those of the experiments in bench/gpu/beliefs, apart: each experiment's process loads them.
+add_library(belief_bodies SHARED bodies/beliefs.cc)
+target_include_directories(belief_bodies BEFORE PRIVATE bodies ${CMAKE_CURRENT_SOURCE_DIR})
+target_compile_options(belief_bodies PRIVATE -O1)
+target_link_libraries(belief_bodies PRIVATE pycoll pycoll_flags cuda_stand_in)
+target_link_options(belief_bodies PRIVATE -Wl,--no-undefined -Wl,--version-script=${CMAKE_CURRENT_SOURCE_DIR}/cudart/versions.map)
+
 # What nvcc and the bindings' compiler made for the real module, linked again.
 add_library(cuda_module MODULE $<TARGET_OBJECTS:_cuda>)
 target_link_libraries(cuda_module PRIVATE pycoll_cuda_kernels pycoll_bindings -Wl,--no-as-needed cuda_bodies cuda_watched_bodies cuda_stand_in)
@@ -45,7 +52,7 @@ set_target_properties(cuda_module PROPERTIES OUTPUT_NAME _cuda PREFIX "" SUFFIX 
 file(GLOB nccl_sources CONFIGURE_DEPENDS nccl/*.cc)
 add_library(nccl_stand_in SHARED ${nccl_sources})
 target_link_libraries(nccl_stand_in PRIVATE pycoll pycoll_flags cuda_stand_in)
-add_dependencies(cuda_module nccl_stand_in)
+add_dependencies(cuda_module nccl_stand_in belief_bodies)
 
 # torch's CUDA tensors, for a torch that was built without CUDA.
 execute_process(

@@ -120,6 +120,7 @@ CUDA_API cudaDeviceGetAttribute(int* value, cudaDeviceAttr attribute, int device
     case cudaDevAttrPciDomainId:
     case cudaDevAttrComputeMode:
     case cudaDevAttrIntegrated:
+    case cudaDevAttrKernelExecTimeout:
     case cudaDevAttrPageableMemoryAccess:
     case cudaDevAttrHostNativeAtomicSupported:
     case cudaDevAttrCooperativeLaunch: *value = 0; break;

@@ -28,6 +28,7 @@ constexpr std::array kErrors = {
     NAMED(cudaErrorInsufficientDriver, "CUDA driver version is insufficient for CUDA runtime version"),
     NAMED(cudaErrorInvalidDeviceFunction, "invalid device function"),
     NAMED(cudaErrorNoDevice, "no CUDA-capable device is detected"),
+    NAMED(cudaErrorNoKernelImageForDevice, "no kernel image is available for execution on the device"),
     NAMED(cudaErrorInvalidDevice, "invalid device ordinal"),
     NAMED(cudaErrorInvalidResourceHandle, "invalid resource handle"),
     NAMED(cudaErrorDeviceUninitialized, "invalid device context"),
