@@ -303,6 +303,7 @@ void Communicator::await_devices() {
   // A kernel also ends when it gives up, or a peer's has. The failure is announced before kernels are told to.
   for (const Peers* peers : {&peers_, &world_->peers()})
     if (const auto failure = peers->failure()) failure->raise();
+  devices_.look();
 }
 
 inline void Communicator::traced(Call& call, bool repeats, Deadline deadline, const Work* work) {

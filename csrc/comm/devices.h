@@ -23,6 +23,8 @@ class Devices {
   // Waits until all are done with their operations, each until the deadline.
   void finish(Deadline deadline);
   void abandon();
+  // Raises Timeout if a kernel of some rank has given up by itself.
+  void look() { memories_->look(); }
 
  private:
   const CollectiveRunner::Routes host_;

@@ -203,10 +203,13 @@ std::byte* NodeMemory::inbox(int rank) const {
 }
 
 void NodeMemory::give_up() {
-  std::atomic_ref(life(rank_).gave_up).store(1, std::memory_order_release);
+  std::atomic_ref(life(rank_).gave_up).fetch_or(2, std::memory_order_release);
 }
+// A kernel that runs out of patience writes 1, and spoils its peers' results too. A host also gives up when it closes.
 bool NodeMemory::gave_up() const {
-  return std::atomic_ref(life(rank_).gave_up).load(std::memory_order_acquire);
+  for (int rank = 0; rank < ranks_; ++rank)
+    if (std::atomic_ref(life(rank).gave_up).load(std::memory_order_acquire) & 1) return true;
+  return false;
 }
 
 NodeMemory& NodeMemories::of(const std::vector<Device>& devices, Transport& node, Deadline deadline) {

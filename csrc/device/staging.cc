@@ -16,7 +16,8 @@ constexpr size_t kPinnedBytes = 128 << 20;  // above this a message has one segm
 constexpr double kStagingLook = 0.02;       // seconds between two looks around
 constexpr double kAbandonWithin = 5;        // seconds that copies under way get to end after a failure
 
-// A transport that takes the device's memory gets each message as it is, once the device is done with it.
+// A transport that takes the device's memory gets each message whole, once the device is done with it. Memory of a pool
+// still goes through pinned memory, which the peer need not know: many an MPI fails on it.
 bool passes_on(const Transport& inner, const DeviceStream& stream) {
   return inner.takes(stream.device());
 }
@@ -49,7 +50,8 @@ Transport::Ticket Staging::post_recv(int peer, Bytes bytes, Traffic traffic) {
 
 Transport::Ticket Staging::post(int peer, std::byte* data, size_t bytes, Traffic traffic, bool sending) {
   inner_.account(sending ? bytes : 0);
-  transfers_.emplace(++last_, Transfer{data, bytes, peer, traffic, sending});
+  const bool in_place = bytes && passes_on(inner_, stream_) && device_runtime().is_shareable(data);
+  transfers_.emplace(++last_, Transfer{data, bytes, peer, traffic, sending, in_place});
   if (bytes) lines_[{peer, traffic, sending}].push_back(last_);
   progress();
   return last_;
@@ -85,10 +87,10 @@ bool Staging::has_room(const Transfer& transfer, bool first) const {
 }
 
 void Staging::begin(Transfer& transfer) {
-  const bool as_it_is = passes_on(inner_, stream_);
-  const size_t bytes = as_it_is ? transfer.bytes : std::min(kSegmentBytes, transfer.bytes - transfer.begun);
-  Segment segment{as_it_is ? transfer.data : pool_.take(bytes), bytes, nullptr};
-  if (as_it_is) {
+  const bool whole = passes_on(inner_, stream_);
+  const size_t bytes = whole ? transfer.bytes : std::min(kSegmentBytes, transfer.bytes - transfer.begun);
+  Segment segment{transfer.in_place ? transfer.data : pool_.take(bytes), bytes, nullptr};
+  if (transfer.in_place) {
     segment.copied = mark(stream_);
   } else if (transfer.sending) {
     device_runtime().copy(segment.host, transfer.data + transfer.begun, bytes, to_host_.handle());
@@ -119,7 +121,7 @@ void Staging::end_segments(Transfer& transfer) {
     Segment& segment = transfer.segments.front();
     if (!segment.posted || !inner_.test(segment.ticket)) return;
     const size_t bytes = segment.bytes;
-    if (passes_on(inner_, stream_)) {
+    if (transfer.in_place) {
       // It has come from, or to, where it belongs.
     } else if (transfer.sending) {
       pool_.give_back(segment.host, bytes);

@@ -55,6 +55,7 @@ class Staging final : public Transport {
     int peer;
     Traffic traffic;
     bool sending;
+    bool in_place = false;              // the transport gets the device's memory itself
     size_t begun = 0, ended = 0;        // bytes
     std::deque<Segment> segments = {};  // begun and not ended, in order
   };
