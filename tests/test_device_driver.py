@@ -44,6 +44,7 @@ def succeed(body):
     [
         pytest.param("direct", 4, 2, id="a launch blocks"),
         pytest.param("direct", 1, 1, id="the record behind the first launch blocks"),
+        pytest.param("nccl", 1, 1, id="the record behind NCCL's launch blocks"),
     ],
 )
 def test_a_death_ends_a_call_that_a_full_queue_has_blocked(algo, launches, calls):

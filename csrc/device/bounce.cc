@@ -11,7 +11,7 @@ void DeviceBounce::begin(const std::vector<Device>& devices, bool captured, Dead
   if (!memory_) preload_kernels(stream_.device());
   captured_ = captured;
   memory_ = &memories_->of(devices, node_, deadline);
-  hosts_meet_ = memory_->takes_turns() && !captured;
+  hosts_wait_ = memory_->takes_turns() && !captured;
 }
 
 void DeviceBounce::begin(Deadline deadline) {
@@ -65,27 +65,27 @@ void DeviceBounce::launch_waiting(Deadline deadline, const std::function<void()>
 // Where ranks take turns on a device, a kernel that waits for another rank's keeps that one from running for a whole
 // time slice. An operation also begins and ends with such a meeting, since graphs count the halves of the buffers on
 // the devices, and may be using either one.
-void DeviceBounce::meet_on_hosts(Deadline deadline) {
+void DeviceBounce::host_barrier(Deadline deadline) {
   stream_.synchronize(deadline, "a collective of ranks that share a device");
   node_.shared()->barrier(deadline);
 }
 
 void DeviceBounce::run(const DeviceExchange& exchange, Deadline deadline,
                        const std::function<void(const DeviceExchange&)>& launch) {
-  if (!hosts_meet_) return launch_waiting(deadline, [&] { launch(exchange); });
-  meet_on_hosts(deadline);
+  if (!hosts_wait_) return launch_waiting(deadline, [&] { launch(exchange); });
+  host_barrier(deadline);
   if (exchange.half) {
     if (exchange.shown_bytes)
       device_runtime().copy(exchange.stage, exchange.shown, exchange.shown_bytes, stream_.handle());
-    meet_on_hosts(deadline);
+    host_barrier(deadline);
   }
   launch({});
-  meet_on_hosts(deadline);
+  host_barrier(deadline);
 }
 
 void DeviceBounce::run(const DeviceRouting& routing, Deadline deadline) {
   const size_t ranks = size_t(node_.size());
-  DevicePipeline pipeline{.meeting = memory_->meeting(deadline), .routing = routing, .meets = !hosts_meet_};
+  DevicePipeline pipeline{.meeting = memory_->meeting(deadline), .routing = routing, .meets = !hosts_wait_};
   pipeline.slot = DevicePipeline::kRegionBytes / ranks / DevicePipeline::kTileBytes * DevicePipeline::kTileBytes;
   for (int peer = 0; peer < node_.size(); ++peer) {
     pipeline.inboxes[peer] = memory_->inbox(peer);
@@ -95,13 +95,13 @@ void DeviceBounce::run(const DeviceRouting& routing, Deadline deadline) {
   const uint32_t steps = pipeline.steps();
   const auto launch = [&] { device_runtime().run_pipeline(pipeline, stream_.handle()); };
   pipeline.end_step = steps;
-  if (!hosts_meet_) return launch_waiting(deadline, launch);
+  if (!hosts_wait_) return launch_waiting(deadline, launch);
   for (; pipeline.first_step < steps; ++pipeline.first_step) {
-    meet_on_hosts(deadline);
+    host_barrier(deadline);
     pipeline.end_step = pipeline.first_step + 1;
     launch();
   }
-  meet_on_hosts(deadline);
+  host_barrier(deadline);
 }
 
 }  // namespace pycoll

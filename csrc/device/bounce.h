@@ -50,13 +50,13 @@ class DeviceBounce final : public SharedDevices {
 
  private:
   void launch_waiting(Deadline deadline, const std::function<void()>& launch);
-  void meet_on_hosts(Deadline deadline);
+  void host_barrier(Deadline deadline);
 
   Transport& node_;
   DeviceStream& stream_;
   const std::shared_ptr<NodeMemories> memories_;
   NodeMemory* memory_ = nullptr;  // of the operation
-  bool hosts_meet_ = false;       // in the operation
+  bool hosts_wait_ = false;       // in the operation
   bool captured_ = false;         // by some rank
   LaunchOrder order_;
   DeviceWatch watch_;

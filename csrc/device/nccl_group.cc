@@ -169,6 +169,7 @@ NcclGroup::~NcclGroup() {
 }
 
 void NcclGroup::run(const Call& call, Deadline deadline, std::string_view operation) {
+  watch_->arm(deadline);
   Result result = Result::in_progress;  // where the communicator is gone, its state says why
   {
     const std::lock_guard lock(mutex_);

@@ -116,17 +116,21 @@ MUTATIONS = [
     Mutation(
         BOUNCE,
         "hosts do not meet between steps",
-        "    if (hosts_meet_) meet_on_hosts(deadline);\n    pipeline",
+        "    if (hosts_wait_) host_barrier(deadline);\n    pipeline",
         "    pipeline",
     ),
+    Mutation(BOUNCE, "nobody watches a launch", "    watch_.arm(deadline);\n"),
+    Mutation(BOUNCE, "kernels are loaded behind one that waits", "  if (!memory_) preload_kernels(stream_.device());\n"),
+    Mutation(BOUNCE, "each rank launches in its own order", "      stamp = std::max(stamp, proposed);\n"),
+    Mutation(COLLECTIVES, "the host fills the stream", "  mark_.wait(deadline, operation);\n", "  (void)deadline, (void)operation;\n"),
     Mutation(WATCH, "the watch ends at once", "  end_->record(stream.handle());\n", "  (void)stream;\n"),
     Mutation(WATCH, "a device waits for ever for who is gone", "  wait_.abort();\n"),
     Mutation(WATCH, "nobody looks after graphs", "  staying_ = true;\n"),
     Mutation(
         "csrc/device/peer_memory.cc",
         "peers' memory may not be zero yet",
-        '  stream.synchronize(Deadline::after(kMoment), "empty");\n',
-        "  (void)kMoment;\n",
+        '  stream.synchronize(Deadline::after(kEmptyWithin), "empty");\n',
+        "  (void)kEmptyWithin;\n",
     ),
     # ---- Kernels
     Mutation(
