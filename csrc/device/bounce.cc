@@ -8,7 +8,6 @@
 namespace pycoll {
 
 void DeviceBounce::begin(const std::vector<Device>& devices, bool captured, Deadline deadline) {
-  if (!memory_) preload_kernels(stream_.device());
   captured_ = captured;
   memory_ = &memories_->of(devices, node_, deadline);
   hosts_wait_ = memory_->takes_turns() && !captured;

@@ -116,13 +116,17 @@ MUTATIONS = [
     Mutation(
         BOUNCE,
         "hosts do not meet between steps",
-        "    if (hosts_wait_) host_barrier(deadline);\n    pipeline",
+        "    host_barrier(deadline);\n    pipeline",
         "    pipeline",
     ),
     Mutation(BOUNCE, "nobody watches a launch", "    watch_.arm(deadline);\n"),
-    Mutation(BOUNCE, "kernels are loaded behind one that waits", "  if (!memory_) preload_kernels(stream_.device());\n"),
     Mutation(BOUNCE, "each rank launches in its own order", "      stamp = std::max(stamp, proposed);\n"),
-    Mutation(COLLECTIVES, "the host fills the stream", "  mark_.wait(deadline, operation);\n", "  (void)deadline, (void)operation;\n"),
+    Mutation(
+        COLLECTIVES,
+        "the host fills the stream",
+        "  mark_.wait(deadline, operation);\n",
+        "  (void)deadline, (void)operation;\n",
+    ),
     Mutation(WATCH, "the watch ends at once", "  end_->record(stream.handle());\n", "  (void)stream;\n"),
     Mutation(WATCH, "a device waits for ever for who is gone", "  wait_.abort();\n"),
     Mutation(WATCH, "nobody looks after graphs", "  staying_ = true;\n"),
@@ -157,7 +161,9 @@ MUTATIONS = [
         "if (last_block(on, &at.tickets[0])) {",
         "if (last_block(on, &at.tickets[0]) || on.block() == 0) {",
     ),
-    Mutation(KERNELS + "phases.h", "a part begins before the phase before it is complete", "    if (ticket_ < end) wait();\n"),
+    Mutation(
+        KERNELS + "phases.h", "a part begins before the phase before it is complete", "    if (ticket_ < end) wait();\n"
+    ),
     Mutation(KERNELS + "meeting.h", "a kernel ends while others use its memory", "if (exchange.closes)", "if (false)"),
     Mutation(
         KERNELS + "check_body.h",
