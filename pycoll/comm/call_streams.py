@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -12,6 +13,7 @@ from .._core import StreamMark
 from ..device_arrays import cupy_of, is_on_device, torch_of
 
 _DLPACK_CUDA = 2
+_own = threading.local()  # A thread's streams of torch, by device.
 
 
 class CallStreams:
@@ -24,7 +26,7 @@ class CallStreams:
         self._of_cupy: Any = None
         for x in arrays:
             if self._of_torch is None and (torch := torch_of(x)):
-                self._of_torch = torch, torch.cuda.current_stream(x.device)
+                self._of_torch = torch, x.device
             elif self._of_cupy is None and (cupy := cupy_of(x)):
                 with x.device:
                     self._of_cupy = x.device, cupy.cuda.get_current_stream()
@@ -36,20 +38,25 @@ class CallStreams:
         The thread keeps the device: to go back to device 0 would make a context there.
         """
         if self._of_torch:
-            torch, stream = self._of_torch
-            torch.cuda.set_device(stream.device)
-            torch.cuda.set_stream(stream)
+            # On the caller's stream the work would come behind all that the caller has enqueued since the call.
+            torch, device = self._of_torch
+            torch.cuda.set_device(device)
+            if str(device) not in vars(_own):
+                vars(_own)[str(device)] = torch.cuda.Stream(device)
+            torch.cuda.set_stream(vars(_own)[str(device)])
         for each in self._of_cupy or ():
             each.use()
-        self._mark.hold_up()  # Other libraries may give each thread a stream of its own.
+        self._mark.hold_up()
         try:
             yield
         finally:
             self._mark = StreamMark(self._arrays)
 
-    def hold_up(self) -> None:
-        """The calling thread's current streams wait for what the other thread has done."""
+    def hold_up(self, result: Any = None) -> None:
+        """The calling thread's current streams wait for what the other thread has done, and may use its result."""
         self._mark.hold_up()
+        if (torch := torch_of(result)) and result.is_cuda:
+            result.record_stream(torch.cuda.current_stream(result.device))
 
 
 def streams_of(arrays: Sequence[Any]) -> CallStreams | None:

@@ -15,6 +15,7 @@ from typing import Any
 from .._core import Work
 from ..arguments import wait_limit
 from ..codec.feedback import Feedback
+from ..device_arrays import is_on_device
 from ..errors import Error, PeerFailed, Timeout
 from ..membership.backup import Kept, overlap
 from ..membership.recovery import Recovery
@@ -41,9 +42,13 @@ class ContinuingWork:
         operation goes on."""
         if not futures.wait([self._future], wait_limit(timeout)).done:
             raise Timeout(f"wait: the operation was not done within {timeout:g} s; it goes on")
-        if self._streams:
-            self._streams.hold_up()  # also after a failure, which has restored the arrays
+        if self._streams:  # also after a failure, which has restored the arrays
+            self._streams.hold_up(None if self._future.exception() else self._future.result()[0])
         self._future.result()
+
+    def synchronize(self, timeout: float | None = None) -> None:
+        """As wait(): an operation is done only when its devices are."""
+        self.wait(timeout)
 
     def exception(self) -> BaseException | None:
         """The error of an operation that has ended; None if there was none, or it goes on."""
@@ -216,7 +221,7 @@ def _blocking(operation: Callable[..., Any], call: inspect.BoundArguments) -> An
 
 
 def _asynchronous(operation: Callable[..., Any], call: inspect.BoundArguments) -> Any:
-    """A blocking call would hold up the caller's stream, on which the caller has gone on."""
+    """A blocking call would hold up the stream, which may be the caller's, on which the caller has gone on."""
     work = operation(*call.args[1:], **call.kwargs, wait=False)
     if isinstance(work, Work):  # and not PowerSGD's, which computes on that stream
         work.synchronize()
@@ -238,6 +243,8 @@ def _changed(name: str, arguments: dict[str, Any]) -> list[Any]:
     """What an operation that fails may have changed of what it was given."""
     x, out, feedback = (arguments.get(what) for what in ("x", "out", "feedback"))
     arrays = [] if feedback is None or feedback.residual is None else [feedback.residual]
+    if name == "broadcast":  # A kernel that gives up on the root copies whatever the root has shown before.
+        return [each for each in _arrays(arguments) if is_on_device(each)]
     if x is None or name not in ("allreduce", "reduce", "reduce_scatter"):
         return arrays
     parts = x if isinstance(x, (list, tuple)) else [x]

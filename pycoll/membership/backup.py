@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
 
 from .._core import Backup
 from ..device_arrays import lacks_storage, torch_of
+from ..errors import InvalidArgument
 
 
 class Kept:
@@ -35,7 +37,10 @@ class Kept:
             else:
                 _copy_into(copy, array)
             self._copies.append(copy)
-        self._backups = [Backup(array, timeout) for array in arrays if _is_foreign(array)]
+        self._backups = []
+        for array in filter(_is_foreign, arrays):
+            with suppress(InvalidArgument):  # What cannot be written cannot change either.
+                self._backups.append(Backup(array, timeout))
 
     def restore(self) -> None:
         """Makes the arrays what they were."""

@@ -14,6 +14,7 @@
 #include <vector>
 
 #include "core/device_runtime.h"
+#include "core/error.h"
 #include "core/partition.h"
 #include "device/block_cache.h"
 #include "kernels/reduce.h"
@@ -30,7 +31,7 @@ class LateDevice : public DeviceRuntime {
   Device use(Device) override { return {}; }
   Device owner(const std::byte*) override { return {0}; }
   std::string bus_address(Device) override { return "0000:01:00.0"; }
-  uint32_t multiprocessors(Device) override { return 1; }
+  uint32_t multiprocessors(Device) override { return 132; }
   bool has_mps(Device) override { return false; }
   void load_kernels() override {}
 
@@ -217,6 +218,7 @@ class LateDevice : public DeviceRuntime {
   }
   // Goes on, each time it is asked, as far as the other ranks let it.
   static std::function<bool()> together(const DeviceExchange& exchange, std::function<void(size_t shift)> work) {
+    PYCOLL_CHECK(exchange.meeting.grid_for(1000) <= 32, "a kernel that waits would fill the device");
     return [exchange, work = std::move(work), arrival = uint64_t(0), shift = size_t(0), done = false]() mutable {
       const DeviceMeeting& at = exchange.meeting;
       if (at.ranks == 0) return work(0), true;  // it is alone

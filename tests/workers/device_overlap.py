@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from cases import RANK, SIZE, Cases
 from cuda_stand_in import cupy_arrays
-from cuda_stand_in.arrays import DeviceArray, Event, Stream
+from cuda_stand_in.arrays import DeviceArray, Event, Stream, call_on
 from cuda_stand_in.runtime import has_context
 from torch.nn.parallel import DistributedDataParallel
 from waiting import DEADLINE, until
@@ -115,6 +115,24 @@ def only_the_current_stream_waits() -> None:
         assert not second.query()
     with torch.cuda.stream(second):
         assert x.tolist() == [SIZE] * 5
+
+
+@case
+def a_continuing_call_waits_for_nothing_that_the_caller_enqueues_later() -> None:
+    going, stream = pycoll.ContinuingCommunicator(dist.group.WORLD.communicator.dup()), torch.cuda.Stream()
+    enqueued, free = threading.Event(), threading.Event()
+    with torch.cuda.stream(stream):
+        x = torch.ones(5, device="cuda")
+        going.allreduce(x, wait=False).synchronize()
+        going._thread.submit(enqueued.wait, DEADLINE)
+        work = going.allreduce(x, wait=False)
+        call_on(stream.cuda_stream, lambda: free.wait(2 * DEADLINE))
+        enqueued.set()
+        try:
+            until(work.done)
+        finally:
+            free.set()
+        assert work.result().tolist() == [SIZE**2] * 5
 
 
 @case

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -88,6 +89,39 @@ class Means(Workload):
         return cupy_arrays.ndarray(memory) if self._kind == "cupy" else memory, memory
 
 
+class EncodedSums(Workload):
+    """By a codec that sends every element, so that the residual must stay 0 and the sum is exact."""
+
+    def __init__(self, comm: pycoll.Communicator, count: int, _: str) -> None:
+        super().__init__(comm, count)
+        self.comm, self._feedback = pycoll.ContinuingCommunicator(comm), pycoll.Feedback()
+
+    def _compute(self, step: int) -> np.ndarray:
+        x = torch.from_numpy(self.numbers(self._rank, step)).float().cuda()
+        codec = pycoll.TopK(ratio=1.0, exact=True)
+        return self.comm.allreduce(x, codec=codec, feedback=self._feedback, wait=False).result().cpu().numpy()
+
+    def _wanted(self, members: list[int], step: int) -> np.ndarray:
+        return np.sum([self.numbers(member, step) for member in members], axis=0)
+
+
+class Broadcasts(Workload):
+    """From the last member. If that is lost, the arrays are as they were, and the next one's is sent."""
+
+    def __init__(self, comm: pycoll.Communicator, count: int, _: str) -> None:
+        super().__init__(comm, count)
+        self.comm = pycoll.ContinuingCommunicator(comm)
+
+    def _compute(self, step: int) -> np.ndarray:
+        x = torch.from_numpy(self.numbers(self._rank, step)).cuda()
+        while True:
+            with suppress(pycoll.PeerFailed):
+                return self.comm.broadcast(x, self.comm.size - 1).cpu().numpy()
+
+    def _wanted(self, members: list[int], step: int) -> np.ndarray:
+        return self.numbers(members[-1], step)
+
+
 class Linear(torch.nn.Module):
     """Its gradient is its input."""
 
@@ -143,4 +177,6 @@ WORKLOADS: dict[str, Callable[..., Workload]] = {
     **{kind: partial(Training, kind) for kind in ("distributed", "sharded", "synchronized", "local", "hook")},
     **{kind: partial(Means, kind, True) for kind in ("torch", "cupy", "plain")},
     **{f"{kind}-async": partial(Means, kind, False) for kind in ("torch", "cupy", "plain", "per-thread", "streamless")},
+    "encoded": EncodedSums,
+    "broadcast": Broadcasts,
 }
