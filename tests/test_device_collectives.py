@@ -73,6 +73,7 @@ def test_order_among_the_work_of_streams(start, case):
 @pytest.mark.skipif(cuda_stand_in.has_gpu(), reason="its graphs are the stand-in's")
 @over_ranks(
     Start("shm", 3, "device_graphs", **on_device(seed=9)),
+    Start("shm", 2, "device_graphs.after_a_warm_up", PYCOLL_ALGO="ring", **on_device(seed=14)),
     Start("shm", 2, "device_graphs", **on_device(seed=10, no_ipc=1, no_files=1)),
 )
 def test_graphs(start, case):

@@ -65,6 +65,27 @@ def test_a_device_does_not_wait_for_ever(leave, error, timeout):
     assert first.code == 0, first.output
 
 
+def outlast_a_short_timeout(comm, raised):
+    runtime.forget()
+    x, y = (DeviceArray(np.ones(1000), stream=Stream()) for _ in range(2))
+    comm.allreduce(y, wait=False).synchronize()
+    if comm.rank == 1:
+        x.stream.call(lambda: raised.wait(0))
+    work = comm.allreduce(x, wait=False, timeout=NEVER if comm.rank else 3)
+    comm.allreduce(y, wait=False, timeout=NEVER).wait()
+    if comm.rank == 0:
+        with pytest.raises(pycoll.Timeout):
+            work.synchronize(NEVER)
+        raised.set(0)
+
+
+def test_a_kernel_that_gives_up_by_itself_has_no_result():
+    """The watch has the deadline of the later call."""
+    raised = Flags()
+    first, _ = run_forked(2, lambda comm: outlast_a_short_timeout(comm, raised))
+    assert first.code == 0, first.output
+
+
 def launch_alone(comm):
     runtime.forget()
     stream = Stream()

@@ -22,6 +22,17 @@ def test_overlap(start, case):
 def test_survivors_have_right_results():
     """By this seed each victim's GPU stalls, and in the two sharded jobs it does so in a gather."""
     workloads = ["sharded", "synchronized", "distributed", "hook", "plain", "torch-async", "per-thread-async"]
-    command = [sys.executable, "-m", "faults.lagging", "--seed=2281", "--ranks=3", "--kills=7", "--only", *workloads]
+    survive(2281, workloads)
+
+
+@pytest.mark.cold
+def test_a_lost_root_and_a_codec():
+    """By this seed the first victim is the root, and its GPU stalls."""
+    survive(5, ["broadcast", "encoded"])
+
+
+def survive(seed, workloads):
+    options = [f"--seed={seed}", "--ranks=3", f"--kills={len(workloads)}", "--only", *workloads]
+    command = [sys.executable, "-m", "faults.lagging", *options]
     done = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True, timeout=600, check=False)
-    assert done.returncode == 0 and "7 kills, 0 jobs" in done.stdout, done.stdout + done.stderr
+    assert done.returncode == 0 and f"{len(workloads)} kills, 0 jobs" in done.stdout, done.stdout + done.stderr

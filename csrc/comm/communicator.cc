@@ -232,10 +232,11 @@ std::shared_ptr<Work> Communicator::submit(Call call, std::shared_ptr<void> kept
   if (call.ordering) {
     const OnDevice on(call.device);
     call.ordering->detach(std::move(kept));
-    work->set_end(call.ordering->end, [world = world_, node = node_] {
+    work->set_end(call.ordering->end, [world = world_, node = node_, memories = devices_.memories()] {
       for (const auto& transport : {world, node})
         if (transport)
           if (const auto failure = transport->peers().failure()) failure->raise();
+      if (const auto shared = memories.lock()) shared->look();
     });
   } else {
     work->keep(std::move(kept));
@@ -281,7 +282,10 @@ void Communicator::collective(Call& call, bool repeats, Deadline deadline) {
   if (call.compression.codec) call.compression.number = encoded_++;
   if (call.device.is_host()) return on_host_.run(call, repeats, deadline);
   devices_.run(call, deadline);
-  if (call.ordering->host_waits && peers_.failed()) peers_.failure()->raise();
+  if (call.ordering->host_waits) {
+    if (peers_.failed()) peers_.failure()->raise();
+    devices_.look();
+  }
   if (call.ordering->captured) return;
   const std::lock_guard lock(enqueued_mutex_);
   enqueued_ = {call.device, deadline};

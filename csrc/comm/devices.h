@@ -25,6 +25,7 @@ class Devices {
   void abandon();
   // Raises Timeout if a kernel of some rank has given up by itself.
   void look() { memories_->look(); }
+  std::weak_ptr<NodeMemories> memories() const { return memories_; }
 
  private:
   const CollectiveRunner::Routes host_;

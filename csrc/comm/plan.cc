@@ -112,6 +112,7 @@ Plan plan_of(const Call& call, const Planning& planning) {
   plan.in_dtype = call.in.dtype;
   plan.out_dtype = call.out.dtype;
   plan.uneven = call.uneven;
+  plan.captured = call.ordering && call.ordering->captured;
   plan.root = call.root;
   plan.in_count = call.in.count;
   plan.out_count = call.out.count;

@@ -20,7 +20,7 @@ struct Plan {
   Algo asked = Algo::automatic;
   ReduceOp op = ReduceOp::sum;
   DType in_dtype = DType::u8, out_dtype = DType::u8;
-  bool uneven = false;
+  bool uneven = false, captured = false;
   int root = 0;
   size_t in_count = 0, out_count = 0;
   Device device;
@@ -38,7 +38,7 @@ struct Plan {
     return !encoded && !call.compression.codec && kind == call.kind && asked == call.algo && op == call.op &&
            in_dtype == call.in.dtype && out_dtype == call.out.dtype && uneven == call.uneven && root == call.root &&
            in_count == call.in.count && out_count == call.out.count && device == call.device &&
-           call.pieces_in.empty() && layout == call.layout;
+           call.pieces_in.empty() && layout == call.layout && captured == (call.ordering && call.ordering->captured);
   }
 };
 

@@ -42,7 +42,9 @@ class BlockCache {
       return best->memory;
     }
     lock.unlock();
-    const size_t whole = std::bit_ceil(bytes);  // so that growing arrays leave few blocks behind
+    // Rounded up, so that growing arrays leave few blocks behind; but a large one by at most a quarter.
+    const size_t unit = bytes <= 64 << 20 ? std::bit_ceil(bytes) : std::bit_floor(bytes) / 4;
+    const size_t whole = (bytes + unit - 1) / unit * unit;
     std::byte* memory;
     try {
       memory = runtime_.allocate_shared(whole);

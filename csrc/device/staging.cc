@@ -11,12 +11,13 @@ namespace pycoll {
 namespace {
 
 constexpr size_t kSegmentBytes = 512 << 10;
-constexpr size_t kDepth = 8;  // segments of a message under way: a thread may get no core for milliseconds
+constexpr size_t kPassedBytes = 16 << 20;  // a segment, where the transport takes the device's memory
+constexpr size_t kDepth = 8;               // segments of a message under way: a thread may get no core for milliseconds
 constexpr size_t kPinnedBytes = 128 << 20;  // above this a message has one segment under way
 constexpr double kStagingLook = 0.02;       // seconds between two looks around
 constexpr double kAbandonWithin = 5;        // seconds that copies under way get to end after a failure
 
-// A transport that takes the device's memory gets each message whole, once the device is done with it. Memory of a pool
+// A transport that takes the device's memory gets it in long segments, once the device is done. Memory of a pool
 // still goes through pinned memory, which the peer need not know: many an MPI fails on it.
 bool passes_on(const Transport& inner, const DeviceStream& stream) {
   return inner.takes(stream.device());
@@ -82,14 +83,14 @@ void Staging::advance(std::deque<Ticket>& line) {
 
 // The first of a line always has one segment, so that ranks cannot wait for each other's pinned memory.
 bool Staging::has_room(const Transfer& transfer, bool first) const {
-  if (passes_on(inner_, stream_) || (transfer.segments.empty() && first)) return true;
+  if (transfer.in_place || (transfer.segments.empty() && first)) return true;
   return transfer.segments.size() < kDepth && pool_.taken() < kPinnedBytes;
 }
 
 void Staging::begin(Transfer& transfer) {
-  const bool whole = passes_on(inner_, stream_);
-  const size_t bytes = whole ? transfer.bytes : std::min(kSegmentBytes, transfer.bytes - transfer.begun);
-  Segment segment{transfer.in_place ? transfer.data : pool_.take(bytes), bytes, nullptr};
+  const size_t most = passes_on(inner_, stream_) ? kPassedBytes : kSegmentBytes;
+  const size_t bytes = std::min(most, transfer.bytes - transfer.begun);
+  Segment segment{transfer.in_place ? transfer.data + transfer.begun : pool_.take(bytes), bytes, nullptr};
   if (transfer.in_place) {
     segment.copied = mark(stream_);
   } else if (transfer.sending) {

@@ -35,6 +35,15 @@ def sums_again_and_again() -> None:
 
 
 @case
+def after_a_warm_up() -> None:
+    """The same call outside of a graph may have taken an algorithm that needs the host."""
+    stream = Stream()
+    x = comm.allreduce(DeviceArray(np.ones(3000, F), stream=stream))
+    Graph(stream, lambda: comm.allreduce(x)).launch(stream)
+    np.testing.assert_array_equal(x.get(), SIZE**2)
+
+
+@case
 def beside_operations_that_are_still_read() -> None:
     """A graph takes the halves of the inboxes in turn with the operations before and after it."""
     stream, count = Stream(), 100_000

@@ -60,8 +60,7 @@ PYCOLL_DEVICE uint64_t begin_meetings(C& on, const DeviceMeeting& at) {
   return on.observe(&at.cells[at.rank][at.rank]);
 }
 
-// A barrier of all blocks of all ranks. False in the whole block if this rank has given up: it must not go on then, or
-// its peers would take what it sends for a result.
+// A barrier of all blocks of all ranks. False in the whole block if this rank has given up: the kernel is to end then.
 template <class C>
 PYCOLL_DEVICE bool barrier(C& on, const DeviceMeeting& at, uint64_t arrival) {
   const uint32_t peer = on.thread();
