@@ -240,14 +240,8 @@ void NcclGroup::look() {
   if (failing_->passed()) throw DeviceError(sentence_of(now));
 }
 
-// NCCL goes back to the thread's device afterwards, and would make a context on device 0.
 void NcclGroup::abort() {
   const std::lock_guard lock(mutex_);
-  std::optional<OnDevice> on;
-  try {
-    if (comm_) on.emplace(stream_.device());
-  } catch (const DeviceError&) {  // The context is lost.
-  }
   if (comm_) nccl_->comm_abort(comm_);
   comm_ = nullptr;
 }

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <chrono>
+#include <future>
 
 #include "core/error.h"
 
@@ -24,13 +25,31 @@ DeviceWatch::~DeviceWatch() {
     if (thread->joinable()) thread->join();
 }
 
+// NCCL's abort goes back to its thread's device, and would make a context on device 0. The thread chooses its own
+// before the first launch, since it cannot while one blocks.
+void DeviceWatch::start_watcher() {
+  std::promise<void> chosen;
+  const std::future<void> ready = chosen.get_future();
+  watcher_ = std::thread([this, chosen = std::move(chosen)]() mutable {
+    std::optional<RelaxedCapture> relaxed;
+    try {
+      device_runtime().use(device_);
+      relaxed.emplace();
+    } catch (const DeviceError&) {  // The other thread tells of a lost context.
+    }
+    chosen.set_value();
+    watch_peers();
+  });
+  ready.wait();
+}
+
 // With the lock, before there is something more to watch.
 void DeviceWatch::wake() {
   for (int peer = int(processes_.size()); peer < peers_.size(); ++peer) {
     const ProcessId id = peers_.member(peer).process;
     processes_.push_back(peer != peers_.rank() && id.pid ? Process(id) : Process());
   }
-  if (!watcher_.joinable()) watcher_ = std::thread([this] { watch_peers(); });
+  if (!watcher_.joinable()) start_watcher();
   if (!querier_.joinable()) querier_ = std::thread([this] { query_device(); });
   if (!watching()) changed_.notify_all();
 }

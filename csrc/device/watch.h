@@ -1,7 +1,7 @@
 // Looks after a device that waits for other ranks' devices: a kernel cannot see that a process has ended.
 //
 // A launch can block in the driver until a waiting kernel ends, and the CUDA calls of other threads with it. So the
-// thread that ends such waits makes no CUDA call, unless NCCL's abort does. A second thread queries the device.
+// thread that ends such waits makes no CUDA call then, but NCCL's abort. A second thread queries the device.
 #pragma once
 #include <condition_variable>
 #include <mutex>
@@ -46,6 +46,7 @@ class DeviceWatch {
 
   bool unfinished() const { return launching_ || reached_ < recorded_; }
   bool watching() const { return unfinished() || staying_; }
+  void start_watcher();
   void wake();
   bool await_look(Lock& lock);
   void query_device();
