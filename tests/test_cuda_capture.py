@@ -128,7 +128,8 @@ def test_a_relaxed_capture_forbids_only_what_touches_it():
 # ---- Failures
 
 
-def test_a_call_fails_when_it_is_its_turn():
+def test_a_call_fails_when_it_is_its_turn(request):
+    request.addfinalizer(lambda: runtime.configure(fail=""))  # Processes that later tests start would inherit it.
     runtime.configure(fail="cudaMalloc:2:cudaErrorMemoryAllocation,cudaStreamQuery:1")
     stream = Stream()
     call("cudaFree", get("cudaMalloc", ctypes.c_void_p, 8))

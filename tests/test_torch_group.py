@@ -179,9 +179,9 @@ def test_the_profilers_ranges_end_within_the_backward_pass():
         model, complete = DistributedDataParallel(torch.nn.Linear(2, 2)), completions.complete
         late = []
 
-        def complete_late(future):
+        def complete_late(future, device):
             late.append(future)
-            threading.Timer(0.2 * (len(late) == 1), complete, [future]).start()  # the range is the first
+            threading.Timer(0.2 * (len(late) == 1), complete, [future, device]).start()  # the range is the first
 
         completions.complete = complete_late
         with torch.profiler.profile():
