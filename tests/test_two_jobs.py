@@ -94,7 +94,9 @@ def test_ranks_of_one_job_may_differ(job_id: str, monkeypatch: pytest.MonkeyPatc
     assert ("PYCOLL_JOB_ID" in caplog.text) == (not job_id)
 
 
-@pytest.mark.parametrize("line", ["a.py {0}", "a.py --epochs 1 --gpu=cuda:{0} --seed 0 -o out{0:02}.txt 2"])
+@pytest.mark.parametrize(
+    "line", ["a.py {0}", "a.py --epochs 1 --gpu=cuda:{0} --seed 0 -o out{0:02}.txt 2", "a.py {0}" + " -n 1" * 20]
+)
 def test_commands_that_are_numbered_by_rank_raise_no_doubt(line: str, monkeypatch: pytest.MonkeyPatch, caplog) -> None:
     ranks = Ranks(monkeypatch, 30)
     caplog.set_level("INFO", "pycoll")

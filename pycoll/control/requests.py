@@ -16,7 +16,7 @@ class Request(NamedTuple):
 #: By service, and by name.
 REQUESTS = {
     "rendezvous": {
-        "identify": Request("JSON: fingerprints of the caller's job", 256, "none"),
+        "identify": Request("JSON: fingerprints of the caller's job", 8 << 10, "none"),
         "gather": Request(
             "the rank's bytes of this round", MOST_BYTES, "those of all ranks, an error, a redirect, or `~`"
         ),
