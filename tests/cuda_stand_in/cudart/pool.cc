@@ -5,6 +5,15 @@
 #include "runtime.h"
 
 namespace stand_in {
+namespace {
+
+// The device of each pool. It outlives stand_in_forget(), as do the handles that libraries keep in static variables.
+std::map<cudaMemPool_t, int>& pool_devices() {
+  static auto& all = *new std::map<cudaMemPool_t, int>;
+  return all;
+}
+
+}  // namespace
 
 Pool& Pools::of_device(int device) {
   const std::lock_guard lock(mutex_);
@@ -18,12 +27,14 @@ cudaMemPool_t Pools::create(int device) {
   auto* const pool = new Pool{.device = device};
   const auto handle = reinterpret_cast<cudaMemPool_t>(pool);
   created_[handle] = pool;
+  pool_devices()[handle] = device;
   return handle;
 }
 
 void Pools::destroy(cudaMemPool_t handle) {
   const std::lock_guard lock(mutex_);
-  refuse_if(created_.erase(handle) == 0, cudaErrorInvalidValue);  // kept: some of its memory may still be in use
+  created_.erase(handle);
+  refuse_if(pool_devices().erase(handle) == 0, cudaErrorInvalidValue);  // kept: some of its memory may still be in use
 }
 
 Pool& Pools::at(cudaMemPool_t handle, const Call& call) {
@@ -31,6 +42,8 @@ Pool& Pools::at(cudaMemPool_t handle, const Call& call) {
   if (const auto found = created_.find(handle); found != created_.end()) return *found->second;
   for (const auto& [_, pool] : default_)
     if (reinterpret_cast<cudaMemPool_t>(pool) == handle) return *pool;
+  if (const auto inherited = pool_devices().find(handle); inherited != pool_devices().end())
+    return *(created_[handle] = new Pool{.device = inherited->second});
   report(text(call.name, " got ", handle, ", which is no pool, or no longer"), {call});
 }
 
