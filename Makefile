@@ -28,7 +28,7 @@ PYTEST = $(1)/bin/pytest tests -n 3 --dist loadfile --no-loadscope-reorder
 OPENMPI := .venv/.stamps
 MPICH := .venv-mpich/.stamps
 
-.PHONY: help demo check test cpp-test arm-test stand-in mutations py-test mpich-test tcp-test faults model-check wheel-test wheels site torch-suite bench bench-peers bench-codec bench-accuracy bench-hosts bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
+.PHONY: help demo check test cpp-test arm-test stand-in mutations py-test mpich-test tcp-test faults model-check simgrid wheel-test wheels site torch-suite bench bench-peers bench-codec bench-accuracy bench-language bench-hosts bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -81,9 +81,10 @@ py-test: $(PY_TEST_NEEDS)
 mpich-test: $(MPICH_TEST_NEEDS) ## the tests that start ranks by MPI or send over it, under MPICH
 	$(call PYTEST,.venv-mpich) $(UNDER_MPICH) $(PYTEST_ARGS)
 
-# Which transport is chosen is not asked there.
+# Which transport is chosen is not asked there. SECURE=1 runs this, and `make faults`, with encryption.
+ENCRYPTED = $(if $(SECURE),PYCOLL_SECURE=1 PYCOLL_SECRET=of-the-tests-alone)
 tcp-test: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test ## collectives, codecs, optimizers, torch's backend and systems, with TCP between all ranks
-	PYCOLL_TEST_OVER=tcp $(call PYTEST,.venv) $(PYTEST_ARGS) -k "test_collectives or test_compressed or test_optim or \
+	$(ENCRYPTED) PYCOLL_TEST_OVER=tcp $(call PYTEST,.venv) $(PYTEST_ARGS) -k "test_collectives or test_compressed or test_optim or \
 	  test_torch_backend or test_torch_group or test_torch_training or test_sharded or test_local or test_federated or \
 	  test_gossip or test_parameter_server or test_server or test_pool or test_mapreduce or test_failures"
 
@@ -123,7 +124,7 @@ comma := ,
 
 # All of the core is compiled, and its arithmetic is run. qemu-user keeps the host's memory order, so tests of threads and
 # shared memory would show nothing new.
-ARM_TESTS := test_reduce test_quantize test_topk test_codec test_sparse_codecs test_same_bytes
+ARM_TESTS := test_reduce test_quantize test_topk test_tiles test_codec test_sparse_codecs test_same_bytes
 ARM_MISSING := $(strip $(foreach tool,aarch64-linux-gnu-g++ qemu-aarch64,$(if $(shell command -v $(tool)),,$(tool))))
 arm-test: $(if $(ARM_MISSING),,$(OPENMPI)/setup) | build ## kernels and codecs for 64-bit Arm, cross-compiled and run by qemu-user
 ifeq ($(ARM_MISSING),)
@@ -155,6 +156,9 @@ bench-codec: $(OPENMPI)/build $(OPENMPI)/demo ## codecs beside memory bandwidth 
 bench-accuracy: $(OPENMPI)/build $(OPENMPI)/demo ## seconds to 97 % test accuracy over slow links, beside DDP on Gloo; root, an hour
 	mkdir -p out
 	.venv/bin/python bench/time_to_accuracy.py --json out/accuracy.json --plot out/accuracy.png
+
+bench-language: $(OPENMPI)/build $(OPENMPI)/demo ## a small GPT's loss against bytes and seconds, beside DDP on Gloo; root, an hour
+	.venv/bin/python bench/language_model.py --json out/language-model.json --plots out
 
 bench-hosts: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/build ## allreduce between hosts beside Open MPI and MPICH; root
 	mkdir -p out
@@ -191,9 +195,13 @@ gpu-package: ## the same for a machine without a network: out/pycoll-gpu.tar.xz;
 model-check: ## how ranks agree on who goes on, by Spin
 	tools/model_check.sh
 
+SIMGRID_PYTHON ?= /usr/bin/python3
+simgrid: $(OPENMPI)/build ## the predictions of pycoll advise beside SimGrid at 1,024 ranks; needs Debian's python3-simgrid
+	.venv/bin/python bench/predictions_simgrid.py --python "$(SIMGRID_PYTHON)" --json out/predictions-simgrid.json
+
 FAULTS ?= --transport shm network
 faults: $(OPENMPI)/build $(OPENMPI)/test ## a thousand faults in ranks and 200 between hosts, drawn by a seed; FAULTS="--help" says what it takes
-	cd tests && OMP_NUM_THREADS=1 ../.venv/bin/python -m faults $(FAULTS)
+	cd tests && $(ENCRYPTED) OMP_NUM_THREADS=1 ../.venv/bin/python -m faults $(FAULTS)
 
 wheel-test: build/core site ## a newcomer installs a wheel in a fresh environment, and follows README and the first tutorial
 	rm -rf build/wheel

@@ -1,11 +1,13 @@
-"""Measures the kernels of the dense codecs on one thread against the memory bandwidth of that thread.
+"""Measures the kernels of the dense codecs and of TileTopK on one thread against the memory bandwidth of that thread.
 
     python bench/codec.py --elements 10M,100M --pages huge --json out.json
+    python bench/codec.py --elements 10M --codecs int2,tiles
 
 Builds and runs bench/native/codec_blocks.cc. Columns:
-    codec, direction, elements    what is measured; blocks of 256 elements
-    ms          median of the rounds
-    GB/s        bytes that must move (4 an element read, 1.016 written by int8, ...) / time
+    codec, direction, elements    what is measured; blocks of 256 elements, of int2 128; tiles of 4096 in 2 bits
+    ms          the thread's processor time, median of the rounds
+    GB/s        bytes that must move (4 an element read, 1.016 written by int8, ...) / time; adding
+                a sparse payload moves only the cache lines that have an entry
     reference   GB/s of a plain loop that moves the same mix of bytes, in turn with it in the same run
     percent     GB/s / reference
 
@@ -80,6 +82,7 @@ def main() -> None:
     parser.add_argument("--elements", type=elements_of, default=[10**7, 10**8], help="for example 10M,100M")
     parser.add_argument("--pages", choices=("huge", "plain"), default="huge", help="huge: 2 MiB, by madvise")
     parser.add_argument("--rounds", type=int, default=9)
+    parser.add_argument("--codecs", type=lambda text: text.split(","), default=[], help="starts of names: int2,tiles")
     parser.add_argument("--json", metavar="FILE")
     arguments = parser.parse_args()
 
@@ -103,7 +106,7 @@ def main() -> None:
     )
     results, torch_results = [], []
     for count in arguments.elements:
-        command = [str(program), str(count), arguments.pages, str(arguments.rounds)]
+        command = [str(program), str(count), arguments.pages, str(arguments.rounds), *arguments.codecs]
         lines = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, timeout=600).stdout.splitlines()
         for r in map(json.loads, lines):
             results.append(r)
@@ -111,7 +114,7 @@ def main() -> None:
                 f"{r['codec']:10} {r['direction']:{DIRECTIONS_WIDTH}} {r['elements']:>10} {r['ms']:9.2f} "
                 f"{r['gbs']:7.2f} {r['reference_gbs']:9.2f} {r['percent']:7.1f}"
             )
-        if row := beside_torch(count, arguments.rounds):
+        if not arguments.codecs and (row := beside_torch(count, arguments.rounds)):
             torch_results.append(row)
             ours, theirs = row["pycoll_ms"], row["torch_ms"]
             print(

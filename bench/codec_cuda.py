@@ -85,7 +85,7 @@ class Bench:
             payload = core.most_bytes(count) / count
             sparse = name.startswith(("near top-k", "random k"))
             reads = RATIO if name == "random k" else 1  # elements that must be looked at
-            adds = RATIO if sparse else 1
+            adds = RATIO if sparse or name == "tiles" else 1
             # Entries on their way to a sparse payload, which is read again for its checksum.
             detour = (16 if name == "random k" else 32) * RATIO + payload if sparse else 0
             encode, needed = partial(cuda.encode, core, self.x, wires[0]), 4 * reads + payload
@@ -126,17 +126,19 @@ class Bench:
 
 def codecs() -> dict[str, Any]:
     """By the names of the rows."""
-    from pycoll import Cast, Chain, Fp8, Int4, Int8, RandomK, Sign, TopK
+    from pycoll import Cast, Chain, Fp8, Int2, Int4, Int8, RandomK, Sign, TileTopK, TopK
 
     return {
         "bf16": Cast(),
         "int8": Int8(BLOCK),
         "int4": Int4(BLOCK),
+        "int2": Int2(BLOCK),
         "e4m3": Fp8("e4m3", BLOCK),
         "e5m2": Fp8("e5m2", BLOCK),
         "sign": Sign(BLOCK),
         "near top-k": TopK(RATIO),
         "near top-k int8": Chain(TopK(RATIO), Int8()),
+        "tiles": TileTopK(RATIO),
         "random k": RandomK(RATIO),
     }
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from . import _core, codec, deprecated, trace
 from ._build_info import VERSION as __version__
 from ._core import Work
-from .codec import Cast, Chain, Fp8, Identity, Int4, Int8, RandomK, SharedScale, Sign, TopK
+from .codec import Cast, Chain, Fp8, Identity, Int2, Int4, Int8, RandomK, SharedScale, Sign, TileTopK, TopK
 from .codec.feedback import Feedback
 from .codec.powersgd import PowerSGD
 from .codec.schedule import Warmup
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from .elastic.handover import Handover
     from .elastic.slowness import SlownessWatch
     from .elastic.snapshot import Snapshot
-    from .optim import Compression, DiLoCo, DistributedOptimizer, LocalSGD, ShardedOptimizer
+    from .optim import Compression, DiLoCo, DistributedOptimizer, LocalSGD, ShardedOptimizer, SparseLoCo
     from .parameter_server import ParameterServer, PSOptimizer
     from .pool import TaskPool
 
@@ -61,11 +61,13 @@ _LATER = {
     "ShardedOptimizer": "optim",
     "SlownessWatch": "elastic.slowness",
     "Snapshot": "elastic.snapshot",
+    "SparseLoCo": "optim",
     "TaskPool": "pool",
     "launch": "cli.run.function",
 }
 _MODULES = ("data", "federated", "gossip", "loopback", "mapreduce", "torch")
-_PACKAGES = ("optim", "parameter_server", "pool")  # Attributes too, whatever has been imported before.
+# Attributes too, whatever has been imported before. dir() leaves them out, so that help() imports none of them.
+_PACKAGES = ("optim", "parameter_server", "pool", "transformers")
 
 deprecated.serve_moved_modules()
 
@@ -96,6 +98,7 @@ __all__ = [
     "Fp8",
     "Handover",
     "Identity",
+    "Int2",
     "Int4",
     "Int8",
     "InvalidArgument",
@@ -112,8 +115,10 @@ __all__ = [
     "Sign",
     "SlownessWatch",
     "Snapshot",
+    "SparseLoCo",
     "TaskPool",
     "Timeout",
+    "TileTopK",
     "TopK",
     "TransportError",
     "Warmup",

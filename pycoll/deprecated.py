@@ -51,20 +51,27 @@ ABBREVIATED = {
         "--env": ("--e",),
         "--hosts": ("--ho", "--hos", "--host"),
         "--launcher": ("--l",),
+        "--ssh": ("--s",),
         "--timeout": ("--ti", "--tim", "--time"),
         "--verbose": ("--v", "--ve", "--ver"),
     },
+    "advise": {"--parameters": ("--p",), "--ranks": ("--r", "--ra", "--ran", "--rank")},
     "doctor": {"--help": ("--h",), "--hosts": ("--ho", "--hos", "--host")},
 }
 
 
 def warn_of(who: str, old: str, new: str) -> None:
     """Warns at the first line outside pycoll, since Python shows a DeprecationWarning only for the user's own code."""
+    warnings.warn(f"{who}: {old} is deprecated; use {new}", DeprecationWarning, level_of_program())
+
+
+def level_of_program() -> int:
+    """For a warning of the caller's: the stacklevel of the first line outside pycoll."""
     level = 1
-    frame: FrameType | None = sys._getframe()
+    frame: FrameType | None = sys._getframe(1)
     while frame and frame.f_globals.get("__name__", "").partition(".")[0] == "pycoll":
         level, frame = level + 1, frame.f_back
-    warnings.warn(f"{who}: {old} is deprecated; use {new}", DeprecationWarning, level)
+    return level
 
 
 # ---- Modules

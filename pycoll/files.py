@@ -1,15 +1,18 @@
-"""Reads text and JSON files as editors and other programs save them, within limits on size, expansion and nesting."""
+"""Reads text and JSON files as editors and other programs save them, within limits, and replaces files as a whole."""
 
 from __future__ import annotations
 
 import codecs
+import errno
 import gzip
 import itertools
 import json
 import os
 import re
+import secrets
 import zlib
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -93,6 +96,21 @@ def read_json(operation: str, path: str | os.PathLike[str], *, limit: int = MOST
         return parse_json(text)
     except (OSError, ValueError, MemoryError) as error:
         raise _refusal(operation, path, error, rank) from (error if isinstance(error, OSError) else None)
+
+
+@contextmanager
+def replacing(path: Path) -> Iterator[Path]:
+    """Where to write what takes the file's place at the block's end. Raises OSError, also for a device or a pipe."""
+    path = path.resolve()
+    if path.exists() and not path.is_file():
+        raise OSError(errno.EINVAL, "Not a regular file", str(path))
+    path.parent.mkdir(parents=True, exist_ok=True)
+    draft = path.with_name(f".{secrets.token_hex(8)}.draft")
+    try:
+        yield draft
+        draft.replace(path)
+    finally:
+        draft.unlink(missing_ok=True)
 
 
 def parse_json(text: str, depth: int = MOST_DEPTH) -> Any:

@@ -13,6 +13,9 @@ from .errors import TransportError
 
 T = TypeVar("T")
 
+#: The system does not say which of them has refused a thread.
+THREAD_LIMITS = "wanted a higher `ulimit -u`, pids.max of the cgroup, or `ulimit -v`"
+
 
 def start_thread(who: str, work: Callable[[], object]) -> threading.Thread:
     """A thread that runs `work`, named `who`. A daemon: a program that ends with an exception does not wait for it.
@@ -33,7 +36,7 @@ def start_thread(who: str, work: Callable[[], object]) -> threading.Thread:
     try:
         thread.start()
     except RuntimeError as error:
-        raise TransportError(f"{who} could not start its thread: {error}") from error
+        raise TransportError(f"{who} could not start its thread: {error}; {THREAD_LIMITS}") from error
     return thread
 
 

@@ -4,7 +4,7 @@ import struct
 
 import numpy as np
 
-from pycoll.codec import Cast, Chain, Fp8, Identity, Int4, Int8, RandomK, Sign, TopK
+from pycoll.codec import Cast, Chain, Fp8, Identity, Int2, Int4, Int8, RandomK, Sign, TileTopK, TopK
 
 F = np.float32
 HEADER = struct.Struct("<IBBBBQQII")  # magic, version, codec, format, reserved, count, bytes, parameter, check
@@ -33,9 +33,16 @@ SPARSE = {
     "topk-int4": (TopK(0.05, values="int4"), 4),
 }
 RANDOM = {"randomk": RandomK(0.05, seed=9), "randomk-k": RandomK(k=7)}
-CODECS = {name: row[0] for name, row in DENSE.items()} | {name: row[0] for name, row in SPARSE.items()} | RANDOM
+TILED = {
+    "int2": (Int2(), 8, 2, 128),
+    "tiles": (TileTopK(0.03), 9, 2, 4096 << 16 | 123),
+    "tiles-bitmap-int4": (TileTopK(k=20, tile=64, values="int4"), 9, 4, 64 << 16 | 20),
+    "tiles-bf16": (TileTopK(0.002, values="bf16"), 9, 16, 4096 << 16 | 8),
+}
+CODECS = {name: row[0] for name, row in (DENSE | SPARSE | TILED).items()} | RANDOM
 # Nothing is rounded away that the residual does not hold to the bit.
 EXACT = ["identity", "bf16", "fp16", "topk-exact", "topk-near", "topk-k", "topk-bf16", "topk-fp16", *RANDOM]
+EXACT += ["tiles-bf16"]
 
 
 def normal(count, seed=0):

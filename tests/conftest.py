@@ -20,6 +20,8 @@ os.environ.pop("PYTHONUNBUFFERED", None)
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 # Ranks are forked from this process, and a fork lacks the threads that OpenMP would have made here.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+# Pretrained models stay in the user's cache, which moves next, so that they are downloaded once.
+os.environ.setdefault("HF_HOME", str(Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "huggingface"))
 # Ranks fail all the time here: their flight records are not to push the user's own out.
 os.environ["XDG_CACHE_HOME"] = str(Path(__file__).parents[1] / "build" / "cache")
 # Processes that tests start are spared the imports of pycoll and torch, or a part of them.

@@ -23,7 +23,7 @@ import time
 import traceback
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +34,7 @@ import pycoll
 from pycoll.bootstrap.group import make_group
 from pycoll.bootstrap.rendezvous import Rendezvous
 from pycoll.comm import world
+from pycoll.environment.job_key import is_secure, job_key
 from pycoll.environment.settings import Settings
 
 LAUNCHERS = ("shm", "mpi", "torchrun", "python")
@@ -224,10 +225,12 @@ class FileRendezvous(Rendezvous):
         draft.rename(self._folder / f"{self._round}.{self.rank}")
         files = [self._folder / f"{self._round}.{rank}" for rank in range(self.size)]
         deadline = time.monotonic() + self._timeout
-        while not all(file.exists() for file in files):
-            if time.monotonic() > deadline:
-                raise TimeoutError(f"rank {self.rank}: not all ranks came to round {self._round}")
-            time.sleep(0.002)
+        pause = 0.002 * max(1, self.size // 8) ** 2  # Many ranks that poll often keep the last ones from coming.
+        for file in files:
+            while not file.exists():
+                if time.monotonic() > deadline:
+                    raise TimeoutError(f"rank {self.rank}: not all ranks came to round {self._round}")
+                time.sleep(pause)
         return [file.read_bytes() for file in files]
 
 
@@ -302,7 +305,8 @@ def _fork(folder: Path, rank: int, size: int, body: Callable[[pycoll.Communicato
         os.dup2(output, 2)
         sys.stdout = os.fdopen(1, "w", buffering=1)
         sys.stderr = os.fdopen(2, "w", buffering=1)
-        comm = pycoll.Communicator(make_group(FileRendezvous(folder, rank, size, 30), settings))
+        settings = replace(settings, key=job_key()) if is_secure() else settings
+        comm = pycoll.Communicator(make_group(FileRendezvous(folder, rank, size, max(30, 2 * size)), settings))
         world._world = comm
         with comm:
             body(comm)

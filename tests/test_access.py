@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 from launch import run_forked
 from support.namespaces import LAUNCHER, Hosts, missing
+from support.ports import listening
 from support.survivors import well
 from waiting import Flags, until
 
@@ -27,23 +28,6 @@ from pycoll.key import Key, split_address
 WORKER = str(Path(__file__).parent / "workers" / "listening.py")
 PAGE = (Path(__file__).parents[1] / "docs" / "security.md").read_text()
 RUN = [sys.executable, "-m", "pycoll.cli", "run", "--quiet"]
-
-
-def listening(pid):
-    """The TCP and UDP ports at which the process listens, and the names of its Unix sockets that do."""
-    inodes = set()
-    for entry in Path(f"/proc/{pid}/fd").iterdir():
-        with suppress(OSError):
-            inodes |= set(re.findall(r"socket:\[(\d+)\]", os.readlink(entry)))
-    found = {"tcp": set(), "udp": set(), "unix": set()}
-    for table in filter(Path.exists, (Path("/proc/net", name) for name in ("tcp", "tcp6", "udp", "udp6"))):
-        for row in map(str.split, table.read_text().splitlines()[1:]):
-            if row[9] in inodes and row[3] == ("0A" if table.name.startswith("tcp") else "07"):
-                found[table.name[:3]].add(int(row[1].rpartition(":")[2], 16))
-    for row in map(str.split, Path("/proc/net/unix").read_text(errors="replace").splitlines()[1:]):
-        if row[6] in inodes and len(row) > 7:
-            found["unix"].add(row[7])
-    return found
 
 
 @contextmanager

@@ -143,3 +143,31 @@ def test_mapreduce_gives_up(tmp_path: Path, where: str) -> None:
             mapreduce.run(source, mapreduce.Words(), "sum", output=output, on_failure="continue")
 
     well(run_forked(2, body, 60), set())
+
+
+@pytest.mark.parametrize("line", ["b", "c"], ids=["in a split", "in the last record"])
+def test_mapreduce_maps_anew_what_a_watchdog_has_cut_short(tmp_path: Path, line: str) -> None:
+    for name in "01":
+        (tmp_path / f"{name}.txt").write_text("a\nb\nc\n")
+
+    def body(comm: pycoll.Communicator) -> None:
+        allreduce, reached, meetings = pycoll.Communicator.allreduce, threading.Event(), itertools.count()
+
+        def late(self: pycoll.Communicator, x: Any, *given: Any, **named: Any) -> Any:
+            if "watchdog" in threading.current_thread().name and x.size == 3 and next(meetings) < 3:
+                assert reached.wait(30)
+                raise pycoll.Timeout("allreduce: too late")
+            return allreduce(self, x, *given, **named)
+
+        def count(record: str) -> list[tuple[str, int]]:
+            if record == line and not reached.is_set():
+                reached.set()
+                next(thread for thread in threading.enumerate() if "watchdog" in thread.name).join(30)
+            return [(record, 1)]
+
+        pycoll.Communicator.allreduce = late
+        mine = dict(mapreduce.run(mapreduce.text(f"{tmp_path}/*.txt"), count, "sum", on_failure="continue"))
+        assert reached.is_set()
+        assert sorted(pair for its in comm.allgather_object(mine) for pair in its.items()) == [(w, 2) for w in "abc"]
+
+    well(run_forked(2, body, 60), set())

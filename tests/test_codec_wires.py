@@ -4,7 +4,7 @@ import struct
 
 import numpy as np
 import pytest
-from codec_table import CODECS, DENSE, HEADER, MAGIC, SPARSE, F, normal, same_bits
+from codec_table import CODECS, DENSE, HEADER, MAGIC, SPARSE, TILED, F, normal, same_bits
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -26,6 +26,8 @@ def test_header(name):
         code_bits = {0: 32, 1: 16, 2: 16, 3: 8, 4: 4, 5: 8, 6: 8, 7: 1}[format]
         scale_bytes = -(-4 * -(-count // block) // 16) * 16 if parameter else 0
         assert payload == scale_bytes + -(-count * code_bits // 8)
+    elif name in TILED:
+        assert (codec, format, parameter) == TILED[name][1:]
     elif name in SPARSE:
         assert (codec, format) == (6, SPARSE[name][1])
         first, second = struct.unpack_from("<II", wire, HEADER.size)

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import time
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -64,6 +65,14 @@ def test_summary():
 
 
 @pytest.mark.parametrize("launcher", LAUNCHERS)
+def test_ranks_that_crash_show_their_python_stack(launcher):
+    program = "import os, pycoll\ndef crash(): os.kill(os.getpid(), 11)\npycoll.init().barrier(); crash()"
+    done = run("--launcher", launcher, "-n", "2", "sh", "-c", 'ulimit -c 0; exec "$0" -c "$1"', sys.executable, program)
+    assert done.returncode == 139 and " in crash\n" in done.stderr, done
+    assert summary(dict.fromkeys([0, 1], "was ended by SIGSEGV")) == ["ranks 0-1: were ended by SIGSEGV"]
+
+
+@pytest.mark.parametrize("launcher", LAUNCHERS)
 def test_what_all_ranks_raise_is_said_once(launcher):
     program = "import numpy, pycoll; comm = pycoll.init(); comm.allreduce(numpy.ones(1 + comm.rank // 2))"
     done = run("--launcher", launcher, "-n", "3", sys.executable, "-c", program)
@@ -88,6 +97,27 @@ def test_what_the_doctor_says_helps(setting, wrong):
     code, (fix,) = doctor(":")
     assert code == ("pycoll run" in wrong) and fix
     assert doctor(fix) == (0, {""})
+
+
+def test_the_doctor_does_not_miss_an_mpi(monkeypatch):
+    monkeypatch.setattr(check_mpi, "find_mpirun", lambda: None)
+    assert [(check.status, check.fix) for check in check_mpi.everything()] == [("ok", "")]
+
+
+@pytest.mark.parametrize(
+    ("origin", "options", "source"),
+    [
+        ({"url": "file:///src", "vcs_info": {"vcs": "git", "commit_id": "abc"}}, [], "git+file:///src@abc"),
+        ({"url": "file:///p.tar.gz", "archive_info": {}}, ["-v"], "-v file:///p.tar.gz"),
+        ({"url": "file:///p.whl", "archive_info": {}}, [], "file:///p.whl"),
+        ({"url": "file:///p.whl", "archive_info": {}}, ["-v"], "-v .  # in a checkout of pycoll"),
+        ({}, [], ".  # in a checkout of pycoll"),
+    ],
+)
+def test_the_doctor_installs_from_where_pycoll_came_and_never_by_name(origin, options, source, monkeypatch):
+    found = SimpleNamespace(read_text=lambda _: json.dumps(origin))
+    monkeypatch.setattr(check_software.importlib.metadata, "distribution", lambda _: found)
+    assert check_software.reinstall(*options).endswith(f"--no-cache-dir {source}")
 
 
 def test_the_doctor_knows_arm(monkeypatch):

@@ -1,4 +1,4 @@
-"""Allreduce with a codec, over real ranks and over nodes of several ranks: see workers/compressed.py."""
+"""Collectives with a codec, over real ranks and over nodes of several ranks: see workers/compressed*.py."""
 
 import pytest
 from launch import Start, over_ranks
@@ -12,4 +12,13 @@ pytest.importorskip("torch")
     Start("mpi", 4, "compressed", RANKS_PER_NODE="2"),
 )
 def test_compressed_allreduce(start, case):
+    start.check(case)
+
+
+@over_ranks(
+    Start("fork", 1, "compressed_chunks"),
+    Start("fork", 3, "compressed_chunks"),
+    Start("mpi", 4, "compressed_chunks", RANKS_PER_NODE="2"),
+)
+def test_compressed_chunks(start, case):
     start.check(case)

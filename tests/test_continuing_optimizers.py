@@ -147,13 +147,13 @@ def with_other(comm: pycoll.Communicator, kind: Any, **options: Any) -> Training
 LOCAL: list[dict[str, Any]] = [{}, {"codec": pycoll.Int8()}, {"fragments": 2, "delay": 2}]
 
 
-@pytest.mark.parametrize("how", range(len(LOCAL)))
-def test_local(how: int) -> None:
+@pytest.mark.parametrize(("kind", "how"), [*(("DiLoCo", how) for how in range(len(LOCAL))), ("SparseLoCo", 2)])
+def test_local(kind: str, how: int) -> None:
     """Those that are left have the same parameters after the next agreement."""
 
     def body(comm: pycoll.Communicator) -> None:
         changes: list[list[int]] = []
-        training = with_other(comm, pycoll.DiLoCo, sync_every=4, on_members=changes.append, **LOCAL[how])
+        training = with_other(comm, getattr(pycoll, kind), sync_every=4, on_members=changes.append, **LOCAL[how])
         training.optimizer.synchronize()
         assert changes == [[0, 2]]
         print(training.hash())

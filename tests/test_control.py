@@ -144,9 +144,8 @@ def test_the_table_is_documented():
     page = (Path(__file__).parents[1] / "docs" / "wire.md").read_text()
     for service, requests in REQUESTS.items():
         for name, request in requests.items():
-            assert (
-                f"| {service} | `{name}` | {request.body or '–'} | {request.most_bytes:,} | {request.reply} |" in page
-            )
+            row = service, f"`{name}`", request.body or "–", f"{request.most_bytes:,}", request.reply
+            assert f"| {' | '.join(row)} | {', '.join(request.actions)} |" in page
 
 
 @pytest.mark.parametrize("said", [b"", b"pyc", b"\xff" * 200], ids=["idle", "slow", "garbage"])

@@ -34,6 +34,8 @@ CODECS = {
     "topk-int8": Chain(TopK(0.05), Int8()),
     "topk-int4": TopK(0.05, values="int4"),
     "randomk": RandomK(0.05, seed=9),
+    "int2": pycoll.Int2(1024),
+    "tiles": pycoll.TileTopK(0.03),
 }
 
 

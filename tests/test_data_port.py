@@ -5,6 +5,7 @@ import inspect
 import os
 import resource
 import socket
+import ssl
 import struct
 import sys
 import time
@@ -15,12 +16,14 @@ import numpy as np
 import pytest
 from launch import FileRendezvous, run_forked
 from support.namespaces import LAUNCHER, Hosts, missing
+from support.secure_jobs import parties
 
 import pycoll
 from pycoll import _core
 from pycoll.bootstrap.group import make_group
 from pycoll.environment.settings import Settings
 from pycoll.key import Key
+from pycoll.security.rank_guard import Sources, guard_of_caller
 
 KEY = bytes(range(32))
 NOTES, HEARTBEAT, ANSWER = 0, 1, 2
@@ -148,3 +151,27 @@ def test_a_job_goes_on_under_a_flood():
 
     outcomes = run_forked(2, body, transport="tcp")
     assert [(outcome.code, outcome.output) for outcome in outcomes] == [(0, "")] * 2
+
+
+def test_with_tls_the_links_key_makes_nobody_another_partys_rank(tmp_path):
+    parties(tmp_path, alice="member", bob="member", carol="member")
+    guard = guard_of_caller("test", Sources(folder=tmp_path / "alice"))
+    link = _core.TcpLink(KEY, 0, 3, (30, 30), ["127.0.0.1"], guard.context)
+
+    def answer_to(party, serial):
+        context = ssl.create_default_context(cafile=tmp_path / "ca/ca.pem")
+        context.load_cert_chain(tmp_path / party / "cert.pem", tmp_path / party / "key.pem")
+        plain = socket.create_connection(("127.0.0.1", link.port), 30)
+        with context.wrap_socket(plain, server_hostname="pycoll") as connection:
+            connection.sendall(hello(NOTES, serial))
+            return connection.recv(72)
+
+    assert answer_to("bob", 1) == hello(ANSWER, 1, sender=0, receiver=1)
+    assert answer_to("carol", 2) == b"" and [each[1] for each in link.take_refusals()] == ["no rank"]
+    assert answer_to("bob", 2) == hello(ANSWER, 2, sender=0, receiver=1)
+    with socket.socket(type=socket.SOCK_DGRAM) as sender:
+        for key in (KEY, bytes(32)):
+            sender.sendto(hello(HEARTBEAT, 1, key=key), ("127.0.0.1", link.port))
+    eventually(lambda: link.refused == 3)
+    link.expel(1)
+    assert answer_to("bob", 3) == b""

@@ -1,4 +1,4 @@
-"""Allreduces with a codec on a CUDA device's arrays: the host's bits, in the result and in the residuals."""
+"""Collectives with a codec on a CUDA device's arrays: the host's bits, in the result and in the residuals."""
 
 import numpy as np
 import pytest
@@ -31,6 +31,9 @@ CODECS = {
     "sign": Sign(),
     "topk": TopK(0.05),
     "topk-exact-int8": Chain(TopK(0.05, exact=True), Int8()),
+    "int2": pycoll.Int2(),
+    "tiles": pycoll.TileTopK(0.03),
+    "tiles-through-owners": pycoll.TileTopK(1.0, values="fp32"),
     "randomk": RandomK(0.05, seed=9),
     "shared-8": SharedScale(8),
     "shared-16": SharedScale(16, block=100),
@@ -72,6 +75,28 @@ def test_the_bits_are_those_of_the_host(name):
         assert same_bits(reduced(codec, count, lambda x: DeviceArray(x, stream=Stream())), wanted)
     assert same_bits(reduced(codec, count, DeviceArray, wait=False), wanted)
     assert same_bits(reduced(codec, count, DeviceArray, on_host=True), wanted)
+
+
+@pytest.mark.parametrize("name", ["int8-stochastic", "int4", "topk", "randomk"])
+def test_chunks_have_the_bits_of_the_host(name):
+    from cuda_stand_in.arrays import DeviceArray
+
+    def results(place, counts, dtype):
+        def use(comm):
+            residuals = [place(np.zeros(count, np.float32)) for count in (sum(counts), counts[comm.rank])]
+            x, own, out = (
+                place(normal(comm.rank, n).astype(dtype)) for n in (sum(counts), counts[comm.rank], sum(counts))
+            )
+            scattered, gathered = ({"codec": CODECS[name], "feedback": Feedback(residual=each)} for each in residuals)
+            for _ in range(2):
+                comm.reduce_scatter(x, own, "avg", counts=counts, **scattered)
+                comm.allgather(own, out, counts=counts, wait=False, **gathered).wait()
+            return [(each.get() if hasattr(each, "get") else each).astype(np.float32) for each in (out, *residuals)]
+
+        return loopback.run(2, use, timeout=60)
+
+    for case in (([1001, 3000], np.float32), ([0, 300], np.float16)):
+        assert same_bits(results(DeviceArray, *case), results(np.array, *case))
 
 
 def test_a_residual_on_a_device_is_not_for_arrays_of_the_host():

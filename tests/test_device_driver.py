@@ -125,7 +125,8 @@ def test_a_lost_context_does_not_abort_the_process(algo, end):
         shared = group.empty(100, np.float32, device=f"cuda:{comm.rank}")
         comm.barrier()
         runtime.configure(fail="kernel:1")
-        with pytest.raises((pycoll.DeviceError, pycoll.TransportError), match="context is lost"):
+        # A rank that finds the loss before its next call has begun tells nobody, and the other one sees it leave.
+        with pytest.raises(pycoll.Error, match=r"context is lost|left \(its communicator was closed"):
             while True:
                 group.allreduce(x, algo="direct")
         del shared

@@ -12,7 +12,7 @@ from support.survivors import well
 from waiting import Flags
 
 import pycoll
-from pycoll.bootstrap import group
+from pycoll.bootstrap import group, tcp_link
 from pycoll.environment.settings import Settings
 from pycoll.membership import backoff, join, join_client
 from pycoll.membership.backoff import Backoff, Candidate, choose
@@ -83,3 +83,27 @@ def test_a_newcomer_that_hangs_in_the_meeting(where: str) -> None:
         comm.barrier()
 
     well(run_forked(4, body, 90, 1000, transport="tcp"), set())
+
+
+def test_only_a_group_that_is_kept_waits_for_its_last_bytes() -> None:
+    """A member that gives up a new group in an outage would otherwise wait a minute for those that are cut off."""
+
+    def body(comm: pycoll.Communicator) -> None:
+        def meet(*arguments: object, original=join.meet) -> pycoll.Communicator:
+            grown = original(*arguments)
+            at_first.append(grown._roster.tcp_link.lingers)
+            return grown
+
+        at_first: list[bool] = []
+        join.meet, join._MEETING_SECONDS = meet, 30
+        part = comm.split(0 if comm.rank < 2 else None)
+        address = comm.broadcast_object(part.join_address if part else None)
+        if part is None:
+            tcp_link.forget_links()  # A true newcomer has none in common with the members.
+            part = join.join(Settings(60, transport="tcp", join=(address,)), pycoll.Communicator)
+        while part.size == 2:
+            part = part.grow()
+        assert at_first == [False] and part._roster.tcp_link.lingers and comm._roster.tcp_link.lingers
+        comm.barrier()
+
+    well(run_forked(3, body, 90, 60, transport="tcp"), set())

@@ -171,8 +171,8 @@ def test_the_example_learns_digits(monkeypatch):
     assert run.accuracy >= 0.93
 
 
-def test_codec():
-    codec = pycoll.TopK(0.1)
+@pytest.mark.parametrize("codec", [pycoll.TopK(0.1), pycoll.TileTopK(0.1)], ids=repr)
+def test_codec(codec):
     reports, parameters = run(federated.Method(codec=codec), rounds=3, clients=lambda: Sines(dtype=np.float32))
     want, residuals = np.zeros(3000), np.zeros((10, 3000), np.float32)
     for round in range(3):

@@ -142,6 +142,14 @@ def test_consensus_at_the_rate_of_the_spectral_gap():
         assert np.allclose(np.mean([result[0][i][1] for result in results], axis=0), mean, atol=1e-14)
 
 
+@pytest.mark.parametrize(("codec", "steps"), [(pycoll.Int2(), 20), (pycoll.TileTopK(0.3), 30)], ids=repr)
+def test_choco_with_two_bits_converges(codec, steps):
+    found = loopback.run(4, partial(distances, topology=Ring(), steps=steps, every=steps, codec=codec), timeout=60)[0][
+        0
+    ]
+    assert found[1] < found[0] / 50
+
+
 def test_choco_with_one_percent_converges():
     codec = pycoll.TopK(0.01)
     results = loopback.run(16, partial(distances, topology=Torus(), steps=210, every=70, codec=codec), timeout=60)

@@ -2,15 +2,17 @@
 
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import numpy as np
 import pytest
-from launch import command_for, mpi_kind
+from launch import command_for, mpi_kind, run_forked
 from support.namespaces import Forks, Hosts, missing
 from waiting import DEADLINE
 
 import pycoll
+from pycoll.comm import lifetime
 
 pytestmark = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
 BENCH = Path(__file__).parent.parent / "bench" / "last_calls.py"
@@ -65,3 +67,24 @@ def test_a_farewell_in_shared_memory_does_not_overtake_mpi():
         hosts.slow_loopback(0, "500kbit")
         done = hosts.run(hosts.on(0, [*command_for("mpi", 2), str(LAST_SEND)]), 2 * DEADLINE, over_loopback)
     assert done.returncode == 0, done.stderr
+
+
+def test_at_exit_operations_get_their_time_while_data_move():
+    """The messages take longer together than operations get while nothing moves. The last receive is never served."""
+
+    def body(comm):
+        lifetime._LAST_SECONDS = 3
+        arrays = np.zeros((13, 100))
+        if comm.rank == 1:
+            for number in range(12):
+                time.sleep(0.35)
+                comm.send(arrays[number] + 1, 0)
+            with pytest.raises(pycoll.PeerFailed, match="left"):
+                comm.recv(arrays[0], 0)
+            return
+        works = [comm.recv(array, 1, wait=False) for array in arrays]
+        lifetime.close_all(None)
+        assert arrays[:12].all() and len(works) == 13
+
+    outcomes = run_forked(2, body, 90, 60, transport="tcp")
+    assert [outcome.code for outcome in outcomes] == [0, 0], [outcome.output for outcome in outcomes]

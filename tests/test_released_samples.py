@@ -71,10 +71,10 @@ def resume(comm, name, saved):
 
 
 @pytest.mark.parametrize("name", workloads.OPTIMIZERS)
-@each_release("distributed.pt")
-def test_an_optimizer_goes_on(sample, name):
-    saved = load(sample.with_name(f"{name}.pt"))
-    loopback.run(2, lambda comm: resume(comm, name, saved))
+def test_an_optimizer_goes_on(name):
+    samples = [load(folder / f"{name}.pt") for folder in folders_with(f"{name}.pt")]
+    assert len(samples) >= (1 if name == "sparseloco" else 2)
+    loopback.run(2, lambda comm: [resume(comm, name, saved) for saved in samples])
 
 
 @each_release("hook.pt")
@@ -92,6 +92,25 @@ def test_a_checkpoint_that_is_not_whole_is_found():
         rank["state"]["state"][0]["momentum_buffer"] *= 1.01
     with pytest.raises(AssertionError, match="Not equal to tolerance"):
         loopback.run(2, lambda comm: resume(comm, "distributed-topk", saved))
+
+
+@each_release("encrypted")
+def test_encrypted_files_open(sample):
+    def body(comm):
+        model = torch.nn.ParameterList([torch.zeros(64)])
+        snapshot = workloads.encrypted_snapshot(model, comm, sample)
+        assert snapshot.load() == len(BEFORE)
+        snapshot.close()
+        assert_close(model[0].detach(), workloads.numbers(64, comm.rank))
+        unbroken = workloads.federation(comm)
+        unbroken.run(len(BEFORE) + len(AFTER))
+        for suffix, key in (("", workloads.KEY), (".npz", None)):
+            federation = workloads.federation(comm)
+            assert federation.load(sample / f"federation-{comm.rank}{suffix}", encrypt=key) == len(BEFORE)
+            federation.run(len(AFTER))
+            assert_close(federation.parameters, unbroken.parameters)
+
+    loopback.run(2, body)
 
 
 @each_release("snapshots")

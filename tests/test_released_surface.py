@@ -31,7 +31,7 @@ def test_the_surface_of_today_can_be_stored_and_checked():
 @pytest.mark.parametrize(
     ("part", "released", "said"),
     [
-        ("names", {"pycoll.Int2": None}, "pycoll.Int2 is gone"),
+        ("names", {"pycoll.Int3": None}, "pycoll.Int3 is gone"),
         ("names", {"pycoll.cluster": None}, "pycoll.cluster is gone"),
         ("names", {"pycoll.ParameterServer.speed": None}, "speed is gone"),
         ("names", {"pycoll.Communicator.rank": [["of", PLAIN, None]]}, "cannot be called"),

@@ -131,8 +131,8 @@ def test_a_writer_prunes_meanwhile(tmp_path: Path, monkeypatch: Any, where: str,
 def test_a_newer_snapshot_is_neither_skipped_nor_removed(tmp_path: Path) -> None:
     save(tmp_path, 1, 2)
     manifest = tmp_path / "000002-step-2" / "manifest.json"
-    manifest.write_text(json.dumps({"format": 2}))
-    with pytest.raises(pycoll.InvalidArgument, match=f"{manifest} has version 2"):
+    manifest.write_text(json.dumps({"format": 3}))
+    with pytest.raises(pycoll.InvalidArgument, match=f"{manifest} has version 3"):
         load(tmp_path)
     save(tmp_path, 3, 4, 5)
     assert manifest.exists() and load(tmp_path) == 5

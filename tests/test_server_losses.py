@@ -92,4 +92,4 @@ def test_a_rank_that_is_left_out_between_pushes_raises() -> None:
         with pytest.raises(pycoll.PartitionLost) if comm.rank == 0 else contextlib.nullcontext():
             push(comm)
 
-    well(run_forked(3, body, 30), set())
+    well(run_forked(3, body, 30, heartbeat=0.25), set())

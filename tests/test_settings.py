@@ -21,8 +21,9 @@ def test_what_is_read_is_declared():
     in_core = found("csrc", (".cc", ".h"), r'"(PYCOLL_[A-Z_]+)"')
     in_python = found("pycoll", (".py", ".sh"), r"(?<!cmake\.define\.)\b(PYCOLL_[A-Z_]*[A-Z])\b")
     assert in_core | in_python <= {*NAMES, *FROM_COMMAND}
-    # What nobody reads elsewhere is read in settings.py itself.
-    own = set(re.findall(r'\w\("(PYCOLL_[A-Z_]+[A-Z])"', (ROOT / "pycoll/environment/settings.py").read_text()))
+    # What nobody reads elsewhere is read in settings.py itself, or where the job's key is made.
+    readers = "".join((ROOT / "pycoll/environment" / name).read_text() for name in ("settings.py", "job_key.py"))
+    own = set(re.findall(r'\w\("(PYCOLL_[A-Z_]+[A-Z])"', readers))
     assert {*NAMES, *FROM_COMMAND} == in_core | own | {name for name in in_python if name in FROM_COMMAND}
 
 

@@ -72,6 +72,7 @@ CONSTRUCTORS = {
     "pycoll.LocalSGD": Entry(wrapped(pycoll.LocalSGD), {}, {"fragments": 11}, {"sync_every": 3}),
     "pycoll.PSOptimizer": Entry(wrapped(pycoll.PSOptimizer), {}, {"delay": -1}, {"delay": 1}),
     "pycoll.ParameterServer": Entry(wrapped(pycoll.ParameterServer), {}, {"servers": [9]}, {"mode": "async"}),
+    "pycoll.SparseLoCo": Entry(wrapped(pycoll.SparseLoCo), {}, {"decay": 1.5}, {"orthogonal_gain": None}),
     "pycoll.ShardedOptimizer": Entry(
         wrapped(pycoll.ShardedOptimizer), {}, {"split": "rows"}, {"shard_gradients": True}
     ),

@@ -5,10 +5,12 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from waiting import until
 
 dist = pytest.importorskip("torch.distributed")
 
 from pycoll import MismatchError, Timeout  # noqa: E402
+from pycoll.bootstrap import store_rendezvous  # noqa: E402
 from pycoll.bootstrap.store_rendezvous import StoreRendezvous  # noqa: E402
 
 SIZE = 3
@@ -67,3 +69,51 @@ def test_who_waits_in_vain_may_be_told():
 
     with pytest.raises(MismatchError, match=r"^they come to another group$"):
         StoreRendezvous(dist.HashStore(), 1, 2, 60, look=look).allgather(b"")
+
+
+class Counting:
+    """A store that notes the keys which one rank reads."""
+
+    def __init__(self, store):
+        self.set, self.add, self._store, self.read, self.checked = store.set, store.add, store, [], set()
+
+    def get(self, key):
+        self.read.append(key)
+        return self._store.get(key)
+
+    def check(self, keys):
+        self.checked.update(keys)
+        return self._store.check(keys)
+
+
+def test_many_ranks_read_a_few_keys_each(monkeypatch):
+    monkeypatch.setattr(store_rendezvous, "DEGREE", 3)
+    monkeypatch.setattr(store_rendezvous, "_PATIENCE", 60)  # Naming who is late takes more keys.
+    store, size = dist.HashStore(), 30
+    for word in ("first", "second"):  # The second group finds the hellos of the first.
+        views = [Counting(store) for _ in range(size)]
+
+        def rank_gathers(rank, word=word, views=views):
+            rendezvous = StoreRendezvous(views[rank], rank, size, 60)
+            return [rendezvous.allgather(f"{word} {rank} {i}".encode()) for i in range(2)]
+
+        with ThreadPoolExecutor(size) as threads:
+            gathered = list(threads.map(rank_gathers, range(size)))
+        assert gathered == [[[f"{word} {rank} {i}".encode() for rank in range(size)] for i in range(2)]] * size
+        assert max(len(view.checked) for view in views) <= 16
+        assert max(sum(not key.startswith("hello/") for key in view.read) for view in views) <= 1 + 2 * 4
+
+
+def test_who_is_missing_among_many_is_named_by_those_above_and_below(monkeypatch):
+    monkeypatch.setattr(store_rendezvous, "DEGREE", 2)
+    store = dist.HashStore()
+    ranks = {rank: StoreRendezvous(store, rank, 20, 60) for rank in range(20) if rank != 3}
+    with ThreadPoolExecutor(20) as threads:
+        waiting = [threads.submit(rank.allgather, b"") for rank in ranks.values()]
+        below = (7, 8, 15, 16, 17, 18)
+        store.wait([f"hello/{rank}" for rank in below])
+        until(lambda: ranks[0].session)
+        store.wait([f"{ranks[0].session}/0/subtree/{rank}" for rank in (2, 4)])
+        for rank in (0, *below):
+            ranks[rank]._timeout = 0
+        assert all(str(each.exception()).startswith("init: rank 3 has not come within") for each in waiting)

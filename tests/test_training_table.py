@@ -14,7 +14,8 @@ from training_table import CODECS, OPTIMIZERS, PRECISIONS, cells  # noqa: E402
 import pycoll  # noqa: E402
 
 REFUSED = {
-    **{("Sharded", codec): "shards travel uncompressed" for codec in CODECS if CODECS[codec]},
+    ("Sharded", "PowerSGD"): "any but PowerSGD and SharedScale",
+    ("Sharded", "SharedScale"): "any but PowerSGD and SharedScale",
     ("LocalSGD", "PowerSGD"): "wanted one of pycoll.codec but PowerSGD",
     ("DiLoCo", "PowerSGD"): "wanted one of pycoll.codec but PowerSGD",
     ("Gossip", "PowerSGD"): "codec is PowerSGD",

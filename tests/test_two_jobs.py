@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import os
 import resource
@@ -104,6 +105,21 @@ def test_commands_that_are_numbered_by_rank_raise_no_doubt(line: str, monkeypatc
     assert [len(each.result()) for each in started] == [3] * 3 and "PYCOLL_JOB_ID" not in caplog.text
 
 
+def test_an_identity_is_cut_to_what_rank_0_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+    ranks = Ranks(monkeypatch, 0.05)
+    monkeypatch.setattr(command_line, "_MOST_NUMBERS", 11)
+    started = [ranks.start(rank, f"a.py {rank}" + " -n 1" * 20) for rank in range(2)]
+    assert [len(each.result()) for each in started] == [2, 2]
+
+
+def test_rank_0_says_that_an_identity_is_too_long(monkeypatch: pytest.MonkeyPatch, caplog) -> None:
+    ranks, pack = Ranks(monkeypatch, 30), Identity.pack
+    monkeypatch.setattr(Identity, "pack", lambda self: pack(self).ljust(0 if caplog.text else 9000))
+    started = [ranks.start(rank, "a") for rank in range(2)]
+    assert [len(each.result()) for each in started] == [2, 2]
+    assert "no request 'identify' of 9000 bytes, wanted at most 8192" in caplog.text
+
+
 def test_seeds_0_and_1_are_not_taken_for_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
     ranks, looks = Ranks(monkeypatch, 30), []
     are_complete = Applicants.are_complete
@@ -153,7 +169,7 @@ def test_only_a_launcher_of_all_ranks_gives_the_id() -> None:
 
 @pytest.mark.parametrize("limit", ["soft", "hard"])
 def test_rank_0_with_few_descriptors(limit: str) -> None:
-    port, size = free_port(), 24
+    port, size = free_port(), 16
 
     def meet(rank: int) -> list[bytes]:
         return TcpRendezvous(Job(rank, size, "127.0.0.1", port, ""), 30, KEY).allgather(b"")
@@ -165,14 +181,18 @@ def test_rank_0_with_few_descriptors(limit: str) -> None:
             comm.barrier()
             assert limit == "hard" or all(len(each.result()) == size for each in started)
             return
-        few = len(os.listdir("/proc/self/fd")) + 10
+        gc.collect()
+        free = [os.dup(0) for _ in range(10)]  # The limit is on numbers, and inherited descriptors may have high ones.
+        few = free[-1] + 1
+        for fd in free:
+            os.close(fd)
         hard = few if limit == "hard" else resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (few, hard))
         if limit == "soft":
             assert len(meet(0)) == size
         else:
             tcp_rendezvous.PATIENCE = -0.9
-            with pytest.raises(pycoll.TransportError, match=f"all 24 ranks: Too many open files; it may have {few} "):
+            with pytest.raises(pycoll.TransportError, match=f"all 16 ranks: Too many open files; it may have {few} "):
                 meet(0)
         comm.barrier()
 

@@ -16,9 +16,11 @@ CODECS = {
     "Cast": pycoll.Cast("bf16"),
     "Int8": pycoll.Int8(rounding="stochastic"),
     "Int4": pycoll.Int4(),
+    "Int2": pycoll.Int2(),
     "Fp8": pycoll.Fp8(),
     "Sign": pycoll.Sign(),
     "TopK": pycoll.TopK(0.25),
+    "TileTopK": pycoll.TileTopK(0.25, tile=256),
     "RandomK": pycoll.RandomK(0.5),
     "Chain": pycoll.codec.Chain(pycoll.TopK(0.25), pycoll.Int8()),
     "SharedScale": pycoll.SharedScale(8),
@@ -86,17 +88,14 @@ class Run:
             return float(self.loss(self.net, 0))
 
     def train(self, steps, passes=1, clips=False):
-        averages = self.kind in ("Distributed", "Sharded")
-        no_sync = (self.optimizer if averages else self.model).no_sync if averages or self.kind == "hook" else None
+        no_sync = (self.model if self.kind == "hook" else self.optimizer).no_sync
         for step in steps:
             overflows = self.scaled and step in OVERFLOWS and self.comm.rank == 1
             self.optimizer.zero_grad()
             for i in range(passes):
-                with no_sync() if no_sync and i < passes - 1 else contextlib.nullcontext():
+                with no_sync() if i < passes - 1 else contextlib.nullcontext():
                     loss = self.loss(self.model, 1 + 100 * step + 10 * i + self.comm.rank) / passes
                     self.scaler.scale(loss * (1e6 if overflows and i == 0 else 1)).backward()  # too much for float16
-            if averages and (clips or self.scaled):
-                self.optimizer.synchronize()
             if clips:
                 self.scaler.unscale_(self.optimizer)
                 norm = torch.nn.utils.clip_grad_norm_(self.net.parameters(), NORM)

@@ -19,10 +19,11 @@ LAYERS: dict[str, set[str]] = {
     "transport": {"core", "trace", "pattern"},
     "codec": {"core", "kernels"},
     "records": {"core"},  # a library of its own
-    "membership": {"core", "transport"},
+    "membership": {"core", "pattern", "transport"},
     "device": {"core", "kernels", "transport"},
     "algo": {"core", "trace", "pattern", "kernels", "codec", "transport"},
     "comm": {"core", "trace", "kernels", "codec", "transport", "device", "algo"},
+    "predict": {"core", "codec", "transport", "algo", "comm"},
 }
 LAYERS["bind"] = set(LAYERS)
 # Algorithms and the communicator know transports by their interface only.

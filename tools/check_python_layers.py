@@ -17,13 +17,16 @@ from typing import NamedTuple
 
 # A room is a package or a module of pycoll/. What is compiled (_core, for example) is free to all.
 GROUND = {"errors", "arguments", "deprecated", "device_arrays", "files", "formats", "logger", "quantities"}
-GROUND |= {"key", "threads", "torch_versions"}
+GROUND |= {"threads", "torch_versions"}
+BASE = set(GROUND)
+GROUND |= {"key", "security"}
 TALK = GROUND | {"messages", "codec", "trace", "comm", "membership"}
 START = {"bootstrap", "environment"}
 SYSTEM = TALK | {"data", "optim"}  # not on each other
 LAYERS: dict[str, set[str]] = {
     "errors": set(),
-    "key": set(),
+    "key": {"security"},
+    "security": BASE,
     "logger": set(),
     "quantities": set(),
     "arguments": {"errors"},
@@ -36,7 +39,7 @@ LAYERS: dict[str, set[str]] = {
     "environment": GROUND,
     "control": GROUND,
     "messages": GROUND,
-    "codec": GROUND | {"messages"},
+    "codec": GROUND | {"messages", "trace"},
     "trace": GROUND | {"messages", "control", "environment"},
     "bootstrap": GROUND | {"environment", "control", "trace"},
     "membership": GROUND | START | {"control", "messages"},
@@ -46,6 +49,7 @@ LAYERS: dict[str, set[str]] = {
     "optim": TALK | {"data"},
     "torch": TALK | START | {"optim"},
     "torchft": {"torch", "torch_versions"},
+    "transformers": TALK | {"optim", "torch"},
     "parameter_server": SYSTEM,
     "federated": SYSTEM,
     "gossip": SYSTEM,
@@ -77,6 +81,7 @@ LOADS_PICKLES = (
     "elastic/state_tree.py",
     "elastic/handover/state_fetch.py",
     "cli/run/function.py",
+    "transformers/checkpoint.py",  # With weights_only.
 )
 
 # These rooms lie below comm/. Each may use the private names that the Protocol in its communicator.py declares.

@@ -1,21 +1,24 @@
-// The kernels of the dense codecs on one thread, each in turn with a plain loop that moves the same mix of bytes: for
+// The kernels of the codecs on one thread, each in turn with a plain loop that moves the same mix of bytes: for
 // bench/codec.py, which says what the columns mean.
 //
-//     codec_blocks ELEMENTS huge|plain ROUNDS
+//     codec_blocks ELEMENTS huge|plain ROUNDS [CODEC ...]
 //
-// Prints a JSON object a line. A time is the median of ROUNDS calls.
+// Prints a JSON object a line. A time is the median of ROUNDS calls. CODEC: only those whose names begin so.
 #include <sys/mman.h>
 
 #include <algorithm>
-#include <chrono>
+#include <cmath>
 #include <cstdio>
 #include <cstdlib>
 #include <cstring>
+#include <ctime>
 #include <functional>
+#include <random>
 #include <string>
 #include <vector>
 
 #include "codec/blocks.h"
+#include "codec/tiles.h"
 #include "kernels/checksum.h"
 #include "kernels/quantize.h"
 
@@ -61,11 +64,16 @@ template <class Narrow>
   for (size_t i = 0; i < count; ++i) acc[i] += float(in[i]);
 }
 
+// Of this thread on a processor, so that what other processes take does not count.
 double seconds(const std::function<void()>& call) {
-  const auto begin = std::chrono::steady_clock::now();
+  timespec begin, end;
+  clock_gettime(CLOCK_THREAD_CPUTIME_ID, &begin);
   call();
-  return std::chrono::duration<double>(std::chrono::steady_clock::now() - begin).count();
+  clock_gettime(CLOCK_THREAD_CPUTIME_ID, &end);
+  return double(end.tv_sec - begin.tv_sec) + double(end.tv_nsec - begin.tv_nsec) * 1e-9;
 }
+
+std::vector<std::string> asked_for;
 
 struct Case {
   std::string codec, direction;
@@ -74,6 +82,8 @@ struct Case {
 };
 
 void measure(const Case& c, size_t count, int rounds) {
+  const auto names_it = [&](const std::string& begin) { return c.codec.starts_with(begin); };
+  if (!asked_for.empty() && std::ranges::none_of(asked_for, names_it)) return;
   std::vector<double> ours, plain;
   c.call();
   c.reference();
@@ -95,7 +105,8 @@ void measure(const Case& c, size_t count, int rounds) {
 }  // namespace
 
 int main(int argc, char** argv) {
-  if (argc != 4) return std::fprintf(stderr, "usage: codec_blocks ELEMENTS huge|plain ROUNDS\n"), 2;
+  if (argc < 4) return std::fprintf(stderr, "usage: codec_blocks ELEMENTS huge|plain ROUNDS [CODEC ...]\n"), 2;
+  asked_for.assign(argv + 4, argv + argc);
   const size_t count = size_t(std::atof(argv[1]));
   const bool huge = std::string(argv[2]) == "huge";
   const int rounds = std::max(1, std::atoi(argv[3]));
@@ -162,4 +173,36 @@ int main(int argc, char** argv) {
            [&] { codec::decode_add({out, count}, {wire, room}, "of itself"); },
            [=] { widen_add(reinterpret_cast<int8_t*>(other), out, count); }},
           count, rounds);
+
+  // Selection takes a time that depends on the numbers: these are normal, with a spread that changes as from row to
+  // row.
+  std::mt19937 random(1);
+  std::normal_distribution<float> normal;
+  float spread = 1;
+  for (size_t i = 0; i < count; ++i) {
+    if (i % 1024 == 0) spread = std::exp(normal(random) / 4);
+    x[i] = normal(random) * spread;
+  }
+  auto* const codes = reinterpret_cast<int8_t*>(wire + count);  // the references', behind the payload
+  for (const int percent : {100, 1, 3, 6, 10, 30}) {
+    const auto tiled = percent == 100 ? codec::Tiled::int2(128) : codec::Tiled::top_k({percent / 100.0}, 4096, 2);
+    const std::string name = percent == 100 ? "int2" : "tiles " + std::to_string(percent) + " %";
+    const Bytes payload(wire, tiled->most_bytes(count));
+    const double code = double(payload.size()) / double(count);
+    const double lines = 1 - std::pow(1 - percent / 100.0, 16);  // the share of cache lines that have an entry
+    const auto encode = [&](float* residual) { tiled->encode({x, count}, residual, {}, payload); };
+    measure({name, "encode with residual", 12 + code, 13, [&] { encode(left); },
+             [=] { narrow_fed(x, left, codes, count); }},
+            count, rounds);
+    measure({name, "encode", 4 + code, 5, [&] { encode(nullptr); },
+             [=] { narrow(reinterpret_cast<const int*>(x), codes, count); }},
+            count, rounds);
+    encode(nullptr);
+    measure({name, "check, decode", 4 + code, 5, [&] { codec::decode_into({out, count}, payload, "of itself"); },
+             [=] { widen(codes, out, count); }},
+            count, rounds);
+    measure({name, "check, decode and add", 8 * lines + code, 9,
+             [&] { codec::decode_add({out, count}, payload, "of itself"); }, [=] { widen_add(codes, out, count); }},
+            count, rounds);
+  }
 }

@@ -1,7 +1,7 @@
 // Reduce-scatter and allgather on a circulant graph: as few rounds as any algorithm, as few bytes as any, any number of
 // ranks. Träff 2024, "Optimal, non-pipelined reduce-scatter and allreduce algorithms", arXiv:2410.14234.
 //
-// Cost of P ranks, S bytes, chunk c_i of rank i, q = ceil(log2 P), b_k = ceil(P/2^k) - ceil(P/2^(k+1)):
+// Cost of P ranks, S bytes, chunk c_i of rank i, q = ceil(log2 P), b_k = skip(k) - skip(k + 1) of pattern/circulant.h:
 //   reduce_scatter  q rounds   S - c_r bytes sent by rank r
 //   allgather       q rounds   the sum over k < q of c_r + c_(r+1) + ... + c_(r + b_k - 1)
 //   allreduce      2q rounds   both; 2S(P-1)/P where P divides the count
@@ -25,10 +25,10 @@ void circulant_reduce_scatter(Net& net, ConstBuffer in, Buffer out, const Layout
   // receive.
   const auto away = blocks(graph.skip(1), graph.blocks(0));
   const size_t held = elements(graph.skip(1)), landed = elements(graph.blocks(0));
-  const Buffer memory = borrow(scratch, held + std::max(count_of(away), landed), in.dtype);
+  const Buffer memory = borrow(scratch, held + std::max({count_of(away), landed, elements(graph.blocks(1))}), in.dtype);
   const Buffer sums = memory[{0, held}], spare = memory[{held, memory.count - held}];
 
-  // Step 0 sends from `in`; the last block kept gets no partner if P is odd.
+  // Step 0 sends from `in`; the last blocks kept get no partner if fewer leave than stay.
   net.exchange(graph.above(0), packed(in, away, spare).span(), graph.below(0), sums[{0, landed}].span());
   size_t at = 0;
   for (const Range part : blocks(0, graph.blocks(0))) {

@@ -9,6 +9,7 @@
 //   (rounds_once()).
 #pragma once
 #include <memory>
+#include <span>
 
 #include "core/buffer.h"
 #include "core/op.h"
@@ -77,6 +78,12 @@ void pairwise_alltoall(Net& net, ConstBuffer in, const Layout& sent, Buffer out,
 void pairwise_gather(Net& net, ConstBuffer in, Buffer out, int root, const Layout& layout);   // out: root only
 void pairwise_scatter(Net& net, ConstBuffer in, Buffer out, int root, const Layout& layout);  // in: root only
 
+// bruck.cc: chunks are passed on by other ranks. In the first, `sent` is the same on all ranks, so that `out` gets P
+// chunks as long as this rank's. most: elements of the largest chunk of all ranks.
+void bruck_alltoall(Net& net, ConstBuffer in, const Layout& sent, Buffer out, Scratch& scratch);
+void bruck_alltoallv(Net& net, ConstBuffer in, const Layout& sent, Buffer out, const Layout& received, size_t most,
+                     Scratch& scratch);
+
 // direct.cc: net.shared() or net.devices() is not null. Each rank copies its input block by block into its bounce
 // buffer, where its peers read it; sums run in rank order and are rounded once.
 void direct_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction);
@@ -117,6 +124,9 @@ void single_copy_reduce_scatter(Net& net, const Places& places, ConstBuffer in, 
 
 // dense.cc: allreduce by the algorithm named, or one that suits the count if none is. Not direct, not hierarchical.
 void dense_allreduce(Net& net, Algo algo, ConstBuffer in, Buffer out, Reduction reduction, Scratch& scratch);
+// Of halves, by ring or circulant: they are summed as f32 in `wide`, rounded once, and gathered as halves.
+void halves_allreduce(Net& net, Algo algo, ConstBuffer in, Buffer out, Reduction reduction, Scratch& wide,
+                      Scratch& scratch);
 
 // dissemination.cc
 void dissemination_barrier(Net& net);
@@ -132,14 +142,25 @@ struct Levels {
   Net node;
   Net* across;
   int rails;
+  int ranks = 0, nodes = 1;  // of the job. If its ranks are many, short chunks take few rounds on both levels
 };
 // From the node of each rank: how many rails there are, and who is in one.
 int rails_of(const std::vector<int>& node_of);
 std::vector<int> rail_members(const std::vector<int>& node_of, int rail);
-// What it does inside the node: devices read each other's memory, hosts send messages. Both sum in the ring's order.
-void reduce_scatter_inside(Net& node, ConstBuffer in, Buffer out, const Layout& layout, Reduction reduction,
+// Whether nodes are equally large and have consecutive ranks, so that the chunks of a node are one range and every rank
+// is on a rail.
+bool has_even_nodes(std::span<const int> node_of);
+// What it does inside the node: devices read each other's memory, hosts send messages. Both sum in the ring's order,
+// but for hosts that take few rounds.
+void reduce_scatter_inside(Levels& levels, ConstBuffer in, Buffer out, const Layout& layout, Reduction reduction,
                            Scratch& scratch);
-void allgather_inside(Net& node, Buffer x, const Layout& layout);
+void allgather_inside(Levels& levels, Buffer x, const Layout& layout, Scratch& scratch);
+// Whether so many bytes, in one chunk for each of `ranks` ranks of a level, take few rounds.
+bool takes_few_rounds(const Levels& levels, size_t bytes, int ranks);
 void hierarchical_allreduce(Levels& levels, ConstBuffer in, Buffer out, Reduction reduction, Scratch& scratch);
+// Of short chunks, on even nodes.
+void hierarchical_reduce_scatter(Levels& levels, ConstBuffer in, Buffer out, const Layout& layout, Reduction reduction,
+                                 Scratch& scratch);
+void hierarchical_allgather(Levels& levels, Buffer x, const Layout& layout, Scratch& scratch);
 
 }  // namespace pycoll::algo

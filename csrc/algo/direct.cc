@@ -5,7 +5,8 @@
 // Cost for S bytes in blocks of B (at most 64 KiB; allreduce of more than 2 ranks S/4, 16 to 128 KiB): allreduce of 2
 // ranks ceil(S/B) barriers, S bytes read from the peer; of more ranks ceil(S/B) + 1 barriers, 2S(P-1)/P bytes read from
 // peers. All others: ceil(S/B) barriers, and only what the rank ends with is read, less its own, S being the largest
-// rank's input; blocks of scatter, reduce_scatter and alltoall are B/P a rank.
+// rank's input; blocks of scatter, reduce_scatter and alltoall are B/P a rank. Where many ranks have a common
+// buffer, allreduce and reduce go in blocks of 128 KiB, and leave the sums there.
 #include <array>
 
 #include "algo/collectives.h"
@@ -83,6 +84,49 @@ constexpr size_t blocks_of(size_t count, size_t block) {
   return count == 0 ? 0 : (count + block - 1) / block;
 }
 
+// The bits of reduce_all, a few inputs at a time: a processor prefetches only so many streams. Halves cannot go that
+// way, since they are rounded once. `out` is none of the inputs, which are changed.
+void reduce_in_passes(Buffer out, std::span<const std::byte*> inputs, Reduction reduction) {
+  constexpr size_t kStreams = 5;
+  for (; inputs.size() > kStreams && !is_half(out.dtype); inputs = inputs.subspan(kStreams - 1)) {
+    kernels::reduce_all(out, inputs.first(kStreams), reduction.op);
+    inputs[kStreams - 1] = out.data;
+  }
+  kernels::reduce_all(out, inputs, reduction.op, reduction.divisor);
+}
+
+// Of many ranks, into `out` on those where it is not empty. The sums go to the common buffer, so that a rank takes them
+// in one piece. Where only some ranks sum a block, the next ones sum the next.
+void reduce_many(Net& net, ConstBuffer in, Buffer out, Reduction reduction) {
+  constexpr size_t kBlockBytes = 128 << 10;
+  SharedMemory& memory = *net.shared();
+  const size_t ranks = size_t(net.size()), element = size_of(in.dtype);
+  const size_t block = std::min(kBlockBytes / element, in.count), blocks = blocks_of(in.count, block);
+  const size_t reducers = size_t(memory.reducers(block * element, net.size()));
+  const size_t line = 64 / element, piece = blocks_of(blocks_of(block, reducers), line) * line;
+  const auto range_of = [&](size_t b) { return segment_of({0, in.count}, b, block); };
+  std::vector<const std::byte*> inputs(ranks);
+  // Between two barriers a rank shows block b, sums its piece of block b - 1, and takes the sum of block b - 2.
+  for (size_t b = 0, open = 0; b <= blocks + 1; ++b) {
+    if (b > 0 && block * element >= SharedMemory::kProbingBytes) memory.allow_probe(block * element);
+    if (b > 0) memory.barrier(net.deadline());
+    const size_t shown = open;
+    if (b <= blocks) open = memory.allocate(block * element);
+    if (b < blocks)
+      copy_into({memory.bounce(net.rank(), open), range_of(b).count, in.dtype}, in[range_of(b)],
+                memory.bounce_stores());
+    if (b > 0 && b <= blocks) {
+      const size_t turn = (size_t(net.rank()) + ranks - (b - 1) * reducers % ranks) % ranks;
+      if (const Range mine = segment_of({0, range_of(b - 1).count}, turn, piece); mine.count) {
+        const size_t at = mine.begin * element;
+        for (size_t peer = 0; peer < ranks; ++peer) inputs[peer] = memory.bounce(int(peer), shown) + at;
+        reduce_in_passes({memory.common(open) + at, mine.count, in.dtype}, inputs, reduction);
+      }
+    }
+    if (b > 1 && out.count) copy_into(out[range_of(b - 2)], {memory.common(shown), range_of(b - 2).count, in.dtype});
+  }
+}
+
 }  // namespace
 
 // Two ranks show blocks whole and sum them whole: as many bytes travel as when each sums half and passes it on, and
@@ -108,6 +152,7 @@ void direct_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction)
   if (in.count == 0) return;
   if (net.devices()) return pipelined::allreduce(net, in, out, reduction);
   if (net.size() == 2) return allreduce_pair(net, in, out, reduction);
+  if (net.shared()->has_common()) return reduce_many(net, in, out, reduction);
   BounceBuffers buffers(net, in.dtype);
   const size_t block = allreduce_block(buffers.elements(), buffers.suited(), in.count, net.size()),
                blocks = blocks_of(in.count, block);
@@ -140,6 +185,8 @@ void direct_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction)
 
 void direct_reduce(Net& net, ConstBuffer in, Buffer out, int root, Reduction reduction) {
   if (net.devices()) return pipelined::reduce(net, in, out, root, reduction);
+  if (net.shared()->has_common() && in.count)
+    return reduce_many(net, in, net.rank() == root ? out : Buffer{nullptr, 0, in.dtype}, reduction);
   BounceBuffers buffers(net, in.dtype);
   const size_t block = std::min(buffers.block(), in.count);
   for (size_t b = 0; b < blocks_of(in.count, block); ++b) {

@@ -3,9 +3,9 @@
 //
 // Cost of P ranks, S bytes, Q = 2^floor(log2 P) of them in the hypercube:
 //   log2 Q rounds, and 2 more if P is no power of two
-//   S log2 Q bytes sent a rank; of the 2(P-Q) ranks that fold, odd ones send S, even ones S more than the rest
-// Sums run in rank order, as a balanced tree; both partners add the lower ranks' sum first, so that even the payload of
-// a NaN is the same everywhere.
+//   S log2 Q bytes sent a rank; of two ranks that fold, the upper one sends S, the lower one S more than the rest
+// Sums run as a balanced tree, in rank order unless many ranks fold; both partners add the lower corner's sum first, so
+// that even the payload of a NaN is the same everywhere.
 #include "algo/collectives.h"
 #include "algo/local.h"
 #include "pattern/hypercube.h"
@@ -13,7 +13,7 @@
 namespace pycoll::algo {
 
 void doubling_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction, Scratch& scratch) {
-  const pattern::Hypercube cube{net.rank(), net.size()};
+  const auto cube = pattern::Hypercube::of(net.rank(), net.size());
   if (cube.is_extra()) {
     net.send(cube.fold_partner(), in.span());
     net.recv(cube.fold_partner(), out.span());

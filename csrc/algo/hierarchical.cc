@@ -7,17 +7,23 @@
 //   the rounds of ring_reduce_scatter on p, ring_allreduce on N, ring_allgather on p, one after the other
 //   2S - c_r - c_(r+1) bytes sent inside the node by its rank r; by rail r also those of a ring_allreduce of c_r on N
 // Sums run in ring order inside the node, then in ring order between nodes.
+//
+// In a job of many ranks, a level whose chunks are short takes the circulant graph, or recursive doubling, in place of
+// the ring. A reduce-scatter of short chunks is one inside the node and one on each rail, and an allgather the reverse.
 #include <algorithm>
 #include <optional>
 
 #include "algo/collectives.h"
 #include "algo/local.h"
+#include "algo/rails.h"
+#include "algo/select.h"
 #include "pattern/hierarchy.h"
 
 namespace pycoll::algo {
 namespace {
 
-constexpr size_t kBlock = 2 << 20;  // for each rail: long enough to fill the link, short enough to overlap
+constexpr size_t kBlock = 2 << 20;           // for each rail: long enough to fill the link, short enough to overlap
+constexpr size_t kChunkOfBlock = 128 << 10;  // for each node, at least: a ring of many nodes needs longer blocks
 
 }  // namespace
 
@@ -29,28 +35,64 @@ std::vector<int> rail_members(const std::vector<int>& node_of, int rail) {
   return pattern::Hierarchy{node_of}.across(rail);
 }
 
-void reduce_scatter_inside(Net& node, ConstBuffer in, Buffer out, const Layout& layout, Reduction reduction,
-                           Scratch& scratch) {
-  if (!node.devices()) return ring_reduce_scatter(node, in, out, layout, reduction, scratch);
-  direct_reduce_scatter(node, in, out, layout, reduction, (node.rank() + 1) % node.size());  // the ring's order
+bool has_even_nodes(std::span<const int> node_of) {
+  const size_t each = size_t(std::ranges::count(node_of, node_of[0]));
+  for (size_t rank = 0; rank < node_of.size(); ++rank)
+    if (size_t(node_of[rank]) != rank / each) return false;
+  return node_of.size() % each == 0;
 }
 
-void allgather_inside(Net& node, Buffer x, const Layout& layout) {
-  if (!node.devices()) return ring_allgather(node, x, layout);
-  direct_allgather(node, x[layout[size_t(node.rank())]], x, layout);
+bool takes_few_rounds(const Levels& levels, size_t bytes, int ranks) {
+  return pattern::are_many(levels.ranks) && is_latency_bound(bytes, ranks);
+}
+
+void reduce_scatter_inside(Levels& levels, ConstBuffer in, Buffer out, const Layout& layout, Reduction reduction,
+                           Scratch& scratch) {
+  Net& node = levels.node;
+  if (node.devices())
+    return direct_reduce_scatter(node, in, out, layout, reduction,
+                                 (node.rank() + 1) % node.size());  // the ring's order
+  if (takes_few_rounds(levels, in.bytes(), node.size()))
+    return circulant_reduce_scatter(node, in, out, layout, reduction, scratch);
+  ring_reduce_scatter(node, in, out, layout, reduction, scratch);
+}
+
+void allgather_inside(Levels& levels, Buffer x, const Layout& layout, Scratch& scratch) {
+  Net& node = levels.node;
+  if (node.devices()) return direct_allgather(node, x[layout[size_t(node.rank())]], x, layout);
+  if (takes_few_rounds(levels, x.bytes(), node.size())) return circulant_allgather(node, x, layout, scratch);
+  ring_allgather(node, x, layout);
+}
+
+void hierarchical_reduce_scatter(Levels& levels, ConstBuffer in, Buffer out, const Layout& layout, Reduction reduction,
+                                 Scratch& scratch) {
+  ByRail sorted(levels, layout, in.dtype, scratch);
+  sorted.reduce_scatter(in, reduction.op);
+  circulant_reduce_scatter(*levels.across, sorted.own(), out, sorted.chunks(), reduction, scratch);
+}
+
+void hierarchical_allgather(Levels& levels, Buffer x, const Layout& layout, Scratch& scratch) {
+  ByRail sorted(levels, layout, x.dtype, scratch);
+  const size_t node = size_t(levels.across->rank()), rank = node * size_t(levels.rails) + size_t(levels.node.rank());
+  copy_into(sorted.own()[sorted.chunks()[node]], x[layout[rank]]);
+  circulant_allgather(*levels.across, sorted.own(), sorted.chunks(), scratch);
+  sorted.allgather(x);
 }
 
 void hierarchical_allreduce(Levels& levels, ConstBuffer in, Buffer out, Reduction reduction, Scratch& scratch) {
-  const Partition blocks{in.count, std::max<size_t>(1, segments_of(in.count, in.dtype, kBlock * size_t(levels.rails)))};
+  const size_t rails = size_t(levels.rails), block = std::max(kBlock, kChunkOfBlock * size_t(levels.nodes));
+  const Partition blocks{in.count, std::max<size_t>(1, segments_of(in.count, in.dtype, block * rails))};
+  // The rails share a link, so doubling, which sends more, goes by the bytes of all.
+  const bool by_ring = !takes_few_rounds(levels, in.bytes() / rails, levels.nodes);
   const auto layout_of = [&](size_t b) {
     return pattern::rail_layout(blocks[b].count, levels.node.size(), levels.rails);
   };
   const auto own = [&](size_t b) { return out[blocks[b]][layout_of(b)[size_t(levels.node.rank())]]; };
   // The sum over the node is not complete yet, so the divisor waits for the allreduce across.
   const auto reduce = [&](size_t b) {
-    reduce_scatter_inside(levels.node, in[blocks[b]], own(b), layout_of(b), {reduction.op}, scratch);
+    reduce_scatter_inside(levels, in[blocks[b]], own(b), layout_of(b), {reduction.op}, scratch);
   };
-  const auto gather = [&](size_t b) { allgather_inside(levels.node, out[blocks[b]], layout_of(b)); };
+  const auto gather = [&](size_t b) { allgather_inside(levels, out[blocks[b]], layout_of(b), scratch); };
 
   // Before block b crosses, blocks up to b are reduced inside the nodes, and those before b - 1 are complete
   // everywhere.
@@ -58,7 +100,10 @@ void hierarchical_allreduce(Levels& levels, ConstBuffer in, Buffer out, Reductio
   reduce(0);
   for (size_t b = 0; b < blocks.parts; ++b) {
     std::optional<RingAllreduce> crossing;
-    if (levels.across) crossing.emplace(*levels.across, own(b), own(b), reduction, on_the_way);
+    if (levels.across && by_ring)
+      crossing.emplace(*levels.across, own(b), own(b), reduction, on_the_way);
+    else if (levels.across && own(b).count)
+      dense_allreduce(*levels.across, in_few_rounds(in.bytes()), own(b), own(b), reduction, scratch);
     if (b + 1 < blocks.parts) reduce(b + 1);
     if (b > 0) gather(b - 1);
     if (crossing) crossing->finish();

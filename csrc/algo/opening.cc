@@ -4,6 +4,8 @@
 #include <array>
 #include <cstring>
 
+#include "algo/local.h"
+#include "pattern/hypercube.h"
 #include "pattern/rotation.h"
 
 namespace pycoll::algo {
@@ -29,7 +31,93 @@ void drop_head_starts(Net& net, const std::array<Opening, kMostOpening>& opening
   while (own.waits()) net.wait(own.take());
 }
 
+// What a rank knows of itself and of those that it has heard of. See docs/wire.md.
+struct Tally {
+  Signature signature;
+  uint32_t bytes;         // of their sum; 0 if they differ
+  uint32_t differs;       // 1 if they do not all mean the same
+  std::byte payload[32];  // the sum if it fits; a longer one follows as a message of its own
+};
+static_assert(sizeof(Tally) == 64);
+
+// One rank's tally and sum, and the last that it was sent.
+class Tallies {
+ public:
+  Tallies(Net& net, const Signature& signature, ConstBuffer in, Scratch& scratch)
+      : net_(net), own_{signature, uint32_t(in.bytes()), 0, {}}, memory_(scratch.get(2 * kMostSummed)) {
+    sum_ = {in.bytes() > sizeof own_.payload ? memory_.data() : own_.payload, in.count, in.dtype};
+    copy_into(sum_, in);
+  }
+
+  bool agreed() const { return !own_.differs; }
+  // Both are empty once ranks are known to differ.
+  Buffer sum() const { return sum_; }
+  ConstBuffer theirs() const { return {landed().data(), sum_.count, sum_.dtype}; }
+
+  // Either may be kNobody. What follows a tally is received also where ranks differ: the next message is found where it
+  // should be.
+  static constexpr int kNobody = -1;
+  void exchange(int to, int from) {
+    const bool follows = to != kNobody && own_.bytes > sizeof own_.payload;
+    const ConstBytes tally = std::as_bytes(std::span(&own_, 1));
+    Transport::Ticket receiving = 0, sending = 0, showing = 0;
+    if (from != kNobody) receiving = net_.post_recv(from, std::as_writable_bytes(std::span(&other_, 1)));
+    if (to != kNobody) sending = follows ? net_.post_header(to, tally) : net_.post_send(to, tally);
+    if (follows) showing = net_.post_send(to, sum_.span());
+    if (from != kNobody) {
+      net_.wait(receiving);
+      if (other_.bytes > kMostSummed) net_.abandon();
+      PYCOLL_CHECK_AS(TransportError, other_.bytes <= kMostSummed, name_of(own_.signature.kind), ": rank ",
+                      net_.world_rank(from), " announced ", other_.bytes, " bytes, wanted at most ", kMostSummed);
+      if (other_.bytes > sizeof other_.payload) net_.recv(from, memory_.subspan(kMostSummed, other_.bytes));
+    }
+    if (to != kNobody) net_.wait(sending);
+    if (follows) net_.wait(showing);
+    if (from == kNobody || (!other_.differs && other_.signature == own_.signature && other_.bytes == own_.bytes))
+      return;
+    own_.differs = 1;
+    own_.bytes = 0;
+    sum_.count = 0;
+  }
+
+ private:
+  ConstBytes landed() const {
+    return other_.bytes > sizeof other_.payload ? memory_.subspan(kMostSummed) : ConstBytes(other_.payload);
+  }
+
+  Net& net_;
+  Tally own_, other_ = own_;
+  const Bytes memory_;
+  Buffer sum_;
+};
+
 }  // namespace
+
+bool open_by_doubling(Net& net, const Signature& signature, ConstBuffer in, Buffer out, Reduction reduction,
+                      Scratch& scratch) {
+  const auto cube = pattern::Hypercube::of(net.rank(), net.size());
+  Tallies tallies(net, signature, in, scratch);
+  const auto add = [&](ConstBuffer lower, ConstBuffer upper) {
+    if (lower.count) kernels::reduce_into(tallies.sum(), lower, upper, reduction.op);
+  };
+  if (cube.is_extra()) {
+    tallies.exchange(cube.fold_partner(), cube.fold_partner());
+    copy_into(tallies.sum(), tallies.theirs());
+  } else {
+    if (cube.folds()) {
+      tallies.exchange(Tallies::kNobody, cube.fold_partner());
+      add(tallies.sum(), tallies.theirs());
+    }
+    for (int d = 0; d < cube.dimensions(); ++d) {
+      tallies.exchange(cube.neighbour(d), cube.neighbour(d));
+      cube.is_upper(d) ? add(tallies.theirs(), tallies.sum()) : add(tallies.sum(), tallies.theirs());
+    }
+    if (tallies.sum().count) complete(tallies.sum(), reduction.divisor);
+    if (cube.folds()) tallies.exchange(cube.fold_partner(), Tallies::kNobody);
+  }
+  if (tallies.agreed()) copy_into(out, tallies.sum());
+  return tallies.agreed();
+}
 
 bool open_operation(Net& net, const Signature& signature, ConstBytes input, HeadStart& head_start, Inputs& inputs,
                     Scratch& scratch) {

@@ -1,6 +1,7 @@
 // How ranks that share no memory begin an operation: each tells all others what it means to do, and shows them its
 // input if that is short. Half a round trip, after which a short operation has only local work left.
 #pragma once
+#include "algo/collectives.h"
 #include "algo/eager.h"
 #include "core/scratch.h"
 #include "core/signature.h"
@@ -24,5 +25,13 @@ static_assert(sizeof(Opening) == 64);
 // rank, in `scratch`; `input` is empty on ranks that show nothing. What head_start plans is sent meanwhile.
 bool open_operation(Net& net, const Signature& signature, ConstBytes input, HeadStart& head_start, Inputs& inputs,
                     Scratch& scratch);
+
+// Bytes of an array that many ranks sum while they open an operation, at most.
+inline constexpr size_t kMostSummed = 16 << 10;
+
+// The same for many ranks, by recursive doubling. It is a barrier; and if they agree, `out` is the allreduce of `in`,
+// with the bits of doubling_allreduce. Both are empty in other operations.
+bool open_by_doubling(Net& net, const Signature& signature, ConstBuffer in, Buffer out, Reduction reduction,
+                      Scratch& scratch);
 
 }  // namespace pycoll::algo

@@ -19,9 +19,33 @@ constexpr size_t kSmallOfTwo = 256 << 10;
 // Over long ways pairwise has the fewest rounds, but of more than two ranks each line is shared by connections that
 // have to find their speeds: above so many bytes a rank, ring's P times as many rounds take less time.
 constexpr size_t kSteady = 2 << 20;
+// Of many ranks, a chunk from here on fills a link for much longer than a message takes to start.
+constexpr size_t kLongChunk = 256 << 10;
+
+// Pairwise has P - 1 partners, so it is left for the long chunks of an alltoall.
+Algo for_many_ranks(const Question& q) {
+  const size_t chunk = q.bytes / size_t(q.ranks);
+  const bool is_short = chunk < (q.round_trip >= kLongWay ? kSteady : kLongChunk);
+  const bool has_levels = q.nodes > 1 && q.nodes < q.ranks;
+  switch (q.kind) {
+    case Kind::allreduce:
+      // On one level all ranks of a node would send their arrays over its link.
+      if (has_levels && q.bytes * size_t(q.ranks / q.nodes) > kSmall) return Algo::hierarchical;
+      return is_short ? in_few_rounds(q.bytes) : Algo::ring;
+    case Kind::reduce_scatter:
+    case Kind::allgather: return !is_short ? Algo::ring : has_levels ? Algo::hierarchical : Algo::circulant;
+    case Kind::broadcast:
+    case Kind::reduce:
+    case Kind::gather:
+    case Kind::scatter: return Algo::tree;
+    case Kind::alltoall: return chunk <= kMostRelayed ? Algo::dissemination : Algo::pairwise;
+    default: return Algo::dissemination;
+  }
+}
 
 Algo by_default(const Question& q) {
   if (q.medium == Medium::shared) return Algo::direct;
+  if (pattern::are_many(q.ranks)) return for_many_ranks(q);
   if (q.round_trip >= kLongWay && q.nodes == q.ranks && supports(Algo::pairwise, q.kind, q.medium)) {
     const bool steady = q.ranks > 2 && q.bytes >= kSteady * size_t(q.ranks) && !is_half(q.dtype);
     return steady && supports(Algo::ring, q.kind, q.medium) ? Algo::ring : Algo::pairwise;
@@ -47,7 +71,16 @@ Algo by_default(const Question& q) {
 
 }  // namespace
 
+bool is_latency_bound(size_t bytes, int ranks) {
+  return bytes / size_t(ranks) < kLongChunk;
+}
+
+Algo in_few_rounds(size_t bytes) {
+  return bytes <= kSmall ? Algo::doubling : Algo::circulant;
+}
+
 Algo suited(size_t bytes, int ranks) {
+  if (pattern::are_many(ranks)) return is_latency_bound(bytes, ranks) ? in_few_rounds(bytes) : Algo::ring;
   if (bytes <= (ranks == 2 ? kSmallOfTwo : kSmall)) return Algo::doubling;  // of 2, it sends no more than others
   return bytes <= (ranks == 2 ? kMiddle : kMiddle / 2) ? Algo::circulant : Algo::ring;
 }
@@ -73,7 +106,8 @@ bool supports(Algo algo, Kind kind, Medium medium) {
   return false;
 }
 
-bool rounds_once(Algo algo) {
+bool rounds_once(Algo algo, Kind kind, int ranks) {
+  if (algo == Algo::ring || algo == Algo::circulant) return kind == Kind::allreduce && pattern::are_many(ranks);
   return algo == Algo::direct || algo == Algo::pairwise || algo == Algo::nccl;
 }
 

@@ -5,21 +5,32 @@
 #include <vector>
 
 #include "core/signature.h"
+#include "pattern/many_ranks.h"
 
 namespace pycoll::algo {
 
+using pattern::are_many;
+using pattern::kFewRanks;
+
 enum class Medium : uint8_t { shared, messages };  // memory common to all ranks, or not
 
-// True if `algo` is written for `kind` and can run there.
+// True if `algo` can be asked for with `kind`, and can run there. For many ranks the default has two more:
+// hierarchical for reduce_scatter and allgather, and dissemination for alltoall.
 bool supports(Algo algo, Kind kind, Medium medium);
 // For an allreduce of so many bytes over messages, where nothing was measured.
 Algo suited(size_t bytes, int ranks);
+// Whether one chunk a rank of so many bytes is too short to be worth a message of its own, in a job of many ranks.
+bool is_latency_bound(size_t bytes, int ranks);
+// For such an allreduce.
+Algo in_few_rounds(size_t bytes);
+// Bytes of a chunk of an alltoall of many ranks up to which it is passed on by others.
+inline constexpr size_t kMostRelayed = 16 << 10;
 // Bytes that are sent in so many seconds over the slowest line that is reckoned with.
 constexpr size_t bytes_sent_in(double seconds) {
   return size_t(seconds * 12.5e6);  // 100 Mbit/s
 }
 // Halves are summed in f32 and rounded once by the algorithm itself; for others the caller widens them.
-bool rounds_once(Algo algo);
+bool rounds_once(Algo algo, Kind kind, int ranks);
 // Throws InvalidArgument, listing what there is.
 Algo parse_algo(std::string_view name);
 // Without nccl, which only arrays on devices have.

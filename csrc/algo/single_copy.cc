@@ -4,6 +4,8 @@
 //
 // Cost for S bytes, chunk c on rank r being Partition(S, P)[r]: allreduce 2 barriers, c(P-1) + S - c bytes read;
 // reduce_scatter 1 barrier, c(P-1). Sums run in rank order and are rounded once.
+#include <algorithm>
+
 #include "algo/collectives.h"
 #include "kernels/reduce.h"
 
@@ -12,6 +14,7 @@ namespace {
 
 constexpr size_t kSegmentBytes =
     256 << 10;  // of each peer's input at a time: all of them stay in the second-level cache
+constexpr size_t kLandingBytes = 16 * kSegmentBytes;  // for all of them: of many ranks the segments are shorter
 
 void read(Net& net, int peer, Bytes to, const std::byte* from) {
   if (to.empty()) return;
@@ -22,8 +25,9 @@ void read(Net& net, int peer, Bytes to, const std::byte* from) {
 // out = the sum over ranks of elements `range` of their inputs.
 void reduce_range(Net& net, const Places& places, ConstBuffer in, Buffer out, Range range, Reduction reduction,
                   Scratch& scratch) {
-  const size_t element = size_of(in.dtype), segment = kSegmentBytes / element;
-  const Bytes landing = scratch.get(kSegmentBytes * size_t(net.size()));
+  const size_t bytes = std::clamp(kLandingBytes / size_t(net.size()) / 4096 * 4096, size_t(4096), kSegmentBytes);
+  const size_t element = size_of(in.dtype), segment = bytes / element;
+  const Bytes landing = scratch.get(bytes * size_t(net.size()));
   std::vector<const std::byte*> inputs(size_t(net.size()));
   for (size_t s = 0; s * segment < range.count; ++s) {
     const Range now = segment_of(range, s, segment);
@@ -32,7 +36,7 @@ void reduce_range(Net& net, const Places& places, ConstBuffer in, Buffer out, Ra
         inputs[size_t(peer)] = in.at(now.begin);
         continue;
       }
-      const Bytes to = landing.subspan(size_t(peer) * kSegmentBytes, now.count * element);
+      const Bytes to = landing.subspan(size_t(peer) * bytes, now.count * element);
       read(net, peer, to, places.in[size_t(peer)] + now.begin * element);
       inputs[size_t(peer)] = to.data();
     }

@@ -18,7 +18,6 @@
 #include "algo/compressed.h"
 #include "algo/local.h"
 #include "algo/stopwatch.h"
-#include "codec/entries.h"
 #include "codec/sparse.h"
 #include "core/device_stream.h"
 
@@ -27,6 +26,23 @@ namespace {
 
 Buffer buffer(std::span<float> x) {
   return {reinterpret_cast<std::byte*>(x.data()), x.size(), DType::f32};
+}
+
+// Where fewer elements than asked for are not zero, a selection is filled up with zeros.
+void drop_zeros(std::vector<uint32_t>& index, std::vector<float>& value, size_t selected) {
+  size_t kept = 0;
+  for (size_t i = 0; i < selected; ++i) {
+    if (value[i] == 0) continue;
+    index[kept] = index[i];
+    value[kept++] = value[i];
+  }
+  index.resize(kept);
+  value.resize(kept);
+}
+
+// NaN and infinities are selected first, so none is left unseen.
+bool poisoned(const std::vector<float>& selected) {
+  return !std::all_of(selected.begin(), selected.end(), [](float x) { return std::isfinite(x); });
 }
 
 class Sparse {
@@ -63,29 +79,9 @@ class Sparse {
   std::string from(int peer) const { return concat("from rank ", peer); }
 
   void select() {
-    auto [index, value] = codec::select(codec_, in_, residual(), how_.feedback.topk, scratch_, net_.deadline());
+    auto [index, value] = select_entries(in_, codec_, how_, scratch_, net_.deadline());
     index_ = std::move(index), value_ = std::move(value);
-    drop_zeros(index_.size());
-    if (poisoned() && residual().data) codec::drop_non_finite(residual());
-    report().sent = index_.size();
     report().encode += clock_.lap(trace::Phase::encode);
-  }
-
-  // Where fewer elements than asked for are not zero, the selection is filled up with zeros.
-  void drop_zeros(size_t selected) {
-    size_t kept = 0;
-    for (size_t i = 0; i < selected; ++i) {
-      if (value_[i] == 0) continue;
-      index_[kept] = index_[i];
-      value_[kept++] = value_[i];
-    }
-    index_.resize(kept);
-    value_.resize(kept);
-  }
-
-  // NaN and infinities are selected first, so none is left unseen.
-  bool poisoned() const {
-    return !std::all_of(value_.begin(), value_.end(), [](float x) { return std::isfinite(x); });
   }
 
   void divide() {
@@ -152,10 +148,11 @@ class Sparse {
     index_.resize(std::min(share, own.count));
     value_.resize(index_.size());
     kernels::TopkState cold;
-    drop_zeros(kernels::select_topk(sum_.data(), nullptr, own.count, index_.size(), cold,
+    drop_zeros(index_, value_,
+               kernels::select_topk(sum_.data(), nullptr, own.count, index_.size(), cold,
                                     {index_.data(), value_.data()}, scratch_));
     for (const uint32_t index : index_) sum_[index] = 0;
-    if (poisoned()) codec::drop_non_finite(buffer(sum_));
+    if (poisoned(value_)) codec::drop_non_finite(buffer(sum_));
     if (residual().data && own.count) keep_rest(residual()[own]);
     for (uint32_t& index : index_) index += uint32_t(own.begin);
     complete(buffer(std::span(value_)), how_.divisor);
@@ -216,6 +213,15 @@ class Sparse {
 };
 
 }  // namespace
+
+codec::EntryList select_entries(ConstBuffer in, const codec::TopK& codec, const Compression& how, Scratch& scratch,
+                                Deadline deadline) {
+  codec::EntryList entries = codec::select(codec, in, how.residual, how.feedback.topk, scratch, deadline);
+  drop_zeros(entries.index, entries.value, entries.index.size());
+  if (poisoned(entries.value) && how.residual.data) codec::drop_non_finite(how.residual);
+  how.feedback.report.sent = entries.index.size();
+  return entries;
+}
 
 void sparse_allreduce(Net& net, ConstBuffer in, Buffer out, const codec::TopK& codec, const Compression& how,
                       Scratch& scratch) {

@@ -56,7 +56,8 @@ void collect(Net& net, const Places& places, Buffer out, const Layout& layout, s
 
 void symmetric_allreduce(Net& net, const Places& places, ConstBuffer in, Reduction reduction) {
   // Chunk r is read by rank r alone and written by rank r alone, in every rank's array.
-  const Range mine = Partition{in.count, size_t(net.size())}[size_t(net.rank())];
+  const int reducers = net.shared()->reducers(in.bytes(), net.size());
+  const Range mine = net.rank() < reducers ? Partition{in.count, size_t(reducers)}[size_t(net.rank())] : Range{0, 0};
   if (net.size() == 2) {
     reduce_pair(net, places, in, mine, reduction);
     return net.shared()->barrier(net.deadline());

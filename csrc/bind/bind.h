@@ -5,6 +5,7 @@
 namespace pycoll::bind {
 void bind_transport(pybind11::module_& m);
 void bind_tcp(pybind11::module_& m);
+void bind_tls(pybind11::module_& m);
 void bind_membership(pybind11::module_& m);
 void bind_communicator(pybind11::module_& m);
 // Communicator._call, which all operations go through.
@@ -16,5 +17,6 @@ void bind_device(pybind11::module_& m);
 void bind_backup(pybind11::module_& m);
 void bind_stream_mark(pybind11::module_& m);
 void bind_codec(pybind11::module_& m);
+void bind_predict(pybind11::module_& m);
 void bind_kernels(pybind11::module_& m);
 }  // namespace pycoll::bind

@@ -3,6 +3,7 @@
 #include "codec/blocks.h"
 #include "codec/randomk.h"
 #include "codec/shared_scale.h"
+#include "codec/tiles.h"
 #include "codec/topk.h"
 #include "core/error.h"
 
@@ -28,6 +29,12 @@ std::shared_ptr<Codec> blocks(const std::string& format, uint32_t block, bool st
 }
 std::shared_ptr<Codec> topk(double ratio, size_t k, bool exact, const std::string& format) {
   return std::make_shared<codec::TopK>(codec::Sparsity{ratio, k}, exact, parse_format(format));
+}
+std::shared_ptr<Codec> tiles(double ratio, size_t k, uint32_t tile, uint32_t width) {
+  return codec::Tiled::top_k({ratio, k}, tile, width);
+}
+std::shared_ptr<Codec> int2(uint32_t block) {
+  return codec::Tiled::int2(block);
 }
 std::shared_ptr<Codec> randomk(double ratio, size_t k, uint64_t seed) {
   return std::make_shared<codec::RandomK>(codec::Sparsity{ratio, k}, seed);
@@ -107,6 +114,8 @@ void bind_codec(py::module_& m) {
   py::class_<Codec, std::shared_ptr<Codec>>(m, "Encoder", "What a codec of pycoll.codec does its work with.")
       .def_static("blocks", &blocks, py::arg("format"), py::arg("block"), py::arg("stochastic"), py::arg("seed"))
       .def_static("topk", &topk, py::arg("ratio"), py::arg("k"), py::arg("exact"), py::arg("format"))
+      .def_static("tiles", &tiles, py::arg("ratio"), py::arg("k"), py::arg("tile"), py::arg("width"))
+      .def_static("int2", &int2, py::arg("block"))
       .def_static("randomk", &randomk, py::arg("ratio"), py::arg("k"), py::arg("seed"))
       .def_static("shared_scale", &shared_scale, py::arg("bits"), py::arg("block"))
       .def("describe", &Codec::describe)

@@ -76,6 +76,7 @@ void bind_communicator(py::module_& m) {
       .def_property("timeout", &Communicator::timeout, &Communicator::set_timeout,
                     "Deadline of an operation, in seconds.")
       .def("_warm_up", &Communicator::warm_up, py::call_guard<py::gil_scoped_release>())
+      .def("_await_idle", &Communicator::await_idle, py::arg("seconds"), py::call_guard<py::gil_scoped_release>())
       .def("_close", &Communicator::close, py::call_guard<py::gil_scoped_release>())
       .def("_await_devices", &await_devices)
       .def("_hand_over", &Communicator::hand_over, py::call_guard<py::gil_scoped_release>())
@@ -92,7 +93,7 @@ void bind_communicator(py::module_& m) {
       .def("_add_peer_memory", &add_peer_memory, py::arg("id"), py::arg("memory"))
       .def("_release_region", &Communicator::release_region, py::arg("id"), py::call_guard<py::gil_scoped_release>())
       .def("stats", &stats,
-           "Counts since the start: operations, wire_bytes (sent, and read or written in peers' memory), failures.");
+           "Counts since the start: operations, wire_bytes (sent, or read by peers in this rank's memory), failures.");
   bind_call(communicator);
   bind_short_call(m);
 }

@@ -24,11 +24,11 @@ void linger_in_destructor(TcpLink& link) {
 using Hosts = std::vector<std::string>;
 
 std::shared_ptr<TcpLink> make_link(const std::string& key, int rank, int size, std::pair<double, double> silence,
-                                   const Hosts& hosts) {
+                                   const Hosts& hosts, std::shared_ptr<tcp::TlsContext> tls) {
   tcp::Key bytes{};
   PYCOLL_CHECK(key.size() == bytes.size(), "TcpLink: got a key of ", key.size(), " bytes, wanted ", bytes.size());
   std::ranges::copy(std::as_bytes(std::span(key)), bytes.begin());
-  return {new TcpLink(bytes, rank, size, {silence.first, silence.second}, hosts), [](TcpLink* last) {
+  return {new TcpLink(bytes, rank, size, {silence.first, silence.second}, hosts, std::move(tls)), [](TcpLink* last) {
             if (last->in_fork()) return;  // its thread is not there to be joined
             if (Py_IsInitialized() && PyGILState_GetThisThreadState()) linger_in_destructor(*last);
             std::optional<py::gil_scoped_release> unlocked;
@@ -55,6 +55,18 @@ std::shared_ptr<Transport> transport(const std::shared_ptr<TcpLink>& link, int r
                                         std::shared_ptr<Peers>(node, &node->peers()), crowded, round_trip);
 }
 
+std::vector<py::bytes> certificates_of(TcpLink& link) {
+  const std::vector<std::string> all = link.certificates();
+  return {all.begin(), all.end()};
+}
+
+py::list refusals_of(TcpLink& link) {
+  py::list all;
+  for (const auto& [address, reason, sentence, certificate] : link.take_refusals())
+    all.append(py::make_tuple(address, reason, sentence, py::bytes(certificate)));
+  return all;
+}
+
 void drop(TcpLink& link, uint32_t inbox) {
   link.serve(inbox, nullptr);
   link.drop(inbox);
@@ -67,16 +79,24 @@ void bind_tcp(py::module_& m) {
   m.def("own_hosts", &tcp::own_hosts, py::arg("interfaces"),
         "Addresses of this machine, the most promising first; of the interfaces \"eth0,eth1\", or of any.");
   py::class_<TcpLink, std::shared_ptr<TcpLink>>(m, "TcpLink", "What the groups of some ranks share that talk over TCP.")
-      .def(py::init(&make_link), py::arg("key"), py::arg("rank"), py::arg("size"), py::arg("silence"), py::arg("hosts"))
+      .def(py::init(&make_link), py::arg("key"), py::arg("rank"), py::arg("size"), py::arg("silence"), py::arg("hosts"),
+           py::arg("tls") = py::none())
       .def_property_readonly("rank", &TcpLink::rank)
       .def_property_readonly("size", &TcpLink::size)
       .def_property_readonly("port", &TcpLink::port)
       .def_property_readonly("round_trip", &TcpLink::round_trip, "Seconds, there and back, to the farthest rank.")
       .def_property_readonly("refused", &TcpLink::refused,
                              "Connections and datagrams that brought no valid proof, or none in time.")
+      .def_property_readonly("carried", &TcpLink::carried, "A number that changes while data move.")
+      .def_property("lingers", &TcpLink::lingers, &TcpLink::set_lingers,
+                    "Whether its end waits until what it has sent has arrived.")
       .def("connect", &connect, py::arg("places"), py::arg("interfaces"))
       .def("await_joined", &TcpLink::await_joined, py::arg("seconds"), unlocked)
       .def("adopt", &TcpLink::adopt, py::arg("fd"))
+      .def("certificates", &certificates_of)
+      .def("expel", &TcpLink::expel, py::arg("rank"))
+      .def("renew", &TcpLink::renew)
+      .def("take_refusals", &refusals_of)
       .def("new_inbox", &TcpLink::new_inbox)
       .def("drop_inbox", &drop, py::arg("inbox"))
       .def(

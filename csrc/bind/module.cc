@@ -39,6 +39,7 @@ PYBIND11_MODULE(_core, m) {
   pycoll::bind::bind_work(m);
   pycoll::bind::bind_plain_call(m);
   pycoll::bind::bind_transport(m);
+  pycoll::bind::bind_tls(m);
   pycoll::bind::bind_tcp(m);
   pycoll::bind::bind_device(m);
   pycoll::bind::bind_backup(m);
@@ -47,5 +48,6 @@ PYBIND11_MODULE(_core, m) {
   pycoll::bind::bind_membership(m);
   pycoll::bind::bind_trace(m);
   pycoll::bind::bind_communicator(m);
+  pycoll::bind::bind_predict(m);
   pycoll::bind::bind_kernels(m);
 }

@@ -34,6 +34,10 @@ Order parse_order(const std::string& name) {
   return name == "hash" ? Order::hash : Order::key;
 }
 
+Folder make_folder(std::string path, bool encrypted) {
+  return {std::move(path), encrypted ? Storage::encrypted : Storage::plain};
+}
+
 // A key with its type in front, as samples are sent.
 std::string with_type(const std::pair<std::string, uint8_t>& key) {
   return char(key.second) + key.first;
@@ -59,7 +63,7 @@ void unlocked(const std::function<void()>& work) {
 struct PyCollector {
   Fold fold;
   Collector core;
-  PyCollector(const std::string& fold, const std::string& order, size_t memory, const std::string& folder)
+  PyCollector(const std::string& fold, const std::string& order, size_t memory, const Folder& folder)
       : fold(parse_fold(fold)), core(this->fold, parse_order(order), memory, folder, unlocked) {}
 
   void count(py::handle key) { core.add(key_from(key, key_room), Number::of(int64_t{1})); }
@@ -239,13 +243,15 @@ PYBIND11_MODULE(_records, m) {
   using namespace pycoll::bind;
   m.doc() = "Keys and values of MapReduce: collected, sorted, merged in bounded memory.";
   translate_errors();
+  py::class_<Folder>(m, "Folder").def(py::init(&make_folder), py::arg("path"), py::arg("encrypted"));
+
   py::class_<Segments>(m, "Segments")
       .def_property_readonly("bytes", &Segments::bytes)
       .def_readonly("largest", &Segments::largest);
 
   py::class_<PyCollector>(m, "Collector")
-      .def(py::init<const std::string&, const std::string&, size_t, const std::string&>(), py::arg("fold"),
-           py::arg("order"), py::arg("memory"), py::arg("folder"))
+      .def(py::init<const std::string&, const std::string&, size_t, const Folder&>(), py::arg("fold"), py::arg("order"),
+           py::arg("memory"), py::arg("folder"))
       .def("add_pairs", &add_pairs, py::arg("pairs"), py::arg("check"), py::arg("count"))
       .def("add_words", &add_words, py::arg("text"))
       .def("add_positions", &add_positions, py::arg("text"), py::arg("first"))
@@ -264,7 +270,7 @@ PYBIND11_MODULE(_records, m) {
       .def("between", &between, py::arg("lower"), py::arg("upper"));
 
   py::class_<RecordLog>(m, "RecordLog")
-      .def(py::init<const std::string&>(), py::arg("folder"))
+      .def(py::init<const Folder&>(), py::arg("folder"))
       .def("put", &put, py::arg("key"), py::arg("value"))
       .def("append", &append, py::arg("stream"))
       .def("take", &take, py::arg("merge"), py::arg("bytes"))

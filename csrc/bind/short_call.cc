@@ -118,6 +118,15 @@ PyObject* run_short(Communicator& communicator, Kind kind, const Given& given) {
   return result;
 }
 
+// Python's own TypeError would not say where a codec goes, and the other ranks would not hear of it.
+void check_no_codec(const ShortCall& method, const Communicator& communicator, PyObject* keywords) {
+  if (method.kind == Kind::allreduce || method.kind == Kind::reduce_scatter || method.kind == Kind::allgather) return;
+  for (Py_ssize_t i = 0; keywords && i < PyTuple_GET_SIZE(keywords); ++i)
+    PYCOLL_CHECK(PyUnicode_CompareWithASCIIString(PyTuple_GET_ITEM(keywords, i), "codec") != 0, name_of(method.kind),
+                 ": rank ", communicator.world_rank(communicator.rank()),
+                 " got a codec, which only allreduce, reduce_scatter and allgather take");
+}
+
 // arguments: the communicator first.
 PyObject* call_short_or_full(PyObject* self, PyObject* const* arguments, size_t flagged, PyObject* keywords) {
   const ShortCall& method = *reinterpret_cast<ShortCall*>(self);
@@ -129,6 +138,7 @@ PyObject* call_short_or_full(PyObject* self, PyObject* const* arguments, size_t 
     if (communicator && sort_arguments(method, arguments + 1, count - 1, keywords, given))
       result = run_short(*communicator, method.kind, given);
     if (result) return Py_NewRef(result);
+    if (communicator) check_no_codec(method, *communicator, keywords);
     result = PyObject_Vectorcall(method.full, arguments, flagged, keywords);
   } catch (...) {
     py::detail::try_translate_exceptions();

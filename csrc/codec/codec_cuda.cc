@@ -7,8 +7,10 @@
 #include "codec/blocks.h"
 #include "codec/randomk.h"
 #include "codec/sparse.h"
+#include "codec/tiles.h"
 #include "codec/topk.h"
 #include "core/error.h"
+#include "kernels/device/tiles_cuda.h"
 #include "kernels/quantize.h"
 
 namespace pycoll::codec::cuda {
@@ -110,6 +112,7 @@ bool is_sparse(const WireHeader& header) {
 }
 
 size_t scales_of(const WireHeader& header) {
+  if (is_tiled(header)) return 0;  // theirs lie in their records
   return has_blocks(ValueFormat(header.format)) ? (header.count + header.parameter - 1) / header.parameter : 0;
 }
 
@@ -137,6 +140,8 @@ WireHeader checked(ConstBytes wire, size_t count, Stream stream) {
           ? device::check_topk(sparse_of(header, payload), stream)
           : device::check(payload.data(), payload.size(), is_sparse(header) ? 0 : scales_of(header), stream);
   if (found.faults || check_of(header, found.checksum) != header.check) refuse(wire, count, stream);
+  if (is_tiled(header) && device::has_faulty_tile(tile_layout(header, kSource), payload.data(), stream))
+    refuse(wire, count, stream);
   return header;
 }
 
@@ -146,6 +151,9 @@ void decode(Store store, std::span<float> out, ConstBytes wire, Stream stream) {
   switch (CodecId(header.codec)) {
     case CodecId::topk: return device::decode_topk(store, out.data(), sparse_of(header, payload), stream);
     case CodecId::randomk: return device::decode_random(store, out.data(), sparse_of(header, payload), stream);
+    case CodecId::int2:
+    case CodecId::tiles:
+      return device::decode_tiles(store, tile_layout(header, kSource), out.data(), payload.data(), stream);
     default: return decode_dense(store, out, header, payload, stream);
   }
 }
@@ -157,6 +165,11 @@ std::optional<size_t> encode(const Codec& codec, std::span<const float> in, floa
   const size_t most = codec.most_bytes(in.size());
   if (const auto* dense = dynamic_cast<const Dense*>(&codec))
     return encode_dense(*dense, in, residual, moment, wire, stream);
+  if (const auto* tiled = dynamic_cast<const Tiled*>(&codec)) {
+    const device::DenseWire to{wire.data(), words_of(tiled->header(in.size())), in.size()};
+    device::encode_tiles(tiled->layout(in.size()), to, in.data(), residual, stream);
+    return most;
+  }
   if (const auto* topk = dynamic_cast<const TopK*>(&codec)) {
     const Sparse what{topk->id(), topk->format(), topk->entries(in.size())};
     const auto choice = topk->exact() ? kernels::Choice::exact : kernels::Choice::near;
@@ -190,12 +203,16 @@ void decode_add(std::span<float> acc, ConstBytes wire, Stream stream) {
   decode(Store::add, acc, wire, stream);
 }
 
-void decode(const Dense& codec, Store store, std::span<float> to, ConstBytes wire, device::Verdict verdict,
+void decode(const Codec& codec, Store store, std::span<float> to, ConstBytes wire, device::Verdict verdict,
             Stream stream) {
-  const WireHeader header = header_for(codec, to.size());
+  const auto* const tiled = dynamic_cast<const Tiled*>(&codec);
+  const WireHeader header = tiled ? tiled->header(to.size()) : header_for(dynamic_cast<const Dense&>(codec), to.size());
   assert(wire.size() >= sizeof(header) + header.bytes);
   device::check(wire.data(), words_of(header), scales_of(header), verdict, stream);
-  decode_dense(store, to, header, payload_of(header, wire), stream);
+  const ConstBytes payload = payload_of(header, wire);
+  if (!tiled) return decode_dense(store, to, header, payload, stream);
+  device::check_tiles(tiled->layout(to.size()), payload.data(), verdict, stream);
+  device::decode_tiles(store, tiled->layout(to.size()), to.data(), payload.data(), stream);
 }
 
 size_t sum(const Codec& codec, std::span<const ConstBytes> wires, size_t count, Bytes wire, Stream stream) {

@@ -21,12 +21,12 @@ class DeviceCodecs {
   using Stream = DeviceRuntime::Stream;
   virtual ~DeviceCodecs() = default;
 
-  // Codec::encode. residual: null or as long as `in`.
-  virtual void encode(const Dense& codec, ConstBuffer in, float* residual, const Moment& moment, Bytes wire,
+  // Codec::encode, of a codec that is Dense or Tiled. residual: null or as long as `in`.
+  virtual void encode(const Codec& codec, ConstBuffer in, float* residual, const Moment& moment, Bytes wire,
                       Stream stream) = 0;
   // What `codec` wrote of to.count elements. What is wrong with it is known when the stream has come so far; until then
   // numbers that mean nothing may be written to `to`.
-  virtual void decode(const Dense& codec, kernels::Store store, Buffer to, ConstBytes wire, Verdict verdict,
+  virtual void decode(const Codec& codec, kernels::Store store, Buffer to, ConstBytes wire, Verdict verdict,
                       Stream stream) = 0;
 
   // Of kernels/shared_scale.h; codes are i8 or i16.

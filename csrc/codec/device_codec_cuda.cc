@@ -48,11 +48,11 @@ class DeviceEntries {
 
 class CudaCodecs final : public DeviceCodecs {
  public:
-  void encode(const Dense& codec, ConstBuffer in, float* residual, const Moment& moment, Bytes wire,
+  void encode(const Codec& codec, ConstBuffer in, float* residual, const Moment& moment, Bytes wire,
               Stream stream) override {
     cuda::encode(codec, {floats(in).data, in.count}, residual, moment, wire, stream);
   }
-  void decode(const Dense& codec, kernels::Store store, Buffer to, ConstBytes wire, Verdict verdict,
+  void decode(const Codec& codec, kernels::Store store, Buffer to, ConstBytes wire, Verdict verdict,
               Stream stream) override {
     cuda::decode(codec, store, {floats(to).data, to.count}, wire, {verdict.at, verdict.source}, stream);
   }

@@ -7,6 +7,7 @@
 #include "codec/floats.h"
 #include "codec/sparse.h"
 #include "core/device_stream.h"
+#include "core/dry_run.h"
 
 namespace pycoll::codec {
 EntryList select(const TopK& codec, ConstBuffer in, Buffer residual, kernels::TopkState& state, Scratch& scratch,
@@ -31,22 +32,26 @@ EntryList select(const TopK& codec, ConstBuffer in, Buffer residual, kernels::To
 }
 
 void add_entries(Buffer x, std::span<const uint32_t> index, std::span<const float> value, float weight) {
+  if (DryRun::skips(Task::move, 3 * value.size_bytes())) return;
   if (!x.device.is_host()) return device_codecs().add_entries(x, index, value, weight, current_stream());
   for (size_t i = 0; i < index.size(); ++i) floats(x)[index[i]] += value[i] * weight;
 }
 
 void put_entries(Buffer x, const EntryList& entries) {
+  if (DryRun::skips(Task::decode, x.count)) return;
   if (!x.device.is_host()) return device_codecs().put_entries(x, entries.index, entries.value, current_stream());
   std::fill_n(floats(x), x.count, 0.0f);
   for (size_t i = 0; i < entries.index.size(); ++i) floats(x)[entries.index[i]] = entries.value[i];
 }
 
 void drop_non_finite(Buffer x) {
+  if (DryRun::skips(Task::move, x.bytes())) return;
   if (!x.device.is_host()) return device_codecs().drop_non_finite(x, current_stream());
   std::replace_if(floats(x), floats(x) + x.count, [](float number) { return !std::isfinite(number); }, 0.0f);
 }
 
 void append_entries(EntryList& to, ConstBytes wire, Range range, const std::string& source) {
+  if (DryRun::skips(Task::decode_add, range.count)) return;
   const WireHeader header = check(wire, range.count, source);
   const size_t before = to.index.size();
   to.index.resize(before + sparse_room(header));

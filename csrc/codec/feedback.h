@@ -10,7 +10,7 @@ namespace pycoll::codec {
 
 // One compressed operation on this rank.
 struct Report {
-  double encode = 0, wire = 0, decode = 0;  // seconds; wire: sending, and waiting for what comes
+  double encode = 0, wire = 0, decode = 0;  // seconds of a processor; wire: of sending and waiting
   uint64_t wire_bytes = 0;                  // sent, headers included
   uint64_t sent = 0;                        // elements that this rank's payloads carried
   uint64_t kept = 0;                        // elements of the result that are carried by payloads; `count` if dense

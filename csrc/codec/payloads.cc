@@ -8,17 +8,13 @@
 #include "codec/device_codec.h"
 #include "codec/floats.h"
 #include "core/device_stream.h"
+#include "core/dry_run.h"
 #include "core/error.h"
 
 namespace pycoll::codec {
 namespace {
 
 constexpr size_t kPage = 4096;
-
-// Others are not encoded on a device as one payload.
-const Dense& dense(const Codec& codec) {
-  return dynamic_cast<const Dense&>(codec);
-}
 
 std::string from(int source) {
   return concat("from rank ", source);
@@ -44,21 +40,22 @@ uint32_t* Payloads::verdict() {
 }
 
 size_t Payloads::encode(const Codec& codec, ConstBuffer in, Buffer residual, const Moment& moment, Bytes wire) {
+  if (DryRun::skips(Task::encode, in.count)) return codec.most_bytes(in.count);
   float* const lost = reinterpret_cast<float*>(residual.data);
   if (in.device.is_host()) return codec.encode({floats(in), in.count}, lost, moment, wire);
-  device_codecs().encode(dense(codec), in, lost, moment, wire, OnStream::current().handle());
+  device_codecs().encode(codec, in, lost, moment, wire, OnStream::current().handle());
   return codec.most_bytes(in.count);
 }
 
 void Payloads::decode_into(const Codec& codec, Buffer out, ConstBytes wire, int source) {
   if (out.device.is_host()) return codec::decode_into({floats(out), out.count}, wire, from(source));
-  device_codecs().decode(dense(codec), kernels::Store::into, out, wire, {verdict(), uint32_t(source)},
+  device_codecs().decode(codec, kernels::Store::into, out, wire, {verdict(), uint32_t(source)},
                          OnStream::current().handle());
 }
 
 void Payloads::decode_add(const Codec& codec, Buffer acc, ConstBytes wire, int source) {
   if (acc.device.is_host()) return codec::decode_add({floats(acc), acc.count}, wire, from(source));
-  device_codecs().decode(dense(codec), kernels::Store::add, acc, wire, {verdict(), uint32_t(source)},
+  device_codecs().decode(codec, kernels::Store::add, acc, wire, {verdict(), uint32_t(source)},
                          OnStream::current().handle());
 }
 

@@ -12,6 +12,7 @@
 #include "codec/device_codec.h"
 #include "codec/values.h"
 #include "core/device_stream.h"
+#include "core/dry_run.h"
 #include "core/error.h"
 #include "kernels/checksum.h"
 #include "kernels/element.h"
@@ -124,6 +125,7 @@ void random_indices(uint64_t seed, uint64_t step, size_t count, size_t k, uint32
 }
 
 void take_random(Draw draw, Buffer values, ConstBuffer in, Buffer residual) {
+  if (DryRun::skips(Task::encode, in.count)) return;
   if (!in.device.is_host())
     return device_codecs().take_random(draw, values, in, residual, OnStream::current().handle());
   const std::span x(reinterpret_cast<const float*>(in.data), in.count);
@@ -139,6 +141,7 @@ void take_random(Draw draw, Buffer values, ConstBuffer in, Buffer residual) {
 }
 
 void put_random(Draw draw, Buffer out, ConstBuffer values) {
+  if (DryRun::skips(Task::decode, out.count)) return;
   if (!out.device.is_host()) return device_codecs().put_random(draw, out, values, OnStream::current().handle());
   auto* const to = reinterpret_cast<float*>(out.data);
   const auto* const from = reinterpret_cast<const float*>(values.data);

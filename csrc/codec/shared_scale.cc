@@ -3,6 +3,7 @@
 #include "codec/device_codec.h"
 #include "codec/floats.h"
 #include "core/device_stream.h"
+#include "core/dry_run.h"
 #include "core/error.h"
 #include "kernels/shared_scale.h"
 
@@ -35,11 +36,13 @@ size_t SharedScale::encode(std::span<const float>, float*, const Moment&, Bytes)
 }
 
 void absmax_into(Buffer scales, ConstBuffer x, uint32_t block) {
+  if (DryRun::skips(Task::move, x.bytes())) return;
   if (!x.device.is_host()) return device_codecs().absmax_into(scales, x, block, current_stream());
   kernels::absmax_into(floats(scales), floats(x), x.count, block);
 }
 
 void snap(Buffer codes, Buffer x, ConstBuffer scales, uint32_t block, int largest) {
+  if (DryRun::skips(Task::encode, x.count)) return;
   if (!x.device.is_host()) return device_codecs().snap(codes, x, scales, block, largest, current_stream());
   with_codes(codes.dtype, [&](auto zero) {
     kernels::snap(reinterpret_cast<decltype(zero)*>(codes.data), floats(x), x.count, block, floats(scales), largest);
@@ -47,6 +50,7 @@ void snap(Buffer codes, Buffer x, ConstBuffer scales, uint32_t block, int larges
 }
 
 void unsnap_into(Buffer out, ConstBuffer codes, ConstBuffer scales, uint32_t block, int divisor) {
+  if (DryRun::skips(Task::decode, out.count)) return;
   if (!out.device.is_host()) return device_codecs().unsnap_into(out, codes, scales, block, divisor, current_stream());
   with_codes(codes.dtype, [&](auto zero) {
     kernels::unsnap_into(floats(out), reinterpret_cast<const decltype(zero)*>(codes.data), out.count, block,

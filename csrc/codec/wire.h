@@ -7,8 +7,8 @@
 
 namespace pycoll::codec {
 
-enum class CodecId : uint8_t { identity, cast, int8, int4, fp8, sign, topk, randomk };
-inline constexpr int kCodecs = 8;
+enum class CodecId : uint8_t { identity, cast, int8, int4, fp8, sign, topk, randomk, int2, tiles };
+inline constexpr int kCodecs = 10;
 
 using kernels::kValueFormats;
 using kernels::ValueFormat;  // what the numbers of a payload are written in
@@ -20,11 +20,11 @@ struct WireHeader {
   uint32_t magic = kMagic;
   uint8_t version = kVersion;
   uint8_t codec = 0;       // CodecId
-  uint8_t format = 0;      // ValueFormat
+  uint8_t format = 0;      // ValueFormat; of int2 and tiles: the bits of a value
   uint8_t reserved = 0;    // 0
   uint64_t count = 0;      // elements when decoded
   uint64_t bytes = 0;      // of the payload, which follows
-  uint32_t parameter = 0;  // elements a block; of topk and randomk: entries
+  uint32_t parameter = 0;  // elements a block; of topk and randomk: entries; of tiles: see tiles.h
   uint32_t check = 0;      // kernels/checksum.h: that of the payload plus that of this header with check = 0
 };
 static_assert(sizeof(WireHeader) == 32);

@@ -16,7 +16,7 @@
 
 namespace pycoll {
 
-// How an allreduce shrinks its numbers on the way; without a codec it does not.
+// How a collective shrinks its numbers on the way; without a codec it does not.
 struct Compression {
   std::shared_ptr<const codec::Codec> codec;
   codec::Feedback* feedback = nullptr;  // as long as the array; null: what is lost is lost

@@ -80,6 +80,10 @@ std::string Communicator::warm_up() {
   return (node_ ? node_ : world_)->warm_up(Deadline::after(timeout_));
 }
 
+bool Communicator::await_idle(double seconds) {
+  return in_fork() || engine_->await_idle(seconds);
+}
+
 void Communicator::close() {
   if (in_fork() || closed_.exchange(true)) return;
   finish();

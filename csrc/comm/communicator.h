@@ -59,6 +59,8 @@ class Communicator {
   // Arguments of a collective were wrong on this rank. The others would wait for it; they raise the sentence instead.
   // Returns at once.
   void refuse(const std::string& sentence);
+  // Whether all operations under way have ended within `seconds`.
+  bool await_idle(double seconds);
   // Refuses new calls, waits for those under way, tells the peers. Idempotent.
   void close();
   // The group has failed, and there will be another one: ends what is under way as close() does, but the peers do not

@@ -3,7 +3,9 @@
 #include <algorithm>
 #include <optional>
 
+#include "algo/compressed_chunks.h"
 #include "algo/local.h"
+#include "algo/select.h"
 #include "comm/nccl_collectives.h"
 #include "core/copy.h"
 #include "device/cuda_aware.h"
@@ -22,6 +24,24 @@ std::vector<int> ranks_of(const std::vector<int>& node_of, int node) {
   for (size_t rank = 0; rank < node_of.size(); ++rank)
     if (node_of[rank] == node) ranks.push_back(int(rank));
   return ranks;
+}
+
+void run_encoded(Net& net, const Call& call, const algo::Compression& how, Scratch& scratch) {
+  switch (call.kind) {
+    case Kind::reduce_scatter:
+      return algo::compressed_reduce_scatter(net, call.in, call.out, call.layout, how, scratch);
+    case Kind::allgather: return algo::compressed_allgather(net, call.in, call.out, call.layout, how, scratch);
+    default: return algo::compressed_allreduce(net, call.in, call.out, how, scratch);
+  }
+}
+
+void run_encoded(algo::Levels& levels, const Call& call, const algo::Compression& how, Scratch& scratch) {
+  switch (call.kind) {
+    case Kind::reduce_scatter:
+      return algo::hierarchical_reduce_scatter(levels, call.in, call.out, call.layout, how, scratch);
+    case Kind::allgather: return algo::hierarchical_allgather(levels, call.in, call.out, call.layout, how, scratch);
+    default: return algo::hierarchical_compressed(levels, call.in, call.out, how, scratch);
+  }
 }
 
 }  // namespace
@@ -56,6 +76,7 @@ Dispatcher::Dispatcher(Transport& world, Transport* node, std::vector<int> node_
       node_(node),
       node_of_(std::move(node_of)),
       nodes_(*std::max_element(node_of_.begin(), node_of_.end()) + 1),
+      even_nodes_(algo::has_even_nodes(node_of_)),
       scratch_(stream),
       sums_(stream),
       residual_(stream),
@@ -83,8 +104,11 @@ void Dispatcher::run(const Call& call, Algo chosen, Deadline deadline, HeadStart
   const algo::Reduction reduction = reduction_of(call, world_.size());
   const ConstBuffer in = call.in;
   const Buffer out = call.out;
+  if (chosen == Algo::hierarchical && call.kind != Kind::allreduce && !even_nodes_) chosen = Algo::circulant;
   switch (call.kind) {
     case Kind::allreduce:
+      if (is_half(in.dtype) && (chosen == Algo::ring || chosen == Algo::circulant))
+        return algo::halves_allreduce(net, chosen, in, out, reduction, sums_, scratch_);
       switch (chosen) {
         case Algo::direct: return algo::direct_allreduce(net, in, out, reduction);
         case Algo::hierarchical:
@@ -98,6 +122,10 @@ void Dispatcher::run(const Call& call, Algo chosen, Deadline deadline, HeadStart
         case Algo::ring: return algo::ring_reduce_scatter(net, in, out, call.layout, reduction, scratch_);
         case Algo::circulant: return algo::circulant_reduce_scatter(net, in, out, call.layout, reduction, scratch_);
         case Algo::pairwise: return algo::pairwise_reduce_scatter(net, in, out, call.layout, reduction, scratch_);
+        case Algo::hierarchical:
+          return on_levels(deadline, [&](algo::Levels& levels) {
+            algo::hierarchical_reduce_scatter(levels, in, out, call.layout, reduction, scratch_);
+          });
         default: return algo::direct_reduce_scatter(net, in, out, call.layout, reduction);
       }
     case Kind::allgather:
@@ -106,6 +134,10 @@ void Dispatcher::run(const Call& call, Algo chosen, Deadline deadline, HeadStart
       switch (chosen) {
         case Algo::ring: return algo::ring_allgather(net, out, call.layout);
         case Algo::circulant: return algo::circulant_allgather(net, out, call.layout, scratch_);
+        case Algo::hierarchical:
+          return on_levels(deadline, [&](algo::Levels& levels) {
+            algo::hierarchical_allgather(levels, out, call.layout, scratch_);
+          });
         default: return algo::pairwise_allgather(net, out, call.layout);
       }
     case Kind::broadcast:
@@ -127,6 +159,11 @@ void Dispatcher::run(const Call& call, Algo chosen, Deadline deadline, HeadStart
         default: return algo::direct_scatter(net, in, out, call.root, call.layout);
       }
     case Kind::alltoall:
+      if (chosen == Algo::dissemination && !call.uneven)
+        return algo::bruck_alltoall(net, in, call.layout, out, scratch_);
+      // How long uneven chunks are was not known when the algorithm was chosen.
+      if (chosen == Algo::dissemination && call.largest * size_of(in.dtype) <= algo::kMostRelayed)
+        return algo::bruck_alltoallv(net, in, call.layout, out, call.received, call.largest, scratch_);
       return chosen == Algo::direct ? algo::direct_alltoall(net, in, call.layout, out, call.received, call.largest)
                                     : algo::pairwise_alltoall(net, in, call.layout, out, call.received);
     default:
@@ -136,6 +173,8 @@ void Dispatcher::run(const Call& call, Algo chosen, Deadline deadline, HeadStart
 
 // Or by an algorithm of pycoll's, on all ranks, once NCCL has failed its trial.
 void Dispatcher::run_by_nccl(const Call& call, Deadline deadline) {
+  // NCCL would carry the data between machines in clear.
+  nccl_unusable_ |= nodes_ > 1 && world_.of_host().is_secure();
   try {
     if (!nccl_unusable_) return nccl_->run(call, deadline);
   } catch (const NcclUnusable&) {
@@ -143,7 +182,14 @@ void Dispatcher::run_by_nccl(const Call& call, Deadline deadline) {
   }
   SharedDevices* const devices = world_.devices();
   if (devices) devices->begin(deadline);
-  run(call, devices ? Algo::direct : rooted(call.kind) ? Algo::tree : Algo::pairwise, deadline);
+  // Halves have not been widened for NCCL.
+  const bool relays = algo::are_many(world_.size()) && !(call.kind == Kind::reduce_scatter && is_half(call.in.dtype));
+  run(call,
+      devices             ? Algo::direct
+      : rooted(call.kind) ? Algo::tree
+      : relays            ? Algo::circulant
+                          : Algo::pairwise,
+      deadline);
 }
 
 void Dispatcher::run_eager(const Call& call, algo::Inputs& inputs) {
@@ -173,11 +219,16 @@ template <class Run>
 void Dispatcher::on_levels(Deadline deadline, Run&& run) {
   Net world(world_, deadline);
   if (node_ && node_->devices()) node_->devices()->begin(deadline);
-  Net node = node_ ? Net(*node_, deadline) : world.among(ranks_of(node_of_, node_of_[size_t(world_.rank())]));
-  const int rails = algo::rails_of(node_of_);
+  if (rails_ == 0) {
+    neighbours_ = ranks_of(node_of_, node_of_[size_t(world_.rank())]);
+    rails_ = algo::rails_of(node_of_);
+    const int place = int(std::ranges::find(neighbours_, world_.rank()) - neighbours_.begin());
+    if (place < rails_) rail_ = algo::rail_members(node_of_, place);
+  }
+  Net node = node_ ? Net(*node_, deadline) : world.among(neighbours_);
   std::optional<Net> across;
-  if (node.rank() < rails) across.emplace(world.among(algo::rail_members(node_of_, node.rank())));
-  algo::Levels levels{node, across ? &*across : nullptr, rails};
+  if (!rail_.empty()) across.emplace(world.among(rail_));
+  algo::Levels levels{node, across ? &*across : nullptr, rails_, world_.size(), nodes_};
   run(levels);
 }
 
@@ -207,15 +258,15 @@ void Dispatcher::compressed(const Call& call, Deadline deadline) {
   const Transport& sending = world_.of_host();
   const uint64_t before = sending.wire_bytes();
   const algo::Compression how = compression_of(call);
-  if (call.compression.intra_node || nodes_ == 1 || nodes_ == world_.size()) {
+  const bool has_levels = call.kind == Kind::allreduce || even_nodes_;
+  if (call.compression.intra_node || nodes_ == 1 || nodes_ == world_.size() || !has_levels) {
     Net net(world_, deadline);
-    algo::compressed_allreduce(net, call.in, call.out, how, scratch_);
+    run_encoded(net, call, how, scratch_);
   } else {
-    on_levels(deadline,
-              [&](algo::Levels& levels) { algo::hierarchical_compressed(levels, call.in, call.out, how, scratch_); });
+    on_levels(deadline, [&](algo::Levels& levels) { run_encoded(levels, call, how, scratch_); });
   }
   residual_.end();
-  if (!call.out.device.is_host()) payloads_.finish(deadline, name_of(call.kind));
+  if (!call.device.is_host()) payloads_.finish(deadline, name_of(call.kind));
   how.feedback.report.wire_bytes = sending.wire_bytes() - before;
 }
 

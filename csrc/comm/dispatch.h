@@ -56,6 +56,10 @@ class Dispatcher {
   Transport* const node_;
   const std::vector<int> node_of_;
   const int nodes_;
+  const bool even_nodes_;
+  // Found by the first operation on two levels: the ranks of this node, and of this rank's rail if it is on one.
+  std::vector<int> neighbours_, rail_;
+  int rails_ = 0;
   Scratch scratch_, sums_;
   WorkingResidual residual_;
   codec::Payloads payloads_;

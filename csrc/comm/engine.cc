@@ -144,6 +144,14 @@ std::exception_ptr Engine::step_as_caller(std::unique_lock<std::mutex>& lock, bo
   return error;
 }
 
+bool Engine::await_idle(double seconds) {
+  std::unique_lock lock(mutex_);
+  if (stopping_) return true;
+  leave(lock, false);
+  lock.lock();
+  return wait(lock, seconds, [&] { return queue_.empty() && !busy_ && !pending_; });
+}
+
 bool Engine::stop(double seconds) {
   std::deque<Item> dropped;
   {

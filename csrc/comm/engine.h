@@ -47,6 +47,8 @@ class Engine final : public Work::Driver, public std::enable_shared_from_this<En
   void enqueue(Call&& call, std::shared_ptr<Work> work, bool is_short);
   void drive(const Work& work) override;
   void hurry() override;
+  // Whether everything queued has ended within `seconds`.
+  bool await_idle(double seconds);
   // Waits for everything queued, at most `seconds`, and ends the thread. False if another thread is still in
   // run_here(); else nothing runs any more.
   bool stop(double seconds);

@@ -2,21 +2,39 @@
 
 #include <algorithm>
 #include <cstring>
-#include <map>
+#include <string_view>
+#include <unordered_map>
 
 #include "algo/collectives.h"
+#include "algo/select.h"
 #include "comm/refusal.h"
 
 namespace pycoll {
 namespace {
 
 constexpr size_t kTextBytes = 384;
-constexpr char kRefusal = '!';  // begins the text of a rank that refuses
+constexpr size_t kMostGroups = algo::kFewRanks;  // that a sentence names
+constexpr uint64_t kRefusal = 0;                 // in place of the hash of what a rank called
 
-struct Group {
-  std::string text, site;
-  std::vector<int> ranks;
-};
+// FNV-1a; never kRefusal.
+uint64_t hash_of_text(std::string_view text) {
+  uint64_t hash = 1469598103934665603u;
+  for (const char letter : text) hash = (hash ^ uint8_t(letter)) * 1099511628211u;
+  return hash | 1;
+}
+
+// The ranks that have the same hash, in the order of their first ranks; or only the first rank that refuses.
+std::vector<std::vector<int>> groups_of(const std::vector<uint64_t>& hashes) {
+  std::vector<std::vector<int>> groups;
+  std::unordered_map<uint64_t, size_t> places;
+  for (size_t rank = 0; rank < hashes.size(); ++rank) {
+    if (hashes[rank] == kRefusal) return {{int(rank)}};
+    const size_t place = places.try_emplace(hashes[rank], places.size()).first->second;
+    groups.resize(places.size());
+    groups[place].push_back(int(rank));
+  }
+  return groups;
+}
 
 // "rank 3", "ranks 0-2, 5".
 std::string name(const std::vector<int>& ranks) {
@@ -44,7 +62,7 @@ std::string list_of(const Layout& layout) {
 
 // What this rank called, with all that its signature only has a hash of.
 std::string text_of(const Call& call, const Signature& signature) {
-  if (call.kind == Kind::none) return kRefusal + call.site();
+  if (call.kind == Kind::none) return call.site();
   std::string text = describe(signature);
   if (call.uneven && call.kind != Kind::alltoall) text += " counts " + list_of(call.layout);
   if (call.compression.codec)
@@ -61,35 +79,86 @@ void wait_until_all_know(Net& net) {
   }
 }
 
+[[noreturn]] void throw_pair(const Net& net, size_t from, size_t to, uint64_t sent, uint64_t wanted) {
+  throw MismatchError(concat("alltoall: rank ", net.world_rank(int(from)), " sends ", sent, " elements to rank ",
+                             net.world_rank(int(to)), ", which wants ", wanted));
+}
+
+template <class T>
+Buffer buffer_of_all(std::vector<T>& x, DType dtype) {
+  return {reinterpret_cast<std::byte*>(x.data()), x.size(), dtype};
+}
+
+// Every rank learns only what it is sent. Then all learn the largest count, and the first pair that is wrong.
+size_t check_pairs_of_many(Net& net, const Call& call) {
+  const size_t ranks = size_t(net.size()), rank = size_t(net.rank());
+  std::vector<uint64_t> sent(ranks), coming(ranks);
+  for (size_t peer = 0; peer < ranks; ++peer) sent[peer] = call.layout[peer].count;
+  Scratch scratch;
+  algo::bruck_alltoall(net, buffer_of_all(sent, DType::u64), layout_of(Partition{ranks, ranks}),
+                       buffer_of_all(coming, DType::u64), scratch);
+  const auto largest_of_all = [&](std::vector<uint64_t> own) {
+    const Buffer x = buffer_of_all(own, DType::u64);
+    algo::dense_allreduce(net, Algo::automatic, x, x, {ReduceOp::max}, scratch);
+    return own;
+  };
+  size_t from = 0;
+  while (from < ranks && coming[from] == call.received[from].count) ++from;
+  // Pairs are counted from the last one, so that the first has the largest number, and 0 stands for none.
+  const uint64_t pairs = ranks * ranks, wrong = from < ranks ? pairs - (from * ranks + rank) : 0;
+  const std::vector<uint64_t> found = largest_of_all({largest_of(call.layout), wrong});
+  if (found[1] == 0) return found[0];
+  const bool knows = found[1] == wrong;
+  const auto counts = largest_of_all({knows ? coming[from] : 0, knows ? call.received[from].count : 0});
+  wait_until_all_know(net);
+  throw_pair(net, (pairs - found[1]) / ranks, (pairs - found[1]) % ranks, counts[0], counts[1]);
+}
+
 }  // namespace
 
+// Ranks compare hashes of their texts, and only the first rank of each group that is named shows its own.
 void report_mismatch(Net& net, const Call& call, const Signature& signature) {
-  std::vector<std::byte> texts(2 * kTextBytes * size_t(net.size()));
-  std::byte* const own = texts.data() + 2 * kTextBytes * size_t(net.rank());
-  put(own, kTextBytes, text_of(call, signature));
-  put(own + kTextBytes, kTextBytes, call.site && call.kind != Kind::none ? call.site() : "");
+  const std::string text = text_of(call, signature).substr(0, kTextBytes - 1);
+  std::vector<uint64_t> hashes(size_t(net.size()));
+  hashes[size_t(net.rank())] = call.kind == Kind::none ? kRefusal : hash_of_text(text);
   Scratch scratch;
-  algo::dissemination_allgather(net, texts, 2 * kTextBytes, scratch);
+  algo::dissemination_allgather(net, std::as_writable_bytes(std::span(hashes)), sizeof(uint64_t), scratch);
+  std::vector<std::vector<int>> groups = groups_of(hashes);
+  std::ranges::stable_sort(groups, {}, &std::vector<int>::size);
+  size_t unnamed = 0;
+  if (groups.size() > kMostGroups) {  // the smallest ones stay, and the largest
+    const auto first = groups.begin() + kMostGroups - 1, last = groups.end() - 1;
+    for (auto group = first; group != last; ++group) unnamed += group->size();
+    groups.erase(first, last);
+  }
+
+  std::vector<std::byte> texts(2 * kTextBytes * groups.size());
+  for (size_t g = 0; g < groups.size(); ++g) {
+    if (groups[g][0] != net.rank()) continue;
+    put(&texts[2 * g * kTextBytes], kTextBytes, text);
+    put(&texts[(2 * g + 1) * kTextBytes], kTextBytes, call.site && call.kind != Kind::none ? call.site() : "");
+  }
+  const Buffer all = buffer_of_all(texts, DType::u8);
+  algo::dense_allreduce(net, Algo::automatic, all, all, {ReduceOp::max}, scratch);
   wait_until_all_know(net);
 
-  std::vector<Group> groups;
-  for (int rank = 0; rank < net.size(); ++rank) {
-    const auto* text = reinterpret_cast<const char*>(texts.data() + 2 * kTextBytes * size_t(rank));
-    if (*text == kRefusal) throw SharedRefusal(text + 1);
-    auto group = std::find_if(groups.begin(), groups.end(), [&](const Group& g) { return g.text == text; });
-    if (group == groups.end()) group = groups.insert(groups.end(), {text, text + kTextBytes, {}});
-    group->ranks.push_back(net.world_rank(rank));
-  }
-  std::stable_sort(groups.begin(), groups.end(),
-                   [](const Group& a, const Group& b) { return a.ranks.size() < b.ranks.size(); });
+  const auto field = [&](size_t i) {
+    const auto* const begin = reinterpret_cast<const char*>(&texts[i * kTextBytes]);
+    return std::string(begin, strnlen(begin, kTextBytes));
+  };
+  if (hashes[size_t(groups[0][0])] == kRefusal) throw SharedRefusal(field(0));
   std::string sentence;
-  for (const Group& g : groups)
-    sentence +=
-        concat(sentence.empty() ? "" : "; ", name(g.ranks), " called ", g.text, g.site.empty() ? "" : " at ", g.site);
+  for (size_t g = 0; g < groups.size(); ++g) {
+    for (int& rank : groups[g]) rank = net.world_rank(rank);
+    const std::string site = field(2 * g + 1);
+    sentence += concat(g ? "; " : "", name(groups[g]), " called ", field(2 * g), site.empty() ? "" : " at ", site);
+  }
+  if (unnamed) sentence += concat("; ", unnamed, unnamed == 1 ? " more rank" : " more ranks", " called something else");
   throw MismatchError(sentence);
 }
 
 size_t check_pairs(Net& net, const Call& call) {
+  if (algo::are_many(net.size())) return check_pairs_of_many(net, call);
   const size_t ranks = size_t(net.size());
   std::vector<uint64_t> counts(ranks * ranks * 2);
   uint64_t* const mine = counts.data() + size_t(net.rank()) * ranks * 2;
@@ -102,9 +171,7 @@ size_t check_pairs(Net& net, const Call& call) {
   for (size_t from = 0; from < ranks; ++from) {
     for (size_t to = 0; to < ranks; ++to) {
       const uint64_t sent = counts[from * ranks * 2 + to], wanted = counts[to * ranks * 2 + ranks + from];
-      if (sent == wanted) continue;
-      throw MismatchError(concat("alltoall: rank ", net.world_rank(int(from)), " sends ", sent, " elements to rank ",
-                                 net.world_rank(int(to)), ", which wants ", wanted));
+      if (sent != wanted) throw_pair(net, from, to, sent, wanted);
     }
   }
   return *std::max_element(counts.begin(), counts.end());

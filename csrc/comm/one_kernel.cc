@@ -45,10 +45,7 @@ class OneKernel {
 
   // dst, and each of `also`, = the sum of `dst.count` elements of all inputs, from element `first` on.
   void reduce(Buffer dst, const std::vector<std::byte*>& also, std::vector<const std::byte*> inputs, size_t first) {
-    for (size_t peer = 0; peer < inputs.size(); ++peer) {
-      inputs[peer] += first * size_of(dst.dtype);
-      if (peer != exchange_.meeting.rank) node_.note_access(dst.bytes());
-    }
+    for (const std::byte*& input : inputs) input += first * size_of(dst.dtype);
     node_.run(exchange_, deadline_, [&](const DeviceExchange& exchange) {
       device_runtime().reduce_with_peers(exchange, dst, also, inputs, reduction_.op, reduction_.divisor,
                                          current_stream());
@@ -59,7 +56,6 @@ class OneKernel {
   void copy(Buffer to, const std::vector<const std::byte*>& inputs, int peer, size_t first) {
     const std::byte* const from = inputs[size_t(peer)] + first * size_of(to.dtype);
     if (to.count == 0 || to.data == from) return;
-    if (peer != int(exchange_.meeting.rank)) node_.note_access(to.bytes());
     copies_.push_back({to.data, from, to.bytes()});
   }
 
@@ -86,11 +82,8 @@ void two_shot(const Call& call, const algo::Places& places, DeviceBounce& node, 
   const size_t rank = exchange.meeting.rank;
   const Range mine = Partition{call.in.count, places.in.size()}[rank];
   std::vector<std::byte*> also;
-  for (size_t peer = 0; peer < places.out.size(); ++peer) {
-    if (peer == rank) continue;
-    also.push_back(places.out[peer] + mine.begin * size_of(call.in.dtype));
-    node.note_access(mine.count * size_of(call.in.dtype));
-  }
+  for (size_t peer = 0; peer < places.out.size(); ++peer)
+    if (peer != rank) also.push_back(places.out[peer] + mine.begin * size_of(call.in.dtype));
   kernel.reduce(call.out[mine], also, places.in, mine.begin);
 }
 

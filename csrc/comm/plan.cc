@@ -40,7 +40,7 @@ bool is_one_shot(const Call& call, const Planning& planning) {
       call.algo != Algo::automatic || planning.algo != Algo::automatic || (call.kind == Kind::alltoall && call.uneven))
     return false;
   if (call.compression.codec)
-    return (call.compression.intra_node || planning.nodes == planning.size) &&
+    return call.kind == Kind::allreduce && (call.compression.intra_node || planning.nodes == planning.size) &&
            algo::suits_one_shot(*call.compression.codec, call.in.count, planning.size, planning.round_trip);
   return contribution(call) * size_t(planning.size - 1) <=
          std::max(kOneShotRead, algo::bytes_sent_in(planning.round_trip));
@@ -48,6 +48,7 @@ bool is_one_shot(const Call& call, const Planning& planning) {
 
 Algo select(const Call& call, const Planning& planning) {
   if (call.kind == Kind::none) return Algo::automatic;
+  if (call.compression.codec && algo::are_many(planning.size) && call.algo != Algo::pairwise) return Algo::circulant;
   if (call.compression.codec) return is_one_shot(call, planning) ? Algo::direct : Algo::pairwise;
   if (call.algo != Algo::automatic) return call.algo;
   if (call.ordering && call.ordering->captured) return Algo::direct;
@@ -99,6 +100,8 @@ Signature signature_of(const Call& call) {
     default:
       s.count = total_of(call.layout);
       s.detail = call.uneven ? hash_of(call.layout) : 0;
+      // Twice an odd number: never 0, and told from a hash of counts alone.
+      if (call.compression.codec) s.detail = 2 * (2 * s.detail + hash_of(call.compression));
       if (call.kind == Kind::scatter) s.dtype = call.out.dtype;
   }
   return s;
@@ -123,7 +126,8 @@ Plan plan_of(const Call& call, const Planning& planning) {
   plan.encoded = bool(call.compression.codec);
   plan.premul = reduces(call.kind) && call.op == ReduceOp::premul_sum;
   plan.widen =
-      reduces(call.kind) && is_half(call.in.dtype) && (plan.premul || plan.encoded || !algo::rounds_once(plan.algo));
+      is_half(call.in.dtype) &&
+      (plan.encoded || plan.premul || (reduces(call.kind) && !algo::rounds_once(plan.algo, call.kind, planning.size)));
   plan.bytes = contribution(call);
   const bool is_short = call.device.is_host()
                             ? plan.bytes <= kEagerBytes && plan.bytes * size_t(planning.size) <= kEagerReadBytes
@@ -131,6 +135,9 @@ Plan plan_of(const Call& call, const Planning& planning) {
   plan.eager = plan.algo == Algo::direct && !(call.kind == Kind::alltoall && call.uneven) &&
                (is_short || planning.medium == algo::Medium::messages);
   plan.in_arrival = plan.eager && call.device.is_host() && plan.bytes <= sizeof Arrival::payload;
+  const bool is_short_sum = plan.algo == Algo::doubling && plan.bytes * (plan.widen ? 2 : 1) <= algo::kMostSummed;
+  plan.in_opening = algo::are_many(planning.size) && planning.medium == algo::Medium::messages &&
+                    call.device.is_host() && (is_short_sum || call.kind == Kind::barrier);
   return plan;
 }
 

@@ -32,6 +32,7 @@ struct Plan {
   bool premul = false, widen = false;  // the input is scaled, or halves are summed as f32, in scratch memory
   bool eager = false;                  // each rank shows all others its whole input when it comes ...
   bool in_arrival = false;             // ... which is so short that it lies beside the signature
+  bool in_opening = false;             // many ranks are done with it once they have compared their calls
   size_t bytes = 0;                    // a rank contributes
 
   bool fits(const Call& call) const {

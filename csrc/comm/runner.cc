@@ -2,9 +2,12 @@
 
 #include <algorithm>
 #include <cstring>
+#include <optional>
 
 #include "algo/local.h"
 #include "algo/opening.h"
+#include "algo/stopwatch.h"
+#include "comm/direct_bytes.h"
 #include "comm/mismatch.h"
 #include "comm/one_kernel.h"
 #include "comm/pack.h"
@@ -19,6 +22,36 @@ constexpr size_t kZeroCopyBytes = 8 << 10;
 constexpr size_t kScratchKept = 16 << 20;
 // From here on an operation in shared memory takes so long that timing its phases does not show.
 constexpr size_t kTimedBytes = 32 << 10;
+
+// Ranks that share memory send messages only for a codec's sake, so all processor time of `run` is the codec's: that of
+// copying payloads and of polling for them, too.
+template <class Run>
+void run_as_codec(Run&& run) {
+  trace::Phases* const phases = trace::Phases::current;
+  if (!phases) return run();
+  const auto uncounted = [&] { return trace::processor_time(std::chrono::steady_clock::now()) - phases->codec_time(); };
+  const int64_t before = uncounted();
+  run();
+  phases->add_codec_time(std::max<int64_t>(uncounted() - before, 0));
+}
+
+// Where each rank's short input is shown.
+[[gnu::always_inline]] inline void find_inputs(algo::Inputs& inputs, SharedMemory& memory, Arrivals arrivals,
+                                               const Plan& plan, size_t bounce, int size) {
+  inputs.resize(size_t(size));
+  for (int peer = 0; peer < size; ++peer)
+    inputs[size_t(peer)] = plan.in_arrival ? arrivals[peer].payload : memory.bounce(peer, bounce);
+}
+
+// The first barrier of many ranks, in which the one that comes last sums for all. True if all mean the same.
+[[gnu::noinline]] bool sum_in_barrier(algo::Inputs& inputs, SharedMemory& memory, const Call& call, const Plan& plan,
+                                      size_t bounce, int rank, int size, Deadline deadline) {
+  return memory.first_barrier(deadline, [&, arrivals = memory.arrivals()] {
+    find_inputs(inputs, memory, arrivals, plan, bounce, size);
+    if (call.in.count) inputs[size_t(rank)] = call.in.data;
+    algo::eager_reduce(inputs, {memory.common(bounce), call.out.count, call.out.dtype}, reduction_of(call, size));
+  });
+}
 
 }  // namespace
 
@@ -40,10 +73,11 @@ CollectiveRunner::CollectiveRunner(Routes host, Routes arrays, Planning planning
 
 // The same call over scratch memory: halves widened to f32, arrays scaled by premul_sum's factor.
 Call CollectiveRunner::prepare(const Call& call, bool widen) {
+  const algo::CodecSpan span(trace::Phase::encode, call.compression.codec.get());
   Call inner = call;
   if (widen) {
     float* const wide = reinterpret_cast<float*>(wide_in_.get(call.in.count * sizeof(float)).data());
-    kernels::widen_into(wide, call.in);
+    if (call.in.count) kernels::widen_into(wide, call.in);
     inner.in = {reinterpret_cast<std::byte*>(wide), call.in.count, DType::f32, wide_in_.device()};
     inner.out = algo::borrow(wide_out_, call.out.count, DType::f32);
   } else {
@@ -68,6 +102,8 @@ void CollectiveRunner::begin_timed(const Call& call, Ticks started) const {
 void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
   const bool packed = !call.pieces_in.empty();
   const Ticks before_packing = packed ? ticks() : 0;
+  std::optional<algo::Stopwatch> packing;
+  if (packed && call.compression.codec) packing.emplace();
   if (packed) {
     call.in = pack(call.pieces_in, pack_);
     call.out = {const_cast<std::byte*>(call.in.data), call.in.count, call.in.dtype, call.in.device};
@@ -80,6 +116,7 @@ void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
     call.trace->begin(plan_->signature, ticks());
   else if (call.trace)
     begin_timed(call, packed ? before_packing : ticks());
+  if (packing) packing->lap(trace::Phase::encode);
   if (plain) {
     run_sharing(call, call, *plan_, deadline);
     if (!plan_->eager) dispatcher_.trim(kScratchKept);
@@ -99,13 +136,14 @@ void CollectiveRunner::prepare_and_run(Call& call, Deadline deadline) {
     run_sharing(inner, call, plan, deadline);
   } else {
     open(inner, call, deadline);
-    if (!plan_->eager)
-      carry_out(inner, plan_->algo, deadline);
-    else if (plan_->encoded)
+    if (plan_->eager && plan_->encoded)
       dispatcher_.decode(inner, inputs_);
-    else
+    else if (plan_->eager)
       dispatcher_.run_eager(inner, inputs_);
+    else if (!plan_->in_opening)
+      carry_out(inner, plan_->algo, deadline);
   }
+  const algo::CodecSpan span(trace::Phase::decode, call.compression.codec.get());
   if (plan_->widen && inner.out.count) kernels::narrow_into(call.out, reinterpret_cast<const float*>(inner.out.data));
   if (packed && (call.kind != Kind::reduce || rank() == call.root)) unpack(call.pieces_out, call.in);
   for (Scratch* scratch : {&pack_, &wide_in_, &wide_out_}) scratch->trim(kScratchKept);
@@ -121,9 +159,12 @@ void CollectiveRunner::open(const Call& inner, const Call& call, Deadline deadli
   head_start_.clear();
   if (!plan_->eager && !plan_->encoded && size() <= algo::kMostOpening)
     plan_head_start(net, inner, plan_->algo, head_start_);
-  const bool agreed = size() > algo::kMostOpening
-                          ? algo::dissemination_equal(net, std::as_bytes(std::span(&plan_->signature, 1)))
-                          : algo::open_operation(net, plan_->signature, shown, head_start_, inputs_, shown_);
+  const bool sums = plan_->in_opening && call.kind == Kind::allreduce;
+  const bool agreed =
+      algo::are_many(size()) ? algo::open_by_doubling(net, plan_->signature, sums ? inner.in : ConstBuffer{},
+                                                      sums ? inner.out : Buffer{}, reduction_of(inner, size()), shown_)
+      : size() > algo::kMostOpening ? algo::dissemination_equal(net, std::as_bytes(std::span(&plan_->signature, 1)))
+                                    : algo::open_operation(net, plan_->signature, shown, head_start_, inputs_, shown_);
   net.all_came();
   if (!agreed) report_mismatch(net, call, plan_->signature);
   world_.peers().agree(plan_->signature);
@@ -153,6 +194,7 @@ void CollectiveRunner::run_sharing(const Call& inner, const Call& call, const Pl
   bool placed = false;  // arrays may be reached where they are, and ranks show where that is
   // The arrival last, at once: peers that look at it take the line away, and stores become visible in their order.
   if (plan.in_arrival) {
+    if (memory.has_common()) bounce = memory.allocate(plan.bytes);
     if (plan.bytes && gives(call, rank())) std::memcpy(own.payload, inner.in.data, inner.in.bytes());
   } else {
     placed = plan.algo == Algo::direct && plan.bytes >= kZeroCopyBytes && !(devices_ && plan.eager);
@@ -168,10 +210,17 @@ void CollectiveRunner::run_sharing(const Call& inner, const Call& call, const Pl
     if (placed || devices_) std::memcpy(own.payload, &place, sizeof place);
   }
   own.signature = plan.signature;
-  host_->barrier(deadline);
-  if (call.trace) call.trace->all_came(host_->last_to_come());
+  const bool sums_for_all = memory.has_common() && eager && !placed && inner.kind == Kind::allreduce;
   bool agreed = true;
-  for (int peer = 0; peer < size(); ++peer) agreed &= arrivals[peer].signature == plan.signature;
+  if (sums_for_all) {
+    agreed = sum_in_barrier(inputs_, memory, inner, plan, bounce, rank(), size(), deadline);
+  } else if (memory.has_common()) {
+    agreed = memory.first_barrier(deadline, {});
+  } else {
+    memory.barrier(deadline);
+    for (int peer = 0; peer < size(); ++peer) agreed &= arrivals[peer].signature == plan.signature;
+  }
+  if (call.trace) call.trace->all_came(host_->last_to_come());
   if (!agreed) {
     memory.take_back(allocated);
     Net net(world_, deadline);
@@ -192,15 +241,22 @@ void CollectiveRunner::run_sharing(const Call& inner, const Call& call, const Pl
     std::vector<Device> devices;
     for (const Place& place : places) devices.push_back(place.device);
     devices_->begin(devices, std::ranges::any_of(places, &Place::captured), deadline);
+    if (plan.eager) world_.account(eager_bytes(inner, rank(), size()));
     if (plan.eager) return one_shot(inner, *devices_, deadline);
   }
-  if (placed && zero_copy_.run(inner, places, deadline, dispatcher_.scratch())) return;
-  if (!eager || !all_bounce) return carry_out(inner, plan.algo, deadline);
-  inputs_.resize(size_t(size()));
-  for (int peer = 0; peer < size(); ++peer)
-    inputs_[size_t(peer)] = plan.in_arrival ? arrivals[peer].payload : memory.bounce(peer, bounce);
+  if (placed && zero_copy_.run(inner, places, deadline, dispatcher_.scratch()))
+    return world_.account(direct_bytes(inner, rank(), size()));
+  if (plan.encoded && !devices_) return run_as_codec([&] { carry_out(inner, plan.algo, deadline); });
+  if (!eager || !all_bounce) {
+    // Messages, and the pipelines of devices, count their own bytes.
+    if (plan.algo == Algo::direct && !devices_) world_.account(direct_bytes(inner, rank(), size()));
+    return carry_out(inner, plan.algo, deadline);
+  }
+  world_.account(eager_bytes(inner, rank(), size()));
+  if (sums_for_all) return algo::eager_copy(memory.common(bounce), inner.out, 0);
+  if (inner.kind == Kind::barrier) return;
+  find_inputs(inputs_, memory, arrivals, plan, bounce, size());
   if (inner.in.count) inputs_[size_t(rank())] = inner.in.data;
-  world_.account(plan.bytes * size_t(size() - 1));
   dispatcher_.run_eager(inner, inputs_);
 }
 

@@ -1,4 +1,5 @@
 // What a communicator wants of the arguments of a call.
+#include "codec/shared_scale.h"
 #include "comm/communicator.h"
 #include "comm/nccl_collectives.h"
 
@@ -49,7 +50,11 @@ void Communicator::check_capture(const Call& call) const {
 void Communicator::check_compression(const Call& call, DType dtype) const {
   const std::string_view kind = name_of(call.kind);
   const int self = world_rank(rank());
-  PYCOLL_CHECK(call.kind == Kind::allreduce, kind, ": rank ", self, " got a codec, which only allreduce takes");
+  PYCOLL_CHECK(call.kind == Kind::allreduce || call.kind == Kind::reduce_scatter || call.kind == Kind::allgather, kind,
+               ": rank ", self, " got a codec, which only allreduce, reduce_scatter and allgather take");
+  PYCOLL_CHECK(call.kind == Kind::allreduce || !dynamic_cast<const codec::SharedScale*>(call.compression.codec.get()),
+               kind, ": rank ", self,
+               " got SharedScale, whose scales are made by all ranks, wanted a codec that encodes an array by itself");
   PYCOLL_CHECK(dtype == DType::f32 || is_half(dtype), kind, ": rank ", self, " got a codec and an array of ",
                name_of(dtype), ", wanted f32, f16 or bf16");
   PYCOLL_CHECK(call.op == ReduceOp::sum || call.op == ReduceOp::avg || call.op == ReduceOp::premul_sum, kind, ": rank ",

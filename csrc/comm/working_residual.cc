@@ -1,6 +1,7 @@
 #include "comm/working_residual.h"
 
 #include "algo/local.h"
+#include "algo/stopwatch.h"
 #include "core/copy.h"
 #include "kernels/reduce.h"
 
@@ -9,6 +10,7 @@ namespace pycoll {
 Buffer WorkingResidual::begin(Buffer kept) {
   kept_ = near_ = wide_ = kept;
   if (!kept.data) return {};
+  algo::Stopwatch clock;
   if (kept.device != moved_.device()) {
     near_ = wide_ = algo::borrow(moved_, kept.count, kept.dtype);
     copy_into(near_, kept);
@@ -17,13 +19,16 @@ Buffer WorkingResidual::begin(Buffer kept) {
     wide_ = algo::borrow(widened_, kept.count, DType::f32);
     kernels::widen_into(reinterpret_cast<float*>(wide_.data), near_);
   }
+  clock.lap(trace::Phase::encode);
   return wide_;
 }
 
 void WorkingResidual::end() {
   if (!kept_.data) return;
+  algo::Stopwatch clock;
   if (is_half(kept_.dtype)) kernels::narrow_into(near_, reinterpret_cast<const float*>(wide_.data));
   copy_into(kept_, near_);
+  clock.lap(trace::Phase::decode);
 }
 
 void WorkingResidual::trim(size_t keep) {

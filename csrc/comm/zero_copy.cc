@@ -51,6 +51,8 @@ Place ZeroCopy::place_of(const Call& call) const {
 bool ZeroCopy::run(const Call& call, const std::vector<Place>& places, Deadline deadline, Scratch& scratch) {
   if (call.kind == Kind::alltoall && call.uneven)
     return false;  // where a peer's chunk for this rank begins is not known
+  // Of many ranks' arrays the root would sum all by itself.
+  if (call.kind == Kind::reduce && !devices_ && transport_.shared()->has_common()) return false;
   const bool from_root = call.kind == Kind::broadcast || call.kind == Kind::scatter;
   bool symmetric = true, offered = true;
   for (int peer = 0; peer < transport_.size(); ++peer) {

@@ -4,6 +4,7 @@
 #include <cstring>
 
 #include "core/device_stream.h"
+#include "core/dry_run.h"
 #include "core/prefetch.h"
 
 #if defined(__x86_64__)
@@ -52,6 +53,7 @@ const bool has_avx2 = (__builtin_cpu_init(), __builtin_cpu_supports("avx2"));
 }  // namespace
 
 void copy_into(std::byte* dst, const std::byte* src, size_t bytes, [[maybe_unused]] Stores stores) {
+  if (DryRun::skips(Task::move, 2 * bytes)) return;
 #if defined(__x86_64__)
   const bool streams = stores == Stores::streaming && bytes > kUnstreamedBytes;
   if (bytes >= kLongBytes && (has_avx2 || streams)) {
@@ -72,6 +74,7 @@ void enqueue_copy(std::byte* dst, const std::byte* src, size_t bytes) {
 }
 
 void fill_with_zeros(Buffer x) {
+  if (DryRun::skips(Task::move, x.bytes())) return;
   if (x.count == 0) return;
   if (x.device.is_host())
     std::memset(x.data, 0, x.bytes());

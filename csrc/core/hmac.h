@@ -1,8 +1,7 @@
 // HMAC-SHA256 (RFC 2104, FIPS 180-4), for short messages.
 //
-// It is written out here because the core builds with a compiler alone, also for another processor, and OpenSSL or
-// libsodium would have to be installed first. Python's hashlib would need the GIL. tests/cpp/test_data_port.cc holds it
-// to the vectors of RFC 4231.
+// It serves only jobs in clear, which run on machines without OpenSSL too. Python's hashlib would need the GIL.
+// tests/cpp/test_data_port.cc holds it to the vectors of RFC 4231.
 #pragma once
 #include <array>
 #include <cstdint>

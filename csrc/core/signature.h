@@ -75,7 +75,7 @@ struct Signature {
   int32_t root = 0;            // or the peer of a send or receive
   uint64_t count : 63 = 0;     // elements
   uint64_t on_device : 1 = 0;  // the arrays of a collective are in a CUDA device's memory
-  uint64_t detail = 0;         // hash of the counts of a v-form, of an allreduce's codec; tag of a message; 0: none
+  uint64_t detail = 0;         // hash of a codec and of counts, odd of counts alone; tag of a message; 0: none
 
   bool operator==(const Signature&) const = default;
 };
@@ -94,7 +94,7 @@ static_assert(sizeof(Signature) == 24);
   if (s.on_device) text += " on a CUDA device";
   if (s.detail == 0) return text;
   if (s.kind == Kind::send || s.kind == Kind::recv) return text + concat(" tag ", s.detail);
-  text += s.kind == Kind::allreduce ? " compressed" : " uneven";
+  text += s.kind == Kind::allreduce || s.detail % 2 == 0 ? " compressed" : " uneven";
   return text;
 }
 

@@ -88,8 +88,8 @@ void DeviceBounce::run(const DeviceRouting& routing, Deadline deadline) {
   pipeline.slot = DevicePipeline::kRegionBytes / ranks / DevicePipeline::kTileBytes * DevicePipeline::kTileBytes;
   for (int peer = 0; peer < node_.size(); ++peer) {
     pipeline.inboxes[peer] = memory_->inbox(peer);
-    const bool is_source = (size_t(peer) + ranks - routing.first) % ranks < routing.sources;
-    if (peer != rank()) note_access(routing.received[peer].bytes + (is_source ? routing.reduced : 0));
+    const bool gets_result = routing.sources && (routing.receivers >> peer & 1);
+    if (peer != rank()) node_.account(routing.sent[peer].bytes + (gets_result ? routing.reduced : 0));
   }
   const uint32_t steps = pipeline.steps();
   const auto launch = [&] { device_runtime().run_pipeline(pipeline, stream_.handle()); };

@@ -38,7 +38,6 @@ class DeviceBounce final : public SharedDevices {
   // Calls `launch` with the exchange, or with an empty one if the hosts do what it asks for.
   void run(const DeviceExchange& exchange, Deadline deadline, const std::function<void(const DeviceExchange&)>& launch);
   void run(const DeviceRouting& routing, Deadline deadline) override;
-  void note_access(size_t bytes) { node_.account(bytes); }
 
   // At the end of an operation: until the stream has come here, somebody looks whether its peers are still there. After
   // one that was captured into a graph, from now on: nobody knows when the graph is launched.

@@ -8,6 +8,7 @@
 
 #include "core/copy.h"
 #include "core/device_stream.h"
+#include "core/dry_run.h"
 #include "kernels/cpu/reduce_table.h"
 #include "kernels/reduce_kinds.h"
 #include "kernels/simd.h"
@@ -26,6 +27,7 @@ const Table& table() {
 }  // namespace
 
 void reduce_all(Buffer dst, std::span<const std::byte* const> srcs, ReduceOp op, int divisor) {
+  if (DryRun::skips(Task::move, (srcs.size() + 1) * dst.bytes())) return;
   assert(is_defined(op, dst.dtype) && !srcs.empty() && divisor >= 1);
   if (!dst.device.is_host()) return device_runtime().reduce_all(dst, srcs, op, divisor, current_stream());
   const trace::Span span(trace::Phase::reduce);
@@ -68,6 +70,7 @@ void divide(Buffer x, int divisor) {
 }
 
 void scale_into(Buffer dst, ConstBuffer src, double factor) {
+  if (DryRun::skips(Task::move, 2 * dst.bytes())) return;
   assert(is_floating(dst.dtype) && dst.dtype == src.dtype && dst.count == src.count);
   if (!dst.device.is_host()) return device_runtime().scale_into(dst, src, factor, current_stream());
   const Kernel kernel = kernel_of(ReduceOp::sum, dst.dtype);
@@ -75,12 +78,14 @@ void scale_into(Buffer dst, ConstBuffer src, double factor) {
 }
 
 void widen_into(float* dst, ConstBuffer src) {
+  if (DryRun::skips(Task::move, 3 * src.bytes())) return;
   assert(is_half(src.dtype));
   if (!src.device.is_host()) return device_runtime().widen_into(dst, src, current_stream());
   table().widen[int(src.dtype)](reinterpret_cast<std::byte*>(dst), src.data, src.count);
 }
 
 void narrow_into(Buffer dst, const float* src) {
+  if (DryRun::skips(Task::move, 3 * dst.bytes())) return;
   assert(is_half(dst.dtype));
   if (!dst.device.is_host()) return device_runtime().narrow_into(dst, src, current_stream());
   table().narrow[int(dst.dtype)](dst.data, reinterpret_cast<const std::byte*>(src), dst.count);

@@ -12,6 +12,7 @@
 #include <bit>
 #include <cassert>
 
+#include "core/dry_run.h"
 #include "kernels/cpu/topk_table.h"
 #include "kernels/element.h"
 #include "kernels/simd.h"
@@ -144,16 +145,28 @@ size_t select(const float* in, float* residual, size_t count, size_t k, size_t f
   return all.entries;
 }
 
+// What a dry run selects: the lengths of its messages follow from the entries.
+size_t evenly_spread(size_t count, size_t k, Entries out) {
+  k = std::min(k, count);
+  for (size_t i = 0; i < k; ++i) {
+    out.index[i] = uint32_t(i * count / k);
+    out.value[i] = 1;
+  }
+  return k;
+}
+
 }  // namespace
 
 size_t select_topk(const float* in, float* residual, size_t count, size_t k, TopkState& state, Entries out,
                    Scratch& scratch) {
+  if (DryRun::skips(Task::select, count)) return evenly_spread(count, k, out);
   k = std::min(k, count);
   return select(in, residual, count, k, k, state, out, scratch);
 }
 
 size_t select_near(const float* in, float* residual, size_t count, size_t k, TopkState& state, Entries out,
                    Scratch& scratch) {
+  if (DryRun::skips(Task::encode, count)) return evenly_spread(count, k, out);
   k = std::min(k, count);
   return select(in, residual, count, k, k - k / 4, state, out, scratch);
 }

@@ -33,12 +33,21 @@ void Consensus::release() {
 
 // News is told to all, with the decision if there is one: who has decided may have died before others heard of it.
 // Losses are not piled up for a silent rank. It gets them with the news that it is heard again.
-std::vector<std::pair<int, Message>> Consensus::take_outgoing() {
-  if (std::exchange(has_news_, false))
+std::vector<Multicast> Consensus::take_multicasts() {
+  if (std::exchange(has_news_, false)) {
+    RankBits to(size_);
     for (int other = 0; other < size_; ++other)
       if (other != rank_ && !losses_.dead.contains(other) && (members_ || !losses_.misses(rank_, other)))
-        send(other, members_ ? Kind::decided : Kind::losses, {}, {}, members_.value_or(Ranks{}));
+        to.insert(other);
+    outgoing_.push_back({to, {members_ ? Kind::decided : Kind::losses, {}, {}, members_.value_or(Ranks{}), losses_}});
+  }
   return std::exchange(outgoing_, {});
+}
+
+std::vector<std::pair<int, Message>> Consensus::take_outgoing() {
+  std::vector<std::pair<int, Message>> all;
+  for (const Multicast& each : take_multicasts()) each.to.each([&](int to) { all.emplace_back(to, each.message); });
+  return all;
 }
 
 // Only one at a time: who asks wrongly learns why from the losses that the answer brings.
@@ -60,8 +69,7 @@ void Consensus::consider() {
   replies_ = {rank_};
   found_ = accepted_;
   proposal_ = accepted_members_;
-  for (const int member : group_)
-    if (member != rank_) send(member, Kind::ask, ballot_);
+  send_to_group(Kind::ask, {});
   proceed();
 }
 
@@ -72,8 +80,7 @@ void Consensus::proceed() {
     replies_ = {rank_};
     accepted_ = ballot_;
     accepted_members_ = proposal_;
-    for (const int member : group_)
-      if (member != rank_) send(member, Kind::offer, ballot_, {}, proposal_);
+    send_to_group(Kind::offer, proposal_);
   }
   if (phase_ != Phase::offering || replies_ != group_) return;
   members_ = proposal_;
@@ -125,7 +132,14 @@ void Consensus::hear(int from, const Message& message) {
 }
 
 void Consensus::send(int to, Kind kind, Ballot ballot, Ballot accepted, const Ranks& members) {
-  outgoing_.emplace_back(to, Message{kind, ballot, accepted, members, losses_});
+  outgoing_.push_back({RankBits(size_), {kind, ballot, accepted, members, losses_}});
+  outgoing_.back().to.insert(to);
+}
+
+void Consensus::send_to_group(Kind kind, const Ranks& members) {
+  outgoing_.push_back({RankBits(size_), {kind, ballot_, {}, members, losses_}});
+  for (const int member : group_)
+    if (member != rank_) outgoing_.back().to.insert(member);
 }
 
 }  // namespace pycoll::elastic

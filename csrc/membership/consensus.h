@@ -31,6 +31,11 @@ struct Message {
   Losses losses;    // all that the sender knows
 };
 
+struct Multicast {
+  RankBits to;
+  Message message;
+};
+
 class Consensus {
  public:
   // Of a generation whose ranks, from 0 on, have these weights.
@@ -48,6 +53,8 @@ class Consensus {
   void hear(int from, const Message& message);
   // To whom, in this order. All news since the last call goes into one message for each rank.
   std::vector<std::pair<int, Message>> take_outgoing();
+  // The same, with what goes to many ranks only once.
+  std::vector<Multicast> take_multicasts();
 
   // Those who go on, once that is known; this rank may not be among them.
   const std::optional<Ranks>& members() const { return members_; }
@@ -75,6 +82,7 @@ class Consensus {
   void proceed();
   bool proposes(int rank) const;
   void send(int to, Kind kind, Ballot ballot, Ballot accepted = {}, const Ranks& members = {});
+  void send_to_group(Kind kind, const Ranks& members);
 
   int rank_, size_;
   Weights weights_;
@@ -93,7 +101,7 @@ class Consensus {
   Ranks group_, replies_;  // who has to answer, and has
   Ballot found_;           // the highest that somebody has accepted before, and what
   Ranks proposal_;
-  std::vector<std::pair<int, Message>> outgoing_;
+  std::vector<Multicast> outgoing_;
 };
 
 }  // namespace pycoll::elastic

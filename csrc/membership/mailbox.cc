@@ -20,16 +20,16 @@ Bytes bytes_of(std::string& text) {
 
 }  // namespace
 
-Mailbox::Mailbox(std::shared_ptr<Transport> transport)
-    : transport_(std::move(transport)), incoming_(size_t(transport_->size())) {
-  for (int peer = 0; peer < transport_->size(); ++peer) listen(peer);
+Mailbox::Mailbox(std::shared_ptr<Transport> transport) : transport_(std::move(transport)) {}
+
+void Mailbox::listen_to(int peer) {
+  if (peer != transport_->rank() && incoming_.try_emplace(peer).second) listen(peer);
 }
 
 // A rank whose messages fail is gone, or cut off: its Peers say so, and here it is only not heard any more.
 void Mailbox::listen(int peer) {
-  Incoming& incoming = incoming_[size_t(peer)];
+  Incoming& incoming = incoming_.at(peer);
   incoming.in_body = false;
-  if (peer == transport_->rank()) return;
   try {
     incoming.ticket = transport_->post_recv(peer, bytes_of(incoming.header), Traffic::membership);
   } catch (const Error&) {
@@ -40,9 +40,12 @@ void Mailbox::listen(int peer) {
 void Mailbox::send(int to, uint32_t generation, Letter::Kind kind, std::string bytes) {
   Outgoing& letter = outgoing_.emplace_back(Outgoing{to, {generation, kind, bytes.size()}, std::move(bytes), 0, 0});
   try {
-    letter.header_ticket = transport_->post_send(to, bytes_of(letter.header), Traffic::membership);
-    if (!letter.body.empty())
-      letter.body_ticket = transport_->post_send(to, bytes_of(letter.body), Traffic::membership);
+    if (letter.body.empty()) {
+      letter.header_ticket = transport_->post_send(to, bytes_of(letter.header), Traffic::membership);
+      return;
+    }
+    letter.header_ticket = transport_->post_header(to, bytes_of(letter.header), Traffic::membership);
+    letter.body_ticket = transport_->post_send(to, bytes_of(letter.body), Traffic::membership);
   } catch (const Error&) {
     letter.sent = true;
   }
@@ -67,8 +70,9 @@ void Mailbox::move_on() {
 }
 
 std::optional<Letter> Mailbox::take_from(int peer) {
-  Incoming& incoming = incoming_[size_t(peer)];
-  if (peer == transport_->rank() || incoming.broken) return {};
+  Incoming& incoming = incoming_.at(peer);
+  const Wakeup* const wakeup = transport_->wakeup();
+  if (incoming.broken || (wakeup && !wakeup->may_be_done(incoming.ticket))) return {};
   try {
     if (!transport_->test(incoming.ticket)) return {};
     if (!incoming.in_body) {
@@ -91,16 +95,20 @@ std::optional<Letter> Mailbox::take_from(int peer) {
 }
 
 std::optional<Letter> Mailbox::take() {
+  if (Wakeup* const wakeup = transport_->wakeup()) wakeup->move();
   move_on();
-  for (int i = 0; i < transport_->size(); ++i) {
-    turn_ = (turn_ + 1) % transport_->size();
+  for (size_t i = 0; i < incoming_.size(); ++i) {
+    const auto next = incoming_.upper_bound(turn_);
+    turn_ = (next == incoming_.end() ? incoming_.begin() : next)->first;
     if (auto letter = take_from(turn_)) return letter;
   }
   return {};
 }
 
 std::optional<Letter> Mailbox::next(double seconds) {
+  const size_t unsent = outgoing_.size();
   if (auto letter = take()) return letter;
+  if (outgoing_.size() < unsent) return {};  // The caller may have waited for that alone.
   Wakeup* const wakeup = transport_->wakeup();
   if (!wakeup) {
     for (const Deadline deadline = Deadline::after(seconds); !deadline.passed();) {
@@ -111,7 +119,7 @@ std::optional<Letter> Mailbox::next(double seconds) {
   }
   wakeup->prepare();
   std::optional<Letter> letter = take();
-  wakeup->wait(letter ? 0 : seconds);
+  wakeup->wait(letter || outgoing_.size() < unsent ? 0 : seconds);
   return letter ? std::move(letter) : take();
 }
 

@@ -1,17 +1,17 @@
 // Letters of any length between the ranks of a transport whose group has failed.
 #pragma once
 #include <list>
+#include <map>
 #include <memory>
 #include <optional>
 #include <string>
-#include <vector>
 
 #include "transport/transport.h"
 
 namespace pycoll::elastic {
 
 struct Letter {
-  enum class Kind : uint32_t { came, consensus, gathered };
+  enum class Kind : uint32_t { came, consensus, gathered, gossip };
   int from;
   uint32_t generation;
   Kind kind;
@@ -24,6 +24,8 @@ class Mailbox {
 
   // Returns at once; letters to one rank arrive in this order, as long as both live and this one calls next().
   void send(int to, uint32_t generation, Letter::Kind kind, std::string bytes);
+  // The letters of a rank wait until this was called for it.
+  void listen_to(int peer);
   // True if nothing is on its way to the rank any more that needs next().
   bool has_sent(int to) const;
   // The next letter, which may take so long; none if there is none by then, or earlier.
@@ -55,7 +57,7 @@ class Mailbox {
   void move_on();
 
   const std::shared_ptr<Transport> transport_;
-  std::vector<Incoming> incoming_;
+  std::map<int, Incoming> incoming_;
   std::list<Outgoing> outgoing_;
   int turn_ = 0;
 };

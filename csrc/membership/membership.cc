@@ -6,12 +6,27 @@
 #include "core/error.h"
 #include "core/interrupt.h"
 #include "membership/coding.h"
+#include "membership/neighbours.h"
+#include "pattern/dissemination.h"
+#include "pattern/many_ranks.h"
 
 namespace pycoll::elastic {
 namespace {
 
 constexpr double kLook = 0.02;  // seconds between two looks at who lives
 constexpr double kLast = 5;     // that an agreement may take after its deadline
+// Seconds for each member. Among many a look costs more, and news is worth collecting before it is passed on.
+constexpr double kLookPerMember = 500e-6, kPausePerMember = 4e-6;
+// Seconds after which a rank looks for itself at those whom others do not hear. Mostly the decision comes sooner.
+constexpr double kHearsay = 1;
+
+bool are_many(const std::vector<int>& members) {
+  return members.size() > size_t(pattern::kFewRanks);
+}
+
+double seconds_between_looks(const std::vector<int>& members) {
+  return std::max(kLook, kLookPerMember * double(members.size()));
+}
 
 }  // namespace
 
@@ -52,29 +67,79 @@ std::optional<Letter> Membership::next(double seconds) {
 }
 
 void Membership::hear_late(const Letter& letter) {
-  const int from = place_of(letter.from, last_members_);
-  if (!last_consensus_ || letter.generation + 1 != generation_ || letter.kind != Kind::consensus || from < 0) {
+  const int from = last_ ? place_of(letter.from, last_->members) : -1;
+  const bool counts = letter.kind == Kind::consensus || letter.kind == Kind::gossip;
+  if (from < 0 || letter.generation != last_->generation || !counts) {
     ++dropped_;
     return;
   }
-  last_consensus_->hear(from, decode(letter.bytes, int(last_members_.size())));
-  post(*last_consensus_, letter.generation, last_members_);
+  hear(*last_, from, letter);
+  post(*last_);
 }
 
-void Membership::post(Consensus& consensus, uint32_t generation, const std::vector<int>& members) {
-  for (const auto& [to, message] : consensus.take_outgoing())
-    mailbox_.send(members[size_t(to)], generation, Kind::consensus, encode(message));
+void Membership::hear(Agreement& agreement, int from, const Letter& letter) {
+  if (letter.kind == Kind::consensus)
+    agreement.consensus.hear(from, decode(letter.bytes, int(agreement.members.size())));
+  else if (letter.kind == Kind::gossip && agreement.gossip)
+    agreement.gossip->hear(from, letter.bytes, agreement.consensus);
+}
+
+// Before the decision it sends one packet, to the neighbours in turn, so that the next one has the news of the meantime
+// too; true if it has. Packets are not piled up for a neighbour that does not take them.
+bool Membership::post(Agreement& agreement) {
+  auto& [generation, members, consensus, gossip, turn, hearsay] = agreement;
+  if (!gossip) {
+    for (const auto& [to, message] : consensus.take_outgoing())
+      mailbox_.send(members[size_t(to)], generation, Kind::consensus, encode(message));
+    return false;
+  }
+  gossip->collect(consensus);
+  const Neighbours neighbours(consensus.rank(), int(members.size()), consensus.losses());
+  for (const int place : neighbours.below) mailbox_.listen_to(members[size_t(place)]);
+  for (size_t i = 0; i < neighbours.above.size(); ++i) {
+    const auto next = neighbours.above.upper_bound(turn);
+    turn = next == neighbours.above.end() ? *neighbours.above.begin() : *next;
+    const int to = members[size_t(turn)];
+    const bool takes = consensus.members() || mailbox_.has_sent(to);
+    if (!takes || consensus.losses().dead.contains(turn) || !gossip->has_news_for(turn)) continue;
+    mailbox_.send(to, generation, Kind::gossip, gossip->packet_for(turn));
+    if (!consensus.members()) return true;
+  }
+  return false;
+}
+
+// The places of all members but this one.
+Ranks Membership::others() const {
+  Ranks places;
+  for (size_t place = 0; place < members_.size(); ++place)
+    if (members_[place] != transport_->rank()) places.insert(places.end(), int(place));
+  return places;
+}
+
+// A look at a rank may take a connection. Every rank is some other's neighbour, and the gossip tells the rest.
+Ranks Membership::worth_a_look(Agreement& agreement, double now) const {
+  if (!agreement.gossip) return others();
+  const Consensus& consensus = agreement.consensus;
+  Neighbours neighbours(consensus.rank(), int(members_.size()), consensus.losses());
+  Ranks places = std::move(neighbours.above);
+  places.merge(neighbours.below), places.merge(neighbours.ahead);
+  if (neighbours.reported.empty() || agreement.hearsay == 0) agreement.hearsay = neighbours.reported.empty() ? 0 : now;
+  neighbours.reported.each([&](int place) {
+    if (now - agreement.hearsay > kHearsay || consensus.losses().misses(consensus.rank(), place)) places.insert(place);
+  });
+  places.erase(consensus.rank());
+  return places;
 }
 
 // A process that a debugger holds is waited for until the deadline.
-std::vector<Sight> Membership::look_around(const Waiting& waiting) const {
+std::vector<Sight> Membership::look_around(const Ranks& places, const Waiting& waiting) const {
   Peers& peers = transport_->peers();
   std::vector<Sight> sights(members_.size());
-  for (size_t place = 0; place < members_.size(); ++place) {
-    if (members_[place] == transport_->rank()) continue;
-    const Life life = peers.life(members_[place]);
+  for (const int place : places) {
+    const int rank = members_[size_t(place)];
+    const Life life = peers.life(rank);
     const bool silent = life == Life::silent || (life == Life::stopped && waiting.has_expired());
-    sights[place] = {life == Life::gone, silent, silent ? peers.silence(members_[place]) : 0};
+    sights[size_t(place)] = {life == Life::gone, silent, silent ? peers.silence(rank) : 0};
   }
   return sights;
 }
@@ -109,17 +174,19 @@ bool Membership::has_absent_left(const Waiting& waiting) const {
 }
 
 // Returns when the consensus has a decision.
-void Membership::decide(Consensus& consensus, Deadline deadline, double healing, bool optional) {
+void Membership::decide(Agreement& agreement, Deadline deadline, double healing, bool optional) {
+  Consensus& consensus = agreement.consensus;
+  const double look = seconds_between_looks(members_);
   Waiting waiting(int(members_.size()), healing);
   const Deadline last = Deadline::after(deadline.left() + kLast);
   double looked = 0;
   std::vector<Sight> sights(members_.size());
   bool quiet = false;  // all that has come was read: who has ended may have said more before
   while (!consensus.members()) {
-    if (const double now = Deadline::now(); quiet && now - looked > kLook) {
+    if (const double now = Deadline::now(); quiet && now - looked > look) {
       looked = now;
       if (deadline.passed()) waiting.expire();
-      sights = look_around(waiting);
+      sights = look_around(worth_a_look(agreement, now), waiting);
       const bool is_needless = optional && has_absent_left(waiting);
       // Only after the look: those who went on without this rank have said so before they left.
       if (transport_->peers().is_excluded()) give_up(consensus);
@@ -133,8 +200,11 @@ void Membership::decide(Consensus& consensus, Deadline deadline, double healing,
       PYCOLL_CHECK_AS(Timeout, !last.passed(), "shrink: ", name_of(transport_->rank()),
                       " passed its timeout while ranks agreed on who goes on");
     }
-    if (quiet) post(consensus, generation_, members_);
-    const std::optional<Letter> letter = next(quiet ? kLook : 0);
+    if (quiet && post(agreement)) {
+      rest(kPausePerMember * double(members_.size()));
+      quiet = false;
+    }
+    const std::optional<Letter> letter = next(quiet ? look : 0);
     quiet = !letter;
     if (quiet || letter->kind == Kind::gathered) continue;
     const int from = place_of(letter->from, members_);
@@ -144,7 +214,8 @@ void Membership::decide(Consensus& consensus, Deadline deadline, double healing,
       sight = {};
       waiting.look(consensus, sights, Deadline::now());
     }
-    if (letter->kind == Kind::consensus) consensus.hear(from, decode(letter->bytes, int(members_.size())));
+    hear(agreement, from, *letter);
+    if (agreement.gossip) waiting.note_arrivals(agreement.gossip->came());
   }
 }
 
@@ -152,14 +223,21 @@ void Membership::agree(Deadline deadline, double healing, bool optional) {
   Peers& peers = transport_->peers();
   Weights weights;
   for (const int member : members_) weights.push_back(peers.member(member).weight);
-  Consensus consensus(place_of(transport_->rank(), members_), std::move(weights));
-  for (const int member : members_)
-    if (member != transport_->rank()) mailbox_.send(member, generation_, Kind::came, "");
+  Agreement agreement{generation_, members_, {place_of(transport_->rank(), members_), std::move(weights)}};
+  Consensus& consensus = agreement.consensus;
+  if (are_many(members_)) {
+    agreement.gossip.emplace(consensus.rank(), int(members_.size()));
+  } else {
+    for (const int place : others()) {
+      mailbox_.listen_to(members_[size_t(place)]);
+      mailbox_.send(members_[size_t(place)], generation_, Kind::came, "");
+    }
+  }
   consensus.begin();
-  post(consensus, generation_, members_);
-  decide(consensus, deadline, healing, optional);
+  post(agreement);
+  decide(agreement, deadline, healing, optional);
   if (peers.is_excluded()) give_up(consensus);
-  post(consensus, generation_, members_);
+  post(agreement);
   if (!consensus.members()->contains(consensus.rank())) give_up(consensus);
   has_strays_ = false;
   for (int place = 0; place < int(members_.size()); ++place) {
@@ -167,57 +245,79 @@ void Membership::agree(Deadline deadline, double healing, bool optional) {
     peers.exclude(members_[size_t(place)]);
     has_strays_ = true;
   }
-  last_members_ = members_;
   members_.clear();
-  for (const int place : *consensus.members()) members_.push_back(last_members_[size_t(place)]);
-  last_consensus_ = std::move(consensus);
-  gathered_.assign(members_.size(), {});
+  for (const int place : *consensus.members()) members_.push_back(agreement.members[size_t(place)]);
+  last_ = std::move(agreement);
+  gathered_.clear();
   ++generation_;
 }
 
+// Among many members by dissemination: before each round a rank has the bytes of itself and of those just below it.
 std::vector<std::string> Membership::allgather(const std::string& mine, Deadline deadline) {
-  const size_t self = size_t(place_of(transport_->rank(), members_));
-  for (const int member : members_)
-    if (member != transport_->rank()) mailbox_.send(member, generation_, Kind::gathered, mine);
-  // What is on its way from here moves on only while this rank is here, too.
-  const auto is_open = [&](size_t place) {
-    return place != self && (gathered_[place].empty() || !mailbox_.has_sent(members_[place]));
-  };
+  const int size = int(members_.size()), self = place_of(transport_->rank(), members_);
   const Deadline last = Deadline::after(deadline.left() + kLast);  // The agreement may have waited until the deadline.
+  std::vector<std::string> all(members_.size());
+  all[size_t(self)] = mine;
+  if (!are_many(members_)) {
+    for (auto& [place, bytes] : exchange(others(), mine, others(), last)) all[size_t(place)] = std::move(bytes);
+    return all;
+  }
+  const pattern::Dissemination graph{self, size};
+  const auto below = [&](int distance) -> std::string& { return all[size_t((self + size - distance) % size)]; };
+  for (int round = 0; round < graph.rounds(); ++round) mailbox_.listen_to(members_[size_t(graph.below(round))]);
+  for (int round = 0; round < graph.rounds(); ++round) {
+    Writer writer;
+    for (int i = 0; i < graph.blocks(round); ++i) writer.put(below(i));
+    const auto came = exchange({graph.above(round)}, writer.take(), {graph.below(round)}, last);
+    Reader reader(came.begin()->second, size);
+    for (int i = 0; i < graph.blocks(round); ++i) below(graph.distance(round) + i) = reader.text();
+    reader.end();
+  }
+  return all;
+}
+
+// Sends the bytes to some members, and returns those of others. Both are given by their places.
+std::map<int, std::string> Membership::exchange(const Ranks& to, const std::string& bytes, const Ranks& from,
+                                                Deadline deadline) {
+  for (const int place : from) mailbox_.listen_to(members_[size_t(place)]);
+  for (const int place : to) mailbox_.send(members_[size_t(place)], generation_, Kind::gathered, bytes);
+  Ranks partners = from;
+  partners.insert(to.begin(), to.end());
+  // What is on its way from here moves on only while this rank is here, too.
+  const auto is_open = [&](int place) {
+    return (from.contains(place) && gathered_[place].empty()) || !mailbox_.has_sent(members_[size_t(place)]);
+  };
+  const double look = seconds_between_looks(members_);
   for (double looked = Deadline::now();;) {
-    size_t awaited = 0;
-    while (awaited < members_.size() && !is_open(awaited)) ++awaited;
-    if (awaited == members_.size()) break;
-    if (const double now = Deadline::now(); now - looked > kLook) {
+    const auto awaited = std::ranges::find_if(partners, is_open);
+    if (awaited == partners.end()) break;
+    if (const double now = Deadline::now(); now - looked > look) {
       looked = now;
       poll_interrupt();
       if (transport_->peers().is_excluded()) begin_anew(transport_->rank(), "was left out");
       // A member that has done its part may end. One that is silent would fail the next group, and may be what the
       // awaited one waits for. The next agreement keeps it if it is heard again by then.
-      for (size_t place = 0; place < members_.size(); ++place) {
-        const Life life = place == self ? Life::alive : transport_->peers().life(members_[place]);
-        if (life == Life::silent || (life == Life::gone && is_open(place))) begin_anew(members_[place], "was lost");
+      for (const int place : partners) {
+        const int rank = members_[size_t(place)];
+        const Life life = transport_->peers().life(rank);
+        if (life == Life::silent || (life == Life::gone && is_open(place))) begin_anew(rank, "was lost");
       }
-      PYCOLL_CHECK_AS(Timeout, !last.passed(), "shrink: ", name_of(transport_->rank()),
-                      " passed its timeout waiting for ", name_of(members_[awaited]));
+      PYCOLL_CHECK_AS(Timeout, !deadline.passed(), "shrink: ", name_of(transport_->rank()),
+                      " passed its timeout waiting for ", name_of(members_[size_t(*awaited)]));
     }
-    std::optional<Letter> letter = next(kLook);
+    std::optional<Letter> letter = next(look);
     if (!letter) continue;
-    const int from = letter->from;
+    const int sender = letter->from;
     if (letter->kind != Kind::gathered) {
       early_.push_front(std::move(*letter));
-      begin_anew(from, "has lost another rank");
+      begin_anew(sender, "has lost another rank");
     }
-    gathered_[size_t(place_of(from, members_))].push_back(std::move(letter->bytes));
+    gathered_[place_of(sender, members_)].push_back(std::move(letter->bytes));
   }
-  std::vector<std::string> all;
-  for (size_t place = 0; place < members_.size(); ++place) {
-    if (place != self) {
-      all.push_back(std::move(gathered_[place].front()));
-      gathered_[place].pop_front();
-    } else {
-      all.push_back(mine);
-    }
+  std::map<int, std::string> all;
+  for (const int place : from) {
+    all[place] = std::move(gathered_[place].front());
+    gathered_[place].pop_front();
   }
   return all;
 }

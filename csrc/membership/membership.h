@@ -3,12 +3,14 @@
 #pragma once
 #include <cstdint>
 #include <deque>
+#include <map>
 #include <memory>
 #include <string>
 #include <vector>
 
 #include "core/deadline.h"
 #include "membership/consensus.h"
+#include "membership/gossip.h"
 #include "membership/mailbox.h"
 #include "membership/waiting.h"
 
@@ -43,13 +45,26 @@ class Membership {
 
  private:
   using Kind = Letter::Kind;
+  // Of one generation. Ranks are counted by their places among the members.
+  struct Agreement {
+    uint32_t generation;
+    std::vector<int> members;
+    Consensus consensus;
+    std::optional<Gossip> gossip{};  // among many members; few write to each other directly
+    int turn = -1;                   // the neighbour that has got the last packet
+    double hearsay = 0;              // when it first heard that somebody is silent
+  };
 
   int place_of(int rank, const std::vector<int>& members) const;
   std::optional<Letter> next(double seconds);
-  void post(Consensus& consensus, uint32_t generation, const std::vector<int>& members);
+  bool post(Agreement& agreement);
+  void hear(Agreement& agreement, int from, const Letter& letter);
   void hear_late(const Letter& letter);
-  std::vector<Sight> look_around(const Waiting& waiting) const;
-  void decide(Consensus& consensus, Deadline deadline, double healing, bool optional);
+  Ranks worth_a_look(Agreement& agreement, double now) const;
+  std::vector<Sight> look_around(const Ranks& places, const Waiting& waiting) const;
+  void decide(Agreement& agreement, Deadline deadline, double healing, bool optional);
+  Ranks others() const;
+  std::map<int, std::string> exchange(const Ranks& to, const std::string& bytes, const Ranks& from, Deadline deadline);
   bool has_absent_left(const Waiting& waiting) const;
   [[noreturn]] void give_up(const Consensus& consensus) const;
   [[noreturn]] void begin_anew(int lost, const char* why) const;
@@ -60,10 +75,9 @@ class Membership {
   uint32_t generation_ = 0;
   std::vector<int> members_;
   // How these were agreed on, for members that have not heard of it.
-  std::optional<Consensus> last_consensus_;
-  std::vector<int> last_members_;
-  std::deque<Letter> early_;                       // about what this rank has not come to
-  std::vector<std::deque<std::string>> gathered_;  // of each member, what was not asked for yet
+  std::optional<Agreement> last_;
+  std::deque<Letter> early_;                         // about what this rank has not come to
+  std::map<int, std::deque<std::string>> gathered_;  // of each member, what was not asked for yet
   uint64_t dropped_ = 0;
   bool has_strays_ = false;
 };

@@ -1,6 +1,7 @@
 // A set of ranks with a bit for each: what a thousand ranks say of each other has to fit into one message.
 #pragma once
 #include <bit>
+#include <compare>
 #include <cstddef>
 #include <cstdint>
 #include <vector>
@@ -16,6 +17,7 @@ class RankBits {
 
   bool contains(int rank) const { return (words_[size_t(rank) / 64] >> (rank % 64)) & 1; }
   void insert(int rank) { words_[size_t(rank) / 64] |= uint64_t(1) << (rank % 64); }
+  void set_word(size_t place, uint64_t word) { words_[place] = word; }
   bool empty() const { return !intersects(*this); }
   const std::vector<uint64_t>& words() const { return words_; }
 
@@ -60,7 +62,7 @@ class RankBits {
       if (const uint64_t differ = words_[i] ^ other.words_[i]) return (words_[i] >> std::countr_zero(differ)) & 1;
     return false;
   }
-  bool operator==(const RankBits&) const = default;
+  auto operator<=>(const RankBits&) const = default;
 
  private:
   std::vector<uint64_t> words_;

@@ -26,6 +26,7 @@ class Waiting {
   Waiting(int size, double healing) : healing_(healing), came_(size) {}
 
   void note_arrival(int rank) { came_.insert(rank); }
+  void note_arrivals(const RankBits& ranks) { came_ |= ranks; }
   const RankBits& came() const { return came_; }
   // The deadline has passed: whoever has not come counts as silent, and healing is waited for no longer.
   void expire() { expired_ = true; }

@@ -2,14 +2,19 @@
 #pragma once
 #include <bit>
 
+#include "pattern/many_ranks.h"
+
 namespace pycoll::pattern {
 
 struct Circulant {
   int rank, size;
 
   constexpr int rounds() const { return int(std::bit_width(unsigned(size - 1))); }
-  // ceil(size / 2^round): from size in round 0 down to 1 at rounds().
-  constexpr int skip(int round) const { return int((unsigned(size - 1) >> round) + 1); }
+  // From size in round 0 down to 1 at rounds(): ceil(size / 2^round), of many ranks rounded up to a power of two.
+  constexpr int skip(int round) const {
+    if (are_many(size) && round > 0) return int(1u << (rounds() - round));
+    return int((unsigned(size - 1) >> round) + 1);
+  }
   // The partners in `round`: above() in a reduce-scatter gets blocks [skip(round + 1), skip(round)) of this rank,
   // counted from its own chunk upwards around the ring, as below() sends this rank its own blocks [0, blocks(round)).
   constexpr int above(int round) const { return (rank + skip(round + 1)) % size; }

@@ -1,6 +1,7 @@
 // Two levels: the ranks of a node, and the ranks of equal place ("rail") on all nodes.
 #pragma once
 #include <algorithm>
+#include <unordered_map>
 #include <vector>
 
 #include "core/partition.h"
@@ -19,20 +20,30 @@ struct Hierarchy {
   // Each number once, in the order of first ranks.
   std::vector<int> nodes() const {
     std::vector<int> distinct;
-    for (const int node : node_of)
-      if (std::find(distinct.begin(), distinct.end(), node) == distinct.end()) distinct.push_back(node);
+    for (const int rank : across(0)) distinct.push_back(node_of[size_t(rank)]);
     return distinct;
   }
   // As many as the smallest node has ranks: a chunk of the data each, in the same place on every node.
   int rails() const {
-    size_t fewest = node_of.size();
-    for (const int node : nodes()) fewest = std::min(fewest, members(node).size());
-    return int(fewest);
+    std::unordered_map<int, int> sizes;
+    for (const int node : node_of) ++sizes[node];
+    int fewest = int(node_of.size());
+    for (const auto& [node, size] : sizes) fewest = std::min(fewest, size);
+    return fewest;
   }
-  // Rank `rail` of every node.
+  // Rank `rail` of every node, in the order of first ranks.
   std::vector<int> across(int rail) const {
+    struct Node {
+      size_t place;
+      int seen;
+    };
+    std::unordered_map<int, Node> nodes;
     std::vector<int> ranks;
-    for (const int node : nodes()) ranks.push_back(members(node)[size_t(rail)]);
+    for (int rank = 0; rank < int(node_of.size()); ++rank) {
+      Node& node = nodes.try_emplace(node_of[size_t(rank)], Node{nodes.size(), 0}).first->second;
+      ranks.resize(nodes.size());
+      if (node.seen++ == rail) ranks[node.place] = rank;
+    }
     return ranks;
   }
 };

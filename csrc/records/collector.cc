@@ -8,7 +8,7 @@
 
 namespace pycoll::records {
 
-Collector::Collector(Fold fold, Order order, size_t bytes, std::string folder, Around around)
+Collector::Collector(Fold fold, Order order, size_t bytes, Folder folder, Around around)
     : fold_(fold),
       order_(order),
       bytes_(bytes),

@@ -19,7 +19,7 @@ class Collector {
   // `around` calls the function that it is given, which takes long: Python's lock can be released meanwhile.
   using Around = std::function<void(const std::function<void()>&)>;
   Collector(
-      Fold fold, Order order, size_t bytes, std::string folder,
+      Fold fold, Order order, size_t bytes, Folder folder,
       Around around = [](const std::function<void()>& work) { work(); });
 
   // Each raises InvalidArgument for a key of another type than the first one's.
@@ -62,7 +62,7 @@ class Collector {
   Fold fold_;
   Order order_;
   size_t bytes_;
-  std::string folder_;
+  Folder folder_;
   Around around_;
   Groups groups_;
   Kinds kinds_;

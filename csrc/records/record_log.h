@@ -10,7 +10,7 @@ namespace pycoll::records {
 
 class RecordLog {
  public:
-  explicit RecordLog(const std::string& folder) : file_(std::make_shared<File>(folder)) {}
+  explicit RecordLog(const Folder& folder) : file_(std::make_shared<File>(folder)) {}
   void put(const Record& record) {
     put_record(buffer_, record);
     ++count_;

@@ -1,10 +1,6 @@
 #include "records/run.h"
 
-#include <fcntl.h>
-#include <unistd.h>
-
 #include <algorithm>
-#include <cerrno>
 #include <cstring>
 
 #include "core/error.h"
@@ -15,16 +11,6 @@ namespace {
 
 constexpr size_t kWrite = 256 << 10;
 
-int open_unnamed(const std::string& folder) {
-  const int fd = open(folder.c_str(), O_TMPFILE | O_RDWR | O_CLOEXEC, 0600);
-  if (fd >= 0) return fd;
-  std::string path = folder + "/pycoll-XXXXXX";  // a file system without O_TMPFILE
-  const int named = mkostemp(path.data(), O_CLOEXEC);
-  PYCOLL_CHECK(named >= 0, "mapreduce: cannot write to ", folder, ": ", std::strerror(errno));
-  unlink(path.c_str());
-  return named;
-}
-
 }  // namespace
 
 void put_record(std::string& to, const Record& record) {
@@ -32,33 +18,6 @@ void put_record(std::string& to, const Record& record) {
   to += record.key.bytes;
   put_varint(to, record.value.size());
   to += record.value;
-}
-
-File::File(const std::string& folder) : folder_(folder), fd_(open_unnamed(folder)) {}
-File::~File() {
-  close(fd_);
-}
-
-void File::append(std::string_view bytes) {
-  while (!bytes.empty()) {
-    const ssize_t written = pwrite(fd_, bytes.data(), bytes.size(), off_t(bytes_));
-    if (written < 0 && errno == EINTR) continue;
-    PYCOLL_CHECK_AS(Error, written > 0, "mapreduce: cannot write ", bytes.size(), " bytes to ", folder_, ": ",
-                    std::strerror(errno));
-    bytes_ += size_t(written);
-    bytes.remove_prefix(size_t(written));
-  }
-}
-
-size_t File::read(size_t from, char* to, size_t bytes) const {
-  for (size_t done = 0; done < bytes;) {
-    const ssize_t got = pread(fd_, to + done, bytes - done, off_t(from + done));
-    if (got < 0 && errno == EINTR) continue;
-    PYCOLL_CHECK_AS(Error, got > 0, "mapreduce: cannot read ", bytes - done, " bytes of a file in ", folder_, ": ",
-                    got < 0 ? std::strerror(errno) : "it ends before");
-    done += size_t(got);
-  }
-  return bytes;
 }
 
 size_t Segments::bytes() const {
@@ -131,7 +90,7 @@ bool Reader::next(Record& record) {
   }
 }
 
-Run::Run(Order order, const std::string& folder) : order_(order), file_(std::make_shared<File>(folder)) {}
+Run::Run(Order order, const Folder& folder) : order_(order), file_(std::make_shared<File>(folder)) {}
 
 void Run::flush() {
   file_->append(buffer_);

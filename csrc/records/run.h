@@ -8,6 +8,7 @@
 #include <utility>
 #include <vector>
 
+#include "records/file.h"
 #include "records/key.h"
 
 namespace pycoll::records {
@@ -17,23 +18,6 @@ struct Record {
   std::string_view value;
 };
 void put_record(std::string& to, const Record& record);
-
-// A file without a name. Appended to, and read at any place.
-class File {
- public:
-  explicit File(const std::string& folder);
-  ~File();
-  File(const File&) = delete;
-  File& operator=(const File&) = delete;
-  void append(std::string_view bytes);
-  size_t read(size_t from, char* to, size_t bytes) const;  // raises if there are fewer
-  size_t bytes() const { return bytes_; }
-
- private:
-  std::string folder_;
-  int fd_;
-  size_t bytes_ = 0;
-};
 
 struct Span {
   size_t begin, end;
@@ -66,7 +50,7 @@ class Reader {
 class Run {
  public:
   // Records must come in order.
-  Run(Order order, const std::string& folder);
+  Run(Order order, const Folder& folder);
   void add(uint64_t token, const Record& record);
   void finish();
 

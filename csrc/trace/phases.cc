@@ -13,7 +13,7 @@ constexpr size_t kLeastTransfer = 256;  // bytes: less is what ranks need to agr
 constinit thread_local Phases* Phases::current = nullptr;
 
 void Phases::begin() {
-  met_ = longest_ = wait_begin_ = wait_end_ = 0;
+  counted_ = met_ = longest_ = wait_begin_ = wait_end_ = codec_time_ = 0;
   transfers_.clear();
   current = this;
 }

@@ -23,6 +23,9 @@ class Phases {
     event_[phase] += span;
     counted_ += span;
   }
+  // Nanoseconds of processor time in encode and decode.
+  void add_codec_time(int64_t nanoseconds) { codec_time_ += nanoseconds; }
+  int64_t codec_time() const { return codec_time_; }
   // All ranks have come: the waits so far were for that.
   void all_came();
 
@@ -41,6 +44,7 @@ class Phases {
   Event& event_;
   Ticks counted_ = 0, met_ = 0, longest_ = 0;
   Ticks wait_begin_ = 0, wait_end_ = 0;
+  int64_t codec_time_ = 0;
   std::atomic<int> awaiting_{kNobody};
   std::vector<Transfer> transfers_;
 };

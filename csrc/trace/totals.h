@@ -18,8 +18,8 @@ struct Series {
     Algo algo;
     uint16_t size_log2;  // of the bytes, rounded down
   } key;
-  // exposed: for how long the program has waited.
-  enum { calls, bytes, wire_bytes, time, exposed, first_phase, kSums = first_phase + kPhases };
+  // codec_time: of a processor. exposed: for how long the program has waited.
+  enum { calls, bytes, wire_bytes, codec_time, time, exposed, first_phase, kSums = first_phase + kPhases };
   std::array<int64_t, kSums> sums;
 };
 
@@ -42,6 +42,7 @@ class Totals {
     increase(sums[Series::time], time);
     increase(sums[Series::exposed], exposed);
   }
+  void add_codec_time(int64_t nanoseconds) { increase((*sums_)[Series::codec_time], nanoseconds); }
   void add_arrival(int late, Ticks span) {
     increase((*sums_)[Series::first_phase], span);
     increase(waited_for_[size_t(late - kNobody)], span);  // no branch: who comes last is a matter of chance

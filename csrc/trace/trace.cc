@@ -36,6 +36,7 @@ void Trace::end_timed(Outcome outcome, Ticks enqueued, Ticks blocked, uint64_t w
   event_.wire_bytes = wire_bytes;
   event_.ended = ticks();
   add(event_);
+  totals_.add_codec_time(phases_.codec_time());
 }
 
 void Trace::add(const Event& event) {

@@ -47,6 +47,11 @@ void Link::serve(uint32_t inbox, RemotePeers* peers) {
     groups_.erase(inbox);
 }
 
+std::vector<LinkAddress> Link::take_relays(uint32_t inbox) {
+  const auto group = groups_.find(inbox);
+  return group != groups_.end() && group->second ? group->second->take_relays() : std::vector<LinkAddress>();
+}
+
 bool Link::take(const Note& note, Note& answer) {
   const auto group = groups_.find(note.inbox);
   RemotePeers* const peers = group == groups_.end() ? nullptr : group->second;

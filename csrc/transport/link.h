@@ -34,6 +34,12 @@ struct Note {
 };
 static_assert(sizeof(Note) == 280 + sizeof(FailureRecord));
 
+// A rank of a group, as the link reaches it.
+struct LinkAddress {
+  int rank;        // of the link
+  uint32_t inbox;  // its own number for the group
+};
+
 // Seconds that a rank of another host may give no sign of life.
 struct Silence {
   double suspicion;  // before that is reported
@@ -55,6 +61,13 @@ class Link {
   const Silence& limits() const { return limits_; }
   // Whether a rank's end, and its leaving, are known here as soon as they happen; else ranks have to ask.
   virtual bool hears_at_once() const { return false; }
+
+  // Whether ranks have connections only with a few neighbours, and with those that they tell something or look at.
+  virtual bool is_sparse() const { return false; }
+  // False of a rank of such a link that this one has had nothing to do with, or that was gone before it had.
+  virtual bool has_met(int) { return true; }
+  // True if no rank is known to be gone or is suspected. False may also mean that it is not quickly told.
+  virtual bool is_calm() const { return false; }
 
   virtual uint32_t new_inbox();
   // Who hears what is told to the inbox; null: nobody any more.
@@ -90,6 +103,8 @@ class Link {
  protected:
   // These want the mutex held. Gives a note to its group; true if `answer` is to be sent back.
   bool take(const Note& note, Note& answer);
+  // Those to whom the group's failure is to be passed on now.
+  std::vector<LinkAddress> take_relays(uint32_t inbox);
   bool has_given_up(int rank) const { return given_up_.contains(rank); }
   bool has_seen_failure() const { return failed_group_; }
   // Before the note goes to that rank.

@@ -17,7 +17,6 @@
 namespace pycoll {
 namespace {
 
-constexpr const char* kReplaced = "was replaced by another program (exec)";
 constexpr std::chrono::milliseconds kSeldom{250};  // between two looks that cost more than a poll
 constexpr std::chrono::milliseconds kOften{40};    // the same, for one who is stopped
 
@@ -29,6 +28,9 @@ struct Stat {
   // Whether the process is another one, which was given the number of `id` after that had ended. Who could not read
   // its own entry in /proc has no time of its start.
   bool is_newer_than(const ProcessId& id) const { return id.started != 0 && started != id.started; }
+  bool shows_end_of(const ProcessId& id) const {
+    return state == 0 || state == 'Z' || state == 'X' || is_newer_than(id);
+  }
 };
 
 // Fields of /proc/<pid>/stat behind the command, which may itself hold blanks and parentheses. None if the process is
@@ -50,6 +52,11 @@ std::optional<Stat> stat_of(int pid) {
   return stat;
 }
 
+bool has_exited(int pidfd) {
+  pollfd entry{pidfd, POLLIN, 0};
+  return poll(&entry, 1, 0) == 1;
+}
+
 }  // namespace
 
 ProcessId own_process() {
@@ -57,8 +64,26 @@ ProcessId own_process() {
   return {pid, stat_of(pid).value_or(Stat{}).started};
 }
 
-Process::Process(ProcessId id) : id_(id) {
-  pidfd_ = open_pidfd(id.pid);  // without it /proc answers
+uint64_t own_stack() {
+  return stat_of(int(getpid())).value_or(Stat{}).stack;
+}
+
+ProcessState state_of(ProcessId id, uint64_t stack) {
+  const auto stat = stat_of(id.pid);
+  if (!stat) {  // Without /proc only a pidfd tells of a process that has ended and is not reaped yet.
+    const int pidfd = open_pidfd(id.pid);
+    if (pidfd < 0) return ProcessState::running;
+    const bool exited = has_exited(pidfd);
+    close(pidfd);
+    return exited ? ProcessState::died : ProcessState::running;
+  }
+  if (stat->shows_end_of(id)) return ProcessState::died;
+  if (stack && stat->stack && stat->stack != stack) return ProcessState::replaced;
+  return stat->state == 'T' ? ProcessState::stopped : stat->state == 't' ? ProcessState::traced : ProcessState::running;
+}
+
+Process::Process(ProcessId id, Watch watch) : id_(id) {
+  if (watch == Watch::by_pidfd) pidfd_ = open_pidfd(id.pid);  // without it /proc answers
   const auto stat = stat_of(id.pid);
   gone_at_start_ = stat && (stat->state == 0 || stat->is_newer_than(id));
   if (stat) stack_ = stat->stack;
@@ -83,13 +108,7 @@ Process& Process::operator=(Process&& other) noexcept {
 const char* Process::end() {
   if (id_.pid == 0) return nullptr;
   if (gone_at_start_) return kDied;
-  if (pidfd_ >= 0) {
-    pollfd entry{pidfd_, POLLIN, 0};
-    if (poll(&entry, 1, 0) == 1) return kDied;
-  } else if (const auto stat = stat_of(id_.pid);
-             stat && (stat->state == 0 || stat->state == 'Z' || stat->state == 'X' || stat->is_newer_than(id_))) {
-    return kDied;
-  }
+  if (pidfd_ >= 0 ? has_exited(pidfd_) : state_of(id_, 0) == ProcessState::died) return kDied;
   return replaced() ? kReplaced : nullptr;
 }
 

@@ -8,11 +8,23 @@ namespace pycoll {
 
 // Of the calling process.
 ProcessId own_process();
+// Where its program's stack began; 0 if that is not told.
+uint64_t own_stack();
+
+inline constexpr const char* kReplaced = "was replaced by another program (exec)";
+
+// stopped: by SIGSTOP. traced: held by a debugger.
+enum class ProcessState : uint8_t { running, stopped, traced, died, replaced };
+
+// One look at a process, for which no descriptor is kept. stack: its own_stack(), or 0.
+ProcessState state_of(ProcessId id, uint64_t stack);
 
 class Process {
  public:
   Process() = default;  // always alive: a rank that is a thread of this process, or one on another node
-  explicit Process(ProcessId id);
+  // A pidfd makes end() quicker, and takes a descriptor.
+  enum class Watch { by_pidfd, by_proc };
+  explicit Process(ProcessId id, Watch watch = Watch::by_pidfd);
   ~Process();
   Process(Process&& other) noexcept;
   Process& operator=(Process&& other) noexcept;

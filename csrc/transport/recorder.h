@@ -1,18 +1,20 @@
 // A transport that sends nothing and writes down who would send what to whom.
 #pragma once
+#include <map>
 #include <mutex>
 #include <vector>
 
+#include "core/dry_run.h"
 #include "transport/transport.h"
 
 namespace pycoll {
 
 // One rank's trace, in program order.
 struct Event {
-  enum class Kind : uint8_t { post_send, post_recv, wait, barrier, access };
+  enum class Kind : uint8_t { post_send, post_recv, wait, barrier, access, task };
   Kind kind;
-  int peer;       // post_send, post_recv, access
-  size_t bytes;   // post_send, post_recv, access
+  int peer;       // post_send, post_recv, access; task: which one
+  size_t bytes;   // post_send, post_recv, access; task: its count
   size_t ticket;  // post_send, post_recv: its own; wait: the one waited for
 };
 
@@ -59,12 +61,24 @@ class Recorder final : public Transport {
   SharedMemory* shared() override;
   Pipeline pipeline() const override { return pipeline_; }
   void set_pipeline(Pipeline pipeline) { pipeline_ = pipeline; }
+  double round_trip() const override { return round_trip_; }
+  void set_round_trip(double seconds) { round_trip_ = seconds; }
+  // From now on a short message comes with what this rank has sent in one as long, as it would from a peer that does
+  // the same. So signatures agree, and announced lengths are sound.
+  void mirror() { mirrors_ = true; }
+  // What a kernel would do at this point of the trace.
+  void note(Task task, size_t count);
 
  private:
   class Common;
   std::vector<Event>& trace_;
   size_t tickets_ = 0;
   Pipeline pipeline_ = Transport::pipeline();
+  double round_trip_ = 0;
+  bool mirrors_ = false;
+  size_t opening_bytes_ = 0;                       // of the first message, which later ones as long do not replace
+  std::map<size_t, std::vector<std::byte>> sent_;  // the last short message of each length
+  std::map<Ticket, Bytes> awaited_;                // short messages
   Peers peers_;
   std::unique_ptr<Common> common_;
 };

@@ -4,7 +4,11 @@
 
 #include <algorithm>
 #include <cmath>
+#include <unordered_map>
 #include <utility>
+
+#include "pattern/dissemination.h"
+#include "pattern/many_ranks.h"
 
 namespace pycoll {
 namespace {
@@ -24,12 +28,15 @@ RemotePeers::RemotePeers(Link& link, int rank, std::vector<Member> members, std:
       link_(link),
       addresses_(std::move(addresses)),
       node_(std::move(node)),
+      wide_(link.is_sparse() && size() > pattern::kFewRanks),
       node_rank_(size_t(size()), -1),
       patience_(link.limits().patience),
       words_(size_t(size())) {
-  for (int peer = 0; node_ && peer < size(); ++peer)
-    for (int i = 0; i < node_->size(); ++i)
-      if (node_->world_rank(i) == world_rank(peer)) node_rank_[size_t(peer)] = i;
+  std::unordered_map<int, int> in_node;
+  for (int i = 0; node_ && i < node_->size(); ++i) in_node[node_->world_rank(i)] = i;
+  for (int peer = 0; peer < size(); ++peer)
+    if (const auto found = in_node.find(world_rank(peer)); found != in_node.end())
+      node_rank_[size_t(peer)] = found->second;
   for (const LinkAddress& member : addresses_) link_.take_back(member.rank);
   link_.serve(address(rank).inbox, this);
 }
@@ -72,13 +79,15 @@ bool RemotePeers::stopped(int rank) const {
 }
 
 // How a rank of this node has gone is taken from the link where that tells, behind all that the rank said before.
+// The link also knows of one that lives and was expelled.
 Life RemotePeers::life(int rank) {
   link_.poll();
   if (rank == this->rank()) return Peers::life(rank);
-  if (on_this_node(rank))
-    if (const Life life = node_->life(node_rank_[size_t(rank)]); life != Life::gone || !link_.hears_at_once())
-      return life;
   const int other = address(rank).rank;
+  if (on_this_node(rank))
+    if (const Life life = node_->life(node_rank_[size_t(rank)]);
+        !link_.hears_at_once() || (life != Life::gone && !link_.has_ended(other)))
+      return life;
   const Life life = has_left(rank) ? Life::gone : link_.look_at(other, question_to(rank));
   if (std::isinf(silence(rank))) return Life::silent;
   return life == Life::silent && link_.silence(other) < patience_ ? Life::alive : life;
@@ -107,7 +116,7 @@ void RemotePeers::exclude(int rank) {
   note.member = this->rank();
   if (const auto known = failure()) note.failure.write(*known);
   link_.give_up(address(rank).rank);
-  link_.tell(address(rank).rank, note);
+  if (is_in_touch(rank)) link_.tell(address(rank).rank, note);
 }
 
 void RemotePeers::leave() {
@@ -127,7 +136,8 @@ void RemotePeers::leave() {
   answer(note);
   for (int peer = 0; peer < size(); ++peer) {
     note.inbox = address(peer).inbox;
-    if (peer != rank() && (link_.hears_at_once() || awaits_leave(peer))) link_.tell(address(peer).rank, note);
+    if (peer != rank() && (link_.hears_at_once() ? is_in_touch(peer) : awaits_leave(peer)))
+      link_.tell(address(peer).rank, note);
   }
 }
 
@@ -170,13 +180,24 @@ void RemotePeers::check(const std::vector<int>& awaited, const std::function<boo
   link_.poll();
   Peers::check(awaited, ready);
   if (all_here) return;
-  if (link_.hears_at_once() && in_collective()) look_at_others(!awaited.empty(), ready);
+  if (link_.hears_at_once() && in_collective() && !link_.is_calm()) look_at_others(!awaited.empty(), ready);
   if (any) {
-    for (int i = 0; i < std::min(size(), kLooks); ++i) look_at(next_++ % size(), ready);
+    for (int i = 0; i < std::min(size(), kLooks); ++i) {
+      const int peer = next_ = (next_ + 1) % size();
+      if (wide_) excuse_unmet(peer);
+      look_at(peer, ready);
+    }
   } else {
     for (const int peer : awaited) look_at(peer, ready);
   }
   if (const int peer = departed(awaited); peer >= 0 && !ready()) fail(end_of(peer, kLeft));
+}
+
+// A rank that was gone before this one ever reached it could not say that it left, and has most likely just finished.
+void RemotePeers::excuse_unmet(int rank) {
+  if (link_.first_gone({address(rank).rank}) < 0 || is_in_touch(rank)) return;
+  const std::lock_guard lock(mutex_);
+  words_[size_t(rank)].left = true;
 }
 
 // The node knows of a rank's end before the messages have come that it sent by this transport.
@@ -231,12 +252,13 @@ bool RemotePeers::is_past_patience(double silence) {
 }
 
 // Whether this rank hears more than half of all weight, or half with rank 0. Those that have left do not count.
-// In a part of a job the job's majority counts too, since that will wait for this rank.
+// In a part of a job the job's majority counts too, since that will wait for this rank. In a wide group those that it
+// is in touch with stand for all: a wrong guess only brings the agreement sooner or later, and that counts exactly.
 bool RemotePeers::has_quorum() {
   int64_t lead = 0;
   bool hears_first = true;
   for (int peer = 0; peer < size(); ++peer) {
-    if (has_left(peer)) continue;
+    if (has_left(peer) || (peer != rank() && !is_in_touch(peer))) continue;
     const bool heard =
         peer == rank() || on_this_node(peer) || link_.look_at(address(peer).rank, question_to(peer)) == Life::alive;
     lead += heard ? member(peer).weight : -member(peer).weight;
@@ -325,7 +347,21 @@ int RemotePeers::first_gone() const {
   return link_.first_gone(ranks);
 }
 
+// Each rank tells those at distances 1, 2, 4 and so on, so that all hear it although some are lost or have closed.
+std::vector<LinkAddress> RemotePeers::take_relays() {
+  std::vector<LinkAddress> relays;
+  if (!wide_ || relayed_.exchange(true)) return relays;
+  const pattern::Dissemination graph{rank(), size()};
+  for (int round = 0; round < graph.rounds(); ++round) relays.push_back(address(graph.above(round)));
+  return relays;
+}
+
 void RemotePeers::tell_others(Note& note) {
+  for (const LinkAddress& next : take_relays()) {
+    note.inbox = next.inbox;
+    link_.tell(next.rank, note);
+  }
+  if (wide_) return;
   for (int peer = 0; peer < size(); ++peer) {
     if (peer == rank() || on_this_node(peer)) continue;  // these hear it from the node
     note.inbox = address(peer).inbox;
@@ -362,7 +398,7 @@ bool RemotePeers::has_abandoned(int rank) const {
 // How many collectives each has begun. Until it answers, that is not known.
 void RemotePeers::ask_all() {
   for (int peer = 0; peer < size(); ++peer) {
-    if (on_this_node(peer) || peer == rank()) continue;
+    if (on_this_node(peer) || peer == rank() || !is_in_touch(peer)) continue;
     {
       const std::lock_guard lock(mutex_);
       words_[size_t(peer)].started.reset();
@@ -387,6 +423,7 @@ std::vector<int> RemotePeers::behind() {
     bool all_known = true;
     for (int peer = 0; peer < size(); ++peer) {
       const bool known = started(peer).has_value();
+      if (!known && !is_in_touch(peer)) continue;
       all_known &= known;
       if (!known || is_behind(peer)) late.push_back(peer);
     }
@@ -411,6 +448,9 @@ void RemotePeers::expire(const std::vector<int>& awaited) {
                    " passed its timeout, and cannot reach rank ", world_rank(peer), " on host ", member(peer).host,
                    " (", trouble, ")")});
   const std::vector<int> late = behind(), &ranks = late.empty() ? awaited : late;
+  // The neighbours of a late rank reach their deadlines about now too, and can name it.
+  if (wide_ && late.empty() && in_collective())
+    for (const Deadline soon = Deadline::after(2 * kAnswers); !soon.passed() && !failed();) rest(kAnswers / 30);
   if (const std::vector<int> here = node_ranks(ranks); !here.empty()) node_->expire(here);
   Peers::expire(ranks);
 }

@@ -1,5 +1,6 @@
 // What the ranks of a group on several nodes know of each other's life: those of the same node see it, the others hear
-// it over the link, or ask.
+// it over the link, or ask. In a wide group, one of many ranks on a sparse link, nobody tells or asks all: a failure
+// passes from neighbour to neighbour, and the rest is found out by who waits for a rank.
 #pragma once
 #include <atomic>
 #include <memory>
@@ -10,12 +11,6 @@
 #include "transport/peers.h"
 
 namespace pycoll {
-
-// A rank of a group, as the link reaches it.
-struct LinkAddress {
-  int rank;        // of the link
-  uint32_t inbox;  // its own number for the group
-};
 
 class RemotePeers final : public Peers {
  public:
@@ -61,7 +56,7 @@ class RemotePeers final : public Peers {
   enum class Coming { no, yes, unknown };
   void set_coming(std::function<Coming(int)> coming) { coming_ = std::move(coming); }
   // Whether some rank of another node has ended.
-  bool has_lost() const { return first_gone() >= 0; }
+  bool has_lost() const { return !link_.is_calm() && first_gone() >= 0; }
   // Something has come from the rank.
   void heard(int rank);
 
@@ -73,6 +68,8 @@ class RemotePeers final : public Peers {
   // For the link, on any thread: what a peer tells, and what one that asks is told.
   void hear(const Note& note);
   void answer(Note& note) const;
+  // Of a wide group, and only at the first call: the neighbours to which this rank passes a failure on.
+  std::vector<LinkAddress> take_relays();
 
  private:
   // What a rank on another host said of itself.
@@ -84,8 +81,11 @@ class RemotePeers final : public Peers {
   };
 
   bool on_this_node(int rank) const { return node_rank_[size_t(rank)] >= 0; }
+  // Whether this rank tells or asks that one what it tells or asks all.
+  bool is_in_touch(int rank) const { return !wide_ || link_.has_met(address(rank).rank); }
   std::vector<int> node_ranks(const std::vector<int>& ranks) const;
   void check_node(const std::vector<int>& awaited, const std::function<bool()>& ready);
+  void excuse_unmet(int rank);
   bool is_coming(int rank);
   bool awaits_leave(int rank);
   bool is_past_patience(double silence);
@@ -104,6 +104,7 @@ class RemotePeers final : public Peers {
   Link& link_;
   const std::vector<LinkAddress> addresses_;
   const std::shared_ptr<Peers> node_;
+  const bool wide_;
   std::vector<int> node_rank_;  // of each rank; -1: it is on another node
   int next_ = 0;                // to be looked at, where any rank is waited for
   std::function<Coming(int)> coming_ = [](int) { return Coming::unknown; };
@@ -118,7 +119,7 @@ class RemotePeers final : public Peers {
   };
   std::optional<Outcome> outcome_;
   std::atomic<double> patience_;
-  std::atomic<bool> needs_quorum_{false}, excluded_{false};
+  std::atomic<bool> needs_quorum_{false}, excluded_{false}, relayed_{false};
   double without_quorum_ = 0;  // when this rank last heard too few to go on
   mutable std::mutex mutex_;   // of words_
   std::vector<Word> words_;

@@ -3,6 +3,7 @@
 #include <atomic>
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 
 #include "core/bytes.h"
 #include "core/copy.h"
@@ -39,6 +40,11 @@ class SharedMemory {
 
   // Returns when every rank has called it; memory written before is visible after.
   virtual void barrier(Deadline deadline) = 0;
+  // The first barrier of an operation. True if all ranks show the same signature. Then, where has_common(), the rank
+  // that came last has called `complete`, if there is one, before any went on.
+  virtual bool first_barrier(Deadline deadline, const std::function<void()>& complete) {
+    return (void)complete, barrier(deadline), true;
+  }
   // Who came last to the last barrier, by its number in the job; -1: this rank did.
   int last_to_come() const { return last_to_come_; }
   // Of the next barrier.
@@ -50,6 +56,12 @@ class SharedMemory {
   virtual size_t allocate(size_t bytes) = 0;
   virtual std::byte* bounce(int peer, size_t place) = 0;
   virtual size_t bounce_bytes() const = 0;
+  // Many ranks have one more buffer, with the same places, in which any of them may write: a result that all want is
+  // then read in one piece.
+  bool has_common() const { return has_common_; }
+  virtual std::byte* common(size_t place) { return (void)place, nullptr; }
+  // How many of `ranks` ranks best share the work of summing so many bytes of each.
+  virtual int reducers(size_t bytes, int ranks) const { return (void)bytes, ranks; }
   // How much of an array is best shown at once.
   virtual size_t block_bytes() const { return 64 << 10; }
   // How far allocations have come, and back to there: of an operation in which ranks have allocated differently.
@@ -79,6 +91,7 @@ class SharedMemory {
   uint32_t barriers_ = 0;
   int last_to_come_ = -1;
   size_t allocated_ = 0;
+  bool has_common_ = false;
 };
 
 }  // namespace pycoll

@@ -44,6 +44,8 @@ class Transport {
   int size() const { return size_; }
   virtual std::string name() const = 0;
   virtual Pipeline pipeline() const { return {256 << 10, 2}; }
+  // Whether its messages are encrypted, so that nothing else may carry them between machines.
+  virtual bool is_secure() const { return false; }
   // Whose memory it can send from and receive into.
   virtual bool takes(Device device) const { return device.is_host(); }
   // Seconds that a message takes there and back between the farthest ranks, the same on all; 0: too short to matter.
@@ -85,7 +87,7 @@ class Transport {
     return "";
   }
 
-  // Bytes that this rank sent, and read or wrote in peers' memory. Any thread may ask; one at a time accounts.
+  // Bytes that this rank sent, or that peers read in its memory. Any thread may ask; one at a time accounts.
   uint64_t wire_bytes() const { return wire_bytes_.load(std::memory_order_relaxed); }
   void account(size_t bytes) { wire_bytes_.store(wire_bytes() + bytes, std::memory_order_relaxed); }
 

@@ -1,5 +1,6 @@
 // How a thread sleeps until there may be something to do for it: an eventcount.
 #pragma once
+#include <cstddef>
 
 namespace pycoll {
 
@@ -13,6 +14,9 @@ class Wakeup {
   virtual void prepare() = 0;
   // Sleeps until a notification since prepare(), at most so long. True if there was one.
   virtual bool wait(double seconds) = 0;
+  // For who tests many transfers of a transport in turn: after move(), only those are worth a test that may be done.
+  virtual void move() {}
+  virtual bool may_be_done(size_t /*ticket*/) const { return true; }
   // For work that was made known under a lock which the thread takes between prepare() and wait().
   virtual void notify() = 0;
 };

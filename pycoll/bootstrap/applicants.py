@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from ..control.connection import Connection
+from ..control.requests import REQUESTS
 from ..environment.job import Job
 from ..errors import TransportError
 from ..logger import log
@@ -55,7 +56,10 @@ class Identity(NamedTuple):
         )
 
     def pack(self) -> bytes:
-        return json.dumps(self).encode()
+        """Fits the request "identify". Without its last guesses in `as_first` a rank is at worst an unsure one."""
+        room = REQUESTS["rendezvous"]["identify"].most_bytes - len(json.dumps(self._replace(as_first=())))
+        fitting = room // len(f'"{_fingerprint("any")}", ')
+        return json.dumps(self._replace(as_first=self.as_first[:fitting])).encode()
 
     def excludes(self, other: Identity) -> bool:
         return bool(self.job and other.job and self.job != other.job)
@@ -117,7 +121,14 @@ class Applicants:
     def remove(self, connection: Connection) -> bool:
         """One has ended. True if it counted as a rank."""
         self.waiting.pop(connection, None)
-        return self.ranks.get(connection.rank) is connection
+        return self.counts(connection)
+
+    def counts(self, connection: Connection) -> bool:
+        """Whether it is one of `ranks`."""
+        return self.is_sure(connection) or (not self._contest and self._unsure.get(connection.rank) is connection)
+
+    def is_sure(self, connection: Connection) -> bool:
+        return self._sure.get(connection.rank) is connection
 
     def are_complete(self) -> bool:
         """Whether `ranks` are the job. Raises TransportError if it cannot be told whose they are."""
@@ -127,7 +138,7 @@ class Applicants:
             return True
         if self._contest and settled and (twin or not all(map(self._has_job, self.waiting.values()))):
             raise TransportError(f"init: {self._contest}: {self._advice()}")
-        if self._contest or len(self.ranks) < self._job.size - 1:
+        if self._contest or len(self._sure) + len(self._unsure) < self._job.size - 1:
             return False
         if self._are_numbered():
             return True

@@ -8,7 +8,7 @@ import re
 import sys
 from pathlib import Path
 
-_MOST_NUMBERS = 8  # that are tried as the rank, in every combination; all must fit into the request "identify"
+_MOST_NUMBERS = 8  # that are tried as the rank, in every combination
 _FORKED = 0x40  # PF_FORKNOEXEC, among the flags in /proc/PID/stat
 
 

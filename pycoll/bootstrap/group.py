@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import json
 import os
 import secrets
 import socket
@@ -12,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import reduce
 from operator import or_
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from .. import _core
 from ..environment.settings import Settings
@@ -21,10 +20,10 @@ from ..key import Key, draw
 from ..logger import counted, log
 from ..trace.journal import journal
 from ..trace.observer import observer
-from .rendezvous import Rendezvous
+from .rendezvous import CheckedRendezvous, Rendezvous, allgather_records
 from .roster import Peer, Roster
 from .segment import SharedSegment
-from .tcp_link import join, known_links
+from .tcp_link import join, known_links, network_namespace
 from .tcp_rendezvous import TcpRendezvous
 
 
@@ -37,6 +36,24 @@ class Group:
     roster: Roster
     settings: Settings
     id: str  # the same on all its ranks
+    transcript: bytes = b""  # of a secure job's rendezvous in clear, which its ranks have yet to compare
+
+
+class _Process(NamedTuple):
+    """What a rank says of itself that differs from rank to rank. monitor: its name, port and token, or nothing."""
+
+    pid: int
+    started: int
+    mpi_rank: int | None
+    tcp_links: dict[str, int]
+    monitor: list[Any]
+
+
+def describe_job() -> bytes:
+    """As this rank's monitor would, for a caller on another machine. Raises LookupError if it has none."""
+    if not (watching := observer()):
+        raise LookupError("this rank has no monitor")
+    return watching.describe_job(is_local=False)
 
 
 def node_key() -> str:
@@ -66,26 +83,40 @@ def make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None = No
     """
     if settings.warning and rendezvous.rank == 0:
         log.warning("%s", settings.warning)
+    guard, checked = settings.key.guard, None
+    if guard and rendezvous.size > 1 and not isinstance(rendezvous, TcpRendezvous):
+        rendezvous = checked = CheckedRendezvous(rendezvous)
     watching = None if settings.refusal else observer(settings.trace)
-    facts = _gather_facts(rendezvous, settings, link, watching and watching.card())
-    peers = [_peer(rendezvous.world_rank(rank), fact) for rank, fact in enumerate(facts)]
-    roster = Roster(peers, facts[0]["first_group"], link)
+    facts, processes = _gather_facts(rendezvous, settings, link, watching and watching.card())
+    numbers = list(map(rendezvous.world_rank, range(rendezvous.size)))
+    peers = list(map(_peer, numbers, facts, processes))
+    roster = Roster(peers, facts[0]["first_group"], link, secure=bool(guard))
     transport, neighbours = roster.transport(settings.transport), roster.neighbours(rendezvous.rank)
-    if settings.key.kind == "unknown" or not isinstance(rendezvous, TcpRendezvous):  # There all have proven theirs.
+    # At a TcpRendezvous all have proven their key.
+    if not guard and (settings.key.kind == "unknown" or not isinstance(rendezvous, TcpRendezvous)):
         _agree_on_key(settings, facts, len(neighbours) == len(peers))
     if watching:
-        cards = {rendezvous.world_rank(rank): fact["observer"] for rank, fact in enumerate(facts) if fact["observer"]}
+        cards = {
+            number: (process.monitor[0], fact["hosts"], *process.monitor[1:], fact["clock"])
+            for number, fact, process in zip(numbers, facts, processes, strict=True)
+            if process.monitor
+        }
         watching.introduce(cards, len(neighbours) < len(peers), settings.key)
     if link:
-        for rank, fact in enumerate(facts):
-            link.introduce(fact["mpi_rank"], fact["pid"] if rank in neighbours else 0, fact["started"])
+        for peer, process in zip(peers, processes, strict=True):
+            is_here = peer.node == peers[rendezvous.rank].node
+            link.introduce(process.mpi_rank, process.pid if is_here else 0, process.started)
     if transport == "tcp":
-        tcp_link, ranks = join(rendezvous, settings, [fact["tcp_links"] for fact in facts], facts[0]["job"])
-        for rank in neighbours:
-            tcp_link.introduce(ranks[rank], facts[rank]["pid"])
-        roster = replace(roster, tcp_link=tcp_link)
+        known, spaces = [process.tcp_links for process in processes], [fact["network"] for fact in facts]
+        pids = {rank: processes[rank].pid for rank in neighbours}
+        roster = replace(roster, tcp_link=join(rendezvous, settings, known, facts[0]["job"], spaces, pids))
+    if guard and rendezvous.rank == neighbours[0] and not settings.tentative:
+        guard.record(
+            "start", ranks=rendezvous.size, nodes=len(roster.nodes()), parties=guard.parties_in(roster.tcp_link)
+        )
     settings = replace(settings, rules=[tuple(rule) for rule in facts[0]["rules"]], warning="")
-    return connect(rendezvous, settings, roster, roster.shares_memory())
+    group = connect(rendezvous, settings, roster, roster.shares_memory())
+    return replace(group, transcript=checked.transcript.digest()) if checked else group
 
 
 def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_memory: bool) -> Group:
@@ -105,10 +136,10 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
         address = link and (link.rank, link.new_inbox())
     own_cores = sorted(os.sched_getaffinity(0))
     round_trip = round(link.round_trip, 6) if link and transport == "tcp" else 0
-    note = [address, round_trip, f"{sum(1 << core for core in own_cores):x}", secrets.token_hex(4)]
+    note = [address, round_trip, f"{sum(1 << core for core in own_cores):x}", "" if rank else secrets.token_hex(4)]
     try:
         addresses, round_trips, core_masks, names = zip(*shared.offer(note), strict=True)
-        cores = reduce(or_, (int(core_masks[other], 16) for other in neighbours)).bit_count()
+        cores = reduce(or_, (int(mask, 16) for mask in {core_masks[other] for other in neighbours})).bit_count()
 
         def on_node(segment: Any) -> Any:
             """When it is dropped, the others see this rank leave."""
@@ -133,38 +164,44 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
     return Group(memory, world, roster if roster.job else replace(roster, job=names[0]), settings, names[0])
 
 
-def _gather_facts(rendezvous: Rendezvous, settings: Settings, link: Any | None, card: Any) -> list[dict[str, Any]]:
-    """What each rank says of itself. card: of this rank's observer."""
+def _gather_facts(
+    rendezvous: Rendezvous, settings: Settings, link: Any | None, card: Any
+) -> tuple[list[dict[str, Any]], list[_Process]]:
+    """What each rank says of itself. Most ranks of a node have one dictionary. card: of this rank's observer."""
     pid, started = _core.process_id()
-    node, trouble = "", ""
+    node, trouble, guard = "", "", settings.key.guard
+    # A newcomer leaves the verdict to the members, who then have it on record.
+    if guard and not settings.join and (objection := guard.objection()):
+        trouble = f"init: rank {rendezvous.rank} cannot be a member: {objection}"
     try:
         node = node_key()
     except OSError as error:
         trouble = f"init: rank {rendezvous.rank} cannot tell which ranks share its machine: {error}"
-    mine = {
+    name, hosts, port, token, clock = card or [None] * 5
+    common = {
         "host": socket.gethostname(),
         "node": node,
-        "pid": pid,
-        "started": started,
+        "network": network_namespace(),
         "weight": settings.weight,
-        "rules": settings.rules if rendezvous.rank == 0 else [],
         "settings": [settings.transport, settings.algo],
         "refusal": settings.refusal,
         "trouble": trouble,
-        "mpi_rank": link and link.rank,
-        "tcp_links": known_links(),
-        "job": secrets.token_hex(16),
-        "key": hashlib.sha256(settings.key.secret.encode()).hexdigest() if settings.key.is_drawn else "",
-        "new_key": draw().secret if rendezvous.rank == 0 else "",
-        "observer": card,
-        "first_group": journal().job,
+        "key": hashlib.sha256(settings.key.secret.encode()).hexdigest() if settings.key.is_drawn and not guard else "",
+        "new_key": draw().secret if rendezvous.rank == 0 and not guard else "",
+        "authority": guard.authority if guard else "",
+        "hosts": hosts,
+        "clock": clock,
         "devices": link is not None and (link.claims_devices if settings.cuda_mpi is None else settings.cuda_mpi),
     }
-    facts = [json.loads(fact) for fact in rendezvous.allgather(json.dumps(mine).encode())]
+    if rendezvous.rank == 0:
+        common |= {"rules": settings.rules, "job": secrets.token_hex(16), "first_group": journal().job}
+    own = _Process(pid, started, link and link.rank, known_links(settings.key), [name, port, token] if card else [])
+    facts, processes = allgather_records(rendezvous, common, own)
+    _want_same_authority([fact["authority"] for fact in facts])
     _want_same_settings(facts)
     if troubles := [fact["trouble"] for fact in facts if fact["trouble"]]:
         raise TransportError(troubles[0])
-    return facts
+    return facts, list(map(_Process._make, processes))
 
 
 def _agree_on_key(settings: Settings, facts: list[dict[str, Any]], on_one_node: bool) -> None:
@@ -176,9 +213,24 @@ def _agree_on_key(settings: Settings, facts: list[dict[str, Any]], on_one_node: 
         key.adopt(Key(facts[0]["new_key"], "drawn") if on_one_node else Key("", "open"))
 
 
-def _peer(number: int, fact: dict[str, Any]) -> Peer:
-    member = _core.Member(number, fact["host"], fact["pid"], fact["started"], fact["weight"])
-    return Peer(member, fact["host"], fact["node"], fact["mpi_rank"], fact["devices"])
+def _peer(number: int, fact: dict[str, Any], process: _Process) -> Peer:
+    member = _core.Member(number, fact["host"], process.pid, process.started, fact["weight"])
+    return Peer(member, fact["host"], fact["node"], process.mpi_rank, fact["devices"])
+
+
+def _want_same_authority(authorities: list[str]) -> None:
+    """authorities: "" for a rank that is not secure."""
+    for other, authority in enumerate(authorities):
+        if bool(authority) != bool(authorities[0]):
+            secure, clear = (other, 0) if authority else (0, other)
+            raise MismatchError(
+                f"init: rank {secure} is secure and rank {clear} is not; PYCOLL_SECURE must be the same on all ranks"
+            )
+        if authority != authorities[0]:
+            raise MismatchError(
+                f"init: rank {other} has another secret or authority than rank 0; PYCOLL_SECRET, or the ca.pem in "
+                "PYCOLL_IDENTITY, must be the same on all ranks"
+            )
 
 
 def _want_same_settings(facts: list[dict[str, Any]]) -> None:

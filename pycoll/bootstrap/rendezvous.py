@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import accumulate, groupby, pairwise
 from typing import Any, Protocol
 
 import numpy as np
 
+FEW = 16  # ranks that may all talk to one of them; more go by a tree
 _SHORT = 120  # bytes that travel with their count
 _HEAD = struct.Struct(f"<Q{_SHORT}s")
 
@@ -76,11 +80,50 @@ class GroupRendezvous(Rendezvous):
         return self._parent.world_rank(self._members[rank])
 
 
+class CheckedRendezvous(Rendezvous):
+    """Over one that strangers can write to. Ranks have gathered what the others said if their transcripts are equal."""
+
+    def __init__(self, inner: Rendezvous) -> None:
+        self.rank, self.size, self._inner = inner.rank, inner.size, inner
+        self.transcript = hashlib.sha256()
+
+    def allgather(self, mine: bytes) -> list[bytes]:
+        gathered = self._inner.allgather(mine)
+        gathered[self.rank] = mine
+        for each in gathered:
+            self.transcript.update(hashlib.sha256(each).digest())
+        return gathered
+
+    def world_rank(self, rank: int) -> int:
+        return self._inner.world_rank(rank)
+
+
 def allgather_bytes(comm: Any, mine: bytes) -> list[bytes]:
     """Every rank's bytes over a communicator: one allgather if all are short, else two."""
     heads = list(_HEAD.iter_unpack(comm.allgather(np.frombuffer(_HEAD.pack(len(mine), mine), np.uint8))))
     counts = [count for count, _ in heads]
     if max(counts) <= _SHORT:
         return [head[:count] for count, head in heads]
-    gathered = comm.allgather(np.frombuffer(mine, np.uint8), counts=counts)
-    return [part.tobytes() for part in np.split(gathered, np.cumsum(counts[:-1], dtype=np.int64))]
+    gathered = comm.allgather(np.frombuffer(mine, np.uint8), counts=counts).tobytes()
+    return [gathered[begin:end] for begin, end in pairwise(accumulate(counts, initial=0))]
+
+
+def allgather_records(rendezvous: Rendezvous, common: Any, own: Any) -> tuple[list[Any], list[Any]]:
+    """Both of every rank; they are anything that JSON can hold. Collective.
+
+    common: what many ranks have alike. It is parsed once, and they get the same object.
+    """
+    gathered = rendezvous.allgather(f"{json.dumps(common)}\n{json.dumps(own)}".encode())
+    lines = b"\n".join(gathered).split(b"\n")
+    parsed = {line: json.loads(line) for line in set(lines[::2])}
+    return [parsed[line] for line in lines[::2]], json.loads(b"[%b]" % b",".join(lines[1::2]))
+
+
+def listed(ranks: Iterable[int]) -> str:
+    """For a sentence. Many are given as runs, such as "5 to 90, 93", and only the first runs by name."""
+    ranks = sorted(ranks)
+    if len(ranks) <= FEW:
+        return ", ".join(map(str, ranks))
+    runs = [[rank for _, rank in run] for _, run in groupby(enumerate(ranks), lambda each: each[1] - each[0])]
+    names = ", ".join(f"{run[0]} to {run[-1]}" if len(run) > 1 else str(run[0]) for run in runs[:FEW])
+    return names + f" and {sum(map(len, runs[FEW:]))} more" * (len(runs) > FEW)

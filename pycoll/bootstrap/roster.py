@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from typing import Any
+from functools import cached_property
+from typing import Any, NamedTuple
 
 from ..errors import TransportError
 
 
-@dataclass(frozen=True)
-class Peer:
+class Peer(NamedTuple):
     """What does not change while a rank lives."""
 
     member: Any  # _core.Member
@@ -28,14 +28,22 @@ class Roster:
     job: str  # the id of the job's first group; "" until that is made
     link: Any | None  # _mpi.Link, if MPI has started the ranks
     tcp_link: Any | None = None  # _core.TcpLink, if they need one
+    secure: bool = False  # Then MPI, which is in clear, carries none of their messages.
 
     def only(self, ranks: Iterable[int]) -> Roster:
         """The roster of some of the ranks, in the given order."""
         return replace(self, peers=[self.peers[rank] for rank in ranks])
 
+    @cached_property
+    def _ranks_by_node(self) -> dict[str, list[int]]:
+        ranks: dict[str, list[int]] = {}
+        for rank, peer in enumerate(self.peers):
+            ranks.setdefault(peer.node, []).append(rank)
+        return ranks
+
     def nodes(self) -> dict[str, int]:
         """The number of each node, in the order of their first ranks."""
-        return {node: number for number, node in enumerate(dict.fromkeys(peer.node for peer in self.peers))}
+        return {node: number for number, node in enumerate(self._ranks_by_node)}
 
     def node_of(self) -> list[int]:
         """The number of each rank's node."""
@@ -44,15 +52,15 @@ class Roster:
 
     def neighbours(self, rank: int) -> list[int]:
         """The ranks on the node of `rank`, itself included."""
-        return [other for other, peer in enumerate(self.peers) if peer.node == self.peers[rank].node]
+        return list(self._ranks_by_node[self.peers[rank].node])
 
     def shares_memory(self) -> bool:
         """Whether any node has more than one rank."""
-        return len(self.nodes()) < len(self.peers)
+        return len(self._ranks_by_node) < len(self.peers)
 
     def transport(self, wanted: str) -> str:
         """What carries messages between all ranks: "mpi", "tcp", or "shm", where they need none."""
-        nodes = self.nodes()
+        nodes = self._ranks_by_node
         if len(nodes) > 1 and wanted == "shm":
             raise TransportError(
                 f"init: ranks are on {len(nodes)} nodes ({', '.join(node.split()[0] for node in nodes)}), but "
@@ -64,4 +72,4 @@ class Roster:
             raise TransportError(
                 "init: transport is mpi, but this process was not started by MPI; start it with mpirun or srun"
             )
-        return ("mpi" if self.link else "tcp") if wanted == "auto" else wanted
+        return ("mpi" if self.link and not self.secure else "tcp") if wanted == "auto" else wanted

@@ -7,26 +7,34 @@ under which all that follows is written, and the others learn it by an answer th
     rank r   hello/r = a name of its own, drawn anew        rank 0   answer/NAME = the session
 
 What a dead rank has said is answered too, and nobody listens; who comes after it says hello with another name.
+
+More than 16 ranks form a tree. A parent answers its children, and writes their bytes with its own. Rank 0 writes those
+of all under one key, so a rank reads a few keys in a round, however many ranks there are.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import time
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any, NoReturn
 
 from ..environment.rank_state import State, note
 from ..errors import Error, Timeout, TransportError
 from ..logger import log
 from ..torch_versions import STORE, check_torch
-from .rendezvous import Rendezvous
+from .answers import in_order, pack_all, pack_record, unpack_all
+from .placement import DEGREE
+from .rendezvous import FEW, Rendezvous, listed
 
 _PATIENCE = 10.0  # seconds between two warnings about ranks that have not come
 _PAUSES = 0.0002, 0.02  # seconds between two looks at the store: the first, and the longest
+_LOOKS = 4000  # a second by all ranks together, where they are so many that the longest pause is too short
 _LAST_WORDS = 0.3  # seconds in which the others learn who has not come, before the store may go with rank 0
 
 
@@ -52,7 +60,8 @@ class StoreRendezvous(Rendezvous):
         self._store, self._timeout, self._round = store, timeout, 0
         self._world_ranks, self._look = world_ranks or range(size), look
         self._session = ""
-        self._answered: dict[int, bytes] = {}  # rank 0: to whom the session was told
+        self._answered: dict[int, bytes] = {}  # to whom the session was told
+        self._degree, self._longest = size if size <= FEW else DEGREE, max(_PAUSES[1], size / _LOOKS)
 
     def world_rank(self, rank: int) -> int:
         return self._world_ranks[rank]
@@ -67,14 +76,7 @@ class StoreRendezvous(Rendezvous):
             if not self._session:
                 self._session = self._begin()
             here = f"{self._session}/{self._round}"
-            keys = {rank: f"{here}/{rank}" for rank in range(self.size)}
-            self._store.set(keys[self.rank], mine)
-            self._wait(keys, answer=self.rank == 0 and self._round == 0)
-            gathered = [bytes(self._store.get(key)) for key in keys.values()]
-            # Rank 0 may be the store's host, and this the last round before its program ends.
-            self._store.set(f"{here}/read/{self.rank}", b"")
-            if self.rank == 0:
-                self._wait({rank: f"{here}/read/{rank}" for rank in range(self.size)})
+            gathered = self._gather_few(here, mine) if self.size <= FEW else self._gather_by_tree(here, mine)
         except Error:
             raise
         except RuntimeError as error:  # DistError and its kin; frames of C++ follow the sentence
@@ -84,6 +86,67 @@ class StoreRendezvous(Rendezvous):
             ) from None
         self._round += 1
         return gathered
+
+    def _gather_few(self, here: str, mine: bytes) -> list[bytes]:
+        keys = {rank: f"{here}/{rank}" for rank in range(self.size)}
+        self._store.set(keys[self.rank], mine)
+        self._wait(list(keys.values()), lambda: self._lacking(here), answer=self._round == 0)
+        gathered = [bytes(self._store.get(key)) for key in keys.values()]
+        # Rank 0 may be the store's host, and this the last round before its program ends.
+        self._store.set(f"{here}/read/{self.rank}", b"")
+        if self.rank == 0:
+            self._wait([f"{here}/read/{rank}" for rank in keys], lambda: self._lacking(f"{here}/read"))
+        return gathered
+
+    def _gather_by_tree(self, here: str, mine: bytes) -> list[bytes]:
+        store, late = self._store, partial(self._late_below, here, 0)
+        below = [f"{here}/subtree/{child}" for child in self._children(self.rank)]
+        store.set(f"{here}/{self.rank}", b"")
+        if below:
+            self._wait(below, late, answer=self._round == 0)
+        records = pack_record(self.rank, mine) + b"".join(bytes(store.get(key)) for key in below)
+        if self.rank:
+            store.set(f"{here}/subtree/{self.rank}", records)
+            self._wait([f"{here}/all"], lambda: late() or [0])
+            gathered = unpack_all(bytes(store.get(f"{here}/all")), self.size)
+        else:
+            gathered = in_order(records, self.size)
+            store.set(f"{here}/all", pack_all(gathered))
+        store.set(f"{here}/read/{self.rank}", b"")
+        if store.add(f"{here}/readers", 1) == self.size:
+            store.set(f"{here}/done", b"")
+        if self.rank == 0:
+            self._wait([f"{here}/done"], lambda: self._lacking(f"{here}/read"))
+        return gathered
+
+    def _children(self, rank: int) -> range:
+        return range(self._degree * rank + 1, min(self._degree * (rank + 1) + 1, self.size))
+
+    def _parent(self, rank: int) -> int:
+        return (rank - 1) // self._degree
+
+    # ---- Who is late
+
+    def _lacking(self, folder: str) -> list[int]:
+        return [rank for rank in range(self.size) if not self._store.check([f"{folder}/{rank}"])]
+
+    def _late_below(self, here: str, rank: int) -> list[int]:
+        """Those that hold up a subtree. Ranks below one that has not come cannot have learned the session."""
+        if not self._store.check([f"{here}/{rank}"]):
+            return [rank]
+        waited_for = [child for child in self._children(rank) if not self._store.check([f"{here}/subtree/{child}"])]
+        return [late for child in waited_for for late in self._late_below(here, child) or [child]]
+
+    def _late_above(self) -> list[int]:
+        """The nearest rank above this one that does not wait for the session itself."""
+        rank = self._parent(self.rank)
+        while rank and self._store.check([f"hello/{rank}"]):
+            if self._store.check([f"answer/{bytes(self._store.get(f'hello/{rank}')).decode()}"]):
+                break
+            rank = self._parent(rank)
+        return [rank]
+
+    # ---- The session
 
     @property
     def _name(self) -> int:
@@ -97,48 +160,48 @@ class StoreRendezvous(Rendezvous):
         if self.rank == 0:
             return mine
         self._store.set(f"hello/{self.rank}", mine)
-        self._wait({0: f"answer/{mine}"})
+        self._wait([f"answer/{mine}"], self._late_above)
         return bytes(self._store.get(f"answer/{mine}")).decode()
 
-    def _answer(self, keys: Mapping[int, str]) -> None:
-        """Tells the session to those who have said hello since the last look. keys: what each writes when it knows."""
-        for rank, key in keys.items():
-            if rank == 0 or not self._store.check([f"hello/{rank}"]):
+    def _answer(self) -> None:
+        """Tells the session to the children that have said hello since the last look."""
+        for rank in self._children(self.rank):
+            if not self._store.check([f"hello/{rank}"]):
                 continue
             hello = bytes(self._store.get(f"hello/{rank}"))
             # Who is here already, and says hello again, means the next group.
-            if hello != self._answered.get(rank) and not self._store.check([key]):
+            if hello != self._answered.get(rank) and not self._store.check([f"{self._session}/0/{rank}"]):
                 self._store.set(f"answer/{hello.decode()}", self._session)
                 self._answered[rank] = hello
 
-    def _wait(self, keys: Mapping[int, str], answer: bool = False) -> None:
-        """Until each rank has written its key. Says who is late, now and then, and who has not come at the deadline."""
+    def _wait(self, keys: list[str], find_late: Callable[[], list[int]], answer: bool = False) -> None:
+        """Until the keys are written. Says who is late, now and then, and who has not come at the deadline."""
         begin = time.monotonic()
-        warning, (pause, longest) = begin + _PATIENCE, _PAUSES
-        while not self._store.check(list(keys.values())):
+        warning, pause = begin + _PATIENCE if self.size <= FEW or self.rank <= DEGREE else math.inf, _PAUSES[0]
+        while not self._store.check(keys):
             if answer:
-                self._answer(keys)
+                self._answer()
             if self._look:
                 self._look()
             if self._session and self._store.check([f"{self._session}/late"]):
                 self._give_up(bytes(self._store.get(f"{self._session}/late")).decode())
             now = time.monotonic()
             if now > min(warning, begin + self._timeout):
-                late = ", ".join(str(self.world_rank(r)) for r, key in keys.items() if not self._store.check([key]))
-                if not late:  # they came just now
-                    continue
+                late = listed(map(self.world_rank, find_late()))
+                if self._store.check(keys):  # they came just now
+                    return
                 if now > begin + self._timeout:
                     self._give_up(late)
                 log.warning("init: rank %d waits for rank %s", self._name, late)
                 warning = now + _PATIENCE
             time.sleep(pause)
-            pause = min(2 * pause, longest)
+            pause = min(2 * pause, self._longest)
 
     def _give_up(self, late: str) -> NoReturn:
         if self._session:
             with suppress(RuntimeError):  # the store is gone
                 self._store.set(f"{self._session}/late", late)
-            time.sleep(_LAST_WORDS)
+            time.sleep(_LAST_WORDS + self._longest - _PAUSES[1])
         raise Timeout(f"init: rank {late} has not come within {self._timeout:g} s")
 
 
@@ -164,3 +227,9 @@ def at_environments_store(timeout: float) -> StoreRendezvous:
             f"init: rank {rank} found no store of torchrun at {host}:{port} within {timeout:g} s: {said}"
         ) from None
     return StoreRendezvous(dist.PrefixStore("pycoll", store), rank, size, timeout)
+
+
+def at_default_store(dist: Any, timeout: float) -> StoreRendezvous:
+    """The ranks of torch.distributed's default group, by its store. That group's own collectives would load pickles."""
+    store = dist.PrefixStore("pycoll-world", dist.distributed_c10d._get_default_store())
+    return StoreRendezvous(store, dist.get_rank(), dist.get_world_size(), timeout)

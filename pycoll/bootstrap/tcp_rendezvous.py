@@ -2,6 +2,9 @@
 
 Rank 0 listens until all have come; each of the others keeps one connection to it. In every round each sends its bytes,
 and gets those of all. A rank that comes when the job is under way is redirected (membership/redirect_server.py).
+
+In a job of more than 16 ranks, rank 0 keeps a few. It takes the first round's bytes from each of the others, names a
+parent (placement.py), and hangs up when the rank is there. All else goes by that tree (tree.py).
 """
 
 from __future__ import annotations
@@ -10,37 +13,37 @@ import errno
 import json
 import queue
 import resource
-import struct
+import socket
 import time
-import zlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import closing, suppress
-from itertools import pairwise
 from typing import NoReturn
 
-from .. import errors
 from ..control.connection import Connection, Refused
 from ..control.dial import dial
 from ..control.server import PATIENCE, Handler, Listener
 from ..control.shared_port import announced_hosts, shared_port, shared_port_at
-from ..control.sockets import allow_descriptors, bind, is_loopback
+from ..control.sockets import bind, is_loopback
 from ..environment.job import Job
 from ..environment.ports import PortSettings
 from ..environment.rank_state import State, note
 from ..errors import Error, Timeout, TransportError
 from ..key import Key, draw
 from ..logger import log
+from .answers import AGAIN, HEARD, PARENT, error_in, has_ended, pack_all, pack_error, send_to, unpack_all
 from .applicants import DOUBT, Applicants, Identity
+from .placement import Offer, Parent, Placement
 from .redirect import Directions, UnderWay
-from .rendezvous import Rendezvous
+from .rendezvous import FEW, Rendezvous, listed
+from .tcp_link import make_room, network_namespace
+from .tree import GRACE, Tree
 
 _PATIENCE = 10.0  # seconds between two warnings about ranks that have not come
+_QUEUE = 0.05  # seconds that a caller may have to wait for each rank before it, where they share a few cores
 _PAUSE = 0.02  # seconds between two attempts at the port
 _LOOK = 0.1  # seconds after which a wait looks at the time
 _RIVAL = 1.0  # seconds for whoever has the port to answer a greeting, and between two attempts
-_DESCRIPTORS, _SPARE = 4, 256  # for each rank, also its later connections; and for strangers and the program
-_AGAIN = b"~"  # the answer to a rank of another job, which may have the port next
-_HEARD = b"="  # before the first answer; without it, a connection that ends was to a job that had no use for it
+_MOVING = 32  # ranks on the way to their parents, at which rank 0 accepts no more
 
 
 def listen_at(
@@ -82,11 +85,17 @@ class TcpRendezvous(Rendezvous):
         self._identities: dict[Connection, Identity] = {}
         # Rank 0 has them until the first round is complete.
         self._applicants: Applicants | None = Applicants(job, self._identity, min(DOUBT, timeout / 2))
+        self._ports, self._progress = ports, time.monotonic()  # when a rank last made room for another
+        self._node = (network_namespace() or socket.gethostname()) if self.size > FEW else ""
+        self._placement = Placement(self._node)
+        self._offers: dict[Connection, Offer] = {}
+        self._gone: set[Connection] = set()  # to their parents
+        self._tree: Tree | None = None  # At rank 0 it begins with the second round.
         self._place = f"{job.host}:{job.port}" + f"/{job.inner}" * bool(job.inner)
         self._begin = time.monotonic()
         note(State.BEGINNING)
         log.info("init: rank %d waits for the others", self.rank)
-        allow_descriptors(_DESCRIPTORS * self.size + _SPARE)
+        make_room(self.size)
         if ports:
             announced_hosts(ports)
         if self.rank == job.root:
@@ -96,6 +105,8 @@ class TcpRendezvous(Rendezvous):
 
     def close(self) -> None:
         """Whoever still waits for this rank hears that it has ended."""
+        if self._tree:
+            self._tree.close()
         if self._listener:
             self._listener.close()
         elif self._connections:
@@ -105,6 +116,8 @@ class TcpRendezvous(Rendezvous):
 
     def allgather(self, mine: bytes) -> list[bytes]:
         self._begin = time.monotonic()
+        if self._tree:
+            return self._tree.allgather(mine)
         try:
             return self._gather(mine) if self._listener else self._ask(mine)
         except Error:  # a Timeout is an OSError as well
@@ -121,6 +134,8 @@ class TcpRendezvous(Rendezvous):
     # ---- Rank 0
 
     def _listen(self, key: Key, ports: PortSettings | None) -> Listener:
+        if key.guard and (objection := key.guard.objection()):  # The others would leave, and it would wait in vain.
+            raise TransportError(f"init: rank {self.rank} cannot be a member: {objection}")
         # The key counts only once all have come: a rank that was started again needs that of the job under way.
         own = draw("local") if key.kind == "unknown" and is_loopback(self._job.host) else key
         put = self._heard.put  # The listener must not keep this object alive.
@@ -145,17 +160,17 @@ class TcpRendezvous(Rendezvous):
 
     def _greet_rival(self, key: Key) -> None:
         """Tells a rank 0 that has the port of this second job, and waits until it has its own ranks, or has ended."""
-        answer = _AGAIN
+        answer = AGAIN
         with suppress(OSError, ValueError), closing(self._dial(key, min(self._left(), _RIVAL), once=True)) as rival:
             rival.request("gather", b"", _RIVAL)
-            while (word := rival.receive(self._left())) == _HEARD:
+            while (word := rival.receive(self._left())) == HEARD:
                 pass
             answer = word
         if directions := Directions.unpack(answer):
             if directions.are_for(self.rank):
                 raise UnderWay(directions, self.rank)
-        elif answer != _AGAIN:
-            raise _error_in(answer)
+        elif answer != AGAIN:
+            raise error_in(answer)
 
     def _gather(self, mine: bytes) -> list[bytes]:
         assert self._listener
@@ -165,7 +180,9 @@ class TcpRendezvous(Rendezvous):
             while not self._is_complete(bodies):
                 with suppress(queue.Empty):
                     self._hear(*self._heard.get(timeout=_LOOK), bodies)
-                starves = self._listener.starved > PATIENCE + 1  # Strangers have been dropped by then.
+                self._listener.set_accepting(len(self._placement.moving) < _MOVING)
+                # Strangers have been dropped by then.
+                starves = min(self._listener.starved, time.monotonic() - self._progress) > PATIENCE + 1
                 if (self._is_late() or starves) and self._heard.empty() and not self._is_complete(bodies):
                     raise self._lateness(bodies)
                 if time.monotonic() > warning:
@@ -174,51 +191,92 @@ class TcpRendezvous(Rendezvous):
         except UnderWay as under_way:
             self._fail(under_way, under_way.directions.pack())
         except Error as error:
-            self._fail(error, f"-{type(error).__name__} {error}".encode())
+            self._fail(error, pack_error(error))
         self._listener.stop_listening()  # The port is free for the next world, or for torch's store.
         if self._applicants:
             self._connections = self._applicants.ranks
-            _send_to(self._applicants.waiting.keys() - self._connections.values(), _AGAIN)
+            send_to(self._applicants.waiting.keys() - self._connections.values() - self._gone, AGAIN)
             self._applicants = None
         self._key.adopt(self._listener.key)
         everything = [mine if rank == self.rank else bodies[self._connections[rank]] for rank in range(self.size)]
-        counts = struct.pack(f"!{self.size}I", *map(len, everything))
-        answer = b"+" + zlib.compress(counts + b"".join(everything), 1)
-        for connection in self._connections.values():
-            connection.send(answer, self._left())
+        answer = pack_all(everything)
+        if self.size > FEW:
+            self._tree = Tree(self._job, self._timeout)
+            self._tree.children = [each for each in self._connections.values() if each not in self._gone]
+            for child in self._tree.children:
+                self._listener.release(child)
+            self._tree.pass_down(answer, self._begin + self._timeout)
+        else:
+            for connection in self._connections.values():
+                connection.send(answer, self._left())
         return everything
 
     def _is_complete(self, bodies: dict[Connection, bytes]) -> bool:
         if not self._applicants:
             return len(bodies) == self.size - 1
         lingers = time.monotonic() < self._begin + min(self._linger, self._timeout / 2)
-        return self._heard.empty() and not lingers and self._applicants.are_complete()
+        if lingers or not self._heard.empty() or any(map(self._applicants.counts, self._placement.moving)):
+            return False
+        return self._applicants.are_complete()
 
     def _hear(self, connection: Connection, request: str, body: bytes, bodies: dict[Connection, bytes]) -> None:
         is_rank = self._connections.get(connection.rank) is connection
         if request == "identify":
             with suppress(ValueError, TypeError):
                 self._identities[connection] = Identity(*json.loads(body))
+        elif request == "offer":
+            with suppress(ValueError, TypeError):
+                self._offers[connection] = Offer(*json.loads(body))
         elif request == "gather" and is_rank:
             bodies[connection] = body
         elif request == "gather":
-            identity = self._identities.pop(connection, None)
+            identity, offer = self._identities.pop(connection, None), self._offers.pop(connection, None)
             if self._applicants and identity and not self._identity.excludes(identity):
                 bodies[connection] = body
-                _send_to([connection], _HEARD)
-                self._applicants.add(connection, identity)
+                self._register(connection, identity, offer)
             else:
-                _send_to([connection], _AGAIN)
+                send_to([connection], AGAIN)
         elif request == "redirect":  # by a member of a job that is under way
             directions = Directions.unpack(body)
             if self._applicants and connection.size == self.size and directions and directions.are_for(0):
                 raise UnderWay(directions, 0)
-        elif is_rank or (self._applicants and self._applicants.remove(connection)):
-            raise TransportError(f"init: rank {connection.rank} ended before all had come")
+        elif request == "placed":
+            self._note_placed(connection, has_parent=bool(body))
+        elif request == "ended":
+            with suppress(ValueError, TypeError, LookupError):
+                self._note_end(self._placement.registered[json.loads(body)[1]])
+        elif not request and connection not in self._gone:
+            self._note_end(connection)
+
+    def _register(self, connection: Connection, identity: Identity, offer: Offer | None) -> None:
+        assert self._applicants
+        if not offer or self.size <= FEW or connection.rank == self.rank:
+            send_to([connection], HEARD)
+            self._applicants.add(connection, identity)
+            return
+        self._applicants.add(connection, identity)
+        parent = self._placement.place(connection, offer, self._applicants.is_sure(connection))
+        send_to([connection], PARENT + parent.pack() if parent else HEARD)
+
+    def _note_placed(self, connection: Connection, has_parent: bool) -> None:
+        """A rank that could not call its parent stays here."""
+        assert self._listener
+        if has_parent and connection in self._placement.moving:
+            self._gone.add(connection)
+            self._listener.hang_up(connection)
+            self._progress = time.monotonic()
+        self._placement.moving.discard(connection)
+
+    def _note_end(self, connection: Connection) -> None:
+        self._placement.moving.discard(connection)
+        is_rank = self._connections.get(connection.rank) is connection
+        if is_rank or (self._applicants and self._applicants.remove(connection)):
+            raise has_ended(connection.rank)
 
     def _missing(self, bodies: dict[Connection, bytes]) -> str:
         ranks = self._applicants.ranks if self._applicants else self._connections
-        return ", ".join(str(rank) for rank in range(self.size) if rank != self.rank and ranks.get(rank) not in bodies)
+        there = bodies.keys() - self._placement.moving
+        return listed(rank for rank in range(self.size) if rank != self.rank and ranks.get(rank) not in there)
 
     def _lateness(self, bodies: dict[Connection, bytes]) -> Error:
         assert self._listener
@@ -228,7 +286,8 @@ class TcpRendezvous(Rendezvous):
                 f"{resource.getrlimit(resource.RLIMIT_NOFILE)[0]} descriptors, wanted a higher `ulimit -Hn`"
             )
         if missing := self._missing(bodies):
-            return Timeout(f"init: rank {missing} has not come within {self._timeout:g} s")
+            refusal = f"; a caller was refused: {self._listener.refusal}" if self._listener.refusal else ""
+            return Timeout(f"init: rank {missing} has not come within {self._timeout:g} s{refusal}")
         return Timeout(
             f"init: rank 0 could not tell within {self._timeout:g} s whether all ranks at port {self._job.port} are of "
             "one job; wanted the same PYCOLL_JOB_ID on them"
@@ -238,11 +297,11 @@ class TcpRendezvous(Rendezvous):
         """Tells all who have come, and frees the port."""
         assert self._listener
         self._listener.stop_listening()
-        callers = set(self._applicants.waiting if self._applicants else self._connections.values())
+        callers = set(self._applicants.waiting if self._applicants else self._connections.values()) - self._gone
         if isinstance(error, Timeout):  # A second job that waits for the port has its own time.
-            _send_to(rivals := {each for each in callers if each.rank == self.rank}, _AGAIN)
+            send_to(rivals := {each for each in callers if each.rank == self.rank}, AGAIN)
             callers -= rivals
-        _send_to(callers, word)
+        send_to(callers, word)
         raise error
 
     # ---- The others
@@ -250,6 +309,8 @@ class TcpRendezvous(Rendezvous):
     def _dial(self, key: Key, seconds: float, *, once: bool = False) -> Connection:
         connection = dial([self._place], key, seconds, caller=(self.rank, self.size), once=once)
         with suppress(OSError):  # The next request finds that out as well.
+            if self.size > FEW and not once:  # Rank 0 is woken once for all that this rank says at first.
+                connection.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
             connection.request("identify", self._identity.pack(), seconds)
         return connection
 
@@ -257,7 +318,7 @@ class TcpRendezvous(Rendezvous):
         place, root = self._place, f"rank {self._job.root}"
         while True:
             try:
-                connection = self._dial(key, min(self._left(), _PATIENCE))
+                connection = self._dial(key, min(self._left(), max(_PATIENCE, _QUEUE * self.size)))
                 break
             except Refused as refusal:
                 raise TransportError(f"init: rank {self.rank} was refused by {root} at {place}: {refusal}") from None
@@ -280,16 +341,27 @@ class TcpRendezvous(Rendezvous):
     def _answer_to(self, mine: bytes) -> bytes:
         connection = self._connections[0]
         try:
+            if self.size > FEW:
+                self._tree = Tree(self._job, self._timeout)
+                offer = self._tree.offer(connection, self._node, self._ports)
+                connection.request("offer", json.dumps(offer).encode(), self._left())
             connection.request("gather", mine, self._left())
+            if self._tree:
+                connection.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 0)
             # At its own deadline rank 0 says who is late.
-            while (answer := connection.receive(self._left() + 2)) == _HEARD:
+            while (answer := connection.receive(self._left() + GRACE)) == HEARD or answer.startswith(PARENT):
                 self._is_heard = True
-            self._is_heard &= answer != _AGAIN
+                if self._tree:
+                    answer = self._answer_by_tree(self._tree, answer)
+                    break
+            self._is_heard &= answer != AGAIN
             return answer
+        except Error:
+            raise
         except ConnectionError:
             if self._is_heard:
                 raise
-            return _AGAIN
+            return AGAIN
         except TimeoutError:
             raise Timeout(
                 f"init: rank {self._job.root} has not answered rank {self.rank} within {self._timeout:g} s"
@@ -297,36 +369,34 @@ class TcpRendezvous(Rendezvous):
         except ValueError as strange:
             raise TransportError(f"init: rank {self.rank} did not understand rank 0: {strange}") from None
 
+    def _answer_by_tree(self, tree: Tree, word: bytes) -> bytes:
+        """word: with which rank 0 has registered this rank."""
+        root, until = self._connections[0], self._begin + self._timeout
+        has_parent = word != HEARD and tree.attach(Parent(*json.loads(word[1:])), root.key, self._timeout)
+        if word != HEARD:
+            with suppress(OSError):  # Its last words are still to be read.
+                root.request("placed", tree.token.encode() * has_parent, self._left())
+        if has_parent:
+            # Until rank 0 hangs up, an error may have passed the parent before this rank was there.
+            with closing(root), suppress(ConnectionError):
+                return tree.pass_down(root.receive(self._left() + GRACE), until)
+        else:
+            tree.parent = root
+        return tree.first_answer(until)
+
     def _ask(self, mine: bytes) -> list[bytes]:
-        while (answer := self._answer_to(mine)) == _AGAIN:
-            self._connections[0].close()
+        while (answer := self._answer_to(mine)) == AGAIN:
+            self.close()
             if self._left() < 3 * _LOOK:
                 raise Timeout(
                     f"init: rank {self.rank} found only rank 0 of another job at {self._place} within "
                     f"{self._timeout:g} s; wanted a port for each job, and the same PYCOLL_JOB_ID on its ranks"
                 )
-            time.sleep(_LOOK)
+            time.sleep(min(_LOOK * max(1, self.size / FEW), self._left() / 3))  # The other rank 0 has its own to hear.
             self._connections[0] = self._call(self._key)
         if directions := Directions.unpack(answer):
             raise UnderWay(directions, self.rank)
-        if answer[:1] != b"+":
-            raise _error_in(answer)
+        everything = unpack_all(answer, self.size)
         if self._key.kind == "unknown":
             self._key.adopt(self._connections[0].key)
-        everything = zlib.decompress(answer[1:])
-        counts = struct.unpack_from(f"!{self.size}I", everything)
-        ends = [4 * self.size]
-        for count in counts:
-            ends.append(ends[-1] + count)
-        return [everything[begin:end] for begin, end in pairwise(ends)]
-
-
-def _send_to(connections: Iterable[Connection], word: bytes) -> None:
-    for connection in connections:
-        with suppress(OSError):
-            connection.send(word, 1)
-
-
-def _error_in(answer: bytes) -> Error:
-    name, _, sentence = answer[1:].decode().partition(" ")
-    return getattr(errors, name, TransportError)(sentence)
+        return everything

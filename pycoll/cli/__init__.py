@@ -1,6 +1,7 @@
 """The `pycoll` command: `doctor` (what is wrong here), `run` (start ranks), `bench` (measure a collective), `tune`
 (choose algorithms for this machine), `advise` (whether compression pays), `check` (which rank or link is odd),
-`status` (what runs here), `top` (watch it), `timeline` (where its time went), `explain` (why it failed)."""
+`status` (what runs here), `top` (watch it), `timeline` (where its time went), `explain` (why it failed); for secure
+jobs `keys` (certificates), `evict` (remove a party), `audit` (verify the log)."""
 
 from __future__ import annotations
 
@@ -16,7 +17,21 @@ from .._build_info import VERSION
 from ..deprecated import keep_abbreviations
 from .error import CommandError
 
-COMMANDS = ("doctor", "run", "bench", "tune", "advise", "check", "status", "top", "timeline", "explain")
+COMMANDS = (
+    "doctor",
+    "run",
+    "bench",
+    "tune",
+    "advise",
+    "check",
+    "status",
+    "top",
+    "timeline",
+    "explain",
+    "keys",
+    "evict",
+    "audit",
+)
 
 
 def __getattr__(name: str) -> ModuleType:

@@ -75,7 +75,7 @@ def _last_second(folder: Path) -> View:
 def _status_of(row: dict[str, Any]) -> str:
     now = f"is in {row['operation']}" if row["state"] == "in" else "is in no collective"
     place = f", at {row['place']}" if row["place"] else ""
-    return f"{now}{place}; {1 - row['shares']['compute']:.0%} of the last second in collectives"
+    return f"{now}{place}; {1 - row['shares']['compute']:.0%} of the last second in collectives and codecs"
 
 
 def _clock(event: dict[str, Any]) -> str:

@@ -7,7 +7,7 @@ docs/codecs.md covers NaN, infinities, zeros and which codec to choose; docs/wir
 """
 
 from .base import Codec
-from .codecs import Cast, Chain, Fp8, Identity, Int4, Int8, RandomK, SharedScale, Sign, TopK
+from .codecs import Cast, Chain, Fp8, Identity, Int2, Int4, Int8, RandomK, SharedScale, Sign, TileTopK, TopK
 from .encode import decode, encode, most_bytes
 from .parse import parse
 
@@ -17,11 +17,13 @@ __all__ = [
     "Codec",
     "Fp8",
     "Identity",
+    "Int2",
     "Int4",
     "Int8",
     "RandomK",
     "SharedScale",
     "Sign",
+    "TileTopK",
     "TopK",
     "decode",
     "encode",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from .. import _core
@@ -67,6 +67,21 @@ class Int4(Codec):
 
 
 @dataclass(frozen=True)
+class Int2(Codec):
+    """Two bits per element, its sign and which of its block's two magnitudes it has: 0.28 bytes per element.
+
+    Each magnitude is the mean of those that it stands for. Like Sign, it needs error feedback.
+    block: a power of two, 32 to 4096.
+    """
+
+    block: int = 128
+    core: _core.Encoder = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        _set_core(self, _core.Encoder.int2(_block("Int2", self.block)))
+
+
+@dataclass(frozen=True)
 class Fp8(Codec):
     """8-bit floats of the Open Compute Project with one float32 scale per block. format: "e4m3" or "e5m2"."""
 
@@ -112,17 +127,51 @@ class TopK(Codec):
     @property
     def core(self) -> _core.Encoder:  # type: ignore[override]
         """The codec object of the compiled core. With a schedule, get it from at(step)."""
-        if isinstance(self.ratio, Schedule):
-            raise InvalidArgument(
-                "TopK: its ratio follows a schedule; give it to DistributedOptimizer, or call at(step)"
-            )
-        ratio, k = _sparsity("TopK", self.ratio, self.k)
+        ratio, k = _sparsity("TopK", _unscheduled("TopK", self.ratio), self.k)
         values = _VALUES[check_name("TopK", "values", self.values, _VALUES)]
         return _core.Encoder.topk(ratio, k, bool(self.exact), values)
 
     def at(self, step: int) -> TopK:
         """Returns the codec to use at `step` if the ratio follows a schedule."""
         return TopK(self.ratio.at(step), 0, self.exact, self.values) if isinstance(self.ratio, Schedule) else self
+
+    def scheduled(self) -> bool:
+        """True if the ratio follows a schedule."""
+        return isinstance(self.ratio, Schedule)
+
+
+@dataclass(frozen=True)
+class TileTopK(Codec):
+    """Sends the largest elements of each tile, as SparseLoCo does (Sarfi et al., arXiv 2508.15706).
+
+    An entry takes the bits of its value, and at most 2 + log2(1 / ratio) for its position. Zeros are never sent. An
+    allreduce keeps every rank's entries.
+
+    ratio: fraction of a tile's elements, above 0 and at most 1, or a schedule (pycoll.Warmup); or k: their number.
+    tile: consecutive elements that are encoded together; a power of two, 64 to 4096.
+    values: "int2" (a sign, and one of two magnitudes per tile), "int4" or "int8" (one scale per tile), "bf16", "fp32".
+    """
+
+    ratio: float | Schedule = 0.0
+    tile: int = 4096
+    values: str = "int2"
+    k: int = 0
+
+    def __post_init__(self) -> None:
+        if self.scheduled() and self.k:
+            raise InvalidArgument(f"TileTopK: wanted either a ratio or k, got a schedule and k {self.k}")
+        _ = self.at(0).core  # raises here
+
+    @property
+    def core(self) -> _core.Encoder:  # type: ignore[override]
+        """The codec object of the compiled core. With a schedule, get it from at(step)."""
+        ratio, k = _sparsity("TileTopK", _unscheduled("TileTopK", self.ratio), self.k)
+        width = _WIDTHS[check_name("TileTopK", "values", self.values, _WIDTHS)]
+        return _core.Encoder.tiles(ratio, k, check_whole("TileTopK", "tile", self.tile, 1, U32), width)
+
+    def at(self, step: int) -> TileTopK:
+        """Returns the codec to use at `step` if the ratio follows a schedule."""
+        return replace(self, ratio=self.ratio.at(step)) if isinstance(self.ratio, Schedule) else self
 
     def scheduled(self) -> bool:
         """True if the ratio follows a schedule."""
@@ -179,6 +228,7 @@ def Chain(sparse: TopK, values: Codec) -> TopK:
 # The core's names of formats, by ours.
 _HALVES = {"bf16": "bf16", "fp16": "f16"}
 _VALUES = {"fp32": "f32", "int8": "int8", "int4": "int4", **_HALVES}
+_WIDTHS = {"int2": 2, "int4": 4, "int8": 8, "bf16": 16, "fp32": 32}  # of the values of tiles
 
 
 def _set_core(codec: Codec, core: _core.Encoder) -> None:
@@ -187,6 +237,14 @@ def _set_core(codec: Codec, core: _core.Encoder) -> None:
 
 def _block(codec: str, got: Any) -> int:
     return check_whole(codec, "block", got, 1, U32)
+
+
+def _unscheduled(codec: str, ratio: float | Schedule) -> float:
+    if isinstance(ratio, Schedule):
+        raise InvalidArgument(
+            f"{codec}: its ratio follows a schedule; give it to DistributedOptimizer, or call at(step)"
+        )
+    return ratio
 
 
 def _sparsity(codec: str, ratio: Any, k: Any) -> tuple[float, int]:

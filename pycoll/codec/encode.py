@@ -10,12 +10,14 @@ from .. import _core
 from ..arguments import check_whole
 from ..device_arrays import check_storage
 from ..errors import InvalidArgument
+from ..trace.codec_span import in_codec_span
 from . import cuda as cuda_codec
 from .base import U32, U64, Codec, encoder_of
 from .header import element_count
 from .parse import named
 
 
+@in_codec_span("encode")
 def encode(
     x: Any,
     codec: Codec | str,
@@ -58,6 +60,7 @@ def most_bytes(codec: Codec | str, count: int) -> int:
     return encoder_of(named(codec)).most_bytes(check_whole("most_bytes", "count", count, 0, U64))
 
 
+@in_codec_span("decode")
 def decode(wire: Any, out: Any = None, *, add: bool = False) -> Any:
     """Decodes a `wire` from encode() into float32[count]. The header identifies the codec.
 

@@ -27,9 +27,9 @@ class Feedback(_core.Feedback):
     rounded at each step.
     residual: the residual itself, float32 or bfloat16, used in place; then `like` is ignored.
 
-    `residual` may be read and changed between operations. `report` describes the last operation: seconds in encode,
-    wire and decode (on a CUDA device: host time), wire bytes sent, elements `sent` by this rank and `kept` in the
-    result.
+    `residual` may be read and changed between operations. `report` describes the last operation: seconds of
+    processor time in encode and decode (on a CUDA device: the host's), seconds on the wire, wire bytes sent, elements
+    `sent` by this rank and `kept` in the result.
     """
 
     def __init__(self, like: Any = None, *, residual: Any = None, dtype: str = "fp32") -> None:

@@ -7,9 +7,10 @@ import struct
 import numpy as np
 
 from ..errors import TransportError
+from .base import U32
 
 _HEADER = struct.Struct("<5sB2xQQ4xI")  # magic and version, codec, count, bytes, check
-_TOPK, _RANDOMK = 6, 7
+_TOPK, _RANDOMK, _TILES = 6, 7, 9
 _SMALL = 1 << 16  # elements for which a wrong header costs nothing
 
 
@@ -25,8 +26,8 @@ def element_count(wire: np.ndarray) -> int:
         return count
     if nbytes > there:
         raise _refusal(f"cut off, {there} of {nbytes} bytes")
-    most = {_TOPK: nbytes // 4 << 16, _RANDOMK: 1 << 32}.get(codec, 0)
-    if count > min(most, (1 << 32) - 1):
+    # Four bytes stand for at most a block of top-k, or a tile.
+    if count > {_TOPK: min(nbytes // 4 << 16, U32), _RANDOMK: U32, _TILES: nbytes // 4 << 12}.get(codec, 0):
         raise _refusal(f"its header claims {count} elements, which {nbytes} bytes cannot hold")
     # A sparse payload is rightly far shorter than its array, so only the checksum vouches for the count.
     computed = (_checksum(wire[_HEADER.size :][:nbytes]) + _checksum(wire[: _HEADER.size - 4], 4)) % (1 << 32)

@@ -6,6 +6,8 @@ import itertools
 import math
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from operator import methodcaller
 from typing import Any
@@ -16,6 +18,8 @@ from .. import _core
 from ..arguments import check_whole
 from ..device_arrays import check_storage
 from ..errors import InvalidArgument
+from ..trace.codec_span import CodecSpan, Phase
+from ..trace.group import traced_groups
 from .base import Codec
 from .feedback import Feedback
 
@@ -67,8 +71,15 @@ class _Run:
     def __init__(
         self, how: PowerSGD, comm: Any, x: Any, out: Any, feedback: Feedback | None, options: dict[str, Any]
     ) -> None:
-        self._clock = _Clock()
-        self._comm, self._options, self._feedback, self._result = comm, options, feedback, out
+        self._how, self._comm, self._options, self._feedback, self._result = how, comm, options, feedback, out
+        self._seconds = {"encode": 0.0, "wire": 0.0, "decode": 0.0}
+        with self._computing("encode"):
+            self._make_p(x, out)
+        self._work = comm.allreduce(self._p, wait=False, **options)
+        self._done = False
+
+    def _make_p(self, x: Any, out: Any) -> None:
+        how, comm, feedback = self._how, self._comm, self._feedback
         inputs = [_plain(array, comm.rank) for array in _listed(x)]
         self._outputs = [_plain(array, comm.rank) for array in _listed(out)]
         self._library = _library_of(inputs)
@@ -97,9 +108,6 @@ class _Run:
         self._factors = factors
         parts = [m @ q if thin else m for m, q, thin in zip(self._matrices, self._q, self._thin, strict=True)]
         self._p, self._p_parts = self._joined(parts)
-        self._clock.lap("encode")
-        self._work = comm.allreduce(self._p, wait=False, **options)
-        self._done = False
 
     def __repr__(self) -> str:
         return f"<pycoll.Work of PowerSGD: {'done' if self._done else 'to be waited for'}; began with {self._work!r}>"
@@ -108,18 +116,42 @@ class _Run:
         """Waits for both allreduces, and puts the result where it belongs."""
         if self._done:
             return
-        self._work.wait(timeout)
-        self._clock.lap("wire")
+        with self._waiting():
+            self._work.wait(timeout)
+        with self._computing("encode"):
+            own = self._make_q()
+            summed, parts = self._joined(own)
+        with self._waiting():
+            self._comm.allreduce(summed, **self._options)
+        group = traced_groups.get(self._comm)
+        wire_bytes = group.last_wire_bytes() if group else 0
+        with self._computing("decode"):
+            self._multiply(own, summed, parts)
+        self._note(wire_bytes, _count(summed))
+        self._done = True
+
+    @contextmanager
+    def _computing(self, phase: Phase) -> Iterator[None]:
+        with CodecSpan(phase, self._how, self._comm) as span:
+            yield
+        self._seconds[phase] += span.seconds
+
+    @contextmanager
+    def _waiting(self) -> Iterator[None]:
+        begin = time.perf_counter()
+        yield
+        self._seconds["wire"] += time.perf_counter() - begin
+
+    def _make_q(self) -> list[Any]:
+        """This rank's second factors."""
         for p, thin in zip(self._p_parts, self._thin, strict=True):
             if thin:
                 # For an average P is one already; its scale does not matter, since it is made orthonormal.
                 p[...] = self._library.orthonormal(p)
-        own = [m.T @ p for m, p, thin in zip(self._matrices, self._p_parts, self._thin, strict=True) if thin]
-        summed, parts = self._joined(own)
-        self._clock.lap("encode")
-        before = self._comm.stats()["wire_bytes"]
-        self._comm.allreduce(summed, **self._options)
-        self._clock.lap("wire")
+        return [m.T @ p for m, p, thin in zip(self._matrices, self._p_parts, self._thin, strict=True) if thin]
+
+    def _multiply(self, own: list[Any], summed: Any, parts: list[Any]) -> None:
+        """Makes the results and residuals. parts: of `summed`, which has the sums of all ranks' `own`."""
         # Every rank has the same sums, so all forget what is not finite, or it would be sent again and again.
         finite = self._library.finite
         poisoned = not (finite(summed).all() and finite(self._p).all())
@@ -139,9 +171,6 @@ class _Run:
             self._factors.clear()
             for matrix in self._matrices if self._kept else ():
                 matrix[~finite(matrix)] = 0
-        self._clock.lap("decode")
-        self._note(self._comm.stats()["wire_bytes"] - before, _count(summed))
-        self._done = True
 
     def _note(self, wire_bytes: int, count: int) -> None:
         """Both allreduces send as many bytes for a number."""
@@ -149,7 +178,7 @@ class _Run:
             return
         numbers = count + _count(self._p)
         wire_bytes = wire_bytes * numbers // count if count else 0
-        seconds = {f"{name}_seconds": spent for name, spent in self._clock.spent.items()}
+        seconds = {f"{name}_seconds": spent for name, spent in self._seconds.items()}
         elements = sum(map(_count, self._matrices))
         report = {"wire_bytes": wire_bytes, "sent": numbers, "kept": elements, "dense_payloads": 0}
         self._feedback.note({**seconds, **report})
@@ -194,19 +223,6 @@ class _Run:
         """The array, or list of arrays, with the result; waits for it."""
         self.wait()
         return self._result
-
-
-class _Clock:
-    """Seconds spent on each of three things."""
-
-    def __init__(self) -> None:
-        self.spent = {"encode": 0.0, "wire": 0.0, "decode": 0.0}
-        self._since = time.perf_counter()
-
-    def lap(self, name: str) -> None:
-        now = time.perf_counter()
-        self.spent[name] += now - self._since
-        self._since = now
 
 
 def _listed(x: Any) -> list[Any]:

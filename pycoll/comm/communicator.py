@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from ..bootstrap.group import Group, connect, make_group
-from ..bootstrap.rendezvous import GroupRendezvous, MpiRendezvous
+from ..bootstrap.rendezvous import GroupRendezvous, MpiRendezvous, allgather_bytes
 from ..bootstrap.segment import skip_segment
 from ..environment import launcher
 from ..environment.patience import patience_of
@@ -66,6 +66,11 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         self._begin_trace(group)
         note(State.MEMBER)
         found = self._warm_up()
+        if group.transcript and set(allgather_bytes(self, group.transcript)) != {group.transcript}:
+            self.close()
+            raise TransportError(
+                f"init: rank {self.rank} has read other values in the store than the ranks wrote there"
+            )
         if self.node_size > 1 and self.node_rank == 0:
             log.info("%d ranks on %s: %s", self.node_size, self.hosts[self.rank], found)
 

@@ -155,6 +155,9 @@ class ContinuingCommunicator:
 
     def _run(self, name: str, *given: Any, wait: bool = True, **named: Any) -> Any:
         """An operation, in the order of the calls."""
+        if "codec" in named and "codec" not in _SIGNATURES[name].parameters:
+            self._drain()
+            return getattr(self._recovery.comm, name)(*given, **named)  # which refuses it
         call = _SIGNATURES[name].bind(self._recovery.comm, *given, **named)
         chief = self._chief(name, call)
         if wait:
@@ -245,6 +248,8 @@ def _changed(name: str, arguments: dict[str, Any]) -> list[Any]:
     arrays = [] if feedback is None or feedback.residual is None else [feedback.residual]
     if name == "broadcast":  # A kernel that gives up on the root copies whatever the root has shown before.
         return [each for each in _arrays(arguments) if is_on_device(each)]
+    if name == "allgather" and arguments.get("codec") is not None and out is not None and overlap(x, out):
+        return [x, *arrays]  # A rank's own chunk is decoded too.
     if x is None or name not in ("allreduce", "reduce", "reduce_scatter"):
         return arrays
     parts = x if isinstance(x, (list, tuple)) else [x]

@@ -1,4 +1,4 @@
-"""Collectives that bring numbers from rank to rank as they are."""
+"""Collectives that bring numbers from rank to rank without combining them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ from typing import Any, Literal, overload
 
 from .. import _core
 from .._core import Work
+from ..codec.base import Codec
+from ..codec.feedback import Feedback
 from .arrays import all_chunks, own_chunk, whole_counts
+from .encoding import chunk_encoding
 from .types import Algorithm, Array, Counts
 
 
@@ -50,6 +53,10 @@ class Exchanges(_core.Communicator):
         algo: Algorithm | None = None,
         timeout: float | None = None,
         wait: Literal[True] = True,
+        codec: Codec | str | None = None,
+        feedback: Feedback | None = None,
+        step: int | None = None,
+        intra_node: bool = False,
     ) -> Array: ...
     @overload
     def allgather(
@@ -61,6 +68,10 @@ class Exchanges(_core.Communicator):
         algo: Algorithm | None = None,
         timeout: float | None = None,
         wait: Literal[False],
+        codec: Codec | str | None = None,
+        feedback: Feedback | None = None,
+        step: int | None = None,
+        intra_node: bool = False,
     ) -> Work: ...
     @_core.short_call
     def allgather(
@@ -72,15 +83,22 @@ class Exchanges(_core.Communicator):
         algo: Algorithm | None = None,
         timeout: float | None = None,
         wait: bool = True,
+        codec: Codec | str | None = None,
+        feedback: Feedback | None = None,
+        step: int | None = None,
+        intra_node: bool = False,
     ) -> Array | Work:
         """Puts every rank's `x` into `out`, in rank order.
 
         counts: the element count of each rank, if they differ. out: by default a new array.
+        codec: any but PowerSGD and SharedScale, for f32, f16 or bf16. Every rank gets the same bits, since a rank
+        decodes its own chunk too. feedback: with as many elements as x. step, intra_node: as in allreduce.
         """
+        encoding = chunk_encoding("allgather", codec, feedback, step, intra_node)
         sizes = whole_counts("allgather: counts", counts)
         if out is None:
             out = all_chunks("allgather", x, sizes, self.rank, self.size)
-        return self._call("allgather", x, out, out, wait, counts=sizes, algo=algo, timeout=timeout)
+        return self._call("allgather", x, out, out, wait, counts=sizes, algo=algo, timeout=timeout, **encoding)
 
     @overload
     def gather(

@@ -8,11 +8,11 @@ from .. import _core
 from .._core import Work
 from ..codec.base import Codec, encoder_of
 from ..codec.feedback import Feedback
-from ..codec.parse import named
 from ..codec.powersgd import PowerSGD
 from ..deprecated import warn_of
 from ..errors import InvalidArgument
 from .arrays import own_chunk, whole_counts
+from .encoding import checked_codec, chunk_encoding
 from .types import Algorithm, Array, Counts, Op
 
 
@@ -93,11 +93,7 @@ class Reductions(_core.Communicator):
             warn_of("allreduce", "everywhere=", "intra_node=")
             intra_node = True
         _check_factor("allreduce", op, factor)
-        codec = named(codec)
-        if codec is None and (feedback is not None or step is not None or intra_node):
-            raise InvalidArgument("allreduce: feedback, step and intra_node go with a codec, and only with one")
-        if feedback is not None and not isinstance(feedback, Feedback):
-            raise InvalidArgument(f"allreduce: got feedback {feedback!r}, wanted a pycoll.Feedback")
+        codec = checked_codec("allreduce", codec, feedback, step, intra_node)
         result = x if out is None else out
         if isinstance(codec, PowerSGD):  # several allreduces
             return codec.allreduce(self, x, result, feedback, wait, op=op, algo=algo, timeout=timeout)
@@ -174,6 +170,10 @@ class Reductions(_core.Communicator):
         algo: Algorithm | None = None,
         timeout: float | None = None,
         wait: Literal[True] = True,
+        codec: Codec | str | None = None,
+        feedback: Feedback | None = None,
+        step: int | None = None,
+        intra_node: bool = False,
     ) -> Array: ...
     @overload
     def reduce_scatter(
@@ -187,6 +187,10 @@ class Reductions(_core.Communicator):
         algo: Algorithm | None = None,
         timeout: float | None = None,
         wait: Literal[False],
+        codec: Codec | str | None = None,
+        feedback: Feedback | None = None,
+        step: int | None = None,
+        intra_node: bool = False,
     ) -> Work: ...
     @_core.short_call
     def reduce_scatter(
@@ -200,18 +204,35 @@ class Reductions(_core.Communicator):
         algo: Algorithm | None = None,
         timeout: float | None = None,
         wait: bool = True,
+        codec: Codec | str | None = None,
+        feedback: Feedback | None = None,
+        step: int | None = None,
+        intra_node: bool = False,
     ) -> Array | Work:
         """Reduces `x`, which holds one chunk per rank in rank order; rank r gets chunk r in `out`.
 
         counts: elements of each chunk, the same on all ranks; default: equal chunks. out: by default a new array.
+        codec: any but PowerSGD and SharedScale. Each chunk is encoded once, on its way to its owner; a sparse codec
+        selects in each chunk. feedback: with as many elements as x.
         Otherwise like allreduce.
         """
+        encoding = chunk_encoding("reduce_scatter", codec, feedback, step, intra_node)
         _check_factor("reduce_scatter", op, factor)
         sizes = whole_counts("reduce_scatter: counts", counts)
         if out is None:
             out = own_chunk("reduce_scatter", x, sizes, self.rank, self.size)
         return self._call(
-            "reduce_scatter", x, out, out, wait, counts=sizes, op=op, factor=factor, algo=algo, timeout=timeout
+            "reduce_scatter",
+            x,
+            out,
+            out,
+            wait,
+            counts=sizes,
+            op=op,
+            factor=factor,
+            algo=algo,
+            timeout=timeout,
+            **encoding,
         )
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import heapq
 import os
 from collections.abc import Collection
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
-
-import numpy as np
 
 from .. import _core
 from ..bootstrap.group import Group
@@ -17,7 +17,7 @@ from ..logger import set_generation
 from ..messages.agreement import agreement
 from ..trace import flight, timeline, torch_hooks
 from ..trace.events import as_dicts
-from ..trace.group import TracedGroup
+from ..trace.group import TracedGroup, traced_groups
 from ..trace.journal import journal
 from ..trace.metrics import metrics_of
 from ..trace.observer import observer
@@ -32,6 +32,7 @@ class Traced(_core.Communicator):
     def _begin_trace(self, group: Group) -> None:
         members = [self.world_rank(rank) for rank in range(self.size)]
         self._traced = TracedGroup(self._trace, group.id, members, members[self.rank], self.transport)
+        traced_groups[self] = self._traced
         self._journal, self._observer = journal(), observer()
         self._journal.add(self._traced, group.roster.job)
         torch_hooks.install()
@@ -57,10 +58,13 @@ class Traced(_core.Communicator):
         Each has ``operation``, ``sequence``, ``dtype``, ``count``, ``bytes``, ``codec``, ``algorithm``, ``transport``,
         ``wire_bytes`` and ``outcome``; the timestamps ``enqueued``, ``started``, ``blocked`` and ``ended``, in seconds
         of ``time.CLOCK_MONOTONIC_RAW``; seconds per phase in ``phases``; and the ranks ``late`` and ``awaited``. At
-        least 4000 are kept (PYCOLL_EVENTS). Any thread may call this, even after close().
+        least 4000 are kept (PYCOLL_EVENTS). Any thread may call this, even after close(). PowerSGD's products are the
+        operations "encode" and "decode".
         """
         report = self._traced.report()
-        return as_dicts(np.concatenate([report.events, report.under_way]), report.codecs, report.transport)
+        done, pending = (as_dicts(each, report.codecs, report.transport) for each in (report.events, report.under_way))
+        spans = [span.as_dict(report.transport) for span in self._journal.spans() if span.group == report.id]
+        return [*heapq.merge(done, spans, key=itemgetter("ended")), *pending]
 
     def metrics(self) -> dict[str, Any]:
         """Returns this rank's metrics over all its communicators (optimizers have their own). Thread-safe.
@@ -87,7 +91,8 @@ class Traced(_core.Communicator):
         if self._observer:
             self._observer.sample_clock()
         report = (self._observer or self._journal).history()
-        report.ranges = report.ranges or ranges or []
+        if ranges and not self._journal.ranges:
+            report.ranges += ranges
         gathered, trace = comm.gather_object(report.pack()), None
         with agreement(comm, "timeline"):
             if gathered:

@@ -17,7 +17,7 @@ from ..bootstrap.arrivals import meet as meet_by_mpi
 from ..bootstrap.group import Group, make_group
 from ..bootstrap.redirect import UnderWay
 from ..bootstrap.rendezvous import AloneRendezvous, MpiRendezvous, Rendezvous, TorchRendezvous
-from ..bootstrap.store_rendezvous import at_environments_store
+from ..bootstrap.store_rendezvous import at_default_store, at_environments_store
 from ..bootstrap.tcp_rendezvous import TcpRendezvous
 from ..environment import launcher
 from ..environment.job import Job, find_job, job_at, launchers_id
@@ -139,7 +139,8 @@ def _init(
             raise InvalidArgument("init: rank, size and address are given together, or none of them")
         else:
             launched = os.environ.get("RANK"), os.environ.get("WORLD_SIZE")
-            if settings.key.is_drawn and launched != (str(rank), str(size)):  # The others have another launcher's.
+            # The others have another launcher's key. A secure rank keeps its own, and is refused if that is so.
+            if settings.key.is_drawn and launched != (str(rank), str(size)) and not settings.key.guard:
                 settings = replace(settings, key=Key())
             _world = _meet_at_rank_0(job_at(rank, size, address), settings, wait)
         set_rank(_world.world_rank(_world.rank))
@@ -186,7 +187,9 @@ def _make_world(settings: Settings, wait: bool) -> Communicator:
     if several and launcher.has_store():
         rendezvous: Rendezvous = at_environments_store(settings.timeout)
     elif torch_group := launcher.torch_group():
-        rendezvous = TorchRendezvous(torch_group)
+        rendezvous = (
+            at_default_store(torch_group, settings.timeout) if settings.key.guard else TorchRendezvous(torch_group)
+        )
     elif several:
         assert job is not None
         if job.rank == 0:

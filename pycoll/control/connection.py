@@ -16,10 +16,11 @@ import socket
 import struct
 import threading
 import time
+from typing import Any
 
 from ..arguments import wait_limit
 from ..key import Key
-from .requests import MOST_BYTES
+from . import requests
 
 _GREETING = struct.Struct("!6sHII16s")
 _MAGIC, _VERSION = b"pycoll", 2
@@ -28,10 +29,18 @@ _HEAD = struct.Struct("!I32s")
 _CALLER, _CALLEE = b"caller", b"callee"
 _PREFIX = _MAGIC + b"->"  # in place of a greeting's version; the name of an inner listener follows
 HEAD_BYTES = 16  # of a prefix, and of a greeting up to its size
+RENDEZVOUS_PREFIX = _PREFIX.ljust(HEAD_BYTES)  # A shared port cannot see in TLS that a caller is a rank.
+_TLS = b"\x16\x03"  # begins a ClientHello
+#: What a secure callee answers to a greeting, and one in clear to TLS.
+IS_SECURE, _IS_CLEAR = b"\xff" * (_NONCE + _MAC), b"pycoll in clear"
 
 
 class Refused(ConnectionError):
     """The two ends have different keys."""
+
+
+class Denied(Refused):
+    """A secure end does not accept the other, and another attempt would end alike."""
 
 
 def prefix_of(inner: str) -> bytes:
@@ -41,9 +50,16 @@ def prefix_of(inner: str) -> bytes:
     return (_PREFIX + inner.encode()).ljust(HEAD_BYTES) if inner else b""
 
 
-def inner_named(head: bytearray) -> str:
-    """By a caller's first bytes; "" if they are no prefix."""
-    return head[len(_PREFIX) :].decode("latin-1").rstrip() if head.startswith(_PREFIX) else ""
+def is_prefix(head: bytes | bytearray) -> bool:
+    return head.startswith(_PREFIX)
+
+
+def is_tls(head: bytes | bytearray) -> bool:
+    return head.startswith(_TLS)
+
+
+def inner_named(prefix: bytearray) -> str:
+    return prefix[len(_PREFIX) :].decode("latin-1").rstrip()
 
 
 def size_claimed(head: bytearray) -> int:
@@ -52,8 +68,8 @@ def size_claimed(head: bytearray) -> int:
 
 
 def may_begin(head: bytes | bytearray) -> bool:
-    """Whether a greeting or a prefix begins so."""
-    return _MAGIC.startswith(head[: len(_MAGIC)])
+    """Whether a greeting, a prefix or TLS begins so."""
+    return any(begin.startswith(head[: len(begin)]) for begin in (_MAGIC, _TLS))
 
 
 def may_greet(connected: socket.socket) -> bool:
@@ -73,7 +89,8 @@ class Connection:
     def __init__(self, connected: socket.socket, key: Key, head: bytes = b"") -> None:
         self.socket, self.key, self.opened = connected, key, time.monotonic()
         self.rank, self.size = -1, 0  # what the caller says of itself
-        self.most_bytes = MOST_BYTES  # of a message that comes
+        self.most_bytes = requests.MOST_BYTES  # of a message that comes
+        self.service = ""  # at the callee
         self._own, self._other = _CALLEE, _CALLER
         self._secret = key.secret  # A job may draw its key while its ranks are connected.
         self._session, self._sent, self._got = b"", 0, 0
@@ -85,6 +102,14 @@ class Connection:
     @property
     def closed(self) -> bool:
         return self.socket.fileno() < 0
+
+    @property
+    def stream(self) -> Any:
+        """What carries its bytes, with a socket's methods."""
+        return self.socket
+
+    def record(self, event: str, **facts: Any) -> None:
+        """In a secure job's audit log, with who has called."""
 
     def close(self) -> None:
         with self._sending:  # Else a send could write to whatever gets the descriptor next.
@@ -102,6 +127,8 @@ class Connection:
         """True once the callee has proven itself, and has been sent the caller's proof."""
         if (answer := self._read(_NONCE + _MAC)) is None:
             return False
+        if answer == IS_SECURE:
+            raise Denied("it is secure, and this process is not; PYCOLL_SECURE must be the same on all ranks")
         if not any(answer):
             raise Refused("it has another key; PYCOLL_SECRET must be the same on all ranks")
         self._session += answer[:_NONCE]
@@ -121,6 +148,9 @@ class Connection:
                 self._check(proof, _CALLER)
             return proof is not None
         if (greeting := self._read(_GREETING.size + _MAC)) is not None:
+            if is_tls(greeting) or is_tls(greeting.removeprefix(RENDEZVOUS_PREFIX)):
+                self.socket.sendall(_IS_CLEAR)
+                raise Denied("it is secure, and this job is not; PYCOLL_SECURE must be the same on all ranks")
             self._session = greeting[: _GREETING.size]
             magic, version, rank, size, _ = _GREETING.unpack(self._session)
             if (magic, version) != (_MAGIC, _VERSION):
@@ -164,25 +194,39 @@ class Connection:
             head = self.sign(payload)
             self.socket.settimeout(wait_limit(seconds))
             for part in (head + payload,) if len(payload) < 1 << 16 else (head, payload):
-                self.socket.sendall(part)
+                self.stream.sendall(part)
 
     def request(self, name: str, body: bytes, seconds: float) -> None:
         self.send(name.encode() + b" " + body, seconds)
 
+    def parse(self, message: bytes) -> tuple[str, bytes]:
+        """At the callee: the name and the body of a request that the caller may make."""
+        return requests.parse(self.service, message)
+
+    def may_wait(self, request: str) -> bool:
+        """At the callee: whether a caller whose request is not answered yet is still there, and may still make it."""
+        return not self.closed
+
     def fill(self, most: int = 1 << 16) -> None:
         """Reads what has come, for message()."""
-        if not (data := self.socket.recv(most)):
+        self._append(self.socket.recv(most))
+
+    def _append(self, data: bytes) -> None:
+        if not data:
             raise ConnectionResetError("the other end has closed the connection")
         self._buffer += data
+
+    def _checked(self, length: int) -> int:
+        if length > self.most_bytes:
+            raise ValueError(f"it announced a message of {length} bytes, wanted at most {self.most_bytes}")
+        return length
 
     def message(self) -> bytes | None:
         """The next one, if all of it has been read."""
         if len(self._buffer) < _HEAD.size:
             return None
         length, mac = _HEAD.unpack_from(self._buffer)
-        if length > self.most_bytes:
-            raise ValueError(f"it announced a message of {length} bytes, wanted at most {self.most_bytes}")
-        if len(self._buffer) < _HEAD.size + length:
+        if len(self._buffer) < _HEAD.size + self._checked(length):
             return None
         del self._buffer[: _HEAD.size]
         payload = self._take(length)
@@ -193,7 +237,7 @@ class Connection:
         """The next message. After a TimeoutError, for so long a silence, it may be called again."""
         self.socket.settimeout(wait_limit(seconds))
         while (found := self.message()) is None:
-            self.fill()
+            self._append(self.stream.recv(1 << 16))
         return found
 
     def receive_into(self, view: memoryview, seconds: float) -> None:
@@ -202,15 +246,18 @@ class Connection:
         while len(self._buffer) < _HEAD.size:
             self.fill(_HEAD.size)
         length, mac = _HEAD.unpack(self._take(_HEAD.size))
+        self._read_payload(view, length)
+        self._accept(mac, view)
+
+    def _read_payload(self, view: memoryview, length: int) -> None:
         if length != len(view):
             raise ValueError(f"it announced a message of {length} bytes, wanted {len(view)}")
         done = min(len(self._buffer), length)
         view[:done] = self._take(done)
         while done < length:
-            if not (count := self.socket.recv_into(view[done:])):
+            if not (count := self.stream.recv_into(view[done:])):
                 raise ConnectionResetError("the other end has closed the connection")
             done += count
-        self._accept(mac, view)
 
     def _accept(self, mac: bytes, payload: bytes | memoryview) -> None:
         self._check(mac, self._other, self._got.to_bytes(8, "big"), payload)

@@ -14,7 +14,8 @@ from typing import Any
 from ..errors import TransportError
 from ..key import Key, split_address
 from ..threads import start_thread
-from .connection import Connection, Refused, prefix_of
+from .connection import Connection, Denied, Refused, prefix_of
+from .connections import connection_over
 from .shared_port import shortcut
 from .sockets import call_local, is_loopback, key_socket_of, user_of
 
@@ -22,6 +23,7 @@ _AT_ONCE = 8  # addresses
 _ROUND = 2.5  # seconds after which a connection that is not made yet is tried anew
 _TURN = 10.0  # seconds after which an address that is silent makes room for another
 _PAUSE = 0.02  # seconds between two attempts, for each address that refuses
+_CALLS, _LONGEST = 1000, 2.0  # attempts a second by all ranks of a large job together; seconds between two of one rank
 _LOOK = 0.002  # seconds between two looks at names that are being resolved
 _KEY_SECONDS = 1.0  # for a process of this machine to tell its key
 
@@ -40,7 +42,7 @@ class Call:
             family, place = shortcut(family, place)
         connecting = socket.socket(family)
         connecting.setblocking(False)
-        self.connection, self.events = Connection(connecting, key), selectors.EVENT_WRITE
+        self.connection, self.events = connection_over(connecting, key), selectors.EVENT_WRITE
         refused = connecting.connect_ex(place)
         if family == socket.AF_UNIX and (refused or os.geteuid() not in (0, user_of(connecting))):
             connecting.close()
@@ -92,7 +94,8 @@ def dial(
     seconds: may be exceeded by a Call's one wait.
     caller: its rank and size. request: the first to reply to this wins. unless: raises InterruptedError when something
     comes over that connection. once: a call that fails is not made again.
-    Raises TimeoutError with the last reason; Refused if the only address has another key; with `once` any OSError.
+    Raises TimeoutError with the last reason; Refused if the only address has another key; Denied; with `once` any
+    OSError.
     """
     until = time.monotonic() + seconds
     with selectors.DefaultSelector() as selector:
@@ -100,11 +103,13 @@ def dial(
         if unless:
             selector.register(unless.socket, selectors.EVENT_READ)
         try:
-            renewal = 0.0
+            renewal, interval = 0.0, _PAUSE * min(len(addresses), _AT_ONCE)
+            longest = max(interval, min(caller[1] / _CALLS, _LONGEST))
             while (now := time.monotonic()) < until:
                 if now >= renewal:
                     calls.renew(addresses, anew=not once)
-                    renewal = until if once else now + _PAUSE * min(len(addresses), _AT_ONCE)
+                    renewal = until if once else now + interval
+                    interval = min(2 * interval, longest)
                 calls.begin_resolved()
                 pause = min(renewal, until) - now if calls.is_busy() or not once else 0
                 for ready, _ in selector.select(min(pause, _LOOK) if calls.lookups else pause):
@@ -112,7 +117,7 @@ def dial(
                         raise InterruptedError("another connection has something to say")
                     if connection := calls.advance(ready.data):
                         return connection
-                if not calls.is_busy() and (once or (len(addresses) == 1 and isinstance(calls.why, Refused))):
+                if not calls.is_busy() and (once or isinstance(calls.why, Refused if len(addresses) == 1 else Denied)):
                     raise calls.why
         finally:
             for call in list(calls.under_way):
@@ -136,7 +141,8 @@ class _Lookup:
 
     def _resolve(self, flags: int = 0) -> None:
         try:
-            self.found = socket.getaddrinfo(self.host, self._port, type=socket.SOCK_STREAM, flags=flags)
+            host = self.host.encode() if flags else self.host  # For a str, Python would import the codec for names.
+            self.found = socket.getaddrinfo(host, self._port, type=socket.SOCK_STREAM, flags=flags)
         except (OSError, ValueError, OverflowError) as error:
             self.found = error.with_traceback(None)
 
@@ -185,9 +191,10 @@ class _Calls:
                 self.why = ConnectionError(str(error))
 
     def _begin(self, address: str, lookup: _Lookup, found: Sequence[Any]) -> None:
+        key = self._key if self._key.guard else lookup.key or self._key
         for family, _, _, _, place in found:
             try:
-                call = Call(family, place, lookup.key or self._key, self._caller, lookup.inner)
+                call = Call(family, place, key, self._caller, lookup.inner)
             except OSError as error:
                 if error.errno == errno.EAFNOSUPPORT:
                     continue

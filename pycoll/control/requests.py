@@ -7,11 +7,18 @@ from typing import NamedTuple
 MOST_BYTES = 1 << 28  # of any message
 
 
+class TooLong(ValueError):
+    """A request has more bytes than its service takes."""
+
+
 class Request(NamedTuple):
     body: str
     most_bytes: int  # of the body
     reply: str
+    actions: tuple[str, ...] = ("join",)  # In a secure job, the policy must allow the caller one of them.
 
+
+_WATCH, _FETCH, _ANY = ("watch", "join"), ("fetch",), ("watch", "join", "evict")
 
 #: By service, and by name.
 REQUESTS = {
@@ -21,29 +28,42 @@ REQUESTS = {
             "the rank's bytes of this round", MOST_BYTES, "those of all ranks, an error, a redirect, or `~`"
         ),
         "redirect": Request("JSON: join addresses and vacant ranks", 1 << 20, "a redirect, or none"),
+        "offer": Request("JSON: the caller's node, and where it takes children", 1 << 10, "none"),
+        "attach": Request("", 0, "`=`"),
+        "placed": Request("the caller's token; empty if it could not call its parent", 64, "none"),
+        "ended": Request("JSON: a rank below the caller, and its token", 128, "none"),
+        "late": Request("JSON: the ranks below the caller that it waits for", 1 << 20, "none"),
+        "failed": Request("an error", 1 << 20, "none"),
     },
     "join": {
         "knock": Request("the newcomer's name", 64, "JSON: an invitation, at a `grow()`; before it, why it waits"),
         "directions": Request("", 0, "a redirect"),
-        "ask": Request("", 0, "JSON: where the members serve their state"),
-        "watch": Request("", 0, "empty, at the next `grow()`"),
+        "ask": Request("", 0, "JSON: where the members serve their state", _FETCH),
+        "watch": Request("", 0, "empty, at the next `grow()`", ("join", "fetch")),
+        "job": Request("", 0, "JSON: the job and its ranks' monitors", _ANY),
     },
     "state": {
-        "outline": Request("", 0, "JSON: the state's parts and tensors; then each part without its tensors"),
-        "common": Request("a number", 20, "that piece of the tensors that all members have"),
-        "other": Request("a number", 20, "that piece of the other tensors"),
-        "step": Request("a number", 20, "JSON: that step, then its options and gradients; empty if not taken yet"),
+        "outline": Request("", 0, "JSON: the state's parts and tensors; then each part without its tensors", _FETCH),
+        "common": Request("a number", 20, "that piece of the tensors that all members have", _FETCH),
+        "other": Request("a number", 20, "that piece of the other tensors", _FETCH),
+        "step": Request(
+            "a number", 20, "JSON: that step, then its options and gradients; empty if not taken yet", _FETCH
+        ),
     },
     "monitor": {
-        "hello": Request("", 0, "empty"),
-        "clock": Request("", 0, "empty; from then on each byte is answered with the time"),
-        "job": Request("", 0, "JSON: the job and its ranks' monitors"),
-        "look": Request("", 0, "a report of recent events"),
-        "report": Request("", 0, "a report as in a flight record"),
+        "hello": Request("", 0, "empty", _WATCH),
+        "clock": Request("", 0, "empty; from then on each byte is answered with the time", _WATCH),
+        "job": Request("", 0, "JSON: the job and its ranks' monitors", _ANY),
+        "look": Request("", 0, "a report of recent events", _WATCH),
+        "relay": Request("JSON: `look`, seconds, and names of monitors", 4 << 20, "their answers", _WATCH),
+        "report": Request("", 0, "a report as in a flight record", _WATCH),
         "record": Request("the caller's member number", 20, "empty, once a flight record is written"),
-        "fetch": Request("", 0, "the rank's last report"),
-        "hand-in": Request("the caller's last report", MOST_BYTES, "empty"),
+        "fetch": Request("", 0, "the rank's last report, and those that it holds"),
+        "hand-in": Request("the caller's last report, and those that it holds", MOST_BYTES, "empty, or `no`"),
+        "revocations": Request("the authority's list, in DER", 1 << 20, "empty"),
+        "evict": Request("a party's name", 256, "`own` from a rank of that party, else empty", ("evict",)),
     },
+    "metrics": {"GET": Request("the rest of an HTTP request", 8 << 10, "text for Prometheus", ("watch",))},
 }
 
 
@@ -52,10 +72,17 @@ def most_bytes(service: str) -> int:
     return max(len(name) + 1 + request.most_bytes for name, request in REQUESTS[service].items())
 
 
+def actions_of(service: str) -> list[str]:
+    """A caller who may do none of them has no business there."""
+    return list(dict.fromkeys(action for request in REQUESTS[service].values() for action in request.actions))
+
+
 def parse(service: str, message: bytes) -> tuple[str, bytes]:
     """Its name and body. Raises ValueError if the service has no such request."""
     word, _, body = message.partition(b" ")
     name = word.decode()
-    if name not in REQUESTS[service] or len(body) > REQUESTS[service][name].most_bytes:
+    if name not in REQUESTS[service]:
         raise ValueError(f"the {service} service takes no request {name[:20]!r} of {len(body)} bytes")
+    if len(body) > (most := REQUESTS[service][name].most_bytes):
+        raise TooLong(f"the {service} service takes no request {name!r} of {len(body)} bytes, wanted at most {most}")
     return name, body

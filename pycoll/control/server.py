@@ -1,6 +1,7 @@
 """The control server: one thread of the process accepts at all its listeners, authenticates, and reads requests.
 
-Until it has proven itself, a caller has a descriptor, less than a hundred bytes of buffer, and a few seconds.
+Until it has proven itself, a caller has a descriptor, a few seconds, and less than a hundred bytes of buffer, or in
+a secure job what OpenSSL needs for a handshake.
 """
 
 from __future__ import annotations
@@ -22,10 +23,11 @@ from ..logger import log
 from ..threads import PerProcess, start_thread
 from . import requests
 from .connection import Connection, Refused, may_greet
+from .connections import connection_over
 from .sockets import bind_local, key_socket_of, receive_socket, user_of
 
 PATIENCE = 5  # seconds for a caller to prove itself, and to take more of a reply
-# Callers that may wait at once. Only those with the key can greet, so the silent ones never push a rank out.
+# Callers that may wait at once. The silent ones never push out one that has greeted, which in clear takes the key.
 _MOST_SILENT, _MOST_GREETED = 128, 512
 _AT_ONCE = 16  # callers that are accepted before the others are heard again
 _RECOVERED = 2.0  # seconds without a lack of descriptors after which it counts as over
@@ -82,7 +84,7 @@ class Listener:
     """Offers a service of requests.py at a bound socket, which it owns. At a Unix socket, to this user and root only.
 
     ended: is told of each connection that has ended after its proof. shares_key: processes of this user on this
-    machine may ask for the key, unless the user gave it. Raises OSError and TransportError.
+    machine may ask for the key, unless the user gave it or the job is secure. Raises OSError and TransportError.
     """
 
     def __init__(
@@ -96,7 +98,7 @@ class Listener:
         shares_key: bool = False,
     ) -> None:
         self.service, self.key, self.handler, self.ended = service, key, handler, ended
-        self.has_refused = False
+        self.refusal = ""  # why the first caller was refused
         if isinstance(bound, Inner):
             self.socket, self.port, self.inner = bound
         else:
@@ -104,7 +106,9 @@ class Listener:
             self.port = 0 if bound.family == socket.AF_UNIX else bound.getsockname()[1]
         with ExitStack() as failure:
             self._sockets = [failure.enter_context(self.socket)]
-            if shares_key and key.kind != "given":  # First, so that whoever finds the port finds this, too.
+            if (
+                shares_key and key.kind != "given" and not key.guard
+            ):  # First, so that whoever finds the port finds this, too.
                 self._sockets.insert(0, failure.enter_context(bind_local(key_socket_of(self.port, self.inner))))
             self._server = _server.get(_Server)
             own = self._sockets[:-1] if isinstance(bound, Inner) else self._sockets
@@ -122,6 +126,11 @@ class Listener:
         first, last = self._server.starvation
         return last - first if time.monotonic() < last + _RECOVERED else 0.0
 
+    def set_accepting(self, accepting: bool) -> None:
+        """While it is not, callers wait in the kernel's backlog. Behind a shared port they are taken all the same."""
+        if self.socket.family != socket.AF_UNIX:
+            self._server.set_accepting(self, accepting)
+
     def stop_listening(self) -> None:
         """Frees the port at once. Callers that have proven themselves are still heard."""
         self._server.remove(self, self._sockets, proven=False)
@@ -132,6 +141,10 @@ class Listener:
     def release(self, connection: Connection) -> None:
         """For a handler: from now on the connection is the caller's to read and to close."""
         self._server.forget(connection)
+
+    def hang_up(self, connection: Connection) -> None:
+        """From any thread. `ended` is not told."""
+        self._server.hang_up(connection)
 
 
 def reply(caller: Connection, payload: bytes) -> None:
@@ -149,6 +162,7 @@ class _Server:
         self._silent: dict[Connection | _Arrival, None] = {}  # oldest first, as is the next
         self._greeted: dict[Connection | _Arrival, None] = {}
         self._unsent: dict[Connection, tuple[memoryview, float]] = {}  # the rest of a reply, and its deadline
+        self._paused: set[Listener] = set()
         self._abandoned = False
         self.starvation = -math.inf, -math.inf  # the first and the last moment of the latest lack of descriptors
         start_thread("pycoll control", self._serve)
@@ -158,13 +172,23 @@ class _Server:
             for each, listener in sockets.items():
                 self._selector.register(each, selectors.EVENT_READ, listener)
 
+    def set_accepting(self, listener: Listener, accepting: bool) -> None:
+        with self._lock:
+            if accepting and listener in self._paused:
+                self._paused.remove(listener)
+                self.add({listener.socket: listener})
+            elif not accepting and listener not in self._paused:
+                self._paused.add(listener)
+                self._selector.unregister(listener.socket)
+
     def remove(self, listener: Listener | Acceptor, sockets: list[socket.socket], *, proven: bool) -> None:
         if self._abandoned:
             return
         with self._lock:
+            self._paused -= {listener}
             for each in reversed(sockets):
                 if each.fileno() >= 0:
-                    with suppress(KeyError):  # Its listener could not be made.
+                    with suppress(KeyError):  # Its listener could not be made, or is paused.
                         self._selector.unregister(each)
                     each.close()
             for connection, its in list(self._listener_of.items()):
@@ -177,6 +201,10 @@ class _Server:
                 self._selector.unregister(connection.socket)
                 for callers in (self._silent, self._greeted, self._unsent):
                     callers.pop(connection, None)
+
+    def hang_up(self, connection: Connection) -> None:
+        with self._lock:
+            self._drop(connection)
 
     def reply(self, connection: Connection, payload: bytes) -> None:
         message = memoryview(connection.sign(payload) + payload)
@@ -192,6 +220,8 @@ class _Server:
         for key in list(self._selector.get_map().values()):
             with suppress(OSError):
                 key.fileobj.close()  # type: ignore[union-attr]
+        for listener in self._paused:
+            listener.socket.close()
         self._selector.close()
 
     def _is_proven(self, connection: Connection) -> bool:
@@ -224,7 +254,7 @@ class _Server:
         """Sends what the socket takes now. The caller holds the lock."""
         try:
             with suppress(BlockingIOError):
-                rest = rest[connection.socket.send(rest) :]
+                rest = rest[connection.stream.send(rest) :]
         except OSError as error:
             self._end(connection, error)
             return
@@ -305,7 +335,7 @@ class _Server:
 
     def _begin(self, listener: Listener, connected: socket.socket, head: bytes = b"") -> None:
         connected.setblocking(False)
-        connection = Connection(connected, listener.key, head)
+        connection = connection_over(connected, listener.key, listener.service, head)
         connection.most_bytes = requests.most_bytes(listener.service)
         self._selector.register(connected, selectors.EVENT_READ, connection)
         self._listener_of[connection], self._silent[connection] = listener, None
@@ -327,27 +357,31 @@ class _Server:
 
     def _hear(self, connection: Connection) -> None:
         if (listener := self._listener_of.get(connection)) is None:
-            return None
+            return
         try:
             with self._lock:
-                if not self._is_proven(connection):
-                    return self._authenticate(connection)
-                connection.fill()
+                if self._is_proven(connection):
+                    connection.fill()
+                elif not self._authenticate(connection):
+                    return
             while connection in self._listener_of and (message := connection.message()) is not None:
-                listener.handler(connection, *requests.parse(listener.service, message))
+                listener.handler(connection, *connection.parse(message))
         except Exception as error:  # Whatever one caller has sent, the others are served.
-            if isinstance(error, Refused) and not listener.has_refused:
-                listener.has_refused = True
+            if isinstance(error, Refused | requests.TooLong) and not listener.refusal:
+                listener.refusal = str(error)
                 log.warning(
                     "%s: port %d refused a caller, and names no more: %s", listener.service, listener.port, error
                 )
             self._end(connection, error)
 
-    def _authenticate(self, connection: Connection) -> None:
+    def _authenticate(self, connection: Connection) -> bool:
+        """True once the caller has proven itself."""
         if connection.hear_caller():
-            del self._greeted[connection]
+            self._silent.pop(connection, None)
+            self._greeted.pop(connection, None)
         elif connection.is_greeted and connection in self._silent:
             self._greeted[connection] = self._silent.pop(connection)
+        return self._is_proven(connection)
 
 
 def _is_late(connection: Connection | _Arrival) -> bool:

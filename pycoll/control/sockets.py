@@ -96,15 +96,19 @@ def receive_socket(local: socket.socket) -> tuple[socket.socket, bytes]:
     return socket.socket(fileno=struct.unpack("i", extras[0][2])[0]), data[1:]
 
 
-def allow_descriptors(more: int) -> None:
-    """Raises the soft limit, as far as the hard one allows, so that this process can open so many more."""
+def allow_descriptors(more: int) -> int:
+    """Raises the soft limit, as far as the hard one allows, so that this process can open so many more.
+
+    Returns how many of them it cannot open.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    used = soft
+    used, is_known = soft, False
     with suppress(OSError):
-        used = len(os.listdir("/proc/self/fd"))  # noqa: PTH208
+        used, is_known = len(os.listdir("/proc/self/fd")), True  # noqa: PTH208
     if 0 <= soft < used + more:
         with suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (used + more if hard < 0 else min(used + more, hard), hard))
+    return max((used if is_known else 0) + more - hard, 0) if hard >= 0 else 0
 
 
 def user_of(connected: socket.socket) -> int:

@@ -102,7 +102,10 @@ def check_state(who: str, what: str, thing: Any) -> None:
         raise InvalidArgument(f"{who}: '{what}' is taken, wanted another name for what is saved")
     if not all(callable(getattr(thing, method, None)) for method in ("state_dict", "load_state_dict")):
         kind = type(thing).__name__
-        raise InvalidArgument(f"{who}: {what} is of type {kind}, wanted something with state_dict and load_state_dict")
+        wanted = "something with state_dict and load_state_dict"
+        if isinstance(thing, (torch.utils.data.DataLoader, torch.utils.data.Sampler)):
+            wanted += ": a pycoll.data.Batches, which a DataLoader takes as its batch_sampler"
+        raise InvalidArgument(f"{who}: {what} is of type {kind}, wanted {wanted}")
     for name, parameter in thing.named_parameters() if isinstance(thing, torch.nn.Module) else ():
         if parameter.is_meta:
             raise InvalidArgument(f"{who}: parameter '{name}' of {what} is on the meta device, wanted one with values")

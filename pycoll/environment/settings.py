@@ -15,6 +15,7 @@ from ..key import Key
 from ..logger import FORMATS, log, set_format
 from . import variables
 from .job import Job
+from .job_key import clear_key, job_key
 from .ports import PortSettings, parse_ports
 from .trace_settings import TraceSettings
 from .tuning import Rule, algorithm_names, load_rules
@@ -23,12 +24,14 @@ from .tuning import Rule, algorithm_names, load_rules
 NAMES = (
     "PYCOLL_ADDRESS",
     "PYCOLL_ALGO",
+    "PYCOLL_AUDIT",
     "PYCOLL_CUDA_DIRECT",  # read by csrc/device/trial.cc
     "PYCOLL_CUDA_MPI",
     "PYCOLL_EVENTS",
     "PYCOLL_FLIGHT_DIR",
     "PYCOLL_FLIGHT_PREFIX",
     "PYCOLL_HEARTBEAT",
+    "PYCOLL_IDENTITY",
     "PYCOLL_INTERFACE",
     "PYCOLL_INTERFACES",
     "PYCOLL_JOB_ID",
@@ -38,8 +41,10 @@ NAMES = (
     "PYCOLL_LOG_FORMAT",
     "PYCOLL_METRICS",
     "PYCOLL_NCCL",  # read by csrc/device/nccl_library.cc
+    "PYCOLL_POLICY",
     "PYCOLL_PORT",
     "PYCOLL_SECRET",
+    "PYCOLL_SECURE",
     "PYCOLL_SILENCE",
     "PYCOLL_SIMD",  # read by csrc/kernels/simd.cc
     "PYCOLL_SINGLE_COPY",  # read by csrc/transport/shm/probe.cc, as is the next one
@@ -80,6 +85,7 @@ class Settings:
     job_id: that the user gave. directed: `join` is of a job that the rendezvous address has led to.
     expects_losses: ranks go on when one is lost, so they have less patience with one that is silent or stopped.
     later_timeout: what replaces `timeout` once the group is made, if anything does.
+    tentative: the group may be given up unused, so a new link does not linger.
     cuda_mpi: whether MPI is tried with the memory of CUDA devices; None: if it says that it takes that. refusal: a
     sentence that says what was wrong with all this, or "": make_group() raises it on all ranks. warning: one that
     it logs on rank 0, or "".
@@ -101,6 +107,7 @@ class Settings:
     trace: TraceSettings = field(default_factory=TraceSettings)
     expects_losses: bool = False
     later_timeout: float = 0
+    tentative: bool = False
     job: Job | None = None
     join_port: int = 0
     warning: str = ""
@@ -111,17 +118,19 @@ class Settings:
     @staticmethod
     def from_environment(timeout: float | None = None, transport: str | None = None) -> Settings:
         """Arguments win over PYCOLL_TIMEOUT, PYCOLL_TRANSPORT, PYCOLL_ALGO; these over what is shipped."""
+        key = job_key()  # What is wrong with a secure job's key cannot be told to the others, and is raised.
         try:
-            return Settings._read(timeout, transport)
+            return Settings._read(timeout, transport, key)
         except InvalidArgument as wrong:
             # Without the key, the id and the ports, the others would not hear why.
-            refused = Settings(refusal=str(wrong), key=_key(joins=False), job_id=variables.text("PYCOLL_JOB_ID"))
+            key = key if key.guard else clear_key(joins=False)
+            refused = Settings(refusal=str(wrong), key=key, job_id=variables.text("PYCOLL_JOB_ID"))
             with suppress(InvalidArgument):
                 return replace(refused, ports=_ports(""))
             return refused
 
     @staticmethod
-    def _read(timeout: float | None, transport: str | None) -> Settings:
+    def _read(timeout: float | None, transport: str | None, key: Key) -> Settings:
         if level := variables.choice("PYCOLL_LOG", _LEVELS, _LEVEL_SYNONYMS):
             log.setLevel(level.upper())
         set_format(variables.choice("PYCOLL_LOG_FORMAT", FORMATS) or "text")
@@ -133,21 +142,26 @@ class Settings:
         join = variables.items("PYCOLL_JOIN")
         variables.flag("PYCOLL_CUDA_DIRECT")  # The core reads it later, when it could refuse no word.
         rules, warning = _measured()
+        transport = transport_named(transport) if transport else _transport()
+        if key.guard and transport == "mpi":
+            raise InvalidArgument(
+                "init: transport is mpi, which carries data in clear; wanted auto or tcp in a secure job"
+            )
         return Settings(
             timeout=seconds,
             silence=_silence("PYCOLL_SILENCE"),
             heartbeat=_silence("PYCOLL_HEARTBEAT"),
-            transport=transport_named(transport) if transport else _transport(),
+            transport=transport,
             algo=_algo(),
             rules=rules,
             warning=warning,
             cuda_mpi=variables.flag("PYCOLL_CUDA_MPI"),
             interface=interface,
-            key=_key(joins=bool(join)),
+            key=key,
             interfaces=interfaces,
             join=join,
             weight=variables.count("PYCOLL_WEIGHT", 1),
-            trace=_trace(interface or ",".join(interfaces)),
+            trace=_trace(interface or ",".join(interfaces), key),
             ports=_ports(interface or ",".join(interfaces)),
             job_id=variables.text("PYCOLL_JOB_ID"),
         )
@@ -176,33 +190,36 @@ def _algo() -> str | None:
     return given.lower() or None
 
 
-def _key(*, joins: bool) -> Key:
-    if secret := os.environ.get("PYCOLL_SECRET", ""):  # every character of it counts
-        return Key(secret, "given")
-    drawn = "" if joins else os.environ.get("PYCOLL_RUN_KEY", "")  # The job to be joined may be another launcher's.
-    return Key(drawn, "drawn") if drawn else Key()
-
-
 def _ports(interface: str) -> PortSettings | None:
     return parse_ports(variables.text("PYCOLL_PORT"), variables.text("PYCOLL_ADDRESS"), interface)
 
 
-def _trace(interface: str) -> TraceSettings:
+def _trace(interface: str, key: Key) -> TraceSettings:
     timeline = variables.path("PYCOLL_TIMELINE")
     if timeline and timeline.exists() and not timeline.is_file():
         raise InvalidArgument(f"init: PYCOLL_TIMELINE is {timeline}, wanted a regular file such as out.json.gz")
     events = 65000 if timeline else TraceSettings.events  # it is emptied twenty times a second
+    scheme, _, metrics = variables.text("PYCOLL_METRICS").rpartition("://")
+    if scheme.lower() not in (("", "http", "https") if key.guard else ("", "http")):
+        raise InvalidArgument(
+            f"init: PYCOLL_METRICS begins with {scheme}://, wanted http://, or https:// in a secure job"
+        )
     return TraceSettings(
         variables.count("PYCOLL_EVENTS", events),
         timeline,
-        _metrics(variables.text("PYCOLL_METRICS")),
+        _metrics(metrics),
         variables.path("PYCOLL_FLIGHT_DIR"),
-        (variables.text("PYCOLL_FLIGHT_PREFIX") or TraceSettings.flight_prefix).removesuffix(":"),
+        flight_prefix(),
         variables.path("PYCOLL_RUN_DIR"),
         bool(variables.flag("PYCOLL_RUN_BREAKDOWN")),
         interface,
         _ports(interface),
+        key if key.guard and scheme.lower() != "http" else None,
     )
+
+
+def flight_prefix() -> str:
+    return (variables.text("PYCOLL_FLIGHT_PREFIX") or TraceSettings.flight_prefix).removesuffix(":")
 
 
 def _metrics(given: str) -> tuple[str, int] | None:

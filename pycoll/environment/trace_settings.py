@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from ..key import Key
 from .ports import PortSettings
 
 
@@ -12,7 +13,8 @@ from .ports import PortSettings
 class TraceSettings:
     """events: that a communicator's ring keeps. timeline: written at the job's end. metrics: host and first port for
     Prometheus. flight_dir: None: in the user's cache. run_dir: of the `pycoll run` that has started the rank.
-    breakdown: it wants to know where the time went. interface, ports: as the transports have them."""
+    breakdown: it wants to know where the time went. interface, ports: as the transports have them.
+    metrics_key: whose guard protects the metrics, unless they are public."""
 
     events: int = 4000
     timeline: Path | None = None
@@ -23,3 +25,4 @@ class TraceSettings:
     breakdown: bool = False
     interface: str = ""
     ports: PortSettings | None = None
+    metrics_key: Key | None = None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import os
 import secrets
 import time
 import warnings
@@ -10,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -22,6 +24,7 @@ from ..errors import Error, InvalidArgument
 from ..messages.agreement import agreement
 from ..messages.requests import announce
 from ..messages.state_dicts import VERSION, Entries, stored
+from ..security.data_keys import Encrypt, Keys
 from .aggregate import TooFewUpdates
 from .clients import Clients
 from .host import Host
@@ -29,6 +32,7 @@ from .links import LOOK, HostLink, Link, LocalLink, RemoteLink
 from .method import Method
 from .privacy import Central
 from .protocol import NOTHING, REFUSED, Kind, Reply, Request
+from .state_file import read_state, write_state
 
 
 @dataclass
@@ -62,7 +66,7 @@ class Federation:
     number of ranks.
 
     Raises MismatchError if ranks disagree. The death of a rank ends run() with PeerFailed, as everywhere in pycoll;
-    resume from a `state_dict`.
+    resume from a `state_dict`, or from a file of `save`.
     """
 
     @comm_was_first
@@ -167,6 +171,29 @@ class Federation:
         self.round, self._exact, self._asked = round, parameters, rounds
         self.parameters = self._exact.astype(self.parameters.dtype)
         self._optimizer.state, self._host.residuals = optimizer, residuals
+
+    def save(self, path: str | os.PathLike[str], *, encrypt: Encrypt = None) -> None:
+        """Writes this rank's state_dict() to a file, which is replaced as a whole or not at all. Not collective.
+
+        encrypt: a key file, 32 bytes, or a list of these of which the first writes; see docs/encrypted-files.md.
+        Raises Error if the file cannot be written, and InvalidArgument if it exists and has a key that is not given.
+        """
+        write_state(Path(path), self.state_dict(), Keys("Federation.save", encrypt), self._comm.rank)
+
+    def load(self, path: str | os.PathLike[str], *, encrypt: Encrypt = None) -> int:
+        """Resumes from a file of save(), as load_state_dict() does, and returns the next round. Not collective.
+
+        Raises InvalidArgument, and changes nothing, if the file is missing or damaged, has another key, is plain
+        although a key is given, or is a host's while this rank is the server.
+        """
+        state = read_state(Path(path), Keys("Federation.load", encrypt), self._comm.rank)
+        place = Entries("Federation.load", state, self._comm.rank).versioned().wholes("host", 1 << 31)
+        if self.is_server and place[:1] != place[2:]:  # A host has neither the optimizer's state nor the accounts.
+            raise InvalidArgument(
+                f"Federation.load: {path} is a host's state, wanted the server's on rank {self._server}"
+            )
+        self.load_state_dict(state)
+        return self.round
 
     @property
     def _place(self) -> list[int]:

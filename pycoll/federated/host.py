@@ -10,6 +10,7 @@ import numpy as np
 from .. import codec as codecs
 from ..arguments import check_whole
 from ..errors import InvalidArgument
+from ..trace.codec_span import CodecSpan
 from .clients import Clients
 from .links import HostLink
 from .method import Method
@@ -106,9 +107,10 @@ class Host:
         codec = self._method.codec
         if codec is None:
             return update.view(np.uint8)
-        update = np.ascontiguousarray(update, np.float32)
-        residual = self.residuals.setdefault(client, np.zeros_like(update)) if self._method.feedback else None
-        wire = codecs.encode(update, codec.at(round), residual=residual, step=round, stream=client)
-        if residual is not None and not np.isfinite(residual).all():  # of an update beyond the codec's numbers
-            del self.residuals[client]
+        with CodecSpan("encode", codec):
+            update = np.ascontiguousarray(update, np.float32)
+            residual = self.residuals.setdefault(client, np.zeros_like(update)) if self._method.feedback else None
+            wire = codecs.encode(update, codec.at(round), residual=residual, step=round, stream=client)
+            if residual is not None and not np.isfinite(residual).all():  # of an update beyond the codec's numbers
+                del self.residuals[client]
         return wire

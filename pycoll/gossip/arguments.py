@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from ..arguments import check_flag, check_number
-from ..codec import Codec, RandomK, SharedScale, Sign, TopK
+from ..codec import Codec, RandomK, SharedScale, Sign, TileTopK, TopK
 from ..codec.powersgd import PowerSGD
 from ..errors import InvalidArgument
 from ..messages.fingerprint import fingerprint
@@ -14,12 +14,12 @@ from .topology import Topology
 
 def default_gamma(codec: Any, rank: int) -> float:
     """What is known to come to consensus. Raises InvalidArgument for codecs of which that depends on the array."""
-    if isinstance(codec, (TopK, RandomK)):
+    if isinstance(codec, (TopK, TileTopK, RandomK)):
         if not isinstance(codec.ratio, (int, float)) or codec.k:
             raise InvalidArgument(
                 f"Gossip: rank {rank} got no gamma, wanted a gamma for {codec!r}; docs/gossip.md says how large"
             )
-        return min(0.8, (2 if isinstance(codec, TopK) else 0.5) * codec.ratio)
+        return min(0.8, (0.5 if isinstance(codec, RandomK) else 2) * codec.ratio)
     return 1.0 if codec is None else 0.05 if isinstance(codec, Sign) else 0.8
 
 

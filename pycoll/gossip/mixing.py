@@ -16,6 +16,7 @@ from ..deprecated import comm_was_first
 from ..errors import InvalidArgument, error_context
 from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION, Entries, stored
+from ..trace.codec_span import CodecSpan, in_codec_span
 from .arguments import check, default_gamma
 from .topology import Topology, checked_peers
 
@@ -52,8 +53,8 @@ class Gossip:
         topology: one of pycoll.gossip, the same on all ranks; with a codec it must be static and balanced.
         codec: any of pycoll.codec but SharedScale and PowerSGD, which need all ranks. Arrays are float32 then.
         gamma: the step size towards the neighbours, above 0 and at most 1. By default 1 without a codec; 0.8 for dense
-            ones, 0.05 for Sign, 2 · ratio (at most 0.8) for TopK and ratio / 2 for RandomK. Too large a gamma lets the
-            compression error grow without bound; see docs/gossip.md for measurements.
+            ones, 0.05 for Sign, 2 · ratio (at most 0.8) for TopK and TileTopK, and ratio / 2 for RandomK. Too large a
+            gamma lets the compression error grow without bound; see docs/gossip.md for measurements.
         push_sum: for topologies that are not balanced.
 
     Raises:
@@ -236,8 +237,9 @@ class Gossip:
             codec = self.codec.at(self.step)
             # Of one length on all ranks, so that a message needs no other to announce it.
             wire = np.zeros(most_bytes(codec, values.size), np.uint8)
-            difference = (values - self._state["known"]).astype(np.float32)
-            encode(difference, codec, step=self.step, stream=self._comm.rank, wire=wire)
+            with CodecSpan("encode", codec):
+                difference = (values - self._state["known"]).astype(np.float32)
+                encode(difference, codec, step=self.step, stream=self._comm.rank, wire=wire)
             return wire
         if self.push_sum:
             return np.append(values * values.dtype.type(self.weight), values.dtype.type(self.weight))
@@ -268,6 +270,7 @@ class Gossip:
         self.weight = float(mixed[-1])
         return mixed[:-1] / mixed[-1] - before
 
+    @in_codec_span("decode")
     def _of_known(self, message: np.ndarray, own: float) -> np.ndarray:
         known, sums = self._state["known"], self._state["sums"]
         for weight, wire, _ in [(own, message, None), *self._receiving]:

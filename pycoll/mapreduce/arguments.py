@@ -6,9 +6,12 @@ import os
 from collections.abc import Iterable
 from typing import Any
 
+from .. import _core
 from ..arguments import check_name
 from ..comm import Communicator
 from ..errors import InvalidArgument
+from ..logger import log
+from ..security.data_keys import Encrypt, Keys
 from .maps import Positions, Words
 from .output import FORMATS
 from .sources.source import Records, Source
@@ -52,6 +55,19 @@ def check(
     check_name("mapreduce", "format", format, FORMATS, rank=comm.rank)
     if output is not None and not isinstance(output, (str, os.PathLike)):
         refuse("output", output, "a path or URL")
+
+
+def encrypts(comm: Communicator, encrypt: bool | Encrypt, output: Any) -> bool:
+    """Whether spills are encrypted. Raises InvalidArgument for what is no key."""
+    if encrypt is not True:
+        if not Keys("mapreduce", None if encrypt is False else encrypt).writer:
+            return False
+        if output is not None and comm.rank == 0:
+            log.warning("mapreduce: encrypt= covers spills, which need no key of yours; %s gets plain files", output)
+    import _ssl  # Python's own OpenSSL is there also where the system has none.
+
+    _core.openssl_version(getattr(_ssl, "__file__", ""))
+    return True
 
 
 def facts(

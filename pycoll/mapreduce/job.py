@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
+import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Literal
 
+from .._records import Folder
 from ..arguments import check_name
 from ..comm import Communicator, init
 from ..errors import error_context
 from ..messages.agreement import agreement
-from .arguments import FOLDS, check, facts
+from ..security.data_keys import Encrypt
+from .arguments import FOLDS, check, encrypts, facts
 from .groups import Reducer
 from .maps import Positions, Words
 from .output import Output
@@ -37,6 +41,7 @@ def run(
     comm: Communicator | None = None,
     progress: Callable[[str, int, int], None] | None = None,
     on_failure: Literal["raise", "continue"] = "raise",
+    encrypt: bool | Encrypt = False,
 ) -> Result:
     """Maps records to pairs, brings the pairs of each key to one rank, and reduces them there. Collective.
 
@@ -67,6 +72,8 @@ def run(
         on_failure: with "continue", if ranks are lost after all have entered this call, the survivors map the lost
             ranks' splits again, keep their own map output, and resume from the shuffle. Rank-local records cannot be
             mapped again.
+        encrypt: True encrypts the files in `folder`, each with a random key that ends with it; a key, as for a
+            Snapshot, does the same. The files in `output` stay plain.
 
     Returns:
         This rank's Result.
@@ -85,10 +92,12 @@ def run(
         check(comm, source, map, reduce, combine, partition, output, format)
         shared["on_failure"] = check_name("mapreduce", "on_failure", on_failure, ("raise", "continue"), rank=comm.rank)
         shared.update(facts(source, map, reduce, combine, partition, output, format))
+        encrypted = shared["encrypt"] = encrypts(comm, encrypt, output)
+        spills = Folder(os.fspath(folder or tempfile.gettempdir()), encrypted)
     fold = FOLDS[reduce] if isinstance(reduce, str) else "none"
     out = None if output is None else Output(comm, output, format, overwrite, storage_options)
     order = "key" if partition == "range" else "hash"
-    job = Phases(comm, fold, order, out, memory, folder, progress, on_failure == "continue")
+    job = Phases(comm, fold, order, out, memory, spills, progress, on_failure == "continue")
 
     def work() -> Result:
         if not job.prepared:

@@ -5,14 +5,13 @@ from __future__ import annotations
 import functools
 import itertools
 import resource
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import numpy as np
 
-from .._records import Collector, Merge, RecordLog, Segments
+from .._records import Collector, Folder, Merge, RecordLog, Segments
 from ..comm import Communicator
 from ..errors import Error, InvalidArgument
 from ..logger import log
@@ -41,7 +40,7 @@ class Phases:
         order: str,
         output: Output | None,
         memory: int | str,
-        folder: str | None,
+        folder: Folder,
         progress: Any,
         continues: bool,
     ) -> None:
@@ -49,7 +48,7 @@ class Phases:
         if continues:
             self._recovery = Recovery(self.comm)
         self.fold, self.order, self.output = fold, order, output
-        self.folder, self.progress = folder or tempfile.gettempdir(), progress
+        self.folder, self.progress = folder, progress
         self.stats = Stats()
         self.continues = continues
         self.watchdog = self._make_watchdog()
@@ -119,6 +118,9 @@ class Phases:
         if isinstance(source, Records):
             raise Error("mapreduce: ranks are lost, and with them records that they alone had")
         log.info("mapreduce: in %s, ranks %s were lost; %d go on", self.phase, lost, comm.size)
+        if self.watchdog.error:  # It has given up and stopped the collector, perhaps in the middle of a split.
+            self._collector = Collector(self.fold, self.order, self.memory.records, self.folder)
+            self._splits = list(self._dealt[comm.members[comm.rank]])
         self._deal([split for member in lost for split in self._dealt.pop(member)])
         self.watchdog = self._make_watchdog()
         # Where one has not heard of the splits, all begin anew.

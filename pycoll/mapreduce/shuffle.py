@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from .._records import Collector, Merge, RecordLog, Segments
+from .._records import Collector, Folder, Merge, RecordLog, Segments
 from ..comm import Communicator
 from ..data import by_size
 from ..errors import Error, InvalidArgument
@@ -56,7 +56,7 @@ def cut_by_range(comm: Communicator, collector: Collector, memory: Memory) -> Cu
 
 
 def shuffle(
-    comm: Communicator, parts: list[list[Segments]], fold: str, order: str, folder: str, memory: Memory
+    comm: Communicator, parts: list[list[Segments]], fold: str, order: str, folder: Folder, memory: Memory
 ) -> tuple[list[list[Segments]], int]:
     """Sends each rank its part. Collective: rounds of one uneven alltoall each, until all have sent all.
 

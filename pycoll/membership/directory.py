@@ -25,6 +25,10 @@ class _Card(NamedTuple):
     rendezvous: tuple[str, int, int] | None  # host, port, and the number of first ranks
 
 
+def _host_of(address: str) -> str:
+    return address.rpartition(":")[0]
+
+
 class Directory:
     """Of the member whose join server is at `address`. job: what it was started as, if ranks met at rank 0."""
 
@@ -36,6 +40,7 @@ class Directory:
         self._remembered: list[str] = []
         self._cards: dict[int, _Card] = {}  # by member number; replaced, never changed
         self._programs: dict[int, str] = {}  # by first rank, also of those that are gone
+        self._first_host = ""  # where rank 0 takes newcomers, or did
         self._redirect: RedirectServer | None = None
 
     def card(self) -> bytes:
@@ -44,11 +49,15 @@ class Directory:
 
     def learn(self, cards: Mapping[int, bytes]) -> None:
         """cards: of all members, by their numbers."""
-        self._cards = {member: _Card(*json.loads(card)) for member, card in cards.items()}
+        parsed = json.loads(b"[%b]" % b",".join(cards.values()))
+        self._cards = dict(zip(cards, map(_Card._make, parsed), strict=True))
         for card in self._cards.values():
-            self._own = self._own._replace(rendezvous=self._own.rendezvous or card.rendezvous)
+            if card.rendezvous and not self._own.rendezvous:
+                self._own = self._own._replace(rendezvous=card.rendezvous)
             if card.rank is not None:
                 self._programs[card.rank] = card.program
+            if card.rank == 0:
+                self._first_host = _host_of(card.address)
         self._remember()
 
     def knows(self, members: Sequence[int]) -> bool:
@@ -65,7 +74,7 @@ class Directory:
             return
         self._cards = {member: self._cards[member] for member in members}
         self._remember()
-        if not (self._own.rendezvous and self._vacancies()):
+        if not (self._own.rendezvous and self._redirects() and self._vacancies()):
             self._end_redirect()
         elif self._redirect is None:
             host, port, size = self._own.rendezvous
@@ -85,6 +94,15 @@ class Directory:
         if self._job and (others := self.others()[-_MOST:]) != self._remembered:
             former_members.remember(self._job, others)
             self._remembered = others
+
+    def _redirects(self) -> bool:
+        """Of many members, only rank 0, the first ones, and the first on its host, which can take over its port."""
+        addresses = [card.address for card in self._cards.values()]
+        if self._own.rank == 0 or len(addresses) <= _MOST or self._own.address in addresses[:_MOST]:
+            return True
+        if _host_of(self._own.address) != self._first_host:
+            return False
+        return self._own.address in [each for each in addresses if _host_of(each) == self._first_host][:_MOST]
 
     def _end_redirect(self) -> None:
         if self._redirect:

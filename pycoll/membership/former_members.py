@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import secrets
 import socket
 import time
 from collections.abc import Sequence
@@ -24,6 +25,7 @@ _REACH = 1.5  # seconds for a former member to prove that it lives
 _PAUSE = 0.1  # seconds between two questions
 _PATIENCE = 10.0  # seconds between two warnings
 _KEPT = 30 * 86400  # seconds after which the file of a rank that never came back is removed
+_SWEEPERS = 16  # ranks of a job that look for such files, on average, since each rank adds one to look at
 _FILE_ERRORS = (OSError, RuntimeError)  # The second is that of a user without a home folder.
 
 
@@ -31,7 +33,7 @@ def remember(job: Job, addresses: Sequence[str]) -> None:
     with suppress(*_FILE_ERRORS):
         file = _file(job)
         file.parent.mkdir(0o700, parents=True, exist_ok=True)
-        if not file.exists():
+        if not file.exists() and secrets.randbelow(job.size) < _SWEEPERS:
             for old in file.parent.iterdir():
                 with suppress(OSError):
                     if old.stat().st_mtime < time.time() - _KEPT:

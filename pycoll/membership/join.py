@@ -26,6 +26,7 @@ from .join_client import knock
 from .join_server import Invitation, JoinServer
 
 _MEETING_SECONDS = 5.0  # Invited newcomers have this long for each step of making the group.
+_MEETING_RANKS = 128  # More get more time, in proportion: all of them call one member.
 _REASONS = 3  # of members, which a newcomer is told
 
 
@@ -68,6 +69,7 @@ def admit(comm: Communicator, join_server: JoinServer, generation: int, first_nu
     if grown is None or not all_there:
         join_server.backoff.note_failure(names, time.monotonic() - begin, "; ".join([*dict.fromkeys(whys)][:_REASONS]))
         return None
+    _keep(grown)
     join_server.backoff.note_success(names)
     with suppress(*LOSSES):  # The group's next operation raises the loss.
         _share_addresses(grown, join_server)  # Newcomers wait there for this decision.
@@ -99,6 +101,7 @@ def join(settings: Settings, kind: Any, learn: Callable[[Any], object] | None = 
         try:
             grown = meet(invitation, replace(settings, directed=False), kind)
             _share_addresses(grown, grown._lineage.open_join_server())  # Members come only if they go on in this group.
+            _keep(grown)
             note_member(invitation.numbers[invitation.rank])
             return grown
         except (*LOSSES, TransportError) as error:  # A member was lost just then; the others admit newcomers again.
@@ -113,17 +116,28 @@ def meet(invitation: Invitation, settings: Settings, kind: Any) -> Any:
     address, _, inner = invitation.address.partition("/")
     job = job_at(invitation.rank, invitation.size, address)
     job = replace(job, id=f"{invitation.address} {invitation.generation}", root=invitation.root, inner=inner)
-    brief = replace(settings, timeout=min(settings.timeout, _MEETING_SECONDS), later_timeout=settings.timeout)
+    seconds = _MEETING_SECONDS * max(1, invitation.size / _MEETING_RANKS)
+    brief = replace(settings, timeout=min(settings.timeout, seconds), later_timeout=settings.timeout)
     with closing(_Meeting(job, brief.timeout, settings.key, settings.ports)) as rendezvous:
         rendezvous.numbers = invitation.numbers
-        grown = kind(make_group(rendezvous, brief))
-    grown.timeout, grown._settings = settings.timeout, replace(grown._settings, timeout=settings.timeout)
+        grown = kind(make_group(rendezvous, replace(brief, tentative=True)))
+    grown.timeout = settings.timeout
+    grown._settings = replace(grown._settings, timeout=settings.timeout, tentative=False)
     grown._lineage.set_generation(invitation.generation)
     return grown
 
 
+def _keep(grown: Communicator) -> None:
+    """All go on in this group. One that is given up must not hold up its ranks for those that it cannot reach."""
+    if link := grown._roster.tcp_link:
+        link.lingers = True
+
+
 def _share_addresses(comm: Communicator, join_server: JoinServer) -> None:
-    """Every rank learns where all others admit newcomers. Collective, and a barrier."""
+    """Every rank learns where all others admit newcomers, and whom they keep out. Collective, and a barrier."""
+    if guard := join_server.key.guard:
+        for verdicts in set(allgather_bytes(comm, json.dumps(guard.verdicts()).encode())):
+            guard.inherit(json.loads(verdicts))
     cards = allgather_bytes(comm, join_server.directory.card())
     join_server.directory.learn(dict(zip(comm.members, cards, strict=True)))
 

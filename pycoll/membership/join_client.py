@@ -8,11 +8,12 @@ import socket
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
+from dataclasses import replace
 from typing import Any
 
 from .. import _core
 from ..bootstrap.redirect import program
-from ..control.connection import Connection
+from ..control.connection import Connection, Denied
 from ..control.dial import dial
 from ..control.shared_port import shared_port
 from ..environment.rank_state import State, note
@@ -41,7 +42,7 @@ def knock(
     anew. Its time does not count towards the timeout. failure: why the last meeting failed, if there was one.
 
     Raises Timeout; InvalidArgument if the members want newcomers to learn first, and there is no `learn`; JobEnded
-    if `settings.directed`.
+    if `settings.directed`; TransportError if one of the two is secure and does not accept the other.
     """
     if settings.ports:  # If that fails, it is better that the members do not wait for this process.
         shared_port(settings.ports)
@@ -54,6 +55,8 @@ def knock(
             return client.join(learn)
         except (InvalidArgument, JobEnded):
             raise
+        except Denied as denial:
+            raise TransportError(f"init: was refused at {places}: {denial}") from None
         except (OSError, ValueError) as error:
             why = str(error)
         time.sleep(_PAUSE)
@@ -72,7 +75,7 @@ def _own_name() -> bytes:
 class _JoinClient:
     def __init__(self, addresses: Sequence[str], settings: Settings) -> None:
         self._addresses, self._key, self._directed = addresses, settings.key, settings.directed
-        self._known = Key(self._key.secret, self._key.kind)  # What one attempt learns is not used for the next.
+        self._known = replace(self._key)  # What one attempt learns is not used for the next.
         self._until = time.monotonic() + settings.timeout
         self._active: Connection | None = None  # to a member that went on while another one was silent
         self.pause = ""  # what the members have said of their back-off

@@ -17,6 +17,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from .. import _core
+from ..bootstrap.group import describe_job
 from ..control.connection import Connection
 from ..control.server import Inner, Listener, reply
 from ..control.shared_port import join_name, shared_port
@@ -84,6 +85,8 @@ class JoinServer:
     def _take(self, caller: Connection, request: str, body: bytes) -> None:
         if request == "directions":
             reply(caller, self.directory.directions().pack())
+        elif request == "job":
+            reply(caller, describe_job())
         else:
             self._requests.put((caller, request, body))
 
@@ -127,8 +130,8 @@ class JoinServer:
             else:
                 self._hear_knock(caller, body.decode(errors="replace"))
         for callers in (self._asking, self._learning):
-            callers[:] = [caller for caller in callers if not caller.closed and caller not in self._knocked]
-        self._knocked = {caller: knock for caller, knock in self._knocked.items() if not caller.closed}
+            callers[:] = [caller for caller in callers if caller.may_wait("ask") and caller not in self._knocked]
+        self._knocked = {caller: knock for caller, knock in self._knocked.items() if caller.may_wait("knock")}
         now = time.monotonic()
         self._waiting = [caller for caller, (name, _) in self._knocked.items() if self.backoff.of(name).until <= now]
         if now > self._reassured + _REASSURANCE:  # Else they would take this member for one that is stopped.
@@ -158,6 +161,7 @@ class JoinServer:
         """One for each who was waiting at look(); with None it waits on. Who has gone is missed where they meet."""
         for caller, invitation in zip(self._waiting, invitations, strict=True):
             if invitation:
+                caller.record("invitation", member=invitation.numbers[invitation.rank])
                 reply(caller, json.dumps(asdict(invitation)).encode())
                 del self._knocked[caller]
         self._waiting = []

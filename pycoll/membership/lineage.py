@@ -81,6 +81,8 @@ class Lineage:
         try:
             if self.exclusion:
                 raise PartitionLost(self.exclusion)
+            if settings.key.guard and (why := settings.key.guard.exclusion()):
+                raise PartitionLost(f"shrink: rank {comm.members[comm.rank]} is no member any more: {why}")
             while True:
                 survivors.agree(deadline)
                 if survivors.has_strays:  # They may be in the middle of an operation on arrays here.
@@ -91,8 +93,11 @@ class Lineage:
                     break
                 except PeerFailed as error:  # The others hear of this further loss too.
                     log.info("%s", error)
-        except BaseException:
+        except BaseException as error:
             survivors.leave()
+            guard = settings.key.guard
+            if isinstance(error, PartitionLost) and guard and not guard.exclusion() and (why := guard.objection()):
+                raise PartitionLost(f"{error}; it gets no new connection, because {why}") from None
             raise
         give_up_spares()  # Other threads may have ended confirmations meanwhile.
         launcher.note_loss()
@@ -145,6 +150,7 @@ class Lineage:
     def _replace(self, successor: Communicator, survivors: Survivors | None = None) -> Communicator:
         """Closes the current communicator and adopts a new one. survivors: their channel, if they have made it."""
         old, fresh = self.current, successor._lineage
+        _record_change(old, successor, fresh._generation)
         self._retired[old] = self._generation
         self._current, successor._lineage = weakref.ref(successor), self
         if not old.closed:
@@ -159,6 +165,23 @@ class Lineage:
         self.exclusion = ""
         self._generation, self._highest = fresh._generation, max(self._highest, *old.members) if survivors else -1
         return successor
+
+
+def record(comm: Any, event: str, **facts: Any) -> None:
+    """What all ranks of the communicator know, in a secure job's audit log: by one rank of each machine."""
+    if (guard := comm._settings.key.guard) and comm.node_rank == 0:
+        guard.record(event, **facts)
+
+
+def _record_change(old: Any, new: Any, generation: int) -> None:
+    if not new._settings.key.guard:
+        return
+    before, after = (dict(zip(comm.members, comm.hosts, strict=True)) for comm in (old, new))
+    if (own := new.members[new.rank]) != old.members[old.rank]:  # This process is the one that has joined.
+        before = {member: host for member, host in after.items() if member != own}
+    for event, hosts, others in (("loss", before, after), ("join", after, before)):
+        for member in sorted(hosts.keys() - others.keys()):
+            record(new, event, member=member, host=hosts[member], generation=generation)
 
 
 def lineage_of(comm: Any) -> Lineage:

@@ -66,7 +66,7 @@ class RedirectServer:
 
     def _call(self) -> None:
         # A new rank 0 does not have a key that pycoll drew. It is told addresses only, and asks for the key there.
-        key = Key() if self._key.is_drawn else self._key
+        key = Key() if self._key.is_drawn and not self._key.guard else self._key
         address, size = f"{self._job.host}:{self._job.port}", self._job.size
         with suppress(OSError), closing(dial([address], key, _PATIENCE, caller=(size, size), once=True)) as rank_0:
             rank_0.request("redirect", self._directions().pack(), _PATIENCE)

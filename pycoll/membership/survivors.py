@@ -26,7 +26,7 @@ class Survivors(Rendezvous):
         self._healing = comm.timeout if patience.needs_quorum else 0.0  # seconds
         self._optional = optional
         self._membership = _core.Membership(comm._hand_over())
-        self._deadline = 0.0
+        self._members, self._deadline = self._membership.members, 0.0
 
     @property
     def generation(self) -> int:
@@ -47,14 +47,14 @@ class Survivors(Rendezvous):
         """On who goes on: from here on this is a rendezvous of theirs. deadline: of time.monotonic()."""
         self._deadline = deadline
         self._membership.agree(max(deadline - time.monotonic(), 0), self._healing, self._optional)
-        members = self._membership.members
-        self.rank, self.size = members.index(self._own), len(members)
+        self._members = self._membership.members  # Each use of that makes a new list.
+        self.rank, self.size = self._members.index(self._own), len(self._members)
 
     def allgather(self, mine: bytes) -> list[bytes]:
         return self._membership.allgather(mine, max(self._deadline - time.monotonic(), 0))
 
     def world_rank(self, rank: int) -> int:
-        return self._names[self._membership.members[rank]]
+        return self._names[self._members[rank]]
 
     def leave(self) -> None:
         """The others see that this rank takes part no more."""

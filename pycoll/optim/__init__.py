@@ -2,7 +2,7 @@
 
 from .compression import Compression
 from .distributed import DistributedOptimizer
-from .local_sgd import DiLoCo, LocalSGD
+from .local_sgd import DiLoCo, LocalSGD, SparseLoCo
 from .sharded import ShardedOptimizer
 
-__all__ = ["Compression", "DiLoCo", "DistributedOptimizer", "LocalSGD", "ShardedOptimizer"]
+__all__ = ["Compression", "DiLoCo", "DistributedOptimizer", "LocalSGD", "ShardedOptimizer", "SparseLoCo"]

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
 
-from ..comm import Communicator
+from ..comm import Communicator, ContinuingCommunicator
+
+_first_bytes: weakref.WeakKeyDictionary[Communicator, int] = weakref.WeakKeyDictionary()
 
 
 def broadcast_tensors(comm: Communicator, tensors: Iterable[torch.Tensor], root: int) -> None:
@@ -53,3 +56,15 @@ def broadcast_state_dict(comm: Communicator, optimizer: torch.optim.Optimizer, r
     state = comm.broadcast_object(on_host(optimizer.state_dict()) if comm.rank == root else None, root)
     if comm.rank != root:
         optimizer.load_state_dict(state)
+
+
+def note_first_broadcast(comm: Communicator) -> None:
+    """Says that what has been sent so far has only given all ranks the same start."""
+    _first_bytes[comm] = comm.stats()["wire_bytes"]
+
+
+def training_stats(comm: Communicator | ContinuingCommunicator) -> dict[str, Any]:
+    """comm.stats() without the bytes of the first broadcast, which may exceed those of a whole compressed run."""
+    current = comm.current if isinstance(comm, ContinuingCommunicator) else comm
+    stats = current.stats()
+    return {**stats, "wire_bytes": stats["wire_bytes"] - _first_bytes.get(current, 0)}

@@ -15,6 +15,7 @@ from ..comm import Communicator
 from ..comm.internal import node_of
 from ..errors import Error
 from ..membership.backup import Kept
+from .model_wrappers import advice_for_trainer
 
 Named = tuple[str, torch.Tensor]
 
@@ -41,13 +42,14 @@ class Entry:
             self.view.zero_()
             return False
         if grad is not self.view:
-            self.view.copy_(self._dense(grad.detach()))
+            self.view.copy_(self.dense(grad.detach()))
             if grad.is_cuda and not grad.is_sparse:
                 grad.record_stream(torch.cuda.current_stream(grad.device))  # of another one, maybe; it is gone now
             self.parameter.grad = self.view
         return True
 
-    def _dense(self, grad: torch.Tensor) -> torch.Tensor:
+    def dense(self, grad: torch.Tensor) -> torch.Tensor:
+        """The gradient, or with one warning a dense copy of a sparse one."""
         if not grad.is_sparse:
             return grad
         if not self.densified:
@@ -112,6 +114,7 @@ class BucketBase:
         return Error(
             "gradients were changed between backward() and step(), of "
             f"'{self.entries[0].name}' or parameters beside it: call the optimizer's synchronize() before that"
+            f"{advice_for_trainer()}"
         )
 
     @abstractmethod
@@ -244,6 +247,60 @@ class Bucket(BucketBase):
                 velocity = self.velocities[entry.name].mul_(self._momentum).add_(entry.view)
                 entry.view.copy_(velocity)
                 drop_non_finite_(velocity)
+
+
+class InPlaceBucket(Bucket):
+    """One large parameter on the CPU, whose gradient is averaged in the memory that autograd gave it.
+
+    A buffer would lie idle while the backward pass builds that gradient, which for a language model's embedding is when
+    memory peaks. Rounds cannot be repeated.
+    """
+
+    LEAST_BYTES = 64 << 20
+
+    def __init__(self, comm: Communicator, name: str, parameter: torch.Tensor) -> None:
+        BucketBase.__init__(self)
+        self._comm, self._memory, self._present = comm, parameter.new_empty(0), torch.ones(1)
+        self.entries = [Entry(name, parameter, self._memory)]
+        self.velocities = {}
+        self.waiting = 1
+
+    @classmethod
+    def suits(cls, named: Sequence[Named]) -> bool:
+        """True for a bucket of one such parameter."""
+        parameter = named[0][1]
+        large = parameter.numel() * parameter.dtype.itemsize >= cls.LEAST_BYTES
+        return len(named) == 1 and large and parameter.device.type == "cpu" and parameter.is_contiguous()
+
+    def receive(self, entry: Entry) -> None:
+        self._take()
+        entry.ready, self.waiting = True, 0
+        self.note()
+
+    def launch(self) -> None:
+        """Starts averaging the gradient as it is now: zeros where there is none."""
+        self._present.fill_(self._take())
+        self._asking = self._comm.allreduce(self._present, op="max", wait=False)
+        self._work = self._comm.allreduce(self._memory, op="avg", wait=False)
+
+    def finish(self) -> None:
+        """Waits for the average, and hands it to a parameter that had a gradient elsewhere only."""
+        self._asking.wait()
+        BucketBase.finish(self)
+        entry = self.entries[0]
+        if entry.parameter.grad is None and self._present.item():
+            entry.parameter.grad = self._memory
+        self._memory = entry.view  # From here on zero_grad() frees the gradient.
+
+    def _take(self) -> bool:
+        """Makes the gradient this round's memory; False (and zeros) where the parameter has none."""
+        entry = self.entries[0]
+        grad = entry.parameter.grad
+        if grad is None:
+            self._memory = torch.zeros_like(entry.parameter)
+            return False
+        self._memory = entry.parameter.grad = entry.dense(grad.detach()).contiguous()
+        return True
 
 
 def drop_non_finite_(memory: torch.Tensor) -> None:

@@ -8,9 +8,10 @@ from typing import Any
 import numpy as np
 import torch
 
-from ..codec import Codec, RandomK, TopK
+from ..codec import Codec, RandomK, TileTopK, TopK
 from ..comm import Communicator
 from ..logger import log
+from ..trace.codec_span import CodecSpan
 from .buckets import BucketBase, Entry, Named, drop_non_finite_, view_of
 from .compressed_mean import CompressedMean
 from .compression import Compression
@@ -48,13 +49,16 @@ class CompressedBucket(BucketBase):
         if self._scaling.scale is not None:
             spread_overflow_(self._memory)
         if self.velocity is not None:
-            self.velocity.mul_(self._how.momentum).add_(self._memory)
-            self._memory.copy_(self.velocity)
-        masked = self._how.masking and is_sparse(self._how.codec)
-        if self.velocity is not None and self.residual is not None and masked:
-            self._meant = self.velocity + self.residual
+            with CodecSpan("encode", self._how.codec):
+                self._correct_momentum(self.velocity)
         self._work = self._mean.start(self._comm, self._memory, self._matrices, self.step)
         self.step += 1
+
+    def _correct_momentum(self, velocity: torch.Tensor) -> None:
+        velocity.mul_(self._how.momentum).add_(self._memory)
+        self._memory.copy_(velocity)
+        if self.residual is not None and self._how.masking and is_sparse(self._how.codec):
+            self._meant = velocity + self.residual
 
     def residuals(self) -> list[torch.Tensor]:
         return [tensor for tensor in (self.residual, self.velocity) if tensor is not None]
@@ -83,11 +87,15 @@ class CompressedBucket(BucketBase):
         super().finish()
         self._log_density()
         if self.velocity is not None:
-            drop_non_finite_(self.velocity)
-        if self._meant is not None and self.residual is not None and self.velocity is not None:
+            with CodecSpan("decode", self._how.codec):
+                self._mask_momentum(self.velocity)
+
+    def _mask_momentum(self, velocity: torch.Tensor) -> None:
+        drop_non_finite_(velocity)
+        if self._meant is not None and self.residual is not None:
             # What was sent has left the residual, but for what its format rounds away.
             sent = (self.residual.abs() * 2 <= self._meant.abs()) & (self._meant != 0)
-            self.velocity.masked_fill_(sent, 0)
+            velocity.masked_fill_(sent, 0)
             self._meant = None
 
     def _log_density(self) -> None:
@@ -140,7 +148,7 @@ class CompressedBucket(BucketBase):
 
 def is_sparse(codec: Codec) -> bool:
     """True if the codec sends some elements only."""
-    return isinstance(codec, (TopK, RandomK))
+    return isinstance(codec, (TopK, TileTopK, RandomK))
 
 
 class UsedParameters:

@@ -10,6 +10,7 @@ import torch
 from ..codec.feedback import Feedback
 from ..codec.powersgd import PowerSGD
 from ..comm import Communicator
+from ..trace.codec_span import CodecSpan
 from .compression import Compression
 
 
@@ -55,7 +56,10 @@ class CompressedMean:
         matrices, and for all others a bucket is best one array: `flat`, or a list of such."""
         codec = self._how.codec.at(step)
         widens = isinstance(codec, PowerSGD) and any(matrix.dtype != torch.float32 for matrix in matrices)
-        wide = [matrix.float() for matrix in matrices] if widens else matrices
+        wide = matrices
+        if widens:
+            with CodecSpan("encode", codec):
+                wide = [matrix.float() for matrix in matrices]
         work = comm.allreduce(
             wide if isinstance(codec, PowerSGD) else flat,
             op="avg",
@@ -76,8 +80,9 @@ class _Widened:
 
     def wait(self) -> None:
         self._work.wait()
-        for matrix, wide in self._pairs:
-            matrix.copy_(wide)
+        with CodecSpan("decode"):
+            for matrix, wide in self._pairs:
+                matrix.copy_(wide)
         self._pairs = []
 
 

@@ -16,8 +16,10 @@ from ..comm import Communicator
 from ..errors import Error, InvalidArgument
 from ..messages.agreement import agreement
 from ..trace.journal import journal
-from .broadcast import broadcast_tensors
+from .broadcast import broadcast_tensors, note_first_broadcast, training_stats
 from .buckets import BucketBase, Named
+from .gradient_readers import watch_readers
+from .model_wrappers import advice_for_trainer
 from .option_watch import OptionWatch
 from .parameters import check_named, check_optimizer, check_parameters, describe
 from .wrapper import OptimizerWrapper
@@ -66,8 +68,10 @@ class DataParallelOptimizer(OptimizerWrapper):
         self._options = OptionWatch(type(self).__name__, self._comm, self.optimizer)
         self._finalizer = weakref.finalize(self, _release, self._handles, self._owned, self._comm)
         self._finalizer.atexit = False  # communicators know by themselves what an exit asks of them
+        watch_readers(_before_clipping, _before_unscaling)
         self._adopt(self._name_all(strict=False))
         self.broadcast_state()
+        note_first_broadcast(self._comm)
         journal().systems.add(self)
 
     def __repr__(self) -> str:
@@ -118,9 +122,14 @@ class DataParallelOptimizer(OptimizerWrapper):
     def broadcast_state(self, root: int = 0) -> None:
         """Broadcasts rank `root`'s state to all ranks. Collective."""
 
+    @abstractmethod
+    def synchronize(self) -> None:
+        """Gives every rank the averaged gradients, to read or change before ``step()``. Collective."""
+
     def stats(self) -> dict[str, Any]:
-        """This rank's statistics for the gradient communicator, including wire bytes. See ``comm.stats``."""
-        return dict(self._comm.stats())
+        """This rank's statistics for the gradient communicator, including wire bytes since construction. See
+        ``comm.stats``."""
+        return training_stats(self._comm)
 
     def close(self) -> None:
         """Removes the hooks and closes the gradients' communicator; the wrapped optimizer stays usable. Dropping the
@@ -135,13 +144,8 @@ class DataParallelOptimizer(OptimizerWrapper):
         self._started = False
         self._finalizer()
 
-    @property
-    def _step_supports_amp_scaling(self) -> bool:
-        # GradScaler.step() asks, before it looks at gradients: on ranks that find different ones infinite, some would
-        # step and others not. False: it unscales by itself, as it could not tell a wrapped fused optimizer to.
-        if self._buckets and not self._averaged:
-            raise Error("GradScaler has to see averages: call the optimizer's synchronize() before the scaler")
-        return False
+    # GradScaler unscales by itself, as it could not tell a wrapped fused optimizer to.
+    _step_supports_amp_scaling = False
 
     # What a subclass says.
 
@@ -173,6 +177,16 @@ class DataParallelOptimizer(OptimizerWrapper):
         for bucket in self._buckets:
             bucket.check_untouched()
         self._end_round()
+
+    def _clips_averages(self) -> bool:
+        """False if a clipping now is of this rank's own gradients: accumulated in no_sync(), or assigned by hand.
+
+        A rank without any had no backward pass in this step, and must clip the averages as the others do.
+        """
+        if self._started or self._averaged:
+            return True
+        gradients = (p.grad for group in self.param_groups for p in group["params"] if p.grad is not None)
+        return self._syncing and not any(gradient.is_sparse or gradient.any() for gradient in gradients)
 
     def _check_open(self) -> None:
         if not self._finalizer.alive:
@@ -235,7 +249,7 @@ class DataParallelOptimizer(OptimizerWrapper):
         if entry.ready:
             raise Error(
                 f"backward() reached parameter '{entry.name}' twice before step(): "
-                "run all passes but the last inside no_sync()"
+                f"run all passes but the last inside no_sync(){advice_for_trainer()}"
             )
         self._averaged = False
         if not self._syncing:
@@ -280,6 +294,23 @@ class DataParallelOptimizer(OptimizerWrapper):
         mean = torch.as_tensor(loss, dtype=torch.float64).detach().clone().reshape(1)
         self._mean_of(mean)
         return mean[0].to(loss.dtype) if isinstance(loss, torch.Tensor) else float(mean[0])
+
+
+def _owners_of(parameters: list[torch.Tensor]) -> list[DataParallelOptimizer]:
+    """In the order of their first parameters, which is the same on all ranks."""
+    owners = (ref() for parameter in parameters if (ref := _owners.get(id(parameter))))
+    return list(dict.fromkeys(owner for owner in owners if owner is not None))
+
+
+def _before_clipping(parameters: list[torch.Tensor]) -> None:
+    for owner in _owners_of(parameters):
+        if owner._clips_averages():
+            owner.synchronize()
+
+
+def _before_unscaling(parameters: list[torch.Tensor]) -> None:
+    for owner in _owners_of(parameters):
+        owner.synchronize()
 
 
 def _hook(me: weakref.ref[DataParallelOptimizer], b: int, s: int) -> Callable[[torch.Tensor], None]:

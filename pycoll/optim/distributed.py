@@ -12,7 +12,7 @@ from ..comm import Communicator, init
 from ..membership.confirmation import confirm
 from ..messages.agreement import agreement
 from .broadcast import broadcast_state_dict
-from .buckets import Bucket, Named, plan
+from .buckets import Bucket, InPlaceBucket, Named, plan
 from .checkpoint import gather_states, states_of
 from .compressed_bucket import CompressedBucket, UsedParameters
 from .compression import Compression, clip_, compression_of, warn_if_idle
@@ -20,6 +20,7 @@ from .continuing import ContinuingOptimizer
 from .feedback_state import broadcast_feedback, load_feedback, read_feedback, save_feedback
 from .loss_scaling import LossScaling, all_finite
 from .parameters import check_no_momentum
+from .sparse_warning import warn_if_sparse
 
 __all__ = ["DistributedOptimizer"]
 
@@ -53,11 +54,13 @@ class DistributedOptimizer(ContinuingOptimizer):
     from rank 0. Buffers (running statistics) are not included; use ``optimizer.broadcast(model.buffers())``.
 
     Like any ``torch.optim.Optimizer``, it supports learning-rate schedulers, ``state_dict`` and closures. The wrapped
-    optimizer is ``optimizer.optimizer``. Call :meth:`synchronize` before reading or changing gradients between
-    ``backward()`` and ``step()``, for example for clipping or ``torch.amp.GradScaler``.
+    optimizer is ``optimizer.optimizer``. Clipping (:meth:`clip_grad_norm_`, or torch's functions) and
+    ``torch.amp.GradScaler`` see the averages. Call :meth:`synchronize` before anything else that reads or changes
+    gradients between ``backward()`` and ``step()``.
 
     ``zero_grad(set_to_none=False)`` lets the backward pass accumulate straight into the bucket; after the default,
-    ``None``, each new gradient is copied there.
+    ``None``, each new gradient is copied there. On the CPU, a gradient of 64 MiB or more that would have a bucket to
+    itself is averaged where it is.
 
     Args:
         optimizer: the optimizer to wrap. Its parameters are all on the CPU, or all on one CUDA device.
@@ -106,6 +109,7 @@ class DistributedOptimizer(ContinuingOptimizer):
         if self._compression:
             trained = [entry.parameter for bucket in self._buckets for entry in bucket.entries]
             warn_if_idle(type(self).__name__, self._compression, trained)
+            warn_if_sparse(type(self).__name__, comm.rank, self._compression, optimizer)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the wrapped optimizer's state, which loads with or without pycoll, on any number of ranks.
@@ -185,10 +189,21 @@ class DistributedOptimizer(ContinuingOptimizer):
 
             loss.backward()
             optimizer.synchronize()
-            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            model.head.weight.grad.mul_(0.1)
             optimizer.step()  # does not average again
         """
         self._average()
+
+    def clip_grad_norm_(
+        self, max_norm: float, norm_type: float = 2.0, error_if_nonfinite: bool = False
+    ) -> torch.Tensor:
+        """Like `torch.nn.utils.clip_grad_norm_`, on all averaged gradients. Call it before ``step()``. Collective.
+
+        Returns:
+            The norm before clipping, the same on every rank: a scalar tensor.
+        """
+        self.synchronize()
+        return super().clip_grad_norm_(max_norm, norm_type, error_if_nonfinite)
 
     def broadcast_state(self, root: int = 0) -> None:
         """Overwrites parameters, optimizer state and hyperparameters with rank `root`'s. Collective."""
@@ -207,7 +222,7 @@ class DistributedOptimizer(ContinuingOptimizer):
         ``elements``, ``density`` (fraction of the elements present in the result), ``residual_norm``, ``wire_bytes``
         sent, and ``encode_seconds``, ``wire_seconds`` and ``decode_seconds``.
         """
-        stats: dict[str, Any] = dict(self._comm.stats())
+        stats = super().stats()
         if self._compression:
             stats["buckets"] = [bucket.stats() for bucket in self._compressed()]
         return stats
@@ -230,6 +245,8 @@ class DistributedOptimizer(ContinuingOptimizer):
         for members in plan(trained, self._bucket_bytes, lambda p: (p.dtype, bool(how and how.takes(p)))):
             if how and self._scaling and how.takes(members[0][1]):
                 buckets.append(CompressedBucket(self._comm, members, how, self._scaling))
+            elif InPlaceBucket.suits(members) and not self.goes_on and not (how and how.momentum):
+                buckets.append(InPlaceBucket(self._comm, *members[0]))
             else:
                 buckets.append(Bucket(self._comm, members, how.momentum if how else 0.0))
         return buckets

@@ -19,8 +19,10 @@ from ..membership.replicas import keepers
 from .broadcast import on_host
 from .buckets import Named, plan
 from .continuing import ContinuingOptimizer
+from .loss_scaling import all_finite
 from .shard_state import Shards
 from .sharded_bucket import BounceBuffers, Layout, Piece, ShardedBucket, bounce_buffers_of, by_elements, by_parameters
+from .sharded_compression import Codecs, CompressedShardedBucket
 from .state_parts import Elements, Part, State, assemble, missing
 
 VALUES, MEANS = "pycoll.values", "pycoll.means"  # of a piece; they travel with its state
@@ -48,12 +50,14 @@ class DividedOptimizer(ContinuingOptimizer):
     _split: str
     _shards_gradients: bool
     _shards: Shards
+    _codecs: Codecs
 
     def __init__(self, comm: Any) -> None:
         self._loads: list[int] = []  # bytes of each rank, where whole parameters are divided
         self._members: list[int] = []  # that all is divided over
         self._whole = False  # gradients are averages on every rank, not only this rank's pieces
         self._unapplied = False  # pieces have means that they were not updated with
+        self._overflowed = False  # some rank's last means, of scaled gradients, are not finite
         super().__init__(comm)
 
     # Buckets.
@@ -62,7 +66,9 @@ class DividedOptimizer(ContinuingOptimizer):
         self._divided_on, self._members = self._comm, self._comm.members
         self._loads = self._loads or [0] * self._comm.size
         group_of = {id(p): g for g, group in enumerate(self.param_groups) for p in group["params"]}
-        planned = plan(trained, self._bucket_bytes, lambda p: (group_of[id(p)], p.dtype))
+        planned = plan(
+            trained, self._bucket_bytes, lambda p: (group_of[id(p)], p.dtype, *map(bool, self._codecs.of(p)))
+        )
         layouts = [self._layout_of([parameter for _, parameter in members]) for members in planned]
         buffers_of = bounce_buffers_of(self._comm, planned, layouts) if self._shards_gradients else {}
         buckets = [
@@ -73,23 +79,60 @@ class DividedOptimizer(ContinuingOptimizer):
         return buckets
 
     def _layout_of(self, parameters: list[torch.Tensor]) -> Layout:
+        block = self._codecs.block(parameters[0])
         if self._split == "elements":
-            return by_elements(parameters, self._comm.size)
-        return by_parameters(parameters, self._loads)
+            return by_elements(parameters, self._comm.size, block)
+        return by_parameters(parameters, self._loads, block)
 
     def _make_bucket(self, members: list[Named], layout: Layout, buffers: BounceBuffers | None = None) -> ShardedBucket:
         buffers = buffers or BounceBuffers(self._comm, layout.count, members[0][1], 1)
         keeper_of = keepers(node_of(self._comm)) if self.goes_on and self._comm.size > 1 else []
-        return ShardedBucket(self._comm, members, layout, buffers, not self._shards_gradients, keeper_of)
+        arguments = self._comm, members, layout, buffers, not self._shards_gradients, keeper_of
+        if any(self._codecs.of(members[0][1])):
+            return CompressedShardedBucket(*arguments, codecs=self._codecs)
+        return ShardedBucket(*arguments)
+
+    def _compressed(self) -> list[CompressedShardedBucket]:
+        return [bucket for bucket in self._buckets if isinstance(bucket, CompressedShardedBucket)]
+
+    def _residuals(self) -> dict[str, torch.Tensor]:
+        """By parameter name, so that they are known again after a new division."""
+        return {name: view for bucket in self._compressed() for name, view in bucket.residual_views().items()}
+
+    def residuals(self) -> list[torch.Tensor]:
+        """This rank's error feedback residuals, as flat tensors (not copies)."""
+        return [bucket.residual for bucket in self._compressed() if bucket.residual is not None]
 
     # A step.
 
     def _on_gradient(self, b: int, s: int) -> None:
         if self._averaged and not self._whole:
             raise Error("backward() between clip_grad_norm_() and step(): call step() or zero_grad() first")
+        if self._codecs.scaling:
+            self._codecs.scaling.note_pass()
         super()._on_gradient(b, s)
 
+    def _launch_next(self) -> None:
+        self._begin_scaling()
+        super()._launch_next()
+
+    def _begin_scaling(self) -> None:
+        if self._codecs.scaling and self._codecs.scaling.due and not self._launched:
+            self._codecs.scaling.begin(self._residuals(), None)
+
+    def _is_scaled(self) -> bool:
+        return self._codecs.scaling is not None and self._codecs.scaling.scale is not None
+
     def _finish(self) -> None:
+        self._begin_scaling()
+        self._overflowed = True  # unless the round comes to its end
+        try:
+            self._finish_buckets()
+        finally:
+            if (scaling := self._codecs.scaling) and self._is_scaled():
+                (scaling.undo if self._overflowed else scaling.end)(self._residuals())
+
+    def _finish_buckets(self) -> None:
         rounds = self._rounds
 
         def restore(_: object) -> None:
@@ -104,9 +147,10 @@ class DividedOptimizer(ContinuingOptimizer):
         """Every rank gets the means of its pieces, and of those that it updates for another."""
         self._launch_rest()
         entries = [entry for bucket in self._buckets for entry in bucket.entries]
-        present = np.array([*(entry.present for entry in entries), self._shards.stale], np.uint8)
+        present = np.array([*(entry.present for entry in entries), self._shards.stale, self._overflows()], np.uint8)
         self._comm.allreduce(present, "max")
-        *somewhere, stale = present.tolist()
+        *somewhere, stale, overflowed = present.tolist()
+        self._overflowed = bool(overflowed)
         for entry, found in zip(entries, somewhere, strict=True):
             entry.present = bool(found)
         for bucket in self._buckets:
@@ -117,11 +161,21 @@ class DividedOptimizer(ContinuingOptimizer):
             self._refresh_copies()
         self._whole, self._unapplied = False, True
 
+    def _overflows(self) -> bool:
+        """True if a GradScaler will skip this step for what is in this rank's means, and residuals must forget it."""
+        if not self._is_scaled():
+            return False
+        for bucket in self._buckets:
+            bucket.wait()
+        return not all_finite(piece.mean for bucket in self._buckets for piece in bucket.pieces)
+
     @torch.no_grad()
     def _step(self, closure: Callable[[], Any] | None) -> Any:
         self._bring_home()
         if self._whole:
             self._take_back()
+        for bucket in self._buckets:
+            bucket.begin_update()
         with self._shards.as_parameters():
             result = self.optimizer.step() if closure is None else self.optimizer.step(closure)
         self._unapplied = False
@@ -132,6 +186,9 @@ class DividedOptimizer(ContinuingOptimizer):
                 entry.parameter.grad = None
         self._averaged = False
         self._forget()
+        self._codecs.step += 1
+        if self._codecs.scaling:
+            self._codecs.scaling.forget()
         return result
 
     def _repeat_gather(self, gather: Callable[[], None], *, means: bool) -> None:
@@ -148,7 +205,8 @@ class DividedOptimizer(ContinuingOptimizer):
     def _gather(self) -> None:
         """Every rank gets all parameters."""
         for work in [bucket.gather() for bucket in self._buckets]:
-            work.wait()
+            if work is not None:
+                work.wait()
 
     def _gather_gradients(self) -> None:
         for bucket in self._buckets:
@@ -187,11 +245,13 @@ class DividedOptimizer(ContinuingOptimizer):
         self._take_division(division)
 
     def common_state(self) -> Any:
-        """Returns the parameter group options; move() transfers all other state."""
-        return self._shards.groups()
+        """Returns the parameter group options, and with a codec the step; move() transfers all other state."""
+        return {"groups": self._shards.groups(), "step": self._codecs.step} if self._codecs else self._shards.groups()
 
     def load_common_state(self, state: Any) -> None:
-        """Loads the parameter group options."""
+        """Loads another rank's common_state()."""
+        if isinstance(state, dict):
+            state, self._codecs.step = state["groups"], state["step"]
         for group, options in zip(self.param_groups, state, strict=True):
             group.update({**options, "params": group["params"]})
 
@@ -231,6 +291,7 @@ class DividedOptimizer(ContinuingOptimizer):
         division = Division(self._comm, [], Shards(self.optimizer), {})
         number = self._shards.numbers()
         for bucket in self._buckets:
+            bucket.make_exact()
             mine = [*bucket.pieces, *(piece for piece in bucket.copies if piece.rank in lost)]
             parts = self._collect(mine if self._members else [])
             for entry in bucket.entries:
@@ -257,6 +318,9 @@ class DividedOptimizer(ContinuingOptimizer):
             entry.present = before.present
             if entry.parameter.grad is before.view:
                 entry.parameter.grad = entry.view.copy_(before.view)
+        if isinstance(bucket, CompressedShardedBucket) and isinstance(old, CompressedShardedBucket):
+            for view, former in zip(bucket.residual_views().values(), old.residual_views().values(), strict=True):
+                view.copy_(former)
         return bucket
 
     def _collect(self, pieces: Iterable[Piece]) -> dict[int, list[Part]]:
@@ -278,6 +342,8 @@ class DividedOptimizer(ContinuingOptimizer):
         number = self._shards.numbers()
         states = {piece.own: self.optimizer.state.get(piece.own, {}) for piece in self._shards}
         for bucket in self._buckets:
+            for work in bucket.copy_lags():
+                work.wait()
             parts = self._collect(bucket.pieces)
             its = _states(bucket, parts, number)
             states.update({piece.own: its[piece.own] for piece in bucket.copies})

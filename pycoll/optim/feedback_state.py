@@ -79,16 +79,16 @@ def read_feedback(
 
 
 def read_hook_states(
-    rank: int, ranks: int, kept: Mapping[str, torch.Tensor], states: Any, own: Collection[str]
+    rank: int, ranks: int, kept: Mapping[str, torch.Tensor], states: Any, own: Collection[str], who: str = "state"
 ) -> list[dict[str, Any]]:
     """As read_feedback(), of what the hook's load_state_dict() got. kept: the parameters that have residuals; own:
-    the names of all."""
+    the names of all. who: opens warnings."""
     parts = [entries_of(each, rank).versioned() for each in states_of(states)]
-    saved = _read("state", rank, parts, {"residuals": kept})
+    saved = _read(who, rank, parts, {"residuals": kept})
     for state, part in zip(saved, parts, strict=True):
         state.update(factors=_factors(part, own), buckets=_buckets(part, own))
         state["passes"] = part.whole("passes") if "passes" in part.state else part.whole("step")
-    check_residuals("state", rank, ranks, saved)
+    check_residuals(who, rank, ranks, saved)
     return saved
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 
-from ..codec import Codec
 from ..comm import Communicator
 from ..messages.fingerprint import fingerprint
 from ..messages.state_dicts import Entries
@@ -15,6 +15,8 @@ from .checkpoint import check_torch_state
 from .compressed_mean import CompressedMean
 from .compression import Compression
 from .model_averaging import Flat
+from .orthogonal import orthogonalize_
+from .rounds import Rounds
 
 #: Makes the outer optimizer of a list of parameters.
 OuterOptimizer = Callable[[list[torch.nn.Parameter]], torch.optim.Optimizer]
@@ -28,17 +30,17 @@ class Fragment:
         comm: Communicator,
         parameters: Sequence[torch.Tensor],
         outer_optimizer: OuterOptimizer,
-        codec: Codec | None,
-        feedback: bool,
+        rounds: Rounds,
     ) -> None:
-        self._comm = comm
+        self._comm, self._how = comm, rounds
         self._flat = Flat(parameters)
         self.shared = torch.nn.Parameter(self._flat.read())
         self._outer_optimizer = outer_optimizer([self.shared])
-        compression = Compression(codec, feedback) if codec else None
+        compression = Compression(rounds.codec, rounds.feedback) if rounds.codec else None
         self._compressed = CompressedMean(compression, self._flat.count, self.shared.device) if compression else None
         self.residual = self._compressed.residual if self._compressed else None
         self._mean: torch.Tensor | None = None  # of pseudo-gradients, once the work is done
+        self._launched: torch.Tensor | None = None  # this rank's parameters when they left, if it keeps its progress
         self._work: Any = None
         self._rounds = 0
         self.differs = False  # there may be something in this rank's parameters that is not in the common ones
@@ -59,34 +61,63 @@ class Fragment:
         return self._mean is not None
 
     @torch.no_grad()
-    def launch(self) -> None:
-        """Starts to average how far the ranks went since they agreed last."""
-        self._mean = self.shared.detach() - self._flat.read()
+    def launch(self, alpha: float | None) -> None:
+        """Starts to average how far the ranks went since they agreed last. alpha: that merge() will get."""
+        own = self._flat.read()
+        self._launched = own.clone() if alpha is None else None
+        self._mean = torch.sub(self.shared, own, out=own)
         if self._compressed:
+            if self.residual is not None and self._how.decay < 1:
+                self.residual.mul_(self._how.decay)
             self._work = self._compressed.start(self._comm, self._mean, [self._mean], self._rounds)
         else:
             self._work = self._comm.allreduce(self._mean, op="avg", wait=False)
         self._rounds += 1
 
     @torch.no_grad()
-    def merge(self, alpha: float) -> None:
-        """Waits for the mean, lets the outer optimizer step, and takes the common parameters, but for alpha."""
+    def merge(self, alpha: float | None) -> None:
+        """Waits for the mean, lets the outer optimizer step, and takes the common parameters.
+
+        alpha: the share of its own that the rank keeps; None: it keeps how far it has gone since launch().
+        """
         self.wait()
+        assert self._mean is not None
+        if self._how.orthogonal_gain is not None:
+            orthogonalize_(self._mean, self._flat.shapes, self._how.orthogonal_gain)
         self.shared.grad, self._mean = self._mean, None
         self._outer_optimizer.step()
         self.shared.grad = None
-        self.differs = alpha > 0
-        self._flat.write(self.shared.lerp(self._flat.read(), alpha) if alpha else self.shared)
+        launched, self._launched = self._launched, None
+        self.differs = alpha != 0
+        if alpha:
+            own = self._flat.read()
+            self._flat.write(torch.lerp(self.shared, own, alpha, out=own))
+        elif alpha is None and launched is not None:
+            self._flat.write(self._flat.read().sub_(launched).add_(self.shared))
+        else:
+            self.show()
 
     @torch.no_grad()
     def show(self) -> None:
         """Takes the common parameters as they are."""
         self._flat.write(self.shared)
 
+    @contextmanager
+    def shown(self) -> Iterator[None]:
+        """Takes the common parameters for a while."""
+        own = self._flat.read()
+        self.show()
+        try:
+            yield
+        finally:
+            self._flat.write(own)
+
     def state_dict(self) -> dict[str, Any]:
         """Of this rank; waits for a pseudo-gradient under way."""
         self.wait()
         kept = {"shared": self.shared.detach(), "mean": self._mean, "residual": self.residual}
+        if self._launched is not None:
+            kept["launched"] = self._launched
         copies = {what: None if tensor is None else tensor.clone() for what, tensor in kept.items()}
         return {
             **copies,
@@ -97,7 +128,7 @@ class Fragment:
 
     def check(self, saved: Entries) -> None:
         """Raises InvalidArgument for a damaged state_dict()."""
-        for key in ("mean", "residual"):
+        for key in ("mean", "residual", *({"launched"} & saved.state.keys())):
             if (got := saved.get(key)) is not None and not (torch.is_tensor(got) and got.shape == self.shared.shape):
                 raise saved.wrong(key, f"None or a flat tensor of {self._flat.count} elements")
         saved.whole("rounds")
@@ -112,7 +143,10 @@ class Fragment:
         """residual: what this rank takes over, in place of the one in `state`, which may be another rank's."""
         self.wait()
         self.shared.copy_(state["shared"])
-        self._mean = None if state["mean"] is None else state["mean"].to(self.shared.device, copy=True)
+        self._mean, self._launched = (
+            None if saved is None else saved.to(self.shared.device, copy=True)
+            for saved in (state["mean"], state.get("launched"))
+        )
         self._outer_optimizer.load_state_dict(state[_outer_optimizer_key(state)])
         self._rounds, self.differs = state["rounds"], state["differs"]
         if self.residual is not None:

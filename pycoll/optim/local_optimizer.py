@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from typing import Any, cast
 
 import torch
 
-from ..arguments import check_name, check_number, check_whole
-from ..codec import Codec
+from ..arguments import check_name
 from ..codec.parse import named
-from ..codec.powersgd import PowerSGD
 from ..comm import Communicator, ContinuingCommunicator, init
 from ..comm.continuing import recovery_of
 from ..errors import InvalidArgument
@@ -25,35 +24,7 @@ from .feedback_state import inherited
 from .fragment import Fragment, OuterOptimizer, deal
 from .model_averaging import ModelAveragingOptimizer
 from .option_watch import OptionWatch
-
-
-@dataclass(frozen=True)
-class Rounds:
-    """When ranks agree on parameters, and how. DiLoCo says what each field means."""
-
-    sync_every: int
-    codec: Any
-    feedback: bool
-    fragments: int
-    delay: int
-    alpha: float | None
-
-    @property
-    def kept(self) -> float:
-        """alpha, or what stands for None."""
-        if self.alpha is not None:
-            return self.alpha
-        return 0.5 if self.delay else 0.0
-
-    def facts(self, who: str) -> dict[str, object]:
-        """What must be the same on all ranks. Raises InvalidArgument for what is wrong."""
-        check_whole(who, "sync_every", self.sync_every, 1)
-        check_whole(who, "fragments", self.fragments, 1, self.sync_every)
-        check_whole(who, "delay", self.delay, 0, self.sync_every - 1)
-        alpha = check_number(who, "alpha", self.kept, least=0, most=1)
-        if self.codec is not None and (not isinstance(self.codec, Codec) or isinstance(self.codec, PowerSGD)):
-            raise InvalidArgument(f"{who}: codec is {self.codec!r}, wanted one of pycoll.codec but PowerSGD")
-        return {**vars(self), "codec": str(self.codec), "alpha": alpha}
+from .rounds import Rounds
 
 
 class LocalOptimizer(ModelAveragingOptimizer):
@@ -84,9 +55,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
         try:
             with agreement(self._comm, who) as facts:
                 parts = deal(self._trained, rounds.fragments)
-                self._fragments = [
-                    Fragment(self._comm, part, outer_optimizer, rounds.codec, rounds.feedback) for part in parts
-                ]
+                self._fragments = [Fragment(self._comm, part, outer_optimizer, rounds) for part in parts]
                 facts.update(fact for fragment in self._fragments for fact in fragment.facts())
         except Exception:
             self._comm.close()
@@ -96,13 +65,14 @@ class LocalOptimizer(ModelAveragingOptimizer):
     def _communicate(self) -> None:
         self._steps += 1
         every, delay = self._rounds.sync_every, self._rounds.delay
-        if self._steps % every == 0:
+        # Without a delay, ranks would wait for the comparison's way there before their pseudo-gradients could leave.
+        if (self._steps + (0 if delay else every // 2)) % every == 0:
             self._options.post(self.own_options)
         for i, fragment in enumerate(self._fragments):
             fragment.differs = True
             since = self._steps - every * (i + 1) // len(self._fragments)  # steps since its first launch
             if since >= 0 and since % every == 0:
-                fragment.launch()
+                fragment.launch(self._rounds.kept)
             if since >= delay and (since - delay) % every == 0:
                 fragment.merge(self._rounds.kept)
         if self._steps % every == delay:
@@ -121,7 +91,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
                 fragment.merge(self._rounds.kept)
         behind = [fragment for fragment in self._fragments if fragment.differs]
         for fragment in behind:
-            fragment.launch()
+            fragment.launch(0.0)
         for fragment in behind:
             fragment.merge(0.0)
         for fragment in self._fragments:
@@ -129,6 +99,20 @@ class LocalOptimizer(ModelAveragingOptimizer):
         self._steps = 0
         self._options.post(self.own_options)
         self._options.wait()
+
+    @contextmanager
+    def global_parameters(self) -> Iterator[None]:
+        """Inside, the model has the parameters that ranks agreed on last, to be evaluated or saved. Do not step there.
+
+        Unlike synchronize(), it sends nothing and does not change the course of training. It waits for fragments in
+        flight, and keeps a copy of this rank's own parameters meanwhile.
+        """
+        for fragment in self._fragments:
+            fragment.wait()
+        with ExitStack() as stack:
+            for fragment in self._fragments:
+                stack.enter_context(fragment.shown())
+            yield
 
     def move(self, comm: Communicator) -> None:
         """Switches to the communicator `comm`. Collective over `comm`; a newcomer then loads a common_state()."""

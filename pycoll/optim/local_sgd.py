@@ -12,7 +12,8 @@ from ..comm import Communicator
 from ..deprecated import takes_former_names
 from .buckets import Named
 from .fragment import OuterOptimizer
-from .local_optimizer import LocalOptimizer, Rounds
+from .local_optimizer import LocalOptimizer
+from .rounds import Rounds
 
 
 class DiLoCo(LocalOptimizer):
@@ -105,12 +106,62 @@ class LocalSGD(LocalOptimizer):
         super().__init__(optimizer, named_parameters, comm, rounds, _all_the_way, on_failure, on_members)
 
 
+class SparseLoCo(LocalOptimizer):
+    """Wraps a torch optimizer, AdamW for example, and sends a few hundred times fewer bytes than averaging gradients.
+
+    ::
+
+        optimizer = pycoll.SparseLoCo(torch.optim.AdamW(model.parameters()), model.named_parameters())
+        ...  # train as ever
+        optimizer.synchronize()  # now all ranks have the same model
+
+    Each rank takes `sync_every` local steps, and sends the largest parameter changes of each tile in 2 bits. The rest
+    stays in a residual that fades, and that takes the place of DiLoCo's outer momentum (Sarfi et al., arXiv
+    2508.15706). Unlike there, the matrices of the mean are orthogonalized before the outer step, as Muon does with
+    gradients. The defaults are the best of the language-model benchmark. See DiLoCo for the other arguments, and for
+    the methods.
+
+    Args:
+        outer_optimizer: by default SGD with a learning rate of 1 and no momentum.
+        codec: ``"tiles:RATIO"``, or any other but PowerSGD. The steps of a ``pycoll.Warmup`` are rounds.
+        decay: the fraction of the residual that is left in the next round, 0 to 1.
+        orthogonal_gain: how many times as long as the mean's matrices the orthogonalized ones are, by their
+            Frobenius norms. None: the mean stays as it is, which is for an inner optimizer such as Muon.
+        alpha: by default a rank adds its own steps during the `delay` to the new global parameters, which takes one
+            more copy of the fragments in flight.
+    """
+
+    def __init__(
+        self,
+        optimizer: torch.optim.Optimizer,
+        named_parameters: Iterable[Named] | None = None,
+        comm: Communicator | None = None,
+        *,
+        sync_every: int = 8,
+        outer_optimizer: OuterOptimizer | None = None,
+        codec: Codec | str | None = "tiles:0.06",
+        feedback: bool = True,
+        decay: float = 0.5,
+        orthogonal_gain: float | None = 4.0,
+        fragments: int = 1,
+        delay: int = 0,
+        alpha: float | None = None,
+        on_failure: Literal["raise", "continue"] = "raise",
+        on_members: Callable[[list[int]], object] | None = None,
+    ) -> None:
+        rounds = Rounds(sync_every, codec, feedback, fragments, delay, alpha, decay, orthogonal_gain, True)
+        super().__init__(
+            optimizer, named_parameters, comm, rounds, outer_optimizer or _all_the_way, on_failure, on_members
+        )
+
+
 def _nesterov(parameters: list[torch.nn.Parameter]) -> torch.optim.Optimizer:
-    return torch.optim.SGD(parameters, lr=0.7, momentum=0.9, nesterov=True)
+    """With foreach, the step is made in the pseudo-gradient's memory, and takes no further copy of the model."""
+    return torch.optim.SGD(parameters, lr=0.7, momentum=0.9, nesterov=True, foreach=True)
 
 
 def _all_the_way(parameters: list[torch.nn.Parameter]) -> torch.optim.Optimizer:
     return torch.optim.SGD(parameters, lr=1.0)
 
 
-__all__ = ["DiLoCo", "LocalSGD"]
+__all__ = ["DiLoCo", "LocalSGD", "SparseLoCo"]

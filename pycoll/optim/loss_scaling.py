@@ -41,6 +41,11 @@ class LossScaling:
             found = _passes.get(("task", task)) or _passes.get(("thread", threading.get_ident()))
             self._scaler = found.scaler if found else None
 
+    def scale_of_pass(self) -> float | None:
+        """Called in a backward pass, instead of all else: by what its gradients are multiplied, if they are."""
+        self.note_pass()
+        return None if self._scaler is None else float(self._scaler.get_scale())
+
     @property
     def due(self) -> bool:
         """True if gradients are scaled, and begin() is still to come."""

@@ -10,7 +10,7 @@ import torch
 from ..codec import Codec
 from ..comm import Communicator
 from ..errors import InvalidArgument
-from .broadcast import broadcast_state_dict, broadcast_tensors, group_facts
+from .broadcast import broadcast_state_dict, broadcast_tensors, group_facts, note_first_broadcast, training_stats
 from .buckets import Named
 from .checkpoint import entries_of, gather_states
 from .parameters import check_named, check_parameters, describe
@@ -27,19 +27,26 @@ class Flat:
     def __init__(self, parameters: Sequence[torch.Tensor], device: str | None = None) -> None:
         self._parameters = parameters
         self.device = torch.device(device) if device else parameters[0].device if parameters else torch.device("cpu")
+        self.shapes = [p.shape for p in parameters]
         self.count = sum(p.numel() for p in parameters)
         double = any(p.dtype == torch.float64 for p in parameters)
         self.dtype = torch.float64 if double else torch.float32
 
     def read(self) -> torch.Tensor:
         """A new array of the parameters as they are."""
-        parts = [p.detach().reshape(-1).to(self.dtype) for p in self._parameters]
-        return torch.cat(parts).to(self.device) if parts else torch.empty(0, dtype=self.dtype)
+        values = torch.empty(self.count, dtype=self.dtype, device=self.device)
+        for part, parameter in zip(self._split(values), self._parameters, strict=True):
+            part.copy_(parameter.detach())
+        return values
 
     def write(self, values: torch.Tensor) -> None:
         """Overwrites the parameters."""
-        for part, parameter in zip(values.split([p.numel() for p in self._parameters]), self._parameters, strict=True):
-            parameter.detach().copy_(part.view(parameter.shape))
+        for part, parameter in zip(self._split(values), self._parameters, strict=True):
+            parameter.detach().copy_(part)
+
+    def _split(self, values: torch.Tensor) -> list[torch.Tensor]:
+        parts = values.split([shape.numel() for shape in self.shapes])
+        return [part.view(shape) for part, shape in zip(parts, self.shapes, strict=True)]
 
 
 class ModelAveragingOptimizer(OptimizerWrapper):
@@ -84,6 +91,7 @@ class ModelAveragingOptimizer(OptimizerWrapper):
             own = [p for group in self.param_groups for p in group["params"]]
             broadcast_tensors(self._comm, own + self._outside, 0)
             broadcast_state_dict(self._comm, self.optimizer, 0)
+        note_first_broadcast(self._comm)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.optimizer!r}, ranks={self._comm.size})"
@@ -138,7 +146,7 @@ class ModelAveragingOptimizer(OptimizerWrapper):
 
     def stats(self) -> dict[str, Any]:
         """This rank's statistics for the parameter communicator, including wire bytes. See ``comm.stats``."""
-        return dict(self._comm.stats())
+        return training_stats(self._comm)
 
     def close(self) -> None:
         """Closes the communicator; the wrapped optimizer stays usable."""

@@ -104,6 +104,15 @@ def ddp_models_of(parameters: list[torch.Tensor]) -> list[Any]:
     ]
 
 
+def advice_for_trainer() -> str:
+    """The end of a message, if Hugging Face's Trainer runs the loop: its user can change neither that nor the model's
+    wrapper."""
+    kind = getattr(sys.modules.get("transformers.trainer"), "Trainer", None)
+    if kind is None or not any(getattr(trainer, "is_in_train", False) for trainer in _instances(kind)):
+        return ""
+    return "; with Trainer, call pycoll.transformers.distribute(trainer) before train()"
+
+
 def _members_of(wrapper: torch.optim.Optimizer) -> list[int]:
     """The numbers in the job of the ranks that train together; none once the optimizer is closed."""
     own = vars(wrapper)
@@ -132,7 +141,7 @@ def _warn_of_ddp(wrapper: torch.optim.Optimizer, parameters: list[torch.Tensor])
         warnings.warn(
             f"{who}: the model is in DistributedDataParallel, which {harm}; train the model without "
             "DistributedDataParallel, or keep it with a plain torch optimizer and compress with "
-            "pycoll.torch.compress_hook",
+            f"pycoll.torch.compress_hook{advice_for_trainer()}",
             UserWarning,
             stacklevel=2,
         )

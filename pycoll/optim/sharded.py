@@ -9,17 +9,23 @@ from typing import Any, Literal
 import torch
 
 from ..arguments import check_name
-from ..codec.parse import named
+from ..codec import Codec
 from ..comm import Communicator, init
 from ..errors import Error, InvalidArgument
 from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION
 from ..torch_versions import CLIPPING, check_torch
-from .broadcast import broadcast_state_dict, on_host
+from .broadcast import broadcast_state_dict, note_first_broadcast, on_host
 from .buckets import Named
-from .checkpoint import states_of, warn_of_loss
+from .checkpoint import gather_states, states_of
+from .compression import Compression, warn_if_idle
 from .divided import DividedOptimizer
+from .loss_scaling import LossScaling
+from .shard_codecs import shard_compression
 from .shard_state import Shards, by_parameter, check_saved
+from .sharded_compression import Codecs
+from .sharded_feedback import read_carried, save_carried
+from .sparse_warning import warn_if_sparse
 from .state_parts import Elements, assemble
 
 __all__ = ["ShardedOptimizer"]
@@ -46,7 +52,7 @@ class ShardedOptimizer(DividedOptimizer):
             optimizer.step()
 
     The backward pass reduce-scatters the averaged gradients; ``step()`` updates this rank's shard of the parameters and
-    gathers all shards. Every rank ends with the same model as with DistributedOptimizer.
+    gathers all shards. Without codecs, every rank ends with the same model as with DistributedOptimizer.
 
     Visible differences: parameters become views of shared memory. Gradients are None once their bucket is complete, and
     after ``step()``: to accumulate, use :meth:`no_sync`. To clip, use :meth:`clip_grad_norm_`. :meth:`synchronize`
@@ -70,7 +76,12 @@ class ShardedOptimizer(DividedOptimizer):
             assigns whole parameters, balanced by bytes. "auto" means "elements" for torch's elementwise optimizers
             (SGD, Adam, AdamW, Adagrad, RMSprop and similar), and "parameters" for all others (Muon, Adafactor, your
             own). An optimizer that couples parameters (LBFGS) cannot be sharded.
-        codec: only None: shards travel uncompressed.
+        codec: compresses gradients, with error feedback: any codec but PowerSGD and SharedScale, or a
+            pycoll.Compression without momentum and clip_norm. The residual is not sharded: it takes 4 bytes on every
+            rank for each compressed element.
+        weight_codec: compresses the gather after a step, "int8" for example. What travels is the difference to the
+            parameters that all ranks hold, which stay bitwise equal. The owner of a shard keeps what they lack of the
+            exact values, steps these, and sends the rest later.
 
     Raises:
         InvalidArgument: an argument is invalid; the message names it.
@@ -88,15 +99,15 @@ class ShardedOptimizer(DividedOptimizer):
         on_failure: Literal["raise", "continue"] = "raise",
         on_members: Callable[[list[int]], object] | None = None,
         *,
-        codec: None = None,
+        codec: Codec | Compression | str | None = None,
+        weight_codec: Codec | Compression | str | None = None,
     ) -> None:
         comm = init() if comm is None else comm
         with agreement(comm, type(self).__name__) as facts:
-            if named(codec) is not None:
-                raise InvalidArgument(
-                    f"ShardedOptimizer: rank {comm.rank} got codec={codec!r}, wanted None, since shards travel "
-                    "uncompressed; DistributedOptimizer takes a codec"
-                )
+            gradients = shard_compression("ShardedOptimizer", comm.rank, "codec", codec)
+            weights = shard_compression("ShardedOptimizer", comm.rank, "weight_codec", weight_codec)
+            self._codecs = Codecs(gradients, weights, LossScaling() if gradients else None)
+            facts.update(codec=str(gradients), weight_codec=str(weights))
             check_name("ShardedOptimizer", "split", split, ("auto", "elements", "parameters"))
             if split == "auto":
                 split = "elements" if type(optimizer) in ELEMENTWISE else "parameters"
@@ -113,11 +124,16 @@ class ShardedOptimizer(DividedOptimizer):
                 raise InvalidArgument(
                     "LBFGS looks at all parameters at once, so it cannot be sharded; use DistributedOptimizer"
                 )
+        warn_if_sparse(type(self).__name__, comm.rank, gradients, optimizer)
         self._shards = Shards(optimizer)
         super().__init__(comm)
         if self._comm.size > 1:
             broadcast_state_dict(self._comm, self.optimizer, 0)
+        note_first_broadcast(self._comm)
         self._shards.cut_state()
+        trained = [entry.parameter for bucket in self._buckets for entry in bucket.entries]
+        for how in filter(None, (gradients, weights)):
+            warn_if_idle(type(self).__name__, how, trained)
 
     # What any optimizer has.
 
@@ -153,8 +169,17 @@ class ShardedOptimizer(DividedOptimizer):
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's state shard. Load it on the same rank, or a list of all shards on any number of ranks.
 
-        An unsharded optimizer can load only a :meth:`full_state_dict`.
+        An unsharded optimizer can load only a :meth:`full_state_dict`. With a codec, the key ``"pycoll"`` holds what
+        this rank has not sent yet. On the same ranks, training resumes bit for bit.
         """
+        return {**self._shard_state(), **self._carried_state()}
+
+    def _carried_state(self) -> dict[str, Any]:
+        if not self._codecs:
+            return {}
+        return {"pycoll": save_carried(self._comm, self._compressed(), self._shards.numbers(), self._codecs.step)}
+
+    def _shard_state(self) -> dict[str, Any]:
         return {
             "version": VERSION,
             "param_groups": self._shards.groups(),
@@ -167,6 +192,7 @@ class ShardedOptimizer(DividedOptimizer):
         """Returns the wrapped optimizer's plain, unsharded state_dict on rank `root`; None on the others. Collective.
 
         State is sent bucket by bucket, so only `root` ever holds more than its own shard and one bucket's state.
+        With a codec, further keys hold what each rank has not sent yet; a plain optimizer ignores them.
         """
         self._check_open()
         state, number = {}, self._shards.numbers()
@@ -176,9 +202,10 @@ class ShardedOptimizer(DividedOptimizer):
                 i, parameter = number[id(entry.parameter)], entry.parameter
                 if i in parts:
                     state[i] = assemble(parts[i], Elements(parameter), 0, parameter.numel())
-        if self._comm.rank != root:
-            return None
-        return {"state": state, "param_groups": copy.deepcopy(self._shards.groups())}
+        full = {"state": state, "param_groups": copy.deepcopy(self._shards.groups()), **self._carried_state()}
+        if self._codecs:
+            return gather_states(self._comm, full, ["pycoll"], root)
+        return full if self._comm.rank == root else None
 
     def load_state_dict(self, state_dict: dict[str, Any] | Sequence[dict[str, Any]]) -> None:  # type: ignore[override]
         """Loads this rank's shard. Not collective.
@@ -187,10 +214,22 @@ class ShardedOptimizer(DividedOptimizer):
         state_dict, including one saved without pycoll.
         """
         states = states_of(state_dict)
-        check_saved(states, self.state_dict())
-        if any(isinstance(own := state.get("pycoll"), dict) and own.get("residuals") for state in states):
-            warn_of_loss("ShardedOptimizer", self._comm.rank, "drops the saved residuals, because it has no codec")
+        check_saved(states, self._shard_state())
+        carried = read_carried(self._comm, self._compressed(), states)
         self._shards.load(states, self._comm.rank)
+        carried.give(self._compressed(), self._shards.numbers())
+        self._codecs.step = carried.step
+        if self._codecs.scaling:
+            self._codecs.scaling.forget()
+
+    def stats(self) -> dict[str, Any]:
+        """This rank's statistics for the gradient communicator, including wire bytes. See ``comm.stats``.
+
+        With a codec, ``"buckets"`` describes each compressed bucket's last reduce-scatter: ``parameters`` (names),
+        ``elements``, ``residual_norm``, ``wire_bytes``, ``encode_seconds``, ``wire_seconds`` and ``decode_seconds``.
+        """
+        buckets = [stats for bucket in self._compressed() if (stats := bucket.stats())]
+        return {**super().stats(), **({"buckets": buckets} if self._codecs.gradients else {})}
 
     # What this one adds.
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
+import math
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -30,18 +31,18 @@ class Layout:
         return sum(self.counts)
 
 
-def by_elements(parameters: Sequence[torch.Tensor], ranks: int) -> Layout:
-    """Even chunks, wherever they cut parameters."""
-    line = LINE // parameters[0].dtype.itemsize
+def by_elements(parameters: Sequence[torch.Tensor], ranks: int, block: int = 1) -> Layout:
+    """Even chunks, wherever they cut parameters. Both begin at multiples of `block` elements."""
+    line = math.lcm(LINE // parameters[0].dtype.itemsize, block)
     ends = list(itertools.accumulate(_lines(p, line) for p in parameters))
     chunk = -(-ends[-1] // ranks) * line
     return Layout([0] + [end * line for end in ends[:-1]], [chunk] * ranks)
 
 
-def by_parameters(parameters: Sequence[torch.Tensor], loads: list[int]) -> Layout:
+def by_parameters(parameters: Sequence[torch.Tensor], loads: list[int], block: int = 1) -> Layout:
     """Whole parameters: each, the largest first, to the rank that has the least. `loads`: the ranks' bytes so far."""
     itemsize = parameters[0].dtype.itemsize
-    line = LINE // itemsize
+    line = math.lcm(LINE // itemsize, block)
     members: list[list[int]] = [[] for _ in loads]
     for i in sorted(range(len(parameters)), key=lambda i: -parameters[i].numel()):
         rank = loads.index(min(loads))
@@ -188,8 +189,11 @@ class ShardedBucket(BucketBase):
                 entry.view = view_of(memory, begin, entry.parameter)
             entry.present = entry.fill()
             entry.parameter.grad = None
-        self._work = self._comm.reduce_scatter(memory, self._means, "avg", counts=self._counts, wait=False)
+        self._work = self._scatter(memory)
         self._buffers.use(self._work)
+
+    def _scatter(self, memory: torch.Tensor) -> Any:
+        return self._comm.reduce_scatter(memory, self._means, "avg", counts=self._counts, wait=False)
 
     def finish(self) -> None:
         """Waits for the means of this rank's pieces, of parameters that are present."""
@@ -199,8 +203,13 @@ class ShardedBucket(BucketBase):
 
     def copy_means(self) -> list[Any]:
         """Starts to bring the means of this rank's pieces to its keeper, and to take those that it keeps itself."""
-        works = [self._comm.recv(self._gradients[rank], rank, wait=False) for rank in self._kept_for]
-        return works if self._keeper is None else [*works, self._comm.send(self._means, self._keeper, wait=False)]
+        return self._to_keeper(dict(enumerate(self._gradients)))
+
+    def _to_keeper(self, chunks: Mapping[int, torch.Tensor]) -> list[Any]:
+        works = [self._comm.recv(chunks[rank], rank, wait=False) for rank in self._kept_for]
+        if self._keeper is not None:
+            works.append(self._comm.send(chunks[self._comm.rank], self._keeper, wait=False))
+        return works
 
     def hold(self, entry: Entry) -> None:
         pass  # gradients stay where they came until launch()
@@ -246,8 +255,18 @@ class ShardedBucket(BucketBase):
             home.copy_(entry.parameter.detach())
             entry.parameter.data = home
 
+    def begin_update(self) -> None:
+        """Comes before the optimizer steps the pieces."""
+
+    def make_exact(self) -> None:
+        """Gives the pieces their exact values, if all ranks hold rounded ones."""
+
+    def copy_lags(self) -> list[Any]:
+        """Starts to bring to the keepers what rounded values lack of exact ones."""
+        return []
+
     def gather(self) -> Any:
-        """Starts to give every rank all parameters."""
+        """Starts to give every rank all parameters; returns the Work, or None if it is done."""
         torch.autograd.graph.increment_version([entry.parameter for entry in self.entries])
         return self._comm.allgather(self._chunk, self._memory, counts=self._counts, wait=False)
 

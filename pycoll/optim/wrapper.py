@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import AbstractContextManager, nullcontext
 from operator import attrgetter
 from typing import Any
 
@@ -51,6 +52,23 @@ class OptimizerWrapper(torch.optim.Optimizer):
     own_options: Collection[str] = ()
     """Options of parameter groups that each rank may have its own of: ``optimizer.own_options = {"lr"}``, on all ranks.
     The others are compared now and then, and a difference raises MismatchError on all ranks."""
+
+    # What lets one training loop serve all kinds.
+
+    def clip_grad_norm_(
+        self, max_norm: float, norm_type: float = 2.0, error_if_nonfinite: bool = False
+    ) -> torch.Tensor:
+        """Like `torch.nn.utils.clip_grad_norm_`, on this rank's own gradients, which its next ``step()`` uses.
+
+        Returns:
+            The norm before clipping: a scalar tensor.
+        """
+        parameters = [parameter for group in self.param_groups for parameter in group["params"]]
+        return torch.nn.utils.clip_grad_norm_(parameters, max_norm, norm_type, error_if_nonfinite)
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        """A context for backward passes that only accumulate. It does nothing here, since none of them communicates."""
+        return nullcontext()
 
     # What a pycoll.Handover needs.
 

@@ -18,9 +18,10 @@ from ..logger import log
 from ..membership.recovery import Recovery
 from ..messages.agreement import agreement
 from ..messages.requests import announce
-from ..optim.broadcast import broadcast_state_dict, broadcast_tensors, group_facts
+from ..optim.broadcast import broadcast_state_dict, broadcast_tensors, group_facts, note_first_broadcast, training_stats
 from ..optim.buckets import Named
 from ..optim.parameters import describe
+from ..optim.sparse_warning import warn_if_sparse
 from ..trace.journal import journal
 from .arguments import check_arrays, check_rebuilds, check_saved, is_served, named_of
 from .client import Client
@@ -120,6 +121,7 @@ class ParameterServer(Ending):
         parameters = [parameter for _, parameter in self._named]
         broadcast_tensors(comm, [parameter for _, parameter in every], 0)
         broadcast_state_dict(comm, optimizer, 0)
+        note_first_broadcast(comm)
         pieces = self._settings.cut(self._named)
         try:
             for piece in pieces:
@@ -147,6 +149,7 @@ class ParameterServer(Ending):
         self._closed = False
         journal().systems.add(self)
         atexit.register(self._end)
+        warn_if_sparse("ParameterServer", self._rank, self._settings.codec, optimizer)
 
     @property
     def named_parameters(self) -> list[Named]:
@@ -246,7 +249,7 @@ class ParameterServer(Ending):
         ``lag``, a histogram of how many shard updates the parameters behind a gradient were missing; ``queue``, a
         histogram of the queue length when a request arrived; and ``queue_length``, the current length.
         """
-        stats: dict[str, Any] = {**self._holders.comm.stats(), **(self._worker.stats() if self._worker else {})}
+        stats: dict[str, Any] = {**training_stats(self._holders.comm), **(self._worker.stats() if self._worker else {})}
         if self._server is not None:
             stats["server"] = self._server.stats()
         return stats

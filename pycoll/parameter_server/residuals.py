@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from ..codec import Codec, encode
+from ..trace.codec_span import CodecSpan
 from .partition import Piece
 from .protocol import Entry
 
@@ -50,9 +51,10 @@ class Residuals:
         if self._codec is None or not piece.compressed or count == 0:
             return Entry(piece.index, rows, values)
         shape = (piece.end - piece.begin, values.size // count)
-        kept = self._kept.setdefault(piece.index, np.zeros(shape, np.float32))
-        residual = kept.reshape(-1) if rows is None else kept[rows].reshape(-1)
-        wire = encode(values, self._codec.at(self._step), residual=residual, step=self._step, stream=self._stream)
-        if rows is not None:
-            kept[rows] = residual.reshape(count, -1)
+        with CodecSpan("encode", self._codec):
+            kept = self._kept.setdefault(piece.index, np.zeros(shape, np.float32))
+            residual = kept.reshape(-1) if rows is None else kept[rows].reshape(-1)
+            wire = encode(values, self._codec.at(self._step), residual=residual, step=self._step, stream=self._stream)
+            if rows is not None:
+                kept[rows] = residual.reshape(count, -1)
         return Entry(piece.index, rows, wire)

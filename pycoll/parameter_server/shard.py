@@ -9,6 +9,7 @@ import numpy as np
 import torch
 
 from ..codec import Codec, decode, encode
+from ..trace.codec_span import CodecSpan, in_codec_span
 from ..trace.torch_hooks import uncounted
 from .optimizer_state import cut_state, options_of
 from .partition import Piece, as_rows
@@ -136,8 +137,9 @@ class Shard:
                 continue
             assert self._codec is not None
             step = self._pulls[worker]
-            part = held if rows is None else held[rows]
-            wire = encode(now - part, self._codec.at(step), step=step, stream=worker)
+            with CodecSpan("encode", self._codec):
+                part = held if rows is None else held[rows]
+                wire = encode(now - part, self._codec.at(step), step=step, stream=worker)
             add_difference(held, rows, wire)
             entries.append(Entry(i, rows, wire))
         return entries
@@ -174,6 +176,7 @@ class Shard:
         return numbers if rows is None else numbers[rows]
 
 
+@in_codec_span("decode")
 def add_difference(held: np.ndarray, rows: np.ndarray | None, wire: np.ndarray) -> None:
     """Adds a decoded difference to the rows that it is of: alike on server and worker, so that they agree."""
     if rows is None:

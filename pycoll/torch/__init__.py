@@ -13,6 +13,7 @@ from _pycoll_torch import register
 from ..deprecated import moved_modules_of
 from . import functional  # noqa: F401  gives torch's operators what they ask of a group
 from .compression_hook import HookState, compress_hook, state
+from .fsdp import FSDPState, compress_fsdp
 from .group import ProcessGroup
 from .symmetric_hook import SharedBuckets, allreduce_hook
 
@@ -20,4 +21,14 @@ register()
 
 __getattr__ = moved_modules_of(__name__)
 
-__all__ = ["HookState", "ProcessGroup", "SharedBuckets", "allreduce_hook", "compress_hook", "register", "state"]
+__all__ = [
+    "FSDPState",
+    "HookState",
+    "ProcessGroup",
+    "SharedBuckets",
+    "allreduce_hook",
+    "compress_fsdp",
+    "compress_hook",
+    "register",
+    "state",
+]

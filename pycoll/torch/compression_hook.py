@@ -30,6 +30,7 @@ from ..optim.compressed_mean import CompressedMean
 from ..optim.compression import Compression, compression_of, warn_if_idle
 from ..optim.feedback_state import VERSION, inherited, read_hook_states
 from ..optim.loss_scaling import LossScaling, all_finite, spread_overflow_
+from ..optim.sparse_warning import warn_if_sparse
 from ..trace.journal import journal
 from .group import make_group
 from .group_mean import GroupMean, agree_by_group, average, has_gpu_backend
@@ -211,6 +212,7 @@ class HookState:
             if last:
                 parameters, self._unchecked = self._unchecked, None
                 warn_if_idle("compress_hook", self._how, parameters)
+                warn_if_sparse("compress_hook", self._rank, self._how, None, parameters)
         scaling = self._scaling
         first = index <= self._index
         if first and self._how:

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ..codec import Codec, RandomK, SharedScale, TopK, decode, encode, most_bytes
+from ..codec import Codec, RandomK, SharedScale, TileTopK, TopK, decode, encode, most_bytes
 from ..codec.powersgd import PowerSGD
 from ..errors import InvalidArgument, MismatchError
 from ..optim.compression import Compression
@@ -82,7 +82,7 @@ class GroupMean:
         flat = torch.cat([gradient.reshape(-1).to(torch.float32) for gradient in gradients])
         residual = None if self.residual is None else self.residual.to(torch.float32)
         codec = self._how.codec.at(step)
-        if isinstance(codec, (TopK, RandomK)):
+        if isinstance(codec, (TopK, TileTopK, RandomK)):
             flat = self._spread(codec, flat, residual, step)
         else:
             self._two_shots(codec, flat, residual, step)

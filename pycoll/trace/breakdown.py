@@ -7,35 +7,45 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ..logger import counted
-from .events import SUMS
+from .events import ALL_SUMS, codec_time_of
 from .report import Report
 from .units import duration, size
 
 
 def shares_of(sums: Mapping[str, Any]) -> dict[str, float]:
-    """Of the elapsed time: compute, waiting, wire, codec; they add up to 1. Operations count as far as the program has
-    waited for them, in the proportions of their phases."""
-    exposed = min(sums["exposed"] / max(sums["elapsed"], 1), 1.0)
-    waiting, codec = (
-        exposed * spent / max(sums["time"], 1) for spent in (sums["meet"], sums["encode"] + sums["decode"])
-    )
-    return {"compute": 1 - exposed, "waiting": waiting, "wire": max(exposed - waiting - codec, 0), "codec": codec}
+    """Of the elapsed time: compute, waiting, wire, codec; they add up to 1.
+
+    Codecs count with all their processor time, since what runs in the background may take the program's own core. The
+    rest of an operation counts as far as the program has waited for it, in the proportions of its phases.
+    """
+    elapsed = max(sums["elapsed"], 1)
+    codec = min(codec_time_of(sums) / elapsed, 1.0)
+    exposed = min(max(sums["exposed"] - _exposed_codec_time(sums), 0) / elapsed, 1 - codec)
+    rest = sums["time"] - max(sums["encode"] + sums["decode"], sums["codec_time"])
+    waiting = exposed * min(sums["meet"] / max(rest, 1), 1.0)
+    return {"compute": max(1 - exposed - codec, 0), "waiting": waiting, "wire": exposed - waiting, "codec": codec}
+
+
+def _exposed_codec_time(sums: Mapping[str, Any]) -> float:
+    """The part of the core's codec time for which the program has waited."""
+    return sums["codec_time"] * min(sums["exposed"] / max(sums["time"], 1), 1.0)
 
 
 def breakdown(reports: Sequence[Report]) -> list[str]:
     """Means over the ranks."""
-    mean = {name: sum(report.sums[name] for report in reports) / len(reports) for name in (*SUMS, "elapsed")}
+    mean = {name: sum(report.sums.get(name, 0) for report in reports) / len(reports) for name in ALL_SUMS}
     waited_for = Counter[int]()
     for report in reports:
         waited_for.update(dict(report.sums["waited_for"]))
     all_waits = max(sum(waited_for.values()), 1)
     whom = ", ".join(f"rank {rank} ({spent / all_waits:.0%})" for rank, spent in waited_for.most_common(3))
-    hidden, steps = mean["time"] - mean["exposed"], max(report.steps for report in reports)
+    background, noticeable = mean["codec_time"] - _exposed_codec_time(mean), mean["elapsed"] / 1000
+    hidden, steps = mean["time"] - mean["exposed"] - background, max(report.steps for report in reports)
     notes = {
-        "compute": f"hiding {duration(hidden)} of communication" if hidden > mean["elapsed"] / 1000 else "",
+        "compute": f"hiding {duration(hidden)} of communication" if hidden > noticeable else "",
         "waiting": f"for {whom}" if whom else "",
         "wire": f"{size(mean['wire_bytes'])} sent a rank in {counted(round(mean['calls']), 'operation')}",
-        "codec": "",
+        "codec": f"{duration(background)} of it in the background" if background > noticeable else "",
     }
     head = f"where the time went: {duration(mean['elapsed'])} on {counted(len(reports), 'rank')}"
     return [

@@ -5,15 +5,18 @@ from __future__ import annotations
 import selectors
 import socket
 import time
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from ..control.connection import Denied
 from ..control.dial import Call
 from ..key import Key
 from . import clock
 from .monitor import Address
+
+_AT_ONCE = 64  # monitors
 
 
 @dataclass(eq=False)
@@ -25,18 +28,43 @@ class _Connection:
 
 
 class Client:
-    """Keeps its connections until close()."""
+    """Keeps its connections until close(). by_port: also for monitors of this machine, to show them a certificate."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, by_port: bool = False) -> None:
+        self._by_port = by_port
+        self.denial = ""  # the last that a secure monitor has given
         self._selector = selectors.DefaultSelector()
         self._connections: dict[str, list[_Connection]] = {}  # several while it is not known which address works
-        self._round, self._request, self._deadline = 0, b"", 0.0
+        self._round, self._deadline = 0, 0.0
+        self._request: bytes | Mapping[str, bytes] = b""
         self._open: set[str] = set()
+        self._parted: set[str] = set()  # to which this client has hung up
         self._answers: dict[str, bytes] = {}
         self.answered = 0.0  # time.monotonic() of the last answer
 
-    def ask(self, addresses: Iterable[Address], request: bytes, seconds: float) -> dict[str, bytes]:
-        """The answers that came in time, by the monitors' names."""
+    def ask(
+        self, addresses: Iterable[Address], request: bytes | Mapping[str, bytes], seconds: float
+    ) -> dict[str, bytes]:
+        """The answers that came in time, by the monitors' names. request: for all, or for each name.
+
+        Many are asked in turns, each of which has the seconds, and their connections are not kept.
+        """
+        if len(addresses := list(addresses)) <= _AT_ONCE:
+            return self._ask(addresses, request, seconds)
+        answers: dict[str, bytes] = {}
+        for first in range(0, len(addresses), _AT_ONCE):
+            answers |= self._ask(addresses[first : first + _AT_ONCE], request, seconds)
+            self.keep(())
+        return answers
+
+    def keep(self, names: Collection[str]) -> None:
+        """Closes the connections to all other monitors."""
+        for name, several in self._connections.items():
+            for connection in list(several) if name not in names else ():
+                self._parted.add(name)
+                self._drop(connection)
+
+    def _ask(self, addresses: list[Address], request: bytes | Mapping[str, bytes], seconds: float) -> dict[str, bytes]:
         self._round, self._request, self._deadline = self._round + 1, request, time.monotonic() + seconds
         self._answers, self._open = {}, set()
         for address in addresses:
@@ -52,7 +80,7 @@ class Client:
 
     def has_ended(self, address: Address) -> bool:
         """Of one that was asked: nothing is there, as against something that does not answer."""
-        return not self._connections.get(address.name)
+        return not self._connections.get(address.name) and address.name not in self._parted
 
     def sample_clock(self, address: Address, seconds: float) -> clock.Sample | None:
         """None if it does not answer."""
@@ -60,22 +88,23 @@ class Client:
             return None
         (connection,) = self._connections[address.name]
         try:
-            return clock.measure(connection.call.connection.socket)
+            return clock.measure(connection.call.connection.stream)
         except OSError:
             return None
         finally:
             self._drop(connection)
 
     def close(self) -> None:
-        for connection in [each for several in self._connections.values() for each in several]:
-            self._drop(connection)
+        self.keep(())
         self._selector.close()
 
     def _dial(self, address: Address) -> None:
         self._connections[address.name] = []
+        self._parted.discard(address.name)
         with suppress(OSError):
-            self._connect(address.name, socket.AF_UNIX, address.path, Key("", "open"))
-            return
+            if not self._by_port:
+                self._connect(address.name, socket.AF_UNIX, address.path, Key("", "open"))
+                return
         for host in address.hosts:
             with suppress(OSError):
                 family, *_, where = socket.getaddrinfo(host, address.port, flags=socket.AI_NUMERICHOST)[0]
@@ -96,8 +125,10 @@ class Client:
                     self._drop(other)
             if connection.trusted and not connection.round and connection.name in self._open:
                 connection.round = self._round
-                connection.call.connection.send(self._request, max(self._deadline - time.monotonic(), 0.01))
-        except (OSError, ValueError):
+                request = self._request if isinstance(self._request, bytes) else self._request[connection.name]
+                connection.call.connection.send(request, max(self._deadline - time.monotonic(), 0.01))
+        except (OSError, ValueError) as error:
+            self.denial = str(error) if isinstance(error, Denied) else self.denial
             self._drop(connection)
 
     def _read(self, connection: _Connection) -> None:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -30,8 +30,39 @@ EVENT = _layout(
     ("<u2", ["spare"]),
 )
 TRANSFER = _layout(("<i8", ["sequence", "bytes", "met", "ended", "wait"]), ("<i4", ["peer", "incoming"]))
-SUMS = ("calls", "bytes", "wire_bytes", "time", "exposed", *PHASES)
+SUMS = ("calls", "bytes", "wire_bytes", "codec_time", "time", "exposed", *PHASES)
 SERIES = _layout(("<i4", ["codec"]), ("u1", ["kind", "algo"]), ("<u2", ["size_log2"]), ("<i8", SUMS))
+#: Beside SUMS, a rank has the processor time of its spans, by their phase.
+SPAN_SUMS = {"encode": "encode_spans", "decode": "decode_spans"}
+ALL_SUMS = (*SUMS, *SPAN_SUMS.values(), "elapsed")
+
+
+class Span(NamedTuple):
+    """Python's work for a codec. group: a communicator's id, or "". processor: nanoseconds of that thread's."""
+
+    phase: str
+    codec: object
+    group: str
+    thread: int
+    begin: int
+    end: int
+    processor: int
+
+    @property
+    def codec_name(self) -> str | None:
+        return None if self.codec is None else repr(self.codec)
+
+    def as_dict(self, transport: str) -> dict[str, Any]:
+        """With the keys of an operation in Communicator.events()."""
+        event = dict.fromkeys(EVENT.names or (), 0) | {"late": -1, "awaited": -1, "outcome": DONE}
+        event |= {"enqueued": self.begin, "started": self.begin, "ended": self.end, self.phase: self.end - self.begin}
+        return _as_dict(event, [self.codec_name or ""], transport) | {"operation": self.phase, "dtype": "f32"}
+
+
+def codec_time_of(sums: Mapping[str, Any]) -> int:
+    """All processor time of codecs. Ranks of earlier releases report none."""
+    return sum(sums.get(name, 0) for name in ("codec_time", *SPAN_SUMS.values()))
+
 
 #: Bytes of an element, and its name in torch's traces.
 DTYPES = {

@@ -10,7 +10,10 @@ from functools import partial
 from typing import Any
 
 from ..arguments import check_whole
+from ..control.server import Listener, reply
+from ..control.sockets import bind
 from ..errors import InvalidArgument
+from ..key import Key
 from .journal import Journal, journal
 from .metrics import metrics_of
 
@@ -22,7 +25,8 @@ METRICS = {
     "collective_bytes_total": "Bytes of their arrays",
     "collective_wire_bytes_total": "Bytes sent",
     "collective_seconds_total": "Time in operations",
-    "phase_seconds_total": "Time in operations, by phase",
+    "phase_seconds_total": "Time in operations and codecs, by phase",
+    "codec_seconds_total": "Processor time of codecs, hidden or not",
     "waited_seconds_total": "Time until a peer had come",
     "silent_ranks": "Peers that are silent now",
     "silent_seconds": "Time for which a peer that is silent now has been so",
@@ -102,11 +106,14 @@ class Prometheus:
             yield family
 
 
-def serve_prometheus(host: str, port: int) -> Any:
-    """The server, which has a thread. Raises OSError."""
+def serve_prometheus(host: str, port: int, key: Key | None = None) -> Any:
+    """The server, which has a thread. key: of a secure job, for HTTPS with certificates. Raises OSError."""
     client = _library("prometheus_client", "prometheus-client")
     registry = client.CollectorRegistry()
     Prometheus(registry)
+    if key:
+        bound = bind(host and str(socket.getaddrinfo(host, port)[0][4][0]), port)
+        return Listener(bound, "metrics", key, lambda caller, *_: reply(caller, client.generate_latest(registry)))
     return client.start_http_server(port, host or "0.0.0.0", registry)[0]
 
 

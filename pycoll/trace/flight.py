@@ -19,8 +19,8 @@ import numpy as np
 
 from .. import files
 from ..errors import InvalidArgument
+from ..files import replacing
 from ..formats import check_version, damaged
-from .draft import replacing
 from .events import DTYPES, SEND, as_dicts, elements
 from .record_check import check_report
 from .report import GroupReport, Report

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+import weakref
 from collections import Counter
 from dataclasses import dataclass, field
 
@@ -10,7 +11,7 @@ import numpy as np
 
 from .. import _core
 from . import clock
-from .events import EVENT, SERIES, SUMS, TRANSFER
+from .events import EVENT, SEND, SERIES, SUMS, TRANSFER
 from .report import Failure, GroupReport
 
 ALL = 1 << 62  # of a ring's records
@@ -56,6 +57,11 @@ class TracedGroup:
         state.update(events=np.frombuffer(events, EVENT), transfers=np.frombuffer(transfers, TRANSFER))
         return GroupReport(self.id, self.members, self.rank, self.transport, self.made, **state)
 
+    def last_wire_bytes(self) -> int:
+        """Of the collective that has just ended, whatever else was under way while it was waited for."""
+        events = np.frombuffer(self.trace.events(0, 16)[0], EVENT)
+        return int(events["wire_bytes"][events["kind"] < SEND][-1:].sum())
+
     def series(self) -> np.ndarray:
         """Of layout SERIES."""
         return np.frombuffer(self.trace.totals()[0], SERIES)
@@ -68,3 +74,7 @@ class TracedGroup:
         for rank, spent in enumerate(memoryview(waited).cast("q")):
             if spent:
                 waited_for[rank] += spent
+
+
+#: By communicator, for codecs, which are given one.
+traced_groups: weakref.WeakKeyDictionary[object, TracedGroup] = weakref.WeakKeyDictionary()

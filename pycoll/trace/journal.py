@@ -18,13 +18,14 @@ from typing import Any
 from ..errors import InvalidArgument
 from ..logger import log
 from . import clock
-from .events import SUMS, as_dicts, describe
+from .events import SPAN_SUMS, SUMS, Span, as_dicts, describe
 from .group import ALL, TracedGroup
-from .report import RECENT_STEPS, GroupReport, Report
+from .report import PROGRAM, RECENT_STEPS, GroupReport, Report
 
 _CLOSED = 8  # communicators whose events are kept after their end
 _STEPS = 100_000  # whose ends are kept
 _HISTORY_BYTES = 32 << 20  # of events, for a timeline
+_SPANS, _SPAN_BYTES = 4000, 256  # that are kept without a timeline; what one takes
 _LIBRARIES = (f"{Path(__file__).parents[1]}/", sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "<frozen")
 
 
@@ -48,7 +49,10 @@ class Journal:
         self._lock = threading.RLock()
         self._room = _HISTORY_BYTES
         self._past: list[GroupReport] = []  # history of groups that are forgotten
-        self._sums, self._waited_for = Counter(dict.fromkeys(SUMS, 0)), Counter[int]()  # of these too
+        self._sums = Counter(dict.fromkeys((*SUMS, *SPAN_SUMS.values()), 0))  # of these too, and of all spans
+        self._waited_for = Counter[int]()
+        self._spans = deque[Span](maxlen=_SPANS)
+        self._past_spans: list[Span] = []
 
     def add(self, group: TracedGroup, job: str) -> None:
         """The rank goes by the job and the number that its largest communicator has given it."""
@@ -64,6 +68,22 @@ class Journal:
                 self._past += [each.history()] if self.keeps_history and self._room > 0 else []
             self.groups = [*(each for each in self.groups if each not in forgotten), group]
 
+    def add_span(self, span: Span) -> None:
+        """One has ended. Before the first communicator the rank's time has not begun."""
+        if not self.groups:
+            return
+        with self._lock:
+            self._sums[SPAN_SUMS[span.phase]] += span.processor
+            self._spans.append(span)
+            if self.keeps_history and self._room > 0:
+                self._past_spans.append(span)
+                self._room -= _SPAN_BYTES
+
+    def spans(self) -> list[Span]:
+        """The last ones."""
+        with self._lock:
+            return list(self._spans)
+
     def step(self) -> None:
         """One has ended."""
         self.step_ends.append(clock.now())
@@ -74,7 +94,8 @@ class Journal:
             call()
 
     def sums(self) -> dict[str, Any]:
-        """SUMS over all communicators; nanoseconds `elapsed` since the first; `waited_for`: pairs of rank and those."""
+        """SUMS over all communicators, and SPAN_SUMS; nanoseconds `elapsed` since the first; `waited_for`: pairs of
+        rank and those."""
         with self._lock:
             sums, waited_for = self._sums.copy(), self._waited_for.copy()
             for group in self.groups:
@@ -104,9 +125,14 @@ class Journal:
         with self._lock:
             self.drain()
             groups = [group.history() if self.keeps_history else group.report() for group in self.groups]
+            spans = list(self._past_spans if self.keeps_history else self._spans)
         report = self._report([*self._past, *groups], ALL)
-        report.clock, report.ranges = clock.identity(), list(self.ranges)
+        report.clock, report.ranges = clock.identity(), [*self.ranges, *map(self._range_of, spans)]
         return report
+
+    def _range_of(self, span: Span) -> list[Any]:
+        row = PROGRAM if span.thread == self._thread else f"thread {span.thread}"
+        return [span.phase, "codec", row, span.begin, span.end, {"codec": span.codec_name}]
 
     def _report(self, groups: list[GroupReport], steps: int) -> Report:
         ends = self.step_ends

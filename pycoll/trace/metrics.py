@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from .. import _core
-from .events import PHASES, SUMS, bus_factor
+from .events import ALL_SUMS, PHASES, SPAN_SUMS, bus_factor, codec_time_of
 from .group import TracedGroup
 from .journal import Journal
 from .silences import latest_silences, still_silent
@@ -33,6 +33,7 @@ def metrics_of(journal: Journal) -> dict[str, Any]:
         "wire_bytes": sums["wire_bytes"],
         "communication_seconds": sums["time"] / 1e9,
         "exposed_seconds": sums["exposed"] / 1e9,
+        "codec_seconds": codec_time_of(sums) / 1e9,
         "phase_seconds": {phase: spent / 1e9 for phase, spent in phases_of(sums).items()},
         "waited_seconds": {rank: spent / 1e9 for rank, spent in sums["waited_for"]},
         "silent_ranks": len(silent),
@@ -46,18 +47,19 @@ def metrics_of(journal: Journal) -> dict[str, Any]:
 
 
 def difference(later: Mapping[str, Any], earlier: Mapping[str, Any]) -> dict[str, Any]:
-    """Of two Journal.sums()."""
+    """Of two Journal.sums(), which may be those of an earlier release."""
     before = dict(earlier["waited_for"])
     return {
-        **{name: max(later[name] - earlier[name], 0) for name in (*SUMS, "elapsed")},
+        **{name: max(later.get(name, 0) - earlier.get(name, 0), 0) for name in ALL_SUMS},
         "waited_for": [(rank, spent - before.get(rank, 0)) for rank, spent in later["waited_for"]],
     }
 
 
 def phases_of(sums: Mapping[str, Any]) -> dict[str, int]:
-    """With the wire, which is what the others leave."""
+    """With the wire, which is what the others leave of the operations; and with the spans."""
     phases = {phase: sums[phase] for phase in PHASES}
-    return phases | {"wire": max(sums["time"] - sum(phases.values()), 0)}
+    phases["wire"] = max(sums["time"] - sum(phases.values()), 0)
+    return phases | {phase: phases[phase] + sums[name] for phase, name in SPAN_SUMS.items()}
 
 
 def _series(group: TracedGroup) -> Iterator[dict[str, Any]]:

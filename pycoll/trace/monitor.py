@@ -6,15 +6,15 @@ machines it has a TCP port too, for who knows its key.
 
 from __future__ import annotations
 
-import hmac
 import queue
 import re
 import secrets
 import socket
 from collections.abc import Callable
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ..control.connection import Connection
 from ..control.server import PATIENCE, Inner, Listener, reply
@@ -31,13 +31,15 @@ _SHARED = "m"  # begins the name of a monitor that is behind a shared port; othe
 
 
 class Address(NamedTuple):
-    """Of a monitor. name: of its Unix socket. token: public. secret: the same for all monitors of the job."""
+    """Of a monitor. name: of its Unix socket. token: public. secret: the same for all monitors of the job. guard: the
+    caller's own, in place of that in a secure job."""
 
     name: str
     hosts: list[str]
     port: int
     token: str
     secret: str = ""
+    guard: Any = None
 
     @property
     def path(self) -> str:
@@ -50,8 +52,8 @@ class Address(NamedTuple):
 
     @property
     def key(self) -> Key:
-        """Of its TCP port. In a job without a key, the token still keeps out those who have not seen it."""
-        return Key(hmac.new(self.secret.encode(), self.token.encode(), "sha256").hexdigest(), "given")
+        """Of its TCP port."""
+        return Key(self.secret, "given", self.guard).of_listener(self.token)
 
 
 def on_this_machine() -> list[Address]:
@@ -83,9 +85,9 @@ class Monitor:
         start_thread("pycoll monitor", self._serve)
         self._local = Listener(bind_local(self.address.path[1:]), "monitor", Key("", "open"), self._take)
 
-    def open_port(self, secret: str) -> None:
-        """For other machines, which have the secret of the latest call."""
-        self.address = self.address._replace(secret=secret)
+    def open_port(self, secret: str, guard: Any = None) -> None:
+        """For other machines, which have the secret of the latest call, or are accepted by its guard."""
+        self.address = self.address._replace(secret=secret, guard=guard)
         if self._remote:
             self._remote.key = self.address.key
         else:
@@ -103,14 +105,25 @@ class Monitor:
     def _serve(self) -> None:
         while True:
             caller, request, body = self._requests.get()
-            try:
-                self._reply(caller, request, body)
-            except Exception as error:  # Whatever one has asked, the others are answered.
-                log.debug("monitor: a connection is closed: %r", error)
-                with suppress(OSError):
-                    caller.socket.shutdown(socket.SHUT_RDWR)
+            attend = partial(self._attend, caller, request, body)
+            if request == "relay":  # It waits for other monitors, and for this one.
+                with suppress(TransportError):
+                    start_thread("pycoll relay", attend)
+                    continue
+            attend()
+
+    def _attend(self, caller: Connection, request: str, body: bytes) -> None:
+        try:
+            self._reply(caller, request, body)
+        except Exception as error:  # Whatever one has asked, the others are answered.
+            log.debug("monitor: a connection is closed: %r", error)
+            with suppress(OSError):
+                caller.socket.shutdown(socket.SHUT_RDWR)
 
     def _reply(self, caller: Connection, request: str, body: bytes) -> None:
+        if request in ("evict", "revocations"):
+            _take_verdict(caller, request, body)
+            return
         if request != "clock":
             is_local = caller.socket.family == socket.AF_UNIX
             reply(caller, b"" if request == "hello" else self._answer(request, body, is_local))
@@ -122,8 +135,25 @@ class Monitor:
             _tell_time(caller)
 
 
+def _take_verdict(caller: Any, request: str, body: bytes) -> None:
+    """Raises ValueError. A caller without a certificate, as at the Unix socket, is not heard."""
+    if not (guard := caller.key.guard):
+        raise ValueError(f"{request!r} needs a certificate")
+    if request == "revocations":  # The guard's thread passes the list on, and would wait here for other monitors.
+        guard.offer_revocations(body)
+        reply(caller, b"")
+        return
+    guard.evict([body.decode()], caller.peer.party)
+    if guard.identity.party == body.decode():
+        reply(caller, b"own")  # first, since the process may end as soon as it has left
+        guard.cut_off()
+    else:
+        guard.cut_off()
+        reply(caller, b"")
+
+
 def _tell_time(caller: Connection) -> None:
     with closing(caller), suppress(OSError):
         caller.send(b"", PATIENCE)
-        while clock.answer(caller.socket):
+        while clock.answer(caller.stream):
             pass

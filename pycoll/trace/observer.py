@@ -15,7 +15,8 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Collection
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
@@ -24,13 +25,13 @@ from .. import _core
 from ..control.shared_port import shared_port
 from ..environment.trace_settings import TraceSettings
 from ..errors import Error
+from ..files import replacing
 from ..key import Key
 from ..logger import log
 from ..messages.agreement import headline
 from ..threads import PerProcess, start_thread
-from . import clock, flight
+from . import clock, flight, relay
 from .client import Client
-from .draft import replacing
 from .ending import Ending
 from .exporters import OpenTelemetry, serve_prometheus
 from .journal import is_thread, journal
@@ -43,8 +44,14 @@ _DRAIN = 0.05  # seconds between two
 _AFTER_FAILURE = 0.3  # seconds until the record is written: survivors have better things to do first
 _BETWEEN_RECORDS = 5.0  # seconds, for programs that fail and go on all the time
 _ANSWER = 0.3  # seconds that a rank gets to write its record
+_SPREADING = 1.0  # seconds that ranks get to take a revocation list
+_SPREADING_AGAIN = 1800.0  # seconds for which those that have not are told again
 _LAST_RECORD = 10.0  # seconds that a process waits at exit for a record that is being written
 _ASKED = 32  # ranks that a failing one asks for theirs
+_ASKED_BY_ALL = 2  # in their place, in a larger job whose ranks all fail
+_RECORDS = 200  # a second, that the ranks of a large job write together at most while they may yet survive a failure
+_TIMEKEEPERS = 2  # ranks of a large job that compare each clock with the reference
+_SAMPLES = 200  # a second, at most, when they all want one at once
 _SIGNAL, _SILENCE = b"s", b"q"  # csrc/trace/alarm.h
 
 
@@ -58,6 +65,7 @@ class Observer:
         self._clock = clock.identity()
         self._reference: tuple[str, Address] | None = None  # whose clock the timeline has
         self._samples: list[clock.Sample] = []
+        self._clocks: dict[int, str] = {}  # by number in the job; only of a large job on several clocks
         self._lock = threading.Lock()
         self._recorded: object = None  # how far the rank was at its last flight record
         self._asked_after = 0  # the moment of the last failure that others were asked about
@@ -86,24 +94,31 @@ class Observer:
         """What the other ranks of a new group are told."""
         return [*self._monitor.address[:4], self._clock]
 
-    def introduce(self, cards: dict[int, list[Any]], spans_nodes: bool, key: Key) -> None:
+    def introduce(self, cards: Mapping[int, Sequence[Any]], spans_nodes: bool, key: Key) -> None:
         """cards: of a new group's members, by their numbers. key: the job's."""
         secret = hmac.new(key.secret.encode(), b"monitor", "sha256").hexdigest()  # Who may watch may not join.
-        if spans_nodes:
-            self._monitor.open_port(secret)
-            self._peers = {rank: address._replace(secret=secret) for rank, address in self._peers.items()}
-            self._reference = self._reference and (self._reference[0], self._reference[1]._replace(secret=secret))
+        secret, guard = "" if key.guard else secret, key.guard
+        has_port = spans_nodes or bool(guard)  # An admin or an observer shows a certificate, also on this machine.
+        if has_port:
+            self._monitor.open_port(secret, guard)
+            self._peers = {rank: address._replace(secret=secret, guard=guard) for rank, address in self._peers.items()}
+            if self._reference:
+                self._reference = self._reference[0], self._reference[1]._replace(secret=secret, guard=guard)
+        if guard:
+            guard.spread = self._spread_revocations
         known = {address.name for address in self._peers.values()}
         if len(cards) < 2 or all(card[0] in known for card in cards.values()):
             return
         new = {
-            rank: Address(name, hosts if spans_nodes else [], port, token, secret)
+            rank: Address(name, hosts if has_port else [], port, token, secret, guard)
             for rank, (name, hosts, port, token, _) in cards.items()
         }
         self._lost = self._lost.difference(new)  # a later job of this process has the same numbers
         names = {address.name for address in new.values()}
         self._peers = {rank: address for rank, address in self._peers.items() if address.name not in names} | new
         self._reference = self._reference or (cards[min(cards)][-1], new[min(cards)])
+        if len(self._peers) > relay.FEW and spans_nodes:
+            self._clocks = self._clocks | {rank: card[-1] for rank, card in cards.items()}
 
     def forget(self, lost: Collection[int]) -> None:
         """This rank goes on without these."""
@@ -125,7 +140,7 @@ class Observer:
         if self._settings.metrics:
             host, first = self._settings.metrics
             try:
-                self._prometheus = serve_prometheus(host, first + node_rank)
+                self._prometheus = serve_prometheus(host, first + node_rank, self._settings.metrics_key)
             except (OSError, OverflowError) as error:
                 log.warning("init: no metrics are served at %s:%d: %s", host, first + node_rank, error)
 
@@ -139,25 +154,57 @@ class Observer:
         if word == "look":
             silent = json.dumps(still_silent(latest_silences())).encode()  # beside the report, whose layout is stored
             return silent + b"\n" + own.report(_LOOK_EVENTS).recent().pack()
+        if word == "relay":
+            return relay.relay(rest, list(self._everybody().values()))
         if word == "report":
             return own.report(flight.EVENTS).pack()
         if word == "record":
             if int(rest) not in self._lost:  # such a rank fails when it comes back, which is no news
                 self._record()
             return b""
-        if word == "job":
-            about: dict[str, Any] = {
-                "id": own.job,
-                "program": " ".join(sys.argv),
-                "seconds": (clock.now() - own.began) / 1e9,
-            }
-            about |= {
-                "run_dir": str(self._settings.run_dir or ""),
-                "secret": self._monitor.address.secret if is_local else "",
-            }
-            about["ranks"] = [(rank, address[:4]) for rank, address in self._everybody().items()]
-            return json.dumps(about).encode()
-        return self._ending.answer(word, rest)
+        return self.describe_job(is_local) if word == "job" else self._ending.answer(word, rest)
+
+    def describe_job(self, is_local: bool) -> bytes:
+        """Only a caller of this user on this machine is told how to be let in by the other monitors."""
+        own, address = self._journal, self._monitor.address
+        about = {
+            "id": own.job,
+            "program": " ".join(sys.argv),
+            "seconds": (clock.now() - own.began) / 1e9,
+            "run_dir": str(self._settings.run_dir or ""),
+            "secret": address.secret if is_local else "",
+            "credentials": address.guard.for_observer() if is_local and address.guard else None,
+            "ranks": [(rank, each[:4]) for rank, each in self._everybody().items()],
+        }
+        return json.dumps(about).encode()
+
+    def _following(self) -> list[Address]:
+        """The other ranks' monitors, from the next one round."""
+        own, peers = self._journal.rank, self._peers
+        return [peers[rank] for rank in sorted(peers.keys() - {own}, key=lambda rank: (rank < own, rank))]
+
+    def _spread_revocations(self, der: bytes) -> None:
+        """Each rank that learns of a list tells those at distances of 1, 2, 4 and so on.
+
+        Those that do not answer are told again, for as long as a job may wait for a silent rank.
+        """
+        informed: set[str] = set()
+
+        def tell(seconds: float) -> bool:
+            following = self._following()
+            receivers = [following[2**power - 1] for power in range(len(following).bit_length())]
+            missing = [each for each in receivers if each.name not in informed]
+            with suppress(OSError), closing(Client(by_port=True)) as client:
+                informed.update(client.ask(missing, b"revocations " + der, seconds))
+            return all(each.name in informed for each in missing)
+
+        def go_on() -> None:
+            until = time.monotonic() + _SPREADING_AGAIN
+            while not tell(10 * _SPREADING) and time.monotonic() < until:
+                time.sleep(_SPREADING)
+
+        if not tell(_SPREADING):
+            start_thread("pycoll revocations", go_on)
 
     def history(self) -> Report:
         """The journal's, with what is known of the clock."""
@@ -169,9 +216,19 @@ class Observer:
         return self.history() if self._settings.timeline else self._journal.report(0)
 
     def sample_clock(self) -> None:
-        if self._reference and self._reference[0] != self._clock:
+        if self._reference and self._reference[0] != self._clock and (turn := self._turn()) is not None:
+            time.sleep(turn / _SAMPLES)
             with suppress(OSError), closing(Client()) as client:
                 self._samples += filter(None, [client.sample_clock(self._reference[1], 1.0)])
+
+    def _turn(self) -> int | None:
+        """How many ranks of a large job call the reference before this one. None if others do that for its clock."""
+        counts: Counter[str] = Counter()
+        for rank in sorted(self._peers.keys() & self._clocks.keys()):
+            if rank == self._journal.rank:
+                return counts.total() if counts[self._clock] < _TIMEKEEPERS else None
+            counts[self._clocks[rank]] = min(counts[self._clocks[rank]] + 1, _TIMEKEEPERS)
+        return 0
 
     # ---- Alarms
 
@@ -200,7 +257,7 @@ class Observer:
                     log.info("SIGUSR1: the flight record is in %s", file)  # MPICH sends it whenever a rank ends early
                     self._ask_for_records()
                 if reasons and self._has_news():
-                    due = min(due, max(now + _AFTER_FAILURE, earliest))
+                    due = min(due, max(now + max(_AFTER_FAILURE, len(self._peers) / _RECORDS), earliest))
                 if now >= due:
                     due, earliest = float("inf"), now + _BETWEEN_RECORDS
                     self.record_failure()
@@ -227,7 +284,8 @@ class Observer:
                 self._record(flight.FEW_EVENTS)
             else:
                 self._record()
-                self._ask_for_records()
+                is_shared = self._has_news() and len(self._peers) > _ASKED + 1
+                self._ask_for_records(_ASKED_BY_ALL if is_shared else _ASKED)
             self._asked_after = failure
 
     def _record(self, events: int = flight.EVENTS, again: bool = False) -> Path | None:
@@ -253,11 +311,9 @@ class Observer:
                         draft.write_text(str(file.parent))
             return file
 
-    def _ask_for_records(self) -> None:
-        own, peers = self._journal.rank, self._peers
-        following = sorted(peers.keys() - {own}, key=lambda rank: (rank < own, rank))[:_ASKED]
+    def _ask_for_records(self, count: int = _ASKED) -> None:
         with suppress(OSError), closing(Client()) as client:
-            client.ask([peers[rank] for rank in following], b"record %d" % own, _ANSWER)
+            client.ask(self._following()[:count], b"record %d" % self._journal.rank, _ANSWER)
 
     # ---- The end
 

@@ -12,6 +12,7 @@ from .events import EVENT, TRANSFER
 
 RECENT_STEPS, _RECENT_EVENTS, _RECENT = 3, 8, 100_000_000  # events count where steps are not known; nanoseconds
 NEWS = 1_000_000_000  # nanoseconds for which a failure is recent, though the program has gone on
+PROGRAM = "program"  # the row of spans on the rank's own thread
 _MARKS = ("version", "crc32")
 _ARRAYS = {"events": EVENT, "under_way": EVENT, "transfers": TRANSFER}
 
@@ -49,7 +50,8 @@ class GroupReport:
 class Report:
     """now, wall: clock.now(), and nanoseconds since 1970. place: of the main thread, "train.py:88". error: that ends
     the rank. steps: how many there were; step_ends: of the last ones. sums: Journal.sums(). clock: clock.identity().
-    reference: the clock that `samples` compare this one with. ranges: what torch's profiler has seen."""
+    reference: the clock that `samples` compare this one with. ranges: what torch's profiler has seen, and the spans
+    of codecs, which have their arguments at the end."""
 
     job: str
     rank: int

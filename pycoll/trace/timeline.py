@@ -1,6 +1,7 @@
 """The events of all ranks as one trace in Chrome's format, with the names that Kineto gives to arguments.
 
-A rank is a process. Its rows: steps, compute, torch's threads, and for each communicator communication and codec.
+A rank is a process. Its rows: steps, compute, torch's threads, Python's work for codecs by thread, and for each
+communicator communication and codec.
 """
 
 from __future__ import annotations
@@ -8,16 +9,17 @@ from __future__ import annotations
 import gzip
 import json
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from ..files import replacing
 from .clock import Alignment, Sample, align
-from .draft import replacing
-from .events import DTYPES, SEND, as_dicts, elements
-from .report import GroupReport, Report
+from .events import DTYPES, SEND, as_dicts, codec_time_of, elements
+from .report import PROGRAM, GroupReport, Report
 
 VERSION = 1
 Slice = dict[str, Any]
@@ -27,6 +29,9 @@ _ORDER = ("meet", "encode", "wire", "wait", "reduce", "decode")
 
 def chrome_trace(reports: Sequence[Report]) -> dict[str, Any]:
     """reports: as Observer.history() gives them. "traceEvents" is an iterator; times are microseconds."""
+    # In a large job, a few ranks compare each clock with the reference.
+    samples = {(report.clock, report.reference): report.samples for report in reports if report.samples}
+    reports = [replace(each, samples=each.samples or samples.get((each.clock, each.reference), [])) for each in reports]
     alignments = [_alignment(report, reports[0]) for report in reports]
     origin = min(int(shift(np.array(_begin(report)))) for report, shift in zip(reports, alignments, strict=True))
     arrows = _Arrows()
@@ -115,6 +120,7 @@ class _Rank:
             "clock_offset_us": self._shift.offsets[-1] / 1e3,
             "clock_uncertainty_us": None if doubt is None else doubt / 1e3,
             "dropped_events": sum(group.dropped for group in report.groups),
+            "codec_seconds": codec_time_of(report.sums) / 1e9,
         }
 
     def events(self) -> Iterator[Slice]:
@@ -124,10 +130,11 @@ class _Rank:
             if self._begin <= begin < end:
                 yield self._slice("steps", "step", "step", begin, end, {"step": number})
         yield from self._compute()
-        for name, category, row, *moments in report.ranges:
-            begin, end = self._times(moments)
+        for name, category, row, since, until, *args in report.ranges:
+            begin, end = self._times([since, until])
             if begin >= self._begin:
-                yield self._slice(f"torch {row}", category, name, begin, end, {})
+                whose = "codec" if category == "codec" else "torch"
+                yield self._slice(f"{whose} {row}", category, name, begin, end, dict(*args))
         for group in report.groups:
             yield from self._operations(group)
         doubt = self.about()["clock_uncertainty_us"]
@@ -159,10 +166,12 @@ class _Rank:
         return events[events["started"].argsort(kind="stable")]
 
     def _compute(self) -> Iterator[Slice]:
-        """All the time in which the program is known to have waited for no operation."""
+        """All the time in which the program is known to have waited for no operation, and to have run no codec."""
         events = np.concatenate([self._events_of(group) for group in self._report.groups])
         events = events[events["blocked"] > 0]
         waits = list(zip(self._times(events["blocked"]), self._times(events["ended"]), strict=True))
+        spans = [each for each in self._report.ranges if each[1:3] == ["codec", PROGRAM]]
+        waits += zip(self._times([each[3] for each in spans]), self._times([each[4] for each in spans]), strict=True)
         for group in self._report.groups:
             for begin, end in map(self._times, _gaps(group, self._report.now)):
                 waits.append((begin, end))

@@ -25,7 +25,7 @@ set_tests_properties(test_collectives PROPERTIES RUN_SERIAL ON)
 # The host side of the CUDA kernels with fibers in place of a device: what on_fibers/ has is found before CUDA's.
 set(kernels ${PROJECT_SOURCE_DIR}/csrc/kernels/device)
 set(cuda_sources)
-foreach(kernel copy entries quantize reduce shared_scale topk wire)
+foreach(kernel copy entries quantize reduce shared_scale tiles topk wire)
   list(APPEND cuda_sources ${kernels}/${kernel}_cuda.cu)
 endforeach()
 set_source_files_properties(${cuda_sources} PROPERTIES LANGUAGE CXX)

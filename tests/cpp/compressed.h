@@ -9,6 +9,7 @@
 #include "codec/blocks.h"
 #include "codec/randomk.h"
 #include "codec/shared_scale.h"
+#include "codec/tiles.h"
 #include "codec/topk.h"
 #include "comm/counts.h"
 #include "core/device_stream.h"
@@ -123,6 +124,8 @@ inline std::vector<Named> all_codecs() {
           {"topk", topk(0.05)},
           {"topk bf16", topk(0.05, ValueFormat::bf16)},
           {"topk near", std::make_shared<codec::TopK>(codec::Sparsity{0.05, 0}, false, ValueFormat::f32)},
+          {"int2", codec::Tiled::int2(128)},
+          {"tiles", codec::Tiled::top_k({0.3}, 256, 8)},
           {"randomk", std::make_shared<codec::RandomK>(codec::Sparsity{0.05, 0}, 7)},
           {"shared 8", std::make_shared<codec::SharedScale>(8, 256)},
           {"shared 16", std::make_shared<codec::SharedScale>(16, 256)}};

@@ -12,11 +12,11 @@ class LateCodecs final : public codec::DeviceCodecs {
   explicit LateCodecs(LateDevice& device) : device_(device) { codec::set_device_codecs(this); }
   ~LateCodecs() override { codec::set_device_codecs(nullptr); }
 
-  void encode(const codec::Dense& codec, ConstBuffer in, float* residual, const codec::Moment& moment, Bytes wire,
+  void encode(const codec::Codec& codec, ConstBuffer in, float* residual, const codec::Moment& moment, Bytes wire,
               Stream stream) override {
     device_.enqueue(stream, [=, &codec] { codec.encode(floats(in), residual, moment, wire); });
   }
-  void decode(const codec::Dense&, kernels::Store store, Buffer to, ConstBytes wire, codec::Verdict verdict,
+  void decode(const codec::Codec&, kernels::Store store, Buffer to, ConstBytes wire, codec::Verdict verdict,
               Stream stream) override {
     device_.enqueue(stream, [=] {
       try {

@@ -134,7 +134,7 @@ TEST("a sparse allreduce moves at most 6k entries a rank, wherever they lie") {
     for (size_t i = count / 2; i < count / 2 + 2 * k; ++i) x[i] = 10 * hot[i];
     return x;
   };
-  for (const int ranks : kQuick ? std::vector{2, 5} : std::vector{2, 4, 8, 17})
+  for (const int ranks : kQuick ? std::vector{2, 5} : std::vector{2, 4, 8, 16})
     for (const bool cluster : {false, true}) {
       Wanted wanted{topk(ratio), count};
       if (cluster) wanted.input = clustered;

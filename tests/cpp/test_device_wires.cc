@@ -10,6 +10,7 @@
 #include "codec/codec_cuda.h"
 #include "codec/randomk.h"
 #include "codec/shared_scale.h"
+#include "codec/tiles.h"
 #include "codec/topk.h"
 #include "device.h"
 #include "kernels/checksum.h"
@@ -31,6 +32,8 @@ std::vector<std::unique_ptr<codec::Codec>> codecs() {
   all.push_back(std::make_unique<codec::TopK>(codec::Sparsity{0.05}, false, ValueFormat::int8));
   all.push_back(std::make_unique<codec::RandomK>(codec::Sparsity{0.05}, 9));
   all.push_back(std::make_unique<codec::RandomK>(codec::Sparsity{0.99}, 9));
+  all.push_back(codec::Tiled::int2(128));
+  all.push_back(codec::Tiled::top_k({0.03}, 4096, 2));
   return all;
 }
 
@@ -66,6 +69,30 @@ TEST("device: every codec, from its parameters to its wire and back") {
         CHECK(same(into, wanted_into), what);
         CHECK(same(sum, wanted_sum), what);
       }
+    }
+  }
+}
+
+TEST("device: tiles of every width and of numbers that are not ordinary") {
+  std::vector<std::unique_ptr<codec::Tiled>> all;
+  for (const uint32_t width : {2, 4, 8, 16, 32})
+    all.push_back(codec::Tiled::top_k({width == 8 ? 0.3 : 0.1}, 256, width));
+  all.push_back(codec::Tiled::top_k({0.5}, 512, 2));
+  all.push_back(codec::Tiled::int2(32));
+  const size_t count = 301;
+  for (const auto& codec : all) {
+    for (const Data data : kAllData) {
+      if (kQuick && data != Data::special) continue;
+      const std::string what = concat(codec->describe(), " of data ", int(data));
+      const auto in = make(data, count, 1);
+      auto residual = make(data, count, 2), wanted_residual = residual, out = in, wanted_out = in;
+      std::vector<std::byte> wanted(codec->most_bytes(count)), got(wanted.size(), kUntouched);
+      codec->encode(in, wanted_residual.data(), {}, wanted);
+      codec::cuda::encode(*codec, in, residual.data(), {}, got, stream(1));
+      CHECK(same(got, wanted) && same(residual, wanted_residual), what);
+      codec::decode_into(wanted_out, wanted, "");
+      codec::cuda::decode_into(out, got, stream(2));
+      CHECK(same(out, wanted_out), what);
     }
   }
 }
@@ -127,6 +154,27 @@ TEST("device: wires whose checksum is right and whose payload is not are refused
   CHECK(says(spoilt(sparse, sparse.most_bytes(count) - 4, 0xfffffffe), "of 900 elements"), "");
   CHECK(says(spoilt(sparse, offsetof(codec::WireHeader, parameter), 39), "wanted 250 for 39 entries"), "");
   CHECK(says(spoilt(sparse, offsetof(codec::WireHeader, version), 0x00050601), "values in format e4m3"), "");
+}
+
+TEST("device: with any bit of a record changed, tiles are decoded or refused as on the CPU") {
+  const size_t count = 50;
+  const auto codec = codec::Tiled::top_k({.k = 6}, 64, 2);
+  std::vector<std::byte> right(codec->most_bytes(count));
+  auto x = make(Data::normal, count, 1);
+  x[8] = x[9] = x[49] = 5;
+  codec->encode(x, nullptr, {}, right);
+  const codec::WireHeader header = codec->header(count);
+  for (size_t bit = 31; bit < 8 * header.bytes; bit += kQuick ? 5 : 1) {
+    auto wire = right;
+    wire[sizeof header + bit / 8] ^= std::byte(1 << bit % 8);
+    codec::seal(wire, header, kernels::checksum(codec::payload_of(header, wire)));
+    std::vector<float> wanted(count, 7), got = wanted;
+    const auto words = complaint([&] { codec::decode_add(wanted, wire, "given to decode"); });
+    CHECK(complaint([&] { codec::cuda::decode_add(got, wire, stream(1)); }) == words && same(got, wanted), bit);
+    uint32_t verdict = 0;
+    codec::cuda::decode(*codec, kernels::Store::into, got, wire, {&verdict, 3}, stream(1));
+    CHECK(verdict == (words == "none" ? 0 : 4), "bit ", bit, ": ", words);
+  }
 }
 
 TEST("device: the sum of wires") {

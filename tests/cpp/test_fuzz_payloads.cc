@@ -2,6 +2,7 @@
 #include "codec/blocks.h"
 #include "codec/randomk.h"
 #include "codec/sparse.h"
+#include "codec/tiles.h"
 #include "codec/topk.h"
 #include "fuzz.h"
 #include "kernels/checksum.h"
@@ -18,9 +19,11 @@ constexpr size_t kMostElements = 1 << 18;  // that are decoded
 
 std::unique_ptr<Codec> any_codec(Random& random) {
   const Sparsity sparsity{0, 1 + random.below(200)};
-  switch (random.below(4)) {
+  switch (random.below(6)) {
     case 0: return std::make_unique<TopK>(sparsity, true, ValueFormat(random.below(5)));
     case 1: return std::make_unique<RandomK>(sparsity, random.bits(), ValueFormat(random.below(5)));
+    case 2: return Tiled::top_k({double(sparsity.k) / 500}, 64u << random.below(7), 2u << random.below(5));
+    case 3: return Tiled::int2(32u << random.below(8));
     default: return make({ValueFormat(random.below(kValueFormats)), 32u << random.below(8)});
   }
 }
@@ -48,7 +51,9 @@ void mutate(Random& random, Data& wire) {
   for (size_t left = 1 + random.below(3); left; --left) {
     switch (random.below(8)) {
       case 0: header.codec = uint8_t(random.below(kCodecs + 1)); break;
-      case 1: header.format = uint8_t(random.below(kValueFormats + 1)); break;
+      case 1:
+        header.format = uint8_t(random.one_in(4) ? 2u << random.below(6) : random.below(kValueFormats + 1));
+        break;
       case 2:
       case 3: header.count = random.instead_of(header.count); break;
       case 4: header.parameter = uint32_t(random.instead_of(header.parameter)); break;
@@ -74,6 +79,10 @@ bool accepts(Call call) {
 // Whoever has no array yet makes one of the size that check() has passed, so it must follow from the payload's length.
 void check_claims(const WireHeader& header) {
   const auto id = CodecId(header.codec);
+  if (id == CodecId::tiles) {
+    CHECK(header.count <= header.bytes / 4 * kernels::kMostTile, header.count, " elements in ", header.bytes, " bytes");
+    return;
+  }
   if (id != CodecId::topk && id != CodecId::randomk) {
     CHECK(header.count / 8 <= header.bytes, header.count, " elements in ", header.bytes, " bytes");
     return;

@@ -34,7 +34,8 @@ int ceil_log2(int x) {
 
 // Pure enough for the compiler.
 static_assert(Ring{0, 5}.prev() == 4 && Ring{2, 5}.chunk(4) == 2);
-static_assert(Circulant{0, 22}.skip(1) == 11 && Circulant{0, 22}.skip(2) == 6 && Circulant{0, 22}.skip(5) == 1);
+static_assert(Circulant{0, 11}.skip(1) == 6 && Circulant{0, 11}.skip(2) == 3 && Circulant{0, 11}.skip(4) == 1);
+static_assert(Circulant{0, 22}.skip(1) == 16 && Circulant{0, 22}.skip(2) == 8 && Circulant{0, 22}.skip(5) == 1);
 static_assert(Hypercube{6, 7}.core() == 4 && Hypercube{6, 7}.corner() == 3 && Hypercube{5, 7}.is_extra());
 static_assert(Dissemination{6, 7}.above(1) == 1 && Dissemination{6, 7}.blocks(2) == 3);
 static_assert(Binomial{5, 8, 1}.parent() == 1 && Binomial{5, 8, 1}.span() == 4);
@@ -79,7 +80,8 @@ TEST("pattern: a circulant's skips halve, and every contribution reaches the own
     CHECK(any.rounds() == ceil_log2(size), size);
     CHECK(any.skip(0) == size && any.skip(any.rounds()) == 1, size);
     for (int round = 0; round < any.rounds(); ++round) {
-      CHECK(any.skip(round + 1) == (any.skip(round) + 1) / 2, size, " at ", round);
+      const int half = (any.skip(round) + 1) / 2;
+      CHECK(any.skip(round + 1) == (size > 16 ? int(std::bit_ceil(unsigned(half))) : half), size, " at ", round);
       CHECK(any.blocks(round) <= any.skip(round + 1), "more than is kept: ", size, " at ", round);
       for (int rank = 0; rank < size; ++rank) {
         const Circulant graph{rank, size}, above{graph.above(round), size};

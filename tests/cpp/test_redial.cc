@@ -19,7 +19,7 @@ using tcp_job::Job, tcp_job::eventually, tcp_job::sum;
 
 namespace {
 
-std::vector<std::byte> pattern(size_t bytes, unsigned seed) {
+std::vector<std::byte> random_bytes(size_t bytes, unsigned seed) {
   std::minstd_rand random(seed + 1);
   std::vector<std::byte> data(bytes);
   for (std::byte& each : data) each = std::byte(random() >> 8);
@@ -141,7 +141,7 @@ tcp::Socket socket_that_got(size_t least) {
 }  // namespace
 
 TEST("a replay buffer gives back what it keeps, while it wraps and grows") {
-  const std::vector<std::byte> stream = pattern(300'000, 0);
+  const std::vector<std::byte> stream = random_bytes(300'000, 0);
   std::minstd_rand random(1);
   tcp::ReplayBuffer buffer;
   while (buffer.end() < stream.size() - 3000) {
@@ -154,7 +154,7 @@ TEST("a replay buffer gives back what it keeps, while it wraps and grows") {
 }
 
 TEST("lent bytes are read only when their loan ends, and only if they have not arrived") {
-  const std::vector<std::byte> stream = pattern(300'000, 0);
+  const std::vector<std::byte> stream = random_bytes(300'000, 0);
   std::vector<std::byte> memory(stream.size());
   std::minstd_rand random(1);
   tcp::SentBytes sent;
@@ -185,7 +185,7 @@ TEST("lent bytes are read only when their loan ends, and only if they have not a
 }
 
 TEST("a stream goes on over new sockets, whatever the old ones held or had lost") {
-  const std::vector<std::byte> sent = pattern(kQuick ? 2'000'000 : 20'000'000, 2);
+  const std::vector<std::byte> sent = random_bytes(kQuick ? 2'000'000 : 20'000'000, 2);
   std::vector<std::byte> received(sent.size());
   std::minstd_rand random(3);
   Ends ends;
@@ -219,7 +219,7 @@ TEST("a stream goes on over new sockets, whatever the old ones held or had lost"
 TEST("bytes that a proxy has acknowledged and lost come again if they were kept, and else fail the stream") {
   for (const size_t slack : {size_t(0), size_t(1) << 20}) {
     Ends ends(slack);
-    const std::vector<std::byte> sent = pattern(20'000, 4);
+    const std::vector<std::byte> sent = random_bytes(20'000, 4);
     std::vector<std::byte> received(sent.size());
     CHECK(eventually([&] { return ends.write(sent) == sent.size(); }));
     CHECK(eventually([&] { return ends.one.unanswered() == 0; }));
@@ -259,7 +259,7 @@ TEST("what a reset has lost arrives although its sender does not call again") {
   });
   const auto all = job.transports();
   const Deadline deadline = Deadline::after(60);
-  const std::vector<std::byte> sent = pattern(50'000, 5);
+  const std::vector<std::byte> sent = random_bytes(50'000, 5);
   std::vector<std::byte> received(sent.size());
   proxy->break_every(30'000);
   all[1]->wait(all[1]->post_send(0, sent, Traffic::p2p), deadline);
@@ -282,7 +282,7 @@ TEST("a sender may change its memory after wait(), test() or abandon(), although
     const tcp::Socket receiving = socket_that_got(first.size());
     drop_incoming(receiving.fd());
 
-    const std::vector<std::byte> sent = pattern(2 * tcp::Connection::kLeastLent, 7);
+    const std::vector<std::byte> sent = random_bytes(2 * tcp::Connection::kLeastLent, 7);
     std::vector<std::byte> memory = sent, received(sent.size());
     const auto sending = all[1]->post_send(0, memory, Traffic::p2p);
     if (end == "wait") all[1]->wait(sending, deadline);
@@ -328,7 +328,7 @@ TEST("all that a rank has sent arrives after it has left and its link has ended"
     Job job(2);
     auto all = job.transports();
     const Deadline deadline = Deadline::after(60);
-    const std::vector<std::byte> sent = pattern(bytes, 6);
+    const std::vector<std::byte> sent = random_bytes(bytes, 6);
     std::vector<std::byte> received(bytes);
     const auto sending = all[1]->post_send(0, sent, Traffic::p2p);
     all[1]->wait(sending, deadline);

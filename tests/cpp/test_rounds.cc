@@ -73,8 +73,10 @@ void check_circulant(int size, const Layout& layout) {
          per_rank(ceil_log2(size), size, [&](int r) { return 4 * count - chunk(r); }));
   const auto gathered = [&](int r) {
     size_t bytes = 0;
-    for (int left = size; left > 1; left = (left + 1) / 2)
-      for (int i = 0; i < left / 2; ++i) bytes += chunk(r + i);
+    for (int left = size, kept; left > 1; left = kept) {
+      kept = size > 16 ? 1 << (ceil_log2(left) - 1) : (left + 1) / 2;
+      for (int i = 0; i < left - kept; ++i) bytes += chunk(r + i);
+    }
     return bytes;
   };
   expect("circulant_allgather", count,
@@ -105,8 +107,12 @@ TEST("rounds: doubling") {
   sweep([](int size, size_t count) {
     const int dimensions = floor_log2(size), rounds = dimensions + (std::has_single_bit(unsigned(size)) ? 0 : 2);
     const auto corner = [&](int) { return 4 * count * size_t(dimensions); };
+    const auto sent = [&](int r) {
+      if (size <= 16) return folded(r, size, 4 * count, corner);
+      return r >= 1 << dimensions ? 4 * count : corner(r) + (r + (1 << dimensions) < size ? 4 * count : 0);
+    };
     expect("doubling_allreduce", count, record_allreduce(size, count, algo::doubling_allreduce),
-           per_rank(rounds, size, [&](int r) { return folded(r, size, 4 * count, corner); }));
+           per_rank(rounds, size, sent));
   });
 }
 

@@ -8,6 +8,7 @@
 #include "check.h"
 #include "codec/blocks.h"
 #include "codec/randomk.h"
+#include "codec/tiles.h"
 #include "codec/topk.h"
 #include "kernels/reduce.h"
 #include "kernels/shared_scale.h"
@@ -154,6 +155,14 @@ TEST("top-k") {
   gives(10403845790084625869u, [](Digest& digest) {
     for (const ValueFormat format : kSparseFormats)
       for (const bool exact : {false, true}) add_codec(digest, TopK({0, 300}, exact, format));
+  });
+}
+
+TEST("tiles and int2") {
+  gives(15628303121342824167u, [](Digest& digest) {
+    for (const uint32_t width : {2, 4, 8, 16, 32})
+      for (const double ratio : {0.03, 0.3}) add_codec(digest, *Tiled::top_k({ratio}, 2048, width));
+    for (const uint32_t block : {32, 256}) add_codec(digest, *Tiled::int2(block));
   });
 }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import importlib
 import itertools
 import multiprocessing
 import sys
@@ -10,6 +11,8 @@ from collections.abc import Callable, Collection
 from datetime import datetime
 from functools import partial
 from typing import Any, NamedTuple
+
+from pycoll.environment.job_key import is_secure
 
 from .driver import TRANSPORTS, adopt_orphans, inject, refusal
 from .injection import Injection
@@ -39,6 +42,9 @@ FAMILIES["network"] = Family(NETWORK_KINDS, network.NetworkInjection.draw, netwo
 def main() -> int:
     args = parse()
     verdicts = []
+    if is_secure():  # Else each of a thousand forks would import cryptography.
+        importlib.import_module("pycoll.control.secure_connection")
+        importlib.import_module("pycoll.security.rank_guard")
     for transport in args.transport:
         if why := refusal(transport):
             print(f"faults: --transport {transport} is skipped: {why}", file=sys.stderr)

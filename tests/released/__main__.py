@@ -77,6 +77,20 @@ def write_by_ranks(comm: pycoll.Communicator, folder: Path, scratch: Path) -> No
     snapshot.save(len(BEFORE))
     snapshot.close()
     training.optimizer.close()
+    write_encrypted(comm, folder / "encrypted")
+
+
+def write_encrypted(comm: pycoll.Communicator, folder: Path) -> None:
+    """A snapshot, and each rank's file of a federation, encrypted and plain."""
+    folder.mkdir(exist_ok=True)
+    model = torch.nn.ParameterList([torch.from_numpy(numbers(64, comm.rank))])
+    snapshot = workloads.encrypted_snapshot(model, comm, folder)
+    snapshot.save(len(BEFORE))
+    snapshot.close()
+    federation = workloads.federation(comm)
+    federation.run(len(BEFORE))
+    federation.save(folder / f"federation-{comm.rank}", encrypt=workloads.KEY)
+    federation.save(folder / f"federation-{comm.rank}.npz")
 
 
 def write_alone(folder: Path) -> None:

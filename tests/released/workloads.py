@@ -33,6 +33,9 @@ CODECS = {
     "topk": TOPK,
     "topk-int8": pycoll.Chain(TOPK, pycoll.Int8()),
     "randomk": pycoll.RandomK(0.05),
+    "int2": pycoll.Int2(),
+    "tiles": pycoll.TileTopK(0.05, tile=128),
+    "tiles-bitmap-int4": pycoll.TileTopK(0.3, tile=128, values="int4"),
 }
 METHOD = federated.Method(sample=federated.Uniform(3), optimizer=federated.FedAdam(lr=0.02))
 #: What a saved configuration may hold.
@@ -83,6 +86,7 @@ OPTIMIZERS = {
     "sharded": Optimizer(pycoll.ShardedOptimizer, {}, torch.optim.Adam),
     "localsgd": Optimizer(pycoll.LocalSGD, {"sync_every": 3}),
     "diloco": Optimizer(pycoll.DiLoCo, {"sync_every": 4, "fragments": 2, "delay": 1, "codec": pycoll.Int4()}),
+    "sparseloco": Optimizer(pycoll.SparseLoCo, {"sync_every": 4, "delay": 2, "codec": "tiles:0.25"}),
     "gossip-optimizer": Optimizer(gossip.GossipOptimizer, {"codec": TOPK, "gamma": 0.3, "overlap": True}),
     "parameter-server": Optimizer(pycoll.PSOptimizer, {"codec": TOPK}, _heavy_ball),
 }
@@ -161,6 +165,13 @@ def batches(comm: pycoll.Communicator) -> pycoll.data.Batches:
 
 def snapshot(training: Training, comm: pycoll.Communicator, folder: Path) -> pycoll.Snapshot:
     return pycoll.Snapshot(training.model, training.optimizer, pycoll.data.Batches(50, 8, comm), folder)
+
+
+KEY = bytes(range(32))  # of the encrypted samples
+
+
+def encrypted_snapshot(model: torch.nn.Module, comm: pycoll.Communicator, folder: Path) -> pycoll.Snapshot:
+    return pycoll.Snapshot(model, directory=folder / "snapshots", comm=comm, encrypt=KEY)
 
 
 def words(line: str) -> list[tuple[str, int]]:

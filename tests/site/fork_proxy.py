@@ -14,7 +14,7 @@ AT_ONCE = "PYCOLL_TEST_IMPORTS_TORCH"  # Scripts will import torch, if not in th
 # Variables that are read while Python starts or a server imports, by how their names begin.
 READ_EARLY = ("PYTHON", "OMP_", "MKL_", "OPENBLAS_", "GLIBC_", "MALLOC_", "LD_PRELOAD", "LANG", "LC_")
 READ_EARLY += ("NPY_", "TORCH_", "PYCOLL_SIMD")
-READ_AGAIN = ("PYTHONPATH", "PYTHONUNBUFFERED", "TORCH_NCCL_", "TORCH_DISTRIBUTED_DEBUG")
+READ_AGAIN = ("PYTHONPATH", "PYTHONUNBUFFERED", "PYTHONFAULTHANDLER", "TORCH_NCCL_", "TORCH_DISTRIBUTED_DEBUG")
 RIGHTS = ("Umask", "Uid", "Gid", "CapEff", "Seccomp", "NoNewPrivs")  # Lines of /proc/self/status.
 NAMESPACES = ("net", "uts", "ipc", "mnt")  # A fork enters these.
 FIXED_NAMESPACES = ("pid", "time", "user", "cgroup")

@@ -9,6 +9,7 @@ or whose subject is how a process starts, are marked `cold`.
 import atexit
 import contextlib
 import ctypes
+import faulthandler
 import fcntl
 import gc
 import importlib
@@ -102,6 +103,8 @@ def take_over(program, fds):
     sys.stdout.reconfigure(line_buffering=os.isatty(1))
     for stream in (sys.stdout, sys.stderr):
         stream.reconfigure(write_through=unbuffered, line_buffering=stream.line_buffering or unbuffered)
+    if os.environ.get("PYTHONFAULTHANDLER"):
+        faulthandler.enable()
     # Each process draws its own seeds, and ranks that forget to agree on their weights are to differ.
     sys.modules["numpy"].random.seed()
     if "torch" in sys.modules:

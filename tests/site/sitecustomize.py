@@ -18,6 +18,7 @@ SERVER_OF = {"numpy": "pycoll", "pycoll": "pycoll", "torch": "torch", "sklearn":
 LARGE = {
     *("numpy", "pycoll", "pycoll.cli", "matplotlib.pyplot"),
     *("torch", "torch._dynamo", "sklearn", "sklearn.datasets", "lightning", "accelerate"),
+    *("transformers", "transformers.trainer", "peft"),
 }
 
 

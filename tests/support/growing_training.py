@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -18,6 +19,7 @@ from pycoll import gossip  # noqa: E402
 from pycoll.bootstrap.group import make_group  # noqa: E402
 from pycoll.bootstrap.rendezvous import AloneRendezvous  # noqa: E402
 from pycoll.elastic.handover import background_copy, handover, step_log  # noqa: E402, F401 - imported once, before ranks are forked
+from pycoll.environment.job_key import is_secure, job_key  # noqa: E402
 from pycoll.environment.settings import Settings  # noqa: E402
 
 importlib.import_module("torch._dynamo")  # a process's first optimizer does, for seconds: once for all ranks
@@ -26,6 +28,7 @@ importlib.import_module("torch._dynamo")  # a process's first optimizer does, fo
 def outside(addresses: Sequence[str], transport: str) -> pycoll.Communicator:
     """What pycoll.init(wait=False) gives where PYCOLL_JOIN has these addresses."""
     settings = Settings(20, transport=OVER or transport, heartbeat=patience(OVER or transport), join=tuple(addresses))
+    settings = replace(settings, key=job_key()) if is_secure() else settings
     comm = pycoll.Communicator(make_group(AloneRendezvous(), settings))
     comm._lineage.outside = True
     return comm
@@ -83,7 +86,7 @@ class Program:
         """Of what all ranks have in common."""
         if hasattr(self.optimizer, "average"):
             self.optimizer.average()
-        elif isinstance(self.optimizer, pycoll.DiLoCo):
+        elif isinstance(self.optimizer, (pycoll.DiLoCo, pycoll.SparseLoCo)):
             self.optimizer.synchronize()
         total = sum(p.detach().double().sum().item() for p in self.model.parameters())
         return f"{total!r} {self.schedule.last_epoch} {self.batches.state_dict()} {self.comm.members}"
@@ -95,6 +98,7 @@ KINDS: list[tuple[Any, dict[str, Any]]] = [
     (pycoll.ShardedOptimizer, {}),
     (pycoll.DiLoCo, {"sync_every": 4}),
     (gossip.GossipOptimizer, {}),
+    (pycoll.SparseLoCo, {"sync_every": 4, "delay": 2}),
 ]
 
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -184,3 +185,38 @@ def large() -> None:
             for dtype in TELLING:
                 run(Job(kind, algo, dtype, "sum", count, in_place=done % 2 == 0, torch=done % 3 == 0))
                 done += 1
+
+
+def sent_in(call: Callable[[], object]) -> int:
+    before = comm.stats()["wire_bytes"]
+    call()
+    return comm.stats()["wire_bytes"] - before
+
+
+@case
+def bytes_are_the_senders() -> None:
+    """Whoever has data that others need counts them, whether they are pushed, or read in its memory."""
+    peers, headers = SIZE - 1, 256 * SIZE
+    for kind in KINDS:
+        jobs = [(None, 1), (None, 40_001), *((algo, 3001) for algo in algorithms(kind))]
+        for algo, count in jobs:
+            job, is_root = Job(kind, algo, TELLING[0], "sum", count), count % SIZE == RANK
+            sent, chunk = sent_in(partial(run, job)), 4 * count * bool(peers)
+            gives = {"broadcast": is_root, "scatter": is_root, "reduce": not is_root, "gather": not is_root}
+            copies = gives.get(kind, True) * (1 if kind in ("reduce", "gather") else peers)
+            if kind != "allreduce" and not ON_DEVICE and comm.transport == "shm" and algo in (None, "direct"):
+                assert sent == copies * chunk, (job, sent)
+            elif copies:
+                assert sent >= chunk * (peers if kind in ("scatter", "reduce_scatter", "alltoall") else 1), (job, sent)
+            elif kind == "gather" or (SIZE == 2 and not (ON_DEVICE and kind == "reduce")):  # It passes nothing on.
+                assert sent <= headers, (job, sent)
+    if peers:
+        x = as_array(np.zeros(3001, np.float32), job)
+        sent = sent_in(lambda: comm.send(x, 1) if RANK == 0 else RANK == 1 and comm.recv(x, 0))
+        assert 4 * 3001 <= sent <= 4 * 3001 + headers if RANK == 0 else sent == 0, sent
+    if comm.transport == "shm" and not ON_DEVICE:
+        x = comm.empty(6000 * SIZE, np.float32)  # Peers read it where it is.
+        x[:] = 0
+        assert sent_in(lambda: comm.broadcast(x, algo="direct")) == (RANK == 0) * peers * x.nbytes
+        assert sent_in(lambda: comm.reduce(x, algo="direct")) == (RANK > 0) * x.nbytes
+        assert sent_in(lambda: comm.allreduce(x, algo="direct")) == 2 * peers * x.nbytes // SIZE

@@ -33,6 +33,8 @@ CODECS = {
     "topk int8": Chain(TopK(0.05), Int8()),
     "topk int4": TopK(k=9, values="int4"),
     "topk all": TopK(1.0),
+    "int2": pycoll.Int2(),
+    "tiles": pycoll.TileTopK(0.05),
     "randomk": RandomK(0.05, seed=7),
     "shared 16": SharedScale(),
     "shared 8": SharedScale(bits=8),

@@ -149,11 +149,13 @@ def several_backends():
 
 @case
 def fully_sharded():
-    def run(device):
+    def run(device, compresses):
         torch.manual_seed(3)
         model = nn.Sequential(nn.Linear(WIDTH, 64), nn.Tanh(), nn.Linear(64, 2)).to(device)
         for part in (model[0], model[2], model):
             fully_shard(part, mesh=dist.device_mesh.DeviceMesh.from_group(dist.group.WORLD, device))
+        if compresses:
+            pycoll.torch.compress_fsdp(model)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=False)
         for step in range(3):
             x = torch.randn(8, WIDTH, generator=torch.Generator().manual_seed(100 * step + RANK))
@@ -162,5 +164,6 @@ def fully_sharded():
             optimizer.step()
         return [p.full_tensor().detach().cpu() for p in model.parameters()]
 
-    for x, y in zip(run("cpu"), run("cuda"), strict=True):
-        torch.testing.assert_close(x, y)
+    for compresses in (False, True)[: 1 if cuda_stand_in.has_gpu() else 2]:  # A GPU's own sums may get other codes.
+        for x, y in zip(run("cpu", compresses), run("cuda", compresses), strict=True):
+            torch.testing.assert_close(x, y)

@@ -90,6 +90,7 @@ def sharded():
     for options in ({}, {"make": torch.optim.Adam}):
         same_as_on_the_cpu(ShardedOptimizer, **options)
     same_as_on_the_cpu(lambda *given: ShardedOptimizer(*given, shard_gradients=True, split="parameters"))
+    same_as_on_the_cpu(lambda *given: ShardedOptimizer(*given, codec="int4", weight_codec="int8"))
 
 
 @case

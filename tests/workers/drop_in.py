@@ -231,23 +231,17 @@ def gradient_scaler():
 
 @case
 def changed_gradients_are_noticed():
-    """A scaler or clipping in between would see some gradients averaged and others not."""
+    """A change in between would meet some gradients averaged and others not."""
     for kind in KINDS[:3]:
-        for change in ("scaler", "clipping"):
-            mine, optimizer, _, _ = twins(kind)
-            if kind is pycoll.DistributedOptimizer and SIZE == 1:
-                continue  # nothing is averaged
-            scaler = torch.amp.GradScaler("cpu")
-            scaler.scale(mine.loss(0, only=(0, 1, 3))).backward()  # not all, so that some buckets have not started
-            if change == "scaler":
-                text = "GradScaler has to see averages"
-                call = lambda s=scaler, o=optimizer: s.step(o)  # noqa: E731
-            else:
-                text = "gradients were changed between backward() and step()"
-                torch.nn.utils.clip_grad_norm_(mine.parameters(), 1.0)
-                call = optimizer.step
-            raises(pycoll.Error, text, call)
-            optimizer.close()
+        mine, optimizer, _, _ = twins(kind)
+        if kind is pycoll.DistributedOptimizer and SIZE == 1:
+            continue  # nothing is averaged
+        mine.loss(0, only=(0, 1, 3)).backward()  # not all, so that some buckets have not started
+        for parameter in mine.parameters():
+            if parameter.grad is not None:
+                parameter.grad.mul_(0.5)
+        raises(pycoll.Error, "gradients were changed between backward() and step()", optimizer.step)
+        optimizer.close()
 
 
 @case

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import fcntl
 import itertools
 import os
 import re
@@ -273,7 +274,9 @@ def _batch(tool: str, namespace: str, commands: Sequence[str]) -> None:
 
 def sweep() -> None:
     """Removes hosts whose process is gone: it was killed before it could do so itself."""
-    listed = subprocess.run(["ip", "netns", "list"], capture_output=True, text=True, check=True, timeout=30).stdout
-    for pid in re.findall(r"^pc(\d+)h-switch\b", listed, re.MULTILINE):
-        if not Path(f"/proc/{pid}").exists():
-            subprocess.run([SCRIPT, "down", f"pc{pid}h"], check=True, timeout=60)
+    with Path(SCRIPT).open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # Two processes that remove the same hosts would both fail.
+        listed = subprocess.run(["ip", "netns", "list"], capture_output=True, text=True, check=True, timeout=30).stdout
+        for pid in re.findall(r"^pc(\d+)h-switch\b", listed, re.MULTILINE):
+            if not Path(f"/proc/{pid}").exists():
+                subprocess.run([SCRIPT, "down", f"pc{pid}h"], check=True, timeout=60)

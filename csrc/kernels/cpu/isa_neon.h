@@ -49,6 +49,12 @@ struct Neon {
     const uint32x4_t places = {1, 2, 4, 8};
     return vaddvq_u32(vandq_u32(vcltzq_s32(as<int32x4_t>(v)), places));
   }
+  template <class H>
+  static uint32_t signs_of_halves(H a, H b) {
+    const uint16x8_t places = {1, 2, 4, 8, 16, 32, 64, 128};
+    const uint16x8_t low = vandq_u16(as<uint16x8_t>(a), places), high = vandq_u16(as<uint16x8_t>(b), places);
+    return vaddvq_u16(vorrq_u16(low, vshlq_n_u16(high, 8)));
+  }
   template <class Wide>
   static Wide multiply_low(Wide a, Wide b) {
     return as<Wide>(vmull_u32(vmovn_u64(as<uint64x2_t>(a)), vmovn_u64(as<uint64x2_t>(b))));

@@ -56,6 +56,15 @@ struct Scalar {
   static uint32_t signs(U v) {
     return (v[0] >> 31) | (v[1] >> 31 << 1) | (v[2] >> 31 << 2) | (v[3] >> 31 << 3);
   }
+  // The same of two vectors of 16-bit lanes, each of which is all ones or 0.
+  template <class H>
+  static uint32_t signs_of_halves(H a, H b) {
+    const auto bits = [](H v) {
+      const auto bytes = as<uint64_t>(__builtin_convertvector(v, Vector<int8_t, 8>));
+      return uint32_t((bytes & 0x0101010101010101u) * 0x0102040810204080u >> 56);
+    };
+    return bits(a) | bits(b) << 8;
+  }
   // Products of the low halves of lanes of 64 bits.
   template <class Wide>
   static Wide multiply_low(Wide a, Wide b) {

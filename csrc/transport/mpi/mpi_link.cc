@@ -73,7 +73,9 @@ void MpiLink::introduce(int rank, ProcessId process) {
     Other& other = others_[size_t(rank)];
     if (rank == rank_ || other.introduced) return;
     other.introduced = true;
-    other.process = Process(process);
+    constexpr int kMostPidfds = 16;  // so that a rank's descriptors do not grow with its node
+    const bool has_pidfd = process.pid && pidfds_++ < kMostPidfds;
+    other.process = Process(process, has_pidfd ? Process::Watch::by_pidfd : Process::Watch::by_proc);
     other.remote = process.pid == 0;
     if (!other.remote || listening_) return;
   }

@@ -83,6 +83,7 @@ class MpiLink final : public Link {
   double lived_ = 0;  // seconds, without those in which this process was stopped
   bool silent_ = false, ended_ = false;
   std::string obstacle_;
+  int pidfds_ = 0;  // that were asked for
   std::atomic<bool> listening_{false}, stopping_{false};
 };
 

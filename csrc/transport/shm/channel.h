@@ -2,6 +2,7 @@
 #pragma once
 #include <algorithm>
 #include <atomic>
+#include <bit>
 #include <cstring>
 #include <optional>
 #include <utility>
@@ -23,14 +24,16 @@ class Channel {
   // What a channel with a ring of so many bytes takes. Each counter has two lines, since processors fetch pairs.
   static constexpr size_t bytes_of(size_t ring) { return kCounters + ring; }
 
-  // `at` is zeroed and aligned to a page; `ring` is a power of two, at least a page.
-  Channel(std::byte* at, size_t ring)
+  // `at` is zeroed and aligned to two lines; `ring` is a power of two, and lies so many bytes behind it.
+  Channel(std::byte* at, size_t ring, size_t counters = kCounters)
       : filled_(reinterpret_cast<std::atomic<uint64_t>*>(at)),
         restarted_(filled_ + 1),
         withdrawn_(filled_ + 2),
+        moved_(filled_ + 3),
+        stalled_(filled_ + 4),
         emptied_(reinterpret_cast<std::atomic<uint64_t>*>(at + 2 * kLine)),
         taken_(emptied_ + 1),
-        ring_(at + kCounters),
+        ring_(at + counters),
         bytes_(ring) {}
 
   // ---- The sender's
@@ -70,6 +73,26 @@ class Channel {
     place_ += bytes;
     return bytes;
   }
+  size_t ring_bytes() const { return bytes_; }
+  // Whether the receiver has read all that was written.
+  bool is_empty() const {
+    return emptied_->load(std::memory_order_acquire) == place_ || restarted_->load(std::memory_order_relaxed) == place_;
+  }
+  // An empty channel goes on in another ring, which lies behind its counters in the same segment. The receiver learns
+  // of it with the next bytes.
+  void move_to(Bytes ring) {
+    ring_ = ring.data();
+    bytes_ = ring.size();
+    moved_->store(uint64_t(ring_ - counters()) | uint64_t(std::countr_zero(bytes_)), std::memory_order_relaxed);
+    restart();
+  }
+  // Shows whether the sender waits for the receiver. True if that is news.
+  bool show_stalled(bool stalled) {
+    if (stalled_->load(std::memory_order_relaxed) == stalled) return false;
+    stalled_->store(stalled, std::memory_order_relaxed);
+    std::atomic_thread_fence(std::memory_order_seq_cst);
+    return true;
+  }
   // False if there is nothing new.
   bool publish() {
     if (std::exchange(published_, place_) == place_) return false;
@@ -102,6 +125,11 @@ class Channel {
     return bytes;
   }
   void give_back() { emptied_->store(place_, std::memory_order_release); }
+  // To be asked after give_back(): either this is true, or the sender sees the room after show_stalled().
+  bool is_stalled() const {
+    std::atomic_thread_fence(std::memory_order_seq_cst);
+    return stalled_->load(std::memory_order_relaxed);
+  }
 
   // Of both, behind a message: the next one begins on a line of its own.
   void end_message() { place_ = (place_ + kLine - 1) / kLine * kLine; }
@@ -115,6 +143,7 @@ class Channel {
 
   // A short message shares a line with its length.
   static size_t offset_of(uint64_t bytes) { return bytes <= kLine - sizeof bytes ? sizeof bytes : kLine; }
+  std::byte* counters() const { return reinterpret_cast<std::byte*>(filled_); }
   std::byte* here() const { return ring_ + (place_ & (bytes_ - 1)); }
   size_t piece_of(size_t rest, uint64_t end) const {
     return std::min({rest, kPiece, size_t(end - place_), size_t(ring_ + bytes_ - here())});
@@ -128,6 +157,11 @@ class Channel {
     if (place_ < seen_) return true;
     seen_ = filled_->load(std::memory_order_acquire);
     place_ = std::max(place_, restarted_->load(std::memory_order_relaxed));
+    // The sender cannot move again while there are bytes to read.
+    if (const uint64_t moved = moved_->load(std::memory_order_relaxed)) {
+      ring_ = counters() + moved / kLine * kLine;
+      bytes_ = size_t(1) << moved % kLine;
+    }
     // A header and what follows it come side by side, where else each would be asked for when the last has come.
     for (uint64_t at = place_; at < std::min(seen_, place_ + kFetched * kLine); at += kLine)
       __builtin_prefetch(ring_ + (at & (bytes_ - 1)));
@@ -135,7 +169,7 @@ class Channel {
   }
 
   // `filled_`, `restarted_` and `emptied_` count bytes since the start, always whole lines.
-  std::atomic<uint64_t>*filled_, *restarted_, *withdrawn_, *emptied_, *taken_;
+  std::atomic<uint64_t>*filled_, *restarted_, *withdrawn_, *moved_, *stalled_, *emptied_, *taken_;
   std::byte* ring_;
   size_t bytes_;
   uint64_t place_ = 0, seen_ = 0;  // this end's count of bytes, and the other's

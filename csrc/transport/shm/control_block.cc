@@ -15,6 +15,12 @@ namespace {
 
 // Between two looks around during a long wait. A death on the node is raised within a few of these.
 constexpr double kLook = 0.02, kLookForLosses = 0.004;  // the latter where survivors go on, who wait for it
+// With more ranks to a core than this, a yield lets all of them look in turn. They sleep at once, and for so many
+// seconds for each of them: then their looks together take a few percent of the core.
+constexpr int kMostYielding = 8;
+constexpr double kLookOfSharer = 0.002, kLongestLook = 0.4;
+constexpr int kWoken = 4;  // by each rank in notify_below()
+constexpr size_t kCountedCores = 2048;
 constexpr int kYields = 1000;
 // Where many yields take so many seconds, another program gets the core in them; a rank that is woken gets it back
 // sooner. Each slow yield adds to a score, each quick one takes 1 from it, and at the limit the rank sleeps for a while
@@ -23,7 +29,8 @@ constexpr double kSlowYield = 0.001, kSleeps = 0.1;
 constexpr int kSlowScore = 3, kScoreLimit = 15;
 constexpr const char* kStopped = "is stopped (SIGSTOP)";
 
-// What lies where: the first failure, then of each rank its status and its two sleepers.
+// What lies where: the first failure, then of each rank its status and its two sleepers. Of many ranks there follow
+// the counts of the cores and the table of processes.
 PeerStatus* status_at(std::byte* at) {
   return reinterpret_cast<PeerStatus*>(at + sizeof(FirstFailure));
 }
@@ -34,15 +41,22 @@ shm::Sleeper* sleepers_at(std::byte* at, size_t size) {
 }  // namespace
 
 size_t ControlBlock::bytes(int size) {
-  return sizeof(FirstFailure) + size_t(size) * (sizeof(PeerStatus) + 2 * sizeof(shm::Sleeper));
+  const size_t of_many = size > shm::kFewRanks ? kCountedCores * sizeof(int32_t) + shm::ProcessTable::bytes(size) : 0;
+  return sizeof(FirstFailure) + size_t(size) * (sizeof(PeerStatus) + 2 * sizeof(shm::Sleeper)) + of_many;
 }
 
 ControlBlock::ControlBlock(std::byte* at, int rank, std::vector<Member> members, int cores)
     : Peers(rank, std::move(members), status_at(at) + rank, reinterpret_cast<FirstFailure*>(at)),
       crowded_(size() > cores),
+      sharers_(size() > shm::kFewRanks && size() > kMostYielding * cores ? size() / std::max(cores, 1) : 0),
       status_(status_at(at)),
       waiting_(sleepers_at(at, size_t(size()))),
-      engine_(waiting_ + size()) {
+      engine_(waiting_ + size()),
+      on_core_(reinterpret_cast<std::atomic<int32_t>*>(engine_ + size())) {
+  if (size() > shm::kFewRanks) {
+    table_ = std::make_unique<shm::ProcessTable>(reinterpret_cast<std::byte*>(on_core_ + kCountedCores), *this);
+    return;
+  }
   for (int peer = 0; peer < size(); ++peer)
     processes_.push_back(peer != rank && member(peer).process.pid ? Process(member(peer).process) : Process());
 }
@@ -54,14 +68,28 @@ ControlBlock::~ControlBlock() {
 void ControlBlock::leave() {
   if (getpid() != pid_) return;  // a fork of the rank is not the rank
   if (status_[rank()].left.exchange(1)) return;
+  if (table_) table_->note_news();
+  // Many ranks see it at their next look: as they leave one by one, each would wake all the rest.
+  if (!table_) notify_others();
+}
+
+void ControlBlock::announce(const Failure& failure) {
+  if (record(failure)) notify_others();
+}
+
+void ControlBlock::notify_others() {
   for (int peer = 0; peer < size(); ++peer)
     if (peer != rank()) notify_of_message(peer);
 }
 
-void ControlBlock::announce(const Failure& failure) {
-  if (!record(failure)) return;
-  for (int peer = 0; peer < size(); ++peer)
-    if (peer != rank()) notify_of_message(peer);
+// A rank whose parent in this tree has died or is stopped sees what was stored at its next look.
+void ControlBlock::notify_below(int root) {
+  const int first = (rank() - root + size()) % size() * kWoken + 1;
+  for (int child = first; child < std::min(first + kWoken, size()); ++child) notify((root + child) % size());
+}
+
+void ControlBlock::fence_before_sleep() const {
+  table_ ? light_fence(false) : heavy_fence();
 }
 
 void ControlBlock::wake(shm::Sleeper& sleeper) {
@@ -78,7 +106,7 @@ void ControlBlock::doze(const std::function<bool()>& ready, double seconds) {
   shm::Sleeper& own = waiting_[rank()];
   own.sleeping.store(1, std::memory_order_relaxed);
   const uint32_t notified = own.notified.load(std::memory_order_acquire);
-  heavy_fence();
+  fence_before_sleep();
   if (!ready()) sleep(own, notified, seconds);
   own.sleeping.store(0, std::memory_order_relaxed);
 }
@@ -86,7 +114,7 @@ void ControlBlock::doze(const std::function<bool()>& ready, double seconds) {
 void ControlBlock::prepare() {
   engine_[rank()].sleeping.store(1, std::memory_order_relaxed);
   prepared_ = engine_[rank()].notified.load(std::memory_order_acquire);
-  heavy_fence();
+  fence_before_sleep();
 }
 
 bool ControlBlock::wait(double seconds) {
@@ -100,8 +128,17 @@ void ControlBlock::notify() {
   if (engine_[rank()].sleeping.load(std::memory_order_relaxed)) wake(engine_[rank()]);
 }
 
+void ControlBlock::move_to(int32_t core) {
+  if (table_ && !crowded_) {
+    if (core_) on_core_[size_t(core_) % kCountedCores].fetch_sub(1, std::memory_order_relaxed);
+    if (core) on_core_[size_t(core) % kCountedCores].fetch_add(1, std::memory_order_relaxed);
+  }
+  waiting_[rank()].core.store(core_ = core, std::memory_order_relaxed);
+}
+
 bool ControlBlock::shares_core() const {
   if (crowded_) return true;
+  if (table_) return on_core_[size_t(core_) % kCountedCores].load(std::memory_order_relaxed) > 1;
   for (int peer = 0; peer < size(); ++peer)
     if (peer != rank() && waiting_[peer].core.load(std::memory_order_relaxed) == core_) return true;
   return false;
@@ -124,9 +161,11 @@ bool ControlBlock::yield_until(const std::function<bool()>& ready, double second
 void ControlBlock::wait_long(const std::function<bool()>& ready, const std::function<std::vector<int>()>& awaited,
                              Deadline deadline, bool shares) {
   const double look = patience_.load(std::memory_order_relaxed) < 0 ? kLook : kLookForLosses;
-  if (shares && !in_background() && yield_until(ready, look)) return;
-  while (!ready()) {
-    doze(ready, std::min(look, deadline.left()));
+  if (shares && !sharers_ && !in_background() && yield_until(ready, look)) return;
+  const double seldom = std::clamp(sharers_ * kLookOfSharer, look, kLongestLook);
+  // Ranks that began to wait together look one after the other, and the first to find a death wakes all.
+  for (double rest = look + (seldom - look) * rank() / size(); !ready(); rest = seldom) {
+    doze(ready, std::min(rest, deadline.left()));
     if (ready()) return;
     check(awaited(), ready);
     poll_interrupt();
@@ -140,14 +179,25 @@ bool ControlBlock::holds_up(int rank, const std::vector<int>& awaited) const {
   return in_collective_ && int32_t(operation_ - status_[rank].completed.load(std::memory_order_acquire)) > 0;
 }
 
+bool ControlBlock::may_have_lost() {
+  if (!table_) return true;
+  table_->sweep();
+  return table_->has_news();
+}
+
+bool ControlBlock::is_past_patience(int rank) {
+  const double patience = patience_.load(std::memory_order_relaxed);
+  if (patience < 0) return false;
+  return table_ ? table_->seconds_stopped(rank) >= patience : processes_[size_t(rank)].stopped_for(patience);
+}
+
 void ControlBlock::check(const std::vector<int>& awaited, const std::function<bool()>& ready) {
   if (is_any(awaited)) return check_any(ready);
-  const double patience = patience_.load(std::memory_order_relaxed);
+  if (!may_have_lost()) return Peers::check(awaited, ready);
   for (int peer = 0; peer < size(); ++peer) {
     if (peer == rank()) continue;
-    Process& process = processes_[size_t(peer)];
-    const char* how = has_left(peer) ? kLeft : process.end();
-    if (!how && patience >= 0 && holds_up(peer, awaited) && process.stopped_for(patience)) how = kStopped;
+    const char* how = has_left(peer) ? kLeft : end_of_process(peer);
+    if (!how && (!table_ || table_->stopped(peer)) && holds_up(peer, awaited) && is_past_patience(peer)) how = kStopped;
     if (how && holds_up(peer, awaited) && !ready()) {
       if (const auto known = failure()) known->raise();
       fail(end_of(peer, how));
@@ -157,12 +207,11 @@ void ControlBlock::check(const std::vector<int>& awaited, const std::function<bo
 }
 
 void ControlBlock::check_deaths(const std::function<bool()>& ready) {
-  const double patience = patience_.load(std::memory_order_relaxed);
+  if (!may_have_lost()) return Peers::check({}, ready);
   for (int peer = 0; peer < size(); ++peer) {
     if (peer == rank() || has_left(peer)) continue;
-    Process& process = processes_[size_t(peer)];
-    const char* how = process.end();
-    if (!how && patience >= 0 && process.stopped_for(patience)) how = kStopped;
+    const char* how = end_of_process(peer);
+    if (!how && is_past_patience(peer)) how = kStopped;
     if (!how || has_left(peer) || ready()) continue;  // it may have left just before its process ended
     if (const auto known = failure()) known->raise();
     fail(end_of(peer, how));
@@ -170,11 +219,29 @@ void ControlBlock::check_deaths(const std::function<bool()>& ready) {
   Peers::check({}, ready);
 }
 
+bool ControlBlock::is_gone(int rank) {
+  if (table_) table_->inspect(rank);
+  return has_left(rank) || end_of_process(rank);
+}
+
+bool ControlBlock::stopped(int rank) const {
+  if (!table_) return processes_[size_t(rank)].stopped();
+  table_->refresh(rank);
+  return table_->stopped(rank);
+}
+
+double ControlBlock::silence(int rank) {
+  if (table_) table_->sweep();
+  return std::max(0.0, table_ ? table_->seconds_stopped(rank) : processes_[size_t(rank)].seconds_stopped());
+}
+
 Life ControlBlock::life(int rank) {
-  if (is_gone(rank)) return Life::gone;
-  if (!stopped(rank)) return Life::alive;
+  if (table_) table_->sweep();
+  if (has_left(rank) || end_of_process(rank)) return Life::gone;
+  if (!(table_ ? table_->stopped(rank) : stopped(rank))) return Life::alive;
   const double patience = patience_.load(std::memory_order_relaxed);
-  return patience >= 0 && processes_[size_t(rank)].seconds_stopped() >= patience ? Life::silent : Life::stopped;
+  const double seconds = table_ ? table_->seconds_stopped(rank) : processes_[size_t(rank)].seconds_stopped();
+  return patience >= 0 && seconds >= patience ? Life::silent : Life::stopped;
 }
 
 void ControlBlock::check_any(const std::function<bool()>& ready) {

@@ -4,6 +4,7 @@
 #include <sched.h>
 #include <unistd.h>
 
+#include <memory>
 #include <vector>
 
 #include "core/asymmetric_fence.h"
@@ -12,6 +13,7 @@
 #include "core/interrupt.h"
 #include "transport/peers.h"
 #include "transport/process.h"
+#include "transport/shm/process_table.h"
 #include "transport/wakeup.h"
 
 namespace pycoll {
@@ -19,6 +21,9 @@ namespace pycoll {
 namespace shm {
 
 inline constexpr size_t kLine = 64;
+// Up to so many ranks of a node each deals with every other one, which is quickest. More are "many": they share out
+// that work, so that the node's memory, descriptors and time grow only as its ranks do.
+inline constexpr int kFewRanks = 16;
 
 // A futex that its owner sleeps on.
 struct alignas(kLine) Sleeper {
@@ -57,18 +62,20 @@ class ControlBlock final : public Peers, public Wakeup {
   void check_deaths(const std::function<bool()>& ready) override;
   [[noreturn]] void expire(const std::vector<int>& awaited) override;
   void set_patience(const Patience& patience) override { patience_.store(patience.stopped, std::memory_order_relaxed); }
-  double silence(int rank) override { return std::max(0.0, processes_[size_t(rank)].seconds_stopped()); }
-  bool stopped(int rank) const override { return processes_[size_t(rank)].stopped(); }
+  double silence(int rank) override;
+  bool stopped(int rank) const override;
   Life life(int rank) override;
-  bool is_gone(int rank) { return has_left(rank) || processes_[size_t(rank)].end(); }
+  // By a look at its process now.
+  bool is_gone(int rank);
 
   void prepare() override;
   bool wait(double seconds) override;
   void notify() override;
 
-  // Whether heavy fences reach this process, and what all found: true if they reach all members.
+  // Whether heavy fences reach this process, and what all found: true if they reach all members. Many ranks do without
+  // them, since each one interrupts all cores.
   bool reached() const { return reached_; }
-  void set_all_reached(bool all) { all_reached_ = all; }
+  void set_all_reached(bool all) { all_reached_ = all && !table_; }
 
   // Wakes the peer if it sleeps in an operation. To be called after what it waits for was stored.
   void notify(int peer) {
@@ -86,11 +93,13 @@ class ControlBlock final : public Peers, public Wakeup {
     for (int peer = 0; peer < size(); ++peer)
       if (peer != rank() && waiting_[peer].sleeping.load(std::memory_order_relaxed)) wake(waiting_[peer]);
   }
+  // The same among many, where every rank calls it once it has seen what `root` has stored: each wakes a few others.
+  void notify_below(int root);
 
   // Waits until ready() is true. `awaited` gives the ranks that are waited for (called only when the wait is long).
   // Raises the group's failure, PeerFailed, Timeout or Interrupted.
   template <class Ready, class Awaited>
-  void wait_for(Ready&& ready, Awaited&& awaited, Deadline deadline) {
+  [[gnu::always_inline]] void wait_for(Ready&& ready, Awaited&& awaited, Deadline deadline) {
     show_core();
     if (spin(ready, kFirstLooks)) return;
     // A rank that has a core to itself keeps it: what else runs there would have it for a whole slice of time.
@@ -120,8 +129,10 @@ class ControlBlock final : public Peers, public Wakeup {
   // Stored only when it changes, since peers read this line whenever they have something for this rank.
   void show_core() {
     const int32_t core = sched_getcpu() + 1;
-    if (core != core_) waiting_[rank()].core.store(core_ = core, std::memory_order_relaxed);
+    if (core != core_) move_to(core);
   }
+  void move_to(int32_t core);
+  void fence_before_sleep() const;
   bool shares_core() const;
   bool yield_until(const std::function<bool()>& ready, double seconds);
   static void wake(shm::Sleeper& sleeper);
@@ -129,6 +140,11 @@ class ControlBlock final : public Peers, public Wakeup {
   void wait_long(const std::function<bool()>& ready, const std::function<std::vector<int>()>& awaited,
                  Deadline deadline, bool shares);
   void doze(const std::function<bool()>& ready, double seconds);
+  // False if it is known without a look at each peer that none has left, ended or been stopped.
+  bool may_have_lost();
+  const char* end_of_process(int rank) { return table_ ? table_->end(rank) : processes_[size_t(rank)].end(); }
+  bool is_past_patience(int rank);
+  void notify_others();
   void check_any(const std::function<bool()>& ready);
   bool has_left(int rank) const override { return status_[rank].left.load(std::memory_order_acquire); }
   bool holds_up(int rank, const std::vector<int>& awaited) const;
@@ -137,14 +153,17 @@ class ControlBlock final : public Peers, public Wakeup {
   const bool reached_ = reached_by_heavy_fences();
   bool all_reached_ = false;
   const bool crowded_;  // more ranks than cores
+  const int sharers_;   // of a core, where many ranks are so crowded that waiting ones must keep off it; else 0
   int32_t core_ = 0;
   int yield_score_ = 0;
   double sleeps_until_ = 0;           // in place of yielding
   std::atomic<double> patience_{-1};  // with who is stopped, in seconds; below 0: until the deadline
   PeerStatus* const status_;
   shm::Sleeper *const waiting_, *const engine_;
-  uint32_t prepared_ = 0;  // notifications of the engine's thread at prepare()
-  std::vector<Process> processes_;
+  uint32_t prepared_ = 0;                     // notifications of the engine's thread at prepare()
+  std::atomic<int32_t>* const on_core_;       // of many ranks: how many last began to wait on each core
+  std::vector<Process> processes_;            // of few ranks
+  std::unique_ptr<shm::ProcessTable> table_;  // of many
 };
 
 }  // namespace pycoll

@@ -67,7 +67,7 @@ bool ShmTransport::offers(ConstBytes array, bool exchanged) const {
 
 // A sender that has a core, and nothing to receive, shares the work if the message goes through the ring.
 bool ShmTransport::take_offer(Queue& queue, Bytes to, uint64_t from) {
-  const auto has_offer = [this](size_t index) { return transfers_[queues_[index].tickets.front()].offered; };
+  const auto has_offer = [this](const Queue* active) { return transfers_[active->tickets.front()].offered; };
   const bool wanted =
       crowded_ || (chosen_ & shm::kSingleCopy) || std::any_of(active_.begin(), active_.end(), has_offer);
   const bool taken =
@@ -95,11 +95,13 @@ void ShmTransport::read(int peer, Bytes to, uint64_t from) {
                               " bytes of rank ", control_.world_rank(peer), "'s memory: ", std::strerror(reason)));
 }
 
-// Once all have met, so that every peer's word is there to be read.
+// Once all have met, so that every peer's word is there to be read. Of many, each tries the next: whoever may read
+// a process may read those that it may, so around the ring all may read all.
 void ShmTransport::probe_reading() {
   probed_ = true;
   reads_private_ = true;
-  for (int peer = 0; peer < size() && reads_private_; ++peer) {
+  for (int hop = 1; hop <= (many_ ? 1 : size()) && reads_private_; ++hop) {
+    const int peer = (rank() + hop) % size();
     uint64_t value = 0;
     const uint64_t address = probe_flags_[peer].memory.load(std::memory_order_acquire);
     reads_private_ =
@@ -110,8 +112,8 @@ void ShmTransport::probe_reading() {
 // What each rank has found it can do is done where all can.
 void ShmTransport::learn_abilities(Arrivals arrivals) {
   if (!probed_) probe_reading();
-  uint8_t all_can = 0xff;
-  for (int peer = 0; peer < size(); ++peer) all_can &= arrivals[peer].can;
+  uint8_t all_can = many_ ? tree_.summary().can : 0xff;
+  for (int peer = 0; peer < size() && !many_; ++peer) all_can &= arrivals[peer].can;
   all_read_private_ = all_can & shm::kReadsPrivate;
   control_.set_all_reached(all_can & shm::kIsReached);
 }

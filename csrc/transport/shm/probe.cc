@@ -1,4 +1,4 @@
-// The probe of ShmTransport: rank 0 with each of the others, then with the farthest.
+// The probe of ShmTransport: rank 0 with some of the others in turn, then with the farthest.
 #include "transport/shm/probe.h"
 
 #include <algorithm>
@@ -61,7 +61,8 @@ void ShmTransport::read_environment() {
 }
 
 void ShmTransport::allow_probe(size_t moved) {
-  if (rank() != 0 || size() == 1 || forced_stores_ >= 0) return;
+  // Many ranks that share cores have no place that could be measured.
+  if (rank() != 0 || size() == 1 || forced_stores_ >= 0 || (many_ && crowded_)) return;
   if (pace_.due(seconds(), moved)) asking_ = true;
 }
 
@@ -77,10 +78,11 @@ void ShmTransport::take_findings(Deadline deadline) {
   const uint32_t count = ++probes_ << kBits;
   if (rank() == 0) {
     chosen.store(count | choices(), std::memory_order_release);
-    control_.notify_all();
+    if (!many_) control_.notify_all();
   } else {
     wait_until([&] { return (chosen.load(std::memory_order_acquire) ^ count) >> kBits == 0; }, 0, deadline);
   }
+  if (many_) control_.notify_below(0);
   chosen_ = uint8_t(chosen.load(std::memory_order_relaxed));
 }
 
@@ -121,21 +123,31 @@ float ShmTransport::flag_ns(int peer, Deadline deadline) {
   return least < kSwitchSeconds ? float(least * 1e9) : 0;
 }
 
-// Rank 0 with each of the others in turn, then, where each has a core of its own, with the farthest.
+// All others, or of many a few that are spread evenly: ranks are bound to cores in order, or to sockets in turn.
+std::vector<int> ShmTransport::probed_peers() const {
+  constexpr int kSampled = 4;
+  std::vector<int> peers;
+  for (int peer = 1; peer < (many_ ? 2 : size()); ++peer) peers.push_back(peer);
+  for (int i = 1; i <= kSampled && many_; ++i) peers.push_back(i * size() / kSampled - 1);
+  return peers;
+}
+
+// Rank 0 with each of those in turn, then, where each has a core of its own, with the farthest.
 void ShmTransport::probe(Deadline deadline) {
   asking_ = false;
   const size_t places = allocate(2 * kProbedBytes);
   Findings found;
   int farthest = 1;
-  for (int peer = 1; peer < size(); ++peer) {
+  const std::vector<int> peers = probed_peers();
+  for (const int peer : peers) {
     if (rank() != 0 && rank() != peer) continue;
     const float ns = flag_ns(rank() == 0 ? peer : 0, deadline);
     if (ns <= found.flag_ns) continue;
     found.flag_ns = ns;
     farthest = peer;
   }
-  for (int peer = 1; peer < size() && !crowded_; ++peer) {
-    if (rank() != 0 && rank() != peer) continue;
+  for (const int peer : peers) {
+    if (crowded_ || (rank() != 0 && rank() != peer)) continue;
     const int other = rank() == 0 ? peer : 0;
     if (rank() == 0) probe_flags_[peer].farthest.store(peer == farthest, std::memory_order_relaxed);
     barrier_with(other, deadline);

@@ -2,6 +2,7 @@
 
 #include <fcntl.h>
 #include <sys/mman.h>
+#include <sys/resource.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -26,6 +27,13 @@ int copy_descriptor(int pid, int fd) {
   return copy;
 }
 
+// The end of a sentence that names the limit, if this process has one.
+std::string limit_to_raise(int resource, const char* name) {
+  rlimit limit;
+  if (getrlimit(resource, &limit) != 0 || limit.rlim_cur == RLIM_INFINITY) return "";
+  return concat("; raise the limit on ", name, ", which is ", limit.rlim_cur, " bytes");
+}
+
 }  // namespace
 
 std::shared_ptr<Segment> Segment::map(int fd, size_t bytes) {
@@ -39,14 +47,15 @@ std::shared_ptr<Segment> Segment::map(int fd, size_t bytes) {
     const uintptr_t begin = (first + kHugePage - 1) / kHugePage * kHugePage,
                     end = begin + (bytes + page - 1) / page * page;
     at = mmap(reinterpret_cast<void*>(begin), bytes, PROT_READ | PROT_WRITE,
-              MAP_FIXED | (fd < 0 ? MAP_PRIVATE | MAP_ANONYMOUS : MAP_SHARED), fd, 0);
+              MAP_FIXED | (fd < 0 ? MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE : MAP_SHARED), fd, 0);
     if (begin > first) munmap(reserved, begin - first);
     if (last > end) munmap(reinterpret_cast<void*>(end), last - end);
   }
   if (at == MAP_FAILED) {
     const int reason = errno;
     if (fd >= 0) close(fd);
-    throw TransportError(concat("shared memory: mapping ", bytes, " bytes failed: ", std::strerror(reason)));
+    throw TransportError(concat("shared memory: mapping ", bytes, " bytes failed: ", std::strerror(reason),
+                                limit_to_raise(RLIMIT_AS, "address space (ulimit -v)")));
   }
   madvise(at, bytes, MADV_HUGEPAGE);  // advice: systems that have none for this kind of memory ignore it
   return std::shared_ptr<Segment>(new Segment(static_cast<std::byte*>(at), bytes, fd));
@@ -58,7 +67,8 @@ std::shared_ptr<Segment> Segment::create(size_t bytes) {
   if (ftruncate(fd, off_t(bytes)) != 0) {
     const int reason = errno;
     close(fd);
-    throw TransportError(concat("shared memory: ", bytes, " bytes cannot be had: ", std::strerror(reason)));
+    throw TransportError(concat("shared memory: ", bytes, " bytes cannot be had: ", std::strerror(reason),
+                                limit_to_raise(RLIMIT_FSIZE, "the size of files (ulimit -f)")));
   }
   return map(fd, bytes);
 }

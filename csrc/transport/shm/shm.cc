@@ -1,6 +1,6 @@
 #include "transport/shm/shm.h"
 
-#include <bit>
+#include <algorithm>
 #include <cstring>
 
 #include "core/prefetch.h"
@@ -21,42 +21,12 @@ constexpr int kShownLooks = 18;
 // they wait for each other in it.
 constexpr double kEvery = 0.05, kLeast = 0.01, kEveryCrowded = 0.25;
 
-constexpr size_t kChannelsMost = size_t(1) << 30;  // of address space, for all channels of a node
-// Survivors' messages all have room: a rank may have ended when another one reads what it had said.
-constexpr size_t kMembershipRing = 256 << 10;
+// Where many ranks share cores, more ranks that sum add no speed, and each has to map a page of every other's buffer.
+constexpr size_t kLeastSummed = 16 << 10;
+
 constexpr size_t kLongStride = 32 << 10;  // bytes of long messages after which a wait begins anew
 // From here on a message does not stay in the caches beside its original, and is written past them.
 constexpr size_t kUncachedBytes = 8 << 20;
-
-size_t ring_of(int size, Traffic traffic) {
-  if (traffic == Traffic::membership) return kMembershipRing;
-  const size_t channels = 2 * size_t(size) * size_t(size);
-  return std::clamp(std::bit_ceil(kChannelsMost / channels), size_t(16 << 10), size_t(256 << 10));
-}
-
-// Of all channels from one rank to another that come before this traffic class.
-size_t bytes_before(int size, int traffic) {
-  size_t bytes = 0;
-  for (int before = 0; before < traffic; ++before) bytes += shm::Channel::bytes_of(ring_of(size, Traffic(before)));
-  return bytes;
-}
-
-constexpr size_t page(size_t bytes) {
-  return (bytes + 4095) / 4096 * 4096;
-}
-
-size_t arrivals_offset(int size) {
-  return page(ControlBlock::bytes(size));
-}
-size_t flags_offset(int size) {
-  return arrivals_offset(size) + 2 * sizeof(Arrival) * size_t(size);
-}
-size_t bounce_offset(int size) {
-  return page(flags_offset(size) + sizeof(shm::ProbeFlags) * size_t(size));
-}
-size_t channels_offset(int size) {
-  return bounce_offset(size) + shm::kBounceStride * size_t(size);
-}
 
 // A rank that has slept finds all there at once, and knows only that `seen` was late. Who has not waited came last.
 int last_of(Arrivals arrivals, int seen, int size) {
@@ -67,46 +37,39 @@ int last_of(Arrivals arrivals, int seen, int size) {
 
 }  // namespace
 
-size_t ShmTransport::segment_bytes(int size) {
-  const size_t pairs = size_t(size) * size_t(size);
-  return channels_offset(size) + pairs * bytes_before(size, kTraffics);
-}
-
 ShmTransport::ShmTransport(std::shared_ptr<Segment> segment, int rank, std::vector<Member> members, int cores)
     : Transport(rank, int(members.size())),
       segment_(std::move(segment)),
+      layout_(size()),
       control_(segment_->data(), rank, std::move(members), cores),
-      probe_flags_(reinterpret_cast<shm::ProbeFlags*>(segment_->data() + flags_offset(size()))),
-      bounce_(segment_->data() + bounce_offset(size())),
+      tree_(segment_->data() + layout_.tree, rank, size()),
+      probe_flags_(reinterpret_cast<shm::ProbeFlags*>(segment_->data() + layout_.flags)),
+      bounce_(segment_->data() + layout_.bounce),
       crowded_(size() > cores),
+      many_(size() > shm::kFewRanks),
+      bounce_stride_(many_ && crowded_ ? 2 * kCrowdedBlock : shm::kBounceStride),
       pace_(crowded_ ? kEveryCrowded : kEvery, crowded_ ? kEveryCrowded : kLeast),
       probed_array_(shm::kProbedBytes / sizeof(uint64_t)),
-      moved_(size_t(size())) {
-  for (int peer = 0; peer < size(); ++peer)
-    for (const Traffic traffic : {Traffic::collective, Traffic::p2p, Traffic::membership})
-      for (const bool sending : {false, true})
-        queues_.push_back(
-            {{}, sending ? channel(rank, peer, traffic) : channel(peer, rank, traffic), peer, traffic, sending});
-  arrivals_ = reinterpret_cast<Arrival*>(segment_->data() + arrivals_offset(size()));
+      moved_(size_t(size())),
+      queues_(2 * kTraffics * size_t(size())) {
+  arrivals_ = reinterpret_cast<Arrival*>(segment_->data() + layout_.arrivals);
+  has_common_ = many_;
   probed_array_[0] = reinterpret_cast<uint64_t>(probed_array_.data());
   probe_flags_[rank].memory.store(probed_array_[0], std::memory_order_release);
   read_environment();
 }
 
-void ShmTransport::barrier(Deadline deadline) {
-  const uint32_t barrier = ++barriers_;
-  const Arrivals arrivals = arrivals_of(barrier);
+std::vector<int> ShmTransport::late(Arrivals arrivals) const {
+  std::vector<int> ranks;
+  for (int peer = 0; peer < size(); ++peer)
+    if (arrivals[peer].barrier.load(std::memory_order_acquire) != barriers_) ranks.push_back(peer);
+  return ranks;
+}
+
+[[gnu::always_inline]] inline void ShmTransport::barrier_of_few(Arrivals arrivals, Deadline deadline) {
+  const uint32_t barrier = barriers_;
   Arrival& own = arrivals[rank()];
-  own.can = uint8_t((reads_private_ ? shm::kReadsPrivate : 0) | (control_.reached() ? shm::kIsReached : 0));
-  own.chosen = uint8_t(choices() | (asking_ ? shm::kProbe : 0));
-  own.waits.store(false, std::memory_order_relaxed);
   own.barrier.store(barrier, std::memory_order_release);
-  const auto late = [&] {
-    std::vector<int> ranks;
-    for (int peer = 0; peer < size(); ++peer)
-      if (arrivals[peer].barrier.load(std::memory_order_acquire) != barrier) ranks.push_back(peer);
-    return ranks;
-  };
   trace::Phases* const phases = trace::Phases::current;
   if (phases) phases->begin_wait(trace::kNobody);
   int last = trace::kNobody;
@@ -119,7 +82,7 @@ void ShmTransport::barrier(Deadline deadline) {
       if (looks == kShownLooks && size() > 2) own.waits.store(true, std::memory_order_relaxed);
       return false;
     };
-    control_.wait_for(ready, late, deadline);
+    control_.wait_for(ready, [&] { return late(arrivals); }, deadline);
     if (looks) last = peer;
   }
   if (size() > 2 && own.waits.load(std::memory_order_relaxed)) last = last_of(arrivals, last, size());
@@ -128,14 +91,76 @@ void ShmTransport::barrier(Deadline deadline) {
   // Nobody could go on before the last one came, and that one is here: it is soon enough to wake sleepers now, when the
   // fence that this takes no longer waits for the store above.
   control_.notify_all();
+}
+
+// Inlined, since the calls would show in a short operation of few ranks.
+[[gnu::always_inline]] inline void ShmTransport::pass_barrier(Deadline deadline,
+                                                              const std::function<void()>& complete) {
+  const uint32_t barrier = ++barriers_;
+  const Arrivals arrivals = arrivals_of(barrier);
+  Arrival& own = arrivals[rank()];
+  own.can = uint8_t((reads_private_ ? shm::kReadsPrivate : 0) | (control_.reached() ? shm::kIsReached : 0));
+  own.chosen = uint8_t(choices() | (asking_ ? shm::kProbe : 0));
+  own.waits.store(false, std::memory_order_relaxed);
+  many_ ? barrier_of_many(arrivals, deadline, complete) : barrier_of_few(arrivals, deadline);
   prefetch_to_write(&arrivals_of(barrier + 1)[rank()]);
   chosen_ = arrivals[0].chosen;
   if (barrier <= kProbeBarriers) learn_abilities(arrivals);
   if (chosen_ & shm::kProbe) probe(deadline);
 }
 
+void ShmTransport::barrier(Deadline deadline) {
+  pass_barrier(deadline, {});
+}
+
+bool ShmTransport::first_barrier(Deadline deadline, const std::function<void()>& complete) {
+  const Arrivals arrivals = this->arrivals();
+  pass_barrier(deadline, complete);
+  if (many_) return tree_.summary().agreed;
+  bool agreed = true;
+  for (int peer = 0; peer < size(); ++peer) agreed &= arrivals[peer].signature == arrivals[rank()].signature;
+  return agreed;
+}
+
+[[gnu::noinline]] void ShmTransport::barrier_of_many(Arrivals arrivals, Deadline deadline,
+                                                     const std::function<void()>& complete) {
+  if (tree_.arrive(barriers_, arrivals)) {
+    if (complete && tree_.summary().agreed) complete();
+    tree_.release(barriers_);
+  }
+  // Only now: a rank that dies on its way up the tree is one that the others wait for.
+  arrivals[rank()].barrier.store(barriers_, std::memory_order_release);
+  trace::Phases* const phases = trace::Phases::current;
+  if (phases) phases->begin_wait(trace::kNobody);
+  int looks = 0;
+  const auto ready = [&] {
+    if (tree_.is_released(barriers_)) return true;
+    if (crowded_ || ++looks > kFreeLooks) run_progress_hook();
+    return false;
+  };
+  control_.wait_for(ready, [&] { return late(arrivals); }, deadline);
+  last_to_come_ = tree_.last() == rank() ? trace::kNobody : control_.world_rank(tree_.last());
+  if (phases) phases->end_wait(last_to_come_);
+  control_.notify_below(tree_.last());
+}
+
+int ShmTransport::reducers(size_t bytes, int ranks) const {
+  return many_ && crowded_ ? int(std::clamp(bytes / kLeastSummed, size_t(1), size_t(ranks))) : ranks;
+}
+
+// The short places of all ranks lie side by side, so that reading them takes few pages. Such a place is its length and
+// which of the two it is.
+std::byte* ShmTransport::short_place(int peer, size_t place) const {
+  const size_t second = place & 1, lines = place - kShortPlace - second;
+  return segment_->data() + layout_.short_places + second * shm::kShortMost * (layout_.ranks + 1) +
+         size_t(peer) * lines;
+}
+
 size_t ShmTransport::allocate(size_t bytes) {
   const size_t lines = (bytes + shm::kLine - 1) / shm::kLine * shm::kLine;
+  // Two places in turn do where no probe allocates. Ranks that share cores find nothing in the caches anyway.
+  if (many_ && lines <= shm::kShortMost) return kShortPlace + lines + ((allocated_ ^= size_t(1) << 32) >> 32);
+  if (many_ && crowded_) return uint32_t(allocated_ ^= kCrowdedBlock);
   // One word has the places in both rings, so that take_back() restores both.
   const bool is_short = lines <= shm::kShortMost;
   const size_t shift = is_short ? 32 : 0, ring = is_short ? shm::kShortRing : shm::kBounceBytes;
@@ -149,11 +174,52 @@ size_t ShmTransport::allocate(size_t bytes) {
   return shm::kBounceBytes + place;
 }
 
-shm::Channel ShmTransport::channel(int from, int to, Traffic traffic) const {
-  const size_t pair = size_t(from) * size_t(size()) + size_t(to), pairs = size_t(size()) * size_t(size());
-  const size_t ring = ring_of(size(), traffic);
-  const size_t place = pairs * bytes_before(size(), int(traffic)) + pair * shm::Channel::bytes_of(ring);
-  return {segment_->data() + channels_offset(size()) + place, ring};
+std::unique_ptr<ShmTransport::Queue> ShmTransport::make_queue(int peer, Traffic traffic, bool sending) const {
+  std::byte* const at =
+      segment_->data() + (sending ? layout_.channel(rank(), peer, traffic) : layout_.channel(peer, rank(), traffic));
+  const shm::Channel channel =
+      many_ ? shm::Channel(at, shm::kOwnRing, shm::kPackedCounters) : shm::Channel(at, shm::kRingBytes);
+  return std::make_unique<Queue>(Queue{{}, channel, peer, traffic, sending, many_ && !sending});
+}
+
+shm::Doorbell ShmTransport::doorbell(int rank) const {
+  const size_t channels = kTraffics * layout_.ranks;
+  return {segment_->data() + layout_.doorbells + size_t(rank) * shm::Doorbell::bytes(channels), channels};
+}
+
+void ShmTransport::answer_doorbell() {
+  doorbell(rank()).answer([this](size_t channel) {
+    Queue& queue = queue_of(int(channel / kTraffics), Traffic(channel % kTraffics), false);
+    if (std::exchange(queue.quiet, false) && !queue.tickets.empty()) active_.push_back(&queue);
+  });
+}
+
+// Gives an empty channel the longest ring that can be had. One that has been used is taken before a new one, so that a
+// rank's memory follows what it has under way, and not the number of peers that it has ever sent to.
+void ShmTransport::lend_ring(Queue& queue) {
+  if (queue.channel.ring_bytes() == shm::kRingBytes || !queue.channel.is_empty()) return;
+  const auto is_idle = [](const Queue* holder) {
+    return !holder || (holder->tickets.empty() && holder->channel.is_empty());
+  };
+  for (size_t i = 0; i < 2; ++i) {
+    const shm::SegmentLayout::Pool& pool = layout_.pools_of[size_t(queue.traffic)][i];
+    if (pool.ring_bytes <= queue.channel.ring_bytes()) return;
+    std::deque<Queue*>& holders = holders_[size_t(queue.traffic)][i];
+    const auto ring = size_t(std::ranges::find_if(holders, is_idle) - holders.begin());
+    if (ring == pool.rings) continue;
+    if (ring == holders.size()) holders.push_back(nullptr);
+    if (holders[ring]) take_ring_back(*holders[ring]);
+    if (queue.lease) *queue.lease = nullptr;
+    *(queue.lease = &holders[ring]) = &queue;
+    const size_t at = layout_.pools + size_t(rank()) * layout_.pool_stride + pool.offset + ring * pool.ring_bytes;
+    return queue.channel.move_to({segment_->data() + at, pool.ring_bytes});
+  }
+}
+
+void ShmTransport::take_ring_back(Queue& queue) {
+  *std::exchange(queue.lease, nullptr) = nullptr;
+  const size_t at = layout_.channel(rank(), queue.peer, queue.traffic) + shm::kPackedCounters;
+  queue.channel.move_to({segment_->data() + at, shm::kOwnRing});
 }
 
 Transport::Ticket ShmTransport::post(int peer, Traffic traffic, bool sending, ConstBytes bytes, bool followed) {
@@ -168,7 +234,7 @@ Transport::Ticket ShmTransport::post(int peer, Traffic traffic, bool sending, Co
   }
   const bool offered = sending && offers(bytes, true);
   transfers_[ticket] = {const_cast<std::byte*>(bytes.data()), bytes.size(), 0, peer, false, false, followed, offered};
-  if (queue.tickets.empty()) active_.push_back(size_t(&queue - queues_.data()));
+  if (queue.tickets.empty() && !queue.quiet) active_.push_back(&queue);
   queue.tickets.push_back(ticket);
   progress();
   return ticket;
@@ -184,6 +250,7 @@ Transport::Ticket ShmTransport::post_header(int peer, ConstBytes bytes, Traffic 
 
 bool ShmTransport::has_room(int peer, size_t bytes) {
   Queue& queue = queue_of(peer, Traffic::p2p, true);
+  if (many_ && queue.tickets.empty()) lend_ring(queue);
   return queue.tickets.empty() && queue.channel.has_room(bytes + 3 * shm::kLine);  // for header, length and padding
 }
 
@@ -192,6 +259,8 @@ Transport::Ticket ShmTransport::post_recv(int peer, Bytes bytes, Traffic traffic
 }
 
 void ShmTransport::notify(const Queue& queue) {
+  if (many_ && queue.sending) doorbell(queue.peer).ring(channel_of(rank(), queue.traffic));
+  if (many_ && !queue.sending && !queue.channel.is_stalled()) return;
   if (queue.traffic == Traffic::collective) {
     control_.notify(queue.peer);
   } else {
@@ -203,6 +272,7 @@ void ShmTransport::notify(const Queue& queue) {
 bool ShmTransport::push(Queue& queue) {
   Transfer& transfer = transfers_[queue.tickets.front()];
   shm::Channel& to = queue.channel;
+  if (many_ && !(transfer.begun && transfer.offered)) lend_ring(queue);
   if (!transfer.begun)
     transfer.begun =
         transfer.offered ? to.write_offer({transfer.data, transfer.bytes}) : to.write_length(transfer.bytes);
@@ -253,10 +323,17 @@ bool ShmTransport::pull(Queue& queue) {
 }
 
 void ShmTransport::progress() {
+  if (many_) answer_doorbell();
   for (size_t i = 0; i < active_.size();) {
-    Queue& queue = queues_[active_[i]];
+    Queue& queue = *active_[i];
     while (!queue.tickets.empty() && (queue.sending ? push(queue) : pull(queue))) queue.tickets.pop_front();
-    if (queue.tickets.empty()) {
+    if (many_) {
+      const bool stalled = !queue.tickets.empty();
+      // The receiver may have made room before it could see that the sender waits for it.
+      if (queue.sending && queue.channel.show_stalled(stalled) && stalled) continue;
+      queue.quiet = stalled && !queue.sending;
+    }
+    if (queue.tickets.empty() || queue.quiet) {
       active_[i] = active_.back();
       active_.pop_back();
     } else {
@@ -296,12 +373,12 @@ void ShmTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
 }
 
 void ShmTransport::abandon() {
-  for (Queue& queue : queues_) {
-    if (queue.traffic == Traffic::membership) continue;
-    if (queue.sending && !queue.tickets.empty()) queue.channel.withdraw();
-    queue.tickets.clear();
+  for (const auto& queue : queues_) {
+    if (!queue || queue->traffic == Traffic::membership) continue;
+    if (queue->sending && !queue->tickets.empty()) queue->channel.withdraw();
+    queue->tickets.clear();
   }
-  std::erase_if(active_, [this](size_t index) { return queues_[index].tickets.empty(); });
+  std::erase_if(active_, [](const Queue* queue) { return queue->tickets.empty(); });
 }
 
 }  // namespace pycoll

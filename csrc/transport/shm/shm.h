@@ -1,15 +1,15 @@
 // Transport through memory that the ranks of a node share; with Segment::local(), between threads of one process.
-//
-// The segment holds, in this order: the control block; two arrivals a rank; the flags of probes; a bounce buffer a
-// rank; then for every ordered pair of ranks and each traffic class a channel. Pages never touched cost
-// nothing.
 #pragma once
 #include <deque>
+#include <memory>
 #include <vector>
 
 #include "transport/shared_memory.h"
 #include "transport/shm/channel.h"
+#include "transport/shm/combining_tree.h"
 #include "transport/shm/control_block.h"
+#include "transport/shm/doorbell.h"
+#include "transport/shm/layout.h"
 #include "transport/shm/pace.h"
 #include "transport/shm/probe.h"
 #include "transport/shm/segment.h"
@@ -18,14 +18,6 @@
 namespace pycoll {
 
 namespace shm {
-
-// A bounce buffer is a ring: what is written next was read so long ago that no second-level cache holds it. Writing
-// lines that the reader still has takes twice as long.
-inline constexpr size_t kBounceBytes = 2 << 20;
-// Of three allocations in turn (one of them a probe's, which has no barrier of its own) none reaches into another.
-inline constexpr size_t kAllocationMost = kBounceBytes / 4;
-// Short inputs have a small ring behind that one: in the long one, thousands of calls would each touch a new page.
-inline constexpr size_t kShortMost = 4 << 10, kShortRing = 32 << 10, kBounceStride = kBounceBytes + kShortRing;
 
 inline constexpr size_t kProbedBytes = 32 << 10;  // in each way that a probe tries
 
@@ -39,20 +31,11 @@ inline constexpr uint8_t kStreams = 2;       // into bounce buffers by streaming
 inline constexpr uint8_t kSingleCopy = 4;    // the user wants large private arrays to be read where they are
 inline constexpr uint8_t kNoSingleCopy = 8;  // the user wants none to be
 
-// Flags of a probe, a rank's two: from rank 0 to it, and back.
-struct ProbeFlags {
-  alignas(kLine) std::atomic<uint32_t> there;
-  alignas(kLine) std::atomic<uint32_t> back;
-  std::atomic<bool> farthest;    // written by rank 0: this one is
-  std::atomic<uint32_t> chosen;  // of rank 0: how many probes there were, and behind it what it chose after the last
-  std::atomic<uint64_t> memory;  // address of a word in the rank's private memory that holds this address
-};
-
 }  // namespace shm
 
 class ShmTransport final : public Transport, public SharedMemory {
  public:
-  static size_t segment_bytes(int size);
+  static size_t segment_bytes(int size) { return shm::SegmentLayout(size).bytes; }
   // The segment is zeroed and segment_bytes(size) long; members are in rank order; `cores` is what all of them run on.
   ShmTransport(std::shared_ptr<Segment> segment, int rank, std::vector<Member> members, int cores);
 
@@ -74,19 +57,27 @@ class ShmTransport final : public Transport, public SharedMemory {
   SharedMemory* shared() override { return this; }
   // Probes the machine if rank 0 asked for it.
   void barrier(Deadline deadline) override;
+  bool first_barrier(Deadline deadline, const std::function<void()>& complete) override;
   size_t allocate(size_t bytes) override;
-  std::byte* bounce(int peer, size_t place) override { return bounce_ + size_t(peer) * shm::kBounceStride + place; }
-  size_t bounce_bytes() const override { return shm::kAllocationMost; }
+  std::byte* bounce(int peer, size_t place) override {
+    if (many_ && place >= kShortPlace) return short_place(peer, place);
+    return bounce_ + size_t(peer) * bounce_stride_ + place;
+  }
+  std::byte* common(size_t place) override { return bounce(size(), place); }
+  size_t bounce_bytes() const override { return many_ && crowded_ ? kCrowdedBlock : shm::kAllocationMost; }
   // Where ranks share cores each barrier takes a switch from one to another.
-  size_t block_bytes() const override { return crowded_ ? 256 << 10 : SharedMemory::block_bytes(); }
+  size_t block_bytes() const override { return crowded_ ? kCrowdedBlock : SharedMemory::block_bytes(); }
+  int reducers(size_t bytes, int ranks) const override;
   Stores bounce_stores() const override { return chosen_ & shm::kStreams ? Stores::streaming : Stores::ordinary; }
   bool offers(ConstBytes array, bool exchanged) const override;
   void read(int peer, Bytes to, uint64_t from) override;
   // Rank 0 then asks for a probe at the next barrier, if one is due.
   void allow_probe(size_t moved = 0) override;
-  void note_access(int, size_t bytes) override { account(bytes); }
 
  private:
+  static constexpr size_t kCrowdedBlock = 256 << 10;
+  static constexpr size_t kShortPlace = shm::kBounceBytes;  // the first that is not in the long ring
+
   struct Transfer {
     std::byte* data;
     size_t bytes, done;
@@ -101,10 +92,19 @@ class ShmTransport final : public Transport, public SharedMemory {
     int peer;
     Traffic traffic;
     bool sending;
+    bool quiet = false;  // Among many: nothing has come since the last look, and the doorbell will tell when it does.
+    Queue** lease = nullptr;  // Among many: its entry among the holders of a pool's rings, if it has one of them.
   };
+
+  void pass_barrier(Deadline deadline, const std::function<void()>& complete);
+  void barrier_of_few(Arrivals arrivals, Deadline deadline);
+  void barrier_of_many(Arrivals arrivals, Deadline deadline, const std::function<void()>& complete);
+  std::vector<int> late(Arrivals arrivals) const;
+  std::byte* short_place(int peer, size_t place) const;
 
   void learn_abilities(Arrivals arrivals);
   void probe_reading();
+  std::vector<int> probed_peers() const;
   void probe(Deadline deadline);
   void read_environment();
   void choose(Findings found);
@@ -115,21 +115,32 @@ class ShmTransport final : public Transport, public SharedMemory {
   double exchange(int peer, Stores stores, size_t place, Deadline deadline);
   bool try_read(int peer, Bytes to, uint64_t from) const;
   Ticket post(int peer, Traffic traffic, bool sending, ConstBytes bytes, bool followed);
+  static size_t channel_of(int peer, Traffic traffic) { return size_t(peer * kTraffics + int(traffic)); }
   Queue& queue_of(int peer, Traffic traffic, bool sending) {
-    return queues_[size_t((peer * kTraffics + int(traffic)) * 2 + sending)];
+    std::unique_ptr<Queue>& queue = queues_[channel_of(peer, traffic) * 2 + sending];
+    if (!queue) queue = make_queue(peer, traffic, sending);
+    return *queue;
   }
+  std::unique_ptr<Queue> make_queue(int peer, Traffic traffic, bool sending) const;
+  shm::Doorbell doorbell(int rank) const;
+  void answer_doorbell();
+  void lend_ring(Queue& queue);
+  void take_ring_back(Queue& queue);
   void progress();
   void notify(const Queue& queue);
   bool push(Queue& queue);
   bool pull(Queue& queue);
   bool take_offer(Queue& queue, Bytes to, uint64_t from);
-  shm::Channel channel(int from, int to, Traffic traffic) const;
 
   std::shared_ptr<Segment> segment_;
+  const shm::SegmentLayout layout_;
   ControlBlock control_;
+  shm::CombiningTree tree_;
   shm::ProbeFlags* probe_flags_;
   std::byte* bounce_;
   const bool crowded_;  // more ranks than cores
+  const bool many_;     // more than kFewRanks
+  const size_t bounce_stride_;
   uint8_t chosen_ = 0;
   bool asking_ = false;
   int forced_stores_ = -1, forced_single_copy_ = -1;  // by the user: 0 or 1
@@ -141,8 +152,10 @@ class ShmTransport final : public Transport, public SharedMemory {
   std::vector<uint64_t> moved_;  // bytes of long messages, to and from each peer
   std::deque<Transfer> transfers_;
   std::vector<Ticket> free_;
-  std::vector<Queue> queues_;   // [peer][traffic class][sending]
-  std::vector<size_t> active_;  // indices of queues with tickets
+  std::vector<std::unique_ptr<Queue>> queues_;  // [peer][traffic class][sending], made on first use
+  std::vector<Queue*> active_;                  // those with tickets, unless they are quiet
+  std::array<std::array<std::deque<Queue*>, 2>, kTraffics>
+      holders_;  // of each pool's rings that have been used; null: free
 };
 
 }  // namespace pycoll

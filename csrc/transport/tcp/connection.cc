@@ -17,15 +17,17 @@ constexpr double kLastBytes = 5;  // seconds between two packets from the system
 std::optional<size_t> Connection::write(std::span<const iovec> from, Memory memory) {
   const std::lock_guard lock(mutex_);
   if (state_ == State::ended || orphaned_ || incoming_total_) throw Socket::Broken{failed_ ? ECONNRESET : EPIPE};
-  if (!is_writable()) return {};
   try {
-    const std::optional<size_t> put = socket_.write(from);
-    if (put) keep(from, *put, memory);
-    return put;
+    if (is_writable()) {
+      const std::optional<size_t> put = socket_.write(from);
+      if (put) keep(from, *put, memory);
+      return put;
+    }
   } catch (const Socket::Broken& broken) {
     note_break(broken.error);
-    return {};
   }
+  if (wanted_) std::exchange(wanted_, {})();
+  return {};
 }
 
 // With slack every byte is copied sooner or later, and that is cheapest while it is still cached.
@@ -115,7 +117,12 @@ void Connection::watch(std::shared_ptr<Visits> visits, uint32_t events, uint64_t
   name_ = name;
   PYCOLL_CHECK_AS(TransportError, !socket_ || visits_->epoll().set(socket_.fd(), events_, name_),
                   "tcp: a connection cannot be watched: ", std::strerror(errno));
-  if (state_ == State::ended || drained_.size()) wake();
+  if (state_ == State::ended || drained_.size() || (socket_.tls() && socket_.tls()->has_buffered())) wake();
+}
+
+uint64_t Connection::carried() {
+  const std::lock_guard lock(mutex_);
+  return written_ + received_;
 }
 
 size_t Connection::unanswered() {
@@ -185,6 +192,32 @@ void Connection::reset_if_suspended() {
   if (suspended_) sever();
 }
 
+// A user who has found it not ready before is woken, and writes again.
+void Connection::park(std::function<void()> wanted) {
+  const std::lock_guard lock(mutex_);
+  parked_ = true;
+  wanted_ = std::move(wanted);
+  last_break_ = Break::none;
+  wake();
+}
+
+void Connection::give_up_socket() {
+  const std::lock_guard lock(mutex_);
+  suspended_ = true;
+  socket_.end_writing();
+}
+
+void Connection::excuse_unanswered() {
+  const std::lock_guard lock(mutex_);
+  excused_ = sent_.end();
+}
+
+bool Connection::is_wanted() const {
+  const std::lock_guard lock(mutex_);
+  if (state_ == State::ended || discards_ || (state_ != State::down && !suspended_)) return false;
+  return !wanted_ || sent_.end() > std::max(acknowledged_, excused_);
+}
+
 // The padding fills a packet, so a way that loses large ones shows before any data are trusted to it.
 void Connection::attach(Socket socket) {
   const std::lock_guard lock(mutex_);
@@ -192,7 +225,8 @@ void Connection::attach(Socket socket) {
   if (state_ == State::ended) return;
   socket_ = std::move(socket);
   state_ = State::greeting;
-  suspended_ = false;
+  suspended_ = parked_ = false;
+  wanted_ = {};
   preamble_read_ = 0;
   tune();
   std::vector<std::byte> padding(socket_.is_local() ? 0 : socket_.segment_bytes());
@@ -321,8 +355,9 @@ void Connection::sever() {
   if (!socket_) return;
   if (state_ != State::greeting || read_preamble()) {
     if (state_ != State::ended) drain();
-    last_break_ = break_;
+    last_break_ = parked_ ? Break::none : break_;
   }
+  if (parked_ && !suspended_ && state_ == State::open) acknowledge();
   if (visits_) visits_->epoll().drop(socket_.fd());
   socket_.reset();
   break_ = Break::none;

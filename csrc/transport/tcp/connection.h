@@ -4,6 +4,7 @@
 // Its user writes and reads as with a socket, which is merely not ready while there is none. The link's thread brings
 // the sockets (connections.h), so a sender that has gone on to compute is not needed for it.
 #pragma once
+#include <functional>
 #include <memory>
 #include <mutex>
 #include <optional>
@@ -55,6 +56,8 @@ class Connection {
   void watch(std::shared_ptr<Visits> visits, uint32_t events, uint64_t name);
   // Bytes written that have not arrived, as far as this side knows.
   size_t unanswered();
+  // Bytes that were written or read so far.
+  uint64_t carried();
   // As Socket's, for this socket and all later ones.
   void make_far();
   void limit_unsent(size_t bytes);
@@ -78,6 +81,15 @@ class Connection {
   void suspend();
   // The call has come to nothing. The other end may not know of it, and learns by a reset that it has to dial.
   void reset_if_suspended();
+  // Its socket is about to end on purpose, which is no break, and it needs no other until is_wanted(). The first
+  // write() that finds none calls `wanted`.
+  void park(std::function<void()> wanted);
+  // Asks the other end to drop the socket. It can tell by the socket itself that this end is suspended.
+  void give_up_socket();
+  // What has been written so far need not arrive before there is more.
+  void excuse_unanswered();
+  // Of one that is parked: whether it has no socket, and something to send.
+  bool is_wanted() const;
   // Both ends have agreed to go on over this socket.
   void attach(Socket socket);
   // Does what can be done without waiting. ending: the socket may have broken. Returns the events to call it at.
@@ -118,6 +130,9 @@ class Connection {
   State state_ = State::down;
   Break break_ = Break::none, last_break_ = Break::none;
   bool suspended_ = false, orphaned_ = false, failed_ = false, released_ = false, discards_ = false;
+  bool parked_ = false;
+  std::function<void()> wanted_;  // of one that is parked, until it was called
+  uint64_t excused_ = 0;          // What was written before this offset is not worth a new socket.
   SentBytes sent_;
   ReplayBuffer drained_;  // what was taken from a socket before the user asked for it
   // Offsets in the stream: given to this socket, known to have arrived, at the last question to the system, and at the

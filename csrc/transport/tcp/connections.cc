@@ -11,9 +11,9 @@ namespace {
 
 using State = Connection::State;
 
-constexpr double kHeadStart = 0.25;  // seconds, and a few round trips, that one end dials before the other does too
-constexpr double kAfterBreak =
-    0.01;  // seconds in which a word may say that a connection for data was closed on purpose
+constexpr double kHeadStart = 0.25;   // seconds, and a few round trips, that one end dials before the other does too
+constexpr double kAfterBreak = 0.01;  // seconds in which a word may say that a socket has ended on purpose
+constexpr double kInvite = 1;         // seconds between two invitations
 constexpr double kFirstAttempt = 1, kLongestAttempt = 16;    // seconds
 constexpr double kFirstRetry = 0.001, kLongestRetry = 0.25;  // seconds between two rounds of attempts
 constexpr double kLookAtAll = 0.25;                          // seconds
@@ -26,10 +26,19 @@ constexpr size_t kProxySlack = 12 << 20, kNotesSlack = 32 << 10;
 
 }  // namespace
 
-Connections::Connections(Owner& owner, Authenticator& authenticator, Epoll& epoll, int size)
-    : owner_(owner), authenticator_(authenticator), epoll_(epoll), rank_(authenticator.rank()), peers_(size_t(size)) {
-  for (int rank = 0; rank < size; ++rank)
-    if (rank != rank_) entries_[key_of(rank, 0)].connection = std::make_shared<Connection>(kNotesSlack);
+Connections::Connections(Owner& owner, Authenticator& authenticator, Epoll& epoll)
+    : owner_(owner), authenticator_(authenticator), epoll_(epoll), rank_(authenticator.rank()) {}
+
+SharedConnection Connections::contact(int rank, bool lasting, bool called) {
+  Entry& entry = entries_[key_of(rank, 0)];
+  entry.connection = std::make_shared<Connection>(kNotesSlack);
+  peers_[rank].lasting = lasting;
+  if (!places_.empty()) {
+    routes(rank).set_place(places_[size_t(rank)], interfaces_);
+    want(key_of(rank, 0), entry, called ? 2 * kHeadStart : 0);
+    signal().notify();
+  }
+  return entry.connection;
 }
 
 std::vector<Connections::Key> Connections::keys_of(int rank) const {
@@ -42,16 +51,18 @@ std::vector<Connections::Key> Connections::keys_of(int rank) const {
 double Connections::round_trip(int rank) {
   // A socket that has measured none reports the largest number, and no socket reports 0.
   if (const double seconds = notes(rank)->on_socket(&Socket::round_trip); seconds > 0 && seconds < kLongestAttempt)
-    peers_[size_t(rank)].round_trip = seconds;
-  return peers_[size_t(rank)].round_trip;
+    peers_[rank].round_trip = seconds;
+  return peers_[rank].round_trip;
 }
 
 // The higher rank dials first, so that usually one socket is made for a pair.
-void Connections::connect(const std::vector<Place>& places, const std::vector<std::string>& interfaces) {
-  for (int rank = 0; rank < int(peers_.size()); ++rank) {
-    if (!places[size_t(rank)].prefix.empty()) slack_ = kProxySlack;
-    if (rank == rank_) continue;
-    routes(rank).set_place(places[size_t(rank)], interfaces);
+void Connections::connect(std::vector<Place> places, const std::vector<std::string>& interfaces) {
+  places_ = std::move(places);
+  interfaces_ = interfaces;
+  if (std::ranges::any_of(places_, [](const Place& place) { return !place.prefix.empty(); })) slack_ = kProxySlack;
+  for (auto& [rank, peer] : peers_) {
+    if (!entries_.contains(key_of(rank, 0))) continue;
+    peer.routes.set_place(places_[size_t(rank)], interfaces_);
     Entry& entry = entries_.at(key_of(rank, 0));
     if (entry.connection->state() == State::down) want(key_of(rank, 0), entry, rank < rank_ ? 0 : 2 * kHeadStart);
   }
@@ -63,14 +74,13 @@ SharedConnection Connections::add(Key key, const Description& description) {
   entries_[key] = {connection, description};
   return {connection.get(), [connection, key, releases = releases_](Connection*) {
             connection->release();
-            const std::lock_guard lock(releases->mutex);
-            releases->keys.push_back(key);
-            releases->signal.notify();
+            releases->add(key);
           }};
 }
 
 SharedConnection Connections::open(int rank, const Description& description) {
-  const Key key = key_of(rank, 2 * ++peers_[size_t(rank)].last_number - (rank_ > rank));
+  const Key key = key_of(rank, 2 * ++peers_[rank].last_number - (rank_ > rank));
+  unpark(rank);
   const SharedConnection connection = add(key, description);
   if (peer_of(key).orphaned) connection->orphan();
   want(key, entries_.at(key), 0);
@@ -111,16 +121,21 @@ bool Connections::admit(const Hello& hello, Socket socket) {
 }
 
 void Connections::attach(Key key, Entry& entry, Socket socket) {
+  unpark(rank_of(key));
+  note_descriptor(socket.fd());
   unwant(key, entry);
   entry.attached = Deadline::now();
   entry.events = 0;
+  authenticator_.remember(rank_of(key), socket);
   entry.connection->attach(std::move(socket));
 }
 
 void Connections::hear(int rank, const Word& word) {
+  if (word.kind == Word::Kind::park) return park(rank);
   const Key key = key_of(rank, word.number);
   if (!is_data(key)) return;
   if (word.kind == Word::Kind::call) {
+    unpark(rank);
     if (Entry* const entry = find_or_welcome(key, std::bit_cast<Description>(word.value))) {
       want(key, *entry, 0);
       entry->asked = true;
@@ -142,6 +157,7 @@ void Connections::handle(uint64_t name, uint32_t events) {
 }
 
 double Connections::advance(double now) {
+  if (is_short_ && now >= next_parking_) park_some();
   std::vector<Key> due;
   {
     const std::lock_guard lock(releases_->mutex);
@@ -162,7 +178,7 @@ double Connections::advance(double now) {
   for (const Key key : wanting_)
     if (next_of(key) <= now) due.push_back(key);
   for (const Key key : due) tend(key, false);
-  double next = next_look_;
+  double next = is_short_ ? std::min(next_look_, next_parking_) : next_look_;
   for (const Key key : wanting_) next = std::min(next, next_of(key));
   return next;
 }
@@ -219,10 +235,12 @@ void Connections::tend(Key key, bool ending) {
   const std::optional<uint64_t> total = connection.total();
   if (is_data(key) && (total || state == State::ended) && !std::exchange(entry.closed, true))
     owner_.send(rank, {Word::Kind::close, uint32_t(key), connection.has_failed() ? Word::kLost : total.value_or(0)});
-  if (state == State::ended || peer_of(key).orphaned || total == 0u) {
+  const Peer& peer = peer_of(key);
+  if (peer.parked_at && connection.is_wanted()) unpark(rank);
+  if (state == State::ended || peer.orphaned || peer.parked_at || total == 0u) {
     unwant(key, entry);
   } else {
-    if (state == State::down) want(key, entry, is_data(key) ? kAfterBreak : 0);
+    if (state == State::down) want(key, entry, is_data(key) || !peer.lasting ? kAfterBreak : 0);
     if (entry.wants) dial(key, entry);
   }
   if (!is_data(key))
@@ -246,13 +264,21 @@ void Connections::dial(Key key, Entry& entry) {
   if (is_data(key) && (routes.is_undialable() || now - entry.since > kHeadStart + trips) &&
       !std::exchange(entry.asked, true))
     owner_.send(rank, {Word::Kind::call, uint32_t(key), std::bit_cast<uint64_t>(entry.description)});
+  if (Peer& peer = peer_of(key); !is_data(key) && !peer.lasting && entry.attempts && now > peer.invited_at + kInvite &&
+                                 (!entry.dial || now - entry.since > kHeadStart + trips)) {
+    peer.invited_at = now;
+    owner_.invite(rank);
+  }
   if (entry.dial || now < entry.due) return;
   const double rounds = suspected ? 0 : double(entry.attempts / routes.round());
   const auto stream = is_data(key) ? std::optional<size_t>(entry.description.stream) : std::nullopt;
   entry.dial.emplace(routes.route(entry.attempts++, stream),
-                     std::min(kFirstAttempt * std::exp2(rounds), kLongestAttempt) + 2 * trips);
-  if (const Socket& socket = entry.dial->socket())
+                     std::min(kFirstAttempt * std::exp2(rounds), kLongestAttempt) + 2 * trips, rank,
+                     routes.place().prefix);
+  if (const Socket& socket = entry.dial->socket()) {
+    note_descriptor(socket.fd());
     epoll_.set(socket.fd(), EPOLLIN | EPOLLOUT | EPOLLRDHUP | EPOLLET, kName | key);
+  }
   advance_dial(key, entry);
 }
 
@@ -264,7 +290,7 @@ void Connections::advance_dial(Key key, Entry& entry) {
     Hello hello;
     hello.number = uint32_t(key);
     hello.description = entry.description;
-    dial.greet(routes.place().prefix, authenticator_.sign(hello, rank_of(key)));
+    dial.greet(authenticator_.sign(hello, rank_of(key)));
   }
   if (dial.step() == Dial::Step::answered) {
     routes.note_answer(dial.route());
@@ -282,18 +308,25 @@ void Connections::advance_dial(Key key, Entry& entry) {
 }
 
 void Connections::orphan(int rank) {
-  peers_[size_t(rank)].orphaned = true;
-  const std::lock_guard lock(releases_->mutex);
+  peers_[rank].orphaned = true;
   for (const Key key : keys_of(rank)) {
     entries_.at(key).connection->orphan();
-    releases_->keys.push_back(key);  // The caller may be in the middle of tend().
+    releases_->add(key);  // The caller may be in the middle of tend().
   }
-  signal().notify();
 }
 
 void Connections::drop(int rank) {
   for (const Key key : keys_of(rank)) entries_.at(key).connection->fail();
   orphan(rank);
+}
+
+void Connections::renew() {
+  for (auto& [key, entry] : entries_) {
+    if (is_data(key) || entry.connection->state() != State::open) continue;
+    entry.connection->suspend();
+    entry.connection->reset_if_suspended();
+    releases_->add(key);
+  }
 }
 
 bool Connections::has_delivered(int rank) {
@@ -303,8 +336,15 @@ bool Connections::has_delivered(int rank) {
   });
 }
 
+uint64_t Connections::carried() {
+  uint64_t bytes = 0;
+  for (auto& [key, entry] : entries_)
+    if (is_data(key)) bytes += entry.connection->carried();
+  return bytes;
+}
+
 std::string Connections::trouble(int rank) {
-  const Peer& peer = peers_[size_t(rank)];
+  const Peer& peer = peers_[rank];
   if (!peer.black_hole.empty())
     return concat(peer.black_hole, ": small packets get through and large ones do not, as when an MTU is set too high");
   const std::vector<Key> keys = keys_of(rank);

@@ -8,8 +8,12 @@
 
 namespace pycoll::tcp {
 
-Dial::Dial(Route route, double seconds)
-    : route_(std::move(route)), seconds_(seconds), until_(Deadline::now() + seconds) {
+Dial::Dial(Route route, double seconds, int rank, std::string prefix)
+    : route_(std::move(route)),
+      seconds_(seconds),
+      until_(Deadline::now() + seconds),
+      rank_(rank),
+      prefix_(std::move(prefix)) {
   try {
     socket_ = Socket::connect(route_.to, route_.interface);
   } catch (const Socket::Broken& broken) {
@@ -23,23 +27,48 @@ Dial::Step Dial::advance(const Authenticator& authenticator) {
       fail(error);
     else if (socket_.is_connected())
       step_ = Step::connected;
+    if (step_ == Step::connected && authenticator.tls()) secure(*authenticator.tls());
   }
+  if (step_ == Step::securing) shake_hands(authenticator);
   if (step_ == Step::greeted) read_answer(authenticator);
   if (step_ == Step::connecting && Deadline::now() > until_) fail(Why::unanswered);
-  if (step_ == Step::greeted && Deadline::now() > until_) fail(Why::mute);
+  if ((step_ == Step::securing || step_ == Step::greeted) && Deadline::now() > until_) fail(Why::mute);
   return step_;
 }
 
-void Dial::greet(const std::string& prefix, const Hello& hello) {
+void Dial::secure(const TlsContext& context) {
+  step_ = Step::securing;
+  until_ = Deadline::now() + 2 * seconds_;
+  if (prefix_.empty() || send(nullptr, 0)) socket_.secure(context, Tls::Side::caller);
+}
+
+void Dial::shake_hands(const Authenticator& authenticator) {
+  try {
+    if (!socket_.shake_hands()) return;
+  } catch (const Socket::Broken&) {
+    return fail(Why::dropped);
+  }
+  if (!authenticator.may_be(rank_, socket_)) return fail(Why::stranger);
+  step_ = Step::connected;
+}
+
+void Dial::greet(const Hello& hello) {
   hello_ = hello;
   step_ = Step::greeted;
   until_ = Deadline::now() + 2 * seconds_;
-  const iovec from[] = {{const_cast<char*>(prefix.data()), prefix.size()}, {&hello_, sizeof hello_}};
+  send(&hello_, sizeof hello_);
+}
+
+// Behind the prefix, if that has not left yet. False if it has failed.
+bool Dial::send(const void* data, size_t bytes) {
+  const std::string prefix = std::exchange(prefix_, {});
+  const iovec from[] = {{const_cast<char*>(prefix.data()), prefix.size()}, {const_cast<void*>(data), bytes}};
   try {
-    if (socket_.write(from) != prefix.size() + sizeof hello_) fail(ENOBUFS);
+    if (socket_.write(from) != prefix.size() + bytes) fail(ENOBUFS);
   } catch (const Socket::Broken&) {
     fail(Why::dropped);
   }
+  return step_ != Step::failed;
 }
 
 void Dial::read_answer(const Authenticator& authenticator) {
@@ -59,6 +88,7 @@ void Dial::read_answer(const Authenticator& authenticator) {
 void Dial::fail(Why why) {
   step_ = Step::failed;
   why_ = why;
+  if (socket_.tls()) refusal_ = socket_.tls()->failure().sentence;
   socket_.reset();
 }
 
@@ -83,7 +113,7 @@ std::string Dial::trouble() const {
                                                          : "");
     }
   };
-  return concat(route_.to.text(), ": ", words());
+  return concat(route_.to.text(), ": ", refusal_.empty() ? words() : refusal_);
 }
 
 }  // namespace pycoll::tcp

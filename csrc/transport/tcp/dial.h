@@ -15,12 +15,13 @@ struct Route {
 
 class Dial {
  public:
-  enum class Step { connecting, connected, greeted, answered, failed };
+  enum class Step { connecting, securing, connected, greeted, answered, failed };
   // Of one that has failed. dropped: somebody took the call and ended it. stranger: the answer was not the rank's.
   enum class Why { refused, unanswered, mute, dropped, stranger, starved, other };
 
-  // seconds: for the connection to be made, and twice that for the answer. Nothing here waits.
-  Dial(Route route, double seconds);
+  // seconds: for the connection to be made, and twice that for TLS and for the answer. Nothing here waits.
+  // prefix: bytes that go first, in clear.
+  Dial(Route route, double seconds, int rank, std::string prefix);
 
   const Route& route() const { return route_; }
   Socket& socket() { return socket_; }
@@ -34,20 +35,25 @@ class Dial {
 
   // It stays at `connected` until greet().
   Step advance(const Authenticator& authenticator);
-  // prefix: bytes that go before the hello.
-  void greet(const std::string& prefix, const Hello& hello);
+  void greet(const Hello& hello);
 
  private:
+  void secure(const TlsContext& context);
+  void shake_hands(const Authenticator& authenticator);
+  bool send(const void* data, size_t bytes);
   void read_answer(const Authenticator& authenticator);
   void fail(Why why);
   void fail(int error);
 
   Route route_;
   double seconds_, until_;
+  int rank_;
+  std::string prefix_;
   Socket socket_;
   Step step_ = Step::connecting;
   Why why_ = Why::other;
   int error_ = 0;
+  std::string refusal_;  // what TLS has said
   Hello hello_{}, answer_{};
   size_t got_ = 0;  // bytes of the answer
 };

@@ -13,7 +13,8 @@ void append(std::vector<std::byte>& to, const void* from, size_t bytes) {
 void NoteStream::send(const Word& word, const Note* note) {
   append(out_, &word, sizeof word);
   if (note) append(out_, note, sizeof *note);
-  heartbeat_bytes_ = word.kind == Word::Kind::heartbeat ? heartbeat_bytes_ + sizeof word : 0;
+  const bool is_awaited = word.kind != Word::Kind::heartbeat && word.kind != Word::Kind::park;
+  heartbeat_bytes_ = is_awaited ? 0 : heartbeat_bytes_ + sizeof word;
   write();
 }
 

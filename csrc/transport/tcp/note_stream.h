@@ -15,8 +15,14 @@ struct Word {
     note,
     suspect,  // number: a rank that the sender does not hear
     call,     // number: a connection that the receiver is to dial; value: its Description
-    close     // number: a connection that the sender has closed; value: the bytes that it has sent there, or kLost
+    close,    // number: a connection that the sender has closed; value: the bytes that it has sent there, or kLost
+    key,      // value: the next part of the key that signs the sender's datagrams; only under TLS
+    park,     // The sender is short of descriptors, and ends its sockets with the receiver.
+    // These two pass from neighbour to neighbour. number: the rank that they are for.
+    invite,  // value: a rank that it is to dial
+    ended    // value: a rank that has ended for certain
   };
+  static constexpr Kind kLastKind = Kind::ended;
   static constexpr uint64_t kLost = ~0ull;
 
   Kind kind;
@@ -29,6 +35,7 @@ class NoteStream {
   NoteStream() = default;
   explicit NoteStream(SharedConnection connection) : connection_(std::move(connection)) {}
 
+  explicit operator bool() const { return bool(connection_); }
   Connection& connection() const { return *connection_; }
 
   // Sends at once what the system takes, and the rest when write() is called.
@@ -36,7 +43,7 @@ class NoteStream {
   void write();
   // Bytes that the other's system does not have yet.
   size_t backlog() const { return out_.size() + connection_->unanswered(); }
-  // Whether it has all but heartbeats: of those one is nearly always unacknowledged.
+  // Whether it has all but heartbeats, of which one is nearly always unacknowledged, and a word that parks it.
   bool flushed() const { return backlog() <= heartbeat_bytes_; }
 
   // Calls take(word, note) for all that has come; false at the end, and after what nobody sends who knows better.
@@ -48,7 +55,7 @@ class NoteStream {
       size_t at = 0;
       for (Word word; in_.size() - at >= sizeof word;) {
         std::memcpy(&word, in_.data() + at, sizeof word);
-        if (word.kind > Word::Kind::close) return false;
+        if (word.kind > Word::kLastKind) return false;
         const size_t bytes = sizeof word + (word.kind == Word::Kind::note ? sizeof(Note) : 0);
         if (in_.size() - at < bytes) break;
         Note note{};

@@ -148,6 +148,10 @@ bool Socket::is_connected() const {
   return getpeername(fd(), reinterpret_cast<sockaddr*>(&raw), &bytes) == 0;
 }
 
+void Socket::end_writing() {
+  shutdown(fd(), SHUT_WR);
+}
+
 bool Socket::has_ended() const {
   pollfd entry{fd(), POLLRDHUP, 0};
   return poll(&entry, 1, 0) == 1;
@@ -180,6 +184,7 @@ double Socket::patience() const {  // RFC 6298
 }
 
 size_t Socket::unanswered() const {
+  if (tls_) return tls_->unanswered();
   int bytes = 0;
   return ioctl(fd(), SIOCOUTQ, &bytes) == 0 ? size_t(bytes) : 0;
 }
@@ -239,6 +244,7 @@ Address Socket::peer_address() const {
 }
 
 std::optional<size_t> Socket::write(std::span<const iovec> from) {
+  if (tls_) return tls_->write(from);
   msghdr message{};
   message.msg_iov = const_cast<iovec*>(from.data());
   message.msg_iovlen = from.size();
@@ -249,6 +255,7 @@ std::optional<size_t> Socket::write(std::span<const iovec> from) {
 }
 
 std::optional<size_t> Socket::read(std::span<const iovec> to) {
+  if (tls_) return tls_->read(to);
   msghdr message{};
   message.msg_iov = const_cast<iovec*>(to.data());
   message.msg_iovlen = to.size();

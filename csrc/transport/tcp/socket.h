@@ -10,6 +10,7 @@
 #include <utility>
 
 #include "transport/tcp/address.h"
+#include "transport/tcp/tls.h"
 #include "transport/tcp/width.h"
 
 namespace pycoll::tcp {
@@ -42,11 +43,20 @@ class Socket {
   // Who has come to this listening socket; none if nobody has.
   Socket accept();
 
+  // From now on write() and read() go through TLS, once shake_hands() has said true.
+  void secure(const TlsContext& context, Tls::Side side) { tls_ = std::make_shared<Tls>(context, side, fd()); }
+  // As Tls's; true for a socket in clear.
+  bool shake_hands() { return !tls_ || tls_->shake_hands(); }
+  // Null for a socket in clear.
+  const Tls* tls() const { return tls_.get(); }
+
   int fd() const { return descriptor_ ? descriptor_->fd : -1; }
   explicit operator bool() const { return bool(descriptor_); }
-  void close() { descriptor_.reset(); }
+  void close() { *this = {}; }
   // Closes it, and drops what it has not sent. The other end gets ECONNRESET.
   void reset();
+  // The other end reads the end of the stream, and can still write.
+  void end_writing();
 
   // What went wrong with it, as errno; 0: nothing.
   int error() const;
@@ -87,6 +97,7 @@ class Socket {
   Address peer_address() const;
 
   // Bytes moved: none if nothing can be now, 0 from read() at the end of the stream. Raises Broken.
+  // What write() has not taken must begin its next call.
   std::optional<size_t> write(std::span<const iovec> from);
   std::optional<size_t> read(std::span<const iovec> to);
 
@@ -108,6 +119,7 @@ class Socket {
   static Socket bound(int type, const std::string& host, uint16_t port);
 
   std::shared_ptr<const Descriptor> descriptor_;
+  std::shared_ptr<Tls> tls_;
 };
 
 }  // namespace pycoll::tcp

@@ -16,9 +16,10 @@ constexpr size_t kBulk = 16 << 10;  // bytes of a message that may fill a line
 // For a message of at most so many bytes its connection is asked, which saves the call of epoll; so often between two.
 constexpr size_t kAsked = 32 << 10;
 constexpr int kAsks = 3;
-constexpr double kShortWay = 300e-6;   // seconds of a round trip in which little is under way
-constexpr double kLookAtPeers = 0.02;  // seconds between two looks around
-constexpr double kLastNews = 0.005;    // that a peer whose connection broke gets to be known as dead, or as gone on
+constexpr double kShortWay = 300e-6;  // seconds of a round trip in which little is under way
+// Seconds between two looks around. Where many ranks share few cores they look less often, or would do little else.
+constexpr double kLookAtPeers = 0.02, kLookPerRank = 0.0005, kRarestLook = 0.5;
+constexpr double kLastNews = 0.005;  // that a peer whose connection broke gets to be known as dead, or as gone on
 
 }  // namespace
 
@@ -29,9 +30,10 @@ TcpTransport::TcpTransport(std::shared_ptr<TcpLink> link, int rank, std::vector<
       link_(std::move(link)),
       visits_(link_->visits(addresses[size_t(rank)].inbox)),
       epoll_(visits_->epoll()),
-      peers_(*link_, rank, std::move(members), std::move(addresses), std::move(node)),
+      peers_(*link_, rank, std::move(members), std::move(addresses), node),
       spin_(crowded),
       round_trip_(round_trip),
+      look_(crowded && node ? std::clamp(kLookPerRank * node->size(), kLookAtPeers, kRarestLook) : kLookAtPeers),
       channels_(size_t(kTraffics) * size_t(size())) {
   epoll_.set(visits_->fd(), EPOLLIN | EPOLLET, tcp::Name::kNews);
   peers_.set_coming([this](int peer) { return coming(peer); });
@@ -43,9 +45,9 @@ TcpTransport::~TcpTransport() {
 }
 
 // Long segments take fewer calls of the system, and many short ones keep a longer line full.
-Pipeline TcpTransport::pipeline() const {
-  if (round_trip_ < kShortWay) return {256 << 10, 4};
-  return {64 << 10, round_trip_ >= kLongWay ? 64u : 16u};
+Pipeline TcpTransport::pipeline_for(double round_trip) {
+  if (round_trip < kShortWay) return {256 << 10, 4};
+  return {64 << 10, round_trip >= kLongWay ? 64u : 16u};
 }
 
 Transport::Ticket TcpTransport::new_ticket(int peer, tcp::Incoming* from) {
@@ -136,7 +138,7 @@ bool TcpTransport::poll(double seconds) {
 // On the connection of that name.
 void TcpTransport::move(uint64_t number, uint32_t events) {
   const tcp::Name name = tcp::Name::of(number);
-  Channel& channel = channels_[name.channel];
+  Channel& channel = *channels_[name.channel];
   const bool ending = events & (EPOLLRDHUP | EPOLLHUP | EPOLLERR);
   if (name.out != tcp::Name::kNone && (ending || events & EPOLLOUT)) {
     if (channel.bulk) look_at_flows(int(name.channel / kTraffics), Traffic(name.channel % kTraffics));
@@ -184,12 +186,13 @@ void TcpTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
     run_progress_hook();
     release_headers();
     if (sleeps && ready()) return;  // the hook may have brought it about
-    const bool moved = poll(sleeps ? std::min(shares_ ? kAgain : kLookAtPeers, deadline.left()) : 0);
+    const bool moved = poll(sleeps ? std::min(shares_ ? kAgain : look_, deadline.left()) : 0);
     if (sleeps) spin_.woke();
     if (ready()) return;
     if (sleeps && shares_)
-      for (Channel& channel : channels_) channel.outgoing.write();  // what takes long, over another connection
-    if (const double now = Deadline::now(); news_ || now - looked >= kLookAtPeers) {
+      for (const auto& channel : channels_)
+        if (channel) channel->outgoing.write();  // what takes long, over another connection
+    if (const double now = Deadline::now(); news_ || now - looked >= look_) {
       looked = now;
       look_around(ready, peer, deadline);
       if (ready()) return;
@@ -244,6 +247,7 @@ void TcpTransport::abandon() {
   held_.clear();
   for (int peer = 0; peer < size(); ++peer)
     for (const Traffic traffic : {Traffic::collective, Traffic::p2p}) {
+      if (!channels_[index_of(peer, traffic)]) continue;
       if (peers_.has_failed()) channel(peer, traffic).outgoing.discard();
       channel(peer, traffic).outgoing.reclaim_all();
       channel(peer, traffic) = {};

@@ -27,7 +27,9 @@ class TcpTransport final : public Transport, private Wakeup {
   ~TcpTransport() override;
 
   std::string name() const override { return "tcp"; }
-  Pipeline pipeline() const override;
+  bool is_secure() const override { return link_->is_secure(); }
+  static Pipeline pipeline_for(double round_trip);
+  Pipeline pipeline() const override { return pipeline_for(round_trip_); }
   double round_trip() const override { return round_trip_; }
   Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override;
   Ticket post_header(int peer, ConstBytes bytes, Traffic traffic) override;
@@ -67,10 +69,16 @@ class TcpTransport final : public Transport, private Wakeup {
 
   void prepare() override {}
   bool wait(double seconds) override;
+  void move() override { poll(0); }
+  bool may_be_done(Ticket ticket) const override { return transfers_[ticket].done; }
   void notify() override { visits_->notify(); }
 
   static size_t index_of(int peer, Traffic traffic) { return size_t(kTraffics) * size_t(peer) + size_t(traffic); }
-  Channel& channel(int peer, Traffic traffic) { return channels_[index_of(peer, traffic)]; }
+  Channel& channel(int peer, Traffic traffic) {
+    std::unique_ptr<Channel>& channel = channels_[index_of(peer, traffic)];
+    if (!channel) channel = std::make_unique<Channel>();
+    return *channel;
+  }
   Ticket new_ticket(int peer, tcp::Incoming* from = nullptr);
   void complete(Ticket ticket);
   Ticket queue(int peer, ConstBytes bytes, Traffic traffic);
@@ -94,9 +102,10 @@ class TcpTransport final : public Transport, private Wakeup {
   RemotePeers peers_;
   tcp::Spin spin_;
   const double round_trip_;
+  const double look_;      // seconds between two looks around
   bool shares_ = false;    // messages to some peer go over several connections
   bool has_lost_ = false;  // a rank has been lost that nobody waited for when it was news: the next wait may be for it
-  std::vector<Channel> channels_;
+  std::vector<std::unique_ptr<Channel>> channels_;  // null until it is used
   std::deque<Transfer> transfers_;
   std::vector<Ticket> free_;
   std::vector<tcp::Outgoing*> held_;  // with a header that waits for what follows it

@@ -7,11 +7,13 @@
 #include "core/interrupt.h"
 #include "core/log.h"
 #include "pattern/dissemination.h"
+#include "pattern/many_ranks.h"
 
 namespace pycoll {
 namespace {
 
 constexpr double kAsk = 0.5;        // seconds between two questions
+constexpr double kLeaveParked = 5;  // seconds for which a look at a rank does not bring its sockets back
 constexpr double kLastWords = 0.5;  // that notes get to arrive after a failure
 constexpr double kLastNotes = 10;   // that they get at the end
 constexpr double kLastData = 60;    // that data get at least, as long as their receiver is heard
@@ -52,21 +54,29 @@ std::vector<tcp::Socket> listen_at_one_port(const std::vector<std::string>& host
 
 }  // namespace
 
-TcpLink::TcpLink(const tcp::Key& key, int rank, int size, Silence silence, const std::vector<std::string>& hosts)
+TcpLink::TcpLink(const tcp::Key& key, int rank, int size, Silence silence, const std::vector<std::string>& hosts,
+                 std::shared_ptr<const tcp::TlsContext> tls)
     : Link(silence),
       rank_(rank),
       listeners_(listen_at_one_port(hosts, rank)),
       port_(listeners_.front().own_address().port()),
       datagrams_(hosts, port_),
-      authenticator_(key, rank, size),
-      connections_(*this, authenticator_, epoll_, size),
-      others_(size_t(size)) {
-  for (int other = 0; other < size; ++other)
-    if (other != rank) others_[size_t(other)].notes = tcp::NoteStream(connections_.notes(other));
+      authenticator_(key, rank, size, std::move(tls)),
+      connections_(*this, authenticator_, epoll_),
+      others_(size_t(size)),
+      sparse_(size > pattern::kFewRanks && !is_secure()) {
   // Few watch each other, and no set of ranks is watched by its own members only.
   const pattern::Dissemination graph{rank, size};
   for (int round = 0; round < graph.rounds(); ++round)
     for (const int other : {graph.above(round), graph.below(round)}) others_[size_t(other)].watched = true;
+  for (int other = 0; other < size; ++other) {
+    if (other == rank || (sparse_ && !others_[size_t(other)].watched)) continue;
+    others_[size_t(other)].lasting = true;
+    lasting_.push_back(other);
+    contact(other);
+    for (uint32_t i = 0; is_secure() && i < tcp::Authenticator::kKeyWords; ++i)
+      send(other, tcp::Word{tcp::Word::Kind::key, 0, authenticator_.key_word(other, i)});
+  }
   for (size_t i = 0; i < listeners_.size(); ++i) watch(listeners_[i].fd(), kListener + i);
   watch(connections_.signal().fd(), kWake);
   for (size_t i = 0; i < datagrams_.sockets().size(); ++i) watch(datagrams_.sockets()[i].fd(), kDatagrams + i);
@@ -97,6 +107,7 @@ void TcpLink::retire(std::unique_ptr<TcpLink> link) {
   if (!link->has_strays()) return;
   {
     const std::lock_guard lock(link->mutex_);
+    link->retired_ = true;
     for (int rank = 0; rank < link->size(); ++rank)
       if (rank != link->rank_ && !link->has_given_up(rank) && !link->others_[size_t(rank)].gone) {
         link->connections_.drop(rank);
@@ -114,7 +125,7 @@ void TcpLink::retire(std::unique_ptr<TcpLink> link) {
 
 bool TcpLink::has_strays() {
   const std::lock_guard lock(mutex_);
-  for (int rank = 0; rank < size(); ++rank)
+  for (const int rank : met_)
     if (const Other& other = others_[size_t(rank)];
         has_given_up(rank) && !other.ended && (other.gone || !other.notes.flushed()))
       return true;
@@ -125,9 +136,26 @@ void TcpLink::watch(int fd, uint64_t name) {
   epoll_.set(fd, EPOLLIN | EPOLLRDHUP, name);
 }
 
+// All ranks have listened since the start, so one that is met later is owed an answer from the first moment.
+TcpLink::Other& TcpLink::contact(int rank, bool called) {
+  Other& other = others_[size_t(rank)];
+  if (other.notes) return other;
+  other.notes = tcp::NoteStream(connections_.contact(rank, other.lasting, called));
+  other.joined = !other.lasting;
+  other.heartbeat = tcp::Heartbeat(limits().suspicion, Deadline::now());
+  met_.push_back(rank);
+  return other;
+}
+
+bool TcpLink::has_met(int rank) {
+  const std::lock_guard lock(mutex_);
+  const Other& other = others_[size_t(rank)];
+  return other.lasting || (other.notes && (other.reached || !other.gone));
+}
+
 // ---- At the start
 
-void TcpLink::connect(const std::vector<tcp::Place>& places, const std::vector<std::string>& interfaces) {
+void TcpLink::connect(std::vector<tcp::Place> places, const std::vector<std::string>& interfaces) {
   PYCOLL_CHECK(int(places.size()) == size(), "tcp: rank ", rank_, " got ", places.size(), " places, wanted ", size());
   for (const tcp::Place& place : places) {  // The thread could not raise what is wrong with an address.
     PYCOLL_CHECK(!place.hosts.empty(), "tcp: rank ", rank_, " got no address of host ", place.name, ", wanted one");
@@ -135,13 +163,13 @@ void TcpLink::connect(const std::vector<tcp::Place>& places, const std::vector<s
       for (const std::string& host : *hosts) tcp::Address(host, place.port);
   }
   const std::lock_guard lock(mutex_);
-  connections_.connect(places, interfaces);
+  connections_.connect(std::move(places), interfaces);
 }
 
 std::vector<std::pair<int, std::string>> TcpLink::await_joined(double seconds) {
   std::unique_lock lock(mutex_);
   int joined = joined_;
-  for (Deadline deadline = Deadline::after(seconds); joined_ < size() - 1 && !deadline.passed();) {
+  for (Deadline deadline = Deadline::after(seconds); joined_ < int(lasting_.size()) && !deadline.passed();) {
     changed_.wait_for(lock, std::chrono::milliseconds(20));
     if (std::exchange(joined, joined_) != joined_) deadline = Deadline::after(seconds);
     lock.unlock();
@@ -149,14 +177,15 @@ std::vector<std::pair<int, std::string>> TcpLink::await_joined(double seconds) {
     lock.lock();
   }
   std::vector<std::pair<int, std::string>> missing;
-  for (int rank = 0; rank < size() && missing.size() < kMostNamed; ++rank)
-    if (rank != rank_ && !others_[size_t(rank)].joined) missing.emplace_back(rank, connections_.trouble(rank));
+  for (const int rank : lasting_)
+    if (!others_[size_t(rank)].joined && missing.size() < kMostNamed)
+      missing.emplace_back(rank, connections_.trouble(rank));
   return missing;
 }
 
 void TcpLink::introduce(int rank, ProcessId process) {
   const std::lock_guard lock(mutex_);
-  others_[size_t(rank)].here = process.pid != 0;
+  here_ += (process.pid != 0) - std::exchange(others_[size_t(rank)].here, process.pid != 0);
   if (process.pid != 0 && is_suspected(rank)) set_silence(rank, 0);
 }
 
@@ -170,9 +199,41 @@ uint32_t TcpLink::new_inbox() {
 double TcpLink::round_trip() {
   const std::lock_guard lock(mutex_);
   double longest = 0;
-  for (int rank = 0; rank < size(); ++rank)
-    if (rank != rank_) longest = std::max(longest, connections_.round_trip(rank));
+  for (const int rank : lasting_) longest = std::max(longest, connections_.round_trip(rank));
   return longest;
+}
+
+uint64_t TcpLink::carried() {
+  const std::lock_guard lock(mutex_);
+  return connections_.carried();
+}
+
+// ---- With TLS
+
+std::vector<std::string> TcpLink::certificates() {
+  const std::lock_guard lock(mutex_);
+  std::vector<std::string> all;
+  for (int rank = 0; rank < size(); ++rank)
+    all.push_back(others_[size_t(rank)].gone ? "" : authenticator_.certificate(rank));
+  return all;
+}
+
+void TcpLink::expel(int rank) {
+  PYCOLL_CHECK(rank >= 0 && rank < size() && rank != rank_, "expel: rank ", rank_, " got rank ", rank,
+               ", wanted another of ", size());
+  const std::lock_guard lock(mutex_);
+  connections_.drop(rank);
+  if (!others_[size_t(rank)].gone) lose(rank, true);
+}
+
+void TcpLink::renew() {
+  const std::lock_guard lock(mutex_);
+  connections_.renew();
+}
+
+std::vector<TcpLink::Refusal> TcpLink::take_refusals() {
+  const std::lock_guard lock(mutex_);
+  return std::exchange(refusals_, {});
 }
 
 // ---- For the groups
@@ -189,11 +250,13 @@ void TcpLink::drop(uint32_t inbox) {
 
 tcp::SharedConnection TcpLink::open(int rank, const tcp::Description& description) {
   const std::lock_guard lock(mutex_);
+  contact(rank);
   return connections_.open(rank, description);
 }
 
 size_t TcpLink::rails(int rank) {
   const std::lock_guard lock(mutex_);
+  contact(rank);
   return connections_.routes(rank).rails();
 }
 
@@ -204,9 +267,9 @@ void TcpLink::tell(int rank, const Note& note) {
 
 void TcpLink::flush() {
   const auto flushed = [this] {
-    for (int rank = 0; rank < size(); ++rank) {
+    for (const int rank : met_) {
       const Other& other = others_[size_t(rank)];
-      if (other.joined && !other.gone && !is_suspected(rank) && !other.notes.flushed()) return false;
+      if (other.joined && !other.gone && !other.refusing && !is_suspected(rank) && !other.notes.flushed()) return false;
     }
     return true;
   };
@@ -221,10 +284,10 @@ void TcpLink::linger(bool interruptible) {
   const auto is_done = [&](int rank) {
     const Other& other = others_[size_t(rank)];
     if (!other.joined || other.gone || has_given_up(rank) || other.silence >= limits().patience) return true;
-    return (for_notes.passed() || other.notes.flushed()) && connections_.has_delivered(rank);
+    return (for_notes.passed() || other.refusing || other.notes.flushed()) && connections_.has_delivered(rank);
   };
   std::unique_lock lock(mutex_);
-  if (std::exchange(lingered_in_vain_, true)) return;
+  if (!lingers_.exchange(false)) return;
   const Deadline unexplained = Deadline::after(kUnexplained);
   bool explained = false;
   for (int rank = 0; rank < size(); ++rank)
@@ -239,7 +302,7 @@ void TcpLink::linger(bool interruptible) {
       if (interruptible) poll_interrupt();
       lock.lock();
     }
-  lingered_in_vain_ = for_notes.passed();
+  lingers_ = !for_notes.passed();  // One wait in vain is enough.
   lock.unlock();
   flush();
 }
@@ -248,6 +311,11 @@ Link::Life TcpLink::look_at(int rank, const Note& question) {
   const std::lock_guard lock(mutex_);
   Other& other = others_[size_t(rank)];
   if (other.gone) return Life::gone;
+  contact(rank);
+  if (const double parked = connections_.parked_at(rank); parked && !is_suspected(rank)) {
+    if (Deadline::now() - parked < kLeaveParked) return Life::alive;
+    connections_.unpark(rank);
+  }
   probe(rank);
   if (is_suspected(rank)) return Life::silent;
   if (const double time = Deadline::now(); time - other.asked > kAsk) {
@@ -267,8 +335,10 @@ bool TcpLink::hears_majority_beyond(int ranks) {
   int members = 0, lead = 0;  // in halves of a rank; the first one breaks a tie
   for (int rank = 0; rank < size(); ++rank) {
     if (others_[size_t(rank)].gone || has_given_up(rank)) continue;
+    const int weight = members++ ? 2 : 3;
+    if (rank != rank_ && !others_[size_t(rank)].lasting) continue;  // The neighbours stand for all.
     if (rank != rank_) probe(rank);
-    lead += (is_suspected(rank) ? -1 : 1) * (members++ ? 2 : 3);
+    lead += is_suspected(rank) ? -weight : weight;
   }
   return members > ranks && lead > 0;
 }
@@ -280,7 +350,7 @@ bool TcpLink::has_ended(int rank) {
 
 std::string TcpLink::trouble(int rank) {
   const std::lock_guard lock(mutex_);
-  return rank == rank_ ? "" : connections_.trouble(rank);
+  return others_[size_t(rank)].notes ? connections_.trouble(rank) : "";
 }
 
 int TcpLink::first_gone(const std::vector<int>& ranks) {

@@ -1,5 +1,8 @@
-// A link made of a connection for notes between any two ranks, and the port to which all sockets of a process come. A
-// thread keeps all connections going, hears what others tell, gives signs of life, and notices who gives none.
+// A link made of connections for notes, and the port to which all sockets of a process come. A thread keeps all
+// connections going, hears what others tell, gives signs of life, and notices who gives none.
+//
+// Of few ranks all pairs have such a connection, and so they have with TLS, where each checks the other's certificate.
+// Else the link is sparse: only ranks that watch each other have one from the start, and others when they need it.
 #pragma once
 #include <atomic>
 #include <condition_variable>
@@ -26,17 +29,24 @@ namespace pycoll {
 
 class TcpLink final : public Link, private tcp::Connections::Owner {
  public:
+  // A caller of a link with TLS that was turned away. certificate: that it has shown, or "".
+  struct Refusal {
+    std::string address, reason, sentence, certificate;
+  };
+
   // Listens from now on, at one port of each of the addresses in `hosts`; "" stands for all of the machine.
-  TcpLink(const tcp::Key& key, int rank, int size, Silence silence, const std::vector<std::string>& hosts);
+  // tls: for all its sockets; null: they are in clear.
+  TcpLink(const tcp::Key& key, int rank, int size, Silence silence, const std::vector<std::string>& hosts,
+          std::shared_ptr<const tcp::TlsContext> tls = nullptr);
   // Not to be called in a fork, which does not have the thread.
   ~TcpLink() override;
   // In place of delete. A link stays for ranks that were given up and do not know it yet.
   static void retire(std::unique_ptr<TcpLink> link);
 
   uint16_t port() const { return port_; }
-  // Begins to join all ranks, whose places are in rank order. Collective. interfaces: by which this rank's data leave,
-  // all at the same time; none: by the route.
-  void connect(const std::vector<tcp::Place>& places, const std::vector<std::string>& interfaces = {});
+  // Begins to join all ranks, or the neighbours if it is sparse. Places are in rank order. Collective. interfaces: by
+  // which this rank's data leave, all at the same time; none: by the route.
+  void connect(std::vector<tcp::Place> places, const std::vector<std::string>& interfaces = {});
   // Waits until all are joined, or no further one has been for so many seconds. Returns the first ranks that are not,
   // each with what was tried and the likely cause.
   std::vector<std::pair<int, std::string>> await_joined(double seconds);
@@ -46,6 +56,9 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
   int rank() const override { return rank_; }
   int size() const override { return int(others_.size()); }
   bool hears_at_once() const override { return true; }
+  bool is_sparse() const override { return sparse_; }
+  bool has_met(int rank) override;
+  bool is_calm() const override { return calm_; }
   uint32_t new_inbox() override;
   void introduce(int rank, ProcessId process) override;
   void tell(int rank, const Note& note) override;
@@ -62,8 +75,13 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
   // Before the process ends: until all has arrived that groups sent before they were closed, unless the receiver has
   // ended, was given up, or is silent for longer than the patience.
   void linger(bool interruptible);
+  // Without it, linger() returns at once: for a link whose only group may be given up before anybody has used it.
+  bool lingers() const { return lingers_; }
+  void set_lingers(bool lingers) { lingers_ = lingers; }
   // Seconds that a packet takes there and back, to the farthest rank.
   double round_trip();
+  // A number that changes while data move.
+  uint64_t carried();
 
   // For a group's transport: what comes for the inbox, until it is dropped.
   std::shared_ptr<tcp::Visits> visits(uint32_t inbox);
@@ -71,6 +89,16 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
   tcp::SharedConnection open(int rank, const tcp::Description& description);
   // How many ways data may take to the rank at the same time.
   size_t rails(int rank);
+
+  bool is_secure() const { return authenticator_.tls(); }
+  // The latest certificate of each rank; "" for this one, and for those that are gone.
+  std::vector<std::string> certificates();
+  // The rank counts as dead from now on: its connections are cut, and it gets no other.
+  void expel(int rank);
+  // Shows all ranks the certificate that the context has now.
+  void renew();
+  // Those since the last call, or the first few of them.
+  std::vector<Refusal> take_refusals();
 
   // Sockets and datagrams that brought no valid proof, or none in time.
   uint64_t refused() const { return refused_; }
@@ -89,8 +117,11 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
     bool dropped = false;  // Whoever listens there does not know this link.
   };
   struct Other {
-    tcp::NoteStream notes;
+    tcp::NoteStream notes;  // none until contact()
     bool joined = false, sends_datagrams = false;
+    bool lasting = false;     // Its connection is made at the start.
+    bool reached = false;     // Its connection has had a socket.
+    bool refusing = false;    // It has none, without a break, and a call was refused.
     bool here = false;        // on this node, where others see whether it lives
     bool watched = false;     // gives this rank signs of life, and gets some
     double probed_until = 0;  // It is asked for signs of life until then, though it is not watched.
@@ -110,7 +141,12 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
   void attend(int rank) override;
   void note_failure(int rank, const tcp::Dial& dial) override;
   bool is_suspected(int rank) const override { return others_[size_t(rank)].silence > 0; }
+  bool is_flushed(int rank) const override { return others_[size_t(rank)].notes.flushed(); }
+  void invite(int rank) override;
   void set_starved(bool starved) override;
+
+  // called: the rank is dialling this one.
+  Other& contact(int rank, bool called = false);
 
   // tcp_link_thread.cc
   void run();
@@ -119,8 +155,12 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
   void take_visitor(tcp::Socket socket);
   void greet(int fd);
   void admit_or_refuse(tcp::Visitor visitor);
+  void note_refusal(const tcp::Visitor& visitor);
+  void set_broken(int rank, bool broken);
   void hear(int rank, const tcp::Word& word, const Note& note);
   void send(int rank, Note note);
+  void relay_failure(const Note& heard);
+  void pass_on(const tcp::Word& word);
   void watch(int fd, uint64_t name);
   void notify_groups();
 
@@ -147,14 +187,17 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
   tcp::Authenticator authenticator_;
   tcp::Connections connections_;
   std::vector<Other> others_;
+  const bool sparse_;
+  std::vector<int> met_, lasting_;  // ranks that have a connection for notes, and that have had it from the start
   tcp::Visitors visitors_;
+  std::vector<Refusal> refusals_;
   std::map<uint32_t, std::shared_ptr<tcp::Visits>> visits_;
   std::condition_variable changed_;  // A rank has joined, or has sent a word.
-  int joined_ = 0, ends_ = 0, breaks_ = 0;
-  double next_beat_ = 0, next_judgement_ = 0, last_break_ = 0;
-  bool lingered_in_vain_ = false;
+  int joined_ = 0, ends_ = 0, breaks_ = 0, suspects_ = 0, here_ = 0;
+  bool retired_ = false;
+  double next_beat_ = 0, next_judgement_ = 0, last_break_ = 0, starving_since_ = 0;
   std::atomic<uint64_t> refused_{0};
-  std::atomic<bool> starved_{false}, stopping_{false};
+  std::atomic<bool> starved_{false}, stopping_{false}, lingers_{true}, calm_{true};
   std::thread thread_;  // last: what it uses is there
 };
 

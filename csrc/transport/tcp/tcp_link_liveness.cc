@@ -31,7 +31,7 @@ void TcpLink::hear_datagrams(size_t socket) {
       refuse();
       continue;
     }
-    Other& other = others_[size_t(hello->from)];
+    Other& other = contact(hello->from, true);
     other.sends_datagrams = true;
     note_life(hello->from);
     if (connections_.seconds_down(hello->from) < kUseless)
@@ -62,7 +62,7 @@ void TcpLink::send_heartbeat(int rank, bool asks) {
   alive.purpose = tcp::Hello::Purpose::alive;
   alive.asks = asks;
   alive.unheard = uint32_t(std::min(1e3 * other.heartbeat.unheard(Deadline::now()), 4e9));
-  if (!other.broken && (other.silence == 0 || other.notes.backlog() < kMostBeats))
+  if (!other.broken && (other.silence == 0 ? !connections_.parked_at(rank) : other.notes.backlog() < kMostBeats))
     other.notes.send({tcp::Word::Kind::heartbeat, alive.unheard, asks});
   if (const tcp::Routes& routes = connections_.routes(rank); routes.has_place() && routes.place().prefix.empty())
     datagrams_.send(routes.best(), authenticator_.sign(alive, rank));
@@ -79,9 +79,13 @@ void TcpLink::probe(int rank) {
 // Signs of life to those who watch this rank, and a look at those whom it watches or probes.
 void TcpLink::beat(double now) {
   const double late = std::max(0.0, next_beat_ > 0 ? now - next_beat_ : 0);
-  for (int rank = 0; rank < size(); ++rank) {
+  for (const int rank : met_) {
     Other& other = others_[size_t(rank)];
     const bool suspected = other.silence > 0;
+    if (!other.lasting && !suspected && connections_.parked_at(rank)) {
+      other.probed_until = 0;
+      datagrams_.forget(rank);
+    }
     if (!other.joined || other.gone || other.here || !(other.watched || suspected || now < other.probed_until))
       continue;
     other.heartbeat.excuse(late, now);
@@ -92,15 +96,16 @@ void TcpLink::beat(double now) {
     } else if (other.heartbeat.is_silent(now) &&
                other.heartbeat.is_silent(now, kRepeats * connections_.round_trip(rank))) {
       set_silence(rank, other.heartbeat.silence(now));
-      for (int each = 0; each < size() && other.watched; ++each)
-        if (each != rank_ && !is_suspected(each)) send(each, tcp::Word{tcp::Word::Kind::suspect, uint32_t(rank)});
+      for (const int each : lasting_)
+        if (other.watched && !is_suspected(each)) send(each, tcp::Word{tcp::Word::Kind::suspect, uint32_t(rank)});
     }
   }
 }
 
 void TcpLink::set_silence(int rank, double seconds) {
   using State = trace::Silence::State;
-  others_[size_t(rank)].silence = seconds;
+  suspects_ += (seconds > 0) - (std::exchange(others_[size_t(rank)].silence, seconds) > 0);
+  calm_ = suspects_ == 0 && ends_ == 0;
   if (seconds > 0)
     report_silence(rank, seconds);
   else
@@ -111,9 +116,16 @@ void TcpLink::set_silence(int rank, double seconds) {
 // Only an address that is known to be the rank's own can say that nobody is there.
 void TcpLink::note_failure(int rank, const tcp::Dial& dial) {
   using Why = tcp::Dial::Why;
-  std::optional<Break>& broken = others_[size_t(rank)].broken;
+  Other& other = others_[size_t(rank)];
+  std::optional<Break>& broken = other.broken;
   const tcp::Routes& routes = connections_.routes(rank);
-  if (!broken || !routes.is_trusted() || dial.route().to != routes.best()) return;
+  if (dial.route().to != routes.best()) return;
+  // Without a socket no break tells of a rank's end, and a refusal stands in for it.
+  if (!other.lasting && !broken && dial.why() == Why::refused) {
+    other.refusing = true;
+    set_broken(rank, true);
+  }
+  if (!broken || !(routes.is_trusted() || (other.refusing && (other.here || routes.round() == 1)))) return;
   broken->refused |= dial.why() == Why::refused;
   broken->dropped |= dial.why() == Why::dropped || dial.why() == Why::stranger;
   next_judgement_ = 0;
@@ -128,7 +140,9 @@ void TcpLink::judge_break(int rank, double now) {
   Break& broken = *other.broken;
   // One that had been silent for long may have finished the job without this rank, which must not go on alone then.
   const bool proven = broken.refused && other.silence < std::min(kMayHaveGoneOn, limits().patience);
-  if (broken.refused && (closed || (routes.is_verified() && datagrams_.was_refused(rank)))) return lose(rank, proven);
+  const bool is_near = other.refusing && other.here;  // No firewall lies between.
+  if (broken.refused && (closed || is_near || (routes.is_verified() && datagrams_.was_refused(rank))))
+    return lose(rank, proven);
   const double waited = now - broken.since - kFewTrips * connections_.round_trip(rank);
   const double after_refusal = closed || other.sends_datagrams ? kAfterRefusal : kWithoutDatagrams;
   if ((broken.refused || broken.dropped) && waited > after_refusal) return lose(rank, proven);

@@ -23,6 +23,7 @@ size_t most_visitors() {
 bool read_hello(Visitor& visitor) {
   const iovec to[] = {{reinterpret_cast<std::byte*>(&visitor.hello) + visitor.got, sizeof visitor.hello - visitor.got}};
   try {
+    if (!visitor.socket.shake_hands()) return false;
     const std::optional<size_t> got = visitor.socket.read(to);
     visitor.got += got.value_or(0);
     return got == 0u || visitor.has_greeted();
@@ -40,7 +41,12 @@ Visitors::~Visitors() {
 }
 
 void Visitors::add(Socket socket) {
-  all_.push_back({std::move(socket)});
+  std::string address;
+  try {
+    if (socket.tls()) address = socket.peer_address().host();
+  } catch (const Socket::Broken&) {
+  }
+  all_.push_back({std::move(socket), address});
   ++visitors_of_process;
 }
 

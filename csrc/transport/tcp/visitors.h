@@ -14,6 +14,7 @@ struct Visitor {
   static constexpr int kGreeting = 5;  // seconds
 
   Socket socket;
+  std::string address;  // Only of one that speaks TLS. Once it has reset the socket, the system no longer tells.
   Deadline until = Deadline::after(kGreeting);
   Hello hello{};
   size_t got = 0;  // bytes of the greeting

@@ -1,4 +1,4 @@
-"""`pycoll advise`: whether compression pays between these ranks."""
+"""`pycoll advise`: whether compression pays between these ranks, and how a job scales."""
 
 from .advise import add_parser
 

@@ -1,7 +1,8 @@
-"""`pycoll advise`: measures these ranks' link and kernels, and says whether a codec pays for a model's gradients.
+"""`pycoll advise`: measures these ranks' link and kernels, and names the fastest compression that keeps the loss.
 
-    pycoll run -n 4 -m pycoll.cli advise --parameters 25e6
+    pycoll run -n 4 -m pycoll.cli advise --parameters 25e6 --optimizer adamw
     mpirun -n 4 pycoll advise --from train.py:make_model --compute 0.15 --verify
+    pycoll advise --ranks 8,64,...,65536 --bandwidth 100Gbit --latency 20us --compute 0.5 --plot scale.png
 
 docs/advise.md says what is measured, what is computed from it, and how near that comes.
 """
@@ -9,9 +10,10 @@ docs/advise.md says what is measured, what is computed from it, and how near tha
 from __future__ import annotations
 
 import argparse
+import importlib.util
 import json
-import math
-from dataclasses import asdict, replace
+import os
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -21,11 +23,14 @@ from ...environment.launcher import is_launched
 from ...errors import InvalidArgument
 from .. import values
 from ..error import CommandError
-from . import report, speeds, verify, workload
-from .cost import Bucket, Group, Link
+from . import evidence, groups, local_methods, report, scaling, speeds, verify, workload
+from .cost import MOST_RANKS, Bucket
 
 CODECS = "bf16,int8,fp8,int4,sign,topk:0.01,topk:0.01+int8,shared,powersgd:4"
 MOST_PARAMETERS = 10**13  # every matrix of a million is listed
+# What a list of ranks is predicted with where the command line leaves it open: each with the words for it.
+ASSUMED = {"parameters": (25 * 10**6, "25e6"), "compute": (1.0, "1")}
+ASSUMED_LINK = {"bandwidth": (1.25e9, "10Gbit"), "latency": (50e-6, "50us")}
 HOW = """started alone: the link between ranks is what it measures. Start it on those it is about:
     pycoll run -n 4 -m pycoll.cli advise --parameters 25e6
     mpirun -n 4 pycoll advise --parameters 25e6
@@ -36,66 +41,143 @@ or name the link, then only kernels are measured:
 def add_parser(commands: argparse._SubParsersAction) -> None:
     parser = commands.add_parser(
         "advise",
-        help="predict whether a codec pays",
+        help="predict whether a codec pays, and how a job scales",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    what = parser.add_mutually_exclusive_group(required=True)
+    what = parser.add_mutually_exclusive_group()
     what.add_argument("--parameters", type=values.count, metavar="N", help="float32 numbers, in buckets of 25 MiB")
     what.add_argument("--buckets", type=values.sizes, metavar="25M,10M", help="bytes of each bucket")
-    what.add_argument("--from", dest="model", metavar="FILE.py:FUNCTION", help="makes a torch model")
+    what.add_argument(
+        "--from", dest="model", metavar="FILE.py:FUNCTION", help="makes a torch model, or (model, optimizer)"
+    )
     add("--codecs", default=CODECS, metavar="A,B", help="default %(default)s")
+    add("--methods", metavar="A,B", help="local methods to compare, or none; default: all, but none with --codecs")
+    add("--optimizer", metavar="NAME", help="adamw, sgd, muon, ...: whose training results count (default adamw)")
     add("--compute", type=values.duration, default=0.0, metavar="S", help="seconds of a step without communication")
-    add("--ranks", type=int, metavar="P", help="predict for so many, one a node")
+    add("--ranks", type=groups.rank_counts, metavar="P", help="predict for so many, or for each of 8,64,...,65536")
+    add("--ranks-per-node", type=int, metavar="N", help="of which so many share a node and its link (default 1)")
     add("--bandwidth", type=values.rate, metavar="B", help="predict for a link of B bytes a second (or 10Gbit)")
     add("--latency", type=values.duration, metavar="S", help="and of S seconds a message")
     add("--seconds", type=values.duration, default=0.3, help="time for one measurement (default 0.3)")
     add("--verify", action="store_true", help="measure each codec as well")
     add("--json", type=Path, metavar="FILE", help="write everything there as well")
+    add("--plot", type=Path, metavar="FILE", help="draw a list of --ranks: .png, .svg or .pdf; needs matplotlib")
     parser.set_defaults(main=main)
 
 
 def main(args: argparse.Namespace) -> int:
-    named = args.ranks is not None and args.bandwidth is not None and args.latency is not None
-    if not (is_launched() or named):
+    assumed = assume(args) if is_list(args) else []
+    if not (args.parameters is not None or args.buckets or args.model):
+        raise CommandError("one of the arguments --parameters --buckets --from is required")
+    if not is_launched() and None in (args.ranks, args.bandwidth, args.latency):
         raise CommandError(HOW)
     check(args)
 
-    codecs = codecs_of(args.codecs)
+    codecs, methods = codecs_of(args.codecs), methods_of(args)
     with init() as comm:
-        buckets = buckets_of(args)
+        if comm.rank == 0:
+            check_files(args)
+        buckets, optimizer = workload_of(args)
+        benchmark = evidence.benchmark_for(optimizer or "")
         measured = speeds.group_of(comm, args.seconds)
         largest = max((b for b in buckets if b.compressed), key=lambda b: b.count, default=buckets[0])
-        speed = dict(zip(codecs, speeds.speeds_of(comm, list(codecs.values()), largest, args.seconds), strict=True))
+        timed = list(dict.fromkeys(filter(None, [*codecs.values(), *map(local_methods.codec_of, methods)])))
+        speed_of = dict(zip(timed, speeds.speeds_of(comm, timed, largest, args.seconds), strict=True))
         add = speeds.add_speed(comm, args.seconds)
-        group = asked(args, measured)
-        rows = report.rows_of(codecs, buckets, group, speed, add, args.compute)
-        if args.verify:
-            rows = verify.verified(comm, codecs, buckets, rows, args.seconds)
-        if comm.rank == 0:
-            reason = report.recommendation(codecs, rows, buckets, group, speed, add)
-            report.show(rows, buckets, group, measured, args.compute)
-            print(reason)
-            if args.json:
-                document = {
-                    "schema": "pycoll-advise/1",
-                    "group": asdict(group),
-                    "measured": asdict(measured),
-                    "buckets": [asdict(b) for b in buckets],
-                    "speeds": {name: asdict(s) for name, s in speed.items()},
-                    "add": add,
-                    "rows": [row._asdict() for row in rows],
-                    "recommendation": reason,
-                }
-                args.json.write_text(json.dumps(finite(document), indent=1) + "\n")
+        training = scaling.Training(buckets, codecs, methods, speed_of, add, args.compute, benchmark)
+        asked = groups.asked(args, measured, add)
+        if comm.rank != 0 and not args.verify:
+            return 0
+        predictions = [scaling.predict(training, group) for group in asked]
+        last = predictions[-1]
+        if is_list(args):
+            origin = "measured" if (args.bandwidth, args.latency) == (None, None) else "as asked"
+            origin = "assumed" if any(words.startswith("--bandwidth") for words in assumed) else origin
+            scaling.show(training, predictions, origin, assumed)
+            reason = scaling.recommendation(predictions)
+        else:
+            last = detailed(training, last)
+            if args.verify:
+                last = last._replace(rows=verify.verified(comm, last.codecs, buckets, last.rows, args.seconds))
+            if comm.rank != 0:
+                return 0
+            report.show([*last.rows, *last.local], buckets, last.group, measured, args.compute, benchmark)
+            for note in scaling.notes(last):
+                print(note)
+            reason = report.recommendation(
+                last.codecs, last.rows, buckets, last.group, training.speeds, add, benchmark, last.local, args.compute
+            )
+        print(report.origin_of_prices(benchmark, optimizer))
+        print(reason)
+        if args.json:
+            document = {
+                "schema": "pycoll-advise/1",
+                **last.document(),
+                "measured": asdict(measured),
+                "buckets": [asdict(b) for b in buckets],
+                "speeds": {name: asdict(s) for name, s in training.speeds.items()},
+                "add": add,
+                "compute": args.compute,
+                "optimizer": optimizer,
+                "prices": {key: getattr(benchmark, key) for key in ("optimizer", "task", "measure", "page")},
+                "recommendation": reason,
+                "scaling": [each.document() for each in predictions] if is_list(args) else [],
+            }
+            args.json.write_text(json.dumps(finite(document), indent=1) + "\n")
+        if args.plot:
+            from .plot import plot
+
+            plot(args.plot, training, predictions)
     return 0
 
 
+def detailed(training: scaling.Training, found: scaling.Prediction) -> scaling.Prediction:
+    rows = report.with_break_evens(
+        found.rows, found.codecs, training.buckets, found.group, training.speeds, training.add
+    )
+    return found._replace(rows=rows)
+
+
+def is_list(args: argparse.Namespace) -> bool:
+    return len(args.ranks or ()) > 1
+
+
+def assume(args: argparse.Namespace) -> list[str]:
+    """Fills in what is missing, and returns it as options."""
+    given = vars(args) | {"compute": args.compute or None}
+    given |= {"parameters": True} if args.buckets or args.model else {}
+    wanted = ASSUMED if is_launched() else ASSUMED | ASSUMED_LINK
+    missing = {name: value for name, value in wanted.items() if given[name] is None}
+    vars(args).update({name: value for name, (value, _) in missing.items()})
+    return [f"--{name} {words}" for name, (_, words) in missing.items()]
+
+
+def check_files(args: argparse.Namespace) -> None:
+    """On the machine that writes them."""
+    if args.plot and not importlib.util.find_spec("matplotlib"):
+        raise CommandError("--plot needs the package matplotlib: pip install matplotlib")
+    for file in filter(None, (args.json, args.plot)):
+        if file.is_dir() or not os.access(file if file.exists() else file.parent, os.W_OK):
+            raise CommandError(f"{file} cannot be written")
+
+
 def check(args: argparse.Namespace) -> None:
-    for name in ("parameters", "ranks", "bandwidth"):
+    for name in ("parameters", "ranks_per_node", "bandwidth"):
         if getattr(args, name) is not None and not getattr(args, name) >= 1:
-            raise CommandError(f"--{name}: wanted at least 1")
+            raise CommandError(f"--{name.replace('_', '-')}: wanted at least 1")
+    for ranks in args.ranks or ():
+        if not 1 <= ranks <= MOST_RANKS:
+            raise CommandError(f"--ranks: wanted at least 1 and at most {MOST_RANKS}, got {ranks}")
+        if ranks % min(ranks, args.ranks_per_node or 1):
+            raise CommandError(f"--ranks: got {ranks}, wanted a multiple of --ranks-per-node {args.ranks_per_node}")
+    if args.ranks_per_node and not args.ranks:
+        raise CommandError("--ranks-per-node: wanted --ranks as well")
+    if args.plot and not is_list(args):
+        raise CommandError("--plot draws times against ranks: wanted a list of them, such as --ranks 8,64,...,65536")
+    if args.plot and args.plot.suffix not in (".png", ".svg", ".pdf"):
+        raise CommandError(f"--plot {args.plot}: wanted a name that ends with .png, .svg or .pdf")
     if max(4 * (args.parameters or 0), sum(args.buckets or ())) > 4 * MOST_PARAMETERS:
         raise CommandError(f"--parameters, --buckets: the limit is {MOST_PARAMETERS:g} parameters of 4 bytes")
     if not args.seconds > 0:
@@ -114,28 +196,24 @@ def codecs_of(names: str) -> dict[str, Codec]:
     return {name: codec for name, codec in found.items() if codec}
 
 
-def buckets_of(args: argparse.Namespace) -> list[Bucket]:
+def methods_of(args: argparse.Namespace) -> list[evidence.Result]:
+    known = evidence.local_methods()
+    if args.methods is None:
+        return known if args.codecs == CODECS else []
+    wanted = {name.lower() for name in values.names(args.methods)}
+    names = sorted({method.method.lower() for method in known})
+    if not wanted or wanted - {*names, "none"}:
+        raise CommandError(f"--methods: got {args.methods!r}, wanted some of {', '.join(names)}, or none")
+    return [method for method in known if method.method.lower() in wanted]
+
+
+def workload_of(args: argparse.Namespace) -> tuple[list[Bucket], str | None]:
+    """The buckets, and the optimizer if it is known."""
     if args.model:
-        return workload.of_model(args.model)
-    if args.buckets:
-        return workload.of_bytes(args.buckets)
-    return workload.of_parameters(args.parameters)
-
-
-def asked(args: argparse.Namespace, measured: Group) -> Group:
-    """The group to predict for: the measured one, but for what the command line says."""
-    if (args.ranks, args.bandwidth, args.latency) == (None, None, None):
-        return measured
-    link = Link(
-        measured.link.latency if args.latency is None else args.latency,
-        measured.link.bandwidth if args.bandwidth is None else args.bandwidth,
-        measured.link.spread if args.bandwidth is None else args.bandwidth,
-    )
-    if math.isinf(link.bandwidth) and (args.ranks or 1) > 1:
-        raise CommandError("one rank has no link to measure: give --bandwidth and --latency too, or start more ranks")
-    if args.ranks is None and args.bandwidth is None:
-        return replace(measured, link=link)
-    return Group(link, args.ranks or measured.nodes)
+        buckets, optimizer = workload.of_script(args.model)
+        return buckets, args.optimizer or optimizer
+    buckets = workload.of_bytes(args.buckets) if args.buckets else workload.of_parameters(args.parameters)
+    return buckets, args.optimizer or None
 
 
 def finite(value: Any) -> Any:

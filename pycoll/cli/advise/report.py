@@ -1,16 +1,17 @@
-"""What `pycoll advise` says: a row for each codec, and one sentence."""
+"""What `pycoll advise` says: a row for each codec and local method, and what to use."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
 from ...codec import Cast, Codec, Fp8, Int8, SharedScale, TopK
 from ..table import table
-from .cost import Bucket, Cost, Group, Speed, compressed, crossing, dense, exposed
+from .cost import Bucket, Cost, Group, Speed, compressed, crossing, dense, exposed, total
+from .evidence import LANGUAGE_MODEL, TOLERANCE, Benchmark, Result, keeps_quality
 
 DENSE, HALVES = "dense fp32", "dense bf16"
 SLOWEST, FASTEST = 1e2, 1e13  # bytes a second between which a break-even is looked for
@@ -20,7 +21,8 @@ NEAR = 1.1  # no further behind the fastest, a codec that keeps more of the numb
 class Row(NamedTuple):
     """A step's communication: seconds (of which wire and kernels, which may overlap), bytes a rank, and how many times
     fewer these are than in float32. pays_below: bytes a second; inf: at any speed, 0: at none. exposed: seconds beyond
-    the compute that hides the rest."""
+    the compute that hides the rest. price: per cent by which training ended worse with it; None: not measured.
+    algorithm: that pycoll chooses for the largest bucket."""
 
     name: str
     seconds: float
@@ -31,6 +33,8 @@ class Row(NamedTuple):
     pays_below: float | None
     exposed: float
     measured: float | None = None
+    price: float | None = None
+    algorithm: str = ""
 
 
 def rows_of(
@@ -40,40 +44,55 @@ def rows_of(
     speeds: Mapping[str, Speed],
     add: float,
     compute: float,
+    benchmark: Benchmark = LANGUAGE_MODEL,
 ) -> list[Row]:
-    over_a_link = replace(group, memory=0)  # ratios are those of messages, also where dense ones send none
-    full = total(dense(b.count, over_a_link, add) for b in buckets).bytes
+    """Without their break-evens."""
+    over_a_link, full = replace(group, memory=0), dense_bytes(buckets, group)
 
-    def row(name: str, cost: Callable[[Bucket, Group], Cost], pays_below: float | None) -> Row:
-        costs = [cost(b, group) for b in buckets]
-        sum = total(costs)
-        late = exposed([c.seconds for c in costs], compute)
-        sent = total(cost(b, over_a_link) for b in buckets).bytes
-        ratio = full / sent if sent else 1.0
-        return Row(name, sum.seconds, sum.wire, sum.kernels, sum.bytes, ratio, pays_below, late)
+    def row(name: str, cost: Callable[..., Cost]) -> Row:
+        of = {bucket: cost(bucket, group=group) for bucket in dict.fromkeys(buckets)}
+        sum = total(buckets, of.__getitem__)
+        late = exposed([of[bucket].seconds for bucket in buckets], compute)
+        sent = total(buckets, partial(cost, group=over_a_link)).bytes if group.memory else sum.bytes
+        ratio, algorithm = full / sent if sent else 1.0, of[max(of, key=lambda bucket: bucket.count)].algorithm
+        return Row(name, sum.seconds, sum.wire, sum.kernels, sum.bytes, ratio, None, late, algorithm=algorithm)
 
     rows = [
-        row(DENSE, lambda b, group: dense(b.count, group, add), None),
-        row(HALVES, lambda b, group: dense(b.count, group, add, 2), None),
+        row(DENSE, lambda b, group: dense(b.count, group, add)),
+        row(HALVES, lambda b, group: dense(b.count, group, add, 2)),
     ]
     for name, codec in codecs.items():
-        cost = partial(compressed, codec, speed=speeds[name], add=add)
-        rows.append(row(name, cost, pays_below(codec, buckets, group, speeds[name], add)))
+        price = benchmark.result(benchmark.name_of(codec)).price
+        rows.append(row(name, partial(compressed, codec, speed=speeds[name], add=add))._replace(price=price))
     return rows
 
 
-def total(costs: Iterable[Cost]) -> Cost:
-    return sum(costs, Cost())
+def with_break_evens(
+    rows: Sequence[Row],
+    codecs: Mapping[str, Codec],
+    buckets: Sequence[Bucket],
+    group: Group,
+    speeds: Mapping[str, Speed],
+    add: float,
+) -> list[Row]:
+    found = {name: pays_below(codec, buckets, group, speeds[name], add) for name, codec in codecs.items()}
+    return [row._replace(pays_below=found.get(row.name)) for row in rows]
+
+
+def dense_bytes(buckets: Sequence[Bucket], group: Group) -> float:
+    """What ratios are relative to: the bytes of float32 in messages, also where dense ones send none."""
+    return total(buckets, lambda b: dense(b.count, replace(group, memory=0), 0.0)).bytes
 
 
 def best_dense(buckets: Sequence[Bucket], group: Group, add: float) -> float:
     """Seconds of the faster one."""
-    return min(total(dense(b.count, group, add, size) for b in buckets).seconds for size in (2, 4))
+    fp32 = total(buckets, lambda b: dense(b.count, group, add))
+    return min(fp32.seconds, total(buckets, lambda b: dense(b.count, group, add, 2)).seconds)
 
 
 def gain(codec: Codec, buckets: Sequence[Bucket], group: Group, speed: Speed, add: float) -> float:
     """Seconds a step that the codec saves against the better dense one."""
-    taken = total(compressed(codec, b, group, speed, add) for b in buckets).seconds
+    taken = total(buckets, lambda b: compressed(codec, b, group, speed, add)).seconds
     return best_dense(buckets, group, add) - taken
 
 
@@ -91,14 +110,13 @@ def pays_below(codec: Codec, buckets: Sequence[Bucket], group: Group, speed: Spe
 
 
 def density_needed(codec: TopK, buckets: Sequence[Bucket], group: Group, speed: Speed, add: float) -> float:
-    """k/N below which top-k pays: its bytes grow with k, its kernels hardly. 0: at none."""
-    asked = density_of(codec, buckets)
+    """k/N below which a top-k pays that does not as it is: its bytes grow with k, its kernels hardly. 0: at none."""
     low = 1e-6
 
     def saved(density: float) -> float:
-        return gain(codec, buckets, group, replace(speed, bytes=speed.bytes * density / asked), add)
+        return gain(replace(codec, ratio=density, k=0), buckets, group, speed, add)
 
-    found = crossing(saved, low, 1.0)
+    found = crossing(saved, low, density_of(codec, buckets))
     return 0.0 if found == low else found
 
 
@@ -122,63 +140,127 @@ def recommendation(
     group: Group,
     speeds: Mapping[str, Speed],
     add: float,
+    benchmark: Benchmark = LANGUAGE_MODEL,
+    local: Sequence[Row] = (),
+    compute: float = 0.0,
 ) -> str:
-    """One sentence on what to use, and one for each top-k that does not pay."""
+    """What to use and why, the price of what is faster, and a sentence for each top-k that does not pay.
+
+    local: rows of local methods. compute: seconds of a step without communication.
+    """
     if group.ranks == 1:
         return "Use no codec: one rank has nobody to send to."
-    plain = min(rows[:2], key=lambda row: row.exposed)
-    fastest = min(rows[2:], key=lambda row: row.exposed)
-    near = [row for row in rows[2:] if row.exposed <= fastest.exposed * NEAR]
-    best = max(near, key=lambda row: (fidelity(codecs[row.name]), -row.exposed))
-    if rows[0].exposed == 0:
-        said = f"Use no codec: {DENSE} is hidden behind the compute, all of its {duration(rows[0].seconds)}."
-    elif best.exposed >= plain.exposed:
-        cause = "kernels" if best.kernels > best.wire else "messages and bytes"
-        said = (
-            f"Use no codec: {plain.name} takes {duration(plain.exposed)} a step, the nearest codec, {best.name}, "
-            f"{duration(best.exposed)}, most of it for its {cause}."
-        )
+    plain, in_step, paying, best = choice(codecs, rows, local, group, compute)
+    if best is plain:
+        lines = [_why_no_codec(rows, plain, benchmark)]
     else:
-        link = f", as the link's {speed_of(group.link.bandwidth)} are below its break-even"
-        why = f"{link}, {speed_of(best.pays_below)}" if best.pays_below and math.isfinite(best.pays_below) else ""
-        said = (
-            f"Use {best.name}: {duration(best.exposed)} a step instead of {duration(plain.exposed)} for {plain.name}, "
-            f"{plain.exposed / max(best.exposed, 1e-9):.1f} times less{why}."
-        )
+        result = benchmark.result(benchmark.name_of(codecs[best.name]) if best is in_step else best.name)
+        lines = [_why(best, plain, group), _evidence(result, benchmark)]
+    if best is not in_step:
+        other = "no codec" if in_step is plain else in_step.name
+        lines.append(f"For one model on all ranks after every step, use {other}: {duration(in_step.exposed)} a step.")
+        lines += ["With --compute, a local method is chosen only if it shortens the step by a tenth."] * (not compute)
+    if faster := [row for row in (*rows[2:], *paying) if row.exposed < best.exposed and not keeps_quality(row.price)]:
+        prices = "; ".join(f"{row.name} {benchmark.words_for(row.price)}" for row in faster)
+        lines.append(f"Faster, but not shown to keep the {benchmark.measure}: {prices}.")
+    return "\n".join([*lines, *_densities_needed(codecs, rows, buckets, group, speeds, add)])
+
+
+class Choice(NamedTuple):
+    """plain: the faster dense row. in_step: the best without local methods. paying: those that are clearly faster."""
+
+    plain: Row
+    in_step: Row
+    paying: list[Row]
+    best: Row
+
+
+def choice(
+    codecs: Mapping[str, Codec], rows: Sequence[Row], local: Sequence[Row], group: Group, compute: float
+) -> Choice:
+    plain = min(rows[:2], key=lambda row: row.exposed)
+    in_step = fastest_in_step(codecs, rows, plain)
+    # A local method changes the course of training, which only a link, and a clearly shorter step, is a reason for.
+    paying = [row for row in local if (compute + row.exposed) * NEAR < compute + in_step.exposed and not group.memory]
+    best = min((row for row in paying if keeps_quality(row.price)), key=lambda row: row.exposed, default=in_step)
+    return Choice(plain, in_step, paying, best)
+
+
+def fastest_in_step(codecs: Mapping[str, Codec], rows: Sequence[Row], plain: Row) -> Row:
+    """Of the codecs that keep the quality, the fastest or a more precise one near it; `plain` if none is faster."""
+    paying = [row for row in rows[2:] if keeps_quality(row.price) and row.exposed < plain.exposed]
+    near = [row for row in paying if row.exposed <= min(each.exposed for each in paying) * NEAR]
+    return max(near, key=lambda row: (fidelity(codecs[row.name]), -row.exposed), default=plain)
+
+
+def _why_no_codec(rows: Sequence[Row], plain: Row, benchmark: Benchmark) -> str:
+    if rows[0].exposed == 0:
+        return f"Use no codec: {DENSE} is hidden behind the compute, all of its {duration(rows[0].seconds)}."
+    said = f"Use no codec: {plain.name} takes {duration(plain.exposed)} a step"
+    if not rows[2:]:
+        return f"{said}."
+    nearest = min(rows[2:], key=lambda row: row.exposed)
+    if nearest.exposed < plain.exposed:
+        return f"{said}, and no faster codec was shown to keep the {benchmark.measure}."
+    cause = "kernels" if nearest.kernels > nearest.wire else "messages and bytes"
+    return f"{said}, the nearest codec, {nearest.name}, {duration(nearest.exposed)}, most of it for its {cause}."
+
+
+def _why(best: Row, plain: Row, group: Group) -> str:
+    link = f", as the link's {speed_of(group.link.bandwidth)} are below its break-even"
+    why = f"{link}, {speed_of(best.pays_below)}" if best.pays_below and math.isfinite(best.pays_below) else ""
+    return (
+        f"Use {best.name}: {duration(best.exposed)} a step instead of {duration(plain.exposed)} for {plain.name}, "
+        f"{plain.exposed / max(best.exposed, 1e-9):.1f} times less{why}."
+    )
+
+
+def _evidence(result: Result, benchmark: Benchmark) -> str:
+    fewer = f", with {result.ratio:g} times fewer bytes" if result.ratio else ""
+    return (
+        f"It kept the {benchmark.measure} of {benchmark.task}, trained by {benchmark.optimizer}: "
+        f"{benchmark.words_for(result.price)} against dense training{fewer}."
+    )
+
+
+def _densities_needed(
+    codecs: Mapping[str, Codec],
+    rows: Sequence[Row],
+    buckets: Sequence[Bucket],
+    group: Group,
+    speeds: Mapping[str, Speed],
+    add: float,
+) -> Iterator[str]:
     for row in rows[2:]:
         codec = codecs[row.name]
         if isinstance(codec, TopK) and not codec.scheduled() and row.seconds >= min(r.seconds for r in rows[:2]):
             needed = density_needed(codec, buckets, group, speeds[row.name], add)
             needs = f"needs k/N below {100 * needed:.2g} %" if needed else "no k/N pays"
             asked = f"you asked {100 * density_of(codec, buckets):.2g} %"
-            said += f"\n{row.name} off: {needs} at {group.ranks} ranks, {asked}."
-    return said
+            yield f"{row.name} off: {needs} at {group.ranks} ranks, {asked}."
 
 
-def show(rows: Sequence[Row], buckets: Sequence[Bucket], group: Group, measured: Group, compute: float) -> None:
+def show(
+    rows: Sequence[Row], buckets: Sequence[Bucket], group: Group, measured: Group, compute: float, benchmark: Benchmark
+) -> None:
     """The table, below what it was computed from."""
-    count = sum(b.count for b in buckets)
-    plain = sum(b.count for b in buckets if not b.compressed)
-    kept = f", {plain / 1e6:.3g} M of them dense with every codec" if plain else ""
-    print(f"{count / 1e6:.4g} M float32 in {len(buckets)} bucket{'s' * (len(buckets) > 1)}{kept}")
+    print(workload_line(buckets))
     where = f"{group.nodes} nodes of {group.per_node} ranks" if group.per_node > 1 else f"{group.ranks} ranks"
-    origin = "measured" if group.link == measured.link else "as asked"
     if group.ranks > 1:
-        print(
-            f"{where}, link {origin}: {duration(group.link.latency)} a message, "
-            f"{speed_of(group.link.bandwidth)} each way to a neighbour, {speed_of(group.link.spread)} to all at once"
-        )
+        print(f"{where}, {link_line(group, 'measured' if group.link == measured.link else 'as asked')}")
     if group.memory:
         print(f"dense ones go through shared memory, {speed_of(1 / group.memory)}, measured: no link is used")
     better = min(rows[:2], key=lambda row: row.seconds)
     verified = any(row.measured for row in rows)
-    titles = ["", "predicted", "wire", "kernels", "bytes a rank", "ratio", "pays below"]
+    titles = ["", "predicted", "wire", "kernels", "bytes a rank", "ratio", benchmark.measure, "pays below"]
+    titles += ["algorithm"]
     titles += ["beyond compute", "hidden"] * bool(compute) + ["measured", "pred/meas"] * verified
     lines = []
     for row in rows:
         pays = "" if row.pays_below is None else speed_of(row.pays_below)
         cells = [row.name, duration(row.seconds), duration(row.wire), duration(row.kernels), f"{row.bytes:,.0f}"]
-        cells += [f"{row.ratio:.1f}", pays]
+        cells += [f"{row.ratio:.1f}", "" if row in rows[:2] else benchmark.words_for(row.price), pays]
+        cells += [row.algorithm]
         if compute:
             cells += [duration(row.exposed), f"{1 - row.exposed / row.seconds:.0%}" if row.seconds else ""]
         if verified:
@@ -186,6 +268,37 @@ def show(rows: Sequence[Row], buckets: Sequence[Bucket], group: Group, measured:
         slower = row.seconds > better.seconds and row not in rows[:2]
         lines.append([*cells, f"slower than {better.name}" * slower])
     print(table([*titles, ""], lines, f"<{'>' * (len(titles) - 1)}<"))
+
+
+def workload_line(buckets: Sequence[Bucket]) -> str:
+    count = sum(b.count for b in buckets)
+    plain = sum(b.count for b in buckets if not b.compressed)
+    kept = f", {plain / 1e6:.3g} M of them dense with every codec" if plain else ""
+    return f"{count / 1e6:.4g} M float32 in {len(buckets)} bucket{'s' * (len(buckets) > 1)}{kept}"
+
+
+def link_line(group: Group, origin: str) -> str:
+    link = group.link
+    said = (
+        f"link {origin}: {duration(link.latency)} a message, "
+        f"{speed_of(link.bandwidth)} each way to a neighbour, {speed_of(link.spread)} to all at once"
+    )
+    if not group.inside_message:
+        return said
+    return f"{said}, for each of a node's {group.per_node} ranks; {speed_of(1 / group.inside_message)} inside a node"
+
+
+def origin_of_prices(benchmark: Benchmark, optimizer: str | None) -> str:
+    """The line below the table. optimizer: None if the command does not know it."""
+    said = (
+        f"{benchmark.measure}: against dense training, of {benchmark.task} with {benchmark.optimizer} "
+        f"({benchmark.page}); within {TOLERANCE:g} % it counts as kept"
+    )
+    if optimizer is None:
+        return f"{said}\nwithout --optimizer, {benchmark.optimizer} is assumed, which is the careful case"
+    if optimizer.strip().lower() != benchmark.optimizer.lower():
+        return f"{said}\n{optimizer} was not measured, so the results of {benchmark.optimizer} stand in for it"
+    return said
 
 
 def duration(seconds: float) -> str:

@@ -16,7 +16,7 @@ from ... import _core
 from ...codec import Codec, Identity, RandomK, SharedScale, TopK
 from ...codec.powersgd import PowerSGD
 from ..tune import slowest, time_batch
-from .cost import WINDOW, Bucket, Group, Link, Speed, rounds_to_agree
+from .cost import Bucket, Call, Group, Link, Speed, record
 
 ROUNDS = 5
 SENT = (1 << 10, 256 << 10, 1 << 20, 4 << 20, 16 << 20)  # bytes that each rank sends
@@ -44,23 +44,18 @@ def group_of(comm: Any, seconds: float) -> Group:
 
 
 def _inside(comm: Any, node: Any, seconds: float) -> float:
-    """Seconds a byte of array for what is done inside nodes, all nodes at once."""
+    """Seconds a byte of array for what is copied inside nodes, all nodes at once."""
     part = np.zeros(MOST // node.size, np.float32)
     whole = np.zeros(part.size * node.size, np.float32)
-
-    def both() -> None:
-        node.reduce_scatter(whole, part, algo="ring")
-        node.allgather(part, whole, algo="ring")
-
-    return seconds_of(comm, both, seconds) / whole.nbytes
+    # A reduce-scatter copies as much; its additions are in the schedules.
+    return 2 * seconds_of(comm, lambda: node.allgather(part, whole, algo="ring"), seconds) / whole.nbytes
 
 
 def link_of(comm: Any, seconds: float) -> Link:
     """What every rank streams to the next one in a ring, and to all others at once, by length; until one is long."""
     if comm.size == 1:
         return Link(0.0, math.inf, math.inf)
-    agree = rounds_to_agree(comm.size)
-    ring, pairwise = Stream(agree + comm.size - 1, []), Stream(agree + math.ceil((comm.size - 1) / WINDOW), [])
+    ring, pairwise = (Stream(_rounds(comm.size, algo), []) for algo in ("ring", "pairwise"))
     for sent in SENT:
         part = np.zeros(max(1, sent // (comm.size - 1)), np.uint8)
         whole = np.zeros(part.size * comm.size, np.uint8)
@@ -69,7 +64,15 @@ def link_of(comm: Any, seconds: float) -> Link:
             stream.points.append((part.size * (comm.size - 1), taken))
         if len(ring.points) >= 3 and pairwise.points[-1][1] > seconds:
             break
-    return Link(min(ring.latency(), pairwise.latency()), ring.bandwidth(), pairwise.bandwidth())
+    # One neighbour is never slower than all at once: if it seems so, its measurement was disturbed.
+    spread = pairwise.bandwidth()
+    return Link(min(ring.latency(), pairwise.latency()), max(ring.bandwidth(), spread), spread)
+
+
+def _rounds(ranks: int, algo: str) -> int:
+    """Latencies that a short allgather takes."""
+    schedule = record(Call(1, "u8", algo=algo, kind="allgather"), Group(Link(0.0, math.inf, math.inf), ranks))
+    return round(schedule.timing(1.0, math.inf, math.inf, 0.0, Speed(0.0).tasks(0.0))[0])
 
 
 class Stream(NamedTuple):

@@ -43,6 +43,11 @@ def _matrices(count: int) -> Iterator[tuple[int, ...]]:
 
 def of_model(where: str) -> list[Bucket]:
     """What a DistributedOptimizer would do with the model that script.py:function makes."""
+    return of_script(where)[0]
+
+
+def of_script(where: str) -> tuple[list[Bucket], str | None]:
+    """The same, and the name of the optimizer's class if the function returns a model and its optimizer."""
     path, _, function = where.rpartition(":")
     script = Path(os.path.expanduser(path))  # noqa: PTH111 (Path's raises for an unknown user)
     if not path or not script.is_file():
@@ -57,11 +62,14 @@ def of_model(where: str) -> list[Bucket]:
         raise CommandError(f"--from {where}: it raised {type(error).__name__}{place}: {error}") from None
     if not callable(make):
         raise CommandError(f"--from {where}: {path} has no function {function}")
+    optimizer = None
+    if isinstance(model, tuple) and len(model) == 2 and hasattr(model[1], "param_groups"):
+        model, optimizer = model[0], type(getattr(model[1], "optimizer", model[1])).__name__
     if not hasattr(model, "named_parameters"):
         raise CommandError(f"--from {where}: {function}() returned a {type(model).__name__}, wanted a torch model")
     if not (buckets := of_parameters_of(model)):
         raise CommandError(f"--from {where}: the model has no parameter that requires a gradient")
-    return buckets
+    return buckets, optimizer
 
 
 @contextmanager

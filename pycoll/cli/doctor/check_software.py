@@ -26,13 +26,17 @@ def reinstall(*options: str) -> str:
     origin: dict = {}
     with suppress(importlib.metadata.PackageNotFoundError):
         origin = json.loads(importlib.metadata.distribution(DISTRIBUTION).read_text("direct_url.json") or "{}")
+    remark = ""
     if "dir_info" in origin:
         source = ["-e"] * bool(origin["dir_info"].get("editable")) + [origin["url"]]
-    elif options:
-        source = ["--no-binary", DISTRIBUTION, DISTRIBUTION]
-    else:
-        source = [origin["url"] if "archive_info" in origin else DISTRIBUTION]
-    return f"{PIP} --force-reinstall --no-deps --no-cache-dir {shlex.join([*options, *source])}"
+    elif vcs := origin.get("vcs_info"):
+        inside = f"#subdirectory={origin['subdirectory']}" if "subdirectory" in origin else ""
+        source = [f"{vcs['vcs']}+{origin['url']}@{vcs['commit_id']}{inside}"]
+    elif "archive_info" in origin and not (options and origin["url"].endswith(".whl")):
+        source = [origin["url"]]
+    else:  # No package index has the distribution, so its name would fetch nothing, or somebody else's.
+        source, remark = ["."], "  # in a checkout of pycoll"
+    return f"{PIP} --force-reinstall --no-deps --no-cache-dir {shlex.join([*options, *source])}{remark}"
 
 
 def installed(package: str) -> str:

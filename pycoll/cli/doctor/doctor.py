@@ -12,7 +12,7 @@ import textwrap
 from .. import host_options
 from ..machine import ranks_from
 from ..table import table
-from . import check_gpu, check_hosts, check_machine, check_mpi, check_ranks, check_software
+from . import check_gpu, check_hosts, check_machine, check_mpi, check_ranks, check_security, check_software
 from .check import Check
 
 
@@ -35,6 +35,7 @@ def main(args: argparse.Namespace) -> int:
     else:
         checks = [*check_software.everything(), *check_gpu.everything(), *check_mpi.everything()]
         checks += [*check_machine.everything(args.ranks), *check_ranks.everything()]
+    checks.append(check_security.encryption(between_hosts=bool(entries)))
     if args.json:
         print(json.dumps([dataclasses.asdict(check) for check in checks], indent=2))
     else:

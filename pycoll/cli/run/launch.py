@@ -8,14 +8,16 @@ import shlex
 import shutil
 import sys
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
 from ..._build_info import VERSION
 from ...control.sockets import free_port
 from ...environment.hostlist import Host, place
+from ...environment.job_key import is_secure
 from ...environment.mpi_library import built_for, find_mpirun
+from ...errors import InvalidArgument
 from .. import host_options, machine, values
 from ..addresses import first_address, preferred
 from ..error import CommandError
@@ -27,7 +29,7 @@ from .mpirun import AS_ROOT, Mpi, Placement, command, has_fast_network, host_lis
 from .outputs import job_folder
 from .processes import rank_environment, start_mpi, start_ranks
 from .relay import Relay
-from .variables import adopt, variables_of
+from .variables import adopt, makes_secure, variables_of
 
 RANK_SCRIPT = str(Path(__file__).with_name("rank.sh"))
 
@@ -42,6 +44,8 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
     add("--bind", choices=("auto", "core", "none"), default="auto", help="auto: shared out if there are enough")
     add("--transport", type=str.lower, choices=("auto", "shm", "mpi", "tcp"), help="sets PYCOLL_TRANSPORT")
     add("--timeout", type=values.deadline, metavar="S", help="deadline of an operation: sets PYCOLL_TIMEOUT")
+    add("--secure", action="store_true", help="encrypt all that goes between machines: sets PYCOLL_SECURE")
+    add("--audit", type=Path, metavar="FILE", help="a secure job's log of joins and refusals: sets PYCOLL_AUDIT")
     add("--env", action="append", default=[], metavar="NAME[=VALUE]", help="set for the ranks; may be repeated")
     add("--grace", type=values.deadline, default=10, metavar="S", help="the others' time to end after a failure (10)")
     add(
@@ -71,6 +75,8 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
 def main(args: argparse.Namespace) -> int:
     standard_sinks()  # before a file is opened, which would take the place of a closed one
     entries = host_options.entries_of(args)
+    with suppress(InvalidArgument):  # The ranks say what is wrong with their settings.
+        args.secure = args.secure or bool(args.audit) or makes_secure(args.env) or is_secure()
     check(args, entries)
     if entries and not wants_mpirun(args, entries):
         return on_hosts(args, entries)
@@ -92,6 +98,8 @@ def main(args: argparse.Namespace) -> int:
         del private["PYCOLL_RUN_KEY"]
     if "OMP_NUM_THREADS" not in os.environ:  # else every rank would start a thread for every core
         env = {"OMP_NUM_THREADS": str(max(1, at.cores // at.here))} | env
+    if args.secure and entries and not os.environ.get("PYCOLL_IDENTITY"):
+        say("mpirun may pass the job's key to other hosts in clear; `--launcher env` or PYCOLL_IDENTITY avoids that")
     part = part_of(args, entries)
     with job_folder() as folder:
         if mpi:
@@ -153,6 +161,8 @@ def check(args: argparse.Namespace, entries: Sequence[Host]) -> None:
         raise CommandError("--elastic with --hosts starts ranks by ssh: leave --launcher mpi out")
     if args.elastic and args.launcher == "mpi" and args.ulfm == "off":
         raise CommandError("--elastic with --ulfm off: without ULFM, Open MPI ends all ranks when one is lost")
+    if args.secure and args.transport == "mpi":
+        raise CommandError("--secure with --transport mpi: MPI carries data in clear, so leave the transport at auto")
     if entries and args.history:
         raise CommandError("--history is for ranks of one machine; on each host, `pycoll status` tells")
 
@@ -168,6 +178,8 @@ def wants_mpirun(args: argparse.Namespace, entries: Sequence[Host]) -> bool:
         return args.launcher == "mpi"
     if args.transport == "mpi":  # which only ranks of an mpirun have
         return True
+    if args.secure:  # An mpirun would pass the key and the ranks' output in clear.
+        return False
     # A release in which --hosts always meant mpirun took this form, and none in which it meant ssh did. Programs that
     # were written for it may count on MPI.
     later_options = (args.hostfile, args.log_dir, args.timeline, args.flight_dir, args.quiet, args.transport == "tcp")

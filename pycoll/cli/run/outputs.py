@@ -26,6 +26,8 @@ def outputs_of(args: argparse.Namespace) -> dict[str, str]:
         if args.timeline.exists() and not args.timeline.is_file():
             raise CommandError(f"--timeline {args.timeline}: wanted a regular file such as out.json.gz")
         env["PYCOLL_TIMELINE"] = str(_folder("--timeline", args.timeline.parent) / args.timeline.name)
+    if args.audit:
+        env["PYCOLL_AUDIT"] = str(_folder("--audit", args.audit.parent) / args.audit.name)
     return env
 
 

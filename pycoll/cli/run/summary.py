@@ -18,4 +18,8 @@ def summary(ends: Mapping[int, str]) -> list[str]:
     said: dict[str, list[int]] = {}
     for rank in causes_first(ends):
         said.setdefault(ends[rank], []).append(rank)
-    return [f"{named_ranks(ranks)}: {sentence}" for sentence, ranks in said.items()]
+    return [f"{named_ranks(ranks)}: {_said_of(ranks, sentence)}" for sentence, ranks in said.items()]
+
+
+def _said_of(ranks: list[int], sentence: str) -> str:
+    return f"were {sentence.removeprefix('was ')}" if len(ranks) > 1 and sentence.startswith("was ") else sentence

@@ -42,8 +42,12 @@ def variables_of(args: argparse.Namespace, *, elsewhere: bool) -> Variables:
     """Options win over what is inherited. elsewhere: ranks are on other hosts, which inherit nothing."""
     named, given = _settings(args.env)
     chosen = {"PYTHONUNBUFFERED": "1"} | outputs_of(args)  # Python would write late into a pipe.
+    if "PYTHONFAULTHANDLER" not in os.environ:  # A rank that crashes then shows its Python stack.
+        chosen["PYTHONFAULTHANDLER"] = "1"
     if args.transport:
         chosen["PYCOLL_TRANSPORT"] = args.transport
+    if args.secure:
+        chosen["PYCOLL_SECURE"] = "1"
     if args.timeout is not None:
         chosen["PYCOLL_TIMEOUT"] = f"{args.timeout:g}"
     chosen |= given
@@ -52,6 +56,13 @@ def variables_of(args: argparse.Namespace, *, elsewhere: bool) -> Variables:
     } | chosen
     private = {name: env.pop(name) for name in list(env) if _SECRET.search(name) or name in named - chosen.keys()}
     return Variables(env, private | {"PYCOLL_RUN_KEY": draw().secret})
+
+
+def makes_secure(settings: list[str]) -> bool:
+    """Whether these values of --env do."""
+    given = _settings(settings)[1]
+    said = given.get("PYCOLL_SECURE", "").strip().lower()
+    return bool(given.get("PYCOLL_IDENTITY", "").strip()) or said in ("1", "true", "on", "yes")
 
 
 def adopt(sent: Mapping[str, str]) -> dict[str, str]:

@@ -16,11 +16,13 @@ _NUMBER = (int, float)
 _Fields = dict[str, Any]  # names, and the types of their values
 
 _RANK: _Fields = {"rank": int, "host": str, "clock_uncertainty_us": (*_NUMBER, type(None)), "dropped_events": int}
+_LATER: _Fields = {"codec_seconds": _NUMBER}  # of a rank; earlier releases did not write it
 _EVENT: _Fields = {"name": str, "pid": int, "tid": int, "ts": _NUMBER}
 _SLICE: _Fields = _EVENT | {"cat": str, "dur": _NUMBER, "args": dict}
 _PHASES: dict[str, _Fields] = {"X": _SLICE, "M": _EVENT, "s": _EVENT | {"cat": str}, "f": _EVENT | {"cat": str}}
 _ARGUMENTS: dict[str, _Fields] = {
     "compute": {},
+    "codec": {},
     "step": {"step": int},
     "communication": {"codec": str, "bytes": int, "wire_bytes": int},
 }
@@ -48,7 +50,7 @@ def _check(trace: dict[str, Any]) -> None:
     about = trace["pycoll"]
     _check_fields('its part "pycoll"', about, {"ranks": list, "missing_ranks": list})
     for number, rank in enumerate(about["ranks"]):
-        _check_fields(f'entry {number} of "ranks"', rank, _RANK)
+        _check_fields(f'entry {number} of "ranks"', rank, _RANK | (_LATER if _has(rank, *_LATER) else {}))
     if not all(isinstance(rank, int) for rank in about["missing_ranks"]):
         raise ValueError('its "missing_ranks" are not all whole numbers')
     ranks = {rank["rank"] for rank in about["ranks"]}

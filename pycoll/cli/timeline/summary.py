@@ -46,7 +46,8 @@ def summarize(trace: dict[str, Any]) -> dict[str, Any]:
         compute, communication = _Cover(slices[rank, "compute"]), _Cover(slices[rank, "communication"])
         hidden = float(compute.within(communication.spans).sum())
         ranks.append(
-            about
+            {"codec_seconds": sum(each["dur"] for each in slices[rank, "codec"]) / 1e6}  # for files that lack it
+            | about
             | {"compute_seconds": compute.seconds, "communication_seconds": communication.seconds}
             | {"exposed_seconds": communication.seconds - hidden, "overlap": hidden / (communication.seconds or 1)}
         )
@@ -71,8 +72,19 @@ def _step(number: int, seconds: dict[int, float]) -> dict[str, Any]:
 
 def as_text(summary: dict[str, Any], most_steps: int) -> str:
     slowest = Counter(step["slowest"] for step in summary["steps"])
-    names = ["rank", "host", "compute", "communication", "exposed", "overlap", "slowest in", "clock", "dropped"]
-    parts = [table(names, (_row(rank, slowest) for rank in summary["ranks"]), "><>>>>>>>")]
+    names = [
+        "rank",
+        "host",
+        "compute",
+        "communication",
+        "exposed",
+        "overlap",
+        "codec",
+        "slowest in",
+        "clock",
+        "dropped",
+    ]
+    parts = [table(names, (_row(rank, slowest) for rank in summary["ranks"]), "><>>>>>>>>")]
     if summary["missing_ranks"]:
         parts.append(f"nothing came from {named_ranks(summary['missing_ranks'])}")
     worst = sorted(summary["steps"], key=lambda step: -step["lost_seconds"])[:most_steps]
@@ -96,4 +108,5 @@ def _row(rank: dict[str, Any], slowest: Counter[int]) -> list[object]:
     doubt = rank["clock_uncertainty_us"]
     clock = "not aligned" if doubt is None else f"± {duration(doubt * 1e3)}" if doubt else "exact"
     times = [*_durations(rank, "compute", "communication", "exposed"), f"{rank['overlap']:.0%}"]
+    times += _durations(rank, "codec")
     return [rank["rank"], rank["host"], *times, counted(slowest[rank["rank"]], "step"), clock, rank["dropped_events"]]

@@ -1,30 +1,30 @@
 """`pycoll top`: a running job's ranks, live: operation, bandwidth, who waits for whom, who is slow or hangs.
 
-On any machine of the job, as the job's user; whatever has started the ranks."""
+On any machine of the job, as the job's user; whatever has started the ranks. A secure job also from elsewhere, by
+--at and a certificate."""
 
 from __future__ import annotations
 
 import argparse
 import json
-import resource
-import sys
 from contextlib import closing, suppress
 from itertools import islice
 from pathlib import Path
 
-from ...environment.settings import Settings
+from ...environment.settings import flight_prefix
 from ...logger import counted
 from ...trace import flight
 from .. import values
 from ..error import CommandError
-from .job import RunningJob, running_jobs
+from . import choice
+from .job import RunningJob
 from .view import views
 
 
 def add_parser(commands: argparse._SubParsersAction) -> None:
     parser = commands.add_parser("top", help="watch a running job", description=__doc__)
     add = parser.add_argument
-    add("--job", metavar="ID", help="which one, by its id or a part of its command line (default: the newest)")
+    choice.add_options(parser)
     add("--interval", type=values.duration, default=0.5, metavar="S", help="between two looks (0.5)")
     add("--once", action="store_true", help="print one view and stop")
     how = parser.add_mutually_exclusive_group().add_argument
@@ -37,10 +37,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
 def main(args: argparse.Namespace) -> int:
     if not 0.01 <= args.interval <= 3600:
         raise CommandError(f"--interval {args.interval:g}: wanted 0.01 to 3600 seconds")
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    with suppress(ValueError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # a connection a rank
-    with closing(_choose(args.job)) as job, suppress(KeyboardInterrupt):
+    with closing(choice.choose(args)) as job, suppress(KeyboardInterrupt):
         seen = islice(views(job, args.interval), 1 if args.once else None)
         if args.record:
             _record(job, args.record)
@@ -58,19 +55,8 @@ def main(args: argparse.Namespace) -> int:
     return 0
 
 
-def _choose(wanted: str | None) -> RunningJob:
-    jobs = [job for job in running_jobs() if not wanted or wanted == job.id or wanted in job.program]
-    if not jobs:
-        raise CommandError(f"no job of yours{f' like {wanted!r}' if wanted else ''} has a rank on this machine")
-    for other in jobs[1:]:
-        print(
-            f"pycoll top: --job {other.id} shows {other.program}, {counted(len(other.ranks), 'rank')}", file=sys.stderr
-        )
-    return jobs[0]
-
-
 def _record(job: RunningJob, folder: Path) -> None:
-    reports, prefix = job.records(), Settings.from_environment().trace.flight_prefix
+    reports, prefix = job.records(), flight_prefix()
     try:
         for report in reports:
             flight.write(report, folder, prefix)

@@ -10,24 +10,34 @@ from typing import Any
 
 from ...trace.client import Client
 from ...trace.monitor import Address, on_this_machine
+from ...trace.relay import FEW, survey
 from ...trace.report import Report
 from ...trace.silences import Missed, Silence
 
 _FIRST = 1.0  # seconds for connections and a first answer
 _LATER = 0.15  # seconds for an answer, beyond twice what all of them took last
+_BY_TREE, _LOOKS = 3.0, 100  # seconds for the answers of more than FEW ranks; and ranks for each further second
 
 
 class RunningJob:
-    def __init__(self, about: dict[str, Any]) -> None:
+    """guard: with which a secure job is asked; by default one of the credentials that a rank of this machine gives."""
+
+    def __init__(self, about: dict[str, Any], guard: Any = None) -> None:
         self.id, self.program, self.run_dir = about["id"], about["program"], about["run_dir"]
         self._secret = about["secret"]  # Only a rank of this machine tells it.
-        self.ranks = _addresses(about, self._secret)
+        self._by_port, self._guard = bool(guard), guard or _guard_of(about.get("credentials"))
+        self.ranks = self._addresses(about)
         self._patience, self._generation = _FIRST, 0
         self.missed: Missed = {}  # as of the last look
+        self._ended: set[str] = set()  # the names of their monitors, likewise
 
     @cached_property
     def _client(self) -> Client:
-        return Client()
+        return Client(by_port=self._by_port)
+
+    @cached_property
+    def _local(self) -> set[str]:
+        return {address.name for address in on_this_machine()}
 
     def look(self) -> dict[int, Report]:
         """Report.recent() of the ranks that answer."""
@@ -38,27 +48,48 @@ class RunningJob:
         newest = max(reports, key=lambda rank: reports[rank].generation, default=None)
         if newest is None:
             self._patience = _FIRST
-        elif reports[newest].generation > self._generation:
-            for answer in self._client.ask([self.ranks[newest]], b"job", _FIRST).values():
-                self.ranks, self._generation = _addresses(json.loads(answer), self._secret), reports[newest].generation
-                reports = self._look(_FIRST)
+        elif reports[newest].generation > self._generation and self.update(newest, _FIRST):
+            self._generation = reports[newest].generation
+            reports = self._look(_FIRST)
         return reports
+
+    def update(self, rank: int, seconds: float) -> bool:
+        """Takes the ranks that this one knows. False if it does not answer."""
+        answers = self._client.ask([self.ranks[rank]], b"job", seconds)
+        for answer in answers.values():
+            self.ranks = self._addresses(json.loads(answer))
+        return bool(answers)
 
     def records(self) -> list[Report]:
         """As flight records have them."""
-        return [Report.unpack(answer) for answer in self._ask(b"report", 3 * _FIRST).values()]
+        return [Report.unpack(answer) for answer in self.ask(b"report", 3 * _FIRST).values()]
 
     def has_ended(self, rank: int) -> bool:
         """As of the last look. A call to a host that is cut off may fail just as one to a rank that has ended."""
-        return rank not in self.missed and self._client.has_ended(self.ranks[rank])
+        return rank not in self.missed and self.ranks[rank].name in self._ended
 
     def close(self) -> None:
         self._client.close()
 
+    @property
+    def denial(self) -> str:
+        """The last that a rank of a secure job has given, or ""."""
+        return self._client.denial
+
+    def _addresses(self, about: dict[str, Any]) -> dict[int, Address]:
+        return {
+            rank: Address(*at)._replace(secret=self._secret, guard=self._guard) for rank, at in sorted(about["ranks"])
+        }
+
     def _look(self, seconds: float) -> dict[int, Report]:
         reports: dict[int, Report] = {}
         missed: dict[int, dict[int, Silence]] = {}
-        for rank, answer in self._ask(b"look", seconds).items():
+        addresses = list(self.ranks.values())
+        if len(addresses) > FEW:
+            seconds = _BY_TREE + len(addresses) / _LOOKS
+            addresses.sort(key=lambda address: address.name not in self._local)  # Others may not be able to call here.
+        answers, self._ended = survey(self._client, addresses, b"look", seconds)
+        for rank, answer in self._by_rank(answers).items():
             silent, _, report = answer.partition(b"\n")
             reports[rank] = Report.unpack(report)
             for silence in map(Silence._make, json.loads(silent)):
@@ -67,18 +98,33 @@ class RunningJob:
         self.missed = missed
         return reports
 
-    def _ask(self, request: bytes, seconds: float) -> dict[int, bytes]:
-        answers = self._client.ask(self.ranks.values(), request, seconds)
+    def ask(self, request: bytes, seconds: float) -> dict[int, bytes]:
+        """The answers that came in time, by rank. Each rank is called."""
+        return self._by_rank(self._client.ask(self.ranks.values(), request, seconds))
+
+    def _by_rank(self, answers: dict[str, bytes]) -> dict[int, bytes]:
         return {rank: answers[at.name] for rank, at in self.ranks.items() if at.name in answers}
 
 
-def _addresses(about: dict[str, Any], secret: str) -> dict[int, Address]:
-    return {rank: Address(*address)._replace(secret=secret) for rank, address in sorted(about["ranks"])}
+def _guard_of(credentials: list[str] | None) -> Any:
+    if not credentials:
+        return None
+    from ...security.credentials import Credentials  # These import cryptography.
+    from ...security.guard import Guard
+
+    return Guard(Credentials.from_der(*map(bytes.fromhex, credentials)))
 
 
-def running_jobs() -> list[RunningJob]:
+def running_jobs(guard: Any = None) -> list[RunningJob]:
     """That have a rank of this user on this machine: those of several ranks first, and of these the newest."""
+    answers: list[dict[str, Any]] = []
+    unasked, count = on_this_machine(), FEW
     with closing(Client()) as client:
-        answers = [json.loads(answer) for answer in client.ask(on_this_machine(), b"job", _FIRST).values()]
+        while unasked:  # An answer names all ranks of its job, which then need not be asked.
+            new = [json.loads(answer) for answer in client.ask(unasked[:count], b"job", _FIRST).values()]
+            client.keep(())
+            named = {at[0] for about in new if about["id"] and len(about["ranks"]) > FEW for _, at in about["ranks"]}
+            unasked, count = [each for each in unasked[count:] if each.name not in named], 2 * count
+            answers += new
     answers.sort(key=lambda about: (len(about["ranks"]) == 1, about["seconds"]))
-    return [RunningJob(about) for about in {about["id"]: about for about in answers if about["id"]}.values()]
+    return [RunningJob(about, guard) for about in {about["id"]: about for about in answers if about["id"]}.values()]

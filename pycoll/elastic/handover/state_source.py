@@ -14,7 +14,6 @@ from dataclasses import dataclass
 
 import torch
 
-from ...control import requests
 from ...control.connection import Connection
 from ...control.server import Listener
 from ...logger import log
@@ -90,6 +89,7 @@ class StateSource:
     def _begin(self, connection: Connection, request: str, body: bytes) -> None:
         """The control server's thread must not wait for long transfers."""
         self._listener.release(connection)
+        connection.record("state transfer", request=request)
         self._connections.append(connection)
         start_thread("StateSource of a newcomer", lambda: self._serve(connection, request, body))
 
@@ -98,7 +98,7 @@ class StateSource:
             try:
                 while not self._closed:
                     self._answer(connection, request, int(body or 0))
-                    request, body = requests.parse("state", connection.receive(self._timeout))
+                    request, body = connection.parse(connection.receive(self._timeout))
             except (OSError, ValueError, LookupError) as strange:
                 if not self._closed and not isinstance(strange, ConnectionResetError):
                     log.info("a newcomer's connection to %s has ended: %s", self.address, strange)

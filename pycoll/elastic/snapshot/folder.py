@@ -18,6 +18,7 @@ from ...comm import Communicator
 from ...errors import Error, InvalidArgument
 from ...logger import log
 from ...messages.agreement import agreement, describe
+from ...security.data_keys import Keys, WrongKey
 from .manifest import MANIFEST, Manifest, NewerSnapshot
 
 UNFINISHED = ".unfinished"  # behind the name of a snapshot that is being written, or removed
@@ -52,15 +53,18 @@ class Folder:
         path: the folder, on this rank's machine. Made if the one that it is in exists.
         keep: how many complete snapshots it has at most.
         private: the folder must be this user's, and others cannot look into it.
+        keys: those of the training. A snapshot that they do not open is never removed.
 
     Raises:
         InvalidArgument: the folder cannot be written on some rank; on all ranks.
     """
 
-    def __init__(self, comm: Communicator, path: Path, keep: int, private: bool = False) -> None:
-        self.path, self._keep = path, keep
+    def __init__(
+        self, comm: Communicator, path: Path, keep: int, private: bool = False, keys: Keys | None = None
+    ) -> None:
+        self.path, self._keep, self.keys = path, keep, keys or Keys("Snapshot")
         self._lock: IO[bytes] | None = None  # of the snapshot that this rank has begun
-        self._newer: set[str] = set()  # that a warning has named
+        self._foreign: set[str] = set()  # that a warning has named
         token = comm.broadcast_object(os.urandom(8).hex())
         own = path / f".rank{comm.rank}-{token}"
         with agreement(comm, "Snapshot"):
@@ -125,7 +129,7 @@ class Folder:
     def remove_all_but(self, kept: Collection[str], newest: int) -> None:
         """newest: complete snapshots with a higher number have come since `kept` were chosen, and stay."""
         for name, path in snapshots_in(self.path).items():
-            if name in kept or (path.name == name and number_of(name) > newest) or self._is_newer(path):
+            if name in kept or (path.name == name and number_of(name) > newest) or self._is_foreign(path):
                 continue
             with suppress(FileNotFoundError):  # another writer was first
                 if path.name == name:  # first it is no longer complete, then it is gone
@@ -135,13 +139,14 @@ class Folder:
                     with lock:
                         shutil.rmtree(path, ignore_errors=True)
 
-    def _is_newer(self, path: Path) -> bool:
+    def _is_foreign(self, path: Path) -> bool:
+        """Whether a snapshot is one that this training cannot load, although nothing is wrong with it."""
         try:
-            Manifest.read(path / MANIFEST)
-        except NewerSnapshot as error:
-            if path.name not in self._newer:
+            Manifest.parse(path / MANIFEST).authenticate(path / MANIFEST, self.keys)
+        except (NewerSnapshot, WrongKey) as error:
+            if path.name not in self._foreign:
                 log.warning("%s; it is kept", error)
-            self._newer.add(path.name)
+            self._foreign.add(path.name)
             return True
         except InvalidArgument:
             pass
@@ -177,10 +182,14 @@ def step_of(name: str) -> int:
     return int(name.split("-")[2])
 
 
-def put(path: Path, content: bytes) -> None:
-    """The whole file or none of it, and on the disk."""
+def put(path: Path, content: bytes, like: os.stat_result | None = None) -> None:
+    """The whole file or none of it, and on the disk. like: gives its mode, and its owner where that is allowed."""
     draft = path.with_name(path.name + ".draft")
     with draft.open("wb") as stream:
+        if like:
+            with suppress(OSError):
+                os.fchmod(stream.fileno(), like.st_mode & 0o777)
+                os.fchown(stream.fileno(), like.st_uid, like.st_gid)
         stream.write(content)
         stream.flush()
         os.fsync(stream.fileno())

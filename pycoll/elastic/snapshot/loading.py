@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import IO
+from typing import IO, cast
 
 from ...comm import Communicator
 from ...comm.internal import node_of
@@ -17,6 +17,8 @@ from ...data import by_size
 from ...errors import Error, InvalidArgument, Timeout
 from ...logger import log
 from ...messages.agreement import agreement
+from ...security.data_keys import Cipher, Keys, WrongKey
+from ...security.encrypted_streams import EncryptedReader
 from .folder import all_or_none, complete_in, number_of, snapshots_in
 from .manifest import MANIFEST, METADATA, File, Manifest, NewerSnapshot
 from .transfer import Transfer, transfer
@@ -57,23 +59,35 @@ class Found(Files):
 
     path: Path
     manifest: Manifest
+    data_key: Cipher | None
+
+    def __init__(self, keys: Keys) -> None:
+        super().__init__()
+        self.keys = keys
+
+    @contextmanager
+    def content(self, name: str) -> Iterator[IO[bytes]]:
+        """A file, decrypted. Each read is authenticated, since the file may have changed after it was checked."""
+        with self.open(name) as stream:
+            yield cast(IO[bytes], EncryptedReader("Snapshot", stream, self.data_key, name)) if self.data_key else stream
 
 
-def recover(comm: Communicator, disk: Path, memory: Path | None) -> Found | None:
+def recover(comm: Communicator, disk: Path, memory: Path | None, keys: Keys) -> Found | None:
     """The newest complete snapshot that has all of its files somewhere; None if there is no snapshot. Collective.
 
     What is damaged is named in a warning. The caller closes the result.
 
     Raises:
         Error: there are snapshots, but all are damaged.
-        InvalidArgument: the directory cannot be read, or a later release has written the newest snapshot.
+        InvalidArgument: the directory cannot be read, a later release has written the newest snapshot, or `keys` do
+            not open it.
     """
     damaged: dict[str, str] = {}
     deadline = time.monotonic() + comm.timeout
     names = _names(comm, disk)
     while name := next((name for name in names if name not in damaged), None):
         with ExitStack() as failing:
-            found = failing.enter_context(Found())
+            found = failing.enter_context(Found(keys))
             if not (why := _open(comm, disk, memory, name, found)):
                 failing.pop_all()
                 return found
@@ -114,10 +128,10 @@ def _place(folder: Path, name: str) -> Path:
 def _open(comm: Communicator, disk: Path, memory: Path | None, name: str, found: Found) -> str:
     """Gives `found` all files on all ranks, or says what is lacking. Collective."""
     found.path = _place(disk, name)
-    manifest = _manifest(comm, found.path / MANIFEST)
+    manifest = _manifest(comm, found.path / MANIFEST, name, found.keys)
     if isinstance(manifest, str):
         return f"it has no manifest that is whole: {manifest}"
-    found.manifest = manifest
+    found.manifest, found.data_key = manifest, manifest.authenticate(found.path / MANIFEST, found.keys)
     flaws: dict[str, str] = {}
     whole = _look(comm, found.path, manifest, list(manifest.files), found, flaws)
     with Files() as spare:
@@ -135,13 +149,16 @@ def _open(comm: Communicator, disk: Path, memory: Path | None, name: str, found:
     return ""
 
 
-def _manifest(comm: Communicator, path: Path) -> Manifest | str:
+def _manifest(comm: Communicator, path: Path, name: str, keys: Keys) -> Manifest | str:
     """The first that is whole, or else what is wrong with one. Collective."""
     mine: Manifest | str
     with agreement(comm, "Snapshot"):
         try:
-            mine = Manifest.read(path)
-        except NewerSnapshot:
+            mine = Manifest.parse(path)
+            mine.authenticate(path, keys)
+            if mine.encryption and name not in (".", mine.encryption.name):
+                mine = f"{path} is that of {mine.encryption.name}: snapshots were renamed or reordered"
+        except (NewerSnapshot, WrongKey):
             raise
         except InvalidArgument as error:
             mine = str(error).removeprefix("Snapshot: ")
@@ -173,7 +190,7 @@ def _look(
     views, there = comm.allgather_object(view), list(seen)
     readers = [rank for rank, other in enumerate(views) if other == view]
     share = [there[i] for i in by_size([seen[file][1] for file in there], len(readers))[readers.index(comm.rank)]]
-    wrong.update({file: why for file in share if (why := _flaw(files, file, manifest.files[file]))})
+    wrong.update({file: why for file in share if (why := _flaw(files, file, manifest))})
     whole: dict[int, set[str]] = {}
     checked = comm.allgather_object(([file for file in share if file not in wrong], wrong))
     for other, (right, causes) in zip(views, checked, strict=True):
@@ -182,14 +199,21 @@ def _look(
     return [whole[other] for other in views]
 
 
-def _flaw(files: Files, name: str, wanted: File) -> str:
+def _flaw(files: Files, name: str, manifest: Manifest) -> str:
     """What is wrong with a file, or ""."""
-    path = files.paths[name]
+    path, wanted = files.paths[name], manifest.files[name]
     try:
         with files.open(name) as stream:
             found = File.of(stream)
     except OSError as error:
         return f"{path} cannot be read: {error.strerror}"
+    if manifest.encryption and found != wanted:
+        if other := next((other for other, file in manifest.files.items() if file == found), None):
+            return f"{path} has the content of {other}: files were swapped"
+        if found.bytes < wanted.bytes:
+            return f"{path} is cut off: it has {found.bytes} bytes, wanted {wanted.bytes}"
+        if found.bytes == wanted.bytes:
+            return f"{path} is damaged: its bytes were changed, reordered, or taken from another file"
     if found.bytes != wanted.bytes:
         return f"{path} has {found.bytes} bytes, wanted {wanted.bytes}"
     if found != wanted:

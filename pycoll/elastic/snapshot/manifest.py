@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO, Any
 
 from ...errors import InvalidArgument
 from ...files import read_json
 from ...formats import check_version, damaged
+from ...security.data_keys import WRAP_BYTES, Cipher, Keys
 
 MANIFEST = "manifest.json"
 METADATA = ".metadata"  # torch.distributed.checkpoint's table of all tensors
-FORMAT = 1
+PLAIN_FORMAT, ENCRYPTED_FORMAT = 1, 2
 
 
 class NewerSnapshot(InvalidArgument):
@@ -45,29 +47,64 @@ class File:
 
 
 @dataclass(frozen=True)
+class Encryption:
+    """What the manifest of an encrypted snapshot has besides."""
+
+    name: str  # of the snapshot's folder
+    key: bytes  # the data key, wrapped
+    tag: bytes = b""  # by which the data key vouches for the name and the rest of the manifest
+
+
+@dataclass(frozen=True)
 class Manifest:
-    """What a snapshot consists of."""
+    """What a snapshot consists of. Sizes and checksums are those of the files as they are stored."""
 
     step: int
     ranks: int
     files: Mapping[str, File]
+    encryption: Encryption | None = None
 
     def text(self) -> str:
         """JSON; "sha256" is the hash of all the rest."""
-        files = {name: vars(file) for name, file in sorted(self.files.items())}
-        about = {"format": FORMAT, "step": self.step, "ranks": self.ranks, "files": files}
+        about = self._content()
+        if self.encryption:
+            about |= {"key": self.encryption.key.hex(), "tag": self.encryption.tag.hex()}
         return json.dumps({**about, "sha256": _seal(about)}, indent=1) + "\n"
 
+    def tagged(self, data_key: Cipher) -> Manifest:
+        """With the tag of its content: an empty message, whose context that content is."""
+        assert self.encryption
+        return replace(self, encryption=replace(self.encryption, tag=data_key.encrypt(b"", self._context())))
+
+    def authenticate(self, path: Path, keys: Keys) -> Cipher | None:
+        """The data key; None if the snapshot is plain. Raises WrongKey, or InvalidArgument for a forgery."""
+        if not self.encryption:
+            keys.check_plain(path.parent)
+            return None
+        data_key = keys.unwrap(path.parent, self.encryption.key)
+        if data_key.decrypt(self.encryption.tag, self._context()) != b"":
+            raise damaged("Snapshot", path, "it was changed by somebody who does not have the key")
+        return data_key
+
+    def _content(self) -> dict[str, Any]:
+        files = {name: vars(file) for name, file in sorted(self.files.items())}
+        about = {"format": PLAIN_FORMAT, "step": self.step, "ranks": self.ranks, "files": files}
+        return {**about, "format": ENCRYPTED_FORMAT, "name": self.encryption.name} if self.encryption else about
+
+    def _context(self) -> bytes:
+        return f"pycoll manifest {_seal(self._content())}".encode()
+
     @staticmethod
-    def read(path: Path) -> Manifest:
-        """Raises NewerSnapshot, or InvalidArgument that says what else is wrong with the file."""
+    def parse(path: Path) -> Manifest:
+        """Needs no key, and authenticates nothing. Raises NewerSnapshot, or InvalidArgument that says what else is
+        wrong with the file."""
         about = read_json("Snapshot", path)
         if not isinstance(about, dict):
             raise damaged("Snapshot", path, f"it holds a {type(about).__name__}, wanted an object")
         # The format comes first, because a later one may be sealed in another way.
         version = about.get("format", 1)
         try:
-            check_version("Snapshot", path, version, FORMAT)
+            check_version("Snapshot", path, version, ENCRYPTED_FORMAT)
         except InvalidArgument as error:
             raise (NewerSnapshot if _is_whole(version, 1) else InvalidArgument)(str(error)) from None
         for key, least in (("step", 0), ("ranks", 1)):
@@ -80,7 +117,23 @@ class Manifest:
             raise damaged("Snapshot", path, cause)
         if about.pop("sha256", None) != _seal(about):
             raise damaged("Snapshot", path, "its checksum is not that of its content")
-        return Manifest(about["step"], about["ranks"], {name: File(**file) for name, file in files.items()})
+        manifest = Manifest(about["step"], about["ranks"], {name: File(**file) for name, file in files.items()})
+        return manifest if version == PLAIN_FORMAT else _with_encryption(manifest, about, path)
+
+
+def _with_encryption(manifest: Manifest, about: Mapping[str, Any], path: Path) -> Manifest:
+    for key, form in (("name", r"[\w-]+"), ("key", f"[0-9a-f]{{{2 * WRAP_BYTES}}}"), ("tag", "([0-9a-f]{2})+")):
+        if not isinstance(about.get(key), str) or not re.fullmatch(form, about[key]):
+            raise damaged("Snapshot", path, f'"{key}" is {about.get(key)!r:.40}, which no encrypted snapshot has')
+    encryption = Encryption(about["name"], bytes.fromhex(about["key"]), bytes.fromhex(about["tag"]))
+    manifest = replace(manifest, encryption=encryption)
+    try:
+        stored = path.read_bytes()
+    except OSError as error:
+        raise InvalidArgument(f"Snapshot: {path} cannot be read: {error.strerror}") from error
+    if stored != manifest.text().encode():  # JSON has many ways to write the same, and the tag covers none but this.
+        raise damaged("Snapshot", path, "its text is not the one that was written")
+    return manifest
 
 
 def _is_whole(got: Any, least: int) -> bool:

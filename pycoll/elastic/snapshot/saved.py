@@ -34,7 +34,7 @@ class _OpenFiles(FileSystem):
         self._found = found
 
     def create_stream(self, path: Any, mode: str) -> AbstractContextManager[IO[bytes]]:  # type: ignore[override]
-        return self._found.open(Path(path).name)
+        return self._found.content(Path(path).name)
 
 
 class Saved:
@@ -110,13 +110,18 @@ def _state_for(saved: Saved, what: str, thing: Any, rank: int, size: int) -> Any
         return saved.read(what, own)
     if isinstance(thing, ShardedOptimizer):
         mine = thing.state_dict()["shards"]
-        first = saved.read(what, 0, lambda state: _overlapping(state, mine))
+        prune = partial(_overlapping, mine=mine, rank=rank, size=size)
+        first = saved.read(what, 0, prune)
         if "shards" not in first:
             return first
-        others = [saved.read(what, r, lambda state: _overlapping(state, mine)) for r in range(1, saved.ranks)]
+        others = [saved.read(what, r, prune) for r in range(1, saved.ranks)]
         return [first, *others]
     state = saved.read(what, own)
     if "shards" in state:
+        if "pycoll" in state:
+            warn_of_loss(
+                "Snapshot", rank, f"drops what the saved codecs had not sent: {type(thing).__name__} is not sharded"
+            )
         return _joined([state if r == own else saved.read(what, r) for r in range(saved.ranks)], thing)
     if isinstance(thing, DistributedOptimizer) and "pycoll" in state and saved.ranks != size:
         return [saved.read(what, r, lambda state: _residuals(state, rank, size)) for r in range(saved.ranks)]
@@ -131,10 +136,12 @@ def _state_for(saved: Saved, what: str, thing: Any, rank: int, size: int) -> Any
     return state
 
 
-def _overlapping(state: Any, mine: Mapping[int, tuple[int, int, Any]]) -> Any:
-    """Of a ShardedOptimizer's state, what has elements of this rank's parts."""
+def _overlapping(state: Any, mine: Mapping[int, tuple[int, int, Any]], rank: int, size: int) -> Any:
+    """Of a ShardedOptimizer's state, what has elements of this rank's parts, and the residuals that it takes over."""
     if "shards" not in state:
         return state
+    if "pycoll" in state and state["rank"] % size != rank:
+        state = {**state, "pycoll": {**state["pycoll"], "residuals": {}}}
     shards = {
         i: part for i, part in state["shards"].items() if i in mine and part[0] < mine[i][1] and mine[i][0] < part[1]
     }

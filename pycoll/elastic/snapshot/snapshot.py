@@ -21,8 +21,10 @@ from ...comm import Communicator, init
 from ...comm.lifetime import forked
 from ...errors import Error, InvalidArgument, MismatchError, PeerFailed, Timeout, error_context
 from ...logger import log
+from ...membership.lineage import record
 from ...messages.agreement import agreement, describe
 from ...messages.requests import announce
+from ...security.data_keys import Encrypt, Keys
 from ...threads import start_thread
 from ..ownership import State, share_of, tell_apart
 from ..random_state import RandomState
@@ -67,11 +69,13 @@ class Snapshot:
         keep: the number of complete snapshots to keep. An older one is deleted once a newer one is complete.
         timeout: deadline in seconds for each operation between ranks, and for writing a whole snapshot; by default the
             communicator's.
+        encrypt: a key file, 32 bytes, or a list of these of which the first writes and all read; the same on all ranks.
+            Plain snapshots are then refused unless the list has "plain". See docs/encrypted-files.md.
         others: other objects with ``state_dict()`` and ``load_state_dict()``, passed by keyword.
 
     Raises:
         InvalidArgument: an argument is invalid, or the directory's parent is missing. Raised on all ranks.
-        MismatchError: ranks have different directories, or save different objects.
+        MismatchError: ranks have different directories or keys, or save different objects.
     """
 
     def __init__(
@@ -84,9 +88,12 @@ class Snapshot:
         *,
         keep: int = 2,
         timeout: float | None = None,
+        encrypt: Encrypt = None,
         **others: Any,
     ) -> None:
         comm = init() if comm is None else comm
+        if hasattr(encrypt, "state_dict"):  # Before it was an argument, this could name one of the others.
+            others, encrypt = others | {"encrypt": encrypt}, None
         given = {"model": model, "optimizer": optimizer, "data": data, **others}
         self._things = {what: thing for what, thing in given.items() if thing is not None}
         with agreement(comm, "Snapshot") as facts:
@@ -97,6 +104,8 @@ class Snapshot:
             for what, thing in self._things.items():
                 check_state("Snapshot", what, thing)
             facts["the directory"] = str(_check_directory(Path(directory).absolute(), comm.rank))
+            self._keys = Keys("Snapshot", encrypt)
+            facts["encrypt"] = str(self._keys)
         self._gradients = None
         if isinstance(optimizer, torch.optim.Optimizer):
             self._gradients = self._things[gradients.NAME] = gradients.PendingGradients(optimizer)
@@ -183,12 +192,12 @@ class Snapshot:
 
         Raises:
             Error: there are snapshots, but none is intact.
-            InvalidArgument: an object to be loaded was not saved, DTensors were sharded in another way, or a later
-                release has written the snapshot.
+            InvalidArgument: an object to be loaded was not saved, DTensors were sharded in another way, a later
+                release has written the snapshot, or the keys of `encrypt` do not open it.
             Any exception from an object's load_state_dict() if its state does not match.
         """
         self.wait()
-        found = recover(self._comm, self._path, memory_of(self._comm, self._path))
+        found = recover(self._comm, self._path, memory_of(self._comm, self._path), self._keys)
         if found is None:
             return None
         with found, agreement(self._comm, "Snapshot"):
@@ -206,7 +215,9 @@ class Snapshot:
         with agreement(self._comm, "Snapshot"):  # No rank has changed anything unless all have found their states.
             for what, thing in things.items():
                 thing.load_state_dict(states.pop(what))
-        return found.manifest.step
+        step = found.manifest.step
+        record(self._comm, "snapshot loaded", folder=found.path, step=step, encrypted=bool(found.data_key))
+        return step
 
     def close(self) -> None:
         """Waits for a snapshot in progress, then closes. Raises the same errors as wait().
@@ -250,7 +261,8 @@ class Snapshot:
             with error_context(what, (MismatchError, PeerFailed, Timeout)):
                 self._meet()
                 if self._folders is None:
-                    self._folders = Folder(self._comm, self._path, self._keep), peer_memory(self._comm, self._path)
+                    disk = Folder(self._comm, self._path, self._keep, keys=self._keys)
+                    self._folders = disk, peer_memory(self._comm, self._path)
                 write(self._comm, *self._folders, state)
         except Refusal as error:
             self._error = Error(f"{what}: {error}")

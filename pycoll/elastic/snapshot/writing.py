@@ -12,13 +12,17 @@ from pathlib import Path
 from typing import Any
 
 from torch.distributed.checkpoint import DefaultSavePlanner, FileSystemWriter, SavePlan
+from torch.distributed.checkpoint.filesystem import FileSystem
 
 from ...comm import Communicator
 from ...logger import log
+from ...membership.lineage import record
 from ...messages.agreement import agreement
+from ...security.data_keys import Cipher, Keys
+from ...security.encrypted_streams import EncryptedWriter
 from ..ownership import State, Tensors, part_of
 from .folder import Folder, Refusal, all_or_none, complete_in, name_of, number_of, put, snapshots_in, step_of
-from .manifest import MANIFEST, METADATA, File, Manifest
+from .manifest import MANIFEST, METADATA, Encryption, File, Manifest
 from .peer_memory import keep_for_peers
 
 
@@ -42,6 +46,7 @@ def write(comm: Communicator, disk: Folder, memory: Folder | None, state: State)
     part = part_of(comm, state)
     try:
         _write_all(comm, disk, memory, name, part)
+        record(comm, "snapshot written", folder=disk.path / name, step=state.step, encrypted=bool(disk.keys.writer))
         for folder in led:
             with _tidying(comm, folder):
                 if folder is memory:
@@ -68,12 +73,13 @@ def _tidying(comm: Communicator, folder: Folder) -> Iterator[None]:
 def _write_all(comm: Communicator, disk: Folder, memory: Folder | None, name: str, part: Tensors) -> None:
     """Until the snapshot is complete on disks."""
     folder = disk.unfinished(name)
+    encryption, data_key = _new_key(comm, disk.keys, name)
     with all_or_none(comm, "write to", folder):
         if disk.leads:
             disk.begin(name)
     with all_or_none(comm, "write to", folder):
         folder.mkdir(exist_ok=True)  # a network file system may not show it to this node yet
-        written = _write_part(folder, part, comm.rank, comm.size)
+        written = _write_part(folder, part, comm, data_key)
         files = {path.name: File.at(path) for path in folder.glob(f"__{comm.rank}_*")}
     parts = comm.allgather_object(files)
     if memory:
@@ -81,10 +87,11 @@ def _write_all(comm: Communicator, disk: Folder, memory: Folder | None, name: st
     everything, tables = comm.gather_object(written), {}
     with all_or_none(comm, "write to", folder):
         if everything:
-            tables[METADATA] = _metadata(folder, everything)
+            tables[METADATA] = _metadata(folder, everything, data_key)
             about = {file: about for each in parts for file, about in each.items()}
             about[METADATA] = File.at(folder / METADATA)
-            tables[MANIFEST] = Manifest(step_of(name), comm.size, about).text().encode()
+            manifest = Manifest(step_of(name), comm.size, about, encryption)
+            tables[MANIFEST] = (manifest.tagged(data_key) if data_key else manifest).text().encode()
     tables = comm.broadcast_object(tables)
     with all_or_none(comm, "write to", folder):
         if disk.leads:
@@ -96,30 +103,57 @@ def _write_all(comm: Communicator, disk: Folder, memory: Folder | None, name: st
             disk.finish(name)
 
 
-def _write_part(folder: Path, part: Tensors, rank: int, size: int) -> tuple[Any, Any]:
+def _new_key(comm: Communicator, keys: Keys, name: str) -> tuple[Encryption | None, Cipher | None]:
+    """The data key of a snapshot, if it is encrypted. It travels wrapped, as it is stored. Collective."""
+    if not keys.writer:
+        return None, None
+    wrapped = comm.broadcast_object(keys.writer.wrap(Cipher()))
+    return Encryption(name, wrapped), keys.unwrap(name, wrapped)
+
+
+def _write_part(folder: Path, part: Tensors, comm: Communicator, data_key: Cipher | None) -> tuple[Any, Any]:
     """Writes tensors as torch.distributed.checkpoint does; returns its plan, and where it put them."""
     nested: dict[str, Tensors] = {}
     for name, tensor in part.items():
         what, _, way = name.partition(".")
         nested.setdefault(what, {})[way] = tensor
-    planner, writer = DefaultSavePlanner(), _writer(folder)
+    planner, writer = DefaultSavePlanner(), _writer(folder, data_key)
     planner.set_up_planner(state_dict=nested, is_coordinator=True)
-    plans = [SavePlan([])] * size
-    plans[rank] = planner.create_local_plan()
-    plan = planner.finish_plan(writer.prepare_global_plan(plans)[rank])  # which names the file after the rank
+    plans = [SavePlan([])] * comm.size
+    plans[comm.rank] = planner.create_local_plan()
+    plan = planner.finish_plan(writer.prepare_global_plan(plans)[comm.rank])  # which names the file after the rank
     return plan, writer.write_data(plan, planner).wait()
 
 
-def _metadata(folder: Path, written: list[tuple[Any, Any]]) -> bytes:
+def _metadata(folder: Path, written: list[tuple[Any, Any]], data_key: Cipher | None) -> bytes:
     """The table of what all ranks have written."""
     plans, results = zip(*written, strict=True)
     _, metadata = DefaultSavePlanner().create_global_plan(list(plans))
-    _writer(folder).finish(metadata, list(results))
+    _writer(folder, data_key).finish(metadata, list(results))
     return (folder / METADATA).read_bytes()
 
 
-def _writer(folder: Path) -> FileSystemWriter:
-    return FileSystemWriter(folder, per_thread_copy_ahead=0)  # all is in host memory
+def _writer(folder: Path, data_key: Cipher | None) -> FileSystemWriter:
+    # All is in host memory. An encrypted file is complete only after torch would have brought it to the disk.
+    writer = FileSystemWriter(folder, sync_files=not data_key, per_thread_copy_ahead=0)
+    if data_key:
+        writer.fs = _EncryptingFiles(data_key)
+    return writer
+
+
+class _EncryptingFiles(FileSystem):
+    """Encrypts what torch's writer writes, before it reaches a file."""
+
+    def __init__(self, data_key: Cipher) -> None:
+        self._data_key = data_key
+
+    @contextmanager
+    def create_stream(self, path: Any, mode: str) -> Iterator[EncryptedWriter]:
+        with Path(path).open(mode) as file:
+            name = Path(path).name.removesuffix(".tmp")  # which torch takes off the table's name at the end
+            stream = EncryptedWriter(file, self._data_key, name)
+            yield stream
+            stream.finish()
 
 
 __all__ = ["write"]

@@ -217,16 +217,26 @@ class Job:
             sums = [event for event in self.noted("sum", since) if [part[0] for part in event["parts"]] == self.living]
             return {event["rank"] for event in sums} >= set(self.living)
 
-        self._expect(summed, f"processes {self.living} together, on a whole network,")
+        self._expect(summed, f"processes {self.living} together, on a whole network,", newcomers=True)
 
-    def _expect(self, ready: Callable[[], bool], who: str) -> None:
-        seconds = STALL * self.soon
+    def said(self, pattern: str, since: float) -> list[tuple[float, re.Match[str]]]:
+        """When processes printed such lines."""
+        return [(at, found) for at, line in self.diary if at >= since and (found := re.search(pattern, line))]
+
+    def _expect(self, ready: Callable[[], bool], who: str, newcomers: bool = False) -> None:
+        """newcomers: they are waited for, so the members' first pause after a failed meeting does not count."""
+        seconds, since = STALL * self.soon, time.monotonic()
         late = max(max(self.late_until) - time.monotonic(), 0)
 
         def hopeless() -> bool:
             return all(self._is_out(process) for process in self.living)
 
-        self.until(lambda: ready() or self.noted("ended") or (self.may_end and hopeless()), seconds + late)
+        def over() -> object:
+            return ready() or self.noted("ended") or (self.may_end and hopeless())
+
+        self.until(over, seconds + late)
+        if newcomers and (pauses := self.said(r"the members pause for ([\d.]+) s", since)):
+            self.until(over, min(float(pauses[0][1][1]), seconds))
         if not ready():
             if not self.may_end:  # To print its stacks can crash a process, which would count as a fault.
                 self._record_stacks()

@@ -82,7 +82,10 @@ def slowest_notice(job: Job) -> float | None:
     for event in job.noted("removed"):
         damage = [each for each in job.history if each.since < event["at"]][-1]
         if damage.whole:
-            seconds.append(max(event["at"] - max(damage.since, job.late_until[event["rank"]]), 0))
+            # A member that was stopped just before a meeting with newcomers looks for it until its time is up.
+            meetings = job.said(rf"pycoll rank {event['rank']} .* grow: .* found no rank", damage.since)
+            free = [damage.since, job.late_until[event["rank"]], *(at for at, _ in meetings[:1])]
+            seconds.append(max(event["at"] - max(free), 0))
     return max(seconds, default=None)
 
 

@@ -1,0 +1,126 @@
+"""One rank of bench/scale.py: starts when all are ready, sums, and appends what that cost to the file `rows`."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import signal
+import statistics
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+TIMEOUT = 120.0  # seconds of each operation
+SHORT_CALLS, LONG_CALLS = 9, 3
+Row = dict[str, Any]
+
+
+def report(folder: Path, work: Callable[[], Row]) -> None:
+    """Waits at the gate first, so that nobody's start includes the making of other processes."""
+    with (folder / "ready").open("ab") as ready:
+        ready.write(b".")
+    with (folder / "gate").open() as gate:
+        fcntl.flock(gate, fcntl.LOCK_SH)
+    try:
+        row = work()
+    except Exception as error:
+        row = {"error": f"{type(error).__name__}: {error}"[:400]}
+    with (folder / "rows").open("a") as rows:
+        rows.write(json.dumps(row) + "\n")
+
+
+def measure(size: int, allreduce: Callable[[Any], object], barrier: Callable[[], object]) -> Row:
+    """The start ends with a first barrier, since some libraries connect only then."""
+    barrier()
+    row = {"started": time.monotonic()}
+    for name, count, calls in (("8 B", 2, SHORT_CALLS), ("1 MiB", 1 << 18, LONG_CALLS)):
+        x, seconds = np.empty(count, np.float32), []
+        for _ in range(1 + calls):
+            x[:] = 1
+            barrier()
+            begin = time.monotonic()
+            allreduce(x)
+            seconds.append(time.monotonic() - begin)
+            want(bool((x == size).all()), f"a sum of {name} is wrong")
+        row[name] = statistics.median(seconds[1:])
+    return row
+
+
+def want(holds: bool, otherwise: str) -> None:
+    if not holds:
+        raise AssertionError(otherwise)
+
+
+def resources() -> Row:
+    lines = Path("/proc/self/smaps_rollup").read_text().splitlines()
+    private = sum(int(line.split()[1]) for line in lines if line.startswith("Private_"))
+    return {"descriptors": len(list(Path("/proc/self/fd").iterdir())), "private MiB": private / 1024}
+
+
+def be_pycoll(rank: int, size: int, port: int) -> Row:
+    import pycoll
+
+    before = time.process_time()
+    comm = pycoll.init(rank=rank, size=size, address=f"127.0.0.1:{port}", timeout=TIMEOUT)
+    row: Row = {"init processor": time.process_time() - before}
+    row |= measure(size, comm.allreduce, comm.barrier)
+    x = np.ones(1 << 18, np.float32)
+    begin = time.monotonic()
+    comm.allreduce(x, codec="int8")
+    row["int8"] = time.monotonic() - begin
+    want(abs(x - size).max() < 0.02 * size, "a sum with int8 is wrong")
+    del x
+    row |= resources()
+    begin, lost = time.monotonic(), size // 3
+    try:
+        comm.barrier()
+        begin = time.monotonic()
+        if rank == lost:
+            os.kill(os.getpid(), signal.SIGKILL)
+        comm.barrier()
+        want(False, "a barrier ended without the lost rank")
+    except pycoll.PeerFailed:
+        comm = comm.shrink()
+    total = comm.allreduce(np.array([rank], np.int64))[0]
+    want(total == size * (size - 1) // 2 - lost, "the survivors' sum is wrong")
+    row |= {"recovery": time.monotonic() - begin, "descriptors after": resources()["descriptors"]}
+    comm.barrier()
+    comm.close()
+    return row | {"processor": time.process_time() - before}
+
+
+def be_gloo(rank: int, size: int, port: int) -> Row:
+    import datetime
+
+    import torch
+    import torch.distributed as dist
+
+    patience = datetime.timedelta(seconds=TIMEOUT)
+    dist.init_process_group("gloo", f"tcp://127.0.0.1:{port}", patience, size, rank)
+    row = measure(size, lambda x: dist.all_reduce(torch.from_numpy(x)), dist.barrier) | resources()
+    dist.barrier()
+    return row
+
+
+def be_mpi() -> Row:
+    from mpi4py import MPI
+
+    MPI.Init()
+    comm = MPI.COMM_WORLD
+    row = measure(comm.size, lambda x: comm.Allreduce(MPI.IN_PLACE, x), comm.Barrier) | resources()
+    MPI.Finalize()
+    return row
+
+
+if __name__ == "__main__":  # under mpirun
+    import mpi4py
+
+    mpi4py.rc.initialize = False
+    import mpi4py.MPI
+
+    report(Path(sys.argv[1]), be_mpi)

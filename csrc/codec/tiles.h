@@ -1,0 +1,48 @@
+// The codecs of kernels/tiles.h: the largest elements of each tile, and int2. Payloads are as long as most_bytes().
+//
+// header.format is the bits of a value. header.parameter is the block of int2; of tiles, 65536 * tile + its entries.
+#pragma once
+#include <memory>
+
+#include "codec/codec.h"
+#include "codec/sparsity.h"
+#include "kernels/tiles.h"
+
+namespace pycoll::codec {
+
+class Tiled final : public Codec {
+ public:
+  // sparsity: of one tile. width: the bits of a value, 2, 4, 8, 16 or 32. Both raise InvalidArgument.
+  static std::unique_ptr<Tiled> top_k(Sparsity sparsity, uint32_t tile, uint32_t width);
+  static std::unique_ptr<Tiled> int2(uint32_t block);
+
+  CodecId id() const override { return tiling_.entries ? CodecId::tiles : CodecId::int2; }
+  std::string describe() const override;
+  size_t most_bytes(size_t count) const override { return sizeof(WireHeader) + layout(count).bytes(); }
+  size_t encode(std::span<const float> in, float* residual, const Moment& moment, Bytes wire) const override;
+
+  const kernels::Tiling& tiling() const { return tiling_; }
+  kernels::TileLayout layout(size_t count) const { return {tiling_, count}; }
+  // But for the checksum.
+  WireHeader header(size_t count) const;
+
+ private:
+  explicit Tiled(const kernels::Tiling& tiling) : tiling_(tiling) {}
+  const kernels::Tiling tiling_;
+};
+
+// `codec` if it sends the largest elements of each tile, else null.
+inline const Tiled* as_tile_top_k(const Codec& codec) {
+  return codec.id() == CodecId::tiles ? static_cast<const Tiled*>(&codec) : nullptr;
+}
+
+// The parts of codec.h's check() and decoders for these codecs. Both raise TransportError.
+
+inline bool is_tiled(const WireHeader& header) {
+  return CodecId(header.codec) == CodecId::tiles || CodecId(header.codec) == CodecId::int2;
+}
+kernels::TileLayout tile_layout(const WireHeader& header, const std::string& source);
+// The payload is as long as its layout.
+void check_records(const WireHeader& header, ConstBytes payload, const std::string& source);
+
+}  // namespace pycoll::codec

@@ -1,0 +1,32 @@
+// What a rank sends where peers read its memory and no message is posted: each byte counts once for every reader.
+#pragma once
+#include "comm/call.h"
+
+namespace pycoll {
+
+// Of Algo::direct. In an allreduce a rank gives away the others' chunks, and then the sum of its own to each of them.
+inline size_t direct_bytes(const Call& call, int rank, int ranks) {
+  const size_t self = size_t(rank), peers = size_t(ranks - 1);
+  const auto others_chunks = [&] { return call.in.bytes() - call.in[call.layout[self]].bytes(); };
+  switch (call.kind) {
+    case Kind::allreduce: {
+      const size_t own = call.in[Partition{call.in.count, size_t(ranks)}[self]].bytes();
+      return call.in.bytes() - own + own * peers;
+    }
+    case Kind::broadcast: return rank == call.root ? call.out.bytes() * peers : 0;
+    case Kind::reduce:
+    case Kind::gather: return rank == call.root ? 0 : call.in.bytes();
+    case Kind::allgather: return call.in.bytes() * peers;
+    case Kind::scatter: return rank == call.root ? others_chunks() : 0;
+    case Kind::reduce_scatter:
+    case Kind::alltoall: return others_chunks();
+    default: return 0;
+  }
+}
+
+// The same of an eager operation, where every rank of an allreduce sums all of the array.
+inline size_t eager_bytes(const Call& call, int rank, int ranks) {
+  return call.kind == Kind::allreduce ? call.in.bytes() * size_t(ranks - 1) : direct_bytes(call, rank, ranks);
+}
+
+}  // namespace pycoll

@@ -1,0 +1,120 @@
+// The machine's OpenSSL, 1.1.1 or newer, loaded when it is first needed. pycoll thus builds without its headers, and
+// gets its fixes with the system's. Only functions are declared here whose ABI all those versions share.
+#pragma once
+#include <cstddef>
+#include <cstdint>
+#include <string>
+
+namespace pycoll::openssl {
+
+struct Ssl;
+struct Context;
+struct Method;
+struct Bio;
+struct BioMethod;
+struct Certificate;
+struct Name;
+struct PrivateKey;
+struct RevocationList;
+struct Store;
+struct Verification;
+struct Hash;
+struct Cipher;
+struct CipherContext;
+using Octet = unsigned char;
+
+// X(result, name, parameters)
+#define PYCOLL_OPENSSL_FUNCTIONS(X)                                                                  \
+  X(int, OPENSSL_init_ssl, (uint64_t, const void*))                                                  \
+  X(const char*, OpenSSL_version, (int))                                                             \
+  X(unsigned long, ERR_peek_error, ())                                                               \
+  X(void, ERR_clear_error, ())                                                                       \
+  X(const char*, ERR_reason_error_string, (unsigned long))                                           \
+  X(int, RAND_bytes, (Octet*, int))                                                                  \
+  X(const Hash*, EVP_sha256, ())                                                                     \
+  X(Octet*, HMAC, (const Hash*, const void*, int, const Octet*, size_t, Octet*, unsigned*))          \
+  X(int, CRYPTO_memcmp, (const void*, const void*, size_t))                                          \
+  X(const Cipher*, EVP_aes_256_gcm, ())                                                              \
+  X(CipherContext*, EVP_CIPHER_CTX_new, ())                                                          \
+  X(void, EVP_CIPHER_CTX_free, (CipherContext*))                                                     \
+  X(int, EVP_CIPHER_CTX_ctrl, (CipherContext*, int, int, void*))                                     \
+  X(int, EVP_CipherInit_ex, (CipherContext*, const Cipher*, void*, const Octet*, const Octet*, int)) \
+  X(int, EVP_CipherUpdate, (CipherContext*, Octet*, int*, const Octet*, int))                        \
+  X(int, EVP_CipherFinal_ex, (CipherContext*, Octet*, int*))                                         \
+  X(PrivateKey*, d2i_AutoPrivateKey, (PrivateKey**, const Octet**, long))                            \
+  X(void, EVP_PKEY_free, (PrivateKey*))                                                              \
+  X(Certificate*, d2i_X509, (Certificate**, const Octet**, long))                                    \
+  X(int, i2d_X509, (const Certificate*, Octet**))                                                    \
+  X(void, X509_free, (Certificate*))                                                                 \
+  X(Name*, X509_get_subject_name, (const Certificate*))                                              \
+  X(int, i2d_X509_NAME, (const Name*, Octet**))                                                      \
+  X(RevocationList*, d2i_X509_CRL, (RevocationList**, const Octet**, long))                          \
+  X(void, X509_CRL_free, (RevocationList*))                                                          \
+  X(int, X509_STORE_add_cert, (Store*, Certificate*))                                                \
+  X(int, X509_STORE_add_crl, (Store*, RevocationList*))                                              \
+  X(int, X509_STORE_set_flags, (Store*, unsigned long))                                              \
+  X(Certificate*, X509_STORE_CTX_get0_cert, (const Verification*))                                   \
+  X(int, X509_STORE_CTX_get_error, (const Verification*))                                            \
+  X(void, X509_STORE_CTX_set_error, (Verification*, int))                                            \
+  X(const char*, X509_verify_cert_error_string, (long))                                              \
+  X(BioMethod*, BIO_meth_new, (int, const char*))                                                    \
+  X(int, BIO_meth_set_write, (BioMethod*, int (*)(Bio*, const char*, int)))                          \
+  X(int, BIO_meth_set_read, (BioMethod*, int (*)(Bio*, char*, int)))                                 \
+  X(int, BIO_meth_set_ctrl, (BioMethod*, long (*)(Bio*, int, long, void*)))                          \
+  X(Bio*, BIO_new, (const BioMethod*))                                                               \
+  X(void, BIO_set_data, (Bio*, void*))                                                               \
+  X(void*, BIO_get_data, (Bio*))                                                                     \
+  X(void, BIO_set_init, (Bio*, int))                                                                 \
+  X(void, BIO_set_flags, (Bio*, int))                                                                \
+  X(const Method*, TLS_method, ())                                                                   \
+  X(Context*, SSL_CTX_new, (const Method*))                                                          \
+  X(void, SSL_CTX_free, (Context*))                                                                  \
+  X(long, SSL_CTX_ctrl, (Context*, int, long, void*))                                                \
+  X(int, SSL_CTX_set_ciphersuites, (Context*, const char*))                                          \
+  X(int, SSL_CTX_set_num_tickets, (Context*, size_t))                                                \
+  X(void, SSL_CTX_set_default_read_buffer_len, (Context*, size_t))                                   \
+  X(void, SSL_CTX_set_verify, (Context*, int, int (*)(int, Verification*)))                          \
+  X(int, SSL_CTX_use_certificate, (Context*, Certificate*))                                          \
+  X(int, SSL_CTX_use_PrivateKey, (Context*, PrivateKey*))                                            \
+  X(int, SSL_CTX_check_private_key, (const Context*))                                                \
+  X(Store*, SSL_CTX_get_cert_store, (const Context*))                                                \
+  X(Ssl*, SSL_new, (Context*))                                                                       \
+  X(void, SSL_free, (Ssl*))                                                                          \
+  X(void, SSL_set_bio, (Ssl*, Bio*, Bio*))                                                           \
+  X(void, SSL_set_connect_state, (Ssl*))                                                             \
+  X(void, SSL_set_accept_state, (Ssl*))                                                              \
+  X(int, SSL_do_handshake, (Ssl*))                                                                   \
+  X(long, SSL_get_verify_result, (const Ssl*))                                                       \
+  X(int, SSL_read_ex, (Ssl*, void*, size_t, size_t*))                                                \
+  X(int, SSL_write_ex, (Ssl*, const void*, size_t, size_t*))                                         \
+  X(int, SSL_has_pending, (const Ssl*))                                                              \
+  X(int, SSL_key_update, (Ssl*, int))
+
+struct Library {
+#define PYCOLL_DECLARE(result, name, parameters) result(*name) parameters;
+  PYCOLL_OPENSSL_FUNCTIONS(PYCOLL_DECLARE)
+#undef PYCOLL_DECLARE
+};
+
+// A shared object that is linked to OpenSSL, such as Python's _ssl, and is asked before the system's folders are.
+void prefer(std::string file);
+// Raises TransportError if the machine has none.
+const Library& library();
+// The reason for this thread's oldest error, after which it has none.
+std::string take_error();
+
+// OpenSSL frees its tables when the process exits, while threads of pycoll's may still run. They hold one of these
+// around their calls, and make none if it is false.
+class Use {
+ public:
+  Use();
+  ~Use();
+  Use(const Use&) = delete;
+  Use& operator=(const Use&) = delete;
+  explicit operator bool() const { return open_; }
+
+ private:
+  bool open_;
+};
+
+}  // namespace pycoll::openssl

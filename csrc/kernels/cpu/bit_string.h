@@ -1,0 +1,106 @@
+// Strings of bits, the lowest bit of a byte first: written in pieces, read anywhere, and turned into lists.
+// Their memory has 8 bytes to spare behind them. In an anonymous namespace, as reduce_body.h says why.
+#pragma once
+#include "kernels/cpu/vector.h"
+
+namespace pycoll::kernels {
+namespace {
+
+template <class T>
+const std::byte* bytes_at(const T* at) {
+  return reinterpret_cast<const std::byte*>(at);
+}
+template <class T>
+std::byte* bytes_at(T* at) {
+  return reinterpret_cast<std::byte*>(at);
+}
+
+// The 32 bits from bit `first` on.
+inline uint32_t bits_at(const std::byte* string, size_t first) {
+  return uint32_t(load<uint64_t>(string + first / 8) >> first % 8);
+}
+
+// Appends to a string. The rest of its last byte is 0.
+class BitWriter {
+ public:
+  BitWriter(std::byte* string, uint32_t length)
+      : at_(string + length / 8), filled_(length % 8), pending_(filled_ ? uint64_t(*at_) : 0) {}
+
+  // The first `bits` bits of `from`, whose further bits are 0 up to a multiple of 32.
+  void append(const std::byte* from, uint32_t bits) {
+    for (; bits >= 32; bits -= 32, from += 4) put(load<uint32_t>(from), 32);
+    if (bits) put(load<uint32_t>(from), bits);
+  }
+
+ private:
+  void put(uint32_t word, uint32_t bits) {
+    pending_ |= uint64_t(word) << filled_;
+    filled_ += bits;
+    store(at_, pending_);
+    at_ += filled_ / 8;
+    pending_ >>= filled_ / 8 * 8;
+    filled_ %= 8;
+  }
+
+  std::byte* at_;
+  uint32_t filled_;   // bits of the byte at at_
+  uint64_t pending_;  // and what they are
+};
+
+// Where the ones of each byte are, and how many.
+struct OnesOfBytes {
+  alignas(16) uint16_t place[256][8];
+  uint8_t count[256];
+  constexpr OnesOfBytes() : place(), count() {
+    for (int byte = 0; byte < 256; ++byte)
+      for (int bit = 0; bit < 8; ++bit)
+        if (byte >> bit & 1) place[byte][count[byte]++] = uint16_t(bit);
+  }
+};
+inline constexpr OnesOfBytes kOnesOfBytes;
+
+// These list the places of the ones in ascending order, and return their number. They write up to 8 places more.
+// They call at_word(w) for each word w.
+
+// For words that rarely have more than `usual` ones: so many are written without a branch.
+template <size_t usual>
+size_t list_few_ones(const uint64_t* words, size_t count, uint16_t* places, auto at_word) {
+  uint16_t* to = places;
+  for (size_t w = 0; w < count; ++w) {
+    at_word(w);
+    uint64_t word = words[w];
+    uint16_t* const end = to + __builtin_popcountll(word);
+    do {
+      for (size_t i = 0; i < usual; ++i, word &= word - 1)
+        *to++ = uint16_t(64 * w + size_t(__builtin_ctzll(word | 1ull << 63)));
+    } while (word);
+    to = end;
+  }
+  return size_t(to - places);
+}
+
+size_t list_many_ones(const uint64_t* words, size_t count, uint16_t* places, auto at_word) {
+  using Places = Vector<uint16_t, 16>;
+  size_t found = 0;
+  Places first{};
+  for (size_t w = 0; w < count; ++w) {
+    at_word(w);
+#pragma GCC unroll 8
+    for (size_t i = 0; i < 8; ++i, first += 8) {
+      const auto byte = size_t(bytes_at(words + w)[i]);
+      store(bytes_at(places + found), Places(load<Places>(bytes_at(kOnesOfBytes.place[byte])) + first));
+      found += kOnesOfBytes.count[byte];
+    }
+  }
+  return found;
+}
+
+// For about `expected` ones.
+size_t list_ones(const uint64_t* words, size_t count, size_t expected, uint16_t* places, auto at_word) {
+  if (expected > 2 * count) return list_many_ones(words, count, places, at_word);
+  if (2 * expected > count) return list_few_ones<4>(words, count, places, at_word);
+  return list_few_ones<2>(words, count, places, at_word);
+}
+
+}  // namespace
+}  // namespace pycoll::kernels

@@ -1,0 +1,85 @@
+// The positions of a tile's entries over one instruction set, Isa: a bitmap, or the code of Elias and Fano, whose low
+// bits lie in one string for each of them. In an anonymous namespace, as reduce_body.h says why.
+#pragma once
+#include "kernels/cpu/bit_string.h"
+#include "kernels/cpu/grid.h"
+#include "kernels/tile_layout.h"
+
+namespace pycoll::kernels {
+namespace {
+namespace tiled {
+
+// Room for the positions of a tile, and for what whole groups and list_ones() write behind them.
+using Positions = uint16_t[kMostTile + 2 * kGroup];
+
+// `count` positions, which zeros pad up to the record's entries and 32 more.
+template <class Isa>
+void write_elias_fano(const TileRecord& record, const uint16_t* positions, size_t count, BitWriter& writer) {
+  using Halves = Vector<int16_t, Isa::width>;
+  constexpr size_t lanes = Isa::width / 2;
+  std::byte string[kMostTile / 8];
+  for (uint32_t bit = 0; bit < record.low_bits; ++bit) {
+    const auto in_signs = [&](size_t i) {
+      return as<Halves>(load<BitsOf<Halves>>(bytes_at(positions + i)) << (15 - bit)) < 0;
+    };
+    for (size_t i = 0; i < record.entries; i += kGroup) {
+      uint32_t word = 0;
+      for (size_t j = 0; j < kGroup; j += 2 * lanes)
+        word |= Isa::signs_of_halves(in_signs(i + j), in_signs(i + j + lanes)) << j;
+      store(string + i / 8, word);
+    }
+    writer.append(string, record.entries);
+  }
+  // A byte for each mark at first: to set bits of one word, each entry would wait for the one before.
+  int8_t marks[kMostTile];
+  const size_t padded = (record.mark_bits + kGroup - 1) / kGroup * kGroup;
+  memset(marks, 0, padded);
+  const uint32_t low_bits = record.low_bits;
+  for (size_t i = 0; i < count; ++i) marks[(positions[i] >> low_bits) + i] = 1;
+  for (size_t i = 0; i < padded; i += 8)
+    string[i / 8] = std::byte(load<uint64_t>(bytes_at(marks + i)) * 0x0102040810204080u >> 56);
+  writer.append(string, record.mark_bits);
+}
+
+// The marks of a record, as whole words.
+struct Marks {
+  uint64_t word[kMostTile / 64];
+  const size_t words;
+
+  Marks(const TileRecord& record, const std::byte* bits) : words((record.mark_bits + 63) / 64) {
+    for (size_t w = 0, at = record.marks; w < words; ++w, at += 64)
+      word[w] = bits_at(bits, at) | uint64_t(bits_at(bits, at + 32)) << 32;
+    if (record.mark_bits % 64) word[words - 1] &= (uint64_t(1) << record.mark_bits % 64) - 1;
+  }
+  size_t ones() const {
+    size_t count = 0;
+    for (size_t w = 0; w < words; ++w) count += size_t(__builtin_popcountll(word[w]));
+    return count;
+  }
+};
+
+// Of a record with no more marks than entries. Returns their number.
+template <class Isa>
+size_t read_positions(const TileRecord& record, const std::byte* bits, const Marks& marks, Positions& positions) {
+  using Halves = Vector<uint16_t, Isa::width>;
+  constexpr size_t lanes = Isa::width / 2;
+  const size_t count = list_ones(marks.word, marks.words, record.entries, positions, [](size_t) {});
+  if (record.low_bits == 0) return count;
+  store(bytes_at(positions + count), Halves{});
+  const Halves own_bit = splat<Halves>(1) << iota<Halves>();
+  const uint32_t entries = record.entries, lows = record.lows;
+  Halves index = iota<Halves>();
+  for (size_t i = 0; i < count; i += lanes, index += lanes) {
+    Halves position = load<Halves>(bytes_at(positions + i)) - index;
+    for (uint32_t bit = record.low_bits; bit-- > 0;) {
+      const Halves string = splat<Halves>(uint16_t(bits_at(bits, lows + bit * entries + i)));
+      position += position - as<Halves>((string & own_bit) == own_bit);
+    }
+    store(bytes_at(positions + i), position);
+  }
+  return count;
+}
+
+}  // namespace tiled
+}  // namespace
+}  // namespace pycoll::kernels

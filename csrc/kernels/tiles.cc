@@ -1,0 +1,49 @@
+// Hands the whole tiles, and then the shorter one, to the body of the instruction set in use.
+#include "kernels/tiles.h"
+
+#include "kernels/cpu/tiles_table.h"
+#include "kernels/simd.h"
+
+namespace pycoll::kernels {
+namespace {
+
+// AVX-512 takes the body of AVX2.
+const TilesTable& tiles_table() {
+  static const Tables<TilesTable> tables = {scalar_tiles_table(), neon_tiles_table(), avx2_tiles_table(), nullptr};
+  return pick(tables);
+}
+
+// Calls body(run, its first element, its first byte).
+template <class Body>
+void for_runs(const TileLayout& layout, Body body) {
+  const size_t tiles = layout.whole_tiles;
+  if (tiles) body(TileRun{layout.whole, tiles}, size_t(0), size_t(0));
+  if (layout.last.length) body(TileRun{layout.last, 1}, tiles * layout.whole.length, tiles * layout.whole.bytes);
+}
+
+}  // namespace
+
+void encode_tiles(const TileLayout& layout, const float* in, float* residual, std::byte* payload) {
+  for_runs(layout, [&](const TileRun& run, size_t element, size_t byte) {
+    tiles_table().encode(run, in + element, residual ? residual + element : nullptr, payload + byte);
+  });
+  for (size_t byte = layout.record_bytes(); byte < layout.bytes(); ++byte) payload[byte] = std::byte{0};
+}
+
+TileFault check_tiles(const TileLayout& layout, const std::byte* payload) {
+  TileFault fault;
+  for_runs(layout, [&](const TileRun& run, size_t element, size_t byte) {
+    if (fault.kind) return;
+    fault = tiles_table().check(run, payload + byte);
+    fault.tile += element / layout.whole.length;
+  });
+  return fault;
+}
+
+void decode_tiles(Store store, const TileLayout& layout, float* out, const std::byte* payload) {
+  for_runs(layout, [&](const TileRun& run, size_t element, size_t byte) {
+    (store == Store::into ? tiles_table().into : tiles_table().add)(run, out + element, payload + byte);
+  });
+}
+
+}  // namespace pycoll::kernels

@@ -1,0 +1,69 @@
+#include "predict/schedule.h"
+
+#include "algo/local.h"
+#include "comm/runner.h"
+#include "core/dry_run.h"
+#include "core/error.h"
+
+namespace pycoll::predict {
+namespace {
+
+// Memory that nobody touches takes no pages.
+struct UntouchedCall {
+  Scratch in, out, residual;
+  codec::Feedback feedback;
+  Call call;
+
+  UntouchedCall(const Collective& collective, size_t ranks) {
+    const bool gathers = collective.kind == Kind::allgather;
+    call.kind = collective.kind;
+    call.algo = collective.algo;
+    call.in = algo::borrow(in, collective.count, collective.dtype);
+    call.out = algo::borrow(out, collective.count * (gathers ? ranks : 1), collective.dtype);
+    if (gathers) call.layout = layout_of(Partition{call.out.count, ranks});
+    if (!collective.codec) return;
+    feedback.residual = algo::borrow(residual, collective.count, DType::f32);
+    call.compression.codec = collective.codec;
+    call.compression.feedback = &feedback;
+  }
+};
+
+void check(const Job& job, const Collective& collective, int rank) {
+  constexpr int64_t kMostRanks = 1 << 24;  // that a ticket of Net has room for
+  PYCOLL_CHECK(job.nodes > 0 && job.per_node > 0 && int64_t(job.nodes) * job.per_node <= kMostRanks, "record: got ",
+               job.nodes, " nodes of ", job.per_node, " ranks, wanted 1 to ", kMostRanks, " ranks");
+  PYCOLL_CHECK(rank >= 0 && rank < job.ranks(), "record: got rank ", rank, ", wanted one of ", job.ranks());
+  PYCOLL_CHECK(collective.kind == Kind::allreduce || collective.kind == Kind::allgather, "record: got ",
+               name_of(collective.kind), ", wanted allreduce or allgather");
+  PYCOLL_CHECK(collective.count > 0 && collective.count <= UINT32_MAX, "record: got ", collective.count,
+               " elements, wanted 1 to ", UINT32_MAX);
+  PYCOLL_CHECK(
+      collective.algo != Algo::nccl && algo::supports(collective.algo, collective.kind, algo::Medium::messages),
+      "record: ", name_of(collective.algo), " is no algorithm for ", name_of(collective.kind), " by messages");
+}
+
+}  // namespace
+
+Schedule record(const Job& job, const Collective& collective, int rank) {
+  check(job, collective, rank);
+  Recording recording(job.ranks());
+  Recorder transport(recording, rank, job.ranks(), Recorder::Memory::separate);
+  transport.set_pipeline(job.pipeline);
+  transport.set_round_trip(job.round_trip);
+  transport.mirror();
+
+  Planning planning;
+  planning.size = job.ranks();
+  planning.medium = algo::Medium::messages;
+  planning.round_trip = job.round_trip;
+  std::vector<int> node_of;
+  for (int each = 0; each < job.ranks(); ++each) node_of.push_back(each / job.per_node);
+  CollectiveRunner runner({transport, nullptr}, {transport, nullptr}, planning, std::move(node_of));
+
+  UntouchedCall untouched(collective, size_t(job.ranks()));
+  const DryRun dry([&](Task task, size_t count) { transport.note(task, count); });
+  runner.run(untouched.call, false, Deadline::after(60));
+  return {job, rank, plan_of(untouched.call, runner.planning()).algo, std::move(recording.trace(rank))};
+}
+
+}  // namespace pycoll::predict

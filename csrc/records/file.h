@@ -1,0 +1,45 @@
+// A file without a name, plain or encrypted. Appended to, and read at any place.
+#pragma once
+#include <memory>
+#include <string>
+#include <string_view>
+#include <utility>
+
+#include "records/chunk_cipher.h"
+
+namespace pycoll::records {
+
+enum class Storage { plain, encrypted };
+
+// Where files are made, and how they are stored.
+struct Folder {
+  Folder(std::string path, Storage storage = Storage::plain) : path(std::move(path)), storage(storage) {}
+  Folder(const char* path) : Folder(std::string(path)) {}
+  std::string path;
+  Storage storage;
+};
+
+class File {
+ public:
+  explicit File(const Folder& folder);
+  ~File();
+  File(const File&) = delete;
+  File& operator=(const File&) = delete;
+  void append(std::string_view bytes);
+  size_t read(size_t from, char* to, size_t bytes) const;  // raises if there are fewer, or they are not genuine
+  size_t bytes() const { return bytes_; }
+
+ private:
+  void write_stored(size_t at, std::string_view bytes);
+  void read_stored(size_t from, char* to, size_t bytes) const;
+  void append_encrypted(std::string_view bytes);
+  void read_encrypted(size_t from, char* to, size_t bytes) const;
+
+  std::string folder_;
+  std::unique_ptr<ChunkCipher> cipher_;
+  std::string tail_;  // What does not fill an encrypted chunk stays in memory.
+  int fd_;
+  size_t bytes_ = 0;
+};
+
+}  // namespace pycoll::records

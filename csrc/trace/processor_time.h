@@ -1,0 +1,22 @@
+// For how long the calling thread has had a core. To ask is a system call, so an answer is kept for a while.
+#pragma once
+#include <chrono>
+#include <cstdint>
+#include <ctime>
+
+namespace pycoll::trace {
+
+inline constexpr std::chrono::microseconds kProcessorTimeStep{100};
+
+// Nanoseconds, as they were less than kProcessorTimeStep before `now`.
+inline int64_t processor_time(std::chrono::steady_clock::time_point now) {
+  static constinit thread_local std::chrono::steady_clock::time_point asked{};
+  static constinit thread_local int64_t answer = 0;
+  if (now - asked < kProcessorTimeStep) return answer;
+  timespec time{};
+  clock_gettime(CLOCK_THREAD_CPUTIME_ID, &time);
+  asked = now;
+  return answer = int64_t(time.tv_sec) * 1'000'000'000 + time.tv_nsec;
+}
+
+}  // namespace pycoll::trace

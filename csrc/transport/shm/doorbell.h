@@ -1,0 +1,41 @@
+// Which of a rank's many channels have something new: a bit for each, so that the rank polls one word and touches no
+// channel that nobody writes to.
+#pragma once
+#include <atomic>
+#include <bit>
+#include <cstddef>
+#include <cstdint>
+
+namespace pycoll::shm {
+
+class Doorbell {
+ public:
+  // Whole pairs of cache lines.
+  static constexpr size_t bytes(size_t channels) { return ((1 + words_of(channels)) * 8 + 127) / 128 * 128; }
+  // `at` is zeroed.
+  Doorbell(std::byte* at, size_t channels)
+      : rung_(reinterpret_cast<std::atomic<uint64_t>*>(at)), words_(words_of(channels)) {}
+
+  // By a sender, after it has published.
+  void ring(size_t channel) {
+    rung_[1 + channel / 64].fetch_or(uint64_t(1) << channel % 64);
+    rung_->exchange(1);
+  }
+  // By the owner: calls visit(channel) for each that has rung since the last time.
+  template <class Visit>
+  void answer(Visit&& visit) {
+    if (!rung_->load(std::memory_order_relaxed)) return;
+    rung_->exchange(0);
+    for (size_t word = 0; word < words_; ++word)
+      for (uint64_t bits = rung_[1 + word].load() ? rung_[1 + word].exchange(0) : 0; bits; bits &= bits - 1)
+        visit(word * 64 + size_t(std::countr_zero(bits)));
+  }
+
+ private:
+  static constexpr size_t words_of(size_t channels) { return (channels + 63) / 64; }
+
+  std::atomic<uint64_t>* rung_;  // whether any has; behind it the bits
+  size_t words_;
+};
+
+}  // namespace pycoll::shm

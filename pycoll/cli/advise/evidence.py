@@ -1,0 +1,95 @@
+"""What compression cost in the training benchmarks: the one source of what `pycoll advise` says of quality."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from ...codec import Codec, parse
+
+EVERY_STEP = "DistributedOptimizer"  # Other methods are local ones.
+RECIPE = {"sync_every": 8, "codec": "tiles:0.06"}  # SparseLoCo's defaults
+TOLERANCE = 2.0  # the highest price at which a method still keeps the quality of dense training
+
+
+class Result(NamedTuple):
+    """method: a class of pycoll's, and settings: its arguments. ratio: how many times fewer bytes it sent than dense
+    float32. price: per cent by which it ended worse than dense training. None: not measured."""
+
+    method: str
+    settings: dict[str, Any]
+    ratio: float | None
+    price: float | None
+
+    @property
+    def name(self) -> str:
+        if self.method == EVERY_STEP:
+            return self.settings["codec"]
+        return f"{self.method}({', '.join(f'{name}={value!r}' for name, value in self.settings.items())})"
+
+
+class Benchmark(NamedTuple):
+    """measure: what prices are of. sign: 1 if more of that is worse, else -1. page: where it is described."""
+
+    optimizer: str
+    task: str
+    measure: str
+    sign: int
+    page: str
+    results: tuple[Result, ...]
+
+    def name_of(self, codec: Codec) -> str:
+        """That of the result of averaging every step's gradients with this codec, or ""."""
+        names = (each.name for each in self.results if each.method == EVERY_STEP)
+        return next((name for name in names if parse(name) == codec), "")
+
+    def result(self, name: str) -> Result:
+        return next((each for each in self.results if each.name == name), Result("", {}, None, None))
+
+    def words_for(self, price: float | None) -> str:
+        """The change of the measure: "+6.8 %"."""
+        return "not measured" if price is None else f"{self.sign * price + 0.0:+.1f} %"
+
+
+LANGUAGE_MODEL = Benchmark(
+    "AdamW",
+    "a small GPT",
+    "held-out loss",
+    1,
+    "docs/performance/language-models.md",
+    (
+        Result(EVERY_STEP, {"codec": "int8"}, 3.9, 0.4),
+        Result(EVERY_STEP, {"codec": "int4"}, 7.2, 0.7),
+        Result(EVERY_STEP, {"codec": "topk:0.01"}, 41, 50.4),
+        Result(EVERY_STEP, {"codec": "powersgd:4"}, 11.3, 8.1),
+        Result("DiLoCo", {"sync_every": 30, "codec": "int4"}, 223, 11.2),
+        Result("SparseLoCo", RECIPE, 254, -0.2),
+    ),
+)
+
+DIGITS = Benchmark(
+    "SGD",
+    "a small network on handwritten digits",
+    "test accuracy",
+    -1,
+    "docs/performance/compression.md",
+    (
+        Result(EVERY_STEP, {"codec": "int8"}, 3.9, 0.0),
+        Result(EVERY_STEP, {"codec": "int4"}, 7.4, -0.2),
+        Result(EVERY_STEP, {"codec": "topk:0.01"}, 74.9, 0.1),
+        Result(EVERY_STEP, {"codec": "powersgd:4"}, 53.7, -0.2),
+    ),
+)
+
+
+def benchmark_for(optimizer: str) -> Benchmark:
+    """Any other optimizer than SGD may mind compression as much as AdamW does."""
+    return DIGITS if optimizer.strip().lower() == "sgd" else LANGUAGE_MODEL
+
+
+def local_methods() -> list[Result]:
+    """Those whose time is predicted, with the settings that were tried."""
+    return [each for each in LANGUAGE_MODEL.results if each.method != EVERY_STEP]
+
+
+def keeps_quality(price: float | None) -> bool:
+    return price is not None and price <= TOLERANCE

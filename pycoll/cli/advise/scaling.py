@@ -1,0 +1,156 @@
+"""How a training job scales: the predictions for each number of ranks, and their tables."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict
+from itertools import groupby
+from typing import Any, NamedTuple
+
+from ...codec import Codec
+from ...errors import InvalidArgument
+from ..table import table
+from . import cost, local_methods, report
+from .cost import Bucket, Group, Speed
+from .evidence import Benchmark, Result
+from .report import DENSE, Row, duration
+
+PAIRWISE = "pairwise needs a connection to every rank; their cost, and the processor time of messages, are not counted"
+
+
+class Training(NamedTuple):
+    """What does not depend on the number of ranks. add: seconds to add one float32. compute: seconds of a step."""
+
+    buckets: Sequence[Bucket]
+    codecs: Mapping[str, Codec]
+    methods: Sequence[Result]
+    speed_of: Mapping[Codec, Speed]
+    add: float
+    compute: float
+    benchmark: Benchmark
+
+    @property
+    def speeds(self) -> dict[str, Speed]:
+        return {name: self.speed_of[codec] for name, codec in self.codecs.items()}
+
+    def step(self, row: Row) -> float:
+        return self.compute + row.exposed
+
+    def efficiency(self, row: Row) -> float:
+        """Of a job in which each rank has as much to compute as one alone."""
+        return self.compute / self.step(row)
+
+
+class Prediction(NamedTuple):
+    """codecs: those that run on so many ranks; refused: why the others do not. algorithms: seconds a step of dense
+    float32 by each. best: the row that is recommended."""
+
+    group: Group
+    codecs: dict[str, Codec]
+    refused: dict[str, str]
+    rows: list[Row]
+    local: list[Row]
+    algorithms: dict[str, float]
+    best: str
+
+    def row(self, name: str) -> Row | None:
+        return next((row for row in (*self.rows, *self.local) if row.name == name), None)
+
+    def fastest(self) -> tuple[str, float]:
+        """The algorithm for dense float32, and its seconds; the default one unless another gains a per cent."""
+        default = self.rows[0].algorithm, self.rows[0].seconds
+        faster = [each for each in self.algorithms.items() if each[1] < 0.99 * default[1]]
+        return min(faster, key=lambda each: each[1], default=default)
+
+    def document(self) -> dict[str, Any]:
+        return {
+            "ranks": self.group.ranks,
+            "group": asdict(self.group),
+            "rows": [row._asdict() for row in self.rows],
+            "local_rows": [row._asdict() for row in self.local],
+            "refused": self.refused,
+            "algorithms": self.algorithms,
+            "best": self.best,
+        }
+
+
+def predict(training: Training, group: Group) -> Prediction:
+    buckets, _, methods, speed_of, add, compute, benchmark = training
+    codecs, refused = {}, {}
+    for name, codec in training.codecs.items():
+        try:
+            cost.compressed(codec, max(buckets, key=lambda bucket: bucket.compressed), group, speed_of[codec], add)
+            codecs[name] = codec
+        except InvalidArgument as error:
+            refused[name] = str(error)
+    rows = report.rows_of(codecs, buckets, group, training.speeds, add, compute, benchmark)
+    local = local_methods.local_rows(methods, buckets, group, speed_of, add, compute, benchmark)
+
+    def by(algo: str) -> float:
+        return cost.total(buckets, lambda bucket: cost.dense(bucket.count, group, add, algo=algo)).seconds
+
+    algorithms = {algo: by(algo) for algo in cost.algorithms(group)}
+    best = report.choice(codecs, rows, local, group, compute).best
+    return Prediction(group, codecs, refused, rows, local, algorithms, best.name)
+
+
+def notes(found: Prediction) -> list[str]:
+    """The lines below the table of one group."""
+    name, seconds = found.fastest()
+    said = [f"{codec} does not run: {why}" for codec, why in found.refused.items()]
+    if seconds < found.rows[0].seconds:
+        said.append(f'{DENSE} is predicted to take {duration(seconds)} with algo="{name}"')
+        said += [PAIRWISE] * (name == "pairwise")
+    return said
+
+
+def names_of(predictions: Sequence[Prediction]) -> list[str]:
+    return list(dict.fromkeys(row.name for each in predictions for row in (*each.rows, *each.local)))
+
+
+def show(training: Training, predictions: Sequence[Prediction], origin: str, assumed: Sequence[str]) -> None:
+    """A table each for step time, efficiency and algorithms, with a column for each number of ranks."""
+    print(f"{report.workload_line(training.buckets)}, {duration(training.compute)} of compute a step")
+    print(report.link_line(predictions[-1].group, origin))
+    if assumed:
+        print(f"assumed, since not given: {' '.join(assumed)}")
+
+    def lines(cell: Callable[[Row], str]) -> list[list[str]]:
+        return [
+            [name, *(cell(row) if (row := each.row(name)) else "-" for each in predictions)]
+            for name in names_of(predictions)
+        ]
+
+    def show_table(title: str, cells: list[list[str]]) -> None:
+        titles = [title, *(f"{each.group.ranks:,} ranks" for each in predictions)]
+        print(f"\n{table(titles, cells, '<' + '>' * len(predictions))}")
+
+    fastest = [each.fastest() for each in predictions]
+    show_table("predicted step time", lines(lambda row: duration(training.step(row))))
+    show_table("predicted efficiency", lines(lambda row: f"{training.efficiency(row):.0%}"))
+    show_table("algorithm that pycoll chooses", lines(lambda row: row.algorithm))
+    show_table(
+        f"predicted communication, {DENSE}",
+        [
+            ["by pycoll's choice", *(duration(each.rows[0].seconds) for each in predictions)],
+            ["by the best algorithm", *(duration(seconds) for _, seconds in fastest)],
+            ["best algorithm", *(name for name, _ in fastest)],
+        ],
+    )
+    print()
+    if any(name == "pairwise" != each.rows[0].algorithm for (name, _), each in zip(fastest, predictions, strict=True)):
+        print(PAIRWISE)
+    for name in training.codecs:
+        if why := next((each.refused[name] for each in predictions if name in each.refused), None):
+            print(f"{name} does not run where there is a dash: {why}")
+
+
+def recommendation(predictions: Sequence[Prediction]) -> str:
+    """A sentence for each stretch of ranks with the same advice."""
+    said = []
+    for best, stretch in groupby(
+        predictions, lambda each: each.best if each.row(each.best) not in each.rows[:2] else ""
+    ):
+        first, *others = (f"{each.group.ranks:,}" for each in stretch)
+        said.append(f"Use {best or 'no codec'} at {first}{f' to {others[-1]}' if others else ''} ranks.")
+    return "\n".join([*said, "Prices were measured on a few ranks, and a codec's error may grow with their number."])

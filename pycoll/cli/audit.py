@@ -1,0 +1,58 @@
+"""`pycoll audit verify FILE`: whether a secure job's audit log is as its ranks have written it.
+
+Signers must be from the authority of --ca, else from that of PYCOLL_IDENTITY or PYCOLL_SECRET."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from pathlib import Path
+from typing import Any
+
+from ..environment import variables
+from ..errors import InvalidArgument
+from ..logger import counted
+from ..security.audit_verification import Altered, verify
+from ..security.authority import Authority
+from ..security.certificates import AUTHORITY, read_certificate
+from .error import CommandError
+
+
+def add_parser(commands: argparse._SubParsersAction) -> None:
+    parser = commands.add_parser("audit", help="verify a secure job's audit log", description=__doc__)
+    actions = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
+    add = actions.add_parser("verify", help="find changes, insertions and cuts", description=__doc__).add_argument
+    add("file", type=Path, help="the log")
+    add("--ca", type=Path, metavar="PATH", help=f"the authority's {AUTHORITY}, or a folder that has it")
+    add("--head", type=Path, metavar="FILE", help="a copy of the log's head file that was kept elsewhere")
+    parser.set_defaults(main=main)
+
+
+def main(args: argparse.Namespace) -> int:
+    """Exit code 1 if the log was altered."""
+    try:
+        authority = _authority(args.ca or variables.path("PYCOLL_IDENTITY"))
+        found = verify(args.file, authority, args.head)
+    except Altered as altered:
+        print(f"{args.file}: {altered}")
+        return 1
+    except InvalidArgument as wrong:
+        raise CommandError(str(wrong).removeprefix("audit: ")) from None
+    except OSError as error:
+        raise CommandError(f"{error.filename}: {error.strerror}") from None
+    print(f"{args.file}: {counted(found.events, 'event')} in {counted(found.lines, 'line')} are intact")
+    print(f"signed by {', '.join(sorted(found.parties))}; the last hash is {found.hash.decode()}")
+    if not found.is_closed:
+        print("it is not closed: its job still runs, or was killed")
+    if found.lost:
+        print(f"{counted(found.lost, 'event')} could not be written")
+    if not authority:
+        print(f"its authority, {' and '.join(sorted(found.authorities))}, is not checked without --ca or PYCOLL_SECRET")
+    return 0
+
+
+def _authority(path: Path | None) -> Any:
+    if path:
+        return read_certificate("audit", path / AUTHORITY if path.is_dir() else path)
+    secret = os.environ.get("PYCOLL_SECRET")
+    return Authority.of_secret(secret).certificate if secret else None

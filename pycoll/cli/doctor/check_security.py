@@ -1,0 +1,43 @@
+"""`pycoll doctor`: whether a job that is started from this environment would be in clear."""
+
+from __future__ import annotations
+
+import os
+
+from ...environment import variables
+from ...environment.job_key import is_secure
+from ...errors import Error
+from .check import Check, as_root, fail, ok, warn
+
+_NAME = "encryption"
+_SHORT = 16  # characters of a secret
+
+
+def encryption(*, between_hosts: bool) -> Check:
+    try:
+        if is_secure():
+            return _of_secure_job()
+    except Error as error:
+        fix = as_root("apt-get install libssl3") if "libssl" in str(error) else "pycoll keys --help"
+        return fail(_NAME, str(error).partition(": ")[2], fix)
+    if between_hosts:
+        return warn(_NAME, "a job would be in clear between these hosts", "pycoll run --secure ...")
+    return ok(_NAME, "off: between machines a job would be in clear, unless it has --secure or PYCOLL_SECURE=1")
+
+
+def _of_secure_job() -> Check:
+    from ...security.guard import openssl_version  # These import cryptography.
+    from ...security.rank_guard import Sources, guard_of_caller
+
+    found = f"TLS 1.3 by {openssl_version()}"
+    if folder := variables.path("PYCOLL_IDENTITY"):
+        guard = guard_of_caller("doctor", Sources("", folder, variables.path("PYCOLL_POLICY")))
+        if objection := guard.objection():
+            return fail(_NAME, objection, f"pycoll keys sign {folder} --ca FOLDER --role member")
+        return ok(_NAME, f"{found}, as {guard.identity}")
+    if not (secret := os.environ.get("PYCOLL_SECRET")):
+        return ok(_NAME, f"{found}, with the key that `pycoll run` draws; other launchers need PYCOLL_SECRET")
+    if len(secret) < _SHORT:
+        fix = "export PYCOLL_SECRET=$(openssl rand -hex 16)"
+        return warn(_NAME, f"{found}, with a secret of {len(secret)} characters, which may be guessed", fix)
+    return ok(_NAME, f"{found}, with PYCOLL_SECRET")

@@ -1,0 +1,160 @@
+"""The actions of `pycoll keys` for an authority and its certificates."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from cryptography.x509.oid import NameOID
+
+from ...logger import counted
+from ...security import certificates
+from ...security.authority import Authority, new_key, signing_request
+from ...security.authority_folder import AuthorityFolder
+from ...security.certificates import AUTHORITY, CERTIFICATE, KEY, REQUEST, REVOCATIONS, ROLES, write_public
+from ...security.credentials import Credentials
+from ..error import CommandError
+
+_MOST_DAYS = 36500
+
+
+def add_parsers(actions: argparse._SubParsersAction) -> None:
+    def action(name: str, act: Callable[[argparse.Namespace], None]) -> Callable[..., Any]:
+        parser = actions.add_parser(name, help=act.__doc__, description=act.__doc__)
+        parser.set_defaults(act=act)
+        return parser.add_argument
+
+    add = action("ca", make_authority)
+    add("folder", type=Path)
+    add("--days", type=_days, default=3650, help="for which it is valid (3650)")
+    add = action("request", request)
+    add("folder", type=Path, help="which becomes the party's PYCOLL_IDENTITY")
+    add("--party", required=True, metavar="NAME")
+    add_to_sign = action("sign", sign)
+    add_to_sign("request", type=Path, help=f"a {REQUEST}, or its folder; the results are written beside it")
+    add_to_issue = action("issue", issue)
+    add_to_issue("folder", type=Path)
+    add_to_issue("--party", required=True, metavar="NAME")
+    for add in (add_to_sign, add_to_issue):
+        add("--ca", type=Path, metavar="FOLDER", help="the authority (default: that of PYCOLL_SECRET)")
+        add("--role", type=str.lower, choices=ROLES, help="default: as in its last certificate, else member")
+        add("--days", type=_days, default=90, help="for which it is valid (90)")
+        add("--new-key", action="store_true", help="although the party has a certificate for another key")
+    add = action("revoke", revoke)
+    add("who", metavar="PARTY|FILE", help=f"all certificates of a party, or the one in a {CERTIFICATE}")
+    add("--ca", type=Path, required=True, metavar="FOLDER", help="the authority")
+    action("show", show)("folder", type=Path)
+
+
+def make_authority(args: argparse.Namespace) -> None:
+    """make an authority in a new folder"""
+    made = AuthorityFolder.create(args.folder, args.days).authority
+    name = certificates.fingerprint(made.key.public_key())
+    print(f"{args.folder} has the authority {name}; keep it away from the job's machines")
+
+
+def request(args: argparse.Namespace) -> None:
+    """make a private key, unless the folder has one, and a signing request"""
+    _write_request(args.folder, args.party)
+    print(f"send {args.folder / REQUEST} to the authority; {KEY} stays here")
+
+
+def sign(args: argparse.Namespace) -> None:
+    """answer a signing request with a certificate; again, to renew it"""
+    path = args.request / REQUEST if args.request.is_dir() else args.request
+    asked = certificates.read_request("keys", path)
+    if not asked.is_signature_valid:
+        raise CommandError(f"{path} is not signed by its own key, wanted a request as `pycoll keys request` writes it")
+    party = certificates.check_party("keys", certificates.attribute(asked, NameOID.COMMON_NAME))
+    kept, authority = _authority(args.ca)
+    if kept:
+        _check_key(kept, party, certificates.fingerprint(asked.public_key()), is_new=args.new_key)
+    role = args.role or _former_role(kept, party, path.parent / CERTIFICATE)
+    certificate = authority.issue(asked.public_key(), party, role, args.days)
+    results = {AUTHORITY: authority.certificate}
+    if kept:
+        kept.keep(certificate)
+        results[REVOCATIONS] = kept.revocations
+    for name, public in (results | {CERTIFICATE: certificate}).items():
+        write_public(path.parent / name, public)
+    print(f"{path.parent} has {CERTIFICATE}, {' and '.join(results)}: {_described(certificate)}")
+
+
+def issue(args: argparse.Namespace) -> None:
+    """request and sign in one step, where the authority is on the party's machine"""
+    _authority(args.ca)  # so that a wrong one leaves no folder behind
+    args.request = _write_request(args.folder, args.party)
+    sign(args)
+
+
+def revoke(args: argparse.Namespace) -> None:
+    """add certificates to the authority's revocation list"""
+    kept, file = AuthorityFolder(args.ca), Path(args.who)
+    revoked = [certificates.read_certificate("keys", file)] if file.is_file() else kept.issued_to(args.who)
+    if not revoked or not certificates.is_issued_by(revoked[0], kept.authority.certificate):
+        raise CommandError(
+            f"{args.who} is no party with a certificate of {args.ca} that still counts, and no such file"
+        )
+    kept.revoke(revoked)
+    print(f"{counted(len(revoked), 'certificate')} revoked; copy {args.ca / REVOCATIONS} into the parties' folders")
+
+
+def show(args: argparse.Namespace) -> None:
+    """say whose identity a folder has, and whether it is valid"""
+    credentials = Credentials.read("keys", args.folder)
+    if flaw := credentials.flaw():
+        raise CommandError(f"the certificate of {certificates.identity_of(credentials.certificate)} {flaw}")
+    authority = certificates.fingerprint(credentials.authority.public_key())
+    print(f"{_described(credentials.certificate)}, from the authority {authority}")
+
+
+def _check_key(kept: AuthorityFolder, party: str, key: str, *, is_new: bool) -> None:
+    if key in (valid := kept.keys_of(party)):
+        return
+    if key in kept.keys_of(party, revoked=True):
+        raise CommandError(f"this key of party {party!r} is revoked; wanted a request from a folder without that {KEY}")
+    if valid and not is_new:
+        raise CommandError(f"party {party!r} has a certificate for another key; if both are its own, add --new-key")
+
+
+def _former_role(kept: AuthorityFolder | None, party: str, present: Path) -> str:
+    """A renewal keeps the role. A certificate that comes with the request can only lower it."""
+    if kept:
+        former = kept.issued_to(party) or kept.issued_to(party, revoked=True)
+        return certificates.identity_of(former[-1]).role if former else "member"
+    role = certificates.identity_of(certificates.read_certificate("keys", present)).role if present.exists() else ""
+    return role if role in ("client", "observer") else "member"
+
+
+def _write_request(folder: Path, party: str) -> Path:
+    certificates.check_party("keys", party)
+    if not (folder / KEY).exists():
+        certificates.write_key(folder / KEY, new_key())
+    write_public(folder / REQUEST, signing_request(certificates.read_key("keys", folder / KEY), party))
+    return folder / REQUEST
+
+
+def _authority(folder: Path | None) -> tuple[AuthorityFolder | None, Authority]:
+    if folder:
+        kept = AuthorityFolder(folder)
+        return kept, kept.authority
+    if secret := os.environ.get("PYCOLL_SECRET"):
+        return None, Authority.of_secret(secret)
+    raise CommandError("nobody is there to sign; wanted --ca FOLDER, or PYCOLL_SECRET")
+
+
+def _described(certificate: Any) -> str:
+    return f"{certificates.identity_of(certificate)} until {certificates.moment(certificate.not_valid_after_utc)}"
+
+
+def _days(text: str) -> float:
+    try:
+        days = float(text)
+    except ValueError:
+        days = 0
+    if not 0 < days <= _MOST_DAYS:
+        raise argparse.ArgumentTypeError(f"{text}: wanted a number of days above 0, and at most {_MOST_DAYS}")
+    return days

@@ -1,0 +1,73 @@
+"""Which running job a command means: one that has a rank on this machine, or a secure one at an address."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import re
+import sys
+from contextlib import closing
+from typing import Any
+
+from ...control.dial import dial
+from ...environment import variables
+from ...errors import Error
+from ...key import Key, split_address
+from ...logger import counted
+from ..error import CommandError
+from .job import RunningJob, running_jobs
+
+_REACH = 10.0  # seconds for a member to answer
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_mutually_exclusive_group().add_argument
+    add("--job", metavar="ID", help="which one, by its id or a part of its command line (default: the newest)")
+    add("--at", metavar="ADDRESS", help="a secure job's comm.join_address; with PYCOLL_IDENTITY or PYCOLL_SECRET")
+
+
+def choose(args: argparse.Namespace, *, certified: bool = False) -> RunningJob:
+    """certified: ranks of this machine, too, are shown the certificate that the environment gives."""
+    if args.at:
+        return _job_at(args.at, args.command)
+    wanted, jobs = args.job, running_jobs(_own_guard(args.command) if certified else None)
+    jobs = [job for job in jobs if not wanted or wanted == job.id or wanted in job.program]
+    if not jobs:
+        raise CommandError(f"no job of yours{f' like {wanted!r}' if wanted else ''} has a rank on this machine")
+    if certified and len(jobs) > 1:
+        raise CommandError(f"wanted --job with one of {', '.join(f'{job.id} ({job.program})' for job in jobs)}")
+    for other in jobs[1:]:
+        print(
+            f"pycoll top: --job {other.id} shows {other.program}, {counted(len(other.ranks), 'rank')}", file=sys.stderr
+        )
+    return jobs[0]
+
+
+def _job_at(address: str, command: str) -> RunningJob:
+    keys, places = zip(*(split_address(each.strip()) for each in address.split(",")), strict=True)
+    place = ",".join(places)
+    if not all(re.fullmatch(r".+:\d+(/\w+)?", each) for each in places):
+        raise CommandError(f"--at {place}: wanted HOST:PORT, as in a member's comm.join_address")
+    guard = _own_guard(command, keys[0].secret if keys[0] else "")
+    try:
+        with closing(dial(places, Key("", "given", guard), _REACH, once=True)) as member:
+            member.request("job", b"", _REACH)
+            return RunningJob(json.loads(member.receive(_REACH)), guard)
+    except (OSError, ValueError) as error:
+        raise CommandError(f"--at {place}: {error}") from None
+
+
+def _own_guard(command: str, drawn: str = "") -> Any:
+    from ...security.rank_guard import Sources, guard_of_caller  # It imports cryptography.
+
+    secret = drawn or os.environ.get("PYCOLL_SECRET", "")
+    sources = Sources(secret, variables.path("PYCOLL_IDENTITY"), variables.path("PYCOLL_POLICY"))
+    if not (sources.secret or sources.folder):
+        raise CommandError(
+            "a secure job hears only callers with a certificate; wanted PYCOLL_IDENTITY or PYCOLL_SECRET"
+        )
+    try:
+        return guard_of_caller(command, sources)
+    except Error as error:
+        raise CommandError(str(error).removeprefix(f"{command}: ")) from None

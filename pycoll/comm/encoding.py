@@ -1,0 +1,34 @@
+"""The arguments with which a collective compresses."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ..codec.base import encoder_of
+from ..codec.feedback import Feedback
+from ..codec.parse import named
+from ..codec.powersgd import PowerSGD
+from ..errors import InvalidArgument
+
+
+def checked_codec(operation: str, codec: Any, feedback: Any, step: int | None, intra_node: bool) -> Any:
+    """What the argument `codec` means. Raises InvalidArgument unless the other arguments go with it."""
+    codec = named(codec)
+    if codec is None and (feedback is not None or step is not None or intra_node):
+        raise InvalidArgument(f"{operation}: feedback, step and intra_node go with a codec, and only with one")
+    if feedback is not None and not isinstance(feedback, Feedback):
+        raise InvalidArgument(f"{operation}: got feedback {feedback!r}, wanted a pycoll.Feedback")
+    return codec
+
+
+def chunk_encoding(operation: str, codec: Any, feedback: Any, step: int | None, intra_node: bool) -> dict[str, Any]:
+    """The core's options for a collective that encodes each chunk by itself."""
+    codec = checked_codec(operation, codec, feedback, step, intra_node)
+    if codec is None:
+        return {}
+    if isinstance(codec, PowerSGD):
+        raise InvalidArgument(
+            f"{operation}: got PowerSGD, whose factors are made by all ranks, wanted a codec that encodes an array "
+            "by itself"
+        )
+    return {"codec": encoder_of(codec), "feedback": feedback, "step": step, "intra_node": intra_node}

@@ -1,0 +1,20 @@
+"""Chooses the kind of a control connection. The key alone decides, so a secure process has none in clear."""
+
+from __future__ import annotations
+
+import socket
+
+from ..key import Key
+from .connection import Connection
+
+
+def connection_over(connected: socket.socket, key: Key, service: str = "", head: bytes = b"") -> Connection:
+    """service: at the callee. head: what has been read from the socket already."""
+    kind = Connection
+    if key.guard:
+        from .secure_connection import HttpsConnection, SecureConnection  # These import cryptography.
+
+        kind = HttpsConnection if service == "metrics" else SecureConnection
+    connection = kind(connected, key, head)
+    connection.service = service
+    return connection

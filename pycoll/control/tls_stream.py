@@ -1,0 +1,83 @@
+"""The core's TLS over a socket, with the socket's own methods and timeout."""
+
+from __future__ import annotations
+
+import select
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from .. import _core
+
+T = TypeVar("T")
+
+_PIECE = 256 << 10  # bytes of one call, which holds the GIL
+
+
+class TlsFailed(ConnectionError):
+    """reason: as csrc/transport/tcp/tls.h has them."""
+
+    def __init__(self, reason: str, sentence: str) -> None:
+        super().__init__(sentence)
+        self.reason = reason
+
+
+class TlsStream:
+    """side: "caller" or "callee". head: what has been read from the socket already. Methods raise OSError."""
+
+    def __init__(self, connected: socket.socket, context: Any, side: str, head: bytes = b"") -> None:
+        self._socket, self._tls = connected, _core.Tls(context, side, connected.fileno(), head)
+        self.certificate, self.detach = self._tls.certificate, self._tls.detach
+
+    def shake_hands(self) -> bool:
+        """It does not wait; true once it has ended."""
+        return self._explained(self._tls.shake_hands)
+
+    def read_into(self, view: memoryview) -> int | None:
+        """It does not wait; None if nothing has come. If it is short, no more has."""
+        return self._explained(self._tls.read_into, view)
+
+    def recv_into(self, view: memoryview) -> int:
+        while (count := self.read_into(view[:_PIECE])) is None:
+            self._wait(select.POLLIN)
+        return count
+
+    def recv(self, most: int) -> bytes:
+        view = memoryview(bytearray(most))
+        return bytes(view[: self.recv_into(view)])
+
+    def send(self, data: bytes | memoryview) -> int:
+        """What it has not taken must begin the next call."""
+        while (count := self._explained(self._tls.write, memoryview(data)[:_PIECE])) is None:
+            self._wait(select.POLLOUT)
+        return count
+
+    def sendall(self, data: bytes | memoryview) -> None:
+        rest = memoryview(data).cast("B")
+        try:
+            while rest:
+                rest = rest[self.send(rest) :]
+        except BaseException:
+            with suppress(OSError):  # The next message would be taken for the rest of this one.
+                self._socket.shutdown(socket.SHUT_WR)
+            raise
+
+    def _wait(self, event: int) -> None:
+        if (seconds := self._socket.gettimeout()) == 0:
+            raise BlockingIOError
+        if (fd := self._socket.fileno()) < 0:
+            raise ConnectionAbortedError("this end has closed the connection")
+        waiting = select.poll()
+        waiting.register(fd, event)
+        if not waiting.poll(None if seconds is None else min(1e3 * seconds, 2**31 - 1)):
+            raise TimeoutError("timed out")
+
+    def _explained(self, call: Callable[..., T], *given: Any) -> T:
+        try:
+            return call(*given)
+        except OSError:
+            reason, sentence = self._tls.failure()
+            if reason:
+                raise TlsFailed(reason, sentence) from None
+            raise

@@ -1,0 +1,32 @@
+"""Changes the key of snapshots. Only their manifests are written anew."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+from pathlib import Path
+
+from ...errors import InvalidArgument
+from ...security.data_keys import Keys
+from .folder import put, snapshots_in, sync
+from .manifest import MANIFEST, Manifest
+
+
+def manifests_in(directory: Path) -> Iterator[Path]:
+    """Of the snapshots in a directory, or of the one that it is. Unfinished ones count: another node may have given
+    them their name."""
+    places = (folder / MANIFEST for folder in (directory, *snapshots_in(directory).values()))
+    return filter(Path.exists, places)
+
+
+def rekey_manifest(path: Path, keys: Keys) -> bool:
+    """Puts a snapshot under the first of `keys`; False if it was already. Raises InvalidArgument or OSError."""
+    manifest = Manifest.parse(path)
+    if not (before := manifest.encryption):
+        raise InvalidArgument(f"Snapshot: {path.parent} is not encrypted, so it has no key to change")
+    manifest.authenticate(path, keys)
+    after = dataclasses.replace(before, key=keys.rewrap(path.parent, before.key))
+    if after != before:
+        put(path, dataclasses.replace(manifest, encryption=after).text().encode(), like=path.stat())
+        sync(path.parent)
+    return after != before

@@ -1,0 +1,49 @@
+"""The job's key as the environment gives it, and whether the job is secure. See docs/security.md."""
+
+from __future__ import annotations
+
+import os
+
+from ..errors import InvalidArgument
+from ..key import Key, split_address
+from . import variables
+
+
+def is_secure() -> bool:
+    """An identity says so by itself. Raises InvalidArgument."""
+    said, has_identity = variables.flag("PYCOLL_SECURE"), bool(variables.text("PYCOLL_IDENTITY"))
+    if said is False and has_identity:
+        raise InvalidArgument("init: PYCOLL_SECURE is off and PYCOLL_IDENTITY is set, wanted one of the two")
+    return bool(said) or has_identity
+
+
+def clear_key(*, joins: bool) -> Key:
+    if secret := os.environ.get("PYCOLL_SECRET", ""):  # every character of it counts
+        return Key(secret, "given")
+    drawn = "" if joins else os.environ.get("PYCOLL_RUN_KEY", "")  # The job to be joined may be another launcher's.
+    return Key(drawn, "drawn") if drawn else Key()
+
+
+def job_key() -> Key:
+    """Raises InvalidArgument, and TransportError if a secure job finds no OpenSSL."""
+    join = variables.items("PYCOLL_JOIN")
+    key = clear_key(joins=bool(join))
+    if not is_secure():
+        for name in ("PYCOLL_AUDIT", "PYCOLL_POLICY"):
+            if variables.text(name):
+                raise InvalidArgument(f"init: {name} is set in a job that is not secure, wanted PYCOLL_SECURE=1 too")
+        return key
+    if folder := variables.path("PYCOLL_IDENTITY"):
+        key = Key("", "given")
+    elif key.kind == "unknown":
+        key = next(filter(None, (split_address(address)[0] for address in join)), key)
+    if key.kind == "unknown":
+        raise InvalidArgument(
+            "init: PYCOLL_SECURE is set and nothing tells ranks from strangers; wanted PYCOLL_SECRET or "
+            "PYCOLL_IDENTITY, or a start by `pycoll run --secure`"
+        )
+    from ..security.rank_guard import Sources, guard_of_rank  # It imports cryptography.
+
+    files = variables.path("PYCOLL_POLICY"), variables.path("PYCOLL_AUDIT")
+    key.guard = guard_of_rank(Sources(key.secret, folder, *files, is_drawn=key.is_drawn, joins=bool(join)))
+    return key

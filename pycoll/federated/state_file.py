@@ -1,0 +1,52 @@
+"""A federation's state in a file: NumPy's .npz, plain or encrypted, with no pickle in it."""
+
+from __future__ import annotations
+
+import json
+import zipfile
+import zlib
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from ..errors import Error, InvalidArgument
+from ..formats import check_version, damaged
+from ..security.data_keys import Keys
+from ..security.encrypted_files import reading, writing
+
+FORMAT = 1
+_KIND = "a federation's state"
+_TABLES = ("optimizer", "residuals")  # of arrays, each of which is an entry TABLE.NAME
+
+
+def write_state(path: Path, state: dict[str, Any], keys: Keys, rank: int) -> None:
+    """Replaces the file as a whole, or raises Error and leaves it."""
+    arrays = {f"{table}.{name}": array for table in _TABLES for name, array in state[table].items()}
+    about = {name: value for name, value in state.items() if name not in ("parameters", *_TABLES)}
+    text = np.frombuffer(json.dumps({"format": FORMAT, **about}).encode(), np.uint8)
+    try:
+        with writing("Federation.save", path, keys, _KIND) as stream:
+            np.savez(stream, about=text, parameters=state["parameters"], **arrays)
+    except OSError as error:
+        raise Error(f"Federation.save: rank {rank} cannot write {path}: {error.strerror}") from error
+
+
+def read_state(path: Path, keys: Keys, rank: int) -> dict[str, Any]:
+    """The state dict. Raises InvalidArgument."""
+    try:
+        with reading("Federation.load", path, keys, _KIND) as stream, np.lib.npyio.NpzFile(stream) as entries:
+            state = json.loads(entries["about"].tobytes())
+            check_version("Federation.load", path, state.pop("format"), FORMAT, rank=rank)
+            for table in _TABLES:
+                prefix = f"{table}."
+                state[table] = {name.removeprefix(prefix): entries[name] for name in entries if name.startswith(prefix)}
+            for table in ("asked", "residuals"):
+                state[table] = {int(client): value for client, value in state[table].items()}
+            return {**state, "parameters": entries["parameters"]}
+    except InvalidArgument:
+        raise
+    except OSError as error:
+        raise InvalidArgument(f"Federation.load: rank {rank} cannot read {path}: {error.strerror or error}") from error
+    except (zipfile.BadZipFile, zlib.error, AttributeError, EOFError, KeyError, RuntimeError, TypeError, ValueError):
+        raise damaged("Federation.load", path, "it is not what Federation.save() writes", rank=rank) from None

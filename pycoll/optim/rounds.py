@@ -1,0 +1,50 @@
+"""The settings of a local-step optimizer."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from ..arguments import check_number, check_whole
+from ..codec import Codec
+from ..codec.powersgd import PowerSGD
+from ..errors import InvalidArgument
+
+
+@dataclass(frozen=True)
+class Rounds:
+    """When ranks agree on parameters, and how. DiLoCo and SparseLoCo say what each field means.
+
+    keeps_progress: without an alpha, a rank adds its steps during the delay to the global parameters.
+    """
+
+    sync_every: int
+    codec: Any
+    feedback: bool
+    fragments: int
+    delay: int
+    alpha: float | None
+    decay: float = 1.0
+    orthogonal_gain: float | None = None
+    keeps_progress: bool = False
+
+    @property
+    def kept(self) -> float | None:
+        """The alpha of Fragment.merge()."""
+        if self.alpha is not None:
+            return self.alpha
+        if not self.delay:
+            return 0.0
+        return None if self.keeps_progress else 0.5
+
+    def facts(self, who: str) -> dict[str, object]:
+        """What must be the same on all ranks. Raises InvalidArgument for what is wrong."""
+        check_whole(who, "sync_every", self.sync_every, 1)
+        check_whole(who, "fragments", self.fragments, 1, self.sync_every)
+        check_whole(who, "delay", self.delay, 0, self.sync_every - 1)
+        alpha = None if self.kept is None else check_number(who, "alpha", self.kept, least=0, most=1)
+        decay, gain = check_number(who, "decay", self.decay, least=0, most=1), self.orthogonal_gain
+        gain = None if gain is None else check_number(who, "orthogonal_gain", gain, above=0)
+        if self.codec is not None and (not isinstance(self.codec, Codec) or isinstance(self.codec, PowerSGD)):
+            raise InvalidArgument(f"{who}: codec is {self.codec!r}, wanted one of pycoll.codec but PowerSGD")
+        return {**vars(self), "codec": str(self.codec), "alpha": alpha, "decay": decay, "orthogonal_gain": gain}

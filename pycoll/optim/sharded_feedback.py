@@ -1,0 +1,94 @@
+"""What the codecs of a ShardedOptimizer carry from step to step, saved and loaded.
+
+The entry has the layout of a DistributedOptimizer's, so that each loads the other's residuals, and the lags beside it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from ..comm import Communicator
+from ..messages.state_dicts import VERSION, Entries
+from .checkpoint import entries_of, warn_of_loss
+from .feedback_state import inherited, read_hook_states
+from .sharded_compression import CompressedShardedBucket
+
+_WHO = "ShardedOptimizer"
+
+Lag = tuple[int, torch.Tensor]  # of a parameter's elements from that one on, in the order of memory
+
+
+def save_carried(
+    comm: Communicator, buckets: Sequence[CompressedShardedBucket], numbers: Mapping[int, int], step: int
+) -> dict[str, Any]:
+    """Copies of this rank's residuals by parameter name, and of its lags by the `numbers` of parameters' ids."""
+    residuals = {
+        name: view.to("cpu", copy=True) for bucket in buckets for name, view in bucket.residual_views().items()
+    }
+    lags = {
+        numbers[id(piece.entry.parameter)]: (piece.begin, lag.to("cpu", copy=True))
+        for bucket in buckets
+        for piece, lag in bucket.lags()
+    }
+    own = {"version": VERSION, "rank": comm.rank, "ranks": comm.size, "step": step}
+    return {**own, "residuals": residuals, "velocities": {}, "seen": list(residuals), "lags": lags}
+
+
+@dataclass
+class Carried:
+    """What a rank takes over of saved states."""
+
+    step: int
+    residuals: dict[str, torch.Tensor]
+    lags: dict[int, list[Lag]]
+
+    def give(self, buckets: Sequence[CompressedShardedBucket], numbers: Mapping[int, int]) -> None:
+        """Overwrites what the buckets carry; with zeros where nothing was saved."""
+        for bucket in buckets:
+            for name, view in bucket.residual_views().items():
+                view.copy_(self.residuals[name]) if name in self.residuals else view.zero_()
+            for piece, lag in bucket.lags():
+                lag.zero_()
+                for first, saved in self.lags.get(numbers[id(piece.entry.parameter)], ()):
+                    low, high = max(first, piece.begin), min(first + len(saved), piece.end)
+                    if low < high:
+                        lag[low - piece.begin : high - piece.begin] = saved[low - first : high - first]
+
+
+def read_carried(
+    comm: Communicator, buckets: Sequence[CompressedShardedBucket], states: Sequence[dict[str, Any]]
+) -> Carried:
+    """Changes nothing. Raises InvalidArgument for a newer or damaged state, and warns of what cannot be taken over."""
+    wholes = [entries_of(state, comm.rank) for state in states]
+    parts = [whole.part("pycoll") for whole in wholes if "pycoll" in whole.state]
+    parts = [part for part in parts if "residuals" in part.state]  # Optimizers of other kinds have other entries.
+    kept = {name: view for bucket in buckets for name, view in bucket.residual_views().items()}
+    lags: dict[int, list[Lag]] = {}
+    for part in parts:
+        for number, lag in _lags_in(part).items():
+            lags.setdefault(number, []).append(lag)
+    if lags and not any(bucket.has_lags for bucket in buckets):
+        warn_of_loss(_WHO, comm.rank, "drops what the saved weights lack of exact ones, because it has no weight_codec")
+    if not buckets and any(part.get("residuals") for part in parts):
+        warn_of_loss(_WHO, comm.rank, "drops the saved residuals, because it has no codec")
+    if kept and not parts:
+        warn_of_loss(_WHO, comm.rank, "got a state without the key 'pycoll', so the codec's residuals start from zero")
+    if not buckets or not parts:
+        return Carried(0, {}, {})
+    saved = read_hook_states(comm.rank, comm.size, kept, [part.state for part in parts], kept, _WHO)
+    return Carried(max(state["step"] for state in saved), inherited(comm.rank, comm.size, saved, "residuals"), lags)
+
+
+def _lags_in(part: Entries) -> Mapping[int, Lag]:
+    if "lags" not in part.state:
+        return {}
+    lags = part.part("lags")
+    for number, lag in lags.state.items():
+        is_pair = isinstance(lag, (tuple, list)) and len(lag) == 2 and all(map(isinstance, lag, (int, torch.Tensor)))
+        if not is_pair or lag[1].dim() != 1:
+            raise lags.wrong(number, "the first element of a shard, and a flat tensor")
+    return lags.state

@@ -1,0 +1,221 @@
+"""Writes the audit log. The processes of a machine share one file, and each appends events with a signed checkpoint."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import json
+import os
+import socket
+import threading
+import time
+from collections import deque
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from ..files import replacing
+from ..logger import log
+from . import audit_format as form
+from .certificates import DER, now
+from .credentials import Credentials
+
+_APPENDING, _PRESENT = 0, 1  # bytes of the file that are locked: by one writer at a time, and by all that live
+_AT_ONCE = 20  # batches a second; further events wait for flush()
+_BATCH = 1000  # events that are written without waiting for it
+_MOST_PENDING = 10_000  # events, while the file cannot be written
+_LOCK_SECONDS, _LAST_SECONDS = 0.05, 2.0  # for another writer to finish: usually, and at the end
+_LONGEST_LINE = 1 << 16
+_NAMED_REFUSALS = 20  # for each reason, until none has come for _CALM
+_CALM = 3600.0  # seconds; also the most between two counts of refusals
+
+
+class _End(NamedTuple):
+    """Of a chain: its lines, the hash of the last one, and the bytes of the file up to there."""
+
+    n: int
+    hash: bytes
+    size: int
+
+
+@dataclass
+class _Flood:
+    """The refusals for one reason. Those that are not named are counted, after pauses that double."""
+
+    last: float
+    named: int = 0
+    counted: int = 0
+    pause: float = 1.0
+    due: float = 0.0
+
+
+def owner_of(path: Path) -> str:
+    """As the last writer of a log was given it; "" for a new log."""
+    with suppress(OSError, ValueError, LookupError, TypeError):
+        return json.loads(form.head_of(path).read_bytes())["owner"] if path.stat().st_size else ""
+    return ""
+
+
+class AuditLog:
+    """Any thread may use it. Raises OSError if the file cannot be opened; later errors only warn.
+
+    owner: its authority's fingerprint, or DRAWN.
+    """
+
+    def __init__(self, path: Path, credentials: Credentials, owner: str = form.DRAWN) -> None:
+        #: That sign from now on.
+        self.credentials = credentials
+        path.parent.mkdir(parents=True, exist_ok=True)
+        if path.exists() and not path.is_file():
+            raise OSError(errno.EINVAL, "Not a regular file", str(path))
+        self._path, self._pid, self._owner = path, os.getpid(), owner
+        self._fd = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
+        self._writer = {"host": socket.gethostname(), "pid": self._pid}
+        self._lock = threading.RLock()
+        self._pending: list[dict[str, Any]] = []
+        self._lost = 0  # events for which there was no room
+        self._batches: deque[float] = deque([-1.0], _AT_ONCE)  # when the latest were written
+        self._floods: dict[str, _Flood] = {}
+        self._own_end: _End | None = None
+        self._shown: Any = None  # the certificate that the file has already
+        self._has_warned = False
+        with suppress(BlockingIOError):  # A writer that is stopped while it closes has the byte to itself.
+            self._take(_PRESENT, fcntl.LOCK_SH, _LAST_SECONDS)
+
+    def record(self, event: str, **facts: Any) -> None:
+        with self._lock:
+            self._add(event, facts)
+            is_calm = len(self._batches) < _AT_ONCE or time.monotonic() > self._batches[0] + 1
+            if is_calm or len(self._pending) % _BATCH == 0:
+                self._write()
+
+    def record_refusal(self, reason: str, **facts: Any) -> None:
+        """reason: one of a few words, so that a flood of one kind hides no other."""
+        with self._lock:
+            moment, flood = time.monotonic(), self._floods.get(reason)
+            if flood is None or (moment > flood.last + _CALM and not flood.counted):
+                flood = self._floods[reason] = _Flood(moment)
+            flood.last = moment
+            if flood.named < _NAMED_REFUSALS:
+                flood.named, flood.due = flood.named + 1, moment + flood.pause
+                self.record("refusal", reason=reason, **facts)
+            else:
+                flood.counted += 1
+
+    def flush(self) -> None:
+        """To be called a few times a second."""
+        with self._lock:
+            self._count_refusals(time.monotonic())
+            if self._pending:
+                self._write()
+
+    def close(self) -> None:
+        """The last writer to close marks its checkpoint as final. In a fork it does nothing."""
+        if os.getpid() != self._pid:
+            return
+        with self._lock:
+            if self._fd >= 0:
+                self._count_refusals(float("inf"))
+                self._write(closing=True)
+                os.close(self._fd)
+                self._fd = -1
+
+    def _add(self, event: str, facts: dict[str, Any]) -> None:
+        if len(self._pending) < _MOST_PENDING:
+            self._pending.append({"time": now().isoformat(timespec="milliseconds"), "event": event} | facts)
+        else:
+            self._lost += 1
+
+    def _count_refusals(self, moment: float) -> None:
+        for reason, flood in self._floods.items():
+            if flood.counted and moment >= flood.due:
+                self._add("refusals", {"reason": reason, "count": flood.counted})
+                flood.counted, flood.pause = 0, min(2 * flood.pause, _CALM)
+                flood.due = moment + flood.pause
+
+    def _take(self, byte: int, kind: int, seconds: float) -> None:
+        """Raises BlockingIOError if another process keeps the lock for so long."""
+        until = time.monotonic() + seconds
+        while True:
+            try:
+                return fcntl.lockf(self._fd, kind | fcntl.LOCK_NB, 1, byte)
+            except (BlockingIOError, PermissionError):
+                if time.monotonic() >= until:
+                    raise BlockingIOError(errno.EAGAIN, "another process keeps it locked") from None
+                time.sleep(0.001)
+
+    def _write(self, *, closing: bool = False) -> None:
+        """What cannot be written stays pending. When closing, the file stays locked until it is closed."""
+        if self._fd < 0:
+            return
+        self._batches.append(time.monotonic())
+        try:
+            self._take(_APPENDING, fcntl.LOCK_EX, _LAST_SECONDS if closing else _LOCK_SECONDS)
+            try:
+                self._append(closing and self._is_alone())
+            finally:
+                if not closing:
+                    fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, _APPENDING)
+        except OSError as error:
+            if closing or not (self._has_warned or isinstance(error, BlockingIOError)):
+                self._has_warned = True
+                log.warning("audit: %s is not written: %s", self._path, error.strerror)
+
+    def _is_alone(self) -> bool:
+        with suppress(BlockingIOError):
+            self._take(_PRESENT, fcntl.LOCK_EX, 0)
+            return True
+        return False
+
+    def _append(self, is_final: bool) -> None:
+        size, credentials = os.fstat(self._fd).st_size, self.credentials
+        n, previous, _ = self._end(size)
+        lines = [] if not size or os.pread(self._fd, 1, size - 1) == b"\n" else [b"\n"]
+        for fields in [*self._pending, self._checkpoint(is_final)]:
+            body = form.body_of({"n": (n := n + 1)} | fields | {"writer": self._writer})
+            if fields["event"] == "checkpoint":
+                body = form.signed(credentials.key, form.CHECKPOINT + previous, body)
+            previous = form.hash_of(previous, body)
+            lines.append(body + form.HASH_FIELD + previous + form.LINE_END)
+        data = b"".join(lines)
+        if os.write(self._fd, data) < len(data):
+            os.ftruncate(self._fd, size)
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        self._pending, self._lost, self._shown = [], 0, credentials.certificate
+        self._own_end = _End(n, previous, size + len(data))
+        head = {"n": n, "last": previous.decode(), "size": size + len(data), "signer": self._signer()}
+        head["owner"] = self._owner
+        with replacing(form.head_of(self._path)) as draft:
+            draft.write_bytes(form.signed(credentials.key, form.HEAD, form.body_of(head)) + b"}\n")
+
+    def _signer(self) -> str:
+        return f"{self.credentials.certificate.serial_number:x}"
+
+    def _checkpoint(self, is_final: bool) -> dict[str, Any]:
+        fields = {"time": now().isoformat(timespec="milliseconds"), "event": "checkpoint", "version": form.VERSION}
+        fields |= {"events": len(self._pending), "lost": self._lost, "final": is_final, "signer": self._signer()}
+        if self._shown != self.credentials.certificate:
+            for name in ("certificate", "authority"):
+                fields[name] = form.text_of(getattr(self.credentials, name).public_bytes(DER))
+        return fields
+
+    def _end(self, size: int) -> _End:
+        """Where the chain goes on. If a line that the file has had is gone, behind that, so that the gap shows."""
+        head = None
+        with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
+            fields = json.loads(form.head_of(self._path).read_bytes())
+            head = _End(int(fields["n"]), fields["last"].encode(), int(fields["size"])) if size else None
+        known = [end for end in (self._own_end, head) if end]
+        for end in known:
+            tail = form.HASH_FIELD + end.hash + form.LINE_END
+            if os.pread(self._fd, len(tail), max(end.size - len(tail), 0)) != tail:
+                return end
+        if (latest := max(known, default=_End(0, form.FIRST_HASH, 0))).size == size:
+            return latest
+        with suppress(
+            ValueError, LookupError, TypeError, AttributeError
+        ):  # A writer has ended before it wrote the head.
+            fields = json.loads(os.pread(self._fd, _LONGEST_LINE, max(size - _LONGEST_LINE, 0)).splitlines()[-1])
+            return _End(int(fields["n"]), fields["hash"].encode(), size)
+        return latest

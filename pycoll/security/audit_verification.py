@@ -1,0 +1,150 @@
+"""Finds out whether an audit log is as its writers have left it, and if not, where it differs."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from cryptography import x509
+
+from ..errors import Error
+from ..formats import check_version
+from . import audit_format as form
+from .certificates import fingerprint, identity_of, is_issued_by
+
+_NUMBER = re.compile(rb'\{"n":(\d{1,18}),')
+_CHECKPOINT = re.compile(rb'\{"n":\d+,"time":"[^"]*","event":"checkpoint"')
+_LONGEST_LINE = 1 << 24
+_MALFORMED = (ValueError, LookupError, TypeError, RecursionError, x509.InvalidVersion)
+
+
+class Altered(Error):
+    """line: the first one that cannot be trusted, from 1."""
+
+    def __init__(self, line: int, sentence: str) -> None:
+        super().__init__(sentence)
+        self.line = line
+
+
+@dataclass
+class Summary:
+    """lost: events that writers had no room for. is_closed: its last writer has ended well. parties: that have signed.
+    authorities: the fingerprints of theirs."""
+
+    lines: int = 0
+    events: int = 0
+    lost: int = 0
+    hash: bytes = form.FIRST_HASH
+    is_closed: bool = False
+    parties: set[str] = field(default_factory=set)
+    authorities: set[str] = field(default_factory=set)
+
+
+def verify(path: Path, authority: Any = None, head: Path | None = None) -> Summary:
+    """authority: the certificate that all signers must be from; None: the one that the log names for each.
+    head: by default the file beside the log, if there is one.
+
+    Raises Altered; InvalidArgument for the log of a later release; OSError.
+    """
+    if head is None and form.head_of(path).exists():
+        head = form.head_of(path)
+    reader = _Reader(path, authority, head.read_bytes() if head else None)  # The log may grow, so the head comes first.
+    with path.open("rb") as file:
+        while line := file.readline(_LONGEST_LINE):
+            reader.take(line)
+    return reader.finish()
+
+
+class _Reader:
+    def __init__(self, path: Path, authority: Any, head: bytes | None) -> None:
+        self._path, self._authority, self._head, self._summary = path, authority, head, Summary()
+        self._keys: dict[str, Any] = {}  # by signer
+        self._signed = 0  # the line of the last checkpoint
+        self._head_line = int(found[1]) if head and (found := _NUMBER.match(head)) else 0
+        self._head_hash = b""  # of that line
+
+    def take(self, line: bytes) -> None:
+        summary, body = self._summary, line[: -form.TAIL_BYTES]
+        summary.lines += 1
+        digest = form.hash_of(summary.hash, body)
+        if line[-form.TAIL_BYTES :] != form.HASH_FIELD + digest + form.LINE_END:
+            raise self._break_at(line)
+        if _CHECKPOINT.match(body):
+            try:
+                self._take_checkpoint(json.loads(line), body)
+            except Error:
+                raise
+            except _MALFORMED:
+                raise self._forged("its checkpoint is malformed") from None
+        summary.hash = digest
+        if summary.lines == self._head_line:
+            self._head_hash = digest
+
+    def _break_at(self, line: bytes) -> Altered:
+        n = self._summary.lines
+        said = int(found[1]) if (found := _NUMBER.match(line)) else n
+        if not line.endswith(b"\n"):
+            return Altered(n, f"line {n} is cut off")
+        if said != n:
+            return Altered(n, f"line {n} has the number {said}: it was changed, or lines were removed, added or moved")
+        return Altered(n, f"line {n} was changed or inserted: its hash does not follow from it and the line before")
+
+    def _forged(self, why: str) -> Altered:
+        first, last = self._signed + 1, self._summary.lines
+        return Altered(first, f"one of lines {first} to {last} was changed, inserted or removed: {why}")
+
+    def _take_checkpoint(self, fields: dict[str, Any], body: bytes) -> None:
+        summary = self._summary
+        check_version("audit", self._path, fields["version"], form.VERSION)
+        if "certificate" in fields:
+            self._keys[fields["signer"]] = self._key_in(fields)
+        if not form.is_signed(self._keys[fields["signer"]], form.CHECKPOINT + summary.hash, body):
+            raise self._forged("the signature of their checkpoint is wrong")
+        if fields["events"] != (events := summary.lines - self._signed - 1):
+            raise self._forged(f"their checkpoint is for {fields['events']} events, and there are {events}")
+        summary.events, summary.lost = summary.events + events, summary.lost + fields["lost"]
+        summary.is_closed, self._signed = fields["final"], summary.lines
+
+    def _key_in(self, fields: dict[str, Any]) -> Any:
+        certificate, named = (
+            x509.load_der_x509_certificate(base64.b64decode(fields[name])) for name in ("certificate", "authority")
+        )
+        authority, who = self._authority or named, identity_of(certificate)
+        if not is_issued_by(certificate, authority):
+            raise self._forged(f"their signer is not from the authority {fingerprint(authority.public_key())}")
+        if who.role not in form.SIGNING_ROLES:
+            raise self._forged(f"their signer is {who}, wanted a member or an admin")
+        self._summary.parties.add(who.party)
+        self._summary.authorities.add(fingerprint(authority.public_key()))
+        return certificate.public_key()
+
+    def finish(self) -> Summary:
+        summary, after = self._summary, self._summary.lines + 1
+        if self._head_line > summary.lines:
+            raise Altered(after, f"its tail is cut: it ends with line {summary.lines}, and has had {self._head_line}")
+        if self._signed < summary.lines:
+            first = self._signed + 1
+            raise Altered(
+                first, f"lines {first} to {summary.lines} have no checkpoint: its tail is cut, or they were added"
+            )
+        if self._head is not None and not self._is_head(self._head):
+            raise Altered(after, "its head file was changed, or is that of another log")
+        if self._head is None and not summary.is_closed:
+            raise Altered(
+                after,
+                f"its tail is cut after line {summary.lines}, unless its job still runs or was killed: "
+                f"{form.head_of(self._path).name} would tell, and is not there",
+            )
+        return summary
+
+    def _is_head(self, head: bytes) -> bool:
+        with suppress(*_MALFORMED):
+            fields = json.loads(head)
+            is_signed = form.is_signed(self._keys[fields["signer"]], form.HEAD, head.removesuffix(b"}\n"))
+            return is_signed and fields["last"] == self._head_hash.decode()
+        return False

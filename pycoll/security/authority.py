@@ -1,0 +1,108 @@
+"""A certificate authority: it signs certificates that name a party and a role, and lists those that are revoked."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta, timezone
+from typing import Any
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ed448, ed25519
+from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from .certificates import fingerprint, now
+
+#: In every certificate in place of a host's name, for clients that insist on one.
+SERVER_NAME = "pycoll"
+_EVER = datetime(2000, 1, 1, tzinfo=timezone.utc), datetime(9999, 12, 31, tzinfo=timezone.utc)
+_SKEW = timedelta(days=1)  # by which another machine's clock may be behind
+_USAGES = (
+    "digital_signature content_commitment key_encipherment data_encipherment key_agreement key_cert_sign crl_sign "
+    "encipher_only decipher_only"
+)
+
+
+def new_key() -> Any:
+    return ed25519.Ed25519PrivateKey.generate()
+
+
+def signing_request(key: Any, party: str) -> Any:
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, party)])
+    return x509.CertificateSigningRequestBuilder().subject_name(name).sign(key, _hash_for(key))
+
+
+@dataclass(frozen=True)
+class Authority:
+    """In its methods, `days` of None make a certificate that is valid whatever a clock says."""
+
+    key: Any = field(repr=False)
+    certificate: Any
+
+    @staticmethod
+    def of_key(key: Any, days: float | None) -> Authority:
+        # With a name of its own, a certificate of another authority is told from a damaged one.
+        name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"pycoll {fingerprint(key.public_key())}")])
+        builder = _builder(name, name, key.public_key(), days).add_extension(x509.BasicConstraints(True, 0), True)
+        builder = builder.add_extension(_usage("key_cert_sign", "crl_sign"), True)
+        builder = builder.add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False)
+        return Authority(key, builder.sign(key, _hash_for(key)))
+
+    @staticmethod
+    def of_secret(secret: str) -> Authority:
+        """All who have the secret get the same key. Scrypt makes each guess at it cost tens of milliseconds."""
+        seed = Scrypt(b"pycoll authority", 32, n=1 << 14, r=8, p=1).derive(os.fsencode(secret))
+        return Authority.of_key(ed25519.Ed25519PrivateKey.from_private_bytes(seed), None)
+
+    def issue(self, public_key: Any, party: str, role: str, days: float | None) -> Any:
+        parts = [(NameOID.ORGANIZATIONAL_UNIT_NAME, role), (NameOID.COMMON_NAME, party)]
+        name = x509.Name([x509.NameAttribute(*part) for part in parts])
+        builder = _builder(name, self.certificate.subject, public_key, days)
+        for extension, is_critical in (
+            (x509.BasicConstraints(False, None), True),
+            (_usage("digital_signature"), True),
+            (x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]), False),
+            (x509.SubjectAlternativeName([x509.DNSName(SERVER_NAME)]), False),
+            (x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), False),
+        ):
+            builder = builder.add_extension(extension, is_critical)
+        return builder.sign(self.key, _hash_for(self.key))
+
+    def revoke(self, serials: Iterable[int], former: Any = None) -> Any:
+        """A list of these and of those in the former one. It is valid as long as the authority, so that a job does not
+        end because nobody has renewed it."""
+        builder = x509.CertificateRevocationListBuilder().issuer_name(self.certificate.subject)
+        builder = builder.last_update(now() - _SKEW).next_update(self.certificate.not_valid_after_utc)
+        builder = builder.add_extension(x509.CRLNumber(number_of(former) + 1), False)
+        dates = {each.serial_number: each.revocation_date_utc for each in former or ()}
+        dates |= {serial: now() for serial in serials if serial not in dates}
+        for serial, date in dates.items():
+            entry = x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(date)
+            builder = builder.add_revoked_certificate(entry.build())
+        return builder.sign(self.key, _hash_for(self.key))
+
+
+def number_of(revocations: Any) -> int:
+    """A later list has a higher one; 0 for None. A list without a number has its time instead."""
+    if revocations is None:
+        return 0
+    try:
+        return revocations.extensions.get_extension_for_class(x509.CRLNumber).value.crl_number
+    except x509.ExtensionNotFound:
+        return int(revocations.last_update_utc.timestamp())
+
+
+def _builder(subject: Any, issuer: Any, public_key: Any, days: float | None) -> Any:
+    begin, end = _EVER if days is None else (now() - _SKEW, now() + timedelta(days))
+    return x509.CertificateBuilder(issuer, subject, public_key, x509.random_serial_number(), begin, end)
+
+
+def _usage(*allowed: str) -> Any:
+    return x509.KeyUsage(**{name: name in allowed for name in _USAGES.split()})
+
+
+def _hash_for(key: Any) -> Any:
+    return None if isinstance(key, ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey) else hashes.SHA256()

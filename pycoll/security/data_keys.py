@@ -1,0 +1,160 @@
+"""The keys that `encrypt=` takes, and the random data keys that they wrap. See docs/encrypted-files.md."""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NoReturn
+
+from ..errors import InvalidArgument
+from ..formats import damaged
+
+KEY_BYTES = 32
+OVERHEAD = 56  # bytes of a message's salt and commitment
+TAG_BYTES = 16  # for each chunk of a message
+CHUNK = 16 << 10
+_ID_BYTES = 8
+WRAP_BYTES = _ID_BYTES + OVERHEAD + KEY_BYTES + TAG_BYTES
+PLAIN = "plain"  # in a list of keys, it stands for no encryption
+_WRAP_CONTEXT = b"pycoll data key"
+
+KeySource = str | os.PathLike[str] | bytes
+Encrypt = KeySource | Sequence[KeySource] | None
+
+
+class WrongKey(InvalidArgument):
+    """The keys that were given do not open it. It is not damaged, so nothing older may take its place."""
+
+
+class Cipher:
+    """A key for Cobblestone-256, the chunked encryption of c2sp.org that `cryptography` implements."""
+
+    def __init__(self, secret: bytes | None = None) -> None:
+        self._secret = secrets.token_bytes(KEY_BYTES) if secret is None else secret
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a key of encrypt= is never pickled")
+
+    @property
+    def id(self) -> bytes:
+        """Names the key in files and messages, and tells nothing about it."""
+        from cryptography.hazmat.primitives.hashes import SHA512
+        from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
+
+        return HKDFExpand(SHA512(), _ID_BYTES, b"pycoll key id").derive(self._secret)
+
+    def encryptor(self, context: bytes) -> Any:
+        """For one message, which opens only with the same context."""
+        from cryptography.cobblestone import Cobblestone256Encryptor
+
+        return Cobblestone256Encryptor(self._secret, context)
+
+    def encrypt(self, message: bytes, context: bytes) -> bytes:
+        encryptor = self.encryptor(context)
+        return encryptor.update(message) + encryptor.finalize()
+
+    def decrypt(self, encrypted: bytes, context: bytes) -> bytes | None:
+        """None unless this key has made exactly these bytes with this context."""
+        from cryptography.cobblestone import Cobblestone256Decryptor
+        from cryptography.exceptions import InvalidTag
+
+        decryptor = Cobblestone256Decryptor(self._secret, context)
+        try:
+            return decryptor.update(encrypted) + decryptor.finalize()
+        except InvalidTag:
+            return None
+
+    def wrap(self, data_key: Cipher) -> bytes:
+        """WRAP_BYTES that may be stored and sent: this key's id, and the data key encrypted."""
+        return self.id + self.encrypt(data_key._secret, _WRAP_CONTEXT)
+
+
+class Keys:
+    """What `encrypt=` was given. The first key writes, and all of them read.
+
+    Raises InvalidArgument for what is no key. No message shows what may be one.
+    """
+
+    def __init__(self, operation: str, encrypt: Encrypt = None) -> None:
+        given = [PLAIN] if encrypt is None or encrypt is False else encrypt
+        sources = given if isinstance(given, (list, tuple)) else [given]
+        if not sources:
+            raise InvalidArgument(f"{operation}: encrypt is an empty list, wanted at least one key")
+        self._operation = operation
+        self._keys = [_key_of(operation, source) for source in sources]
+        self.writer = self._keys[0]  # None writes plain files
+
+    def __str__(self) -> str:
+        return ", ".join(f"key {key.id.hex()}" if key else PLAIN for key in self._keys)
+
+    def check_plain(self, source: object) -> None:
+        """Raises WrongKey unless a plain file may be read: whoever can write to its place could have made it."""
+        if None not in self._keys:
+            raise WrongKey(
+                f"{self._operation}: {source} is not encrypted, wanted it encrypted with {self}; if you trust it, "
+                f'load it once with encrypt=[key, "{PLAIN}"]'
+            )
+
+    def unwrap(self, source: object, wrapped: bytes) -> Cipher:
+        """The data key of `source`. Raises WrongKey, or InvalidArgument if one of the keys fits a part of the wrap."""
+        named, keys = wrapped[:_ID_BYTES], [key for key in self._keys if key]
+        for key in keys:
+            secret = key.decrypt(wrapped[_ID_BYTES:], _WRAP_CONTEXT)
+            if secret and key.id == named:
+                return Cipher(secret)
+            if secret or key.id == named:
+                raise damaged(self._operation, source, "its wrapped data key was changed")
+        got = f"the key is wrong: got {self}" if keys else "no key was given: pass its file as encrypt="
+        raise WrongKey(f"{self._operation}: {source} is encrypted with key {named.hex()}, and {got}")
+
+    def rewrap(self, source: object, wrapped: bytes) -> bytes:
+        """The same data key under the first key; `wrapped` itself if it is under that one already."""
+        assert self.writer
+        data_key = self.unwrap(source, wrapped)
+        return wrapped if wrapped.startswith(self.writer.id) else self.writer.wrap(data_key)
+
+
+def write_key_file(path: Path) -> Cipher:
+    """A new key, in a file that only its owner can read. Raises OSError, also if the file exists."""
+    secret = secrets.token_bytes(KEY_BYTES)
+    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as stream:
+        stream.write(secret.hex() + "\n")
+        stream.flush()
+        os.fsync(stream.fileno())
+    return Cipher(secret)
+
+
+def _key_of(operation: str, source: object) -> Cipher | None:
+    wanted = f"the path of a key file (`pycoll keys data FILE` makes one), {KEY_BYTES} random bytes, or a list of these"
+    if isinstance(source, (bytes, bytearray)):
+        if len(source) != KEY_BYTES:
+            raise InvalidArgument(f"{operation}: encrypt has {len(source)} bytes, wanted {wanted}")
+        return Cipher(bytes(source))
+    if not isinstance(source, (str, os.PathLike)):
+        raise InvalidArgument(f"{operation}: encrypt is of type {type(source).__name__}, wanted {wanted}")
+    if source == PLAIN:
+        return None
+    path = Path(source)
+    try:
+        with path.open("rb") as stream:
+            content = stream.read(1024)
+    except (OSError, ValueError) as error:
+        if isinstance(source, str) and _may_be_secret(source):
+            raise InvalidArgument(f"{operation}: encrypt is a text that names no file, wanted {wanted}") from None
+        cause = getattr(error, "strerror", error)
+        raise InvalidArgument(f"{operation}: the key file {path} cannot be read: {cause}") from None
+    if digits := re.fullmatch(rb"\s*([0-9a-fA-F]{64})\s*", content):
+        return Cipher(bytes.fromhex(digits[1].decode()))
+    if len(content) == KEY_BYTES and not content.isascii():
+        return Cipher(content)
+    raise InvalidArgument(f"{operation}: {path} is no key file, wanted 64 hexadecimal digits or 32 random bytes in it")
+
+
+def _may_be_secret(text: str) -> bool:
+    """Whether a text could be a key or a passphrase that was given in place of a path."""
+    path = Path(text)
+    in_a_folder = len(path.parent.name) > 0 and os.path.lexists(path.parent)
+    return not (path.suffix == ".key" or in_a_folder or os.path.lexists(path))

@@ -1,0 +1,94 @@
+"""Files that carry their own wrapped data key: a header, then an encrypted stream. See docs/encrypted-files.md."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import IO, cast
+
+from ..errors import InvalidArgument
+from ..formats import check_version, damaged
+from .data_keys import WRAP_BYTES, Cipher, Keys, WrongKey
+from .encrypted_streams import EncryptedReader, EncryptedWriter
+
+VERSION = 1
+_MAGIC = b"pycoll encrypted"
+_WRAP_AT = len(_MAGIC) + 1
+
+
+@contextmanager
+def writing(operation: str, path: Path, keys: Keys, kind: str) -> Iterator[IO[bytes]]:
+    """A stream whose bytes replace `path` if the block ends well. It is encrypted unless `keys` write plain files.
+
+    kind: what the content is; a reader must name the same. Raises OSError, or WrongKey if the file to be replaced has a
+    key that is not among `keys`.
+    """
+    _check_replaceable(operation, path, keys)
+    draft = path.with_name(f".{path.name}.{secrets.token_hex(4)}.draft")
+    try:
+        with draft.open("xb") as file:
+            if keys.writer:
+                data_key = Cipher()
+                file.write(_MAGIC + bytes([VERSION]) + keys.writer.wrap(data_key))
+                writer = EncryptedWriter(file, data_key, kind)
+                yield cast(IO[bytes], writer)
+                writer.finish()
+            else:
+                yield file
+                file.flush()
+                os.fsync(file.fileno())
+        draft.replace(path)
+    finally:
+        draft.unlink(missing_ok=True)
+
+
+@contextmanager
+def reading(operation: str, path: Path, keys: Keys, kind: str) -> Iterator[IO[bytes]]:
+    """The content of a file that `writing` made. Raises OSError, WrongKey, or InvalidArgument if it is damaged."""
+    with path.open("rb") as file:
+        if wrapped := _wrapped_key(operation, file):
+            yield cast(IO[bytes], EncryptedReader(operation, file, keys.unwrap(path, wrapped), kind))
+        else:
+            keys.check_plain(path)
+            file.seek(0)
+            yield file
+
+
+def rekey_file(operation: str, path: Path, keys: Keys) -> bool:
+    """Puts the file under the first of `keys`; False if it was already.
+
+    The wrap is replaced by one write within the file's first sector, which a disk makes whole or not at all.
+    """
+    with path.open("r+b") as file:
+        if not (before := _wrapped_key(operation, file)):
+            raise InvalidArgument(f"{operation}: {path} is not encrypted, so it has no key to change")
+        if (wrapped := keys.rewrap(path, before)) != before:
+            os.pwrite(file.fileno(), wrapped, _WRAP_AT)
+            os.fsync(file.fileno())
+    return wrapped != before
+
+
+def _wrapped_key(operation: str, file: IO[bytes]) -> bytes | None:
+    """Reads the header. None if the file is not an encrypted one."""
+    header = file.read(_WRAP_AT + WRAP_BYTES)
+    if not _MAGIC.startswith(header[: len(_MAGIC)]):
+        return None
+    if len(header) < _WRAP_AT + WRAP_BYTES:
+        raise damaged(operation, file.name, f"it is cut off after {len(header)} bytes")
+    check_version(operation, file.name, header[len(_MAGIC)], VERSION)
+    return header[_WRAP_AT:]
+
+
+def _check_replaceable(operation: str, path: Path, keys: Keys) -> None:
+    """A run that was started with a wrong key, or with none, must not destroy what the right one opens."""
+    try:
+        with suppress(FileNotFoundError), path.open("rb") as file:
+            if wrapped := _wrapped_key(operation, file):
+                keys.unwrap(path, wrapped)
+    except WrongKey as error:
+        raise WrongKey(f"{error}; it is not replaced") from None
+    except InvalidArgument:
+        pass

@@ -1,0 +1,110 @@
+"""Encrypted streams that can be read at any place. See docs/encrypted-files.md.
+
+The library decrypts a message only from its start, so each MiB is a message of its own, a segment. Its context is its
+number and the stream's name. The last segment is shorter than the others, and may be empty: so a cut is found.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+from typing import IO, Any
+
+from ..formats import damaged
+from .data_keys import CHUNK, OVERHEAD, TAG_BYTES, Cipher
+
+SEGMENT = 1 << 20
+STORED_SEGMENT = OVERHEAD + SEGMENT + (SEGMENT // CHUNK + 1) * TAG_BYTES
+
+
+def _context(name: str, segment: int) -> bytes:
+    return f"pycoll segment {segment} of {name}".encode()
+
+
+class EncryptedWriter(io.RawIOBase):
+    """Appends to `file`, which it leaves open. Without finish(), what it wrote counts as cut off."""
+
+    def __init__(self, file: IO[bytes], key: Cipher, name: str) -> None:
+        self._file, self._key, self._name = file, key, name
+        self._position = 0
+        self._encryptor = key.encryptor(_context(name, 0))
+
+    def writable(self) -> bool:
+        return True
+
+    def tell(self) -> int:
+        return self._position
+
+    def write(self, data: Any) -> int:
+        whole = left = memoryview(data).cast("B")
+        while left:
+            room = SEGMENT - self._position % SEGMENT
+            piece, left = left[:room], left[room:]
+            self._file.write(self._encryptor.update(piece))
+            self._position += len(piece)
+            if len(piece) == room:
+                self._file.write(self._encryptor.finalize())
+                self._encryptor = self._key.encryptor(_context(self._name, self._position // SEGMENT))
+        return len(whole)
+
+    def finish(self) -> None:
+        """Ends the stream, and brings the file to the disk."""
+        self._file.write(self._encryptor.finalize())
+        self._file.flush()
+        os.fsync(self._file.fileno())
+
+
+class EncryptedReader(io.RawIOBase):
+    """Reads what lies in `file` from its position to its end, and leaves it open. Gives only authenticated bytes.
+
+    Raises InvalidArgument, in the name of `operation`, for a file that is not as it was written.
+    """
+
+    def __init__(self, operation: str, file: IO[bytes], key: Cipher, name: str) -> None:
+        self._operation, self._file, self._key, self._name = operation, file, key, name
+        self._begin, self._position = file.tell(), 0
+        self._end = file.seek(0, os.SEEK_END)
+        self._last = (self._end - self._begin) // STORED_SEGMENT
+        self._recent: dict[int, bytes] = {}  # two segments, since readers of zip files go back and forth
+        self._size = self._last * SEGMENT + len(self._segment(self._last))
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        position = offset + (0, self._position, self._size)[whence]
+        if position < 0:
+            raise OSError(f"cannot seek to byte {position}")
+        self._position = position
+        return position
+
+    def readinto(self, buffer: Any) -> int:
+        room, done = memoryview(buffer).cast("B"), 0
+        while done < len(room) and self._position < self._size:
+            number, offset = divmod(self._position, SEGMENT)
+            piece = memoryview(self._segment(number))[offset : offset + len(room) - done]
+            room[done : done + len(piece)] = piece
+            done += len(piece)
+            self._position += len(piece)
+        return done
+
+    def _segment(self, number: int) -> bytes:
+        if number not in self._recent:
+            begin = self._file.seek(self._begin + number * STORED_SEGMENT)
+            end = min(begin + STORED_SEGMENT, self._end)
+            plain = self._key.decrypt(self._file.read(end - begin), _context(self._name, number))
+            if plain is None:
+                raise damaged(self._operation, self._file.name, self._flaw(number, begin, end))
+            if len(self._recent) == 2:
+                del self._recent[next(iter(self._recent))]
+            self._recent[number] = plain
+        return self._recent[number]
+
+    def _flaw(self, number: int, begin: int, end: int) -> str:
+        if end - begin < OVERHEAD + TAG_BYTES:
+            return f"it is cut off after {end} bytes"
+        flaw = f"its bytes {begin} to {end} were changed, reordered, or taken from another file"
+        return f"it is cut off, or {flaw}" if number == self._last else flaw

@@ -1,0 +1,231 @@
+"""Decides who may do what in a secure process, and keeps that current while files and verdicts change."""
+
+from __future__ import annotations
+
+import _ssl
+import queue
+import threading
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from cryptography import x509
+
+from .. import _core
+from ..logger import log
+from .audit import AuditLog
+from .authority import Authority, number_of
+from .certificates import DER, Identity, fingerprint, identity_in, identity_of, moment, now
+from .credentials import HOLDER, Credentials
+from .policy import Policy
+
+_VERBS = {"join": "be a member", "fetch": "fetch state", "watch": "watch", "evict": "evict"}
+_LAST_SHARE = 0.1  # of a certificate's life, in which the log asks for a new one
+
+
+class Denial(NamedTuple):
+    """reason: one of a few words, for the audit log."""
+
+    reason: str
+    sentence: str
+
+
+def openssl_version() -> str:
+    """Of the library that TLS uses: Python's own, if that is a shared one. Raises TransportError if there is none."""
+    return _core.openssl_version(getattr(_ssl, "__file__", ""))
+
+
+class Guard:
+    """issuer: the authority, where a secret makes this process one. folder: that the credentials are from."""
+
+    def __init__(self, credentials: Credentials, issuer: Authority | None = None, folder: Path | None = None) -> None:
+        openssl_version()
+        self.context = _core.TlsContext(credentials.der())
+        self.credentials, self.policy, self.folder = credentials, Policy(), folder
+        self.audit: AuditLog | None = None
+        self.evicted: frozenset[str] = frozenset()  # parties
+        #: Is given a sentence when this process may no longer be a member.
+        self.leave: Callable[[str], object] = lambda _: None
+        #: Passes a new revocation list, in DER, on to other ranks.
+        self.spread: Callable[[bytes], object] = lambda _: None
+        self._issuer, self._lock = issuer, threading.RLock()
+        self._links: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._offered: queue.SimpleQueue[Any] = queue.SimpleQueue()  # revocation lists
+        self._warned_of: Any = None  # a certificate, and whether it had expired by then
+        self._has_left = False
+
+    @property
+    def identity(self) -> Identity:
+        return identity_of(self.credentials.certificate)
+
+    @property
+    def authority(self) -> str:
+        """The fingerprint of its key, which is public."""
+        return fingerprint(self.credentials.authority.public_key())
+
+    def denial(self, who: Identity, actions: Sequence[str]) -> Denial | None:
+        """None if `who`, whose certificate TLS has accepted at some time, may do one of the actions now."""
+        if self.credentials.is_revoked(who.serial):
+            return Denial("revoked", f"the certificate of {who} is revoked")
+        if who.party in self.evicted:
+            return Denial("evicted", f"party {who.party!r} was evicted")
+        if not any(self.policy.allows(who, action) for action in actions):
+            return Denial("role", f"{who} may not {_VERBS[actions[0]]}")
+        return None
+
+    def exclusion(self) -> str:
+        """Why this process may not be a member; "" if it may."""
+        denial = self.denial(self.identity, ["join"])
+        return denial.sentence if denial else ""
+
+    def objection(self) -> str:
+        """Why the others would not begin a job with this process; "" if they would."""
+        flaw = self.credentials.flaw()
+        return f"the certificate of {self.identity} {flaw}" if flaw else self.exclusion()
+
+    def for_observer(self) -> list[str]:
+        """Credentials.der() in hexadecimal, for a process of this user, who could read the key's file or the secret."""
+        credentials = Credentials.issued_by(self._issuer, "observer") if self._issuer else self.credentials
+        return [part.hex() for part in credentials.der()]
+
+    # ---- The audit log
+
+    def record(self, event: str, **facts: Any) -> None:
+        if self.audit:
+            self.audit.record(event, **facts)
+
+    def record_refusal(self, service: str, address: str, denial: Denial, certificate: bytes) -> None:
+        """certificate: that the caller has shown, or b""."""
+        shown: dict[str, str] = {}
+        with suppress(ValueError, x509.InvalidVersion):
+            shown = facts_of(identity_in(certificate))
+        if self.audit:
+            self.audit.record_refusal(denial.reason, service=service, address=address, why=denial.sentence, **shown)
+
+    # ---- Changes. They take effect for members with the next review() or cut_off().
+
+    def renew(self, credentials: Credentials) -> None:
+        """Takes their certificate and key. Raises InvalidArgument."""
+        with self._lock:
+            if credentials.certificate != self.credentials.certificate:
+                self._load(replace(self.credentials, certificate=credentials.certificate, key=credentials.key))
+                self.record(
+                    "renewal", **facts_of(self.identity), until=moment(credentials.certificate.not_valid_after_utc)
+                )
+                for link in self._links:
+                    link.renew()
+
+    def offer_revocations(self, der: bytes) -> None:
+        """Raises ValueError for what is no such list."""
+        self._offered.put(x509.load_der_x509_crl(der))
+
+    def set_policy(self, policy: Policy) -> None:
+        if policy != self.policy:
+            self.policy = policy
+            self.record("policy", **asdict(policy))
+
+    def evict(self, parties: Iterable[str], by: str) -> None:
+        """Raises ValueError for those who have the secret, since they could give themselves another name."""
+        with self._lock:
+            for party in sorted(set(parties) - self.evicted):
+                if party == HOLDER:
+                    raise ValueError("holders of the secret are equals, and cannot be evicted")
+                self.evicted |= {party}
+                self.record("eviction", party=party, by=by)
+
+    def verdicts(self) -> list[str]:
+        """What another rank's inherit() takes: the revocation list in hexadecimal, and the evicted parties."""
+        return [self.credentials.der()[3].hex(), *sorted(self.evicted)]
+
+    def inherit(self, verdicts: Sequence[str]) -> None:
+        revocations, *evicted = verdicts
+        if revocations:
+            self.offer_revocations(bytes.fromhex(revocations))
+        self.evict(evicted, "the members")
+
+    # ---- Members
+
+    def add_link(self, link: Any) -> None:
+        """A _core.TcpLink with this context, whose ranks are reviewed from now on."""
+        with self._lock:
+            self._links.add(link)
+
+    def has_link(self, link: Any) -> bool:
+        return link in self._links
+
+    def parties_in(self, link: Any | None) -> list[str]:
+        """With this process's own."""
+        return sorted({self.identity.party, *(who.party for who in (_identities_in(link) if link else {}).values())})
+
+    def denials_in(self, link: Any) -> dict[int, Denial]:
+        """By the link's ranks."""
+        return {rank: denial for rank, who in _identities_in(link).items() if (denial := self.denial(who, ["join"]))}
+
+    def review(self) -> None:
+        """To be called a few times a second."""
+        while not self._offered.empty():
+            self._take_revocations(self._offered.get())
+        self.cut_off()
+        self._warn_of_expiry()
+        if self.audit:
+            self.audit.flush()
+
+    def cut_off(self) -> None:
+        """The ranks that may no longer be members, which may include this one."""
+        with self._lock:
+            if (exclusion := self.exclusion()) and not self._has_left:
+                self.leave(exclusion)
+            self._has_left = bool(exclusion)
+            for link in self._links:
+                self._review_link(link)
+
+    def _review_link(self, link: Any) -> None:
+        for rank, denial in self.denials_in(link).items():
+            link.expel(rank)
+            log.warning("secure: a rank is cut off: %s", denial.sentence)
+            self.record("expulsion", reason=denial.reason, why=denial.sentence)
+        for address, reason, sentence, certificate in link.take_refusals():
+            self.record_refusal("data", address, Denial(reason, sentence), certificate)
+
+    def _take_revocations(self, revocations: Any) -> None:
+        """An older list never replaces a newer one. It is passed on first, while the revoked can still be told."""
+        if number_of(revocations) <= number_of(self.credentials.revocations):
+            return
+        if not revocations.is_signature_valid(self.credentials.authority.public_key()):
+            log.warning("secure: a revocation list is from another authority, and is ignored")
+            return
+        self.spread(revocations.public_bytes(DER))
+        with self._lock:
+            self._load(replace(self.credentials, revocations=revocations))
+        serials = [f"{each.serial_number:x}" for each in revocations]
+        self.record("revocations", number=number_of(revocations), count=len(serials), latest=serials[-10:])
+
+    def _load(self, credentials: Credentials) -> None:
+        self.context.load(credentials.der())
+        self.credentials = credentials
+        if self.audit:
+            self.audit.credentials = credentials
+
+    def _warn_of_expiry(self) -> None:
+        certificate = self.credentials.certificate
+        begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+        stage = certificate, now() > end
+        if self._warned_of != stage and end < now() + _LAST_SHARE * (end - begin):
+            self._warned_of = stage
+            log.warning(
+                "secure: the certificate of %s %s at %s, and from then on this rank gets no new connection; "
+                "put a new one in %s",
+                *(self.identity, "has expired" if stage[1] else "expires", moment(end), self.folder),
+            )
+
+
+def _identities_in(link: Any) -> dict[int, Identity]:
+    return {rank: identity_in(certificate) for rank, certificate in enumerate(link.certificates()) if certificate}
+
+
+def facts_of(who: Identity) -> dict[str, str]:
+    """For the audit log."""
+    return {"party": who.party, "role": who.role, "serial": f"{who.serial:x}"}

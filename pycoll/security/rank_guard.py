@@ -1,0 +1,151 @@
+"""The guard of a rank: one for a process, with an audit log and a thread that follows its files."""
+
+from __future__ import annotations
+
+import atexit
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+
+from ..errors import Error, InvalidArgument
+from ..logger import log
+from ..threads import PerProcess, start_thread
+from .audit import AuditLog, owner_of
+from .audit_format import DRAWN, SIGNING_ROLES
+from .authority import Authority
+from .certificates import CERTIFICATE, DER, KEY, REVOCATIONS, fingerprint
+from .credentials import Credentials, read_revocations
+from .guard import Guard, facts_of
+from .policy import POLICY, Policy
+
+_REVIEW = 0.25  # seconds between two
+
+
+@dataclass(frozen=True)
+class Sources:
+    """folder: of an identity; where it is None, the secret counts. policy: by default the folder's, if it has one.
+    is_drawn: the secret is for one job. joins: a job under way is to decide whether the process may come."""
+
+    secret: str = field(default="", repr=False)
+    folder: Path | None = None
+    policy: Path | None = None
+    audit: Path | None = None
+    is_drawn: bool = False
+    joins: bool = field(default=False, compare=False)
+
+    @property
+    def policy_file(self) -> Path | None:
+        return self.policy or (self.folder and self.folder / POLICY)
+
+    def read_policy(self, operation: str) -> Policy | None:
+        path = self.policy_file
+        return Policy.read(operation, path) if path and (self.policy or path.exists()) else None
+
+
+_guards: PerProcess[dict[Sources, Guard]] = PerProcess(lambda _: None)
+
+
+def guard_of_caller(operation: str, sources: Sources) -> Guard:
+    """For a command that calls a job and ends. Raises InvalidArgument and TransportError."""
+    if sources.folder:
+        guard = Guard(Credentials.read(operation, sources.folder), folder=sources.folder)
+    else:
+        issuer = Authority.of_secret(sources.secret)
+        guard = Guard(Credentials.issued_by(issuer, "admin"), issuer)
+    guard.policy = sources.read_policy(operation) or guard.policy
+    return guard
+
+
+def guard_of_rank(sources: Sources) -> Guard:
+    """The same one for the same sources. Raises InvalidArgument and TransportError."""
+    guards = _guards.get(dict)
+    if sources not in guards:
+        files = _Files(sources)
+        guard = guard_of_caller("init", sources)
+        if sources.audit and not guard.objection():  # One that will be refused must not spoil the log by signing it.
+            _open_audit(guard, sources, sources.audit)
+        start_thread("pycoll guard", lambda: files.follow(guard))
+        guards[sources] = guard
+    return guards[sources]
+
+
+def _open_audit(guard: Guard, sources: Sources, path: Path) -> None:
+    """Only what `verify` will accept goes into a log."""
+    if guard.identity.role not in SIGNING_ROLES:
+        raise InvalidArgument(f"init: PYCOLL_AUDIT is set for {guard.identity}, wanted a member or an admin to sign it")
+    owner = DRAWN if sources.is_drawn else guard.authority
+    if owner_of(path) not in ("", owner):
+        sentence = f"init: {path} is the audit log of another secret or authority, wanted a file for this one"
+        if not sources.joins:
+            raise InvalidArgument(sentence)
+        log.warning("%s; this rank writes none", sentence)
+        return
+    try:
+        guard.audit = audit = AuditLog(path, guard.credentials, owner)
+    except OSError as error:
+        raise InvalidArgument(
+            f"init: PYCOLL_AUDIT is {path}, wanted a file that can be written: {error.strerror}"
+        ) from None
+    atexit.register(audit.close)
+    if "multiprocessing.util" in sys.modules and sys.modules["multiprocessing"].parent_process():
+        sys.modules["multiprocessing.util"].Finalize(None, audit.close, exitpriority=0)  # A fork skips atexit.
+    audit.record("open", **facts_of(guard.identity), authority=guard.authority, policy=asdict(guard.policy))
+
+
+class _Files:
+    """A file that cannot be read leaves things as they were, since it may be half written."""
+
+    def __init__(self, sources: Sources) -> None:
+        self._sources, self._folder = sources, sources.folder
+        self._takers: dict[Path, Callable[[Guard], None]] = {}
+        if sources.policy_file:
+            self._takers[sources.policy_file] = self._take_policy
+        if sources.folder:
+            self._takers |= {sources.folder / name: self._take_identity for name in (CERTIFICATE, KEY)}
+            self._takers[sources.folder / REVOCATIONS] = self._take_revocations
+        self._stamps = {path: _stamp(path) for path in self._takers}
+
+    def follow(self, guard: Guard) -> None:
+        while True:
+            time.sleep(_REVIEW)
+            before, self._stamps = self._stamps, {path: _stamp(path) for path in self._takers}
+            for take in dict.fromkeys(
+                take for path, take in self._takers.items() if before[path] != self._stamps[path]
+            ):
+                try:
+                    take(guard)
+                except (Error, OSError) as error:
+                    log.warning("%s; the former one still counts", error)
+            try:
+                guard.review()
+            except Exception as error:  # Later verdicts need this thread.
+                log.warning("secure: the members could not be reviewed: %r", error)
+
+    def _take_policy(self, guard: Guard) -> None:
+        guard.set_policy(self._sources.read_policy("secure") or guard.policy)
+
+    def _take_revocations(self, guard: Guard) -> None:
+        assert self._folder
+        if (revocations := read_revocations("secure", self._folder, guard.credentials.authority)) is not None:
+            guard.offer_revocations(revocations.public_bytes(DER))
+
+    def _take_identity(self, guard: Guard) -> None:
+        assert self._folder
+        new = Credentials.read("secure", self._folder)
+        if new.certificate != guard.credentials.certificate:
+            is_same = new.certificate.subject == guard.credentials.certificate.subject
+            if not is_same or fingerprint(new.authority.public_key()) != guard.authority:
+                raise InvalidArgument(f"secure: {self._folder / CERTIFICATE} has another party, role or authority")
+            if flaw := new.flaw():
+                raise InvalidArgument(f"secure: {self._folder / CERTIFICATE} {flaw}")
+        guard.renew(new)
+
+
+def _stamp(path: Path) -> tuple[int, int, int] | None:
+    with suppress(OSError):
+        status = path.stat()
+        return status.st_ino, status.st_size, status.st_ctime_ns
+    return None

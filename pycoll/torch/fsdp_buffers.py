@@ -1,0 +1,105 @@
+"""FSDP2's flat buffers, which have a row for each rank: what of them is encoded, and their memory."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+
+from ..comm import Communicator
+from ..optim.compression import Compression
+from ..optim.shard_codecs import block_of
+
+
+@dataclass(frozen=True)
+class Span:
+    """Where a parameter's shard lies in a row."""
+
+    parameter: Any  # torch's FSDPParam
+    dtype: torch.dtype  # of its numbers, which the buffer has as bytes if its parameters differ in that
+    columns: slice  # in FSDP's buffer
+    packed: slice  # in the array that travels
+
+
+class Packing:
+    """Divides rows into an array of float32 for the codec, and one that travels as it is.
+
+    A shard that is encoded begins with a block of its own. dtypes: of each parameter in the buffer, whose own is
+    `dtype`.
+    """
+
+    def __init__(
+        self, how: Compression, parameters: Sequence[Any], dtypes: Sequence[torch.dtype], dtype: torch.dtype
+    ) -> None:
+        self.lossy: list[Span] = []
+        self.exact: list[Span] = []
+        self.width = self.lossy_width = self.exact_width = 0
+        block = block_of(how)
+        for parameter, own in zip(parameters, dtypes, strict=True):
+            count = parameter.padded_sharded_param_size.numel()
+            length = count * own.itemsize // dtype.itemsize
+            columns, self.width = slice(self.width, self.width + length), self.width + length
+            if how.takes(parameter.sharded_param) and count >= block:
+                self.lossy.append(Span(parameter, own, columns, slice(self.lossy_width, self.lossy_width + count)))
+                self.lossy_width += -(-count // block) * block
+            else:
+                self.exact.append(Span(parameter, own, columns, slice(self.exact_width, self.exact_width + length)))
+                self.exact_width += length
+
+    def pack(self, rows: torch.Tensor, lossy: torch.Tensor, exact: torch.Tensor) -> None:
+        """From one row or several, into as many of the two arrays."""
+        for span in self.lossy:
+            part = rows[..., span.columns]
+            # A copy, since numbers among bytes need not be aligned.
+            lossy[..., span.packed] = part if span.dtype == rows.dtype else part.clone().view(span.dtype)
+        self.clear_gaps(lossy)
+        for span in self.exact:
+            exact[..., span.packed] = rows[..., span.columns]
+
+    def unpack(self, rows: torch.Tensor, lossy: torch.Tensor, exact: torch.Tensor) -> None:
+        """The reverse."""
+        for span in self.lossy:
+            part = lossy[..., span.packed]
+            rows[..., span.columns] = part if span.dtype == rows.dtype else part.to(span.dtype).view(rows.dtype)
+        for span in self.exact:
+            rows[..., span.columns] = exact[..., span.packed]
+
+    def clear_gaps(self, lossy: torch.Tensor) -> None:
+        """What lies between shards has a say in their scales, so it must be 0."""
+        begins = [span.packed.start for span in self.lossy[1:]] + [self.lossy_width]
+        for span, begin in zip(self.lossy, begins, strict=True):
+            if span.packed.stop < begin:
+                lossy[..., span.packed.stop : begin] = 0
+
+
+class SymmetricBuffers:
+    """Host memory that the ranks of a node read in place, for what travels without a codec.
+
+    FSDP asks for memory outside its collectives, where ranks must not wait for each other. So a rank takes a buffer
+    only if one is free and large enough, and ordinary memory otherwise; buffers grow inside collectives.
+    """
+
+    _BUFFERS = 2  # FSDP holds one while it fills the next
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm, self._bytes = comm, 0
+        self._free: list[np.ndarray] = []
+
+    def reserve(self, nbytes: int, device: torch.device) -> None:
+        """Makes buffers at least so long. Collective."""
+        if nbytes > self._bytes and device.type == "cpu":
+            self._free = [self._comm.empty(nbytes, np.uint8) for _ in range(self._BUFFERS)]
+            self._bytes = nbytes
+
+    def take(self, count: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+        """Memory of any content. It is free again when no tensor has it any more."""
+        if not self._free or device.type != "cpu" or not 0 < count * dtype.itemsize <= self._bytes:
+            return torch.empty(count, dtype=dtype, device=device)
+        buffer = self._free.pop()
+        lent = buffer[: count * dtype.itemsize]  # which the tensor's storage keeps alive
+        weakref.finalize(lent, self._free.append, buffer)
+        return torch.frombuffer(lent, dtype=dtype)

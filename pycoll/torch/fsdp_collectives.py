@@ -1,0 +1,164 @@
+"""The all-gather and the reduce-scatter of one of FSDP2's parameter groups, as torch's AllGather and ReduceScatter."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from ..comm import Communicator
+from ..optim.compression import Compression
+from ..optim.loss_scaling import LossScaling, spread_overflow_
+from .fsdp_buffers import Packing, SymmetricBuffers
+from .fsdp_residuals import Residuals
+from .reduce_op import operator_of
+
+
+class Link:
+    """A communicator between the ranks of a process group, and buffers for each direction."""
+
+    def __init__(self, comm: Communicator) -> None:
+        self.comm = comm
+        self.weights, self.gradients = SymmetricBuffers(comm), SymmetricBuffers(comm)
+
+
+@dataclass
+class Passes:
+    """A parameter group's reduce-scatters so far: the step of random numbers and schedules. The all-gathers of a
+    forward and a backward pass have the same, and so give the same weights."""
+
+    count: int = 0
+
+
+class AllGather:
+    """Gathers weights. group: torch's FSDPParamGroup. after_forward: the link of reshard_after_forward=NUMBER."""
+
+    def __init__(
+        self, group: Any, how: Compression | None, passes: Passes, link: Link, after_forward: Link | None
+    ) -> None:
+        self._group, self._how, self._passes = group, how, passes
+        self._link, self._after_forward = link, after_forward
+
+    def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+        return self._current().weights.take(math.prod(size), dtype, device).view(*size)
+
+    def __call__(
+        self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: Any, async_op: bool = False
+    ) -> dist.Work | None:
+        link, how, packing = self._current(), self._how, self._packing(input_tensor)
+        comm: Any = link.comm
+        if how is None or packing is None:
+            link.weights.reserve(output_tensor.nbytes, output_tensor.device)
+            work = comm.allgather(input_tensor, output_tensor, wait=not async_op)
+            return _Gathering([work], lambda: None) if async_op else None
+        lossy, exact = _rows(packing, comm.size, link.weights, output_tensor)
+        packing.pack(input_tensor, lossy[comm.rank], exact[comm.rank])
+        step = self._passes.count
+        encoding = {"codec": how.codec, "step": step, "intra_node": how.intra_node}
+        works = [comm.allgather(lossy[comm.rank], lossy, wait=not async_op, **encoding)]
+        if packing.exact:
+            works.append(comm.allgather(exact[comm.rank], exact, wait=not async_op))
+
+        def unpack() -> None:
+            packing.unpack(output_tensor.view(comm.size, -1), lossy, exact)
+
+        if async_op:
+            return _Gathering(works, unpack)
+        unpack()
+        return None
+
+    def _current(self) -> Link:
+        return self._after_forward if self._after_forward and self._group.is_sharded_post_forward else self._link
+
+    def _packing(self, row: torch.Tensor) -> Packing | None:
+        """None where nothing is to be encoded."""
+        parameters = self._group.fsdp_params
+        # Shards that were kept of the forward pass are rounded already. A tensor subclass has a format of its own.
+        extended = any(hasattr(p._sharded_local_tensor, "fsdp_pre_all_gather") for p in parameters)
+        if self._how is None or self._group.is_sharded_post_forward or extended:
+            return None
+        packing = Packing(self._how, parameters, [p.param_dtype or p.orig_dtype for p in parameters], row.dtype)
+        return packing if packing.lossy and packing.width == row.numel() else None
+
+
+class _Gathering(dist.Work):
+    """Operations under way, and what brings their results into FSDP's buffer."""
+
+    def __init__(self, works: Sequence[Any], unpack: Callable[[], None]) -> None:
+        super().__init__()
+        self._works, self._unpack = works, unpack
+
+    def wait(self, timeout: Any = None) -> bool:
+        for work in self._works:
+            work.wait()
+        self._unpack()
+        self._works, self._unpack = (), lambda: None
+        return True
+
+
+class ReduceScatter:
+    """Reduces gradients. group: torch's FSDPParamGroup."""
+
+    def __init__(self, group: Any, how: Compression | None, passes: Passes, link: Link, residuals: Residuals) -> None:
+        self._group, self._how, self._passes, self._link, self._residuals = group, how, passes, link, residuals
+        self._scaling = LossScaling() if how else None
+        self._has_input = False
+
+    def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+        # The input comes first. The output becomes the gradients, and would keep a buffer until they are cleared.
+        if self._has_input:
+            return torch.empty(*size, dtype=dtype, device=device)
+        self._has_input = True
+        return self._link.gradients.take(math.prod(size), dtype, device).view(*size)
+
+    def __call__(
+        self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: Any, op: Any, async_op: bool = False
+    ) -> None:
+        # Parameters without a gradient are left out of the buffer, and only the caller knows which they are.
+        parameters = sys._getframe(1).f_locals.get("fsdp_params")
+        packing = self._packing(parameters or self._trained(), output_tensor)
+        link, how, step = self._link, self._how, self._passes.count
+        self._has_input, self._passes.count = False, step + 1
+        op = op if type(op) is dist.ReduceOp else dist.ReduceOp(op)
+        operator = operator_of("compress_fsdp", op, input_tensor.dtype)
+        if how is None or packing is None:
+            link.gradients.reserve(input_tensor.nbytes, input_tensor.device)
+            link.comm.reduce_scatter(input_tensor, output_tensor, **operator)
+            return
+        comm, rank = link.comm, link.comm.rank
+        lossy, exact = _rows(packing, comm.size, link.gradients, input_tensor)
+        packing.pack(input_tensor.view(comm.size, -1), lossy, exact)
+        scale = self._scaling.scale_of_pass() if self._scaling else None
+        if scale is not None:
+            spread_overflow_(lossy)
+        feedback = self._residuals.feedback_for(packing, lossy, scale or 1.0)
+        encoding: dict[str, Any] = {"codec": how.codec.at(step), "step": step, "intra_node": how.intra_node}
+        comm.reduce_scatter(lossy, lossy[rank], feedback=feedback, **operator, **encoding)
+        if packing.exact:
+            comm.reduce_scatter(exact, exact[rank], **operator)
+        packing.unpack(output_tensor, lossy[rank], exact[rank])
+
+    def _trained(self) -> list[Any]:
+        return [parameter for parameter in self._group.fsdp_params if parameter.sharded_param.requires_grad]
+
+    def _packing(self, parameters: Sequence[Any], row: torch.Tensor) -> Packing | None:
+        """None where nothing is to be encoded."""
+        if self._how is None:
+            return None
+        packing = Packing(self._how, parameters, [row.dtype] * len(parameters), row.dtype)
+        return packing if packing.lossy and packing.width == row.numel() else None
+
+
+def _rows(
+    packing: Packing, ranks: int, buffers: SymmetricBuffers, like: torch.Tensor
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """The two arrays that travel, with a row for each rank. Collective."""
+    count = ranks * packing.exact_width
+    buffers.reserve(count * like.dtype.itemsize, like.device)
+    exact = buffers.take(count, like.dtype, like.device).view(ranks, packing.exact_width)
+    return like.new_empty((ranks, packing.lossy_width), dtype=torch.float32), exact

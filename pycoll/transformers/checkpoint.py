@@ -1,0 +1,111 @@
+"""The optimizer in a Trainer's checkpoint.
+
+optimizer.pt and scheduler.pt are as Trainer writes them, so that it can resume without pycoll. Beside them each rank
+writes pycoll-RANK-of-RANKS.pt: its residuals or its shard, or with a local-step optimizer all its state and parameters.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import torch
+from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
+
+from ..errors import InvalidArgument
+from ..messages.agreement import agreement
+from ..messages.state_dicts import VERSION, Entries
+from ..optim.checkpoint import warn_of_loss
+from ..optim.distributed import DistributedOptimizer
+from ..optim.local_optimizer import LocalOptimizer
+from ..optim.sharded import ShardedOptimizer
+from .replica import Replica
+
+_RESUME = "resume_from_checkpoint"
+_PLAIN = ("state", "param_groups")  # what torch's optimizers save
+
+
+def save(folder: Path, replica: Replica, scheduler: Any) -> None:
+    """Returns when all ranks have written, since Trainer deletes older checkpoints next. Collective."""
+    comm, optimizer = replica.comm, replica.optimizer
+    own = {"version": VERSION, "kind": type(optimizer).__name__, **replica.state_dict()}
+    whole = optimizer.full_state_dict() if isinstance(optimizer, ShardedOptimizer) else own["optimizer"]
+    if isinstance(optimizer, DistributedOptimizer):  # The rest is the same on all ranks.
+        own["optimizer"] = {key: value for key, value in own["optimizer"].items() if key not in _PLAIN}
+    with agreement(comm, "saving a checkpoint"):
+        folder.mkdir(parents=True, exist_ok=True)
+        torch.save(own, _path(folder, comm.rank, comm.size))
+        if replica.args.should_save:
+            if whole is not None:
+                torch.save({key: whole[key] for key in _PLAIN}, folder / OPTIMIZER_NAME)
+            torch.save(scheduler.state_dict(), folder / SCHEDULER_NAME)
+            for path, ranks in _files(folder).items():
+                if ranks != comm.size:  # of an earlier run in the same folder
+                    path.unlink(missing_ok=True)
+
+
+def load(folder: Path, replica: Replica, scheduler: Any) -> None:
+    """Loads what save() or a plain Trainer has written; raises on all ranks what one cannot load. Collective."""
+    optimizer = replica.optimizer
+    with agreement(replica.comm, _RESUME) as facts:
+        saved = _read_ranks(folder, replica)
+        facts["the optimizer that saved the checkpoint"] = kind = saved[0].get("kind") if saved else None
+        if kind == type(optimizer).__name__:
+            _load_own(folder, replica, saved)
+        else:
+            _load_plain(folder, replica, kind)
+        if (folder / SCHEDULER_NAME).exists():
+            scheduler.load_state_dict(_read(folder / SCHEDULER_NAME, replica))
+
+
+def _load_own(folder: Path, replica: Replica, saved: list[Entries]) -> None:
+    optimizer = replica.optimizer
+    plain = _read(folder / OPTIMIZER_NAME, replica) if isinstance(optimizer, DistributedOptimizer) else {}
+    states: Any = [{**plain, **each.part("optimizer").state} for each in saved]
+    if isinstance(optimizer, LocalOptimizer):
+        replica.load_parameters(dict(saved[replica.comm.rank % len(saved)].part("parameters").state))
+    optimizer.load_state_dict(states if len(states) > 1 else states[0])
+
+
+def _load_plain(folder: Path, replica: Replica, kind: str | None) -> None:
+    optimizer, rank = replica.optimizer, replica.comm.rank
+    who, has_plain = type(optimizer).__name__, (folder / OPTIMIZER_NAME).exists()
+    if has_plain:
+        plain = _read(folder / OPTIMIZER_NAME, replica)
+        (optimizer if isinstance(optimizer, ShardedOptimizer) else optimizer.optimizer).load_state_dict(plain)
+    found = f"the state of a {kind}" if kind else "no state of pycoll's"
+    kept = "the model and the wrapped optimizer's state" if has_plain else "the model"
+    warn_of_loss(who, rank, f"finds {found} in {folder}, so it resumes with {kept} alone")
+
+
+def _read_ranks(folder: Path, replica: Replica) -> list[Entries]:
+    """This rank's file if as many ranks have saved, so that hosts need not share the folder. Otherwise all files."""
+    comm, counts = replica.comm, set(_files(folder).values())
+    if not counts:
+        return []
+    ranks = comm.size if comm.size in counts else max(counts)
+    saved = []
+    for rank in [comm.rank] if ranks == comm.size else range(ranks):
+        # Of other ranks' files only residuals, or parts of shards, are needed.
+        state = _read(_path(folder, rank, ranks), replica, mmap=rank != comm.rank % ranks)
+        saved.append(Entries(_RESUME, state, comm.rank).versioned())
+    return saved
+
+
+def _path(folder: Path, rank: int, ranks: int) -> Path:
+    return folder / f"pycoll-{rank}-of-{ranks}.pt"
+
+
+def _files(folder: Path) -> dict[Path, int]:
+    """The ranks' files, each with the number of ranks that saved."""
+    matches = {path: re.fullmatch(r"pycoll-\d+-of-([1-9]\d*)\.pt", path.name) for path in folder.iterdir()}
+    return {path: int(match[1]) for path, match in matches.items() if match}
+
+
+def _read(path: Path, replica: Replica, *, mmap: bool = False) -> Any:
+    try:
+        return torch.load(path, map_location="cpu", weights_only=True, mmap=mmap)
+    except Exception as error:  # A damaged file raises many kinds.
+        cause = "no such file" if isinstance(error, FileNotFoundError) else f"a {type(error).__name__} in reading it"
+        raise InvalidArgument(f"{_RESUME}: rank {replica.comm.rank} wanted the state in {path}, got {cause}") from error

@@ -1,0 +1,145 @@
+"""One rank's model and optimizer under a Trainer, and the model that all ranks have in common."""
+
+from __future__ import annotations
+
+import copy
+import functools
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from accelerate.optimizer import AcceleratedOptimizer
+from torch.distributed import distributed_c10d as c10d
+
+from ..comm import Communicator, init
+from ..errors import InvalidArgument
+from ..optim.broadcast import broadcast_tensors
+from ..optim.data_parallel import DataParallelOptimizer
+from ..optim.local_optimizer import LocalOptimizer
+from ..optim.wrapper import OptimizerWrapper
+from ..torch.group import make_group
+
+
+class Replica:
+    """args: the Trainer's. make: wraps an optimizer, given named parameters and a communicator."""
+
+    optimizer: DataParallelOptimizer | LocalOptimizer  # from wrap() on
+
+    def __init__(self, args: Any, make: Callable[..., OptimizerWrapper]) -> None:
+        self.args, self._make = args, make
+        self._made: OptimizerWrapper | None = None
+        self._model: torch.nn.Module | None = None  # while it is trained
+        self._diverges = False  # this rank's parameters may differ from the others'
+        self._before_end: dict[str, Any] | None = None
+
+    @functools.cached_property
+    def comm(self) -> Communicator:
+        """Of the Trainer's ranks. The first use is collective."""
+        if self.args.world_size > 1:
+            store = dist.PrefixStore("pycoll.trainer", c10d._get_default_store())
+            ranks = dist.get_rank(), dist.get_world_size()
+            return make_group(store, *ranks, float(self.args.ddp_timeout), "trainer").communicator
+        comm = init()
+        if comm.size > 1:
+            raise InvalidArgument(
+                f"distribute: rank {comm.rank} of {comm.size} got a Trainer that takes itself for the only process, "
+                "wanted one that knows the others; without GPUs, pass TrainingArguments(use_cpu=True)"
+            )
+        return comm
+
+    def wrap(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module) -> OptimizerWrapper:
+        """Begins a train() with the Trainer's optimizer, which may be that of the last one. Collective."""
+        while isinstance(optimizer, AcceleratedOptimizer):
+            optimizer = optimizer.optimizer
+        if optimizer is self._made and isinstance(optimizer, LocalOptimizer):
+            optimizer = optimizer.optimizer  # Its global parameters know nothing of a model that was loaded since.
+        comm = self.comm
+        if not isinstance(optimizer, OptimizerWrapper):
+            if self._made is not None:
+                self._made.close()
+            optimizer = self._made = self._make(optimizer, model.named_parameters(), comm)
+        if not isinstance(optimizer, (DataParallelOptimizer, LocalOptimizer)):
+            raise InvalidArgument(
+                f"distribute: rank {comm.rank} got an optimizer of type {type(optimizer).__name__}, wanted a "
+                "DistributedOptimizer, a ShardedOptimizer or a local-step optimizer such as DiLoCo"
+            )
+        self.optimizer, self._model = optimizer, model
+        self._diverges = isinstance(optimizer, LocalOptimizer)
+        if self._diverges:
+            self.args.average_tokens_across_devices = False  # Ranks would wait for each other in every step.
+        self._broadcast_buffers()
+        return optimizer
+
+    def meet(self, progress: Any) -> None:
+        """Before an evaluation or a checkpoint. After the last step it ends the round, so that these are of the final
+        model. Collective. progress: the Trainer's state."""
+        self._broadcast_buffers()
+        if self._diverges and progress.global_step >= progress.max_steps:
+            # A run that resumes with more steps goes on within the round, as one that had them from the start.
+            if self.args.save_strategy != "no" and not self.args.save_only_model:
+                state = self.optimizer.state_dict()
+                state["pycoll"] = copy.deepcopy(state["pycoll"])  # The inner optimizer's part does not change.
+                self._before_end = {"optimizer": state, "parameters": copy.deepcopy(self._parameters())}
+            self._end_round()
+
+    def end_training(self) -> None:
+        """Gives all ranks the same model. Collective."""
+        self._broadcast_buffers()
+        self._end_round()
+        self.leave_training()
+
+    def leave_training(self) -> None:
+        """From now on the model is taken as it is."""
+        self._model, self._diverges, self._before_end = None, False, None
+
+    @contextmanager
+    def common_model(self) -> Iterator[None]:
+        """Inside, the model has the parameters that ranks agreed on last. It neither communicates nor changes the
+        course of training."""
+        if not self._diverges:
+            yield
+            return
+        assert isinstance(self.optimizer, LocalOptimizer)
+        self._diverges = False
+        try:
+            with self.optimizer.global_parameters():
+                yield
+        finally:
+            self._diverges = True
+
+    def state_dict(self) -> dict[str, Any]:
+        """The optimizer's state on this rank, and the trained parameters if they are its own. Not copies."""
+        if self._before_end is not None:
+            return self._before_end
+        parameters = self._parameters() if isinstance(self.optimizer, LocalOptimizer) else {}
+        return {"optimizer": self.optimizer.state_dict(), "parameters": parameters}
+
+    def load_parameters(self, saved: dict[str, torch.Tensor]) -> None:
+        """Overwrites the trained parameters. Raises InvalidArgument if they are others."""
+        own = self._parameters()
+        for name in sorted(own.keys() | saved.keys()):
+            wanted, got = (list(each[name].shape) if name in each else "none" for each in (own, saved))
+            if wanted != got:
+                raise InvalidArgument(
+                    f"resume_from_checkpoint: rank {self.comm.rank} wanted {wanted} for the trained parameter "
+                    f"'{name}', got {got}"
+                )
+        for name, parameter in own.items():
+            parameter.copy_(saved[name])
+
+    def _parameters(self) -> dict[str, torch.Tensor]:
+        assert self._model is not None
+        return {name: p.detach() for name, p in self._model.named_parameters() if p.requires_grad}
+
+    def _end_round(self) -> None:
+        if self._diverges:
+            self.optimizer.synchronize()
+            self._diverges = False
+
+    def _broadcast_buffers(self) -> None:
+        """Running statistics are rank 0's, as under DistributedDataParallel. Caches, which are not saved, stay."""
+        if self._model is not None and self.comm.size > 1:
+            saved = self._model.state_dict(keep_vars=True)
+            broadcast_tensors(self.comm, (buffer for name, buffer in self._model.named_buffers() if name in saved), 0)

@@ -1,0 +1,214 @@
+// Many ranks over TCP: connections only where they are needed, fewer descriptors than connections, news from neighbour
+// to neighbour, and agreement by gossip.
+#include <sys/resource.h>
+
+#include <deque>
+#include <filesystem>
+#include <random>
+
+#include "check.h"
+#include "membership/gossip.h"
+#include "membership/membership.h"
+#include "membership/neighbours.h"
+#include "tcp_job.h"
+
+using namespace pycoll;
+using tcp_job::Job, tcp_job::eventually;
+
+namespace {
+
+constexpr int kRanks = 20;
+constexpr int kFar = 7;  // no neighbour of rank 0
+
+size_t descriptors() {
+  const std::filesystem::directory_iterator all("/proc/self/fd");
+  return size_t(std::distance(begin(all), end(all)));
+}
+
+struct DescriptorLimit {
+  explicit DescriptorLimit(size_t most) {
+    getrlimit(RLIMIT_NOFILE, &before);
+    const rlimit limit{std::min<rlim_t>(most, before.rlim_max), before.rlim_max};
+    setrlimit(RLIMIT_NOFILE, &limit);
+  }
+  ~DescriptorLimit() { setrlimit(RLIMIT_NOFILE, &before); }
+  rlimit before{};
+};
+
+void pass(Transport& self, int to, int from, int turn, size_t count = 1) {
+  const std::vector<int> out(count, 1000 * turn + self.rank());
+  std::vector<int> in(count);
+  const auto sent = self.post_send(to, std::as_bytes(std::span(out)), Traffic::p2p);
+  self.wait(self.post_recv(from, std::as_writable_bytes(std::span(in)), Traffic::p2p), Deadline::after(60));
+  self.wait(sent, Deadline::after(60));
+  PYCOLL_CHECK_AS(Error, in == std::vector<int>(count, 1000 * turn + from), "the message of rank ", from, " is wrong");
+}
+
+// The rank whose end the wait for `peer` reports.
+int lost_while_waiting(Transport& self, int peer) {
+  try {
+    self.wait_until([] { return false; }, peer, Deadline::after(60));
+  } catch (const PeerFailed& error) {
+    return error.rank;
+  }
+  return -1;
+}
+
+}  // namespace
+
+TEST("ranks meet their neighbours at the start, and others when they have something for them") {
+  const DescriptorLimit limit(1024);
+  Job job(kRanks);
+  const auto all = job.transports();
+  const auto met_by_first = [&] {
+    std::vector<int> met;
+    for (int rank = 1; rank < kRanks; ++rank)
+      if (job.links[0]->has_met(rank)) met.push_back(rank);
+    return met;
+  };
+  CHECK(met_by_first() == std::vector<int>({1, 2, 4, 8, 12, 16, 18, 19}));
+  threads::run(2, [&](int i) { pass(*all[i ? kFar : 0], i ? 0 : kFar, i ? 0 : kFar, 0); });
+  CHECK(met_by_first() == std::vector<int>({1, 2, 4, kFar, 8, 12, 16, 18, 19}));
+}
+
+TEST("a rank that cannot be called is asked by way of neighbours to call") {
+  const tcp::Socket nobody = tcp::Socket::listen("127.0.0.1");
+  Job job(kRanks, 60, [&](tcp::Place& place, int rank) {
+    if (rank == kFar) place.port = nobody.own_address().port();
+  });
+  const auto all = job.transports();
+  const int sent = 5;
+  int got = 0;
+  const auto ticket = all[0]->post_send(kFar, std::as_bytes(std::span(&sent, 1)), Traffic::p2p);
+  all[0]->wait(ticket, Deadline::after(60));
+  all[kFar]->wait(all[kFar]->post_recv(0, std::as_writable_bytes(std::span(&got, 1)), Traffic::p2p),
+                  Deadline::after(60));
+  CHECK(got == sent);
+}
+
+TEST("all pairs talk, again and again, with fewer descriptors than they have connections") {
+  Job job(kRanks);
+  const auto all = job.transports();
+  // Those of neighbours stay: two for data, each with two ends. Other pairs would take six each, 660 in all.
+  const size_t most = descriptors() + 2 * 2 * kRanks * 8 / 2 + 300;
+  const DescriptorLimit limit(most);
+  threads::run(kRanks, [&](int rank) {
+    for (int turn = 0; turn < 3; ++turn)
+      for (int hop = 1; hop < kRanks; ++hop)
+        pass(*all[size_t(rank)], (rank + hop) % kRanks, (rank + kRanks - hop) % kRanks, turn, hop % 3 ? 1 : 50'000);
+  });
+  for (const auto& link : job.links) CHECK(link->is_calm() && !link->starved());
+}
+
+TEST("the end of a rank that was never met is found out, and all hear of it") {
+  Job job(kRanks);
+  auto all = job.transports();
+  all[kFar].reset(), job.links[kFar].reset();
+  CHECK(lost_while_waiting(*all[0], kFar) == kFar);
+  for (const auto& each : all)
+    if (each) CHECK(eventually([&] { return each->peers().failed(); }) && each->peers().failure()->rank == kFar);
+  CHECK(!job.links[0]->has_met(kFar + 2));
+}
+
+TEST("a wait for any rank takes one that was gone before they met for finished") {
+  Job job(kRanks);
+  auto all = job.transports();
+  all[kFar]->peers().leave();
+  all[kFar].reset(), job.links[kFar].reset();
+  all[0]->wait_until([&] { return all[0]->peers().has_left(kFar); }, kAnySource, Deadline::after(60));
+  CHECK(!all[0]->peers().failed());
+}
+
+TEST("survivors agree and gather without meeting all, also where a long run of ranks is lost") {
+  const DescriptorLimit limit(8192);
+  constexpr int kMany = 36;
+  for (const int run : {1, 17}) {
+    Job job(kMany);
+    auto all = job.transports();
+    std::vector<int> left;
+    for (int rank = 0; rank < kMany; ++rank)
+      if (rank < run)
+        all[size_t(rank)].reset(), job.links[size_t(rank)].reset();
+      else
+        left.push_back(rank);
+    std::vector<std::unique_ptr<elastic::Membership>> memberships;
+    for (const int rank : left) memberships.push_back(std::make_unique<elastic::Membership>(all[size_t(rank)]));
+    threads::run(int(left.size()), [&](int place) {
+      elastic::Membership& own = *memberships[size_t(place)];
+      own.agree(Deadline::after(60), 60);
+      PYCOLL_CHECK_AS(Error, own.members() == left, "it goes on with ", own.members().size(), " ranks");
+      const auto gathered = own.allgather(std::string(size_t(place), 'x'), Deadline::after(60));
+      for (size_t i = 0; i < left.size(); ++i) PYCOLL_CHECK_AS(Error, gathered[i].size() == i, "part ", i, " is wrong");
+    });
+    if (run == 1) CHECK(!job.links[20]->has_met(30));
+  }
+}
+
+// Packets arrive in any order but that of their pair, and ranks die at any moment, with some of theirs still under way.
+TEST("by gossip all survivors come to one decision, whoever dies meanwhile") {
+  using namespace elastic;
+  for (unsigned seed = 0; seed < (check::flag("PYCOLL_TEST_QUICK") ? 10 : 60); ++seed) {
+    std::mt19937 random(seed);
+    const int size = 17 + int(random() % 30);
+    std::vector<Consensus> consensus;
+    std::vector<Gossip> gossip;
+    for (int rank = 0; rank < size; ++rank) {
+      consensus.emplace_back(rank, Weights(size_t(size), 1)).begin();
+      gossip.emplace_back(rank, size);
+    }
+    std::vector<std::map<int, std::deque<std::string>>> coming{size_t(size)};
+    Ranks dead;
+    const auto is_over = [&] {
+      for (int rank = 0; rank < size; ++rank)
+        if (!dead.contains(rank) && !consensus[size_t(rank)].members()) return false;
+      return true;
+    };
+    for (int step = 0; !is_over(); ++step) {
+      CHECK(step < 200'000, "seed ", seed, ": no decision");
+      if (dead.size() < seed % 6 && random() % 300 == 0)
+        dead.insert(int(random() % (random() % 2 ? 3 : unsigned(size))));
+      const int rank = int(random() % unsigned(size));
+      if (dead.contains(rank)) continue;
+      Consensus& own = consensus[size_t(rank)];
+      for (auto& [from, packets] : coming[size_t(rank)])
+        for (; !packets.empty() && random() % 4; packets.pop_front())
+          gossip[size_t(rank)].hear(from, packets.front(), own);
+      const Neighbours neighbours(rank, size, own.losses());
+      for (const Ranks& some : {neighbours.above, neighbours.below})
+        for (const int other : some)
+          if (dead.contains(other) && random() % 2) own.find({other}, {0, RankBits(size)});
+      gossip[size_t(rank)].collect(own);
+      for (const int to : neighbours.above)
+        if (gossip[size_t(rank)].has_news_for(to))
+          coming[size_t(to)][rank].push_back(gossip[size_t(rank)].packet_for(to));
+    }
+    std::set<Ranks> decisions;
+    for (int rank = 0; rank < size; ++rank) {
+      if (dead.contains(rank)) continue;
+      decisions.insert(*consensus[size_t(rank)].members());
+      CHECK(consensus[size_t(rank)].members()->contains(rank), "seed ", seed, ": rank ", rank, " is left out");
+    }
+    CHECK(decisions.size() == 1, "seed ", seed);
+  }
+}
+
+TEST("a packet that is cut short or goes on is refused") {
+  using namespace elastic;
+  Consensus first(0, Weights(70, 1)), second(1, Weights(70, 1));
+  Gossip sender(0, 70);
+  first.begin(), sender.collect(first);
+  const std::string packet = sender.packet_for(1);
+  for (size_t bytes = 0; bytes <= packet.size() + 1; ++bytes) {
+    bool refused = false;
+    try {
+      Gossip(1, 70).hear(0, (packet + "x").substr(0, bytes), second);
+    } catch (const TransportError&) {
+      refused = true;
+    }
+    CHECK(refused == (bytes != packet.size()), bytes, " bytes");
+  }
+}
+
+int main(int argc, char** argv) {
+  return check::run(argc, argv);
+}
