@@ -58,7 +58,7 @@ def die_at(point: int, owner: type, name: str, end: Callable[[], None] = die) ->
 
 def finish(program: Program, members: list[int]) -> None:
     """Trains until these are the members, after some change; and then a little more."""
-    program.train_until(lambda: program.comm.generation > 0 and program.comm.members == members, 3)
+    program.train_until(lambda: program.comm.generation > 0 and program.members == members, 3)
     print(program.state())
 
 
@@ -138,14 +138,15 @@ def test_samples_and_snapshots_in_a_handover(tmp_path: Path, victim: int, point:
         optimizer = pycoll.DistributedOptimizer(torch.optim.SGD(model, 1.0), comm=going, on_failure="continue")
         batches = pycoll.data.Batches(60, 6, going)
         snapshot = pycoll.Snapshot(model, directory=tmp_path, comm=going)
-        grow = pycoll.Handover(model, optimizer, batches, going, followers=[snapshot]).grow
+        handover = pycoll.Handover(model, optimizer, batches, going, followers=[snapshot])
         if me == victim:
             die_at(point, pycoll.Handover, "_take_in")
-        step = grow(0)
-        while going.generation < 2 or batches.state_dict()["done"]:
+        step = handover.grow(0)
+        # A death in the last barriers of grow() shrinks the communicator; the snapshot follows in the next grow().
+        while going.generation < 2 or victim in handover._members or batches.state_dict()["done"]:
             for mine in batches:
                 count_samples(model[0], optimizer, mine)
-                step = grow(step + 1)
+                step = handover.grow(step + 1)
         assert (model[0] == -batches.epoch).all(), (batches.epoch, model[0])
         snapshot.save(step)
         snapshot.wait()

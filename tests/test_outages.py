@@ -2,6 +2,8 @@
 
 import contextlib
 import hashlib
+import os
+import signal
 import socket
 import time
 
@@ -93,6 +95,31 @@ def test_resets_in_mid_transfer_change_no_bit(places, device, network):
                 time.sleep(0.03)
             flags.set(TEST)
             assert len(set(said := said_by(ranks))) == 1, said
+
+
+def test_a_rank_that_pauses_while_calls_to_it_are_reset_is_not_taken_for_dead():
+    flags = Flags()
+
+    def body(rank):
+        with pycoll.init(DEADLINE, "tcp") as comm:
+            comm.barrier()
+            flags.set(rank)
+            flags.wait(TEST)
+            print(comm.allreduce(np.array([rank + 1]))[0])
+
+    with Hosts(2) as hosts:
+        if not can_reset(hosts):
+            pytest.skip("this kernel does not let ss reset connections")
+        with Forks(hosts, range(2), body) as ranks:
+            flags.wait(0, 1)
+            time.sleep(0.1)  # Heartbeats have come by then, so that their absence could count.
+            os.kill(ranks.pids[1], signal.SIGSTOP)
+            for _ in range(3):  # The connections, and then the calls that wait for the rank.
+                until(lambda: hosts.reset(1))
+            time.sleep(1)
+            os.kill(ranks.pids[1], signal.SIGCONT)
+            flags.set(TEST)
+            assert said_by(ranks) == ["3", "3"]
 
 
 def test_a_host_that_stays_away_is_named_at_the_timeout():

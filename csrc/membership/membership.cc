@@ -20,10 +20,6 @@ constexpr double kLookPerMember = 500e-6, kPausePerMember = 4e-6;
 // Seconds after which a rank looks for itself at those whom others do not hear. Mostly the decision comes sooner.
 constexpr double kHearsay = 1;
 
-bool are_many(const std::vector<int>& members) {
-  return members.size() > size_t(pattern::kFewRanks);
-}
-
 double seconds_between_looks(const std::vector<int>& members) {
   return std::max(kLook, kLookPerMember * double(members.size()));
 }
@@ -225,7 +221,7 @@ void Membership::agree(Deadline deadline, double healing, bool optional) {
   for (const int member : members_) weights.push_back(peers.member(member).weight);
   Agreement agreement{generation_, members_, {place_of(transport_->rank(), members_), std::move(weights)}};
   Consensus& consensus = agreement.consensus;
-  if (are_many(members_)) {
+  if (pattern::are_many(int(members_.size()))) {
     agreement.gossip.emplace(consensus.rank(), int(members_.size()));
   } else {
     for (const int place : others()) {
@@ -258,7 +254,7 @@ std::vector<std::string> Membership::allgather(const std::string& mine, Deadline
   const Deadline last = Deadline::after(deadline.left() + kLast);  // The agreement may have waited until the deadline.
   std::vector<std::string> all(members_.size());
   all[size_t(self)] = mine;
-  if (!are_many(members_)) {
+  if (!pattern::are_many(size)) {
     for (auto& [place, bytes] : exchange(others(), mine, others(), last)) all[size_t(place)] = std::move(bytes);
     return all;
   }

@@ -136,7 +136,8 @@ void RemotePeers::leave() {
   answer(note);
   for (int peer = 0; peer < size(); ++peer) {
     note.inbox = address(peer).inbox;
-    if (peer != rank() && (link_.hears_at_once() ? is_in_touch(peer) : awaits_leave(peer)))
+    if (peer == rank()) continue;
+    if (link_.hears_at_once() ? is_in_touch(peer) || is_witness_of(rank(), peer) : awaits_leave(peer))
       link_.tell(address(peer).rank, note);
   }
 }
@@ -167,10 +168,14 @@ void RemotePeers::hear(const Note& note) {
   word.started = note.started;
 }
 
+// A question about another member is one to its witness.
 void RemotePeers::answer(Note& note) const {
-  note.left = left();
-  note.started = started(rank()).value_or(0);
-  status(rank()).copy(note.status, sizeof note.status - 1);
+  const int about = wide_ && note.member >= 0 && note.member < size() ? note.member : rank();
+  note.left = has_left(about);
+  if (about == rank()) {
+    note.started = started(rank()).value_or(0);
+    status(rank()).copy(note.status, sizeof note.status - 1);
+  }
   if (const auto known = failure()) note.failure.write(*known);
 }
 
@@ -182,22 +187,32 @@ void RemotePeers::check(const std::vector<int>& awaited, const std::function<boo
   if (all_here) return;
   if (link_.hears_at_once() && in_collective() && !link_.is_calm()) look_at_others(!awaited.empty(), ready);
   if (any) {
-    for (int i = 0; i < std::min(size(), kLooks); ++i) {
-      const int peer = next_ = (next_ + 1) % size();
-      if (wide_) excuse_unmet(peer);
-      look_at(peer, ready);
-    }
+    for (int i = 0; i < std::min(size(), kLooks); ++i) look_at(next_ = (next_ + 1) % size(), ready, false);
   } else {
     for (const int peer : awaited) look_at(peer, ready);
   }
   if (const int peer = departed(awaited); peer >= 0 && !ready()) fail(end_of(peer, kLeft));
 }
 
-// A rank that was gone before this one ever reached it could not say that it left, and has most likely just finished.
-void RemotePeers::excuse_unmet(int rank) {
-  if (link_.first_gone({address(rank).rank}) < 0 || is_in_touch(rank)) return;
+// Whether a rank that is gone may have finished. If this one never reached it, it could not say so. It has told its
+// witnesses, so one of them is asked; and if they have finished too, it counts as finished.
+bool RemotePeers::may_have_finished(int rank) {
+  if (is_in_touch(rank) || started(rank) || is_witness_of(rank, this->rank())) return false;
+  const pattern::Dissemination graph{rank, size()};
+  for (const int witness : {graph.above(0), graph.below(0)}) {
+    if (has_left(witness) || has_died(witness)) continue;
+    Note question = question_to(witness);
+    question.member = rank;
+    link_.tell(address(witness).rank, question);
+    return true;
+  }
   const std::lock_guard lock(mutex_);
-  words_[size_t(rank)].left = true;
+  return words_[size_t(rank)].left = true;
+}
+
+bool RemotePeers::is_witness_of(int rank, int other) const {
+  const pattern::Dissemination graph{rank, size()};
+  return other == graph.above(0) || other == graph.below(0);
 }
 
 // The node knows of a rank's end before the messages have come that it sent by this transport.
@@ -275,8 +290,8 @@ Note RemotePeers::question_to(int rank) const {
   return question;
 }
 
-// The rank is on another node, or of no interest.
-void RemotePeers::look_at(int rank, const std::function<bool()>& ready) {
+// The rank is on another node, or of no interest. needed: the wait cannot end without it.
+void RemotePeers::look_at(int rank, const std::function<bool()>& ready, bool needed) {
   if (on_this_node(rank) || rank == this->rank()) return;
   const Link::Life life = link_.look_at(address(rank).rank, question_to(rank));
   if (life == Life::silent) {
@@ -284,7 +299,7 @@ void RemotePeers::look_at(int rank, const std::function<bool()>& ready) {
     if (const double seconds = link_.silence(address(rank).rank); is_past_patience(seconds) && !ready())
       lose(rank, seconds);
   } else if (life == Life::gone && !(link_.hears_at_once() && (has_left(rank) || is_coming(rank))) && !ready()) {
-    lose(rank);
+    if (needed || !may_have_finished(rank)) lose(rank);
   }
 }
 

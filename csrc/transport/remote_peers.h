@@ -85,12 +85,14 @@ class RemotePeers final : public Peers {
   bool is_in_touch(int rank) const { return !wide_ || link_.has_met(address(rank).rank); }
   std::vector<int> node_ranks(const std::vector<int>& ranks) const;
   void check_node(const std::vector<int>& awaited, const std::function<bool()>& ready);
-  void excuse_unmet(int rank);
+  bool may_have_finished(int rank);
+  // Whether `rank` tells `other` in any case that it leaves.
+  bool is_witness_of(int rank, int other) const;
   bool is_coming(int rank);
   bool awaits_leave(int rank);
   bool is_past_patience(double silence);
   bool has_quorum();
-  void look_at(int rank, const std::function<bool()>& ready);
+  void look_at(int rank, const std::function<bool()>& ready, bool needed = true);
   void look_at_others(bool names_peers, const std::function<bool()>& ready);
   bool has_left(int rank) const override;
   int departed(const std::vector<int>& awaited);

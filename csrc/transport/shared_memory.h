@@ -40,8 +40,8 @@ class SharedMemory {
 
   // Returns when every rank has called it; memory written before is visible after.
   virtual void barrier(Deadline deadline) = 0;
-  // The first barrier of an operation. True if all ranks show the same signature. Then, where has_common(), the rank
-  // that came last has called `complete`, if there is one, before any went on.
+  // The first barrier of an operation, only where has_common(). True if all ranks show the same signature. Then the
+  // rank that came last has called `complete`, if there is one, before any went on.
   virtual bool first_barrier(Deadline deadline, const std::function<void()>& complete) {
     return (void)complete, barrier(deadline), true;
   }

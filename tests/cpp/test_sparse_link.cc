@@ -110,7 +110,14 @@ TEST("the end of a rank that was never met is found out, and all hear of it") {
   CHECK(!job.links[0]->has_met(kFar + 2));
 }
 
-TEST("a wait for any rank takes one that was gone before they met for finished") {
+TEST("a wait for any rank ends at the death of one that it has never reached") {
+  Job job(kRanks);
+  auto all = job.transports();
+  all[kFar].reset(), job.links[kFar].reset();
+  CHECK(lost_while_waiting(*all[0], kAnySource) == kFar);
+}
+
+TEST("a wait for any rank goes on after one has finished that it has never reached") {
   Job job(kRanks);
   auto all = job.transports();
   all[kFar]->peers().leave();

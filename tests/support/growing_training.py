@@ -62,9 +62,14 @@ class Program:
         self.handover = pycoll.Handover(self.model, self.optimizer, self.batches, self.comm, schedule=self.schedule)
         self.step = 0
 
+    @property
+    def members(self) -> list[int]:
+        """As all ranks have them at this step. The communicator may have learnt of a loss on some ranks only."""
+        return self.handover._members
+
     def train(self, size: int, more: int = 10, lost: int = -1) -> None:
         """Until there are so many ranks, without the lost one, and `more` steps after that."""
-        self.train_until(lambda: self.comm.size == size and lost not in self.comm.members, more)
+        self.train_until(lambda: len(self.members) == size and lost not in self.members, more)
 
     def train_until(self, reached: Callable[[], bool], more: int) -> None:
         self.step, last = self.handover.grow(self.step), 1 << 30

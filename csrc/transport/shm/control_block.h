@@ -11,6 +11,7 @@
 #include "core/background.h"
 #include "core/deadline.h"
 #include "core/interrupt.h"
+#include "pattern/many_ranks.h"
 #include "transport/peers.h"
 #include "transport/process.h"
 #include "transport/shm/process_table.h"
@@ -23,7 +24,7 @@ namespace shm {
 inline constexpr size_t kLine = 64;
 // Up to so many ranks of a node each deals with every other one, which is quickest. More are "many": they share out
 // that work, so that the node's memory, descriptors and time grow only as its ranks do.
-inline constexpr int kFewRanks = 16;
+using pattern::kFewRanks;
 
 // A futex that its owner sleeps on.
 struct alignas(kLine) Sleeper {

@@ -114,12 +114,8 @@ void ShmTransport::barrier(Deadline deadline) {
 }
 
 bool ShmTransport::first_barrier(Deadline deadline, const std::function<void()>& complete) {
-  const Arrivals arrivals = this->arrivals();
   pass_barrier(deadline, complete);
-  if (many_) return tree_.summary().agreed;
-  bool agreed = true;
-  for (int peer = 0; peer < size(); ++peer) agreed &= arrivals[peer].signature == arrivals[rank()].signature;
-  return agreed;
+  return tree_.summary().agreed;
 }
 
 [[gnu::noinline]] void ShmTransport::barrier_of_many(Arrivals arrivals, Deadline deadline,

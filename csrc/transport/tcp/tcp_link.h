@@ -114,7 +114,9 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
     double since;          // or since the rank was last heard, if that was later
     double probed = 0;     // when it was last asked for a sign of life
     bool refused = false;  // Nobody listens at its port.
-    bool dropped = false;  // Whoever listens there does not know this link.
+    // When the first and the last of an unbroken run of calls were dropped, as by a listener that does not know this
+    // link; 0 if the latest call was not.
+    double first_drop = 0, last_drop = 0;
   };
   struct Other {
     tcp::NoteStream notes;  // none until contact()

@@ -127,7 +127,8 @@ void TcpLink::note_failure(int rank, const tcp::Dial& dial) {
   }
   if (!broken || !(routes.is_trusted() || (other.refusing && (other.here || routes.round() == 1)))) return;
   broken->refused |= dial.why() == Why::refused;
-  broken->dropped |= dial.why() == Why::dropped || dial.why() == Why::stranger;
+  broken->last_drop = dial.why() == Why::dropped || dial.why() == Why::stranger ? Deadline::now() : 0;
+  if (broken->first_drop == 0 || broken->last_drop == 0) broken->first_drop = broken->last_drop;
   next_judgement_ = 0;
 }
 
@@ -145,7 +146,9 @@ void TcpLink::judge_break(int rank, double now) {
     return lose(rank, proven);
   const double waited = now - broken.since - kFewTrips * connections_.round_trip(rank);
   const double after_refusal = closed || other.sends_datagrams ? kAfterRefusal : kWithoutDatagrams;
-  if ((broken.refused || broken.dropped) && waited > after_refusal) return lose(rank, proven);
+  if ((broken.refused || (closed && broken.last_drop > 0)) && waited > after_refusal) return lose(rank, proven);
+  // Whatever has reset the socket may reset some calls too, while the rank pauses. Only a stranger drops them all.
+  if (broken.last_drop - broken.first_drop > kWithoutDatagrams) return lose(rank, proven);
   if (closed && waited > (routes.is_trusted() ? kAfterClose : kAfterRefusal)) return lose(rank, false);
   if (now - broken.probed < kProbe || waited > kWithoutDatagrams) return;
   broken.probed = now;
