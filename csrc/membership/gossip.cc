@@ -70,14 +70,19 @@ std::string Gossip::packet_for(int neighbour) {
 // Entries come in the order of their places, and so each sender's messages are heard in the order in which it spoke.
 void Gossip::hear(int neighbour, const std::string& packet, Consensus& consensus) {
   Reader reader(packet, size_);
-  if (const RankBits fresh = reader.bits().without(came_); !fresh.empty()) {
+  // Once it has decided, a rank passes on only its decision and further losses. It does that at once and to all
+  // neighbours, so the stragglers among the messages of a thousand ranks would multiply until the sockets are full.
+  const bool decided = consensus.members().has_value();
+  if (const RankBits fresh = reader.bits().without(came_); !fresh.empty() && !decided) {
     came_ |= fresh;
     ++clock_;
   }
   consensus.hear(neighbour, decode(reader.text(), size_));
   for (uint32_t left = reader.number(); left > 0; --left) {
     const Key key{reader.number(), reader.bits(), reader.text()};
-    const RankBits fresh = add(key, reader.bits());
+    const RankBits senders = reader.bits();
+    if (decided) continue;
+    const RankBits fresh = add(key, senders);
     const auto& [place, to, bytes] = key;
     if (fresh.empty() || (place == kLastWord ? consensus.members().has_value() : !to.contains(rank_))) continue;
     const Message message = decode(bytes, size_);

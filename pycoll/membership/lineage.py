@@ -78,11 +78,12 @@ class Lineage:
             comm._hand_over()
         before, settings = survivors.generation, dataclasses.replace(comm._settings, timeout=comm.timeout)
         rank_of = {member: rank for rank, member in enumerate(comm.members)}
+        guard, own = settings.key.guard, comm.members[comm.rank]
         try:
             if self.exclusion:
                 raise PartitionLost(self.exclusion)
-            if settings.key.guard and (why := settings.key.guard.exclusion()):
-                raise PartitionLost(f"shrink: rank {comm.members[comm.rank]} is no member any more: {why}")
+            if guard and (why := guard.exclusion()):
+                raise PartitionLost(why)
             while True:
                 survivors.agree(deadline)
                 if survivors.has_strays:  # They may be in the middle of an operation on arrays here.
@@ -95,9 +96,11 @@ class Lineage:
                     log.info("%s", error)
         except BaseException as error:
             survivors.leave()
-            guard = settings.key.guard
-            if isinstance(error, PartitionLost) and guard and not guard.exclusion() and (why := guard.objection()):
-                raise PartitionLost(f"{error}; it gets no new connection, because {why}") from None
+            if isinstance(error, PartitionLost) and guard:
+                if why := guard.exclusion():  # The others may have cut this rank off before it heard the verdict.
+                    raise PartitionLost(f"shrink: rank {own} is no member any more: {why}") from None
+                if why := guard.objection():
+                    raise PartitionLost(f"{error}; it gets no new connection, because {why}") from None
             raise
         give_up_spares()  # Other threads may have ended confirmations meanwhile.
         launcher.note_loss()

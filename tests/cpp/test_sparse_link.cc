@@ -199,6 +199,26 @@ TEST("by gossip all survivors come to one decision, whoever dies meanwhile") {
   }
 }
 
+TEST("a rank that has decided passes no late messages on") {
+  using namespace elastic;
+  constexpr int kSize = 20;
+  Consensus decided(0, Weights(kSize, 1)), late(1, Weights(kSize, 1));
+  Gossip own(0, kSize), other(1, kSize);
+  decided.hear(2, {Message::Kind::decided, {}, {}, {0, 1, 2}, {}});
+  own.collect(decided);
+  own.packet_for(4);
+  late.hear(0, {Message::Kind::ask, {1, 0}, {}, {}, {}});
+  other.collect(late);
+  own.hear(1, other.packet_for(0), decided);
+  own.collect(decided);
+  CHECK(!own.has_news_for(4));
+  late.find({9}, {0, RankBits(kSize)});
+  other.collect(late);
+  own.hear(1, other.packet_for(0), decided);
+  own.collect(decided);
+  CHECK(own.has_news_for(4));
+}
+
 TEST("a packet that is cut short or goes on is refused") {
   using namespace elastic;
   Consensus first(0, Weights(70, 1)), second(1, Weights(70, 1));
