@@ -42,6 +42,7 @@ from outages_rank import RANKS, START_LIMIT, VICTIM, Board
 from targets import Targets
 
 import pycoll
+from pycoll.comm.lifetime import close_all
 
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT / "tools" / "hosts"))
@@ -224,6 +225,7 @@ def be_rank(case: Case, library: str, folder: Path, rank: int) -> None:
     if case.one_host:
         os.environ.update(PYCOLL_TRANSPORT="tcp", GLOO_SOCKET_IFNAME="lo")
     outages_rank.run(library, folder, case.forks and rank == VICTIM)
+    close_all(None)  # As a program does at its exit, which a fork skips: resets may have lost its last bytes.
 
 
 def disturb(job: Job, case: Case, board: Board) -> None:
