@@ -84,7 +84,7 @@ mpich-test: $(MPICH_TEST_NEEDS) ## the tests that start ranks by MPI or send ove
 # Which transport is chosen is not asked there. SECURE=1 runs this, and `make faults`, with encryption.
 ENCRYPTED = $(if $(SECURE),PYCOLL_SECURE=1 PYCOLL_SECRET=of-the-tests-alone)
 tcp-test: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test ## collectives, codecs, optimizers, torch's backend and systems, with TCP between all ranks
-	$(ENCRYPTED) PYCOLL_TEST_OVER=tcp $(call PYTEST,.venv) $(PYTEST_ARGS) -k "test_collectives or test_compressed or test_optim or \
+	$(ENCRYPTED) PYCOLL_TEST_OVER=tcp $(call PYTEST,.venv) $(PYTEST_ARGS) -k "test_collectives.py or test_compressed or test_optim or \
 	  test_torch_backend or test_torch_group or test_torch_training or test_sharded or test_local or test_federated or \
 	  test_gossip or test_parameter_server or test_server or test_pool or test_mapreduce or test_failures"
 

@@ -81,7 +81,9 @@ def test_rank_that_never_comes_is_a_timeout() -> None:
 
     for outcome in run_forked(3, body):
         assert outcome.code == 0 and "allreduce f32[10] sum" in outcome.output, outcome.output
-        assert "waiting for rank 2; rank 2 has called nothing yet" in outcome.output, outcome.output
+        # A secure start exchanges certificates by a collective.
+        last = "last called allgather" if os.environ.get("PYCOLL_SECURE") else "has called nothing yet"
+        assert f"waiting for rank 2; rank 2 {last}" in outcome.output, outcome.output
 
 
 def test_a_death_is_noticed_on_a_core_that_others_want() -> None:

@@ -70,8 +70,8 @@ std::string Gossip::packet_for(int neighbour) {
 // Entries come in the order of their places, and so each sender's messages are heard in the order in which it spoke.
 void Gossip::hear(int neighbour, const std::string& packet, Consensus& consensus) {
   Reader reader(packet, size_);
-  // Once it has decided, a rank passes on only its decision and further losses. It does that at once and to all
-  // neighbours, so the stragglers among the messages of a thousand ranks would multiply until the sockets are full.
+  // A rank that has decided forwards at once and to all neighbours. If it also forwarded the late messages of a
+  // thousand ranks, they would multiply until the sockets are full, so it keeps only its decision and further losses.
   const bool decided = consensus.members().has_value();
   if (const RankBits fresh = reader.bits().without(came_); !fresh.empty() && !decided) {
     came_ |= fresh;
