@@ -194,10 +194,12 @@ void RemotePeers::check(const std::vector<int>& awaited, const std::function<boo
   if (const int peer = departed(awaited); peer >= 0 && !ready()) fail(end_of(peer, kLeft));
 }
 
-// Whether a rank that is gone may have finished. If this one never reached it, it could not say so. It has told its
-// witnesses, so one of them is asked; and if they have finished too, it counts as finished.
-bool RemotePeers::may_have_finished(int rank) {
-  if (is_in_touch(rank) || started(rank) || is_witness_of(rank, this->rank())) return false;
+// A rank that this one never reached could not say that it had finished, but has told its witnesses. So one of them is
+// asked; if they have finished too, it counts as finished. False if its end is a death: it was reached, or one
+// answered.
+bool RemotePeers::ask_witness_or_excuse(int rank) {
+  const bool has_answer = started(rank).has_value();  // Each answer, also a witness's, sets it.
+  if (is_in_touch(rank) || has_answer || is_witness_of(rank, this->rank())) return false;
   const pattern::Dissemination graph{rank, size()};
   for (const int witness : {graph.above(0), graph.below(0)}) {
     if (has_left(witness) || has_died(witness)) continue;
@@ -299,7 +301,7 @@ void RemotePeers::look_at(int rank, const std::function<bool()>& ready, bool nee
     if (const double seconds = link_.silence(address(rank).rank); is_past_patience(seconds) && !ready())
       lose(rank, seconds);
   } else if (life == Life::gone && !(link_.hears_at_once() && (has_left(rank) || is_coming(rank))) && !ready()) {
-    if (needed || !may_have_finished(rank)) lose(rank);
+    if (needed || !ask_witness_or_excuse(rank)) lose(rank);
   }
 }
 

@@ -85,7 +85,7 @@ class RemotePeers final : public Peers {
   bool is_in_touch(int rank) const { return !wide_ || link_.has_met(address(rank).rank); }
   std::vector<int> node_ranks(const std::vector<int>& ranks) const;
   void check_node(const std::vector<int>& awaited, const std::function<bool()>& ready);
-  bool may_have_finished(int rank);
+  bool ask_witness_or_excuse(int rank);
   // Whether `rank` tells `other` in any case that it leaves.
   bool is_witness_of(int rank, int other) const;
   bool is_coming(int rank);

@@ -10,8 +10,8 @@ namespace pycoll::tcp {
 
 class Spin {
  public:
-  // crowded: ranks share cores, and a rank that waits must sleep.
-  explicit Spin(bool crowded) : crowded_(crowded) {}
+  // crowded: ranks share cores, and a rank that waits must sleep. sharers: how many, if they are many.
+  explicit Spin(bool crowded, int sharers = 0) : crowded_(crowded), slice_(std::max(kSlice, sharers * kTurn)) {}
 
   // A wait begins.
   void begin() {
@@ -39,6 +39,7 @@ class Spin {
   static constexpr double kLong = 250e-6, kShort = 30e-6;  // seconds of looks: with yields between them, and without
   static constexpr double kYield = 3e-6;                   // seconds between two yields
   static constexpr double kSlice = 1e-3;                   // seconds: who keeps the core so long is not waiting
+  static constexpr double kTurn = 250e-6;                  // seconds that each of many waiting ranks may keep it
   static constexpr double kShun = 30;                      // times what a yield has lost, until the next one
 
   bool may_yield() const { return last_ >= shunned_until_; }
@@ -48,13 +49,14 @@ class Spin {
   double yield(double before) {
     sched_yield();
     const double now = Deadline::now();
-    if (now - before > kSlice) shunned_until_ = now + kShun * std::min(now - before, 10 * kSlice);
+    if (now - before > slice_) shunned_until_ = now + kShun * std::min(now - before, 10 * kSlice);
     next_yield_ = now + kYield;
     yielded_ = true;
     return now;
   }
 
   const bool crowded_;
+  const double slice_;
   bool yielded_ = false;
   double last_ = 0, until_ = 0, next_yield_ = 0, shunned_until_ = 0;
 };

@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "core/interrupt.h"
+#include "pattern/many_ranks.h"
 #include "transport/tcp/name.h"
 
 namespace pycoll {
@@ -15,11 +16,16 @@ namespace {
 constexpr size_t kBulk = 16 << 10;  // bytes of a message that may fill a line
 // For a message of at most so many bytes its connection is asked, which saves the call of epoll; so often between two.
 constexpr size_t kAsked = 32 << 10;
-constexpr int kAsks = 3;
+constexpr int kAsks = 3;  // Among many ranks on few cores it is one, since the sender can hardly run meanwhile.
 constexpr double kShortWay = 300e-6;  // seconds of a round trip in which little is under way
 // Seconds between two looks around. Where many ranks share few cores they look less often, or would do little else.
 constexpr double kLookAtPeers = 0.02, kLookPerRank = 0.0005, kRarestLook = 0.5;
 constexpr double kLastNews = 0.005;  // that a peer whose connection broke gets to be known as dead, or as gone on
+
+// The ranks of the node, if they are many and share its cores; else 0.
+int sharers(bool crowded, const Peers* node) {
+  return crowded && node && node->size() > pattern::kFewRanks ? node->size() : 0;
+}
 
 }  // namespace
 
@@ -31,7 +37,8 @@ TcpTransport::TcpTransport(std::shared_ptr<TcpLink> link, int rank, std::vector<
       visits_(link_->visits(addresses[size_t(rank)].inbox)),
       epoll_(visits_->epoll()),
       peers_(*link_, rank, std::move(members), std::move(addresses), node),
-      spin_(crowded),
+      spin_(crowded, sharers(crowded, node.get())),
+      asks_(sharers(crowded, node.get()) ? 1 : kAsks),
       round_trip_(round_trip),
       look_(crowded && node ? std::clamp(kLookPerRank * node->size(), kLookAtPeers, kRarestLook) : kLookAtPeers),
       channels_(size_t(kTraffics) * size_t(size())) {
@@ -164,7 +171,7 @@ bool TcpTransport::test(Ticket ticket) {
 void TcpTransport::wait(Ticket ticket, Deadline deadline) {
   const Transfer& transfer = transfers_[ticket];
   const auto done = [&] {
-    for (int i = 0; i < kAsks && transfer.from && !transfer.done; ++i) transfer.from->try_read();
+    for (int i = 0; i < asks_ && transfer.from && !transfer.done; ++i) transfer.from->try_read();
     return transfer.done;
   };
   if (!transfer.done) wait_until(done, transfer.peer, deadline);

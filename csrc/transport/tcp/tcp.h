@@ -101,6 +101,7 @@ class TcpTransport final : public Transport, private Wakeup {
   tcp::Epoll& epoll_;
   RemotePeers peers_;
   tcp::Spin spin_;
+  const int asks_;  // of a short message's connection, between two calls of epoll
   const double round_trip_;
   const double look_;      // seconds between two looks around
   bool shares_ = false;    // messages to some peer go over several connections
