@@ -51,7 +51,7 @@ LAYERS: dict[str, set[str]] = {
     "torchft": {"torch", "torch_versions"},
     "transformers": TALK | {"optim", "torch"},
     "parameter_server": SYSTEM,
-    "federated": SYSTEM,
+    "federated": SYSTEM | {"control", "environment"},
     "gossip": SYSTEM,
     "mapreduce": SYSTEM,
     "pool": SYSTEM,

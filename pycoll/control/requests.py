@@ -63,6 +63,11 @@ REQUESTS = {
         "revocations": Request("the authority's list, in DER", 1 << 20, "empty"),
         "evict": Request("a party's name", 256, "`own` from a rank of that party, else empty", ("evict",)),
     },
+    "federation": {
+        "hello": Request(
+            "JSON: the party's model and method", 16 << 10, "JSON: its number, or why it is refused", ("train",)
+        )
+    },
     "metrics": {"GET": Request("the rest of an HTTP request", 8 << 10, "text for Prometheus", ("watch",))},
 }
 

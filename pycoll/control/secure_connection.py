@@ -54,6 +54,10 @@ class SecureConnection(Connection):
     def record(self, event: str, **facts: Any) -> None:
         self._guard.record(event, **facts_of(self.peer), address=self._address, **facts)
 
+    def record_refusal(self, reason: str, sentence: str) -> None:
+        certificate = self._tls.certificate() if self._tls else b""
+        self._guard.record_refusal(self.service, self._address, Denial(reason, sentence), certificate)
+
     # ---- The handshake
 
     def greet(self, rank: int, size: int, prefix: bytes = b"") -> None:
@@ -115,12 +119,16 @@ class SecureConnection(Connection):
 
     def parse(self, message: bytes) -> tuple[str, bytes]:
         name, body = super().parse(message)
-        self._permit(requests.REQUESTS[self.service][name].actions)
+        self.permit(name)
         return name, body
+
+    def permit(self, request: str) -> None:
+        """At the callee. Raises Denied, and tells the caller, unless it may make that request now."""
+        self._permit(requests.REQUESTS[self.service][request].actions)
 
     def may_wait(self, request: str) -> bool:
         try:
-            self._permit(requests.REQUESTS[self.service][request].actions)
+            self.permit(request)
         except Denied:
             with suppress(OSError):  # The server's thread then drops it.
                 self.socket.shutdown(socket.SHUT_RDWR)
@@ -138,9 +146,7 @@ class SecureConnection(Connection):
 
     def _refuse(self, denial: Denial) -> NoReturn:
         if self.service:
-            self._guard.record_refusal(
-                self.service, self._address, denial, self._tls.certificate() if self._tls else b""
-            )
+            self.record_refusal(*denial)
         # Damaged bytes say nothing about the next attempt.
         raise (ConnectionError if denial.reason == "protocol" else Denied)(denial.sentence) from None
 

@@ -84,7 +84,8 @@ class Listener:
     """Offers a service of requests.py at a bound socket, which it owns. At a Unix socket, to this user and root only.
 
     ended: is told of each connection that has ended after its proof. shares_key: processes of this user on this
-    machine may ask for the key, unless the user gave it or the job is secure. Raises OSError and TransportError.
+    machine may ask for the key, unless the user gave it or the job is secure. is_brief: a caller that the handler has
+    not released within PATIENCE is dropped, even if it has proven itself. Raises OSError and TransportError.
     """
 
     def __init__(
@@ -96,8 +97,9 @@ class Listener:
         *,
         ended: Callable[[Connection], object] | None = None,
         shares_key: bool = False,
+        is_brief: bool = False,
     ) -> None:
-        self.service, self.key, self.handler, self.ended = service, key, handler, ended
+        self.service, self.key, self.handler, self.ended, self.is_brief = service, key, handler, ended, is_brief
         self.refusal = ""  # why the first caller was refused
         if isinstance(bound, Inner):
             self.socket, self.port, self.inner = bound
@@ -161,6 +163,7 @@ class _Server:
         self._listener_of: dict[Connection, Listener] = {}
         self._silent: dict[Connection | _Arrival, None] = {}  # oldest first, as is the next
         self._greeted: dict[Connection | _Arrival, None] = {}
+        self._brief: dict[Connection | _Arrival, None] = {}  # proven callers of brief listeners
         self._unsent: dict[Connection, tuple[memoryview, float]] = {}  # the rest of a reply, and its deadline
         self._paused: set[Listener] = set()
         self._abandoned = False
@@ -199,7 +202,7 @@ class _Server:
         with self._lock:
             if self._listener_of.pop(connection, None):
                 self._selector.unregister(connection.socket)
-                for callers in (self._silent, self._greeted, self._unsent):
+                for callers in (self._silent, self._greeted, self._brief, self._unsent):
                     callers.pop(connection, None)
 
     def hang_up(self, connection: Connection) -> None:
@@ -280,7 +283,8 @@ class _Server:
                 with self._lock:
                     for late in [each for each, (_, until) in self._unsent.items() if time.monotonic() > until]:
                         self._end(late, "it takes no reply")
-                    for callers, most in ((self._silent, _MOST_SILENT), (self._greeted, _MOST_GREETED)):
+                    for callers in (self._silent, self._greeted, self._brief):
+                        most = _MOST_SILENT if callers is self._silent else _MOST_GREETED
                         while callers and (len(callers) > most or _is_late(next(iter(callers)))):
                             self._drop(next(iter(callers)))
 
@@ -379,6 +383,8 @@ class _Server:
         if connection.hear_caller():
             self._silent.pop(connection, None)
             self._greeted.pop(connection, None)
+            if self._listener_of[connection].is_brief:
+                self._brief[connection] = None
         elif connection.is_greeted and connection in self._silent:
             self._greeted[connection] = self._silent.pop(connection)
         return self._is_proven(connection)

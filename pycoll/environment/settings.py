@@ -60,6 +60,7 @@ FROM_COMMAND = (
     "PYCOLL_DOCTOR_GPU",
     "PYCOLL_RUN_BREAKDOWN",
     "PYCOLL_RUN_DIR",
+    "PYCOLL_RUN_FEDERATION",
     "PYCOLL_RUN_KEY",
     "PYCOLL_RUN_LOGS",
     "PYCOLL_RUN_RANK",
@@ -131,9 +132,7 @@ class Settings:
 
     @staticmethod
     def _read(timeout: float | None, transport: str | None, key: Key) -> Settings:
-        if level := variables.choice("PYCOLL_LOG", _LEVELS, _LEVEL_SYNONYMS):
-            log.setLevel(level.upper())
-        set_format(variables.choice("PYCOLL_LOG_FORMAT", FORMATS) or "text")
+        set_up_logging()
         if timeout is not None:
             seconds = variables.checked_seconds("timeout", timeout)
         else:
@@ -165,6 +164,13 @@ class Settings:
             ports=_ports(interface or ",".join(interfaces)),
             job_id=variables.text("PYCOLL_JOB_ID"),
         )
+
+
+def set_up_logging() -> None:
+    """Raises InvalidArgument."""
+    if level := variables.choice("PYCOLL_LOG", _LEVELS, _LEVEL_SYNONYMS):
+        log.setLevel(level.upper())
+    set_format(variables.choice("PYCOLL_LOG_FORMAT", FORMATS) or "text")
 
 
 def transport_named(given: str) -> str:

@@ -1,20 +1,23 @@
-"""Federated learning: a server and its clients over the ranks of a communicator, many virtual clients per rank.
+"""Federated learning: simulated over the ranks of a communicator, or deployed between a server and real parties.
 
     clients = federated.TorchClients(model, cross_entropy, data)
-    federation = federated.Federation(clients, federated.Method(optimizer=federated.FedAvgM(lr=0.5)), comm=comm)
+    federation = federated.Federation(clients, federated.Method(optimizer=federated.FedAvgM(lr=0.5)))
     federation.run(rounds=50)
 
-docs/federated.md has the methods, the threat model of secure aggregation, and what privacy accounting covers.
+docs/federated.md has the methods and the threat model; docs/federated-deployment.md, the server and its parties.
 """
 
 from ..deprecated import moved_modules_of
 from . import partition
 from .aggregate import Aggregate, Krum, Mean, Median, TooFewUpdates, TrimmedMean
 from .clients import Clients, TorchClients
-from .federation import Federation, Report
+from .deployed.settings import Party, Server
+from .federation import Federation
+from .fusion import Distill, Fisher
 from .method import Method, Secure
 from .optimizer import FedAdam, FedAvg, FedAvgM
 from .privacy import Central, Local, Privacy
+from .rounds import Report
 from .sampling import Everyone, Poisson, RandomDropout, Sample, Uniform
 
 __getattr__ = moved_modules_of(__name__)
@@ -23,22 +26,26 @@ __all__ = [
     "Aggregate",
     "Central",
     "Clients",
+    "Distill",
     "Everyone",
     "FedAdam",
     "FedAvg",
     "FedAvgM",
     "Federation",
+    "Fisher",
     "Krum",
     "Local",
     "Mean",
     "Median",
     "Method",
+    "Party",
     "Poisson",
     "Privacy",
     "RandomDropout",
     "Report",
     "Sample",
     "Secure",
+    "Server",
     "TooFewUpdates",
     "TorchClients",
     "TrimmedMean",

@@ -3,16 +3,30 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import Protocol
 
 import numpy as np
 
 from ..arguments import check_whole
 from ..errors import InvalidArgument
 
+_BLOCK = 1 << 15  # elements
+
 
 class TooFewUpdates(InvalidArgument):
     """Raised by an aggregation rule that has too few updates to meet its guarantee. The round is discarded."""
+
+
+class Accumulator(Protocol):
+    """Takes the updates of one round, in the order of the clients' numbers."""
+
+    def add(self, update: np.ndarray, weight: int) -> None:
+        """The update is finite."""
+
+    def result(self) -> np.ndarray:
+        """float64[count], after at least one update. May raise TooFewUpdates."""
 
 
 class Aggregate:
@@ -25,16 +39,68 @@ class Aggregate:
         """
         raise NotImplementedError
 
+    def accumulator(self, parameters: np.ndarray, round: int) -> Accumulator:
+        """For a round whose clients train from `parameters`. By default it keeps all updates, and calls the rule."""
+        return _Stack(self)
+
+    def fewest_updates(self) -> int:
+        """A deployed server begins no round with fewer parties."""
+        return 1
+
+
+class _Stack:
+    def __init__(self, rule: Aggregate) -> None:
+        self._rule = rule
+        self._updates: list[np.ndarray] = []
+        self._weights: list[int] = []
+
+    def add(self, update: np.ndarray, weight: int) -> None:
+        self._updates.append(update)
+        self._weights.append(weight)
+
+    def result(self) -> np.ndarray:
+        updates, self._updates = np.stack(self._updates), []
+        return self._rule(updates, np.array(self._weights, np.float64))
+
+
+class RunningMean:
+    """An Accumulator whose memory does not grow with the updates."""
+
+    def __init__(self, count: int) -> None:
+        self._total, self._weight = np.zeros(count), 0.0
+
+    def add(self, update: np.ndarray, weight: float) -> None:
+        for block in blocks(update.size):
+            self._total[block] += np.multiply(update[block], weight, dtype=np.float64)
+        self._weight += weight
+
+    def result(self) -> np.ndarray:
+        self._total /= self._weight
+        return self._total
+
+
+def blocks(count: int) -> Iterator[slice]:
+    """Parts of an array, whose temporaries stay in a core's cache."""
+    return (slice(begin, begin + _BLOCK) for begin in range(0, count, _BLOCK))
+
+
+def is_finite(array: np.ndarray) -> bool:
+    return all(np.isfinite(array[block]).all() for block in blocks(array.size))
+
 
 @dataclass(frozen=True)
 class Mean(Aggregate):
     """The mean, weighted by samples (FedAvg, McMahan et al. 2017). One client can shift it arbitrarily."""
 
     def __call__(self, updates: np.ndarray, weights: np.ndarray) -> np.ndarray:
-        total = np.zeros(updates.shape[1])
+        mean = RunningMean(updates.shape[1])
         for update, weight in zip(updates, weights, strict=True):
-            total += weight * update.astype(np.float64)
-        return total / weights.sum()
+            mean.add(update, weight)
+        return mean.result()
+
+    def accumulator(self, parameters: np.ndarray, round: int) -> Accumulator:
+        """Adds each update as it comes, unless a subclass has a rule of its own."""
+        return RunningMean(parameters.size) if type(self).__call__ is Mean.__call__ else _Stack(self)
 
 
 @dataclass(frozen=True)
@@ -62,11 +128,15 @@ class TrimmedMean(Aggregate):
         cut = int(self.trim * len(updates))
         if self.trim and not cut:
             raise TooFewUpdates(
-                f"TrimmedMean: {len(updates)} clients reported, wanted at least {math.ceil(1 / self.trim)} "
+                f"TrimmedMean: {len(updates)} clients reported, wanted at least {self.fewest_updates()} "
                 f"for trim {self.trim:g}"
             )
         kept = np.sort(updates, axis=0)[cut : len(updates) - cut]
         return kept.mean(axis=0, dtype=np.float64)
+
+    def fewest_updates(self) -> int:
+        """So many that one value is dropped at each end."""
+        return math.ceil(1 / self.trim) if self.trim else 1
 
 
 @dataclass(frozen=True)
@@ -86,9 +156,9 @@ class Krum(Aggregate):
 
     def __call__(self, updates: np.ndarray, weights: np.ndarray) -> np.ndarray:
         clients = len(updates)
-        if clients < 2 * self.faulty + 3 or clients < self.keep:
+        if clients < self.fewest_updates():
             raise TooFewUpdates(
-                f"Krum: {clients} clients reported, wanted at least {max(2 * self.faulty + 3, self.keep)} "
+                f"Krum: {clients} clients reported, wanted at least {self.fewest_updates()} "
                 f"for faulty {self.faulty} and keep {self.keep}"
             )
         points = updates.astype(np.float64)
@@ -99,3 +169,7 @@ class Krum(Aggregate):
         scores = np.sort(distances, axis=1)[:, : clients - self.faulty - 2].sum(axis=1)
         kept = np.sort(np.argsort(scores, kind="stable")[: self.keep])
         return updates[kept].mean(axis=0, dtype=np.float64)
+
+    def fewest_updates(self) -> int:
+        """2 * faulty + 3, and at least `keep`."""
+        return max(2 * self.faulty + 3, self.keep)

@@ -1,58 +1,47 @@
-"""Federated training over ranks: one of them is the server, the others host the clients."""
+"""Federated training: the server's state between rounds, and how a run goes over ranks or between parties."""
 
 from __future__ import annotations
 
 import copy
+import itertools
 import os
 import secrets
 import time
 import warnings
 from collections import Counter
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
-from functools import partial
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from .. import codec as codecs
 from ..arguments import check_whole
 from ..comm import Communicator, init
 from ..deprecated import comm_was_first
-from ..errors import Error, InvalidArgument
+from ..errors import InvalidArgument
 from ..messages.agreement import agreement
 from ..messages.requests import announce
 from ..messages.state_dicts import VERSION, Entries, stored
 from ..security.data_keys import Encrypt, Keys
-from .aggregate import TooFewUpdates
 from .clients import Clients
+from .deployed.settings import Party, Server, deployment_of
 from .host import Host
-from .links import LOOK, HostLink, Link, LocalLink, RemoteLink
+from .links import HostLink, Link, LocalLink, RemoteLink
 from .method import Method
 from .privacy import Central
-from .protocol import NOTHING, REFUSED, Kind, Reply, Request
+from .rounds import Report, Round
+from .schema import Schema
 from .state_file import read_state, write_state
 
+if TYPE_CHECKING:
+    from .deployed.client import Client
+    from .deployed.journal import Journal
 
-@dataclass
-class Report:
-    """The server's summary of a round."""
-
-    round: int
-    asked: list[int]  # the clients that were sampled
-    reported: list[int] = field(default_factory=list)  # those whose updates count
-    refused: list[int] = field(default_factory=list)  # those whose updates were not finite, and do not count
-    late: int = 0  # answers to earlier requests that came meanwhile, and were not used
-    void: str | None = None  # why the round changed nothing
-    norm: float = 0.0  # of the aggregated update
-    sent: int = 0  # bytes
-    received: int = 0
-    seconds: float = 0.0
+_ATTEMPTS = 3  # at a round of a deployed server that is void because parties were missing
 
 
 class Federation:
-    """A server and its clients over the ranks of `comm`.
+    """A server and its clients: simulated over the ranks of `comm`, or deployed.
 
     ::
 
@@ -67,50 +56,87 @@ class Federation:
 
     Raises MismatchError if ranks disagree. The death of a rank ends run() with PeerFailed, as everywhere in pycoll;
     resume from a `state_dict`, or from a file of `save`.
+
+    deployment: a Server or a Party, which makes this process that one, without a communicator; by default what
+    `pycoll federate` has said. `parties` then has the server's names of the clients, by number.
     """
 
     @comm_was_first
     def __init__(
-        self, clients: Clients, method: Method | None = None, comm: Communicator | None = None, *, server: int = 0
+        self,
+        clients: Clients,
+        method: Method | None = None,
+        comm: Communicator | None = None,
+        *,
+        server: int = 0,
+        deployment: Server | Party | None = None,
     ) -> None:
-        comm = init() if comm is None else comm
-        with agreement(comm, "Federation") as facts:
-            check_whole("Federation", "server", server, 0, comm.size - 1)
-            check_whole("Federation", "the number of clients", len(clients), 1)
-            self.method = method or Method()
-            self.parameters = clients.parameters()  # flat; after run(), on all ranks, those of the last round
-            layout = f"{self.parameters.dtype}{list(self.parameters.shape)}"
-            if self.parameters.ndim != 1 or self.parameters.dtype not in (np.float32, np.float64):
-                raise InvalidArgument(f"Federation: parameters are {layout}, wanted a flat array of float32 or float64")
-            if self.method.secure:
-                self.method.secure.check(self.method.sample.most(len(clients)))
-            facts.update(self.method.facts(), parameters=f"{layout} of {len(clients)} clients", server=server)
+        self.method = method or Method()
+        self._deployment = deployment = deployment_of(deployment, 1 if comm is None else comm.size)
+        self._comm: Any = comm
+        self.parties = list(deployment.parties) if isinstance(deployment, Server) else []
+        if deployment:
+            self._prepare(clients, len(self.parties) or 1)
+            self._rank, self._size, self._server, self.is_server = 0, 1, 0, bool(self.parties)
+        else:
+            self._comm = comm = init() if comm is None else comm
+            with agreement(comm, "Federation") as facts:
+                check_whole("Federation", "server", server, 0, comm.size - 1)
+                self._prepare(clients, check_whole("Federation", "the number of clients", len(clients), 1))
+                layout = f"{self.parameters.dtype}{list(self.parameters.shape)} of {len(clients)} clients"
+                facts.update(self.method.facts(), parameters=layout, metrics=self._schema.metrics, server=server)
+            self._rank, self._size, self._server = comm.rank, comm.size, server
+            self.is_server = self._rank == server
         self.round = 0  # the next one
-        self.is_server = comm.rank == server
-        self._comm, self._server, self._clients = comm, server, len(clients)
+        self._goal = 0  # the round up to which the program has called run(); a deployed process may be further
         self._asked: Counter[int] = Counter()  # rounds by client
         self._seed = self._choice_seed()
-        self._host = Host(clients, self.method, self.parameters.dtype)
+        self._host = Host(clients, self._schema)
         self._optimizer = copy.deepcopy(self.method.optimizer)  # its state is this federation's
-        self._exact = self.parameters.astype(np.float64)
+        self._exact = self.parameters.astype(np.float64) if self.is_server else self.parameters
+        self._journal: Journal | None = None
+        self._client: Client | None = None
+        if isinstance(deployment, Server):
+            from .deployed.journal import Journal  # These import cryptography.
+
+            self._journal = Journal(deployment, self._schema)
+        elif deployment:
+            from .deployed.client import Client
+
+            self._client = Client(deployment, self._schema, self._host, len(clients))
+
+    def _prepare(self, clients: Clients, count: int) -> None:
+        self.parameters = clients.parameters()  # flat; after run(), on all ranks, those of the last round
+        self._schema, self._clients = Schema.of(clients, self.method, self.parameters), count
+        if self.method.secure:
+            self.method.secure.check(self.method.sample.most(count))
 
     def run(self, rounds: int, on_round: Callable[[Report], Any] | None = None) -> list[Report]:
         """Trains for `rounds` more rounds. Collective. Returns the reports on the server; other ranks get none.
 
         on_round: called by the server after each round, when `parameters` holds that round's result. An exception in
         it, or in a client's training, ends the run on all ranks.
+
+        A deployed server that is started again counts the rounds in its state as done, and a party answers until the
+        server's run ends. An exception ends only the process that it is raised in.
         """
-        check_whole("Federation.run", "rounds", rounds, 0)
+        self._goal += check_whole("Federation.run", "rounds", rounds, 0)
+        if self._journal:
+            return self._serve_parties(self._journal, on_round)
+        if self._client:
+            if self.round < self._goal:
+                self.round, self.parameters = self._client.take_part()
+                self._exact = self.parameters
+            return []
         try:
             self._agree_on_round()
             if self.is_server:
-                return self._serve(rounds, on_round)
-            self.parameters = self._host.serve(HostLink(self._comm, self._server)).copy()
-            self._exact = self.parameters.astype(np.float64)
+                return self._serve_ranks(rounds, on_round)
+            self.parameters = self._exact = self._host.serve(HostLink(self._comm, self._server)).copy()
             self.round += rounds
             return []
         except BaseException as error:
-            if self._comm.size > 1:
+            if self._size > 1:
                 announce(self._comm, error)
             raise
 
@@ -123,15 +149,15 @@ class Federation:
         if privacy is None:
             raise InvalidArgument("epsilon: the method has no privacy")
         if not self.is_server:
-            raise InvalidArgument(
-                f"epsilon: rank {self._comm.rank} keeps no account, wanted a call on the server, rank {self._server}"
-            )
+            who, where = ("a party", "") if self._client else (f"rank {self._rank}", f", rank {self._server}")
+            raise InvalidArgument(f"epsilon: {who} keeps no account, wanted a call on the server{where}")
         rounds = self.round if isinstance(privacy, Central) else max(self._asked.values(), default=0)
-        return privacy.epsilon(delta, self.method.sample.rate(self._clients), rounds)
+        interrupted = self._journal.restarts if self._journal else 0
+        return privacy.epsilon(delta, self.method.sample.rate(self._clients), rounds + interrupted)
 
     def stats(self) -> dict[str, int]:
-        """This rank's communicator statistics (see ``comm.stats``). A round's Report has more detail."""
-        return self._comm.stats()
+        """This rank's communicator statistics (see ``comm.stats``); none if deployed. A Report has more detail."""
+        return {} if self._deployment else self._comm.stats()
 
     def full_state_dict(self) -> dict[str, Any] | None:
         """Returns state_dict() on the server, which holds the full state; None on the other ranks."""
@@ -139,14 +165,17 @@ class Federation:
 
     def state_dict(self) -> dict[str, Any]:
         """This rank's state between rounds: the server's, and the residuals of the clients that the rank hosts."""
+        return self._state(stored)
+
+    def _state(self, kept: Callable[[np.ndarray], np.ndarray] = np.asarray) -> dict[str, Any]:
         return {
             "version": VERSION,
             "round": self.round,
-            "parameters": stored(self._exact),
-            "optimizer": {name: stored(array) for name, array in self._optimizer.state.items()},
+            "parameters": kept(np.asarray(self._exact, np.float64)),
+            "optimizer": {name: kept(array) for name, array in self._optimizer.state.items()},
             "asked": {int(client): rounds for client, rounds in self._asked.items()},
             "host": self._place,
-            "residuals": {int(client): stored(array) for client, array in self._host.residuals.items()},
+            "residuals": {int(client): kept(array) for client, array in self._host.residuals.items()},
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -155,8 +184,8 @@ class Federation:
 
         Raises InvalidArgument, and changes nothing, for a state that is damaged, newer, or of another model.
         """
-        saved, count = Entries("Federation", state, self._comm.rank).versioned(), self._exact.size
-        parameters = saved.array("parameters").astype(np.float64)
+        saved, count = Entries("Federation", state, self._rank).versioned(), self._exact.size
+        parameters = saved.array("parameters").astype(np.float64, copy=False)
         if parameters.size != count:
             raise InvalidArgument(f"Federation: the state has parameters [{parameters.size}], the clients [{count}]")
         round, moments, asked = saved.whole("round"), saved.part("optimizer"), saved.part("asked")
@@ -168,7 +197,7 @@ class Federation:
             residuals = {client: kept.array(client, count).astype(np.float32) for client in kept.state}
         if round and not own:
             self._warn_of_residuals(round)
-        self.round, self._exact, self._asked = round, parameters, rounds
+        self.round, self._goal, self._exact, self._asked = round, round, parameters, rounds
         self.parameters = self._exact.astype(self.parameters.dtype)
         self._optimizer.state, self._host.residuals = optimizer, residuals
 
@@ -178,7 +207,7 @@ class Federation:
         encrypt: a key file, 32 bytes, or a list of these of which the first writes; see docs/encrypted-files.md.
         Raises Error if the file cannot be written, and InvalidArgument if it exists and has a key that is not given.
         """
-        write_state(Path(path), self.state_dict(), Keys("Federation.save", encrypt), self._comm.rank)
+        write_state(Path(path), self._state(), Keys("Federation.save", encrypt), self._rank)
 
     def load(self, path: str | os.PathLike[str], *, encrypt: Encrypt = None) -> int:
         """Resumes from a file of save(), as load_state_dict() does, and returns the next round. Not collective.
@@ -186,8 +215,8 @@ class Federation:
         Raises InvalidArgument, and changes nothing, if the file is missing or damaged, has another key, is plain
         although a key is given, or is a host's while this rank is the server.
         """
-        state = read_state(Path(path), Keys("Federation.load", encrypt), self._comm.rank)
-        place = Entries("Federation.load", state, self._comm.rank).versioned().wholes("host", 1 << 31)
+        state = read_state(Path(path), Keys("Federation.load", encrypt), self._rank)
+        place = Entries("Federation.load", state, self._rank).versioned().wholes("host", 1 << 31)
         if self.is_server and place[:1] != place[2:]:  # A host has neither the optimizer's state nor the accounts.
             raise InvalidArgument(
                 f"Federation.load: {path} is a host's state, wanted the server's on rank {self._server}"
@@ -198,7 +227,7 @@ class Federation:
     @property
     def _place(self) -> list[int]:
         """What decides which clients this rank hosts."""
-        return [self._comm.rank, self._comm.size, int(self._server)]
+        return [self._rank, self._size, int(self._server)]
 
     def _agree_on_round(self) -> None:
         """A host at another round than the server has not loaded its residuals. Collective."""
@@ -209,9 +238,10 @@ class Federation:
                 self.round, self._host.residuals = round, {}
 
     def _warn_of_residuals(self, round: int) -> None:
-        if self.method.codec and self.method.feedback and (not self.is_server or self._comm.size == 1):
+        hosts_clients = not self._deployment and (not self.is_server or self._size == 1)
+        if self.method.codec and self.method.feedback and hosts_clients:
             warnings.warn(
-                f"Federation: rank {self._comm.rank} goes on in round {round} without its clients' residuals, so what "
+                f"Federation: rank {self._rank} goes on in round {round} without its clients' residuals, so what "
                 "error feedback had not sent is lost; each rank's own state_dict(), on as many ranks, keeps them",
                 RuntimeWarning,
                 stacklevel=3,
@@ -219,15 +249,35 @@ class Federation:
 
     # ---- The server
 
-    def _serve(self, rounds: int, on_round: Callable[[Report], Any] | None) -> list[Report]:
-        hosts = [rank for rank in range(self._comm.size) if rank != self._server]
+    def _serve_ranks(self, rounds: int, on_round: Callable[[Report], Any] | None) -> list[Report]:
+        hosts = [rank for rank in range(self._size) if rank != self._server]
         link: Link = RemoteLink(self._comm, hosts) if hosts else LocalLink(self._host.answer)
         reports = []
         for _ in range(rounds):
             reports.append(self._one_round(link))
             if on_round is not None:
                 on_round(reports[-1])
-        link.stop(self.parameters)
+        link.stop(self.round, self.parameters)
+        return reports
+
+    def _serve_parties(self, journal: Journal, on_round: Callable[[Report], Any] | None) -> list[Report]:
+        goal, reports = self._goal, []
+        journal.resume(self.load_state_dict)
+        self._goal = goal
+        if self.round > goal:
+            return []
+        with journal.gateway() as gateway:
+
+            def is_repeated(attempts: int) -> bool:
+                return attempts < _ATTEMPTS and gateway.await_missing()
+
+            reports += journal.announce(on_round)
+            while self.round < goal:
+                gateway.await_parties()
+                report = self._one_round(gateway, is_repeated)
+                journal.commit(self._state(), report, gateway)
+                reports += journal.announce(on_round)
+            gateway.stop(self.round, self.parameters)
         return reports
 
     def _choice_seed(self) -> int:
@@ -236,108 +286,25 @@ class Federation:
         # Accounts of privacy suppose that nobody knows who was asked.
         return secrets.randbits(128) if self.method.privacy and self.is_server else 0
 
-    def _one_round(self, link: Link) -> Report:
+    def _one_round(self, link: Link, is_repeated: Callable[[int], bool] = lambda _: False) -> Report:
+        """is_repeated: is asked after each attempt that was void, with their number."""
         begin, sent, received = time.monotonic(), link.sent, link.received
         chosen = self.method.sample.draw(np.random.default_rng([self._seed, self.round]), self._clients)
-        report = Report(self.round, chosen)
-        self._asked.update(chosen)
-        update = self._update(link, report)
-        report.refused.sort()
+        for attempts in itertools.count(1):
+            round = Round(link, self._schema, Report(self.round, chosen), self._clients, self.parties)
+            self._asked.update(chosen)
+            if (update := round.update(self.parameters)) is not None or not is_repeated(attempts):
+                break
+        report = round.report
         if update is not None:
             report.norm = float(np.linalg.norm(update))
             self._exact = self._optimizer.step(self._exact, update)
             self.parameters = self._exact.astype(self.parameters.dtype)
+        if self.method.count_labels and self.round == 0:
+            round.count_labels()
         self.round += 1
+        if self.method.evaluate_every and self.round % self.method.evaluate_every == 0:
+            round.evaluate(self.parameters)
         report.sent, report.received = link.sent - sent, link.received - received
         report.seconds = time.monotonic() - begin
         return report
-
-    def _update(self, link: Link, report: Report) -> np.ndarray | None:
-        """The aggregated update, float64[count]; None if the round is void."""
-        mean, weight = self._secure(link, report) if self.method.secure else self._plain(link, report)
-        central = self.method.privacy if isinstance(self.method.privacy, Central) else None
-        if central is not None and report.void is None:
-            # A fixed divisor: the number of those who reported is not part of what the noise hides.
-            expected = self.method.sample.rate(self._clients) * self._clients
-            return central.noisy(mean * weight, report.round) / expected
-        if not report.reported and report.void is None:
-            refused = f", {len(report.refused)} had updates that are not finite" if report.refused else ""
-            report.void = f"none of {len(report.asked)} clients reported{refused}"
-        if not weight and report.void is None and not np.isfinite(mean).all():
-            clients, rule = len(report.reported), type(self.method.aggregate).__name__
-            report.void = f"all {clients} clients that reported have 0 samples, and {rule} weighs updates by samples"
-        if report.void is None and not np.isfinite(mean).all():
-            report.void = f"the aggregated update of {len(report.reported)} clients is not finite"
-        return None if report.void else mean
-
-    def _plain(self, link: Link, report: Report) -> tuple[np.ndarray, float]:
-        asked, updates, samples = dict.fromkeys(report.asked, NOTHING), {}, {}
-        for reply in self._ask(link, report, Kind.TRAIN, asked, self.parameters):
-            update = self._decoded(reply)
-            if np.isfinite(update).all():
-                updates[reply.client], samples[reply.client] = update, reply.samples
-            else:  # what a codec makes of a large one
-                report.refused.append(reply.client)
-        report.reported = sorted(updates)
-        weights = np.array([samples[client] for client in report.reported], np.float64)
-        if not updates:
-            return np.zeros(self.parameters.size), 0.0
-        try:
-            # A rule that weighs by samples divides 0 by 0 if nobody has any; _update() says so.
-            with np.errstate(all=None if weights.any() else "ignore"):
-                mean = self.method.aggregate(np.stack([updates[client] for client in report.reported]), weights)
-        except (ZeroDivisionError, FloatingPointError):
-            if weights.any():
-                raise
-            return np.full(self.parameters.size, np.nan), 0.0
-        except TooFewUpdates as error:
-            report.void = str(error)
-            return np.zeros(self.parameters.size), 0.0
-        return mean, weights.sum()
-
-    def _secure(self, link: Link, report: Report) -> tuple[np.ndarray, float]:
-        from .secure.round import TooFewShares, secure_sum
-
-        assert self.method.secure is not None
-        ask = partial(self._ask, link, report)
-        try:
-            total, weight, report.reported = secure_sum(
-                ask, report.round, report.asked, self.method.secure, self.parameters
-            )
-        except TooFewShares as error:
-            report.void = str(error)
-            return np.zeros(self.parameters.size), 0.0
-        return total / weight if weight else np.full_like(total, np.nan), weight
-
-    def _decoded(self, reply: Reply) -> np.ndarray:
-        update = codecs.decode(reply.body) if self.method.codec else reply.body.view(self.parameters.dtype)
-        if update.size != self.parameters.size:
-            raise Error(f"federated: client {reply.client} sent {update.size} elements, wanted {self.parameters.size}")
-        return update
-
-    def _ask(
-        self, link: Link, report: Report, kind: Kind, clients: dict[int, np.ndarray], common: np.ndarray
-    ) -> Iterator[Reply]:
-        """The replies of those who answer before the deadline, as they come."""
-        common = common.view(np.uint8)
-        until = None if self.method.deadline is None else time.monotonic() + self.method.deadline
-        request = Request(kind, report.round, clients, common)
-        waiting = link.post(request)
-        while clients and not waiting:  # all hosts are behind: the first that takes what it was sent gets this
-            now = time.monotonic()
-            if until is not None and now > until:
-                return
-            report.late += link.next(now + LOOK) is not None
-            waiting = link.post(request)
-        while waiting:
-            reply = link.next(until)
-            if reply is None:
-                return
-            if reply.kind != kind or reply.round != report.round:
-                report.late += 1
-                continue
-            waiting.discard(reply.client)
-            if reply.samples == REFUSED:
-                report.refused.append(reply.client)
-            elif reply.samples >= 0:
-                yield reply

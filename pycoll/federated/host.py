@@ -1,9 +1,9 @@
-"""A rank that hosts clients: answers the server's requests for each of them, until it says stop."""
+"""The clients' side of a federation: answers the server's requests for each client of a rank, or for a party."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -11,23 +11,24 @@ from .. import codec as codecs
 from ..arguments import check_whole
 from ..errors import InvalidArgument
 from ..trace.codec_span import CodecSpan
-from .clients import Clients
+from .aggregate import is_finite
+from .fusion import Fisher
 from .links import HostLink
-from .method import Method
 from .privacy import Local
-from .protocol import DROPPED, REFUSED, Kind, Reply, Request
+from .protocol import DROPPED, REFUSED, Kind, Reply, Request, Topic
+from .schema import Schema
 
 if TYPE_CHECKING:
     from .secure.round import SecureClients
 
 
 class Host:
-    """The clients' side of a federation, on one rank."""
+    """clients: a Clients, with what else the method needs."""
 
-    def __init__(self, clients: Clients, method: Method, dtype: np.dtype) -> None:
-        self._clients, self._method, self._dtype = clients, method, dtype
+    def __init__(self, clients: Any, schema: Schema) -> None:
+        self._clients, self._schema, self._method, self._dtype = clients, schema, schema.method, schema.dtype
         self.residuals: dict[int, np.ndarray] = {}
-        self._secure: SecureClients  # of the round under way
+        self._secure: SecureClients  # of the sum under way
 
     def serve(self, link: HostLink) -> np.ndarray:
         """Answers until the server stops; the final parameters."""
@@ -48,60 +49,86 @@ class Host:
         if request.kind == Kind.KEYS:
             from .secure.round import SecureClients
 
-            assert self._method.secure is not None
-            self._secure = SecureClients(self._method.secure, request.round)
+            settings = self._schema.secure(request.topic)
+            assert settings is not None
+            self._secure = SecureClients(settings, request.round)
+        has_vector = request.kind in (Kind.PLAIN, Kind.MASKED)
+        dropout = self._method.dropout if has_vector and request.topic == Topic.UPDATE else None
         for client, blob in request.clients.items():
-            reply = Reply(request.kind, request.round, client)
-            trains = request.kind in (Kind.TRAIN, Kind.MASKED)
-            if not (trains and self._method.dropout is not None and self._method.dropout(request.round, client)):
-                self._fill(reply, request, blob)
+            reply = request.reply(client, 0)
+            if dropout is not None and dropout(request.round, client):
+                reply.samples = DROPPED
+            elif has_vector:
+                self._fill_vector(reply, request, blob)
+            elif request.kind == Kind.KEYS:
+                reply.body = self._secure.keys(client)
+            elif request.kind == Kind.SHARES:
+                reply.body = self._secure.shares(client, request.common)
+            else:
+                reply.body = self._secure.reveal(client, request.common)
             yield reply
 
-    def _fill(self, reply: Reply, request: Request, blob: np.ndarray) -> None:
-        client, reply.samples = reply.client, 0
-        if request.kind in (Kind.TRAIN, Kind.MASKED):
-            self._fill_trained(reply, request, blob)
-        elif request.kind == Kind.KEYS:
-            reply.body = self._secure.keys(client)
-        elif request.kind == Kind.SHARES:
-            reply.body = self._secure.shares(client, request.common)
-        else:
-            reply.body = self._secure.reveal(client, request.common)
-
-    def _fill_trained(self, reply: Reply, request: Request, blob: np.ndarray) -> None:
+    def _fill_vector(self, reply: Reply, request: Request, blob: np.ndarray) -> None:
         client = reply.client
-        update = self._update(request, client)
-        if update is None:
-            reply.samples = REFUSED
-            return
-        weight = 1 if self._method.privacy else self._clients.samples(client)
-        check_whole(f"federated: client {client}", "the number of samples", weight, 0)
-        if request.kind == Kind.TRAIN:
-            reply.samples, reply.body = weight, self._encoded(request.round, client, update)
+        if request.topic == Topic.UPDATE:
+            vector = self._update(self._schema.parameters_in(request.common), client, request.round)
+            weight = 1 if self._method.privacy else self._clients.samples(client)
+        elif request.topic == Topic.METRICS:
+            vector, weight = self._metrics(self._schema.parameters_in(request.common), client)
         else:
-            reply.body = self._secure.masked(client, blob, update, weight)
+            classes = self._method.count_labels
+            vector, weight = _shaped(client, "counted labels", self._clients.label_counts(client, classes), classes), 1
+        check_whole(f"federated: client {client}", "the number of samples", weight, 0)
+        if vector is None:
+            reply.samples = REFUSED
+        elif request.kind == Kind.MASKED:
+            from .secure.round import Unreadable
 
-    def _update(self, request: Request, client: int) -> np.ndarray | None:
-        """What the client's training changed, clipped and made noisy as the method says; None if it is not finite."""
-        parameters = request.common.view(self._dtype)
+            try:
+                reply.body = self._secure.masked(client, blob, vector, weight)
+            except Unreadable as error:
+                reply.samples = 1 + error.sender
+        elif request.topic == Topic.UPDATE:
+            reply.samples, reply.body = weight, self._encoded(request.round, client, vector[: self._schema.count])
+            if vector.size > self._schema.count:
+                reply.body = np.concatenate([vector[self._schema.count :].view(np.uint8), reply.body])
+        else:
+            reply.samples, reply.body = weight, vector.view(np.uint8)
+
+    def _update(self, parameters: np.ndarray, client: int, round: int) -> np.ndarray | None:
+        """What the client's training changed, clipped and made noisy as the method says; None if it is not finite.
+
+        Its Fisher information follows, if the method wants that.
+        """
         # A copy each: what a client writes into it is neither the next one's nor what its update is measured from.
-        trained = np.asarray(self._clients.train(client, parameters.copy(), request.round), self._dtype)
-        if trained.shape != parameters.shape:
-            raise InvalidArgument(
-                f"federated: client {client} trained parameters {list(trained.shape)}, wanted {list(parameters.shape)}"
-            )
+        trained = self._clients.train(client, parameters.copy(), round)
+        trained = _shaped(client, "trained parameters", trained, parameters.size, self._dtype)
         with np.errstate(over="ignore", invalid="ignore"):
             update = trained - parameters
-        privacy = self._method.privacy
-        if not np.isfinite(update).all():
+        privacy, rule = self._method.privacy, self._method.aggregate
+        if not is_finite(update):
             if not isinstance(privacy, Local):
                 return None
             update = np.zeros_like(update)  # to refuse it would tell of the client's data what noise is to hide
         if privacy is not None:
             update = privacy.clipped(update)
         if isinstance(privacy, Local):
-            update = privacy.noisy(update, request.round, client)
+            update = privacy.noisy(update, round, client)
+        if isinstance(rule, Fisher):
+            fisher = self._clients.fisher(client, trained, round, rule.samples)
+            return np.concatenate([update, _shaped(client, "has Fisher information", fisher, update.size, self._dtype)])
         return update
+
+    def _metrics(self, parameters: np.ndarray, client: int) -> tuple[np.ndarray | None, int]:
+        """In the schema's order, and the number of samples; None for those of a model that has diverged."""
+        samples, means = self._clients.evaluate(client, parameters.copy())
+        if set(means) != set(self._schema.metrics):
+            raise InvalidArgument(
+                f"federated: client {client} evaluated {list(means)}, wanted its metrics {list(self._schema.metrics)}"
+            )
+        vector = np.array([means[name] if samples else 0 for name in self._schema.metrics], np.float64)
+        secure = self._schema.secure(Topic.METRICS)
+        return vector if (np.abs(vector) * samples < (secure.range if secure else np.inf)).all() else None, samples
 
     def _encoded(self, round: int, client: int, update: np.ndarray) -> np.ndarray:
         codec = self._method.codec
@@ -111,6 +138,13 @@ class Host:
             update = np.ascontiguousarray(update, np.float32)
             residual = self.residuals.setdefault(client, np.zeros_like(update)) if self._method.feedback else None
             wire = codecs.encode(update, codec.at(round), residual=residual, step=round, stream=client)
-            if residual is not None and not np.isfinite(residual).all():  # of an update beyond the codec's numbers
+            if residual is not None and not is_finite(residual):  # of an update beyond the codec's numbers
                 del self.residuals[client]
         return wire
+
+
+def _shaped(client: int, what: str, given: Any, count: int, dtype: Any = np.float64) -> np.ndarray:
+    array = np.asarray(given, dtype)
+    if array.shape != (count,):
+        raise InvalidArgument(f"federated: client {client} {what} {list(array.shape)}, wanted [{count}]")
+    return array

@@ -34,8 +34,8 @@ class Link(Protocol):
     def next(self, until: float | None) -> Reply | None:
         """The next reply of any round, None once time.monotonic() has passed `until`."""
 
-    def stop(self, parameters: np.ndarray) -> None:
-        """Ends all hosts' serving. Waits until they have taken the parameters."""
+    def stop(self, round: int, parameters: np.ndarray) -> None:
+        """Ends all hosts' serving before that round. Waits until they have taken the parameters."""
 
 
 class LocalLink:
@@ -55,7 +55,7 @@ class LocalLink:
         reply = next(self._replies, None)
         return None if until is not None and time.monotonic() > until else reply
 
-    def stop(self, parameters: np.ndarray) -> None:
+    def stop(self, round: int, parameters: np.ndarray) -> None:
         self._replies = iter(())
 
 
@@ -90,8 +90,8 @@ class RemoteLink:
             raise Timeout(f"federated: rank {self._comm.rank} had no reply of any client in {self._comm.timeout:g} s")
         return message and Reply.decode(message.content)
 
-    def stop(self, parameters: np.ndarray) -> None:
-        message = Request(Kind.STOP, -1, {}, parameters).encode()
+    def stop(self, round: int, parameters: np.ndarray) -> None:
+        message = Request(Kind.STOP, round, {}, parameters).encode()
         for host in self._hosts:
             self._messages.send(message, host)
         waiting = len(self._hosts)

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field, fields
+from dataclasses import KW_ONLY, dataclass, field, fields
 
 from ..arguments import check_number, check_whole
-from ..codec import Codec
+from ..codec import Cast, Codec, Fp8, Identity, Int4, Int8
 from ..codec.parse import named
 from ..errors import InvalidArgument
 from ..messages.fingerprint import fingerprint
 from .aggregate import Aggregate, Mean
+from .fusion import Distill, Fisher
 from .optimizer import FedAvg
 from .privacy import Central, Privacy
 from .sampling import Dropout, Everyone, Poisson, Sample
@@ -51,10 +52,14 @@ class Method:
     aggregate, optimizer: how updates are combined, and how the server applies the result. sample: how a round selects
     clients. dropout: f(round, client), True if a selected client leaves the round (to simulate dropouts). deadline:
     seconds that a round, or each step of a secure round, waits for answers; later answers are ignored. With None, the
-    communicator's timeout applies, and exceeding it is an error.
+    communicator's timeout applies, and exceeding it is an error; a deployed server waits for its own timeout.
 
     codec: encodes updates (docs/codecs.md); feedback: the compression error is stored with the client and added to its
-    next update. secure, privacy: see their classes; with privacy, all clients have equal weight.
+    next update. downlink: rounds the parameters that clients get, such as "int8"; the server keeps the exact ones.
+    secure, privacy: see their classes; with privacy, all clients have equal weight.
+
+    evaluate_every: after so many rounds all clients evaluate the model on their test data; 0 is never. count_labels:
+    the number of classes whose samples are counted in round 0, by a secure sum over all clients; 0 is none.
 
     seed: seeds client selection, which only the server performs; the same seed gives the same selection. None means 0,
     or with privacy a seed from the system's entropy, because privacy accounting assumes a secret selection.
@@ -70,9 +75,14 @@ class Method:
     secure: Secure | None = None
     privacy: Privacy | None = None
     seed: int | None = None
+    _: KW_ONLY
+    downlink: Codec | None = None
+    evaluate_every: int = 0
+    count_labels: int = 0
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "codec", named(self.codec))
+        object.__setattr__(self, "downlink", named(self.downlink))
         self._check_types()
         mean = isinstance(self.aggregate, Mean)
         if self.secure and not mean:
@@ -87,12 +97,18 @@ class Method:
         if self.privacy and self.codec:
             # What feedback carries over is not clipped, and neither is what a decoder makes of it.
             raise InvalidArgument("Method: a codec after clipping could exceed the clip; use one of codec and privacy")
+        if self.privacy and (self.count_labels or isinstance(self.aggregate, Fisher)):
+            what = "label counts" if self.count_labels else "Fisher information"
+            raise InvalidArgument(f"Method: privacy adds no noise to {what}; use one of the two")
         if self.deadline is not None:
             check_number("Method", "deadline", self.deadline, above=0)
 
     def facts(self) -> dict[str, str]:
         """The settings that ranks must agree on, excluding functions and server-only settings that may be secret."""
-        return {f.name: fingerprint(getattr(self, f.name)) for f in fields(self) if f.name not in ("dropout", "seed")}
+        facts = {f.name: getattr(self, f.name) for f in fields(self) if f.name not in ("dropout", "seed")}
+        if isinstance(self.aggregate, Distill):  # Only the server has its data.
+            facts["aggregate"] = type(self.aggregate)
+        return {name: fingerprint(fact) for name, fact in facts.items()}
 
     def _check_types(self) -> None:
         for name, kind, wanted in (
@@ -100,6 +116,8 @@ class Method:
             ("optimizer", FedAvg, "a FedAvg, for example FedAdam()"),
             ("sample", Sample, "a Sample, for example Uniform(20)"),
             ("codec", Codec | None, "a Codec, for example Int8(), or None"),
+            # A model of which most elements are left out, or only signs are kept, cannot be trained from.
+            ("downlink", Identity | Cast | Fp8 | Int8 | Int4 | None, "Cast(), Fp8(), Int8(), Int4() or None"),
             ("secure", Secure | None, "a Secure, for example Secure(), or None"),
             ("privacy", Privacy | None, "a Privacy, for example Central(1.0, 1.0), or None"),
         ):
@@ -111,3 +129,5 @@ class Method:
             )
         if self.seed is not None:
             check_whole("Method", "seed", self.seed, 0)
+        check_whole("Method", "evaluate_every", self.evaluate_every, 0)
+        check_whole("Method", "count_labels", self.count_labels, 0)

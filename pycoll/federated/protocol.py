@@ -1,4 +1,4 @@
-"""What travels between the server and the ranks that host clients: numbers and bytes, and nothing that is unpickled."""
+"""What travels between the server and its clients: numbers and bytes, and nothing that is unpickled."""
 
 from __future__ import annotations
 
@@ -20,11 +20,19 @@ DROPPED, REFUSED = -1, -2
 
 class Kind(IntEnum):
     STOP = 0  # the final parameters; answered once a rank
-    TRAIN = 1  # the parameters; an update
+    PLAIN = 1  # the parameters; a vector
     KEYS = 2  # nothing; public keys
     SHARES = 3  # everybody's public keys; sealed shares by receiver
     MASKED = 4  # the parameters, and sealed shares by sender; a masked vector
     UNMASK = 5  # who sent one; shares by owner
+
+
+class Topic(IntEnum):
+    """What the vector is that a client sends, plain or in a secure sum."""
+
+    UPDATE = 0
+    METRICS = 1
+    LABELS = 2
 
 
 @dataclass
@@ -33,38 +41,53 @@ class Request:
     round: int
     clients: dict[int, np.ndarray]
     common: np.ndarray  # what is for all its clients
+    topic: Topic = Topic.UPDATE
 
     def encode(self) -> np.ndarray:
         """The request as uint8[bytes]."""
-        return pack({HEADER: np.array([self.kind, self.round], np.int64), COMMON: self.common, **self.clients})
+        header = np.array([self.kind, self.round, self.topic], np.int64)
+        return pack({HEADER: header, COMMON: self.common, **self.clients})
 
     @classmethod
     def decode(cls, message: np.ndarray) -> Request:
         """The inverse of encode(), without a copy. Raises TransportError."""
         parts = unpack(message)
-        kind, round = parts.pop(HEADER).view(np.int64).tolist()
-        return cls(Kind(kind), round, common=parts.pop(COMMON), clients=parts)
+        kind, round, topic = parts.pop(HEADER).view(np.int64).tolist()
+        return cls(Kind(kind), round, common=parts.pop(COMMON), clients=parts, topic=Topic(topic))
+
+    def reply(self, client: int, samples: int = DROPPED, why: str = "") -> Reply:
+        return Reply(self.kind, self.round, client, samples, topic=self.topic, why=why)
+
+    def is_answered_by(self, reply: Reply) -> bool:
+        return (reply.kind, reply.round, reply.topic) == (self.kind, self.round, self.topic)
 
 
 @dataclass
 class Reply:
+    """body: uint8[bytes], or what numpy.asarray() makes that of.
+
+    why: does not travel. The server's end has made the reply in a client's place, and ends a sentence about it so.
+    """
+
     kind: Kind
     round: int
     client: int
     samples: int = DROPPED
-    body: np.ndarray = field(default_factory=lambda: np.empty(0, np.uint8))
+    body: Any = field(default_factory=lambda: NOTHING)
+    topic: Topic = Topic.UPDATE
+    why: str = ""
 
     def encode(self) -> np.ndarray:
         """The reply as uint8[bytes]."""
-        header = np.array([self.kind, self.round, self.client, self.samples], np.int64)
+        header = np.array([self.kind, self.round, self.client, self.samples, self.topic], np.int64)
         return pack({HEADER: header, COMMON: self.body})
 
     @classmethod
     def decode(cls, message: np.ndarray) -> Reply:
         """The inverse of encode(), without a copy. Raises TransportError."""
         parts = unpack(message)
-        kind, round, client, samples = parts[HEADER].view(np.int64).tolist()
-        return cls(Kind(kind), round, client, samples, parts[COMMON])
+        kind, round, client, samples, topic = parts[HEADER].view(np.int64).tolist()
+        return cls(Kind(kind), round, client, samples, parts[COMMON], Topic(topic))
 
 
 def pack(blobs: Mapping[int, bytes | np.ndarray]) -> np.ndarray:
@@ -86,7 +109,7 @@ def _blobs(packed: Any) -> Iterator[tuple[int, np.ndarray]]:
     except struct.error:
         table = None
     if table is None or min(table[1::2], default=0) < 0 or 8 + 16 * count + sum(table[1::2]) != packed.size:
-        raise TransportError(f"federated: a message of {packed.size} bytes is not what a rank would send")
+        raise TransportError(f"a message of {packed.size} bytes has no table of its parts")
     begin = 8 + 16 * count
     for key, bytes in zip(table[::2], table[1::2], strict=True):
         yield key, packed[begin : begin + bytes]

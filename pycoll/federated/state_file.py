@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import glob
 import json
 import zipfile
 import zlib
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -20,24 +22,24 @@ _KIND = "a federation's state"
 _TABLES = ("optimizer", "residuals")  # of arrays, each of which is an entry TABLE.NAME
 
 
-def write_state(path: Path, state: dict[str, Any], keys: Keys, rank: int) -> None:
+def write_state(path: Path, state: dict[str, Any], keys: Keys, rank: int, operation: str = "Federation.save") -> None:
     """Replaces the file as a whole, or raises Error and leaves it."""
     arrays = {f"{table}.{name}": array for table in _TABLES for name, array in state[table].items()}
     about = {name: value for name, value in state.items() if name not in ("parameters", *_TABLES)}
     text = np.frombuffer(json.dumps({"format": FORMAT, **about}).encode(), np.uint8)
     try:
-        with writing("Federation.save", path, keys, _KIND) as stream:
+        with writing(operation, path, keys, _KIND) as stream:
             np.savez(stream, about=text, parameters=state["parameters"], **arrays)
     except OSError as error:
-        raise Error(f"Federation.save: rank {rank} cannot write {path}: {error.strerror}") from error
+        raise Error(f"{operation}: rank {rank} cannot write {path}: {error.strerror}") from error
 
 
-def read_state(path: Path, keys: Keys, rank: int) -> dict[str, Any]:
+def read_state(path: Path, keys: Keys, rank: int, operation: str = "Federation.load") -> dict[str, Any]:
     """The state dict. Raises InvalidArgument."""
     try:
-        with reading("Federation.load", path, keys, _KIND) as stream, np.lib.npyio.NpzFile(stream) as entries:
+        with reading(operation, path, keys, _KIND) as stream, np.lib.npyio.NpzFile(stream) as entries:
             state = json.loads(entries["about"].tobytes())
-            check_version("Federation.load", path, state.pop("format"), FORMAT, rank=rank)
+            check_version(operation, path, state.pop("format"), FORMAT, rank=rank)
             for table in _TABLES:
                 prefix = f"{table}."
                 state[table] = {name.removeprefix(prefix): entries[name] for name in entries if name.startswith(prefix)}
@@ -47,6 +49,13 @@ def read_state(path: Path, keys: Keys, rank: int) -> dict[str, Any]:
     except InvalidArgument:
         raise
     except OSError as error:
-        raise InvalidArgument(f"Federation.load: rank {rank} cannot read {path}: {error.strerror or error}") from error
+        raise InvalidArgument(f"{operation}: rank {rank} cannot read {path}: {error.strerror or error}") from error
     except (zipfile.BadZipFile, zlib.error, AttributeError, EOFError, KeyError, RuntimeError, TypeError, ValueError):
-        raise damaged("Federation.load", path, "it is not what Federation.save() writes", rank=rank) from None
+        raise damaged(operation, path, "it is not what Federation.save() writes", rank=rank) from None
+
+
+def remove_drafts(path: Path) -> None:
+    """Those that a process has left which was killed in write_state()."""
+    with suppress(OSError):
+        for draft in path.parent.glob(f".{glob.escape(path.name)}.{'[0-9a-f]' * 8}.draft"):
+            draft.unlink()

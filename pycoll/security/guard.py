@@ -22,7 +22,7 @@ from .certificates import DER, Identity, fingerprint, identity_in, identity_of, 
 from .credentials import HOLDER, Credentials
 from .policy import Policy
 
-_VERBS = {"join": "be a member", "fetch": "fetch state", "watch": "watch", "evict": "evict"}
+_VERBS = {"join": "be a member", "fetch": "fetch state", "watch": "watch", "evict": "evict", "train": "train"}
 _LAST_SHARE = 0.1  # of a certificate's life, in which the log asks for a new one
 
 

@@ -22,6 +22,7 @@ class Policy:
     watch: tuple[str, ...] = ("member", "observer", "admin")
     evict: tuple[str, ...] = ("admin",)
     deny: tuple[str, ...] = ()
+    train: tuple[str, ...] = ("member", "client", "admin")
 
     def allows(self, who: Identity, action: str) -> bool:
         names = {who.role, _PARTY + who.party}

@@ -59,26 +59,28 @@ def guard_of_caller(operation: str, sources: Sources) -> Guard:
     return guard
 
 
-def guard_of_rank(sources: Sources) -> Guard:
+def guard_of_rank(sources: Sources, operation: str = "init") -> Guard:
     """The same one for the same sources. Raises InvalidArgument and TransportError."""
     guards = _guards.get(dict)
     if sources not in guards:
         files = _Files(sources)
-        guard = guard_of_caller("init", sources)
+        guard = guard_of_caller(operation, sources)
         if sources.audit and not guard.objection():  # One that will be refused must not spoil the log by signing it.
-            _open_audit(guard, sources, sources.audit)
+            _open_audit(operation, guard, sources, sources.audit)
         start_thread("pycoll guard", lambda: files.follow(guard))
         guards[sources] = guard
     return guards[sources]
 
 
-def _open_audit(guard: Guard, sources: Sources, path: Path) -> None:
+def _open_audit(operation: str, guard: Guard, sources: Sources, path: Path) -> None:
     """Only what `verify` will accept goes into a log."""
     if guard.identity.role not in SIGNING_ROLES:
-        raise InvalidArgument(f"init: PYCOLL_AUDIT is set for {guard.identity}, wanted a member or an admin to sign it")
+        raise InvalidArgument(
+            f"{operation}: PYCOLL_AUDIT is set for {guard.identity}, wanted a member or an admin to sign it"
+        )
     owner = DRAWN if sources.is_drawn else guard.authority
     if owner_of(path) not in ("", owner):
-        sentence = f"init: {path} is the audit log of another secret or authority, wanted a file for this one"
+        sentence = f"{operation}: {path} is the audit log of another secret or authority, wanted a file for this one"
         if not sources.joins:
             raise InvalidArgument(sentence)
         log.warning("%s; this rank writes none", sentence)
@@ -87,7 +89,7 @@ def _open_audit(guard: Guard, sources: Sources, path: Path) -> None:
         guard.audit = audit = AuditLog(path, guard.credentials, owner)
     except OSError as error:
         raise InvalidArgument(
-            f"init: PYCOLL_AUDIT is {path}, wanted a file that can be written: {error.strerror}"
+            f"{operation}: PYCOLL_AUDIT is {path}, wanted a file that can be written: {error.strerror}"
         ) from None
     atexit.register(audit.close)
     if "multiprocessing.util" in sys.modules and sys.modules["multiprocessing"].parent_process():

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 import numpy as np
 
 try:
+    from cryptography.exceptions import InvalidTag as InvalidTag
     from cryptography.hazmat.primitives import hashes
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
     from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes

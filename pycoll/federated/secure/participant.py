@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 import struct
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 import numpy as np
 
@@ -74,6 +74,10 @@ class Participant:
                 self._key(sender, self.client), box, self._about(sender, self.client)
             )
         self._peers = sorted(sealed)
+
+    def lacks(self, senders: Iterable[int]) -> list[int]:
+        """Those whose shares receive() has not taken; it stops at the first that does not open."""
+        return [sender for sender in senders if sender not in self._shares]
 
     def masked(self, vector: np.ndarray) -> np.ndarray:
         """The vector (uint32 or uint64) plus this client's masks, which cancel in the sum over all. In place."""

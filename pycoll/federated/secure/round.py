@@ -2,18 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import TypeVar
 
 import numpy as np
 
-from ...errors import InvalidArgument
+from ...errors import InvalidArgument, TransportError
 from .. import secure
 from ..method import Secure
 from ..protocol import NOTHING, Kind, Reply, pack, unpack
-from . import TooFewShares
+from . import TooFewShares, mask, shamir
+
+T = TypeVar("T")
 
 #: ask(kind, clients, common): the replies of those who answered in time, as they come.
 Ask = Callable[[Kind, dict[int, np.ndarray], np.ndarray], Iterable[Reply]]
+#: refuse(client, why), where `why` ends a sentence about the client.
+Refuse = Callable[[int, str], object]
+
+_KEYS_BYTES, _SEALED_BYTES = 2 * mask.KEY_BYTES, 2 * shamir.SHARE_BYTES + 16  # The last 16 are the seal's tag.
+
+
+class Unreadable(TransportError):
+    """A client cannot open the shares that `sender` has sealed for it."""
+
+    def __init__(self, sender: int) -> None:
+        super().__init__(f"secure aggregation: the shares of client {sender} do not open")
+        self.sender = sender
 
 
 class SecureClients:
@@ -35,9 +51,12 @@ class SecureClients:
         return pack(self._participants[client].share(keys))
 
     def masked(self, client: int, sealed: np.ndarray, update: np.ndarray, weight: int) -> np.ndarray:
-        """The masked vector: update * weight in fixed point, then the weight itself."""
-        participant = self._participants[client]
-        participant.receive(_unpacked(sealed))
+        """The masked vector: update * weight in fixed point, the weight itself, and a zero. Raises Unreadable."""
+        participant, boxes = self._participants[client], _unpacked(sealed)
+        try:
+            participant.receive(boxes)
+        except (mask.InvalidTag, KeyError):
+            raise Unreadable(participant.lacks(boxes)[0]) from None
         fixed = secure.FixedPoint(self._settings.bits, self._settings.range, self._clients)
         most = np.iinfo(fixed.dtype).max // self._clients
         if weight > most:  # the sum of the weights would wrap
@@ -45,12 +64,12 @@ class SecureClients:
                 f"federated: client {client} has {weight} samples in round {self._round}, wanted at most {most} each "
                 f"of {self._clients} clients in {self._settings.bits} bits"
             )
-        vector = np.empty(update.size + 1, fixed.dtype)
+        vector = np.empty(update.size + 2, fixed.dtype)
         try:
-            fixed.encode(update, weight, out=vector[:-1])
+            fixed.encode(update, weight, out=vector[:-2])
         except InvalidArgument as error:
             raise InvalidArgument(f"federated: client {client} in round {self._round}: {error}") from None
-        vector[-1] = weight
+        vector[-2:] = weight, 0
         return participant.masked(vector).view(np.uint8)
 
     def reveal(self, client: int, survivors: np.ndarray) -> np.ndarray:
@@ -58,31 +77,84 @@ class SecureClients:
 
 
 def secure_sum(
-    ask: Ask, round: int, clients: list[int], settings: Secure, parameters: np.ndarray
+    ask: Ask,
+    round: int,
+    clients: list[int],
+    settings: Secure,
+    parameters: np.ndarray,
+    count: int | None = None,
+    refuse: Refuse = lambda client, why: None,
 ) -> tuple[np.ndarray, int, list[int]]:
-    """The sum of update * weight as float64[count], the sum of weights, and whose they are. Raises TooFewShares."""
-    keys = {reply.client: reply.body for reply in ask(Kind.KEYS, dict.fromkeys(clients, NOTHING), NOTHING)}
-    collector = secure.Collector(round, settings.survivors, {c: body.tobytes() for c, body in keys.items()})
+    """The sum of vector * weight as float64[count], the sum of weights, and whose they are. Raises TooFewShares.
+
+    parameters: what the clients get. count: the elements of a vector; by default, those of `parameters`.
+    """
+
+    def checked(replies: Iterable[Reply], read: Callable[[Reply], T]) -> Iterator[tuple[int, T]]:
+        for reply in replies:
+            try:
+                value = read(reply)
+            except (TransportError, ValueError) as error:
+                refuse(reply.client, f"sent what does not fit step {reply.kind - 1} of a secure sum: {error}")
+            else:
+                yield reply.client, value
+
+    keys = dict(checked(ask(Kind.KEYS, dict.fromkeys(clients, NOTHING), NOTHING), _keys_in))
+    copies = Counter(keys.values())
+    for client in [client for client, key in keys.items() if copies[key] > 1]:
+        refuse(client, "has the same keys as another")
+        del keys[client]
+    collector = secure.Collector(round, settings.survivors, keys)
     collector.require(len(keys))
 
-    directory = pack(dict(sorted(keys.items())))
-    boxes = {reply.client: unpack(reply.body) for reply in ask(Kind.SHARES, dict.fromkeys(keys, NOTHING), directory)}
+    replies = ask(Kind.SHARES, dict.fromkeys(keys, NOTHING), pack(dict(sorted(keys.items()))))
+    boxes = dict(checked(replies, lambda reply: _parts_in(reply, keys.keys() - {reply.client}, _SEALED_BYTES)))
     collector.require(len(boxes))
 
     sealed = {c: pack({sender: box[c] for sender, box in boxes.items() if sender != c}) for c in sorted(boxes)}
     fixed = secure.FixedPoint(settings.bits, settings.range, len(keys))
+    nbytes, accused = ((parameters.size if count is None else count) + 2) * settings.bits // 8, Counter[int]()
     for reply in ask(Kind.MASKED, sealed, parameters):
-        collector.add(reply.client, reply.body.view(fixed.dtype))
+        if reply.samples - 1 in boxes:
+            accused[reply.samples - 1] += 1
+        elif reply.body.size == nbytes:
+            collector.add(reply.client, reply.body.view(fixed.dtype))
+        else:
+            refuse(reply.client, f"sent a masked vector of {reply.body.size} bytes, wanted {nbytes}")
+    # So many accusers could make the round void anyway. Nothing is unmasked yet, so it is safe to begin anew.
+    for culprit, accusers in accused.most_common(1):
+        if accusers > len(boxes) - collector.threshold:
+            refuse(culprit, f"sent shares that {accusers} others cannot open")
+            return secure_sum(ask, round, sorted(boxes.keys() - {culprit}), settings, parameters, count, refuse)
     collector.require(len(collector.survivors))
 
     survivors = dict.fromkeys(sorted(collector.survivors), NOTHING)
-    shares = {reply.client: _unpacked(reply.body) for reply in ask(Kind.UNMASK, survivors, pack(survivors))}
+    replies = ask(Kind.UNMASK, survivors, pack(survivors))
+    shares = dict(checked(replies, lambda reply: _parts_in(reply, boxes.keys(), shamir.SHARE_BYTES)))
     total = collector.total(sorted(boxes), shares)
-    return fixed.decode(total[:-1]), int(total[-1]), list(survivors)
+    if total[-1]:
+        raise TooFewShares("secure aggregation: the masks do not cancel, so a client sent a wrong vector or share")
+    return fixed.decode(total[:-2]), int(total[-2]), list(survivors)
+
+
+def _keys_in(reply: Reply) -> bytes:
+    keys = reply.body.tobytes()
+    if len(keys) != _KEYS_BYTES:
+        raise ValueError(f"keys of {len(keys)} bytes, wanted {_KEYS_BYTES}")
+    for key in (keys[: mask.KEY_BYTES], keys[mask.KEY_BYTES :]):  # One of low order would fail at all other clients.
+        mask.agree(mask.X25519PrivateKey.generate(), key)
+    return keys
+
+
+def _parts_in(reply: Reply, clients: Collection[int], nbytes: int) -> dict[int, bytes]:
+    parts = _unpacked(reply.body)
+    if parts.keys() != set(clients) or any(len(part) != nbytes for part in parts.values()):
+        raise ValueError(f"{len(parts)} shares, wanted one of {nbytes} bytes for each of {len(clients)} clients")
+    return parts
 
 
 def _unpacked(packed: np.ndarray) -> dict[int, bytes]:
     return {key: blob.tobytes() for key, blob in unpack(packed).items()}
 
 
-__all__ = ["SecureClients", "TooFewShares", "secure_sum"]
+__all__ = ["SecureClients", "TooFewShares", "Unreadable", "secure_sum"]

@@ -1,0 +1,4 @@
+"""A federation between real parties: a server on one port, and clients that dial it. See docs/federated-deployment.md.
+
+Only `settings` may be imported without the package `cryptography`.
+"""

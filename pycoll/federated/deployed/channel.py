@@ -1,0 +1,108 @@
+"""Arrays over a control connection in TLS, between a server and one party. docs/wire.md has the layout."""
+
+from __future__ import annotations
+
+import socket
+import struct
+import threading
+import time
+from contextlib import suppress
+from typing import NamedTuple
+
+import numpy as np
+
+from ...control.secure_connection import SecureConnection
+
+SERVICE, VERSION = "federation", 1
+#: In place of a Kind: the server tells a party why its update has not counted.
+NOTICE = 255
+MOST_TEXT = 1000  # bytes of a notice
+PIECE = 1 << 20  # bytes of an array in one message
+
+_HEADER = struct.Struct("<BB6xqqqQQ")
+_BEATS = 5  # heartbeats in the time of a silence
+_SPARE_BEATS, _FASTEST = 20, 4  # that may come beyond, and times as many as are due
+
+
+class Header(NamedTuple):
+    """number: in a request, the last round in which the party's update has counted, or -1; in a reply, its samples.
+
+    own, common: the bytes of the two arrays that follow. A reply has only the first.
+    """
+
+    kind: int
+    topic: int
+    round: int
+    client: int
+    number: int
+    own: int = 0
+    common: int = 0
+
+
+class Channel:
+    """Methods raise OSError, and ValueError for what breaks the layout. silence: seconds that each wait may take.
+
+    One thread reads. Any may send, or close.
+    """
+
+    def __init__(self, connection: SecureConnection, silence: float) -> None:
+        self.connection, self.silence, self.interval = connection, silence, silence / _BEATS
+        self.sent = self.received = 0  # bytes
+        self.heard = time.monotonic()  # when the last header or heartbeat was read
+        self._beats, self._sending = 0, threading.Lock()
+
+    def send(self, header: Header, *arrays: np.ndarray) -> None:
+        """arrays: uint8, whose sizes it puts into the header."""
+        with self._sending:
+            self.connection.send(_HEADER.pack(*Header(*header[:5], *(array.size for array in arrays))), self.silence)
+            self.sent += _HEADER.size
+            for array in arrays:
+                for begin in range(0, array.size, PIECE):
+                    piece = array[begin : begin + PIECE].data
+                    self.connection.send(piece, self.silence)
+                    self.sent += len(piece)
+
+    def send_heartbeat(self) -> None:
+        with self._sending:
+            self.connection.send(b"", self.silence)
+
+    def next_header(self) -> Header:
+        """It waits for as long as heartbeats come."""
+        while not (header := self.take(self.connection.receive(self.silence))):
+            pass
+        return header
+
+    def take(self, message: bytes) -> Header | None:
+        """None for a heartbeat."""
+        self.heard = time.monotonic()
+        if len(message) == _HEADER.size:
+            self.received += _HEADER.size
+            return Header(*_HEADER.unpack(message))
+        if message:
+            raise ValueError(f"it sent a header of {len(message)} bytes, wanted {_HEADER.size}")
+        self._beats += 1
+        if self._beats > _SPARE_BEATS + _FASTEST * (self.heard - self.connection.opened) / self.interval:
+            raise ValueError(f"it sent {self._beats} heartbeats, wanted one in {self.interval:g} s")
+        return None
+
+    def fill(self, array: np.ndarray) -> np.ndarray:
+        """Reads so many bytes of an array that was announced: all that are left of it, or whole pieces."""
+        for begin in range(0, array.size, PIECE):
+            piece = array[begin : begin + PIECE].data
+            self.connection.receive_into(piece, self.silence)
+            self.received += len(piece)
+        return array
+
+    def interrupt(self) -> None:
+        """Ends the waits of all threads."""
+        with suppress(OSError):
+            self.connection.socket.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        self.interrupt()
+        self.connection.close()
+
+
+def printable(text: object) -> str:
+    """Of the other end's words, for a log."""
+    return "".join(each if each.isprintable() else "?" for each in str(text)[:MOST_TEXT])

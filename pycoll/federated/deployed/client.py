@@ -1,0 +1,175 @@
+"""A party of a deployed federation: it dials the server again and again, and answers what its own method allows."""
+
+from __future__ import annotations
+
+import json
+import math
+import random
+import threading
+import time
+from contextlib import suppress
+from functools import partial
+
+import numpy as np
+
+from ...control.connection import Denied
+from ...control.dial import dial
+from ...control.requests import most_bytes
+from ...control.secure_connection import SecureConnection
+from ...errors import InvalidArgument, MismatchError, Timeout, TransportError
+from ...files import parse_json
+from ...logger import log
+from ...threads import start_thread
+from ..host import Host
+from ..protocol import Kind, Reply, Request, Topic
+from ..schema import Schema
+from .channel import MOST_TEXT, NOTICE, SERVICE, VERSION, Channel, Header, printable
+from .residuals import Residuals
+from .settings import Party, guard_of, key_of
+
+_CALL = 10.0  # seconds for one call, until the server has answered the greeting
+_PAUSES = 0.02, 1.0  # seconds between two calls: at first, and at most
+_QUIET = 2.0  # seconds of dialling after which the log says why
+_MOST_CLIENTS = 1 << 20
+
+
+class Client:
+    """entries: how many clients' data the process has. Raises InvalidArgument."""
+
+    def __init__(self, settings: Party, schema: Schema, host: Host, entries: int) -> None:
+        if not entries:
+            raise InvalidArgument("Party: the clients are empty, wanted this party's data as their one entry")
+        self._settings, self._schema, self._host, self._entries = settings, schema, host, entries
+        self._guard = guard_of(settings)
+        self._who = f"Federation.run: party {self._guard.identity.party!r}"
+        self._residuals = Residuals(settings, schema, self._guard.identity.party)
+        self._client = self._clients = 0  # its number and that of all, as the server says
+        self._last: tuple[int, ...] = ()  # the kind, topic and round of the request that it has answered last
+        self._common = np.empty(0, np.uint8)  # The next parameters take the memory of the last ones.
+
+    def take_part(self) -> tuple[int, np.ndarray]:
+        """Until the server's run ends: its next round, and the parameters. Raises Timeout, MismatchError,
+        TransportError, and what training raises."""
+        while True:
+            channel, ended = self._connect(), threading.Event()
+            try:
+                start_thread("pycoll heartbeat", partial(_beat, channel, ended))
+                if final := self._answer(channel):
+                    self._common = np.empty(0, np.uint8)
+                    return final.round, final.common.view(self._schema.dtype)
+            finally:
+                ended.set()
+                channel.close()
+
+    def _connect(self) -> Channel:
+        address, timeout = self._settings.address, self._settings.timeout
+        begin, pause, has_warned = time.monotonic(), _PAUSES[0], False
+        while True:
+            try:
+                return self._call(min(_CALL, timeout))
+            except Denied as error:
+                raise TransportError(f"{self._who} has no trust with {address}: {printable(error)}") from None
+            except (OSError, ValueError) as error:
+                if isinstance(error, InvalidArgument):
+                    raise
+                why = printable(getattr(error, "strerror", None) or error)
+            if (waited := time.monotonic() - begin) >= timeout:
+                raise Timeout(f"{self._who} has not reached a server at {address} in {timeout:g} s: {why}")
+            if waited > _QUIET and not has_warned:
+                log.warning("federation: dialling %s for up to %g s: %s", address, timeout, why)
+                has_warned = True
+            time.sleep(pause * random.SystemRandom().uniform(0.5, 1))
+            pause = min(2 * pause, _PAUSES[1])
+
+    def _call(self, seconds: float) -> Channel:
+        connection = dial([self._settings.address], key_of(self._guard), seconds, once=True)
+        assert isinstance(connection, SecureConnection)
+        try:
+            connection.most_bytes = most_bytes(SERVICE)
+            connection.request("hello", json.dumps({"protocol": VERSION, **self._schema.facts()}).encode(), seconds)
+            return Channel(connection, self._welcome(parse_json(connection.receive(seconds).decode())))
+        except BaseException:
+            connection.close()
+            raise
+
+    def _welcome(self, answer: object) -> float:
+        """The server's silence. Raises ConnectionError if it is worth calling again."""
+        said = answer if isinstance(answer, dict) else {}
+        if reason := said.get("reason"):
+            why = printable(said.get("why"))
+            if reason in ("occupied", "rate"):
+                raise ConnectionError(why)
+            kind = MismatchError if reason == "mismatch" else TransportError
+            raise kind(f"Federation.run: the server at {self._settings.address} refuses: {why}")
+        client, clients, silence = said.get("client", -1), said.get("clients", 0), said.get("silence", 0)
+        are_numbers = type(client) is int and type(clients) is int and isinstance(silence, (int, float))
+        if not (are_numbers and 0 <= client < clients <= _MOST_CLIENTS and 0 < silence < math.inf):
+            raise TransportError(f"{self._who} got {printable(answer)} from the server, wanted a welcome")
+        if self._entries not in (1, clients):
+            raise InvalidArgument(
+                f"{self._who} has data of {self._entries} clients, wanted its own alone or that of all {clients}"
+            )
+        self._client, self._clients = client, clients
+        log.info("federation: connected to %s as client %d of %d", self._settings.address, client, clients)
+        return silence
+
+    def _answer(self, channel: Channel) -> Request | None:
+        """The server's last request; None if the connection has ended before."""
+        reply: Reply | None = None
+        while True:
+            try:
+                if reply:
+                    channel.send(Header(reply.kind, reply.topic, reply.round, reply.client, reply.samples), reply.body)
+                    reply = None
+                request, counted = self._receive(channel)
+            except OSError as error:
+                log.warning("federation: the connection to the server has ended: %s", printable(error))
+                return None
+            except ValueError as error:
+                raise TransportError(f"{self._who} refuses the server at {self._settings.address}: {error}") from None
+            if request.kind == Kind.STOP:
+                return request
+            reply = self._reply_to(request, counted)
+
+    def _receive(self, channel: Channel) -> tuple[Request, int]:
+        """Nothing is allocated before the header has passed."""
+        while (header := channel.next_header()).kind == NOTICE and header.own <= MOST_TEXT:
+            text = channel.fill(np.empty(header.own, np.uint8)).tobytes()
+            log.warning("federation: the server says: %s", printable(text.decode(errors="replace")))
+        if denial := self._guard.denial(channel.connection.peer, ["join"]):
+            raise ValueError(denial.sentence)
+        kind, topic = Kind(header.kind), Topic(header.topic)
+        if not self._schema.allows(kind, topic) or header.client != self._client or header.round < 0:
+            raise ValueError(
+                f"it asks client {header.client} for {kind.name} {topic.name} in round {header.round}, which the "
+                f"method of client {self._client} does not allow"
+            )
+        own, common = self._schema.request_bytes(kind, Topic.UPDATE if kind == Kind.STOP else topic, self._clients)
+        if header.own not in own or header.common not in common:
+            raise ValueError(
+                f"it announces {header.own} and {header.common} bytes, wanted at most {own[-1]} and {common[-1]}"
+            )
+        blob = channel.fill(np.empty(header.own, np.uint8))
+        if self._common.size != header.common:
+            self._common = np.empty(header.common, np.uint8)
+        return Request(kind, header.round, {self._client: blob}, channel.fill(self._common), topic), header.number
+
+    def _reply_to(self, request: Request, counted: int) -> Reply:
+        before, self._last = self._last, (request.kind, request.topic, request.round)
+        if request.kind > Kind.KEYS and before != (request.kind - 1, *self._last[1:]):
+            self._last = ()  # It was started again within a secure sum, and has lost its keys.
+            return request.reply(self._client)
+        has_feedback = (request.kind, request.topic) == (Kind.PLAIN, Topic.UPDATE) and self._residuals.is_used
+        if has_feedback:
+            self._host.residuals = {self._client: self._residuals.after(counted)}
+        (reply,) = self._host.answer(request)
+        if has_feedback:
+            self._residuals.keep(request.round, self._host.residuals.get(self._client))
+        return reply
+
+
+def _beat(channel: Channel, ended: threading.Event) -> None:
+    """Also while the party trains, which may take longer than the server bears silence."""
+    with suppress(OSError):
+        while not ended.wait(channel.interval):
+            channel.send_heartbeat()

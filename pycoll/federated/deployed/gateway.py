@@ -1,0 +1,270 @@
+"""How a deployed server reaches its parties: it admits those that dial its port, and knows who is there."""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from ...arguments import wait_limit
+from ...control.server import Listener, reply
+from ...control.sockets import allow_descriptors, bind
+from ...errors import InvalidArgument, Timeout, TransportError
+from ...files import parse_json
+from ...logger import log
+from ...security.guard import Guard
+from ...threads import start_thread
+from ..protocol import DROPPED, REFUSED, Kind, Reply, Request
+from ..schema import Schema
+from .channel import SERVICE, VERSION, Channel, printable
+from .reply_store import ReplyStore
+from .session import Session
+from .settings import Server, key_of
+
+_BURST, _CALLS = 10, 1.0  # calls of one party at once, and a second from then on
+_DESCRIPTORS = 3  # of a party: its socket, its thread's wakeup, and a reply that waits in a file
+_QUIET = 2.0  # seconds of waiting for parties after which the log names them
+
+
+class Gateway:
+    """A Link to the parties, which listens inside a `with`. Raises InvalidArgument and TransportError.
+
+    counted: by client, the last round in which its update has counted. expected: the clients to wait for at first.
+    """
+
+    def __init__(
+        self, settings: Server, schema: Schema, guard: Guard, counted: list[int], expected: Collection[int]
+    ) -> None:
+        self.settings, self.schema, self.counted = settings, schema, counted
+        self.store = ReplyStore(bool(settings.encrypt))
+        self._guard, self._expected, self._least = guard, set(expected), least_of(settings, schema)
+        self._numbers = {party: client for client, party in enumerate(settings.parties)}
+        self._changed = threading.Condition()  # It guards all below.
+        self._sessions: dict[int, Session] = {}
+        self._allowance = dict.fromkeys(range(len(counted)), 0.0)  # when each party's calls so far are paid off
+        self._absence: dict[int, str] = {}  # why each party has gone
+        self._greeted: set[int] = set()  # the parties that the audit log has as come in this round
+        self._request: Request | None = None  # that the server waits for
+        self._replies: deque[Reply] = deque()
+        self._posted, self._has_missed, self._is_open = 0.0, False, False
+        self._sent = self._received = 0  # bytes of sessions that have ended
+
+    def __enter__(self) -> Gateway:
+        host, port, parties = self.settings.host, self.settings.port, len(self._numbers)
+        if lacking := allow_descriptors(_DESCRIPTORS * parties + 16):
+            raise InvalidArgument(
+                f"Server: {parties} parties need {lacking} more descriptors, wanted a higher ulimit -n"
+            )
+        with self._changed:
+            try:
+                self._listener = Listener(bind(host, port), SERVICE, key_of(self._guard), self._greet, is_brief=True)
+            except OSError as error:
+                raise TransportError(f"Server: cannot listen at {host}:{port}: {error.strerror}") from None
+            self._is_open = True
+        log.info("federation: listening on port %d for %d parties", port, parties)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._listener.close()
+        with self._changed:
+            self._is_open = False
+            for session in self._sessions.values():
+                session.channel.interrupt()
+            self._changed.wait_for(lambda: not self._sessions, self.settings.silence)
+
+    # ---- For the server's rounds
+
+    @property
+    def sent(self) -> int:
+        with self._changed:
+            return self._sent + sum(session.channel.sent for session in self._sessions.values())
+
+    @property
+    def received(self) -> int:
+        with self._changed:
+            return self._received + sum(session.channel.received for session in self._sessions.values())
+
+    def present(self) -> list[int]:
+        with self._changed:
+            return sorted(self._sessions)
+
+    def await_parties(self) -> None:
+        """Until enough are free for a round. Raises Timeout."""
+        with self._changed:
+            self._has_missed = False
+            while True:
+                if not self._await(lambda: len(self._free()) >= self._least, self.settings.timeout):
+                    raise Timeout(
+                        f"Federation.run: the server has {len(self._free())} parties after {self.settings.timeout:g} "
+                        f"s, wanted at least {self._least}; {self._named(self._unavailable())}"
+                    )
+                if not self._expected:
+                    break
+                self._await(lambda: not self._expected, self.settings.wait)
+                self._expected.clear()
+            self._greeted.clear()
+
+    def await_missing(self) -> bool:
+        """If a party has been missing since await_parties(), does that again and returns True."""
+        if has_missed := self._has_missed:
+            log.warning("federation: a round is void because parties are missing, and is tried again")
+            self.await_parties()
+        return has_missed
+
+    def post(self, request: Request) -> set[int]:
+        with self._changed:
+            self._request, self._posted = request, time.monotonic()
+            self._replies = deque(map(_late, self._replies))
+            for client in request.clients:
+                if (session := self._sessions.get(client)) and not session.request:
+                    session.assign(request)
+                else:
+                    self._has_missed = True
+                    self._replies.append(request.reply(client, why=self._excuse(client)))
+        return set(request.clients)
+
+    def next(self, until: float | None) -> Reply | None:
+        until = self._posted + self.settings.timeout if until is None else until
+        with self._changed:
+            if self._changed.wait_for(lambda: self._replies, wait_limit(until - time.monotonic())):
+                return self._replies.popleft()
+            self._request, self._has_missed = None, True
+            return None
+
+    def notify(self, client: int, text: str) -> None:
+        with self._changed:
+            if session := self._sessions.get(client):
+                session.notices.append(text)
+
+    def stop(self, round: int, parameters: np.ndarray) -> None:
+        """Parties that are expected or still train get `wait` to come for the parameters."""
+        final = Request(Kind.STOP, round, {}, parameters.view(np.uint8))
+        with self._changed:
+            self._request = final
+            for client in self._free():
+                self._sessions[client].assign(final)
+            self._await(lambda: not (self._sessions or self._expected), self.settings.wait)
+            self._await(lambda: all(s.request is not final for s in self._sessions.values()), self.settings.timeout)
+
+    def _free(self) -> set[int]:
+        return {client for client, session in self._sessions.items() if not session.request}
+
+    def _unavailable(self) -> set[int]:
+        return set(self._numbers.values()) - self._free()
+
+    def _excuse(self, client: int) -> str:
+        if client in self._sessions:
+            return "is still busy with an earlier request"
+        return f"is not connected since it {self._absence[client]}" if client in self._absence else "is not connected"
+
+    def _named(self, clients: Collection[int]) -> str:
+        some = [f"party {self.settings.parties[client]!r} {self._excuse(client)}" for client in sorted(clients)[:5]]
+        return "; ".join(some) + f"; and {len(clients) - len(some)} more" * (len(clients) > len(some))
+
+    def _await(self, is_over: Callable[[], bool], seconds: float) -> bool:
+        if self._changed.wait_for(is_over, min(seconds, _QUIET)) or seconds <= _QUIET:
+            return is_over()
+        is_ending = self._request is not None and self._request.kind == Kind.STOP
+        awaited = self._expected | self._sessions.keys() if is_ending else self._unavailable()
+        log.warning("federation: the server waits up to %g s: %s", seconds, self._named(awaited))
+        return self._changed.wait_for(is_over, wait_limit(seconds - _QUIET))
+
+    # ---- For sessions
+
+    def awaits(self, request: Request) -> bool:
+        return request is self._request
+
+    def deliver(self, session: Session, answer: Reply) -> None:
+        with self._changed:
+            self._replies.append(answer if session.request is self._request else _late(answer))
+            session.request = None
+            self._offer_final(session)
+            self._changed.notify_all()
+
+    def remove(self, session: Session, why: str, is_refused: bool) -> None:
+        if is_refused:
+            session.channel.connection.record_refusal("message", why)
+        with self._changed:
+            client, request = session.client, session.request
+            del self._sessions[client]
+            self._absence[client] = why or "has left"
+            self._sent, self._received = self._sent + session.channel.sent, self._received + session.channel.received
+            if request and request.kind != Kind.STOP and request is self._request:
+                self._has_missed |= not is_refused
+                self._replies.append(request.reply(client, REFUSED if is_refused else DROPPED, self._absence[client]))
+            self._changed.notify_all()
+
+    def _offer_final(self, session: Session) -> None:
+        if self._request and self._request.kind == Kind.STOP:
+            session.assign(self._request)
+
+    # ---- Admission, on the control server's thread
+
+    def _greet(self, connection: Any, _: str, body: bytes) -> None:
+        party = connection.peer.party
+        with self._changed:
+            reason, why = self._objection(party, body)
+            if reason:
+                connection.record_refusal(reason, why)
+                reply(connection, json.dumps({"reason": reason, "why": why}).encode())
+                self._listener.hang_up(connection)
+                return
+            client, silence = self._numbers[party], self.settings.silence
+            session = Session(self, Channel(connection, silence), client)
+            self._listener.release(connection)
+            welcome = {"client": client, "clients": len(self._numbers), "silence": silence}
+            try:
+                start_thread(f"pycoll party {party}", partial(session.serve, welcome))
+            except TransportError:
+                session.close()
+                raise
+            self._sessions[client] = session
+            self._expected.discard(client)
+            self._offer_final(session)
+            self._changed.notify_all()
+            if client not in self._greeted:
+                self._greeted.add(client)
+                connection.record("arrival", client=client)
+                log.info("federation: party %r has come", party)
+
+    def _objection(self, party: str, hello: bytes) -> tuple[str, str]:
+        """A reason of docs/wire.md and a sentence; two empty texts if the party may come."""
+        if (client := self._numbers.get(party)) is None:
+            return "stranger", f"party {party!r} is not among the server's {len(self._numbers)} parties"
+        now = time.monotonic()
+        if self._allowance[client] > now + _BURST / _CALLS:
+            return "rate", f"party {party!r} calls too often, wanted {_CALLS:g} call a second"
+        self._allowance[client] = max(self._allowance[client], now) + 1 / _CALLS
+        if client in self._sessions or not self._is_open:
+            return "occupied", f"party {party!r} is connected already"
+        try:
+            theirs = parse_json(hello.decode())
+        except ValueError:
+            theirs = None
+        for name, fact in {"protocol": VERSION, **self.schema.facts()}.items():
+            if (other := theirs.get(name) if isinstance(theirs, dict) else None) != fact:
+                self._absence[client] = f"has another {name} than the server"
+                return "mismatch", f"party {party!r} has {name} {printable(other)}, and the server {printable(fact)}"
+        return "", ""
+
+
+def least_of(settings: Server, schema: Schema) -> int:
+    """The parties that a round needs. Raises InvalidArgument if the server does not have so many."""
+    method = schema.method
+    fewest = max(method.aggregate.fewest_updates(), 2 if method.secure else 1)
+    if fewest > len(settings.parties):
+        rule = "secure aggregation" if method.secure else type(method.aggregate).__name__
+        raise InvalidArgument(f"Server: there are {len(settings.parties)} parties, wanted at least {fewest} for {rule}")
+    return max(fewest, settings.least or 1)
+
+
+def _late(answer: Reply) -> Reply:
+    """No request takes it for its own, although a round that is tried again has the same number."""
+    return replace(answer, round=-1, body=None)

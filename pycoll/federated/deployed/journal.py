@@ -1,0 +1,124 @@
+"""What a deployed server keeps of each round, so that it is counted once however often the server is killed.
+
+A round counts once the state file has it. Its report is in that file, and a second file says which round `on_round`
+has seen last; so a server that dies between the two makes up for the call when it is started again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict
+from typing import Any
+
+from ...errors import Error, InvalidArgument
+from ...formats import check_version, damaged
+from ...logger import log
+from ...security.data_keys import Keys
+from ..rounds import Report
+from ..schema import Schema
+from ..state_file import read_state, remove_drafts, write_state
+from .gateway import Gateway, least_of
+from .settings import Server, guard_of, path_of
+
+VERSION = 1  # of the entry "server" in a state file
+
+
+class Journal:
+    """restarts: each may have cut off a round whose noisy result was out already. Raises InvalidArgument."""
+
+    def __init__(self, settings: Server, schema: Schema) -> None:
+        least_of(settings, schema)
+        self.restarts = 0
+        self._settings, self._schema, self._guard = settings, schema, guard_of(settings)
+        self._path, self._keys = path_of(settings.state), Keys("Server", settings.encrypt)
+        self._marker = self._path and self._path.with_name(f"{self._path.name}.reported")
+        self._counted = [-1] * len(settings.parties)
+        self._present = list(range(len(settings.parties)))
+        self._unannounced: Report | None = None
+        self._has_resumed = False
+
+    def gateway(self) -> Gateway:
+        return Gateway(self._settings, self._schema, self._guard, self._counted, self._present)
+
+    def resume(self, load: Callable[[dict[str, Any]], object]) -> None:
+        """Gives the state in the file to `load`, the first time and if there is one. Raises InvalidArgument."""
+        if self._has_resumed or not (self._path and self._marker and self._path.exists()):
+            return
+        state = read_state(self._path, self._keys, 0, "Server")
+        report = self._take(state.get("server"))
+        load(state)
+        self._has_resumed, self.restarts = True, self.restarts + 1
+        with suppress(OSError):
+            if self._marker.read_bytes() == b"%d" % report.round:
+                self._unannounced = None
+        remove_drafts(self._path)
+        if self._schema.method.privacy:  # The restart counts even if this server ends no round either.
+            self._write(state, report)
+        self._guard.record("resume", **self._facts_of(report))
+        log.warning("federation: the server resumes after %d rounds, from %s", report.round + 1, self._path)
+
+    def commit(self, state: dict[str, Any], report: Report, gateway: Gateway) -> None:
+        """Raises Error if the state cannot be written."""
+        for client in report.reported:
+            self._counted[client] = report.round
+        self._present, self._unannounced, self._has_resumed = gateway.present(), report, True
+        self._write(state, report)
+        self._guard.record("round", **self._facts_of(report))
+        for client, why in report.missing.items():
+            event = "refused update" if client in report.refused else "missed update"
+            self._guard.record(event, round=report.round, party=self._settings.parties[client], why=why)
+            gateway.notify(client, f"in round {report.round}, {why}")
+        if self._guard.audit:
+            self._guard.audit.flush()
+        said = [f"{len(report.reported)} of {len(report.asked)} updates", *list(report.missing.values())[:5]]
+        said += [f"void: {report.void}"] * bool(report.void)
+        (log.warning if len(said) > 1 else log.info)("federation: round %d: %s", report.round, "; ".join(said))
+
+    def announce(self, on_round: Callable[[Report], object] | None) -> list[Report]:
+        """The last round's report, unless `on_round` has had it."""
+        if not (report := self._unannounced):
+            return []
+        self._unannounced = None
+        if on_round is not None:
+            on_round(report)
+        if self._marker:
+            try:
+                self._marker.write_bytes(b"%d" % report.round)
+            except OSError as error:
+                raise Error(f"Server: cannot write {self._marker}: {error.strerror}") from error
+        return [report]
+
+    def _facts_of(self, report: Report) -> dict[str, Any]:
+        return {"round": report.round, "asked": len(report.asked), "updates": len(report.reported), "void": report.void}
+
+    def _write(self, state: dict[str, Any], report: Report) -> None:
+        if self._path:
+            own = {"version": VERSION, "parties": list(self._settings.parties), "counted": self._counted}
+            own |= {"present": self._present, "restarts": self.restarts, "report": asdict(report)}
+            write_state(self._path, state | {"server": own}, self._keys, 0, "Server")
+
+    def _take(self, own: Any) -> Report:
+        """Parties may have been added at the end of the list."""
+        if not isinstance(own, dict):
+            raise InvalidArgument(
+                f"Server: {self._path} is not a deployed server's state, wanted one or a new file; to go on from "
+                "it, call Federation.load() before run()"
+            )
+        check_version("Server", self._path, own.get("version"), VERSION)
+        try:
+            parties, report = list(own["parties"]), Report(**own["report"])
+            report.missing = {int(client): why for client, why in report.missing.items()}
+            report.client_metrics = {int(client): means for client, means in report.client_metrics.items()}
+            counted, present = [int(own["counted"][client]) for client in range(len(parties))], own["present"]
+            present, restarts = [client for client in range(len(parties)) if client in present], int(own["restarts"])
+        except (AttributeError, LookupError, TypeError, ValueError):
+            raise damaged("Server", self._path, "its entry 'server' is not what a server writes") from None
+        if parties != list(self._settings.parties[: len(parties)]):
+            raise InvalidArgument(
+                f"Server: {self._path} has the parties {','.join(map(str, parties))}, wanted a list that begins so; "
+                "new parties go to its end"
+            )
+        self._counted[: len(parties)], self._present[: len(parties)] = counted, present
+        self._unannounced, self.restarts = report, restarts
+        return report

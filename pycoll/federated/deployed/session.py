@@ -1,0 +1,123 @@
+"""The server's thread for one party's connection, so that a party which is slow or hangs delays no other."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import time
+from collections import deque
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+
+from ...control.connection import Denied
+from ..protocol import NOTHING, REFUSED, Kind, Reply, Request
+from .channel import MOST_TEXT, NOTICE, Channel, Header, printable
+from .reply_store import pieces
+
+_MOST_SAMPLES = 1 << 40  # so that the sum of all weights is exact
+_LOOK = 1.0  # most seconds between two looks at whether an idle party may still train
+
+
+class Session:
+    """gateway: the Gateway, whose lock guards `request`: the one that the party has yet to answer."""
+
+    def __init__(self, gateway: Any, channel: Channel, client: int) -> None:
+        self.channel, self.client = channel, client
+        self.request: Request | None = None
+        self.notices: deque[str] = deque(maxlen=1)
+        self._gateway, self._wakeup = gateway, os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self._cut_short = ""  # what would be lost if the connection ended now
+
+    def assign(self, request: Request) -> None:
+        """With the gateway's lock."""
+        self.request = request
+        os.eventfd_write(self._wakeup, 1)
+
+    def serve(self, welcome: dict[str, Any]) -> None:
+        why, is_refused = "", False
+        try:
+            self.channel.connection.send(json.dumps(welcome).encode(), self.channel.silence)
+            while (request := self._await_request()).kind != Kind.STOP:
+                self._send(request)
+                self._gateway.deliver(self, self._receive(request))
+            self._send(request)
+            # To close with heartbeats unread would reset the connection, and lose what is still on its way.
+            self.channel.next_header()
+        except (ValueError, Denied) as error:
+            why, is_refused = f"was refused: {printable(error)}", True
+            with suppress(OSError):
+                self._send_notice(why)
+        except TimeoutError:
+            why = f"gave no sign of life for {self.channel.silence:g} s{self._cut_short}"
+        except OSError as error:
+            why = f"lost its connection{self._cut_short}: {error.strerror or error}"
+        finally:
+            self._gateway.remove(self, why, is_refused)
+            self.close()
+
+    def close(self) -> None:
+        self.channel.close()
+        os.close(self._wakeup)
+
+    def _await_request(self) -> Request:
+        channel, connection, waiting = self.channel, self.channel.connection, select.poll()
+        waiting.register(connection.socket, select.POLLIN)
+        waiting.register(self._wakeup, select.POLLIN)
+        channel.heard = beaten = time.monotonic()
+        while True:
+            self._check_permission()
+            with suppress(BlockingIOError):
+                os.eventfd_read(self._wakeup)
+            connection.fill()
+            while (message := connection.message()) is not None:
+                if channel.take(message):
+                    raise ValueError("it sent a reply that nobody has asked for")
+            if self.request:
+                return self.request
+            if time.monotonic() > channel.heard + channel.silence:
+                raise TimeoutError
+            if time.monotonic() > beaten + channel.interval:
+                channel.send_heartbeat()
+                beaten = time.monotonic()
+            waiting.poll(1e3 * min(channel.interval / 2, _LOOK))
+
+    def _check_permission(self) -> None:
+        self.channel.connection.permit("hello")
+
+    def _send_notice(self, text: str) -> None:
+        self.channel.send(Header(NOTICE, 0, 0, self.client, 0), np.frombuffer(text.encode()[:MOST_TEXT], np.uint8))
+
+    def _send(self, request: Request) -> None:
+        if self.notices:
+            self._send_notice(self.notices.pop())
+        header = Header(request.kind, request.topic, request.round, self.client, self._gateway.counted[self.client])
+        self.channel.send(header, request.clients.get(self.client, NOTHING), request.common)
+
+    def _receive(self, request: Request) -> Reply:
+        """Nothing is allocated before the header has passed."""
+        header, gateway = self.channel.next_header(), self._gateway
+        parties = gateway.settings.parties
+        if header.client != self.client:
+            other = f"party {parties[header.client]!r}" if 0 <= header.client < len(parties) else header.client
+            raise ValueError(f"it answers as {other}, wanted the name in its certificate")
+        if header[:3] != (request.kind, request.topic, request.round):
+            raise ValueError(
+                f"it answers step {header.kind}.{header.topic} of round {header.round}, wanted step "
+                f"{request.kind:d}.{request.topic:d} of round {request.round}"
+            )
+        if not REFUSED <= header.number <= _MOST_SAMPLES:
+            raise ValueError(f"it has {header.number} samples, wanted 0 to {_MOST_SAMPLES}")
+        most = gateway.schema.reply_bytes(request.kind, request.topic, request.round, len(parties))
+        if header.own > most or header.common:
+            raise ValueError(f"it announces {header.own + header.common} bytes, wanted at most {most}")
+        reply, self._cut_short = request.reply(self.client, header.number), f" within a reply of {header.own} bytes"
+        if gateway.awaits(request):
+            reply.body = gateway.store.receive(self.channel, header.own)
+        else:
+            deque(pieces(self.channel, header.own), maxlen=0)
+        self._cut_short = ""
+        self._check_permission()
+        return reply

@@ -1,0 +1,143 @@
+"""What makes a process the server of a deployed federation, or one of its parties."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import re
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from ...arguments import check_number, check_whole
+from ...environment import variables
+from ...environment.settings import set_up_logging
+from ...errors import InvalidArgument
+from ...key import Key
+from ...security.data_keys import Encrypt
+
+if TYPE_CHECKING:
+    from ...security.guard import Guard
+
+#: By which `pycoll federate` tells the script that it starts.
+VARIABLE = "PYCOLL_RUN_FEDERATION"
+Place = str | os.PathLike[str] | None
+
+
+@dataclass(frozen=True)
+class Server:
+    """The server of a deployed federation, for ``Federation(..., deployment=)``; `pycoll federate serve` makes one.
+
+    port, host: where it listens; "" is all interfaces. parties: the names in their certificates; a party's place in
+    the list is its client number. identity: a folder of `pycoll keys`, with the role member; by default
+    PYCOLL_IDENTITY. state: a file that is written after each round, and that a restarted server resumes from; encrypt:
+    its key. audit: the audit log; by default PYCOLL_AUDIT.
+
+    least: no round begins with fewer parties; by default as few as the method can do with. wait: seconds that a server
+    which starts waits for the other parties. silence: seconds without a sign of life after which either end hangs up.
+    timeout: seconds that it waits for `least` parties before it raises Timeout, and for answers if the method has no
+    deadline.
+    """
+
+    port: int
+    parties: Sequence[str]
+    identity: Place = None
+    state: Place = None
+    encrypt: Encrypt = field(default=None, repr=False)
+    audit: Place = None
+    host: str = ""
+    least: int | None = None
+    wait: float = 60.0
+    silence: float = 30.0
+    timeout: float = 3600.0
+
+    def __post_init__(self) -> None:
+        from ...security.certificates import check_party
+
+        check_whole("Server", "port", self.port, 1, 65535)
+        names = self.parties
+        if not (isinstance(names, (list, tuple)) and names and all(isinstance(name, str) for name in names)):
+            raise InvalidArgument(f"Server: parties is {names!r}, wanted a list of the names in their certificates")
+        name, times = Counter(check_party("Server", name) for name in names).most_common(1)[0]
+        if times > 1:
+            raise InvalidArgument(f"Server: parties has {name!r} {times} times, wanted each name once")
+        if self.least is not None:
+            check_whole("Server", "least", self.least, 1, len(names))
+        check_number("Server", "wait", self.wait, least=0)
+        check_number("Server", "silence", self.silence, above=0, below=math.inf)
+        check_number("Server", "timeout", self.timeout, above=0)
+        if self.encrypt and not self.state:
+            raise InvalidArgument("Server: encrypt is given without state, wanted a file to encrypt")
+
+
+@dataclass(frozen=True)
+class Party:
+    """A party of a deployed federation, for ``Federation(..., deployment=)``; `pycoll federate join` makes one.
+
+    address: "host:port" of the server. identity: a folder of `pycoll keys`, with the role client; by default
+    PYCOLL_IDENTITY. state: a file that keeps a codec's residual across restarts; encrypt: its key. timeout: seconds
+    that it dials in vain before it raises Timeout.
+    """
+
+    address: str
+    identity: Place = None
+    state: Place = None
+    encrypt: Encrypt = field(default=None, repr=False)
+    timeout: float = 3600.0
+
+    def __post_init__(self) -> None:
+        found = isinstance(self.address, str) and re.fullmatch(r"[^\s/@]+:([0-9]{1,5})", self.address)
+        if not found or not 0 < int(found[1]) < 1 << 16:
+            raise InvalidArgument(f"Party: address is {self.address!r}, wanted the server's host:port")
+        check_number("Party", "timeout", self.timeout, above=0)
+        if self.encrypt and not self.state:
+            raise InvalidArgument("Party: encrypt is given without state, wanted a file to encrypt")
+
+
+def as_text(deployment: Server | Party) -> str:
+    """For VARIABLE."""
+    return json.dumps(asdict(deployment), default=os.fspath)
+
+
+def deployment_of(given: object, ranks: int) -> Server | Party | None:
+    """The one that is given, or else the one of `pycoll federate`. Raises InvalidArgument."""
+    if given is None and (text := variables.text(VARIABLE)):
+        settings = json.loads(text)
+        given = Server(**settings) if "parties" in settings else Party(**settings)
+    if given is None:
+        return None
+    if not isinstance(given, (Server, Party)):
+        raise InvalidArgument(f"Federation: deployment is {given!r}, wanted a Server, a Party or None")
+    if ranks > 1:
+        raise InvalidArgument(f"Federation: comm has {ranks} ranks, wanted none for a {type(given).__name__}")
+    set_up_logging()
+    return given
+
+
+def path_of(given: Place, variable: str = "") -> Path | None:
+    """Absolute, since the program may change its directory."""
+    return Path(given).expanduser().absolute() if given else variables.path(variable)
+
+
+def guard_of(deployment: Server | Party) -> Guard:
+    """Raises InvalidArgument for an identity that the other side would refuse."""
+    from ...security.rank_guard import Sources, guard_of_rank
+
+    who, is_server = type(deployment).__name__, isinstance(deployment, Server)
+    if not (folder := path_of(deployment.identity, "PYCOLL_IDENTITY")):
+        raise InvalidArgument(f"{who}: there is no identity, wanted a folder with a certificate from `pycoll keys`")
+    audit = path_of(deployment.audit, "PYCOLL_AUDIT") if isinstance(deployment, Server) else None
+    guard = guard_of_rank(Sources("", folder, variables.path("PYCOLL_POLICY"), audit), who)
+    if flaw := guard.credentials.flaw():
+        raise InvalidArgument(f"{who}: the certificate of {guard.identity} {flaw}")
+    if denial := guard.denial(guard.identity, ["join" if is_server else "train"]):
+        raise InvalidArgument(f"{who}: {denial.sentence}; wanted the role {'member' if is_server else 'client'}")
+    return guard
+
+
+def key_of(guard: Guard) -> Key:
+    """Its audience keeps a party from being taken in by another service of the same authority."""
+    return Key("", "given", guard, "federation")

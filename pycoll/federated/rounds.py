@@ -1,0 +1,216 @@
+"""The server's side of one round: what it asks the clients, and what it makes of their replies."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+import numpy as np
+
+from .. import codec as codecs
+from ..errors import TransportError
+from .aggregate import Accumulator, TooFewUpdates, is_finite
+from .fusion import Fisher
+from .links import LOOK, Link
+from .privacy import Central
+from .protocol import NOTHING, REFUSED, Kind, Reply, Request, Topic
+from .schema import Schema
+
+_NOT_FINITE = "sent an update that is not finite"
+
+
+@dataclass
+class Report:
+    """The server's summary of a round."""
+
+    round: int
+    asked: list[int]  # the clients that were sampled
+    reported: list[int] = field(default_factory=list)  # those whose updates count
+    refused: list[int] = field(default_factory=list)  # those whose updates were not finite or malformed
+    late: int = 0  # answers to earlier requests that came meanwhile, and were not used
+    void: str | None = None  # why the round changed nothing
+    norm: float = 0.0  # of the aggregated update
+    sent: int = 0  # bytes
+    received: int = 0
+    seconds: float = 0.0
+    missing: dict[int, str] = field(default_factory=dict)  # a sentence for each client that was at fault or absent
+    evaluated: list[int] = field(default_factory=list)  # the clients that have evaluated the round's result
+    metrics: dict[str, float] = field(default_factory=dict)  # the means over all their test samples
+    client_metrics: dict[int, dict[str, float]] = field(default_factory=dict)  # none under secure aggregation
+    labels: list[int] | None = None  # the samples of each class, in round 0 with count_labels
+
+
+class Round:
+    """It fills in `report`. parties: the names of the clients, if they have any."""
+
+    def __init__(self, link: Link, schema: Schema, report: Report, clients: int, parties: Sequence[str]) -> None:
+        self.report = report
+        self._link, self._schema, self._method = link, schema, schema.method
+        self._clients, self._parties = clients, parties
+
+    def update(self, parameters: np.ndarray) -> np.ndarray | None:
+        """The aggregated update, float64[count]; None if the round is void."""
+        report, common = self.report, self._schema.for_clients(parameters, self.report.round)
+        mean, weight = self._secure_mean(common) if self._method.secure else self._aggregate(common)
+        report.refused = sorted(set(report.refused) - set(report.reported))
+        report.missing = {client: report.missing[client] for client in sorted(report.missing.keys() - report.reported)}
+        if report.void:
+            return None
+        if isinstance(self._method.privacy, Central):
+            # A fixed divisor: the number of those who reported is not part of what the noise hides.
+            expected = self._method.sample.rate(self._clients) * self._clients
+            total = np.zeros(parameters.size) if mean is None else mean * weight
+            return self._method.privacy.noisy(total, report.round) / expected
+        if mean is not None and is_finite(mean):
+            return mean
+        clients, rule = len(report.reported), type(self._method.aggregate).__name__
+        if not clients:
+            flaws = {why.endswith(_NOT_FINITE) for why in map(report.missing.__getitem__, report.refused)}
+            refused = f", {len(report.refused)} had updates that are {'not finite' if all(flaws) else 'refused'}"
+            report.void = f"none of {len(report.asked)} clients reported{refused * bool(flaws)}"
+        elif weight:
+            report.void = f"the aggregated update of {clients} clients is not finite"
+        else:
+            report.void = f"all {clients} clients that reported have 0 samples, and {rule} weighs updates by samples"
+        return None
+
+    def evaluate(self, parameters: np.ndarray) -> None:
+        report, names = self.report, self._schema.metrics
+        common, everyone = self._schema.for_clients(parameters, report.round), list(range(self._clients))
+        total, weight = np.zeros(len(names)), 0
+        if self._method.secure:
+            total, weight, report.evaluated = self._secure_sum(Topic.METRICS, everyone, common) or (total, 0, [])
+        else:
+            for reply in self._ask(Topic.METRICS, Kind.PLAIN, dict.fromkeys(everyone, NOTHING), common):
+                if reply.samples and reply.body.size == total.nbytes and is_finite(means := reply.body.view(float)):
+                    total, weight = total + reply.samples * means, weight + reply.samples
+                    report.client_metrics[reply.client] = dict(zip(names, means.tolist(), strict=True))
+            report.evaluated = list(report.client_metrics)
+        if weight:
+            report.metrics = dict(zip(names, (total / weight).tolist(), strict=True))
+
+    def count_labels(self) -> None:
+        if summed := self._secure_sum(Topic.LABELS, list(range(self._clients)), NOTHING):
+            self.report.labels = [int(count) for count in np.rint(summed[0])]
+
+    # ---- Updates
+
+    def _aggregate(self, common: np.ndarray) -> tuple[np.ndarray | None, int]:
+        """What the rule makes of the updates, or None; and their samples."""
+        report, weight = self.report, 0
+        accumulator = self._method.aggregate.accumulator(self._schema.parameters_in(common), report.round)
+        for reply in self._ask(Topic.UPDATE, Kind.PLAIN, dict.fromkeys(report.asked, NOTHING), common):
+            if why := self._add(accumulator, reply):
+                self._miss(Topic.UPDATE, reply.client, why)
+            else:
+                report.reported.append(reply.client)
+                weight += reply.samples
+            reply.body = NOTHING  # The next one may take its memory.
+        try:
+            # A rule that weighs by samples divides 0 by 0 if nobody has any; update() says so.
+            with np.errstate(all=None if weight else "ignore"):
+                return accumulator.result() if report.reported else None, weight
+        except (ZeroDivisionError, FloatingPointError):
+            if weight:
+                raise
+        except TooFewUpdates as error:
+            report.void = str(error)
+        return None, 0
+
+    def _add(self, accumulator: Accumulator, reply: Reply) -> str:
+        """Why the update is refused; "" if it was added."""
+        schema, body, fisher = self._schema, reply.body, []
+        nbytes = schema.count * schema.dtype.itemsize
+        if isinstance(self._method.aggregate, Fisher):
+            if body.size < nbytes:
+                return f"sent {body.size} bytes, wanted {nbytes} of Fisher information and an update"
+            fisher, body = [body[:nbytes].view(schema.dtype)], body[nbytes:]
+            if not is_finite(fisher[0]) or fisher[0].min() < 0:
+                return "sent Fisher information that is negative or not finite"
+        if self._method.codec:
+            try:
+                update = codecs.decode(body, np.empty(schema.count, np.float32))
+            except TransportError as error:
+                return f"sent an update that does not decode: {error}"
+        elif body.size == nbytes:
+            update = body.view(schema.dtype)
+        else:
+            return f"sent an update of {body.size} bytes, wanted {nbytes} for {schema.dtype}[{schema.count}]"
+        if not is_finite(update):  # That is also what a codec makes of a large one.
+            return _NOT_FINITE
+        if self._method.privacy and reply.samples != 1:
+            return f"sent the weight {reply.samples}, wanted 1 as all have with privacy"
+        accumulator.add(update, reply.samples, *fisher)
+        return ""
+
+    def _secure_mean(self, common: np.ndarray) -> tuple[np.ndarray | None, int]:
+        if not (summed := self._secure_sum(Topic.UPDATE, self.report.asked, common)):
+            return None, 0
+        total, weight, self.report.reported = summed
+        return total / weight if weight else None, weight
+
+    def _secure_sum(
+        self, topic: Topic, clients: list[int], common: np.ndarray
+    ) -> tuple[np.ndarray, int, list[int]] | None:
+        from .secure.round import TooFewShares, secure_sum
+
+        settings, ask, refuse = self._schema.secure(topic), partial(self._ask, topic), partial(self._miss, topic)
+        assert settings is not None
+        try:
+            return secure_sum(ask, self.report.round, clients, settings, common, self._schema.length(topic), refuse)
+        except TooFewShares as error:
+            if topic == Topic.UPDATE:
+                self.report.void = str(error)
+            return None
+
+    # ---- Replies
+
+    def _miss(self, topic: Topic, client: int, why: str, is_refused: bool = True) -> None:
+        if topic == Topic.UPDATE:
+            who = f"party {self._parties[client]!r}" if self._parties else f"client {client}"
+            self.report.missing[client] = f"{who} {why}"
+            self.report.refused += [client] * is_refused
+
+    def _ask(self, topic: Topic, kind: Kind, clients: dict[int, np.ndarray], common: np.ndarray) -> Iterator[Reply]:
+        """The replies of those who answer before the deadline. Plain ones come in the order of the clients' numbers,
+        since a sum of floats depends on it."""
+        replies = self._replies(Request(kind, self.report.round, clients, common, topic))
+        for reply in _in_order(replies, clients) if kind == Kind.PLAIN else replies:
+            if reply.samples >= 0:
+                reply.body = np.asarray(reply.body)
+                yield reply
+            elif reply.samples == REFUSED:
+                self._miss(topic, reply.client, reply.why or _NOT_FINITE)
+            else:
+                self._miss(topic, reply.client, reply.why or "left the round", is_refused=False)
+
+    def _replies(self, request: Request) -> Iterator[Reply]:
+        """One for each of its clients, as they come."""
+        link, deadline = self._link, self._method.deadline
+        until = None if deadline is None else time.monotonic() + deadline
+        waiting = link.post(request)
+        # All hosts are behind: the first that takes what it was sent gets this.
+        while request.clients and not waiting and (until is None or time.monotonic() <= until):
+            self.report.late += link.next(time.monotonic() + LOOK) is not None
+            waiting = link.post(request)
+        for client in request.clients.keys() - waiting:
+            yield request.reply(client, why="is still busy with an earlier request")
+        while waiting and (reply := link.next(until)):
+            if request.is_answered_by(reply) and reply.client in waiting:
+                waiting.remove(reply.client)
+                yield reply
+            else:
+                self.report.late += 1
+        for client in waiting:
+            yield request.reply(client, why="did not answer in time")
+
+
+def _in_order(replies: Iterable[Reply], clients: Iterable[int]) -> Iterator[Reply]:
+    turns, early = deque(sorted(clients)), {}
+    for reply in replies:
+        early[reply.client] = reply
+        while turns and turns[0] in early:
+            yield early.pop(turns.popleft())

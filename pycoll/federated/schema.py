@@ -1,0 +1,116 @@
+"""The arrays that a server and its clients send each other: which there are, and how long they may be."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+
+from .. import codec as codecs
+from ..errors import InvalidArgument
+from ..messages.fingerprint import fingerprint
+from .clients import TorchClients
+from .fusion import Fisher
+from .method import Method, Secure
+from .protocol import Kind, Topic
+
+_FIGURES = 2.0**32  # the largest count, or metric times samples, in a secure sum
+_SHARE_BYTES = 128  # A client's keys, shares or sealed shares, with their entry in a table, take fewer.
+
+
+@dataclass(frozen=True)
+class Schema:
+    """dtype, count: of the flat parameters. layout: the shapes that they have in a model of torch."""
+
+    method: Method
+    dtype: np.dtype
+    count: int
+    metrics: tuple[str, ...] = ()
+    layout: Any = None
+
+    @staticmethod
+    def of(clients: Any, method: Method, parameters: np.ndarray) -> Schema:
+        """Raises InvalidArgument if the clients lack what the method needs."""
+        if parameters.ndim != 1 or parameters.dtype not in (np.float32, np.float64):
+            came = f"{parameters.dtype}{list(parameters.shape)}"
+            raise InvalidArgument(f"Federation: parameters are {came}, wanted a flat array of float32 or float64")
+        for is_used, option, name in (
+            (isinstance(method.aggregate, Fisher), "Fisher()", "fisher"),
+            (method.evaluate_every, "evaluate_every", "evaluate"),
+            (method.evaluate_every, "evaluate_every", "metrics"),
+            (method.count_labels, "count_labels", "label_counts"),
+        ):
+            if is_used and not hasattr(clients, name):
+                raise InvalidArgument(
+                    f"Federation: {type(clients).__name__} has no {name!r}, wanted it as in TorchClients for {option}"
+                )
+        layout = clients.layout() if isinstance(clients, TorchClients) else None
+        metrics = tuple(clients.metrics) if method.evaluate_every else ()
+        return Schema(method, parameters.dtype, parameters.size, metrics, layout)
+
+    def facts(self) -> dict[str, str]:
+        """What a party must share with its server. The rest of a method is the server's own business."""
+        method = self.method
+        facts = {
+            "parameters": f"{self.dtype}[{self.count}]",
+            "layout": self.layout,
+            "codec": method.codec,
+            "feedback": method.feedback and bool(method.codec),
+            "downlink": method.downlink,
+            "secure": method.secure,
+            "privacy": method.privacy and replace(method.privacy, seed=None),
+            "Fisher samples": method.aggregate.samples if isinstance(method.aggregate, Fisher) else 0,
+            "metrics": self.metrics,
+            "count_labels": method.count_labels,
+        }
+        return {name: fact if isinstance(fact, str) else fingerprint(fact) for name, fact in facts.items()}
+
+    def length(self, topic: Topic) -> int:
+        """The elements of a client's vector; 0 if the method has none of that topic."""
+        return (self.count, len(self.metrics), self.method.count_labels)[topic]
+
+    def secure(self, topic: Topic) -> Secure | None:
+        """None if vectors of that topic are sent plain. Label counts never are."""
+        secure = self.method.secure
+        if topic == Topic.UPDATE or (topic == Topic.METRICS and not secure):
+            return secure
+        return replace(secure or Secure(), bits=64, range=_FIGURES)
+
+    def allows(self, kind: Kind, topic: Topic) -> bool:
+        """Whether a server of this method asks so. A party answers nothing else, whatever its server wants."""
+        return kind == Kind.STOP or (self.length(topic) > 0 and (kind == Kind.PLAIN) != bool(self.secure(topic)))
+
+    def for_clients(self, parameters: np.ndarray, round: int) -> np.ndarray:
+        """The parameters as they travel in a round: uint8."""
+        if self.method.downlink is None:
+            return parameters.view(np.uint8)
+        return codecs.encode(np.ascontiguousarray(parameters, np.float32), self.method.downlink, step=round)
+
+    def parameters_in(self, common: np.ndarray) -> np.ndarray:
+        """The inverse of for_clients(). Raises TransportError."""
+        if self.method.downlink is None:
+            return common.view(self.dtype)
+        return codecs.decode(common, np.empty(self.count, np.float32)).astype(self.dtype, copy=False)
+
+    def request_bytes(self, kind: Kind, topic: Topic, clients: int) -> tuple[range, range]:
+        """The lengths that a request's part for one client may have, and those of its common part."""
+        table, none = range(_SHARE_BYTES * (clients + 1)), range(1)
+        if kind in (Kind.KEYS, Kind.SHARES, Kind.UNMASK):
+            return none, none if kind == Kind.KEYS else table
+        nbytes = 0 if topic == Topic.LABELS else self.count * self.dtype.itemsize
+        if nbytes and kind != Kind.STOP and self.method.downlink:
+            nbytes = codecs.most_bytes(self.method.downlink, self.count)
+        return table if kind == Kind.MASKED else none, range(nbytes, nbytes + 1)
+
+    def reply_bytes(self, kind: Kind, topic: Topic, round: int, clients: int) -> int:
+        """The most that a reply's body has."""
+        if kind == Kind.MASKED and (secure := self.secure(topic)):
+            return (self.length(topic) + 2) * secure.bits // 8
+        if kind != Kind.PLAIN:
+            return _SHARE_BYTES * (clients + 1)
+        if topic != Topic.UPDATE:
+            return 8 * self.length(topic)
+        codec, plain = self.method.codec, self.count * self.dtype.itemsize
+        fisher = plain * isinstance(self.method.aggregate, Fisher)
+        return fisher + (codecs.most_bytes(codec.at(round), self.count) if codec else plain)
