@@ -28,7 +28,7 @@ PYTEST = $(1)/bin/pytest tests -n 3 --dist loadfile --no-loadscope-reorder
 OPENMPI := .venv/.stamps
 MPICH := .venv-mpich/.stamps
 
-.PHONY: help demo check test cpp-test arm-test stand-in mutations py-test mpich-test tcp-test faults model-check simgrid wheel-test wheels site torch-suite bench bench-peers bench-codec bench-accuracy bench-language bench-hosts bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
+.PHONY: help demo check test cpp-test arm-test stand-in mutations py-test mpich-test tcp-test faults model-check simgrid wheel-test wheels site torch-suite bench bench-peers bench-codec bench-accuracy bench-language bench-hosts bench-federated bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -164,6 +164,11 @@ bench-hosts: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/build ## allreduce betwee
 	mkdir -p out
 	.venv/bin/python bench/hosts.py --mpi .venv --mpi .venv-mpich --json out/hosts.json
 
+bench-federated: $(OPENMPI)/build $(OPENMPI)/demo .venv-flower/.stamps/setup ## deployed rounds and Fashion-MNIST beside Flower; root, half an hour
+	mkdir -p out
+	.venv/bin/python bench/federated_rounds.py --json out/federated-rounds.json
+	.venv/bin/python bench/federated_accuracy.py --json out/federated-accuracy.json --plot out/federated-accuracy.png
+
 bench-mapreduce: $(OPENMPI)/build $(OPENMPI)/test .venv-spark/.stamps/setup ## word count and index of 2 GiB beside PySpark; Java, half an hour
 	mkdir -p out
 	.venv/bin/python bench/mapreduce.py --spark .venv-spark/bin/python --json out/mapreduce.json
@@ -187,10 +192,10 @@ GPU_PACKAGE ?=
 gpu-package: ## the same for a machine without a network: out/pycoll-gpu.tar.xz; GPU_PACKAGE="--help" says what it takes
 	PYTHONPATH=bench:tests "$(PYTHON)" -m gpu.package out/pycoll-gpu.tar.xz $(GPU_PACKAGE)
 
-.venv-spark/.stamps/setup: requirements/spark.txt
-	test -x .venv-spark/bin/python || "$(PYTHON)" -m venv .venv-spark
-	$(call INSTALL,.venv-spark) -r $<
-	mkdir -p .venv-spark/.stamps && touch $@
+.venv-spark/.stamps/setup .venv-flower/.stamps/setup: .venv-%/.stamps/setup: requirements/%.txt
+	test -x .venv-$*/bin/python || "$(PYTHON)" -m venv .venv-$*
+	$(call INSTALL,.venv-$*) -r $<
+	mkdir -p $(@D) && touch $@
 
 model-check: ## how ranks agree on who goes on, by Spin
 	tools/model_check.sh
@@ -238,7 +243,7 @@ clean: ## what was built
 	rm -rf build out dist .pytest_cache .mypy_cache .ruff_cache .hypothesis .venv/.stamps/build .venv-mpich/.stamps/build
 
 distclean: clean ## and the environments
-	rm -rf .venv .venv-mpich .venv-spark .venv-gpu
+	rm -rf .venv .venv-mpich .venv-spark .venv-flower .venv-gpu
 
 build:
 	mkdir -p build

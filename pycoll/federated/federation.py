@@ -122,10 +122,10 @@ class Federation:
         """
         self._goal += check_whole("Federation.run", "rounds", rounds, 0)
         if self._journal:
-            return self._serve_parties(self._journal, on_round)
+            return self._serve_parties(self._journal, on_round) if rounds else []
         if self._client:
             if self.round < self._goal:
-                self.round, self.parameters = self._client.take_part()
+                self.round, self.parameters = self._client.take_part(self.round)
                 self._exact = self.parameters
             return []
         try:

@@ -54,6 +54,9 @@ class Alone:
     def allgather(self, x, out, **_):
         out[:] = x
 
+    def broadcast(self, x, root):
+        return x
+
 
 class Mortal(Sines):
     """Client 1 takes its host along in round 3."""

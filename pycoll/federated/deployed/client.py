@@ -47,14 +47,16 @@ class Client:
         self._last: tuple[int, ...] = ()  # the kind, topic and round of the request that it has answered last
         self._common = np.empty(0, np.uint8)  # The next parameters take the memory of the last ones.
 
-    def take_part(self) -> tuple[int, np.ndarray]:
-        """Until the server's run ends: its next round, and the parameters. Raises Timeout, MismatchError,
-        TransportError, and what training raises."""
+    def take_part(self, round: int) -> tuple[int, np.ndarray]:
+        """Until a run of the server ends beyond that round: its next round, and the parameters.
+
+        Raises Timeout, MismatchError, TransportError, and what training raises.
+        """
         while True:
             channel, ended = self._connect(), threading.Event()
             try:
                 start_thread("pycoll heartbeat", partial(_beat, channel, ended))
-                if final := self._answer(channel):
+                if (final := self._answer(channel)) and final.round > round:
                     self._common = np.empty(0, np.uint8)
                     return final.round, final.common.view(self._schema.dtype)
             finally:
@@ -97,7 +99,7 @@ class Client:
         said = answer if isinstance(answer, dict) else {}
         if reason := said.get("reason"):
             why = printable(said.get("why"))
-            if reason in ("occupied", "rate"):
+            if reason in ("occupied", "rate", "ending"):
                 raise ConnectionError(why)
             kind = MismatchError if reason == "mismatch" else TransportError
             raise kind(f"Federation.run: the server at {self._settings.address} refuses: {why}")
@@ -128,6 +130,8 @@ class Client:
             except ValueError as error:
                 raise TransportError(f"{self._who} refuses the server at {self._settings.address}: {error}") from None
             if request.kind == Kind.STOP:
+                with suppress(OSError):
+                    channel.send(Header(Kind.STOP, request.topic, request.round, self._client, 0))
                 return request
             reply = self._reply_to(request, counted)
 

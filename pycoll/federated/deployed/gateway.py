@@ -50,6 +50,7 @@ class Gateway:
         self._sessions: dict[int, Session] = {}
         self._allowance = dict.fromkeys(range(len(counted)), 0.0)  # when each party's calls so far are paid off
         self._absence: dict[int, str] = {}  # why each party has gone
+        self._finished: set[int] = set()  # the parties that have the final parameters, and may dial for the next run
         self._greeted: set[int] = set()  # the parties that the audit log has as come in this round
         self._request: Request | None = None  # that the server waits for
         self._replies: deque[Reply] = deque()
@@ -195,6 +196,8 @@ class Gateway:
             client, request = session.client, session.request
             del self._sessions[client]
             self._absence[client] = why or "has left"
+            if request and request.kind == Kind.STOP and not why:
+                self._finished.add(client)
             self._sent, self._received = self._sent + session.channel.sent, self._received + session.channel.received
             if request and request.kind != Kind.STOP and request is self._request:
                 self._has_missed |= not is_refused
@@ -212,7 +215,8 @@ class Gateway:
         with self._changed:
             reason, why = self._objection(party, body)
             if reason:
-                connection.record_refusal(reason, why)
+                if reason != "ending":
+                    connection.record_refusal(reason, why)
                 reply(connection, json.dumps({"reason": reason, "why": why}).encode())
                 self._listener.hang_up(connection)
                 return
@@ -242,7 +246,9 @@ class Gateway:
         if self._allowance[client] > now + _BURST / _CALLS:
             return "rate", f"party {party!r} calls too often, wanted {_CALLS:g} call a second"
         self._allowance[client] = max(self._allowance[client], now) + 1 / _CALLS
-        if client in self._sessions or not self._is_open:
+        if client in self._finished or not self._is_open:
+            return "ending", "the server is ending a run"
+        if client in self._sessions:
             return "occupied", f"party {party!r} is connected already"
         try:
             theirs = parse_json(hello.decode())

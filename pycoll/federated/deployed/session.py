@@ -44,7 +44,7 @@ class Session:
                 self._send(request)
                 self._gateway.deliver(self, self._receive(request))
             self._send(request)
-            # To close with heartbeats unread would reset the connection, and lose what is still on its way.
+            # The party confirms it. To close before, with heartbeats unread, would lose what is still on its way.
             self.channel.next_header()
         except (ValueError, Denied) as error:
             why, is_refused = f"was refused: {printable(error)}", True
