@@ -132,6 +132,13 @@ def test_a_subclass_of_mean_keeps_its_rule():
     np.testing.assert_array_equal(simulated(Method(Doubled()), 1)[1], 2 * simulated(Method(), 1)[1])
 
 
+def test_the_server_may_change_its_rule_between_runs():
+    federation = federated.Federation(Waves(), Method(), Alone())
+    federation.method = Method(federated.Median())
+    federation.run(1)
+    np.testing.assert_array_equal(federation.parameters, simulated(Method(federated.Median()), 1)[1])
+
+
 def regression(**options):
     data = [(torch.ones(2, 2).double(), torch.ones(2, 3).double())]
     return federated.TorchClients(linear(), mse_loss, data, test=data, **options)

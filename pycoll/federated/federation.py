@@ -10,6 +10,7 @@ import time
 import warnings
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -290,8 +291,9 @@ class Federation:
         """is_repeated: is asked after each attempt that was void, with their number."""
         begin, sent, received = time.monotonic(), link.sent, link.received
         chosen = self.method.sample.draw(np.random.default_rng([self._seed, self.round]), self._clients)
+        schema = replace(self._schema, method=self.method)  # A program may give the server another one between runs.
         for attempts in itertools.count(1):
-            round = Round(link, self._schema, Report(self.round, chosen), self._clients, self.parties)
+            round = Round(link, schema, Report(self.round, chosen), self._clients, self.parties)
             self._asked.update(chosen)
             if (update := round.update(self.parameters)) is not None or not is_repeated(attempts):
                 break

@@ -70,7 +70,7 @@ class Client:
             try:
                 return self._call(min(_CALL, timeout))
             except Denied as error:
-                raise TransportError(f"{self._who} has no trust with {address}: {printable(error)}") from None
+                raise TransportError(f"{self._who} is refused by, or refuses, {address}: {printable(error)}") from None
             except (OSError, ValueError) as error:
                 if isinstance(error, InvalidArgument):
                     raise

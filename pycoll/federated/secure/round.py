@@ -117,6 +117,7 @@ def secure_sum(
     for reply in ask(Kind.MASKED, sealed, parameters):
         if reply.samples - 1 in boxes:
             accused[reply.samples - 1] += 1
+            refuse(reply.client, f"cannot open the shares of client {reply.samples - 1}")
         elif reply.body.size == nbytes:
             collector.add(reply.client, reply.body.view(fixed.dtype))
         else:
