@@ -14,11 +14,14 @@ JSON: {"schema": "pycoll-federated-accuracy/1", "environment", "results": [{"met
 from __future__ import annotations
 
 import argparse
+import json
 import multiprocessing
 import sys
 import tempfile
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from itertools import product
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -32,7 +35,7 @@ from pycoll import federated, loopback
 
 CLIENTS, ALPHA = 10, 0.1
 POOLED, PEER = "pooled data", "Flower's FedAvg"
-#: The clients' `balance`, the server's rule, and its momentum. The last was chosen by --validate, on seeds 100 and 101.
+#: The clients' `balance`, the server's rule, and its momentum. Settings were chosen by --validate on seeds 100 to 102.
 METHODS = {
     "FedAvg": (None, "mean", 0.0),
     "balanced sampling": ("sampling", "mean", 0.0),
@@ -40,7 +43,7 @@ METHODS = {
     "Fisher": (None, "fisher", 0.0),
     "FedDF": (None, "distill", 0.0),
     "momentum (FedAvgM)": (None, "mean", 0.8),
-    "logit adjustment, Fisher, momentum": ("logits", "fisher", 0.8),
+    "logit adjustment, momentum": ("logits", "mean", 0.8),
 }
 
 
@@ -102,10 +105,10 @@ def draw(curves: dict[str, np.ndarray], path: str) -> None:
         left.plot(rounds, seeds.mean(0), style, color=color, label=name, zorder=order, linewidth=1.5 + (name == PEER))
         right.plot(seeds[:, -1], [name] * len(seeds), "o", color=color, alpha=0.6)
         right.plot(seeds[:, -1].mean(), name, "|", color=color, markersize=16, markeredgewidth=2)
-    left.set(xlabel="round", ylabel="test accuracy, %", ylim=(65, None), title="Mean over the seeds")
+    left.set(xlabel="round", ylabel="test accuracy, %", ylim=(68, None), title="Mean over the seeds")
     left.xaxis.get_major_locator().set_params(integer=True)
-    left.legend(loc="lower right", ncols=2, fontsize="small")
-    right.set(xlabel="test accuracy, %", title="After the last round: seeds and mean")
+    left.legend(loc="lower right", ncols=2, fontsize="x-small")
+    right.set(xlabel="test accuracy, %", title="Last round: seeds and mean")
     right.invert_yaxis()
     for axes in (left, right):
         axes.grid(alpha=0.3)
@@ -119,14 +122,17 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     parser.add_argument("--validate", action="store_true")
     parser.add_argument("--jobs", type=int, default=2, help="runs at a time")
+    parser.add_argument("--reuse", type=Path, metavar="FILE", help="of --json, whose runs are not made again")
     parser.add_argument("--plot", metavar="FILE")
     parser.add_argument("--json", metavar="FILE")
     args, targets, names = parser.parse_args(), Targets(), [POOLED, PEER, *METHODS]
     if not fashion.FOLDER.exists():
         sys.exit(f"{fashion.FOLDER} is missing (Debian: apt-get install dataset-fashion-mnist)")
     start.check_machine("bench/federated_accuracy.py", needs_flower=True)
+    results = json.loads(args.reuse.read_text())["results"] if args.reuse else []
+    done = {(row["method"], row["seed"]) for row in results}
     with ProcessPoolExecutor(args.jobs, multiprocessing.get_context("spawn")) as pool:
-        results = list(pool.map(partial(run, args), [(name, seed) for name in names for seed in args.seeds]))
+        results += pool.map(partial(run, args), [case for case in product(names, args.seeds) if case not in done])
     curves = {name: np.array([row["accuracy"] for row in results if row["method"] == name]) for name in names}
     last = {name: seeds[:, -1].mean() for name, seeds in curves.items()}
     closed = {name: 100 * (last[name] - last["FedAvg"]) / (last[POOLED] - last["FedAvg"]) for name in names}

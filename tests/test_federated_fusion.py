@@ -48,8 +48,8 @@ def test_distillation_brings_the_mean_nearer_to_the_ensemble():
     torch.manual_seed(0)
     models = [torch.nn.Sequential(torch.nn.Linear(2, 16), torch.nn.Tanh(), torch.nn.Linear(16, 3)) for _ in range(3)]
     vectors, inputs = [parameters_to_vector(each.parameters()).detach().numpy() for each in models], torch.randn(200, 2)
-    ensemble = ((models[1](inputs) + 3 * models[2](inputs)) / 4).softmax(1)
-    accumulator = federated.Distill(models[0], inputs, lr=0.01).accumulator(vectors[0], 0)
+    ensemble = ((models[1](inputs) + models[2](inputs)) / 2).softmax(1)
+    accumulator = federated.Distill(models[0], inputs, steps=100, lr=0.01).accumulator(vectors[0], 0)
     accumulator.add(vectors[1] - vectors[0], 1)
     accumulator.add(vectors[2] - vectors[0], 3)
 

@@ -27,7 +27,7 @@ class Fisher(Aggregate):
     """
 
     samples: int = 100
-    damping: float = 1e-7
+    damping: float = 1e-4
 
     def __post_init__(self) -> None:
         check_whole("Fisher", "samples", self.samples, 1)
@@ -59,14 +59,14 @@ class Distill(Aggregate):
 
     model: a classifier like the clients', which is copied. inputs: unlabelled samples at the server; others may give
     None. Each round takes `steps` of Adam on batches of `batch`, with a learning rate that falls from `lr` as a cosine.
-    The target is the softmax of the clients' logits, averaged by sample counts and divided by `temperature`.
+    The target is the softmax of the clients' mean logits over `temperature`; each client with samples counts alike.
     """
 
     model: torch.nn.Module = field(repr=False)
     inputs: Any = field(repr=False)
-    steps: int = 100
+    steps: int = 50
     batch: int = 128
-    lr: float = 1e-3
+    lr: float = 1e-4
     temperature: float = 1.0
     seed: int = 0
 
@@ -99,7 +99,7 @@ class _Distillation:
         self._random = np.random.default_rng([rule.seed, round])
         rows = self._random.permutation(len(rule.inputs))[: rule.steps * rule.batch]
         self._inputs = rule.inputs[torch.from_numpy(rows)].to(next(rule.model.parameters()).device)
-        self._mean, self._weight = RunningMean(parameters.size), 0
+        self._mean, self._teachers = RunningMean(parameters.size), 0
         self._logits: Any = 0
 
     def add(self, update: np.ndarray, weight: int) -> None:
@@ -110,18 +110,18 @@ class _Distillation:
         model = self._student.model.eval()
         with torch.no_grad():
             logits = torch.cat([model(batch) for batch in self._inputs.split(self._rule.batch)])
-        if logits.isfinite().all():
-            self._logits, self._weight = self._logits + weight * logits.double(), self._weight + weight
+        if weight and logits.isfinite().all():
+            self._logits, self._teachers = self._logits + logits.double(), self._teachers + 1
 
     def result(self) -> np.ndarray:
         import torch
 
         rule, mean = self._rule, self._mean.result()
-        if not self._weight or not is_finite(mean):
+        if not self._teachers or not is_finite(mean):
             return mean
         self._student.assign((self._parameters + mean).astype(self._parameters.dtype))
         model = self._student.model.train()
-        targets = (self._logits / (self._weight * rule.temperature)).softmax(1)
+        targets = (self._logits / (self._teachers * rule.temperature)).softmax(1)
         optimizer = torch.optim.Adam([w for w in model.parameters() if w.requires_grad], rule.lr)
         with seeded(model, rule.seed, self._round), torch.enable_grad():
             for step in range(rule.steps):
