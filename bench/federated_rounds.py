@@ -4,7 +4,7 @@
     sudo .venv/bin/python bench/federated_rounds.py fast many --json out/federated-rounds.json
 
 Cases: fast, 8 clients and 25 M parameters without a limit; slow, the same at 100 Mbit/s for each host; many, 25 to 200
-clients and 10,000 parameters; large, one client and 2.2 GiB. The server has a host of its own, and all use TLS. A time is
+clients and 10,000 parameters; large, one client and 2.05 GiB. The server has a host of its own, and all use TLS. A time is
 the median of the rounds after the first, and each round's result is checked. The exit code is 1 if a target is missed.
 
 JSON: {"schema": "pycoll-federated-rounds/1", "environment", "results": [{"case", "library", "clients", "parameters",
@@ -71,7 +71,7 @@ def many(targets: Targets) -> list[Row]:
 
 
 def large(targets: Targets) -> list[Row]:
-    return [measure("large", "pycoll", 1, 590_000_000, 2)]
+    return [measure("large", "pycoll", 1, 550_000_000, 2)]
 
 
 CASES = {case.__name__: case for case in (fast, slow, many, large)}

@@ -90,13 +90,15 @@ def test_a_party_with_its_own_data_alone_trains_as_in_the_simulation(keys, tmp_p
 def test_replies_wait_in_files_and_not_in_memory(keys, tmp_path, monkeypatch, encrypt):
     """The first client is the last to answer. Each array travels in several pieces."""
     monkeypatch.setattr(reply_store, "MEMORY", 100)
+    for module in (channel, reply_store):
+        monkeypatch.setattr(module, "PIECE", 1 << 15)
     trained, names = Flags(), [f"party{number}" for number in range(20)]
     assert command("keys", "ca", tmp_path / "ca")[0] == 0
     for name in ("server", *names):
         assert command("keys", "issue", tmp_path / name, "--party", name, "--ca", tmp_path / "ca")[0] == 0
 
     class Many(Waves):
-        count = channel.PIECE // 4 + 1000
+        count = 250_000
 
         def __len__(self):
             return len(names)
@@ -108,7 +110,7 @@ def test_replies_wait_in_files_and_not_in_memory(keys, tmp_path, monkeypatch, en
             return parameters + np.float32(0.1) * client
 
     def check_peak(_):
-        assert tracemalloc.get_traced_memory()[1] < (len(names) + 14) * channel.PIECE  # Each thread has one piece.
+        assert tracemalloc.get_traced_memory()[1] < (len(names) - 2) * 4 * Many.count
 
     with Deployment(tmp_path, tmp_path, rounds=1, clients=Many, parties=names) as site:
         site.settings |= {"state": tmp_path / "state", "encrypt": encrypt}
@@ -143,7 +145,7 @@ def test_a_hundred_rounds_outlast_parties_and_the_server(keys, tmp_path):
         yield
         until(lambda: any(event["party"] == name for event in site.events("arrival")[arrivals:]))
 
-    settings = {"state": tmp_path / "state", "silence": 1.0}
+    settings = {"state": tmp_path / "state", "silence": 2}
     with Hosts(6) as hosts, Deployment(keys, tmp_path, method, 100, Slow, hosts, **settings) as site:
         with hosts.firewalled(range(1, 6)):
             serve()
@@ -189,7 +191,7 @@ def test_a_hundred_rounds_outlast_parties_and_the_server(keys, tmp_path):
 
 def test_a_party_that_hangs_costs_one_deadline(keys, tmp_path):
     """Its heartbeats go on, and the update that it sends at last does not count, nor spoil its feedback."""
-    released, method = Flags(), Method(deadline=2, codec="topk:0.2")
+    released, method = Flags(), Method(deadline=4, codec="topk:0.2")
 
     class Hangs(Waves):
         def train(self, client, parameters, round):
@@ -202,7 +204,7 @@ def test_a_party_that_hangs_costs_one_deadline(keys, tmp_path):
             released.set(0)
         time.sleep(0.5 * (report.round > 0 and 0 not in report.reported))
 
-    with Deployment(keys, tmp_path, method, 12, silence=1.5) as site:
+    with Deployment(keys, tmp_path, method, 12, silence=3) as site:
         site.join("a", clients=Hangs)
         site.join(*NAMES[1:])
         site.serve(before_report)
@@ -226,6 +228,24 @@ def test_a_round_that_has_lost_all_parties_is_tried_again(keys, tmp_path):
             site.end(name)
         site.join(*NAMES)
         assert site.finish(*NAMES).parameters.tobytes() == simulated(Method(), 3)[1].tobytes()
+
+
+def test_a_sample_of_absent_parties_is_drawn_anew(keys, tmp_path):
+    with Deployment(keys, tmp_path, Method(sample=federated.Uniform(1)), 6, wait=0) as site:
+        site.serve()
+        site.join("a")
+        reports = site.finish("a").reports
+    assert [report.reported for report in reports] == [[0]] * 6 and any(report.missing for report in reports)
+
+
+def test_a_second_server_leaves_the_first_alone(keys, tmp_path):
+    with Deployment(keys, tmp_path, state=tmp_path / "state") as site:
+        site.serve()
+        first = site.processes["server"]
+        until(lambda: listening(first.pids[0])["tcp"])
+        (draft := tmp_path / ".state.0123abcd.draft").touch()
+        site.serve()
+        assert "another process is using" in last_words(site.end("server")) and draft.exists() and first.running()
 
 
 def test_a_report_is_made_up_for_and_a_restart_costs_privacy(keys, tmp_path):
@@ -279,6 +299,7 @@ def test_stored_states_go_on(keys, tmp_path, sample):
     [
         ({"parties": NAMES[::-1]}, "has the parties a,b,c,d,e, wanted a list that begins so"),
         ({"encrypt": bytes(32)}, "is not encrypted"),
+        ({"state": "a/state"}, "cannot write"),
         ({"state": "a"}, "is not a deployed server's state"),
         ({"state": None, "timeout": 0.1}, "has 0 parties after 0.1 s, wanted at least 1; party 'a' is not connected"),
     ],

@@ -11,7 +11,7 @@ import pytest
 from support.federations import NAMES, Deployment, Waves, identities, simulated
 from support.secure_jobs import keys as keys_command
 from support.secure_jobs import last_words
-from waiting import DEADLINE, Flags, until
+from waiting import DEADLINE, NEVER, Flags, until
 
 from pycoll import codec, federated
 from pycoll.control import server as control
@@ -127,6 +127,14 @@ def test_random_bytes_in_a_secure_sum_change_nothing(keys, tmp_path):
     assert "the masks do not cancel" in got.reports[0].void and not got.parameters.any()
 
 
+def test_a_party_that_never_confirms_the_end_is_not_waited_for(keys, tmp_path):
+    with Deployment(keys, tmp_path, rounds=1, silence=3, wait=NEVER, timeout=NEVER) as site:
+        site.serve()
+        site.join("b", prepare=lying(Kind.STOP, lambda *_: time.sleep(NEVER)))
+        site.join("a", "c", "d", "e")
+        site.finish("a", "c", "d", "e")
+
+
 def test_those_who_do_not_belong_are_told_why(keys, tmp_path):
     class Wider(Waves):
         count = 3001
@@ -160,7 +168,7 @@ def test_calls_are_limited_in_rate_and_length(keys, tmp_path, monkeypatch):
         with call() as connection, pytest.raises(ConnectionError):
             connection.receive(DEADLINE)  # It says nothing, and may not keep a descriptor of the server.
 
-    monkeypatch.setattr(control, "PATIENCE", 2)
+    monkeypatch.setattr(control, "PATIENCE", 3)
     with Deployment(keys, tmp_path) as site:
         site.serve()
         site.fork("a", body)

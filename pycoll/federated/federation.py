@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import itertools
 import os
 import secrets
 import time
@@ -263,19 +262,15 @@ class Federation:
 
     def _serve_parties(self, journal: Journal, on_round: Callable[[Report], Any] | None) -> list[Report]:
         goal, reports = self._goal, []
-        journal.resume(self.load_state_dict)
+        journal.resume(self.load_state_dict, goal)
         self._goal = goal
         if self.round > goal:
             return []
         with journal.gateway() as gateway:
-
-            def is_repeated(attempts: int) -> bool:
-                return attempts < _ATTEMPTS and gateway.await_missing()
-
             reports += journal.announce(on_round)
             while self.round < goal:
                 gateway.await_parties()
-                report = self._one_round(gateway, is_repeated)
+                report = self._one_round(gateway, gateway.await_missing)
                 journal.commit(self._state(), report, gateway)
                 reports += journal.announce(on_round)
             gateway.stop(self.round, self.parameters)
@@ -287,17 +282,22 @@ class Federation:
         # Accounts of privacy suppose that nobody knows who was asked.
         return secrets.randbits(128) if self.method.privacy and self.is_server else 0
 
-    def _one_round(self, link: Link, is_repeated: Callable[[int], bool] = lambda _: False) -> Report:
-        """is_repeated: is asked after each attempt that was void, with their number."""
+    def _one_round(self, link: Link, await_missing: Callable[[], list[int]] = list) -> Report:
+        """await_missing: is called after a void attempt, and gives the clients that are there for another, if any."""
         begin, sent, received = time.monotonic(), link.sent, link.received
-        chosen = self.method.sample.draw(np.random.default_rng([self._seed, self.round]), self._clients)
+        random, sample = np.random.default_rng([self._seed, self.round]), self.method.sample
+        report = Report(self.round, sample.draw(random, self._clients))
         schema = replace(self._schema, method=self.method)  # A program may give the server another one between runs.
-        for attempts in itertools.count(1):
-            round = Round(link, schema, Report(self.round, chosen), self._clients, self.parties)
-            self._asked.update(chosen)
-            if (update := round.update(self.parameters)) is not None or not is_repeated(attempts):
+        for left in reversed(range(_ATTEMPTS)):
+            round = Round(link, schema, report, self._clients, self.parties)
+            self._asked.update(report.asked)
+            if (update := round.update(self.parameters)) is not None or not (left and (present := await_missing())):
                 break
-        report = round.report
+            chosen = report.asked
+            # The same sample could miss them again. Central's account holds only for one that is drawn from all.
+            if len(chosen) < self._clients and not isinstance(self.method.privacy, Central):
+                chosen = [present[each] for each in sample.draw(random, len(present))]
+            report = Report(self.round, chosen, late=report.late, missing=report.missing)
         if update is not None:
             report.norm = float(np.linalg.norm(update))
             self._exact = self._optimizer.step(self._exact, update)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import fcntl
 import glob
 import json
 import zipfile
 import zlib
-from contextlib import suppress
+from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import numpy as np
 
@@ -22,7 +23,9 @@ _KIND = "a federation's state"
 _TABLES = ("optimizer", "residuals")  # of arrays, each of which is an entry TABLE.NAME
 
 
-def write_state(path: Path, state: dict[str, Any], keys: Keys, rank: int, operation: str = "Federation.save") -> None:
+def write_state(
+    path: Path, state: dict[str, Any], keys: Keys, rank: int | None, operation: str = "Federation.save"
+) -> None:
     """Replaces the file as a whole, or raises Error and leaves it."""
     arrays = {f"{table}.{name}": array for table in _TABLES for name, array in state[table].items()}
     about = {name: value for name, value in state.items() if name not in ("parameters", *_TABLES)}
@@ -31,10 +34,10 @@ def write_state(path: Path, state: dict[str, Any], keys: Keys, rank: int, operat
         with writing(operation, path, keys, _KIND) as stream:
             np.savez(stream, about=text, parameters=state["parameters"], **arrays)
     except OSError as error:
-        raise Error(f"{operation}: rank {rank} cannot write {path}: {error.strerror}") from error
+        raise Error(f"{operation}: {_who(rank)}cannot write {path}: {error.strerror}") from error
 
 
-def read_state(path: Path, keys: Keys, rank: int, operation: str = "Federation.load") -> dict[str, Any]:
+def read_state(path: Path, keys: Keys, rank: int | None, operation: str = "Federation.load") -> dict[str, Any]:
     """The state dict. Raises InvalidArgument."""
     try:
         with reading(operation, path, keys, _KIND) as stream, np.lib.npyio.NpzFile(stream) as entries:
@@ -49,13 +52,30 @@ def read_state(path: Path, keys: Keys, rank: int, operation: str = "Federation.l
     except InvalidArgument:
         raise
     except OSError as error:
-        raise InvalidArgument(f"{operation}: rank {rank} cannot read {path}: {error.strerror or error}") from error
+        raise InvalidArgument(f"{operation}: {_who(rank)}cannot read {path}: {error.strerror or error}") from error
     except (zipfile.BadZipFile, zlib.error, AttributeError, EOFError, KeyError, RuntimeError, TypeError, ValueError):
         raise damaged(operation, path, "it is not what Federation.save() writes", rank=rank) from None
 
 
-def remove_drafts(path: Path) -> None:
-    """Those that a process has left which was killed in write_state()."""
-    with suppress(OSError):
-        for draft in path.parent.glob(f".{glob.escape(path.name)}.{'[0-9a-f]' * 8}.draft"):
-            draft.unlink()
+def lock_state(path: Path, operation: str) -> IO[bytes]:
+    """Keeps other processes from this state while the result is open, and removes the drafts of one that was killed.
+
+    Raises InvalidArgument if another process has it, or its folder cannot be written.
+    """
+    with ExitStack() as failure:
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            lock = failure.enter_context(path.with_name(f"{path.name}.lock").open("ab"))
+            fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            for draft in path.parent.glob(f".{glob.escape(path.name)}.{'[0-9a-f]' * 8}.draft"):
+                draft.unlink()
+        except BlockingIOError:
+            raise InvalidArgument(f"{operation}: another process is using {path}, wanted a file of its own") from None
+        except OSError as error:
+            raise InvalidArgument(f"{operation}: cannot write {path}: {error.strerror}") from None
+        failure.pop_all()
+    return lock
+
+
+def _who(rank: int | None) -> str:
+    return "" if rank is None else f"rank {rank} "

@@ -12,10 +12,11 @@ import numpy as np
 from waiting import DEADLINE, until
 from workers.federated_ranks import Alone, Sines
 
+import pycoll.federated.deployed.client  # They are imported once, before the forks.
+import pycoll.federated.deployed.journal
+import pycoll.federated.secure.round  # noqa: F401
 from pycoll import federated
 from pycoll.control.sockets import free_port
-from pycoll.federated.deployed import client, journal  # noqa: F401 (They are imported once, before the forks.)
-from pycoll.federated.secure import round  # noqa: F401
 from support.secure_jobs import HERE, events, forks, parties, well
 
 NAMES = ["a", "b", "c", "d", "e"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import socket
 import struct
 import threading
@@ -66,10 +67,12 @@ class Channel:
         with self._sending:
             self.connection.send(b"", self.silence)
 
-    def next_header(self) -> Header:
-        """It waits for as long as heartbeats come."""
+    def next_header(self, seconds: float = math.inf) -> Header:
+        """It waits for as long as heartbeats come, up to so many seconds."""
+        until = time.monotonic() + seconds
         while not (header := self.take(self.connection.receive(self.silence))):
-            pass
+            if self.heard > until:
+                raise TimeoutError
         return header
 
     def take(self, message: bytes) -> Header | None:

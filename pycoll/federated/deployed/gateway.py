@@ -112,12 +112,14 @@ class Gateway:
                 self._expected.clear()
             self._greeted.clear()
 
-    def await_missing(self) -> bool:
-        """If a party has been missing since await_parties(), does that again and returns True."""
-        if has_missed := self._has_missed:
+    def await_missing(self) -> list[int]:
+        """If a party has been missing since await_parties(), does that again and returns the free ones; else none."""
+        with self._changed:
+            if not self._has_missed:
+                return []
             log.warning("federation: a round is void because parties are missing, and is tried again")
             self.await_parties()
-        return has_missed
+            return sorted(self._free())
 
     def post(self, request: Request) -> set[int]:
         with self._changed:
@@ -161,8 +163,9 @@ class Gateway:
         return set(self._numbers.values()) - self._free()
 
     def _excuse(self, client: int) -> str:
-        if client in self._sessions:
-            return "is still busy with an earlier request"
+        if (session := self._sessions.get(client)) and session.request:
+            is_last = session.request.kind == Kind.STOP
+            return "has yet to take the result" if is_last else "is still busy with an earlier request"
         return f"is not connected since it {self._absence[client]}" if client in self._absence else "is not connected"
 
     def _named(self, clients: Collection[int]) -> str:

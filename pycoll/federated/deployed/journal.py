@@ -6,6 +6,7 @@ has seen last; so a server that dies between the two makes up for the call when 
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict
@@ -17,7 +18,7 @@ from ...logger import log
 from ...security.data_keys import Keys
 from ..rounds import Report
 from ..schema import Schema
-from ..state_file import read_state, remove_drafts, write_state
+from ..state_file import lock_state, read_state, write_state
 from .gateway import Gateway, least_of
 from .settings import Server, guard_of, path_of
 
@@ -33,6 +34,8 @@ class Journal:
         self._settings, self._schema, self._guard = settings, schema, guard_of(settings)
         self._path, self._keys = path_of(settings.state), Keys("Server", settings.encrypt)
         self._marker = self._path and self._path.with_name(f"{self._path.name}.reported")
+        if self._path:
+            weakref.finalize(self, lock_state(self._path, "Server").close)
         self._counted = [-1] * len(settings.parties)
         self._present = list(range(len(settings.parties)))
         self._unannounced: Report | None = None
@@ -41,22 +44,22 @@ class Journal:
     def gateway(self) -> Gateway:
         return Gateway(self._settings, self._schema, self._guard, self._counted, self._present)
 
-    def resume(self, load: Callable[[dict[str, Any]], object]) -> None:
+    def resume(self, load: Callable[[dict[str, Any]], object], goal: int) -> None:
         """Gives the state in the file to `load`, the first time and if there is one. Raises InvalidArgument."""
         if self._has_resumed or not (self._path and self._marker and self._path.exists()):
             return
-        state = read_state(self._path, self._keys, 0, "Server")
+        state = read_state(self._path, self._keys, None, "Server")
         report = self._take(state.get("server"))
         load(state)
         self._has_resumed, self.restarts = True, self.restarts + 1
         with suppress(OSError):
             if self._marker.read_bytes() == b"%d" % report.round:
                 self._unannounced = None
-        remove_drafts(self._path)
         if self._schema.method.privacy:  # The restart counts even if this server ends no round either.
             self._write(state, report)
         self._guard.record("resume", **self._facts_of(report))
-        log.warning("federation: the server resumes after %d rounds, from %s", report.round + 1, self._path)
+        rest = "goes on" if report.round + 1 < goal else "has none left to train; to begin anew, remove that file"
+        log.warning("federation: %s has %d rounds of %d, and this run %s", self._path, report.round + 1, goal, rest)
 
     def commit(self, state: dict[str, Any], report: Report, gateway: Gateway) -> None:
         """Raises Error if the state cannot be written."""
@@ -73,6 +76,8 @@ class Journal:
             self._guard.audit.flush()
         said = [f"{len(report.reported)} of {len(report.asked)} updates", *list(report.missing.values())[:5]]
         said += [f"void: {report.void}"] * bool(report.void)
+        if self._schema.method.count_labels and report.round == 0 and report.labels is None:
+            said.append("too few parties have counted their labels")
         (log.warning if len(said) > 1 else log.info)("federation: round %d: %s", report.round, "; ".join(said))
 
     def announce(self, on_round: Callable[[Report], object] | None) -> list[Report]:
@@ -96,7 +101,7 @@ class Journal:
         if self._path:
             own = {"version": VERSION, "parties": list(self._settings.parties), "counted": self._counted}
             own |= {"present": self._present, "restarts": self.restarts, "report": asdict(report)}
-            write_state(self._path, state | {"server": own}, self._keys, 0, "Server")
+            write_state(self._path, state | {"server": own}, self._keys, None, "Server")
 
     def _take(self, own: Any) -> Report:
         """Parties may have been added at the end of the list."""

@@ -3,6 +3,8 @@ residual from before that update and the one from after it."""
 
 from __future__ import annotations
 
+import weakref
+
 import numpy as np
 
 from ...errors import InvalidArgument
@@ -10,7 +12,7 @@ from ...formats import check_version
 from ...logger import log
 from ...security.data_keys import Keys
 from ..schema import Schema
-from ..state_file import read_state, remove_drafts, write_state
+from ..state_file import lock_state, read_state, write_state
 from .settings import Party, path_of
 
 VERSION = 1  # of the entry "party" in a state file
@@ -24,8 +26,10 @@ class Residuals:
         self._path, self._keys = path_of(settings.state), Keys("Party", settings.encrypt)
         self._count, self._party = schema.count, party
         self._by_round: dict[int, np.ndarray] = {}  # after which each holds
+        if self.is_used and self._path:
+            weakref.finalize(self, lock_state(self._path, "Party").close)
         if self.is_used and self._path and self._path.exists():
-            state = read_state(self._path, self._keys, 0, "Party")
+            state = read_state(self._path, self._keys, None, "Party")
             own, self._by_round = state.get("party"), state["residuals"]
             if not isinstance(own, dict) or own.get("name") != party:
                 raise InvalidArgument(
@@ -34,7 +38,6 @@ class Residuals:
             check_version("Party", self._path, own.get("version"), VERSION)
             if any((each.dtype, each.shape) != (np.float32, (self._count,)) for each in self._by_round.values()):
                 raise InvalidArgument(f"Party: {self._path} is of another model, wanted {self._count} parameters")
-            remove_drafts(self._path)
 
     def after(self, counted: int) -> np.ndarray:
         """A copy of the residual after that round, or -1. All others are of updates that have not counted."""
@@ -54,4 +57,4 @@ class Residuals:
         if self._path:
             state = {"party": {"version": VERSION, "name": self._party}, "residuals": self._by_round}
             state |= {"parameters": np.empty(0), "optimizer": {}, "asked": {}}
-            write_state(self._path, state, self._keys, 0, "Party")
+            write_state(self._path, state, self._keys, None, "Party")

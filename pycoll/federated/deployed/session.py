@@ -45,7 +45,7 @@ class Session:
                 self._gateway.deliver(self, self._receive(request))
             self._send(request)
             # The party confirms it. To close before, with heartbeats unread, would lose what is still on its way.
-            self.channel.next_header()
+            self.channel.next_header(self.channel.silence)
         except (ValueError, Denied) as error:
             why, is_refused = f"was refused: {printable(error)}", True
             with suppress(OSError):
