@@ -4,8 +4,9 @@
     sudo .venv/bin/python bench/federated_rounds.py fast many --json out/federated-rounds.json
 
 Cases: fast, 8 clients and 25 M parameters without a limit; slow, the same at 100 Mbit/s for each host; many, 25 to 200
-clients and 10,000 parameters; large, one client and 2.05 GiB. The server has a host of its own, and all use TLS. A time is
-the median of the rounds after the first, and each round's result is checked. The exit code is 1 if a target is missed.
+clients and 10,000 parameters; large, one client and 2.05 GiB, which needs 20 GB of memory. The server has a host of its
+own, and all use TLS. A time is the median of the rounds after the first, and each round's result is checked. The exit
+code is 1 if a target is missed.
 
 JSON: {"schema": "pycoll-federated-rounds/1", "environment", "results": [{"case", "library", "clients", "parameters",
 "seconds", "rounds", "peak MiB"}]}

@@ -2,8 +2,8 @@
 
     python -m federations.flower server|clients JOB
 
-JOB is JSON. It uses Flower's FedAvg over its bidirectional gRPC, where clients stay in their processes and poll nothing.
-The server prints its result as JSON.
+JOB is JSON. It uses Flower's FedAvg over its bidirectional gRPC, where clients stay in their processes and poll
+nothing. The server prints its result as JSON.
 """
 
 from __future__ import annotations
