@@ -121,6 +121,7 @@ def test_replies_wait_in_files_and_not_in_memory(keys, tmp_path, monkeypatch, en
     assert got.parameters.tobytes() == simulated(Method(), 1, Many)[1].tobytes()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
 def test_a_hundred_rounds_outlast_parties_and_the_server(keys, tmp_path):
     """Parties are killed, stopped and cut off, and the server is killed twice. It pauses before round `limit`."""

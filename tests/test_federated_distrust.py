@@ -20,7 +20,7 @@ from pycoll.control.sockets import bind
 from pycoll.federated import Method
 from pycoll.federated.deployed import channel, session
 from pycoll.federated.deployed.channel import Channel, Header
-from pycoll.federated.deployed.settings import guard_of, key_of
+from pycoll.federated.deployed.deployment import guard_of, key_of
 from pycoll.federated.protocol import Kind, pack, unpack
 from pycoll.federated.schema import Schema
 

@@ -1,6 +1,7 @@
 """Fusion, balancing, evaluation and the downlink, each beside a plain program of it."""
 
 import copy
+import pickle
 
 import numpy as np
 import pytest
@@ -137,6 +138,13 @@ def test_the_server_may_change_its_rule_between_runs():
     federation.method = Method(federated.Median())
     federation.run(1)
     np.testing.assert_array_equal(federation.parameters, simulated(Method(federated.Median()), 1)[1])
+
+
+def test_a_report_of_an_earlier_release_has_all_fields():
+    old = federated.Report(3, [0, 1])
+    for name in ("missing", "evaluated", "metrics", "client_metrics", "labels"):
+        delattr(old, name)
+    assert pickle.loads(pickle.dumps(old)) == federated.Report(3, [0, 1])
 
 
 def regression(**options):

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from ..environment import variables
 from ..errors import InvalidArgument
-from ..federated.deployed.settings import VARIABLE, Party, Server, as_text, path_of
+from ..federated.deployed.deployment import VARIABLE, Party, Server, as_text, path_of
 from ..files import read_text
 from . import values
 from .error import CommandError

@@ -11,7 +11,7 @@ from ..deprecated import moved_modules_of
 from . import partition
 from .aggregate import Aggregate, Krum, Mean, Median, TooFewUpdates, TrimmedMean
 from .clients import Clients, TorchClients
-from .deployed.settings import Party, Server
+from .deployed.deployment import Party, Server
 from .federation import Federation
 from .fusion import Distill, Fisher
 from .method import Method, Secure

@@ -24,7 +24,7 @@ from ..messages.requests import announce
 from ..messages.state_dicts import VERSION, Entries, stored
 from ..security.data_keys import Encrypt, Keys
 from .clients import Clients
-from .deployed.settings import Party, Server, deployment_of
+from .deployed.deployment import Party, Server, deployment_of
 from .host import Host
 from .links import HostLink, Link, LocalLink, RemoteLink
 from .method import Method

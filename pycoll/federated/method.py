@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import KW_ONLY, dataclass, field, fields
+from typing import Any
 
 from ..arguments import check_number, check_whole
 from ..codec import Cast, Codec, Fp8, Identity, Int4, Int8
@@ -102,6 +103,9 @@ class Method:
             raise InvalidArgument(f"Method: privacy adds no noise to {what}; use one of the two")
         if self.deadline is not None:
             check_number("Method", "deadline", self.deadline, above=0)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(vars(Method()) | state)  # A pickle of an earlier release lacks some fields.
 
     def facts(self) -> dict[str, str]:
         """The settings that ranks must agree on, excluding functions and server-only settings that may be secret."""

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Any
 
 import numpy as np
 
@@ -41,6 +42,9 @@ class Report:
     metrics: dict[str, float] = field(default_factory=dict)  # the means over all their test samples
     client_metrics: dict[int, dict[str, float]] = field(default_factory=dict)  # none under secure aggregation
     labels: list[int] | None = None  # the samples of each class, in round 0 with count_labels
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(vars(Report(0, [])) | state)  # A pickle of an earlier release lacks some fields.
 
 
 class Round:

@@ -24,8 +24,8 @@ from ..host import Host
 from ..protocol import Kind, Reply, Request, Topic
 from ..schema import Schema
 from .channel import MOST_TEXT, NOTICE, SERVICE, VERSION, Channel, Header, printable
+from .deployment import Party, guard_of, key_of
 from .residuals import Residuals
-from .settings import Party, guard_of, key_of
 
 _CALL = 10.0  # seconds for one call, until the server has answered the greeting
 _PAUSES = 0.02, 1.0  # seconds between two calls: at first, and at most

@@ -24,9 +24,9 @@ from ...threads import start_thread
 from ..protocol import DROPPED, REFUSED, Kind, Reply, Request
 from ..schema import Schema
 from .channel import SERVICE, VERSION, Channel, printable
+from .deployment import Server, key_of
 from .reply_store import ReplyStore
 from .session import Session
-from .settings import Server, key_of
 
 _BURST, _CALLS = 10, 1.0  # calls of one party at once, and a second from then on
 _DESCRIPTORS = 3  # of a party: its socket, its thread's wakeup, and a reply that waits in a file

@@ -19,8 +19,8 @@ from ...security.data_keys import Keys
 from ..rounds import Report
 from ..schema import Schema
 from ..state_file import lock_state, read_state, write_state
+from .deployment import Server, guard_of, path_of
 from .gateway import Gateway, least_of
-from .settings import Server, guard_of, path_of
 
 VERSION = 1  # of the entry "server" in a state file
 

@@ -13,7 +13,7 @@ from ...logger import log
 from ...security.data_keys import Keys
 from ..schema import Schema
 from ..state_file import lock_state, read_state, write_state
-from .settings import Party, path_of
+from .deployment import Party, path_of
 
 VERSION = 1  # of the entry "party" in a state file
 
