@@ -16,12 +16,14 @@ import numpy as np
 import pytest
 import torch
 from launch import run_forked
-from released import folders_with, workloads
+from released import folders_with, secure, workloads
 from released.workloads import AFTER, BEFORE, Training
+from support.federations import simulated
 
 import pycoll
 from pycoll import cli, loopback, mapreduce
 from pycoll.environment.tuning import load_rules
+from pycoll.security.policy import Policy
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 
@@ -73,7 +75,7 @@ def resume(comm, name, saved):
 @pytest.mark.parametrize("name", workloads.OPTIMIZERS)
 def test_an_optimizer_goes_on(name):
     samples = [load(folder / f"{name}.pt") for folder in folders_with(f"{name}.pt")]
-    assert len(samples) >= (1 if name == "sparseloco" else 2)
+    assert len(samples) >= (1 if name.endswith(("powersgd", "codecs", "fragments")) else 2)
     loopback.run(2, lambda comm: [resume(comm, name, saved) for saved in samples])
 
 
@@ -82,6 +84,15 @@ def test_the_hook_goes_on(sample, tmp_path):
     def body(comm):
         workloads.start_torch_group(comm, tmp_path)
         resume(comm, "hook", load(sample))
+
+    in_processes(body)
+
+
+@each_release("fsdp.pt")
+def test_compressed_fsdp_goes_on(sample, tmp_path):
+    def body(comm):
+        workloads.start_torch_group(comm, tmp_path)
+        resume(comm, "fsdp", load(sample))
 
     in_processes(body)
 
@@ -222,6 +233,44 @@ def printed(capsys, *words):
     out, err = capsys.readouterr()
     assert not err
     return out
+
+
+def assert_intact(log, capsys, *words):
+    said = printed(capsys, "audit", "verify", log, *words)
+    assert f"{len(log.read_text().splitlines())} lines are intact" in said and "not checked" not in said
+
+
+@each_release("job-audit.jsonl")
+def test_an_audit_log_is_verified(sample, capsys, monkeypatch):
+    monkeypatch.setenv("PYCOLL_SECRET", secure.SECRET)
+    assert_intact(sample, capsys)
+
+
+@each_release("keys")
+def test_an_authority_remembers_whom_it_has_signed_and_revoked(sample, tmp_path, capsys):
+    keys = secure.with_private_keys(sample, tmp_path / "keys")
+    assert "client" in printed(capsys, "keys", "show", keys / "a")
+    assert "client" in printed(capsys, "keys", "sign", keys / "a", "--ca", keys / "ca")
+    assert "2 certificates revoked" in printed(capsys, "keys", "revoke", "a", "--ca", keys / "ca")
+    assert cli.main(["keys", "sign", str(keys / "revoked"), "--ca", str(keys / "ca")]) != 0
+    assert "is revoked" in capsys.readouterr().err
+
+
+@each_release("keys")
+def test_a_policy_is_read(sample):
+    policy = Policy.read("init", sample / "server" / "policy.json")
+    assert {action: list(getattr(policy, action)) for action in secure.POLICY} == secure.POLICY
+
+
+@each_release("deployment")
+def test_a_deployment_goes_on_with_its_keys_and_its_audit_log(sample, tmp_path, capsys):
+    keys = secure.with_private_keys(sample.with_name("keys"), tmp_path / "keys")
+    site = shutil.copytree(sample, tmp_path / "site")
+    got = secure.deploy(keys, site, secure.ROUNDS + 2)
+    assert [report.round for report in got.reports] == [secure.ROUNDS, secure.ROUNDS + 1]
+    assert_close(got.parameters, simulated(secure.METHOD, secure.ROUNDS + 2, secure.Clients)[1])
+    assert (site / "audit.jsonl").read_bytes().startswith((sample / "audit.jsonl").read_bytes())
+    assert_intact(site / "audit.jsonl", capsys, "--ca", keys / "ca" / "ca.pem")
 
 
 @each_release("flight")

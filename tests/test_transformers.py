@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from launch import run_forked, run_ranks
+from released import folders_with
 
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
@@ -241,3 +242,16 @@ def test_the_example_fine_tunes_distilgpt2(tmp_path):
     before, after = map(float, re.search(r"2 ranks: held-out loss (\S+) before, (\S+) after", done.stdout).groups())
     assert 1 < after < before < 7
     (tmp_path / "model.safetensors").unlink()  # It is there, and too large to keep.
+
+
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+@pytest.mark.parametrize("release", folders_with("trainer"), ids=lambda folder: folder.name)
+def test_the_checkpoints_of_a_release_go_on(release, tmp_path):
+    trainer = importlib.import_module("released.trainer")
+
+    def body(comm):
+        for sample in sorted((release / "trainer").iterdir()):
+            later = trainer.run(sample.name, tmp_path / sample.name, sample)
+            torch.testing.assert_close(later, torch.load(sample / "later.pt"), rtol=1e-5, atol=1e-6)
+
+    on_ranks(2, body, tmp_path)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import os
 import pickle
+import shutil
 import socket
 import subprocess
 import sys
@@ -19,7 +21,7 @@ from torch.distributed.checkpoint import FileSystemWriter, metadata
 
 import pycoll
 
-from . import surface, workloads
+from . import secure, surface, trainer, workloads
 from .workloads import AFTER, BEFORE, Training, numbers
 
 
@@ -78,6 +80,14 @@ def write_by_ranks(comm: pycoll.Communicator, folder: Path, scratch: Path) -> No
     snapshot.close()
     training.optimizer.close()
     write_encrypted(comm, folder / "encrypted")
+    for name in trainer.RUNS:
+        later = trainer.run(name, scratch / name)
+        comm.barrier()
+        if comm.rank == 0:
+            kept = folder / "trainer" / name
+            unwanted = shutil.ignore_patterns("training_args.bin", "rng_state*")  # The first has paths in it.
+            shutil.copytree(scratch / name / f"checkpoint-{BEFORE.stop}", kept, ignore=unwanted)
+            torch.save(later, kept / "later.pt")
 
 
 def write_encrypted(comm: pycoll.Communicator, folder: Path) -> None:
@@ -105,6 +115,16 @@ def write_alone(folder: Path) -> None:
     subprocess.run([*run, "-m", "pycoll.cli", *tune], stdout=subprocess.DEVNULL, timeout=300, check=True)
     failing = ["--history", folder / "history.jsonl", "sh", "-c", "echo boom >&2; exit 3"]
     subprocess.run([*run, *failing], stderr=subprocess.DEVNULL, timeout=300)
+    job = "import socket; socket.gethostname = lambda: 'sample-host'; import pycoll; pycoll.init().barrier()"
+    audited = ["--secure", "--audit", folder / "job-audit.jsonl", sys.executable, "-c", job]
+    subprocess.run([*run, *audited], env=os.environ | {"PYCOLL_SECRET": secure.SECRET}, timeout=300, check=True)
+
+
+def write_deployment(folder: Path, scratch: Path) -> None:
+    secure.write_keys(folder / "keys")
+    (site := scratch / "deployment").mkdir()
+    secure.deploy(secure.with_private_keys(folder / "keys", scratch / "keys"), site, secure.ROUNDS)
+    shutil.copytree(site, folder / "deployment", ignore=shutil.ignore_patterns("*.lock", "*.npy", "reports"))
 
 
 def main() -> None:
@@ -119,13 +139,14 @@ def main() -> None:
 
     # The files are published, so they are to say nothing of this machine. A pickled path comes in parts.
     private = [str(folder.parent), sys.prefix, str(Path(pycoll.__file__).parents[1]), "PosixPath"]
-    private.append(f'"{socket.gethostname()}"')
+    private += [f'"{socket.gethostname()}"', f"{tempfile.gettempdir()}/", "PRIVATE KEY"]
     socket.gethostname = lambda: "sample-host"
     pycoll.trace.clock.identity = lambda: "sample-clock"
     FileSystemWriter.storage_meta = lambda _: metadata.StorageMeta("snapshots")
 
     write_alone(folder)
     with tempfile.TemporaryDirectory() as scratch:
+        write_deployment(folder, Path(scratch))
         ranks = run_forked(2, lambda comm: write_by_ranks(comm, folder, Path(scratch)), 300, 120)
     if any(rank.code for rank in ranks):
         sys.exit("".join(rank.output for rank in ranks))

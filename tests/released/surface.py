@@ -27,6 +27,7 @@ import pycoll.cli
 from pycoll.deprecated import RENAMED
 
 MODULES = "codec data federated federated.partition gossip loopback mapreduce parameter_server torch torchft trace"
+MODULES += " transformers"
 FOREIGN = ("abc", "builtins", "concurrent", "pybind11_builtins", "torch", "typing")  # Their members are not ours.
 MADE_BY_PYCOLL = ("Communicator", "ContinuingCommunicator", "Pending", "ProcessGroup", "Result", "Work")
 MAKEFILE = Path(__file__).parents[2] / "Makefile"
@@ -178,8 +179,8 @@ def _keys(value: Any, prefix: str = "") -> Iterator[str]:
 
 
 def _stats_of_a_rank(comm: pycoll.Communicator) -> dict[str, Any]:
-    found = {"Communicator": comm.stats()}
-    for name in ("DistributedOptimizer", "ShardedOptimizer", "LocalSGD", "DiLoCo", "PSOptimizer", "GossipOptimizer"):
+    found, local = {"Communicator": comm.stats()}, ("LocalSGD", "DiLoCo", "SparseLoCo")
+    for name in ("DistributedOptimizer", "ShardedOptimizer", *local, "PSOptimizer", "GossipOptimizer"):
         cls = getattr(pycoll.gossip if name == "GossipOptimizer" else pycoll, name)
         options = {"codec": pycoll.TopK(0.1)} if name == "DistributedOptimizer" else {}
         model = torch.nn.Linear(80, 80)

@@ -13,6 +13,7 @@ import numpy as np
 import torch
 import torch._dynamo  # A process's first optimizer imports it, for seconds: once for all forks.
 import torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
 
 import pycoll
 import pycoll.torch
@@ -36,6 +37,7 @@ CODECS = {
     "int2": pycoll.Int2(),
     "tiles": pycoll.TileTopK(0.05, tile=128),
     "tiles-bitmap-int4": pycoll.TileTopK(0.3, tile=128, values="int4"),
+    **{f"tiles-{values}": pycoll.TileTopK(0.05, 64, values) for values in ("int2", "int4", "int8", "bf16", "fp32")},
 }
 METHOD = federated.Method(sample=federated.Uniform(3), optimizer=federated.FedAdam(lr=0.02))
 #: What a saved configuration may hold.
@@ -89,16 +91,26 @@ OPTIMIZERS = {
     "sparseloco": Optimizer(pycoll.SparseLoCo, {"sync_every": 4, "delay": 2, "codec": "tiles:0.25"}),
     "gossip-optimizer": Optimizer(gossip.GossipOptimizer, {"codec": TOPK, "gamma": 0.3, "overlap": True}),
     "parameter-server": Optimizer(pycoll.PSOptimizer, {"codec": TOPK}, _heavy_ball),
+    "distributed-powersgd": Optimizer(pycoll.DistributedOptimizer, {"codec": pycoll.PowerSGD(2)}),
+    "sharded-codecs": Optimizer(pycoll.ShardedOptimizer, {"codec": "int4", "weight_codec": "int8"}, _heavy_ball),
+    "sparseloco-fragments": Optimizer(
+        pycoll.SparseLoCo, {"sync_every": 3, "delay": 2, "fragments": 2, "orthogonal_gain": None}
+    ),
 }
-TRAININGS = (*OPTIMIZERS, "hook")
+TRAININGS = (*OPTIMIZERS, "hook", "fsdp")
 
 
 class Training:
-    """One of TRAININGS. `keeper` is what has the state. "hook" needs `start_torch_group` first."""
+    """One of TRAININGS. `keeper` is what has the state. "hook" and "fsdp" need `start_torch_group` first."""
 
     def __init__(self, name: str, comm: pycoll.Communicator, parameters: torch.Tensor | None = None) -> None:
         self.rank, self.model = comm.rank, Model()
         self._put(parameters)
+        if name == "fsdp":
+            self._forward = fully_shard(self.model, mesh=dist.device_mesh.init_device_mesh("cpu", (comm.size,)))
+            self.keeper = pycoll.torch.compress_fsdp(self.model)
+            self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.05)
+            return
         if name == "hook":
             self._forward = torch.nn.parallel.DistributedDataParallel(self.model)
             self.keeper = pycoll.torch.state(codec=TOPK, named_parameters=self.model.named_parameters())
@@ -123,13 +135,14 @@ class Training:
             self.optimizer.zero_grad()
             self._forward(10 + 2 * step + self.rank).backward()
             self.optimizer.step()
-        return torch.nn.utils.parameters_to_vector(self.model.parameters()).detach()
+        whole = [p.full_tensor() if hasattr(p, "full_tensor") else p for p in self.model.parameters()]
+        return torch.nn.utils.parameters_to_vector(whole).detach()
 
     def finish(self) -> torch.Tensor:
         """Returns every fourth parameter after the steps AFTER, which keeps the files small."""
         later = self.run(AFTER)[::4].clone()
-        if self.optimizer is self.keeper:
-            self.optimizer.close()
+        if not isinstance(self.keeper, pycoll.torch.HookState):
+            self.keeper.close()
         return later
 
 
