@@ -1,0 +1,78 @@
+"""Whole workloads on two ranks of one thread each, over Gloo, over pycoll, and over two bounds.
+
+    python bench/apps.py --plot out/apps.png
+    python bench/apps.py --settings shm --workloads ddp_step fsdp_step --runs 1 --seconds 30
+    python bench/apps.py --show out/apps.json --plot out/apps.png
+
+One bound is torch's fake backend, which sends nothing. The other has a barrier for each collective, so it still waits
+for the slower rank: what pycoll takes beyond that is its own cost. The two hosts are network namespaces, and need root.
+The status is 1 if a target is missed, a result differs from Gloo's or ranks fail.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import signal
+import sys
+import warnings
+from pathlib import Path
+from typing import Any
+
+from workloads.plan import SETTINGS, WORKLOADS
+from workloads.report import report
+from workloads.results import read
+
+OUT = Path(__file__).resolve().parents[1] / "out"
+
+
+def parse(words: list[str] | None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    add = parser.add_argument
+    for option, known in (("--workloads", WORKLOADS), ("--settings", SETTINGS)):
+        add(option, nargs="+", choices=known, default=list(known), metavar="NAME", help=f"{', '.join(known)} (all)")
+    add("--runs", type=int, default=3, help="each in fresh processes; figures are their medians (%(default)s)")
+    add("--seconds", type=float, default=12, help="of turns in a workload's run; a third over TCP (%(default)s)")
+    add("--json", type=Path, default=OUT / "apps.json", metavar="FILE", help="(out/apps.json)")
+    add("--plot", type=Path, metavar="FILE", help="draw the speeds relative to Gloo")
+    add("--show", type=Path, metavar="FILE", help="print and draw a --json file, and measure nothing")
+    arguments = parser.parse_args(words)
+    if arguments.runs < 1 or not arguments.seconds >= 0:
+        parser.error("--runs must be at least 1, and --seconds at least 0")
+    return arguments
+
+
+def measure(arguments: argparse.Namespace) -> dict[str, Any]:
+    # torch and transformers read these variables when they are imported.
+    os.environ.pop("PYCOLL_REPLACE_GLOO", None)
+    os.environ.update(OMP_NUM_THREADS="1", TORCH_CPP_LOG_LEVEL="ERROR")
+    os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_PROGRESS_BARS="1")
+    warnings.simplefilter("ignore", FutureWarning)
+    from workloads import runs
+
+    if "pycoll" in sys.modules:
+        sys.exit("pycoll is imported before the ranks start, so init_process_group would seem faster than it is")
+    return runs.measure(arguments)
+
+
+def main(words: list[str] | None = None) -> None:
+    arguments = parse(words)
+    if arguments.show:
+        try:
+            document = read(arguments.show)
+        except (OSError, ValueError) as error:
+            sys.exit(f"--show: cannot read {arguments.show}: {error}")
+    else:
+        document = measure(arguments)
+    targets = report(document)
+    if arguments.plot and document["results"]:
+        from workloads.plot import draw
+
+        draw(document, arguments.plot)
+        print(f"plot: {arguments.plot}")
+    targets.exit()
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))  # Ranks and hosts are removed on the way out.
+    main()
