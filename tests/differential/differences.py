@@ -1,0 +1,15 @@
+"""The differences from Gloo that stay on purpose. Each one's phrase stands in docs/torch.md."""
+
+from enum import Enum
+
+
+class Difference(Enum):
+    REFUSED = "calls that Gloo refuses", "pycoll takes more types, shapes and layouts, and gives the plain result"
+    LAYOUT = "views that Gloo misreads", "Gloo ignores strides in many calls; pycoll uses the elements of the view"
+    REDUCE = "`reduce` on the other ranks", "Gloo leaves partial results there; pycoll leaves the input"
+    BOOL = "sums of bool", "Gloo stores the count in the byte, which is no valid bool; pycoll stores 1"
+    WORK = "questions that Gloo's `Work` cannot answer", "pycoll's has a result and a future for every call"
+    VERSION = "version counters of outputs", "Gloo's own copies raise some; pycoll raises none that Gloo does not"
+
+    def __init__(self, phrase: str, reason: str) -> None:
+        self.phrase, self.reason = phrase, reason
