@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "comm/communicator.h"
+#include "comm/footprint.h"
 #include "core/work.h"
 
 namespace pycoll::bind {
@@ -15,13 +16,9 @@ std::string describe_at(const Signature& signature, const std::string& site);
 
 class InFlight {
  public:
-  // Host memory that a call reads and writes; on a device, streams put calls in order.
-  struct Memory {
-    Memory(const Call& call, int rank);
-    std::vector<ConstBuffer> read, written;
-  };
+  static constexpr size_t kWatched = 32;  // the latest operations, and the first arrays of each: a call stays cheap
 
-  static void add(const std::shared_ptr<Work>& work, Memory memory, const Signature& signature, std::string site);
+  static void add(const std::shared_ptr<Work>& work, Footprint memory, const Signature& signature, std::string site);
   // Warns if the call writes what one under way uses, or uses what that writes.
   static void check(const Call& call, const Communicator& communicator) {
     if (!operations_.empty()) compare(call, communicator.rank());
@@ -30,7 +27,7 @@ class InFlight {
  private:
   struct Operation {
     std::weak_ptr<Work> work;
-    Memory memory;
+    Footprint memory;
     Signature signature;
     std::string site;
   };

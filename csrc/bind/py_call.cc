@@ -41,6 +41,8 @@ void PyCall::set(std::string_view option, Object value) {
       {"root", [](PyCall& to, Object x) { to.call_.root = whole<int>(x, to.name_, "root"); }},
       {"source", [](PyCall& to, Object x) { to.call_.source = whole<int>(x, to.name_, "source"); }},
       {"tag", [](PyCall& to, Object x) { to.call_.tag = whole<uint64_t>(x, to.name_, "tag"); }},
+      {"lenient", [](PyCall& to, Object x) { to.call_.lenient = x.cast<bool>(); }},
+      {"runs_next", [](PyCall& to, Object x) { to.call_.runs_next = x.cast<bool>(); }},
       {"counts", [](PyCall& to, Object x) { to.counts_ = x.cast<std::vector<size_t>>(); }},
       {"recv_counts", [](PyCall& to, Object x) { to.recv_counts_ = x.cast<std::vector<size_t>>(); }},
       {"codec", [](PyCall& to, Object x) { to.call_.compression.codec = x.cast<std::shared_ptr<codec::Codec>>(); }},
@@ -100,8 +102,8 @@ PyWork PyCall::submit(Object result) {
     py::object result, feedback;
   };
   const std::shared_ptr<void> kept = held_by_core(Kept{std::move(borrowed_), result, feedback_});
-  std::optional<InFlight::Memory> memory;
-  if (work.unheeded) memory.emplace(call_, communicator_.rank());
+  std::optional<Footprint> memory;
+  if (work.unheeded) memory.emplace(call_, communicator_.rank(), InFlight::kWatched);
   {
     const py::gil_scoped_release unlocked;
     work.work = communicator_.submit(std::move(call_), kept);

@@ -93,7 +93,11 @@ struct Call {
   // One chunk a rank, for the kinds that have them; alltoall: what is sent to, and received from, each rank.
   Layout layout, received;
   bool uneven = false;  // the user gave counts
-  size_t largest = 0;   // alltoall: elements of the largest chunk of all ranks, once they have agreed
+  // A receive by Gloo's rules: a shorter message fits, and the timeout counts only while somebody waits for it.
+  bool lenient = false;
+  // It goes to the front of the queue. Only for a call that is made by the callback of the collective before it.
+  bool runs_next = false;
+  size_t largest = 0;  // alltoall: elements of the largest chunk of all ranks, once they have agreed
   Compression compression;
   Ticks enqueued = 0;             // 0: it runs on the caller's thread
   trace::Trace* trace = nullptr;  // of a collective that runs; null: it is not recorded

@@ -2,6 +2,7 @@
 
 #include <system_error>
 
+#include "comm/counts.h"
 #include "comm/device_message.h"
 #include "comm/refusal.h"
 
@@ -61,10 +62,18 @@ Communicator::Communicator(std::shared_ptr<Transport> node, std::shared_ptr<Tran
               return Engine::Progress::idle;
             }
           },
-          [this] { return peers_.all_at_next(); }, world_->wakeup())) {
-  // A peer may need its message taken before it comes to the operation that this rank waits in.
-  for (Transport* transport : {world_.get(), node_.get()})
-    if (transport) transport->set_progress_hook([this] { p2p_.poll(); });
+          [this] { return peers_.all_at_next(); },
+          Engine::Wakeups{world_->wakeup(), node_ && node_ != world_ ? node_->wakeup() : nullptr}, world_->rank())) {
+  // A peer may need a message sent or taken before it comes to the operation that this rank waits in.
+  const auto move_messages = [this] {
+    engine_->start_messages();
+    return p2p_.poll();
+  };
+  world_->set_progress_hook(move_messages);
+  if (!node_ || node_ == world_) return;
+  node_->set_progress_hook([move_messages, wakeup = node_->wakeup()] {
+    if (move_messages() && wakeup) wakeup->shorten_sleep();
+  });
 }
 
 Communicator::~Communicator() {
@@ -92,6 +101,7 @@ void Communicator::close() {
 }
 
 void Communicator::finish() {
+  p2p_.begin_closing();
   if (!engine_->stop(timeout_)) return;
   devices_.finish(Deadline::after(timeout_));
   world_->abandon();  // first, since whoever learns that a send has ended may change its array
@@ -179,53 +189,59 @@ void Communicator::raise_fork(Kind kind) const {
 
 void Communicator::run(Call& call) {
   if (in_fork()) raise_fork(call.kind);
-  std::exception_ptr error;
-  const bool ran = engine_->run_here([&] {
-    try {
-      const bool repeats = on_host_.repeats(call);
-      if (closed_ || call.timeout != 0 || !repeats) validate(call);
-      execute(call, repeats, nullptr);
-    } catch (...) {
-      error = std::current_exception();
-    }
-  });
-  if (ran) {
-    if (error) std::rethrow_exception(error);
-    return;
+  if (moves_bytes_ && moves_elements(call)) {
+    Call bytes = in_bytes(call);
+    return run(bytes);
   }
-  validate(call);
-  // The engine's thread does not know where this one is.
-  if (call.site) call.site = [site = call.site()] { return site; };
-  const auto work = std::make_shared<Work>();
-  enqueue(call, work);
+  std::shared_ptr<Work> work;
+  const bool ran = engine_->run_here([&] {
+    const bool repeats = on_host_.repeats(call);
+    if (closed_ || call.timeout != 0 || !repeats) validate(call);
+    work = execute(call, repeats, nullptr);
+  });
+  if (!ran) {
+    validate(call);
+    // The engine's thread does not know where this one is.
+    if (call.site) call.site = [site = call.site()] { return site; };
+    work = std::make_shared<Work>();
+    enqueue(call, work);
+  }
+  if (work) await(*work);
+}
+
+void Communicator::await(Work& work) {
   try {
-    work->wait(Work::kForever);  // the operation has a deadline of its own
+    work.wait(Work::kForever);  // the operation has a deadline of its own
   } catch (...) {
     // Interrupted: the arrays are the caller's again once this returns, so the operation has to end first.
     abort("was interrupted");
-    work->wait_to_end();
+    work.wait_to_end();
     throw;
   }
-  if (const auto failed = work->exception()) std::rethrow_exception(failed);
+  if (const auto failed = work.exception()) std::rethrow_exception(failed);
 }
 
 bool Communicator::run_if_ready(Call& call) {
   if (in_fork() || !is_short(call)) return false;
+  if (moves_bytes_ && moves_elements(call)) call = in_bytes(std::move(call));
   validate(call);
   bool ready = false;
+  std::shared_ptr<Work> work;
   engine_->run_here([&] {
     try {
       ready = !failure_ && p2p_.is_ready(call);
     } catch (...) {
       fail();
     }
-    if (ready) execute(call, false, nullptr);
+    if (ready) work = execute(call, false, nullptr);
   });
+  if (work) await(*work);
   return ready;
 }
 
 std::shared_ptr<Work> Communicator::submit(Call call, std::shared_ptr<void> kept) {
   if (in_fork()) raise_fork(call.kind);
+  if (moves_bytes_ && moves_elements(call)) call = in_bytes(std::move(call));
   const auto work = std::make_shared<Work>();
   if (call.ordering && call.ordering->captured) {  // only enqueued, which is done when this returns
     run(call);
@@ -249,19 +265,25 @@ std::shared_ptr<Work> Communicator::submit(Call call, std::shared_ptr<void> kept
   return work;
 }
 
-// Until it has been sent, or received.
-void Communicator::message(const Call& call, Deadline deadline) {
+// Until it has been sent or received, or another thread's call is queued behind it. The engine then goes on with both,
+// and the message's Work is returned.
+std::shared_ptr<Work> Communicator::message(const Call& call, Deadline deadline) {
   std::optional<DeviceMessage> staged;
   if (!call.device.is_host()) staged.emplace(call, devices_.at(call.device), deadline);
   p2p_.start(staged ? staged->on_host() : call, deadline, nullptr);
-  p2p_.finish();
+  auto work = p2p_.finish([&] { return !staged && engine_->has_queued(); });
   if (staged) staged->finish();
+  if (work) {
+    work->show_blocked_at({trace_, &trace_->blocked_since});
+    engine_->tend();
+  }
+  return work;
 }
 
 void Communicator::start_message(const Call& call, std::shared_ptr<Work> work) {
   if (failure_) failure_->raise();
   const Deadline deadline = Deadline::after(call.timeout > 0 ? call.timeout : timeout_);
-  peers_.call(signature_of(call));
+  if (!peers_.in_collective()) peers_.call(signature_of(call));
   if (call.device.is_host()) return p2p_.start(call, deadline, std::move(work));
   const auto staged = std::make_shared<DeviceMessage>(call, devices_.at(call.device), deadline);
   const auto on_host = std::make_shared<Work>();
@@ -317,15 +339,15 @@ void Communicator::await_devices() {
 inline void Communicator::traced(Call& call, bool repeats, Deadline deadline, const Work* work) {
   call.trace = trace_->paused ? nullptr : trace_.get();
   if (!call.trace) return collective(call, repeats, deadline);
-  const uint64_t before = wire_bytes();
+  const uint64_t before = collective_bytes();
   const auto blocked = [work] { return work ? work->blocked() : 0; };
   try {
     collective(call, repeats, deadline);
   } catch (...) {
-    trace_->end(trace::outcome_of(std::current_exception()), call.enqueued, blocked(), wire_bytes() - before);
+    trace_->end(trace::outcome_of(std::current_exception()), call.enqueued, blocked(), collective_bytes() - before);
     throw;
   }
-  trace_->end(trace::Outcome::done, call.enqueued, blocked(), wire_bytes() - before);
+  trace_->end(trace::Outcome::done, call.enqueued, blocked(), collective_bytes() - before);
 }
 
 void Communicator::add_region(uint32_t id, Region region, Device device) {
@@ -337,8 +359,8 @@ void Communicator::release_region(uint32_t id) {
   devices_.release_region(id);
 }
 
-// `repeats`: the call is like the last one. `work`: null on the caller's thread.
-void Communicator::execute(Call& call, bool repeats, const Work* work) {
+// `repeats`: the call is like the last one. `work`: null on the caller's thread. Returns what message() does.
+std::shared_ptr<Work> Communicator::execute(Call& call, bool repeats, const Work* work) {
   if (failure_) failure_->raise();
   const Deadline deadline = Deadline::after(call.timeout > 0 ? call.timeout : timeout_);
   try {
@@ -346,11 +368,13 @@ void Communicator::execute(Call& call, bool repeats, const Work* work) {
     if (peers_.failed()) peers_.failure()->raise();
     if (point_to_point(call.kind)) {
       peers_.call(signature_of(call));
-      message(call, deadline);
+      if (auto under_way = message(call, deadline)) return under_way;
     } else {
       traced(call, repeats, deadline, work);
+      if (call.kind == Kind::barrier) p2p_.deliver();  // What peers have sent before it has mostly come.
     }
     operations_.store(operations_.load(std::memory_order_relaxed) + 1, std::memory_order_relaxed);
+    return nullptr;
   } catch (...) {
     fail();
   }

@@ -43,13 +43,14 @@ class Communicator {
   std::string transport() const { return size() == 1 ? "alone" : world_->name(); }
   double timeout() const { return timeout_; }
   void set_timeout(double seconds);
+  // Calls that do not reduce then compare lengths in bytes, and no element types. On all ranks, before any such call.
+  void move_as_bytes() { moves_bytes_ = true; }
   // The ranks of the node try out the machine; says what was found. Collective, at the start.
   std::string warm_up();
 
   // Blocking: on this thread if nothing else is under way, else behind what is.
   void run(Call& call);
-  // The same for a send or recv with a named peer, but false where it would wait, and so hold up other threads'
-  // messages.
+  // The same for a send or recv with a named peer, but false where it would wait: a signal would then fail the group.
   bool run_if_ready(Call& call);
   std::shared_ptr<Work> submit(Call call, std::shared_ptr<void> kept);
   // A collective on a device's arrays returns when it is enqueued. This waits until all that have returned are done,
@@ -103,9 +104,11 @@ class Communicator {
   void finish();
   bool is_short(const Call& call) const;
   void enqueue(Call call, std::shared_ptr<Work> work);
-  void execute(Call& call, bool repeats, const Work* work);
+  std::shared_ptr<Work> execute(Call& call, bool repeats, const Work* work);
+  void await(Work& work);
+  uint64_t collective_bytes() const { return wire_bytes() - p2p_.wire_bytes(); }
   uint64_t wire_bytes() const { return world_->wire_bytes() + (node_ && node_ != world_ ? node_->wire_bytes() : 0); }
-  void message(const Call& call, Deadline deadline);
+  std::shared_ptr<Work> message(const Call& call, Deadline deadline);
   void start_message(const Call& call, std::shared_ptr<Work> work);
   void traced(Call& call, bool repeats, Deadline deadline, const Work* work);
   void collective(Call& call, bool repeats, Deadline deadline);
@@ -117,6 +120,7 @@ class Communicator {
   const std::shared_ptr<Transport> node_, world_;
   Peers& peers_;  // those who see what this rank is doing
   double timeout_;
+  bool moves_bytes_ = false;
   const std::shared_ptr<trace::Trace> trace_;
   CollectiveRunner on_host_;
   Devices devices_;

@@ -100,4 +100,17 @@ void set_counts(Call& call, int rank, int size, const std::optional<std::vector<
   check_overlap(call, rank);
 }
 
+bool moves_elements(const Call& call) {
+  return !reduces(call.kind) && call.in.dtype != DType::u8 && call.pieces_in.empty() && !call.compression.codec;
+}
+
+Call in_bytes(Call call) {
+  const size_t element = size_of(call.in.dtype);
+  for (Layout* layout : {&call.layout, &call.received})
+    for (Range& range : *layout) range = {range.begin * element, range.count * element};
+  call.in = {call.in.data, call.in.bytes(), DType::u8, call.in.device};
+  call.out = {call.out.data, call.out.bytes(), DType::u8, call.out.device};
+  return call;
+}
+
 }  // namespace pycoll

@@ -12,4 +12,9 @@ namespace pycoll {
 void set_counts(Call& call, int rank, int size, const std::optional<std::vector<size_t>>& counts,
                 const std::optional<std::vector<size_t>>& received_counts);
 
+// Whether the call only moves the elements of single arrays, and these are not bytes already.
+bool moves_elements(const Call& call);
+// The same call with all arrays and counts in bytes.
+Call in_bytes(Call call);
+
 }  // namespace pycoll

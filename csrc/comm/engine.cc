@@ -1,5 +1,6 @@
 #include "comm/engine.h"
 
+#include "comm/footprint.h"
 #include "core/background.h"
 #include "core/error.h"
 
@@ -32,8 +33,13 @@ bool is_interrupt(const std::exception_ptr& error) {
 
 }  // namespace
 
-Engine::Engine(Execute execute, Poll poll, AllCame all_came, Wakeup* wakeup)
-    : execute_(std::move(execute)), poll_(std::move(poll)), all_came_(std::move(all_came)), wakeup_(wakeup) {}
+Engine::Engine(Execute execute, Poll poll, AllCame all_came, Wakeups wakeups, int rank)
+    : execute_(std::move(execute)),
+      poll_(std::move(poll)),
+      all_came_(std::move(all_came)),
+      wakeup_(wakeups.world),
+      node_wakeup_(wakeups.node),
+      rank_(rank) {}
 
 Engine::~Engine() {
   stop(0);
@@ -57,16 +63,58 @@ bool Engine::wait(std::unique_lock<std::mutex>& lock, double seconds, Ready&& re
 
 void Engine::enqueue(Call&& call, std::shared_ptr<Work> work, bool is_short) {
   if (is_short) work->set_driver(weak_from_this());
-  const bool posts = is_short && point_to_point(call.kind);
+  const bool is_message = point_to_point(call.kind), runs_next = call.runs_next;
   std::unique_lock lock(mutex_);
   PYCOLL_CHECK(!stopping_, name_of(call.kind), ": the communicator is closed");
   // First, for where it cannot start nothing is to be queued.
   if (!thread_.joinable()) thread_ = std::thread([this] { loop(); });
-  queue_.push_back({std::move(call), std::move(work)});
+  queue_.insert(runs_next ? queue_.begin() : queue_.end(), {std::move(call), std::move(work)});
   queued_.fetch_add(1);
   if (is_short) credit_ = std::min(credit_ + 1, kMostCredit);
-  if (posts && queue_.size() == 1 && !tending_ && !busy_.exchange(true)) step_as_caller(lock, true);
-  leave(lock, is_short && credit_ > 0 && queue_.size() <= kMostPutOff);
+  if (is_short && is_message && queue_.size() == 1 && !tending_ && !busy_.exchange(true))
+    step_as_caller(lock, true);
+  else if (is_message)
+    has_new_messages_ = true;
+  // An operation that sleeps has to start this message, or to make way for this collective.
+  if (busy_ && !stopping_)
+    for (Wakeup* wakeup : {wakeup_, node_wakeup_})
+      if (wakeup) wakeup->notify();
+  leave(lock, is_short && !runs_next && credit_ > 0 && queue_.size() <= kMostPutOff);
+}
+
+// Messages keep their order. One stays behind a collective that has its arrays, and so does one on a device, since it
+// shares the collectives' stream.
+std::optional<Engine::Item> Engine::take_message() {
+  const std::lock_guard lock(mutex_);
+  const auto first = std::ranges::find_if(queue_, [](const Item& item) { return point_to_point(item.call.kind); });
+  has_new_messages_ = holds_message_ = false;
+  if (first == queue_.end()) return {};
+  const auto conflicts = [&](const Call& call) {
+    return Footprint(first->call, rank_).conflicts_with(Footprint(call, rank_));
+  };
+  holds_message_ = !first->call.device.is_host() || (running_ && conflicts(*running_)) ||
+                   std::ranges::any_of(queue_.begin(), first, conflicts, &Item::call);
+  if (holds_message_) return {};
+  std::optional<Item> taken = std::move(*first);
+  if (size_t(first - queue_.begin()) < due_) --due_;
+  queue_.erase(first);
+  queued_.fetch_sub(1);
+  return taken;
+}
+
+void Engine::start_new_messages() {
+  while (auto item = take_message()) {
+    execute_(item->call, item->work);
+    tend();
+  }
+}
+
+void Engine::tend() {
+  {
+    const std::lock_guard lock(mutex_);
+    pending_ = tending_ = true;
+  }
+  changed_.notify_all();
 }
 
 void Engine::drive(const Work& work) {
@@ -119,12 +167,17 @@ std::exception_ptr Engine::step(std::unique_lock<std::mutex>& lock, bool take, b
     item.emplace(std::move(queue_.front()));
     queue_.pop_front();
     if (due_) --due_;
+    if (holds_message_) has_new_messages_ = true;
   }
   lock.unlock();
   std::exception_ptr error;
   if (item) {
+    running_ = &item->call;
     execute_(item->call, item->work);
+    running_ = nullptr;
     error = item->work->exception();
+  } else {
+    start_messages();
   }
   if (prepare) wakeup_->prepare();
   const bool pending = poll_() == Progress::pending;

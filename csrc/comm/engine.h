@@ -1,4 +1,5 @@
-// One FIFO of calls and one thread that runs them, started when the first asynchronous call comes.
+// One FIFO of calls and one thread that runs them, started when the first asynchronous call comes. Messages pass
+// the collectives in it: whichever thread waits in an operation starts them.
 //
 // To hand a call to that thread and back takes far longer than a short operation. So a short call is put off: whoever
 // waits for it runs it, and the thread takes it only if nobody has at its next look. A short message is posted at once.
@@ -31,8 +32,13 @@ class Engine final : public Work::Driver, public std::enable_shared_from_this<En
   // operation for a signal's exception, as it can leave a wait.
   using AllCame = std::function<bool()>;
 
-  // wakeup: notified when poll() may have something to do; null: nobody does.
-  Engine(Execute execute, Poll poll, AllCame all_came, Wakeup* wakeup);
+  // Either is null where its transport's waits never sleep for long, or there is no such transport.
+  struct Wakeups {
+    Wakeup* world;  // It is notified when poll() may have something to do.
+    Wakeup* node;   // A collective between nodes sleeps there as well.
+  };
+
+  Engine(Execute execute, Poll poll, AllCame all_came, Wakeups wakeups, int rank);
   ~Engine() override;
 
   // Runs `body` on this thread if nothing is under way or queued; false if it did not. Takes no lock.
@@ -45,6 +51,14 @@ class Engine final : public Work::Driver, public std::enable_shared_from_this<En
   }
   // is_short: it may be put off, and if it is a message, `execute` does not wait.
   void enqueue(Call&& call, std::shared_ptr<Work> work, bool is_short);
+  // The next three are for the thread that runs an operation.
+  // Starts the queued messages that need not wait for the calls before them.
+  void start_messages() {
+    if (has_new_messages_.load()) start_new_messages();
+  }
+  bool has_queued() const { return queued_.load() != 0; }
+  // Has the engine's thread poll for a message that this one leaves under way.
+  void tend();
   void drive(const Work& work) override;
   void hurry() override;
   // Whether everything queued has ended within `seconds`.
@@ -69,6 +83,8 @@ class Engine final : public Work::Driver, public std::enable_shared_from_this<En
     if (waiters_.load(std::memory_order_relaxed) != 0) wake();
   }
   void wake();
+  void start_new_messages();
+  std::optional<Item> take_message();
   // Until ready(), which is called with the lock held; false after `seconds`.
   template <class Ready>
   bool wait(std::unique_lock<std::mutex>& lock, double seconds, Ready&& ready);
@@ -86,20 +102,23 @@ class Engine final : public Work::Driver, public std::enable_shared_from_this<En
   Poll poll_;
   AllCame all_came_;
   const Birth birth_;
-  Wakeup* const wakeup_;
-  std::mutex mutex_;  // of what follows up to stopping_
+  Wakeup *const wakeup_, *const node_wakeup_;
+  const int rank_;
+  const Call* running_ = nullptr;  // from the queue; it belongs to whoever has set `busy_`
+  std::mutex mutex_;               // of what follows up to stopping_
   std::condition_variable changed_;
   std::deque<Item> queue_;
-  size_t due_ = 0;             // the first calls of the queue, which the thread is to run at once
-  bool pending_ = false;       // messages are under way
-  bool tending_ = false;       // and the thread polls for them
-  bool napping_ = false;       // it will look at what is put off without being woken
-  int credit_ = 0;             // calls are put off while it is positive
-  Clock::time_point touched_;  // when a caller last saw to what is put off
-  std::thread::id caller_;     // who is in step_as_caller()
+  size_t due_ = 0;              // the first calls of the queue, which the thread is to run at once
+  bool holds_message_ = false;  // one has to wait for a call before it
+  bool pending_ = false;        // messages are under way
+  bool tending_ = false;        // and the thread polls for them
+  bool napping_ = false;        // it will look at what is put off without being woken
+  int credit_ = 0;              // calls are put off while it is positive
+  Clock::time_point touched_;   // when a caller last saw to what is put off
+  std::thread::id caller_;      // who is in step_as_caller()
   bool stopping_ = false;
   // Who sets `busy_` runs; whoever waits for it to change counts himself first.
-  std::atomic<bool> busy_{false};
+  std::atomic<bool> busy_{false}, has_new_messages_{false};
   std::atomic<int> queued_{0}, waiters_{0};
   std::thread thread_;
   const bool reached_ = reached_by_heavy_fences();

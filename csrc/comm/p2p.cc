@@ -15,8 +15,16 @@ Bytes bytes_of(MessageHeader& header) {
 }  // namespace
 
 void PointToPoint::start(const Call& call, Deadline deadline, std::shared_ptr<Work> work) {
-  operations_.push_back(std::unique_ptr<Operation>(
-      new Operation{{}, {}, deadline, std::move(work), call.kind, nullptr, call.enqueued, ticks()}));
+  operations_.push_back(std::unique_ptr<Operation>(new Operation{{},
+                                                                 {},
+                                                                 deadline,
+                                                                 std::move(work),
+                                                                 call.kind,
+                                                                 nullptr,
+                                                                 call.enqueued,
+                                                                 ticks(),
+                                                                 call.lenient,
+                                                                 call.timeout > 0 ? call.timeout : patience_}));
   Operation& operation = *operations_.back();
   if (call.kind == Kind::recv || call.kind == Kind::sendrecv) {
     Direction& d = operation.receiving;
@@ -40,6 +48,7 @@ void PointToPoint::start(const Call& call, Deadline deadline, std::shared_ptr<Wo
     d.state = Direction::State::header;
     send_payload(d);
     transport_.account(d.buffer.bytes() + sizeof d.header);
+    wire_bytes_ += d.buffer.bytes() + sizeof d.header;
   }
 }
 
@@ -183,6 +192,8 @@ void PointToPoint::compare(Operation& operation, int peer, const Signature& sent
   d.peer = peer;
   d.matched = ticks();
   if (operation.work) operation.work->set_source(peer);
+  if (operation.lenient && !d.passage && sent.dtype == d.buffer.dtype && sent.count < d.buffer.count)
+    d.buffer.count = sent.count;
   if (sent.count == d.buffer.count && sent.dtype == d.buffer.dtype) return;
   operation.error = std::make_exception_ptr(MismatchError(
       concat("rank ", name(transport_.rank()), " called recv ", name_of(d.buffer.dtype), "[", d.buffer.count,
@@ -222,9 +233,23 @@ void PointToPoint::look_around() {
   show_awaited();
   for (const auto& operation : operations_) {
     if (!operation->work) continue;  // the transport looks around for whoever waits
+    if (operation->lenient && postpone(*operation)) continue;
     for (const Direction* d : {&operation->receiving, &operation->sending})
       if (d->state != Direction::State::absent && d->state != Direction::State::done) look_at(*operation, *d);
   }
+}
+
+// Moves the deadline of a receive that nobody waits for yet. True if it is cancelled instead.
+bool PointToPoint::postpone(Operation& operation) {
+  Direction& d = operation.receiving;
+  if (d.state != Direction::State::queued || operation.work->is_awaited()) return false;
+  operation.deadline = Deadline::after(operation.timeout);
+  const double end = cancels_at_;
+  if (end == 0 || Deadline::now() < end) return false;
+  d.state = Direction::State::done;
+  operation.error = std::make_exception_ptr(
+      Error(concat("recv: rank ", name(transport_.rank()), " closed its communicator before the message came")));
+  return true;
 }
 
 void PointToPoint::look_at(Operation& operation, const Direction& d) {
@@ -256,8 +281,7 @@ void PointToPoint::look_at_process(int peer) {
     peers.expire({peer});
 }
 
-bool PointToPoint::poll() {
-  if (operations_.empty()) return false;
+void PointToPoint::deliver() {
   for (auto it = operations_.begin(); it != operations_.end();) {
     Operation& operation = **it;
     if (!operation.work) {
@@ -265,18 +289,23 @@ bool PointToPoint::poll() {
     } else if (advance(operation)) {
       (operation.error ? refused_ : finished_).fetch_add(1, std::memory_order_relaxed);
       record(operation, trace::outcome_of(operation.error));
-      if (operation.error) trace_.note_failure(operation.error);
+      if (operation.error && operation.receiving.matched) trace_.note_failure(operation.error);
       operation.work->finish(operation.error);
       it = operations_.erase(it);
     } else {
       ++it;
     }
   }
+}
+
+bool PointToPoint::poll() {
+  if (operations_.empty()) return false;
+  deliver();
   look_around();
   return !operations_.empty();
 }
 
-void PointToPoint::finish() {
+std::shared_ptr<Work> PointToPoint::finish(const std::function<bool()>& makes_way) {
   Operation* const operation = operations_.back().get();
   // It stays among the others, which may be done before it, for messages to find it.
   struct Removal {
@@ -287,21 +316,24 @@ void PointToPoint::finish() {
       auto& operations = all.operations_;
       const auto found =
           std::find_if(operations.begin(), operations.end(), [&](const auto& each) { return each.get() == own; });
-      if (found == operations.end()) return;
+      if (found == operations.end() || own->work) return;
       all.record(*own, outcome);
       operations.erase(found);
     }
   } removal{*this, operation};
   while (!advance(*operation)) {
+    if (makes_way()) return operation->work = std::make_shared<Work>();
     const auto under_way = [](const Direction& d) {
       return d.state != Direction::State::done && d.state != Direction::State::absent;
     };
     const Direction& d = under_way(operation->receiving) ? operation->receiving : operation->sending;
     // Both directions move while either is waited for.
-    transport_.wait_until([&] { return advance(*operation) || !under_way(d); }, d.peer, operation->deadline);
+    transport_.wait_until([&] { return advance(*operation) || !under_way(d) || makes_way(); }, d.peer,
+                          operation->deadline);
   }
   removal.outcome = trace::outcome_of(operation->error);
   if (operation->error) std::rethrow_exception(operation->error);
+  return nullptr;
 }
 
 void PointToPoint::fail(const std::exception_ptr& error) {

@@ -35,17 +35,26 @@ class PointToPoint {
   // Whether a send or recv would be done at once. For a message that has not come it looks for a few microseconds.
   bool is_ready(const Call& call);
   // Waits for the last one started, which had no Work; raises its error. The transport calls poll() meanwhile.
-  void finish();
+  // Once makes_way() is true, the operation is left to poll() instead, and the Work that it then has is returned.
+  std::shared_ptr<Work> finish(const std::function<bool()>& makes_way);
+  // Finishes the Work of each operation that is done.
+  void deliver();
   // Moves operations on; those that are done finish their Work. True if some are still under way. Raises what is wrong
   // with the group: a peer gone, a deadline passed.
   bool poll();
   // Finishes all with this error.
   void fail(const std::exception_ptr& error);
+  // From any thread: lenient receives that have no message within a moment, and that nobody waits for, are cancelled.
+  void begin_closing() { cancels_at_ = Deadline::now() + kClosing; }
+  // Bytes of all sends so far.
+  uint64_t wire_bytes() const { return wire_bytes_; }
   // How many operations with a Work poll() has finished, well or with an error of their own. From any thread.
   uint64_t finished() const { return finished_.load(std::memory_order_relaxed); }
   uint64_t refused() const { return refused_.load(std::memory_order_relaxed); }
 
  private:
+  static constexpr double kClosing = 1;  // seconds
+
   // What is under way of a payload. It travels in parts where its sender has it on a device.
   struct Parts {
     std::vector<std::pair<Transport::Ticket, size_t>> posted = {};  // with their bytes, in order
@@ -89,6 +98,8 @@ class PointToPoint {
     Kind kind;
     std::exception_ptr error;
     Ticks enqueued, started;
+    bool lenient;
+    double timeout;  // seconds, of a lenient one
 
     Ticks blocked() const { return work ? work->blocked() : started; }
   };
@@ -96,6 +107,7 @@ class PointToPoint {
   // What messages call a rank.
   int name(int rank) const { return transport_.peers().world_rank(rank); }
   void look_around();
+  bool postpone(Operation& operation);
   void look_at(Operation& operation, const Direction& d);
   void look_at_process(int peer);
   bool advance(Operation& operation);
@@ -126,6 +138,8 @@ class PointToPoint {
   std::deque<std::unique_ptr<Operation>> operations_;
   Deadline::Clock::time_point looked_{};
   std::atomic<uint64_t> finished_{0}, refused_{0};
+  std::atomic<double> cancels_at_{0};  // 0: never
+  uint64_t wire_bytes_ = 0;
 };
 
 }  // namespace pycoll

@@ -69,7 +69,12 @@ class Work {
   }
   // Since when somebody is in wait(); 0: nobody is.
   Ticks blocked() const { return blocked_.load(std::memory_order_relaxed); }
-  // The same is kept there for as long as it waits. To be set before the operation starts.
+  // Whether a thread or a callback waits for it.
+  bool is_awaited() const {
+    std::lock_guard lock(mutex_);
+    return blocked() || !calls_.empty();
+  }
+  // What blocked() says is kept there for as long as it waits. To be set before anybody does.
   void show_blocked_at(std::shared_ptr<std::atomic<Ticks>> shown) { shown_ = std::move(shown); }
   // Without looking for interrupts: for operations that are sure to end soon.
   void wait_to_end() const {
@@ -84,7 +89,6 @@ class Work {
   }
   // Once the operation has ended: on the thread that ends it, which waits for the call, or here if it has by now.
   void when_done(std::function<void()> call) {
-    hurry();
     {
       std::lock_guard lock(mutex_);
       if (!done_) return calls_.push_back(std::move(call));

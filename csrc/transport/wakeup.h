@@ -17,8 +17,11 @@ class Wakeup {
   // For who tests many transfers of a transport in turn: after move(), only those are worth a test that may be done.
   virtual void move() {}
   virtual bool may_be_done(size_t /*ticket*/) const { return true; }
-  // For work that was made known under a lock which the thread takes between prepare() and wait().
+  // For work that was made known under a lock which the thread takes between prepare() and wait(). It also
+  // wakes a thread that sleeps in a wait of the transport, which then runs the progress hook.
   virtual void notify() = 0;
+  // For the progress hook: the transport's next sleep is to be short, since another transport has work under way.
+  virtual void shorten_sleep() {}
 };
 
 }  // namespace pycoll

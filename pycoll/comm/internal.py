@@ -14,6 +14,11 @@ def await_devices(comm: Communicator) -> None:
     comm._await_devices()
 
 
+def move_as_bytes(comm: Communicator) -> None:
+    """From now on, calls that do not reduce compare lengths in bytes, and no element types. All ranks must call it."""
+    comm._move_as_bytes()
+
+
 def node_of(comm: Communicator) -> list[int]:
     """The number of each rank's node."""
     return comm._node_of

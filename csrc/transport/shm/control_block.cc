@@ -19,7 +19,8 @@ constexpr double kLook = 0.02, kLookForLosses = 0.004;  // the latter where surv
 // seconds for each of them: then their looks together take a few percent of the core.
 constexpr int kMostYielding = 8;
 constexpr double kLookOfSharer = 0.002, kLongestLook = 0.4;
-constexpr int kWoken = 4;  // by each rank in notify_below()
+constexpr double kBrief = 0.001;  // seconds
+constexpr int kWoken = 4;         // by each rank in notify_below()
 constexpr size_t kCountedCores = 2048;
 constexpr int kYields = 1000;
 // Where many yields take so many seconds, another program gets the core in them; a rank that is woken gets it back
@@ -107,7 +108,7 @@ void ControlBlock::doze(const std::function<bool()>& ready, double seconds) {
   own.sleeping.store(1, std::memory_order_relaxed);
   const uint32_t notified = own.notified.load(std::memory_order_acquire);
   fence_before_sleep();
-  if (!ready()) sleep(own, notified, seconds);
+  if (!ready()) sleep(own, notified, std::exchange(sleeps_briefly_, false) ? std::min(seconds, kBrief) : seconds);
   own.sleeping.store(0, std::memory_order_relaxed);
 }
 
@@ -125,7 +126,8 @@ bool ControlBlock::wait(double seconds) {
 }
 
 void ControlBlock::notify() {
-  if (engine_[rank()].sleeping.load(std::memory_order_relaxed)) wake(engine_[rank()]);
+  for (shm::Sleeper* own : {&engine_[rank()], &waiting_[rank()]})
+    if (own->sleeping.load()) wake(*own);
 }
 
 void ControlBlock::move_to(int32_t core) {

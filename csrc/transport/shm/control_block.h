@@ -72,6 +72,7 @@ class ControlBlock final : public Peers, public Wakeup {
   void prepare() override;
   bool wait(double seconds) override;
   void notify() override;
+  void shorten_sleep() override { sleeps_briefly_ = true; }
 
   // Whether heavy fences reach this process, and what all found: true if they reach all members. Many ranks do without
   // them, since each one interrupts all cores.
@@ -157,6 +158,7 @@ class ControlBlock final : public Peers, public Wakeup {
   const int sharers_;   // of a core, where many ranks are so crowded that waiting ones must keep off it; else 0
   int32_t core_ = 0;
   int yield_score_ = 0;
+  bool sleeps_briefly_ = false;
   double sleeps_until_ = 0;           // in place of yielding
   std::atomic<double> patience_{-1};  // with who is stopped, in seconds; below 0: until the deadline
   PeerStatus* const status_;

@@ -12,8 +12,9 @@ namespace {
 // Ranks try at the first barrier to read their peers, and show the outcome at the second: by then all know of all.
 constexpr uint32_t kProbeBarriers = 2;
 
-// Looks within which peers come that come together; only a rank that waits longer runs the progress hook.
-constexpr int kFreeLooks = 50;
+// Looks within which peers come that come together; only a rank that waits longer runs the progress hook. They are
+// fewer than any makes before it sleeps.
+constexpr int kFreeLooks = 19;
 // Looks after which a rank shows that it waits: fewer than any makes before it gives its core away.
 constexpr int kShownLooks = 18;
 
