@@ -5,18 +5,46 @@ A package of its own, so that `import torch` is neither slower nor more fragile 
 
 from __future__ import annotations
 
+import functools
+import importlib
+import os
+import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 
+class _Plugins(dict[str, Any]):
+    """torch's table of third-party backends. torch gives a "cpu:gloo" group its default backend only while keys() is
+    empty, so pycoll's entry must not show there."""
+
+    def keys(self) -> Any:
+        return {name: None for name in self if name != "PYCOLL"}.keys()
+
+
 def register() -> None:
-    """Registers the "pycoll" backend and the "mpi://" rendezvous with torch.distributed. Idempotent."""
+    """Registers the "pycoll" backend and the "mpi://" rendezvous with torch.distributed, and has pycoll replace Gloo if
+    PYCOLL_REPLACE_GLOO says so. Idempotent."""
     import torch.distributed as dist
 
-    if not dist.is_available() or "PYCOLL" in dist.Backend._plugins:
+    if not dist.is_available():
         return
-    dist.Backend.register_backend("pycoll", _create, extended_api=True, devices=["cpu", "cuda"])
-    dist.register_rendezvous_handler("mpi", _meet_by_mpi)
+    if "PYCOLL" not in dist.Backend._plugins:
+        dist.Backend._plugins = _Plugins(dist.Backend._plugins)
+        dist.Backend.register_backend("pycoll", _create, extended_api=True, devices=["cpu", "cuda"])
+        with suppress(RuntimeError):  # Another package has the scheme.
+            dist.register_rendezvous_handler("mpi", _meet_by_mpi)
+    if os.environ.get("PYCOLL_REPLACE_GLOO", "").strip() not in ("", "0"):
+        _replace_gloo()
+
+
+@functools.cache
+def _replace_gloo() -> None:
+    try:
+        importlib.import_module("pycoll._core")
+        importlib.import_module("pycoll.torch_internals.replace_gloo").install()
+    except Exception as error:  # It would make `import torch` fail.
+        sys.stderr.write(f"pycoll: PYCOLL_REPLACE_GLOO is set, but all process groups stay on Gloo: {error}\n")
 
 
 def _create(options: Any, backend_options: Any = None) -> Any:

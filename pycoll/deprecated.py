@@ -51,6 +51,7 @@ ABBREVIATED = {
         "--env": ("--e",),
         "--hosts": ("--ho", "--hos", "--host"),
         "--launcher": ("--l",),
+        "--ranks": ("--r",),
         "--ssh": ("--s",),
         "--timeout": ("--ti", "--tim", "--time"),
         "--verbose": ("--v", "--ve", "--ver"),

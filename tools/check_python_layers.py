@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 # A room is a package or a module of pycoll/. What is compiled (_core, for example) is free to all.
 GROUND = {"errors", "arguments", "deprecated", "device_arrays", "files", "formats", "logger", "quantities"}
-GROUND |= {"threads", "torch_versions"}
+GROUND |= {"lazy", "threads", "torch_versions"}
 BASE = set(GROUND)
 GROUND |= {"key", "security"}
 TALK = GROUND | {"messages", "codec", "trace", "comm", "membership"}
@@ -27,6 +27,7 @@ LAYERS: dict[str, set[str]] = {
     "errors": set(),
     "key": {"security"},
     "security": BASE,
+    "lazy": set(),
     "logger": set(),
     "quantities": set(),
     "arguments": {"errors"},
@@ -47,7 +48,8 @@ LAYERS: dict[str, set[str]] = {
     "loopback": TALK | START,
     "data": TALK,
     "optim": TALK | {"data"},
-    "torch": TALK | START | {"optim"},
+    "torch_internals": GROUND | {"environment"},
+    "torch": TALK | START | {"optim", "torch_internals"},
     "torchft": {"torch", "torch_versions"},
     "transformers": TALK | {"optim", "torch"},
     "parameter_server": SYSTEM,

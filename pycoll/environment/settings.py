@@ -8,17 +8,20 @@ import os
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from ..arguments import check_name
 from ..errors import InvalidArgument
 from ..key import Key
 from ..logger import FORMATS, log, set_format
 from . import variables
-from .job import Job
 from .job_key import clear_key, job_key
-from .ports import PortSettings, parse_ports
 from .trace_settings import TraceSettings
 from .tuning import Rule, algorithm_names, load_rules
+
+if TYPE_CHECKING:
+    from .job import Job
+    from .ports import PortSettings
 
 #: What users may set. docs/settings.md says what each means; a test compares.
 NAMES = (
@@ -43,6 +46,7 @@ NAMES = (
     "PYCOLL_NCCL",  # read by csrc/device/nccl_library.cc
     "PYCOLL_POLICY",
     "PYCOLL_PORT",
+    "PYCOLL_REPLACE_GLOO",
     "PYCOLL_SECRET",
     "PYCOLL_SECURE",
     "PYCOLL_SILENCE",
@@ -117,11 +121,16 @@ class Settings:
     directed: bool = False
 
     @staticmethod
-    def from_environment(timeout: float | None = None, transport: str | None = None) -> Settings:
-        """Arguments win over PYCOLL_TIMEOUT, PYCOLL_TRANSPORT, PYCOLL_ALGO; these over what is shipped."""
+    def from_environment(
+        timeout: float | None = None, transport: str | None = None, interface: tuple[str, ...] = ()
+    ) -> Settings:
+        """Arguments win over PYCOLL_TIMEOUT, PYCOLL_TRANSPORT, PYCOLL_ALGO; these over what is shipped.
+
+        interface: counts where the environment names none.
+        """
         key = job_key()  # What is wrong with a secure job's key cannot be told to the others, and is raised.
         try:
-            return Settings._read(timeout, transport, key)
+            return Settings._read(timeout, transport, key, interface)
         except InvalidArgument as wrong:
             # Without the key, the id and the ports, the others would not hear why.
             key = key if key.guard else clear_key(joins=False)
@@ -131,13 +140,15 @@ class Settings:
             return refused
 
     @staticmethod
-    def _read(timeout: float | None, transport: str | None, key: Key) -> Settings:
+    def _read(timeout: float | None, transport: str | None, key: Key, default_interface: tuple[str, ...]) -> Settings:
         set_up_logging()
         if timeout is not None:
             seconds = variables.checked_seconds("timeout", timeout)
         else:
             seconds = variables.seconds("PYCOLL_TIMEOUT", Settings.timeout)
         interface, interfaces = ",".join(variables.items("PYCOLL_INTERFACE")), variables.items("PYCOLL_INTERFACES")
+        if not interface and not interfaces:
+            interface = ",".join(default_interface)
         join = variables.items("PYCOLL_JOIN")
         variables.flag("PYCOLL_CUDA_DIRECT")  # The core reads it later, when it could refuse no word.
         rules, warning = _measured()
@@ -197,7 +208,12 @@ def _algo() -> str | None:
 
 
 def _ports(interface: str) -> PortSettings | None:
-    return parse_ports(variables.text("PYCOLL_PORT"), variables.text("PYCOLL_ADDRESS"), interface)
+    ports, address = variables.text("PYCOLL_PORT"), variables.text("PYCOLL_ADDRESS")
+    if not ports and not address:
+        return None
+    from .ports import parse_ports
+
+    return parse_ports(ports, address, interface)
 
 
 def _trace(interface: str, key: Key) -> TraceSettings:
@@ -255,7 +271,9 @@ def tuned_path() -> Path:
     """Where `pycoll tune` writes this machine's table; PYCOLL_TUNED names another file."""
     if named := variables.file_name("PYCOLL_TUNED"):
         return Path(named)
-    return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "pycoll" / "tuned.json"
+    if folder := os.environ.get("XDG_CONFIG_HOME"):
+        return Path(folder, "pycoll/tuned.json")
+    return Path.home() / ".config/pycoll/tuned.json"
 
 
 def named_mpi_library() -> str:

@@ -5,7 +5,6 @@ It has tensors on all kinds of devices, or on those that the user gave it: "cuda
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import Any
@@ -15,26 +14,28 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from ..errors import InvalidArgument
+from ..torch_internals.all_reduce import add_fast_path
+from ..torch_internals.dynamo import not_compiled, not_traced, on_methods
+from ..torch_internals.frames import named_backends
+from ..torch_internals.replace_gloo import IN_PLACE_OF_GLOO
+from .forms import FORMS
 from .group import ProcessGroup, make_group
 from .members import Lists, store_of
 from .reconfigurable import ReconfigurableGroup
+from .reduce_op import NAMES
 
-_ROUTED = (
-    *("allreduce", "allreduce_coalesced", "reduce", "reduce_scatter", "reduce_scatter_single", "_reduce_scatter_base"),
-    *("reduce_scatter_single_coalesced", "reduce_scatter_tensor_coalesced", "broadcast", "gather", "scatter"),
-    *("allgather", "allgather_coalesced", "all_gather_single", "all_gather_single_coalesced", "_allgather_base"),
-    *("allgather_into_tensor_coalesced", "alltoall", "all_to_all_single", "alltoall_base", "send", "recv"),
-    *("recv_anysource", "_start_coalescing", "_end_coalescing"),
-)
+_ALLREDUCE = ProcessGroup.allreduce
+_ROUTED = (*(name for form in FORMS for name in form.names), "_start_coalescing", "_end_coalescing")
 
 
 def create(options: Any, backend_options: Any = None) -> ProcessGroup:
     """Collective over the group's ranks."""
     if not torch.cuda.device_count():  # unlike is_available(), it leaves CUDA usable in forks of this process
         dist.Backend.backend_capability["pycoll"] = ["cpu"]  # torch makes tensors on the last of them
+    add_fast_path(_ALLREDUCE, NAMES)
     timeout = options.timeout.total_seconds()
     if getattr(options, "enable_reconfigure", False):
-        if more := set(_named_backends().values()) - {"pycoll"}:
+        if more := set(named_backends().values()) - {"pycoll"}:
             raise InvalidArgument(f"init_process_group: enable_reconfigure wants one backend, got {more.pop()} too")
         return ReconfigurableGroup(options.store, options.group_rank, options.group_size, timeout, options.group_id)
     world, members = dist.group.WORLD, list(options.global_ranks_in_group)
@@ -43,11 +44,13 @@ def create(options: Any, backend_options: Any = None) -> ProcessGroup:
         store = store_of(store, members)
         if isinstance(world, ProcessGroup):  # another backend's has no session, by which to tell old lists from new
             look = Lists(options.store, world.session, world.rank(), members).compare
-    group = make_group(store, options.group_rank, options.group_size, timeout, options.group_id, members, look)
+    rank, size, replaces_gloo = options.group_rank, options.group_size, backend_options is IN_PLACE_OF_GLOO
+    group = make_group(store, rank, size, timeout, options.group_id, members, look, replaces_gloo=replaces_gloo)
     others = _others(options)
     return RoutedGroup(store, group, others) if others else group
 
 
+@on_methods(not_compiled)
 class RoutedGroup(ProcessGroup):
     """One that passes calls on to another backend where tensors are on a device that the user gave to that.
 
@@ -56,11 +59,18 @@ class RoutedGroup(ProcessGroup):
 
     def __init__(self, store: Any, group: ProcessGroup, others: Mapping[str, dist.ProcessGroup]) -> None:
         super().__init__(store, group.session, group.communicator, group.getGroupName())
-        self.others = others
+        self.others, self._backend_name = others, group._backend_name
 
     def _get_backend(self, device: Any) -> Any:
         other = self.others.get(torch.device(device).type)
-        return other._get_backend(device) if other else self
+        return other._get_backend(device) if other else super()._get_backend(device)
+
+    def get_backend(self, device: Any) -> Any:
+        return self._get_backend(device) if torch.device(device).type in self.others else self
+
+    def _kernel_of(self, name: str, arguments: list[Any]) -> Callable[..., Any]:
+        other = self.others.get(_kind_of(arguments))
+        return getattr(other, name) if other else super()._kernel_of(name, arguments)
 
     def shutdown(self) -> None:
         for other in self.others.values():
@@ -71,6 +81,7 @@ class RoutedGroup(ProcessGroup):
 def _routed(name: str) -> Callable[..., Any]:
     ours = getattr(ProcessGroup, name)
 
+    @not_traced
     @wraps(ours)
     def call(self: RoutedGroup, *given: Any, **named: Any) -> Any:
         other = self.others.get(_kind_of((*given, *named.values())))
@@ -95,7 +106,7 @@ def _kind_of(thing: Any) -> str:
 def _others(options: Any) -> dict[str, dist.ProcessGroup]:
     """Groups of the same ranks over the backends that the user named beside pycoll."""
     devices: dict[str, list[str]] = {}
-    for device, name in _named_backends().items():
+    for device, name in named_backends().items():
         if name != "pycoll":
             devices.setdefault(name, []).append(device)
     others: dict[str, dist.ProcessGroup] = {}
@@ -111,12 +122,3 @@ def _others(options: Any) -> dict[str, dist.ProcessGroup]:
         )
         others |= dict.fromkeys(kinds, group)
     return others
-
-
-def _named_backends() -> dict[str, str]:
-    """By kind of device. torch tells a backend nothing of the others: only its function that makes the group knows."""
-    frame = sys._getframe()
-    while frame is not None and frame.f_code.co_name != "_new_process_group_helper":
-        frame = frame.f_back  # type: ignore[assignment]
-    config = frame.f_locals.get("backend_config") if frame is not None else None
-    return dict(config.get_device_backend_map()) if config else {}

@@ -12,6 +12,7 @@ import torch
 from ..comm import Communicator
 from ..comm.refusal import share
 from ..errors import Error, InvalidArgument
+from ..torch_internals.dynamo import not_traced, on_methods
 from . import profile
 from .staging import Staging
 from .work import Done, Work, seconds_of
@@ -20,6 +21,7 @@ Tensors = list[torch.Tensor]
 Call = Callable[..., Any]  # of the core; takes timeout and wait
 
 
+@on_methods(not_traced)
 class Calls:
     """Makes calls on `self._comm`. Those with opts.asyncOp unset have ended when they return.
 

@@ -12,6 +12,8 @@ from typing import Any
 import torch
 from torch.distributed import distributed_c10d as c10d
 
+from ..torch_internals.dynamo import not_compiled
+from ..torch_internals.modes import register_work
 from .group import ProcessGroup
 
 _operators = torch.ops._c10d_functional
@@ -23,14 +25,16 @@ def _over_pycoll(group: Any) -> ProcessGroup | None:
     return found if isinstance(found, ProcessGroup) else None
 
 
+@not_compiled
 def _all_gather_into_tensor_out(x: torch.Tensor, size: int, group: Any, *, out: torch.Tensor) -> torch.Tensor:
     ours = _over_pycoll(group)
     if ours is None:
         return _by_torch("all_gather_into_tensor_out", x, size, group, out=out)
-    torch._C._distributed_c10d._register_work(out, ours.all_gather_single(out, x))
+    register_work(out, ours.all_gather_single(out, x))
     return out
 
 
+@not_compiled
 def _batch_p2p_ops(
     names: list[str], peers: list[int], tags: list[int], tensors: list[torch.Tensor], group: str
 ) -> list[torch.Tensor]:

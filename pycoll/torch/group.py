@@ -12,19 +12,25 @@ import torch.distributed as dist
 from ..bootstrap import group as bootstrap
 from ..bootstrap.store_rendezvous import StoreRendezvous
 from ..comm import Communicator
-from ..comm.internal import abort
-from ..environment import launcher
+from ..comm.internal import abort, move_as_bytes
+from ..environment import launcher, variables
 from ..environment.patience import limits_of
 from ..environment.settings import Settings
+from ..torch_internals.dynamo import not_compiled, on_methods
+from ..torch_internals.frames import called_by_sharded_tensor
+from ..torch_internals.gloo_backend import BackendView
 from .monitored_barrier import monitored_barrier
-from .p2p import Messages
+from .plain import PlainCalls
 
 
-class ProcessGroup(Messages, dist.ProcessGroup):
+@on_methods(not_compiled)
+class ProcessGroup(PlainCalls, dist.ProcessGroup):
     """A group of ranks over pycoll. Created by dist.init_process_group("pycoll") and dist.new_group().
 
     session: a name unique among all past and future groups; the prefix of this group's keys in the store.
     """
+
+    _backend_name = "pycoll"  # It is "gloo" in a group that has taken Gloo's place.
 
     def __init__(self, store: Any, session: str, comm: Communicator, name: str = "") -> None:
         dist.ProcessGroup.__init__(self, comm.rank, comm.size)
@@ -45,7 +51,7 @@ class ProcessGroup(Messages, dist.ProcessGroup):
     # ---- Names, which C++ asks for in its own spelling
 
     def getBackendName(self) -> str:
-        return "pycoll"
+        return self._backend_name
 
     def getGroupName(self) -> str:
         return self._name
@@ -63,11 +69,11 @@ class ProcessGroup(Messages, dist.ProcessGroup):
     def _device_types(self) -> list[torch.device]:
         return [torch.device(kind) for kind in dist.Backend.backend_capability["pycoll"]]
 
-    def _get_backend(self, device: Any) -> ProcessGroup:
-        return self
+    def _get_backend(self, device: Any) -> Any:
+        return BackendView(self)
 
     def get_backend(self, device: Any) -> ProcessGroup:
-        return self._get_backend(device)
+        return self
 
     def get_error(self) -> Any:
         """torch's ErrorType: whether an operation has failed so that the group cannot continue."""
@@ -75,7 +81,8 @@ class ProcessGroup(Messages, dist.ProcessGroup):
         return kinds.COMM_ERROR if self._comm.failed else kinds.SUCCESS
 
     def _get_backend_name(self) -> str:
-        return "pycoll"
+        # ShardedTensor takes every other name for a backend of CUDA devices.
+        return "gloo" if called_by_sharded_tensor() and not torch.cuda.is_initialized() else self._backend_name
 
     def get_group_store(self) -> Any:
         return self._store
@@ -114,6 +121,7 @@ class ProcessGroup(Messages, dist.ProcessGroup):
             timeout.total_seconds() if timeout else self._comm.timeout,
             name,
             [self._comm.world_rank(rank) for rank in ranks],
+            replaces_gloo=self._backend_name == "gloo",
         )
         part.setGroupDesc(group_desc or "undefined")
         return part
@@ -152,16 +160,27 @@ def make_group(
     name: str,
     world_ranks: Sequence[int] = (),
     look: Callable[[], None] | None = None,
+    *,
+    replaces_gloo: bool = False,
 ) -> ProcessGroup:
     """A group of `size` ranks that share `store`, and nobody else does. Collective over them.
 
     timeout: seconds, of meeting and of every operation. world_ranks, look: see StoreRendezvous.
+    replaces_gloo: the group has Gloo's name, settings and rules.
     """
     rendezvous = StoreRendezvous(store, rank, size, timeout, world_ranks, look)
-    settings = Settings.from_environment(timeout)
-    link = _link(rendezvous, settings, name) if launcher.starting_mpi() else None
+    settings = Settings.from_environment(
+        timeout, interface=variables.items("GLOO_SOCKET_IFNAME") if replaces_gloo else ()
+    )
+    # A program for Gloo may start MPI by itself, or make groups in child processes, which MPI does not know.
+    may_use_mpi = not replaces_gloo or settings.transport == "mpi"
+    link = _link(rendezvous, settings, name) if may_use_mpi and launcher.starting_mpi() else None
     communicator = Communicator(bootstrap.make_group(rendezvous, settings, link))
-    return ProcessGroup(store, rendezvous.session, communicator, name)
+    group = ProcessGroup(store, rendezvous.session, communicator, name)
+    if replaces_gloo:
+        group._backend_name = "gloo"
+        move_as_bytes(communicator)
+    return group
 
 
 def _link(rendezvous: StoreRendezvous, settings: Settings, name: str) -> Any:

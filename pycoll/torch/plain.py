@@ -1,12 +1,11 @@
-"""The ordinary case of the collectives, without Staging: single tensors that the core uses in place.
+"""The fast path of the calls, without Staging or torch's dispatcher: single tensors that the core uses in place.
 
-Each makes the very call that `Collectives` would, since ranks may differ in which of the two they go through.
+Each makes the very call that its base would, since ranks may differ in which of the two they go through. Arguments are
+optional because torch has other keywords for them, which the base knows.
 """
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -14,109 +13,168 @@ from torch.distributed import distributed_c10d as c10d
 
 from .._core import call_plain, is_plain
 from ..comm.internal import call
+from ..comm.point_to_point import ANY_SOURCE
 from ..errors import InvalidArgument
+from ..torch_internals.dynamo import not_traced, on_methods
+from ..torch_internals.frames import torch_caller
+from ..torch_internals.modes import graphs_await_tensors, has_mode, may_be_observed
 from .calls import Tensors
-from .collectives import Collectives
-from .profile import watched
+from .dispatch import Dispatching
 from .reduce_op import name_of
-from .staging import lies_ready
+from .staging import lies_ready, overlap, split
 from .work import Done, InPlace, Work
 
 _NO_TIMEOUT = c10d.AllreduceOptions().timeout
-_OF_TORCH = vars(c10d)
 #: For torch's own blocking functions. They only wait for it, and a new one costs as much as a short operation.
 DROPPED = Done([])
 
 
-def torch_caller(depth: int) -> str:
-    """The function of torch.distributed that is so many frames above the caller; "" if that frame is another's."""
-    try:
-        frame = sys._getframe(depth + 1)
-    except ValueError:  # A thread of C++ has called.
-        return ""
-    return frame.f_code.co_name if frame.f_globals is _OF_TORCH else ""
-
-
-class PlainCollectives(Collectives):
+@on_methods(not_traced)
+class PlainCalls(Dispatching):
     """Leaves to its base whatever is not ordinary, and so all that is wrong."""
 
     _ranks: int
-
-    def _is_ordinary(self, opts: Any) -> bool:
-        return opts is not None and opts.timeout == _NO_TIMEOUT and self._coalesced is None and not watched()
 
     def _plain(
         self, operation: str, opts: Any, x: Any, out: Any, result: Tensors, op: str | None = None, root: int = 0
     ) -> Work | None:
         """None if the call is not ordinary, and nothing has happened."""
-        if not self._is_ordinary(opts):
+        if opts.timeout != _NO_TIMEOUT or may_be_observed():
             return None
-        begun = call_plain(self._comm, operation, x, out, op, root, 0, not opts.asyncOp)
-        if begun is True:
+        if opts.asyncOp:
+            begun = call_plain(self._comm, operation, x, out, op, root, 0, False)
+            return begun and self._started(begun, result)
+        if call_plain(self._comm, operation, x, out, op, root, 0, True):
             return DROPPED if torch_caller(2) else Done(result)
-        return InPlace(begun, result) if begun else None
+        return None
 
-    def _general(self, operation: str, opts: Any, x: Any, out: Any, **options: Any) -> Work:
-        """For what lies ready, but needs more of the core than call_plain() passes on."""
+    def _general(self, operation: str, opts: Any, x: Any, out: Any, **options: Any) -> Work | None:
+        """The same for what lies ready, but needs more of the core than call_plain() passes on."""
+        if opts.timeout != _NO_TIMEOUT or may_be_observed():
+            return None
         try:
             begun = call(self._comm, operation, x, out, None, not opts.asyncOp, **options)
         except InvalidArgument as error:
             self._share(error)
             raise
-        return InPlace(begun, [out]) if begun else DROPPED if torch_caller(2) else Done([out])
+        return self._started(begun, [out]) if begun else DROPPED if torch_caller(2) else Done([out])
 
-    def allreduce(self, tensors: Tensors, opts: Any = None, *rest: Any, **named: Any) -> Any:
+    def _message(self, operation: str, x: Any, out: Any, peer: int, tag: int) -> Work | None:
+        """dist.send and dist.recv call isend or irecv, which call the group, and then wait at once."""
+        if may_be_observed():
+            return None
+        blocking = self._coalesced is None and torch_caller(3) == operation
+        begun = call_plain(self._comm, operation, x, out, None, peer, tag, blocking)
+        if begun is None:
+            return None
+        if not blocking:
+            return self._started(begun, [x if out is None else out])
+        if begun is not True:
+            begun.wait()
+        return DROPPED
+
+    def _started(self, begun: Any, result: Tensors) -> Work:
+        work = InPlace(begun, result)
+        if self._coalesced is not None:
+            self._coalesced.append(work)
+        if graphs_await_tensors():
+            work._register()
+        return work
+
+    def allreduce(self, tensors: Any = None, opts: Any = None, *rest: Any, **named: Any) -> Work:
         single = type(opts) is c10d.AllreduceOptions and type(tensors) is list and len(tensors) == 1
-        if single and self._is_ordinary(opts) and (op := name_of(opts.reduceOp)):
+        if single and (op := name_of(opts.reduceOp)):
             x = tensors[0]
-            begun = call_plain(self._comm, "allreduce", x, x, op, 0, 0, not opts.asyncOp)
-            if begun is True:
-                # torch's own backends return None where asyncOp is false and all is done.
-                return None if op == "sum" else DROPPED if torch_caller(1) else Done(tensors)
-            if begun:
-                return InPlace(begun, tensors)
-            if lies_ready(x):
-                return self._general("allreduce", opts, x, x, op=op)
+            if work := self._plain("allreduce", opts, x, x, tensors, op):
+                return work
+            if _is_ready_in_place(x) and (work := self._general("allreduce", opts, x, x, op=op)):
+                return work
         return super().allreduce(tensors, opts, *rest, **named)
 
-    def reduce(self, tensors: Tensors, opts: Any = None) -> Work:
-        if len(tensors) == 1 and opts is not None and (op := name_of(opts.reduceOp)):
+    def reduce(self, tensors: Any = None, opts: Any = None, *rest: Any, **named: Any) -> Work:
+        single = type(opts) is c10d.ReduceOptions and type(tensors) is list and len(tensors) == 1
+        if single and (op := name_of(opts.reduceOp)):
             x, root = tensors[0], opts.rootRank
             if work := self._plain("reduce", opts, x, x if self._comm.rank == root else None, tensors, op, root):
                 return work
-        return super().reduce(tensors, opts)
+        return super().reduce(tensors, opts, *rest, **named)
 
-    def reduce_scatter_single(self, output: torch.Tensor, input: torch.Tensor, opts: Any = None) -> Work:
-        op = None if opts is None else name_of(opts.reduceOp)
+    def reduce_scatter_single(self, output: Any = None, input: Any = None, opts: Any = None, **named: Any) -> Work:
+        op = name_of(opts.reduceOp) if type(opts) is c10d.ReduceScatterOptions and not named else None
         work = self._plain("reduce_scatter", opts, input, output, [output], op) if op else None
-        return work or super().reduce_scatter_single(output, input, opts)
+        return work or super().reduce_scatter_single(output, input, opts, **named)
 
-    def broadcast(self, tensors: Tensors, opts: Any = None, *rest: Any, **named: Any) -> Any:
+    def broadcast(self, tensors: Any = None, opts: Any = None, *rest: Any, **named: Any) -> Work:
         single = type(opts) is c10d.BroadcastOptions and type(tensors) is list and len(tensors) == 1
-        work = self._plain("broadcast", opts, tensors[0], tensors[0], tensors, root=opts.rootRank) if single else None
+        work = self._plain("broadcast", opts, tensors[0], tensors[0], tensors, None, opts.rootRank) if single else None
         return work or super().broadcast(tensors, opts, *rest, **named)
 
-    def all_gather_single(self, output: torch.Tensor, input: torch.Tensor, opts: Any = None) -> Work:
-        return self._plain("allgather", opts, input, output, [output]) or super().all_gather_single(output, input, opts)
+    def all_gather_single(self, output: Any = None, input: Any = None, opts: Any = None, **named: Any) -> Work:
+        known = type(opts) is c10d.AllgatherOptions and not named
+        work = self._plain("allgather", opts, input, output, [output]) if known else None
+        return work or super().all_gather_single(output, input, opts, **named)
+
+    # Functional collectives, and so DTensor, call these two with one tensor.
+
+    def reduce_scatter_single_coalesced(self, outputs: Any = None, inputs: Any = None, opts: Any = None) -> Work:
+        op = (
+            name_of(opts.reduceOp) if type(opts) is c10d.ReduceScatterOptions and _are_single(outputs, inputs) else None
+        )
+        work = self._plain("reduce_scatter", opts, inputs[0], outputs[0], outputs, op) if op else None
+        return work or super().reduce_scatter_single_coalesced(outputs, inputs, opts)
+
+    def all_gather_single_coalesced(self, outputs: Any = None, inputs: Any = None, opts: Any = None) -> Work:
+        single = type(opts) is c10d.AllgatherOptions and _are_single(outputs, inputs)
+        work = self._plain("allgather", opts, inputs[0], outputs[0], outputs) if single else None
+        return work or super().all_gather_single_coalesced(outputs, inputs, opts)
 
     def all_to_all_single(
         self,
-        output: torch.Tensor,
-        input: torch.Tensor,
-        output_split_sizes: Sequence[int] = (),
-        input_split_sizes: Sequence[int] = (),
+        output: Any = None,
+        input: Any = None,
+        output_split_sizes: Any = (),
+        input_split_sizes: Any = (),
         opts: Any = None,
+        **named: Any,
     ) -> Work:
-        ranks = self._ranks
-        even = not output_split_sizes and not input_split_sizes and is_plain(input, output, 1) and input.numel() > 1
-        if even and not (input.size(0) % ranks or output.size(0) % ranks) and self._is_ordinary(opts):
-            counts = [input.numel() // ranks] * ranks  # Another rank may have spelled them out.
-            return self._general("alltoall", opts, input, output, counts=counts, recv_counts=counts)
-        return super().all_to_all_single(output, input, output_split_sizes, input_split_sizes, opts)
+        plain = type(opts) is c10d.AllToAllOptions and is_plain(input) and is_plain(output)
+        if plain and input.dtype is output.dtype and not overlap(input, output):
+            sent, taken = split(input, input_split_sizes, self._ranks), split(output, output_split_sizes, self._ranks)
+            if (
+                work := sent
+                and taken
+                and self._general("alltoall", opts, input, output, counts=sent, recv_counts=taken)
+            ):
+                return work
+        return super().all_to_all_single(output, input, output_split_sizes, input_split_sizes, opts, **named)
 
-    def barrier(self, opts: Any = None) -> Work:
-        return self._plain("barrier", opts, None, None, []) or super().barrier(opts)
+    def barrier(self, opts: Any = None, **named: Any) -> Work:
+        work = self._plain("barrier", opts, None, None, []) if type(opts) is c10d.BarrierOptions else None
+        return work or super().barrier(opts, **named)
+
+    def send(self, tensors: Any = None, dst: Any = None, tag: int = 0, **named: Any) -> Work:
+        single = dst is not None and type(tensors) is list and len(tensors) == 1
+        work = self._message("send", tensors[0], None, dst, tag) if single else None
+        return work or super().send(tensors, dst, tag, **named)
+
+    def recv(self, tensors: Any = None, src: Any = None, tag: int = 0, **named: Any) -> Work:
+        if src is None:
+            return super().recv(tensors, src, tag, **named) if named else self.recv_anysource(tensors, tag)
+        single = src != ANY_SOURCE and type(tensors) is list and len(tensors) == 1
+        work = self._message("recv", None, tensors[0], src, tag) if single else None
+        return work or super().recv(tensors, src, tag, **named)
 
     _reduce_scatter_base = reduce_scatter_single
     _allgather_base = all_gather_single
+    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
+    allgather_into_tensor_coalesced = all_gather_single_coalesced
     alltoall_base = all_to_all_single
+
+
+def _are_single(outputs: Any, inputs: Any) -> bool:
+    return type(outputs) is type(inputs) is list and len(outputs) == len(inputs) == 1
+
+
+def _is_ready_in_place(x: Any) -> bool:
+    """Also of CUDA tensors, and with a torch whose tensors call_plain() cannot read."""
+    return type(x) is torch.Tensor and not has_mode() and lies_ready(x)

@@ -15,10 +15,12 @@ from ..comm import Communicator
 from ..comm.internal import abort, has_pending
 from ..environment.settings import Settings
 from ..errors import InvalidArgument
+from ..torch_internals.dynamo import not_compiled, on_methods
 from .group import ProcessGroup
 from .work import Done, Work, seconds_of
 
 
+@on_methods(not_compiled)
 class ReconfigurableGroup(ProcessGroup):
     """Waits for nobody when it is made, and takes no operation before the first reconfigure().
 

@@ -8,11 +8,12 @@ import torch
 from torch.distributed import ReduceOp
 
 from ..errors import InvalidArgument
+from ..torch_internals.modes import unobserved
 from .staging import KNOWN
 
 _Type = ReduceOp.RedOpType
 
-_NAMES = {
+NAMES = {
     _Type.SUM: "sum",
     _Type.AVG: "avg",
     _Type.PRODUCT: "prod",
@@ -22,13 +23,14 @@ _NAMES = {
     _Type.BOR: "or",
     _Type.BXOR: "xor",
 }
-_SUM = _Type.SUM
-_BY_NUMBER = {kind.value: name for kind, name in _NAMES.items()}  # to hash and compare an enum of torch is slow
+_IN_TORCH = {"sum": torch.add, "prod": torch.mul, "min": torch.minimum, "max": torch.maximum}
+_IN_TORCH |= {"and": torch.bitwise_and, "or": torch.bitwise_or, "xor": torch.bitwise_xor}
+_BY_NUMBER = {hash(ReduceOp(kind)): name for kind, name in NAMES.items()}  # The hash is the quickest way to the kind.
 
 
 def name_of(op: Any) -> Any:
     """The core's name of a ReduceOp; None where a name alone does not say it."""
-    return "sum" if op == _SUM else _BY_NUMBER.get(op.op.value)
+    return _BY_NUMBER.get(hash(op))
 
 
 def operator_of(operation: str, op: Any, dtype: torch.dtype) -> dict[str, Any]:
@@ -43,3 +45,10 @@ def operator_of(operation: str, op: Any, dtype: torch.dtype) -> dict[str, Any]:
         factor = op.__getstate__()[1]  # a number, or a tensor of one element
         return {"op": "premul_sum", "factor": float(factor)}
     raise InvalidArgument(f"{operation}: got {kind}, wanted SUM, AVG, PRODUCT, MIN, MAX, BAND, BOR, BXOR")
+
+
+def reduce_into(operation: str, total: torch.Tensor, x: torch.Tensor, name: str) -> None:
+    """Reduces two tensors of this rank, by the core's name of an operation."""
+    if name not in _IN_TORCH:
+        raise InvalidArgument(f"{operation}: got several tensors for {name}, wanted one")
+    unobserved(lambda: _IN_TORCH[name](total, x, out=total))

@@ -2,41 +2,117 @@
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
+import numpy as np
 import torch
-import torch.distributed as dist
 
 from ..comm import Communicator
-from ..errors import InvalidArgument, MismatchError
-from .staging import can_reach
-from .work import Done
+from ..comm.internal import call
+from ..errors import Error, InvalidArgument, MismatchError
+from ..torch_internals.modes import unobserved
+from .reduce_op import name_of
+from .staging import KNOWN, Staging, can_reach
+
+_TYPES = sorted(KNOWN, key=str)
 
 
-def allreduce(comm: Communicator, x: torch.Tensor, opts: Any) -> Done:
-    """In place, over COO tensors of one shape on all ranks, whose numbers of elements may differ. Ends before it
-    returns."""
-    if (
-        x.layout is not torch.sparse_coo
-        or not (x.is_cpu or x.is_cuda)
-        or opts.reduceOp.op != dist.ReduceOp.RedOpType.SUM
-    ):
+def allreduce(comm: Communicator, tensors: list[torch.Tensor], opts: Any, staging: Staging) -> Callable[..., Any]:
+    """The call that sums COO tensors of one shape on all ranks, whose numbers of elements may differ."""
+    x = tensors[0]
+    is_known = x.layout is torch.sparse_coo and (x.is_cpu or x.is_cuda) and x.dtype in KNOWN
+    if not is_known or name_of(opts.reduceOp) != "sum":
         raise InvalidArgument(
             f"all_reduce: got a {x.layout} tensor on {x.device}, wanted SUM of torch.sparse_coo on cpu or cuda"
         )
-    mine = (x.detach() if can_reach(x) else x.detach().cpu()).coalesce()
-    sizes = [*mine.shape, mine.sparse_dim()]
-    facts = comm.allgather(torch.tensor([mine._nnz(), *sizes])).reshape(comm.size, -1)
-    if (facts[:, 1:] != torch.tensor(sizes)).any():
-        raise MismatchError(f"all_reduce: ranks have sparse tensors of different shapes: {facts[:, 1:].tolist()}")
-    counts = facts[:, 0].tolist()
-    rows = mine.sparse_dim()
-    each = torch.Size(mine.shape[rows:]).numel()
-    indices = comm.allgather(mine.indices().t().contiguous(), counts=[n * rows for n in counts])
-    values = comm.allgather(mine.values().contiguous(), counts=[n * each for n in counts])
-    total = torch.sparse_coo_tensor(
-        indices.reshape(-1, rows).t(), values.reshape(-1, *mine.shape[rows:]), mine.shape, check_invariants=False
-    )
-    with torch.no_grad():
-        x.copy_(total.coalesce().to(x.device))
-    return Done([x])
+    mine = sum(tensors[1:], x).detach()
+    total = _Sum(comm, (mine if can_reach(x) else mine.cpu()).coalesce())
+    staging.copy_later(x, lambda: total.result().to(x.device))
+    for other in tensors[1:]:
+        staging.copy_later(other, x)
+    return total.start
+
+
+class _Sum:
+    """Two allgathers as one Work of the core: the first tells the lengths of the second, which follows it at once."""
+
+    def __init__(self, comm: Communicator, mine: torch.Tensor) -> None:
+        self._comm, self._shape, self._rows, self._dtype = comm, mine.shape, mine.sparse_dim(), mine.dtype
+        self._own = np.array([mine._nnz(), *mine.shape, self._rows, _TYPES.index(mine.dtype)])
+        self._facts = np.empty((comm.size, len(self._own)), self._own.dtype)
+        # A record is the indices and the values of one element.
+        self._widths = [8 * self._rows, mine.shape[self._rows :].numel() * mine.element_size()]
+        parts = zip((mine.indices().t(), mine.values()), self._widths, strict=True)
+        self._records = torch.cat([_cast(part, torch.uint8).view(mine._nnz(), width) for part, width in parts], 1)
+        self._lock = threading.Lock()
+        self._second: Any = None
+
+    def start(self, timeout: float | None, wait: bool = True) -> _Sum:
+        self._timeout = timeout
+        self._first = self._comm.allgather(self._own, self._facts, timeout=timeout, wait=False)
+        if wait:
+            self.wait()
+        elif self._records.is_cpu:
+            self._when_done(lambda: None)
+        else:
+            self._continue()  # Only this thread has the stream.
+        return self
+
+    def _continue(self) -> Any:
+        """Waits for the first allgather, and returns the Work of the second."""
+        self._first.wait()
+        with self._lock:
+            self._second = self._second or unobserved(self._gather)
+        return self._second
+
+    def _gather(self) -> Any:
+        if (self._facts[:, 1:] != self._own[1:]).any():
+            kinds = [f"{_TYPES[kind]}{shape}, {rows} sparse" for _, *shape, rows, kind in self._facts.tolist()]
+            raise MismatchError(f"all_reduce: ranks have sparse tensors of different shapes or types: {kinds}")
+        counts, width = self._facts[:, 0], sum(self._widths)
+        out = self._records.new_empty(int(counts.sum()), width)
+        options = {"counts": (counts * width).tolist(), "timeout": self._timeout, "runs_next": True}
+        return call(self._comm, "allgather", self._records, out, out, False, **options)
+
+    def wait(self, timeout: float | None = None) -> None:
+        self._first.wait(timeout)
+        self._continue().wait(timeout)
+
+    def done(self) -> bool:
+        with suppress(Error):
+            return self._first.done() and self._continue().done()
+        return True
+
+    def exception(self) -> BaseException | None:
+        try:
+            return self._continue().exception()
+        except Error as error:
+            return error
+
+    def _when_done(self, callback: Callable[[], object]) -> None:
+        def follow() -> None:
+            try:
+                self._continue()._when_done(callback)
+            except Error:
+                callback()
+
+        self._first._when_done(follow)
+
+    def result(self) -> torch.Tensor:
+        indices, values = self._second.result().split(self._widths, 1)
+        return torch.sparse_coo_tensor(
+            _cast(indices, torch.int64).view(len(indices), self._rows).t(),
+            _cast(values, self._dtype).view(len(values), *self._shape[self._rows :]),
+            self._shape,
+            check_invariants=False,
+        ).coalesce()
+
+
+def _cast(tensor: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+    """The same bytes, flat and aligned, as another type."""
+    flat = tensor.new_empty(tensor.numel())
+    flat.view(tensor.shape).copy_(tensor)
+    return flat.view(dtype)

@@ -6,7 +6,8 @@ Here is also looked at what torch does not look at. A rank whose tensors are wro
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
+import operator
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -15,6 +16,7 @@ from .._core import is_plain
 from ..device_arrays import check_storage, has_kernels
 from ..errors import InvalidArgument
 from ..logger import log
+from ..torch_internals.modes import unobserved
 
 #: Element types that the core knows. Others can be moved, as bytes, but not reduced.
 KNOWN = {
@@ -65,6 +67,36 @@ def only(operation: str, things: Sequence[Any]) -> Any:
     return things[0]
 
 
+def overlap(x: torch.Tensor, y: torch.Tensor) -> bool:
+    """Whether two contiguous tensors share memory."""
+    distance = y.data_ptr() - x.data_ptr()
+    return distance < x.nbytes if distance >= 0 else -distance < y.nbytes
+
+
+def apart(x: torch.Tensor, out: torch.Tensor | None, in_place: int | None = None) -> tuple[torch.Tensor, Any]:
+    """Input and output of a call, with a copy of the input if the output would overwrite it.
+
+    in_place: by so many elements the output begins behind the input where the core can work in place.
+    """
+    if out is None or not overlap(x, out):
+        return x, out
+    fits = in_place is not None and out.data_ptr() - x.data_ptr() == in_place * x.element_size()
+    return x if fits else x.clone(), out
+
+
+def split(tensor: torch.Tensor, sizes: Sequence[int] | None, ranks: int) -> list[int] | None:
+    """Elements for each rank, or None if the sizes do not fit. They are rows, and none means equal parts."""
+    shape = tensor.shape
+    rows = shape[0] if shape else 1
+    if sizes is None or not len(sizes):
+        return None if rows % ranks else [tensor.numel() // ranks] * ranks
+    sizes = list(map(operator.index, sizes))
+    if len(sizes) != ranks or sum(sizes) != rows or min(sizes) < 0:
+        return None
+    row = tensor.numel() // rows if rows else 0
+    return [size * row for size in sizes]
+
+
 class Staging:
     """The tensors of one operation. What is not usable in place is copied: here before, by `copy_back` after it."""
 
@@ -72,7 +104,7 @@ class Staging:
 
     def __init__(self, operation: str) -> None:
         self.operation = operation
-        self._copies: list[tuple[torch.Tensor, torch.Tensor]] = []
+        self._copies: list[tuple[torch.Tensor, Any]] = []
         self.inputs: list[torch.Tensor] = []  # what is read
 
     def read(self, tensor: torch.Tensor) -> torch.Tensor:
@@ -120,6 +152,15 @@ class Staging:
             self._copies.append((tensor, part.view(tensor.shape)))
         return _as_known(whole)
 
+    def copy_later(self, tensor: torch.Tensor, source: torch.Tensor | Callable[[], torch.Tensor]) -> None:
+        """copy_back() also fills this tensor, after those before it."""
+        self._copies.append((tensor, source))
+
+    @property
+    def is_on_host(self) -> bool:
+        """True if copy_back() needs no stream, so that any thread can call it."""
+        return all(tensor.is_cpu for tensor, _ in self._copies)
+
     @property
     def has_copies(self) -> bool:
         """True if copy_back() has something to do."""
@@ -127,13 +168,15 @@ class Staging:
 
     def copy_back(self) -> None:
         """What was written into copies goes into the tensors."""
-        if not self._copies:
-            return
-        with torch.no_grad():
-            for tensor, copy in self._copies:
-                tensor.copy_(copy)
-                if copy.is_cuda:  # made on the stream of the call, and gone now
-                    copy.record_stream(torch.cuda.current_stream(copy.device))
+        if self._copies:
+            unobserved(self._copy)  # The thread that gets here may be in any mode, and is not always the caller.
+
+    def _copy(self) -> None:
+        for tensor, source in self._copies:
+            copy = source() if callable(source) else source
+            tensor.copy_(copy)
+            if copy.is_cuda and not copy.is_sparse:  # made on the stream of the call, and gone now
+                copy.record_stream(torch.cuda.current_stream(copy.device))
         self._copies = []
 
     # ---- Checks
@@ -143,6 +186,14 @@ class Staging:
             got = f"{tensor.dtype}[{tensor.numel()}]"
             raise InvalidArgument(f"{self.operation}: got {got}, wanted {dtype}[{count}]")
 
+    def alike(self, tensors: Sequence[torch.Tensor], index: int) -> torch.Tensor:
+        """One of tensors that all get the same result."""
+        if not 0 <= index < len(tensors):
+            raise InvalidArgument(f"{self.operation}: got {len(tensors)} tensors, wanted at least {abs(index) + 1}")
+        if len(tensors) > 1 and len(kinds := {f"{t.dtype}{list(t.shape)} on {t.device}" for t in tensors}) > 1:
+            raise InvalidArgument(f"{self.operation}: got {' and '.join(sorted(kinds))}, wanted tensors of one kind")
+        return tensors[index]
+
     def one_each(self, tensors: list[Any], ranks: int) -> list[Any]:
         if len(tensors) != ranks:
             raise InvalidArgument(f"{self.operation}: got {len(tensors)} tensors, wanted one for each of {ranks} ranks")
@@ -150,15 +201,12 @@ class Staging:
 
     def split(self, tensor: torch.Tensor, sizes: Sequence[int], which: str, ranks: int) -> list[int]:
         """Elements of the core for each rank: sizes are along the first dimension, none means equal."""
+        if counts := split(tensor, sizes, ranks):
+            return [count * width(tensor) for count in counts]
         rows = tensor.size(0) if tensor.dim() else 1
-        if not sizes:
-            if rows % ranks:
-                raise InvalidArgument(f"{self.operation}: {rows} rows of {which} do not divide by {ranks} ranks")
-            sizes = [rows // ranks] * ranks
-        if len(sizes) != ranks or sum(sizes) != rows:
-            raise InvalidArgument(f"{self.operation}: {which}_split_sizes {list(sizes)} do not split {rows} rows")
-        row = tensor.numel() // rows * width(tensor) if rows else 0
-        return [size * row for size in sizes]
+        if not len(sizes):
+            raise InvalidArgument(f"{self.operation}: {rows} rows of {which} do not divide by {ranks} ranks")
+        raise InvalidArgument(f"{self.operation}: {which}_split_sizes {list(map(int, sizes))} do not split {rows} rows")
 
     def _want_one_type(self, tensors: Sequence[torch.Tensor]) -> None:
         for tensor in tensors:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -13,6 +14,8 @@ import torch
 import torch.distributed as dist
 
 from .. import _core
+from ..torch_internals.dynamo import not_traced, on_methods
+from ..torch_internals.modes import register_work, unobserved
 from .completion import completions, when_done
 from .staging import Staging
 
@@ -38,6 +41,7 @@ def _follow(marks: Marks) -> None:
         torch.cuda.current_stream(device).wait_event(event)
 
 
+@on_methods(not_traced)
 class Work(dist.Work):
     """Operations of the core that are one for torch. Where their tensors are on a CUDA device, wait() makes the current
     stream wait for them, and the caller goes on, as with NCCL.
@@ -48,18 +52,40 @@ class Work(dist.Work):
     _staging: Staging | None = None
     _copied: Marks = ()  # behind the copies that went back
     _future: Any = None
+    _is_registered = False  # with torch, under its tensors
+    _is_simple = True  # Neither of the two is so.
     ranges: tuple[Any, ...] = ()  # futures: what a profiler has of this operation is complete
 
     def __init__(self, parts: Sequence[_core.Work], result: list[torch.Tensor], staging: Staging | None = None) -> None:
         _begin(self)
         self._parts, self._result, self._staging = parts, result, staging
         self._lock = threading.Lock()
+        if staging and staging.has_copies and staging.is_on_host:
+            parts[-1]._when_done(self._deliver)
+
+    def _deliver(self) -> None:
+        """Runs before the group's next collective, so that the result is there after a barrier, without a wait()."""
+        with suppress(RuntimeError):  # Whoever waits gets here again, and raises it.
+            self._end()
+
+    def _register(self) -> None:
+        """Has torch's wait_tensor() wait for this, as compiled graphs call it."""
+        if self._parts:
+            self._is_registered, self._is_simple = True, False
+            for tensor in self._result:
+                register_work(tensor, self)
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Returns True when the operation is done; raises its error, or Timeout, and then the operation goes on."""
         self._end(seconds_of(timeout))
         for noted in self.ranges:
             noted.wait()
+        if self._future is not None and all(tensor.is_cpu for tensor in self._result):
+            self._future.wait()  # Its value() may be asked for next.
+        if self._is_registered:  # Nothing else takes it out of torch's registry.
+            self._is_registered = False
+            for tensor in self._result:
+                unobserved(torch.ops._c10d_functional.wait_tensor, tensor)
         return True
 
     def _end(self, seconds: float | None = None) -> list[torch.Tensor]:
@@ -88,7 +114,7 @@ class Work(dist.Work):
             return False
         if self._error() is None:
             self._copy_back()
-        return True
+        return self._future is None or self._future.done()
 
     def _error(self) -> BaseException | None:
         return next((error for part in self._parts if (error := part.exception())), None)
@@ -126,11 +152,12 @@ class Work(dist.Work):
 
             def result(_: object) -> list[torch.Tensor]:
                 _follow(marks)
-                return self.result()
+                for noted in self.ranges:  # One that ends after the profiler is written to free memory.
+                    noted.wait()
+                return self._end()
 
             # An error raised in a callback is one for C++ too; one given to set_exception() is not.
-            # result() waits for a profiler's ranges: one that ends after the profiler is written to free memory.
-            self._future = done.then(result)
+            self._future, self._is_simple = done.then(result), False
         if torch._C._current_graph_task_id() != -1:
             # In a backward pass DistributedDataParallel waits for the future at the end, in C++, where every error is a
             # RuntimeError. What is called at the end as well, and before, raises it as it is.
@@ -146,6 +173,7 @@ class Work(dist.Work):
         when_done(self._parts, partial(completions.complete, future, device))
 
 
+@on_methods(not_traced)
 class InPlace(Work):
     """One operation of the core, with no copies that go back and no profiler: the least that a short call needs."""
 
@@ -156,12 +184,13 @@ class InPlace(Work):
         self._parts, self._result = (part,), result
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        if timeout is not None:
+        if timeout or not self._is_simple:  # C++ gives a timeout of 0 for none.
             return super().wait(timeout)
         self._parts[0].wait()
         return True
 
 
+@on_methods(not_traced)
 class Done(Work):
     """An operation that ended before its call returned."""
 

@@ -44,6 +44,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
     add("--bind", choices=("auto", "core", "none"), default="auto", help="auto: shared out if there are enough")
     add("--transport", type=str.lower, choices=("auto", "shm", "mpi", "tcp"), help="sets PYCOLL_TRANSPORT")
     add("--timeout", type=values.deadline, metavar="S", help="deadline of an operation: sets PYCOLL_TIMEOUT")
+    add("--replace-gloo", action="store_true", help="run Gloo's process groups over pycoll: sets PYCOLL_REPLACE_GLOO")
     add("--secure", action="store_true", help="encrypt all that goes between machines: sets PYCOLL_SECURE")
     add("--audit", type=Path, metavar="FILE", help="a secure job's log of joins and refusals: sets PYCOLL_AUDIT")
     add("--env", action="append", default=[], metavar="NAME[=VALUE]", help="set for the ranks; may be repeated")
@@ -78,6 +79,8 @@ def main(args: argparse.Namespace) -> int:
     with suppress(InvalidArgument):  # The ranks say what is wrong with their settings.
         args.secure = args.secure or bool(args.audit) or makes_secure(args.env) or is_secure()
     check(args, entries)
+    if args.replace_gloo and os.environ.get("TORCH_DEVICE_BACKEND_AUTOLOAD", "1") != "1":
+        say("--replace-gloo: TORCH_DEVICE_BACKEND_AUTOLOAD is off, so Gloo stays unless ranks import pycoll.torch")
     if entries and not wants_mpirun(args, entries):
         return on_hosts(args, entries)
     if args.ranks is None:

@@ -46,6 +46,8 @@ def variables_of(args: argparse.Namespace, *, elsewhere: bool) -> Variables:
         chosen["PYTHONFAULTHANDLER"] = "1"
     if args.transport:
         chosen["PYCOLL_TRANSPORT"] = args.transport
+    if args.replace_gloo:
+        chosen["PYCOLL_REPLACE_GLOO"] = "1"
     if args.secure:
         chosen["PYCOLL_SECURE"] = "1"
     if args.timeout is not None:

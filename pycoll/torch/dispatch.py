@@ -1,0 +1,66 @@
+"""Takes each call in all its forms, and sends it through torch's dispatcher if a mode or a tensor is to see it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+import torch.distributed as dist
+
+from ..torch_internals import modes, operators
+from ..torch_internals.dynamo import not_compiled, not_traced
+from .forms import FORMS, Form
+from .p2p import Messages
+from .work import Work
+
+BY_OPERATOR = {form.operator: form for form in FORMS}
+
+
+class Dispatching(Messages, operators.Dispatchable):
+    """Has a method for each name in FORMS. Its bases get the long form, and tensors that have their own memory."""
+
+    @not_compiled
+    def boxed(self) -> Any:
+        """The group as an argument of torch.ops.c10d."""
+        operators.register_kernels(list(BY_OPERATOR))
+        return dist.ProcessGroup.boxed(self)
+
+    def _run_operator(self, operator: str, arguments: list[Any], options: dict[str, Any]) -> Any:
+        form = BY_OPERATOR[operator]
+        if form.options:
+            arguments.append(form.options())
+            for field, value in options.items():
+                setattr(arguments[-1], field, value)
+        return self._kernel_of(form.names[0], arguments)(*arguments)
+
+    def _kernel_of(self, name: str, arguments: list[Any]) -> Callable[..., Any]:
+        return getattr(super(), name)
+
+
+def _method(form: Form) -> Callable[..., Any]:
+    direct = getattr(Messages, form.names[0])
+    count = len(form.parameters)
+
+    def observed(self: Dispatching, values: list[Any]) -> Any:
+        if not modes.has_mode():
+            values = modes.awaited(values)  # Tensor parallelism gives such tensors so often that it saves the detour.
+            if not modes.unobserved(any, map(modes.handles_operators, form.tensors(values))):
+                return modes.unobserved(direct, self, *values)
+        return operators.dispatch(self, form.operator, values[:count], values[-1])
+
+    @not_traced
+    @wraps(direct)
+    def call(self: Dispatching, *given: Any, **named: Any) -> Any:
+        values = form.bind(given, named)
+        work = direct(self, *values) if modes.is_ordinary(form.tensors(values)) else observed(self, values)
+        if modes.graphs_await_tensors() and isinstance(work, Work):
+            work._register()
+        return work
+
+    return call
+
+
+for _form in FORMS:
+    for _name in _form.names:
+        setattr(Dispatching, _name, _method(_form))

@@ -1,0 +1,125 @@
+"""The forms in which torch's process groups take each call, and the one form that the backend works with."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch.distributed import distributed_c10d as c10d
+
+_FIELDS = {"root": "rootRank", "op": "reduceOp", "timeout": "timeout"}
+
+
+class Parameter(NamedTuple):
+    """keywords: all that it goes by. depth: of the lists around its tensors, or None if it has no tensors."""
+
+    keywords: str
+    depth: int | None
+    default: Any = None
+
+
+class Form(NamedTuple):
+    """names: of the method. operator: in torch.ops.c10d. short: what a short form takes in place of the options."""
+
+    names: tuple[str, ...]
+    operator: str
+    parameters: tuple[Parameter, ...]
+    options: Any = None
+    short: tuple[str, ...] = ()
+
+    def bind(self, given: Sequence[Any], named: dict[str, Any]) -> list[Any]:
+        """The arguments of the long form, the options last. None stands for what is not given. Raises TypeError."""
+        count = len(self.parameters)
+        values, rest = [*given[:count], *[None] * (count - len(given))], given[count:]
+        is_short = False
+        for index, (keywords, depth, default) in enumerate(self.parameters):
+            if values[index] is None:
+                values[index] = next((named.pop(word) for word in keywords.split() if word in named), default)
+                if values[index] is None:
+                    raise TypeError(f"{self.names[0]}: got no {keywords.split()[0]}")
+            is_short |= depth == 1 and isinstance(values[index], torch.Tensor)
+        if is_short and self.short:
+            values = [[value] for value in values]
+        if self.options:
+            values.append(self._options(rest, named))
+        if named or len(rest) > max(len(self.short), bool(self.options)):
+            raise TypeError(f"{self.names[0]}: got arguments that it does not take: {list(named or rest)}")
+        return values
+
+    def tensors(self, values: list[Any]) -> list[torch.Tensor]:
+        """All in the arguments, whose sequences of tensors become lists of their own. Raises TypeError."""
+        found = []
+        for index, (_, depth, _) in enumerate(self.parameters):
+            if depth == 0:
+                found.append(values[index])
+            elif depth == 1:
+                values[index] = list(values[index])
+                found += values[index]
+            elif depth == 2:
+                values[index] = list(map(list, values[index]))
+                for each in values[index]:
+                    found += each
+        for thing in found:
+            if not isinstance(thing, torch.Tensor):
+                raise TypeError(f"{self.names[0]}: got a {type(thing).__name__}, wanted a tensor")
+        return found
+
+    def _options(self, rest: Sequence[Any], named: dict[str, Any]) -> Any:
+        options = named.pop("opts", rest[0] if rest else None)
+        if type(options) is self.options or hasattr(options, "asyncOp"):
+            return options
+        if options is not None and not self.short:
+            raise TypeError(f"{self.names[0]}: got a {type(options).__name__}, wanted {self.options.__name__}")
+        options = self.options()
+        for index, word in enumerate(self.short):
+            value = named.pop(word, rest[index] if index < len(rest) else None)
+            if value is not None:
+                setattr(options, _FIELDS[word], value)
+        return options
+
+
+def _out_and_in(out_depth: int, in_depth: int) -> tuple[Parameter, ...]:
+    return (
+        Parameter("output outputs output_tensor output_tensors outputTensor output_lists", out_depth),
+        Parameter("input inputs input_tensor input_tensors inputTensor input_list", in_depth),
+    )
+
+
+_TENSORS, _TAG = Parameter("tensors tensor", 1), Parameter("tag", None, 0)
+_SIZES = Parameter("output_split_sizes", None, ()), Parameter("input_split_sizes", None, ())
+_ALLGATHER, _REDUCE_SCATTER, _ALLTOALL = c10d.AllgatherOptions, c10d.ReduceScatterOptions, c10d.AllToAllOptions
+
+FORMS = (
+    Form(("allreduce",), "allreduce_", (_TENSORS,), c10d.AllreduceOptions, ("op", "timeout")),
+    Form(("allreduce_coalesced",), "allreduce_coalesced_", (_TENSORS,), c10d.AllreduceCoalescedOptions),
+    Form(("reduce",), "reduce_", (_TENSORS,), c10d.ReduceOptions, ("root", "op", "timeout")),
+    Form(("reduce_scatter",), "reduce_scatter_", _out_and_in(1, 2), _REDUCE_SCATTER, ("op", "timeout")),
+    Form(
+        ("reduce_scatter_single", "_reduce_scatter_base"), "_reduce_scatter_base_", _out_and_in(0, 0), _REDUCE_SCATTER
+    ),
+    Form(
+        ("reduce_scatter_single_coalesced", "reduce_scatter_tensor_coalesced"),
+        "reduce_scatter_tensor_coalesced_",
+        _out_and_in(1, 1),
+        _REDUCE_SCATTER,
+    ),
+    Form(("broadcast",), "broadcast_", (_TENSORS,), c10d.BroadcastOptions, ("root", "timeout")),
+    Form(("gather",), "gather_", _out_and_in(2, 1), c10d.GatherOptions, ("root", "timeout")),
+    Form(("scatter",), "scatter_", _out_and_in(1, 2), c10d.ScatterOptions, ("root", "timeout")),
+    Form(("allgather",), "allgather_", _out_and_in(2, 1), _ALLGATHER, ("timeout",)),
+    Form(("allgather_coalesced",), "allgather_coalesced_", _out_and_in(2, 1), _ALLGATHER),
+    Form(("all_gather_single", "_allgather_base"), "_allgather_base_", _out_and_in(0, 0), _ALLGATHER),
+    Form(
+        ("all_gather_single_coalesced", "allgather_into_tensor_coalesced"),
+        "allgather_into_tensor_coalesced_",
+        _out_and_in(1, 1),
+        _ALLGATHER,
+    ),
+    Form(("alltoall",), "alltoall_", _out_and_in(1, 1), _ALLTOALL),
+    Form(("all_to_all_single", "alltoall_base"), "alltoall_base_", _out_and_in(0, 0) + _SIZES, _ALLTOALL, ("timeout",)),
+    Form(("barrier",), "barrier", (), c10d.BarrierOptions, ("timeout",)),
+    Form(("send",), "send", (_TENSORS, Parameter("dst dstRank", None), _TAG)),
+    Form(("recv",), "recv_", (_TENSORS, Parameter("src srcRank", None), _TAG)),
+    Form(("recv_anysource",), "recv_any_source_", (_TENSORS, _TAG)),
+)

@@ -1,0 +1,55 @@
+"""Keeps torch.compile out of the backend, whose Python it would take for the program's own.
+
+torch.compiler.disable does the same, but it takes seconds to import, and its wrapper costs as much as a short call.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from types import FunctionType
+from typing import Any, TypeVar
+
+import torch
+
+from ..logger import log
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+Class = TypeVar("Class", bound=type)
+
+
+@functools.cache
+def _skipper() -> Callable[[Any], object]:
+    try:
+        frames = torch._C._dynamo.eval_frame
+        skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
+        set_strategy = frames.set_code_exec_strategy
+    except (AttributeError, TypeError) as error:
+        log.warning("torch %s may fail to compile code that calls a process group: %s", torch.__version__, error)
+        return lambda code: None
+    return lambda code: set_strategy(code, skip)
+
+
+def not_compiled(function: Function) -> Function:
+    """Neither the function nor what it calls starts a compilation. Dynamo may still inline it into its caller."""
+    _skipper()(function.__code__)
+    return function
+
+
+def not_traced(function: Function) -> Function:
+    """As not_compiled, and a call of the function is a graph break, as that of a method in C++ is."""
+    vars(function)["_torchdynamo_disable"] = True
+    return not_compiled(function)
+
+
+def on_methods(mark: Callable[[Any], object]) -> Callable[[Class], Class]:
+    """A class decorator that applies one of the two above to the class's own methods and properties."""
+
+    def decorate(kind: Class) -> Class:
+        for member in vars(kind).values():
+            function = member.fget if isinstance(member, property) else member
+            if isinstance(function, FunctionType):
+                mark(function)
+        return kind
+
+    return decorate

@@ -1,0 +1,33 @@
+"""What torch does not tell a backend, read from its stack frames."""
+
+from __future__ import annotations
+
+import sys
+
+from torch.distributed import distributed_c10d as c10d
+
+_OF_TORCH = vars(c10d)
+
+
+def torch_caller(depth: int) -> str:
+    """The function of torch.distributed that is so many frames above the caller; "" if that frame is another's."""
+    try:
+        frame = sys._getframe(depth + 1)
+    except ValueError:  # A thread of C++ has called.
+        return ""
+    return frame.f_code.co_name if frame.f_globals is _OF_TORCH else ""
+
+
+def called_by_sharded_tensor() -> bool:
+    """Whether the caller was called by torch's ShardedTensor."""
+    frame = sys._getframe(1).f_back
+    return frame is not None and frame.f_globals.get("__name__", "").startswith("torch.distributed._shard.")
+
+
+def named_backends() -> dict[str, str]:
+    """The backends of the group that is being made, by kind of device."""
+    frame = sys._getframe().f_back
+    while frame is not None and frame.f_code.co_name != "_new_process_group_helper":
+        frame = frame.f_back
+    config = frame.f_locals.get("backend_config") if frame is not None else None
+    return dict(config.get_device_backend_map()) if config else {}

@@ -1,0 +1,47 @@
+"""What group._get_backend() returns. torch and frameworks look for a timeout only in NCCL's and Gloo's classes."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any
+
+import torch.distributed as dist
+
+from .dynamo import not_compiled, on_methods
+
+
+@on_methods(not_compiled)
+class BackendView:
+    """A group as its own backend, which passes for a ProcessGroupGloo."""
+
+    def __init__(self, group: Any) -> None:
+        self._group = group
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return getattr(dist, "ProcessGroupGloo", BackendView)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_group"), name)
+
+    @property
+    def options(self) -> _Options:
+        return _Options(self._group)
+
+    def _set_default_timeout(self, timeout: timedelta) -> None:
+        self._group.set_timeout(timeout)
+
+
+class _Options:
+    def __init__(self, group: Any) -> None:
+        self._group, comm = group, group.communicator
+        self.backend, self.group_name = group.name(), group.group_name
+        self.global_ranks_in_group = [] if group is dist.group.WORLD else list(map(comm.world_rank, range(comm.size)))
+
+    @property
+    def _timeout(self) -> timedelta:
+        return timedelta(seconds=min(self._group.communicator.timeout, timedelta.max.days * 86400))
+
+    @_timeout.setter
+    def _timeout(self, timeout: timedelta) -> None:
+        self._group.set_timeout(timeout)

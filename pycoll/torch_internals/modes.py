@@ -1,0 +1,66 @@
+"""Whether a call has to pass through torch's dispatcher, and how the backend's own tensor operations stay unseen."""
+
+from __future__ import annotations
+
+import functools
+import operator
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch.utils import _python_dispatch
+
+_C = torch._C
+_modes, _is_tracing, _is_profiling = _C._len_torch_dispatch_stack, _C._is_tracing, torch.autograd._profiler_enabled
+_NO_DISPATCH = torch.Tensor.__torch_dispatch__
+_ABOVE_KERNELS = (
+    *("Python", "PythonTLSSnapshot", "PreDispatch", "PythonDispatcher", "Tracer", "Functionalize", "AutocastCPU"),
+    *("AutocastCUDA", "AutogradFunctionality", "AutogradOther", "ADInplaceOrView"),
+    *("FuncTorchDynamicLayerFrontMode", "FuncTorchDynamicLayerBackMode"),
+)
+_KEYS = [getattr(_C.DispatchKey, name, None) or _C._parse_dispatch_key(name) for name in _ABOVE_KERNELS]
+_HIDDEN = functools.reduce(operator.or_, [_C.DispatchKeySet(key) for key in _KEYS if key is not None])
+
+#: True where a compiled graph may wait for the tensors of an asynchronous call that was made outside it.
+graphs_await_tensors: Callable[[], bool] = _C._distributed_c10d._allow_inflight_collective_as_graph_input
+#: register_work(tensor, work) has torch's wait_tensor(tensor) wait for the work.
+register_work = _C._distributed_c10d._register_work
+
+
+def may_be_observed() -> bool:
+    """False if no mode, tracer or profiler looks at this thread. Every short call asks."""
+    return bool(_modes() or _python_dispatch._is_in_torch_dispatch_mode or _is_profiling() or _is_tracing())
+
+
+def has_mode() -> bool:
+    """Whether a mode, a tracer or a transform of torch.func is to see this thread's operators."""
+    if _modes() or _is_tracing() or _C._are_functorch_transforms_active():
+        return True
+    somewhere = _python_dispatch._is_in_torch_dispatch_mode  # All threads share this flag.
+    return somewhere and _C._dispatch_tls_is_dispatch_key_included(_C.DispatchKey.PreDispatch)
+
+
+def handles_operators(tensor: torch.Tensor) -> bool:
+    """True of meta tensors, and of subclasses with a __torch_dispatch__."""
+    return type(tensor).__torch_dispatch__ is not _NO_DISPATCH or tensor.is_meta
+
+
+def awaited(thing: Any) -> Any:
+    """Arguments with the plain tensor in place of each result of a functional collective, which is waited for."""
+    if isinstance(thing, (list, tuple)):
+        return [awaited(each) for each in thing]
+    return thing.trigger_wait() if type(thing).__name__ == "AsyncCollectiveTensor" else thing
+
+
+def unobserved(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Calls it as a kernel in C++ runs: no mode, subclass or autograd sees its operators, and it may write to inference
+    tensors."""
+    with _C.DisableTorchFunction(), _C._ExcludeDispatchKeyGuard(_HIDDEN):
+        return function(*arguments)
+
+
+def is_ordinary(tensors: Sequence[Any]) -> bool:
+    """True if operators on these tensors run as they are written, unseen."""
+    if has_mode() or _C._has_torch_function(tensors) or _C._is_any_autocast_enabled():
+        return False
+    return not any(map(handles_operators, tensors))

@@ -1,0 +1,136 @@
+"""Process groups in Python as the kernels of torch.ops.c10d, where modes and tensor subclasses see their calls.
+
+torch's own kernels want a backend in C++. Ours run just before them, and pass other groups' calls on. That costs those
+groups a call of Python, so the kernels are registered only when one of our groups first enters the dispatcher.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from .dynamo import not_compiled
+from .modes import unobserved
+
+_Key = torch._C.DispatchKey
+_MILLISECOND = timedelta(milliseconds=1)
+#: The fields of a call's options, by their names as arguments of an operator.
+_FIELDS = {"root_rank": "rootRank", "root_tensor": "rootTensor", "async_op": "asyncOp", "device_ids": "device_ids"}
+
+_lock = threading.Lock()
+_libraries: list[torch.library.Library] = []  # The kernels last as long as their library.
+_boxed_ops: dict[tuple[int, float], Any] = {}
+_unboxed_ops: dict[int, dist.ReduceOp] = {}  # by the hash of the boxed one
+
+
+class _Caller(threading.local):
+    # A boxed Work does not keep its Python object alive, so whoever will unbox it holds that here.
+    works: list[dist.Work] | None = None
+
+
+_caller = _Caller()
+
+
+class Dispatchable:
+    """A process group that the kernels call."""
+
+    def _run_operator(self, operator: str, arguments: list[Any], options: dict[str, Any]) -> Any:
+        """Returns a Work. arguments: of the group's method, but for its options. options: their fields."""
+        raise NotImplementedError
+
+
+def register_kernels(operators: Sequence[str]) -> None:
+    """Idempotent."""
+    with _lock:
+        if _libraries:
+            return
+        _libraries.append(library := torch.library.Library("c10d", "IMPL"))
+        for name in operators:
+            library.impl(name, functools.partial(_kernel, name), "BackendSelect", with_keyset=True)
+
+
+def dispatch(group: Any, name: str, arguments: Sequence[Any], options: Any) -> dist.Work:
+    """Calls the operator as the method of a group in C++ does. arguments: of that method, but for its options."""
+    operator, parameters = _operator(name)
+    outer, _caller.works = _caller.works, []
+    try:
+        with torch._C.DisableTorchFunction():
+            left = iter([torch.empty(1, dtype=torch.uint8, device="cpu")] if name == "barrier" else arguments)
+            result = operator(*(_argument(parameter, group, options, left) for parameter in parameters))
+        return dist.Work.unbox(result[1] if isinstance(result, (tuple, list)) else result)
+    finally:
+        _caller.works = outer
+
+
+@functools.cache
+def _operator(name: str) -> tuple[Any, list[str]]:
+    operator = getattr(torch.ops.c10d, name).default
+    return operator, [argument.name for argument in operator._schema.arguments]
+
+
+def _argument(parameter: str, group: Any, options: Any, left: Any) -> Any:
+    if parameter == "process_group":
+        return group.boxed()
+    if parameter == "reduce_op":
+        return _box(options.reduceOp)
+    if parameter == "timeout":
+        return options.timeout // _MILLISECOND
+    if parameter.endswith("split_sizes"):
+        return [int(size) for size in next(left)]
+    return getattr(options, _FIELDS[parameter]) if parameter in _FIELDS else next(left, None)
+
+
+@not_compiled
+def _kernel(name: str, keys: Any, *given: Any) -> Any:
+    operator, parameters = _operator(name)
+    values = dict(zip(parameters, given, strict=False))  # Trailing defaults are left out.
+    group = dist.ProcessGroup.unbox(values.pop("process_group"))
+    if isinstance(group, _Boxer):
+        raise _Boxed(values["reduce_op"])
+    if not isinstance(group, Dispatchable) or keys.has(_Key.Meta):
+        return operator.redispatch(keys.remove(_Key.BackendSelect), *given)
+    options = {field: values.pop(parameter) for parameter, field in _FIELDS.items() if parameter in values}
+    if "timeout" in values:
+        options["timeout"] = values.pop("timeout") * _MILLISECOND
+    if "reduce_op" in values:
+        options["reduceOp"] = _unbox(values.pop("reduce_op"))
+    values.pop("sparse_indices", None)
+    work = unobserved(group._run_operator, name, [] if name == "barrier" else list(values.values()), options)
+    if _caller.works is None:
+        work = torch._C._distributed_c10d._create_work_from_future(work.get_future())
+    else:
+        _caller.works.append(work)
+    return (given[0], work.boxed()) if len(operator._schema.returns) == 2 else work.boxed()
+
+
+class _Boxer(dist.ProcessGroup):
+    """Only C++ can box a ReduceOp. It does so for a call on this group, which the kernel ends by raising _Boxed."""
+
+
+class _Boxed(Exception):
+    pass
+
+
+def _box(op: dist.ReduceOp) -> Any:
+    key = op.op.value, float(op.__getstate__()[1] or 0)  # PREMUL_SUM has a factor.
+    if key not in _boxed_ops:
+        options = dist.AllreduceOptions()
+        options.reduceOp = op
+        try:
+            unobserved(lambda: _Boxer(0, 1).allreduce([torch.empty(0)], options))
+        except _Boxed as boxed:
+            _unboxed_ops[hash(_boxed_ops.setdefault(key, boxed.args[0]))] = options.reduceOp
+    return _boxed_ops[key]
+
+
+def _unbox(boxed: Any) -> dist.ReduceOp:
+    with suppress(KeyError):
+        return _unboxed_ops[hash(boxed)]
+    return dist.ReduceOp(dist.ReduceOp.RedOpType(boxed.op()))
