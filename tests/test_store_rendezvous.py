@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 
 import pytest
 from waiting import until
@@ -117,3 +118,23 @@ def test_who_is_missing_among_many_is_named_by_those_above_and_below(monkeypatch
         for rank in (0, *below):
             ranks[rank]._timeout = 0
         assert all(str(each.exception()).startswith("init: rank 3 has not come within") for each in waiting)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_rank_0_waits_for_the_readers_of_only_the_last_round_of_a_series(fails):
+    store = dist.HashStore()
+    views = [Counting(store), Counting(store)]
+
+    def rank_gathers(rank):
+        rendezvous = StoreRendezvous(views[rank], rank, 2, 60)
+        with pytest.raises(MismatchError) if fails else nullcontext(), rendezvous.series():
+            for _ in range(3):
+                assert rendezvous.allgather(b"%d" % rank) == [b"0", b"1"]
+            if fails:
+                raise MismatchError("all find it in the last round")
+        assert store.check([f"{rendezvous.session}/2/read/1"])
+
+    with ThreadPoolExecutor(2) as two:
+        list(two.map(rank_gathers, range(2)))
+    assert [key.partition("/")[2] for key in views[0].checked if "read" in key] == ["2/read/1"]
+    assert len(views[1].read) == 1 + 3  # The session, and the other rank's bytes.

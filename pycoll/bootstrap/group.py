@@ -8,9 +8,8 @@ import secrets
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import reduce
+from functools import partial, reduce
 from operator import or_
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from .. import _core
@@ -23,8 +22,7 @@ from ..trace.observer import observer
 from .rendezvous import CheckedRendezvous, Rendezvous, allgather_records
 from .roster import Peer, Roster
 from .segment import SharedSegment
-from .tcp_link import join, known_links, network_namespace
-from .tcp_rendezvous import TcpRendezvous
+from .tcp_link import boot_id, join, known_links, network_namespace
 
 
 @dataclass(frozen=True)
@@ -61,8 +59,8 @@ def node_key() -> str:
 
     Where /proc, or part of it, is hidden or not mounted, less is compared, and opening each other's memory tells.
     """
-    boot = _if_shown(Path("/proc/sys/kernel/random/boot_id").read_text)
-    spaces = [_if_shown(Path(f"/proc/self/ns/{kind}").readlink) for kind in ("pid", "ipc")]
+    boot = _if_shown(boot_id)
+    spaces = [_if_shown(partial(os.readlink, f"/proc/self/ns/{kind}")) for kind in ("pid", "ipc")]
     return " ".join([socket.gethostname(), boot, *spaces])
 
 
@@ -81,10 +79,15 @@ def make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None = No
     Raises on every rank: InvalidArgument if settings are wrong on one, MismatchError if they differ, TransportError if
     any rank could not do its part.
     """
+    with rendezvous.series():
+        return _make_group(rendezvous, settings, link)
+
+
+def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None) -> Group:
     if settings.warning and rendezvous.rank == 0:
         log.warning("%s", settings.warning)
     guard, checked = settings.key.guard, None
-    if guard and rendezvous.size > 1 and not isinstance(rendezvous, TcpRendezvous):
+    if guard and rendezvous.size > 1 and not rendezvous.proves_key:
         rendezvous = checked = CheckedRendezvous(rendezvous)
     watching = None if settings.refusal else observer(settings.trace)
     facts, processes = _gather_facts(rendezvous, settings, link, watching and watching.card())
@@ -92,8 +95,7 @@ def make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None = No
     peers = list(map(_peer, numbers, facts, processes))
     roster = Roster(peers, facts[0]["first_group"], link, secure=bool(guard))
     transport, neighbours = roster.transport(settings.transport), roster.neighbours(rendezvous.rank)
-    # At a TcpRendezvous all have proven their key.
-    if not guard and (settings.key.kind == "unknown" or not isinstance(rendezvous, TcpRendezvous)):
+    if not guard and (settings.key.kind == "unknown" or not rendezvous.proves_key):
         _agree_on_key(settings, facts, len(neighbours) == len(peers))
     if watching:
         cards = {

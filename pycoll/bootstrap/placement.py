@@ -11,8 +11,7 @@ from collections import defaultdict, deque
 from typing import NamedTuple
 
 from ..control.connection import Connection
-
-DEGREE = 8  # children of a rank on its own node, and on others
+from .rendezvous import DEGREE
 
 
 class Offer(NamedTuple):

@@ -6,12 +6,14 @@ import hashlib
 import json
 import struct
 from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from itertools import accumulate, groupby, pairwise
 from typing import Any, Protocol
 
 import numpy as np
 
 FEW = 16  # ranks that may all talk to one of them; more go by a tree
+DEGREE = 8  # children of a rank in that tree: on its own node, and on others
 _SHORT = 120  # bytes that travel with their count
 _HEAD = struct.Struct(f"<Q{_SHORT}s")
 
@@ -21,6 +23,7 @@ class Rendezvous(Protocol):
 
     rank: int
     size: int
+    proves_key: bool = False  # Only those who have the job's key can take part.
 
     def allgather(self, mine: bytes) -> list[bytes]:
         """Every rank's bytes, in rank order. All ranks call; raises after the deadline."""
@@ -29,6 +32,10 @@ class Rendezvous(Protocol):
     def world_rank(self, rank: int) -> int:
         """What messages are to call a rank."""
         return rank
+
+    def series(self) -> AbstractContextManager[None]:
+        """Encloses rounds between which no rank leaves. What makes it safe to leave is then done once, at the end."""
+        return nullcontext()
 
 
 class AloneRendezvous(Rendezvous):

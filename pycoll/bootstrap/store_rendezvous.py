@@ -17,9 +17,8 @@ from __future__ import annotations
 import math
 import os
 import time
-import uuid
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any, NoReturn
@@ -29,11 +28,12 @@ from ..errors import Error, Timeout, TransportError
 from ..logger import log
 from ..torch_versions import STORE, check_torch
 from .answers import in_order, pack_all, pack_record, unpack_all
-from .placement import DEGREE
-from .rendezvous import FEW, Rendezvous, listed
+from .rendezvous import DEGREE, FEW, Rendezvous, listed
 
 _PATIENCE = 10.0  # seconds between two warnings about ranks that have not come
 _PAUSES = 0.0002, 0.02  # seconds between two looks at the store: the first, and the longest
+_LATENESS = 1 / 16  # of the time that one of few ranks has waited: by so much it may oversleep
+_BRIEF = 0.005  # seconds of a wait in which a rank does not ask yet whether it waits in vain
 _LOOKS = 4000  # a second by all ranks together, where they are so many that the longest pause is too short
 _LAST_WORDS = 0.3  # seconds in which the others learn who has not come, before the store may go with rank 0
 
@@ -60,6 +60,7 @@ class StoreRendezvous(Rendezvous):
         self._store, self._timeout, self._round = store, timeout, 0
         self._world_ranks, self._look = world_ranks or range(size), look
         self._session = ""
+        self._in_series, self._unread = False, ""  # the keys by which rank 0 has yet to see that all have read a round
         self._answered: dict[int, bytes] = {}  # to whom the session was told
         self._degree, self._longest = size if size <= FEW else DEGREE, max(_PAUSES[1], size / _LOOKS)
 
@@ -72,11 +73,35 @@ class StoreRendezvous(Rendezvous):
         return self._session
 
     def allgather(self, mine: bytes) -> list[bytes]:
-        try:
+        self._unread = ""  # Who comes to this round has read the last one.
+        with self._store_errors():
             if not self._session:
                 self._session = self._begin()
             here = f"{self._session}/{self._round}"
             gathered = self._gather_few(here, mine) if self.size <= FEW else self._gather_by_tree(here, mine)
+            if not self._in_series:
+                self._await_readers()
+        self._round += 1
+        return gathered
+
+    @contextmanager
+    def series(self) -> Iterator[None]:
+        self._in_series = True
+        try:
+            yield
+        except Error:
+            with suppress(Error, RuntimeError):  # The others find the same error in the last round.
+                self._await_readers()
+            raise
+        finally:
+            self._in_series = False
+        with self._store_errors():
+            self._await_readers()
+
+    @contextmanager
+    def _store_errors(self) -> Iterator[None]:
+        try:
+            yield
         except Error:
             raise
         except RuntimeError as error:  # DistError and its kin; frames of C++ follow the sentence
@@ -84,19 +109,26 @@ class StoreRendezvous(Rendezvous):
             raise TransportError(
                 f"init: rank {self._name} of {self.size}: the store failed in round {self._round}: {said}"
             ) from None
-        self._round += 1
-        return gathered
 
     def _gather_few(self, here: str, mine: bytes) -> list[bytes]:
-        keys = {rank: f"{here}/{rank}" for rank in range(self.size)}
-        self._store.set(keys[self.rank], mine)
-        self._wait(list(keys.values()), lambda: self._lacking(here), answer=self._round == 0)
-        gathered = [bytes(self._store.get(key)) for key in keys.values()]
-        # Rank 0 may be the store's host, and this the last round before its program ends.
-        self._store.set(f"{here}/read/{self.rank}", b"")
-        if self.rank == 0:
-            self._wait([f"{here}/read/{rank}" for rank in keys], lambda: self._lacking(f"{here}/read"))
+        store, others = self._store, [f"{here}/{rank}" for rank in range(self.size) if rank != self.rank]
+        if not others:
+            return [mine]
+        store.set(f"{here}/{self.rank}", mine)
+        self._wait(others, lambda: self._lacking(here), answer=self._round == 0)
+        gathered = [bytes(store.get(key)) for key in others]
+        gathered.insert(self.rank, mine)
+        if self.rank:
+            store.set(f"{here}/read/{self.rank}", b"")
+        else:
+            self._unread = f"{here}/read"
         return gathered
+
+    def _await_readers(self) -> None:
+        """Rank 0 may be the store's host, and this the last round before its program ends."""
+        folder, self._unread = self._unread, ""
+        if folder:
+            self._wait([f"{folder}/{rank}" for rank in range(1, self.size)], lambda: self._lacking(folder)[1:])
 
     def _gather_by_tree(self, here: str, mine: bytes) -> list[bytes]:
         store, late = self._store, partial(self._late_below, here, 0)
@@ -156,7 +188,7 @@ class StoreRendezvous(Rendezvous):
         """The session's name."""
         note(State.BEGINNING)
         log.info("init: rank %d waits for the others", self._name)
-        mine = uuid.uuid4().hex
+        mine = os.urandom(16).hex()
         if self.rank == 0:
             return mine
         self._store.set(f"hello/{self.rank}", mine)
@@ -179,13 +211,14 @@ class StoreRendezvous(Rendezvous):
         begin = time.monotonic()
         warning, pause = begin + _PATIENCE if self.size <= FEW or self.rank <= DEGREE else math.inf, _PAUSES[0]
         while not self._store.check(keys):
-            if answer:
-                self._answer()
-            if self._look:
-                self._look()
-            if self._session and self._store.check([f"{self._session}/late"]):
-                self._give_up(bytes(self._store.get(f"{self._session}/late")).decode())
             now = time.monotonic()
+            if answer and (now - begin > _BRIEF or len(self._answered) < len(self._children(self.rank))):
+                self._answer()
+            if now - begin > _BRIEF:
+                if self._look:
+                    self._look()
+                if self._session and self._store.check([f"{self._session}/late"]):
+                    self._give_up(bytes(self._store.get(f"{self._session}/late")).decode())
             if now > min(warning, begin + self._timeout):
                 late = listed(map(self.world_rank, find_late()))
                 if self._store.check(keys):  # they came just now
@@ -194,7 +227,7 @@ class StoreRendezvous(Rendezvous):
                     self._give_up(late)
                 log.warning("init: rank %d waits for rank %s", self._name, late)
                 warning = now + _PATIENCE
-            time.sleep(pause)
+            time.sleep(pause if self.size > FEW else min(_LATENESS * (now - begin), self._longest))
             pause = min(2 * pause, self._longest)
 
     def _give_up(self, late: str) -> NoReturn:

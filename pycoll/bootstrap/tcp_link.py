@@ -9,7 +9,6 @@ import os
 import resource
 import socket
 import weakref
-from pathlib import Path
 from typing import Any
 
 from .. import _core, errors
@@ -172,14 +171,19 @@ def _want_all_well(facts: list[dict[str, Any]]) -> None:
             raise getattr(errors, name)(f"{sentence} (on rank {rank})")
 
 
+def boot_id() -> str:
+    """Raises OSError. Each new group reads it, and a Path and a text file would take several times as long."""
+    with open("/proc/sys/kernel/random/boot_id", "rb", buffering=0) as file:  # noqa: PTH123
+        return file.read(64).decode()
+
+
 def network_namespace() -> str:
     """Equal for ranks that share a loopback interface; "" where the system does not tell.
 
     The addresses count too, because virtual machines that were cloned while running have the same boot id.
     """
     try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text()
-        facts = [boot, str(Path("/proc/thread-self/ns/net").readlink()), _core.own_hosts("")]
+        facts = [boot_id(), os.readlink("/proc/thread-self/ns/net"), _core.own_hosts("")]  # noqa: PTH115
     except (OSError, errors.Error):
         return ""
     return hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:32]

@@ -66,6 +66,8 @@ class TcpRendezvous(Rendezvous):
     linger: seconds for which rank 0 listens at least, so that members on other machines can redirect it.
     """
 
+    proves_key = True
+
     def __init__(
         self, job: Job, timeout: float, key: Key | None = None, ports: PortSettings | None = None, linger: float = 0
     ) -> None:
