@@ -11,17 +11,11 @@ this machine.
 
 from __future__ import annotations
 
-import importlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from . import _core, codec, deprecated, trace
+from . import _core, deprecated, lazy
 from ._build_info import VERSION as __version__
 from ._core import Work
-from .codec import Cast, Chain, Fp8, Identity, Int2, Int4, Int8, RandomK, SharedScale, Sign, TileTopK, TopK
-from .codec.feedback import Feedback
-from .codec.powersgd import PowerSGD
-from .codec.schedule import Warmup
-from .comm import Communicator, ContinuingCommunicator, init
 from .errors import (
     DeviceError,
     Error,
@@ -32,6 +26,15 @@ from .errors import (
     Timeout,
     TransportError,
 )
+
+if TYPE_CHECKING or lazy.is_eager():
+    with lazy.collector_paused():
+        from . import codec, trace
+        from .codec import Cast, Chain, Fp8, Identity, Int2, Int4, Int8, RandomK, SharedScale, Sign, TileTopK, TopK
+        from .codec.feedback import Feedback
+        from .codec.powersgd import PowerSGD
+        from .codec.schedule import Warmup
+        from .comm import Communicator, ContinuingCommunicator, init
 
 if TYPE_CHECKING:
     from . import data, federated, gossip, loopback, mapreduce
@@ -51,37 +54,41 @@ def algorithms(kind: str = "allreduce") -> list[str]:
 
 # Imported when first used: torch, and what else they need, is only for those who use them.
 _LATER = {
-    "Compression": "optim",
-    "DiLoCo": "optim",
-    "DistributedOptimizer": "optim",
-    "Handover": "elastic.handover",
-    "LocalSGD": "optim",
-    "PSOptimizer": "parameter_server",
-    "ParameterServer": "parameter_server",
-    "ShardedOptimizer": "optim",
-    "SlownessWatch": "elastic.slowness",
-    "Snapshot": "elastic.snapshot",
-    "SparseLoCo": "optim",
-    "TaskPool": "pool",
-    "launch": "cli.run.function",
+    "cli.run.function": ("launch",),
+    "codec": (
+        "Cast",
+        "Chain",
+        "Fp8",
+        "Identity",
+        "Int2",
+        "Int4",
+        "Int8",
+        "RandomK",
+        "SharedScale",
+        "Sign",
+        "TileTopK",
+        "TopK",
+    ),
+    "codec.feedback": ("Feedback",),
+    "codec.powersgd": ("PowerSGD",),
+    "codec.schedule": ("Warmup",),
+    "comm": ("Communicator", "ContinuingCommunicator", "init"),
+    "elastic.handover": ("Handover",),
+    "elastic.slowness": ("SlownessWatch",),
+    "elastic.snapshot": ("Snapshot",),
+    "optim": ("Compression", "DiLoCo", "DistributedOptimizer", "LocalSGD", "ShardedOptimizer", "SparseLoCo"),
+    "parameter_server": ("PSOptimizer", "ParameterServer"),
+    "pool": ("TaskPool",),
 }
-_MODULES = ("data", "federated", "gossip", "loopback", "mapreduce", "torch")
-# Attributes too, whatever has been imported before. dir() leaves them out, so that help() imports none of them.
-_PACKAGES = ("optim", "parameter_server", "pool", "transformers")
 
 deprecated.serve_moved_modules()
 
-
-def __getattr__(name: str) -> Any:
-    if name in _MODULES or name in _PACKAGES:
-        return importlib.import_module(f".{name}", __name__)
-    if name in _LATER:
-        return getattr(importlib.import_module(f".{_LATER[name]}", __name__), name)
-    return deprecated.moved_modules_of(__name__)(name)
+__getattr__ = lazy.attributes(__name__, _LATER)
 
 
 def __dir__() -> list[str]:
-    return sorted({*__all__, *_MODULES})
+    """The other modules are attributes too. They are left out, so that help() imports none of them."""
+    return sorted({*__all__, "torch"})
 
 
 __all__ = [

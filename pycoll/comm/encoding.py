@@ -2,21 +2,30 @@
 
 from __future__ import annotations
 
+from functools import cache
+from types import SimpleNamespace
 from typing import Any
 
-from ..codec.base import encoder_of
-from ..codec.feedback import Feedback
-from ..codec.parse import named
-from ..codec.powersgd import PowerSGD
 from ..errors import InvalidArgument
+
+
+@cache
+def codecs() -> SimpleNamespace:
+    """What calls with a codec need. torch's backend makes none, and an import statement would slow down each."""
+    from ..codec import base, feedback, powersgd
+    from ..codec.parse import named
+
+    return SimpleNamespace(
+        named=named, encoder_of=base.encoder_of, Feedback=feedback.Feedback, PowerSGD=powersgd.PowerSGD
+    )
 
 
 def checked_codec(operation: str, codec: Any, feedback: Any, step: int | None, intra_node: bool) -> Any:
     """What the argument `codec` means. Raises InvalidArgument unless the other arguments go with it."""
-    codec = named(codec)
+    codec = None if codec is None else codecs().named(codec)
     if codec is None and (feedback is not None or step is not None or intra_node):
         raise InvalidArgument(f"{operation}: feedback, step and intra_node go with a codec, and only with one")
-    if feedback is not None and not isinstance(feedback, Feedback):
+    if feedback is not None and not isinstance(feedback, codecs().Feedback):
         raise InvalidArgument(f"{operation}: got feedback {feedback!r}, wanted a pycoll.Feedback")
     return codec
 
@@ -26,9 +35,9 @@ def chunk_encoding(operation: str, codec: Any, feedback: Any, step: int | None, 
     codec = checked_codec(operation, codec, feedback, step, intra_node)
     if codec is None:
         return {}
-    if isinstance(codec, PowerSGD):
+    if isinstance(codec, codecs().PowerSGD):
         raise InvalidArgument(
             f"{operation}: got PowerSGD, whose factors are made by all ranks, wanted a codec that encodes an array "
             "by itself"
         )
-    return {"codec": encoder_of(codec), "feedback": feedback, "step": step, "intra_node": intra_node}
+    return {"codec": codecs().encoder_of(codec), "feedback": feedback, "step": step, "intra_node": intra_node}

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal, overload
+from typing import TYPE_CHECKING, Any, Literal, overload
 
-from .. import _core
+from .. import _core, lazy
 from .._core import Work
-from ..codec.base import Codec
-from ..codec.feedback import Feedback
 from .arrays import all_chunks, own_chunk, whole_counts
 from .encoding import chunk_encoding
 from .types import Algorithm, Array, Counts
+
+if TYPE_CHECKING or lazy.is_eager():  # typing.get_type_hints() looks for them here.
+    from ..codec.base import Codec
+    from ..codec.feedback import Feedback
 
 
 class Exchanges(_core.Communicator):

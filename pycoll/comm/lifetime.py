@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import sys
 import threading
@@ -11,8 +12,13 @@ from contextlib import suppress
 from typing import Any
 
 from ..bootstrap import tcp_link
+from ..environment import launcher
+from ..environment.rank_state import note_error
 from ..errors import Error
+from ..messages.agreement import headline
 from ..messages.requests import announce
+from ..trace.journal import journal
+from ..trace.observer import observer
 
 #: Seconds that operations get at exit while no data move. Nobody here will look at them, but a peer may need them.
 _LAST_SECONDS = 10.0
@@ -82,3 +88,17 @@ def _close_in_child() -> None:
     if all(thread.daemon or thread is threading.current_thread() for thread in threading.enumerate()):
         error = sys.exc_info()[1]
         close_all(error if isinstance(error, Exception) else None)
+
+
+@atexit.register
+def _leave() -> None:
+    if forked():
+        return
+    error = getattr(sys, "last_value", None)
+    if error is not None:
+        journal().error = headline(error)
+        note_error(journal().error)
+    healthy, failed = close_all(error)
+    if watching := observer():
+        watching.end(healthy)
+    launcher.finalize(healthy, failed)

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Literal, overload
+from typing import TYPE_CHECKING, Literal, overload
 
-from .. import _core
+from .. import _core, lazy
 from .._core import Work
-from ..codec.base import Codec, encoder_of
-from ..codec.feedback import Feedback
-from ..codec.powersgd import PowerSGD
 from ..deprecated import warn_of
 from ..errors import InvalidArgument
 from .arrays import own_chunk, whole_counts
-from .encoding import checked_codec, chunk_encoding
+from .encoding import checked_codec, chunk_encoding, codecs
 from .types import Algorithm, Array, Counts, Op
+
+if TYPE_CHECKING or lazy.is_eager():  # typing.get_type_hints() looks for them here.
+    from ..codec.base import Codec
+    from ..codec.feedback import Feedback
 
 
 class Reductions(_core.Communicator):
@@ -95,7 +96,7 @@ class Reductions(_core.Communicator):
         _check_factor("allreduce", op, factor)
         codec = checked_codec("allreduce", codec, feedback, step, intra_node)
         result = x if out is None else out
-        if isinstance(codec, PowerSGD):  # several allreduces
+        if codec is not None and isinstance(codec, codecs().PowerSGD):  # several allreduces
             return codec.allreduce(self, x, result, feedback, wait, op=op, algo=algo, timeout=timeout)
         return self._call(
             "allreduce",
@@ -107,7 +108,7 @@ class Reductions(_core.Communicator):
             factor=factor,
             algo=algo,
             timeout=timeout,
-            codec=None if codec is None else encoder_of(codec),
+            codec=None if codec is None else codecs().encoder_of(codec),
             feedback=feedback,
             step=step,
             intra_node=intra_node,

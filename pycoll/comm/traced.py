@@ -19,7 +19,6 @@ from ..trace import flight, timeline, torch_hooks
 from ..trace.events import as_dicts
 from ..trace.group import TracedGroup, traced_groups
 from ..trace.journal import journal
-from ..trace.metrics import metrics_of
 from ..trace.observer import observer
 from ..trace.report import Report
 
@@ -73,6 +72,8 @@ class Traced(_core.Communicator):
         more. ``values`` holds the values passed to :func:`pycoll.trace.record`, residual norms and staleness.
         ``collectives`` holds calls, bytes, time and bus bandwidth by kind and size. docs/metrics.md lists all metrics.
         """
+        from ..trace.metrics import metrics_of
+
         return metrics_of(self._journal)
 
     def timeline(self, path: str | os.PathLike[str] | None = None, *, profile: Any = None) -> dict[str, Any] | None:

@@ -1,10 +1,8 @@
-"""The communicator of all ranks: how it begins, and what happens to every communicator at exit."""
+"""The communicator of all ranks: how it begins."""
 
 from __future__ import annotations
 
-import atexit
 import os
-import sys
 import threading
 import time
 from collections.abc import Callable
@@ -21,7 +19,7 @@ from ..bootstrap.store_rendezvous import at_default_store, at_environments_store
 from ..bootstrap.tcp_rendezvous import TcpRendezvous
 from ..environment import launcher
 from ..environment.job import Job, find_job, job_at, launchers_id
-from ..environment.rank_state import State, note, note_error, own_file
+from ..environment.rank_state import State, note, own_file
 from ..environment.settings import Settings, transport_named, warn_of_unknown
 from ..environment.variables import checked_seconds
 from ..errors import InvalidArgument
@@ -30,12 +28,8 @@ from ..logger import log, set_rank
 from ..membership import former_members
 from ..membership.join import enter
 from ..membership.join_client import JobEnded
-from ..messages.agreement import headline
-from ..trace.journal import journal
-from ..trace.observer import observer
 from .communicator import Communicator
 from .continuing import ContinuingCommunicator
-from .lifetime import close_all, forked
 
 _AGAIN = 5.0  # seconds between two attempts at an address that another job has
 _LINGER = 0.5  # seconds in which members on other machines call a rank 0 that they miss
@@ -220,17 +214,3 @@ def _make_mpi_world(settings: Settings) -> Communicator:
         return make_group(MpiRendezvous(mpi, link.handle, settings.timeout), settings, link)
 
     return Communicator(meet_by_mpi(start, settings.timeout), mpi.world())
-
-
-@atexit.register
-def _leave() -> None:
-    if forked():
-        return
-    error = getattr(sys, "last_value", None)
-    if error is not None:
-        journal().error = headline(error)
-        note_error(journal().error)
-    healthy, failed = close_all(error)
-    if watching := observer():
-        watching.end(healthy)
-    launcher.finalize(healthy, failed)

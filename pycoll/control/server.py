@@ -15,7 +15,6 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from ..key import Key
@@ -63,14 +62,12 @@ class Acceptor:
         self._server.remove(self, [self._bound], proven=False)
 
 
-@dataclass(eq=False)
 class _Arrival:
     """An Acceptor's caller."""
 
-    socket: socket.socket
-    acceptor: Acceptor
-    head: bytearray = field(default_factory=bytearray)
-    opened: float = field(default_factory=time.monotonic)
+    def __init__(self, caller: socket.socket, acceptor: Acceptor) -> None:
+        self.socket, self.acceptor = caller, acceptor
+        self.head, self.opened = bytearray(), time.monotonic()
 
 
 def _listen(bound: socket.socket) -> None:

@@ -13,8 +13,7 @@ import time
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from .. import _core
 from ..errors import TransportError
@@ -200,8 +199,7 @@ def _borrow(port: int) -> socket.socket | None:
 # ---- The data port
 
 
-@dataclass(frozen=True)
-class DataPort:
+class DataPort(NamedTuple):
     """Callers connect to one of `hosts` at `port`, and send `prefix` first."""
 
     hosts: list[str]

@@ -11,7 +11,6 @@ from typing import Any
 
 from ..errors import TransportError
 from ..logger import log
-from .job import BY_RANK, find_job
 from .mpi_library import MPICH, OPEN_MPI, load
 from .patience import limits_of
 from .settings import Settings
@@ -39,8 +38,11 @@ def mpi_size() -> int | None:
 def starting_mpi() -> str | None:
     """Like mpi_launcher(), but None for ranks of torchrun in a shell that mpirun or srun has started, and for those of
     srun that pycoll's MPI could not join: they find each other without."""
-    by_mpi, job = mpi_launcher(), find_job()
-    if not by_mpi or not job:
+    if not (by_mpi := mpi_launcher()):
+        return None
+    from .job import BY_RANK, find_job  # Without MPI, torch's backend needs no parser of launchers and hosts.
+
+    if not (job := find_job()):
         return by_mpi
     # Only RANK overrules an mpirun: in a Slurm job it starts its daemons by srun, whose variables count those.
     if job.launcher == BY_RANK and job.size > 1 and mpi_size() != job.size:
@@ -76,6 +78,8 @@ def has_store() -> bool:
 
 def is_launched() -> bool:
     """Whether some launcher has started this process, with others or alone."""
+    from .job import find_job
+
     return bool(mpi_launcher()) or find_job() is not None
 
 

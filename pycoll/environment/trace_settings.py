@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from ..key import Key
-from .ports import PortSettings
+
+if TYPE_CHECKING:
+    from .ports import PortSettings
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,6 @@ from __future__ import annotations
 import time
 import weakref
 from contextlib import suppress
-from dataclasses import dataclass
 
 import numpy as np
 
@@ -21,10 +20,10 @@ from .survivors import Survivors
 LOSSES = (PeerFailed, Timeout)
 
 
-@dataclass
 class _Spare:
-    comm: Communicator
-    known: int = 0  # confirmations since it was made, to which this rank knows that all have come
+    def __init__(self, comm: Communicator) -> None:
+        self.comm = comm
+        self.known = 0  # confirmations since it was made, to which this rank knows that all have come
 
 
 #: Of communicators that are in no confirmation. A spare belongs to the thread that takes it out.

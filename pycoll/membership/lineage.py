@@ -6,7 +6,7 @@ import dataclasses
 import time
 import weakref
 from collections.abc import Callable, Collection
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ..bootstrap import tcp_link
 from ..bootstrap.group import connect
@@ -18,10 +18,11 @@ from ..logger import log
 from ..messages.agreement import agreement
 from .communicator import Communicator
 from .confirmation import give_up_spares
-from .join import admit, enter, join
-from .join_server import JoinServer
 from .recovery import repeat
 from .survivors import Survivors
+
+if TYPE_CHECKING:  # Methods import what admits newcomers, since the groups of torch's backend have none.
+    from .join_server import JoinServer
 
 
 class Lineage:
@@ -56,6 +57,8 @@ class Lineage:
 
     def open_join_server(self) -> JoinServer:
         if self.join_server is None:
+            from .join_server import JoinServer
+
             self.join_server = JoinServer(self.settings)
             publish(self.join_server.address)
             if self.join_server.key.kind == "open" and self.current.rank == 0:
@@ -118,12 +121,16 @@ class Lineage:
 
     def _admit(self, comm: Communicator) -> Communicator:
         with agreement(comm, "grow"):
+            from .join import admit
+
             join_server = self.poll_join_server()
         grown = admit(comm, join_server, self._generation + 1, max(self._highest, *comm.members) + 1)
         return comm if grown is None else self._replace(grown)
 
     def rejoin(self, wait: bool) -> Any:
         """As Communicator.rejoin()."""
+        from .join import enter
+
         comm = self.current
         if self.join_server:
             known = tuple(self.join_server.directory.others()) or self.settings.join
@@ -136,6 +143,8 @@ class Lineage:
 
     def join(self, learn: Callable[[Any], object]) -> Any:
         """Brings a process that is outside into the job, at the members' next grow(). learn: as in knock()."""
+        from .join import join
+
         return self._replace(join(self.settings, type(self.current), learn))
 
     def move(self, comm: Communicator) -> Any:

@@ -8,18 +8,34 @@ torch.distributed's functions, DistributedDataParallel, FSDP2 and DeviceMesh the
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from _pycoll_torch import register
 
-from ..deprecated import moved_modules_of
-from . import functional  # noqa: F401  gives torch's operators what they ask of a group
-from .compression_hook import HookState, compress_hook, state
-from .fsdp import FSDPState, compress_fsdp
-from .group import ProcessGroup
-from .symmetric_hook import SharedBuckets, allreduce_hook
+from .. import lazy
+
+with lazy.collector_paused():
+    from . import functional  # noqa: F401  gives torch's operators what they ask of a group
+    from .group import ProcessGroup
+
+    if TYPE_CHECKING or lazy.is_eager():
+        from .compression_hook import HookState, compress_hook, state
+        from .fsdp import FSDPState, compress_fsdp
+        from .symmetric_hook import SharedBuckets, allreduce_hook
 
 register()
 
-__getattr__ = moved_modules_of(__name__)
+_LATER = {
+    "compression_hook": ("HookState", "compress_hook", "state"),
+    "fsdp": ("FSDPState", "compress_fsdp"),
+    "symmetric_hook": ("SharedBuckets", "allreduce_hook"),
+}
+__getattr__ = lazy.attributes(__name__, _LATER)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
+
 
 __all__ = [
     "FSDPState",

@@ -7,7 +7,6 @@ import socket
 import time
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Any
 
 from ..control.connection import Denied
@@ -19,12 +18,11 @@ from .monitor import Address
 _AT_ONCE = 64  # monitors
 
 
-@dataclass(eq=False)
 class _Connection:
-    name: str
-    call: Call
-    trusted: bool = False  # it has proven itself, so it is the one that was meant
-    round: int = 0  # of the request that it has not answered; 0: none
+    def __init__(self, name: str, call: Call) -> None:
+        self.name, self.call = name, call
+        self.trusted = False  # it has proven itself, so it is the one that was meant
+        self.round = 0  # of the request that it has not answered; 0: none
 
 
 class Client:

@@ -33,7 +33,6 @@ from ..threads import PerProcess, start_thread
 from . import clock, flight, relay
 from .client import Client
 from .ending import Ending
-from .exporters import OpenTelemetry, serve_prometheus
 from .journal import is_thread, journal
 from .monitor import Address, Monitor
 from .report import Report
@@ -127,8 +126,10 @@ class Observer:
 
     def begin(self, node_rank: int) -> None:
         """A communicator has been made."""
-        with suppress(OSError):
-            self._ringer.send(b" ", socket.MSG_DONTWAIT)  # there may be a clock to compare with now
+        # The flight recorder sleeps until it has events to drain, or a clock to compare with.
+        if self._journal.drains or (self._reference and self._reference[0] != self._clock):
+            with suppress(OSError):
+                self._ringer.send(b" ", socket.MSG_DONTWAIT)
         if self._settings.timeline and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             with suppress(ValueError):  # not on the main thread
                 signal.signal(signal.SIGTERM, self._terminate)
@@ -136,8 +137,12 @@ class Observer:
             return
         self._exports = True
         if "opentelemetry.sdk.metrics" in sys.modules:
+            from .exporters import OpenTelemetry
+
             OpenTelemetry()
         if self._settings.metrics:
+            from .exporters import serve_prometheus
+
             host, first = self._settings.metrics
             try:
                 self._prometheus = serve_prometheus(host, first + node_rank, self._settings.metrics_key)

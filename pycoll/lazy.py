@@ -1,0 +1,55 @@
+"""Imports that wait for their first use, where it is torch that imports pycoll.
+
+A program's own `import pycoll` loads the whole communicator, so that nothing is left to fail when it has forked or run
+out of descriptors. torch imports pycoll within init_process_group(), whose time counts, and needs much less of it.
+Even then, all that a collective of torch's, a failure, the monitor or the exit needs is loaded before the first group
+exists: only a call of pycoll's own API may import more. tests/test_lazy_imports.py checks that.
+"""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import importlib.util
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from types import FrameType
+from typing import Any
+
+
+def is_eager() -> bool:
+    """False within a call of the package that torch knows by its entry point."""
+    frame: FrameType | None = sys._getframe()
+    while frame and not str(frame.f_globals.get("__name__")).startswith("_pycoll_torch"):
+        frame = frame.f_back
+    return frame is None
+
+
+def attributes(package: str, exports: Mapping[str, tuple[str, ...]]) -> Callable[[str], Any]:
+    """A `__getattr__` that imports a package's modules, and the names that it exports from them."""
+    homes = {name: home for home, names in exports.items() for name in names}
+
+    def attribute(name: str) -> Any:
+        if name not in homes:
+            if name.startswith("_") or not name.isidentifier() or not importlib.util.find_spec(f"{package}.{name}"):
+                raise AttributeError(f"module {package!r} has no attribute {name!r}")
+            return importlib.import_module(f"{package}.{name}")
+        module = sys.modules[package]
+        for part in homes[name].split("."):  # Packages come first, so that all threads take their locks in one order.
+            module = importlib.import_module(f"{module.__name__}.{part}")
+        return vars(sys.modules[package]).setdefault(name, getattr(module, name))
+
+    return attribute
+
+
+@contextmanager
+def collector_paused() -> Iterator[None]:
+    """Imports make many objects and little garbage. A full collection among them would visit all of torch's objects."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
