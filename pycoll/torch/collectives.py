@@ -19,6 +19,8 @@ from .work import Work
 class Collectives(Calls):
     """Each checks its tensors, and prepares what is called."""
 
+    _backend_name = "pycoll"  # It is "gloo" in a group that has taken Gloo's place.
+
     # ---- Reductions
 
     @refusing
@@ -67,7 +69,11 @@ class Collectives(Calls):
         staging.want(out, chunks[0].dtype, counts[self._comm.rank])
         call = partial(
             self._comm.reduce_scatter,
-            *apart(staging.read_all(chunks), staging.write(out), sum(counts[: self._comm.rank])),
+            *apart(
+                staging.read_all(staging.unwrap(chunks, written=False)),
+                staging.write(out),
+                sum(counts[: self._comm.rank]),
+            ),
             counts=_uneven(counts),
             **operator_of(staging.operation, opts.reduceOp, out.dtype),
         )
@@ -111,7 +117,7 @@ class Collectives(Calls):
             result = staging.one_each(only(staging.operation, outputs), self._comm.size)
             for place in result:
                 staging.want(place, x.dtype, x.numel())
-            out = staging.write_all(result)
+            out = staging.write_all(staging.unwrap(result, written=True))
         call = partial(self._comm.gather, *apart(staging.read(x), out), root=opts.rootRank)
         return self._run("gather", opts, [call], result, staging)
 
@@ -124,7 +130,9 @@ class Collectives(Calls):
             chunks = staging.one_each(only(staging.operation, inputs), self._comm.size)
             for chunk in chunks:
                 staging.want(chunk, out.dtype, out.numel())
-            x, _ = apart(staging.read_all(chunks), place, place.numel() * self._comm.rank)
+            x, _ = apart(
+                staging.read_all(staging.unwrap(chunks, written=False)), place, place.numel() * self._comm.rank
+            )
         call = partial(self._comm.scatter, x, place, root=opts.rootRank)
         return self._run("scatter", opts, [call], outputs, staging)
 
@@ -149,13 +157,20 @@ class Collectives(Calls):
             staging.one_each(places, self._comm.size)
             staging.want(x, places[0].dtype, places[self._comm.rank].numel())
             counts = _uneven([t.numel() * width(t) for t in places])
-            return partial(self._comm.allgather, *apart(staging.read(x), staging.write_all(places)), counts=counts)
+            out = staging.write_all(staging.unwrap(places, written=True))
+            return partial(self._comm.allgather, *apart(staging.read(x), out), counts=counts)
 
         calls = self._each(staging, prepare, outputs, inputs)
         return self._run(name, opts, calls, [t for places in outputs for t in places], staging)
 
     def all_gather_single(self, output: torch.Tensor, input: torch.Tensor, opts: Any = None) -> Work:
         return self._allgather_singles("_all_gather_base", [output], [input], opts)
+
+    def _gathered(self, output: torch.Tensor) -> Tensors:
+        """The result of all_gather_single, which Gloo gives as one part a rank."""
+        return (
+            list(output.detach().chunk(self._comm.size)) if self._backend_name == "gloo" and output.dim() else [output]
+        )
 
     def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
         return self._allgather_singles("all_gather_into_tensor_coalesced", outputs, inputs, opts)
@@ -168,7 +183,8 @@ class Collectives(Calls):
             own = staging.read(x)
             return partial(self._comm.allgather, *apart(own, staging.write(out), -own.numel() * self._comm.rank))
 
-        return self._run(name, opts, self._each(staging, prepare, outputs, inputs), outputs, staging)
+        result = self._gathered(outputs[0]) if name == "_all_gather_base" else outputs
+        return self._run(name, opts, self._each(staging, prepare, outputs, inputs), result, staging)
 
     @refusing
     def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:

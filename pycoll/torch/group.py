@@ -30,8 +30,6 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
     session: a name unique among all past and future groups; the prefix of this group's keys in the store.
     """
 
-    _backend_name = "pycoll"  # It is "gloo" in a group that has taken Gloo's place.
-
     def __init__(self, store: Any, session: str, comm: Communicator, name: str = "") -> None:
         dist.ProcessGroup.__init__(self, comm.rank, comm.size)
         self._name, self._description = name, "undefined"

@@ -112,6 +112,8 @@ class PlainCalls(Dispatching):
     def all_gather_single(self, output: Any = None, input: Any = None, opts: Any = None, **named: Any) -> Work:
         known = type(opts) is c10d.AllgatherOptions and not named
         work = self._plain("allgather", opts, input, output, [output]) if known else None
+        if self._backend_name == "gloo" and work and work is not DROPPED:
+            work._result = self._gathered(output)
         return work or super().all_gather_single(output, input, opts, **named)
 
     # Functional collectives, and so DTensor, call these two with one tensor.

@@ -16,7 +16,7 @@ from .._core import is_plain
 from ..device_arrays import check_storage, has_kernels
 from ..errors import InvalidArgument
 from ..logger import log
-from ..torch_internals.modes import unobserved
+from ..torch_internals.modes import copy_by_subclass, handles_operators, unobserved
 
 #: Element types that the core knows. Others can be moved, as bytes, but not reduced.
 KNOWN = {
@@ -100,11 +100,12 @@ def split(tensor: torch.Tensor, sizes: Sequence[int] | None, ranks: int) -> list
 class Staging:
     """The tensors of one operation. What is not usable in place is copied: here before, by `copy_back` after it."""
 
-    __slots__ = ("_copies", "inputs", "operation")
+    __slots__ = ("_copies", "_wrapped", "inputs", "operation")
 
     def __init__(self, operation: str) -> None:
         self.operation = operation
         self._copies: list[tuple[torch.Tensor, Any]] = []
+        self._wrapped: list[tuple[torch.Tensor, torch.Tensor]] = []
         self.inputs: list[torch.Tensor] = []  # what is read
 
     def read(self, tensor: torch.Tensor) -> torch.Tensor:
@@ -134,6 +135,18 @@ class Staging:
             self._copies[-1][1].copy_(tensor.detach())
         return place
 
+    def unwrap(self, tensors: list[torch.Tensor], *, written: bool) -> list[torch.Tensor]:
+        """Plain copies in place of wrapper subclasses, which torch's dispatcher overlooks in lists of lists."""
+        plain = list(tensors)
+        for index, tensor in enumerate(tensors):
+            if type(tensor) is not torch.Tensor and handles_operators(tensor):
+                plain[index] = torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device)
+                if written:
+                    self._wrapped.append((tensor, plain[index]))
+                else:
+                    copy_by_subclass(plain[index], tensor)
+        return plain
+
     def read_all(self, tensors: Sequence[torch.Tensor]) -> torch.Tensor:
         """The elements of all tensors, one after the other."""
         self._want_one_type(tensors)
@@ -159,16 +172,16 @@ class Staging:
     @property
     def is_on_host(self) -> bool:
         """True if copy_back() needs no stream, so that any thread can call it."""
-        return all(tensor.is_cpu for tensor, _ in self._copies)
+        return all(tensor.is_cpu for tensor, _ in self._copies + self._wrapped)
 
     @property
     def has_copies(self) -> bool:
         """True if copy_back() has something to do."""
-        return bool(self._copies)
+        return bool(self._copies or self._wrapped)
 
     def copy_back(self) -> None:
         """What was written into copies goes into the tensors."""
-        if self._copies:
+        if self.has_copies:
             unobserved(self._copy)  # The thread that gets here may be in any mode, and is not always the caller.
 
     def _copy(self) -> None:
@@ -177,7 +190,9 @@ class Staging:
             tensor.copy_(copy)
             if copy.is_cuda and not copy.is_sparse:  # made on the stream of the call, and gone now
                 copy.record_stream(torch.cuda.current_stream(copy.device))
-        self._copies = []
+        for tensor, copy in self._wrapped:
+            copy_by_subclass(tensor, copy)
+        self._copies, self._wrapped = [], []
 
     # ---- Checks
 

@@ -15,7 +15,7 @@ _modes, _is_tracing, _is_profiling = _C._len_torch_dispatch_stack, _C._is_tracin
 _NO_DISPATCH = torch.Tensor.__torch_dispatch__
 _ABOVE_KERNELS = (
     *("Python", "PythonTLSSnapshot", "PreDispatch", "PythonDispatcher", "Tracer", "Functionalize", "AutocastCPU"),
-    *("AutocastCUDA", "AutogradFunctionality", "AutogradOther", "ADInplaceOrView"),
+    *("AutocastCUDA", "AutogradFunctionality", "AutogradOther", "AutogradNestedTensor", "ADInplaceOrView"),
     *("FuncTorchDynamicLayerFrontMode", "FuncTorchDynamicLayerBackMode"),
 )
 _KEYS = [getattr(_C.DispatchKey, name, None) or _C._parse_dispatch_key(name) for name in _ABOVE_KERNELS]
@@ -57,6 +57,18 @@ def unobserved(function: Callable[..., Any], *arguments: Any) -> Any:
     tensors."""
     with _C.DisableTorchFunction(), _C._ExcludeDispatchKeyGuard(_HIDDEN):
         return function(*arguments)
+
+
+def copy_by_subclass(to: torch.Tensor, source: torch.Tensor) -> torch.Tensor:
+    """to.copy_(source) inside unobserved(), where one of the two handles its own operators. Returns `to`."""
+    keys = _C.DispatchKey
+    with (
+        _python_dispatch._disable_current_modes(),
+        _C._SetExcludeDispatchKeyGuard(keys.Python, False),
+        _C._SetExcludeDispatchKeyGuard(keys.PythonTLSSnapshot, False),
+    ):
+        to.copy_(source)
+    return to
 
 
 def is_ordinary(tensors: Sequence[Any]) -> bool:
