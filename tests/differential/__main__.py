@@ -8,7 +8,7 @@ import time
 import torch
 
 from .campaign import Campaign
-from .modes import trace
+from .modes import warm_up
 
 
 def program_name(text: str) -> tuple[int, int]:
@@ -25,7 +25,7 @@ def main() -> int:
     arguments = parser.parse_args()
     campaign, start = Campaign(arguments.hang, verbose=bool(arguments.replay)), time.monotonic()
     torch.set_num_threads(1)  # A fork would lack the threads of OpenMP.
-    trace("aot_eager", [], lambda x: x + 1, [torch.ones(1)])  # The first compilation takes seconds; forks inherit it.
+    warm_up()
     gc.freeze()
     for seed, index in arguments.replay or []:
         campaign.run(seed, [index])

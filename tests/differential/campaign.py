@@ -1,7 +1,6 @@
 """Runs drawn programs over both backends, reports what differs, and goes on."""
 
 import re
-import textwrap
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import closing
@@ -10,10 +9,12 @@ import pycoll.torch  # noqa: F401 (Ranks are forked, and are thus spared the imp
 
 from .compare import Verdict, compare
 from .differences import Difference
-from .draw import SETTINGS, draw_program, setting_of
-from .program import Program
+from .draw import SETTINGS, SIZES, draw_program, setting_of
+from .program import Program, Setting
 from .ranks import Broken, Job
 from .runtime import Raised
+
+_OWN_FRAMES = r"^$|File .*(multiprocessing/|differential/|threading.py|<frozen)"
 
 
 class Campaign:
@@ -25,12 +26,12 @@ class Campaign:
         self.failures: dict[str, list[str]] = {}  # It holds the names of programs by their kind of fault.
 
     def run(self, seed: int, indices: Sequence[int]) -> None:
-        for setting in SETTINGS:
-            with closing(Job("gloo", *setting)) as gloo, closing(Job("pycoll", *setting)) as ours:
-                for index in indices:
-                    if setting_of(index) == setting:
-                        program = draw_program(seed, index)
-                        self._record(program, self._judge(program, gloo, ours), setting)
+        for size in SIZES:
+            with closing(Job("gloo", size, "tcp")) as gloo:
+                for setting in (setting for setting in SETTINGS if setting.size == size):
+                    with closing(Job(setting.backend, size, setting.transport)) as ours:
+                        for program in (draw_program(seed, i) for i in indices if setting_of(i) == setting):
+                            self._record(program, self._judge(program, gloo, ours), setting)
 
     def _judge(self, program: Program, gloo: Job, ours: Job) -> Verdict:
         gloo.submit(program)
@@ -43,7 +44,7 @@ class Campaign:
         self.refused += isinstance(wanted, Raised) and isinstance(came, Raised)
         return compare(program, wanted, came)
 
-    def _record(self, program: Program, verdict: Verdict, setting: tuple[int, str]) -> None:
+    def _record(self, program: Program, verdict: Verdict, setting: Setting) -> None:
         self.count += 1
         self.listed.update(verdict.listed)
         if not verdict.faults:
@@ -52,9 +53,11 @@ class Campaign:
             return
         kind = re.sub(r"(?<![a-z]\d)\d+(?!\d*d)", "N", verdict.faults[0].split(", rank ")[0])[:120]
         self.failures.setdefault(kind, []).append(program.name)
-        print(f"--replay {program.name} ({setting[0]} ranks, {setting[1]}): {verdict.faults[0]}", flush=True)
+        where = f"{setting.size} ranks, {setting.transport}, {setting.backend}"
+        print(f"--replay {program.name} ({where}): {verdict.faults[0]}", flush=True)
         if self.verbose or len(self.failures[kind]) == 1 or verdict.output:
-            print(textwrap.indent("\n".join([*verdict.faults[1:6], verdict.output[:6000]]), "  "), program, sep="")
+            stacks = [line for line in verdict.output.splitlines() if not re.search(_OWN_FRAMES, line)]
+            print(*(f"  {line}" for line in verdict.faults[1:6] + stacks[:200]), program, sep="\n", flush=True)
 
     def summary(self) -> str:
         lines = [f"{self.count} programs, {sum(map(len, self.failures.values()))} with differences that are not listed"]

@@ -44,7 +44,9 @@ def broadcast(draw: Operands) -> list[dict]:
 def retyped(draw: Operands, tensor):
     """Now and then, the same bytes under another type. Gloo moves bytes, and does not compare types."""
     spec = tensor.part.tensors[tensor.name]
-    if spec.shape and all(spec.shape) and spec[3:] == ("plain", "tensor") and draw.dice.chance(0.06):
+    probability = 0.15 if "switch" in draw.step.traits else 0.04 * draw.alone
+    if spec.shape and all(spec.shape) and spec[3:] == ("plain", "tensor") and draw.dice.chance(probability):
+        draw.step.traits.add("retyped")
         tensor.part.setup.append(f"{tensor} = {tensor}.view(torch.uint8)")
     return tensor
 

@@ -1,6 +1,7 @@
 """Judges a program's two results. Where Gloo refuses or is wrong, pycoll must agree with the plain reference."""
 
 import re
+from collections import Counter
 from dataclasses import dataclass, field
 
 from .differences import Difference
@@ -24,6 +25,8 @@ def compare(program: Program, gloo: Result, ours: Result) -> Verdict:
         if isinstance(result, Broken):
             return Verdict([f"{backend} {result.how}"], output=result.output)
     if isinstance(ours, Raised):
+        if "MismatchError" in ours.message and {"retyped", "pycoll"} <= program.steps[0].traits:
+            return Verdict(listed={Difference.RETYPED})
         return Verdict([] if isinstance(gloo, Raised) else [f"only pycoll raises {ours.message}"])
     if isinstance(gloo, Raised):
         return _without_gloo(program, gloo, ours)
@@ -52,9 +55,27 @@ def _listed(step: Step, rank: int, label: str, theirs, own) -> Difference | None
         return Difference.LAYOUT
     if label.endswith(".version"):
         return Difference.VERSION if theirs else None
+    if label.endswith((".source", ".timeout")) and step.parts[rank].calls_operator and isinstance(own, Raised):
+        return Difference.OPERATOR
+    if label.endswith(".profile") and any(name.startswith("pycoll:") for name in own):
+        return Difference.PROFILE
+    if step.name.startswith("all_gather") and re.search(r"^v|\.(result|future)$", label) and isinstance(own, list):
+        return _regrouped(step, theirs, own)
     reference = step.parts[rank].reference.get(label)
     if reference and own == Values.of(reference()):
         return next((difference for trait, difference in _WRONG_IN_GLOO.items() if trait in step.traits), None)
+    return None
+
+
+def _regrouped(step: Step, theirs: list, own: list) -> Difference | None:
+    """The same outputs may be listed in another way."""
+    nested = bool(theirs) and isinstance(theirs[0], list)
+    if nested and Counter(map(repr, own)) == Counter(repr(tensor) for tensors in theirs for tensor in tensors):
+        return Difference.NESTED
+    if step.name.startswith("all_gather_single") and (nested or "pycoll" in step.traits):
+        first_blocks = theirs[0] if nested else theirs[:1]
+        if own == [block._replace(shape=(block.shape[0] * len(theirs), *block.shape[1:])) for block in first_blocks]:
+            return Difference.NESTED if nested else Difference.WHOLE
     return None
 
 

@@ -2,6 +2,7 @@
 
 from functools import partial
 
+from .collectives import all_reduce
 from .forms import write_call
 from .operands import FLOATS, Operands, joined
 
@@ -57,7 +58,7 @@ def autograd(draw: Operands) -> None:
     else:
         calls.remove("torch.stack(nn.all_gather(X, G))")
     call = draw.dice.choice(calls).replace("G", draw.step.group)
-    draw.step.traits.add("autograd")
+    draw.step.traits.add("no modes")
     for rank, part in enumerate(draw.parts):
         x = draw.input(rank, shape)
         part.blocking = [
@@ -71,13 +72,37 @@ def data_parallel(draw: Operands) -> None:
     """DDP calls the group from C++. Its inputs are multiples of 12, so that their average is exact."""
     n = draw.step.number
     option = draw.dice.pick("gradient_as_bucket_view", "find_unused_parameters", "static_graph", "init_sync")
-    draw.step.traits.add("autograd")
+    draw.step.traits.add("no modes")
     for rank, part in enumerate(draw.parts):
         part.setup = [f"m{n} = torch.nn.Linear(3, 2, bias=False)", f"m{n}.weight.data.fill_({rank + 1})"]
         part.blocking = [
             f"d{n} = torch.nn.parallel.DistributedDataParallel(m{n}, process_group={draw.step.group}, {option}=True)",
             f"for _ in range(2): d{n}(torch.full((3,), {12.0 * rank})).sum().backward()",
             f"r{n} = m{n}.weight, m{n}.weight.grad",
+        ]
+
+
+def callback(draw: Operands) -> None:
+    """A future's callback makes the next call and waits for it, as DDP's PowerSGD hook does."""
+    draw.layouts, draw.kinds = ["plain", "offset"], ["tensor"]
+    draw.step.traits.add("no modes")  # Whether a mode sees the second call depends on which thread makes it.
+    n, end = draw.step.number, f"ReduceOp.{draw.op}, {draw.step.group}, async_op=True"
+    for part, first, second in zip(draw.parts, all_reduce(draw), all_reduce(draw), strict=True):
+        again = f"dist.all_reduce({second['o']}, {end}){draw.dice.pick('', '.get_future()')}.wait()"
+        part.start = [f"w{n} = dist.all_reduce({first['o']}, {end}).get_future().then(lambda f: (f.value(), {again}))"]
+        part.wait = [f"r{n} = w{n}.wait()"]
+
+
+def redistribute(draw: Operands) -> None:
+    draw.use(draw.dice.choice(FLOATS))
+    draw.layouts, draw.kinds = ["plain"], ["tensor"]
+    n, shape = draw.step.number, (draw.dice.randint(1, 9), draw.dice.randint(1, 9))
+    source, target = draw.dice.pick("Shard(0)", "Shard(1)", "Partial()"), draw.dice.pick("Shard(0)", "Replicate()")
+    for rank, part in enumerate(draw.parts):
+        part.setup = [f"m{n} = dist.DeviceMesh.from_group({draw.step.group}, 'cpu')"]
+        part.blocking = [
+            f"d{n} = dtensor.DTensor.from_local({draw.input(rank, shape)}, m{n}, [dtensor.{source}])",
+            f"r{n} = d{n}.redistribute(m{n}, [dtensor.{target}]).to_local().clone()",
         ]
 
 
@@ -119,6 +144,8 @@ class _Name(str):
 def monitored_barrier(draw: Operands) -> None:
     """Gloo makes it of messages, whose tags count the group's collectives and can thus be those of other steps."""
     call = f"{draw.step.group}.monitored_barrier(LONG, wait_all_ranks={draw.dice.chance(0.5)})"
+    if "switch" in draw.step.traits and draw.dice.chance(0.7):  # torch's function takes only the name "gloo".
+        call = f"dist.monitored_barrier({draw.step.group}, {draw.dice.pick('LONG', None)})"
     for part in draw.parts:
         part.blocking = [f"r{draw.step.number} = {call}"]
 

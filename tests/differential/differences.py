@@ -9,7 +9,12 @@ class Difference(Enum):
     REDUCE = "`reduce` on the other ranks", "Gloo leaves partial results there; pycoll leaves the input"
     BOOL = "sums of bool", "Gloo stores the count in the byte, which is no valid bool; pycoll stores 1"
     WORK = "questions that Gloo's `Work` cannot answer", "pycoll's has a result and a future for every call"
-    VERSION = "version counters of outputs", "Gloo's own copies raise some; pycoll raises none that Gloo does not"
+    VERSION = "version counters of outputs", "Gloo's own copies raise some; pycoll raises none"
+    RETYPED = "the same bytes under another dtype", "it is likely a mistake, so only the switch lets it pass"
+    WHOLE = "the result of `all_gather_single`", "it stays the whole output; only the switch returns Gloo's chunks"
+    NESTED = "futures that are lists of lists", "pycoll's are always one list of the outputs"
+    OPERATOR = "the `Work` of `torch.ops.c10d`", "torch makes it from a future, without timeout or source rank"
+    PROFILE = "the profiler's events", "plain tensors pass by the dispatcher, so only pycoll's own event shows"
 
     def __init__(self, phrase: str, reason: str) -> None:
         self.phrase, self.reason = phrase, reason

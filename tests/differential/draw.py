@@ -2,16 +2,17 @@
 
 from . import collectives, composites, messages
 from .operands import Dice, Operands
-from .program import Part, Program, Step, block, groups
+from .program import Part, Program, Setting, Step, block, groups
 from .schedule import Event, draw_orders
 
-SETTINGS = [(size, transport) for size in (2, 3, 4) for transport in ("shm", "tcp")]
+SIZES = (2, 3, 4)
+SETTINGS = [Setting(size, via, backend) for backend in ("pycoll", "switch") for size in SIZES for via in ("shm", "tcp")]
 
 _TRACEABLE = {collectives.collective: 55, composites.functional: 8}
 _STEPS = _TRACEABLE | {collectives.coalescing: 3, composites.autograd: 3, composites.objects: 2, composites.sparse: 2}
 _STEPS |= {composites.data_parallel: 0.3}
 _MESSAGES = {messages.message: 25, messages.batch: 4, messages.fan_in: 2, messages.object_message: 1}
-_ALONE = {collectives.invalid: 2, composites.monitored_barrier: 1, messages.message: 10}
+_ALONE = {collectives.invalid: 2, composites.monitored_barrier: 1, composites.callback: 2, composites.redistribute: 1}
 
 _MODES = {
     "torch.no_grad()": 4,
@@ -23,7 +24,7 @@ _MODES = {
     "function_mode(log('{}'))": 2,
 }
 # These are not safe over Gloo while a call is pending, or while another thread has one of them.
-_EXCLUSIVE_MODES = {"comm_debug_mode(log('{}'))": 3, "profiler(log('{}'))": 1}
+_EXCLUSIVE_MODES = {"comm_debug_mode(log('{}'))": 3, "profiler(log('{}.profile'))": 1}
 _TRACERS = {"make_fx": 10, "fake": 10, "meta": 10, "eager": 1, "aot_eager": 1}
 
 _WAITS = {"W.wait()": 10, "W.wait(LONG)": 1, "W.wait(timeout=LONG)": 1, "spawn(W.wait)()": 2}
@@ -42,18 +43,19 @@ _QUESTIONS = {
     "success": "is_success()",
     "exception": "exception()",
     "source": "_source_rank()",
+    "timeout": "wait(LONG)",
 }
 
 
-def setting_of(index: int) -> tuple[int, str]:
+def setting_of(index: int) -> Setting:
     return SETTINGS[index % len(SETTINGS)]
 
 
 def draw_program(seed: int, index: int) -> Program:
-    name, (size, _) = f"{seed}:{index}", setting_of(index)
-    dice = Dice(name)
+    name, setting = f"{seed}:{index}", setting_of(index)
+    dice, size = Dice(name), setting.size
     count = dice.weighted({1: 50, 2: 27, 3: 14, 4: 7, 8: 2})
-    steps = [_draw_step(dice, number, size, count) for number in range(count)]
+    steps = [_draw_step(dice, number, setting, count) for number in range(count)]
     writers = [_Writer(dice, steps, rank) for rank in range(size)]
     for writer, order in zip(writers, draw_orders(dice, steps, size), strict=True):
         for event in order:
@@ -62,9 +64,11 @@ def draw_program(seed: int, index: int) -> Program:
     return Program(name, steps, [w.source([g for g in barriers if w.rank in groups(size)[g]]) for w in writers])
 
 
-def _draw_step(dice: Dice, number: int, size: int, count: int) -> Step:
+def _draw_step(dice: Dice, number: int, setting: Setting, count: int) -> Step:
     group = dice.weighted({"world": 7, "twin": 1, "tail": 1, "ends": 1})
-    step = Step(number, group, {rank: Part() for rank in groups(size)[group]}, queue=(group,))
+    step = Step(
+        number, group, {rank: Part() for rank in groups(setting.size)[group]}, queue=(group,), traits={setting.backend}
+    )
     draw = Operands(dice, step, alone=count == 1)
     kinds = _STEPS | _MESSAGES | (_ALONE if draw.alone else {})
     if draw.alone and group == "world":
@@ -131,6 +135,8 @@ class _Writer:
         step = event.step
         part, n = step.parts[self.rank], step.number
         way = self.dice.weighted(_WAITS if step.needs_wait else _WAITS | _PASSIVE_WAITS)
+        if "LONG" in way and part.calls_operator:
+            way = "W.wait()"  # Its timeout is among the questions, where a refusal does not end the program.
         if part.wait:
             self.lines += self._in_mode(event, start + part.wait) + self._check(step)
         elif way == "drop" and len(self.steps) > 1:
@@ -143,7 +149,8 @@ class _Writer:
             if way not in _WAITS:  # Gloo completes the future before the Work, and polling hides an error.
                 self.lines.append(f"w{n}.wait()")
             for name in self.dice.sample(list(_QUESTIONS), self.dice.pick(0, 1, 2)):
-                if name != "source" or "recv" in part.start[0]:
+                # A second wait() for a message hangs in Gloo.
+                if {"source": "recv" in part.start[0], "timeout": not step.needs_wait}.get(name, True):
                     self.lines.append(f"note('w{n}.{name}', lambda: w{n}.{_QUESTIONS[name]})")
 
     def _check(self, step: Step) -> list[str]:
@@ -151,7 +158,7 @@ class _Writer:
 
     def _in_mode(self, event: Event, lines: list[str]) -> list[str]:
         action, step = event
-        if step.traits & {"traced", "autograd"} or not self.dice.chance(0.25):
+        if step.traits & {"traced", "no modes"} or not self.dice.chance(0.25):
             return lines
         mode = self.dice.weighted(_MODES | (_EXCLUSIVE_MODES if action == "call" and len(self.steps) == 1 else {}))
         if "meta" in mode and not step.parts[self.rank].tensors:

@@ -151,6 +151,7 @@ def write_call(draw: Operands, rank: int, name: str, **fields) -> None:
     function = "complex" in draw.dtype or "traced" in step.traits or dice.chance(0.3)
     # Python can box no reduction for an operator but the default one.
     forms = [form for form in FORMS[name] if draw.op == "SUM" or _REDUCING not in form]
+    forms = [form for form in forms if not ("lazy" in step.traits and form.startswith("c10d."))]
     form = forms[0] if function else dice.choice(forms)
     sequence = dice.pick(list, list, tuple)
     for key in {"i", "o"} & set(fields):
@@ -159,6 +160,7 @@ def write_call(draw: Operands, rank: int, name: str, **fields) -> None:
     root = fields.setdefault("root", draw.root)
     fields |= {"g": step.group, "peer": draw.members[root] if root in draw.ranks else root, "op": f"ReduceOp.{draw.op}"}
     fields["t"] = dice.pick("None", "None", "LONG")
+    part.calls_operator = form.startswith("c10d.")
     part.start = [f"w{step.number} = {_spell(dice, form, fields | {'a': True, 'prefix': 'i'})}"]
     if form.startswith("dist."):
         if name.endswith("_coalesced"):  # These functions return a future in place of a Work.

@@ -4,6 +4,7 @@ import contextlib
 import warnings
 
 import torch
+import torch.distributed.tensor.experimental  # Otherwise the compiler imports it in each rank.
 from torch._subclasses import FakeTensorMode
 from torch.distributed.tensor.debug import CommDebugMode
 from torch.fx.experimental.proxy_tensor import make_fx
@@ -28,7 +29,7 @@ class FunctionLog(TorchFunctionMode):
         self.log = log
 
     def __torch_function__(self, func, types, args=(), kwargs=None):
-        if "c10d" in (getattr(func, "__module__", None) or ""):
+        if getattr(func, "__module__", None) == "torch.distributed.distributed_c10d":
             self.log.append(func.__name__)
         return func(*args, **kwargs or {})
 
@@ -44,7 +45,13 @@ def comm_debug_mode(log: list):
 def profiler(log: list):
     with torch.autograd.profiler.profile(record_shapes=True) as profile:
         yield
-    log += sorted({event.name for event in profile.function_events if event.name.startswith("c10d::")})
+    log += sorted({event.name for event in profile.function_events if event.name.startswith(("c10d::", "pycoll:"))})
+
+
+def warm_up() -> None:
+    """The first use of each tracer takes up to seconds, which ranks are spared if they are forked after it."""
+    for tracer in "aot_eager", "make_fx", "fake":
+        trace(tracer, [], lambda x: torch.add(x, 1), [torch.ones(1)])
 
 
 def trace(tracer: str, log: list, function, tensors: list):

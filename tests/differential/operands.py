@@ -116,12 +116,15 @@ class Operands:
             layout = "transposed"
         if layout == "neg" and not (self.dtype in FLOATS and self.alone):
             layout = "conj" if "complex" in self.dtype else "offset"
+        # The dispatcher hands every backend a copy of such a view, so only a call that passes it by can be right.
+        if layout in ("conj", "neg") and not set(self.kinds) <= {"tensor", "requires_grad", "parameter", "inference"}:
+            layout = "offset"
         if kind == "requires_grad" and self.dtype not in FLOATS:
             kind = "tensor"
         if layout not in CONTIGUOUS:
             self.step.traits.add("layout")
         if layout in ("conj", "neg"):
-            self.step.traits.add("lazy")
+            self.step.traits.update(("lazy", "no modes"))
         name = f"x{self.step.number}_{len(part.tensors)}"
         part.tensors[name] = spec = Spec(self.dice.randrange(PERIOD), shape, self.dtype, layout, kind)
         part.reference[name] = spec.memory

@@ -3,8 +3,15 @@
 import textwrap
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from .tensors import Spec
+
+
+class Setting(NamedTuple):
+    size: int
+    transport: str
+    backend: str  # It is "gloo", "pycoll", or "switch" for pycoll under PYCOLL_REPLACE_GLOO.
 
 
 def groups(size: int) -> dict[str, list[int]]:
@@ -23,6 +30,7 @@ class Part:
     start: list[str] = field(default_factory=list)
     wait: list[str] = field(default_factory=list)  # If this is empty, `start` leaves a Work in w<number>.
     after: list[str] = field(default_factory=list)
+    calls_operator: bool = False
     # The reference gives what a label should hold. It is computed only where Gloo is no judge.
     reference: dict[str, Callable] = field(default_factory=dict)
 

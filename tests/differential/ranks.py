@@ -16,6 +16,8 @@ from typing import NamedTuple
 import torch
 import torch.distributed as dist
 
+import _pycoll_torch
+
 from .program import Program, groups
 from .runtime import LONG, Raised, Run
 
@@ -121,8 +123,12 @@ class Job:
         torch.set_num_threads(1)
         torch.set_warn_always(True)  # Otherwise a warning would depend on the programs that ran before.
         store = dist.FileStore(f"{self.folder.name}/store", self.size)
-        dist.init_process_group(self.backend, store=store, rank=rank, world_size=self.size, timeout=LONG)
-        if hasattr(dist.group.WORLD, "communicator") != (self.backend == "pycoll"):
+        if self.backend == "switch":
+            os.environ["PYCOLL_REPLACE_GLOO"] = "1"
+            _pycoll_torch.register()  # `import torch` does this, but it ran before the variable was set.
+        backend = "pycoll" if self.backend == "pycoll" else "gloo"
+        dist.init_process_group(backend, store=store, rank=rank, world_size=self.size, timeout=LONG)
+        if hasattr(dist.group.WORLD, "communicator") == (self.backend == "gloo"):
             raise RuntimeError(f"wanted a group of {self.backend}, got {dist.group.WORLD}")
         named = {name: dist.new_group(ranks) for name, ranks in groups(self.size).items() if name != "world"}
         named["world"] = dist.group.WORLD

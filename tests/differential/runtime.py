@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed._functional_collectives as funcol
 import torch.distributed.nn.functional as nn
+import torch.distributed.tensor as dtensor
 
 from . import modes
 from .tensors import Spec, Values
@@ -30,7 +31,20 @@ class Raised(NamedTuple):
     @classmethod
     def of(cls, error: Exception) -> "Raised":
         text = str(error).split("running the callback:")[-1]  # Each chained future puts this before the cause.
+        text = text.split("At:")[0].replace("RuntimeError:", "")
         return cls(f"{type(error).__name__}: {' '.join(text.split())[:240]}")
+
+
+class Alias(NamedTuple):
+    """A returned tensor that lies in the memory of an operand."""
+
+    name: str
+    offset: int
+    dtype: str
+    shape: tuple[int, ...]
+
+    def __repr__(self) -> str:
+        return f"{self.dtype}{list(self.shape)} at {self.name}+{self.offset}"
 
 
 def options(name: str, **fields):
@@ -64,7 +78,8 @@ def spawn(function):
 
 
 _NAMES = {"torch": torch, "dist": dist, "funcol": funcol, "nn": nn, "np": np, "c10d": torch.ops.c10d, "LONG": LONG}
-_NAMES |= {"ReduceOp": dist.ReduceOp, "dispatch_mode": modes.DispatchLog, "function_mode": modes.FunctionLog}
+_NAMES |= {"dtensor": dtensor, "ReduceOp": dist.ReduceOp}
+_NAMES |= {"dispatch_mode": modes.DispatchLog, "function_mode": modes.FunctionLog}
 _NAMES |= {f.__name__: f for f in (options, unbox, poll, spawn, modes.comm_debug_mode, modes.profiler, modes.trace)}
 
 
@@ -83,7 +98,9 @@ class Run:
             except Exception as error:
                 return Raised.of(error)
         self.outcome["warnings"] = sorted({f"{w.category.__name__}: {str(w.message)[:100]}" for w in caught})
-        self.outcome["late writes"] = [name for name in self.tensors if self._memory(name) != self.outcome[name]]
+        self.outcome["late writes"] = [
+            name for name in self.tensors if np.frombuffer(self._memory(name).data, "u1").any()
+        ]
         self.names.clear()  # This breaks a cycle, which would keep Works and tensors until some later program.
         return self.outcome
 
@@ -95,11 +112,13 @@ class Run:
 
     def check(self, step: int) -> None:
         """Records a step at the moment at which its results are due."""
-        for name, (_, tensor, _, version) in self.tensors.items():
+        for name, (_, tensor, storage, version) in self.tensors.items():
             if name.startswith(f"x{step}_"):
                 self.outcome[name] = self._memory(name)
                 self.outcome[f"{name}.form"] = tuple(tensor.shape), tensor.stride()
                 self.outcome[f"{name}.version"] = _version(tensor) != version
+                # The caller may reuse the memory now, so a peer that still reads it gets a wrong result.
+                ctypes.memset(storage.data_ptr(), 0, storage.nbytes())
         for name in f"r{step}", f"v{step}":
             if name in self.names:
                 self.outcome[name] = self._describe(self.names[name])
@@ -127,12 +146,12 @@ class Run:
         while hasattr(value, "elem"):
             value = value.elem
         if not value.is_sparse:
-            storage, form = value.untyped_storage(), f"{value.dtype}{list(value.shape)}"
+            storage = value.untyped_storage()
             if storage.device.type == "meta":
-                return f"{type(value).__name__} {form}"
+                return f"{type(value).__name__} {value.dtype}{list(value.shape)}"
             for name, (_, _, known, _) in self.tensors.items():
                 if storage is known:
-                    return f"{form} at {name}+{value.storage_offset()}"
+                    return Alias(name, value.storage_offset(), str(value.dtype), tuple(value.shape))
         return Values.of(value)
 
 
