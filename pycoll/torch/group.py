@@ -49,6 +49,9 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
     # ---- Names, which C++ asks for in its own spelling
 
     def getBackendName(self) -> str:
+        return "pycoll"  # After "gloo", DDP's logger would look for a backend in C++.
+
+    def name(self) -> str:
         return self._backend_name
 
     def getGroupName(self) -> str:

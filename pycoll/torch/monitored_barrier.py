@@ -4,6 +4,7 @@ it failed."""
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -18,6 +19,7 @@ def monitored_barrier(store: Any, rank: int, size: int, timeout: timedelta, wait
     if rank != 0:
         store.set(f"{rank}", "here")
         _hear(store, rank, timeout)
+        store.set(f"{rank}/passed", "yes")
         return
     end = time.monotonic() + timeout.total_seconds()
     missing: list[int] = []
@@ -33,6 +35,9 @@ def monitored_barrier(store: Any, rank: int, size: int, timeout: timedelta, wait
     if missing:
         which = f"Rank{'s' if len(missing) > 1 else ''} {', '.join(map(str, missing))}"
         raise Timeout(f"[Rank 0]: {which} failed to pass monitoredBarrier in {_milliseconds(timeout)} ms")
+    # The store may end with this process, and the others have yet to read the verdict.
+    with suppress(RuntimeError):
+        store.wait([f"{other}/passed" for other in range(1, size)], timeout)
 
 
 def _hear(store: Any, rank: int, timeout: timedelta) -> None:
