@@ -57,6 +57,8 @@ def _listed(step: Step, rank: int, label: str, theirs, own) -> Difference | None
         return Difference.VERSION if theirs else None
     if label.endswith((".source", ".timeout")) and step.parts[rank].calls_operator and isinstance(own, Raised):
         return Difference.OPERATOR
+    if step.name == "monitored_barrier" and label.startswith("c") and own == []:
+        return Difference.MONITORED
     if label.endswith(".profile") and any(name.startswith("pycoll:") for name in own):
         return Difference.PROFILE
     if step.name.startswith("all_gather") and re.search(r"^v|\.(result|future)$", label) and isinstance(own, list):

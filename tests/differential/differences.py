@@ -14,6 +14,7 @@ class Difference(Enum):
     WHOLE = "the result of `all_gather_single`", "it stays the whole output; only the switch returns Gloo's chunks"
     NESTED = "futures that are lists of lists", "pycoll's are always one list of the outputs"
     OPERATOR = "the `Work` of `torch.ops.c10d`", "torch makes it from a future, without timeout or source rank"
+    MONITORED = "`monitored_barrier` under a mode", "it goes through the store, unseen by modes and the profiler"
     PROFILE = "the profiler's events", "plain tensors pass by the dispatcher, so only pycoll's own event shows"
 
     def __init__(self, phrase: str, reason: str) -> None:

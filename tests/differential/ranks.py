@@ -60,7 +60,9 @@ class Job:
         # Nothing is left over for the next program if all ranks refused alike, or if only the last copy was refused.
         same = set(errors) == set(program.steps[0].parts) and len(set(errors.values())) == 1
         copy = all(re.search("(?i)in-?place", error.message) for error in errors.values())
-        if len(replies) < self.size or len(program.steps) > 1 or not (same or copy):
+        # Gloo makes several calls of a batch or a reduce_scatter, and each rank may have stopped at another one.
+        several = len(program.steps) > 1 or program.steps[0].name in ("batch", "reduce_scatter")
+        if len(replies) < self.size or several or not (same or copy):
             self.close()
         return next(iter(errors.values()))
 
