@@ -19,6 +19,9 @@ import pycoll
 import pycoll.torch
 from pycoll import federated, gossip
 
+# A process's first square root in torch can be inexact if two threads take it at once, as Adam on two ranks would.
+torch.ones(1).sqrt()
+
 BEFORE, AFTER = range(5), range(5, 9)
 TOPK = pycoll.TopK(0.05)
 CODECS = {
