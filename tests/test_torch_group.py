@@ -4,6 +4,7 @@ import itertools
 import os
 import threading
 import time
+from datetime import timedelta
 
 import pytest
 from support.torch_ranks import run
@@ -187,5 +188,26 @@ def test_the_profilers_ranges_end_within_the_backward_pass():
         with torch.profiler.profile():
             model(ones(2)).sum().backward()
             assert late[0].done()
+
+    run(2, body)
+
+
+def test_a_wait_for_a_receive_has_the_groups_timeout():
+    def body(group):
+        gate = dist.new_group()
+        if group.rank() == 0:
+            c10d._set_pg_timeout(timedelta(seconds=0.2))
+            with pytest.raises(pycoll.Timeout):
+                dist.irecv(torch.zeros(1), 1).wait()
+        dist.barrier(gate)
+
+    run(2, body)
+
+
+def test_the_work_of_an_operator_raises_its_error():
+    def body(group):
+        _, work = torch.ops.c10d.broadcast_([ones(1 + group.rank())], group.boxed(), 0, 0)
+        with pytest.raises(pycoll.MismatchError):
+            dist.Work.unbox(work).wait(timedelta(seconds=30))
 
     run(2, body)

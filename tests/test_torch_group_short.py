@@ -4,6 +4,7 @@ import signal
 import threading
 import time
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 
@@ -142,8 +143,8 @@ def test_blocking_messages_keep_their_order_among_others():
         early = dist.irecv(got[0], 0)
         dist.barrier()
         dist.recv(got[1], 0)
-        with pytest.raises(pycoll.MismatchError, match=r"recv i64\[2\] from rank 0"):
-            dist.recv(torch.zeros(2, dtype=torch.int64), 0)
+        with pytest.raises(pycoll.MismatchError, match=r"recv i32\[2\] from rank 0"):
+            dist.recv(torch.zeros(2, dtype=torch.int32), 0)
         dist.recv(got[2], 0, tag=5)
         dist.recv(got[3], 0)
         early.wait()
@@ -178,5 +179,19 @@ def test_a_send_that_finds_no_room_holds_up_no_other_thread():
         dist.barrier()
         thread.join()
         assert len(sent) == count
+
+    run(2, body)
+
+
+def test_all_reduce_skips_torchs_checks_only_where_nobody_would_notice():
+    def body(group):
+        x = torch.ones(1)
+        with mock.patch.object(dist.distributed_c10d, "_check_single_tensor") as check:
+            dist.all_reduce(x)
+            assert x == 2 and not check.called
+        for owner in (group, type(group)):
+            with mock.patch.object(owner, "allreduce") as method:
+                dist.all_reduce(x)
+                assert x == 2 and method.called
 
     run(2, body)

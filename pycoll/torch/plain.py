@@ -160,9 +160,9 @@ class PlainCalls(Dispatching):
         return work or super().send(tensors, dst, tag, **named)
 
     def recv(self, tensors: Any = None, src: Any = None, tag: int = 0, **named: Any) -> Work:
-        if src is None:
-            return super().recv(tensors, src, tag, **named) if named else self.recv_anysource(tensors, tag)
-        single = src != ANY_SOURCE and type(tensors) is list and len(tensors) == 1
+        if src is None and not named:
+            return self.recv_anysource(tensors, tag)
+        single = not named and src != ANY_SOURCE and type(tensors) is list and len(tensors) == 1
         work = self._message("recv", None, tensors[0], src, tag) if single else None
         return work or super().recv(tensors, src, tag, **named)
 

@@ -25,7 +25,7 @@ def add_fast_path(method: Callable[..., Any], operations: Mapping[Any, str]) -> 
 
     operations: the core's names of torch's reduce operations. Nothing happens where dist.all_reduce is not as expected.
     """
-    cells = getattr(c10d.all_reduce, "__closure__", None) or ()
+    cells: Any = getattr(c10d.all_reduce, "__closure__", None) or ()
     original: Any = cells[0].cell_contents if len(cells) == 1 else None
     if getattr(original, "__globals__", None) is not vars(c10d) or original.__defaults__ != (_SUM, None, False):
         return

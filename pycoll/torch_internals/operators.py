@@ -15,11 +15,13 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.distributed import distributed_c10d as c10d
 
 from .dynamo import not_compiled
 from .modes import unobserved
 
 _Key = torch._C.DispatchKey
+_BELOW = torch._C._dispatch_keyset_full_after(_Key.BackendSelect)
 _MILLISECOND = timedelta(milliseconds=1)
 #: The fields of a call's options, by their names as arguments of an operator.
 _FIELDS = {"root_rank": "rootRank", "root_tensor": "rootTensor", "async_op": "asyncOp", "device_ids": "device_ids"}
@@ -95,7 +97,7 @@ def _kernel(name: str, keys: Any, *given: Any) -> Any:
     if isinstance(group, _Boxer):
         raise _Boxed(values["reduce_op"])
     if not isinstance(group, Dispatchable) or keys.has(_Key.Meta):
-        return operator.redispatch(keys.remove(_Key.BackendSelect), *given)
+        return operator.redispatch(keys & _BELOW, *given)
     options = {field: values.pop(parameter) for parameter, field in _FIELDS.items() if parameter in values}
     if "timeout" in values:
         options["timeout"] = values.pop("timeout") * _MILLISECOND
@@ -104,10 +106,21 @@ def _kernel(name: str, keys: Any, *given: Any) -> Any:
     values.pop("sparse_indices", None)
     work = unobserved(group._run_operator, name, [] if name == "barrier" else list(values.values()), options)
     if _caller.works is None:
-        work = torch._C._distributed_c10d._create_work_from_future(work.get_future())
+        work = dist.ProcessGroup.barrier(_Holder(work), c10d.BarrierOptions())
     else:
         _caller.works.append(work)
     return (given[0], work.boxed()) if len(operator._schema.returns) == 2 else work.boxed()
+
+
+class _Holder(dist.ProcessGroup):
+    """C++ wraps the Work of a group in Python in one that keeps it alive, and passes on wait() and get_future()."""
+
+    def __init__(self, work: dist.Work) -> None:
+        super().__init__(0, 1)
+        self._work = work
+
+    def barrier(self, options: Any) -> dist.Work:
+        return self._work
 
 
 class _Boxer(dist.ProcessGroup):

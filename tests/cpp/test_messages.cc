@@ -202,3 +202,37 @@ TEST("the source of a sendrecv may leave while the send goes on") {
 int main(int argc, char** argv) {
   return check::run(argc, argv);
 }
+
+TEST("messages and collectives pass each other, whichever thread runs them") {
+  for (const std::vector<int>& nodes : {std::vector<int>{}, std::vector<int>{0, 0, 1, 1}}) {
+    const int size = nodes.empty() ? 2 : 4;
+    const auto comms = threads::make({size, nodes}, 30, 2);
+    threads::run(size, [&](int rank) {
+      Communicator& comm = *comms[size_t(rank)];
+      std::minstd_rand random(unsigned(rank) + 1);
+      const int peer = (rank + size / 2) % size;
+      for (uint64_t round = 0; round < 24; ++round) {
+        std::vector<uint64_t> total(round % 2 ? 40'000 : 1, 1), out(total.size(), round), in(total.size());
+        Call sum, take;
+        sum.kind = Kind::allreduce;
+        sum.in = sum.out = {reinterpret_cast<std::byte*>(total.data()), total.size(), DType::u64};
+        take.kind = Kind::recv;
+        take.root = peer;
+        take.out = {reinterpret_cast<std::byte*>(in.data()), in.size(), DType::u64};
+        // The lower rank's receive can end only after the sum, and the sum only after its send.
+        if (rank < peer) {
+          std::jthread receiver([&] { comm.run(take); });
+          pause(random);
+          std::jthread adder([&] { round % 3 ? comm.run(sum) : finish(comm.submit(sum, nullptr)); });
+          pause(random);
+          finish(send(comm, out, peer, 0));
+        } else {
+          comm.run(take);
+          comm.run(sum);
+          finish(send(comm, out, peer, 0));
+        }
+        PYCOLL_CHECK_AS(Error, in == out && total.back() == uint64_t(size), "round ", round, " went wrong");
+      }
+    });
+  }
+}

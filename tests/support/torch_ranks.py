@@ -1,5 +1,6 @@
 """Runs a function on ranks that have a process group."""
 
+import os
 import tempfile
 
 import pytest
@@ -9,13 +10,14 @@ torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
 
 
-def run(size, body, ends=(0, 0, 0)):
+def run(size, body, ends=(0, 0, 0), backend="pycoll"):
     """body(group) on ranks that torch.distributed knows; they end with these codes."""
     with tempfile.TemporaryDirectory(prefix="pycoll-test-") as folder:
 
         def rank(comm):
+            os.environ["GLOO_SOCKET_IFNAME"] = "lo"
             torch.set_num_threads(1)
-            dist.init_process_group("pycoll", f"file://{folder}/store", rank=comm.rank, world_size=comm.size)
+            dist.init_process_group(backend, f"file://{folder}/store", rank=comm.rank, world_size=comm.size)
             body(dist.group.WORLD)
             dist.destroy_process_group()
 

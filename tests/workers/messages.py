@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import warnings
+
 import numpy as np
 from cases import NEXT, PREV, RANK, SIZE, Cases, comm, raises, ramp, total
 
@@ -62,6 +64,33 @@ def messages_in_flight():
     assert all(
         np.array_equal(w.result(), ramp(PREV + i, n)) for (i, n), w in zip(enumerate(counts), works, strict=True)
     )
+
+
+@case
+def a_message_passes_a_pending_collective():
+    if SIZE == 1:
+        return
+    for count in (1, BIG):
+        y = ramp(RANK, count)
+        if RANK:
+            comm.recv(y, PREV)
+        summing = comm.allreduce(np.ones(count), wait=False)
+        if NEXT:
+            comm.send(y, NEXT)
+        assert (summing.result() == SIZE).all() and np.array_equal(y, ramp(0, count))
+
+
+@case
+def a_message_waits_for_the_collective_that_has_its_array():
+    if SIZE == 1:
+        return
+    x = np.ones(BIG)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", RuntimeWarning)
+        works = [comm.allreduce(x, wait=False), comm.send(x, NEXT, wait=False)]
+    assert (comm.recv(np.zeros(BIG), PREV) == SIZE).all()
+    for work in works:
+        work.wait()
 
 
 @case
