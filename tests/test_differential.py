@@ -19,7 +19,7 @@ from differential.ranks import Job
 from differential.runtime import Raised
 
 TESTS = Path(__file__).parent
-SECONDS = 120
+SECONDS = 60
 
 
 def test_each_difference_is_documented():
@@ -33,11 +33,11 @@ def test_a_seed_draws_the_same_programs_again():
 
 
 @pytest.mark.slow
-def test_drawn_programs_agree_with_gloo():
+def test_drawn_programs_agree_with_gloo(capfd):
     command = [sys.executable, "-m", "differential", "--count", "300", "--seed", "1", "--hang", str(SECONDS)]
-    done = subprocess.run(command, cwd=TESTS, capture_output=True, text=True, timeout=900)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "300 programs, 0 with differences" in done.stdout
+    done = subprocess.run(command, cwd=TESTS, timeout=500)
+    assert done.returncode == 0
+    assert "300 programs, 0 with differences" in capfd.readouterr().out
 
 
 @pytest.fixture(scope="module")

@@ -55,7 +55,8 @@ def _listed(step: Step, rank: int, label: str, theirs, own) -> Difference | None
         return Difference.LAYOUT
     if label.endswith(".version"):
         return Difference.VERSION if theirs else None
-    if label.endswith((".source", ".timeout")) and step.parts[rank].calls_operator and isinstance(own, Raised):
+    unanswered = own is False or isinstance(own, Raised)
+    if unanswered and label.endswith((".source", ".result", ".completed")) and step.parts[rank].calls_operator:
         return Difference.OPERATOR
     if step.name == "monitored_barrier" and label.startswith("c") and own == []:
         return Difference.MONITORED

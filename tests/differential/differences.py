@@ -13,7 +13,7 @@ class Difference(Enum):
     RETYPED = "the same bytes under another dtype", "it is likely a mistake, so only the switch lets it pass"
     WHOLE = "the result of `all_gather_single`", "it stays the whole output; only the switch returns Gloo's chunks"
     NESTED = "futures that are lists of lists", "pycoll's are always one list of the outputs"
-    OPERATOR = "the `Work` of `torch.ops.c10d`", "torch makes it from a future, without timeout or source rank"
+    OPERATOR = "the `Work` of `torch.ops.c10d`", "torch passes on only wait() and get_future() to Python"
     MONITORED = "`monitored_barrier` under a mode", "it goes through the store, unseen by modes and the profiler"
     PROFILE = "the profiler's events", "plain tensors pass by the dispatcher, so only pycoll's own event shows"
 

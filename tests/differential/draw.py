@@ -135,8 +135,8 @@ class _Writer:
         step = event.step
         part, n = step.parts[self.rank], step.number
         way = self.dice.weighted(_WAITS if step.needs_wait else _WAITS | _PASSIVE_WAITS)
-        if "LONG" in way and part.calls_operator:
-            way = "W.wait()"  # Its timeout is among the questions, where a refusal does not end the program.
+        if "is_completed" in way and part.calls_operator:
+            way = "W.wait()"  # Over pycoll an operator's Work cannot be polled, which is a listed difference.
         if part.wait:
             self.lines += self._in_mode(event, start + part.wait) + self._check(step)
         elif way == "drop" and len(self.steps) > 1:
