@@ -41,19 +41,22 @@ def register() -> None:
 @functools.cache
 def _replace_gloo() -> None:
     try:
-        importlib.import_module("pycoll._core")
-        importlib.import_module("pycoll.torch_internals.replace_gloo").install()
+        importlib.import_module("pycoll.torch_internals.replace_gloo").install(_load_backend)
     except Exception as error:  # It would make `import torch` fail.
         sys.stderr.write(f"pycoll: PYCOLL_REPLACE_GLOO is set, but all process groups stay on Gloo: {error}\n")
 
 
 def _create(options: Any, backend_options: Any = None) -> Any:
+    return _load_backend().create(options, backend_options)
+
+
+def _load_backend() -> Any:
     from pycoll.torch_versions import BACKEND, check_torch
 
     check_torch(BACKEND)  # It comes first, since an older torch may lack what the backend's modules import.
     from pycoll.torch import backend
 
-    return backend.create(options, backend_options)
+    return backend
 
 
 def _meet_by_mpi(url: str, **settings: Any) -> Iterator[Any]:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from launch import run_forked
 
-torch = pytest.importorskip("torch")
+pytest.importorskip("torch")
 import torch._dynamo  # noqa: E402  Else each rank would import it for DDP.
 import torch.distributed as dist  # noqa: E402
 from torch.distributed import distributed_c10d as c10d  # noqa: E402
@@ -106,7 +106,12 @@ def test_other_backends_keep_their_groups_and_devices(tmp_path):
 
 @pytest.mark.parametrize(
     ("backend", "transport", "why"),
-    [("gloo", "TCP_TLS", "asks for TLS"), ("gloo", "IBVERBS", "IBVERBS"), ("cpu:gloo,cuda:nccl", "", "also have nccl")],
+    [
+        ("gloo", "TCP_TLS", "asks for TLS"),
+        ("gloo", "IBVERBS", "IBVERBS"),
+        ("cpu:gloo,cuda:nccl", "", "also have nccl"),
+        ("gloo", "", "does not load"),
+    ],
 )
 def test_what_pycoll_cannot_replace_is_left_to_torch(monkeypatch, capsys, backend, transport, why):
     """torch's function is a mock, since none of these can be made here."""
@@ -116,7 +121,7 @@ def test_what_pycoll_cannot_replace_is_left_to_torch(monkeypatch, capsys, backen
     monkeypatch.setattr(c10d, "is_gloo_available", lambda: False)
     monkeypatch.setenv("PYCOLL_REPLACE_GLOO", "1")
     monkeypatch.setenv("GLOO_DEVICE_TRANSPORT", transport)
-    replace_gloo.install()
+    replace_gloo.install(lambda: torch.no_such_name)
     assert c10d._new_process_group_helper(0, backend) == backend
     assert why in capsys.readouterr().err
 

@@ -1,4 +1,4 @@
-"""What programs for Gloo rely on beyond single calls. Each test also runs over Gloo, which shows that it is so there."""
+"""What programs for Gloo rely on beyond single calls. Each test also runs over Gloo, as the reference."""
 
 import contextlib
 import threading

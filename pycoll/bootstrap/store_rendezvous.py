@@ -42,7 +42,7 @@ class StoreRendezvous(Rendezvous):
     """Ranks that share a store.
 
     world_ranks: what messages call them; their numbers in the group if not given. look: called now and then while this
-    rank waits; raises if it waits in vain.
+    rank waits; raises if it waits in vain. session: one that all ranks know already, and that none has used.
     """
 
     def __init__(
@@ -53,13 +53,14 @@ class StoreRendezvous(Rendezvous):
         timeout: float,
         world_ranks: Sequence[int] = (),
         look: Callable[[], None] | None = None,
+        session: str = "",
     ) -> None:
         if not hasattr(store, "check"):
             check_torch(STORE)
         self.rank, self.size = rank, size
         self._store, self._timeout, self._round = store, timeout, 0
         self._world_ranks, self._look = world_ranks or range(size), look
-        self._session = ""
+        self._session, self._tells_session = session, not session
         self._in_series, self._unread = False, ""  # the keys by which rank 0 has yet to see that all have read a round
         self._answered: dict[int, bytes] = {}  # to whom the session was told
         self._degree, self._longest = size if size <= FEW else DEGREE, max(_PAUSES[1], size / _LOOKS)
@@ -81,7 +82,7 @@ class StoreRendezvous(Rendezvous):
             gathered = self._gather_few(here, mine) if self.size <= FEW else self._gather_by_tree(here, mine)
             if not self._in_series:
                 self._await_readers()
-        self._round += 1
+        self._round, self._tells_session = self._round + 1, False
         return gathered
 
     @contextmanager
@@ -115,19 +116,18 @@ class StoreRendezvous(Rendezvous):
         if not others:
             return [mine]
         store.set(f"{here}/{self.rank}", mine)
-        self._wait(others, lambda: self._lacking(here), answer=self._round == 0)
+        self._wait(others, lambda: self._lacking(here), answer=self._tells_session)
         gathered = [bytes(store.get(key)) for key in others]
         gathered.insert(self.rank, mine)
-        if self.rank:
-            store.set(f"{here}/read/{self.rank}", b"")
-        else:
-            self._unread = f"{here}/read"
+        self._unread = f"{here}/read"
         return gathered
 
     def _await_readers(self) -> None:
         """Rank 0 may be the store's host, and this the last round before its program ends."""
         folder, self._unread = self._unread, ""
-        if folder:
+        if folder and self.rank:
+            self._store.set(f"{folder}/{self.rank}", b"")
+        elif folder:
             self._wait([f"{folder}/{rank}" for rank in range(1, self.size)], lambda: self._lacking(folder)[1:])
 
     def _gather_by_tree(self, here: str, mine: bytes) -> list[bytes]:
@@ -135,7 +135,7 @@ class StoreRendezvous(Rendezvous):
         below = [f"{here}/subtree/{child}" for child in self._children(self.rank)]
         store.set(f"{here}/{self.rank}", b"")
         if below:
-            self._wait(below, late, answer=self._round == 0)
+            self._wait(below, late, answer=self._tells_session)
         records = pack_record(self.rank, mine) + b"".join(bytes(store.get(key)) for key in below)
         if self.rank:
             store.set(f"{here}/subtree/{self.rank}", records)

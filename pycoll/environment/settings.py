@@ -276,6 +276,11 @@ def tuned_path() -> Path:
     return Path.home() / ".config/pycoll/tuned.json"
 
 
+def replaces_gloo() -> bool:
+    """Raises InvalidArgument."""
+    return bool(variables.flag("PYCOLL_REPLACE_GLOO"))
+
+
 def named_mpi_library() -> str:
     """The file that PYCOLL_LIBMPI names, or ""."""
     return variables.file_name("PYCOLL_LIBMPI")

@@ -20,7 +20,7 @@ from ..torch_internals.frames import named_backends
 from ..torch_internals.replace_gloo import IN_PLACE_OF_GLOO
 from .forms import FORMS
 from .group import ProcessGroup, make_group
-from .members import Lists, store_of
+from .members import Lists, session_of, store_of
 from .reconfigurable import ReconfigurableGroup
 from .reduce_op import NAMES
 
@@ -39,13 +39,16 @@ def create(options: Any, backend_options: Any = None) -> ProcessGroup:
             raise InvalidArgument(f"init_process_group: enable_reconfigure wants one backend, got {more.pop()} too")
         return ReconfigurableGroup(options.store, options.group_rank, options.group_size, timeout, options.group_id)
     world, members = dist.group.WORLD, list(options.global_ranks_in_group)
-    store, look = options.store, None
+    store, look, session = options.store, None, ""
     if members:
         store = store_of(store, members)
         if isinstance(world, ProcessGroup):  # another backend's has no session, by which to tell old lists from new
             look = Lists(options.store, world.session, world.rank(), members).compare
+            session = session_of(world.session, options.group_id, members)
     rank, size, replaces_gloo = options.group_rank, options.group_size, backend_options is IN_PLACE_OF_GLOO
-    group = make_group(store, rank, size, timeout, options.group_id, members, look, replaces_gloo=replaces_gloo)
+    group = make_group(
+        store, rank, size, timeout, options.group_id, members, look, session=session, replaces_gloo=replaces_gloo
+    )
     others = _others(options)
     return RoutedGroup(store, group, others) if others else group
 

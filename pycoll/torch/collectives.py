@@ -26,7 +26,7 @@ class Collectives(Calls):
     @refusing
     def allreduce(self, tensors: Tensors, opts: Any = None) -> Work:
         staging = Staging("all_reduce")
-        x = staging.alike(tensors, 0)
+        x = staging.one_of(tensors, 0)
         if x.layout is not torch.strided:
             return self._run(
                 "all_reduce", opts, [sparse.allreduce(self._comm, tensors, opts, staging)], tensors, staging
@@ -101,7 +101,7 @@ class Collectives(Calls):
     @refusing
     def broadcast(self, tensors: Tensors, opts: Any = None) -> Work:
         staging = Staging("broadcast")
-        x = staging.alike(tensors, opts.rootTensor if len(tensors) > 1 else 0)
+        x = staging.one_of(tensors, opts.rootTensor if len(tensors) > 1 else 0)
         array = staging.read(x) if self._comm.rank == opts.rootRank else staging.update(x)
         for other in tensors:
             if other is not x:

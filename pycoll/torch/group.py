@@ -162,14 +162,15 @@ def make_group(
     world_ranks: Sequence[int] = (),
     look: Callable[[], None] | None = None,
     *,
+    session: str = "",
     replaces_gloo: bool = False,
 ) -> ProcessGroup:
     """A group of `size` ranks that share `store`, and nobody else does. Collective over them.
 
-    timeout: seconds, of meeting and of every operation. world_ranks, look: see StoreRendezvous.
+    timeout: seconds, of meeting and of every operation. world_ranks, look, session: see StoreRendezvous.
     replaces_gloo: the group has Gloo's name, settings and rules.
     """
-    rendezvous = StoreRendezvous(store, rank, size, timeout, world_ranks, look)
+    rendezvous = StoreRendezvous(store, rank, size, timeout, world_ranks, look, session)
     settings = Settings.from_environment(
         timeout, interface=variables.items("GLOO_SOCKET_IFNAME") if replaces_gloo else ()
     )

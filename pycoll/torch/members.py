@@ -21,6 +21,14 @@ def store_of(store: Any, members: Sequence[int]) -> Any:
     return dist.PrefixStore(hashlib.sha256(json.dumps(members).encode()).hexdigest()[:16], store)
 
 
+def session_of(world: str, name: str, members: Sequence[int]) -> str:
+    """A new group's session where its members need no handshake for it, else "".
+
+    torch gives each number to one new_group() of a world. Other names are hashes, which can come again.
+    """
+    return f"{world}-{name}-{members[0]}" if world and name.isdecimal() else ""
+
+
 class Lists:
     """What the members of a group to be have given to new_group().
 

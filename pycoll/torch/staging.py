@@ -201,7 +201,7 @@ class Staging:
             got = f"{tensor.dtype}[{tensor.numel()}]"
             raise InvalidArgument(f"{self.operation}: got {got}, wanted {dtype}[{count}]")
 
-    def alike(self, tensors: Sequence[torch.Tensor], index: int) -> torch.Tensor:
+    def one_of(self, tensors: Sequence[torch.Tensor], index: int) -> torch.Tensor:
         """One of tensors that all get the same result."""
         if not 0 <= index < len(tensors):
             raise InvalidArgument(f"{self.operation}: got {len(tensors)} tensors, wanted at least {abs(index) + 1}")

@@ -16,6 +16,7 @@ from torch.distributed import distributed_c10d as c10d
 
 from ..environment import variables
 from ..environment.job_key import is_secure
+from ..environment.settings import replaces_gloo
 from ..errors import Error
 from ..torch_versions import BACKEND, check_torch
 
@@ -26,9 +27,9 @@ _VARIABLE = "PYCOLL_REPLACE_GLOO"
 _ACCELERATED = {"nccl", "xccl", "ucc"}
 
 
-def install() -> None:
+def install(load_backend: Callable[[], object]) -> None:
     """To be called once. Raises where it cannot take hold, and then leaves torch as it is."""
-    if not variables.flag(_VARIABLE):
+    if not replaces_gloo():
         return
     check_torch(BACKEND)
     make = c10d._new_process_group_helper
@@ -39,21 +40,21 @@ def install() -> None:
 
     @functools.wraps(make)
     def make_replaced(*given: Any, **named: Any) -> Any:
-        return _make_group(make, signature.bind(*given, **named))
+        return _make_group(make, signature.bind(*given, **named), load_backend)
 
     c10d._new_process_group_helper = make_replaced
     if c10d.is_gloo_available():
         _report_direct_use(c10d.ProcessGroupGloo)
 
 
-def _make_group(make: Callable[..., Any], call: inspect.BoundArguments) -> Any:
+def _make_group(make: Callable[..., Any], call: inspect.BoundArguments, load_backend: Callable[[], object]) -> Any:
     asked, is_first = call.arguments["backend"], call.arguments["group_rank"] == 0
     config = c10d.BackendConfig(asked)
     backends = config.get_device_backend_map()
     if "gloo" not in backends.values():
         return make(*call.args, **call.kwargs)
     others = set(backends.values()) - {"gloo"}
-    if why := _why_not(others, call.arguments):
+    if why := _why_not(others, call.arguments) or _why_not_loaded(load_backend):
         if is_first:
             _say(f'{_VARIABLE} is on, but groups of "{asked}" stay on Gloo: {why}')
         return make(*call.args, **call.kwargs)
@@ -84,6 +85,14 @@ def _why_not(others: set[str], arguments: dict[str, Any]) -> str:
         remedy = "set PYCOLL_IDENTITY, or PYCOLL_SECURE and PYCOLL_SECRET, for pycoll's own TLS"
         return "" if is_secure() else f"GLOO_DEVICE_TRANSPORT asks for TLS; {remedy}"
     return "" if transport in ("", "TCP", "UV") else f"pycoll has nothing like GLOO_DEVICE_TRANSPORT={transport}"
+
+
+def _why_not_loaded(load_backend: Callable[[], object]) -> str:
+    try:
+        load_backend()
+    except (ImportError, AttributeError) as error:
+        return f"pycoll's backend does not load with torch {torch.__version__}: {error}"
+    return ""
 
 
 def _report_direct_use(gloo: Any) -> None:
