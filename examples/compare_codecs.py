@@ -17,7 +17,7 @@ def run(arguments, data, comm):
     codecs = [pycoll.codec.parse(name) for name in names]
     histories = []
     for name, codec in zip(names, codecs, strict=True):
-        history = train(arguments, data, comm, codec, label=name)
+        history = train(arguments, data, comm, codec, label=name, brief=arguments.brief)
         # A step is done when the slowest rank is; bytes are of the rank that sends most.
         history.seconds = comm.allreduce(np.array(history.seconds), op="max").tolist()
         history.wire_bytes = float(comm.allreduce(np.array([history.wire_bytes]), op="max")[0])
@@ -40,7 +40,7 @@ def table(names, histories):
             f"{name:16}{history.accuracies[-1]:10.2%}{tail(history.losses):10.5f}{sent:20,.0f}{ratio:8.1f}"
             f"{sum(history.seconds):10.2f}{1e3 * max(history.seconds[1:]):12.2f}"
         )
-    print("\nwire bytes, seconds: of all steps; loss: mean of the last tenth; slowest: step, the first left out")
+    print("wire bytes, seconds: of all steps; loss: mean of the last tenth; slowest: step, the first left out")
 
 
 def tail(losses):

@@ -52,22 +52,27 @@ def measure(name, case, groups, repeats):
     return medians.tolist()
 
 
+def duration(microseconds):
+    return f"{microseconds:.0f} µs" if microseconds < 1000 else f"{microseconds / 1000:.1f} ms"
+
+
 def main():
     torch.set_num_threads(1)  # ranks share the cores
     dist.init_process_group("pycoll")
     groups = {"pycoll": dist.group.WORLD, "gloo": dist.new_group(backend="gloo")}
     rank, ranks = dist.get_rank(), dist.get_world_size()
-    rows = []
-    for size, (nbytes, repeats) in SIZES.items():
+    rows, ratios = {}, []
+    for nbytes, repeats in SIZES.values():
         for name, case in cases(nbytes, rank, ranks).items():
             ours, gloo = measure(name, case, groups, repeats)
-            rows.append((name, size, ours, gloo, gloo / ours))
+            ratios.append(gloo / ours)
+            rows.setdefault(name, [name]).append(f"{duration(ours)} {gloo / ours:6.1f}×")
     dist.destroy_process_group()
     if rank == 0:
-        rows.sort(key=lambda row: row[0])
-        print(f"torch.distributed on {ranks} ranks, float32, torch {torch.__version__}; every result was right\n")
-        print(tabulate(rows, ["call", "size", "pycoll, µs", "Gloo, µs", "Gloo / pycoll"], floatfmt=".1f"))
-        print(f"\nGeometric mean of Gloo's time over pycoll's: {statistics.geometric_mean(r[-1] for r in rows):.1f}\n")
+        mean = statistics.geometric_mean(ratios)
+        print(f"torch.distributed on {ranks} ranks, float32, torch {torch.__version__}; every result was right")
+        print(f"pycoll's time, and its speed-up over Gloo (geometric mean {mean:.1f}×):")
+        print(tabulate(rows.values(), ["call", *SIZES], "plain", colalign=["left", *["right"] * len(SIZES)]))
 
 
 if __name__ == "__main__":

@@ -56,10 +56,10 @@ def load(seed, dtype):
     return x_train, y_train, x_test, y_test
 
 
-def train(arguments, data, comm=None, codec=None, label=None):
+def train(arguments, data, comm=None, codec=None, label=None, brief=False):
     """Over the ranks of `comm`, gradients encoded by `codec`, or in this process alone.
 
-    Every random choice depends on the seed only.
+    Every random choice depends on the seed only. brief: epochs are not printed, and the progress bar is erased.
     """
     x_train, y_train, x_test, y_test = data
     model = build(arguments.seed, x_train.dtype)
@@ -74,7 +74,8 @@ def train(arguments, data, comm=None, codec=None, label=None):
     times, sums = history.seconds, []
     steps = -(-len(x_train) // arguments.batch)
     label = label or (f"{ranks} rank{'s' * (ranks > 1)}" if comm is not None else "1 process")
-    with tqdm(total=arguments.epochs * steps, desc=label, ncols=88, unit=" steps", disable=rank != 0 or None) as bar:
+    style = {"desc": label, "ncols": 88, "unit": " steps", "leave": not brief}
+    with tqdm(total=arguments.epochs * steps, disable=rank != 0 or None, **style) as bar:
         for epoch in range(arguments.epochs):
             for batch in torch.randperm(len(x_train), generator=order).split(arguments.batch):
                 begin = time.perf_counter()
@@ -91,7 +92,7 @@ def train(arguments, data, comm=None, codec=None, label=None):
                 history.accuracies.append((model(x_test).argmax(1) == y_test).double().mean().item())
                 history.parameters.append(torch.cat([p.flatten() for p in model.parameters()]))
             history.losses = average(sums, comm)
-            if rank == 0:
+            if rank == 0 and not brief:
                 loss, accuracy = np.mean(history.losses[-steps:]), history.accuracies[-1]
                 bar.write(f"epoch {epoch + 1:3d}   loss {loss:.5f}   test accuracy {accuracy:.2%}", file=sys.stdout)
     if comm is not None:

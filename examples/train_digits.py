@@ -19,17 +19,19 @@ from digits import load, train
 import pycoll
 
 
-def report(many, one, ranks, dtype):
-    print(f"\n{'':24}{f'{ranks} ranks':>14}{'1 process':>14}{'difference':>14}")
-    losses = many.losses[-1], one.losses[-1]
-    print(f"{'loss, last step':24}{losses[0]:14.6f}{losses[1]:14.6f}{abs(losses[0] - losses[1]):14.1e}")
-    accuracies = many.accuracies[-1], one.accuracies[-1]
-    print(f"{'test accuracy':24}{accuracies[0]:14.2%}{accuracies[1]:14.2%}{abs(accuracies[0] - accuracies[1]):14.2%}")
-    print(f"{'milliseconds a step':24}{1e3 * np.median(many.seconds):14.2f}{1e3 * np.median(one.seconds):14.2f}")
-    print(f"{'wire bytes a step':24}{many.wire_bytes:14,.0f}{0:14}")
+def report(many, one, ranks):
+    print(f"{'':16}{'accuracy':>10}{'last loss':>12}{'ms a step':>12}{'wire bytes a step':>20}")
+    for name, history in ((f"{ranks} ranks", many), ("1 process", one)):
+        print(
+            f"{name:16}{history.accuracies[-1]:10.2%}{history.losses[-1]:12.6f}"
+            f"{1e3 * np.median(history.seconds):12.2f}{history.wire_bytes:20,.0f}"
+        )
     largest = (many.parameters[-1] - one.parameters[-1]).abs().max().item()
     first = (many.parameters[0] - one.parameters[0]).abs().max().item()
-    print(f"\nlargest parameter difference: {largest:.1e} after the last epoch, {first:.1e} after the first")
+    print(f"largest parameter difference: {largest:.1e} after the last epoch, {first:.1e} after the first")
+
+
+def explain_difference(ranks, dtype):
     if ranks == 1:
         print("one rank runs the same operations in the same order")
     else:
@@ -105,6 +107,7 @@ def parse():
     parser.add_argument(
         "--plot", nargs="?", const="", metavar="FILE", help="save a plot (out/demo.png, out/codecs.png)"
     )
+    parser.add_argument("--brief", action="store_true", help="print the results only")
     arguments = parser.parse_args()
     if arguments.epochs < 1 or arguments.batch < 1 or arguments.lr <= 0:
         parser.error("--epochs and --batch must be at least 1, --lr above 0")
@@ -118,15 +121,18 @@ def main():
     data = load(arguments.seed, dtype)
     with pycoll.init() as comm:
         rank, ranks = comm.rank, comm.size
-        if rank == 0:
-            print(f"{ranks} ranks, transport {comm.transport}; {len(data[0])} training images, batch {arguments.batch}")
+        if rank == 0 and not (arguments.brief and arguments.codec):
+            task = f"{len(data[0])} training images of digits, batch {arguments.batch}, {arguments.epochs} epochs"
+            print(f"{ranks} ranks, transport {comm.transport}; {task}")
         if arguments.codec:
             compare_codecs.run(arguments, data, comm)
             return
-        many = train(arguments, data, comm)
+        many = train(arguments, data, comm, brief=arguments.brief)
     if rank == 0:
-        one = train(arguments, data)
-        report(many, one, ranks, dtype)
+        one = train(arguments, data, brief=arguments.brief)
+        report(many, one, ranks)
+        if not arguments.brief:
+            explain_difference(ranks, dtype)
         if arguments.plot is not None:
             plot(many, one, ranks, -(-len(data[0]) // arguments.batch), Path(arguments.plot or "out/demo.png"))
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from launch import IMPORTS_TORCH, available, run_ranks
+from support.local_ray import ray_variables
 
 np = pytest.importorskip("numpy")
 torch = pytest.importorskip("torch")
@@ -180,9 +181,10 @@ def test_mirrored_sees_what_differs():
     assert sorted(of_torch()["replicas"].splitlines()) == [f"rank {rank}: True, then False" for rank in (0, 1)]
 
 
-def test_ray():
+def test_ray(tmp_path):
     pytest.importorskip("ray")
-    ran = run_ranks(EXAMPLES / "ray_digits.py", 2, "python", ["--epochs", "1"], timeout=120)
+    env = ray_variables(tmp_path)
+    ran = run_ranks(EXAMPLES / "ray_digits.py", 2, "python", ["--epochs", "1"], timeout=120, env=env)
     assert ran.ok and "2 actors: test accuracy" in ran.stdout and "parameters alike" in ran.stdout, ran
 
 
@@ -199,6 +201,21 @@ def test_accelerate():
     printed = of_torch()["accelerate_digits"]
     assert "2 ranks over pycoll, DistributedDataParallel\n" in printed
     assert 93 < accuracies(printed)[-1] <= 100
+
+
+@pytest.mark.slow
+def test_the_demo_fits_one_screen(tmp_path, monkeypatch):
+    pytest.importorskip("matplotlib")
+    recipe = re.search(r"^demo:.*\n((?:\t.*\n)+)", (EXAMPLES.parent / "Makefile").read_text(), re.MULTILINE)[1]
+    assert all(line.startswith("\t@") for line in recipe.splitlines())
+    examples = re.findall(r"examples/(.*)", recipe.replace("train_digits.py", "train_digits.py --epochs 2"))
+    monkeypatch.chdir(tmp_path)
+    printed = "".join(run(*examples, n=2, launcher="torchrun", env={"GLOO_SOCKET_IFNAME": "lo"}).values())
+    lines = printed.splitlines()
+    assert len(lines) + recipe.count("@echo") <= 24 and max(map(len, lines)) <= 100, printed
+    assert len(re.findall(r"s +\d+\.\d×", printed)) == 4 * 4 and "\ntopk:0.01 " in printed
+    assert float(re.search(r"largest parameter difference: (\S+)", printed)[1]) < 1e-4
+    assert {plot.name for plot in (tmp_path / "out").iterdir()} == {"demo.png", "codecs.png"}
 
 
 # ---- Tasks, and who has which samples
