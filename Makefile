@@ -28,16 +28,16 @@ PYTEST = $(1)/bin/pytest tests -n 3 --dist loadfile --no-loadscope-reorder
 OPENMPI := .venv/.stamps
 MPICH := .venv-mpich/.stamps
 
-.PHONY: help demo check test cpp-test arm-test stand-in mutations py-test mpich-test tcp-test faults model-check simgrid wheel-test wheels site torch-suite bench bench-peers bench-codec bench-accuracy bench-language bench-hosts bench-federated bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
+.PHONY: help demo check test cpp-test arm-test stand-in mutations py-test mpich-test tcp-test faults model-check simgrid wheel-test wheels site torch-suite differential apps-test bench bench-apps bench-peers bench-codec bench-accuracy bench-language bench-hosts bench-federated bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 demo: $(OPENMPI)/build $(OPENMPI)/demo ## time pycoll beside Gloo; train on real digits over 2 ranks, compare with one process, then codecs; out/*.png
-	mkdir -p out
-	GLOO_SOCKET_IFNAME=lo .venv/bin/pycoll run -q --bind none -n 2 examples/compare_gloo.py
-	.venv/bin/pycoll run -n 2 examples/train_digits.py --plot out/demo.png
-	.venv/bin/pycoll run -n 2 examples/train_digits.py --codec none,bf16,int8,int4,topk:0.01 --plot out/codecs.png
+	@GLOO_SOCKET_IFNAME=lo .venv/bin/pycoll run -q --bind none -n 2 examples/compare_gloo.py
+	@echo
+	@.venv/bin/pycoll run -q -n 2 examples/train_digits.py --brief --plot out/demo.png
+	@.venv/bin/pycoll run -q -n 2 examples/train_digits.py --brief --codec none,bf16,int8,int4,topk:0.01 --plot out/codecs.png
 
 # For every day. A commit is compared with the last one of BASE, or with itself where there is no such branch.
 BASE ?= main
@@ -141,8 +141,44 @@ torch-suite: $(OPENMPI)/build $(OPENMPI)/demo ## PyTorch's own distributed tests
 	mkdir -p out
 	.venv/bin/python tests/torch_suite.py --json out/torch-suite.json
 
+DIFFERENTIAL ?=
+differential: $(OPENMPI)/build $(OPENMPI)/test ## 20,000 random torch.distributed programs over pycoll and Gloo
+	cd tests && OMP_NUM_THREADS=1 ../.venv/bin/python -m differential $(DIFFERENTIAL)
+
+APPS ?=
+apps-test: $(OPENMPI)/build .venv-apps/.stamps/setup .venv-oldest-torch/.stamps/setup ## unchanged scripts of Trainer, DeepSpeed, Ray and others, over Gloo and with pycoll in its place
+	cd tests && ../.venv-apps/bin/python -m applications --oldest ../.venv-oldest-torch/bin/python $(APPS)
+
+# An environment with this file finds .venv's packages behind its own, so pycoll is not compiled again.
+site_packages = $$($(1)/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
+layer_on_venv = echo "import site; site.addsitedir('$(call site_packages,.venv)')" >"$(call site_packages,$(1))/venv.pth"
+
+.venv-apps/.stamps/setup: requirements/applications.txt | $(OPENMPI)/frameworks
+	test -x .venv-apps/bin/python || .venv/bin/python -m venv --without-pip .venv-apps
+	$(call layer_on_venv,.venv-apps)
+	DS_ACCELERATOR=cpu $(call INSTALL,.venv-apps) -r $<
+	mkdir -p $(@D) && touch $@
+
+# conda-forge has a build for CPUs, while PyPI's brings several GB of CUDA libraries.
+OLDEST_TORCH := 2.8.0
+.venv-oldest-torch/.stamps/setup: | $(OPENMPI)/frameworks
+	rm -rf .venv-oldest-torch
+ifneq ($(shell command -v micromamba),)
+	micromamba create -qy -p "$(CURDIR)/.venv-oldest-torch" --override-channels -c conda-forge 'pytorch=$(OLDEST_TORCH)=cpu_generic*' \
+	  python=$$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_python_version())')
+else
+	.venv/bin/python -m venv .venv-oldest-torch
+	$(call INSTALL,.venv-oldest-torch) torch==$(OLDEST_TORCH)
+endif
+	$(call layer_on_venv,.venv-oldest-torch)
+	mkdir -p $(@D) && touch $@
+
 bench: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/setup ## every call in ordinary use, beside mpi4py and Gloo; 5 minutes; out/ordinary.json and .png
 	.venv/bin/python bench/ordinary.py --plot out/ordinary.png
+
+BENCH_APPS ?=
+bench-apps: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/frameworks ## whole workloads beside Gloo and two bounds; 12 minutes; out/apps.json and .png
+	.venv/bin/python bench/apps.py --plot out/apps.png $(BENCH_APPS)
 
 bench-peers: $(OPENMPI)/build $(OPENMPI)/demo ## repeated calls beside tuned peers, 2 and 4 ranks: the table, out/peers/*.json, plots
 	.venv/bin/python bench/peers.py
@@ -243,7 +279,7 @@ clean: ## what was built
 	rm -rf build out dist .pytest_cache .mypy_cache .ruff_cache .hypothesis .venv/.stamps/build .venv-mpich/.stamps/build
 
 distclean: clean ## and the environments
-	rm -rf .venv .venv-mpich .venv-spark .venv-flower .venv-gpu
+	rm -rf .venv .venv-mpich .venv-spark .venv-flower .venv-gpu .venv-apps .venv-oldest-torch
 
 build:
 	mkdir -p build
