@@ -102,6 +102,7 @@ PyWork PyCall::submit(Object result) {
     py::object result, feedback;
   };
   const std::shared_ptr<void> kept = held_by_core(Kept{std::move(borrowed_), result, feedback_});
+  if (call_.device.is_host()) work.arrays = kept;
   std::optional<Footprint> memory;
   if (work.unheeded) memory.emplace(call_, communicator_.rank(), InFlight::kWatched);
   {

@@ -31,6 +31,9 @@ struct PyWork {
   Device device = {};  // that has the arrays
   CurrentStreams streams = {};
   std::shared_ptr<Ordering> ordering = nullptr;  // It keeps a device's arrays, also of an operation that has failed.
+  // The host's arrays, until the end has been seen here. If the engine's thread had the last reference, it would need
+  // the GIL just when the waiting thread does.
+  std::shared_ptr<void> arrays = nullptr;
   Signature signature = {};
   std::string site = {};  // of the call, in the user's program
   double since = Deadline::now();
@@ -47,6 +50,7 @@ struct PyWork {
   bool done() {
     unheeded = false;
     work->hurry();
+    if (work->ended()) arrays.reset();
     return work->done();
   }
   void when_done(py::function call) {
@@ -91,6 +95,7 @@ struct PyWork {
       done = work->wait(seconds);
     }
     PYCOLL_CHECK_AS(Timeout, done, name, ": the operation was not done within ", seconds, " s; it goes on");
+    arrays.reset();
     if (const auto error = work->exception()) std::rethrow_exception(error);
     if (!work->end()) return;
     const OnDevice on(device);

@@ -63,7 +63,8 @@ Communicator::Communicator(std::shared_ptr<Transport> node, std::shared_ptr<Tran
             }
           },
           [this] { return peers_.all_at_next(); },
-          Engine::Wakeups{world_->wakeup(), node_ && node_ != world_ ? node_->wakeup() : nullptr}, world_->rank())) {
+          Engine::Context{world_->rank(), world_->wakeup(), node_ && node_ != world_ ? node_->wakeup() : nullptr,
+                          &trace_->blocked_since})) {
   // A peer may need a message sent or taken before it comes to the operation that this rank waits in.
   const auto move_messages = [this] {
     engine_->start_messages();

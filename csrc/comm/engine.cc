@@ -17,6 +17,10 @@ constexpr auto kLinger = 20ms;   // that it goes on looking after the last such 
 constexpr auto kPrompt = 100us;  // after which a call counts as one that nobody waits for
 constexpr auto kSpin = 20us;     // that a waiter keeps its core to itself
 constexpr auto kDrive = 200us;   // after which it leaves its operation to the thread, and sleeps
+// A yield that takes this long has given the core to a thread that computes, and no message moves meanwhile. A sleeper
+// gets the core back when it is woken, so for a while the thread then sleeps whenever the program computes.
+constexpr auto kSlowYield = 500us;
+constexpr auto kNoYields = 2s;
 constexpr size_t kMostPutOff = 16;
 // Each short call earns one credit. One that was put off in vain has lost a nap, as much as so many others have gained.
 constexpr int kMiss = 64, kMostCredit = 4 * kMiss;
@@ -33,13 +37,14 @@ bool is_interrupt(const std::exception_ptr& error) {
 
 }  // namespace
 
-Engine::Engine(Execute execute, Poll poll, AllCame all_came, Wakeups wakeups, int rank)
+Engine::Engine(Execute execute, Poll poll, AllCame all_came, Context context)
     : execute_(std::move(execute)),
       poll_(std::move(poll)),
       all_came_(std::move(all_came)),
-      wakeup_(wakeups.world),
-      node_wakeup_(wakeups.node),
-      rank_(rank) {}
+      wakeup_(context.world),
+      node_wakeup_(context.node),
+      rank_(context.rank),
+      blocked_(context.blocked) {}
 
 Engine::~Engine() {
   stop(0);
@@ -250,8 +255,9 @@ void Engine::await_due(std::unique_lock<std::mutex>& lock) {
 }
 
 void Engine::loop() {
-  enter_background();
+  enter_background(blocked_);
   int polls = 0;  // in a row without a call
+  Clock::time_point yields_again;
   std::unique_lock lock(mutex_);
   while (!stopping_) {
     await_due(lock);
@@ -271,9 +277,13 @@ void Engine::loop() {
     } else if (idle && polls > kEager && !wakeup_) {  // polls more and more seldom
       const auto rest = std::chrono::microseconds(std::min(1000, 5 * (polls - kEager)));
       changed_.wait_for(lock, rest, [&] { return stopping_ || !queue_.empty(); });
+    } else if (idle && wakeup_ && program_computes() && Clock::now() < yields_again) {
+      polls = kEager;
     } else if (idle) {
       lock.unlock();
+      const Clock::time_point before = Clock::now();
       std::this_thread::yield();
+      if (Clock::now() - before > kSlowYield) yields_again = before + kNoYields;
       lock.lock();
     }
   }

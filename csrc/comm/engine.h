@@ -32,13 +32,15 @@ class Engine final : public Work::Driver, public std::enable_shared_from_this<En
   // operation for a signal's exception, as it can leave a wait.
   using AllCame = std::function<bool()>;
 
-  // Either is null where its transport's waits never sleep for long, or there is no such transport.
-  struct Wakeups {
-    Wakeup* world;  // It is notified when poll() may have something to do.
-    Wakeup* node;   // A collective between nodes sleeps there as well.
+  // A wakeup is null where its transport's waits never sleep for long, or there is no such transport.
+  struct Context {
+    int rank;
+    Wakeup* world;                      // It is notified when poll() may have something to do.
+    Wakeup* node;                       // A collective between nodes sleeps there as well.
+    const std::atomic<Ticks>* blocked;  // as enter_background() takes it
   };
 
-  Engine(Execute execute, Poll poll, AllCame all_came, Wakeups wakeups, int rank);
+  Engine(Execute execute, Poll poll, AllCame all_came, Context context);
   ~Engine() override;
 
   // Runs `body` on this thread if nothing is under way or queued; false if it did not. Takes no lock.
@@ -104,6 +106,7 @@ class Engine final : public Work::Driver, public std::enable_shared_from_this<En
   const Birth birth_;
   Wakeup *const wakeup_, *const node_wakeup_;
   const int rank_;
+  const std::atomic<Ticks>* const blocked_;
   const Call* running_ = nullptr;  // from the queue; it belongs to whoever has set `busy_`
   std::mutex mutex_;               // of what follows up to stopping_
   std::condition_variable changed_;

@@ -15,16 +15,8 @@ Bytes bytes_of(MessageHeader& header) {
 }  // namespace
 
 void PointToPoint::start(const Call& call, Deadline deadline, std::shared_ptr<Work> work) {
-  operations_.push_back(std::unique_ptr<Operation>(new Operation{{},
-                                                                 {},
-                                                                 deadline,
-                                                                 std::move(work),
-                                                                 call.kind,
-                                                                 nullptr,
-                                                                 call.enqueued,
-                                                                 ticks(),
-                                                                 call.lenient,
-                                                                 call.timeout > 0 ? call.timeout : patience_}));
+  operations_.push_back(std::unique_ptr<Operation>(
+      new Operation{{}, {}, deadline, std::move(work), call.kind, nullptr, call.enqueued, ticks(), call.lenient}));
   Operation& operation = *operations_.back();
   if (call.kind == Kind::recv || call.kind == Kind::sendrecv) {
     Direction& d = operation.receiving;
@@ -243,7 +235,7 @@ void PointToPoint::look_around() {
 bool PointToPoint::postpone(Operation& operation) {
   Direction& d = operation.receiving;
   if (d.state != Direction::State::queued || operation.work->is_awaited()) return false;
-  operation.deadline = Deadline::after(operation.timeout);
+  operation.deadline = Deadline::after(patience_);
   const double end = cancels_at_;
   if (end == 0 || Deadline::now() < end) return false;
   d.state = Direction::State::done;

@@ -99,7 +99,6 @@ class PointToPoint {
     std::exception_ptr error;
     Ticks enqueued, started;
     bool lenient;
-    double timeout;  // seconds, of a lenient one
 
     Ticks blocked() const { return work ? work->blocked() : started; }
   };

@@ -10,6 +10,7 @@ namespace pycoll {
 namespace {
 
 thread_local bool background = false;
+thread_local const std::atomic<Ticks>* program_blocked = nullptr;
 
 }  // namespace
 
@@ -17,9 +18,14 @@ bool in_background() {
   return background;
 }
 
+bool program_computes() {
+  return background && !(program_blocked && program_blocked->load(std::memory_order_relaxed));
+}
+
 // Since Linux 6.12 a thread with a short slice interrupts others when it is woken; older kernels do not know the wish,
 // and nothing is lost.
-void enter_background() {
+void enter_background(const std::atomic<Ticks>* blocked) {
+  program_blocked = blocked;
   background = true;
   struct {  // as the kernel has it (sched_setattr(2)); not every C library declares it
     uint32_t bytes, policy;

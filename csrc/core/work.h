@@ -106,6 +106,7 @@ class Work {
       kept = std::move(kept_);
       calls = std::move(calls_);
     }
+    if (kept.use_count() > 1) kept.reset();  // The other owner may let go as soon as it is woken.
     changed_.notify_all();
     for (const auto& call : calls) call();
   }

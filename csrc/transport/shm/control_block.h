@@ -106,15 +106,16 @@ class ControlBlock final : public Peers, public Wakeup {
     if (spin(ready, kFirstLooks)) return;
     // A rank that has a core to itself keeps it: what else runs there would have it for a whole slice of time.
     const bool shares = shares_core();
-    if (!shares && !in_background())
-      for (const double end = Deadline::now() + kSpin; Deadline::now() < end;)
+    if (!shares)
+      for (const double end = Deadline::now() + (program_computes() ? kBackgroundSpin : kSpin); Deadline::now() < end;)
         if (spin(ready, kFirstLooks)) return;
     wait_long(ready, awaited, deadline, shares);
   }
 
  private:
   static constexpr int kFirstLooks = 20;
-  static constexpr double kSpin = 0.0005;  // seconds: several times what it takes to wake a peer
+  static constexpr double kBackgroundSpin = 40e-6;  // seconds: about what it costs to sleep and be woken
+  static constexpr double kSpin = 0.0005;           // seconds: several times what it takes to wake a peer
 
   template <class Ready>
   static bool spin(Ready& ready, int looks) {

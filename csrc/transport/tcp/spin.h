@@ -4,6 +4,7 @@
 
 #include <algorithm>
 
+#include "core/background.h"
 #include "core/deadline.h"
 
 namespace pycoll::tcp {
@@ -42,7 +43,7 @@ class Spin {
   static constexpr double kTurn = 250e-6;                  // seconds that each of many waiting ranks may keep it
   static constexpr double kShun = 30;                      // times what a yield has lost, until the next one
 
-  bool may_yield() const { return last_ >= shunned_until_; }
+  bool may_yield() const { return last_ >= shunned_until_ && !program_computes(); }
 
   // Who is to send may need this core. But a process that computes keeps it for a whole slice of time, while a sleeper
   // gets it back when its message comes.
