@@ -33,6 +33,10 @@ def call_plain(
     comm: Communicator, operation: str, x: Any, out: Any, op: str | None, root: int, tag: int, wait: bool, /
 ) -> Any: ...
 
+# A blocking allreduce in place. False if nothing has happened: one of the functions has returned true, or the tensor is
+# not plain. Nor does it take a complex tensor, which torch's other ways make a real one of.
+def allreduce_plain(comm: Communicator, x: Any, op: str, obstacles: tuple[Callable[[], object], ...], /) -> bool: ...
+
 class Segment:
     @staticmethod
     def create(bytes: int) -> Segment: ...

@@ -79,6 +79,31 @@ PyObject* call_plain(PyObject*, PyObject* const* given, Py_ssize_t count) {
   return nullptr;
 }
 
+// allreduce_plain(communicator, x, op, obstacles): see _core.pyi.
+PyObject* allreduce_plain(PyObject*, PyObject* const* given, Py_ssize_t count) {
+  Communicator* const communicator = count == 4 && PyTuple_Check(given[3]) ? communicator_of(given[0]) : nullptr;
+  if (!communicator) Py_RETURN_FALSE;
+  for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(given[3]); ++i) {
+    const auto answer = py::reinterpret_steal<py::object>(PyObject_CallNoArgs(PyTuple_GET_ITEM(given[3], i)));
+    if (!answer) return nullptr;
+    if (PyObject_IsTrue(answer.ptr())) Py_RETURN_FALSE;
+  }
+  try {
+    const std::optional<Borrowed> x = Borrowed::at_a_glance(given[1]);
+    if (!x || is_complex(x->buffer().dtype)) Py_RETURN_FALSE;
+    Call call;
+    call.kind = Kind::allreduce;
+    call.op = parse_op(given[2]);
+    call.in = call.out = x->buffer();
+    InFlight::check(call, *communicator);
+    return PyBool_FromLong(run_blocking(*communicator, call));
+  } catch (...) {
+    py::detail::try_translate_exceptions();
+  }
+  share_error(given[0]);
+  return nullptr;
+}
+
 template <auto function>
 PyMethodDef fast(const char* name) {
   return {name, reinterpret_cast<PyCFunction>(reinterpret_cast<void (*)()>(function)), METH_FASTCALL, nullptr};
@@ -87,7 +112,8 @@ PyMethodDef fast(const char* name) {
 }  // namespace
 
 void bind_plain_call(py::module_& m) {
-  static PyMethodDef functions[] = {fast<is_plain>("is_plain"), fast<call_plain>("call_plain"), {}};
+  static PyMethodDef functions[] = {
+      fast<is_plain>("is_plain"), fast<call_plain>("call_plain"), fast<allreduce_plain>("allreduce_plain"), {}};
   if (PyModule_AddFunctions(m.ptr(), functions) != 0) throw py::error_already_set();
 }
 

@@ -32,7 +32,7 @@ def create(options: Any, backend_options: Any = None) -> ProcessGroup:
     """Collective over the group's ranks."""
     if not torch.cuda.device_count():  # unlike is_available(), it leaves CUDA usable in forks of this process
         dist.Backend.backend_capability["pycoll"] = ["cpu"]  # torch makes tensors on the last of them
-    add_fast_path(_ALLREDUCE, NAMES)
+    add_fast_path(ProcessGroup, _ALLREDUCE, NAMES)
     timeout = options.timeout.total_seconds()
     if getattr(options, "enable_reconfigure", False):
         if more := set(named_backends().values()) - {"pycoll"}:

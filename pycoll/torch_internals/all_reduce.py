@@ -12,17 +12,19 @@ from typing import Any
 
 import torch
 from torch.distributed import distributed_c10d as c10d
+from torch.utils import _python_dispatch
 
-from .._core import call_plain
+from .._core import allreduce_plain
 from .dynamo import not_compiled
-from .modes import may_be_observed
+from .modes import OBSERVERS
 
 _SUM = c10d.ReduceOp.SUM
 
 
-def add_fast_path(method: Callable[..., Any], operations: Mapping[Any, str]) -> None:
-    """Blocking calls on plain tensors go straight to the communicator of a group whose allreduce is `method`.
+def add_fast_path(kind: Any, method: Callable[..., Any], operations: Mapping[Any, str]) -> None:
+    """Blocking calls on plain tensors go straight to the communicator of a group of this class.
 
+    method: its allreduce, which a program may have replaced to see the calls.
     operations: the core's names of torch's reduce operations. Nothing happens where dist.all_reduce is not as expected.
     """
     cells: Any = getattr(c10d.all_reduce, "__closure__", None) or ()
@@ -32,24 +34,25 @@ def add_fast_path(method: Callable[..., Any], operations: Mapping[Any, str]) -> 
     code = original.__code__
     if code.co_varnames[: code.co_argcount + code.co_kwonlyargcount] != ("tensor", "op", "group", "async_op"):
         return
-    names = {id(op): name for op, name in operations.items()}
-    is_compiling, is_overridden = torch.compiler.is_dynamo_compiling, torch.overrides.has_torch_function_unary
+    world = c10d._world
+    if not hasattr(world, "_default_pg"):
+        return
+    names, coalescing = {id(op): name for op, name in operations.items()}, world.pg_coalesce_state
+    # The core calls these, which is quicker.
+    obstacles, is_compiling = (torch._C._is_torch_function_mode_enabled, *OBSERVERS), torch.compiler.is_dynamo_compiling
 
     @not_compiled
     @functools.wraps(original)
     def all_reduce(tensor: Any, op: Any = _SUM, group: Any = None, async_op: bool = False) -> Any:
-        if not (async_op or is_compiling()):
-            world = c10d._world
-            own = world.default_pg if group is None else group
+        if not (async_op or is_compiling() or coalescing or _python_dispatch._is_in_torch_dispatch_mode):
+            own = world._default_pg if group is None else group
             if (
-                getattr(type(own), "allreduce", None) is method
+                type(own) is kind
+                and kind.allreduce is method
                 and "allreduce" not in own.__dict__
-                and (name := names.get(id(op)))
-                and not (is_overridden(tensor) or may_be_observed() or world.pg_coalesce_state)
-                # torch sums a complex tensor as a real one, and ranks must agree whichever path they take.
-                and type(tensor) is torch.Tensor
-                and not tensor.is_complex()
-                and call_plain(own._comm, "allreduce", tensor, tensor, name, 0, 0, True)
+                and c10d._world is world
+                and (name := "sum" if op is _SUM else names.get(id(op)))
+                and allreduce_plain(own._comm, tensor, name, obstacles)
             ):
                 return None
         return original(tensor, op, group, async_op)

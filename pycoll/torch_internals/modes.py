@@ -11,7 +11,8 @@ import torch
 from torch.utils import _python_dispatch
 
 _C = torch._C
-_modes, _is_tracing, _is_profiling = _C._len_torch_dispatch_stack, _C._is_tracing, torch.autograd._profiler_enabled
+OBSERVERS = _C._len_torch_dispatch_stack, _C._is_tracing, torch.autograd._profiler_enabled
+_modes, _is_tracing, _is_profiling = OBSERVERS
 _NO_DISPATCH = torch.Tensor.__torch_dispatch__
 _ABOVE_KERNELS = (
     *("Python", "PythonTLSSnapshot", "PreDispatch", "PythonDispatcher", "Tracer", "Functionalize", "AutocastCPU"),
@@ -29,7 +30,7 @@ register_work = _C._distributed_c10d._register_work
 
 def may_be_observed() -> bool:
     """False if no mode, tracer or profiler looks at this thread. Every short call asks."""
-    return bool(_modes() or _python_dispatch._is_in_torch_dispatch_mode or _is_profiling() or _is_tracing())
+    return _modes() > 0 or _python_dispatch._is_in_torch_dispatch_mode or _is_profiling() or _is_tracing()
 
 
 def has_mode() -> bool:
