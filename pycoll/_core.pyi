@@ -24,13 +24,23 @@ class Work:
     def exception(self) -> BaseException | None: ...
 
 # True of a contiguous CPU tensor of torch that the core can read and write in place; False also where that is not seen
-# at a glance. `other` must be one too, of the same element type and `times` as long.
-def is_plain(x: Any, other: Any = ..., times: int = ..., /) -> bool: ...
+# at a glance. `other` must be one too, of the same element type and in other memory.
+def is_plain(x: Any, other: Any = ..., /) -> bool: ...
 
 # An operation on plain tensors. True: it is done. None: nothing has happened, since a tensor is not plain or does not
 # fit. A Work if `wait` is false, and for a message that would have to wait for its peer. root: or that peer.
+# obstacles: nothing happens either if one of them returns true.
 def call_plain(
-    comm: Communicator, operation: str, x: Any, out: Any, op: str | None, root: int, tag: int, wait: bool, /
+    comm: Communicator,
+    operation: str,
+    x: Any,
+    out: Any,
+    op: str | None,
+    root: int,
+    tag: int,
+    wait: bool,
+    obstacles: tuple[Callable[[], object], ...],
+    /,
 ) -> Any: ...
 
 # A blocking allreduce in place. False if nothing has happened: one of the functions has returned true, or the tensor is

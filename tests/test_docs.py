@@ -68,7 +68,7 @@ def test_make_demo(tmp_path):
     """Its recipe, without the build before it."""
     recipe = re.search(r"^demo:.*\n((?:\t.*\n)+)", (ROOT / "Makefile").read_text(), re.MULTILINE)[1]
     (tmp_path / "examples").symlink_to(ROOT / "examples")
-    commands = recipe.replace(".venv/bin/", "").replace("--plot", "--epochs 1 --plot")
+    commands = recipe.replace("\t@", "").replace(".venv/bin/", "").replace("--plot", "--epochs 1 --plot")
     done = subprocess.run(shell(commands), cwd=tmp_path, env=ENV, capture_output=True, text=True)
     assert done.returncode == 0 and "Gloo's time over pycoll's" in done.stdout, done
     assert "%|" not in done.stderr, "a progress bar was written into a pipe"

@@ -166,7 +166,7 @@ bool Borrowed::from_plain_tensor(py::handle tensor, Access access) {
 }
 
 std::optional<Borrowed> Borrowed::at_a_glance(py::handle tensor) {
-  const auto elements = glance_at(tensor);
+  const auto elements = described(tensor);  // torch's backends ignore whether it requires a gradient.
   if (Borrowed borrowed; elements && borrowed.hold(*elements, tensor)) return borrowed;
   return {};
 }

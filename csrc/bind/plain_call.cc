@@ -8,14 +8,15 @@
 namespace pycoll::bind {
 namespace {
 
-// is_plain(x) and is_plain(x, other, times): see _core.pyi.
+// is_plain(x) and is_plain(x, other): see _core.pyi.
 PyObject* is_plain(PyObject*, PyObject* const* given, Py_ssize_t count) {
   try {
-    PYCOLL_CHECK(count == 1 || count == 3, "is_plain: got ", count, " arguments, wanted x, or x, other and times");
+    PYCOLL_CHECK(count == 1 || count == 2, "is_plain: got ", count, " arguments, wanted x, or x and other");
     const auto x = glance_at(given[0]);
     if (!x || count == 1) return PyBool_FromLong(x.has_value());
     const auto other = glance_at(given[1]);
-    return PyBool_FromLong(other && other->dtype == x->dtype && other->count == x->count * py::cast<size_t>(given[2]));
+    if (!other || other->dtype != x->dtype) Py_RETURN_FALSE;
+    return PyBool_FromLong(x->data + x->bytes() <= other->data || other->data + other->bytes() <= x->data);
   } catch (...) {
     py::detail::try_translate_exceptions();
     return nullptr;
@@ -47,6 +48,17 @@ bool take_tensors(PyObject* x, PyObject* out, const Communicator& communicator, 
   return true;
 }
 
+// Calls each of a tuple of functions, which is quicker here than in Python.
+bool any_true(PyObject* functions) {
+  PYCOLL_CHECK(PyTuple_Check(functions), "got obstacles that are no tuple");
+  for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(functions); ++i) {
+    const auto answer = py::reinterpret_steal<py::object>(PyObject_CallNoArgs(PyTuple_GET_ITEM(functions, i)));
+    if (!answer) throw py::error_already_set();
+    if (PyObject_IsTrue(answer.ptr())) return true;
+  }
+  return false;
+}
+
 bool run_blocking(Communicator& communicator, Call& call) {
   call.site = call_site;
   const py::gil_scoped_release unlocked;
@@ -55,12 +67,12 @@ bool run_blocking(Communicator& communicator, Call& call) {
   return true;
 }
 
-// call_plain(communicator, operation, x, out, op, root, tag, wait): see _core.pyi.
+// call_plain(communicator, operation, x, out, op, root, tag, wait, obstacles): see _core.pyi.
 PyObject* call_plain(PyObject*, PyObject* const* given, Py_ssize_t count) {
   Call call;
   try {
-    Communicator* const communicator = count == 8 ? communicator_of(given[0]) : nullptr;
-    if (!communicator) Py_RETURN_NONE;
+    Communicator* const communicator = count == 9 ? communicator_of(given[0]) : nullptr;
+    if (!communicator || any_true(given[8])) Py_RETURN_NONE;
     const std::string_view name = text_of(given[1], "operation");
     call.kind = parse_kind(name);
     if (given[4] != Py_None) call.op = parse_op(given[4]);
@@ -81,14 +93,10 @@ PyObject* call_plain(PyObject*, PyObject* const* given, Py_ssize_t count) {
 
 // allreduce_plain(communicator, x, op, obstacles): see _core.pyi.
 PyObject* allreduce_plain(PyObject*, PyObject* const* given, Py_ssize_t count) {
-  Communicator* const communicator = count == 4 && PyTuple_Check(given[3]) ? communicator_of(given[0]) : nullptr;
+  Communicator* const communicator = count == 4 ? communicator_of(given[0]) : nullptr;
   if (!communicator) Py_RETURN_FALSE;
-  for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(given[3]); ++i) {
-    const auto answer = py::reinterpret_steal<py::object>(PyObject_CallNoArgs(PyTuple_GET_ITEM(given[3], i)));
-    if (!answer) return nullptr;
-    if (PyObject_IsTrue(answer.ptr())) Py_RETURN_FALSE;
-  }
   try {
+    if (any_true(given[3])) Py_RETURN_FALSE;
     const std::optional<Borrowed> x = Borrowed::at_a_glance(given[1]);
     if (!x || is_complex(x->buffer().dtype)) Py_RETURN_FALSE;
     Call call;

@@ -94,8 +94,9 @@ PyWork PyCall::submit(Object result) {
     work.signature.dtype = piece.dtype;
     work.signature.count += piece.count;
   }
-  work.site = call_site();
   work.unheeded = call_.device.is_host() && called_by_user();
+  // Nothing shows the site of a message that torch's backend makes, and to find it takes a tenth of a short one.
+  if (!result.is_none() || !point_to_point(call_.kind)) work.site = call_site();
   call_.site = [site = work.site] { return site; };
   struct Kept {
     std::vector<Borrowed> arrays;

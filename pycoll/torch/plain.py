@@ -17,13 +17,15 @@ from ..comm.point_to_point import ANY_SOURCE
 from ..errors import InvalidArgument
 from ..torch_internals.dynamo import not_traced, on_methods
 from ..torch_internals.frames import torch_caller
-from ..torch_internals.modes import graphs_await_tensors, has_mode, may_be_observed
+from ..torch_internals.modes import OBSERVERS, graphs_await_tensors, has_mode
 from .calls import Tensors
 from .dispatch import Dispatching
+from .profile import watched
 from .reduce_op import name_of
-from .staging import lies_ready, overlap, split
+from .staging import lies_ready, split
 from .work import Done, InPlace, Work
 
+_new, _begin = InPlace.__new__, c10d.Work.__init__
 _NO_TIMEOUT = c10d.AllreduceOptions().timeout
 #: For torch's own blocking functions. They only wait for it, and a new one costs as much as a short operation.
 DROPPED = Done([])
@@ -39,18 +41,18 @@ class PlainCalls(Dispatching):
         self, operation: str, opts: Any, x: Any, out: Any, result: Tensors, op: str | None = None, root: int = 0
     ) -> Work | None:
         """None if the call is not ordinary, and nothing has happened."""
-        if opts.timeout != _NO_TIMEOUT or may_be_observed():
+        if opts.timeout != _NO_TIMEOUT:
             return None
         if opts.asyncOp:
-            begun = call_plain(self._comm, operation, x, out, op, root, 0, False)
+            begun = call_plain(self._comm, operation, x, out, op, root, 0, False, OBSERVERS)
             return begun and self._started(begun, result)
-        if call_plain(self._comm, operation, x, out, op, root, 0, True):
+        if call_plain(self._comm, operation, x, out, op, root, 0, True, OBSERVERS):
             return DROPPED if torch_caller(2) else Done(result)
         return None
 
     def _general(self, operation: str, opts: Any, x: Any, out: Any, **options: Any) -> Work | None:
         """The same for what lies ready, but needs more of the core than call_plain() passes on."""
-        if opts.timeout != _NO_TIMEOUT or may_be_observed():
+        if opts.timeout != _NO_TIMEOUT or has_mode() or watched():
             return None
         try:
             begun = call(self._comm, operation, x, out, None, not opts.asyncOp, **options)
@@ -61,10 +63,8 @@ class PlainCalls(Dispatching):
 
     def _message(self, operation: str, x: Any, out: Any, peer: int, tag: int) -> Work | None:
         """dist.send and dist.recv call isend or irecv, which call the group, and then wait at once."""
-        if may_be_observed():
-            return None
         blocking = self._coalesced is None and torch_caller(3) == operation
-        begun = call_plain(self._comm, operation, x, out, None, peer, tag, blocking)
+        begun = call_plain(self._comm, operation, x, out, None, peer, tag, blocking, OBSERVERS)
         if begun is None:
             return None
         if not blocking:
@@ -74,7 +74,9 @@ class PlainCalls(Dispatching):
         return DROPPED
 
     def _started(self, begun: Any, result: Tensors) -> Work:
-        work = InPlace(begun, result)
+        work = _new(InPlace)  # To call the class would take a tenth of a short operation.
+        _begin(work)
+        work._parts, work._result = (begun,), result
         if self._coalesced is not None:
             self._coalesced.append(work)
         if graphs_await_tensors():
@@ -139,8 +141,7 @@ class PlainCalls(Dispatching):
         opts: Any = None,
         **named: Any,
     ) -> Work:
-        plain = type(opts) is c10d.AllToAllOptions and is_plain(input) and is_plain(output)
-        if plain and input.dtype is output.dtype and not overlap(input, output):
+        if type(opts) is c10d.AllToAllOptions and is_plain(input, output):
             sent, taken = split(input, input_split_sizes, self._ranks), split(output, output_split_sizes, self._ranks)
             if (
                 work := sent
@@ -150,9 +151,9 @@ class PlainCalls(Dispatching):
                 return work
         return super().all_to_all_single(output, input, output_split_sizes, input_split_sizes, opts, **named)
 
-    def barrier(self, opts: Any = None, **named: Any) -> Work:
+    def barrier(self, opts: Any = None, timeout: Any = None) -> Work:
         work = self._plain("barrier", opts, None, None, []) if type(opts) is c10d.BarrierOptions else None
-        return work or super().barrier(opts, **named)
+        return work or super().barrier(timeout if opts is None else opts)
 
     def send(self, tensors: Any = None, dst: Any = None, tag: int = 0, **named: Any) -> Work:
         single = dst is not None and type(tensors) is list and len(tensors) == 1

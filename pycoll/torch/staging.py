@@ -67,7 +67,7 @@ def only(operation: str, things: Sequence[Any]) -> Any:
     return things[0]
 
 
-def overlap(x: torch.Tensor, y: torch.Tensor) -> bool:
+def _overlap(x: torch.Tensor, y: torch.Tensor) -> bool:
     """Whether two contiguous tensors share memory."""
     distance = y.data_ptr() - x.data_ptr()
     return distance < x.nbytes if distance >= 0 else -distance < y.nbytes
@@ -78,7 +78,7 @@ def apart(x: torch.Tensor, out: torch.Tensor | None, in_place: int | None = None
 
     in_place: by so many elements the output begins behind the input where the core can work in place.
     """
-    if out is None or not overlap(x, out):
+    if out is None or not _overlap(x, out):
         return x, out
     fits = in_place is not None and out.data_ptr() - x.data_ptr() == in_place * x.element_size()
     return x if fits else x.clone(), out
@@ -113,14 +113,14 @@ class Staging:
         self.inputs.append(tensor)
         if lies_ready(tensor):
             return tensor  # The core checks the storage of what it is given.
-        check_storage(self.operation, tensor)
+        self._want_storage(tensor)
         return _read(tensor)
 
     def write(self, tensor: torch.Tensor) -> torch.Tensor:
         """For operations that overwrite the tensor: in place, or new memory of unknown contents."""
         if lies_ready(tensor):
             return tensor
-        check_storage(self.operation, tensor)
+        self._want_storage(tensor)
         if can_reach(tensor) and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg()):
             return _as_known(tensor.detach())
         copy = torch.empty(tensor.shape, dtype=tensor.dtype, device=_place(tensor))
@@ -152,7 +152,7 @@ class Staging:
         self._want_one_type(tensors)
         self.inputs += tensors
         joined = _joined(tensors)
-        return torch.cat([_read(t).reshape(-1) for t in tensors]) if joined is None else joined
+        return torch.cat([_read(t).flatten() for t in tensors]) if joined is None else joined
 
     def write_all(self, tensors: Sequence[torch.Tensor]) -> torch.Tensor:
         """Memory for the elements of all tensors, one after the other."""
@@ -160,9 +160,10 @@ class Staging:
         joined = _joined(tensors)
         if joined is not None:
             return joined
-        whole = torch.empty(sum(t.numel() for t in tensors), dtype=tensors[0].dtype, device=_place(tensors[0]))
-        for tensor, part in zip(tensors, whole.split([t.numel() for t in tensors]), strict=True):
-            self._copies.append((tensor, part.view(tensor.shape)))
+        counts = [t.numel() for t in tensors]
+        whole = torch.empty(sum(counts), dtype=tensors[0].dtype, device=_place(tensors[0]))
+        for tensor, part in zip(tensors, whole.split_with_sizes(counts), strict=True):
+            self._copies.append((tensor, part if tensor.dim() == 1 else part.view_as(tensor)))
         return _as_known(whole)
 
     def copy_later(self, tensor: torch.Tensor, source: torch.Tensor | Callable[[], torch.Tensor]) -> None:
@@ -223,15 +224,23 @@ class Staging:
             raise InvalidArgument(f"{self.operation}: {rows} rows of {which} do not divide by {ranks} ranks")
         raise InvalidArgument(f"{self.operation}: {which}_split_sizes {list(map(int, sizes))} do not split {rows} rows")
 
-    def _want_one_type(self, tensors: Sequence[torch.Tensor]) -> None:
-        for tensor in tensors:
+    def _want_storage(self, tensor: torch.Tensor) -> None:
+        # The full check takes longer than a short operation.
+        end = is_plain(tensor) and tensor.storage_offset() * tensor.itemsize + tensor.nbytes
+        if not end or tensor.untyped_storage().nbytes() < end:
             check_storage(self.operation, tensor)
-        if any(t.dtype != tensors[0].dtype for t in tensors):
-            types = ", ".join(str(t.dtype) for t in tensors)
-            raise InvalidArgument(f"{self.operation}: got tensors of {types}, wanted one element type")
-        if any(t.device != tensors[0].device for t in tensors):
-            places = ", ".join(str(t.device) for t in tensors)
-            raise InvalidArgument(f"{self.operation}: got tensors on {places}, wanted one device")
+
+    def _want_one_type(self, tensors: Sequence[torch.Tensor]) -> None:
+        dtype, device = tensors[0].dtype, tensors[0].device
+        for tensor in tensors:
+            self._want_storage(tensor)
+        for tensor in tensors[1:]:
+            if tensor.dtype != dtype:
+                types = ", ".join(str(t.dtype) for t in tensors)
+                raise InvalidArgument(f"{self.operation}: got tensors of {types}, wanted one element type")
+            if tensor.device != device:
+                places = ", ".join(str(t.device) for t in tensors)
+                raise InvalidArgument(f"{self.operation}: got tensors on {places}, wanted one device")
 
 
 def _place(tensor: torch.Tensor) -> torch.device:
@@ -254,6 +263,8 @@ def _as_known(tensor: torch.Tensor) -> torch.Tensor:
 def _joined(tensors: Sequence[torch.Tensor]) -> torch.Tensor | None:
     """The tensors as one, if they lie in memory one behind the other."""
     first = tensors[0]
+    if len(tensors) > 1 and tensors[1].data_ptr() != first.data_ptr() + first.nbytes:
+        return None
     end, storage = first.data_ptr(), first.untyped_storage()._cdata
     for tensor in tensors:
         if not lies_ready(tensor) or tensor.data_ptr() != end:

@@ -179,10 +179,6 @@ class InPlace(Work):
 
     _lock = threading.Lock()  # one for all: with nothing to copy, it is held only to make a future
 
-    def __init__(self, part: _core.Work, result: list[torch.Tensor]) -> None:
-        _begin(self)
-        self._parts, self._result = (part,), result
-
     def wait(self, timeout: timedelta | None = None) -> bool:
         if timeout or not self._is_simple:  # C++ gives a timeout of 0 for none.
             return super().wait(timeout)

@@ -12,7 +12,6 @@ from typing import Any
 
 import torch
 from torch.distributed import distributed_c10d as c10d
-from torch.utils import _python_dispatch
 
 from .._core import allreduce_plain
 from .dynamo import not_compiled
@@ -38,13 +37,12 @@ def add_fast_path(kind: Any, method: Callable[..., Any], operations: Mapping[Any
     if not hasattr(world, "_default_pg"):
         return
     names, coalescing = {id(op): name for op, name in operations.items()}, world.pg_coalesce_state
-    # The core calls these, which is quicker.
     obstacles, is_compiling = (torch._C._is_torch_function_mode_enabled, *OBSERVERS), torch.compiler.is_dynamo_compiling
 
     @not_compiled
     @functools.wraps(original)
     def all_reduce(tensor: Any, op: Any = _SUM, group: Any = None, async_op: bool = False) -> Any:
-        if not (async_op or is_compiling() or coalescing or _python_dispatch._is_in_torch_dispatch_mode):
+        if not (async_op or is_compiling() or coalescing):
             own = world._default_pg if group is None else group
             if (
                 type(own) is kind

@@ -11,8 +11,10 @@ import torch
 from torch.utils import _python_dispatch
 
 _C = torch._C
-OBSERVERS = _C._len_torch_dispatch_stack, _C._is_tracing, torch.autograd._profiler_enabled
-_modes, _is_tracing, _is_profiling = OBSERVERS
+_modes, _is_tracing = _C._len_torch_dispatch_stack, _C._is_tracing
+_any_thread_has_mode = functools.partial(getattr, _python_dispatch, "_is_in_torch_dispatch_mode")
+#: All return false if no mode, tracer or profiler looks at this thread. Every short call asks, so none is in Python.
+OBSERVERS = _modes, _any_thread_has_mode, _is_tracing, torch.autograd._profiler_enabled
 _NO_DISPATCH = torch.Tensor.__torch_dispatch__
 _ABOVE_KERNELS = (
     *("Python", "PythonTLSSnapshot", "PreDispatch", "PythonDispatcher", "Tracer", "Functionalize", "AutocastCPU"),
@@ -28,17 +30,11 @@ graphs_await_tensors: Callable[[], bool] = _C._distributed_c10d._allow_inflight_
 register_work = _C._distributed_c10d._register_work
 
 
-def may_be_observed() -> bool:
-    """False if no mode, tracer or profiler looks at this thread. Every short call asks."""
-    return _modes() > 0 or _python_dispatch._is_in_torch_dispatch_mode or _is_profiling() or _is_tracing()
-
-
 def has_mode() -> bool:
     """Whether a mode, a tracer or a transform of torch.func is to see this thread's operators."""
     if _modes() or _is_tracing() or _C._are_functorch_transforms_active():
         return True
-    somewhere = _python_dispatch._is_in_torch_dispatch_mode  # All threads share this flag.
-    return somewhere and _C._dispatch_tls_is_dispatch_key_included(_C.DispatchKey.PreDispatch)
+    return _any_thread_has_mode() and _C._dispatch_tls_is_dispatch_key_included(_C.DispatchKey.PreDispatch)
 
 
 def handles_operators(tensor: torch.Tensor) -> bool:
