@@ -9,11 +9,11 @@ import pytest
 from launch import run_forked
 
 pytest.importorskip("torch")
-import torch._dynamo  # noqa: E402  Else each rank would import it for DDP.
-import torch.distributed as dist  # noqa: E402
-from torch.distributed import distributed_c10d as c10d  # noqa: E402
+import torch._dynamo
+import torch.distributed as dist
+from torch.distributed import distributed_c10d as c10d
 
-import pycoll.torch  # noqa: E402
+import pycoll.torch
 
 ON = "pycoll: PYCOLL_REPLACE_GLOO is on: Gloo's process groups run over pycoll"
 

@@ -24,7 +24,7 @@ class Borrowed {
  public:
   // `operation` names the call in errors. The GIL is held, here and at destruction.
   Borrowed(py::handle array, const char* operation, Access access, Use use = Use::computed);
-  // Of a tensor that glance_at() accepts and whose storage has its elements; else none.
+  // Of a tensor that glance_at() accepts, or would without its gradient, and whose storage has its elements; else none.
   static std::optional<Borrowed> at_a_glance(py::handle tensor);
   ~Borrowed();
   Borrowed(Borrowed&& other) noexcept;

@@ -13,15 +13,20 @@ from typing import Any
 import torch
 from torch.distributed import distributed_c10d as c10d
 
-from .._core import allreduce_plain
+from .._core import allreduce_plain, call_plain
 from .dynamo import not_compiled
 from .modes import OBSERVERS
 
 _SUM = c10d.ReduceOp.SUM
 
 
+def _is_real(tensor: Any) -> bool:
+    """torch sums a complex tensor as a real one, and ranks must agree whichever path they take."""
+    return type(tensor) is torch.Tensor and not tensor.is_complex()
+
+
 def add_fast_path(kind: Any, method: Callable[..., Any], operations: Mapping[Any, str]) -> None:
-    """Blocking calls on plain tensors go straight to the communicator of a group of this class.
+    """Calls on plain tensors go straight to the communicator of a group of this class.
 
     method: its allreduce, which a program may have replaced to see the calls.
     operations: the core's names of torch's reduce operations. Nothing happens where dist.all_reduce is not as expected.
@@ -42,7 +47,7 @@ def add_fast_path(kind: Any, method: Callable[..., Any], operations: Mapping[Any
     @not_compiled
     @functools.wraps(original)
     def all_reduce(tensor: Any, op: Any = _SUM, group: Any = None, async_op: bool = False) -> Any:
-        if not (async_op or is_compiling() or coalescing):
+        if not (is_compiling() or coalescing):
             own = world._default_pg if group is None else group
             if (
                 type(own) is kind
@@ -50,9 +55,14 @@ def add_fast_path(kind: Any, method: Callable[..., Any], operations: Mapping[Any
                 and "allreduce" not in own.__dict__
                 and c10d._world is world
                 and (name := "sum" if op is _SUM else names.get(id(op)))
-                and allreduce_plain(own._comm, tensor, name, obstacles)
             ):
-                return None
+                if not async_op:
+                    if allreduce_plain(own._comm, tensor, name, obstacles):
+                        return None
+                elif _is_real(tensor) and (
+                    begun := call_plain(own._comm, "allreduce", tensor, tensor, name, 0, 0, False, obstacles)
+                ):
+                    return own._started(begun, [tensor])
         return original(tensor, op, group, async_op)
 
     cells[0].cell_contents = all_reduce
