@@ -204,7 +204,7 @@ int main(int argc, char** argv) {
 }
 
 TEST("messages and collectives pass each other, whichever thread runs them") {
-  for (const std::vector<int>& nodes : {std::vector<int>{}, std::vector<int>{0, 0, 1, 1}}) {
+  for (const std::vector<int>& nodes : {std::vector<int>{}, std::vector<int>{2, 2}}) {
     const int size = nodes.empty() ? 2 : 4;
     const auto comms = threads::make({size, nodes}, 30, 2);
     threads::run(size, [&](int rank) {
