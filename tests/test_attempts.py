@@ -18,7 +18,7 @@ import pycoll
 from pycoll import gossip, mapreduce
 from pycoll.mapreduce.output import Output
 from pycoll.mapreduce.phases import Phases
-from pycoll.membership import lineage, recovery
+from pycoll.membership import join, recovery
 from pycoll.optim.buckets import Bucket
 from pycoll.optim.sharded_bucket import ShardedBucket
 
@@ -110,7 +110,7 @@ def test_a_change_of_members_has_three_attempts(where: str, times: int) -> None:
     def body(comm: pycoll.Communicator) -> None:
         with nullcontext() if times == 2 else pytest.raises(pycoll.Timeout, match=f"{where}: .*{LIMIT}"):
             if where == "grow":
-                time_out(lineage, "admit", times, pycoll.PeerFailed)
+                time_out(join, "admit", times, pycoll.PeerFailed)
                 comm = comm.grow()
             else:
                 time_out(recovery, "confirm", times)

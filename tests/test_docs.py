@@ -70,7 +70,7 @@ def test_make_demo(tmp_path):
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     commands = recipe.replace("\t@", "").replace(".venv/bin/", "").replace("--plot", "--epochs 1 --plot")
     done = subprocess.run(shell(commands), cwd=tmp_path, env=ENV, capture_output=True, text=True)
-    assert done.returncode == 0 and "Gloo's time over pycoll's" in done.stdout, done
+    assert done.returncode == 0 and "speed-up over Gloo" in done.stdout, done
     assert "%|" not in done.stderr, "a progress bar was written into a pipe"
     assert {file.name for file in tmp_path.glob("out/*.png")} == {"demo.png", "codecs.png"}
 
@@ -144,6 +144,6 @@ def test_a_release_has_absolute_links(tmp_path):
     assert subprocess.run([*tool, "v0.0.0", tmp_path], timeout=30).returncode == 1
     subprocess.run([*tool, f"v{__version__}", tmp_path], check=True, timeout=30)
     links = re.findall(r"\]\(([^)]+)\)", (tmp_path / "README.md").read_text())
-    assert f"https://example.org/r/raw/v{__version__}/docs/images/language-model-frontier.png" in links
+    assert f"https://example.org/r/raw/v{__version__}/docs/images/apps.png" in links
     assert all(link.startswith("https://") for link in links)
     assert '[project.urls]\nSource = "https://example.org/r"' in (tmp_path / "pyproject.toml").read_text()
