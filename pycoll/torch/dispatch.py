@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
+from inspect import Parameter, signature
 from typing import Any
 
 import torch.distributed as dist
@@ -58,6 +59,9 @@ def _method(form: Form) -> Callable[..., Any]:
             work._register()
         return work
 
+    long_form = signature(direct)
+    others = Parameter("rest", Parameter.VAR_POSITIONAL), Parameter("named", Parameter.VAR_KEYWORD)
+    vars(call)["__signature__"] = long_form.replace(parameters=[*long_form.parameters.values(), *others])
     return call
 
 
