@@ -29,8 +29,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
 import torch
 from document import environment, write
+from support.tampering import KEY, sweep
 from tabulate import tabulate
-from tampering import KEY, sweep
 
 import pycoll
 from pycoll import mapreduce

@@ -37,8 +37,8 @@ import pycoll.elastic.snapshot
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
 
-from launch import run_forked
-from snapshot_kills import kills
+from support.launch import run_forked
+from support.snapshot_kills import kills
 
 MINUTE = 60.0
 

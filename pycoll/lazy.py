@@ -3,7 +3,7 @@
 A program's own `import pycoll` loads the whole communicator, so that nothing is left to fail when it has forked or run
 out of descriptors. torch imports pycoll within init_process_group(), whose time counts, and needs much less of it.
 Even then, all that a collective of torch's, a failure, the monitor or the exit needs is loaded before the first group
-exists: only a call of pycoll's own API may import more. tests/test_lazy_imports.py checks that.
+exists: only a call of pycoll's own API may import more. tests/base/test_lazy_imports.py checks that.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ import sys
 from datetime import timedelta
 from types import SimpleNamespace
 
-import cases
+from support import cases
 
 
 def by_torch(method):

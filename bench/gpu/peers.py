@@ -13,7 +13,7 @@ from typing import Any
 import cuda_stand_in
 from cuda_stand_in.arrays import TO_DEVICE, TO_HOST
 from cuda_stand_in.runtime import call
-from devices import has_cuda_torch
+from support.devices import has_cuda_torch
 
 from pycoll.cli.bench.collectives import ALLREDUCE
 

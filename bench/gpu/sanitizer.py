@@ -14,7 +14,7 @@ import cuda_stand_in
 from .figures import Figure, fail, say, skip
 from .run_tests import OPTIONS, ROOT
 
-TESTS = ("tests/test_cuda.py", "tests/test_cuda_reduce.py")
+TESTS = ("tests/device/test_cuda.py", "tests/device/test_cuda_reduce.py")
 SUMMARY = re.compile(r"(?:ERROR SUMMARY: |RACECHECK SUMMARY: .*\()(\d+) error")
 # A call that says "not ready yet", or "enabled already", is no fault of a kernel.
 FLAGS = {"memcheck": ["--report-api-errors", "no"]}

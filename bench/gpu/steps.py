@@ -37,7 +37,7 @@ class Step:
 def tests(*arguments: str) -> Callable[[Place], list[str]]:
     return lambda place: [
         *(place.python, "-m", "gpu.run_tests", *arguments),
-        *(["tests/test_cuda_reduce.py"] if place.tiny else []),
+        *(["tests/device/test_cuda_reduce.py"] if place.tiny else []),
     ]
 
 

@@ -57,10 +57,10 @@ CORE = [
     on_ranks(2, "device_order", transport="mpi"),
     in_cpp("test_device_collectives"),
     on_ranks(2, "collectives.matrix"),
-    in_python("test_device_failures.py"),
+    in_python("device/test_device_failures.py"),
     on_ranks(2, "device_graphs"),
 ]
-KERNELS = [in_python("test_cuda.py")]
+KERNELS = [in_python("device/test_cuda.py")]
 
 
 def checks_of(mutation: Mutation) -> list[Check]:

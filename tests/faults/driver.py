@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from launch import available, run_forked, run_ranks
+from support.launch import available, run_forked, run_ranks
 
 from pycoll.cli.run.launch import RANK_SCRIPT
 

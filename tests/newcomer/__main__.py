@@ -11,7 +11,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from snippets import FIRST, ROOT, blocks_of, follow, shell
+from support.snippets import FIRST, ROOT, blocks_of, follow, shell
 
 
 class Newcomer:

@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from launch import run_forked
+from support.launch import run_forked
 from torch.distributed.checkpoint import FileSystemWriter, metadata
 
 import pycoll

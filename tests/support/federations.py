@@ -9,7 +9,6 @@ from contextlib import ExitStack
 from types import SimpleNamespace
 
 import numpy as np
-from waiting import DEADLINE, until
 from workers.federated_ranks import Alone, Sines
 
 import pycoll.federated.deployed.client  # They are imported once, before the forks.
@@ -18,6 +17,7 @@ import pycoll.federated.secure.round  # noqa: F401
 from pycoll import federated
 from pycoll.control.sockets import free_port
 from support.secure_jobs import HERE, events, forks, parties, well
+from support.waiting import DEADLINE, until
 
 NAMES = ["a", "b", "c", "d", "e"]
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from launch import OVER, patience, run_forked
 
+from support.launch import OVER, patience, run_forked
 from support.survivors import well
 
 torch = pytest.importorskip("torch")

@@ -11,7 +11,6 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
-from waiting import DEADLINE, until
 
 import pycoll
 from pycoll import cli
@@ -21,6 +20,7 @@ from pycoll.control.sockets import free_port
 from pycoll.environment.job_key import job_key
 from pycoll.security import rank_guard  # noqa: F401
 from support.namespaces import Forks
+from support.waiting import DEADLINE, until
 
 HERE = SimpleNamespace(enter=lambda _: None, address=lambda _: "127.0.0.1")
 SECRET = "a secret that only these tests have"

@@ -7,7 +7,7 @@ import random
 import signal
 import threading
 
-from launch import Outcome
+from support.launch import Outcome
 
 
 def die_within(seconds: float, seed: int, how: int = signal.SIGKILL) -> None:

@@ -4,7 +4,8 @@ import os
 import tempfile
 
 import pytest
-from launch import run_forked
+
+from support.launch import run_forked
 
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402

@@ -10,8 +10,8 @@ from functools import partial
 from typing import Any
 
 import numpy as np
-from cases import RANK, SIZE, Cases, comm
-from devices import to_device, to_host
+from support.cases import RANK, SIZE, Cases, comm
+from support.devices import to_device, to_host
 from workers.oracle import BF16, DTYPES, FACTOR, OPS, defined, equal, reduced, source
 
 import pycoll

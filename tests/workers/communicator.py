@@ -6,7 +6,7 @@ import array
 
 import numpy as np
 import torch
-from cases import RANK, SIZE, Cases, comm, raises, ramp, total
+from support.cases import RANK, SIZE, Cases, comm, raises, ramp, total
 
 import pycoll
 from pycoll.environment import launcher

@@ -6,7 +6,7 @@ import os
 
 import numpy as np
 import torch
-from cases import RANK, SIZE, Cases, comm, raises
+from support.cases import RANK, SIZE, Cases, comm, raises
 
 import pycoll
 from pycoll import Feedback

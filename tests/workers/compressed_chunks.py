@@ -7,8 +7,8 @@ from functools import partial
 
 import numpy as np
 import torch
-from cases import RANK, SIZE, Cases, comm, raises
-from codec_table import CODECS, normal, same_bits
+from support.cases import RANK, SIZE, Cases, comm, raises
+from support.codec_table import CODECS, normal, same_bits
 
 import pycoll
 from pycoll import Feedback, InvalidArgument, MismatchError

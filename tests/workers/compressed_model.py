@@ -6,7 +6,7 @@ import pickle
 
 import numpy as np
 import torch
-from cases import RANK, SIZE, comm
+from support.cases import RANK, SIZE, comm
 from torch import nn
 from workers.twins import same_on_every_rank
 

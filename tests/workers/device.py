@@ -1,7 +1,7 @@
 """Started on ranks that have a device: each encodes there what the CPU encodes, and the ranks compare."""
 
 import numpy as np
-from devices import to_device, to_host
+from support.devices import to_device, to_host
 
 import pycoll
 from pycoll import Int8

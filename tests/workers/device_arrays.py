@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import numpy as np
-from cases import NEXT, PREV, RANK, SIZE, Cases, comm, raises, ramp, total
 from cuda_stand_in.arrays import DeviceArray, Stream
-from devices import to_device, to_host
+from support.cases import NEXT, PREV, RANK, SIZE, Cases, comm, raises, ramp, total
+from support.devices import to_device, to_host
 
 import pycoll
 from pycoll import Int8, InvalidArgument, MismatchError

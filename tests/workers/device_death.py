@@ -6,7 +6,7 @@ import time
 
 import numpy as np
 from cuda_stand_in.arrays import DeviceArray, Stream
-from devices import to_host
+from support.devices import to_host
 
 import pycoll
 

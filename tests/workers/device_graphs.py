@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import numpy as np
-from cases import RANK, SIZE, Cases, comm, raises, ramp, total
 from cuda_stand_in.arrays import DeviceArray, Stream
 from cuda_stand_in.graphs import Graph, capture
+from support.cases import RANK, SIZE, Cases, comm, raises, ramp, total
 
 import pycoll
 from pycoll import InvalidArgument

@@ -5,7 +5,7 @@ from __future__ import annotations
 import cuda_stand_in
 import torch
 import torch.distributed as dist
-from cases import RANK, SIZE, Cases, raises
+from support.cases import RANK, SIZE, Cases, raises
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP

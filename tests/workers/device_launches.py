@@ -7,10 +7,10 @@ import time
 from collections import Counter
 
 import numpy as np
-from cases import RANK, SIZE, Cases, comm
 from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DeviceArray, Stream
 from cuda_stand_in.graphs import Graph
+from support.cases import RANK, SIZE, Cases, comm
 
 CASES = Cases()
 case = CASES.add

@@ -6,9 +6,9 @@ import time
 from typing import Any
 
 import numpy as np
-from cases import NEXT, PREV, RANK, SIZE, Cases, comm, ramp, total
 from cuda_stand_in.arrays import TO_HOST, DeviceArray, Stream
 from cuda_stand_in.runtime import call
+from support.cases import NEXT, PREV, RANK, SIZE, Cases, comm, ramp, total
 
 import pycoll
 from pycoll import _core

@@ -12,12 +12,12 @@ from unittest import mock
 import numpy as np
 import torch
 import torch.distributed as dist
-from cases import RANK, SIZE, Cases
 from cuda_stand_in import cupy_arrays
 from cuda_stand_in.arrays import DeviceArray, Event, Stream, call_on
 from cuda_stand_in.runtime import has_context
+from support.cases import RANK, SIZE, Cases
+from support.waiting import DEADLINE, until
 from torch.nn.parallel import DistributedDataParallel
-from waiting import DEADLINE, until
 
 import pycoll.torch
 from pycoll.federated import TorchClients

@@ -5,9 +5,9 @@ from __future__ import annotations
 import functools
 
 import numpy as np
-from cases import RANK, SIZE, Cases, comm
 from cuda_stand_in.arrays import DeviceArray
 from numpy.testing import assert_array_equal
+from support.cases import RANK, SIZE, Cases, comm
 
 CASES = Cases()
 case = CASES.add

@@ -6,7 +6,7 @@ import copy
 
 import cuda_stand_in
 import torch
-from cases import RANK, Cases, comm, raises
+from support.cases import RANK, Cases, comm, raises
 from torch import nn
 
 import pycoll

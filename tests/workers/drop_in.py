@@ -7,7 +7,7 @@ import warnings
 
 import numpy as np
 import torch
-from cases import RANK, SIZE, Cases, raises
+from support.cases import RANK, SIZE, Cases, raises
 from torch import nn
 
 import pycoll

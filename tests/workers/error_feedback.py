@@ -6,7 +6,7 @@ import io
 
 import numpy as np
 import torch
-from cases import RANK, SIZE, Cases, comm
+from support.cases import RANK, SIZE, Cases, comm
 from torch import nn
 from workers.compressed_model import (
     COMPRESSED,

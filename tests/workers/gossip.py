@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
-from cases import RANK, SIZE, Cases, comm
+from support.cases import RANK, SIZE, Cases, comm
 
 import pycoll
 from pycoll.gossip import Exponential, Gossip, RandomPeer, Ring

@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 
 import numpy as np
-from cases import NEXT, PREV, RANK, SIZE, Cases, comm, raises, ramp, total
+from support.cases import NEXT, PREV, RANK, SIZE, Cases, comm, raises, ramp, total
 
 import pycoll
 

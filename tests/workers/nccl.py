@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import devices
 import numpy as np
-from cases import RANK, SIZE, Cases, comm, raises, ramp, total
-from devices import to_device, to_host
+from support import devices
+from support.cases import RANK, SIZE, Cases, comm, raises, ramp, total
+from support.devices import to_device, to_host
 from workers.collectives import OF_EACH_SIZE, REDUCING, Job, run
 from workers.oracle import BOOL, COMPLEX, DTYPES, OPS, defined
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import torch
-from cases import RANK, SIZE, Cases, comm
+from support.cases import RANK, SIZE, Cases, comm
 from torch import nn
 from torch.nn import functional
 from workers.twins import Free, assert_equal, integers, pair, regression, same_on_every_rank, sgd, train

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import torch
-from cases import RANK, SIZE, Cases, raises
+from support.cases import RANK, SIZE, Cases, raises
 from workers.compressed_model import (
     COMPRESSED,
     EXACT_TOPK,

@@ -7,7 +7,7 @@ import warnings
 from functools import partial
 
 import torch
-from cases import RANK, SIZE, Cases, raises
+from support.cases import RANK, SIZE, Cases, raises
 from torch import nn
 from workers.twins import Free, assert_equal, pair, same_on_every_rank, sgd, train
 

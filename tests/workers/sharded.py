@@ -7,7 +7,7 @@ import functools
 import weakref
 
 import torch
-from cases import RANK, SIZE, Cases, comm, raises
+from support.cases import RANK, SIZE, Cases, comm, raises
 from torch import nn
 from workers.drop_in import Given, adam, assert_equal, integers, sgd, sharded, sharded_throughout, train, twins
 from workers.twins import same_on_every_rank

@@ -12,9 +12,9 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-import cases
 import torch
-from cases import Cases, raises
+from support import cases
+from support.cases import Cases, raises
 
 import pycoll
 

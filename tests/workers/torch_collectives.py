@@ -6,7 +6,7 @@ import os
 
 import torch
 import torch.distributed as dist
-from cases import RANK, SIZE, Cases, raises
+from support.cases import RANK, SIZE, Cases, raises
 
 DTYPES = [
     *(torch.float16, torch.bfloat16, torch.float32, torch.float64),

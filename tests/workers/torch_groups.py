@@ -10,7 +10,7 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
-from cases import RANK, SIZE, Cases, raises
+from support.cases import RANK, SIZE, Cases, raises
 from torch.distributed.device_mesh import init_device_mesh
 from workers.torch_collectives import ramp, summed
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import torch
-from cases import SIZE, comm
+from support.cases import SIZE, comm
 from torch import nn
 
 import pycoll

@@ -22,7 +22,7 @@ def main() -> int:
     cuda_stand_in.install()
     cuda_stand_in.install_in_torch()
     importlib.import_module("torch._dynamo")  # A process's first optimizer would, for seconds.
-    from launch import run_forked
+    from support.launch import run_forked
 
     from .job import Job
     from .workloads import WORKLOADS

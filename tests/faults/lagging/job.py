@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 from cuda_stand_in import arrays, runtime
-from waiting import NEVER
+from support.waiting import NEVER
 
 import pycoll
 from pycoll.device_arrays import is_on_device

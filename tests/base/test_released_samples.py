@@ -1,0 +1,297 @@
+"""What any release stored opens whole.
+
+A checkpoint is whole if it loads without a warning, its arrays come back to the bit, and further steps end where those
+of the run that saved it did.
+"""
+
+import json
+import pickle
+import shutil
+import subprocess
+import sys
+from collections import Counter
+from copy import deepcopy
+
+import numpy as np
+import pytest
+import torch
+from released import folders_with, secure, workloads
+from released.workloads import AFTER, BEFORE, Training
+from support.federations import simulated
+from support.launch import run_forked
+
+import pycoll
+from pycoll import cli, loopback, mapreduce
+from pycoll.environment.tuning import load_rules
+from pycoll.security.policy import Policy
+
+pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
+
+
+def each_release(name):
+    paths = [folder / name for folder in folders_with(name)]
+    assert paths, f"no release has a sample {name}"
+    return pytest.mark.parametrize("sample", paths, ids=lambda path: path.parent.name)
+
+
+def load(path):
+    return torch.load(path, weights_only=False)  # Some samples have NumPy arrays.
+
+
+def assert_close(got, wanted):
+    np.testing.assert_allclose(got, wanted, rtol=1e-5, atol=1e-6)
+
+
+def in_processes(body):
+    ranks = run_forked(2, body, 120, 60)
+    assert [rank.code for rank in ranks] == [0, 0], "".join(rank.output for rank in ranks)
+
+
+def arrays_in(state):
+    """As bytes, whatever their keys are in this layout."""
+    if isinstance(state, dict):
+        state = list(state.values())
+    if isinstance(state, (list, tuple)):
+        return sum(map(arrays_in, state), Counter())
+    return Counter([np.asarray(state).tobytes()] if isinstance(state, (torch.Tensor, np.ndarray)) else [])
+
+
+def resume(comm, name, saved):
+    """From each form of the state: the rank's own, the list of all ranks', and the full one."""
+    own = saved["ranks"][comm.rank]
+    states = [own["state"]]
+    if name.startswith(("distributed", "sharded", "hook")):
+        states.append([rank["state"] for rank in saved["ranks"]])
+    if saved["full"]:
+        states.append(saved["full"])
+    for state in states:
+        training = Training(name, comm, own["parameters"])
+        training.keeper.load_state_dict(deepcopy(state))
+        lost = arrays_in(own["state"]) - arrays_in(training.keeper.state_dict())
+        assert_close(training.finish(), own["later"])
+        assert not lost
+
+
+@pytest.mark.parametrize("name", workloads.OPTIMIZERS)
+def test_an_optimizer_goes_on(name):
+    samples = [load(folder / f"{name}.pt") for folder in folders_with(f"{name}.pt")]
+    assert len(samples) >= (1 if name.endswith(("powersgd", "codecs", "fragments")) else 2)
+    loopback.run(2, lambda comm: [resume(comm, name, saved) for saved in samples])
+
+
+@each_release("hook.pt")
+def test_the_hook_goes_on(sample, tmp_path):
+    def body(comm):
+        workloads.start_torch_group(comm, tmp_path)
+        resume(comm, "hook", load(sample))
+
+    in_processes(body)
+
+
+@each_release("fsdp.pt")
+def test_compressed_fsdp_goes_on(sample, tmp_path):
+    def body(comm):
+        workloads.start_torch_group(comm, tmp_path)
+        resume(comm, "fsdp", load(sample))
+
+    in_processes(body)
+
+
+def test_a_checkpoint_that_is_not_whole_is_found():
+    saved = load(folders_with("distributed-topk.pt")[0] / "distributed-topk.pt")
+    for rank in saved["ranks"]:
+        rank["state"]["state"][0]["momentum_buffer"] *= 1.01
+    with pytest.raises(AssertionError, match="Not equal to tolerance"):
+        loopback.run(2, lambda comm: resume(comm, "distributed-topk", saved))
+
+
+@each_release("encrypted")
+def test_encrypted_files_open(sample):
+    def body(comm):
+        model = torch.nn.ParameterList([torch.zeros(64)])
+        snapshot = workloads.encrypted_snapshot(model, comm, sample)
+        assert snapshot.load() == len(BEFORE)
+        snapshot.close()
+        assert_close(model[0].detach(), workloads.numbers(64, comm.rank))
+        unbroken = workloads.federation(comm)
+        unbroken.run(len(BEFORE) + len(AFTER))
+        for suffix, key in (("", workloads.KEY), (".npz", None)):
+            federation = workloads.federation(comm)
+            assert federation.load(sample / f"federation-{comm.rank}{suffix}", encrypt=key) == len(BEFORE)
+            federation.run(len(AFTER))
+            assert_close(federation.parameters, unbroken.parameters)
+
+    loopback.run(2, body)
+
+
+@each_release("snapshots")
+def test_a_snapshot_goes_on(sample, tmp_path):
+    copy = shutil.copytree(sample, tmp_path / "snapshots")
+
+    def body(comm):
+        training = Training("distributed-topk", comm)
+        snapshot = workloads.snapshot(training, comm, copy)
+        assert snapshot.load() == len(BEFORE)
+        snapshot.close()
+        assert_close(training.finish(), load(sample.with_name("distributed-topk.pt"))["ranks"][comm.rank]["later"])
+
+    in_processes(body)
+
+
+@each_release("federation.pt")
+def test_a_federation_goes_on(sample):
+    saved = load(sample)
+
+    def body(comm):
+        federation = workloads.federation(comm)
+        if federation.is_server:
+            federation.load_state_dict(saved["state"])
+        federation.run(len(AFTER))
+        assert_close(federation.parameters, saved["later"])
+
+    loopback.run(2, body)
+
+
+@each_release("gossip.pt")
+def test_gossip_goes_on(sample):
+    saved = load(sample)
+
+    def body(comm):
+        own = saved["ranks"][comm.rank]
+        for state in filter(None, [own["state"], saved["full"]]):
+            mixer, x = workloads.mixer(comm), own["x"].copy()
+            mixer.load_state_dict(deepcopy(state))
+            for _ in AFTER:
+                mixer.mix(x)
+            mixer.close()
+            assert_close(x, own["later"])
+
+    loopback.run(2, body)
+
+
+@each_release("batches.pt")
+def test_batches_go_on(sample):
+    saved = load(sample)
+
+    def body(comm):
+        batches = workloads.batches(comm)
+        batches.load_state_dict(saved[comm.rank]["state"])
+        return [*batches, *batches]
+
+    assert loopback.run(2, body) == [rank["later"] for rank in saved]
+
+
+@each_release("payloads.npz")
+def test_payloads_are_read_and_written_as_before(sample):
+    with np.load(sample) as wires, np.load(sample.with_name("decoded.npz")) as decoded:
+        assert wires.files
+        for name in wires.files:
+            assert np.array_equal(pycoll.codec.decode(wires[name]), decoded[name]), name
+            wire = pycoll.codec.encode(workloads.numbers(300, 1), workloads.CODECS[name])
+            assert np.array_equal(wire, wires[name]), name
+
+
+@each_release("pickles.pickle")
+def test_pickles_load(sample):
+    pickles = pickle.loads(sample.read_bytes())
+    assert {"topk", "powersgd", "warmup", "compression"} <= set(pickles)
+    for name, data in pickles.items():
+        got, wanted = pickle.loads(data), workloads.OBJECTS[name]
+        assert (type(got), repr(got), set(vars(got))) == (type(wanted), repr(wanted), set(vars(wanted))), name
+
+
+@pytest.mark.parametrize("format", workloads.OUTPUTS)
+@each_release("mapreduce-tsv")
+def test_output_is_the_input_of_another_job(sample, format):
+    pytest.importorskip("pyarrow" if format == "parquet" else "fsspec")
+    source, fields = {
+        "tsv": (mapreduce.text, lambda line: line.split("\t")),
+        "jsonl": (mapreduce.jsonl, list),
+        "parquet": (mapreduce.parquet, lambda row: (row["key"], row["value"])),
+    }[format]
+
+    def pairs(record):
+        word, count = fields(record)
+        return [(word, int(count))]
+
+    files = source(str(sample.with_name(f"mapreduce-{format}")))
+    [got] = loopback.run(1, lambda comm: dict(mapreduce.run(files, pairs, "sum", comm=comm, memory="64GB")))
+    escapes = str.maketrans({"\\": "\\\\", "\t": "\\t"} if format == "tsv" else {})
+    assert got == Counter(word.translate(escapes) for line in workloads.LINES for word in line.split(" "))
+
+
+@each_release("tuned.json")
+def test_tuned_choices_are_read(sample):
+    entries = json.loads(sample.read_text())["entries"]
+    rules = load_rules(sample)
+    assert len(rules) == len(entries) > 0
+    assert Counter(algo for *_, algo, _ in rules) == Counter(entry["algo"] for entry in entries)
+
+
+def printed(capsys, *words):
+    assert cli.main([str(word) for word in words]) == 0
+    out, err = capsys.readouterr()
+    assert not err
+    return out
+
+
+def assert_intact(log, capsys, *words):
+    said = printed(capsys, "audit", "verify", log, *words)
+    assert f"{len(log.read_text().splitlines())} lines are intact" in said and "not checked" not in said
+
+
+@each_release("job-audit.jsonl")
+def test_an_audit_log_is_verified(sample, capsys, monkeypatch):
+    monkeypatch.setenv("PYCOLL_SECRET", secure.SECRET)
+    assert_intact(sample, capsys)
+
+
+@each_release("keys")
+def test_an_authority_remembers_whom_it_has_signed_and_revoked(sample, tmp_path, capsys):
+    keys = secure.with_private_keys(sample, tmp_path / "keys")
+    assert "client" in printed(capsys, "keys", "show", keys / "a")
+    assert "client" in printed(capsys, "keys", "sign", keys / "a", "--ca", keys / "ca")
+    assert "2 certificates revoked" in printed(capsys, "keys", "revoke", "a", "--ca", keys / "ca")
+    assert cli.main(["keys", "sign", str(keys / "revoked"), "--ca", str(keys / "ca")]) != 0
+    assert "is revoked" in capsys.readouterr().err
+
+
+@each_release("keys")
+def test_a_policy_is_read(sample):
+    policy = Policy.read("init", sample / "server" / "policy.json")
+    assert {action: list(getattr(policy, action)) for action in secure.POLICY} == secure.POLICY
+
+
+@each_release("deployment")
+def test_a_deployment_goes_on_with_its_keys_and_its_audit_log(sample, tmp_path, capsys):
+    keys = secure.with_private_keys(sample.with_name("keys"), tmp_path / "keys")
+    site = shutil.copytree(sample, tmp_path / "site")
+    got = secure.deploy(keys, site, secure.ROUNDS + 2)
+    assert [report.round for report in got.reports] == [secure.ROUNDS, secure.ROUNDS + 1]
+    assert_close(got.parameters, simulated(secure.METHOD, secure.ROUNDS + 2, secure.Clients)[1])
+    assert (site / "audit.jsonl").read_bytes().startswith((sample / "audit.jsonl").read_bytes())
+    assert_intact(site / "audit.jsonl", capsys, "--ca", keys / "ca" / "ca.pem")
+
+
+@each_release("flight")
+def test_flight_records_are_explained(sample, capsys):
+    assert printed(capsys, "explain", sample, "--last", 3).count("allreduce f32[100]") == 6
+
+
+@each_release("timeline.json")
+def test_a_timeline_is_summarized(sample, capsys):
+    summary = json.loads(printed(capsys, "timeline", "summary", "--json", sample))
+    assert [rank["rank"] for rank in summary["ranks"]] == [0, 1]
+    assert sum(sums["bytes"] for sums in summary["codecs"].values()) >= 2 * 3 * 400
+
+
+@each_release("history.jsonl")
+def test_a_history_has_the_events_and_keys_that_it_had(sample, tmp_path):
+    """No command reads it, but users' programs do."""
+    command = [sys.executable, "-m", "pycoll.cli", "run", "--launcher", "env", "-n", "2", "--history", "history.jsonl"]
+    subprocess.run([*command, "sh", "-c", "echo boom >&2; exit 3"], cwd=tmp_path, capture_output=True, timeout=120)
+
+    def keys(file):
+        return {(event["event"], key) for event in map(json.loads, file.read_text().splitlines()) for key in event}
+
+    assert keys(sample) <= keys(tmp_path / "history.jsonl")

@@ -1,0 +1,278 @@
+"""`pycoll advise`: its model by itself, and the command over real ranks and rate-limited links."""
+
+import json
+import math
+import os
+import statistics
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from support.launch import run_forked
+
+import pycoll
+import pycoll.cli
+from pycoll.cli.advise import evidence, local_methods, report, speeds, workload
+from pycoll.cli.advise.cost import Bucket, Group, Link, Speed, compressed, dense, exposed
+from pycoll.cli.advise.evidence import EVERY_STEP, Result
+from pycoll.cli.error import CommandError
+from pycoll.environment.mpi_library import find_mpirun
+
+ROOT = Path(__file__).parents[2]
+sys.path.insert(0, str(ROOT / "tools" / "hosts"))
+
+from hosts import Hosts, missing  # noqa: E402
+
+FREE = Link(0.0, 1e9, 1e9)  # no latency, 1 GB/s
+OPENING = 3 * 64  # bytes by which four ranks compare their calls
+MILLION = Bucket(((1_000_000,),))
+
+
+def four(link: Link = FREE) -> Group:
+    return Group(link, 4)
+
+
+def test_dense_bytes_are_those_of_the_algorithms():
+    for count in (4000, 100_000, 10_000_000):  # doubling, circulant, ring
+        bytes = 4 * count * (2 if count == 4000 else 1.5)
+        cost = dense(count, four(), 0.0)
+        assert cost.bytes == bytes + OPENING and cost.seconds == pytest.approx(cost.bytes / 1e9)
+    assert dense(1000, Group(FREE, 1), 0.0).seconds == 0
+
+
+def test_latency_counts_rounds():
+    for latency, rounds in (
+        (2**-10, [1, 3, 5, 6]),  # 1 to agree, or for one shot; doubling 2, circulant 4; ring 6, begun meanwhile
+        (2**-6, [1, 1, 2, 2]),  # over long ways what is short travels meanwhile, and half of what is long
+    ):
+        group = four(Link(latency, math.inf, math.inf))
+        assert [dense(count, group, 0.0).seconds / latency for count in (10, 4000, 100_000, 200_000)] == rounds
+    assert dense(100_000, four(Link(2**-10, math.inf, math.inf)), 0.0, itemsize=2).seconds == 2 * 2**-10
+
+
+@pytest.mark.parametrize("name", ["bf16", "int8", "topk:0.01", "randomk:0.01", "shared", "powersgd:4"])
+def test_codecs_send_fewer_bytes_than_dense(name):
+    bucket = Bucket(((1024, 1024), (77,)))
+    speed = Speed(1e-9, 1e-9, 1e-9)
+    cost = compressed(pycoll.codec.parse(name), bucket, four(), speed, 1e-10)
+    full = dense(bucket.count, four(), 1e-10)
+    assert 0 < cost.bytes <= full.bytes * 0.51 and cost.kernels > 0
+    left = replace(bucket, compressed=False)
+    assert compressed(pycoll.codec.parse(name), left, four(), speed, 1e-10) == full
+
+
+def test_between_nodes_only_a_lane_travels():
+    flat = compressed(pycoll.Int8(), MILLION, four(), Speed(0), 0)
+    nested = compressed(pycoll.Int8(), MILLION, Group(FREE, 4, 2, inside=1e-12), Speed(0), 0)
+    assert nested.bytes == pytest.approx(flat.bytes / 2, rel=1e-3)
+
+
+def benchmark(*results: Result) -> evidence.Benchmark:
+    return evidence.LANGUAGE_MODEL._replace(results=results)
+
+
+def advised(speed: Speed, link: Link, name: str = "topk:0.05", compute: float = 0.0):
+    codecs, buckets, add = {name: pycoll.codec.parse(name)}, [MILLION], 1e-10
+    found = benchmark(Result(EVERY_STEP, {"codec": name}, 10, 0.0))
+    rows = report.rows_of(codecs, buckets, four(link), {name: speed}, add, compute, found)
+    rows = report.with_break_evens(rows, codecs, buckets, four(link), {name: speed}, add)
+    return rows, report.recommendation(codecs, rows, buckets, four(link), {name: speed}, add, found)
+
+
+def test_break_even_is_where_both_take_as_long():
+    speed = Speed(2e-9, 1e-9, 1e-9)
+    rows, said = advised(speed, Link(0.0, 1e6, 1e6))
+    assert said.startswith("Use topk:0.05")
+    at = rows[2].pays_below
+    slower, _ = advised(speed, Link(0.0, at * 1.01, at * 1.01))
+    faster, _ = advised(speed, Link(0.0, at * 0.99, at * 0.99))
+    assert slower[2].seconds > slower[1].seconds and faster[2].seconds < faster[1].seconds
+
+
+def test_topk_that_does_not_pay_is_told_what_it_needs():
+    speed = Speed(1e-9)
+    _, said = advised(speed, Link(0.0, 2.8e9, 2.8e9))
+    assert "Use no codec" in said and "topk:0.05 off: needs k/N below" in said and "you asked 5 %" in said
+    needed = float(said.split("below ")[1].split()[0]) / 100
+    below, _ = advised(speed, Link(0.0, 2.8e9, 2.8e9), f"topk:{0.9 * needed}")
+    assert below[2].seconds < below[1].seconds
+    _, said = advised(speed, Link(0.0, 1e12, 1e12))
+    assert "no k/N pays" in said
+
+
+def test_compute_hides_what_fits_beside_it():
+    assert exposed([1.0, 1.0], 0.0) == 2.0
+    assert exposed([1.0, 1.0], 30.0) == 1.0  # the last bucket is ready when compute ends
+    rows, _ = advised(Speed(1e-9), Link(0.0, 1e6, 1e6), compute=1.0)
+    assert rows[0].exposed <= rows[0].seconds
+
+
+SPARSE = {"sync_every": 10, "codec": "tiles:0.125", "delay": 2}
+
+
+def advice(prices: dict[str, float | None], group: Group, compute: float = 0.0):
+    """Rows by their names' first words, and the lines of advice, if a benchmark had found these prices."""
+    codecs = {name: pycoll.codec.parse(name) for name in ("int8", "int4", "topk:1%")}
+    speed = dict.fromkeys(codecs, Speed(1e-9))
+    methods = [
+        Result("DiLoCo", {"sync_every": 30, "codec": "int4"}, 200, prices.get("DiLoCo")),
+        Result("SparseLoCo", SPARSE, 100, prices.get("SparseLoCo")),
+    ]
+    names = ("int8", "int4", "topk:0.01")
+    found = benchmark(*(Result(EVERY_STEP, {"codec": name}, 7, prices.get(name)) for name in names), *methods)
+    rows = report.rows_of(codecs, [MILLION], group, speed, 1e-10, compute, found)
+    timed = dict.fromkeys(map(local_methods.codec_of, methods), Speed(1e-9))
+    local = local_methods.local_rows(methods, [MILLION], group, timed, 1e-10, compute, found)
+    said = report.recommendation(codecs, rows, [MILLION], group, speed, 1e-10, found, local, compute)
+    return {row.name.partition("(")[0]: row for row in (*rows, *local)}, said.splitlines()
+
+
+SLOW = four(Link(0.0, 1e6, 1e6))
+
+
+@pytest.mark.parametrize(
+    ("prices", "wanted"),
+    [
+        ({}, "no codec"),
+        ({"int8": 0.0, "int4": 2.1, "topk:0.01": 20.0}, "int8"),
+        ({"int8": 0.0, "int4": 2.0, "topk:0.01": 20.0, "DiLoCo": 6.0}, "int4"),
+        ({"int4": -0.3, "topk:0.01": 0.1}, "topk:1%"),
+        ({"int4": 0.0, "DiLoCo": 6.0, "SparseLoCo": 1.5}, "SparseLoCo(sync_every=10, codec='tiles:0.125', delay=2)"),
+        ({"DiLoCo": 1.0, "SparseLoCo": 1.5}, "DiLoCo(sync_every=30, codec='int4')"),
+    ],
+)
+def test_the_fastest_that_keeps_the_loss_is_recommended_and_faster_ones_have_their_price(prices, wanted):
+    rows, lines = advice(prices, SLOW)
+    assert lines[0].startswith(f"Use {wanted}: ")
+    chosen = rows["dense bf16" if wanted == "no codec" else wanted.partition("(")[0]]
+    for name, row in rows.items():
+        price = prices.get(name.replace("1%", "0.01"))
+        words = f"{row.name} " + ("not measured" if price is None else f"{price:+.1f} %")
+        assert (words in lines[-1]) == (row.exposed < chosen.exposed), lines
+
+
+def test_local_methods_share_a_round_among_steps_and_hide_it_behind_their_delay():
+    rows, _ = advice({}, SLOW)
+    assert rows["DiLoCo"].bytes == pytest.approx(rows["int4"].bytes / 30)
+    payload = pycoll.codec.parse(SPARSE["codec"]).core.most_bytes(MILLION.count)
+    assert rows["SparseLoCo"].bytes == (3 * payload + OPENING) / 10
+    assert rows["SparseLoCo"].ratio == pytest.approx((6e6 + OPENING) / rows["SparseLoCo"].bytes)
+    later, _ = advice({}, SLOW, compute=0.1)
+    assert later["SparseLoCo"].exposed == pytest.approx(rows["SparseLoCo"].seconds - 2 * 0.1 / 10)
+    assert later["DiLoCo"].exposed == pytest.approx(rows["DiLoCo"].seconds)
+
+
+def test_a_local_method_wants_a_link_and_a_clearly_shorter_step():
+    prices = {"int4": 0.0, "SparseLoCo": 0.0}
+    assert "after every step, use int4: " in advice(prices, SLOW, compute=1.0)[1][2]
+    assert advice(prices, SLOW, compute=100.0)[1][0].startswith("Use int4: ")
+    assert advice(prices, Group(FREE, 4, memory=1e-9))[1][0].startswith("Use int4: ")
+
+
+@pytest.mark.parametrize(
+    ("words", "wanted", "note"),
+    [
+        ([], "int4", "AdamW is assumed"),
+        (["--optimizer", "Muon"], "int4", "Muon was not measured"),
+        (["--optimizer", "SGD"], "topk:0.01", "handwritten digits with SGD"),
+        (["--from", "SGD"], "topk:0.01", "handwritten digits with SGD"),
+        (["--from", "Adam"], "int4", "Adam was not measured"),
+        (["--methods", "sparseloco"], "SparseLoCo", "after every step, use int4"),
+    ],
+)
+def test_the_optimizer_decides_whose_results_count(words, wanted, note, tmp_path, monkeypatch):
+    results = [Result(EVERY_STEP, {"codec": name}, 7, price) for name, price in (("int4", 0.0), ("topk:0.01", 9.0))]
+    monkeypatch.setattr(evidence, "LANGUAGE_MODEL", benchmark(*results, Result("SparseLoCo", SPARSE, 9, 0.0)))
+    if words[:1] == ["--from"]:
+        pytest.importorskip("torch")
+        optimizer = f"type('{words[1]}', (), dict(param_groups=[]))()"  # torch's own would import its compiler.
+        (tmp_path / "model.py").write_text(f"import torch\ndef make(): return torch.nn.Linear(300, 300), {optimizer}")
+        words = ["--from", f"{tmp_path}/model.py:make"]
+    else:
+        words = ["--parameters", "1e5", *words]
+    monkeypatch.setattr(speeds, "MOST", 1 << 16)
+    link = ["--ranks", "2", "--bandwidth", "1e3", "--latency", "0", "--seconds", "1e-4", "--codecs", "int4,topk:0.01"]
+    (outcome,) = run_forked(1, lambda _: pycoll.cli.main(["advise", *link, *words]))
+    assert outcome.code == 0 and f"\nUse {wanted}" in outcome.output and note in outcome.output, outcome.output
+
+
+def test_the_prices_for_sgd_are_those_of_the_stored_results():
+    runs = json.loads((ROOT / "bench/results/2026-11-21-accuracy-1gbit.json").read_text())["runs"]
+
+    def last(contestant: str, what: str) -> float:
+        return statistics.mean(run[what][-1] for run in runs if run["contestant"] == contestant)
+
+    for result in evidence.DIGITS.results:
+        name = "pycoll-" + result.name.replace(":0.01", "-1%").replace(":", "-")
+        assert result.ratio == round(last("pycoll", "bytes") / last(name, "bytes"), 1)
+        assert result.price == round(100 - 100 * last(name, "accuracies") / last("pycoll", "accuracies"), 1)
+
+
+def test_a_stream_tells_latency_and_bandwidth():
+    stream = speeds.Stream(5, [(b, 5 * 50e-6 + b / 125e6) for b in (1000, 100_000, 3_000_000)])
+    assert stream.latency() == pytest.approx(50e-6) and stream.bandwidth() == pytest.approx(125e6)
+
+
+def test_buckets():
+    assert [b.count for b in workload.of_parameters(int(20e6))] == [6553600] * 3 + [339200]
+    assert [b.count for b in workload.of_bytes([25 << 20, 4])] == [6553600, 1]
+    with pytest.raises(CommandError, match="--from nothing"):
+        workload.of_model("nothing.py:make")
+
+
+def test_buckets_of_a_model(tmp_path):
+    pytest.importorskip("torch")
+    script = tmp_path / "model.py"
+    script.write_text("import torch\ndef make():\n    return torch.nn.Linear(100, 50)\n")
+    buckets = workload.of_model(f"{script}:make")
+    assert sorted((b.shapes, b.compressed) for b in buckets) == [(((50,),), False), (((50, 100),), True)]
+
+
+def command(*words: str) -> subprocess.CompletedProcess:
+    alone = {k: v for k, v in os.environ.items() if not k.startswith(("OMPI_", "PMI_", "PMIX_", "RANK", "WORLD_SIZE"))}
+    line = [sys.executable, "-m", "pycoll.cli", *words]
+    return subprocess.run(line, capture_output=True, text=True, timeout=60, env=alone | {"OMP_NUM_THREADS": "1"})
+
+
+def test_alone_it_says_how_to_start_it():
+    done = command("advise", "--parameters", "1e6")
+    assert done.returncode == 2 and "pycoll run -n 4 -m pycoll.cli advise" in done.stderr
+
+
+def test_another_group(tmp_path):
+    out = tmp_path / "out.json"
+    words = ["--parameters", "1e6", "--codecs", "int8,topk:0.01", "--seconds", "0.01", "--json", str(out)]
+    words += ["--optimizer", "sgd", "--methods", "diloco,sparseloco"]
+    done = command("advise", *words, "--ranks", "64", "--bandwidth", "1e7", "--latency", "50e-6")
+    assert done.returncode == 0, done
+    found = json.loads(out.read_text())
+    assert found["group"]["nodes"] == 64 and found["recommendation"].startswith("Use topk:0.01")
+    assert len(found["rows"]) == 4 and {row["price"] for row in found["local_rows"]} == {None}
+    assert "64 ranks, link as asked: 50 µs a message, 10 MB/s" in done.stdout
+
+
+@pytest.mark.mpi
+@pytest.mark.skipif(find_mpirun() is None, reason="no mpirun")
+def test_verify_over_ranks():
+    words = ["--buckets", "256K,64K", "--codecs", "topk:0.01,powersgd:2", "--seconds", "0.01", "--verify"]
+    done = command("run", "-n", "2", "-m", "pycoll.cli", "advise", *words)
+    assert done.returncode == 0, done
+    assert "pred/meas" in done.stdout and "powersgd:2" in done.stdout
+
+
+@pytest.mark.mpi
+@pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
+def test_a_slow_link_is_measured_and_predicted(tmp_path):
+    out = tmp_path / "out.json"
+    words = ["--buckets", "1M", "--codecs", "int8", "--seconds", "0.05", "--verify", "--json", str(out)]
+    with Hosts(2, "100mbit") as hosts:
+        line = hosts.ranks(Path(sys.prefix), 1, [sys.executable, "-m", "pycoll.cli", "advise", *words])
+        result = hosts.run(line, 120, {"OMP_NUM_THREADS": "1"})
+    assert result.returncode == 0, result
+    found = json.loads(out.read_text())
+    assert found["group"]["nodes"] == 2 and found["measured"]["link"]["bandwidth"] > 0
+    for row in found["rows"]:  # bench/shaped_links.py holds predictions to what is measured
+        assert row["seconds"] > 0 and row["measured"] > 0, row
+    assert found["rows"][0]["measured"] > 0.5 * 2**20 / 12.5e6  # the bucket has crossed the slow link

@@ -1,0 +1,141 @@
+"""`pycoll check`: its judgement by itself, and the command over real ranks and a slow link."""
+
+import itertools
+import json
+import random
+import subprocess
+import sys
+import time
+from itertools import combinations
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from support.launch import run_forked
+
+from pycoll.cli.check import check, ranks
+from pycoll.cli.check.ranks import Figures, odd_ranks
+from pycoll.elastic.slowness.links import Link, side_by_side, tournament
+from pycoll.elastic.slowness.odd_links import odd_links
+
+ROOT = Path(__file__).parents[2]
+sys.path.insert(0, str(ROOT / "tools" / "hosts"))
+
+from hosts import Hosts, missing  # noqa: E402
+
+MB = 1e6
+WELL = Figures(compute=29e9, core=1.0, copy=8e9, free=16 * 2**30)
+CHECK = [sys.executable, "-m", "pycoll.cli", "check"]
+
+
+@pytest.mark.parametrize("players", [0, 1, 2, 3, 4, 7, 8, 200])
+def test_each_meets_each_once_and_nobody_two_at_a_time(players):
+    rounds = list(tournament(range(10, 10 + players)))
+    assert len(rounds) == (players - 1 + players % 2 if players > 1 else len(rounds))
+    assert sorted(pair for pairs in rounds for pair in pairs) == list(combinations(range(10, 10 + players), 2))
+    for pairs in rounds:
+        assert len({rank for pair in pairs for rank in pair}) == 2 * len(pairs)
+
+
+def test_hosts_play_side_by_side_with_as_many_pairs_as_they_have_cores_for():
+    rounds = list(side_by_side([tournament(range(4), 1), tournament(range(4, 6))]))
+    assert len(rounds) == 6 and rounds[0][1] == (4, 5) and all(len(pairs) == 1 for pairs in rounds[1:])
+
+
+def links_of(count: int, **rates: float) -> list[Link]:
+    """100 MB/s between all, but what is named: l01=20 from 0 to 1, with two digits."""
+    rate = {(a, b): rates.get(f"l{a}{b}", 100) * MB for a in range(count) for b in range(count)}
+    return [Link(a, b, 50e-6, rate[a, b], rate[b, a]) for a, b in combinations(range(count), 2)]
+
+
+def sentences(links: list[Link]) -> list[str]:
+    return [each.sentence for each in odd_links(links, 0.7, "host {}".format)]
+
+
+@pytest.mark.parametrize(
+    ("count", "rates", "said"),
+    [
+        (2, {}, []),
+        (2, {"l01": 20}, ["the link from host 0 to host 1 carries 20 MB/s, 0.2 of the way back (100 MB/s)"]),
+        (3, {"l01": 20}, ["the link from host 0 to host 1 carries 20 MB/s, 0.2 of the median (100 MB/s)"]),
+        (3, {"l20": 20, "l21": 25}, ["host 2 sends 25 MB/s at most, 0.25 of the median (100 MB/s)"]),
+        (3, {"l02": 20, "l12": 25}, ["host 2 receives 25 MB/s at most, 0.25 of the median (100 MB/s)"]),
+        (4, {"l01": 80, "l23": 90}, []),
+    ],
+)
+def test_a_link_or_its_end_is_named(count, rates, said):
+    assert sentences(links_of(count, **rates)) == said
+
+
+def test_a_link_far_away_is_named():
+    far = [link._replace(latency=5e-3) if (link.a, link.b) == (1, 3) else link for link in links_of(4)]
+    assert sentences(far) == ["messages between host 1 and host 3 take 5 ms, the median is 0.1 ms"]
+
+
+def test_among_hundreds_of_hosts_one_link_is_found_and_noise_is_not():
+    draw = random.Random(2)
+    links = [link._replace(there=draw.gauss(100, 5) * MB, back=draw.gauss(100, 5) * MB) for link in links_of(200)]
+    assert sentences(links) == []
+    links[1234] = links[1234]._replace(back=40 * MB)
+    (said,) = sentences(links)
+    assert said.startswith(f"the link from host {links[1234].b} to host {links[1234].a} carries 40 MB/s, 0.4 of")
+
+
+def test_a_slow_rank_is_named_with_its_evidence():
+    slow = WELL._replace(compute=12e9)
+    assert odd_ranks([WELL, WELL, WELL, slow], list("aabb")) == [
+        "rank 3 on host b computes at 0.41 of the median (12 against 29 GFLOP/s)"
+    ]
+    assert odd_ranks([slow._replace(core=0.5), WELL], ["a", "b"]) == [
+        "rank 0 on host a computes at 0.41 of the other (12 against 29 GFLOP/s); it had 50% of a core"
+    ]
+    assert odd_ranks([WELL, WELL._replace(free=2**30), WELL], list("abc")) == [
+        "host b has 1 GiB of memory left, where the others have 16"
+    ]
+    for well in ([WELL], [WELL, WELL._replace(compute=24e9)], [WELL._replace(compute=c * 1e9) for c in (10, 20, 30)]):
+        assert odd_ranks(well, list("abc")[: len(well)]) == []
+
+
+def test_ranks_measure_themselves():
+    """By its clock, everything takes rank 1 four times as long."""
+
+    def body(comm):
+        ticks = itertools.count(step=0.016 if comm.rank == 1 else 0.004)
+        ranks.time = SimpleNamespace(perf_counter=lambda: next(ticks), thread_time=time.thread_time)
+        figures, odd = check.look_at_ranks(comm, 0.05)
+        assert len(figures) == 4 and all(value > 0 for each in figures for value in each)
+        assert any(said.startswith("rank 1 on host") and "computes at 0." in said for said in odd), odd
+
+    ended = run_forked(4, body)
+    assert [rank.code for rank in ended] == [0] * 4, "".join(rank.output for rank in ended)
+
+
+def test_the_command(tmp_path):
+    alone = subprocess.run(CHECK, capture_output=True, text=True, timeout=60)
+    assert alone.returncode == 2 and "pycoll run -n 4 -m pycoll.cli check" in alone.stderr
+    out = tmp_path / "figures.json"
+    line = [*CHECK[:3], "run", "-n", "3", "--launcher", "env", *CHECK[1:], "--seconds", "0.05", "--json", str(out)]
+    done = subprocess.run(line, capture_output=True, text=True, timeout=60)
+    found = json.loads(out.read_text())
+    assert [each["rank"] for each in found["ranks"]] == [0, 1, 2]
+    assert [(link["a"], link["b"]) for link in found["links"]] == [(0, 1), (0, 2), (1, 2)]
+    # Others use these cores, too: whether a rank was odd is not known, only that all say the same of it.
+    assert done.returncode == bool(found["odd"]) and ("nothing odd" in done.stdout) == (not found["odd"]), done
+
+
+@pytest.mark.mpi
+@pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
+def test_one_slow_link_among_three_hosts(tmp_path):
+    out = tmp_path / "figures.json"
+    with Hosts(3, "100mbit") as hosts:
+        hosts.slow_way(0, 1, "25mbit")
+        line = hosts.ranks(Path(sys.prefix), 1, [*CHECK, "--seconds", "0.1", "--json", str(out)])
+        result = hosts.run(line, 120, {"OMP_NUM_THREADS": "1"})
+    found = json.loads(out.read_text())
+    assert result.returncode == bool(found["odd"]), result
+    # A busy machine can only slow links down. What is said must follow from what was measured, whatever that is.
+    links = [Link(**link) for link in found["links"]]
+    (slow,) = [link for link in links if (link.a, link.b) == (0, 1)]
+    assert len(links) == 3 and 0 < slow.there < 6 * MB, links
+    for each in odd_links(links, ranks.SLOW, lambda rank: f"host {hosts.names[rank]}"):
+        assert each.sentence in found["odd"] and each.sentence in result.stdout, result

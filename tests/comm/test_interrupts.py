@@ -1,0 +1,161 @@
+"""What comes between a rank and its operations: signals, forks, the end of its communicator, limits of the system."""
+
+import os
+import random
+import signal
+import threading
+from pathlib import Path
+
+import numpy as np
+import pytest
+from faults.kinds import duplicate, no_threads, without_threads
+from support.launch import available, run_forked, run_ranks
+from support.waiting import NEVER, Flags, until
+
+import pycoll
+from pycoll.environment import settings, tuning
+from pycoll.threads import start_thread
+
+FORKS = Path(__file__).parents[1] / "workers" / "forks.py"
+CALLS = {
+    "recv": lambda comm: comm.recv(np.ones(3), 1),
+    "send": lambda comm: comm.send(np.ones(5_000_000), 1),
+    "barrier": lambda comm: comm.barrier(),
+    "allreduce": lambda comm: comm.allreduce(np.ones(3)),
+    "wait": lambda comm: comm.allreduce(np.ones(3), wait=False).wait(),
+}
+
+
+def interrupt(comm):
+    """Once the rank is in its operation."""
+    until(lambda: any(event["blocked"] for event in comm.events()))
+    os.kill(os.getpid(), signal.SIGINT)
+
+
+@pytest.mark.parametrize("call", CALLS)
+def test_ctrl_c_ends_a_wait(call):
+    heard = Flags()
+
+    def body(comm):
+        if comm.rank == 1:
+            heard.wait(0)
+            try:
+                comm.barrier()
+            except pycoll.PeerFailed as error:
+                print(f"peer heard: {error}")
+            return
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        threading.Thread(target=interrupt, args=(comm,)).start()
+        try:
+            CALLS[call](comm)
+        except KeyboardInterrupt:
+            print("heard")
+            if call == "wait":  # nothing has failed: the operation goes on without its waiter
+                comm._abort("was interrupted")
+        heard.set(0)
+
+    first, second = run_forked(2, body, op_timeout=NEVER)
+    assert first.code == 0 and "heard" in first.output, first.output
+    assert "peer heard: " in second.output and "rank 0" in second.output, second.output
+    assert "interrupted" in second.output, second.output
+
+
+@pytest.mark.mpi
+@pytest.mark.skipif(not available("shm"), reason="no mpirun here")
+def test_a_fork_of_a_rank_is_not_a_rank():
+    run = run_ranks(FORKS, 2, "shm", timeout=90)
+    assert run.ok, run
+    lines = run.stdout.splitlines()
+    assert lines.count("ended with 0") == 6, run
+    assert sum("a fork of a rank is not a rank" in line for line in lines) == 6, run
+    assert lines.count("sum 2.0") == 2, run
+
+
+def test_close_ends_what_nobody_will_serve():
+    def body(comm):
+        comm.timeout = 50
+        twin = comm.dup()
+        assert twin.timeout == 50
+        twin.timeout = 0.5
+        work = twin.recv(np.ones(3), 1 - comm.rank, wait=False, timeout=60)
+        twin.close()
+        try:
+            work.wait(20)
+        except pycoll.Error as error:
+            print(f"{type(error).__name__}: {error}")
+
+    said = [outcome.output for outcome in run_forked(2, body, timeout=30)]
+    assert any("Error: the communicator was closed before this operation was done" in each for each in said), said
+    # Who closes a moment later may see that the other has left.
+    assert all("communicator was closed" in each for each in said), said
+
+
+def test_a_rank_without_descriptors_calls_nobody_dead():
+    def body(comm):
+        import resource
+
+        comm.dup().close()
+        comm.barrier()
+        if comm.rank == 1:
+            most = len(os.listdir("/proc/self/fd")) - 1
+            resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        try:
+            comm.dup()
+            print("made")
+        except pycoll.Error as error:
+            print(f"{type(error).__name__}: {error}")
+
+    for outcome in run_forked(3, body, timeout=60):
+        assert "made" in outcome.output or "TransportError" in outcome.output, outcome.output
+        assert "PeerFailed" not in outcome.output, outcome.output
+
+
+def test_a_rank_that_becomes_another_program_is_missed(tmp_path):
+    def body(comm):
+        comm.barrier()
+        if comm.rank == 1:
+            os.execv("/bin/sh", ["sh", "-c", f"until [ -e {tmp_path}/missed ]; do sleep 0.05; done"])
+        try:
+            comm.barrier()
+        except pycoll.PeerFailed as error:
+            print(error)
+        (tmp_path / "missed").touch()
+
+    first, _ = run_forked(2, body, op_timeout=NEVER)
+    assert first.output.startswith("barrier"), first.output
+    assert "rank 1" in first.output and "replaced by another program (exec)" in first.output, first.output
+
+
+def test_a_rank_that_gets_no_thread_says_so_on_all():
+    def body(comm):
+        try:
+            if comm.rank == 1:
+                without_threads(comm, random.Random(1))
+            else:
+                duplicate(comm, random.Random(1))
+        except pycoll.TransportError as error:
+            print(error)
+        with no_threads(), pytest.raises(pycoll.TransportError, match="a worker could not start its thread"):
+            start_thread("a worker", comm.barrier)
+        print(comm.allreduce(np.ones(1))[0])  # the one that they were made from goes on
+
+    for outcome in run_forked(2, body, timeout=30, op_timeout=10):
+        assert "allreduce: rank 1 could not start the thread of asynchronous operations" in outcome.output
+        assert outcome.output.endswith("\n2.0\n"), outcome.output
+
+
+def test_a_home_that_is_closed_has_no_tuned_table(monkeypatch):
+    def refused(path):
+        raise PermissionError(13, "Permission denied", str(path))
+
+    monkeypatch.delenv("PYCOLL_TUNED", raising=False)
+    monkeypatch.delenv("XDG_CONFIG_HOME", raising=False)
+    monkeypatch.setattr(Path, "is_file", refused)
+    assert tuning.load_rules(Path("/home/nobody/tuned.json")) == []
+
+    def unknown():
+        raise RuntimeError("Could not determine home directory.")
+
+    monkeypatch.setattr(Path, "home", unknown)
+    made = settings.Settings.from_environment()
+    assert (made.rules, made.refusal) == ([], "")

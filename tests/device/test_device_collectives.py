@@ -1,0 +1,86 @@
+"""Collectives on the memory of CUDA devices: the same cases as those of host arrays, with the same results."""
+
+import re
+from pathlib import Path
+
+import cuda_stand_in
+import pytest
+from support.devices import on_device, why_none
+from support.launch import Start, over_ranks, run_ranks
+
+pytestmark = [pytest.mark.gpu, pytest.mark.skipif(bool(why_none()), reason=why_none())]
+
+
+@over_ranks(
+    Start("shm", 2, "collectives", **on_device(seed=1)),
+    Start("shm", 1, "collectives", **on_device(seed=2)),
+    Start("shm", 4, "collectives", **on_device(seed=3)),
+    Start("mpi", 3, "collectives", **on_device(seed=4)),
+)
+def test_collectives(start, case):
+    start.check(case)
+
+
+@over_ranks(
+    Start("shm", 3, "device_arrays", **on_device(seed=5)),
+    Start("shm", 2, "device_arrays", **on_device(seed=6, no_ipc=1, no_files=1)),
+    Start("shm", 3, "device_arrays", **on_device(seed=11, no_ipc=1)),
+    Start("shm", 2, "device_arrays", **on_device(seed=7, devices=2)),
+    Start("mpi", 2, "device_arrays", **on_device(seed=8)),
+)
+def test_device_arrays(start, case):
+    start.check(case)
+
+
+@over_ranks(Start("shm", 3, "device_pipeline", **on_device(seed=12)))
+def test_long_arrays(start, case):
+    start.check(case)
+
+
+@pytest.mark.skipif(cuda_stand_in.has_gpu(), reason="the stand-in counts the calls")
+@over_ranks(
+    Start("shm", 2, "device_launches.an_allreduce_is_one_kernel", **on_device(devices=2)),
+    Start("shm", 8, "device_launches.an_allreduce_is_one_kernel", **on_device(devices=8)),
+)
+def test_calls_of_cuda(start, case):
+    start.check(case)
+
+
+@pytest.mark.skipif(cuda_stand_in.has_gpu(), reason="the stand-in counts the time slices")
+@over_ranks(
+    Start(
+        "shm",
+        2,
+        "device_launches.no_kernel_waits_for_a_rank_whose_turn_it_takes",
+        "device_pipeline",
+        "device_graphs",
+        **on_device(seed=13, turns=cuda_stand_in.LIBRARY.parent),
+    )
+)
+def test_ranks_that_take_turns_on_a_device(start, case):
+    start.check(case)
+
+
+@pytest.mark.skipif(cuda_stand_in.has_gpu(), reason="its streams are the stand-in's")
+@over_ranks(
+    Start("shm", 2, "device_order", "collectives.uneven", **on_device(seed=5, races=1)),
+    Start("shm", 3, "device_order", **on_device(seed=6, races=1)),
+)
+def test_order_among_the_work_of_streams(start, case):
+    start.check(case)
+
+
+@pytest.mark.skipif(cuda_stand_in.has_gpu(), reason="its graphs are the stand-in's")
+@over_ranks(
+    Start("shm", 3, "device_graphs", **on_device(seed=9)),
+    Start("shm", 2, "device_graphs.after_a_warm_up", PYCOLL_ALGO="ring", **on_device(seed=14)),
+    Start("shm", 2, "device_graphs", **on_device(seed=10, no_ipc=1, no_files=1)),
+)
+def test_graphs(start, case):
+    start.check(case)
+
+
+@pytest.mark.skipif(cuda_stand_in.has_gpu(), reason="needs a device that can be kept from its work")
+def test_a_rank_dies_while_devices_wait_for_its():
+    ended = run_ranks(Path(__file__).parents[1] / "workers" / "device_death.py", 3, env=on_device(), survive=True)
+    assert len(re.findall(r"was told: .*rank 2", ended.stdout)) == 4, ended

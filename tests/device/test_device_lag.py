@@ -1,0 +1,40 @@
+"""GPUs lag their hosts: nothing is confirmed before a GPU has done it, and no stream waits without need."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import cuda_stand_in
+import pytest
+from support.devices import on_device
+from support.launch import Start, over_ranks
+
+pytest.importorskip("torch")
+pytestmark = pytest.mark.skipif(bool(cuda_stand_in.why_not()), reason=cuda_stand_in.why_not())
+
+
+@over_ranks(Start("shm", 2, "device_overlap", INIT_METHOD="mpi://", **on_device(seed=3, torch=1, devices=2)))
+def test_overlap(start, case):
+    start.check(case)
+
+
+@pytest.mark.cold
+def test_survivors_have_right_results():
+    """By this seed each victim's GPU stalls, and in the two sharded jobs it does so in a gather."""
+    workloads = ["sharded", "synchronized", "distributed", "hook", "plain", "torch-async", "per-thread-async"]
+    survive(2281, workloads)
+
+
+@pytest.mark.cold
+def test_a_lost_root_and_a_codec():
+    """By this seed the first victim is the root, and its GPU stalls."""
+    survive(5, ["broadcast", "encoded"])
+
+
+def survive(seed, workloads):
+    options = [f"--seed={seed}", "--ranks=3", f"--kills={len(workloads)}", "--only", *workloads]
+    command = [sys.executable, "-m", "faults.lagging", *options]
+    done = subprocess.run(
+        command, cwd=Path(__file__).parents[1], capture_output=True, text=True, timeout=600, check=False
+    )
+    assert done.returncode == 0 and f"{len(workloads)} kills, 0 jobs" in done.stdout, done.stdout + done.stderr

@@ -1,0 +1,149 @@
+"""The code in README and docs/ runs: see snippets.py. tests/newcomer follows the first tutorial."""
+
+import importlib
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import cuda_stand_in
+import pytest
+from support.devices import on_device
+from support.launch import run_forked, run_ranks
+from support.namespaces import LAUNCHER, Hosts, missing
+from support.snippets import FIRST, ROOT, all_blocks, blocks_of, follow, shell
+from support.survivors import well
+from workers import fragments
+
+from pycoll import __version__
+from pycoll.cli.run.mpirun import AS_ROOT
+from pycoll.control.sockets import free_port
+
+BLOCKS = all_blocks()
+PLAIN = [block for block in BLOCKS if not block.remark]
+MACHINES = FIRST.with_name("several-machines.md")
+PAGES = sorted({block.page for block in PLAIN if block.language == "sh"} - {FIRST, MACHINES})
+ENV = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+
+
+def test_no_block_is_overlooked():
+    for block in BLOCKS:
+        assert re.fullmatch(r"python|sh|text|cpp|json|\{.*", block.language), block
+        remarks = r"|(not run|run with|run in parts): .+|run (by the newcomer|in a kernel|on a device)"
+        assert re.fullmatch(remarks, block.remark), block
+
+
+@pytest.mark.parametrize("block", [each for each in BLOCKS if each.language == "cpp"], ids=str)
+def test_cpp_is_quoted_from_what_the_tests_compile(block):
+    pattern = ".*".join(r"\s+".join(map(re.escape, part.split())) for part in block.code.split("..."))
+    sources = [*ROOT.glob("csrc/algo/*.cc"), *ROOT.glob("tests/cpp/*.cc")]
+    assert any(re.search(pattern, source.read_text(), re.DOTALL) for source in sources)
+
+
+def test_commands_name_targets_and_scripts_that_exist():
+    commands = "".join(block.code for block in BLOCKS if block.language == "sh")
+    for target in re.findall(r"^make (\S+)", commands, re.MULTILINE):
+        assert f"\n{target}:" in (ROOT / "Makefile").read_text()
+    for script in re.findall(r" ((?:bench|examples)/\S+\.py)", commands):
+        assert (ROOT / script).exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("block", [each for each in BLOCKS if each.remark.startswith("run with: ")], ids=str)
+def test_shortened_measurement(block, tmp_path):
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    (tmp_path / "train.py").write_text("import torch\ndef make_model(): return torch.nn.Linear(256, 256)\n")
+    env = ENV | AS_ROOT | {"PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe"}
+    for line in block.code.splitlines():
+        code, output = line.partition("#")[0] + block.remark.removeprefix("run with:"), ""
+        if block.page.stem == "check":  # on a busy machine it rightly finds a slow rank
+            code, output = f"{code} || test $? = 1", "compute ... GFLOP/s"
+        assert "Traceback" not in follow([block._replace(code=code, output=output)], tmp_path, env)
+
+
+@pytest.mark.slow
+def test_make_demo(tmp_path):
+    """Its recipe, without the build before it."""
+    recipe = re.search(r"^demo:.*\n((?:\t.*\n)+)", (ROOT / "Makefile").read_text(), re.MULTILINE)[1]
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    commands = recipe.replace("\t@", "").replace(".venv/bin/", "").replace("--plot", "--epochs 1 --plot")
+    done = subprocess.run(shell(commands), cwd=tmp_path, env=ENV, capture_output=True, text=True)
+    assert done.returncode == 0 and "speed-up over Gloo" in done.stdout, done
+    assert "%|" not in done.stderr, "a progress bar was written into a pipe"
+    assert {file.name for file in tmp_path.glob("out/*.png")} == {"demo.png", "codecs.png"}
+
+
+@pytest.mark.parametrize("block", [each for each in PLAIN if each.language == "python" and not each.file], ids=str)
+def test_fragment(block, tmp_path, monkeypatch):
+    importlib.import_module("torch._dynamo")  # a process's first optimizer does, for seconds: once for all
+    monkeypatch.chdir(tmp_path)
+    for file in map(Path, ("books/one.txt", "src/one.py", "one.parquet")):
+        file.parent.mkdir(exist_ok=True)
+        file.write_text("import this\n")
+    size, port = 3 if "workers=[1, 2]" in block.code else 2, str(free_port())
+    if "memory=" in block.code:  # of the whole process, and a fork of this one has more
+        Path("fragment.py").write_text(block.code)
+        done = run_ranks("fragment.py", size)
+        assert done.ok, done
+        return
+
+    def body(comm):
+        os.environ.update(RANK=str(comm.rank), WORLD_SIZE=str(size), MASTER_ADDR="127.0.0.1", MASTER_PORT=port)
+        names = fragments.given(comm, block.code)
+        exec(compile(block.code, str(block), "exec"), names)
+        comm.barrier()
+
+    well(run_forked(size, body, 120), set())
+
+
+@pytest.mark.skipif(bool(cuda_stand_in.why_not()) or cuda_stand_in.has_gpu(), reason="wants the stand-in's devices")
+def test_fragments_for_gpus():
+    codes = [block.code for block in BLOCKS if block.remark == "run on a device"]
+    env = on_device(torch=1, devices=2) | {"PYCOLL_NCCL": str(cuda_stand_in.NCCL)}
+    done = run_ranks(fragments.__file__, 2, args=codes, env=env, timeout=120)
+    assert codes and done.ok, done
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+def test_page(page, tmp_path):
+    files = [block for block in blocks_of(FIRST) if block.file]
+    said = follow([*files, *(block for block in PLAIN if block.page == page)], tmp_path, ENV)
+    print(said)
+    assert "RuntimeWarning" not in said
+    assert all(int(found) > 30 for found in re.findall(r"accuracy (\d+)%", said))  # guessing gives 10
+
+
+@pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
+def test_several_machines(tmp_path):
+    (tmp_path / "ssh").write_text(f'#!/bin/sh\nexec "{LAUNCHER}" "$@"\n')
+    (tmp_path / "ssh").chmod(0o755)
+    with Hosts(2, "1gbit") as hosts:
+        env = ENV | {"PATH": f"{tmp_path}:{ENV['PATH']}"}
+        follow(blocks_of(MACHINES), tmp_path, env, lambda code: hosts.on(0, shell(code.replace("node", hosts.group))))
+
+
+def test_in_a_notebook(tmp_path):
+    if not importlib.util.find_spec("nbclient"):
+        pytest.skip("no nbclient")
+    (block,) = (each for each in BLOCKS if each.remark == "run in a kernel")
+    program = """
+import sys, nbclient, nbformat.v4 as v4
+notebook = nbclient.execute(v4.new_notebook(cells=[v4.new_code_cell(sys.argv[1])]), timeout=90)
+print(*(output.get("text") or output.data["text/plain"] for output in notebook.cells[0].outputs), sep="")"""
+    said = subprocess.check_output([sys.executable, "-c", program, block.code], cwd=tmp_path, env=ENV, timeout=150)
+    assert sorted(said.decode().splitlines()) == [*(f"[{rank}] hello" for rank in range(4)), str([[6, 6]] * 4)]
+
+
+def test_a_release_has_absolute_links(tmp_path):
+    for name in ("README.md", "pyproject.toml"):
+        shutil.copy(ROOT / name, tmp_path)
+    tool = [sys.executable, ROOT / "tools/wheels/absolute.py", "https://example.org/r"]
+    assert subprocess.run([*tool, "v0.0.0", tmp_path], timeout=30).returncode == 1
+    subprocess.run([*tool, f"v{__version__}", tmp_path], check=True, timeout=30)
+    links = re.findall(r"\]\(([^)]+)\)", (tmp_path / "README.md").read_text())
+    assert f"https://example.org/r/raw/v{__version__}/docs/images/apps.png" in links
+    assert all(link.startswith("https://") for link in links)
+    assert '[project.urls]\nSource = "https://example.org/r"' in (tmp_path / "pyproject.toml").read_text()

@@ -1,0 +1,43 @@
+"""A short seed of the faults in faults/, over shared memory; `make faults` runs the long one."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from faults.kinds import KINDS, LONG
+from support.launch import available
+
+SEED = 16
+ROUNDS = 4 if os.environ.get("PYCOLL_TEST_FULL") else 1 if os.environ.get("PYCOLL_TEST_QUICK") else 2  # of each kind
+LIMIT = 240  # seconds for all, also on a machine that does something else
+
+
+def inject(*arguments: str) -> str:
+    """What the driver prints. A process of its own: it adopts what its ranks leave behind."""
+    within = str(0.9 * LONG)  # not by an operation's deadline
+    command = [sys.executable, "-m", "faults", "--seed", str(SEED), "--within", within, *arguments]
+    ended = subprocess.run(command, cwd=Path(__file__).parents[1], capture_output=True, text=True, timeout=LIMIT)
+    assert not ended.stderr, ended.stderr
+    return ended.stdout
+
+
+@pytest.fixture(scope="module")
+def report() -> str:
+    return inject("--count", str(ROUNDS * len(KINDS)))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_others_notice_and_numbers_are_right(report: str, kind: str) -> None:
+    row = re.search(rf"^{kind} +(\d+) +(\d+)\b", report, re.MULTILINE)
+    assert row and row.groups() == (str(ROUNDS), "0"), report
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not available("mpi"), reason="no mpirun here")
+@pytest.mark.parametrize("kind", ["exec", "no-threads"])
+def test_over_mpi(kind: str) -> None:
+    report = inject("--transport", "mpi", "--only", kind, "--count", "1")
+    assert re.search(r"^all +1 +0\b", report, re.MULTILINE), report

@@ -1,0 +1,172 @@
+"""The very same training loop, with accumulation, a GradScaler and clipping, over every optimizer."""
+
+import contextlib
+import math
+import weakref
+from functools import partial
+
+import pytest
+from support.launch import run_forked
+
+torch = pytest.importorskip("torch")
+pytest.importorskip("torch._dynamo")  # A process's first optimizer imports it, for seconds: here once for all ranks.
+from torch.nn.utils import clip_grad_norm_, clip_grad_value_  # noqa: E402  By name, before any optimizer exists.
+
+import pycoll  # noqa: E402
+from pycoll.gossip import GossipOptimizer  # noqa: E402
+from pycoll.optim.buckets import InPlaceBucket  # noqa: E402
+
+RANKS, STEPS, PASSES, NORM = 2, 4, 2, 0.05
+OF_MEANS = {
+    "Distributed": pycoll.DistributedOptimizer,
+    "Distributed with a codec": partial(
+        pycoll.DistributedOptimizer, codec=pycoll.Compression(pycoll.Identity(), dense_below=0, intra_node=True)
+    ),
+    "Sharded": partial(pycoll.ShardedOptimizer, bucket_bytes=64),
+}
+# With plain SGD each of these makes the mean of the ranks' own steps.
+OF_OWN = {
+    "LocalSGD": partial(pycoll.LocalSGD, sync_every=1),
+    "DiLoCo": partial(pycoll.DiLoCo, sync_every=1, outer_optimizer=partial(torch.optim.SGD, lr=1.0)),
+    "Gossip": GossipOptimizer,
+    "PS": pycoll.PSOptimizer,
+}
+CLIPS = {
+    "method": lambda model, optimizer: optimizer.clip_grad_norm_(NORM),
+    "method, largest element": lambda model, optimizer: optimizer.clip_grad_norm_(NORM, norm_type=math.inf),
+    "torch": lambda model, optimizer: clip_grad_norm_(model.parameters(), NORM),
+    "torch, by value": lambda model, optimizer: clip_grad_value_(model.parameters(), NORM),
+}
+
+
+def network():
+    torch.manual_seed(0)
+    return torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Tanh(), torch.nn.Linear(8, 2))
+
+
+def loss(model, step, micro, rank):
+    x = torch.randn(4, 4, generator=torch.Generator().manual_seed(100 * step + 10 * micro + rank))
+    return (model(x) - 3 * x[:, :2]).square().mean() / PASSES
+
+
+def loop(model, optimizer, scaler, clip, rank, passes=PASSES):
+    norms = []
+    for step in range(STEPS):
+        optimizer.zero_grad(set_to_none=step % 2 == 0)
+        for micro in range(passes):
+            with optimizer.no_sync() if micro < passes - 1 else contextlib.nullcontext():
+                scaler.scale(loss(model, step, micro, rank)).backward()
+        scaler.unscale_(optimizer)
+        norms.append(clip(model, optimizer))
+        scaler.step(optimizer)
+        scaler.update()
+    return norms
+
+
+class Alone:
+    def __init__(self, model):
+        self.clip_grad_norm_ = lambda *args, **kwargs: clip_grad_norm_(model.parameters(), *args, **kwargs)
+
+
+def in_one_process(groups, clip, idle=()):
+    """Each group of ranks clips its mean gradient. Returns the parameters, and each group's norms."""
+    model, norms = network(), [[] for _ in groups]
+    for step in range(STEPS):
+        clipped = []
+        for ranks, own in zip(groups, norms, strict=True):
+            model.zero_grad()
+            busy = [rank for rank in ranks if rank not in idle]
+            (sum(loss(model, step, micro, rank) for rank in busy for micro in range(PASSES)) / len(ranks)).backward()
+            own.append(clip(model, Alone(model)))
+            clipped.append([parameter.grad for parameter in model.parameters()])
+        for parameter, *gradients in zip(model.parameters(), *clipped, strict=True):
+            parameter.detach().sub_(sum(gradients) / len(groups))
+    return list(model.parameters()), norms
+
+
+def check(comm, wrap, clip, scaled=False, of_means=True, idle=()):
+    model = network()
+    optimizer = wrap(torch.optim.SGD(model.parameters(), lr=1.0), model.named_parameters(), comm)
+    scaler = torch.amp.GradScaler("cpu", init_scale=256.0, growth_interval=2, enabled=scaled)
+    norms = loop(model, optimizer, scaler, clip, comm.rank, 0 if comm.rank in idle else PASSES)
+    optimizer.close()
+    groups = [range(RANKS)] if of_means else [[rank] for rank in range(RANKS)]
+    parameters, wanted = in_one_process(groups, clip, idle)
+    torch.testing.assert_close(list(model.parameters()), parameters)
+    torch.testing.assert_close(norms, wanted[comm.rank % len(groups)])
+    assert all(norm is None or norm > NORM for norm in norms), "nothing was clipped"
+
+
+def on_ranks(body):
+    ranks = run_forked(RANKS, body)
+    assert [rank.code for rank in ranks] == [0] * RANKS, "\n".join(rank.output for rank in ranks)
+
+
+@pytest.mark.parametrize("kind", [*OF_MEANS, *OF_OWN])
+def test_the_same_loop_trains_with_every_optimizer(kind):
+    def body(comm):
+        for clip in CLIPS.values():
+            for scaled in (False, True):
+                check(comm, (OF_MEANS | OF_OWN)[kind], clip, scaled, kind in OF_MEANS)
+
+    on_ranks(body)
+
+
+def test_a_rank_without_a_backward_pass_clips_as_the_others_do():
+    def body(comm):
+        for wrap in OF_MEANS.values():
+            for clip in CLIPS.values():
+                check(comm, wrap, clip, idle=[1])
+
+    on_ranks(body)
+
+
+def test_sharded_gradients_are_clipped_by_the_method_alone():
+    def body(comm):
+        wrap = partial(pycoll.ShardedOptimizer, shard_gradients=True)
+        check(comm, wrap, CLIPS["method"])
+        with pytest.raises(pycoll.InvalidArgument, match=r"to clip, call .*clip_grad_norm_\(\)"):
+            check(comm, wrap, CLIPS["torch"])
+
+    on_ranks(body)
+
+
+def test_torch_clips_own_gradients_where_no_average_has_begun():
+    """After passes in no_sync(), and after the step. One rank may do so alone."""
+
+    def body(comm):
+        model, alone = network(), network()
+        optimizer = pycoll.DistributedOptimizer(torch.optim.SGD(model.parameters(), 1.0), None, comm)
+        with optimizer.no_sync():
+            loss(model, 0, 0, comm.rank).backward()
+        loss(alone, 0, 0, comm.rank).backward()
+        assert clip_grad_norm_(model.parameters(), NORM) == clip_grad_norm_(alone.parameters(), NORM)
+        optimizer.step()
+        if comm.rank == 0:
+            assert 0 < clip_grad_norm_(model.parameters(), math.inf) <= NORM
+        comm.barrier()
+
+    on_ranks(body)
+
+
+def test_large_gradients_are_averaged_where_they_are(monkeypatch):
+    monkeypatch.setattr(InPlaceBucket, "LEAST_BYTES", 64)  # The weights are that large, the biases are not.
+    wrap = partial(pycoll.DistributedOptimizer, bucket_bytes=32)
+
+    def body(comm):
+        check(comm, wrap, CLIPS["method"], scaled=True)
+        check(comm, wrap, CLIPS["torch"], idle=[1])
+        model = network()
+        optimizer = wrap(torch.optim.SGD(model.parameters(), lr=1.0), model.named_parameters(), comm)
+        model[2](torch.ones(8)).sum().backward()
+        optimizer.step()
+        assert model[0].weight.grad is None, "no rank had a gradient"
+        gradient = weakref.ref(model[2].weight.grad)
+        optimizer.zero_grad()
+        assert gradient() is None, "its memory is kept"
+        model[0](torch.ones(4)).sum().backward()
+        model[0].weight.grad.mul_(2)
+        with pytest.raises(pycoll.Error, match="gradients were changed"):
+            optimizer.step()
+
+    on_ranks(body)

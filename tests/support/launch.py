@@ -1,0 +1,379 @@
+"""Starts ranks, with a hard time limit and no process left behind.
+
+run_ranks() starts a script by a launcher, as users do: each rank imports what it needs, which takes seconds where it is
+torch. run_forked() calls a function in children of the test process: a group over shared memory or TCP in milliseconds.
+What ranks do in shared memory does not depend on who started them, so that is the way for all that is not about
+launchers or MPI. cases.py has tests whose cases share one start.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import gc
+import importlib
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import traceback
+import uuid
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import pycoll
+from pycoll.bootstrap.group import make_group
+from pycoll.bootstrap.rendezvous import Rendezvous
+from pycoll.comm import world
+from pycoll.environment.job_key import is_secure, job_key
+from pycoll.environment.settings import Settings
+from support import cases
+
+LAUNCHERS = ("shm", "mpi", "torchrun", "python")
+OVER = os.environ.get("PYCOLL_TEST_OVER")  # a transport that all ranks are to use, whatever a test says
+MARK = "PYCOLL_TEST_RUN"  # in the environment of every process of a run, so that all of them are found again
+IMPORTS_TORCH = {"PYCOLL_TEST_IMPORTS_TORCH": "1"}  # Such ranks are forked by site/fork_server.py.
+RUN_CASES = Path(__file__).parents[1] / "run_cases.py"
+END = "end"  # what each start has beside its cases: all ranks end well, and leave nothing behind
+GRACE = 5.0  # seconds between asking a launcher to end its ranks and killing what is left
+LAST_STEPS = 20.0  # that processes get whose launcher has returned: they may be on their way out
+
+
+@dataclass
+class Run:
+    """What one run left behind."""
+
+    command: list[str]
+    returncode: int
+    stdout: str
+    stderr: str
+    seconds: float
+    timed_out: bool
+    leftovers: list[str] = field(default_factory=list)  # command lines of processes that outlived their launcher
+
+    @property
+    def ok(self) -> bool:
+        return self.returncode == 0 and not self.timed_out
+
+    def __str__(self) -> str:
+        how = "timed out" if self.timed_out else f"returned {self.returncode}"
+        return f"{' '.join(self.command)}: {how} after {self.seconds:.1f} s\n{self.stdout}\n{self.stderr}"
+
+
+def run_ranks(
+    script: str | Path,
+    n: int,
+    launcher: str = "shm",
+    args: Sequence[str] = (),
+    timeout: float = 60,
+    *,
+    env: Mapping[str, str] | None = None,
+    survive: bool = False,
+) -> Run:
+    """Run `script` on `n` ranks and wait.
+
+    Args:
+        script: a Python file, run by this interpreter.
+        n: number of ranks, also beyond the number of cores.
+        launcher: "shm" (mpirun, shared memory transport), "mpi" (mpirun, MPI transport), "torchrun", or "python"
+            (the script starts its ranks itself).
+        args: the script's arguments.
+        timeout: seconds; after it exactly this run's processes are ended, by SIGTERM and then SIGKILL.
+        env: set on top of this process's environment.
+        survive: the launcher leaves the other ranks alive when one dies.
+    """
+    command = command_for(launcher, n, survive=survive) + [str(script), *args]
+    mark = uuid.uuid4().hex
+    environment = dict(os.environ, OMP_NUM_THREADS="1", **{MARK: mark})
+    environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environment.get('PATH', '')}"
+    if launcher in ("shm", "mpi"):
+        environment["PYCOLL_TRANSPORT"] = launcher
+        for prefix in ("OMPI", "PRTE"):
+            environment[f"{prefix}_ALLOW_RUN_AS_ROOT"] = environment[f"{prefix}_ALLOW_RUN_AS_ROOT_CONFIRM"] = "1"
+    environment.update(env or {})
+    if OVER:
+        environment["PYCOLL_TRANSPORT"] = OVER
+
+    # Files, not pipes: a process that outlives the launcher would keep a pipe open and this function waiting.
+    with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
+        begin = time.monotonic()
+        process = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=out, stderr=err, env=environment, start_new_session=True
+        )
+        timed_out = False
+        try:
+            process.wait(timeout)
+        except subprocess.TimeoutExpired:
+            timed_out = True
+        finally:  # also when the test itself is interrupted
+            if process.poll() is None:
+                process.terminate()  # launchers pass it on to their ranks, which have process groups of their own
+                _wait_quietly(process)
+            late = time.monotonic() + (0 if timed_out else LAST_STEPS)
+            while _marked(mark) and time.monotonic() < late:
+                time.sleep(0.02)
+            leftovers = _kill_marked(mark)
+            process.wait()
+        seconds = time.monotonic() - begin
+        texts = [_text(file) for file in (out, err)]
+    return Run(command, process.returncode, *texts, seconds, timed_out, [] if timed_out else leftovers)
+
+
+def command_for(launcher: str, n: int, *, survive: bool = False) -> list[str]:
+    """The command line up to the script, without the environment that run_ranks() adds."""
+    if launcher not in LAUNCHERS:
+        raise ValueError(f"launcher must be one of {LAUNCHERS}, got {launcher!r}")
+    if launcher == "python":
+        return [sys.executable]
+    if launcher == "torchrun":
+        return [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={n}"]
+    kind = mpi_kind()
+    if kind is None:
+        raise RuntimeError("no mpirun beside this Python nor on PATH")
+    if survive:
+        # mpirun alone ends the others as soon as a rank ends badly, or does not tell how it ended.
+        return [sys.executable, "-m", "pycoll.cli", "run", "--launcher", "mpi", "-n", str(n)]
+    command = [str(mpirun()), "-n", str(n)]
+    if kind == "openmpi":
+        # --bind-to none: by default two ranks are bound to a core each, and their progress threads with them.
+        command += ["--map-by", ":OVERSUBSCRIBE", "--bind-to", "none"]
+    return [*command, sys.executable]
+
+
+def available(launcher: str) -> bool:
+    """True if this Python can start ranks in that way."""
+    if launcher == "torchrun":
+        import importlib.util
+
+        return importlib.util.find_spec("torch") is not None
+    return mpi_kind() is not None
+
+
+def mpirun() -> Path | None:
+    """The mpirun that belongs to this Python, else the one on PATH."""
+    own = Path(sys.prefix) / "bin" / "mpirun"
+    if own.exists():
+        return own
+    found = shutil.which("mpirun")
+    return Path(found) if found else None
+
+
+@functools.cache
+def mpi_kind() -> str | None:
+    """Whose mpirun it is: "openmpi", "mpich" (any launcher of that family), or None."""
+    path = mpirun()
+    if path is None:
+        return None
+    version = subprocess.run([path, "--version"], capture_output=True, text=True, timeout=30)
+    return "openmpi" if "Open MPI" in version.stdout + version.stderr else "mpich"
+
+
+def _wait_quietly(process: subprocess.Popen[bytes]) -> None:
+    try:
+        process.wait(GRACE)
+    except subprocess.TimeoutExpired:
+        pass
+
+
+def _marked(mark: str) -> list[Path]:
+    """The entries in /proc of all processes that carry this run's mark, however they were started."""
+    wanted, found = f"{MARK}={mark}".encode(), []
+    for path in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):  # it has gone, or belongs to somebody else
+            if wanted in (path / "environ").read_bytes().split(b"\0"):
+                found.append(path)
+    return found
+
+
+def _kill_marked(mark: str) -> list[str]:
+    """Kills them; returns their command lines."""
+    killed = []
+    for path in _marked(mark):
+        try:
+            line = (path / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()
+            os.kill(int(path.name), signal.SIGKILL)
+            killed.append(line)
+        except (OSError, ValueError):
+            continue  # it has gone, or belongs to somebody else
+    return killed
+
+
+def _text(file: tempfile._TemporaryFileWrapper) -> str:  # type: ignore[type-arg]
+    file.seek(0)
+    return file.read().decode(errors="replace")
+
+
+class FileRendezvous(Rendezvous):
+    """Rendezvous through small files in a directory that all ranks see."""
+
+    def __init__(self, folder: Path, rank: int, size: int, timeout: float) -> None:
+        self.rank, self.size = rank, size
+        self._folder, self._timeout, self._round = folder, timeout, 0
+
+    def allgather(self, mine: bytes) -> list[bytes]:
+        self._round += 1
+        draft = self._folder / f"draft.{self.rank}"
+        draft.write_bytes(mine)
+        draft.rename(self._folder / f"{self._round}.{self.rank}")
+        files = [self._folder / f"{self._round}.{rank}" for rank in range(self.size)]
+        deadline = time.monotonic() + self._timeout
+        pause = 0.002 * max(1, self.size // 8) ** 2  # Many ranks that poll often keep the last ones from coming.
+        for file in files:
+            while not file.exists():
+                if time.monotonic() > deadline:
+                    raise TimeoutError(f"rank {self.rank}: not all ranks came to round {self._round}")
+                time.sleep(pause)
+        return [file.read_bytes() for file in files]
+
+
+class Outcome:
+    """How a rank ended: `code` as os.waitstatus_to_exitcode gives it, and what it printed."""
+
+    def __init__(self, code: int, output: str) -> None:
+        self.code, self.output = code, output
+
+
+def patience(transport: str) -> float:
+    """Seconds of silence that forked ranks allow. Over TCP a busy machine makes healthy ranks silent, too."""
+    return 30.0 if transport == "tcp" else 0.25
+
+
+def run_forked(
+    size: int,
+    body: Callable[[pycoll.Communicator], None],
+    timeout: float = 60,
+    op_timeout: float = 20,
+    transport: str = "auto",
+    heartbeat: float | None = None,
+) -> list[Outcome]:
+    """Runs body(comm) in `size` children, where pycoll.init() gives comm; returns how each ended.
+
+    Children that outlast `timeout` seconds are killed and reported with code -9. A stopped child is continued once all
+    others have ended. `heartbeat` is for tests of silence.
+    """
+    with tempfile.TemporaryDirectory(prefix="pycoll-test-") as name:
+        folder = Path(name)
+        transport = OVER or transport
+        settings = Settings(op_timeout, transport=transport, heartbeat=heartbeat or patience(transport))
+        pids = [_fork(folder, rank, size, body, settings) for rank in range(size)]
+        codes: dict[int, int] = {}
+        deadline = time.monotonic() + timeout
+        while len(codes) < size:
+            for rank, pid in enumerate(pids):
+                if rank in codes:
+                    continue
+                ended, status = os.waitpid(pid, os.WNOHANG | os.WUNTRACED)
+                if not ended:
+                    continue
+                if not os.WIFSTOPPED(status):
+                    codes[rank] = os.waitstatus_to_exitcode(status)
+            left = [rank for rank in range(size) if rank not in codes]
+            if left and all(_stopped(pids[rank]) for rank in left):
+                for rank in left:
+                    os.kill(pids[rank], signal.SIGCONT)
+            if time.monotonic() > deadline:
+                for rank in left:
+                    os.kill(pids[rank], signal.SIGKILL)
+            time.sleep(0.01 if left else 0)
+        return [Outcome(codes[rank], (folder / f"output.{rank}").read_text()) for rank in range(size)]
+
+
+def _stopped(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] == "T"
+    except OSError:
+        return False
+
+
+def _fork(folder: Path, rank: int, size: int, body: Callable[[pycoll.Communicator], None], settings: Settings) -> int:
+    pid = os.fork()
+    if pid:
+        return pid
+    gc.freeze()  # A collection would write to every object of the test process, and so copy all its pages.
+    code = 1
+    try:
+        output = os.open(folder / f"output.{rank}", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+        os.dup2(output, 1)
+        os.dup2(output, 2)
+        sys.stdout = os.fdopen(1, "w", buffering=1)
+        sys.stderr = os.fdopen(2, "w", buffering=1)
+        settings = replace(settings, key=job_key()) if is_secure() else settings
+        comm = pycoll.Communicator(make_group(FileRendezvous(folder, rank, size, max(30, 2 * size)), settings))
+        world._world = comm
+        with comm:
+            body(comm)
+        code = 0
+    except SystemExit as leaving:
+        code = int(leaving.code or 0)
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(code)
+
+
+# ---- Cases
+
+
+class Start:
+    """`n` ranks that run cases: forked from the test ("fork", or "tcp" over that), or started by one of LAUNCHERS.
+
+    names: of workers, or WORKER.CASE for a single one. env: for ranks that a launcher starts.
+    """
+
+    def __init__(self, launcher: str, n: int, *names: str, **env: str) -> None:
+        self.launcher, self.n, self.names, self.env = launcher, n, names, env
+
+    def __str__(self) -> str:
+        return f"{self.launcher}-{self.n}"
+
+    @functools.cached_property
+    def ended(self) -> tuple[bool, str]:
+        """Whether all ranks ended well, and what they printed."""
+        if self.launcher in ("fork", "tcp"):
+            if "torch" in sys.modules:
+                importlib.import_module("torch._dynamo")  # a process's first optimizer does, for seconds: once for all
+            transport = "tcp" if self.launcher == "tcp" else "auto"
+            ranks = run_forked(self.n, lambda comm: cases.run(comm, self.names), 240, 60, transport)
+            return all(rank.code == 0 for rank in ranks), "".join(rank.output for rank in ranks)
+        workers = [sys.modules.get(f"workers.{name.partition('.')[0]}") for name in self.names]
+        env = self.env | (IMPORTS_TORCH if any(hasattr(worker, "torch") for worker in workers) else {})
+        done = run_ranks(RUN_CASES, self.n, self.launcher, self.names, timeout=240, env=env)
+        return done.ok and not done.leftovers, f"{done}\n{done.leftovers}"
+
+    def check(self, case: str) -> None:
+        """Fails the test unless all ranks went through the case; skips it if another one kept them from it."""
+        well, text = self.ended
+        if case == END:
+            if not well:
+                pytest.fail(text, pytrace=False)
+            return
+        if all(re.search(rf"^{rank} {case} ok$", text, re.MULTILINE) for rank in range(self.n)):
+            return
+        failed = re.search(r"^\d+ (\S+) failed$", text, re.MULTILINE)
+        if failed and failed[1] != case:
+            pytest.skip(f"{failed[1]} failed and ended the run")
+        pytest.fail(text, pytrace=False)
+
+    def parameters(self, *end: Any) -> Iterator[Any]:
+        """What pytest wants to know of each case; `end`: marks of the last."""
+        by_mpi = self.launcher in ("shm", "mpi")
+        marks = [pytest.mark.mpi, pytest.mark.skipif(not available("mpi"), reason="no mpirun")] if by_mpi else []
+        for case in [case for name in self.names for case, _ in cases.cases_of(name)]:
+            yield pytest.param(self, case, id=f"{self}-{case}", marks=marks)
+        yield pytest.param(self, END, id=f"{self}-{END}", marks=[*marks, *end])
+
+
+def over_ranks(first: Start, *others: Start) -> pytest.MarkDecorator:
+    """A test of every case of every start. That the first ends well is the quick one: it says that no case failed."""
+    parameters = [*first.parameters(pytest.mark.quick), *(each for start in others for each in start.parameters())]
+    return pytest.mark.parametrize(("start", "case"), parameters)
