@@ -10,9 +10,29 @@ from ..formats import Versioned
 
 
 class Codec(Versioned):
-    """Base class of all codecs. Use one of its subclasses."""
+    """Base class of all codecs.
+
+    A subclass provides `core`, and overrides the properties below that differ for it. Optimizers and collectives read
+    these properties and never test a codec's class. They also read two optional attributes: `block`, the number of
+    elements that share a scale, and `ratio`, the fraction of the elements that a sparse codec sends.
+    """
 
     core: _core.Encoder
+
+    #: Only some of the elements are sent.
+    is_sparse: bool = False
+    #: One rank can encode an array without communicating.
+    encodes_alone: bool = True
+    #: Every element is rounded finely enough to be used without error feedback, as weights are.
+    keeps_every_element: bool = False
+    #: The codec takes a list of float32 matrices, and runs its own collectives in a method `allreduce`.
+    needs_matrices: bool = False
+    #: All ranks use the same positions and scales, so a dense allreduce can sum their payloads.
+    is_summable: bool = False
+    #: Decoding returns exactly what was encoded.
+    is_lossless: bool = False
+    #: An element's sign is sent, but nothing of its own magnitude.
+    is_sign_only: bool = False
 
     def at(self, step: int) -> Codec:
         """Returns the codec to use at `step`; this is self unless a parameter follows a schedule."""
@@ -21,6 +41,10 @@ class Codec(Versioned):
     def scheduled(self) -> bool:
         """True if the codec changes from step to step."""
         return False
+
+    def compresses(self, shape: tuple[int, ...]) -> bool:
+        """False if an array of this shape bypasses the codec."""
+        return True
 
 
 def encoder_of(codec: Any) -> _core.Encoder:

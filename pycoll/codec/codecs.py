@@ -18,6 +18,9 @@ class Identity(Codec):
 
     core: _core.Encoder = field(init=False, repr=False, compare=False)
 
+    keeps_every_element = True
+    is_lossless = True
+
     def __post_init__(self) -> None:
         _set_core(self, _core.Encoder.blocks("f32", 256, False, 0))
 
@@ -28,6 +31,8 @@ class Cast(Codec):
 
     to: str = "bf16"
     core: _core.Encoder = field(init=False, repr=False, compare=False)
+
+    keeps_every_element = True
 
     def __post_init__(self) -> None:
         _set_core(self, _core.Encoder.blocks(_HALVES[check_name("Cast", "to", self.to, _HALVES)], 256, False, 0))
@@ -46,6 +51,8 @@ class Int8(Codec):
     seed: int = 0
     core: _core.Encoder = field(init=False, repr=False, compare=False)
 
+    keeps_every_element = True
+
     def __post_init__(self) -> None:
         _set_core(self, _grid("Int8", "int8", self.block, self.rounding, self.seed))
 
@@ -61,6 +68,8 @@ class Int4(Codec):
     rounding: str = "nearest"
     seed: int = 0
     core: _core.Encoder = field(init=False, repr=False, compare=False)
+
+    keeps_every_element = True
 
     def __post_init__(self) -> None:
         _set_core(self, _grid("Int4", "int4", self.block, self.rounding, self.seed))
@@ -89,6 +98,8 @@ class Fp8(Codec):
     block: int = 128
     core: _core.Encoder = field(init=False, repr=False, compare=False)
 
+    keeps_every_element = True
+
     def __post_init__(self) -> None:
         format = check_name("Fp8", "format", self.format, ("e4m3", "e5m2"))
         _set_core(self, _core.Encoder.blocks(format, _block("Fp8", self.block), False, 0))
@@ -100,6 +111,8 @@ class Sign(Codec):
 
     block: int = 256
     core: _core.Encoder = field(init=False, repr=False, compare=False)
+
+    is_sign_only = True
 
     def __post_init__(self) -> None:
         _set_core(self, _core.Encoder.blocks("bit", _block("Sign", self.block), False, 0))
@@ -118,6 +131,8 @@ class TopK(Codec):
     k: int = 0
     exact: bool = False
     values: str = "fp32"
+
+    is_sparse = True
 
     def __post_init__(self) -> None:
         if self.scheduled() and self.k:
@@ -157,6 +172,8 @@ class TileTopK(Codec):
     values: str = "int2"
     k: int = 0
 
+    is_sparse = True
+
     def __post_init__(self) -> None:
         if self.scheduled() and self.k:
             raise InvalidArgument(f"TileTopK: wanted either a ratio or k, got a schedule and k {self.k}")
@@ -190,6 +207,9 @@ class RandomK(Codec):
     seed: int = 0
     core: _core.Encoder = field(init=False, repr=False, compare=False)
 
+    is_sparse = True
+    is_summable = True
+
     def __post_init__(self) -> None:
         ratio, k = _sparsity("RandomK", self.ratio, self.k)
         _set_core(self, _core.Encoder.randomk(ratio, k, check_whole("RandomK", "seed", self.seed, 0, U64)))
@@ -206,6 +226,10 @@ class SharedScale(Codec):
     bits: int = 16
     block: int = 256
     core: _core.Encoder = field(init=False, repr=False, compare=False)
+
+    encodes_alone = False
+    keeps_every_element = True
+    is_summable = True
 
     def __post_init__(self) -> None:
         bits = check_whole("SharedScale", "bits", self.bits, 1, 64)

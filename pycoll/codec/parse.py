@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from decimal import Decimal
 from functools import lru_cache
 from typing import Any
@@ -11,6 +12,26 @@ from ..errors import InvalidArgument
 from .base import Codec
 from .codecs import Cast, Fp8, Identity, Int2, Int4, Int8, RandomK, SharedScale, Sign, TileTopK, TopK
 from .powersgd import PowerSGD
+
+# A row for each form of a name. Its function gets the text that stands in place of each word in capitals.
+NAMES: dict[str, Callable[..., Codec]] = {
+    "f32": Identity,
+    "bf16": lambda: Cast("bf16"),
+    "fp16": lambda: Cast("fp16"),
+    "int8": Int8,
+    "int4": Int4,
+    "int2": Int2,
+    "fp8": Fp8,
+    "e5m2": lambda: Fp8("e5m2"),
+    "sign": Sign,
+    "shared": SharedScale,
+    "topk:RATIO": lambda ratio: TopK(_ratio(ratio)),
+    "topk:RATIO+VALUES": lambda ratio, values: TopK(_ratio(ratio), values=values),
+    "tiles:RATIO": lambda ratio: TileTopK(_ratio(ratio)),
+    "tiles:RATIO+VALUES": lambda ratio, values: TileTopK(_ratio(ratio), values=values),
+    "randomk:RATIO": lambda ratio: RandomK(_ratio(ratio)),
+    "powersgd:RANK": lambda rank: PowerSGD(int(rank)),
+}
 
 
 def named(codec: Any) -> Any:
@@ -25,30 +46,21 @@ def parse(text: str) -> Codec | None:
     "tiles:0.03", "tiles:0.03+int4", "randomk:0.01", "powersgd:4". Case and spaces do not matter, and "topk:1%" is
     "topk:0.01".
     """
-    name, _, sparsity = re.sub(r"\s*([:+%])\s*", r"\1", " ".join(text.lower().split())).partition(":")
+    name, _, rest = re.sub(r"\s*([:+%])\s*", r"\1", " ".join(text.lower().split())).partition(":")
     if name == "none":
         return None
-    plain: dict[str, Codec] = {"f32": Identity(), "bf16": Cast("bf16"), "fp16": Cast("fp16"), "int8": Int8()}
-    plain |= {"int4": Int4(), "int2": Int2(), "fp8": Fp8(), "e5m2": Fp8("e5m2"), "sign": Sign()}
-    plain |= {"shared": SharedScale()}
-    if name in plain and not sparsity:
-        return plain[name]
-    number, _, values = sparsity.partition("+")
+    number, _, values = rest.partition("+")
+    arguments = [number, values] if values else [number] if rest else []
     try:
-        if name == "topk":
-            return TopK(_ratio(number), values=values or "fp32")
-        if name == "tiles":
-            return TileTopK(_ratio(number), values=values or "int2")
-        if name == "randomk" and not values:
-            return RandomK(_ratio(number))
-        if name == "powersgd" and not values:
-            return PowerSGD(int(number))
+        for form, make in NAMES.items():
+            its_name, *placeholders = re.split("[:+]", form)
+            if its_name == name and len(placeholders) == len(arguments):
+                return make(*arguments)
     except InvalidArgument:
         raise
     except ValueError:
         pass
-    sparse = ["topk:RATIO", "topk:RATIO+int8", "tiles:RATIO", "tiles:RATIO+int4", "randomk:RATIO"]
-    known = ", ".join(["none", *plain, *sparse, "powersgd:RANK"])
+    known = ", ".join(["none", *NAMES])
     raise InvalidArgument(f'codec is "{text}", wanted one of {known}')
 
 

@@ -41,6 +41,10 @@ class PowerSGD(Codec):
     rank: int = 4
     seed: int = 0
 
+    encodes_alone = False
+    needs_matrices = True
+    is_summable = True
+
     def __post_init__(self) -> None:
         check_whole("PowerSGD", "rank", self.rank, 1)
 

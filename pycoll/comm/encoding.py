@@ -12,12 +12,10 @@ from ..errors import InvalidArgument
 @cache
 def codecs() -> SimpleNamespace:
     """What calls with a codec need. torch's backend makes none, and an import statement would slow down each."""
-    from ..codec import base, feedback, powersgd
+    from ..codec import base, feedback
     from ..codec.parse import named
 
-    return SimpleNamespace(
-        named=named, encoder_of=base.encoder_of, Feedback=feedback.Feedback, PowerSGD=powersgd.PowerSGD
-    )
+    return SimpleNamespace(named=named, encoder_of=base.encoder_of, Feedback=feedback.Feedback)
 
 
 def checked_codec(operation: str, codec: Any, feedback: Any, step: int | None, intra_node: bool) -> Any:
@@ -35,9 +33,9 @@ def chunk_encoding(operation: str, codec: Any, feedback: Any, step: int | None, 
     codec = checked_codec(operation, codec, feedback, step, intra_node)
     if codec is None:
         return {}
-    if isinstance(codec, codecs().PowerSGD):
+    if getattr(codec, "needs_matrices", False):
         raise InvalidArgument(
-            f"{operation}: got PowerSGD, whose factors are made by all ranks, wanted a codec that encodes an array "
-            "by itself"
+            f"{operation}: got {type(codec).__name__}, which supports only allreduce, wanted a codec that encodes an "
+            "array by itself"
         )
     return {"codec": codecs().encoder_of(codec), "feedback": feedback, "step": step, "intra_node": intra_node}

@@ -96,7 +96,7 @@ class Reductions(_core.Communicator):
         _check_factor("allreduce", op, factor)
         codec = checked_codec("allreduce", codec, feedback, step, intra_node)
         result = x if out is None else out
-        if codec is not None and isinstance(codec, codecs().PowerSGD):  # several allreduces
+        if codec is not None and getattr(codec, "needs_matrices", False):  # several allreduces
             return codec.allreduce(self, x, result, feedback, wait, op=op, algo=algo, timeout=timeout)
         return self._call(
             "allreduce",

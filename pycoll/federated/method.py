@@ -7,7 +7,7 @@ from dataclasses import KW_ONLY, dataclass, field, fields
 from typing import Any
 
 from ..arguments import check_number, check_whole
-from ..codec import Cast, Codec, Fp8, Identity, Int4, Int8
+from ..codec import Codec
 from ..codec.parse import named
 from ..errors import InvalidArgument
 from ..messages.fingerprint import fingerprint
@@ -120,13 +120,15 @@ class Method:
             ("optimizer", FedAvg, "a FedAvg, for example FedAdam()"),
             ("sample", Sample, "a Sample, for example Uniform(20)"),
             ("codec", Codec | None, "a Codec, for example Int8(), or None"),
-            # A model of which most elements are left out, or only signs are kept, cannot be trained from.
-            ("downlink", Identity | Cast | Fp8 | Int8 | Int4 | None, "Cast(), Fp8(), Int8(), Int4() or None"),
             ("secure", Secure | None, "a Secure, for example Secure(), or None"),
             ("privacy", Privacy | None, "a Privacy, for example Central(1.0, 1.0), or None"),
         ):
             if not isinstance(getattr(self, name), kind):
                 raise InvalidArgument(f"Method: {name} is {getattr(self, name)!r}, wanted {wanted}")
+        # Clients cannot train from a model of which most elements are left out, or only signs are kept.
+        down = self.downlink
+        if down is not None and not (isinstance(down, Codec) and down.keeps_every_element and down.encodes_alone):
+            raise InvalidArgument(f"Method: downlink is {down!r}, wanted Cast(), Fp8(), Int8(), Int4() or None")
         if self.dropout is not None and not callable(self.dropout):
             raise InvalidArgument(
                 f"Method: dropout is {self.dropout!r}, wanted a function of round and client, or None"

@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from ..arguments import check_flag, check_number
-from ..codec import Codec, RandomK, SharedScale, Sign, TileTopK, TopK
-from ..codec.powersgd import PowerSGD
+from ..codec import Codec
 from ..errors import InvalidArgument
 from ..messages.fingerprint import fingerprint
 from .topology import Topology
@@ -14,13 +13,17 @@ from .topology import Topology
 
 def default_gamma(codec: Any, rank: int) -> float:
     """What is known to come to consensus. Raises InvalidArgument for codecs of which that depends on the array."""
-    if isinstance(codec, (TopK, TileTopK, RandomK)):
-        if not isinstance(codec.ratio, (int, float)) or codec.k:
+    if not isinstance(codec, Codec):  # check() rejects everything but None.
+        return 1.0
+    if codec.is_sparse:
+        ratio = getattr(codec, "ratio", None)
+        if not isinstance(ratio, (int, float)) or not ratio:
             raise InvalidArgument(
                 f"Gossip: rank {rank} got no gamma, wanted a gamma for {codec!r}; docs/gossip.md says how large"
             )
-        return min(0.8, (0.5 if isinstance(codec, RandomK) else 2) * codec.ratio)
-    return 1.0 if codec is None else 0.05 if isinstance(codec, Sign) else 0.8
+        # Positions that all ranks share are not those of the largest elements, so they carry less of the array.
+        return min(0.8, (0.5 if codec.is_summable else 2) * ratio)
+    return 0.05 if codec.is_sign_only else 0.8
 
 
 def check(topology: Any, codec: Any, gamma: Any, push_sum: Any, rank: int) -> None:
@@ -39,7 +42,7 @@ def check(topology: Any, codec: Any, gamma: Any, push_sum: Any, rank: int) -> No
         )
     if codec is None:
         return
-    if not isinstance(codec, Codec) or isinstance(codec, (SharedScale, PowerSGD)):
+    if not isinstance(codec, Codec) or not codec.encodes_alone:
         raise InvalidArgument(
             f"Gossip: on rank {rank} codec is {codec!r}, wanted one of pycoll.codec that needs no other ranks"
         )

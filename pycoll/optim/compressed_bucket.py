@@ -8,7 +8,6 @@ from typing import Any
 import numpy as np
 import torch
 
-from ..codec import Codec, RandomK, TileTopK, TopK
 from ..comm import Communicator
 from ..logger import log
 from ..trace.codec_span import CodecSpan
@@ -57,7 +56,7 @@ class CompressedBucket(BucketBase):
     def _correct_momentum(self, velocity: torch.Tensor) -> None:
         velocity.mul_(self._how.momentum).add_(self._memory)
         self._memory.copy_(velocity)
-        if self.residual is not None and self._how.masking and is_sparse(self._how.codec):
+        if self.residual is not None and self._how.masking and self._how.codec.is_sparse:
             self._meant = velocity + self.residual
 
     def residuals(self) -> list[torch.Tensor]:
@@ -144,11 +143,6 @@ class CompressedBucket(BucketBase):
         for entry, part in zip(self.entries, self._ranges, strict=True):
             if entry.name in state:
                 view_of(memory, part.start, entry.parameter).copy_(state[entry.name])
-
-
-def is_sparse(codec: Codec) -> bool:
-    """True if the codec sends some elements only."""
-    return isinstance(codec, (TopK, TileTopK, RandomK))
 
 
 class UsedParameters:

@@ -8,7 +8,6 @@ from typing import Any
 import torch
 
 from ..codec.feedback import Feedback
-from ..codec.powersgd import PowerSGD
 from ..comm import Communicator
 from ..trace.codec_span import CodecSpan
 from .compression import Compression
@@ -55,13 +54,13 @@ class CompressedMean:
         """Starts to average in place; returns the Work. The same memory is given twice, since PowerSGD is about
         matrices, and for all others a bucket is best one array: `flat`, or a list of such."""
         codec = self._how.codec.at(step)
-        widens = isinstance(codec, PowerSGD) and any(matrix.dtype != torch.float32 for matrix in matrices)
+        widens = codec.needs_matrices and any(matrix.dtype != torch.float32 for matrix in matrices)
         wide = matrices
         if widens:
             with CodecSpan("encode", codec):
                 wide = [matrix.float() for matrix in matrices]
         work = comm.allreduce(
-            wide if isinstance(codec, PowerSGD) else flat,
+            wide if codec.needs_matrices else flat,
             op="avg",
             codec=codec,
             feedback=self._feedback,

@@ -11,9 +11,8 @@ from typing import Any
 import torch
 
 from ..arguments import check_name, check_number
-from ..codec import Codec, Identity
+from ..codec import Codec
 from ..codec.parse import named
-from ..codec.powersgd import PowerSGD
 from ..deprecated import has_former_fields
 from ..errors import InvalidArgument
 from ..formats import Versioned
@@ -87,7 +86,7 @@ def warn_if_idle(operation: str, how: Compression, parameters: Iterable[torch.Te
     """Warns if the codec compresses none of these parameters."""
     codec = how.codec
     taken = [parameter for parameter in parameters if how.takes(parameter)]
-    if isinstance(codec, Identity) or any(not isinstance(codec, PowerSGD) or codec.compresses(p.shape) for p in taken):
+    if codec.is_lossless or any(codec.compresses(p.shape) for p in taken):
         return
     if taken:
         cause = "no matrix is larger than its factors"

@@ -7,7 +7,6 @@ from typing import Any
 
 from ..arguments import check_number, check_whole
 from ..codec import Codec
-from ..codec.powersgd import PowerSGD
 from ..errors import InvalidArgument
 
 
@@ -45,6 +44,6 @@ class Rounds:
         alpha = None if self.kept is None else check_number(who, "alpha", self.kept, least=0, most=1)
         decay, gain = check_number(who, "decay", self.decay, least=0, most=1), self.orthogonal_gain
         gain = None if gain is None else check_number(who, "orthogonal_gain", gain, above=0)
-        if self.codec is not None and (not isinstance(self.codec, Codec) or isinstance(self.codec, PowerSGD)):
+        if self.codec is not None and (not isinstance(self.codec, Codec) or self.codec.needs_matrices):
             raise InvalidArgument(f"{who}: codec is {self.codec!r}, wanted one of pycoll.codec but PowerSGD")
         return {**vars(self), "codec": str(self.codec), "alpha": alpha, "decay": decay, "orthogonal_gain": gain}

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from ..codec import Cast, Fp8, Identity, Int4, Int8, SharedScale
-from ..codec.powersgd import PowerSGD
 from ..errors import InvalidArgument
 from .compression import Compression, compression_of
 
@@ -17,7 +15,7 @@ def shard_compression(who: str, rank: int, argument: str, codec: Any) -> Compres
         how = compression_of(codec)
     except InvalidArgument as error:
         raise InvalidArgument(f"{who}: rank {rank} got a wrong {argument}: {error}") from None
-    if how and isinstance(how.codec, (PowerSGD, SharedScale)):
+    if how and not how.codec.encodes_alone:
         raise InvalidArgument(
             f"{got}, wanted a codec that encodes an array by itself: any but PowerSGD and SharedScale"
         )
@@ -28,7 +26,7 @@ def shard_compression(who: str, rank: int, argument: str, codec: Any) -> Compres
 
 def check_keeps_weights(who: str, rank: int, how: Compression | None) -> None:
     """Raises InvalidArgument for a codec that would leave nothing of most weights."""
-    if how and not isinstance(how.codec, (Identity, Cast, Int8, Int4, Fp8)):
+    if how and not how.codec.keeps_every_element:
         raise InvalidArgument(
             f"{who}: rank {rank} got weight_codec={how.codec!r}, wanted one that rounds every weight: Int8, Int4, Fp8, "
             "Cast or Identity"

@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from ..codec import Codec, Sign
+from ..codec import Codec
 from ..deprecated import level_of_program
 from .compression import Compression
 
@@ -46,8 +46,8 @@ def warn_if_sparse(
 
 
 def _holds_back(codec: Codec) -> bool:
-    """Sparse codecs are those with a ratio. A sign, too, leaves the magnitude of an element to later steps."""
-    return isinstance(codec, Sign) or getattr(codec, "ratio", 1) != 1
+    """True if the codec leaves elements, or their magnitudes, to later steps. A ratio of 1 sends all of them."""
+    return codec.is_sign_only or getattr(codec, "ratio", 0 if codec.is_sparse else 1) != 1
 
 
 def _normalized_by(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:

@@ -21,7 +21,6 @@ from torch.distributed import distributed_c10d as c10d
 from ..arguments import check_name
 from ..codec import Codec
 from ..codec.parse import named
-from ..codec.powersgd import PowerSGD
 from ..comm import Communicator, ContinuingCommunicator
 from ..errors import InvalidArgument
 from ..messages.agreement import agreement
@@ -295,7 +294,7 @@ class HookState:
             mean = self._bucket(index, lossy).mean
             flat, matrices = [gradients[p] for p in lossy], [gradients[p].view(p.shape) for p in lossy]
             work = mean.start(self.communicator, flat, matrices, step)  # type: ignore[union-attr]
-            if isinstance(self._how.codec, PowerSGD):  # type: ignore[union-attr]
+            if self._how.codec.needs_matrices:  # type: ignore[union-attr]
                 work.wait()  # it multiplies between two operations, which all ranks must start in one order: here
             else:
                 works.append(work)

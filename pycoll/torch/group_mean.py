@@ -11,8 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ..codec import Codec, RandomK, SharedScale, TileTopK, TopK, decode, encode, most_bytes
-from ..codec.powersgd import PowerSGD
+from ..codec import Codec, decode, encode, most_bytes
 from ..errors import InvalidArgument, MismatchError
 from ..optim.compression import Compression
 from .backend import RoutedGroup
@@ -31,7 +30,7 @@ def agree_by_group(group: Any, compression: Callable[[], Compression]) -> Compre
     how, error = None, ""
     try:
         how = compression()
-        if isinstance(how.codec, (PowerSGD, SharedScale)):
+        if not how.codec.encodes_alone:
             raise InvalidArgument(
                 f"state: codec is {how.codec!r}, which does not encode one rank's gradients by themselves, so that "
                 "another backend could carry them"
@@ -82,7 +81,7 @@ class GroupMean:
         flat = torch.cat([gradient.reshape(-1).to(torch.float32) for gradient in gradients])
         residual = None if self.residual is None else self.residual.to(torch.float32)
         codec = self._how.codec.at(step)
-        if isinstance(codec, (TopK, TileTopK, RandomK)):
+        if codec.is_sparse:
             flat = self._spread(codec, flat, residual, step)
         else:
             self._two_shots(codec, flat, residual, step)

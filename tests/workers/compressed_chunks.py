@@ -111,7 +111,7 @@ def wrong_arguments():
     x = normal(8 * SIZE)
     for operation in (comm.reduce_scatter, comm.allgather):
         call = partial(operation, x)
-        raises(InvalidArgument, "PowerSGD, whose factors are made by all ranks", partial(call, codec="powersgd:2"))
+        raises(InvalidArgument, "PowerSGD, which supports only allreduce", partial(call, codec="powersgd:2"))
         raises(InvalidArgument, "SharedScale, whose scales are made by all ranks", partial(call, codec="shared"))
         raises(InvalidArgument, "go with a codec", partial(call, feedback=Feedback(x)))
         raises(InvalidArgument, "a residual of 3 elements", partial(call, codec="int8", feedback=Feedback(3)))
