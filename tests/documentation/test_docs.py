@@ -30,8 +30,8 @@ ENV = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}
 
 def test_no_block_is_overlooked():
     for block in BLOCKS:
-        assert re.fullmatch(r"python|sh|text|cpp|json|\{.*", block.language), block
-        remarks = r"|(not run|run with|run in parts): .+|run (by the newcomer|in a kernel|on a device)"
+        assert re.fullmatch(r"python|sh|text|cpp|json|yaml", block.language), block
+        remarks = r"|(not run|run with|run in parts): .+|from \S+|run (by the newcomer|in a kernel|on a device)"
         assert re.fullmatch(remarks, block.remark), block
 
 
@@ -40,6 +40,16 @@ def test_cpp_is_quoted_from_what_the_tests_compile(block):
     pattern = ".*".join(r"\s+".join(map(re.escape, part.split())) for part in block.code.split("..."))
     sources = [*ROOT.glob("csrc/algo/*.cc"), *ROOT.glob("tests/cpp/*.cc")]
     assert any(re.search(pattern, source.read_text(), re.DOTALL) for source in sources)
+
+
+@pytest.mark.parametrize("block", [each for each in BLOCKS if each.remark.startswith("from ")], ids=str)
+def test_example_is_quoted_from_its_file(block):
+    """A block after <!-- from FILE --> equals that file without its comments, or is an excerpt with "..." for gaps."""
+    source = re.sub(r"^# .*\n| +# .*", "", (ROOT / block.remark.removeprefix("from ")).read_text(), flags=re.MULTILINE)
+    if "..." in block.code:
+        assert re.search(".*".join(map(re.escape, block.code.split("..."))), source, re.DOTALL)
+    else:
+        assert block.code == source
 
 
 def test_commands_name_targets_and_scripts_that_exist():
