@@ -22,7 +22,7 @@ from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION, Entries
 from ..optim.buckets import Named
 from ..optim.checkpoint import state_of
-from ..optim.model_averaging import Flat, ModelAveragingOptimizer
+from ..optim.local.model_averaging import Flat, ModelAveragingOptimizer
 from ..optim.option_watch import OptionWatch
 from .mixing import Gossip
 from .topology import Exponential, Topology

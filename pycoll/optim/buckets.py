@@ -150,7 +150,7 @@ class BucketBase:
         if self._held < len(self.entries):
             self._held = 0
         self._late = [(e, e.parameter.grad) for e in self.entries if not e.ready and e.parameter.grad is not e.view]
-        self._kept.keep([*self.residuals(), *([] if self._held else [self._memory])])
+        self._kept.keep([] if self._held else [self._memory])
 
     def restore(self) -> None:
         """Makes it as it was at keep()."""
@@ -166,10 +166,6 @@ class BucketBase:
         self._held, self._late = 0, []
         self._kept.release()
 
-    def residuals(self) -> list[torch.Tensor]:
-        """What this rank has not sent yet, and its momentum."""
-        return []
-
     def move(self, comm: Communicator) -> None:
         """Averages over other ranks from now on. Collective over them."""
         self._comm = comm
@@ -183,9 +179,12 @@ class Bucket(BucketBase):
     ``grad=None``, and the optimizer skips them as it would in a single process.
 
     momentum: above 0, gradients become velocities: momentum * velocity + mean, as torch.optim.SGD has them.
+    velocities: one for each parameter, with momentum.
     """
 
-    def __init__(self, comm: Communicator, named: Sequence[Named], momentum: float = 0.0) -> None:
+    def __init__(
+        self, comm: Communicator, named: Sequence[Named], momentum: float = 0.0, velocities: Sequence[torch.Tensor] = ()
+    ) -> None:
         super().__init__()
         dtype, device = named[0][1].dtype, named[0][1].device
         step = ALIGNMENT // dtype.itemsize
@@ -202,8 +201,7 @@ class Bucket(BucketBase):
             Entry(name, parameter, view_of(self._memory, begin, parameter))
             for (name, parameter), begin in zip(named, begins, strict=True)
         ]
-        self._momentum = momentum
-        self.velocities = {entry.name: torch.zeros_like(entry.view) for entry in self.entries} if momentum else {}
+        self._momentum, self._velocities = momentum, velocities
         self.waiting = len(named)
         self._begins = begins
 
@@ -242,9 +240,9 @@ class Bucket(BucketBase):
             for entry, present in zip(self.entries, self._present.tolist(), strict=True):
                 if entry.parameter.grad is None and present:
                     entry.parameter.grad = entry.view
-        for entry in self.entries:
-            if self._momentum and entry.parameter.grad is not None:
-                velocity = self.velocities[entry.name].mul_(self._momentum).add_(entry.view)
+        for entry, velocity in zip(self.entries, self._velocities, strict=False):
+            if entry.parameter.grad is not None:
+                velocity.mul_(self._momentum).add_(entry.view)
                 entry.view.copy_(velocity)
                 drop_non_finite_(velocity)
 
@@ -262,7 +260,6 @@ class InPlaceBucket(Bucket):
         BucketBase.__init__(self)
         self._comm, self._memory, self._present = comm, parameter.new_empty(0), torch.ones(1)
         self.entries = [Entry(name, parameter, self._memory)]
-        self.velocities = {}
         self.waiting = 1
 
     @classmethod

@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
 from ..comm import Communicator
+from ..deprecated import level_of_program
 from ..messages.state_dicts import Entries
 
 State = dict[str, Any]
@@ -83,7 +84,7 @@ def check_rank(saved: Entries) -> None:
 
 def warn_of_loss(who: str, rank: int, what: str) -> None:
     """For a checkpoint that is loaded, but not whole."""
-    warnings.warn(f"{who}: rank {rank} {what}", RuntimeWarning, stacklevel=5)
+    warnings.warn(f"{who}: rank {rank} {what}", RuntimeWarning, level_of_program())
 
 
 def check_residuals(who: str, rank: int, ranks: int, states: Sequence[State]) -> None:

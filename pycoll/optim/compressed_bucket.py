@@ -11,33 +11,31 @@ import torch
 from ..comm import Communicator
 from ..logger import log
 from ..trace.codec_span import CodecSpan
-from .buckets import BucketBase, Entry, Named, drop_non_finite_, view_of
+from .buckets import BucketBase, Entry, Named, drop_non_finite_
 from .compressed_mean import CompressedMean
 from .compression import Compression
-from .loss_scaling import LossScaling, spread_overflow_
+from .feedback.layout import FlatLayout
+from .feedback.store import FeedbackStore
+from .loss_scaling import spread_overflow_
 
 
 class CompressedBucket(BucketBase):
     """Parameters of one dtype without gaps, their mean by an encoded allreduce, and the residual of each."""
 
-    def __init__(self, comm: Communicator, named: Sequence[Named], how: Compression, scaling: LossScaling) -> None:
+    def __init__(self, comm: Communicator, named: Sequence[Named], how: Compression, store: FeedbackStore) -> None:
         super().__init__()
-        self._comm, self._how, self._scaling = comm, how, scaling
+        self._comm, self._how, self._store = comm, how, store
         first = named[0][1]
         self._memory = torch.zeros(sum(p.numel() for _, p in named), dtype=first.dtype, device=first.device)
-        self.entries, self._ranges, begin = [], [], 0
-        for name, parameter in named:
-            self.entries.append(Entry(name, parameter, view_of(self._memory, begin, parameter)))
-            self._ranges.append(slice(begin, begin + parameter.numel()))
-            begin += parameter.numel()
-        self._matrices = [self._memory[r].view(p.shape) for r, (_, p) in zip(self._ranges, named, strict=True)]
-        self._mean = CompressedMean(how, begin, first.device)
-        self.residual = self._mean.residual
-        self.velocity = torch.zeros(begin, device=first.device) if how.momentum else None
+        layout = FlatLayout.without_gaps([parameter for _, parameter in named])
+        self.entries = [Entry(name, parameter, layout.read(self._memory, parameter)) for name, parameter in named]
+        parts = self._memory.split([parameter.numel() for _, parameter in named])
+        self._matrices = [part.view(p.shape) for part, (_, p) in zip(parts, named, strict=True)]
+        self._state = store.view(layout)
+        self._mean = CompressedMean(how, self._state)
         self._meant: Any = None  # velocity + residual of the operation under way, where what is sent is masked
         self.waiting = len(named)
         self._dense = False  # some sparse payload of the last operation travelled dense
-        self.step = 0  # number of the next operation
 
     def launch(self) -> None:
         """Starts averaging. Gradients that have not come are taken as they are now: zeros where there is none."""
@@ -45,61 +43,51 @@ class CompressedBucket(BucketBase):
             for entry in self.entries:
                 if not entry.ready:
                     entry.fill()
-        if self._scaling.scale is not None:
+        if self._store.scale is not None:
             spread_overflow_(self._memory)
-        if self.velocity is not None:
+        if self._state.velocity is not None:
             with CodecSpan("encode", self._how.codec):
-                self._correct_momentum(self.velocity)
-        self._work = self._mean.start(self._comm, self._memory, self._matrices, self.step)
-        self.step += 1
+                self._correct_momentum(self._state.velocity)
+        self._work = self._mean.start(self._comm, self._memory, self._matrices, self._state.step)
+        self._state.step += 1
 
     def _correct_momentum(self, velocity: torch.Tensor) -> None:
         velocity.mul_(self._how.momentum).add_(self._memory)
         self._memory.copy_(velocity)
-        if self.residual is not None and self._how.masking and self._how.codec.is_sparse:
-            self._meant = velocity + self.residual
-
-    def residuals(self) -> list[torch.Tensor]:
-        return [tensor for tensor in (self.residual, self.velocity) if tensor is not None]
-
-    @property
-    def progress(self) -> tuple[int, dict[str, Any]]:
-        """What operations change beside residuals()."""
-        return self.step, self._mean.factors
-
-    @progress.setter
-    def progress(self, progress: tuple[int, dict[str, Any]]) -> None:
-        self.step, self._mean.factors = progress
+        if self._state.residual is not None and self._how.masking and self._how.codec.is_sparse:
+            self._meant = velocity + self._state.residual
 
     def keep(self) -> None:
-        """Also remembers PowerSGD's factors: an interrupted round on a device goes on to replace them."""
         super().keep()
-        self._kept_progress = self.progress
+        self._state.back_up()
 
     def restore(self) -> None:
-        """Makes all as it was at keep(), which was before the last launch()."""
         super().restore()
-        self.progress = self._kept_progress
+        self._state.restore()
+
+    def let_go(self) -> None:
+        super().let_go()
+        self._state.recycle_backup()
 
     def finish(self) -> None:
         """Waits for the mean."""
         super().finish()
         self._log_density()
-        if self.velocity is not None:
+        if self._state.velocity is not None:
             with CodecSpan("decode", self._how.codec):
-                self._mask_momentum(self.velocity)
+                self._mask_momentum(self._state.velocity)
 
     def _mask_momentum(self, velocity: torch.Tensor) -> None:
         drop_non_finite_(velocity)
-        if self._meant is not None and self.residual is not None:
+        if self._meant is not None and self._state.residual is not None:
             # What was sent has left the residual, but for what its format rounds away.
-            sent = (self.residual.abs() * 2 <= self._meant.abs()) & (self._meant != 0)
+            sent = (self._state.residual.abs() * 2 <= self._meant.abs()) & (self._meant != 0)
             velocity.masked_fill_(sent, 0)
             self._meant = None
 
     def _log_density(self) -> None:
         """Says once when sparse chunks have become cheaper dense, and once when they are sparse again."""
-        report = self._mean.report
+        report = self._state.feedback.report
         dense = report["dense_payloads"] > 0
         if dense != self._dense:
             self._dense = dense
@@ -110,39 +98,15 @@ class CompressedBucket(BucketBase):
 
     def stats(self) -> dict[str, Any]:
         """How the last operation went, and what is kept."""
-        report = self._mean.report
+        report = self._state.feedback.report
         count = self._memory.numel()
-        norm = float(torch.linalg.vector_norm(self.residual, dtype=torch.float64)) if self.residual is not None else 0.0
         return {
             "parameters": [entry.name for entry in self.entries],
             "elements": count,
             "density": report["kept"] / count if count else 0.0,
-            "residual_norm": norm,
+            "residual_norm": self._state.residual_norm(torch.float64),
             **report,
         }
-
-    def saved_factors(self) -> dict[str, torch.Tensor]:
-        """PowerSGD's factors by parameter name; copies in host memory."""
-        return self._mean.saved_factors([entry.name for entry in self.entries])
-
-    def load_factors(self, saved: dict[str, torch.Tensor]) -> None:
-        """Takes what saved_factors() gave."""
-        self._mean.load_factors([entry.name for entry in self.entries], saved)
-
-    def state_of(self, memory: torch.Tensor) -> dict[str, torch.Tensor]:
-        """Parts of the residual or the velocity by parameter name, in its shape; copies in host memory."""
-        parts = zip(self.entries, self._ranges, strict=True)
-        return {
-            entry.name: view_of(memory, part.start, entry.parameter).detach().to("cpu", copy=True)
-            for entry, part in parts
-        }
-
-    def set_state(self, memory: torch.Tensor, state: dict[str, torch.Tensor]) -> None:
-        """Takes what state_of() gave, on this or another rank; zeros for other parameters."""
-        memory.zero_()
-        for entry, part in zip(self.entries, self._ranges, strict=True):
-            if entry.name in state:
-                view_of(memory, part.start, entry.parameter).copy_(state[entry.name])
 
 
 class UsedParameters:

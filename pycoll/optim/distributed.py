@@ -17,8 +17,10 @@ from .checkpoint import gather_states, states_of
 from .compressed_bucket import CompressedBucket, UsedParameters
 from .compression import Compression, clip_, compression_of, warn_if_idle
 from .continuing import ContinuingOptimizer
-from .feedback_state import broadcast_feedback, load_feedback, read_feedback, save_feedback
-from .loss_scaling import LossScaling, all_finite
+from .feedback.saved import broadcast_feedback, common_feedback, load_feedback, read_feedback, save_feedback
+from .feedback.scaling import FeedbackScaling
+from .feedback.store import FeedbackStore
+from .loss_scaling import all_finite
 from .parameters import check_no_momentum
 from .sparse_warning import warn_if_sparse
 
@@ -104,7 +106,8 @@ class DistributedOptimizer(ContinuingOptimizer):
             if self._compression and self._compression.momentum:
                 check_no_momentum(optimizer)
         self._used: UsedParameters | None = None
-        self._scaling = LossScaling() if self._compression else None
+        self._store = FeedbackStore(self._compression)
+        self._scaling = FeedbackScaling(self._store) if self._compression else None
         super().__init__(comm)
         if self._compression:
             trained = [entry.parameter for bucket in self._buckets for entry in bucket.entries]
@@ -121,7 +124,7 @@ class DistributedOptimizer(ContinuingOptimizer):
         if not self._compression:
             return state
         seen = self._used.seen() if self._used else []
-        return {**state, "pycoll": {**save_feedback(self._comm, self._buckets), "seen": seen}}
+        return {**state, "pycoll": {**save_feedback(self._comm, self._store, self._names()), "seen": seen}}
 
     def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
         """Returns the state_dict with the residuals of all ranks, on rank `root`; None on the others. Collective."""
@@ -135,13 +138,13 @@ class DistributedOptimizer(ContinuingOptimizer):
 
     def residuals(self) -> list[torch.Tensor]:
         """This rank's error feedback residuals and their momentum, as flat tensors (not copies)."""
-        return [tensor for bucket in self._buckets for tensor in bucket.residuals()]
+        return self._store.tensors()
 
     def common_state(self) -> Any:
         """Returns the state_dict without residuals, which differ between ranks."""
         if not self._compression:
             return self.optimizer.state_dict()
-        own = save_feedback(self._comm, self._buckets, common=True)
+        own = common_feedback(self._comm, self._store, self._names())
         return {**self.optimizer.state_dict(), "pycoll": {**own, "seen": self._used.seen() if self._used else []}}
 
     def load_state_dict(self, state_dict: dict[str, Any] | Sequence[dict[str, Any]]) -> None:  # type: ignore[override]
@@ -152,11 +155,9 @@ class DistributedOptimizer(ContinuingOptimizer):
         residuals are loaded by the rank that saved them; the others warn (RuntimeWarning) that theirs are lost.
         """
         states = states_of(state_dict)
-        saved = read_feedback(self._comm, self._buckets, states)
+        saved = read_feedback(self._comm, self._store, self._names(), states)
         self.optimizer.load_state_dict(states[0])
-        load_feedback(self._comm, self._buckets, saved)
-        if self._scaling:
-            self._scaling.forget()
+        load_feedback(self._comm, self._store, self._names(), saved)
         if self._used:
             self._used.note({name for state in saved for name in state["seen"]})
 
@@ -176,8 +177,7 @@ class DistributedOptimizer(ContinuingOptimizer):
         else:
             result = self.optimizer.step(lambda: self._evaluate(closure))
         self._averaged = False
-        if self._scaling:
-            self._scaling.forget()
+        self._store.forget()
         return result
 
     # What this one adds.
@@ -212,7 +212,7 @@ class DistributedOptimizer(ContinuingOptimizer):
         self._broadcast_parameters(root)
         broadcast_state_dict(self._comm, self.optimizer, root)
         if self._compression:
-            broadcast_feedback(self._comm, self._buckets, root)
+            broadcast_feedback(self._comm, self._store, root)
             self._await_unrepeated()
 
     def stats(self) -> dict[str, Any]:
@@ -227,7 +227,16 @@ class DistributedOptimizer(ContinuingOptimizer):
             stats["buckets"] = [bucket.stats() for bucket in self._compressed()]
         return stats
 
+    def close(self) -> None:
+        """Removes the hooks and closes the gradients' communicator; the wrapped optimizer stays usable. Dropping the
+        last reference does the same."""
+        super().close()
+        self._store.clear()
+
     # Inside.
+
+    def _names(self) -> dict[torch.Tensor, str]:
+        return {entry.parameter: entry.name for bucket in self._buckets for entry in bucket.entries}
 
     def _adopt(self, named: list[Named]) -> None:
         super()._adopt(named)
@@ -243,12 +252,15 @@ class DistributedOptimizer(ContinuingOptimizer):
             return []
         buckets: list[Bucket | CompressedBucket] = []
         for members in plan(trained, self._bucket_bytes, lambda p: (p.dtype, bool(how and how.takes(p)))):
-            if how and self._scaling and how.takes(members[0][1]):
-                buckets.append(CompressedBucket(self._comm, members, how, self._scaling))
-            elif InPlaceBucket.suits(members) and not self.goes_on and not (how and how.momentum):
+            if how and how.takes(members[0][1]):
+                buckets.append(CompressedBucket(self._comm, members, how, self._store))
+            elif how and how.momentum:
+                velocities = [self._store.add_dense_velocity(parameter) for _, parameter in members]
+                buckets.append(Bucket(self._comm, members, how.momentum, velocities))
+            elif InPlaceBucket.suits(members) and not self.goes_on:
                 buckets.append(InPlaceBucket(self._comm, *members[0]))
             else:
-                buckets.append(Bucket(self._comm, members, how.momentum if how else 0.0))
+                buckets.append(Bucket(self._comm, members))
         return buckets
 
     def _waits_for_all(self) -> bool:
@@ -265,30 +277,24 @@ class DistributedOptimizer(ContinuingOptimizer):
 
     def _begin_scaling(self) -> None:
         if self._scaling and self._scaling.due and not self._launched:
-            counting: list[Any] = [*self._compressed(), *([self._used] if self._used else [])]
-            self._scaling.begin(self._carried(), [(each, each.progress) for each in counting])
-
-    def _carried(self) -> dict[int, torch.Tensor]:
-        """All that is in the unit of gradients and is carried from step to step."""
-        dense = [v for bucket in self._buckets if isinstance(bucket, Bucket) for v in bucket.velocities.values()]
-        return {id(tensor): tensor for tensor in [*self.residuals(), *dense]}
+            self._scaling.begin((self._used, self._used.progress if self._used else None))
 
     def _finish(self) -> None:
         self._begin_scaling()
-        scaling = self._scaling
-        if scaling is None or scaling.scale is None:
+        if self._store.scale is None:
             self._finish_buckets(None)
             return
         steps = False
         try:
-            self._finish_buckets(scaling.scale)
+            self._finish_buckets(self._store.scale)
             steps = all_finite(self._gradients())  # they are means, so all ranks find the same
         finally:
             if steps:
-                scaling.end(self._carried())
+                self._store.commit()
             else:
-                for each, progress in scaling.undo(self._carried()):
-                    each.progress = progress
+                used, progress = self._store.rollback()
+                if used:
+                    used.progress = progress
 
     def _finish_buckets(self, scale: float | None) -> None:
         if self._clips("before"):

@@ -11,9 +11,9 @@ from ..codec import Codec
 from ..comm import Communicator
 from ..deprecated import takes_former_names
 from .buckets import Named
-from .fragment import OuterOptimizer
-from .local_optimizer import LocalOptimizer
-from .rounds import Rounds
+from .local.fragment import OuterOptimizer
+from .local.optimizer import LocalOptimizer
+from .local.rounds import Rounds
 
 
 class DiLoCo(LocalOptimizer):

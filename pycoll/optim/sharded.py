@@ -19,14 +19,13 @@ from .broadcast import broadcast_state_dict, note_first_broadcast, on_host
 from .buckets import Named
 from .checkpoint import gather_states, states_of
 from .compression import Compression, warn_if_idle
-from .divided import DividedOptimizer
-from .loss_scaling import LossScaling
-from .shard_codecs import shard_compression
-from .shard_state import Shards, by_parameter, check_saved
-from .sharded_compression import Codecs
-from .sharded_feedback import read_carried, save_carried
+from .sharding.codecs import shard_compression
+from .sharding.compressed_bucket import Codecs
+from .sharding.divided import DividedOptimizer
+from .sharding.saved import read_carried, save_carried
+from .sharding.state import Shards, by_parameter, check_saved
+from .sharding.state_parts import Elements, assemble
 from .sparse_warning import warn_if_sparse
-from .state_parts import Elements, assemble
 
 __all__ = ["ShardedOptimizer"]
 
@@ -106,7 +105,7 @@ class ShardedOptimizer(DividedOptimizer):
         with agreement(comm, type(self).__name__) as facts:
             gradients = shard_compression("ShardedOptimizer", comm.rank, "codec", codec)
             weights = shard_compression("ShardedOptimizer", comm.rank, "weight_codec", weight_codec)
-            self._codecs = Codecs(gradients, weights, LossScaling() if gradients else None)
+            self._codecs = Codecs(gradients, weights)
             facts.update(codec=str(gradients), weight_codec=str(weights))
             check_name("ShardedOptimizer", "split", split, ("auto", "elements", "parameters"))
             if split == "auto":
@@ -177,7 +176,7 @@ class ShardedOptimizer(DividedOptimizer):
     def _carried_state(self) -> dict[str, Any]:
         if not self._codecs:
             return {}
-        return {"pycoll": save_carried(self._comm, self._compressed(), self._shards.numbers(), self._codecs.step)}
+        return {"pycoll": save_carried(self._comm, self._codecs.store, self._compressed(), self._shards.numbers())}
 
     def _shard_state(self) -> dict[str, Any]:
         return {
@@ -215,12 +214,9 @@ class ShardedOptimizer(DividedOptimizer):
         """
         states = states_of(state_dict)
         check_saved(states, self._shard_state())
-        carried = read_carried(self._comm, self._compressed(), states)
+        carried = read_carried(self._comm, self._codecs.store, self._compressed(), states)
         self._shards.load(states, self._comm.rank)
-        carried.give(self._compressed(), self._shards.numbers())
-        self._codecs.step = carried.step
-        if self._codecs.scaling:
-            self._codecs.scaling.forget()
+        carried.give(self._codecs.store, self._compressed(), self._shards.numbers())
 
     def stats(self) -> dict[str, Any]:
         """This rank's statistics for the gradient communicator, including wire bytes. See ``comm.stats``.
@@ -279,3 +275,4 @@ class ShardedOptimizer(DividedOptimizer):
         for bucket in self._buckets:
             bucket.release()
         super().close()
+        self._codecs.store.clear()

@@ -14,6 +14,7 @@ from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION, Entries
 from ..optim.buckets import Named
 from ..optim.checkpoint import full_state, gather_states, states_of
+from ..optim.feedback.saved import heir_of
 from ..optim.parameter_names import match_names
 from ..optim.skipped_steps import unscale
 from ..optim.wrapper import OptimizerWrapper
@@ -21,7 +22,6 @@ from ..trace.torch_hooks import note_step
 from .arguments import check_arrays, check_saved
 from .ending import Ending
 from .parameter_server import ParameterServer
-from .saved_residuals import heir_of
 from .worker import Pending
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from ..optim.state_parts import Rows, State, assemble, check_parts
+from ..optim.sharding.state_parts import Rows, State, assemble, check_parts
 from .partition import Piece
 
 

@@ -20,6 +20,8 @@ from ..messages.agreement import agreement
 from ..messages.requests import announce
 from ..optim.broadcast import broadcast_state_dict, broadcast_tensors, group_facts, note_first_broadcast, training_stats
 from ..optim.buckets import Named
+from ..optim.checkpoint import warn_of_loss
+from ..optim.feedback.saved import worker_residuals
 from ..optim.parameters import describe
 from ..optim.sparse_warning import warn_if_sparse
 from ..trace.journal import journal
@@ -29,7 +31,6 @@ from .ending import Ending
 from .first_shards import first_shards
 from .holders import Holders
 from .optimizer_state import check_cut
-from .saved_residuals import inherited
 from .server import Server
 from .settings import Settings
 from .staleness import Mode
@@ -237,7 +238,13 @@ class ParameterServer(Ending):
             check_arrays(each, dict(self._named), self._rank)
         if every:
             are_all = not isinstance(saved, Mapping)
-            residuals = inherited(every, are_all, self._rank, self._workers_left(), self._settings)
+            residuals = {}
+            if any(each["residuals"] for each in every):
+                if self._settings.codec is None:
+                    warn_of_loss("ParameterServer", self._rank, "drops the saved residuals, because it has no codec")
+                else:
+                    workers, averages = self._workers_left(), self._settings.mode.averages
+                    residuals = worker_residuals(every, self._rank, workers, are_all=are_all, averages=averages)
             own = {**next((each for each in every if each["rank"] == self._rank), every[0]), "residuals": residuals}
         worker.load(optimizer, state, own)
 

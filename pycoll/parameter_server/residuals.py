@@ -6,8 +6,11 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
+import torch
 
-from ..codec import Codec, encode
+from ..codec import Codec, Identity, encode
+from ..optim.compression import Compression
+from ..optim.feedback.store import FeedbackStore
 from ..trace.codec_span import CodecSpan
 from .partition import Piece
 from .protocol import Entry
@@ -18,32 +21,34 @@ class Residuals:
 
     def __init__(self, codec: Codec | None, stream: int) -> None:
         self._codec, self._stream = codec, stream
-        self._kept: dict[int, np.ndarray] = {}
-        self._step = -1
+        self._store = FeedbackStore(Compression(Identity()))  # Residuals are float32 with every codec.
+        self._rows: dict[int, np.ndarray] = {}  # the store's arrays as NumPy sees them, by piece
+        self._store.step = -1
 
     def step(self) -> None:
         """The next entries belong to another step."""
-        self._step += 1
+        self._store.step += 1
 
     def state(self, pieces: Sequence[Piece]) -> dict[str, Any]:
         """For load(): `step`, and of each parameter of which something was left out, by its index, rows of it."""
         whole: dict[int, np.ndarray] = {}
-        for index, kept in self._kept.items():
+        for index, kept in self._rows.items():
             rows = max(piece.end for piece in pieces if piece.parameter == pieces[index].parameter)
             piece = pieces[index]
             array = whole.setdefault(piece.parameter, np.zeros((rows, kept.shape[1]), np.float32))
             array[piece.begin : piece.end] = kept
-        return {"step": self._step, "residuals": whole}
+        return {"step": self._store.step, "residuals": whole}
 
     def load(self, state: dict[str, Any], pieces: Sequence[Piece]) -> None:
         """Takes what state() gave, also where parameters are cut otherwise now."""
-        self._step = state["step"]
+        self._store.step = state["step"]
         whole = {parameter: np.asarray(array, np.float32) for parameter, array in state["residuals"].items()}
-        self._kept = {
-            piece.index: whole[piece.parameter][piece.begin : piece.end].copy()
-            for piece in pieces
-            if piece.parameter in whole and piece.compressed and self._codec is not None
-        }
+        self._store.clear()
+        self._rows = {}
+        for piece in pieces:
+            if piece.parameter in whole and piece.compressed and self._codec is not None:
+                saved = whole[piece.parameter][piece.begin : piece.end]
+                self._rows_of(piece, saved.shape)[:] = saved
 
     def entry(self, piece: Piece, values: np.ndarray, rows: np.ndarray | None) -> Entry:
         """values: float32, flat, of `rows` or all rows of the piece."""
@@ -52,9 +57,32 @@ class Residuals:
             return Entry(piece.index, rows, values)
         shape = (piece.end - piece.begin, values.size // count)
         with CodecSpan("encode", self._codec):
-            kept = self._kept.setdefault(piece.index, np.zeros(shape, np.float32))
+            kept = self._rows_of(piece, shape)
             residual = kept.reshape(-1) if rows is None else kept[rows].reshape(-1)
-            wire = encode(values, self._codec.at(self._step), residual=residual, step=self._step, stream=self._stream)
+            step = self._store.step
+            wire = encode(values, self._codec.at(step), residual=residual, step=step, stream=self._stream)
             if rows is not None:
                 kept[rows] = residual.reshape(count, -1)
         return Entry(piece.index, rows, wire)
+
+    def _rows_of(self, piece: Piece, shape: tuple[int, ...]) -> np.ndarray:
+        if piece.index not in self._rows:
+            self._rows[piece.index] = self._store.view(_PieceLayout(piece.index, shape)).arrays["residuals"].numpy()
+        return self._rows[piece.index]
+
+
+class _PieceLayout:
+    """The rows of one piece."""
+
+    def __init__(self, index: int, shape: tuple[int, ...]) -> None:
+        self.keys, self._shape = [index], shape
+
+    def zeros(self, dtype: torch.dtype) -> torch.Tensor:
+        # Unlike torch, NumPy does not touch the pages, so rows of an embedding that are never sent take no memory.
+        return torch.from_numpy(np.zeros(self._shape, np.float32)).to(dtype)
+
+    def read(self, array: torch.Tensor, key: int) -> torch.Tensor:
+        return array
+
+    def write(self, array: torch.Tensor, key: int, values: torch.Tensor) -> None:
+        array.copy_(values)

@@ -11,7 +11,6 @@ but where another backend has the group's CUDA tensors, NCCL for example, it car
 # No postponed annotations: DDP compares those of the hook with its own types.
 import math
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from typing import Any, cast
 
 import torch
@@ -27,22 +26,17 @@ from ..messages.agreement import agreement
 from ..optim.checkpoint import full_state
 from ..optim.compressed_mean import CompressedMean
 from ..optim.compression import Compression, compression_of, warn_if_idle
-from ..optim.feedback_state import VERSION, inherited, read_hook_states
-from ..optim.loss_scaling import LossScaling, all_finite, spread_overflow_
+from ..optim.feedback.layout import RowMajorLayout
+from ..optim.feedback.saved import header, inherited, read_hook_states
+from ..optim.feedback.scaling import FeedbackScaling
+from ..optim.feedback.store import FeedbackStore
+from ..optim.loss_scaling import all_finite, spread_overflow_
 from ..optim.sparse_warning import warn_if_sparse
 from ..trace.journal import journal
 from .group import make_group
 from .group_mean import GroupMean, agree_by_group, average, has_gpu_backend
 from .saved_buckets import BucketPlaces, SavedBuckets
 from .work import Done, Work
-
-
-@dataclass(eq=False)
-class _Bucket:
-    """The compressed gradients of one of DDP's buckets."""
-
-    parameters: list[torch.Tensor]
-    mean: CompressedMean | GroupMean
 
 
 class HookState:
@@ -67,18 +61,16 @@ class HookState:
         else:
             check_name("state", "on_failure", on_failure, ("raise", "continue"))
             self._how = None if named(codec) is None else _compression_of(codec)
-        self._scaling = LossScaling() if self._how else None
+        self._store = FeedbackStore(self._how)  # Its step counts backward passes.
+        self._scaling = FeedbackScaling(self._store) if self._how else None
         self._places = BucketPlaces()
         self._gradients: dict[torch.Tensor, torch.Tensor] = {}  # of this pass, until they are sent
         self._index = math.inf  # of the last bucket that came
         self._pending: list[tuple[Work, torch.Tensor]] = []  # the buckets of this pass, if it is scaled
         self._unchecked: list[torch.Tensor] | None = []  # the parameters of the first pass, until it ends
         self._named = list(named_parameters)
-        self._residuals: dict[torch.Tensor, torch.Tensor] = {}  # by parameter: parts of the buckets' residuals
-        self._buckets: dict[int, _Bucket] = {}  # by DDP's number
-        self._factors: dict[torch.Tensor, torch.Tensor] = {}  # PowerSGD's, as loaded or left by former buckets
+        self._means: dict[int, CompressedMean | GroupMean] = {}  # by the number of DDP's bucket
         self._layout = SavedBuckets([parameter for _, parameter in self._named] if named(codec) is not None else [])
-        self._step = 0  # backward passes
         journal().systems.add(self)
 
     @property
@@ -112,8 +104,7 @@ class HookState:
 
     def stats(self) -> dict[str, Any]:
         """As ``comm.stats``; ``"buckets"`` has the ``residual_norm`` of each bucket with error feedback."""
-        residuals = [bucket.mean.residual for bucket in self._buckets.values() if bucket.mean]
-        norms = [float(torch.linalg.vector_norm(each, dtype=torch.float64)) for each in residuals if each is not None]
+        norms = [view.residual_norm(torch.float64) for view in self._store.views if view.residual is not None]
         counts = self._communicator.stats() if self._communicator else {}
         return {**counts, "buckets": [{"residual_norm": norm} for norm in norms]}
 
@@ -122,19 +113,11 @@ class HookState:
         Residuals differ between ranks, so each rank saves its own."""
         self._want_names()
         self._connect()
-        residuals = {
-            name: self._residuals[parameter].detach().to("cpu", copy=True).view(parameter.shape)
-            for name, parameter in self._named
-            if parameter in self._residuals
-        }
+        residuals, factors = self._store.save("residuals"), self._store.save_factors()
         names = {parameter: name for name, parameter in self._named}
-        factors = self._factors | _factors_of(self._buckets.values())
         return {
-            "version": VERSION,
-            "rank": self._rank,
-            "ranks": self._ranks,
-            "step": self._step,
-            "residuals": residuals,
+            **header(self._rank, self._ranks, self._store.step),
+            "residuals": {name: residuals[p] for name, p in self._named if p in residuals},
             "factors": {names[p]: q for p, q in factors.items() if p in names},
             "buckets": [[names[p] for p in members if p in names] for members in self._layout.to_save()],
             "passes": self._layout.passes,
@@ -157,15 +140,14 @@ class HookState:
         kept = {name: p for name, p in self._named if self._how and self._how.feedback and self._how.takes(p)}
         saved = read_hook_states(self._rank, self._ranks, kept, states, [name for name, _ in self._named])
         residuals = inherited(self._rank, self._ranks, saved, "residuals")
-        self._step = max([self._step, *(state["step"] for state in saved)])
-        self._buckets = {}
+        self._store.step = max([self._store.step, *(state["step"] for state in saved)])
+        self._means = {}
+        self._store.clear()
+        self._store.load("residuals", {p: residuals[name].contiguous() for name, p in self._named if name in residuals})
         by_name = dict(self._named)
-        self._factors = {by_name[name]: q.clone() for name, q in saved[0]["factors"].items()}
+        self._store.load_factors({by_name[name]: q for name, q in saved[0]["factors"].items()})
         layout = {i: [by_name[name] for name in names] for i, names in enumerate(saved[0]["buckets"]) if names}
         self._layout.load(layout if self._how else {}, saved[0]["passes"])
-        if self._scaling:
-            self._scaling.forget()
-        self._residuals = {p: residuals[name].reshape(-1) for name, p in self._named if name in residuals}
 
     def __deepcopy__(self, memo: dict[int, Any]) -> "HookState":
         """Itself: the copy of a model (AveragedModel makes one) does not train by it."""
@@ -179,29 +161,18 @@ class HookState:
         if not self._named:
             raise InvalidArgument("state: a checkpoint needs names: pass named_parameters=model.named_parameters()")
 
-    def _bucket(self, index: int, parameters: list[torch.Tensor]) -> _Bucket:
-        """The bucket of these parameters. When DDP has made its buckets anew, residuals and factors move too."""
-        known = self._buckets.get(index)
-        if known and list(map(id, known.parameters)) == list(map(id, parameters)):
-            return known
-        own = set(parameters)
-        former = [i for i, other in self._buckets.items() if i == index or not own.isdisjoint(other.parameters)]
-        self._factors = self._factors | _factors_of([self._buckets.pop(i) for i in former])
-        counts = [p.numel() for p in parameters]
-        assert self._how  # else there are none
-        mean: CompressedMean | GroupMean
-        if self.communicator:
-            mean = CompressedMean(self._how, sum(counts), parameters[0].device)
-            mean.load_factors(parameters, self._factors)
-        else:
-            mean = GroupMean(self._how, sum(counts), parameters[0].device, self._group)
-        if mean.residual is not None:
-            for parameter, part in zip(parameters, mean.residual.split(counts), strict=True):
-                if parameter in self._residuals:
-                    part.copy_(self._residuals[parameter])
-                self._residuals[parameter] = part
-        self._buckets[index] = _Bucket(parameters, mean)
-        return self._buckets[index]
+    def _mean(self, index: int, parameters: list[torch.Tensor]) -> CompressedMean | GroupMean:
+        """What averages these parameters' gradients. It is replaced when DDP has rebuilt its buckets."""
+        if known := self._means.get(index):
+            if list(map(id, known.view.layout.keys)) == list(map(id, parameters)):
+                return known
+            self._store.retire(known.view)
+        view = self._store.view(RowMajorLayout.without_gaps(parameters))
+        self._means = {i: mean for i, mean in self._means.items() if mean.view in self._store.views}
+        how = self._how
+        assert how  # Without a codec no parameter is compressed.
+        self._means[index] = CompressedMean(how, view) if self.communicator else GroupMean(how, view, self._group)
+        return self._means[index]
 
     def _start(self, bucket: Any) -> Any:
         self._connect()
@@ -219,25 +190,24 @@ class HookState:
         self._index = index
         if scaling and first:
             self._pending = []
-            if scaling.scale is not None:  # the last pass raised before its end
-                scaling.end(self._residuals)
+            if self._store.scale is not None:  # the last pass raised before its end
+                self._store.commit()
             scaling.note_pass()
             if scaling.due:
-                if scaling.has_stepped(self._residuals):  # one of several optimizers, since the last pass
-                    scaling.forget()
-                factors = {b: b.mean.factors for b in self._buckets.values() if isinstance(b.mean, CompressedMean)}
-                scaling.begin(self._residuals, (self._step, self._factors, factors))
-        if scaling is None or scaling.scale is None:
+                if scaling.has_stepped():  # one of several optimizers, since the last pass
+                    self._store.forget()
+                scaling.begin()
+        if self._store.scale is None:
             work = self._average(bucket, index, last)
         else:
             spread_overflow_(bucket.buffer())
             work = self._average(bucket, index, last)
             self._pending.append((work, bucket.buffer()))
             if last:
-                self._end_scaled_pass(scaling)
+                self._end_scaled_pass()
         return work.get_future().then(lambda future: future.value()[0])
 
-    def _end_scaled_pass(self, scaling: LossScaling) -> None:
+    def _end_scaled_pass(self) -> None:
         """Waits for all buckets, since an overflow in one of them takes back what all have left behind."""
         pending, self._pending = self._pending, []
         steps = False
@@ -247,28 +217,19 @@ class HookState:
             steps = all_finite(buffer for _, buffer in pending)
         finally:
             if steps:
-                scaling.end(self._residuals)
+                self._store.commit()
             else:
-                self._undo(scaling)
+                self._store.rollback()
         if not steps:  # A scaler judges each optimizer by its own gradients, and none may step with these.
             for _, buffer in pending:
                 buffer.fill_(math.nan)
-
-    def _undo(self, scaling: LossScaling) -> None:
-        self._step, former, factors = scaling.undo(self._residuals)
-        for bucket, kept in factors.items():
-            bucket.mean.factors = kept
-        self._factors = former | _factors_of(bucket for bucket in factors if bucket not in self._buckets.values())
-        for bucket in self._buckets.values():
-            if bucket not in factors and isinstance(bucket.mean, CompressedMean):
-                bucket.mean.load_factors(bucket.parameters, self._factors)
 
     def _average(self, bucket: Any, index: int, last: bool) -> Work:
         parameters, buffer = bucket.parameters(), bucket.buffer()
         waited = bool(self._gradients)
         self._gradients.update(zip(parameters, buffer.split([p.numel() for p in parameters]), strict=True))
-        step = self._step
-        self._step += last
+        step = self._store.step
+        self._store.step += last
         works = []
         for number, members in self._layout.cut(index, last, parameters).items():
             works += self._average_part(number, {p: self._gradients.pop(p) for p in members}, step)
@@ -284,14 +245,14 @@ class HookState:
         if self.communicator is None:
             average(dense, self._group)
             if lossy:
-                mean = self._bucket(index, lossy).mean
+                mean = self._mean(index, lossy)
                 mean.average([gradients[p] for p in lossy], step)  # type: ignore[union-attr]
             return []
         works = []
         if dense:
             works.append(self.communicator.allreduce(dense, op="avg", wait=False))
         if lossy:
-            mean = self._bucket(index, lossy).mean
+            mean = self._mean(index, lossy)
             flat, matrices = [gradients[p] for p in lossy], [gradients[p].view(p.shape) for p in lossy]
             work = mean.start(self.communicator, flat, matrices, step)  # type: ignore[union-attr]
             if self._how.codec.needs_matrices:  # type: ignore[union-attr]
@@ -299,15 +260,6 @@ class HookState:
             else:
                 works.append(work)
         return works
-
-
-def _factors_of(buckets: Iterable[_Bucket]) -> dict[torch.Tensor, torch.Tensor]:
-    """Copies of PowerSGD's factors, by parameter."""
-    factors = {}
-    for bucket in buckets:
-        if isinstance(bucket.mean, CompressedMean):
-            factors.update(bucket.mean.saved_factors(bucket.parameters))
-    return factors
 
 
 def _compression_of(codec: Any) -> Compression:

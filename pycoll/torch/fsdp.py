@@ -19,11 +19,10 @@ from ..arguments import check_number
 from ..codec import Codec
 from ..errors import Error, InvalidArgument
 from ..messages.agreement import agreement
-from ..messages.state_dicts import VERSION
 from ..optim.checkpoint import entries_of, full_state, states_of
 from ..optim.compression import Compression
-from ..optim.feedback_state import inherited, read_hook_states
-from ..optim.shard_codecs import check_keeps_weights, shard_compression
+from ..optim.feedback.saved import header, inherited, read_hook_states
+from ..optim.sharding.codecs import check_keeps_weights, shard_compression
 from ..optim.sparse_warning import warn_if_sparse
 from ..trace.journal import journal
 from .fsdp_collectives import AllGather, Link, Passes, ReduceScatter
@@ -75,18 +74,17 @@ class FSDPState:
         counts = [link.comm.stats() for link in self._links.values()]
         totals = {key: sum(each[key] for each in counts) for key in ("operations", "wire_bytes", "failures")}
         kept = [group.residuals for group in self._groups if self._how and self._how.feedback]
-        return {**totals, "buckets": [{"residual_norm": _norm(each.tensors()) / each.scale} for each in kept]}
+        return {**totals, "buckets": [{"residual_norm": _norm(each.store.tensors()) / each.scale} for each in kept]}
 
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's residuals by parameter name. They differ between ranks, so each rank saves its own."""
         return {
-            "version": VERSION,
-            "rank": self._rank,
-            "ranks": self._ranks,
-            "step": max((group.passes.count for group in self._groups), default=0),
+            **header(self._rank, self._ranks, max((group.passes.count for group in self._groups), default=0)),
             "steps": {name: group.passes.count for group in self._groups for name in group.names.values()},
             "scales": {name: group.residuals.scale for group in self._groups for name in group.names.values()},
-            "residuals": {name: each for group in self._groups for name, each in group.residuals.by_name().items()},
+            "residuals": {
+                name: each for group in self._groups for name, each in group.residuals.store.save("residuals").items()
+            },
         }
 
     def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:

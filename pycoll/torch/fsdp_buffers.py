@@ -12,7 +12,7 @@ import torch
 
 from ..comm import Communicator
 from ..optim.compression import Compression
-from ..optim.shard_codecs import block_of
+from ..optim.sharding.codecs import block_of
 
 
 @dataclass(frozen=True)

@@ -2,78 +2,81 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import torch
 
 from ..codec.feedback import Feedback
 from ..optim.compression import Compression
+from ..optim.feedback.store import FeedbackStore
 from .fsdp_buffers import Packing, Span
 
 
 class Residuals:
-    """What this rank has not sent of its gradients, multiplied by `scale` as these are under a GradScaler.
+    """Arranges a store's residuals as each reduce-scatter needs them. Under a GradScaler they stay scaled.
 
-    names: of torch's FSDPParams.
+    names: of torch's FSDPParams. They are the store's keys.
     """
 
     def __init__(self, how: Compression | None, names: Mapping[Any, str]) -> None:
-        self._wanted = bool(how and how.feedback)
-        self._dtype = torch.bfloat16 if how and how.residual == "bf16" else torch.float32
+        self.store = FeedbackStore(how)
         self._names = names
-        self.scale = 1.0
-        self._spans: list[Span] = []  # of the last reduce-scatter
-        self._rows = torch.empty(0)  # as that had them
-        self._resting: dict[str, torch.Tensor] = {}  # of other parameters, in their shapes
+
+    @property
+    def scale(self) -> float:
+        """By which the residuals are multiplied."""
+        return self.store.scale or 1.0
 
     def feedback_for(self, packing: Packing, rows: torch.Tensor, scale: float) -> Feedback | None:
         """For the encoded rows of a reduce-scatter. scale: by which their gradients are multiplied."""
-        if not self._wanted:
+        store = self.store
+        if "residuals" not in store.dtypes:
             return None
-        if scale != self.scale:
-            # A scaler lowers its scale when it skips a step, of whose gradients nothing may come later.
-            for residual in self.tensors():
-                residual.zero_() if scale < self.scale else residual.mul_(scale / self.scale)
-            self.scale = scale
-        if [id(span.parameter) for span in packing.lossy] != [id(span.parameter) for span in self._spans]:
-            self._rearrange(packing.lossy, rows)
-        packing.clear_gaps(self._rows)
-        for span in self._spans:
-            _clear_padding(self._rows[:, span.packed], span.parameter._orig_size.numel())
-        return Feedback(residual=self._rows)
-
-    def tensors(self) -> list[torch.Tensor]:
-        """All of them; not copies."""
-        return [self._rows, *self._resting.values()]
-
-    def by_name(self) -> dict[str, torch.Tensor]:
-        """Copies in host memory, of the shapes of whole parameters."""
-        saved = {name: residual.clone() for name, residual in self._resting.items()}
-        for span in self._spans:
-            saved[self._names[span.parameter]] = _whole(self._rows[:, span.packed], span.parameter).to("cpu", copy=True)
-        return saved
+        store.rescale(scale)
+        spans = {self._names[span.parameter]: span for span in packing.lossy}
+        if store.views and list(store.views[0].layout.keys) != list(spans):
+            store.retire(store.views[0])
+        view = store.views[0] if store.views else store.view(_ShardLayout(spans, rows))
+        residual = view.arrays["residuals"]
+        packing.clear_gaps(residual)
+        for span in packing.lossy:
+            _clear_padding(residual[:, span.packed], span.parameter._orig_size.numel())
+        return Feedback(residual=residual)
 
     def load(self, saved: Mapping[str, torch.Tensor], scale: float) -> None:
-        """Takes its own parameters' of what by_name() gave."""
-        self._spans, self._rows, self.scale = [], torch.empty(0), scale
-        self._resting = {name: saved[name].to(self._dtype) for name in self._names.values() if name in saved}
-
-    def _rearrange(self, spans: list[Span], like: torch.Tensor) -> None:
-        self._resting = self.by_name()
-        self._spans, self._rows = spans, torch.zeros_like(like, dtype=self._dtype)
-        for span in spans:
-            if (whole := self._resting.pop(self._names[span.parameter], None)) is not None:
-                shards = whole.chunk(len(like), span.parameter.fsdp_placement.dim)
-                for row, shard in zip(self._rows[:, span.packed], shards, strict=False):  # The last may have none.
-                    row[: shard.numel()] = shard.reshape(-1)
+        """Loads this group's residuals from those of the whole model, which are multiplied by `scale`."""
+        self.store.clear()
+        own = (name for name in self._names.values() if name in saved)
+        self.store.load("residuals", {name: saved[name].to(self.store.dtypes["residuals"]) for name in own})
+        self.store.scale = scale
 
 
-def _whole(rows: torch.Tensor, parameter: Any) -> torch.Tensor:
-    """A tensor of the parameter's shape from its shards, which are padded to be equally long."""
-    shape, dim = parameter._orig_size, parameter.fsdp_placement.dim
-    shards = [row.view(parameter.padded_sharded_param_size) for row in rows]
-    return torch.cat(shards, dim).narrow(dim, 0, shape[dim])
+class _ShardLayout:
+    """A row for each rank, with that rank's shard of each parameter. Shards are padded to be equally long."""
+
+    def __init__(self, spans: Mapping[str, Span], like: torch.Tensor) -> None:
+        self._spans, self._shape, self._device = spans, like.shape, like.device
+
+    @property
+    def keys(self) -> Collection[str]:
+        return self._spans.keys()
+
+    def zeros(self, dtype: torch.dtype) -> torch.Tensor:
+        return torch.zeros(self._shape, dtype=dtype, device=self._device)
+
+    def read(self, array: torch.Tensor, key: str) -> torch.Tensor:
+        """Returns a copy in host memory, so that parameters without a gradient take none on the device."""
+        span = self._spans[key]
+        shape, dim = span.parameter._orig_size, span.parameter.fsdp_placement.dim
+        shards = [row.view(span.parameter.padded_sharded_param_size) for row in array[:, span.packed]]
+        return torch.cat(shards, dim).narrow(dim, 0, shape[dim]).cpu()
+
+    def write(self, array: torch.Tensor, key: str, values: torch.Tensor) -> None:
+        span = self._spans[key]
+        shards = values.chunk(len(array), span.parameter.fsdp_placement.dim)
+        for row, shard in zip(array[:, span.packed], shards, strict=False):  # The last ranks may have no shard.
+            row[: shard.numel()] = shard.reshape(-1)
 
 
 def _clear_padding(rows: torch.Tensor, count: int) -> None:

@@ -14,6 +14,7 @@ import torch.distributed as dist
 from ..codec import Codec, decode, encode, most_bytes
 from ..errors import InvalidArgument, MismatchError
 from ..optim.compression import Compression
+from ..optim.feedback.store import View
 from .backend import RoutedGroup
 from .group import ProcessGroup
 
@@ -67,11 +68,10 @@ class GroupMean:
     all. Sparse payloads go to all ranks at once: sums of them would be longer. group: None is the default one.
     """
 
-    def __init__(self, how: Compression, count: int, device: torch.device, group: Any = None) -> None:
-        self._how, self._group = how, group
+    def __init__(self, how: Compression, view: View, group: Any = None) -> None:
+        self._how, self.view, self._group = how, view, group
         self._rank, self._ranks = dist.get_rank(group), dist.get_world_size(group)
-        dtype = torch.bfloat16 if how.residual == "bf16" else torch.float32
-        self.residual = torch.zeros(count, dtype=dtype, device=device) if how.feedback else None
+        count = sum(parameter.numel() for parameter in view.layout.keys)
         base, more = divmod(count, self._ranks)
         self._counts = [base + (rank < more) for rank in range(self._ranks)]
 
@@ -79,15 +79,15 @@ class GroupMean:
     def average(self, gradients: list[torch.Tensor], step: int) -> None:
         """Overwrites the gradients with their means. Collective; on the current stream."""
         flat = torch.cat([gradient.reshape(-1).to(torch.float32) for gradient in gradients])
-        residual = None if self.residual is None else self.residual.to(torch.float32)
+        residual = None if self.view.residual is None else self.view.residual.to(torch.float32)
         codec = self._how.codec.at(step)
         if codec.is_sparse:
             flat = self._spread(codec, flat, residual, step)
         else:
             self._two_shots(codec, flat, residual, step)
-        if self.residual is not None and residual is not None:
+        if self.view.residual is not None and residual is not None:
             # What is not a number, or infinite, is seen once, and not again in every later step.
-            self.residual.copy_(residual.masked_fill_(~torch.isfinite(residual), 0))
+            self.view.residual.copy_(residual.masked_fill_(~torch.isfinite(residual), 0))
         for gradient, mean in zip(gradients, flat.split([g.numel() for g in gradients]), strict=True):
             gradient.copy_(mean.view(gradient.shape))
 

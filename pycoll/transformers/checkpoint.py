@@ -18,7 +18,7 @@ from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION, Entries
 from ..optim.checkpoint import warn_of_loss
 from ..optim.distributed import DistributedOptimizer
-from ..optim.local_optimizer import LocalOptimizer
+from ..optim.local.optimizer import LocalOptimizer
 from ..optim.sharded import ShardedOptimizer
 from .replica import Replica
 

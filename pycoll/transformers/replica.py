@@ -17,7 +17,7 @@ from ..comm import Communicator, init
 from ..errors import InvalidArgument
 from ..optim.broadcast import broadcast_tensors
 from ..optim.data_parallel import DataParallelOptimizer
-from ..optim.local_optimizer import LocalOptimizer
+from ..optim.local.optimizer import LocalOptimizer
 from ..optim.wrapper import OptimizerWrapper
 from ..torch.group import make_group
 

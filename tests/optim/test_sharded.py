@@ -41,7 +41,7 @@ def test_bad_arguments_are_named():
 
 
 def test_layouts():
-    from pycoll.optim.sharded_bucket import by_elements, by_parameters
+    from pycoll.optim.sharding.bucket import by_elements, by_parameters
 
     parameters = [torch.empty(n) for n in (100, 32, 0, 33)]  # 4, 1, 1 and 2 lines of 32
     even = by_elements(parameters, 3)

@@ -14,6 +14,8 @@ import pycoll.torch
 from pycoll import Compression
 from pycoll.codec import Int8, TopK
 from pycoll.codec.powersgd import PowerSGD
+from pycoll.optim.feedback.layout import FlatLayout
+from pycoll.optim.feedback.store import FeedbackStore
 from pycoll.torch.group import make_group
 from pycoll.torch.group_mean import GroupMean
 
@@ -88,6 +90,11 @@ def ddp_compressed_by_another_backend():
         raises(kind, words, lambda codec=codec: pycoll.torch.state(codec=codec, process_group=group))
 
 
+def group_mean(codec, like):
+    how = Compression(codec)
+    return GroupMean(how, FeedbackStore(how).view(FlatLayout.without_gaps([like])))
+
+
 @case
 def means_by_any_group():
     """Payloads that the group carries have the bits of pycoll's own, and what is left out is kept."""
@@ -95,20 +102,20 @@ def means_by_any_group():
     x = torch.randn(count, generator=torch.Generator().manual_seed(RANK)).cuda()
     for codec in (Int8(), Int8(rounding="stochastic")):
         feedback = pycoll.Feedback(count)
-        ours = GroupMean(Compression(codec), count, x.device)
+        ours = group_mean(codec, x)
         for step in range(3):
             wanted, got = x.clone(), x.clone()
             dist.group.WORLD.communicator.allreduce(wanted, "avg", codec=codec, feedback=feedback, step=step)
             ours.average([got[:300].view(10, 30), got[300:]], step)
             assert torch.equal(got, wanted), (codec, step)
-            assert torch.equal(ours.residual.cpu(), torch.from_numpy(feedback.residual))
-    sparse, total = GroupMean(Compression(TopK(0.1)), count, x.device), torch.zeros_like(x)
+            assert torch.equal(ours.view.residual.cpu(), torch.from_numpy(feedback.residual))
+    sparse, total = group_mean(TopK(0.1), x), torch.zeros_like(x)
     for step in range(5):
         mean = x.clone()
         sparse.average([mean], step)
         assert 0 < mean.count_nonzero() <= 0.15 * count * SIZE
         total += mean
-    left = sparse.residual.clone()
+    left = sparse.view.residual.clone()
     dist.all_reduce(left, dist.ReduceOp.AVG)
     dist.all_reduce(x, dist.ReduceOp.AVG)
     torch.testing.assert_close(total + left, 5 * x, rtol=1e-5, atol=1e-5)

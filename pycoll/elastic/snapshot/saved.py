@@ -15,9 +15,9 @@ from torch.distributed.checkpoint.filesystem import FileSystem
 from ...errors import InvalidArgument
 from ...optim import DistributedOptimizer, ShardedOptimizer
 from ...optim.checkpoint import warn_of_loss
-from ...optim.local_optimizer import LocalOptimizer
-from ...optim.shard_state import by_parameter
-from ...optim.state_parts import Elements, assemble
+from ...optim.local.optimizer import LocalOptimizer
+from ...optim.sharding.state import by_parameter
+from ...optim.sharding.state_parts import Elements, assemble
 from ...optim.wrapper import OptimizerWrapper
 from ..state_tree import rebuild, take_apart
 from .gradients import PendingGradients

@@ -10,9 +10,9 @@ from typing import Any
 
 import torch
 
-from ..comm import Communicator
-from ..errors import Error
-from .buckets import BucketBase, Entry, Named, view_of
+from ...comm import Communicator
+from ...errors import Error
+from ..buckets import BucketBase, Entry, Named, view_of
 
 # Bytes: two vectors of AVX-512. Torch's elementwise loops take so much at once, and the rest of an array one by one,
 # which may round differently. Parameters, and the parts of them that ranks have, begin at multiples of it.

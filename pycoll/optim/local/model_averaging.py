@@ -7,15 +7,15 @@ from typing import Any
 
 import torch
 
-from ..codec import Codec
-from ..comm import Communicator
-from ..errors import InvalidArgument
-from .broadcast import broadcast_state_dict, broadcast_tensors, group_facts, note_first_broadcast, training_stats
-from .buckets import Named
-from .checkpoint import entries_of, gather_states
-from .parameters import check_named, check_parameters, describe
-from .skipped_steps import unscale
-from .wrapper import OptimizerWrapper
+from ...codec import Codec
+from ...comm import Communicator
+from ...errors import InvalidArgument
+from ..broadcast import broadcast_state_dict, broadcast_tensors, group_facts, note_first_broadcast, training_stats
+from ..buckets import Named
+from ..checkpoint import entries_of, gather_states
+from ..parameters import check_named, check_parameters, describe
+from ..skipped_steps import unscale
+from ..wrapper import OptimizerWrapper
 
 
 class Flat:

@@ -8,14 +8,16 @@ from typing import Any
 
 import torch
 
-from ..comm import Communicator
-from ..messages.fingerprint import fingerprint
-from ..messages.state_dicts import Entries
-from .checkpoint import check_torch_state
-from .compressed_mean import CompressedMean
-from .compression import Compression
+from ...comm import Communicator
+from ...messages.fingerprint import fingerprint
+from ...messages.state_dicts import Entries
+from ..checkpoint import check_torch_state
+from ..compressed_mean import CompressedMean
+from ..compression import Compression
+from ..feedback.layout import FlatLayout
+from ..feedback.store import FeedbackStore
+from ..orthogonal import orthogonalize_
 from .model_averaging import Flat
-from .orthogonal import orthogonalize_
 from .rounds import Rounds
 
 #: Makes the outer optimizer of a list of parameters.
@@ -37,8 +39,9 @@ class Fragment:
         self.shared = torch.nn.Parameter(self._flat.read())
         self._outer_optimizer = outer_optimizer([self.shared])
         compression = Compression(rounds.codec, rounds.feedback) if rounds.codec else None
-        self._compressed = CompressedMean(compression, self._flat.count, self.shared.device) if compression else None
-        self.residual = self._compressed.residual if self._compressed else None
+        view = FeedbackStore(compression).view(FlatLayout.without_gaps([self.shared]))
+        self._compressed = CompressedMean(compression, view) if compression else None
+        self.residual = view.residual
         self._mean: torch.Tensor | None = None  # of pseudo-gradients, once the work is done
         self._launched: torch.Tensor | None = None  # this rank's parameters when they left, if it keeps its progress
         self._work: Any = None

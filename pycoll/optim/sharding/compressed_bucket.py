@@ -4,29 +4,29 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 import torch
 
-from ..codec.feedback import Feedback
-from ..comm import Communicator
-from ..comm.internal import await_devices
-from .buckets import Named, view_of
-from .compression import Compression
-from .loss_scaling import LossScaling, spread_overflow_
-from .shard_codecs import block_of
-from .sharded_bucket import BounceBuffers, Layout, Piece, ShardedBucket
+from ...comm import Communicator
+from ...comm.internal import await_devices
+from ..buckets import Named
+from ..compression import Compression
+from ..feedback.layout import FlatLayout
+from ..feedback.scaling import FeedbackScaling
+from ..feedback.store import FeedbackStore
+from ..loss_scaling import spread_overflow_
+from .bucket import BounceBuffers, Layout, Piece, ShardedBucket
+from .codecs import block_of
 
 
-@dataclass
 class Codecs:
     """Of a ShardedOptimizer; its buckets share them."""
 
-    gradients: Compression | None = None
-    weights: Compression | None = None
-    scaling: LossScaling | None = None
-    step: int = 0  # of random numbers and schedules: the optimizer's steps so far
+    def __init__(self, gradients: Compression | None, weights: Compression | None) -> None:
+        self.gradients, self.weights = gradients, weights
+        self.store = FeedbackStore(gradients)  # Its step counts the optimizer's, and serves both codecs.
+        self.scaling = FeedbackScaling(self.store) if gradients else None
 
     def __bool__(self) -> bool:
         return bool(self.gradients or self.weights)
@@ -42,7 +42,7 @@ class Codecs:
 
     def options(self, how: Compression) -> dict[str, Any]:
         """Of a collective of this step."""
-        return {"codec": how.codec.at(self.step), "step": self.step, "intra_node": how.intra_node}
+        return {"codec": how.codec.at(self.store.step), "step": self.store.step, "intra_node": how.intra_node}
 
 
 class CompressedShardedBucket(ShardedBucket):
@@ -66,12 +66,11 @@ class CompressedShardedBucket(ShardedBucket):
     ) -> None:
         super().__init__(comm, named, layout, buffers, keeps, keepers)
         self._codecs = codecs
-        self._for_gradients, self._for_weights = how, _ = codecs.of(named[0][1])
+        self._for_gradients, self._for_weights = codecs.of(named[0][1])
         self._gaps = _gaps_of(layout, named).to(self._memory.device)
-        dtype = torch.bfloat16 if how and how.residual == "bf16" else torch.float32
-        self.residual = torch.zeros_like(self._memory, dtype=dtype) if how and how.feedback else None
-        self._feedback = Feedback(residual=self.residual)
-        self._residual_before: torch.Tensor | None = None  # where a round may be repeated
+        offsets = {parameter: begin for (_, parameter), begin in zip(named, layout.begins, strict=True)}
+        # After resharding, the new view takes over the residuals of the old one.
+        self._state = codecs.store.view(FlatLayout(offsets, layout.count)) if self._for_gradients else None
         self._aside: list[tuple[torch.Tensor, torch.Tensor]] = []  # residuals that sit this round out, and their values
         updated = [comm.rank, *self._kept_for] if self._for_weights else []
         self._lags = {rank: torch.zeros_like(self._chunks[rank], dtype=torch.float32) for rank in updated}
@@ -81,13 +80,6 @@ class CompressedShardedBucket(ShardedBucket):
     def has_lags(self) -> bool:
         return bool(self._lags)
 
-    def residual_views(self) -> dict[str, torch.Tensor]:
-        """Views of the residual in the shapes of parameters, by their names."""
-        if self.residual is None:
-            return {}
-        places = zip(self.entries, self._begins, strict=True)
-        return {entry.name: view_of(self.residual, begin, entry.parameter) for entry, begin in places}
-
     def lags(self) -> Iterator[tuple[Piece, torch.Tensor]]:
         """This rank's pieces, each with a flat view of its lag."""
         for piece in self.pieces if self._lags else ():
@@ -96,37 +88,35 @@ class CompressedShardedBucket(ShardedBucket):
 
     def stats(self) -> dict[str, Any] | None:
         """Of the last reduce-scatter; None if that has no codec."""
-        if not self._for_gradients:
+        if not self._state:
             return None
-        report = self._feedback.report
-        norm = 0 if self.residual is None else torch.linalg.vector_norm(self.residual, dtype=torch.float32)
+        report = self._state.feedback.report
         return {
             "parameters": [entry.name for entry in self.entries],
             "elements": sum(entry.parameter.numel() for entry in self.entries),
-            "residual_norm": float(norm),
+            "residual_norm": self._state.residual_norm(torch.float32),
             **{key: report[key] for key in ("wire_bytes", "encode_seconds", "wire_seconds", "decode_seconds")},
         }
 
     # Gradients.
 
     def _scatter(self, memory: torch.Tensor) -> Any:
-        if not self._for_gradients:
+        if not self._for_gradients or not self._state:
             return super()._scatter(memory)
         # What lies between parameters has a say in their scales, and is in no checkpoint.
         memory.index_fill_(0, self._gaps, 0)
-        if self.residual is not None:
-            self.residual.index_fill_(0, self._gaps, 0)
+        if (residual := self._state.residual) is not None:
+            residual.index_fill_(0, self._gaps, 0)
             # A parameter that no rank has a gradient for is skipped, and what was sent for it would be lost.
-            places = zip(self.entries, self._begins, strict=True)
-            absent = [view_of(self.residual, begin, entry.parameter) for entry, begin in places if not entry.present]
+            absent = [self._state.layout.read(residual, entry.parameter) for entry in self.entries if not entry.present]
             self._aside = [(view, view.clone()) for view in absent]
             for view, _ in self._aside:
                 view.zero_()
-        if self._codecs.scaling and self._codecs.scaling.scale is not None:
+        if self._codecs.store.scale is not None:
             spread_overflow_(memory)
         options = self._codecs.options(self._for_gradients)
         return self._comm.reduce_scatter(
-            memory, self._means, "avg", counts=self._counts, feedback=self._feedback, wait=False, **options
+            memory, self._means, "avg", counts=self._counts, feedback=self._state.feedback, wait=False, **options
         )
 
     def finish(self) -> None:
@@ -137,17 +127,19 @@ class CompressedShardedBucket(ShardedBucket):
 
     def keep(self) -> None:
         super().keep()
-        self._residual_before = None if self.residual is None else self.residual.clone()
+        if self._state:
+            self._state.back_up()
 
     def restore(self) -> None:
         super().restore()
-        if self.residual is not None and self._residual_before is not None:
-            self.residual.copy_(self._residual_before)
+        if self._state:
+            self._state.restore()
         self._aside = []
 
     def let_go(self) -> None:
         super().let_go()
-        self._residual_before = None
+        if self._state:
+            self._state.free_backup()
 
     # Parameters.
 

@@ -10,19 +10,19 @@ from typing import Any
 import numpy as np
 import torch
 
-from ..comm import Communicator
-from ..comm.internal import node_of
-from ..errors import Error
-from ..membership.backup import Kept
-from ..membership.confirmation import confirm
-from ..membership.replicas import keepers
-from .broadcast import on_host
-from .buckets import Named, plan
-from .continuing import ContinuingOptimizer
-from .loss_scaling import all_finite
-from .shard_state import Shards
-from .sharded_bucket import BounceBuffers, Layout, Piece, ShardedBucket, bounce_buffers_of, by_elements, by_parameters
-from .sharded_compression import Codecs, CompressedShardedBucket
+from ...comm import Communicator
+from ...comm.internal import node_of
+from ...errors import Error
+from ...membership.backup import Kept
+from ...membership.confirmation import confirm
+from ...membership.replicas import keepers
+from ..broadcast import on_host
+from ..buckets import Named, plan
+from ..continuing import ContinuingOptimizer
+from ..loss_scaling import all_finite
+from .bucket import BounceBuffers, Layout, Piece, ShardedBucket, bounce_buffers_of, by_elements, by_parameters
+from .compressed_bucket import Codecs, CompressedShardedBucket
+from .state import Shards
 from .state_parts import Elements, Part, State, assemble, missing
 
 VALUES, MEANS = "pycoll.values", "pycoll.means"  # of a piece; they travel with its state
@@ -95,13 +95,9 @@ class DividedOptimizer(ContinuingOptimizer):
     def _compressed(self) -> list[CompressedShardedBucket]:
         return [bucket for bucket in self._buckets if isinstance(bucket, CompressedShardedBucket)]
 
-    def _residuals(self) -> dict[str, torch.Tensor]:
-        """By parameter name, so that they are known again after a new division."""
-        return {name: view for bucket in self._compressed() for name, view in bucket.residual_views().items()}
-
     def residuals(self) -> list[torch.Tensor]:
         """This rank's error feedback residuals, as flat tensors (not copies)."""
-        return [bucket.residual for bucket in self._compressed() if bucket.residual is not None]
+        return self._codecs.store.tensors()
 
     # A step.
 
@@ -118,10 +114,10 @@ class DividedOptimizer(ContinuingOptimizer):
 
     def _begin_scaling(self) -> None:
         if self._codecs.scaling and self._codecs.scaling.due and not self._launched:
-            self._codecs.scaling.begin(self._residuals(), None)
+            self._codecs.scaling.begin()
 
     def _is_scaled(self) -> bool:
-        return self._codecs.scaling is not None and self._codecs.scaling.scale is not None
+        return self._codecs.store.scale is not None
 
     def _finish(self) -> None:
         self._begin_scaling()
@@ -129,8 +125,8 @@ class DividedOptimizer(ContinuingOptimizer):
         try:
             self._finish_buckets()
         finally:
-            if (scaling := self._codecs.scaling) and self._is_scaled():
-                (scaling.undo if self._overflowed else scaling.end)(self._residuals())
+            if self._is_scaled():
+                self._codecs.store.rollback() if self._overflowed else self._codecs.store.commit()
 
     def _finish_buckets(self) -> None:
         rounds = self._rounds
@@ -186,9 +182,8 @@ class DividedOptimizer(ContinuingOptimizer):
                 entry.parameter.grad = None
         self._averaged = False
         self._forget()
-        self._codecs.step += 1
-        if self._codecs.scaling:
-            self._codecs.scaling.forget()
+        self._codecs.store.step += 1
+        self._codecs.store.forget()
         return result
 
     def _repeat_gather(self, gather: Callable[[], None], *, means: bool) -> None:
@@ -246,12 +241,13 @@ class DividedOptimizer(ContinuingOptimizer):
 
     def common_state(self) -> Any:
         """Returns the parameter group options, and with a codec the step; move() transfers all other state."""
-        return {"groups": self._shards.groups(), "step": self._codecs.step} if self._codecs else self._shards.groups()
+        groups = self._shards.groups()
+        return {"groups": groups, "step": self._codecs.store.step} if self._codecs else groups
 
     def load_common_state(self, state: Any) -> None:
         """Loads another rank's common_state()."""
         if isinstance(state, dict):
-            state, self._codecs.step = state["groups"], state["step"]
+            state, self._codecs.store.step = state["groups"], state["step"]
         for group, options in zip(self.param_groups, state, strict=True):
             group.update({**options, "params": group["params"]})
 
@@ -318,9 +314,6 @@ class DividedOptimizer(ContinuingOptimizer):
             entry.present = before.present
             if entry.parameter.grad is before.view:
                 entry.parameter.grad = entry.view.copy_(before.view)
-        if isinstance(bucket, CompressedShardedBucket) and isinstance(old, CompressedShardedBucket):
-            for view, former in zip(bucket.residual_views().values(), old.residual_views().values(), strict=True):
-                view.copy_(former)
         return bucket
 
     def _collect(self, pieces: Iterable[Piece]) -> dict[int, list[Part]]:

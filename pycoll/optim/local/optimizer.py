@@ -9,21 +9,21 @@ from typing import Any, cast
 
 import torch
 
-from ..arguments import check_name
-from ..codec.parse import named
-from ..comm import Communicator, ContinuingCommunicator, init
-from ..comm.continuing import recovery_of
-from ..errors import InvalidArgument
-from ..membership.lineage import lineage_of
-from ..messages.agreement import agreement
-from ..messages.state_dicts import VERSION
-from ..trace.journal import journal
-from .buckets import Named
-from .checkpoint import check_rank, check_residuals, check_torch_state, dicts_in, entries_of, states_of, warn_of_loss
-from .feedback_state import inherited
+from ...arguments import check_name
+from ...codec.parse import named
+from ...comm import Communicator, ContinuingCommunicator, init
+from ...comm.continuing import recovery_of
+from ...errors import InvalidArgument
+from ...membership.lineage import lineage_of
+from ...messages.agreement import agreement
+from ...messages.state_dicts import VERSION
+from ...trace.journal import journal
+from ..buckets import Named
+from ..checkpoint import check_rank, check_residuals, check_torch_state, dicts_in, entries_of, states_of, warn_of_loss
+from ..feedback.saved import inherited
+from ..option_watch import OptionWatch
 from .fragment import Fragment, OuterOptimizer, deal
 from .model_averaging import ModelAveragingOptimizer
-from .option_watch import OptionWatch
 from .rounds import Rounds
 
 

@@ -11,11 +11,12 @@ from typing import Any
 
 import torch
 
-from ..comm import Communicator
-from ..messages.state_dicts import VERSION, Entries
-from .checkpoint import entries_of, warn_of_loss
-from .feedback_state import inherited, read_hook_states
-from .sharded_compression import CompressedShardedBucket
+from ...comm import Communicator
+from ...messages.state_dicts import Entries
+from ..checkpoint import entries_of, warn_of_loss
+from ..feedback.saved import by_key, by_name, header, inherited, read_hook_states
+from ..feedback.store import FeedbackStore
+from .compressed_bucket import CompressedShardedBucket
 
 _WHO = "ShardedOptimizer"
 
@@ -23,18 +24,16 @@ Lag = tuple[int, torch.Tensor]  # of a parameter's elements from that one on, in
 
 
 def save_carried(
-    comm: Communicator, buckets: Sequence[CompressedShardedBucket], numbers: Mapping[int, int], step: int
+    comm: Communicator, store: FeedbackStore, buckets: Sequence[CompressedShardedBucket], numbers: Mapping[int, int]
 ) -> dict[str, Any]:
     """Copies of this rank's residuals by parameter name, and of its lags by the `numbers` of parameters' ids."""
-    residuals = {
-        name: view.to("cpu", copy=True) for bucket in buckets for name, view in bucket.residual_views().items()
-    }
+    residuals = by_name(store.save("residuals"), _names(buckets))
     lags = {
         numbers[id(piece.entry.parameter)]: (piece.begin, lag.to("cpu", copy=True))
         for bucket in buckets
         for piece, lag in bucket.lags()
     }
-    own = {"version": VERSION, "rank": comm.rank, "ranks": comm.size, "step": step}
+    own = header(comm.rank, comm.size, store.step)
     return {**own, "residuals": residuals, "velocities": {}, "seen": list(residuals), "lags": lags}
 
 
@@ -46,11 +45,13 @@ class Carried:
     residuals: dict[str, torch.Tensor]
     lags: dict[int, list[Lag]]
 
-    def give(self, buckets: Sequence[CompressedShardedBucket], numbers: Mapping[int, int]) -> None:
+    def give(
+        self, store: FeedbackStore, buckets: Sequence[CompressedShardedBucket], numbers: Mapping[int, int]
+    ) -> None:
         """Overwrites what the buckets carry; with zeros where nothing was saved."""
+        store.load("residuals", by_key(self.residuals, _names(buckets)))
+        store.step = self.step
         for bucket in buckets:
-            for name, view in bucket.residual_views().items():
-                view.copy_(self.residuals[name]) if name in self.residuals else view.zero_()
             for piece, lag in bucket.lags():
                 lag.zero_()
                 for first, saved in self.lags.get(numbers[id(piece.entry.parameter)], ()):
@@ -60,13 +61,16 @@ class Carried:
 
 
 def read_carried(
-    comm: Communicator, buckets: Sequence[CompressedShardedBucket], states: Sequence[dict[str, Any]]
+    comm: Communicator,
+    store: FeedbackStore,
+    buckets: Sequence[CompressedShardedBucket],
+    states: Sequence[dict[str, Any]],
 ) -> Carried:
     """Changes nothing. Raises InvalidArgument for a newer or damaged state, and warns of what cannot be taken over."""
     wholes = [entries_of(state, comm.rank) for state in states]
     parts = [whole.part("pycoll") for whole in wholes if "pycoll" in whole.state]
     parts = [part for part in parts if "residuals" in part.state]  # Optimizers of other kinds have other entries.
-    kept = {name: view for bucket in buckets for name, view in bucket.residual_views().items()}
+    kept = {name: parameter for parameter, name in _names(buckets).items() if parameter in store}
     lags: dict[int, list[Lag]] = {}
     for part in parts:
         for number, lag in _lags_in(part).items():
@@ -81,6 +85,10 @@ def read_carried(
         return Carried(0, {}, {})
     saved = read_hook_states(comm.rank, comm.size, kept, [part.state for part in parts], kept, _WHO)
     return Carried(max(state["step"] for state in saved), inherited(comm.rank, comm.size, saved, "residuals"), lags)
+
+
+def _names(buckets: Sequence[CompressedShardedBucket]) -> dict[torch.Tensor, str]:
+    return {entry.parameter: entry.name for bucket in buckets for entry in bucket.entries}
 
 
 def _lags_in(part: Entries) -> Mapping[int, Lag]:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from ..errors import InvalidArgument
-from .compression import Compression, compression_of
+from ...errors import InvalidArgument
+from ..compression import Compression, compression_of
 
 
 def shard_compression(who: str, rank: int, argument: str, codec: Any) -> Compression | None:

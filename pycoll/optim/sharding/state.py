@@ -9,10 +9,10 @@ from typing import Any
 
 import torch
 
-from ..errors import InvalidArgument
-from ..messages.state_dicts import Entries
-from .checkpoint import check_groups, check_rank, entries_of
-from .sharded_bucket import Piece, ShardedBucket
+from ...errors import InvalidArgument
+from ...messages.state_dicts import Entries
+from ..checkpoint import check_groups, check_rank, entries_of
+from .bucket import Piece, ShardedBucket
 from .state_parts import Elements, Part, State, assemble, missing
 
 

@@ -1,0 +1,60 @@
+"""Where each parameter's residual lies in the array that a collective takes."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, Protocol
+
+import torch
+
+from ..buckets import view_of
+
+
+class Layout(Protocol):
+    """An arrangement of parameters in one array. A key is whatever identifies a parameter to the store's user."""
+
+    @property
+    def keys(self) -> Collection[Any]:
+        """The parameters, in the order of their gradients."""
+
+    def zeros(self, dtype: torch.dtype) -> torch.Tensor:
+        """Allocates an array."""
+
+    def read(self, array: torch.Tensor, key: Any) -> torch.Tensor:
+        """Returns a parameter's part of the array, in the parameter's shape. It may be a view or a copy."""
+
+    def write(self, array: torch.Tensor, key: Any, values: torch.Tensor) -> None:
+        """Overwrites a parameter's part of the array."""
+
+
+class FlatLayout:
+    """Parameters at offsets of a flat array. Each has its own strides there, as its gradient has in a bucket."""
+
+    def __init__(self, offsets: Mapping[torch.Tensor, int], count: int) -> None:
+        self._offsets, self._count = offsets, count
+
+    @classmethod
+    def without_gaps(cls, parameters: Sequence[torch.Tensor]) -> FlatLayout:
+        *offsets, count = itertools.accumulate((parameter.numel() for parameter in parameters), initial=0)
+        return cls(dict(zip(parameters, offsets, strict=True)), count)
+
+    @property
+    def keys(self) -> Collection[torch.Tensor]:
+        return self._offsets.keys()
+
+    def zeros(self, dtype: torch.dtype) -> torch.Tensor:
+        return torch.zeros(self._count, dtype=dtype, device=next(iter(self.keys)).device)
+
+    def read(self, array: torch.Tensor, key: torch.Tensor) -> torch.Tensor:
+        return view_of(array, self._offsets[key], key)
+
+    def write(self, array: torch.Tensor, key: torch.Tensor, values: torch.Tensor) -> None:
+        self.read(array, key).copy_(values)
+
+
+class RowMajorLayout(FlatLayout):
+    """Ignores the parameters' strides, as the checkpoints of the DDP hook do."""
+
+    def read(self, array: torch.Tensor, key: torch.Tensor) -> torch.Tensor:
+        return array.narrow(0, self._offsets[key], key.numel()).view(key.shape)

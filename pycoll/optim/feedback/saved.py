@@ -1,0 +1,241 @@
+"""Checkpoints of error feedback: saving, checking, and loading on the same or on other ranks."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any, Protocol
+
+import torch
+
+from ...comm import Communicator
+from ...errors import InvalidArgument
+from ...messages.state_dicts import VERSION, Entries
+from ..broadcast import broadcast_tensors
+from ..checkpoint import (
+    check_rank,
+    check_residuals,
+    check_torch_state,
+    entries_of,
+    states_of,
+    warn_of_loss,
+    warn_of_residuals,
+)
+from ..parameter_names import match_names
+from .store import FeedbackStore, Tensors
+
+BY_NAME = ("residuals", "velocities")  # the entries that have a tensor for each parameter's name
+
+Names = Mapping[Any, str]  # of parameters, by their keys in a store
+
+
+class Position(Protocol):
+    """All that checkpoints need of a communicator."""
+
+    @property
+    def rank(self) -> int: ...
+
+    @property
+    def size(self) -> int: ...
+
+
+def header(rank: int, ranks: int, step: int) -> dict[str, Any]:
+    """The entries with which a rank's saved state begins."""
+    return {"version": VERSION, "rank": rank, "ranks": ranks, "step": step}
+
+
+def by_name(tensors: Tensors, names: Names) -> dict[str, torch.Tensor]:
+    """Converts a store's tensors to a checkpoint's."""
+    return {name: tensors[key] for key, name in names.items() if key in tensors}
+
+
+def by_key(tensors: Mapping[str, torch.Tensor], names: Names) -> Tensors:
+    """Converts a checkpoint's tensors to a store's."""
+    return {key: tensors[name] for key, name in names.items() if name in tensors}
+
+
+def common_feedback(comm: Position, store: FeedbackStore, names: Names) -> dict[str, Any]:
+    """The part of save_feedback() that is the same on all ranks."""
+    step = store.views[-1].step if store.views else 0
+    velocities = {name: velocity.clone() for name, velocity in by_name(store.dense_velocities, names).items()}
+    return {**header(comm.rank, comm.size, step), "residuals": {}, "velocities": velocities}
+
+
+def save_feedback(comm: Position, store: FeedbackStore, names: Names) -> dict[str, Any]:
+    """A DistributedOptimizer's residuals, velocities and factors on this rank, by parameter name."""
+    state = common_feedback(comm, store, names)
+    state["residuals"] = by_name(store.save("residuals"), names)
+    state["velocities"] = by_name(by_key(state["velocities"], names) | store.save("velocities"), names)
+    if factors := store.save_factors():
+        state["factors"] = by_name(factors, names)
+    return state
+
+
+def read_feedback(
+    comm: Position, store: FeedbackStore, names: Names, states: Sequence[dict[str, Any]]
+) -> list[dict[str, Any]]:
+    """Our parts of a DistributedOptimizer's states, with this model's names for parameters. Changes nothing.
+
+    Raises InvalidArgument for a newer or damaged state, and warns of what cannot be taken over.
+    """
+    who = "DistributedOptimizer"
+    wholes = [entries_of(state, comm.rank) for state in states]
+    parts = [whole.part("pycoll").versioned() for whole in wholes if "pycoll" in whole.state]
+    check_torch_state(wholes[0])
+    compressed = {names[parameter]: parameter for view in store.views for parameter in view.layout.keys}
+    kept = {"residuals": {}, "velocities": by_name(store.dense_velocities, names), "seen": compressed}
+    for kind in store.dtypes:
+        kept[kind].update(compressed)
+    saved = _read(who, comm.rank, parts, kept)
+    for state, part in zip(saved, parts, strict=True):
+        state["factors"] = _factors(part, kept["seen"])
+    if len(parts) < len(wholes) and (kept["residuals"] or kept["velocities"]):
+        warn_of_loss(who, comm.rank, "got a state without the key 'pycoll', so the codec's residuals start from zero")
+    check_residuals(who, comm.rank, comm.size, saved)
+    return saved
+
+
+def read_hook_states(
+    rank: int, ranks: int, kept: Mapping[str, torch.Tensor], states: Any, own: Collection[str], who: str = "state"
+) -> list[dict[str, Any]]:
+    """As read_feedback(), of what the hook's load_state_dict() got. kept: the parameters that have residuals; own:
+    the names of all. who: opens warnings."""
+    parts = [entries_of(each, rank).versioned() for each in states_of(states)]
+    saved = _read(who, rank, parts, {"residuals": kept})
+    for state, part in zip(saved, parts, strict=True):
+        state.update(factors=_factors(part, own), buckets=_buckets(part, own))
+        state["passes"] = part.whole("passes") if "passes" in part.state else part.whole("step")
+    check_residuals(who, rank, ranks, saved)
+    return saved
+
+
+def _read(
+    who: str, rank: int, parts: Sequence[Entries], kept: Mapping[str, Mapping[str, torch.Tensor]]
+) -> list[dict[str, Any]]:
+    """kept: for each entry that names parameters, those of this model that it is wanted for."""
+    for part in parts:
+        check_rank(part)
+        part.whole("step")
+        for key in kept:
+            _check_names(part, key)
+    names = match_names(
+        (name for part in parts for key in kept for name in part.get(key)),
+        (name for own in kept.values() for name in own),
+    )
+    saved = [dict(part.state) for part in parts]
+    for key, own in kept.items():
+        if key not in BY_NAME:
+            for state in saved:
+                state[key] = [names[name] for name in state[key] if name in names]
+            continue
+        lost = {name for state in saved for name in state[key] if names.get(name) not in own}
+        for state in saved:
+            state[key] = {names[name]: tensor for name, tensor in state[key].items() if name not in lost}
+            for name, tensor in state[key].items():
+                if tensor.shape != own[name].shape:
+                    raise InvalidArgument(
+                        f"load_state_dict: rank {rank} got {key} of the shape {list(tensor.shape)} for parameter "
+                        f"'{name}', wanted {list(own[name].shape)}"
+                    )
+        if lost:
+            here = f"it keeps them for {_some(own)}" if own else "it keeps none"
+            warn_of_loss(who, rank, f"drops the saved {key} of {_some(lost)}, which match no parameter: {here}")
+    return saved
+
+
+def _factors(part: Entries, own: Collection[str]) -> dict[str, torch.Tensor]:
+    """PowerSGD's factors by this model's names. They are optional, and only a first guess: nothing is owed to them."""
+    if "factors" not in part.state:
+        return {}
+    _check_names(part, "factors")
+    saved = part.get("factors")
+    return {ours: saved[name] for name, ours in match_names(saved, own).items()}
+
+
+def _buckets(part: Entries, own: Collection[str]) -> list[list[str]]:
+    """This model's names in each of the hook's buckets, which are optional."""
+    saved = part.state.get("buckets", [])
+    if not isinstance(saved, list) or not all(
+        isinstance(names, list) and all(isinstance(name, str) for name in names) for names in saved
+    ):
+        raise part.wrong("buckets", "lists of names of parameters")
+    ours = match_names((name for names in saved for name in names), own)
+    return [[ours[name] for name in names if name in ours] for names in saved]
+
+
+def _check_names(part: Entries, key: str) -> None:
+    if key in (*BY_NAME, "factors"):
+        tensors = part.part(key)
+        for name, tensor in tensors.state.items():
+            if not isinstance(tensor, torch.Tensor):
+                raise tensors.wrong(name, "a tensor")
+    got = part.get(key)
+    if not isinstance(got, (Mapping, list, tuple)) or not all(isinstance(name, str) for name in got):
+        raise part.wrong(key, "names of parameters")
+
+
+def _some(names: Collection[str]) -> str:
+    shown = ", ".join(repr(name) for name in sorted(names)[:3])
+    return shown if len(names) <= 3 else f"{shown} and {len(names) - 3} more"
+
+
+def inherited(rank: int, ranks: int, states: Sequence[dict[str, Any]], key: str) -> dict[str, torch.Tensor]:
+    """What rank `rank` of `ranks` takes over, by parameter name: the sum of what was saved by ranks that equal it
+    modulo `ranks`, weighted so that the mean over ranks stays the same."""
+    mine = (state for state in states if heir_of(state["rank"], range(ranks)) == rank)
+    return _weighted_sum((state[key], ranks / state["ranks"]) for state in mine)
+
+
+def worker_residuals(
+    saved: Sequence[Mapping[str, Any]], rank: int, workers: Sequence[int], *, are_all: bool, averages: bool
+) -> dict[str, torch.Tensor]:
+    """What a parameter server's worker takes over, by parameter name. Warns of what is lost.
+
+    averages: the servers apply the mean over workers rather than their sum, so it is the mean that has to be preserved.
+    are_all: `saved` has every worker's checkpoint. Layouts 1 and 2 do not name the workers, so a single one of these
+    counts as a checkpoint of the present ones.
+    """
+    by_rank = {each["rank"]: each["residuals"] for each in saved}
+    before = saved[0].get("workers") or (set(by_rank) if are_all else {*by_rank, *workers})
+    mine = sorted(old for old in before if heir_of(old, workers) == rank)
+    warn_of_residuals("ParameterServer", rank, [old for old in mine if old not in by_rank])
+    weight = (len(workers) if averages else 1) / (len(before) if saved[0].get("averages", averages) else 1)
+    return _weighted_sum((by_rank.get(old, {}), weight) for old in mine)
+
+
+def heir_of(rank: int, present: Sequence[int]) -> int:
+    """The rank that takes over what `rank` has saved."""
+    return rank if rank in present else present[rank % len(present)]
+
+
+def _weighted_sum(terms: Iterable[tuple[Mapping[str, torch.Tensor], float]]) -> dict[str, torch.Tensor]:
+    total: dict[str, torch.Tensor] = {}
+    for tensors, weight in terms:
+        for name, tensor in tensors.items():
+            term = tensor.detach().float().cpu() * weight  # Ranks may have saved tensors of different devices.
+            total[name] = total[name] + term.reshape(total[name].shape) if name in total else term
+    return total
+
+
+def load_feedback(comm: Position, store: FeedbackStore, names: Names, states: Sequence[dict[str, Any]]) -> None:
+    """Loads this rank's share of what read_feedback() returned."""
+    store.forget()
+    compressed = {key: name for key, name in names.items() if key not in store.dense_velocities}
+    for kind in store.dtypes:
+        store.load(kind, by_key(inherited(comm.rank, comm.size, states, kind), compressed))
+    for name, velocity in by_name(store.dense_velocities, names).items():
+        saved = states[0]["velocities"].get(name) if states else None
+        velocity.zero_() if saved is None else velocity.copy_(saved)
+    store.load_factors(by_key(states[0]["factors"], names) if states else {})
+    for view in store.views:
+        view.step = max((state["step"] for state in states), default=0)
+
+
+def broadcast_feedback(comm: Communicator, store: FeedbackStore, root: int) -> None:
+    """Overwrites step counters and dense velocities, which all ranks share, with rank `root`'s. Collective."""
+    broadcast_tensors(comm, store.dense_velocities.values(), root)
+    for view in store.views:
+        step = torch.tensor([view.step])
+        broadcast_tensors(comm, [step], root)
+        if view.step == 0 < int(step) and view.residual is not None:  # Only the root has loaded a checkpoint.
+            warn_of_residuals("broadcast_state", comm.rank, [comm.rank])
+        view.step = int(step)

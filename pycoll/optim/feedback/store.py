@@ -1,0 +1,287 @@
+"""The owner of one rank's error feedback: residuals, velocities, PowerSGD's factors and step counters.
+
+State belongs to parameters, but a collective takes one array. A View is such an array, and the store moves the state
+when parameters are arranged differently. Nothing here communicates.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from copy import copy
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import torch
+
+from ...codec.feedback import Feedback
+from ...membership.backup import Kept
+from ..compression import Compression
+from .layout import FlatLayout, Layout
+
+Kind = Literal["residuals", "velocities"]
+Tensors = dict[Any, torch.Tensor]  # by the keys of layouts
+_Progress = tuple[int, dict[str, Any]]  # a view's step and factors
+
+
+class View:
+    """The state of the parameters of one collective, which updates it in place."""
+
+    def __init__(self, layout: Layout, dtypes: Mapping[Kind, torch.dtype]) -> None:
+        self.layout = layout
+        self.arrays = {kind: layout.zeros(dtype) for kind, dtype in dtypes.items()}
+        self.residual, self.velocity = self.arrays.get("residuals"), self.arrays.get("velocities")
+        self.feedback = Feedback(residual=self.residual)
+        self.step = 0  # of the next collective, for buckets that count their own
+        self._backup = Kept()
+        self._backup_progress = self.progress
+
+    @property
+    def progress(self) -> _Progress:
+        """What a collective changes besides the arrays."""
+        return self.step, _copied(self.feedback.factors)
+
+    @progress.setter
+    def progress(self, progress: _Progress) -> None:
+        self.step, self.feedback.factors = progress[0], _copied(progress[1])
+
+    def load_factors(self, factors: Tensors) -> None:
+        """Matrices without a factor of their shape start from a random one."""
+        found = (factors.get(key) for key in self.layout.keys)
+        self.feedback.factors = {"q": [None if q is None else q.detach().cpu().float().numpy().copy() for q in found]}
+
+    def residual_norm(self, dtype: torch.dtype) -> float:
+        """The Euclidean norm, computed in `dtype`."""
+        return 0.0 if self.residual is None else float(torch.linalg.vector_norm(self.residual, dtype=dtype))
+
+    # A collective that is retried after a rank failure.
+
+    def back_up(self) -> None:
+        """Copies the state before the collective starts."""
+        self._backup.keep(list(self.arrays.values()))
+        self._backup_progress = self.progress
+
+    def restore(self) -> None:
+        """Returns to the state at back_up()."""
+        self._backup.restore()
+        self.progress = self._backup_progress
+
+    def recycle_backup(self) -> None:
+        """Discards the backup, but keeps its host memory for the next one."""
+        self._backup.release()
+
+    def free_backup(self) -> None:
+        """Discards the backup and its memory."""
+        self._backup = Kept()
+
+
+@dataclass
+class _Snapshot:
+    """A store before a step. It refers to layouts rather than views, so that the arrays of retired views are freed."""
+
+    views: dict[Layout, tuple[dict[Kind, torch.Tensor], _Progress]]
+    unplaced: dict[Kind, Tensors]
+    factors: Tensors
+    dense_velocities: Tensors
+    step: int
+    extra: Any
+
+
+class FeedbackStore:
+    """Allocates, moves, scales and rolls back the state of error feedback.
+
+    Under a GradScaler there are two ways to use it. With begin() and commit() or rollback(), the state is unscaled
+    between collectives, and a skipped step is undone exactly, which takes one copy. With rescale(), it stays scaled,
+    and a skipped step clears it, which takes no copy.
+    """
+
+    def __init__(self, how: Compression | None) -> None:
+        self.dtypes: dict[Kind, torch.dtype] = {}
+        if how and how.feedback:
+            self.dtypes["residuals"] = torch.bfloat16 if how.residual == "bf16" else torch.float32
+        if how and how.momentum:
+            self.dtypes["velocities"] = torch.get_default_dtype()
+        self.step = 0  # for users whose views share one counter
+        self.clear()
+
+    def clear(self) -> None:
+        """Drops all views and all state but `step`."""
+        self.views: list[View] = []
+        self.dense_velocities: Tensors = {}  # of uncompressed parameters, and so the same on all ranks
+        self.scale: float | None = None  # by which the state is multiplied at present
+        self._view_of: dict[Any, View] = {}
+        self._unplaced: dict[Kind, Tensors] = {kind: {} for kind in self.dtypes}  # of parameters that are in no view
+        self._factors: Tensors = {}  # loaded, or left by retired views
+        self._snapshot: _Snapshot | None = None
+
+    def __contains__(self, key: object) -> bool:
+        """True if the parameter has a residual."""
+        return "residuals" in self.dtypes and (key in self._view_of or key in self._unplaced["residuals"])
+
+    # Arrangement.
+
+    def view(self, layout: Layout) -> View:
+        """Moves the state of the layout's parameters into new arrays. Views that had one of them are retired."""
+        for key in layout.keys:
+            if key in self._view_of:
+                self.retire(self._view_of[key])
+        view = View(layout, self.dtypes)
+        for kind, array in view.arrays.items():
+            for key in layout.keys:
+                if key in self._unplaced[kind]:
+                    layout.write(array, key, self._unplaced[kind].pop(key))
+        view.load_factors(self._factors)
+        self.views.append(view)
+        self._view_of.update(dict.fromkeys(layout.keys, view))
+        return view
+
+    def retire(self, view: View) -> None:
+        """Ends a view. The state of its parameters is kept for their next one."""
+        self.views.remove(view)
+        for key in view.layout.keys:
+            del self._view_of[key]
+        for kind, array in view.arrays.items():
+            self._unplaced[kind].update(_parts(view.layout, array))
+        self._factors.update(_factors_by_key(view.layout, view.feedback.factors))
+
+    def add_dense_velocity(self, parameter: torch.Tensor) -> torch.Tensor:
+        """Allocates the velocity of a parameter whose gradient is not compressed."""
+        layout = FlatLayout.without_gaps([parameter])
+        self.dense_velocities[parameter] = layout.read(layout.zeros(parameter.dtype), parameter)
+        return self.dense_velocities[parameter]
+
+    def tensors(self) -> list[torch.Tensor]:
+        """The residuals and velocities that differ between ranks; not copies."""
+        placed = [array for view in self.views for array in view.arrays.values()]
+        return [*placed, *(tensor for each in self._unplaced.values() for tensor in each.values())]
+
+    # Checkpoints.
+
+    def save(self, kind: Kind) -> Tensors:
+        """Copies in host memory, in the shapes of the parameters."""
+        if kind not in self.dtypes:
+            return {}
+        saved = {key: _host_copy(tensor) for key, tensor in self._unplaced[kind].items()}
+        for key, view in self._view_of.items():
+            saved[key] = _host_copy(view.layout.read(view.arrays[kind], key))
+        return saved
+
+    def load(self, kind: Kind, saved: Tensors) -> None:
+        """Replaces all state of a kind; parameters that `saved` lacks get zeros. The store may keep these tensors."""
+        self.forget()
+        if kind in self.dtypes:
+            for view in self.views:
+                _fill(view.layout, view.arrays[kind], saved)
+            self._unplaced[kind] = {key: tensor for key, tensor in saved.items() if key not in self._view_of}
+
+    def save_factors(self) -> Tensors:
+        """PowerSGD's factors in host memory."""
+        factors = dict(self._factors)
+        for view in self.views:
+            factors.update(_factors_by_key(view.layout, view.feedback.factors))
+        return factors
+
+    def load_factors(self, saved: Tensors) -> None:
+        """Replaces PowerSGD's factors with copies of these."""
+        for view in self.views:
+            view.load_factors(saved)
+        self._factors = {key: q.clone() for key, q in saved.items() if key not in self._view_of}
+
+    # Loss scaling. The state is multiplied by the scale, since gradients divided by it could underflow.
+
+    def begin(self, scale: float, extra: Any = None) -> None:
+        """Scales the state for one pass over the gradients. extra: the caller's own state, which rollback() returns.
+
+        A step may have several passes and is skipped as a whole, so only the first call after forget() takes a copy.
+        """
+        if self._snapshot is None:
+            self._snapshot = _Snapshot(
+                views={view.layout: (_cloned(view.arrays), view.progress) for view in self.views},
+                unplaced={kind: _cloned(tensors) for kind, tensors in self._unplaced.items()},
+                factors=dict(self._factors),
+                dense_velocities=_cloned(self.dense_velocities),
+                step=self.step,
+                extra=extra,
+            )
+        self.scale = scale
+        for tensor in self._scaled():
+            tensor.mul_(scale)
+
+    def commit(self) -> None:
+        """Ends a pass whose results are finite, and unscales the state."""
+        assert self.scale is not None
+        for tensor in self._scaled():
+            tensor.div_(self.scale)
+        self.scale = None
+
+    def rollback(self) -> Any:
+        """Ends a pass that overflowed, and returns to the state before the step, even if views have changed since."""
+        before = self._snapshot
+        assert before is not None
+        self.scale, self.step, self._factors = None, before.step, dict(before.factors)
+        moved = {kind: dict(tensors) for kind, tensors in before.unplaced.items()}
+        views = {view.layout: view for view in self.views}
+        for layout, (arrays, progress) in before.views.items():
+            if view := views.pop(layout, None):
+                _overwrite(view.arrays, arrays)
+                view.progress = progress
+            else:
+                for kind, array in arrays.items():
+                    moved[kind].update(_parts(layout, array))
+                self._factors.update(_factors_by_key(layout, progress[1]))
+        for layout, view in views.items():  # These were made during the step.
+            for kind, array in view.arrays.items():
+                _fill(layout, array, moved[kind])
+            view.load_factors(self._factors)
+        for kind, tensors in self._unplaced.items():
+            _overwrite(tensors, moved[kind])
+        _overwrite(self.dense_velocities, before.dense_velocities)
+        return before.extra
+
+    def forget(self) -> None:
+        """Makes the present state final, because the optimizer has stepped."""
+        self.scale, self._snapshot = None, None
+
+    def rescale(self, scale: float) -> None:
+        """Follows the scale of the next gradients, instead of begin() and commit()."""
+        before, self.scale = self.scale or 1.0, scale
+        if scale != before:
+            # A scaler lowers its scale when it skips a step, and nothing of that step's gradients may be sent later.
+            for tensor in self._scaled():
+                tensor.zero_() if scale < before else tensor.mul_(scale / before)
+
+    def _scaled(self) -> list[torch.Tensor]:
+        return [*self.tensors(), *self.dense_velocities.values()]
+
+
+def _parts(layout: Layout, array: torch.Tensor) -> Tensors:
+    return {key: layout.read(array, key) for key in layout.keys}
+
+
+def _fill(layout: Layout, array: torch.Tensor, values: Tensors) -> None:
+    array.zero_()
+    for key in layout.keys:
+        if key in values:
+            layout.write(array, key, values[key])
+
+
+def _overwrite(tensors: Tensors, values: Tensors) -> None:
+    for key, tensor in tensors.items():
+        tensor.copy_(values[key]) if key in values else tensor.zero_()
+
+
+def _cloned(tensors: Tensors) -> Tensors:
+    return {key: tensor.clone() for key, tensor in tensors.items()}
+
+
+def _host_copy(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.detach().to("cpu", copy=True)
+
+
+def _factors_by_key(layout: Layout, factors: dict[str, Any]) -> Tensors:
+    pairs = zip(layout.keys, factors.get("q", ()), strict=False)
+    return {key: _host_copy(torch.as_tensor(q)) for key, q in pairs if q is not None}
+
+
+def _copied(factors: dict[str, Any]) -> dict[str, Any]:
+    # PowerSGD replaces the arrays in its list and never writes to them, so a shallow copy is enough.
+    return {key: copy(value) for key, value in factors.items()}

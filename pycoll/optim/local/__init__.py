@@ -1,0 +1,1 @@
+"""The parts of optimizers that take local steps and then average models."""
