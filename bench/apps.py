@@ -1,4 +1,4 @@
-"""Whole workloads on two ranks of one thread each, over Gloo, over pycoll, and over two bounds.
+"""Whole workloads on two single-threaded ranks: pycoll compared with Gloo and with two lower bounds.
 
     python bench/apps.py --plot out/apps.png
     python bench/apps.py --settings shm --workloads ddp_step fsdp_step --runs 1 --seconds 30
@@ -13,29 +13,35 @@ from __future__ import annotations
 
 import argparse
 import os
-import signal
 import sys
 import warnings
 from pathlib import Path
 from typing import Any
 
+from harness import ROOT
+from harness.command import exit_on_sigterm, parser_with_json
+from harness.document import load
 from workloads.plan import SETTINGS, WORKLOADS
 from workloads.report import report
-from workloads.results import read
-
-OUT = Path(__file__).resolve().parents[1] / "out"
+from workloads.results import SCHEMA
 
 
 def parse(words: list[str] | None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = parser_with_json(__doc__, ROOT / "out" / "apps.json")
     add = parser.add_argument
     for option, known in (("--workloads", WORKLOADS), ("--settings", SETTINGS)):
-        add(option, nargs="+", choices=known, default=list(known), metavar="NAME", help=f"{', '.join(known)} (all)")
-    add("--runs", type=int, default=3, help="each in fresh processes; figures are their medians (%(default)s)")
-    add("--seconds", type=float, default=12, help="of turns in a workload's run; a third over TCP (%(default)s)")
-    add("--json", type=Path, default=OUT / "apps.json", metavar="FILE", help="(out/apps.json)")
+        add(
+            option,
+            nargs="+",
+            choices=known,
+            default=list(known),
+            metavar="NAME",
+            help=f"{', '.join(known)} (default: all)",
+        )
+    add("--runs", type=int, default=3, help="runs in fresh processes, whose median is reported")
+    add("--seconds", type=float, default=12, help="time per workload and run; a third of it over TCP")
     add("--plot", type=Path, metavar="FILE", help="draw the speeds relative to Gloo")
-    add("--show", type=Path, metavar="FILE", help="print and draw a --json file, and measure nothing")
+    add("--show", type=Path, metavar="FILE", help="report on this result file instead of measuring")
     arguments = parser.parse_args(words)
     if arguments.runs < 1 or not arguments.seconds >= 0:
         parser.error("--runs must be at least 1, and --seconds at least 0")
@@ -59,7 +65,7 @@ def main(words: list[str] | None = None) -> None:
     arguments = parse(words)
     if arguments.show:
         try:
-            document = read(arguments.show)
+            document = load(arguments.show, SCHEMA)
         except (OSError, ValueError) as error:
             sys.exit(f"--show: cannot read {arguments.show}: {error}")
     else:
@@ -74,5 +80,5 @@ def main(words: list[str] | None = None) -> None:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))  # Ranks and hosts are removed on the way out.
+    exit_on_sigterm()
     main()

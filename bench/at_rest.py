@@ -1,4 +1,4 @@
-"""What encrypt= costs, and whether every alteration of an encrypted snapshot is found.
+"""Overhead of encrypted snapshots and spill files, and whether tampering with a snapshot is detected.
 
     python bench/at_rest.py --json out/at-rest.json
 
@@ -13,7 +13,6 @@ ranges, swaps of files and cuts are made to a small snapshot of two ranks. The e
 
 from __future__ import annotations
 
-import argparse
 import os
 import statistics
 import sys
@@ -25,10 +24,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
 import torch
-from document import environment, write
+from harness.command import parser_with_json
+from harness.document import save, settings_of
 from support.tampering import KEY, sweep
 from tabulate import tabulate
 
@@ -87,13 +86,12 @@ def sorts(times: Times, folder: Path, megabytes: int, rounds: int) -> None:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--megabytes", type=int, default=200, help="at least 64")
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--cases", type=int, default=2000)
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--folder", help="by default the system's temporary one")
-    parser.add_argument("--json", type=Path)
+    parser = parser_with_json(__doc__)
+    parser.add_argument("--megabytes", type=int, default=200, help="data size in MB, at least 64")
+    parser.add_argument("--rounds", type=int, default=5, help="number of timed rounds")
+    parser.add_argument("--cases", type=int, default=2000, help="number of tampered snapshots")
+    parser.add_argument("--seed", type=int, default=1, help="random seed")
+    parser.add_argument("--folder", help="where to write files (default: a temporary folder)")
     args = parser.parse_args()
     times: Times = defaultdict(list)
     with tempfile.TemporaryDirectory(dir=args.folder) as name:
@@ -107,10 +105,14 @@ def main() -> int:
             rows.append({"what": what, "by": by, "plain": plain, "encrypted": encrypted, "ratio": encrypted / plain})
     print(tabulate(rows, "keys", floatfmt=".2f"))
     print(f"\nfound {sum(found.values())} of {args.cases} alterations: {dict(found)}", *missed, sep="\n")
-    if args.json:
-        settings = {name: getattr(args, name) for name in ("megabytes", "rounds", "cases", "seed")}
-        about = {"schema": "pycoll-at-rest/1", "environment": environment(), "settings": settings}
-        write(args.json, {**about, "results": rows, "found": dict(found), "missed": missed})
+    save(
+        args.json,
+        "pycoll-at-rest/1",
+        settings=settings_of(args, "folder"),
+        results=rows,
+        found=dict(found),
+        missed=missed,
+    )
     return bool(missed)
 
 

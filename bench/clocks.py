@@ -1,4 +1,4 @@
-"""How well timelines align clocks: four hosts whose clocks are seconds apart and drift, against the truth. Root.
+"""Error of the clock alignment in timelines, on four hosts with known offset and drift. Needs root.
 
     python bench/clocks.py --json out/clocks.json
 
@@ -7,24 +7,19 @@ Offsets are real, by time namespaces. Linux cannot let a namespace drift, so eac
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
-import subprocess
 import sys
 import tempfile
 import time
-from pathlib import Path
 
 import numpy as np
-from document import environment, write
+from harness.command import parser_with_json
+from harness.document import save
+from harness.hosts import Hosts, as_ranks, output_of, require_hosts, run_on_each
 
 import pycoll
 from pycoll.trace import clock
-
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tools" / "hosts"))
-
-from hosts import Hosts, missing
 
 OFFSETS, DRIFTS = (0, 3, 17, 86400), (0, 50e-6, -100e-6, 20e-6)  # by rank: seconds, and seconds a second
 
@@ -53,25 +48,19 @@ def be_rank(rank: int, seconds: float) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=float, default=30)
-    parser.add_argument("--json", type=Path)
+    parser = parser_with_json(__doc__)
+    parser.add_argument("--seconds", type=float, default=30, help="duration of the job")
     args = parser.parse_args()
     if "RANK" in os.environ:
         return be_rank(int(os.environ["RANK"]), args.seconds)
-    if why := missing():
-        sys.exit(why)
+    require_hosts()
     with Hosts(len(OFFSETS), "1gbit") as hosts, tempfile.TemporaryDirectory() as folder:
-        job = [f"WORLD_SIZE={hosts.count}", f"MASTER_ADDR={hosts.names[0]}", "MASTER_PORT=29500", "PYCOLL_HEARTBEAT=5"]
-        job += [f"PYCOLL_TIMELINE={folder}/timeline.json", sys.executable, *sys.argv]
-        lines = [["unshare", "-fT", f"--monotonic={by}", "env", f"RANK={i}", *job] for i, by in enumerate(OFFSETS)]
-        ranks = [subprocess.Popen(hosts.on(i, line), stdout=subprocess.PIPE) for i, line in enumerate(lines)]
-        said = [rank.communicate(timeout=2 * args.seconds + 60)[0] for rank in ranks]
-    results = [json.loads(each) for each in said[1:]]
+        variables = {"PYCOLL_HEARTBEAT": "5", "PYCOLL_TIMELINE": f"{folder}/timeline.json"}
+        commands = [["unshare", "-fT", f"--monotonic={by}", sys.executable, *sys.argv] for by in OFFSETS]
+        ends = run_on_each(hosts, as_ranks(hosts, commands), 2 * args.seconds + 60, variables)
+    results = [json.loads(line) for line in output_of("a rank", ends).splitlines()]
     print(*map(json.dumps, results), sep="\n")
-    if args.json:
-        head = {"schema": "pycoll-clocks/1", "environment": environment(), "seconds": args.seconds}
-        write(args.json, {**head, "results": results})
+    save(args.json, "pycoll-clocks/1", seconds=args.seconds, results=results)
     sys.exit(any(each["error_us"] > each["uncertainty_us"] for each in results))
 
 

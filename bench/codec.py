@@ -19,8 +19,6 @@ Then int8 beside plain torch operations (absmax of blocks, divide, round, to int
 
 from __future__ import annotations
 
-import argparse
-import datetime
 import json
 import os
 import platform
@@ -33,7 +31,9 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import numpy as np
 from contest.environments import native
-from document import write
+from harness import machine
+from harness.command import parser_with_json
+from harness.document import save
 
 import pycoll
 from pycoll import _build_info, _core
@@ -78,12 +78,20 @@ def beside_torch(count: int, rounds: int) -> dict[str, Any] | None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--elements", type=elements_of, default=[10**7, 10**8], help="for example 10M,100M")
-    parser.add_argument("--pages", choices=("huge", "plain"), default="huge", help="huge: 2 MiB, by madvise")
-    parser.add_argument("--rounds", type=int, default=9)
-    parser.add_argument("--codecs", type=lambda text: text.split(","), default=[], help="starts of names: int2,tiles")
-    parser.add_argument("--json", metavar="FILE")
+    parser = parser_with_json(__doc__)
+    parser.add_argument(
+        "--elements", type=elements_of, default=[10**7, 10**8], help="comma-separated array lengths, such as 10M,100M"
+    )
+    parser.add_argument(
+        "--pages", choices=("huge", "plain"), default="huge", help="page size of the arrays; huge is 2 MiB"
+    )
+    parser.add_argument("--rounds", type=int, default=9, help="number of timed rounds")
+    parser.add_argument(
+        "--codecs",
+        type=lambda text: text.split(","),
+        default=[],
+        help="prefixes of codec names, such as int2,tiles (default: all)",
+    )
     arguments = parser.parse_args()
 
     program = native("codec_blocks")
@@ -95,7 +103,7 @@ def main() -> None:
         "compiler": _build_info.COMPILER,
         "pages": arguments.pages,
         "rounds": arguments.rounds,
-        "time": datetime.datetime.now(datetime.timezone.utc).isoformat(timespec="seconds"),
+        "time": machine.now(),
     }
     print(
         f"# pycoll {pycoll.__version__} ({_core.simd()}, {_build_info.COMPILER}), one thread, {arguments.pages} pages; "
@@ -120,9 +128,7 @@ def main() -> None:
             print(
                 f"int8 of {row['elements']} elements: pycoll {ours:.2f} ms, torch {theirs:.2f} ms: {theirs / ours:.1f}x"
             )
-    if arguments.json:
-        document = {"schema": "pycoll-codec-blocks/1", "environment": environment, "results": results}
-        write(arguments.json, document | {"torch": torch_results})
+    save(arguments.json, "pycoll-codec-blocks/1", environment, results=results, torch=torch_results)
 
 
 if __name__ == "__main__":

@@ -13,7 +13,6 @@ gather, with the residual's update where there is one. Without a device this say
 
 from __future__ import annotations
 
-import argparse
 import statistics
 import sys
 import time
@@ -22,7 +21,8 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any
 
-from document import write
+from harness.command import parser_with_json
+from harness.document import write
 
 BLOCK = 256
 PEERS = 8
@@ -165,10 +165,9 @@ def measure(bench: Bench, cuda: Any) -> Iterator[Row]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = parser_with_json(__doc__)
     parser.add_argument("--mib", default="1,25,1024", help="sizes of the array, in MiB of float32")
-    parser.add_argument("--rounds", type=int, default=20)
-    parser.add_argument("--json", help="write the rows to this file")
+    parser.add_argument("--rounds", type=int, default=20, help="number of timed rounds")
     options = parser.parse_args()
     if missing := why_not():
         print(f"no CUDA device: unmeasured ({missing})")

@@ -1,4 +1,4 @@
-"""Top-k on one thread, beside torch and beside what the same thread's memory allows.
+"""Single-threaded top-k selection, compared with torch.topk and with memory bandwidth.
 
     python bench/codec_topk.py --counts 1e7,1e8 --json out.json
 
@@ -16,7 +16,6 @@ torch runs in this process, pycoll in a native one, one after the other.
 
 from __future__ import annotations
 
-import argparse
 import json
 import math
 import os
@@ -24,14 +23,14 @@ import platform
 import statistics
 import subprocess
 import time
-from pathlib import Path
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # torch's arrays on large pages, as the native ones
 
 import torch
 from contest.environments import native
-from document import write
+from harness.command import parser_with_json
+from harness.document import save
 
 
 def time_torch(count: int, k: int, rounds: int) -> dict[str, list[float]]:
@@ -84,12 +83,11 @@ def rows_of(count: int, ratio: float, native: dict[str, list[float]], torch_ms: 
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--counts", default="1e7,1e8")
-    parser.add_argument("--ratio", type=float, default=0.01)
-    parser.add_argument("--rounds", type=int, default=9)
-    parser.add_argument("--torch-rounds", type=int, default=3)
-    parser.add_argument("--json", type=Path)
+    parser = parser_with_json(__doc__)
+    parser.add_argument("--counts", default="1e7,1e8", help="comma-separated array lengths")
+    parser.add_argument("--ratio", type=float, default=0.01, help="fraction of the elements to keep")
+    parser.add_argument("--rounds", type=int, default=9, help="number of timed rounds")
+    parser.add_argument("--torch-rounds", type=int, default=3, help="number of timed rounds for torch")
     options = parser.parse_args()
     torch.set_num_threads(1)
 
@@ -114,8 +112,7 @@ def main() -> None:
             "torch": torch.__version__,
             "time": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
         }
-        document = {"schema": "pycoll-codec-topk/1", "environment": environment, "results": results}
-        write(options.json, document)
+        save(options.json, "pycoll-codec-topk/1", environment, results=results)
 
 
 if __name__ == "__main__":

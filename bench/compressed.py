@@ -1,4 +1,4 @@
-"""Allreduce with every codec, beside dense ones and beside the allgather of (index, value) pairs that others do.
+"""All-reduce with each codec, compared with a dense all-reduce and an all-gather of (index, value) pairs.
 
     mpirun -n 4 python bench/compressed.py --elements 10M --codecs bf16,int8,topk:0.01 --json out.json
 
@@ -17,17 +17,16 @@ from __future__ import annotations
 import argparse
 import os
 import time
-from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import numpy as np
-from document import write
+from harness import machine
+from harness.command import parser_with_json
+from harness.document import save
 
 import pycoll
-from pycoll.cli.bench.report import environment_of
 
 CODECS = "none,bf16,int8,int4,fp8,sign,shared,topk:0.01,topk:0.001,randomk:0.01,pairs:0.01,pairs:0.001"
 
@@ -79,11 +78,10 @@ class Pairs:
 
 
 def parse() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--elements", default="1M", help="of the array, float32 (1M); K, M, G are powers of 10")
-    parser.add_argument("--codecs", default=CODECS, help=f"({CODECS})")
-    parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--json", type=Path, metavar="FILE")
+    parser = parser_with_json(__doc__)
+    parser.add_argument("--elements", default="1M", help="float32 elements; K, M and G are powers of 10")
+    parser.add_argument("--codecs", default=CODECS, help="comma-separated codecs")
+    parser.add_argument("--rounds", type=int, default=7, help="number of timed rounds")
     arguments = parser.parse_args()
     scale = {"K": 1e3, "M": 1e6, "G": 1e9}.get(arguments.elements[-1:].upper(), 1)
     arguments.count = int(float(arguments.elements.rstrip("KMGkmg")) * scale)
@@ -166,14 +164,9 @@ def show(comm: Any, arguments: argparse.Namespace, results: list[dict[str, Any]]
             f"{r['codec']:16}{r['ms']:10.3f}{r['p99_ms']:10.3f}{ratio}{r['wire_bytes']:14,.0f}"
             f"{r['encode_ms']:9.3f}{r['decode_ms']:9.3f}{r['error']:10.5f}  {r['check']}"
         )
-    if arguments.json:
-        settings = {"elements": arguments.count, "codecs": arguments.codecs, "rounds": arguments.rounds}
-        document = {
-            "schema": "pycoll-compressed/1",
-            "environment": environment_of(SimpleNamespace(comm=comm, peer=None)),
-            "settings": settings,
-        }
-        write(arguments.json, {**document, "results": results})
+    settings = {"elements": arguments.count, "codecs": arguments.codecs, "rounds": arguments.rounds}
+    environment = machine.of_job(comm.size, comm.transport)
+    save(arguments.json, "pycoll-compressed/1", environment, settings=settings, results=results)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What on_failure="continue" costs where nothing fails: a training step, and sums, beside those without it.
+"""Overhead of on_failure="continue" for a training step and an all-reduce when no rank fails.
 
     pycoll run -n 2 bench/continuation_cost.py --json out.json
 
@@ -11,14 +11,15 @@ JSON: {"schema": "pycoll-continuation-cost/1", "environment", "settings", "resul
 
 from __future__ import annotations
 
-import argparse
-import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
-from document import environment, write
+from harness.command import parser_with_json
+from harness.document import save, settings_of
+from harness.turns import seconds_after_barrier, take_turns
 
 import pycoll
 from pycoll.comm.continuing import ContinuingCommunicator
@@ -43,23 +44,15 @@ def training(comm: pycoll.Communicator, kind: Any, width: int, samples: int, on_
 
 def compare(comm: pycoll.Communicator, plain: Callable[[], object], other: Callable[[], object], turns: int) -> Any:
     """Milliseconds of both, turn by turn, of the slowest rank."""
-    seconds = np.empty((turns, 2))
-    for turn in range(-3, turns):
-        for i in (turn % 2, 1 - turn % 2):
-            comm.barrier()
-            begin = time.perf_counter()
-            (plain, other)[i]()
-            if turn >= 0:
-                seconds[turn, i] = time.perf_counter() - begin
+    seconds = take_turns((plain, other), turns, partial(seconds_after_barrier, comm), rotate=True, warmup=3)
     return 1e3 * comm.allreduce(seconds, "max")
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--width", type=int, default=1024, help="of the network's layers (1024)")
-    parser.add_argument("--samples", type=int, default=256, help="that a rank has in a step (256)")
-    parser.add_argument("--turns", type=int, default=200)
-    parser.add_argument("--json", metavar="FILE", help="write results there as well")
+    parser = parser_with_json(__doc__)
+    parser.add_argument("--width", type=int, default=1024, help="width of each layer")
+    parser.add_argument("--samples", type=int, default=256, help="batch size per rank")
+    parser.add_argument("--turns", type=int, default=200, help="number of timed pairs of steps")
     args = parser.parse_args()
     torch.set_num_threads(1)
     with pycoll.init() as comm:
@@ -88,10 +81,9 @@ def main() -> None:
                 print(
                     f"{what}: {before:.3f} ms, continuing {ratio:.3f} times that ({low:.3f} to {high:.3f})", flush=True
                 )
-        if args.json and comm.rank == 0:
-            settings = {key: value for key, value in vars(args).items() if key != "json"} | {"ranks": comm.size}
-            head = {"schema": "pycoll-continuation-cost/1", "environment": environment(), "settings": settings}
-            write(args.json, {**head, "results": results})
+        if comm.rank == 0:
+            settings = settings_of(args) | {"ranks": comm.size}
+            save(args.json, "pycoll-continuation-cost/1", settings=settings, results=results)
 
 
 if __name__ == "__main__":

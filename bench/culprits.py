@@ -1,4 +1,4 @@
-"""Injects faults into a job on four hosts, and reads whom `pycoll top --json` names, for what, and how soon. Root.
+"""Injects faults into a job on four hosts, and checks how soon `pycoll top` names the cause. Needs root.
 
     python bench/culprits.py --count 500 --json out/culprits.json
 
@@ -11,7 +11,6 @@ The exit code is 1 if the target is missed for a kind.
 
 from __future__ import annotations
 
-import argparse
 import json
 import random
 import subprocess
@@ -20,38 +19,32 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import nullcontext
-from pathlib import Path
 from typing import Any
 
 import numpy as np
-from culprits_rank import CALLS, END, KINDS, NONE, ORDER
-from document import environment, write
-
-ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT / "tools" / "hosts"))
-
-from hosts import Hosts, missing  # noqa: E402
+from harness.command import parser_with_json
+from harness.document import save
+from harness.hosts import Hosts, as_ranks, require_hosts
+from harness.launch import PYCOLL, rank_command
+from harness.processes import ProcessTree
+from ranks.culprits_rank import CALLS, END, KINDS, NONE, ORDER
 
 RANKS, PATIENCE = 4, 3.0  # seconds until a fault counts as not named
 HANG = 50.0  # the same of a hang
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--count", type=int, default=500, help="faults, of the five kinds in turn (500)")
-    parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--target", type=float, default=0.95, help="share that is right in time, at least (0.95)")
-    parser.add_argument("--json", type=Path)
+    parser = parser_with_json(__doc__)
+    parser.add_argument("--count", type=int, default=500, help="number of faults, cycling through the five kinds")
+    parser.add_argument("--seed", type=int, default=0, help="random seed")
+    parser.add_argument("--target", type=float, default=0.95, help="fraction that must be diagnosed correctly in time")
     args = parser.parse_args()
-    if why := missing():
-        sys.exit(why)
+    require_hosts()
     trials = run(args.count, random.Random(args.seed))
     results = [summary(kind, [each for each in trials if each["kind"] == kind]) for kind in KINDS[: args.count]]
     print(*map(json.dumps, results), sep="\n")
-    if args.json:
-        head = {"schema": "pycoll-culprits/1", "environment": environment(), "seed": args.seed}
-        missed = [each for each in trials if not (each["right"] and each["in_time"])]
-        write(args.json, {**head, "results": results, "missed": missed})
+    missed = [each for each in trials if not (each["right"] and each["in_time"])]
+    save(args.json, "pycoll-culprits/1", seed=args.seed, results=results, missed=missed)
     sys.exit(any(row["right_in_time"] < args.target * row["count"] for row in results))
 
 
@@ -59,11 +52,11 @@ def run(count: int, draw: random.Random) -> list[dict[str, Any]]:
     with Hosts(RANKS, "10gbit") as hosts, tempfile.TemporaryDirectory() as folder:
         order = np.memmap(f"{folder}/order", ORDER, "w+", shape=())
         order["kind"] = NONE
-        job = ["env", f"WORLD_SIZE={RANKS}", f"MASTER_ADDR={hosts.names[0]}", "MASTER_PORT=29500", "PYCOLL_HEARTBEAT=5"]
-        program = [f"PYCOLL_FLIGHT_DIR={folder}", sys.executable, f"{ROOT}/bench/culprits_rank.py", f"{folder}/order"]
-        ranks = [subprocess.Popen(hosts.on(rank, [*job, f"RANK={rank}", *program])) for rank in range(RANKS)]
+        variables = {"PYCOLL_HEARTBEAT": "5", "PYCOLL_FLIGHT_DIR": folder}
+        commands = as_ranks(hosts, [rank_command("culprits_rank.py", f"{folder}/order")] * RANKS)
+        ranks = [ProcessTree(hosts.on(rank, command), variables) for rank, command in enumerate(commands)]
         wait_for_steps(order, 5)
-        top = hosts.on(RANKS - 1, [sys.executable, "-m", "pycoll.cli", "top", "--json"])
+        top = hosts.on(RANKS - 1, [*PYCOLL, "top", "--json"])
         views = map(json.loads, subprocess.Popen(top, stdout=subprocess.PIPE).stdout or ())
         trials = [trial(i % len(KINDS), draw, hosts, order, views) for i in range(count)]
         order["kind"] = END

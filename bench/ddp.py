@@ -6,14 +6,13 @@
 Every contestant trains a copy of one model (a transformer encoder of 25 million parameters) on the same batches, in
 the same processes, in turn. A step is zero_grad, forward, backward and SGD; all ranks enter it through a barrier, and
 its time is the slowest rank's. "Communication" is a contestant's step less that of DDP whose hook hands each bucket
-back at once (bench/ddp_hooks.py): what it adds to all that DDP does anyhow. The difference is taken in every round.
+back at once (bench/ranks/ddp_hooks.py): what it adds to the work of DDP itself. The difference is taken in every round.
 
 Gradients of the first step are compared with the float64 mean of what the ranks computed, within rounding; after the
 last step all contestants must have the same weights on all ranks: bit for bit, where two ranks add two numbers.
 """
 
 # No postponed annotations: DDP compares those of hooks with its own types.
-import argparse
 import copy
 import os
 import re
@@ -24,14 +23,15 @@ from typing import Any
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-import ddp_hooks
-import ddp_timeline
 import numpy as np
 import torch
 import torch.distributed as dist
-from contest import machine
-from document import write
+from harness import machine
+from harness.command import parser_with_json
+from harness.document import save
+from harness.turns import rotated
 from mpi4py import MPI
+from ranks import ddp_hooks, ddp_timeline
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -136,7 +136,7 @@ def check_weights(contestants: list[Contestant]) -> None:
 def measure(contestants: list[Contestant], rounds: int, sequences: int) -> None:
     for turn in range(WARM_UP + rounds):
         x = make_batch(turn, sequences)
-        for contestant in contestants[turn % len(contestants) :] + contestants[: turn % len(contestants)]:
+        for contestant in rotated(contestants, turn):
             moments = contestant.step(x)
             spent = torch.tensor([moments[-1] - moments[0]], dtype=torch.float64)
             dist.all_reduce(spent, dist.ReduceOp.MAX)
@@ -171,12 +171,11 @@ def print_table(rows: list[dict[str, Any]]) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--rounds", type=int, default=15)
-    parser.add_argument("--sequences", type=int, default=2, help=f"of {TOKENS} tokens, a rank and step")
-    parser.add_argument("--contestants", default="", help="those whose name has this regular expression")
-    parser.add_argument("--json", type=Path)
-    parser.add_argument("--timeline", type=Path, help="draw a step of each")
+    parser = parser_with_json(__doc__)
+    parser.add_argument("--rounds", type=int, default=15, help="number of timed rounds")
+    parser.add_argument("--sequences", type=int, default=2, help="sequences per rank and step")
+    parser.add_argument("--contestants", default="", help="run only the backends that match this regular expression")
+    parser.add_argument("--timeline", type=Path, help="draw one step of each backend into this file")
     options = parser.parse_args()
     torch.set_num_threads(1)
     dist.init_process_group("pycoll", "mpi://")
@@ -193,8 +192,7 @@ def main() -> None:
                 "parameters": sum(p.numel() for p in contestants[0].net.parameters()),
             }
             settings = {"rounds": options.rounds, "sequences": options.sequences, "tokens": TOKENS}
-            document = {"schema": "pycoll-ddp/1", "environment": environment, "settings": settings, "results": rows}
-            write(options.json, document)
+            save(options.json, "pycoll-ddp/1", environment, settings=settings, results=rows)
     if options.timeline:
         contestants.clear()
         watched = make_contestants(options.contestants, watch=True)

@@ -1,4 +1,4 @@
-"""Training under one fault after the other: how fast it goes on, what it learns, and if each sample counts once.
+"""Throughput and accuracy of training under repeated faults, and whether each sample is used once. Needs root.
 
     sudo .venv/bin/python bench/endurance.py --model transformer --json out.json
 
@@ -20,7 +20,6 @@ import json
 import os
 import random
 import signal
-import subprocess
 import sys
 import tempfile
 import time
@@ -28,13 +27,13 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from document import environment, write
-from endurance_tasks import MODELS, X, accuracy_alone
-
-HERE = Path(__file__).resolve().parent
-sys.path.insert(0, str(HERE.parent / "tools" / "hosts"))
-
-from hosts import Hosts, missing  # noqa: E402
+from harness import machine
+from harness.command import parser_with_json
+from harness.document import save, settings_of
+from harness.hosts import Hosts, require_hosts
+from harness.launch import ONE_THREAD, rank_command
+from harness.processes import ProcessTree
+from ranks.endurance_tasks import MODELS, X, accuracy_alone
 
 KINDS = ("kill", "stop", "partition", "slow link")
 HOLD, CALM = 2.0, 3.0  # seconds: of a fault; before one, in which the usual pace is taken
@@ -69,16 +68,9 @@ def run(args: argparse.Namespace, folder: Path) -> list[tuple[str, float]]:
     """The faults and their times."""
     draw, faults = random.Random(args.seed), []
     with Hosts(args.ranks, "1gbit") as hosts:
-        script = [
-            "env",
-            "OMP_NUM_THREADS=1",
-            "PYCOLL_HEARTBEAT=0.25",
-            sys.executable,
-            str(HERE / "endurance_rank.py"),
-            str(folder),
-            args.model,
-        ]
-        agents = [subprocess.Popen(hosts.on(i, [*script, str(i), *hosts.names])) for i in range(args.ranks)]
+        script = rank_command("endurance_rank.py", folder, args.model)
+        variables = ONE_THREAD | {"PYCOLL_HEARTBEAT": "0.25"}
+        agents = [ProcessTree(hosts.on(i, [*script, str(i), *hosts.names]), variables) for i in range(args.ranks)]
         wait_for_members(folder, args.ranks)
         time.sleep(CALM + 2)
         for i in range(round(60 * args.minutes / args.every)):
@@ -169,17 +161,15 @@ def pace(ends: np.ndarray, sizes: np.ndarray, faults: list[tuple[str, float]]) -
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--model", choices=MODELS, default=MODELS[0])
-    parser.add_argument("--minutes", type=float, default=10)
-    parser.add_argument("--ranks", type=int, choices=range(3, 17), default=8, metavar="3..16")
-    parser.add_argument("--every", type=float, default=10, help="seconds from one fault to the next (10)")
-    parser.add_argument("--seed", type=int, default=0, help="of the faults")
-    parser.add_argument("--json", metavar="FILE", help="write results there as well")
+    parser = parser_with_json(__doc__)
+    parser.add_argument("--model", choices=MODELS, default=MODELS[0], help="model to train")
+    parser.add_argument("--minutes", type=float, default=10, help="duration of the training")
+    parser.add_argument("--ranks", type=int, choices=range(3, 17), default=8, metavar="3..16", help="number of ranks")
+    parser.add_argument("--every", type=float, default=10, help="seconds between faults")
+    parser.add_argument("--seed", type=int, default=0, help="random seed")
     args = parser.parse_args()
-    if why := missing():
-        sys.exit(f"bench/endurance.py: {why}")
-    head = {"schema": "pycoll-endurance/3", "environment": environment()}
+    require_hosts()
+    environment = machine.summary()
     with tempfile.TemporaryDirectory(prefix="pycoll-endurance-") as name:
         faults = run(args, Path(name))
         ends, sizes, found = examine(Path(name))
@@ -188,9 +178,7 @@ def main() -> None:
     results = {"faults": len(faults), "steps": len(ends), **pace(ends, sizes, faults), **found}
     results |= {"accuracy": accuracy, "accuracy_alone": alone}
     print(*(f"{what:18}{value}" for what, value in results.items()), sep="\n")
-    if args.json:
-        settings = {name: value for name, value in vars(args).items() if name != "json"}
-        write(args.json, {**head, "settings": settings, "results": results})
+    save(args.json, "pycoll-endurance/3", environment, settings=settings_of(args), results=results)
     sys.exit(bool(found["wrong_samples"] or found["split_brains"] or found["errors"]))
 
 

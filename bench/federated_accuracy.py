@@ -1,4 +1,4 @@
-"""Fashion-MNIST shared out unevenly: FedAvg beside Flower's, balancing and fusion, and training on the pooled data.
+"""Accuracy on non-IID Fashion-MNIST: pycoll's federated methods, Flower's FedAvg and centralized training.
 
     make bench-federated
     sudo .venv/bin/python bench/federated_accuracy.py --plot out/federated-accuracy.png
@@ -26,10 +26,12 @@ from typing import Any
 
 import numpy as np
 import torch
-from document import environment, write
 from federations import fashion, start
+from harness.command import parser_with_json
+from harness.document import save
+from harness.hosts import Hosts
+from harness.targets import Targets
 from tabulate import tabulate
-from targets import Targets
 
 from pycoll import federated, loopback
 
@@ -60,7 +62,7 @@ def pooled(args: argparse.Namespace, seed: int) -> list[float]:
 
 
 def by_flower(args: argparse.Namespace, seed: int) -> list[float]:
-    with tempfile.NamedTemporaryFile(suffix=".npz") as file, start.Hosts(2) as hosts:
+    with tempfile.NamedTemporaryFile(suffix=".npz") as file, Hosts(2) as hosts:
         np.savez(file.name, *parts_of(seed))
         job = {"parts": file.name, "seed": seed, "rounds": args.rounds, "validates": args.validate}
         return start.run(hosts, "flower", job, [1] * CLIENTS, 60 * args.rounds)["scores"]
@@ -117,18 +119,17 @@ def draw(curves: dict[str, np.ndarray], path: str) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=40)
-    parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
-    parser.add_argument("--validate", action="store_true")
-    parser.add_argument("--jobs", type=int, default=2, help="runs at a time")
-    parser.add_argument("--reuse", type=Path, metavar="FILE", help="of --json, whose runs are not made again")
-    parser.add_argument("--plot", metavar="FILE")
-    parser.add_argument("--json", metavar="FILE")
+    parser = parser_with_json(__doc__)
+    parser.add_argument("--rounds", type=int, default=40, help="number of federated rounds")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2], help="random seeds, one run each")
+    parser.add_argument("--validate", action="store_true", help="score on the server's images, not the test set")
+    parser.add_argument("--jobs", type=int, default=2, help="number of concurrent runs")
+    parser.add_argument("--reuse", type=Path, metavar="FILE", help="take finished runs from this result file")
+    parser.add_argument("--plot", metavar="FILE", help="draw the accuracy into this file")
     args, targets, names = parser.parse_args(), Targets(), [POOLED, PEER, *METHODS]
     if not fashion.FOLDER.exists():
         sys.exit(f"{fashion.FOLDER} is missing (Debian: apt-get install dataset-fashion-mnist)")
-    start.check_machine("bench/federated_accuracy.py", needs_flower=True)
+    start.check_machine(needs_flower=True)
     results = json.loads(args.reuse.read_text())["results"] if args.reuse else []
     done = {(row["method"], row["seed"]) for row in results}
     with ProcessPoolExecutor(args.jobs, multiprocessing.get_context("spawn")) as pool:
@@ -142,8 +143,7 @@ def main() -> None:
     targets.check("the best, % of the gap from FedAvg to pooled data", max(closed[name] for name in METHODS), least=50)
     if args.plot:
         draw(curves, args.plot)
-    if args.json:
-        write(args.json, {"schema": "pycoll-federated-accuracy/1", "environment": environment(), "results": results})
+    save(args.json, "pycoll-federated-accuracy/1", results=results)
     targets.exit()
 
 

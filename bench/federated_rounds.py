@@ -1,4 +1,4 @@
-"""What a round of a deployed federation costs without training, beside Flower. Needs root.
+"""Time of a federated round without training, compared with Flower. Needs root.
 
     make bench-federated
     sudo .venv/bin/python bench/federated_rounds.py fast many --json out/federated-rounds.json
@@ -14,15 +14,16 @@ JSON: {"schema": "pycoll-federated-rounds/1", "environment", "results": [{"case"
 
 from __future__ import annotations
 
-import argparse
 import statistics
 import sys
 from typing import Any
 
-from document import environment, write
 from federations import start
+from harness.command import parser_with_json
+from harness.document import save
+from harness.hosts import Hosts
+from harness.targets import Targets
 from tabulate import tabulate
-from targets import Targets
 
 COUNT, CLIENTS = 25_000_000, 8
 SETTINGS: dict[str, dict[str, Any]] = {
@@ -38,7 +39,7 @@ Row = dict[str, Any]
 def measure(case: str, library: str, clients: int, count: int, rounds: int, rate: str = "none") -> Row:
     places = [1 + client % CLIENTS for client in range(clients)]
     job = {"count": count, "rounds": rounds, **SETTINGS[library]}
-    with start.Hosts(1 + max(places), rate) as hosts:
+    with Hosts(1 + max(places), rate) as hosts:
         found = start.run(hosts, "flower" if library == "Flower" else "own", job, places, 1200)
     wanted = [(1 + clients) / 2 * (1 + round) for round in range(rounds)]
     pairs = zip(found["scores"], wanted, strict=True)
@@ -79,18 +80,16 @@ CASES = {case.__name__: case for case in (fast, slow, many, large)}
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("cases", nargs="*", metavar="CASE", help=f"of {', '.join(CASES)}; by default all but large")
-    parser.add_argument("--json", metavar="FILE")
+    parser = parser_with_json(__doc__)
+    parser.add_argument("cases", nargs="*", metavar="CASE", help="fast, slow, many or large (default: all but large)")
     args, targets = parser.parse_args(), Targets()
     cases = args.cases or list(CASES)[:-1]
     if unknown := set(cases) - set(CASES):
         parser.error(f"{unknown.pop()!r} is not one of {', '.join(CASES)}")
-    start.check_machine("bench/federated_rounds.py", bool({"fast", "slow"} & set(cases)))
+    start.check_machine(bool({"fast", "slow"} & set(cases)))
     results = [row for case in cases for row in CASES[case](targets)]
     print(tabulate([{name: row[name] for name in row if name != "rounds"} for row in results], "keys"))
-    if args.json:
-        write(args.json, {"schema": "pycoll-federated-rounds/1", "environment": environment(), "results": results})
+    save(args.json, "pycoll-federated-rounds/1", results=results)
     targets.exit()
 
 

@@ -10,24 +10,24 @@ has touched it. Its limit is Gloo's peak in the same loop, plus the state that d
 from __future__ import annotations
 
 import argparse
-import multiprocessing
 import os
-import re
 import sys
 import tempfile
-from pathlib import Path
 from typing import Any, NamedTuple
 
-import document
 import torch
 import torch.distributed as dist
+from harness import machine
+from harness.command import fail, parser_with_json
+from harness.document import write
+from harness.launch import ONE_THREAD, free_port, rank_variables
+from harness.processes import FORK, forked
 from tabulate import tabulate
 from transformers import AutoModelForCausalLM, GPT2LMHeadModel, Trainer, TrainingArguments  # noqa: F401  before forks
 from transformers.utils import logging
 
 import pycoll
 import pycoll.transformers
-from pycoll.control.sockets import free_port
 
 MIB = 1 << 20
 
@@ -81,48 +81,45 @@ def by_trainer(model: Any, contestant: Contestant, batches: torch.Tensor) -> Non
 
 
 def run_rank(rank: int, contestant: Contestant, options: argparse.Namespace, port: int, results: Any) -> None:
-    place = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": options.ranks, "LOCAL_WORLD_SIZE": options.ranks}
-    place |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port, "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": 1}
-    os.environ.update({name: str(value) for name, value in place.items()})
+    os.environ.update(rank_variables(rank, options.ranks, port) | ONE_THREAD)
+    os.environ.update(LOCAL_RANK=str(rank), LOCAL_WORLD_SIZE=str(options.ranks), GLOO_SOCKET_IFNAME="lo")
     torch.set_num_threads(1)
     dist.init_process_group("gloo")
     model = AutoModelForCausalLM.from_pretrained(options.model).train()
     torch.manual_seed(rank)
     batches = torch.randint(model.config.vocab_size, (options.steps, options.batch, options.context))
     (by_trainer if contestant.trainer else by_hand)(model, contestant, batches)
-    peak = re.search(r"VmHWM:\s*(\d+) kB", Path("/proc/self/status").read_text())
-    assert peak
-    results.put((int(peak[1]) * 1024, model.num_parameters()))
+    results.put((machine.peak_resident_kib() * 1024, model.num_parameters()))
     dist.barrier()
 
 
 def measure(contestant: Contestant, options: argparse.Namespace) -> tuple[int, int]:
     """The largest rank's peak in bytes, and the number of parameters."""
-    context = multiprocessing.get_context("fork")
-    results, port = context.SimpleQueue(), free_port()
-    ranks = [
-        context.Process(target=run_rank, args=(rank, contestant, options, port, results), daemon=True)
-        for rank in range(options.ranks)
-    ]
-    for rank in ranks:
-        rank.start()
-    for rank in ranks:
-        rank.join(options.timeout)
-        if rank.exitcode != 0:
-            raise SystemExit(f"a rank of {contestant} has failed, or has not ended in {options.timeout} s")
+    results, port = FORK.SimpleQueue(), free_port()
+    with forked(options.ranks, lambda rank: run_rank(rank, contestant, options, port, results)) as ranks:
+        for rank in ranks:
+            rank.join(options.timeout)
+            if rank.exitcode != 0:
+                fail(f"a rank of {contestant} failed, or did not finish in {options.timeout} s")
     return max(results.get() for _ in ranks)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--model", default="distilbert/distilgpt2")
-    parser.add_argument("--ranks", type=int, default=2)
-    parser.add_argument("--steps", type=int, default=4, help="a round of a local-step optimizer has two")
-    parser.add_argument("--batch", type=int, default=1, help="sequences a rank")
-    parser.add_argument("--context", type=int, default=32)
-    parser.add_argument("--only", nargs="+", choices=CONTESTANTS, default=list(CONTESTANTS), metavar="NAME")
-    parser.add_argument("--timeout", type=float, default=1800, help="seconds for each contestant")
-    parser.add_argument("--json", help="a file for the results")
+    parser = parser_with_json(__doc__)
+    parser.add_argument("--model", default="distilbert/distilgpt2", help="Hugging Face model name or folder")
+    parser.add_argument("--ranks", type=int, default=2, help="number of ranks")
+    parser.add_argument("--steps", type=int, default=4, help="training steps; DiLoCo and SparseLoCo need two")
+    parser.add_argument("--batch", type=int, default=1, help="batch size per rank")
+    parser.add_argument("--context", type=int, default=32, help="tokens per sequence")
+    parser.add_argument(
+        "--only",
+        nargs="+",
+        choices=CONTESTANTS,
+        default=list(CONTESTANTS),
+        metavar="NAME",
+        help="run only these: %(choices)s (default: all)",
+    )
+    parser.add_argument("--timeout", type=float, default=1800, help="timeout per optimizer, in seconds")
     options = parser.parse_args()
     logging.set_verbosity_error()
     logging.disable_progress_bar()
@@ -141,7 +138,7 @@ def main() -> None:
     print(tabulate(rows, headers="keys", floatfmt=".0f"))
     if options.json:
         settings = {name: getattr(options, name) for name in ("model", "ranks", "steps", "batch", "context")}
-        document.write(options.json, {"environment": document.environment(), "settings": settings, "results": rows})
+        write(options.json, {"environment": machine.summary(), "settings": settings, "results": rows})
 
 
 if __name__ == "__main__":

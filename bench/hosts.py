@@ -1,4 +1,4 @@
-"""Allreduce between hosts: pycoll beside each MPI's own, in-place float32, over links of a known rate.
+"""In-place float32 all-reduce between hosts over rate-limited links: pycoll compared with MPI and Gloo.
 
     sudo .venv/bin/python bench/hosts.py --hosts 2,4 --rates 1gbit,10gbit --mpi .venv --mpi .venv-mpich --json out.json
 
@@ -18,7 +18,7 @@ take turns. For each size it prints
 
 Times are medians over turns, in ms, and in brackets how much of the bound they reach: above 100 % where the shaper's
 burst (128 KiB, at 10gbit 1 MiB) lets a short message through faster than the rate. Every contestant's result is
-checked. "tcp" is what plain TCP reaches between these hosts, all sending and receiving at once (hosts_socket.py). The
+checked. "tcp" is what plain TCP reaches between these hosts, all sending and receiving at once. The
 hosts share the cores of this machine, so at a high rate these are the limit. --rates none: links are not held to any.
 
 JSON: {"schema": "pycoll-hosts/1", "environment", "settings", "results": [{"hosts", "per_host", "rate", "mpi", "bytes",
@@ -29,7 +29,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import signal
 import statistics
 import subprocess
 import sys
@@ -37,14 +36,12 @@ from math import inf, sqrt
 from pathlib import Path
 from typing import Any
 
-from document import environment, write
+from harness.command import fail, parser_with_json
+from harness.document import save, settings_of
+from harness.hosts import Hosts, output_of, require_hosts, run_on_each
+from harness.launch import rank_command
 
 from pycoll.cli.bench.options import parse_sizes
-
-ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT / "tools" / "hosts"))
-
-from hosts import Hosts, missing  # noqa: E402
 
 UNITS = {"gbit": 1e9, "mbit": 1e6, "kbit": 1e3}
 SECONDS = {"ms": 1e-3, "us": 1e-6}
@@ -54,9 +51,7 @@ CALLS = 8  # that hosts_rank.py makes at least, of each size by each contestant
 
 def main() -> None:
     args = parse()
-    if why := missing():
-        sys.exit(f"bench/hosts.py: {why}")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("bench/hosts.py: ended"))  # by way of Hosts, which cleans up
+    require_hosts()
     results: list[dict[str, Any]] = []
     for count in args.hosts:
         for rate in args.rates:
@@ -69,39 +64,46 @@ def main() -> None:
                         row |= {"tcp_gbits": tcp, "tcp_round_us": around}
                         show(row)
                         results.append(row)
-    if args.json:
-        settings = {key: value if key != "mpi" else [p.name for p in value] for key, value in vars(args).items()}
-        document = {"schema": "pycoll-hosts/1", "environment": environment(), "settings": settings, "results": results}
-        del settings["json"]
-        write(args.json, document)
+    settings = settings_of(args) | {"mpi": [prefix.name for prefix in args.mpi]}
+    save(args.json, "pycoll-hosts/1", settings=settings, results=results)
     if any(row["wrong"] for row in results):
-        sys.exit("bench/hosts.py: wrong results")
+        fail("wrong results")
 
 
 def parse() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
+    parser = parser_with_json(__doc__)
     add = parser.add_argument
-    add("--hosts", type=lambda text: [int(n) for n in text.split(",")], default="2,4", help="how many (2,4)")
-    add("--per-host", type=int, default=1, help="ranks a host (1)")
-    add("--rates", type=lambda text: text.split(","), default="1gbit,10gbit", help="of links (1gbit,10gbit)")
-    add("--delay", default="", help="one way, for example 25ms (none)")
-    add("--loss", default="", help="share of packets, where there is a delay, for example 0.1%% (none)")
-    add("--flow-rate", default="none", help="of each connection, as in a cloud, for example 250mbit (none)")
-    add("--congestion", default="", help="the only control of TCP that ranks may use, for example cubic (the system's)")
-    add("--sizes", type=parse_sizes, default="64K,1M,64M", help="bytes: 8:64M doubles, or 64K,1M,64M (64K,1M,64M)")
-    add("--algos", type=lambda text: ["auto", *(name for name in text.split(",") if name)], default="")
-    add("--mpi", type=Path, action="append", help="environments, each with an MPI, mpi4py and pycoll (this Python's)")
-    add("--seconds", type=float, default=1.5, help="for a size and contestant (1.5)")
-    args = _with_json(parser)
+    add(
+        "--hosts",
+        type=lambda text: [int(n) for n in text.split(",")],
+        default="2,4",
+        help="comma-separated host counts",
+    )
+    add("--per-host", type=int, default=1, help="ranks per host")
+    add("--rates", type=lambda text: text.split(","), default="1gbit,10gbit", help="comma-separated link rates")
+    add("--delay", default="", help="one-way delay, such as 25ms")
+    add("--loss", default="", help="packet loss, such as 0.1%%; needs --delay")
+    add("--flow-rate", default="none", help="rate limit of each connection, such as 250mbit")
+    add("--congestion", default="", help="TCP congestion control to enforce, such as cubic")
+    add(
+        "--sizes",
+        type=parse_sizes,
+        default="64K,1M,64M",
+        help="sizes in bytes: a list, or a doubling range such as 8:64M",
+    )
+    add(
+        "--algos",
+        type=lambda text: ["auto", *(name for name in text.split(",") if name)],
+        default="",
+        help="algorithms to add, such as ring,tree",
+    )
+    add("--mpi", type=Path, action="append", help="virtual environment with an MPI; repeatable (default: this one)")
+    add("--seconds", type=float, default=1.5, help="time per size and library")
+    args = parser.parse_args()
     if args.flow_rate != "none" and args.delay:
         parser.error("--flow-rate is for near hosts, and --delay makes them far")
     args.mpi = [prefix.resolve() for prefix in args.mpi or [Path(sys.prefix)]]
     return args
-
-
-def _with_json(parser: argparse.ArgumentParser) -> argparse.Namespace:
-    parser.add_argument("--json", metavar="FILE", help="write results there as well")
-    return parser.parse_args()
 
 
 def shape(hosts: Hosts, args: argparse.Namespace) -> None:
@@ -110,12 +112,12 @@ def shape(hosts: Hosts, args: argparse.Namespace) -> None:
         if args.congestion:
             hosts.force_congestion(args.congestion)
     except subprocess.CalledProcessError:
-        sys.exit(f"bench/hosts.py: this system has no congestion control {args.congestion}")
+        fail(f"this system has no congestion control {args.congestion}")
     try:
         if args.flow_rate != "none":
             hosts.cap_flows(args.flow_rate)
     except subprocess.CalledProcessError:
-        sys.exit(f"bench/hosts.py: flows cannot be held to {args.flow_rate}, which needs htb and cls_bpf in the kernel")
+        fail(f"flows cannot be held to {args.flow_rate}, which needs htb and cls_bpf in the kernel")
 
 
 def round_trip(hosts: Hosts) -> float:
@@ -143,12 +145,11 @@ def time_limit(hosts: Hosts, args: argparse.Namespace) -> float:
 
 def allreduce(hosts: Hosts, prefix: Path, args: argparse.Namespace) -> list[dict[str, Any]]:
     """One start of ranks: a row a size."""
-    worker = [str(prefix / "bin" / "python"), str(ROOT / "bench" / "hosts_rank.py")]
+    worker = rank_command("hosts_rank.py", python=prefix / "bin" / "python")
     worker += [",".join(map(str, args.sizes)), ",".join(args.algos), str(args.seconds)]
     result = hosts.run(hosts.ranks(prefix, args.per_host, worker), timeout=time_limit(hosts, args))
-    if result.returncode != 0:
-        sys.exit(f"bench/hosts.py: ranks of {prefix} ended with {result.returncode}\n{result.stdout}{result.stderr}")
-    rows = [json.loads(line) for line in result.stdout.splitlines() if line.startswith("{")]
+    output = output_of(f"the ranks of {prefix}", [result])
+    rows = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
     for row in rows:
         bound = 2 * (hosts.count - 1) / hosts.count * row["bytes"] * 8 / bits(hosts.rate) * 1e6
         row |= {"hosts": hosts.count, "per_host": args.per_host, "rate": hosts.rate, "mpi": vendor(prefix)}
@@ -159,15 +160,8 @@ def allreduce(hosts: Hosts, prefix: Path, args: argparse.Namespace) -> list[dict
 def plain_tcp(hosts: Hosts, args: argparse.Namespace) -> tuple[float, float]:
     """Gbit/s of payload that each host sends, and receives; microseconds that 8 bytes take from host to host."""
     nbytes = int(one_flow(hosts, args) / 8 * max(0.25, 20 * round_trip(hosts)))
-    script = [sys.executable, str(ROOT / "bench" / "hosts_socket.py")]
-    lines = [hosts.on(i, [*script, str(i), str(nbytes), *hosts.names]) for i in range(hosts.count)]
-    others = [subprocess.Popen(line, stderr=subprocess.DEVNULL) for line in lines[1:]]  # the first one sees failures
-    result = hosts.run(lines[0], timeout=120)  # ends the others if they have not ended
-    for other in others:
-        other.wait()
-    if result.returncode != 0:
-        sys.exit(f"bench/hosts.py: plain TCP failed: {result.stderr}")
-    found = json.loads(result.stdout)
+    commands = [rank_command("hosts_socket.py", host, nbytes, *hosts.names) for host in range(hosts.count)]
+    found = json.loads(output_of("plain TCP", run_on_each(hosts, commands, 120)))
     return round(nbytes * 8 / statistics.median(found["us"]) / 1e3, 3), found["round_us"]
 
 

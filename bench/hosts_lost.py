@@ -1,4 +1,4 @@
-"""How soon the ranks of other hosts know that one is lost, over TCP: killed, stopped, or cut off from the network.
+"""Failure detection time over TCP when a rank is killed, stopped or disconnected. Needs root.
 
     sudo .venv/bin/python bench/hosts_lost.py --count 200 --json out.json
     sudo .venv/bin/python bench/hosts_lost.py --calm 3600    # nobody is lost, all compute: is there a false alarm?
@@ -14,41 +14,35 @@ anything for ten seconds), "wrong", "ms": [...], "sum_ms": [...]}]}
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
-import subprocess
 import sys
-import tempfile
 from collections import defaultdict
-from pathlib import Path
 from typing import Any
 
 import numpy as np
-from document import environment, write
-from hosts_lost_rank import KINDS, LIMIT
-from targets import Targets
-
-ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT / "tools" / "hosts"))
-
-from hosts import Hosts, missing  # noqa: E402
+from harness.command import parser_with_json
+from harness.document import save, settings_of
+from harness.hosts import Hosts, output_of, require_hosts, run_on_each
+from harness.launch import rank_command
+from harness.targets import Targets
+from ranks.hosts_lost_rank import KINDS, LIMIT
 
 TARGETS = {"killed": 100, "stopped": 600, "cut off": 600}  # milliseconds until all know, p99; else the exit code is 1
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--count", type=int, default=200, help="of each kind (200)")
-    parser.add_argument("--calm", type=float, metavar="SECONDS", help="lose none, but compute for so long")
-    parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS)
-    parser.add_argument("--hosts", type=int, default=4)
-    parser.add_argument("--rate", default="1gbit")
-    parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--json", metavar="FILE", help="write results there as well")
+    parser = parser_with_json(__doc__)
+    parser.add_argument("--count", type=int, default=200, help="number of failures of each kind")
+    parser.add_argument(
+        "--calm", type=float, metavar="SECONDS", help="inject nothing, and count false alarms for this long"
+    )
+    parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS, help="kinds of failure (default: all)")
+    parser.add_argument("--hosts", type=int, default=4, help="number of hosts")
+    parser.add_argument("--rate", default="1gbit", help="link rate")
+    parser.add_argument("--seed", type=int, default=0, help="random seed")
     args = parser.parse_args()
-    if why := missing():
-        sys.exit(f"bench/hosts_lost.py: {why}")
+    require_hosts()
     os.environ.setdefault("PYCOLL_HEARTBEAT", "0.25")  # By default a silent rank is waited for until the timeout.
     with Hosts(args.hosts, args.rate) as hosts:
         if args.calm:
@@ -71,28 +65,16 @@ def main() -> None:
         targets.check(f"{row['kind']}: ms until all know, p99", late, most=TARGETS[row["kind"]])
         median, late = np.percentile(row["sum_ms"], [50, 99]) if row["sum_ms"] else (0.0, 0.0)
         print(f"{'':8} their next sum after {median:.1f} ms (median), {late:.1f} (p99)")
-    if args.json:
-        settings = {key: value for key, value in vars(args).items() if key != "json"}
-        head = {"schema": "pycoll-hosts-lost/1", "environment": environment(), "settings": settings}
-        write(args.json, {**head, "results": results})
+    save(args.json, "pycoll-hosts-lost/1", settings=settings_of(args), results=results)
     wrong = any(row["silent"] or row["wrong"] or row["count"] != args.count for row in results)
     targets.want("every loss is noticed, and every sum is right", not wrong)
     targets.exit()
 
 
 def start(hosts: Hosts, seconds: float, *how: str) -> list[dict[str, Any]]:
-    """What all ranks have said, who take no longer than so."""
-    script = [sys.executable, str(ROOT / "bench" / "hosts_lost_rank.py"), *how]
-    lines = [hosts.on(host, [*script, str(host), *hosts.names]) for host in range(hosts.count)]
-    with tempfile.TemporaryFile("a+") as said:  # a pipe would be full after some hundred losses, and hold up its host
-        agents = [subprocess.Popen(line, stdout=said) for line in lines]
-        for agent in agents:
-            agent.wait(seconds + 60)
-        said.seek(0)
-        rows = [json.loads(line) for line in said]
-    if any(agent.returncode for agent in agents):
-        sys.exit("bench/hosts_lost.py: a host's ranks could not be started")
-    return rows
+    """Runs the ranks, which should take at most `seconds`, and returns the events that they print."""
+    commands = [rank_command("hosts_lost_rank.py", *how, host, *hosts.names) for host in range(hosts.count)]
+    return [json.loads(line) for line in output_of("a host", run_on_each(hosts, commands, seconds + 60)).splitlines()]
 
 
 def summary(kind: str, rows: list[dict[str, Any]]) -> dict[str, Any]:

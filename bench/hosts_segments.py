@@ -1,4 +1,4 @@
-"""How to cut a long message: an exchange of 32 MiB each way between two hosts, by segment and number under way.
+"""Throughput of a 32 MiB MPI exchange between two hosts, by segment size and segments in flight. Needs root.
 
     sudo .venv/bin/python bench/hosts_segments.py [RATE]      prints Gbit/s of payload each way; RATE is 1gbit
 
@@ -8,17 +8,14 @@ csrc/transport/mpi/mpi.cc come from here.
 
 from __future__ import annotations
 
+import argparse
 import os
-import sys
 import time
-from pathlib import Path
 
 import numpy as np
-
-ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT / "tools" / "hosts"))
-
-from hosts import Hosts, missing  # noqa: E402
+from harness.command import parser_of
+from harness.hosts import Hosts, mpirun, output_of, require_hosts
+from harness.launch import python_command
 
 BYTES = 32 << 20
 SEGMENTS = (15, 30, 60, 128, 256, 1024, 4096)  # KiB
@@ -63,19 +60,20 @@ def rank() -> None:
             print(f"{segment:>6} KiB {''.join(cells)}", flush=True)
 
 
-def main(rate: str) -> None:
-    if why := missing():
-        sys.exit(f"bench/hosts_segments.py: {why}")
-    with Hosts(2, rate) as hosts:
-        worker = [sys.executable, str(Path(__file__).resolve()), "--rank"]
-        result = hosts.run(hosts.ranks(Path(sys.prefix), 1, worker), 300)
-    print(f"# {rate}; under way: {', '.join(map(str, DEPTHS))}\n{result.stdout}", end="")
-    if result.returncode != 0:
-        sys.exit(result.stderr)
+def main() -> None:
+    parser = parser_of(__doc__)
+    parser.add_argument("rate", nargs="?", default="1gbit", help="link rate")
+    parser.add_argument("--rank", action="store_true", help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    if args.rank:
+        rank()
+        return
+    require_hosts()
+    with Hosts(2, args.rate) as hosts:
+        result = mpirun(hosts, python_command(__file__, "--rank"), 300)
+    print(f"# {args.rate}; segments in flight: {', '.join(map(str, DEPTHS))}")
+    print(output_of("the exchange", [result]), end="")
 
 
 if __name__ == "__main__":
-    if sys.argv[1:] == ["--rank"]:
-        rank()
-    else:
-        main(*(sys.argv[1:] or ["1gbit"]))
+    main()

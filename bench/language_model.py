@@ -14,22 +14,23 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import json
-import sys
 from pathlib import Path
 from typing import Any
 
-import language  # noqa: F401 (It makes the examples and the hosts importable.)
+import harness  # noqa: F401 (It makes the examples importable.)
 
 # isort: split
 import torch
-from document import environment, write
 from gpt.text import read
 from gpt.training import Task
-from hosts import missing
+from harness import machine
+from harness.command import fail, parser_of
+from harness.document import resume, write
+from harness.hosts import require_hosts
+from harness.targets import Targets
 from language.plan import LR, PARTS, QUICK
 from language.report import Report
 from language.runs import Run, RunFailed, measure
-from targets import Targets
 
 SCHEMA = "pycoll-language-model/1"
 QUICK_TASK = Task(width=32, layers=1, context=16, batch=4, steps=16, every=8, held_out=8)
@@ -40,7 +41,7 @@ def main() -> None:
     try:
         document = json.loads(args.show.read_text()) if args.show else run_all(args, targets)
     except (OSError, ValueError) as error:
-        sys.exit(f"bench/language_model.py: {error}")
+        fail(f"{error}")
     report, settings = Report(document["runs"]), document["settings"]
     print(f"\n{report.table()}\n\n{report.frontier_table()}\n")
     report.check(targets)
@@ -52,18 +53,14 @@ def main() -> None:
 
 def run_all(args: argparse.Namespace, targets: Targets) -> dict[str, Any]:
     """Makes the runs that the file lacks."""
-    if why := missing():
-        raise ValueError(why)
+    require_hosts()
     torch.set_num_threads(1)  # Ranks are forks of this process, and would lack its threads.
     text, task = read(args.text), args.task
     parameters = sum(parameter.numel() for parameter in task.model(0).parameters())
     settings = {**dataclasses.asdict(task), "parameters": parameters, "text": text.name, "digest": text.digest}
-    document: dict[str, Any] = {"schema": SCHEMA, "environment": environment() | {"torch": torch.__version__}}
+    document: dict[str, Any] = {"schema": SCHEMA, "environment": machine.summary() | {"torch": torch.__version__}}
     document |= {"settings": settings, "runs": []}
-    if args.json and args.json.exists():
-        document = json.loads(args.json.read_text())
-        if (found := document.get("settings")) != settings:
-            raise ValueError(f"{args.json} has runs with the settings {found}, wanted {settings}")
+    document = resume(args.json, SCHEMA, settings) or document
     for run in args.runs:
         if run in map(Run.of, document["runs"]):
             continue
@@ -80,18 +77,28 @@ def run_all(args: argparse.Namespace, targets: Targets) -> dict[str, Any]:
 
 
 def parse() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
+    parser = parser_of(__doc__)
     add = parser.add_argument
-    add("--parts", nargs="+", choices=PARTS, default=list(PARTS), metavar="PART", help=f"of {', '.join(PARTS)} (all)")
-    add("--methods", nargs="+", metavar="METHOD", help='in place of the parts: "sparseloco decay=0.8", on four ranks')
-    add("--text", type=Path, metavar="PATH", help="a file or a folder (Python's documentation, or else its library)")
-    for name in ("width", "layers", "context", "steps"):
-        add(f"--{name}", type=int, default=getattr(Task, name), help=f"({getattr(Task, name)})")
-    add("--deadline", type=float, default=3600, help="seconds for one run (3600)")
-    add("--quick", action="store_true", help="a few steps of a method of each kind, on two hosts: does it work?")
-    add("--json", type=Path, metavar="FILE", help="keep results there, and go on from what it has")
-    add("--show", type=Path, metavar="FILE", help="run nothing, and report on this file")
-    add("--plots", type=Path, metavar="FOLDER", help="draw the losses and the frontier")
+    add(
+        "--parts",
+        nargs="+",
+        choices=PARTS,
+        default=list(PARTS),
+        metavar="PART",
+        help="any of %(choices)s (default: all)",
+    )
+    add(
+        "--methods", nargs="+", metavar="METHOD", help="run these on four ranks instead, such as 'sparseloco decay=0.8'"
+    )
+    add("--text", type=Path, metavar="PATH", help="training text, a file or folder (default: Python's docs or library)")
+    for name, text in (("width", "embedding size"), ("layers", "number of layers"), ("context", "tokens per sequence")):
+        add(f"--{name}", type=int, default=getattr(Task, name), help=text)
+    add("--steps", type=int, default=Task.steps, help="number of training steps")
+    add("--deadline", type=float, default=3600, help="timeout of one run, in seconds")
+    add("--quick", action="store_true", help="smoke test: a few steps of a few methods on two hosts")
+    add("--json", type=Path, metavar="FILE", help="write the results to this file, and resume from it if it exists")
+    add("--show", type=Path, metavar="FILE", help="report on this result file instead of measuring")
+    add("--plots", type=Path, metavar="FOLDER", help="draw the plots into this folder")
     args = parser.parse_args()
     args.task = Task(args.width, args.layers, args.context, steps=args.steps)
     args.runs = [Run(method, LR) for method in args.methods or ()] or [run for p in args.parts for run in PARTS[p]]

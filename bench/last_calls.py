@@ -1,9 +1,10 @@
-"""Whether a rank that makes its last call and ends ever makes its peers fail. The target is no failure in 2,000 jobs.
+"""Checks that a rank that exits after its last call never makes its peers fail. Needs root.
 
     sudo .venv/bin/python bench/last_calls.py --json out/last-calls.json
     sudo .venv/bin/python bench/last_calls.py --jobs 100 --mpi-jobs 0 --calls gather --setups mixed
 
-A job is three ranks that make one call, check its result, and end. Jobs go through all combinations of these:
+The target is no failure in 2,000 jobs. A job is three ranks that make one call, check its result, and exit.
+Jobs go through all combinations of these:
 
     call     each collective, sendrecv, and send with recv
     end      close() and exit; exit alone; close() and os._exit(); the return of a child of multiprocessing
@@ -20,7 +21,6 @@ JSON: {"schema": "pycoll-last-calls/1", "environment", "settings", "results": [{
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import ctypes
 import itertools
@@ -29,23 +29,18 @@ import os
 import random
 import re
 import shutil
-import sys
 import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 
-import last_calls_rank
-from document import environment, write
-from last_calls_rank import CALLS, COUNTS, ENDS, RANKS, TIMEOUT, WAITS, Job
-from targets import Targets
-
-ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT / "tools" / "hosts"))
-
-from forks import Forks  # noqa: E402
-from hosts import Hosts, Result, missing  # noqa: E402
+from harness.command import parser_with_json
+from harness.document import save, settings_of
+from harness.hosts import Forks, Hosts, Result, mpirun, require_hosts
+from harness.launch import rank_command
+from harness.targets import Targets
+from ranks import last_calls_rank
+from ranks.last_calls_rank import CALLS, COUNTS, ENDS, RANKS, TIMEOUT, WAITS, Job
 
 PLACES = {"shm": (0, 0, 0), "tcp": (0, 0, 0), "mixed": (0, 0, 1), "hosts": (0, 1, 2)}
 NETWORKS = ("calm", "bad")
@@ -53,18 +48,16 @@ LIMIT = TIMEOUT + 30  # seconds after which a job has hung
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--jobs", type=int, default=2000, help="of forked ranks (2000)")
-    parser.add_argument("--mpi-jobs", type=int, default=132, help="beside those; each takes seconds (132)")
+    parser = parser_with_json(__doc__)
+    parser.add_argument("--jobs", type=int, default=2000, help="number of jobs with forked ranks")
+    parser.add_argument("--mpi-jobs", type=int, default=132, help="number of additional jobs under mpirun")
     axes = {"calls": CALLS, "ends": ENDS, "setups": tuple(PLACES), "networks": NETWORKS, "waits": WAITS}
     for name, choices in axes.items():
-        parser.add_argument(f"--{name}", nargs="+", choices=choices, default=choices)
-    parser.add_argument("--at-once", type=int, default=4, help="jobs of forked ranks (4)")
-    parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--json", metavar="FILE", help="write results there as well")
+        parser.add_argument(f"--{name}", nargs="+", choices=choices, default=choices, help="see above (default: all)")
+    parser.add_argument("--at-once", type=int, default=4, help="number of concurrent forked jobs")
+    parser.add_argument("--seed", type=int, default=0, help="random seed")
     args = parser.parse_args()
-    if why := missing():
-        sys.exit(f"bench/last_calls.py: {why}")
+    require_hosts()
     dice = random.Random(args.seed)
     jobs = draw(dice, args.jobs, args.calls, args.ends, args.setups, args.networks, args.waits)
     mpi_ends = [end for end in args.ends if end in ("close", "exit")]
@@ -81,10 +74,7 @@ def main() -> None:
     results = [{"setup": key[0], "network": key[1], "jobs": ran[key], "failed": failed[key]} for key in sorted(ran)]
     for row in results:
         print("{setup:6} {network:5} {failed} of {jobs} jobs failed".format(**row))
-    if args.json:
-        settings = {key: value for key, value in vars(args).items() if key != "json"}
-        head = {"schema": "pycoll-last-calls/1", "environment": environment(), "settings": settings}
-        write(args.json, {**head, "results": results, "failures": failures})
+    save(args.json, "pycoll-last-calls/1", settings=settings_of(args), results=results, failures=failures)
     targets = Targets()
     targets.check(f"failures in {ran.total()} jobs", len(failures), most=0)
     targets.exit()
@@ -115,8 +105,7 @@ def run_all(jobs: Sequence[Job], at_once: int) -> Iterator[tuple[Job, list[Resul
             with hosts_of(network) as hosts:
                 yield from run_forked(hosts, [job for job in here if job.setup != "mpi"], at_once)
                 for job in (job for job in here if job.setup == "mpi"):
-                    rank = [sys.executable, last_calls_rank.__file__, json.dumps(job)]
-                    yield job, [hosts.run(hosts.ranks(Path(sys.prefix), 1, rank), LIMIT)]
+                    yield job, [mpirun(hosts, rank_command("last_calls_rank.py", json.dumps(job)), LIMIT)]
     finally:
         shutil.rmtree(folder)
 

@@ -14,19 +14,19 @@ Python: pycoll's to the last position, Spark's, which numbers lines in its own w
 
 from __future__ import annotations
 
-import argparse
 import json
 import statistics
 import subprocess
 import sys
 import threading
 from pathlib import Path
-from types import SimpleNamespace
 
-from document import write
+from harness import machine
+from harness.command import parser_with_json
+from harness.document import save, settings_of
+from harness.launch import PYCOLL
 from words import corpus, oracle
 
-from pycoll.cli.bench.report import environment_of
 from pycoll.mapreduce.memory import parse_bytes
 
 HERE = Path(__file__).resolve().parent / "words"
@@ -66,18 +66,7 @@ class Spark:
 
 
 def run_pycoll(task: str, output: Path, paths: list[Path], ranks: int, memory: str) -> dict:
-    command = [
-        sys.executable,
-        "-m",
-        "pycoll.cli",
-        "run",
-        "-n",
-        str(ranks),
-        str(HERE / "rank.py"),
-        task,
-        str(output),
-        memory,
-    ]
+    command = [*PYCOLL, "run", "-n", str(ranks), str(HERE / "rank.py"), task, str(output), memory]
     done = subprocess.run([*command, *map(str, paths)], capture_output=True, text=True, timeout=LIMIT)
     if done.returncode:
         raise SystemExit(f"pycoll: {task} failed:\n{done.stdout}\n{done.stderr}")
@@ -92,16 +81,17 @@ def check(output: Path, task: str, wanted: str) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--bytes", default="2GiB")
-    parser.add_argument("--ranks", type=int, default=2)
-    parser.add_argument("--memory", default="256MB", help="of each of pycoll's ranks")
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--tasks", default=",".join(TASKS))
-    parser.add_argument("--folder", type=Path, default=Path("out/mapreduce"))
+    parser = parser_with_json(__doc__)
+    parser.add_argument("--bytes", default="2GiB", help="size of the text")
+    parser.add_argument("--ranks", type=int, default=2, help="number of ranks")
+    parser.add_argument("--memory", default="256MB", help="memory budget of each pycoll rank")
+    parser.add_argument("--rounds", type=int, default=3, help="number of timed rounds")
+    parser.add_argument("--tasks", default=",".join(TASKS), help="comma-separated tasks")
+    parser.add_argument(
+        "--folder", type=Path, default=Path("out/mapreduce"), help="where to put the text and the output"
+    )
     parser.add_argument("--spark", help="a Python that has pyspark; without it pycoll runs alone")
-    parser.add_argument("--spark-memory", default="8g")
-    parser.add_argument("--json", type=Path)
+    parser.add_argument("--spark-memory", default="8g", help="memory for PySpark")
     options = parser.parse_args()
     folder = options.folder.resolve()
     paths = corpus.write(folder, parse_bytes(options.bytes))
@@ -117,12 +107,9 @@ def main() -> None:
     finally:
         if spark:
             spark.close()
-    if options.json:
-        bench = SimpleNamespace(comm=SimpleNamespace(size=options.ranks, transport="shm"), peer=None)
-        environment = environment_of(bench) | (spark.versions if spark else {})
-        settings = {key: str(value) for key, value in vars(options).items() if key not in ("json", "folder", "spark")}
-        document = {"schema": "pycoll-mapreduce/1", "environment": environment, "settings": settings}
-        write(options.json, document | {"corpus": facts, "results": results})
+    environment = machine.of_job(options.ranks, "shm") | (spark.versions if spark else {})
+    settings = {key: str(value) for key, value in settings_of(options, "folder", "spark").items()}
+    save(options.json, "pycoll-mapreduce/1", environment, settings=settings, corpus=facts, results=results)
 
 
 def measure(task: str, paths: list[Path], folder: Path, facts: dict, spark: Spark | None, options) -> list[dict]:

@@ -1,4 +1,4 @@
-"""What it takes to let a rank into a training that is under way on other hosts, with pycoll.Handover.
+"""Time for a rank to join a running training job and fetch its state with pycoll.Handover. Needs root.
 
     sudo .venv/bin/python bench/newcomer.py --json out.json
 
@@ -16,33 +16,29 @@ import argparse
 import json
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
 from pathlib import Path
 from typing import Any
 
-from document import environment, write
+from harness.command import fail, parser_with_json
+from harness.document import save, settings_of
+from harness.hosts import Hosts, as_ranks, require_hosts
+from harness.launch import ONE_THREAD, rank_command
+from harness.processes import ProcessTree
 
-ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT / "tools" / "hosts"))
-
-from hosts import Hosts, missing  # noqa: E402
-
-TCP = 0.955  # of a link's rate, that a plain TCP connection carries here: bench/hosts_socket.py
+TCP = 0.955  # of a link's rate, that a plain TCP connection carries here: bench/ranks/hosts_socket.py
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--megabytes", type=int, default=100, help="of state (100)")
-    parser.add_argument("--members", type=int, default=3, help="hosts that train (3)")
-    parser.add_argument("--gbit", type=int, default=1, help="of each link (1)")
-    parser.add_argument("--compute", type=float, default=1, help="seconds that a step sleeps, as if for a GPU (1)")
-    parser.add_argument("--times", type=int, default=3)
-    parser.add_argument("--json", metavar="FILE", help="write results there as well")
+    parser = parser_with_json(__doc__)
+    parser.add_argument("--megabytes", type=int, default=100, help="size of the model and optimizer state")
+    parser.add_argument("--members", type=int, default=3, help="number of hosts before the join")
+    parser.add_argument("--gbit", type=int, default=1, help="link rate in Gbit/s")
+    parser.add_argument("--compute", type=float, default=1, help="simulated compute time per step, in seconds")
+    parser.add_argument("--times", type=int, default=3, help="number of joins per codec")
     args = parser.parse_args()
-    if why := missing():
-        sys.exit(f"bench/newcomer.py: {why}")
+    require_hosts()
     results = []
     for codec in ("dense", "int8", "topk:0.01"):
         for _ in range(args.times):
@@ -56,29 +52,24 @@ def main() -> None:
                 f"others: a step {before:.2f} s, meanwhile {meanwhile:.2f} s; waited {row['wait_seconds']:.2f} s",
                 flush=True,
             )
-    if args.json:
-        settings = {key: value for key, value in vars(args).items() if key != "json"}
-        head = {"schema": "pycoll-newcomer/1", "environment": environment(), "settings": settings}
-        write(args.json, {**head, "results": results})
+    save(args.json, "pycoll-newcomer/1", settings=settings_of(args), results=results)
 
 
 def once(args: argparse.Namespace, codec: str) -> dict[str, Any]:
     """Three or so train, and one more joins."""
     size = args.members
     with Hosts(size + 1, f"{args.gbit}gbit") as hosts, tempfile.TemporaryDirectory() as folder:
-        script = [sys.executable, str(ROOT / "bench" / "newcomer_rank.py")]
-        script += [codec, folder, str(size), str(args.megabytes), str(args.compute)]
-        job = [f"WORLD_SIZE={size}", f"MASTER_ADDR={hosts.names[0]}", "MASTER_PORT=29511"]
-        processes = [start(hosts, rank, [*job, f"RANK={rank}"], script) for rank in range(size)]
+        script = rank_command("newcomer_rank.py", codec, folder, size, args.megabytes, args.compute)
+        processes = [start(hosts, rank, command) for rank, command in enumerate(as_ranks(hosts, [script] * size))]
         address, until = Path(folder, "address"), time.monotonic() + 60
         while not address.exists():
             if time.monotonic() > until:
-                sys.exit("bench/newcomer.py: the ranks have not begun within a minute")
+                fail("the ranks have not begun within a minute")
             time.sleep(0.05)
-        processes.append(start(hosts, size, [f"PYCOLL_JOIN={address.read_text()}"], script))
+        processes.append(start(hosts, size, script, PYCOLL_JOIN=address.read_text()))
         rows = [json.loads(process.communicate(timeout=240)[0]) for process in processes]
     if len({row["parameters"] for row in rows}) != 1:
-        sys.exit(f"bench/newcomer.py: ranks have different parameters at the end: {rows}")
+        fail(f"ranks have different parameters at the end: {rows}")
     return {
         **{name: rows[-1][name] for name in ("fetched_bytes", "fetch_seconds", "steps_taken", "different_bytes")},
         "wait_seconds": max(row["seconds"] for row in rows[:-1]),
@@ -86,9 +77,8 @@ def once(args: argparse.Namespace, codec: str) -> dict[str, Any]:
     }
 
 
-def start(hosts: Hosts, host: int, environment: list[str], script: list[str]) -> subprocess.Popen[str]:
-    line = hosts.on(host, ["env", "OMP_NUM_THREADS=1", *environment, *script])
-    return subprocess.Popen(line, stdout=subprocess.PIPE, text=True)
+def start(hosts: Hosts, host: int, command: list[str], **variables: str) -> ProcessTree:
+    return ProcessTree(hosts.on(host, command), ONE_THREAD | variables, stdout=subprocess.PIPE, text=True)
 
 
 if __name__ == "__main__":

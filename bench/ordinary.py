@@ -1,4 +1,4 @@
-"""pycoll in ordinary use, beside mpi4py on Open MPI, mpi4py on MPICH, and Gloo.
+"""Every collective called from Python: pycoll compared with mpi4py on Open MPI, mpi4py on MPICH, and Gloo.
 
     python bench/ordinary.py
     python bench/ordinary.py --settings shm2 --arrays numpy-float32 --peers openmpi
@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import signal
 import sys
 import time
 from collections.abc import Callable, Collection
@@ -21,15 +20,14 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from contest import machine
-from contest.environments import ROOT
-from document import write
 from everyday import launch
 from everyday.heat_map import draw
 from everyday.plan import ARRAYS, CALLS, PEERS, SETTINGS, cells_of
 from everyday.results import SCHEMA, VERSION, comparisons_of, faults_of, read
 from everyday.table import ratio_table, target_table
-from peers import say, sizes, terminate
+from harness import ROOT, machine
+from harness.command import exit_on_sigterm, parser_with_json, say, sizes
+from harness.document import write
 
 from pycoll import InvalidArgument
 
@@ -56,18 +54,17 @@ def seconds(text: str) -> float:
 
 
 def parse(words: list[str] | None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = parser_with_json(__doc__, ROOT / "out" / "ordinary.json")
     add = parser.add_argument
     for option, known in (("--settings", SETTINGS), ("--calls", CALLS), ("--peers", PEERS)):
-        add(option, type=some_of(known), default=list(known), help=f"some of {', '.join(known)} (all)")
-    add("--arrays", type=some_of(ARRAYS), help=f"some of {', '.join(ARRAYS)} (all; beside MPICH the first)")
-    add("--sizes", type=sizes, help="bytes, like 8,10000,64K,1M (8 to 64M for NumPy, fewer for torch)")
-    add("--seconds", type=seconds, default=0.1, help="for each library in each cell, roughly (%(default)s)")
+        add(option, type=some_of(known), default=list(known), help=f"some of {', '.join(known)} (default: all)")
+    add("--arrays", type=some_of(ARRAYS), help=f"some of {', '.join(ARRAYS)} (default: all; for MPICH, the first)")
+    add("--sizes", type=sizes, help="sizes in bytes, such as 8,10000,1M (default: 8 to 64M; fewer for torch)")
+    add("--seconds", type=seconds, default=0.1, help="approximate time per library and cell")
     add("--mpich", type=Path, default=ROOT / ".venv-mpich", metavar="FOLDER", help="the environment that has MPICH")
     add("--times", action="store_true", help="print microseconds in place of ratios")
-    add("--json", type=Path, default=ROOT / "out" / "ordinary.json", metavar="FILE", help="(out/ordinary.json)")
     add("--plot", type=Path, metavar="FILE", help="draw the heat map")
-    add("--show", type=Path, metavar="FILE", help="print and draw a --json file, and measure nothing")
+    add("--show", type=Path, metavar="FILE", help="report on this result file instead of measuring")
     return parser.parse_args(words)
 
 
@@ -146,5 +143,5 @@ def main(words: list[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, terminate)
+    exit_on_sigterm()
     sys.exit(main())

@@ -18,10 +18,8 @@ JSON: {"schema": "pycoll-outages/1", "environment", "versions", "settings", "res
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import json
-import multiprocessing
 import os
 import re
 import signal
@@ -36,19 +34,17 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import outages_rank
-from document import environment, write
-from outages_rank import RANKS, START_LIMIT, VICTIM, Board
-from targets import Targets
+from harness.command import fail, parser_with_json
+from harness.document import save
+from harness.hosts import Forks, Hosts, Result, mpirun, require_hosts
+from harness.launch import rank_command
+from harness.processes import FORK
+from harness.targets import Targets
+from ranks import outages_rank
+from ranks.outages_rank import RANKS, START_LIMIT, VICTIM, Board
 
 import pycoll
 from pycoll.comm.lifetime import close_all
-
-ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT / "tools" / "hosts"))
-
-from forks import Forks  # noqa: E402
-from hosts import Hosts, Result, missing  # noqa: E402
 
 RATE = "100mbit"
 INTO_THE_SUM = 0.1  # seconds; a sum takes a quarter of a second
@@ -142,14 +138,14 @@ CASES = dict(all_cases()) | {name: Case(one_host=one_host) for one_host, name in
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--cases", default="", metavar="PATTERN", help="only those whose names match")
-    parser.add_argument("--libraries", nargs="+", choices=LIBRARIES, default=LIBRARIES)
-    parser.add_argument("--at-once", type=int, default=6, help="jobs, each on hosts of its own (6)")
-    parser.add_argument("--json", metavar="FILE", help="write results there as well")
+    parser = parser_with_json(__doc__)
+    parser.add_argument(
+        "--cases", default="", metavar="PATTERN", help="run only the cases that match this regular expression"
+    )
+    parser.add_argument("--libraries", nargs="+", choices=LIBRARIES, default=LIBRARIES, help="libraries to run")
+    parser.add_argument("--at-once", type=int, default=6, help="number of concurrent jobs")
     args = parser.parse_args()
-    if why := missing():
-        sys.exit(f"bench/outages.py: {why}")
+    require_hosts()
     versions = {"pycoll": pycoll.__version__}
     if "gloo" in args.libraries:
         import torch.distributed
@@ -162,11 +158,10 @@ def main() -> None:
     names = [name for name in CASES if re.search(args.cases, name) and name not in CALM.values()]
     runs = [(name, library) for name in names for library in CASES[name].libraries if library in args.libraries]
     if not runs:
-        sys.exit(f"bench/outages.py: no case of these libraries matches {args.cases!r}")
+        fail(f"no case of these libraries matches {args.cases!r}")
     results = measure_all(runs, args.at_once)
-    if args.json:
-        head = {"schema": "pycoll-outages/1", "environment": environment(), "versions": versions}
-        write(args.json, {**head, "settings": {"rate": RATE, "at_once": args.at_once}, "results": results})
+    settings = {"rate": RATE, "at_once": args.at_once}
+    save(args.json, "pycoll-outages/1", versions=versions, settings=settings, results=results)
     targets = Targets()
     own = [row for row in results if row["library"] != "gloo"]
     targets.check("pycoll's jobs that did not survive", sum(row["fate"] != "survived" for row in own), most=0)
@@ -179,11 +174,11 @@ def measure_all(runs: Sequence[tuple[str, str]], at_once: int) -> list[dict[str,
     """Prints each result as it comes."""
     calm_runs = sorted({(CALM[CASES[name].one_host], library) for name, library in runs})
     results = []
-    with ProcessPoolExecutor(at_once, multiprocessing.get_context("fork")) as pool:
+    with ProcessPoolExecutor(at_once, FORK) as pool:
         calm = dict(zip(calm_runs, pool.map(measure, calm_runs), strict=True))
         for run, row in calm.items():
             if row["fate"] != "survived" or len(row["digests"]) != 1:
-                sys.exit(f"bench/outages.py: {run[1]} fails although it is {run[0]}: {row}")
+                fail(f"{run[1]} fails although it is {run[0]}: {row}")
         for row in pool.map(measure, runs):
             reference = calm[CALM[CASES[row["case"]].one_host], row["library"]]
             if row.pop("digests") != reference["digests"] and row["fate"] == "survived":
@@ -206,9 +201,9 @@ def measure(run: tuple[str, str]) -> dict[str, Any]:
         os.environ["PYCOLL_FLIGHT_DIR"] = folder
         board = Board.create(Path(folder))
         if library == "mpi":
-            command = hosts.ranks(Path(sys.prefix), 1, [sys.executable, outages_rank.__file__, folder])
+            command = rank_command("outages_rank.py", folder)
             with ThreadPoolExecutor(1) as thread:
-                launched = thread.submit(hosts.run, command, START_LIMIT + LIMIT)
+                launched = thread.submit(mpirun, hosts, command, START_LIMIT + LIMIT)
                 disturb(job := Job(hosts, [], lambda: not launched.done()), case, board)
                 ends = [launched.result()]
         else:

@@ -1,4 +1,4 @@
-"""What asynchronous operations hide, and how soon a message wakes the thread that moves it on.
+"""Overlap of an asynchronous all-reduce with other work, and the wake-up latency of the progress thread.
 
     pycoll run -n 2 bench/overlap.py
 
@@ -13,9 +13,12 @@ import os
 import random
 import time
 from collections.abc import Callable
+from functools import partial
 
 import numpy as np
-from targets import Targets
+from harness.command import parser_of
+from harness.targets import Targets
+from harness.turns import seconds_after_barrier, take_turns
 
 import pycoll
 
@@ -27,13 +30,7 @@ ROUND_TRIPS = 150
 def slowest(comm: pycoll.Communicator, *acts: Callable[[], object]) -> list[float]:
     """Seconds that the slowest rank needs for each: the least of turns in which all come once. Other work on the
     machine only adds to it, and where it takes a core, none is free."""
-    seconds = np.empty((TURNS, len(acts)))
-    for turn in seconds:
-        for i, act in enumerate(acts):
-            comm.barrier()
-            begin = time.perf_counter()
-            act()
-            turn[i] = time.perf_counter() - begin
+    seconds = take_turns(acts, TURNS, partial(seconds_after_barrier, comm))
     return comm.allreduce(seconds, "max").min(axis=0).tolist()
 
 
@@ -98,6 +95,7 @@ def round_trip(comm: pycoll.Communicator) -> float:
 
 
 def main() -> None:
+    parser_of(__doc__).parse_args()
     with pycoll.init(timeout=60) as comm:
         others = ["rest", "compute"] if (os.cpu_count() or 1) >= 2 * comm.size else ["rest"]
         ratios = {(a, b): overlap(comm, a, b) for a in others for b in ("private", "symmetric")}

@@ -1,4 +1,4 @@
-"""What a step costs with a parameter server, beside DistributedOptimizer.
+"""Time of a training step with a parameter server, compared with DistributedOptimizer.
 
     pycoll run -n 2 bench/parameter_server.py --json out/parameter-server.json
 
@@ -18,18 +18,17 @@ import argparse
 import functools
 import os
 import time
-from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # ranks share the cores
 
 import numpy as np
 import torch
-from document import write
+from harness import machine
+from harness.command import parser_with_json
+from harness.document import save, settings_of
 
 import pycoll
-from pycoll.cli.bench.report import environment_of
 
 BLOCK = 5  # steps of one kind before the next
 
@@ -75,16 +74,15 @@ def measure(comm: pycoll.Communicator, elements: int, settings: argparse.Namespa
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="A step with a parameter server, and with DistributedOptimizer.")
-    parser.add_argument("--elements", default="4096,1000000", help="parameters, separated by commas; nearly so many")
-    parser.add_argument("--steps", type=int, default=40, help="of each kind")
-    parser.add_argument("--batch", type=int, default=8)
-    parser.add_argument("--json", type=Path, metavar="FILE")
+    parser = parser_with_json(__doc__)
+    parser.add_argument("--elements", default="4096,1000000", help="comma-separated approximate parameter counts")
+    parser.add_argument("--steps", type=int, default=40, help="timed steps per optimizer")
+    parser.add_argument("--batch", type=int, default=8, help="batch size per rank")
     settings = parser.parse_args()
     torch.set_num_threads(1)
     with pycoll.init() as comm:
         rows = [row for n in settings.elements.split(",") for row in measure(comm, int(n), settings)]
-        environment = environment_of(SimpleNamespace(comm=comm, peer=None))
+        environment = machine.of_job(comm.size, comm.transport)
         rank = comm.rank
     if rank:
         return
@@ -93,14 +91,7 @@ def main() -> None:
     for row in rows:
         print(f"{row['kind']:18}{row['elements']:12,}{row['ms']:12.2f}")
     print(f"largest difference of the parameters: {max(row['max_error'] for row in rows):.1e}")
-    if settings.json:
-        result = {
-            "schema": "pycoll-parameter-server/1",
-            "environment": environment,
-            "settings": {name: value for name, value in vars(settings).items() if name != "json"},
-            "results": rows,
-        }
-        write(settings.json, result)
+    save(settings.json, "pycoll-parameter-server/1", environment, settings=settings_of(settings), results=rows)
 
 
 if __name__ == "__main__":

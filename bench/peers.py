@@ -4,9 +4,9 @@
     python bench/peers.py --ranks 2 --collectives allreduce --sizes 8,1K,64K,1M --contestants 'pycoll|Open MPI'
     python bench/peers.py --show bench/results/2026-12-26-peers-2-ranks.json
 
-The peers are fetched from PyPI into out/peers/ at the first run, each into an environment of its own. Who cannot be
-had, dies, hangs or computes something wrong is named, left out, and the run goes on. bench/results/README.md says how
-the figures come about and how to read them.
+The peers are fetched from PyPI into out/peers/ at the first run, each into an environment of its own. A library that
+is unavailable, crashes, hangs or returns a wrong result is reported and excluded. bench/results/README.md describes the
+method and the tables.
 """
 
 from __future__ import annotations
@@ -14,13 +14,11 @@ from __future__ import annotations
 import argparse
 import json
 import re
-import signal
 import sys
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from contest import machine
 from contest.contestants import COLLECTIVES, CONTESTANTS, Contestant
 from contest.environments import HOME, NotToBeHad
 from contest.plots import draw
@@ -28,21 +26,12 @@ from contest.probe import Probe
 from contest.results import Figure, document_of, figures_in, figures_of
 from contest.rounds import Block, Effort, Field
 from contest.table import size_name, tables
-from document import write
+from harness import machine
+from harness.command import exit_on_sigterm, parser_with_json, say, sizes
+from harness.document import write
 
 ALLREDUCE_SIZES = "8,1K,64K,1M,16M,64M,256M"
 OTHER_SIZES = "1K,64K,1M,16M,64M"
-
-
-def sizes(text: str) -> list[int]:
-    units = {"": 1, "K": 1 << 10, "M": 1 << 20}
-    found = [re.fullmatch(r"(\d+)([KM]?)", word.strip().upper()) for word in text.split(",")]
-    if not all(found):
-        raise argparse.ArgumentTypeError(f"{text!r} is not like 8,1K,64K,1M")
-    chosen = [int(m[1]) * units[m[2]] for m in found if m]
-    if not all(4 <= n <= 256 << 20 for n in chosen):
-        raise argparse.ArgumentTypeError(f"{text!r} has a size that is not 4 bytes to 256M")
-    return chosen
 
 
 def rank_numbers(text: str) -> list[int]:
@@ -60,32 +49,31 @@ def collectives(text: str) -> list[str]:
 
 
 def parse(words: list[str] | None = None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--ranks", type=rank_numbers, default=[2, 4], metavar="2,4")
-    parser.add_argument("--collectives", type=collectives, default=list(COLLECTIVES), metavar=",".join(COLLECTIVES))
+    parser = parser_with_json(__doc__, HOME / "peers.json")
+    parser.add_argument("--ranks", type=rank_numbers, default=[2, 4], metavar="2,4", help="world sizes")
+    parser.add_argument(
+        "--collectives",
+        type=collectives,
+        default=list(COLLECTIVES),
+        metavar=",".join(COLLECTIVES),
+        help="collectives to run",
+    )
     parser.add_argument(
         "--sizes", type=sizes, help=f"bytes of an array ({ALLREDUCE_SIZES} for allreduce, else {OTHER_SIZES})"
     )
-    parser.add_argument("--rounds", type=int, default=5, help="blocks of each contestant at each size")
-    parser.add_argument("--block-ms", type=float, default=30.0, help="what a block's calls take, roughly")
+    parser.add_argument("--rounds", type=int, default=5, help="number of timed rounds")
+    parser.add_argument("--block-ms", type=float, default=30.0, help="approximate duration of a block of calls")
     parser.add_argument("--touch", action="store_true", help="arrays are rewritten before every call, untimed")
-    parser.add_argument("--contestants", type=re.compile, default=re.compile(""), metavar="REGEX", help="only these")
-    parser.add_argument("--json", type=Path, default=HOME / "peers.json", help="where all figures go (%(default)s)")
     parser.add_argument(
-        "--show", type=Path, metavar="FILE", help="tables and pictures of a --json file; measures nothing"
+        "--contestants",
+        type=re.compile,
+        default=re.compile(""),
+        metavar="REGEX",
+        help="run only the libraries that match (default: all)",
     )
-    parser.add_argument("--plots", type=Path, default=HOME / "plots", help="the folder of the pictures (%(default)s)")
+    parser.add_argument("--show", type=Path, metavar="FILE", help="report on this result file instead of measuring")
+    parser.add_argument("--plots", type=Path, default=HOME / "plots", help="folder for the plots")
     return parser.parse_args(words)
-
-
-def say(line: str) -> None:
-    print(line, flush=True)
-
-
-def terminate(*_: object) -> None:
-    """Contestants are ended on the way out, which a second signal must not cut short."""
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    sys.exit("terminated")
 
 
 class Run:
@@ -120,7 +108,7 @@ class Run:
 
 def main() -> int:
     arguments = parse()
-    signal.signal(signal.SIGTERM, terminate)
+    exit_on_sigterm()
     chosen = [c for c in CONTESTANTS if arguments.contestants.search(c.name)]
     if not chosen:
         say(f"no contestant is called like {arguments.contestants.pattern!r}; there are:")

@@ -1,4 +1,4 @@
-"""Holds the predictions of `pycoll advise`, calibrated on 2 shaped hosts, to real runs on 4 to 16. Needs root.
+"""Compares the predictions of `pycoll advise`, calibrated on 2 hosts, with runs on 4 to 16. Needs root.
 
     sudo .venv/bin/python bench/predictions.py --json out/predictions.json
 
@@ -8,7 +8,6 @@ above 10 %.
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import re
@@ -18,19 +17,17 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-import document
-from targets import Targets
+from harness import BENCH, machine
+from harness.command import parser_with_json
+from harness.document import write
+from harness.hosts import Hosts, output_of, pycoll_run, require_hosts
+from harness.launch import ONE_THREAD, PYCOLL
+from harness.targets import Targets
 
 from pycoll.cli.advise import cost
 from pycoll.cli.advise.cost import Bucket, Group, Link, Speed
 from pycoll.codec import parse
 
-HERE = Path(__file__).resolve().parent
-sys.path.insert(0, str(HERE.parent / "tools" / "hosts"))
-
-from hosts import LAUNCHER, Hosts, missing  # noqa: E402
-
-PYCOLL = [sys.executable, "-m", "pycoll.cli"]
 LIMIT = 120  # seconds for one run
 # Codec and KiB of float32. The dense ones take doubling, circulant and ring.
 CASES = [
@@ -47,11 +44,7 @@ CASES = [
 def run(count: int, rate: str, command: list[str]) -> str:
     """What one rank on each of so many hosts prints."""
     with Hosts(count, rate) as hosts:
-        line = [*PYCOLL, "run", "--ssh", LAUNCHER, "--hosts", ",".join(hosts.names), *command]
-        result = hosts.run(hosts.on(0, line), LIMIT, {"OMP_NUM_THREADS": "1"})
-    if result.returncode != 0:
-        sys.exit(f"bench/predictions.py: the run on {count} hosts failed: {result.stderr[-2000:]}")
-    return result.stdout
+        return output_of(f"the run on {count} hosts", [pycoll_run(hosts, command, LIMIT, ONE_THREAD)])
 
 
 def calibrated(rate: str) -> dict[str, Any]:
@@ -72,7 +65,7 @@ def predicted(calibration: dict[str, Any], hosts: int, name: str, count: int) ->
 
 def compared(calibration: dict[str, Any], hosts: int, rate: str) -> list[dict[str, Any]]:
     load = os.getloadavg()[0]
-    said = run(hosts, rate, [sys.executable, str(HERE / "predictions_rank.py"), json.dumps(CASES)])
+    said = run(hosts, rate, [sys.executable, str(BENCH / "ranks" / "predictions_rank.py"), json.dumps(CASES)])
     results = []
     for (name, kib), measured in zip(CASES, map(float, re.findall(r"seconds (\S+)", said)), strict=True):
         ours = predicted(calibration, hosts, name, kib * 256)
@@ -88,20 +81,18 @@ def compared(calibration: dict[str, Any], hosts: int, rate: str) -> list[dict[st
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--hosts", type=int, nargs="+", default=[4, 10, 16])
-    parser.add_argument("--rate", default="20mbit")
-    parser.add_argument("--json", metavar="FILE")
+    parser = parser_with_json(__doc__)
+    parser.add_argument("--hosts", type=int, nargs="+", default=[4, 10, 16], help="host counts")
+    parser.add_argument("--rate", default="20mbit", help="link rate")
     args = parser.parse_args()
-    if why := missing():
-        sys.exit(f"bench/predictions.py: {why}")
+    require_hosts()
     calibration = calibrated(args.rate)
     print(f"calibrated on 2 hosts: {calibration['link']}", flush=True)
     results = [each for hosts in args.hosts for each in compared(calibration, hosts, args.rate)]
     median = statistics.median(abs(each["error"]) for each in results)
     if args.json:
-        head = {"environment": document.environment(), "rate": args.rate, "calibration": calibration}
-        document.write(args.json, {**head, "median_error": median, "results": results})
+        head = {"environment": machine.summary(), "rate": args.rate, "calibration": calibration}
+        write(args.json, {**head, "median_error": median, "results": results})
     targets = Targets()
     targets.check("median error of the predictions, per cent", median, most=10)
     targets.exit()

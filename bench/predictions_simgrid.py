@@ -1,4 +1,4 @@
-"""Holds the predictions of `pycoll advise` to SimGrid, which replays the recorded schedules of all ranks.
+"""Compares the predictions of `pycoll advise` with SimGrid, which replays the recorded schedules of all ranks.
 
     make simgrid
     python bench/predictions_simgrid.py --python /usr/bin/python3 --ranks 256
@@ -9,23 +9,23 @@ and shares the links among the flows by its own model. The exit code is 1 if the
 
 from __future__ import annotations
 
-import argparse
 import json
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple
 
-import document
-from targets import Targets
+from harness import BENCH, machine
+from harness.command import parser_with_json
+from harness.document import write
+from harness.targets import Targets
 
 from pycoll.cli.advise import cost, groups
 from pycoll.cli.advise.cost import Bucket, Call, Group, Link, Speed
 from pycoll.codec import parse
 
-REPLAY = Path(__file__).with_name("predictions_simgrid_replay.py")
+REPLAY = BENCH / "ranks" / "predictions_simgrid_replay.py"
 LIMIT = 1800  # seconds for one replay
 LINK = Link(50e-6, 1.25e9, 1.25e9)  # of a node
 INSIDE, ADD = 2e-10, 2e-10  # seconds a byte of a message inside a node, and to add a float32
@@ -104,11 +104,12 @@ def has_simgrid(python: str) -> bool:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--python", default="/usr/bin/python3", help="that has the module simgrid")
-    parser.add_argument("--ranks", type=int, default=1024, choices=[2**power for power in range(4, 13)])
-    parser.add_argument("--jobs", type=int, default=2, help="replays at a time")
-    parser.add_argument("--json", metavar="FILE")
+    parser = parser_with_json(__doc__)
+    parser.add_argument("--python", default="/usr/bin/python3", help="a Python that can import simgrid")
+    parser.add_argument(
+        "--ranks", type=int, default=1024, choices=[2**power for power in range(4, 13)], help="world size"
+    )
+    parser.add_argument("--jobs", type=int, default=2, help="number of concurrent replays")
     args = parser.parse_args()
     if not has_simgrid(args.python):
         sys.exit(
@@ -129,7 +130,7 @@ def main() -> None:
             targets.check(f"{what}: per cent beyond SimGrid's {1e3 * theirs['seconds']:.4g} ms", error, -5, 5)
     if args.json:
         settings = {"link": vars(LINK), "inside": INSIDE, "add": ADD, "kernels": vars(KERNELS)}
-        document.write(args.json, {"environment": document.environment(), "settings": settings, "results": results})
+        write(args.json, {"environment": machine.summary(), "settings": settings, "results": results})
     targets.exit()
 
 

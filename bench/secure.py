@@ -1,4 +1,4 @@
-"""What encryption costs: allreduce between two hosts with and without it, and a bare TLS socket. Needs root.
+"""TLS overhead: all-reduce between two hosts, compared with plaintext and with a bare TLS socket. Needs root.
 
     sudo .venv/bin/python bench/secure.py --json out/secure.json
 
@@ -25,9 +25,12 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from document import environment, write
+from harness import machine
+from harness.command import fail, parser_with_json
+from harness.document import save
+from harness.hosts import Forks, Hosts, failure_of, require_hosts
+from harness.targets import Targets
 from tabulate import tabulate
-from targets import Targets
 
 import pycoll
 from pycoll import cli
@@ -35,11 +38,6 @@ from pycoll.bootstrap.group import make_group
 from pycoll.bootstrap.rendezvous import GroupRendezvous
 from pycoll.environment.settings import Settings
 from pycoll.security.guard import openssl_version
-
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tools" / "hosts"))
-
-from forks import Forks
-from hosts import Hosts, missing
 
 MIB = 1 << 20
 SIZES = {"1gbit": (8, MIB, 16 * MIB), "none": (8, 64 << 10, MIB, 16 * MIB)}
@@ -106,8 +104,8 @@ def run_rank(hosts: Hosts, identity: Path) -> None:
 def measure(rate: str, identity: Path) -> list[dict[str, Any]]:
     with Hosts(2, rate) as hosts, Forks(hosts, range(2), lambda _: run_rank(hosts, identity)) as ranks:
         ends = ranks.wait(300)
-    if any(end.returncode != 0 for end in ends):
-        sys.exit(f"bench/secure.py: ranks have failed: {ends}")
+    if failure := failure_of(ends):
+        fail(f"a rank failed: {failure}")
     return [json.loads(line) for line in ends[0].stdout.splitlines()]
 
 
@@ -122,12 +120,10 @@ def check(results: list[dict[str, Any]], targets: Targets) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--json", metavar="FILE")
+    parser = parser_with_json(__doc__)
     parser.add_argument("--folder", type=Path, help=argparse.SUPPRESS)
     args, targets = parser.parse_args(), Targets()
-    if why := missing():
-        sys.exit(f"bench/secure.py: {why}")
+    require_hosts()
     if not args.folder:  # OpenSSL reads its configuration when it is loaded.
         with tempfile.TemporaryDirectory() as folder:
             Path(folder, "openssl.cnf").write_text(CONFIGURATION)
@@ -139,9 +135,7 @@ def main() -> None:
     print(f"\n{openssl_version()}, {CIPHER}; microseconds")
     print(tabulate([{"rate": each["rate"], "bytes": each["bytes"], **each["us"]} for each in results], "keys"))
     check(results, targets)
-    if args.json:
-        head = {"schema": "pycoll-secure/1", "environment": environment() | {"openssl": openssl_version()}}
-        write(args.json, head | {"results": results})
+    save(args.json, "pycoll-secure/1", machine.summary() | {"openssl": openssl_version()}, results=results)
     targets.exit()
 
 

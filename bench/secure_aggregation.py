@@ -1,4 +1,4 @@
-"""What secure aggregation adds to a round of federated learning.
+"""Overhead of secure aggregation in a round of federated learning.
 
     pycoll run -n 3 bench/secure_aggregation.py --json out/secure.json
 
@@ -21,20 +21,19 @@ from __future__ import annotations
 import argparse
 import os
 from dataclasses import dataclass
-from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # ranks share the cores
 
 import numpy as np
 import torch
-from document import write
+from harness import machine
+from harness.command import parser_with_json
+from harness.document import save, settings_of
 from torch import nn
 
 import pycoll
 from pycoll import federated
-from pycoll.cli.bench.report import environment_of
 
 
 @dataclass
@@ -111,12 +110,11 @@ def measure(comm: pycoll.Communicator, settings: argparse.Namespace) -> tuple[li
 
 
 def parse() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description="What secure aggregation adds to a round.")
-    parser.add_argument("--clients", type=int, default=20)
-    parser.add_argument("--elements", type=int, default=1_000_000, help="parameters, nearly (1000000)")
-    parser.add_argument("--samples", type=int, default=100, help="of a client, seen once a round in batches of 10")
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--json", type=Path, metavar="FILE")
+    parser = parser_with_json(__doc__)
+    parser.add_argument("--clients", type=int, default=20, help="number of clients")
+    parser.add_argument("--elements", type=int, default=1_000_000, help="approximate parameter count")
+    parser.add_argument("--samples", type=int, default=100, help="samples per client and round")
+    parser.add_argument("--rounds", type=int, default=5, help="number of timed rounds")
     return parser.parse_args()
 
 
@@ -125,7 +123,7 @@ def main() -> None:
     torch.set_num_threads(1)
     with pycoll.init() as comm:
         rows, error = measure(comm, settings)
-        environment = environment_of(SimpleNamespace(comm=comm, peer=None))
+        environment = machine.of_job(comm.size, comm.transport)
     if not rows:
         return
     print(f"{environment['ranks']} ranks; {settings.clients} clients, {settings.elements:,} parameters")
@@ -136,16 +134,14 @@ def main() -> None:
             f"{row['sent'] / 1e6:9.1f}{row['received'] / 1e6:9.1f}"
         )
     print(f"largest difference of the secure parameters from the plain ones: {error:.1e}")
-    if settings.json:
-        settings.json.parent.mkdir(parents=True, exist_ok=True)
-        result = {
-            "schema": "pycoll-secure-aggregation/2",
-            "environment": environment,
-            "settings": {name: value for name, value in vars(settings).items() if name != "json"},
-            "results": rows,
-            "max_error": error,
-        }
-        write(settings.json, result)
+    save(
+        settings.json,
+        "pycoll-secure-aggregation/2",
+        environment,
+        settings=settings_of(settings),
+        results=rows,
+        max_error=error,
+    )
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Holds what pycoll measures, predicts and achieves on shaped links to the rates that were set. Needs root.
+"""Checks pycoll's link measurements, predictions and throughput against known link rates. Needs root.
 
     sudo .venv/bin/python bench/shaped_links.py
 
@@ -15,14 +15,11 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from targets import Targets
+from harness.command import parser_of
+from harness.hosts import LAUNCHER, Hosts, mpirun, pycoll_run, require_hosts
+from harness.launch import ONE_THREAD, PYCOLL, rank_command
+from harness.targets import Targets
 
-ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT / "tools" / "hosts"))
-
-from hosts import LAUNCHER, Hosts, missing  # noqa: E402
-
-PYCOLL = [sys.executable, "-m", "pycoll.cli"]
 LIMIT = 120  # seconds for one run
 SUMS = """
 import subprocess, sys, time, numpy as np, pycoll
@@ -40,7 +37,7 @@ print(seconds(1))"""
 
 
 def by_mpi(hosts: Hosts, *command: str) -> str:
-    return hosts.run(hosts.ranks(Path(sys.prefix), 1, command), LIMIT, {"OMP_NUM_THREADS": "1"}).stdout
+    return mpirun(hosts, command, LIMIT, ONE_THREAD).stdout
 
 
 def json_of(hosts: Hosts, *words: str) -> Any:
@@ -86,8 +83,8 @@ def doctor(targets: Targets) -> None:
 def seconds_of_sums(rates: str, interfaces: str) -> list[float]:
     """Of a sum of 4 MiB, before and after eth1 breaks."""
     with Hosts(2, rates) as hosts:
-        line = [*PYCOLL, "run", "--ssh", LAUNCHER, "--hosts", ",".join(hosts.names), sys.executable, "-c", SUMS]
-        said = hosts.run(hosts.on(0, [*line, interfaces]), LIMIT, {"PYCOLL_INTERFACES": interfaces}).stdout
+        command = [sys.executable, "-c", SUMS, interfaces]
+        said = pycoll_run(hosts, command, LIMIT, {"PYCOLL_INTERFACES": interfaces}).stdout
     return [float(seconds) for seconds in re.findall(r"^\[0\] (\S+)$", said, re.MULTILINE)]
 
 
@@ -102,15 +99,15 @@ def interfaces(targets: Targets) -> None:
 
 def watch(targets: Targets) -> None:
     with Hosts(3, "100mbit") as hosts:
-        output = by_mpi(hosts, sys.executable, str(ROOT / "bench" / "degrading_link_rank.py"))
+        output = by_mpi(hosts, *rank_command("degrading_link_rank.py"))
     said = [line for line in output.splitlines() if "communication" in line]
     named = len(said) == 1 and f"host {hosts.names[2]} sends" in said[0]
     targets.want("SlownessWatch: the link that degrades is named, once", named)
 
 
 def main() -> None:
-    if why := missing():
-        sys.exit(f"bench/shaped_links.py: {why}")
+    parser_of(__doc__).parse_args()
+    require_hosts()
     targets = Targets()
     for measure in (advise, check, doctor, interfaces, watch):
         measure(targets)

@@ -1,4 +1,4 @@
-"""What ShardedOptimizer saves and costs beside DistributedOptimizer: memory a rank, and milliseconds a step.
+"""Memory per rank and step time of ShardedOptimizer, compared with DistributedOptimizer.
 
     pycoll run -n 4 bench/sharded.py
 
@@ -9,7 +9,6 @@ many parts as ranks have them: Pss), and the median time of a step, in all and w
 
 from __future__ import annotations
 
-import argparse
 import ctypes
 import functools
 import gc
@@ -17,6 +16,7 @@ import statistics
 import time
 
 import torch
+from harness.command import parser_of
 from torch import nn
 
 import pycoll
@@ -75,12 +75,12 @@ def measure(comm, wrap, options) -> list[float]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--width", type=int, default=1024)
-    parser.add_argument("--depth", type=int, default=16, help="layers of width x width")
-    parser.add_argument("--batch", type=int, default=32, help="samples a rank")
-    parser.add_argument("--bucket-mib", type=int, default=4)
-    parser.add_argument("--steps", type=int, default=10)
+    parser = parser_of(__doc__)
+    parser.add_argument("--width", type=int, default=1024, help="width of each layer")
+    parser.add_argument("--depth", type=int, default=16, help="number of layers")
+    parser.add_argument("--batch", type=int, default=32, help="batch size per rank")
+    parser.add_argument("--bucket-mib", type=int, default=4, help="gradient bucket size in MiB")
+    parser.add_argument("--steps", type=int, default=10, help="number of timed steps")
     options = parser.parse_args()
     torch.set_num_threads(1)
     comm = pycoll.init()

@@ -1,4 +1,4 @@
-"""What a snapshot costs the training that goes on meanwhile, and whether one is there after kill -9 at any moment.
+"""Training overhead of asynchronous snapshots, and whether the last one loads after kill -9.
 
     python bench/snapshots.py --kills 500 --pairs 20 --json out.json
 
@@ -29,37 +29,37 @@ from typing import Any
 
 import torch
 import torch._dynamo  # a process's first optimizer imports it: once for all ranks
-from document import environment, write
+from harness import machine
+from harness.command import parser_with_json
+from harness.document import settings_of, write
+from support.launch import run_forked
+from support.snapshot_kills import kills
 from torch import nn
 
 import pycoll
 import pycoll.elastic.snapshot
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
-
-from support.launch import run_forked
-from support.snapshot_kills import kills
-
 MINUTE = 60.0
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--kills", type=int, default=500)
-    parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--pairs", type=int, default=20, help="windows with a snapshot, and as many without")
-    parser.add_argument("--steps", type=int, default=25, help="in a window; the snapshot is to be complete by its end")
-    parser.add_argument("--width", type=int, default=1024)
-    parser.add_argument("--depth", type=int, default=16, help="layers of width x width")
-    parser.add_argument("--batch", type=int, default=64, help="samples a rank")
-    parser.add_argument("--directory", help="where files are written; by default a new one for temporary files")
-    parser.add_argument("--json", metavar="FILE", help="write results there as well")
+    parser = parser_with_json(__doc__)
+    parser.add_argument("--kills", type=int, default=500, help="number of kills; 0 skips this part")
+    parser.add_argument("--seed", type=int, default=0, help="random seed")
+    parser.add_argument(
+        "--pairs", type=int, default=20, help="pairs of windows with and without a snapshot; 0 skips them"
+    )
+    parser.add_argument("--steps", type=int, default=25, help="steps per window; a snapshot must finish within it")
+    parser.add_argument("--width", type=int, default=1024, help="width of each layer")
+    parser.add_argument("--depth", type=int, default=16, help="number of layers")
+    parser.add_argument("--batch", type=int, default=64, help="batch size per rank")
+    parser.add_argument("--directory", help="where to write files (default: a temporary folder)")
     args = parser.parse_args()
     document: dict[str, Any] = {
         "schema": "pycoll-snapshots/1",
         "command": " ".join(["python", *sys.argv]).partition(" --json")[0],
-        "environment": environment(),
-        "settings": {key: value for key, value in vars(args).items() if key not in ("json", "directory")},
+        "environment": machine.summary(),
+        "settings": settings_of(args, "directory"),
     }
     with tempfile.TemporaryDirectory(prefix="pycoll-bench-", dir=args.directory) as folder:
         if args.kills:

@@ -1,4 +1,4 @@
-"""How much of its slowest stage's speed a message of a device's memory has: copies and the transport work at once.
+"""Overlap of device copies and the transport when GPU memory is staged through the host, on the CUDA mock.
 
     PYTHONPATH=tests/cuda_stand_in/site:tests STAND_IN_SEED=0 STAND_IN_BUS=3e8 \\
         pycoll run -n 2 --transport mpi bench/staging.py
@@ -10,15 +10,20 @@ slowest stage took time, and below 0.5 for one stage after the other. The exit c
 import ctypes
 import time
 
+import harness  # noqa: F401 (It makes the CUDA mock importable.)
+
+# isort: split
 import numpy as np
 from cuda_stand_in.arrays import TO_DEVICE, TO_HOST, DeviceArray, Stream
 from cuda_stand_in.runtime import call, get
-from targets import Targets
+from harness.command import parser_of
+from harness.targets import Targets
 
 import pycoll
 
 BYTES, SEGMENT, ROUNDS = 32 << 20, 512 << 10, 8
 
+parser_of(__doc__).parse_args()
 comm = pycoll.init(timeout=60)
 stream, other = Stream(), Stream()
 host = np.ones(BYTES // 4, np.float32)

@@ -1,4 +1,4 @@
-"""What idle and garbage connections to a job's ports cost it.
+"""Slowdown and memory growth of a job whose ports receive idle and invalid connections.
 
     pycoll run -q -n 3 --launcher env bench/strangers.py
 
@@ -10,17 +10,16 @@ connections to each of rank 0's ports, keeps them, and sends as many datagrams t
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
-import re
 import statistics
 import subprocess
 import sys
 import time
-from pathlib import Path
 
 import numpy as np
+from harness import machine
+from harness.command import parser_of
 
 import pycoll
 from pycoll.control.connection import Connection
@@ -44,7 +43,7 @@ sys.stdin.read()
 
 
 def peak_megabytes() -> float:
-    return int(re.findall(r"VmHWM:\s+(\d+)", Path("/proc/self/status").read_text())[0]) / 1000
+    return machine.peak_resident_kib() / 1000
 
 
 def open_ports(handover: pycoll.Handover) -> tuple[dict[str, int], Connection | None]:
@@ -77,10 +76,10 @@ def seconds_a_step(handover: pycoll.Handover, x: np.ndarray, steps: int) -> floa
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--connections", type=int, default=1000, help="to each port")
-    parser.add_argument("--rounds", type=int, default=15)
-    parser.add_argument("--steps", type=int, default=300, help="a round")
+    parser = parser_of(__doc__)
+    parser.add_argument("--connections", type=int, default=1000, help="connections to each port")
+    parser.add_argument("--rounds", type=int, default=15, help="number of timed rounds")
+    parser.add_argument("--steps", type=int, default=300, help="steps per round")
     options = parser.parse_args()
     os.environ.pop("PYCOLL_RUN_RANK", None)  # Only the jobs of other launchers open their rendezvous again.
     comm, x = pycoll.init(transport="tcp"), np.ones(1 << 18, np.float32)

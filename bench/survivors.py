@@ -1,4 +1,4 @@
-"""How soon the others of one machine have their next sum when a rank is killed in a stream of allreduces.
+"""Recovery time on one machine: from the kill of a rank to the survivors' next all-reduce.
 
     .venv/bin/python bench/survivors.py --ranks 4 --count 200 --json out.json
 
@@ -20,7 +20,8 @@ import threading
 import time
 
 import numpy as np
-from deaths import free_address, measure, parser_of
+from harness.deaths import measure, parser_of_deaths
+from harness.launch import free_address
 
 import pycoll
 from pycoll.comm.continuing import ContinuingCommunicator
@@ -90,8 +91,8 @@ def once(args: argparse.Namespace, size: int, victim: int, after: float) -> floa
 
 
 def main() -> None:
-    parser = parser_of(__doc__)
-    parser.add_argument("--transport", choices=("shm", "tcp"), default="shm")
+    parser = parser_of_deaths(__doc__)
+    parser.add_argument("--transport", choices=("shm", "tcp"), default="shm", help="transport between the ranks")
     args = parser.parse_args()
     measure(args, args.transport, once, TARGET)
 

@@ -13,7 +13,6 @@ from __future__ import annotations
 import argparse
 import importlib
 import itertools
-import multiprocessing
 import os
 import queue
 import signal
@@ -22,12 +21,13 @@ import time
 from typing import Any
 
 import torch
-from deaths import free_address, measure, parser_of
+from harness.deaths import measure, parser_of_deaths
+from harness.launch import free_address
+from harness.processes import FORK, forked
 
 import pycoll
 
 COUNT, LIMIT = 1 << 20, 20  # of parameters; seconds that one time may take
-CONTEXT = multiprocessing.get_context("fork")
 
 
 def rank(number: int, size: int, address: str, victim: int, after: float, said: Any) -> None:
@@ -50,23 +50,16 @@ def rank(number: int, size: int, address: str, victim: int, after: float, said: 
 
 
 def once(_: argparse.Namespace, size: int, victim: int, after: float) -> float | str:
-    said, address = CONTEXT.Queue(), free_address()
-    processes = [CONTEXT.Process(target=rank, args=(i, size, address, victim, after, said)) for i in range(size)]
-    for process in processes:
-        process.start()
+    said, address = FORK.Queue(), free_address()
     try:
-        waits = [said.get(timeout=LIMIT) for _ in range(size - 1)]
+        with forked(size, lambda number: rank(number, size, address, victim, after, said)):
+            waits = [said.get(timeout=LIMIT) for _ in range(size - 1)]
         return "wrong" if "wrong" in waits else max(waits)
     except queue.Empty:
         return "hung"
-    finally:
-        for process in processes:
-            process.kill()
-        for process in processes:
-            process.join(LIMIT)
 
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
     importlib.import_module("torch._dynamo")  # a process's first optimizer does, for seconds: once for all ranks
-    measure(parser_of(__doc__).parse_args(), "parameter server", once)
+    measure(parser_of_deaths(__doc__).parse_args(), "parameter server", once)

@@ -12,7 +12,6 @@ from __future__ import annotations
 import argparse
 import importlib.metadata
 import logging
-import multiprocessing
 import queue
 import time
 from datetime import timedelta
@@ -20,12 +19,12 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from deaths import measure, parser_of
+from harness.deaths import measure, parser_of_deaths
+from harness.processes import FORK, forked
 from torchft import Manager, ProcessGroupGloo
 from torchft.coordination import LighthouseServer
 
 COUNT, LIMIT = 1 << 20, 30  # of the array; seconds that one time may take
-CONTEXT = multiprocessing.get_context("fork")
 
 
 def lighthouse(size: int, timeout: float, said: Any) -> None:
@@ -63,34 +62,24 @@ def replica(number: int, size: int, address: str, timeout: float, victim: int, s
 
 
 def once(args: argparse.Namespace, size: int, victim: int, after: float) -> float | str:
-    said, processes = CONTEXT.Queue(), []
-
-    def start(function: Any, *arguments: Any) -> None:
-        processes.append(CONTEXT.Process(target=function, args=(*arguments, said)))
-        processes[-1].start()
-
+    said = FORK.Queue()
     try:
-        start(lighthouse, size, args.timeout)
-        address = said.get(timeout=LIMIT)
-        for number in range(size):
-            start(replica, number, size, address, args.timeout, victim)
-        clocks = [said.get(timeout=LIMIT) for _ in range(size)]
-        time.sleep(0.1 + after)  # by then the victim has let go of the queue
-        death = time.monotonic()
-        processes[1 + victim].kill()
-        clocks += [said.get(timeout=LIMIT) for _ in range(size - 1)]
+        with forked(1, lambda _: lighthouse(size, args.timeout, said)):
+            address = said.get(timeout=LIMIT)
+            with forked(size, lambda number: replica(number, size, address, args.timeout, victim, said)) as replicas:
+                clocks = [said.get(timeout=LIMIT) for _ in range(size)]
+                time.sleep(0.1 + after)  # by then the victim has let go of the queue
+                death = time.monotonic()
+                replicas[victim].kill()
+                clocks += [said.get(timeout=LIMIT) for _ in range(size - 1)]
         return "wrong" if None in clocks else 1e3 * (max(clocks) - death)
     except queue.Empty:
         return "hung"
-    finally:
-        for process in processes:
-            process.kill()
-            process.join(LIMIT)
 
 
 def main() -> None:
-    parser = parser_of(__doc__)
-    parser.add_argument("--timeout", type=float, default=1, help="seconds, of Gloo and of heartbeats (1)")
+    parser = parser_of_deaths(__doc__)
+    parser.add_argument("--timeout", type=float, default=1, help="Gloo and heartbeat timeout, in seconds")
     parser.set_defaults(torchft=importlib.metadata.version("torchft"))
     torch.set_num_threads(1)
     logging.disable()

@@ -20,10 +20,12 @@ import time
 from pathlib import Path
 
 import numpy as np
-from deaths import measure, parser_of
+from harness.deaths import measure, parser_of_deaths
+from harness.launch import AS_ROOT, OPEN_MPI_OPTIONS
+from harness.processes import ProcessTree
 
 COUNT, LIMIT = 1 << 20, 20  # of the array; seconds that one time may take
-LINE = "mpirun --with-ft ulfm --mca coll basic,libnbc,self,inter,sync,ftagree --map-by :OVERSUBSCRIBE --bind-to none"
+LINE = "mpirun --with-ft ulfm --mca coll basic,libnbc,self,inter,sync,ftagree"
 
 
 def rank(victim: int, after: float) -> None:
@@ -81,14 +83,12 @@ def say(what: object) -> None:
 
 def once(args: argparse.Namespace, size: int, victim: int, after: float) -> float | str:
     script = [sys.executable, *sys.argv, "--rank", str(victim), str(after)]
-    allowed = {f"{name}_ALLOW_RUN_AS_ROOT{end}": "1" for name in ("OMPI", "PRTE") for end in ("", "_CONFIRM")}
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    line = [*LINE.split(), "-n", str(size), *script]
-    with subprocess.Popen(line, env={**os.environ, **allowed, "PATH": path}, stdout=subprocess.PIPE, text=True) as job:
+    line = [*LINE.split(), *OPEN_MPI_OPTIONS, "-n", str(size), *script]
+    with ProcessTree(line, AS_ROOT | {"PATH": path}, stdout=subprocess.PIPE, text=True) as job:
         try:
             said = job.communicate(timeout=LIMIT)[0].split()
         except subprocess.TimeoutExpired:
-            job.terminate()
             return "hung"
     if "wrong" in said:
         return "wrong"
@@ -97,8 +97,8 @@ def once(args: argparse.Namespace, size: int, victim: int, after: float) -> floa
 
 
 def main() -> None:
-    parser = parser_of(__doc__)
-    parser.add_argument("--pycoll", action="store_true")
+    parser = parser_of_deaths(__doc__)
+    parser.add_argument("--pycoll", action="store_true", help="measure pycoll's MPI transport instead")
     parser.add_argument("--rank", nargs=2, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.rank:

@@ -1,4 +1,4 @@
-"""Tiny tasks a second: pycoll.TaskPool beside mpi4py.futures, on the same ranks in turn.
+"""Throughput of tiny tasks: pycoll.TaskPool compared with mpi4py.futures on the same ranks.
 
     make bench-pool
     mpirun -n 3 python bench/task_pool.py --json out/task-pool.json
@@ -12,17 +12,15 @@ chunks; pycoll's chooses its own.
 
 from __future__ import annotations
 
-import argparse
 import statistics
 import time
 from collections.abc import Callable
-from pathlib import Path
-from types import SimpleNamespace
 
-from document import write
+from harness import machine
+from harness.command import parser_with_json
+from harness.document import save, settings_of
 
 import pycoll
-from pycoll.cli.bench.report import environment_of
 
 
 def square(x: int) -> int:
@@ -43,10 +41,9 @@ WAYS: dict[str, tuple[str, Callable]] = {
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--tasks", type=int, default=100_000)
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--json", type=Path, metavar="FILE")
+    parser = parser_with_json(__doc__)
+    parser.add_argument("--tasks", type=int, default=100_000, help="tasks per round")
+    parser.add_argument("--rounds", type=int, default=5, help="number of timed rounds")
     options = parser.parse_args()
     comm = pycoll.init()
     from mpi4py.futures import MPICommExecutor
@@ -65,16 +62,13 @@ def main() -> None:
                     assert results == [i * i for i in range(options.tasks)], name
     if comm.rank:
         return
-    environment = environment_of(SimpleNamespace(comm=comm, peer="mpi4py"))
+    environment = machine.of_job(comm.size, comm.transport, "mpi4py")
     versions = f"pycoll {environment['pycoll']}, mpi4py {environment['mpi4py']}, {environment['mpi']}"
     print(f"{comm.size - 1} workers, {options.tasks} tasks; {versions}")
     for name, rate in rates.items():
         print(f"{name:28} {statistics.median(rate):10,.0f} a second  ({min(rate):,.0f} to {max(rate):,.0f})")
-    if options.json:
-        settings = {"tasks": options.tasks, "rounds": options.rounds}
-        results = [{"way": name, "tasks_a_second": rate} for name, rate in rates.items()]
-        document = {"schema": "pycoll-task-pool/1", "environment": environment, "settings": settings}
-        write(options.json, document | {"results": results})
+    results = [{"way": name, "tasks_a_second": rate} for name, rate in rates.items()]
+    save(options.json, "pycoll-task-pool/1", environment, settings=settings_of(options), results=results)
 
 
 if __name__ == "__main__":

@@ -25,23 +25,20 @@ import argparse
 import dataclasses
 import fnmatch
 import importlib.metadata
-import signal
 import sys
 from pathlib import Path
 from typing import Any
 
 from accuracy.contestants import CONTESTANTS, Contestant
 from accuracy.plots import draw
-from accuracy.results import figures_of, load, merge, save
+from accuracy.results import SCHEMA, figures_of, merge
 from accuracy.start import RunFailed, start
 from accuracy.table import table
 from accuracy.task import TARGET, Task
-from contest import machine
-
-ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT / "tools" / "hosts"))
-
-from hosts import Hosts, missing  # noqa: E402
+from harness import machine
+from harness.command import parser_of
+from harness.document import resume, save
+from harness.hosts import Hosts, require_hosts
 
 QUICK = Task(steps=4, batch=32, warmup=2, every=2)
 QUICK_CONTESTANTS = ("gloo-powersgd-1", "pycoll", "pycoll-topk-1%")
@@ -49,12 +46,10 @@ QUICK_CONTESTANTS = ("gloo-powersgd-1", "pycoll", "pycoll-topk-1%")
 
 def main() -> None:
     args = parse()
-    if why := missing():
-        sys.exit(f"bench/time_to_accuracy.py: {why}")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("bench/time_to_accuracy.py: ended"))  # by way of Hosts
+    require_hosts()
     settings = {"task": dataclasses.asdict(args.task), "target": TARGET, "hosts": args.hosts}
     environment = machine.describe() | {"versions": versions()}
-    runs = load(args.json, settings) if args.json else []
+    runs = resume(args.json, SCHEMA, settings).get("runs", [])
     failures = measure(args, settings, environment, runs)
     for rate in dict.fromkeys(run["rate"] for run in runs):
         own = [run for run in runs if run["rate"] == rate]
@@ -85,8 +80,7 @@ def measure(
                     continue
                 show(result)
                 merge(runs, result | {"commit": environment["commit"]})
-                if args.json:
-                    save(args.json, environment, settings, runs)
+                save(args.json, SCHEMA, environment, settings=settings, runs=runs)
     return failures
 
 
@@ -110,17 +104,17 @@ def _installed(name: str) -> bool:
 
 
 def parse() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
+    parser = parser_of(__doc__)
     add = parser.add_argument
-    add("--rates", type=lambda text: text.split(","), default="100mbit,1gbit", help="of links (100mbit,1gbit)")
-    add("--seeds", type=lambda text: [int(n) for n in text.split(",")], default="0,1,2", help="(0,1,2)")
+    add("--rates", type=lambda text: text.split(","), default="100mbit,1gbit", help="comma-separated link rates")
+    add("--seeds", type=lambda text: [int(n) for n in text.split(",")], default="0,1,2", help="comma-separated seeds")
     add("--contestants", type=lambda text: text.split(","), default="*", help="names, with wildcards: gloo,pycoll-*")
-    add("--hosts", type=int, default=4, help="how many, a rank each (4)")
-    add("--steps", type=int, help=f"length of the schedule ({Task.steps})")
-    add("--beyond", type=int, default=1 << 30, help="steps to go on for once the target is reached (to the end)")
-    add("--deadline", type=float, default=300, help="seconds for one run (300)")
-    add("--quick", action="store_true", help="2 hosts, 1 seed, 4 steps, a contestant of each kind: does it work?")
-    add("--json", type=Path, metavar="FILE", help="keep results there, and go on from what it has")
+    add("--hosts", type=int, default=4, help="number of hosts, with one rank each")
+    add("--steps", type=int, help=f"number of training steps (default: {Task.steps})")
+    add("--beyond", type=int, default=1 << 30, help="stop this many steps after the target accuracy (default: never)")
+    add("--deadline", type=float, default=300, help="timeout of one run, in seconds")
+    add("--quick", action="store_true", help="smoke test: 2 hosts, 1 seed, 4 steps and 3 methods")
+    add("--json", type=Path, metavar="FILE", help="write the results to this file, and resume from it if it exists")
     add("--plot", type=Path, metavar="FILE", help="draw accuracy against time and bytes")
     args = parser.parse_args()
     args.task = Task() if args.steps is None else dataclasses.replace(Task(), steps=args.steps)

@@ -1,14 +1,12 @@
-"""The processor time that `pycoll top --web` takes with a page open, and that ranks take to answer it.
+"""CPU time of `pycoll top --web` with a page open, and of the ranks that answer it.
 
 pycoll run -n 16 bench/top_cost.py --json out/top-cost.json
 """
 
 from __future__ import annotations
 
-import argparse
 import json
 import subprocess
-import sys
 import threading
 import time
 import urllib.request
@@ -16,7 +14,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
-from document import environment, write
+from harness.command import parser_with_json
+from harness.document import save
+from harness.launch import PYCOLL
 
 import pycoll
 
@@ -29,7 +29,7 @@ def processor_seconds(threads: list[Path]) -> float:
 
 def watch(monitors: list[Path]) -> dict[str, float]:
     """Percent of one core."""
-    top = subprocess.Popen([sys.executable, "-m", "pycoll.cli", "top", "--web"], stdout=subprocess.PIPE, text=True)
+    top = subprocess.Popen([*PYCOLL, "top", "--web"], stdout=subprocess.PIPE, text=True)
     try:
         stream = urllib.request.urlopen(top.stdout.readline().replace("/?", "/views?"), timeout=10)
         views = (json.loads(line[5:]) for line in stream if line.startswith(b"data:"))
@@ -45,8 +45,7 @@ def watch(monitors: list[Path]) -> dict[str, float]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--json", type=Path)
+    parser = parser_with_json(__doc__)
     args = parser.parse_args()
     comm, x = pycoll.init(), np.zeros(1 << 16, np.float32)
     own = next(thread.native_id for thread in threading.enumerate() if thread.name == "pycoll monitor")
@@ -60,9 +59,7 @@ def main() -> None:
         pycoll.trace.step()
     if watching:
         print(", ".join(f"{who}: {percent:.2f} % of a core" for who, percent in watching.result().items()))
-        if args.json:
-            head = {"schema": "pycoll-top-cost/1", "environment": environment(), "ranks": comm.size}
-            write(args.json, {**head, "percent_of_a_core": watching.result()})
+        save(args.json, "pycoll-top-cost/1", ranks=comm.size, percent_of_a_core=watching.result())
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What short calls of torch.distributed cost over pycoll, beside a backend that does nothing and Gloo, in one run.
+"""Latency of short torch.distributed calls over pycoll, compared with a no-op backend and Gloo.
 
     torchrun --nproc-per-node=2 bench/torch_overhead.py
 
@@ -20,6 +20,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from harness.command import parser_of
 
 import pycoll
 
@@ -144,10 +145,10 @@ def report(times: dict[tuple[str, int, str], float]) -> bool:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--elements", type=int, default=1, help="of 8 bytes")
-    parser.add_argument("--rounds", type=int, default=40)
-    parser.add_argument("--calls", type=int, default=200, help="a round")
+    parser = parser_of(__doc__)
+    parser.add_argument("--elements", type=int, default=1, help="float64 elements per tensor")
+    parser.add_argument("--rounds", type=int, default=40, help="number of timed rounds")
+    parser.add_argument("--calls", type=int, default=200, help="calls per round")
     options = parser.parse_args()
     torch.set_num_threads(1)
     warnings.filterwarnings("ignore", ".*all_gather_into_tensor", FutureWarning)

@@ -1,21 +1,21 @@
-"""What events cost: one communicator with and without them, in turns, in one run.
+"""Overhead of event tracing, measured by turning it on and off on one communicator.
 
 pycoll run -n 2 bench/trace_cost.py --json out/trace-cost.json
 """
 
 from __future__ import annotations
 
-import argparse
 import statistics
 import time
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 
 import numpy as np
 import torch
 import torch.distributed as dist
-from document import environment, write
+from harness.command import parser_with_json
+from harness.document import save
+from harness.turns import rotated
 
 import pycoll
 from pycoll.trace.journal import journal
@@ -25,7 +25,7 @@ def compare(work: Callable[[], object], repeats: int, pairs: int) -> dict[str, f
     """Nanoseconds a call. What events add is the median over pairs of neighbours, with its 95 % interval."""
     times: dict[bool, list[float]] = {False: [], True: []}
     for pair in range(pairs):
-        for paused in (pair % 2 == 0, pair % 2 == 1):
+        for paused in rotated((True, False), pair):
             for group in journal().groups:
                 group.trace.paused = paused
             journal().marks_steps = paused  # so that optimizers count none
@@ -40,8 +40,7 @@ def compare(work: Callable[[], object], repeats: int, pairs: int) -> dict[str, f
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--json", type=Path)
+    parser = parser_with_json(__doc__)
     args = parser.parse_args()
     comm = pycoll.init()
     found = {}
@@ -68,9 +67,7 @@ def main() -> None:
             print(
                 f"{name}: {ns['without']:.0f} ns, with events {ns['more']:+.1f} ({ns['low']:+.1f} to {ns['high']:+.1f})"
             )
-        if args.json:
-            head = {"schema": "pycoll-trace-cost/1", "environment": environment(), "ranks": comm.size}
-            write(args.json, {**head, "nanoseconds": found})
+        save(args.json, "pycoll-trace-cost/1", ranks=comm.size, nanoseconds=found)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What the examples gain where one rank is four times slower: by shares after speed, and by not waiting for it.
+"""Speedup from weighted batches and asynchronous training when a straggler is four times slower.
 
     .venv/bin/python bench/uneven_ranks.py
 
@@ -14,9 +14,11 @@ import sys
 import tempfile
 from pathlib import Path
 
-from targets import Targets
+from harness import ROOT
+from harness.command import parser_of
+from harness.targets import Targets
 
-EXAMPLES = Path(__file__).resolve().parent.parent / "examples"
+EXAMPLES = ROOT / "examples"
 
 
 def output_of(example: str, *words: str) -> str:
@@ -47,6 +49,7 @@ def systems(targets: Targets) -> None:
 
 
 def main() -> None:
+    parser_of(__doc__).parse_args()
     targets = Targets()
     for measure in (placement, parameter_server, systems):
         measure(targets)

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import accumulate
-from pathlib import Path
 from typing import Any
-
-from document import write
 
 from .contestants import BY_NAME
 from .task import TARGET, Task
@@ -90,21 +86,7 @@ def curve(runs: Sequence[dict[str, Any]], quantity: str) -> tuple[list[float], l
     return x, [statistics.mean(run["accuracies"][i] for run in runs) for i in range(evaluations)]
 
 
-def load(path: Path, settings: dict[str, Any]) -> list[dict[str, Any]]:
-    """Runs of an earlier call with the same settings."""
-    if not path.exists():
-        return []
-    document = json.loads(path.read_text())
-    if document.get("schema") != SCHEMA or document["settings"] != settings:
-        raise ValueError(f"{path} holds results of other settings: {document.get('settings')}")
-    return list(document["runs"])
-
-
 def merge(runs: list[dict[str, Any]], run: dict[str, Any]) -> None:
     """Adds a run, in the place of an earlier one of the same contestant, seed, rate and hosts."""
     key = [run[name] for name in KEY]
     runs[:] = [other for other in runs if [other[name] for name in KEY] != key] + [run]
-
-
-def save(path: Path, environment: dict[str, Any], settings: dict[str, Any], runs: list[dict[str, Any]]) -> None:
-    write(path, {"schema": SCHEMA, "environment": environment, "settings": settings, "runs": runs})

@@ -9,13 +9,14 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from harness.launch import AS_ROOT, OPEN_MPI_OPTIONS, OVERSUBSCRIBED, python_command
+
 from .environments import INTEL_MPI, MPICH, ONECCL, OPEN_MPI, Environment, NotToBeHad, native
 
 COLLECTIVES = ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
 
 # What a user of malloc() can switch on to get 2 MiB pages (glibc 2.35 and later).
 HUGE_PAGES = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
-AS_ROOT = {f"{prefix}_ALLOW_RUN_AS_ROOT{confirm}": "1" for prefix in ("OMPI", "PRTE") for confirm in ("", "_CONFIRM")}
 
 Command = Callable[[int], list[str]]
 
@@ -74,13 +75,9 @@ def _python(library: str, module: str) -> Command:
         for needed in dict.fromkeys((module, "torch")):
             if importlib.util.find_spec(needed) is None:
                 raise NotToBeHad(f"{needed} is not installed beside {sys.executable}")
-        return [sys.executable, str(Path(__file__).with_name("start.py")), str(ranks), library]
+        return python_command("-m", "contest.start", ranks, library)
 
     return command
-
-
-# Ranks bind themselves once they have started, all contestants' alike.
-OPEN_MPI_OPTIONS = ("--map-by", ":OVERSUBSCRIBE", "--bind-to", "none")
 
 
 def _open_mpi(setting: str, collectives: tuple[str, ...] = COLLECTIVES, **variables: str) -> Contestant:
@@ -91,7 +88,7 @@ def _open_mpi(setting: str, collectives: tuple[str, ...] = COLLECTIVES, **variab
         "C",
         _started_by(OPEN_MPI, *OPEN_MPI_OPTIONS),
         {**AS_ROOT, **variables},
-        {"OMPI_MCA_mpi_yield_when_idle": "1"},
+        OVERSUBSCRIBED["openmpi"],
         collectives=collectives,
         environment=OPEN_MPI,
     )
@@ -105,8 +102,7 @@ def _mpich(setting: str, collectives: tuple[str, ...] = COLLECTIVES, **variables
         "C",
         _started_by(MPICH),
         variables,
-        # What it calls yielding still takes a time slice a step; sleeping after every poll in vain does not.
-        {"MPIR_CVAR_CH4_PROGRESS_THROTTLE": "1", "MPIR_CVAR_CH4_PROGRESS_THROTTLE_NO_PROGRESS_COUNT": "1"},
+        OVERSUBSCRIBED["mpich"],
         collectives=collectives,
         environment=MPICH,
     )
@@ -217,7 +213,7 @@ CONTESTANTS = (
             program=(str(OPEN_MPI.python), str(Path(__file__).with_name("rank.py")), "mpi4py"),
         ),
         AS_ROOT,
-        {"OMPI_MCA_mpi_yield_when_idle": "1"},
+        OVERSUBSCRIBED["openmpi"],
         environment=OPEN_MPI,
     ),
     Contestant(

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+from harness import ROOT
+
 NATIVE = ROOT / "bench" / "native"
 HOME = ROOT / "out" / "peers"
 BUILD = ROOT / "build" / "bench"

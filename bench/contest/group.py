@@ -5,18 +5,15 @@ from __future__ import annotations
 import os
 import select
 import shutil
-import signal
-import subprocess
 import tempfile
 import time
-import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-MARK = "PEERS_MARK"  # in the environment of every process of a group, so that all of them are found again
+from harness.processes import ProcessTree
+
 GRACE = 3.0  # seconds for ranks to end by themselves at end of file
-KILL_SECONDS = 5.0  # for killed processes to be gone
 
 
 class Failed(Exception):
@@ -76,7 +73,6 @@ class Group:
     def __init__(self, command: Sequence[str], ranks: int, cores: Sequence[int], variables: Mapping[str, str]) -> None:
         self.ranks = ranks
         self.folder = Path(tempfile.mkdtemp(prefix="pycoll-peers-"))
-        self._mark = uuid.uuid4().hex
         self._pending = [b""] * ranks
         self._orders, self._answers = [], []
         for rank in range(ranks):
@@ -85,22 +81,9 @@ class Group:
             # Open for both, so that opening does not wait; ranks see end of file when this process closes it or ends.
             self._orders.append(os.open(self.folder / f"order.{rank}", os.O_RDWR | os.O_NONBLOCK))
             self._answers.append(os.open(self.folder / f"answer.{rank}", os.O_RDONLY | os.O_NONBLOCK))
-        environment = {
-            **os.environ,
-            **variables,
-            MARK: self._mark,
-            "PEERS_FOLDER": str(self.folder),
-            "PEERS_CORES": ",".join(str(core) for core in cores),
-        }
+        variables = {**variables, "PEERS_FOLDER": str(self.folder), "PEERS_CORES": ",".join(map(str, cores))}
         with (self.folder / "log").open("wb") as log:
-            self._process = subprocess.Popen(
-                command,
-                env=environment,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,
-            )
+            self._process = ProcessTree(command, variables, stdout=log, stderr=log, start_new_session=True)
 
     def wait_ready(self, seconds: float) -> str:
         """The version that the ranks name. Raises Failed."""
@@ -124,13 +107,9 @@ class Group:
         self._orders = []
 
     def end(self, grace: float = GRACE) -> None:
-        """Ends what is left after `grace` seconds: exactly the processes of this group, which carry its mark."""
-        try:
-            self._process.wait(grace)
-        except subprocess.TimeoutExpired:
-            pass
-        _kill_marked(self._mark)
-        self._process.wait()
+        """Ends what is left after `grace` seconds."""
+        self._process.status_within(grace)
+        self._process.end(grace=0)
         for fd in [*self._orders, *self._answers]:
             os.close(fd)
         self._orders, self._answers = [], []
@@ -172,29 +151,3 @@ class Group:
             line, _, self._pending[rank] = self._pending[rank].partition(b"\n")
             lines.append(line.decode(errors="replace"))
         return lines
-
-
-def _kill_marked(mark: str) -> None:
-    """Returns once there are none, or after a few seconds: the kernel ends a process that is busy in it when it can."""
-    deadline = time.monotonic() + KILL_SECONDS
-    while pids := _marked(mark):
-        for pid in pids:
-            try:
-                os.kill(pid, signal.SIGKILL)
-            except ProcessLookupError:
-                continue
-        if time.monotonic() > deadline:
-            return
-        time.sleep(0.01)
-
-
-def _marked(mark: str) -> list[int]:
-    """Processes that carry the mark; one that has ended and waits to be reaped carries none."""
-    wanted, found = f"{MARK}={mark}".encode(), []
-    for path in Path("/proc").glob("[0-9]*"):
-        try:
-            if wanted in (path / "environ").read_bytes().split(b"\0"):
-                found.append(int(path.name))
-        except OSError:
-            continue  # it has gone, or belongs to somebody else
-    return found

@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from math import ceil
 from typing import Any
 
+from harness.turns import rotated
+
 from .contestants import Contestant
 from .environments import NotToBeHad
 from .group import Failed, Group, Order
@@ -119,8 +121,7 @@ class Field:
         before = self._probe.ask()
         for turn in range(effort.rounds):
             blocks = []
-            first = turn % max(1, len(names))
-            for name in names[first:] + names[:first]:
+            for name in rotated(names, turn):
                 plan = plans[name]
                 if plan is None or name not in self._groups:
                     continue

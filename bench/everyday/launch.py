@@ -7,32 +7,24 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from contest import machine
-from contest.contestants import AS_ROOT, OPEN_MPI_OPTIONS
-
-from pycoll.control.sockets import free_port
+from harness import machine
+from harness.launch import AS_ROOT, ONE_THREAD, OPEN_MPI_OPTIONS, OVERSUBSCRIBED, free_address, python_command
+from harness.processes import ProcessTree
 
 from .plan import CORES, Cell, Setting
 
-BENCH = Path(__file__).resolve().parents[1]
-GRACE = 10.0  # seconds for a launcher to end its ranks
 SECONDS_A_CELL = 120.0  # Ranks have deadlines of their own; this one is for a launcher that outlives them.
 
 # It ends by itself when its parent has gone.
 BUSY = "import os\nparent = os.getppid()\nwhile os.getppid() == parent: sum(range(100_000))"
 OVER_TCP = {"OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "self,tcp", "OMPI_MCA_btl_tcp_if_include": "lo"}
-# With more ranks than cores, an MPI that spins takes a time slice for each step.
-OVERSUBSCRIBED = {
-    "openmpi": {"OMPI_MCA_mpi_yield_when_idle": "1"},
-    "mpich": {"MPIR_CVAR_CH4_PROGRESS_THROTTLE": "1", "MPIR_CVAR_CH4_PROGRESS_THROTTLE_NO_PROGRESS_COUNT": "1"},
-}
 
 
 @dataclass(frozen=True)
@@ -82,29 +74,27 @@ def run(mpi: Mpi, setting: Setting, peers: Sequence[str], cells: Sequence[Cell],
     """pycoll and the peers in the same processes."""
     order = {"transport": setting.transport, "peers": peers, "cells": cells, "seconds": seconds, "cores": cores()}
     # This Python's pycoll has no module for the other MPI, so there its ranks meet by themselves.
-    order["address"] = f"127.0.0.1:{free_port()}" if mpi.name == "mpich" else None
+    order["address"] = free_address() if mpi.name == "mpich" else None
     variables = {
-        **os.environ,
         **AS_ROOT,
         **mpi.variables(setting),
         "MPI4PY_LIBMPI": str(mpi.library),
         "GLOO_SOCKET_IFNAME": "lo",
         "PYCOLL_INTERFACE": "lo",
-        "OMP_NUM_THREADS": "1",
-        "PYTHONPATH": os.pathsep.join(filter(None, [str(BENCH), os.environ.get("PYTHONPATH")])),
+        **ONE_THREAD,
     }
     with tempfile.TemporaryDirectory(prefix="pycoll-ordinary-") as name, ExitStack() as processes:
         folder = Path(name)
         (folder / "order.json").write_text(json.dumps(order))
         (folder / "answers").touch()
         if setting.busy:
-            busy = processes.enter_context(_started([sys.executable, "-c", BUSY], variables))
+            busy = processes.enter_context(ProcessTree([sys.executable, "-c", BUSY], variables))
             os.sched_setaffinity(busy.pid, cores())
         command = [str(mpi.launcher), "-n", str(setting.ranks), *(OPEN_MPI_OPTIONS if mpi.name == "openmpi" else ())]
-        command += [sys.executable, "-m", "mpi4py", "-m", "everyday.rank", name]
+        command += python_command("-m", "mpi4py", "-m", "everyday.rank", name)
         deadline = (len(cells) + 1) * (SECONDS_A_CELL + seconds * (len(peers) + 1))
         try:
-            status = processes.enter_context(_started(command, variables)).wait(deadline)
+            status = processes.enter_context(ProcessTree(command, variables)).wait(deadline)
             failure = f"{mpi.launcher} ended with status {status}" if status else None
         except subprocess.TimeoutExpired:
             failure = f"{mpi.launcher} did not end within {deadline:.0f} s"
@@ -114,17 +104,3 @@ def run(mpi: Mpi, setting: Setting, peers: Sequence[str], cells: Sequence[Cell],
         where = f"in {cell.call} of {cell.nbytes} bytes, {cell.arrays}" if versions else "before the first call"
         failure = f"{failure or 'the ranks ended'} {where}"
     return Outcome(versions, results, failure)
-
-
-@contextmanager
-def _started(command: Sequence[str], variables: dict[str, str]) -> Iterator[subprocess.Popen[bytes]]:
-    process = subprocess.Popen(command, env=variables, stdin=subprocess.DEVNULL)
-    try:
-        yield process
-    finally:
-        process.terminate()
-        try:
-            process.wait(GRACE)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.wait()

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
+from harness.turns import rotated
 
 from .buffers import OFFSETS, Buffer, Piece, Values, allocate, bits_type, operands
 from .libraries import Call, Library, Unsupported
@@ -74,8 +75,7 @@ class Timer:
         for each in series:  # The first call makes connections and touches pages, and tells how long a step is.
             self._block(each, 0, untimed=1, timed=0)
         for number in range(MOST_ROUNDS):
-            first = number % len(series)
-            for each in series[first:] + series[:first]:
+            for each in rotated(series, number):
                 step = statistics.median(each.step_seconds[1:] or each.step_seconds)
                 calls = min(max(int(seconds / MOST_ROUNDS / step), 1), MOST_CALLS)
                 self._block(each, number, untimed=int(step < LONG), timed=calls)

@@ -6,7 +6,6 @@ import datetime
 import ipaddress
 import json
 import os
-import signal
 import subprocess
 import sys
 import tempfile
@@ -19,17 +18,16 @@ from typing import Any
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
+from harness import ROOT
+from harness.command import fail
+from harness.hosts import Hosts, require_hosts
+from harness.launch import ONE_THREAD, python_command
+from harness.processes import ProcessTree
 
 from pycoll.security.authority import Authority, new_key
 from pycoll.security.certificates import write_key, write_public
 
-BENCH = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(BENCH.parent / "tools" / "hosts"))
-
-from hosts import Hosts as Hosts  # noqa: E402
-from hosts import missing as missing  # noqa: E402
-
-FLOWER = BENCH.parent / ".venv-flower" / "bin" / "python"
+FLOWER = ROOT / ".venv-flower" / "bin" / "python"
 PORT = 7000  # of the server, on the first host
 
 
@@ -65,16 +63,15 @@ def run(hosts: Hosts, module: str, job: dict[str, Any], places: Sequence[int], s
             issue(folder, len(places))
         job = job | {"address": f"{hosts.address(0)}:{PORT}", "tls": str(folder), "clients": len(places)}
         log = stack.enter_context((folder / "log").open("w"))
+        variables = dict.fromkeys(name for name in os.environ if "proxy" in name.lower())  # These are removed.
+        variables |= ONE_THREAD | {"OPENBLAS_NUM_THREADS": "1"}
 
-        def start(host: int, role: str, given: dict[str, Any]) -> subprocess.Popen[str]:
-            command = hosts.on(host, [python, "-m", f"federations.{module}", role, json.dumps(given)])
-            env = {name: value for name, value in os.environ.items() if "proxy" not in name.lower()}
-            env |= {"PYTHONPATH": str(BENCH), "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
-            child = subprocess.Popen(
-                command, stdout=subprocess.PIPE, stderr=log, text=True, env=env, start_new_session=True
+        def start(host: int, role: str, given: dict[str, Any]) -> ProcessTree:
+            command = hosts.on(
+                host, python_command("-m", f"federations.{module}", role, json.dumps(given), python=python)
             )
-            stack.callback(_end, child)
-            return child
+            options = {"stdout": subprocess.PIPE, "stderr": log, "text": True, "start_new_session": True}
+            return stack.enter_context(ProcessTree(command, variables, **options))
 
         server, until = start(0, "server", job), time.monotonic() + seconds
         listens = hosts.on(0, ["ss", "-Hltn", f"sport = {PORT}"])
@@ -90,15 +87,7 @@ def run(hosts: Hosts, module: str, job: dict[str, Any], places: Sequence[int], s
         sys.exit(f"{module} has failed, or not finished in {seconds:g} s:\n{(folder / 'log').read_text()[-3000:]}")
 
 
-def _end(child: subprocess.Popen[str]) -> None:
-    with suppress(ProcessLookupError):
-        os.killpg(child.pid, signal.SIGKILL)
-    child.communicate()
-
-
-def check_machine(benchmark: str, needs_flower: bool) -> None:
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # So that the processes and hosts go, too.
-    if why := missing():
-        sys.exit(f"{benchmark}: {why}")
+def check_machine(needs_flower: bool) -> None:
+    require_hosts()
     if needs_flower and not FLOWER.exists():
-        sys.exit(f"{benchmark}: Flower's environment is missing; `make bench-federated` makes it")
+        fail("Flower's environment is missing; `make bench-federated` makes it")

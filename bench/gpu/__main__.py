@@ -1,24 +1,26 @@
-"""Checks on this machine's GPU what pycoll believes about CUDA; then builds it, tests it, and measures its speed.
+"""Checks the CUDA mock's assumptions on this machine's GPU, then builds, tests and benchmarks pycoll.
 
     make gpu                                        # or python bench/gpu, which needs nothing but nvcc and Python
     python bench/gpu --seconds 240 --results out    # the files that it writes: DATE-gpu.json and DATE-gpu.md
 
-Both files are written anew after each figure, so whoever ends the run early keeps what was measured. What a step lacks,
-torch for example, is said in the table, and the rest goes on. So it does after a false belief, which stands at the top.
-The exit code is 1 if a step failed or a belief is false. docs/gpu.md has more.
+Both files are rewritten after each result, so an interrupted run keeps what it measured. A step that lacks something,
+such as torch, is skipped. Assumptions that fail ("false beliefs") are listed first, and do not stop the run.
+The exit code is 1 if a step or an assumption fails. See docs/gpu.md.
 """
 
 from __future__ import annotations
 
 import argparse
-import signal
 import sys
 import time
 from pathlib import Path
 
+# Python puts only bench/gpu on the path when it runs this folder. The harness adds the rest.
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-sys.path.insert(1, str(Path(__file__).resolve().parents[2] / "tests"))
 
+from harness.command import exit_on_sigterm, parser_of
+
+# isort: split
 import cuda_stand_in
 
 from gpu.report import KEPT
@@ -26,13 +28,13 @@ from gpu.run import Run
 
 
 def parse(words: list[str] | None = None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = parser_of(__doc__)
     add = parser.add_argument
-    add("--seconds", type=float, default=480, help="all of it, the build too (%(default)g)")
-    add("--results", type=Path, default=KEPT, metavar="FOLDER", help="where both files go (%(default)s)")
-    add("--python", metavar="PATH", help="of an environment that has pycoll already: nothing is built")
-    add("--steps", default="", metavar="A,B", help="only these, of those in bench/gpu/steps.py")
-    add("--stand-in", action="store_true", help="try every step where there is no GPU, with sizes that say no speed")
+    add("--seconds", type=float, default=480, help="time limit, including the build")
+    add("--results", type=Path, default=KEPT, metavar="FOLDER", help="folder for both result files")
+    add("--python", metavar="PATH", help="skip the build, and use this Python, which has pycoll")
+    add("--steps", default="", metavar="A,B", help="run only these steps of bench/gpu/steps.py")
+    add("--stand-in", action="store_true", help="smoke test on the CUDA mock, without a GPU")
     return parser.parse_args(words)
 
 
@@ -44,7 +46,7 @@ def main() -> int:
             if arguments.stand_in
             else "there is no NVIDIA GPU here, so nothing can be measured; --stand-in tries the steps without one"
         )
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))  # which ends the step that is running
+    exit_on_sigterm()
     begin = time.monotonic()
     run = Run(arguments)
     run.go(begin + arguments.seconds)

@@ -9,10 +9,9 @@ import shutil
 import subprocess
 import tempfile
 import time
-import uuid
 from pathlib import Path
 
-from .process import MARK, end
+from harness.processes import ProcessTree
 
 SECONDS = 10.0  # that it may take to begin, and to end
 
@@ -22,8 +21,7 @@ class Mps:
 
     def __init__(self) -> None:
         self.variables: dict[str, str] = {}
-        self._mark = uuid.uuid4().hex
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: ProcessTree | None = None
 
     def start(self) -> str:
         """Why there is none; empty if it has begun."""
@@ -32,10 +30,9 @@ class Mps:
             return "there is no nvidia-cuda-mps-control"
         self._folder = tempfile.mkdtemp(prefix="pycoll-mps-")
         self.variables = {"CUDA_MPS_PIPE_DIRECTORY": self._folder, "CUDA_MPS_LOG_DIRECTORY": self._folder}
-        self._process = subprocess.Popen(
+        self._process = ProcessTree(
             [control, "-f"],
-            env=self._environment(),
-            stdin=subprocess.DEVNULL,
+            self.variables,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             start_new_session=True,
@@ -56,14 +53,10 @@ class Mps:
             subprocess.run(
                 ["nvidia-cuda-mps-control"],
                 input=b"quit -t 2\n",
-                env=self._environment(),
+                env=os.environ | self.variables,
                 capture_output=True,
                 timeout=SECONDS,
             )
-        end(self._mark)
-        self._process.poll()
+        self._process.end()
         self._process, self.variables = None, {}
         shutil.rmtree(self._folder, ignore_errors=True)
-
-    def _environment(self) -> dict[str, str]:
-        return os.environ | self.variables | {MARK: self._mark}

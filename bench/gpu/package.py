@@ -11,7 +11,6 @@ takes hardly more room than one for one.
 
 from __future__ import annotations
 
-import argparse
 import io
 import lzma
 import platform
@@ -23,7 +22,10 @@ import zipfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from gpu.build import OWN, ROOT
+from harness import ROOT
+from harness.command import parser_of
+
+from gpu.build import OWN
 
 MOST_MIB = 60
 PYTHONS = "3.10,3.11,3.12,3.13,3.14"
@@ -89,7 +91,7 @@ def pack(archive: Path, wheels: Sequence[Path]) -> None:
 
 
 def main(words: list[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = parser_of(__doc__)
     parser.add_argument("archive", type=Path)
     parser.add_argument("--pythons", default=PYTHONS, help="versions that the machine may have (%(default)s)")
     parser.add_argument("--wheels", type=Path, help="a folder of wheels to take in place of downloading any")

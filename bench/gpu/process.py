@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import os
 import signal
-import subprocess
 import tempfile
 import time
-import uuid
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+
+from harness import ROOT
+from harness.processes import ProcessTree
 
 from .figures import FILE, parse
 from .report import Outcome
 
-ROOT = Path(__file__).resolve().parents[2]
-MARK = "GPU_STEP"  # in the environment of all processes of a step: ranks have sessions of their own
 LOOK = 0.1  # seconds between two looks at what it has said
-GRACE = 2.0  # seconds between asking processes to end and killing them
-GONE = 10.0  # seconds after which one that is killed and not gone, as a driver may hold it, is left
 
 
 def run(
@@ -33,20 +29,11 @@ def run(
 
     heard: called with each change, and with facts that the step has found out about the machine.
     """
-    mark, begin = uuid.uuid4().hex, time.monotonic()
+    begin = time.monotonic()
     with tempfile.NamedTemporaryFile("r", prefix="pycoll-gpu-") as said, log.open("wb") as printed:
-        environment = {**os.environ, **variables, FILE: said.name, MARK: mark}
-        process = subprocess.Popen(
-            command,
-            cwd=ROOT,  # wherever the run was started
-            env=environment,
-            stdin=subprocess.DEVNULL,
-            stdout=printed,
-            stderr=subprocess.STDOUT,
-            start_new_session=True,
-        )
-        rest = ""
-        try:
+        variables, rest = {**variables, FILE: said.name}, ""
+        options = {"cwd": ROOT, "stdout": printed, "stderr": printed, "start_new_session": True}
+        with ProcessTree(command, variables, **options) as process:
             while True:
                 ended = process.poll() is not None  # asked before the last look
                 *lines, rest = (rest + said.read()).split("\n")
@@ -55,9 +42,6 @@ def run(
                 if ended or time.monotonic() > begin + seconds:
                     break
                 time.sleep(LOOK)
-        finally:  # also when the whole run is interrupted
-            end(mark)
-            process.poll()
     outcome.seconds = round(time.monotonic() - begin, 1)
     if outcome.state != "running":
         return
@@ -85,31 +69,6 @@ def _take(outcome: Outcome, line: str, heard: Callable[[dict[str, object]], None
     elif kind != "about":
         outcome.state, outcome.why = kind, content
     heard(content if kind == "about" else {})
-
-
-def end(mark: str) -> None:
-    """Ends what is left of the processes that carry the mark, and only those."""
-    begin = time.monotonic()
-    while (left := marked(mark)) and (waited := time.monotonic() - begin) < GONE:
-        how = signal.SIGTERM if waited < GRACE else signal.SIGKILL
-        for pid in left:
-            try:
-                os.kill(pid, how)
-            except ProcessLookupError:
-                continue
-        time.sleep(LOOK)
-
-
-def marked(mark: str) -> list[int]:
-    """Processes whose environment has the mark and that still run."""
-    wanted, found = f"{MARK}={mark}".encode(), []
-    for path in Path("/proc").glob("[0-9]*"):
-        try:
-            if wanted in (path / "environ").read_bytes().split(b"\0"):
-                found.append(int(path.name))
-        except OSError:
-            continue  # it has gone, or belongs to somebody else
-    return found
 
 
 def _ending(code: int) -> str:

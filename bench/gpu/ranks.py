@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import statistics
 from collections.abc import Callable
 from time import perf_counter
 from typing import Any
@@ -11,6 +10,7 @@ from typing import Any
 import numpy as np
 from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DeviceArray, Stream
+from harness.turns import take_turns
 
 import pycoll
 from pycoll.cli.bench.case import Case, Collective, check, fill
@@ -72,12 +72,8 @@ class Ranks:
 
     def microseconds(self, *calls: Callable[[], Any]) -> list[float]:
         """Of each call: the median of the slowest rank's times. They take turns, and arrays are there at the end."""
-        batches = [self._batch(call) for call in calls]
-        times: list[list[float]] = [[] for _ in calls]
-        for _ in range(ROUNDS):
-            for call, batch, taken in zip(calls, batches, times, strict=True):
-                taken.append(self._sample(call, batch))
-        return [statistics.median(taken) for taken in times]
+        batches = [(call, self._batch(call)) for call in calls]
+        return np.median(take_turns(batches, ROUNDS, lambda each: self._sample(*each)), axis=0).tolist()
 
     def _batch(self, call: Callable[[], Any]) -> int:
         """Calls in a sample, alike on all ranks; warms up as well."""

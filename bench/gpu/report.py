@@ -7,12 +7,13 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from document import write
+from harness import BENCH
+from harness.document import write
 
 from .figures import Belief, Figure
 from .targets import TARGETS
 
-KEPT = Path(__file__).resolve().parents[1] / "results"
+KEPT = BENCH / "results"
 STAND_IN = "a stand-in: no speeds"  # in place of a device's name
 LISTED_APART = ("figures", "beliefs")
 

@@ -8,12 +8,13 @@ import sys
 import time
 
 import cuda_stand_in
-from contest.machine import describe
+from harness import ROOT
+from harness.machine import describe
 
 from .mps import Mps
 from .process import run
 from .report import STAND_IN, Outcome, Report
-from .steps import BELIEFS, BELIEFS_BY_MPS, BUILD, ENVIRONMENT, MEET, ROOT, STEPS, Place, Step
+from .steps import BELIEFS, BELIEFS_BY_MPS, BUILD, ENVIRONMENT, MEET, STEPS, Place, Step
 
 SLOWNESS = 4  # of a stand-in on a machine that has other work
 COMMIT = ROOT / "COMMIT"  # of an archive that `make gpu-package` made, which has no history

@@ -5,13 +5,12 @@ from __future__ import annotations
 import os
 import sys
 from collections import Counter
-from pathlib import Path
 
 import pytest
+from harness import ROOT
 
 from .figures import Figure, fail, leave_out, say
 
-ROOT = Path(__file__).resolve().parents[2]
 OPTIONS = ("--rootdir", str(ROOT), "-p", "no:cacheprovider", "-p", "pytest_timeout", "--timeout=90")
 
 

@@ -10,9 +10,10 @@ import sys
 from pathlib import Path
 
 import cuda_stand_in
+from harness import ROOT
 
 from .figures import Figure, fail, say, skip
-from .run_tests import OPTIONS, ROOT
+from .run_tests import OPTIONS
 
 TESTS = ("tests/device/test_cuda.py", "tests/device/test_cuda_reduce.py")
 SUMMARY = re.compile(r"(?:ERROR SUMMARY: |RACECHECK SUMMARY: .*\()(\d+) error")

@@ -9,8 +9,8 @@ from pathlib import Path
 import look
 import numpy as np
 from gpt import plots
+from harness.targets import Targets
 from tabulate import tabulate
-from targets import Targets
 
 from .plan import DENSE, GLOO, LR, RECIPE
 from .runs import Result

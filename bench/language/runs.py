@@ -10,12 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from document import environment
-from forks import Forks
 from gpt.methods import Method, learner_of
 from gpt.text import Text
 from gpt.training import Task, train
-from hosts import Hosts
+from harness import machine
+from harness.hosts import Forks, Hosts, failure_of
 
 import pycoll
 
@@ -55,13 +54,12 @@ def measure(run: Run, text: Text, task: Task, deadline: float) -> Result:
         Forks(hosts, range(run.ranks), lambda _: _rank(run, text, task)) as forks,
     ):
         ends = forks.wait(deadline)
-    if any(end.returncode != 0 for end in ends):
-        codes = ", ".join("not in time" if end.returncode is None else str(end.returncode) for end in ends)
-        raise RunFailed(f"its ranks ended with {codes}\n{max((end.stderr for end in ends), key=len)}")
+    if failure := failure_of(ends):
+        raise RunFailed(failure)
     said = [json.loads(end.stdout.splitlines()[-1]) for end in ends]
     if len({each["weights"] for each in said}) > 1:
         raise RunFailed("its ranks ended with different weights")
-    return {**dataclasses.asdict(run), "commit": environment()["commit"], **said[0]["curve"]}
+    return {**dataclasses.asdict(run), "commit": machine.summary()["commit"], **said[0]["curve"]}
 
 
 def _rank(run: Run, text: Text, task: Task) -> None:

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from pathlib import Path
+
+from harness.hosts import Hosts, missing
 
 from .plan import RANKS
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tools" / "hosts"))
-
-from hosts import Hosts, missing
 
 
 def obstacle(setting: str) -> str:

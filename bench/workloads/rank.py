@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import re
 import statistics
 import time
 from collections.abc import Callable
 from datetime import timedelta
-from pathlib import Path
 
 import torch
 import torch.distributed as dist
 import torch.testing._internal.distributed.fake_pg  # This registers the backend "fake".
+from harness import machine
 
 from . import steps
 from .plan import RANKS
@@ -63,8 +62,7 @@ class Rank:
         return self._result.tolist()
 
     def peak_mib(self) -> float:
-        """The largest resident set so far, which includes the shared memory that the rank has touched."""
-        return int(re.findall(r"VmHWM:\s*(\d+) kB", Path("/proc/self/status").read_text())[0]) / 1024
+        return machine.peak_resident_kib() / 1024
 
 
 def _seconds(call: Callable[[], object]) -> float:

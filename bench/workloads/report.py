@@ -5,8 +5,8 @@ from __future__ import annotations
 from statistics import geometric_mean
 from typing import Any
 
+from harness.targets import Targets
 from tabulate import tabulate
-from targets import Targets
 
 from .plan import CONTESTANTS, NEW_TOKENS, SETTINGS, WORKLOADS
 from .results import Cell, cells_by_setting, start_seconds

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass
 from math import exp, log
-from pathlib import Path
 from statistics import median
 from typing import Any
 
 from .plan import MICROBATCHES, RANKS
 
-SCHEMA, VERSION = "pycoll-apps", 1
+SCHEMA = "pycoll-apps/1"
 # Stages that get no messages never idle. No backend can avoid the schedule's bubble, so it is added to that bound.
 BUBBLE = (MICROBATCHES + RANKS - 1) / MICROBATCHES
 
@@ -53,12 +51,3 @@ def cells_by_setting(results: list[dict[str, Any]]) -> dict[str, list[Cell]]:
 def start_seconds(cells: list[Cell], call: str, contestant: str) -> float:
     """Of init_process_group or new_group, which every run of every workload times."""
     return median(run[call][contestant] for cell in cells for run in cell.runs)
-
-
-def read(path: Path) -> dict[str, Any]:
-    """Raises ValueError for a file of another kind, and OSError."""
-    document = json.loads(path.read_text())
-    schema = document.get("schema") if isinstance(document, dict) else None
-    if schema != f"{SCHEMA}/{VERSION}":
-        raise ValueError(f"its schema is {schema}, wanted {SCHEMA}/{VERSION}")
-    return document

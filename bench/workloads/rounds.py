@@ -8,6 +8,7 @@ from contextlib import ExitStack, closing
 from typing import Any
 
 import numpy as np
+from harness.turns import rotated
 
 from .plan import CONTESTANTS
 from .rank import Rank
@@ -44,10 +45,9 @@ def _take_turns(teams: dict[str, Team], seconds: float) -> dict[str, list[float]
     """The slower rank's seconds a step, in each round."""
     times: dict[str, list[float]] = {name: [] for name in teams}
     order, deadline = list(teams), time.monotonic() + seconds
-    while len(times["pycoll"]) < LEAST_ROUNDS or time.monotonic() < deadline:
-        for name in order:
+    while (turn := len(times["pycoll"])) < LEAST_ROUNDS or time.monotonic() < deadline:
+        for name in rotated(order, turn):
             times[name].append(max(teams[name].call(Rank.run)))
-        order.append(order.pop(0))
     return times
 
 

@@ -12,14 +12,15 @@ from concurrent.futures import ProcessPoolExecutor
 from importlib.metadata import version
 from typing import Any
 
-from contest import machine
-from document import write
+from harness import machine
+from harness.document import write
+from harness.processes import FORK
 
 from . import places, rounds
 from .plan import RANKS, SETTINGS
-from .results import SCHEMA, VERSION
+from .results import SCHEMA
 from .steps import save_llama
-from .team import FORK, Failure
+from .team import Failure
 
 
 def measure(arguments: argparse.Namespace) -> dict[str, Any]:
@@ -57,7 +58,7 @@ def _empty_document(arguments: argparse.Namespace) -> dict[str, Any]:
     }
     packages = {name: version(name) for name in ("pycoll-collectives", "torch", "transformers")}
     return {
-        "schema": f"{SCHEMA}/{VERSION}",
+        "schema": SCHEMA,
         "environment": machine.describe(),
         "versions": {**packages, "Python": platform.python_version()},
         "settings": {"ranks": RANKS, "runs": arguments.runs, "seconds": arguments.seconds, **variables},

@@ -5,15 +5,15 @@ from __future__ import annotations
 import gc
 import multiprocessing
 import os
-import socket
 from collections.abc import Callable
 from multiprocessing.connection import Connection
 from typing import Any
 
+from harness.launch import free_port, rank_variables
+from harness.processes import FORK
+
 from .plan import RANKS
 from .rank import TIMEOUT, Rank
-
-FORK = multiprocessing.get_context("fork")
 
 
 class Failure(Exception):
@@ -27,8 +27,7 @@ class Team:
         self._name, self._place = name, place
         self._pipes: list[Connection] = []
         self._processes: list[multiprocessing.process.BaseProcess] = []
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            port = probe.getsockname()[1]
+        port = free_port()
         for rank in range(RANKS):
             ours, theirs = FORK.Pipe()
             self._pipes.append(ours)
@@ -58,7 +57,7 @@ class Team:
         gc.freeze()  # A collection would write to every object, and so copy all pages.
         for inherited in self._pipes:  # Otherwise this rank would outlive a parent that is killed.
             inherited.close()
-        os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(RANKS), MASTER_PORT=str(port))
+        os.environ.update(rank_variables(rank, RANKS, port), LOCAL_RANK=str(rank))
         self._place(rank)
         state = Rank(rank)
         while True:

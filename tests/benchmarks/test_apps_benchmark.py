@@ -1,14 +1,9 @@
 """bench/apps.py: how rounds and runs become figures, and figures a status."""
 
 import json
-import sys
-from pathlib import Path
-
-import pytest
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "bench"))
 
 import apps
+import pytest
 
 GOOD = {
     "seconds": {"gloo": [2.0], "pycoll": [1.0], "barriers": [0.98], "fake": [0.96]},

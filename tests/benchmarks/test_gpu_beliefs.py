@@ -11,12 +11,9 @@ import time
 from pathlib import Path
 
 import cuda_stand_in
+import gpu.run
 import pytest
 from cuda_stand_in import runtime
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "bench"))
-
-import gpu.run
 from gpu.__main__ import parse as parse_arguments
 from gpu.beliefs import kernels
 from gpu.beliefs.__main__ import EXPERIMENTS

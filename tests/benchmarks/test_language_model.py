@@ -13,13 +13,12 @@ from support.launch import run_ranks
 pytest.importorskip("torch")
 pytest.importorskip("matplotlib")
 ROOT = Path(__file__).resolve().parents[2]
-sys.path += [str(ROOT / "bench")]
 
-import language  # noqa: E402, F401 (It makes the examples and the hosts importable.)
+import harness  # noqa: E402, F401 (It makes the examples importable.)
 
 # isort: split
 from gpt import text  # noqa: E402
-from hosts import missing  # noqa: E402
+from harness.hosts import missing  # noqa: E402
 from language.report import Report, seconds_to  # noqa: E402
 
 import pycoll  # noqa: E402

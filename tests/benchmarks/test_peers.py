@@ -10,9 +10,6 @@ import time
 from pathlib import Path
 
 import pytest
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "bench"))
-
 from contest.contestants import CONTESTANTS, Contestant
 from contest.environments import NotToBeHad
 from contest.group import Answer, Failed, Group, Order, parse_answers
@@ -21,7 +18,7 @@ from contest.probe import Probe, label_of
 from contest.results import Figures, comparisons, document_of, figures_in, figures_of
 from contest.rounds import Block, Effort, Field, plan_of
 from contest.table import ratio_name, size_name, tables, time_name
-from document import write
+from harness.document import write
 
 BENCH = Path(__file__).resolve().parents[2] / "bench"
 ORDER = Order("allreduce", 8, "private", warmup=1, samples=2, batch=4)

@@ -16,12 +16,11 @@ pytest.importorskip("torch")
 pytest.importorskip("sklearn")
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path[:0] = [str(ROOT / "tools" / "hosts"), str(ROOT / "bench")]  # both have a hosts.py, the first is meant
 
-from accuracy.results import figures_of, load, merge, save  # noqa: E402
+from accuracy.results import figures_of, merge  # noqa: E402
 from accuracy.table import table  # noqa: E402
 from accuracy.task import Task, batches  # noqa: E402
-from hosts import missing  # noqa: E402
+from harness.hosts import missing  # noqa: E402
 
 TASK = Task(steps=4, every=2)
 SCRIPT = [sys.executable, str(ROOT / "bench" / "time_to_accuracy.py"), "--quick"]
@@ -73,14 +72,11 @@ def test_factors_are_of_dense_gloo():
     assert [line.split()[3] for line in table(figures, "title").splitlines()[2:]] == ["1.0", "4.0"]
 
 
-def test_results_are_kept_and_merged(tmp_path):
+def test_a_repeated_run_replaces_the_earlier_one():
     runs: list[dict[str, object]] = []
     for entry in (run("gloo", 0, [0.1]), run("gloo", 1, [0.2]), run("gloo", 0, [0.3])):
         merge(runs, entry)
-    save(tmp_path / "a.json", {}, {"hosts": 4}, runs)
-    assert load(tmp_path / "a.json", {"hosts": 4}) == [run("gloo", 1, [0.2]), run("gloo", 0, [0.3])]
-    with pytest.raises(ValueError, match="other settings"):
-        load(tmp_path / "a.json", {"hosts": 2})
+    assert runs == [run("gloo", 1, [0.2]), run("gloo", 0, [0.3])]
 
 
 def test_the_schedule_rises_and_falls_to_the_end():

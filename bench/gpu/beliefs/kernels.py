@@ -11,8 +11,7 @@ from pathlib import Path
 
 import cuda_stand_in
 from cuda_stand_in import runtime
-
-from ..steps import ROOT
+from harness import ROOT
 
 HERE = Path(__file__).resolve().parent
 LIBRARY = ROOT / "build" / "libbelief_kernels.so"

@@ -4,21 +4,52 @@ from __future__ import annotations
 
 import os
 import platform
+import re
 import subprocess
 from datetime import datetime, timezone
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
-from .environments import ROOT
+from . import ROOT
 
 
 def cores() -> list[int]:
     return sorted(os.sched_getaffinity(0))
 
 
+def now() -> str:
+    return datetime.now(timezone.utc).isoformat(timespec="seconds")
+
+
+def peak_resident_kib() -> int:
+    """The largest resident set of this process so far, including the shared memory that it has touched."""
+    return int(re.findall(r"VmHWM:\s*(\d+) kB", Path("/proc/self/status").read_text())[0])
+
+
+def summary() -> dict[str, Any]:
+    """The environment that most result files record."""
+    return {
+        "machine": _processor(),
+        "cores": len(cores()),
+        "kernel": platform.release(),
+        "commit": _said(["git", "-C", str(ROOT), "rev-parse", "--short", "HEAD"]) or None,
+        "time": now(),
+    }
+
+
+def of_job(ranks: int, transport: str, peer: str | None = None) -> dict[str, Any]:
+    """The environment as `pycoll bench` records it. With a peer it includes the versions of MPI and mpi4py."""
+    from pycoll.cli.bench.report import environment_of
+
+    return environment_of(SimpleNamespace(comm=SimpleNamespace(size=ranks, transport=transport), peer=peer))
+
+
 def describe() -> dict[str, object]:
+    """The environment in detail, for comparisons that depend on the compiler and on huge pages."""
     compiler = _said(["c++", "--version"])
     return {
-        "time": datetime.now(timezone.utc).isoformat(timespec="seconds"),
+        "time": now(),
         "machine": _processor(),
         "cores": len(cores()),
         "memory_gib": round(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30, 1),

@@ -2,15 +2,44 @@
 
 from __future__ import annotations
 
-import datetime
+import argparse
 import json
-import os
-import platform
-import subprocess
 from pathlib import Path
 from typing import Any
 
+from . import machine
+
 DIGITS = 6  # that count, of each number
+
+
+def save(path: Path | None, schema: str, environment: dict[str, Any] | None = None, **parts: Any) -> None:
+    """Writes a result file if --json has named one. By default the environment is the machine's summary."""
+    if path:
+        write(path, {"schema": schema, "environment": environment or machine.summary(), **parts})
+
+
+def settings_of(arguments: argparse.Namespace, *omitted: str) -> dict[str, Any]:
+    """The options of a run, as its result file records them."""
+    return {name: value for name, value in vars(arguments).items() if name not in ("json", *omitted)}
+
+
+def load(path: Path, schema: str) -> dict[str, Any]:
+    """Raises ValueError for a file of another kind, and OSError."""
+    document = json.loads(path.read_text())
+    found = document.get("schema") if isinstance(document, dict) else None
+    if found != schema:
+        raise ValueError(f"{path} has the schema {found}, expected {schema}")
+    return document
+
+
+def resume(path: Path | None, schema: str, settings: dict[str, Any]) -> dict[str, Any]:
+    """The file of an earlier part of this run, or {} if there is none. Raises ValueError if its settings differ."""
+    if not path or not path.exists():
+        return {}
+    document = load(path, schema)
+    if (found := document.get("settings")) != settings:
+        raise ValueError(f"{path} has results of other settings: {found}, expected {settings}")
+    return document
 
 
 def write(path: str | Path, document: dict[str, Any]) -> None:
@@ -42,21 +71,3 @@ def _rounded(value: Any) -> Any:
     if isinstance(value, (list, tuple)):
         return [_rounded(entry) for entry in value]
     return float(f"{value:.{DIGITS}g}") if isinstance(value, float) else value
-
-
-def environment() -> dict[str, Any]:
-    """Of a measurement: machine, kernel, commit and time."""
-    machine = platform.processor() or platform.machine()
-    for line in Path("/proc/cpuinfo").read_text().splitlines():
-        if line.startswith("model name"):
-            machine = line.split(":", 1)[1].strip()
-    commit = subprocess.run(
-        ["git", "-C", str(Path(__file__).parent), "rev-parse", "--short", "HEAD"], capture_output=True, text=True
-    )
-    return {
-        "machine": machine,
-        "cores": len(os.sched_getaffinity(0)),
-        "kernel": platform.release(),
-        "commit": commit.stdout.strip() or None,
-        "time": datetime.datetime.now(datetime.timezone.utc).isoformat(timespec="seconds"),
-    }

@@ -6,9 +6,10 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-import ddp_hooks
 import torch
 import torch.distributed as dist
+
+from ranks import ddp_hooks
 
 STEPS = 9  # the last ones are looked at: DDP makes its buckets anew after the first
 LOOKED_AT = 5

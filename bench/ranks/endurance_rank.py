@@ -16,9 +16,9 @@ import traceback
 from pathlib import Path
 
 import numpy as np
-from endurance_tasks import BATCH, X, accuracy_of, build, loss_of
 
 import pycoll
+from ranks.endurance_tasks import BATCH, X, accuracy_of, build, loss_of
 
 LOOK = 10  # steps from one look for the file "end" to the next
 TIMEOUT = 120

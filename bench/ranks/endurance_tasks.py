@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
+import harness  # noqa: F401 (It makes the examples importable.)
 import torch
 from torch import nn
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "examples"))
-
+# isort: split
 import digits
 
 MODELS = ("convolutions", "transformer")
