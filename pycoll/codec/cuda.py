@@ -103,7 +103,7 @@ def _stream_of(x: Any) -> int | None:
         stream = getattr(x, "__cuda_array_interface__", {}).get("stream")
         if stream == 0:
             raise InvalidArgument(
-                f"got a {type(x).__name__} whose __cuda_array_interface__ names stream 0, which says nothing: "
-                "1 is the default stream, 2 the thread's own"
+                f"got a {type(x).__name__} whose __cuda_array_interface__ names stream 0, which is ambiguous: "
+                "1 is the default stream, 2 the per-thread default stream"
             )
     return 0 if stream == 1 else stream  # both are the default stream

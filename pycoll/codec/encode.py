@@ -74,7 +74,7 @@ def decode(wire: Any, out: Any = None, *, add: bool = False) -> Any:
     DeviceError.
     """
     if out is None and add:
-        raise InvalidArgument("decode: add=True wants an out array to add to")
+        raise InvalidArgument("decode: add=True needs an out array to add to")
     for array in (wire, out):
         check_storage("decode", array)
     if cuda_codec.is_on_device(wire) or cuda_codec.is_on_device(out):

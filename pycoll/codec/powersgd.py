@@ -88,7 +88,7 @@ class _Run:
         self._outputs = [_plain(array, comm.rank) for array in _listed(out)]
         self._library = _library_of(inputs)
         if [a.shape for a in inputs] != [a.shape for a in self._outputs]:
-            raise InvalidArgument(f"allreduce: rank {comm.rank} got out arrays that differ from its arrays in shape")
+            raise InvalidArgument(f"allreduce: rank {comm.rank} got out arrays whose shapes differ from the inputs'")
         residuals = self._split(feedback, inputs)
         self._kept = feedback is not None and feedback.residual is not None
         # What this rank means to send; where a residual is kept, in its memory.

@@ -35,10 +35,10 @@ def check(topology: Any, codec: Any, gamma: Any, push_sum: Any, rank: int) -> No
     check_number("Gossip", "gamma", gamma, above=0, most=1, rank=rank)
     check_flag("Gossip", "push_sum", push_sum, rank=rank)
     if push_sum and (codec is not None or gamma != 1):
-        raise InvalidArgument(f"Gossip: on rank {rank} push_sum has neither a codec nor a gamma below 1")
+        raise InvalidArgument(f"Gossip: on rank {rank} push_sum supports neither a codec nor a gamma below 1")
     if not topology.balanced and not push_sum:
         raise InvalidArgument(
-            f"Gossip: on rank {rank} {fingerprint(topology)} is not balanced, so only push_sum=True comes to the mean"
+            f"Gossip: on rank {rank} {fingerprint(topology)} is not balanced, so it needs push_sum=True to converge"
         )
     if codec is None:
         return
@@ -48,5 +48,5 @@ def check(topology: Any, codec: Any, gamma: Any, push_sum: Any, rank: int) -> No
         )
     if not topology.static:
         raise InvalidArgument(
-            f"Gossip: on rank {rank} {fingerprint(topology)} changes from step to step; a codec wants a static one"
+            f"Gossip: on rank {rank} {fingerprint(topology)} changes from step to step; a codec needs a static one"
         )

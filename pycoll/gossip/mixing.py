@@ -103,7 +103,7 @@ class Gossip:
         mix() would have applied to the current x."""
         values = self._values(x)
         if self._sent is not None:
-            raise self._invalid(f"start() before exchange {self.step} was finished, wanted finish()")
+            raise self._invalid(f"start() before exchange {self.step} was finished; call finish() first")
         sources, peers = self._neighbours()
         message = self._message(values)
         self._sent = message
@@ -121,7 +121,7 @@ class Gossip:
         values = self._values(x)
         self._receive()
         if self._correction is None:
-            raise self._invalid("finish() without a start(), wanted start()")
+            raise self._invalid("finish() without a start(); call start() first")
         values += self._correction
         self._correction = None
         return x
@@ -288,7 +288,7 @@ class Gossip:
             self._agreed = kind
         values = self._flat(x)
         if _kind(values) != self._agreed:
-            raise self._invalid(f"{_kind(values)}, before it was {self._agreed}")
+            raise self._invalid(f"{_kind(values)}, but earlier exchanges had {self._agreed}")
         return values
 
     def _flat(self, x: Any) -> np.ndarray:

@@ -221,7 +221,7 @@ def _fitting(topology: Topology, size: int) -> Topology:
         topology.check(size)
         return topology
     except InvalidArgument as error:
-        log.info("GossipOptimizer: goes on with Exponential: %s", error)
+        log.info("GossipOptimizer: falls back to the Exponential topology: %s", error)
         return Exponential()
 
 

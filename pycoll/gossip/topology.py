@@ -101,7 +101,9 @@ class Torus(Topology):
         if rows == 1 or (rows and (size % rows or size // rows < 2)):
             raise InvalidArgument(f"Torus: {size} ranks do not make {rows} rows of two or more; wanted a divisor")
         if not rows and _divisor(size) == 1:
-            raise InvalidArgument(f"Torus: {size} ranks make no grid of two rows or more; take Ring or Exponential")
+            raise InvalidArgument(
+                f"Torus: {size} ranks do not form a grid of two or more rows; use Ring or Exponential"
+            )
 
     def peers(self, rank: int, size: int, step: int) -> Sequence[int]:
         rows = self.rows or _divisor(size)
@@ -191,8 +193,8 @@ def checked_peers(topology: Topology, size: int, step: int) -> list[list[int]]:
     for rank, weight in enumerate(heard):
         if topology.balanced and abs(weight - 1) > 1e-9:
             raise InvalidArgument(
-                f"{type(topology).__name__}: at step {step} weights of what rank {rank} hears sum to {weight:.3g}, "
-                "wanted 1 of a balanced topology; say balanced = False and take push_sum=True"
+                f"{type(topology).__name__}: at step {step} the incoming weights of rank {rank} sum to {weight:.3g}, "
+                "wanted 1 for a balanced topology; set balanced = False and pass push_sum=True"
             )
     return peers
 

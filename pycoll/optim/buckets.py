@@ -54,7 +54,7 @@ class Entry:
             return grad
         if not self.densified:
             self.densified = True
-            text = f"parameter '{self.name}' has sparse gradients; they are averaged, and given to the optimizer, dense"
+            text = f"parameter '{self.name}' has sparse gradients; they are converted to dense ones before averaging"
             warnings.warn(text, stacklevel=2)
         return grad.to_dense()
 
@@ -112,8 +112,8 @@ class BucketBase:
 
     def changed(self) -> Error:
         return Error(
-            "gradients were changed between backward() and step(), of "
-            f"'{self.entries[0].name}' or parameters beside it: call the optimizer's synchronize() before that"
+            "gradients were changed between backward() and step(), in the bucket of "
+            f"'{self.entries[0].name}': call the optimizer's synchronize() before changing them"
             f"{advice_for_trainer()}"
         )
 

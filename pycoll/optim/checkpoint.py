@@ -98,5 +98,5 @@ def warn_of_residuals(who: str, rank: int, lacking: Collection[int]) -> None:
     """lacking: ranks of the time when the checkpoint was saved."""
     if lacking:
         ranks = ", ".join(map(str, sorted(lacking)))
-        cause = f"goes on without the residuals of rank {ranks}, so what error feedback had not sent there is lost"
-        warn_of_loss(who, rank, f"{cause}; a full_state_dict(), loaded by as many ranks, keeps them")
+        cause = f"continues without the residuals of rank {ranks}, so their unsent gradients are lost"
+        warn_of_loss(who, rank, f"{cause}; to keep them, load a full_state_dict() on all ranks")

@@ -93,7 +93,7 @@ class CompressedBucket(BucketBase):
             self._dense = dense
             names = f"{self.entries[0].name} to {self.entries[-1].name}"
             density = report["sent"] / max(1, self._memory.numel())
-            what = "some payloads are shorter dense, and travel so" if dense else "all payloads are sparse again"
+            what = "some payloads are sent dense, which is smaller" if dense else "all payloads are sparse again"
             log.info("rank %d, bucket %s: at density %.3f %s", self._comm.rank, names, density, what)
 
     def stats(self) -> dict[str, Any]:

@@ -61,7 +61,7 @@ class OptionWatch:
             with agreement(self._comm, self._who) as facts:
                 facts.update(self._facts)
         except MismatchError as error:
-            raise MismatchError(f"{error}; where that is meant, name the option in own_options") from None
+            raise MismatchError(f"{error}; if that is intended, list the option in own_options") from None
 
 
 def _text(option: Any) -> str:

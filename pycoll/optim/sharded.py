@@ -115,8 +115,8 @@ class ShardedOptimizer(DividedOptimizer):
             facts["on_failure"] = self._take_continuation(on_failure, on_members)
             if self._shards_gradients and self.goes_on:
                 raise InvalidArgument(
-                    "ShardedOptimizer: on_failure is 'continue', which keeps gradients to average them again, and "
-                    "shard_gradients lets them go; wanted one of the two"
+                    "ShardedOptimizer: on_failure='continue' keeps gradients for a retry, but "
+                    "shard_gradients=True frees them; use only one of the two"
                 )
             facts.update(self._take(optimizer, named_parameters, bucket_bytes))
             if isinstance(optimizer, torch.optim.LBFGS):

@@ -76,7 +76,7 @@ class Client:
             message = self._requests.next(max(end - time.monotonic(), 0))
             if message is None:
                 silent = ", ".join(map(str, sorted(set(missing.values()))))
-                raise Timeout(f"parameter server: rank {self.rank} had no reply of rank {silent} in {timeout:g} s")
+                raise Timeout(f"parameter server: rank {self.rank} got no reply from rank {silent} in {timeout:g} s")
             reply: Reply = loads(message.content)
             replies[reply.shard] = reply
             del missing[reply.shard]

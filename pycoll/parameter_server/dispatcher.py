@@ -79,7 +79,7 @@ class Dispatcher:
         if gone and ahead:
             raise MismatchError(
                 f"parameter server, rank {self._rank}: rank {gone[0]} left after {self._bound.clocks[gone[0]]} pushes, "
-                f"rank {ahead[0]} made {self._bound.clocks[ahead[0]]}; in mode sync all make as many"
+                f"rank {ahead[0]} made {self._bound.clocks[ahead[0]]}; sync mode needs equal counts"
             )
 
     def check_deadline(self, timeout: float) -> None:

@@ -42,9 +42,7 @@ class Meeting:
             if not self._changed.wait_for(
                 lambda: self._times != times or self._here >= self._threads, wait_limit(self._patience())
             ):
-                raise Timeout(
-                    "parameter server: a thread of this rank has not come, to go on without ranks that are lost"
-                )
+                raise Timeout("parameter server: a thread of this rank did not join the recovery from a rank failure")
             if self._times == times:
                 try:
                     self._regroup()

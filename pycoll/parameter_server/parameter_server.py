@@ -314,7 +314,7 @@ class ParameterServer(Ending):
 
     def _working(self, call: str) -> Worker:
         if self._worker is None:
-            raise InvalidArgument(f"{call}: rank {self._rank} is a server only; it calls serve()")
+            raise InvalidArgument(f"{call}: rank {self._rank} is a server only and must call serve() instead")
         if self._closed:
             raise Error(f"{call}: this ParameterServer is closed")
         return self._worker

@@ -133,7 +133,9 @@ class Server:
             if self.error is not None or self._loss is not None:
                 raise self.error or self._loss  # type: ignore[misc]
             if time.monotonic() > end:
-                raise Timeout(f"parameter server: rank {self._holders.own} had no reply of its own in {timeout:g} s")
+                raise Timeout(
+                    f"parameter server: rank {self._holders.own} got no reply from its own server in {timeout:g} s"
+                )
         return replies[0]
 
     def fail(self, error: BaseException) -> None:
@@ -200,5 +202,5 @@ class Server:
             if not any(each.waiting() for each in mine) and time.monotonic() - self._called > timeout:
                 silent = ", ".join(map(str, sorted(self._present())))
                 raise Timeout(
-                    f"parameter server, rank {self._holders.own}: no request of rank {silent} for {timeout:g} s"
+                    f"parameter server, rank {self._holders.own}: no request from rank {silent} for {timeout:g} s"
                 )

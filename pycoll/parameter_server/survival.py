@@ -67,7 +67,7 @@ class Survival:
             if not its:
                 who = " and ".join(map(str, before))
                 raise Error(
-                    f"ParameterServer: ranks {who} are lost, and with them a shard of the parameters; begin again from "
+                    f"ParameterServer: ranks {who} are lost, and with them a shard of the parameters; restart from "
                     "a snapshot"
                 )
             if len(its) == 2:

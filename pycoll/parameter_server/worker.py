@@ -42,7 +42,7 @@ class Pending:
         timeout: seconds; after them Timeout is raised, and the operation goes on. None: its own deadline holds.
         """
         if not futures.wait([self._future], wait_limit(timeout)).done:
-            raise Timeout(f"wait: the operation was not done within {timeout} s; it goes on")
+            raise Timeout(f"wait: the operation was not done within {timeout} s and is still running")
         with error_context(self._what):
             replies = self._future.result()
         if self._finish is not None:

@@ -33,8 +33,8 @@ def agree_by_group(group: Any, compression: Callable[[], Compression]) -> Compre
         how = compression()
         if not how.codec.encodes_alone:
             raise InvalidArgument(
-                f"state: codec is {how.codec!r}, which does not encode one rank's gradients by themselves, so that "
-                "another backend could carry them"
+                f"state: codec is {how.codec!r}, but a process group of another backend needs a codec that "
+                "encodes an array by itself"
             )
     except InvalidArgument as refusal:
         error = str(refusal)

@@ -107,5 +107,5 @@ def _read(path: Path, replica: Replica, *, mmap: bool = False) -> Any:
     try:
         return torch.load(path, map_location="cpu", weights_only=True, mmap=mmap)
     except Exception as error:  # A damaged file raises many kinds.
-        cause = "no such file" if isinstance(error, FileNotFoundError) else f"a {type(error).__name__} in reading it"
+        cause = "no such file" if isinstance(error, FileNotFoundError) else f"a {type(error).__name__} while reading it"
         raise InvalidArgument(f"{_RESUME}: rank {replica.comm.rank} wanted the state in {path}, got {cause}") from error

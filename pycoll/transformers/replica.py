@@ -44,8 +44,8 @@ class Replica:
         comm = init()
         if comm.size > 1:
             raise InvalidArgument(
-                f"distribute: rank {comm.rank} of {comm.size} got a Trainer that takes itself for the only process, "
-                "wanted one that knows the others; without GPUs, pass TrainingArguments(use_cpu=True)"
+                f"distribute: rank {comm.rank} of {comm.size} got a Trainer whose world size is 1, "
+                "wanted a distributed one; without GPUs, pass TrainingArguments(use_cpu=True)"
             )
         return comm
 

@@ -233,7 +233,7 @@ LOCAL = [
     ("SharedScale", lambda: encode(X, SharedScale())),
     ("its factors are made by all ranks", lambda: encode(X, pycoll.PowerSGD(2))),
     ("its ratio follows a schedule", lambda: encode(X, TopK(pycoll.Warmup(0.01, 5)))),
-    ("add=True wants an out array", lambda: decode(encode(X, Int8()), add=True)),
+    ("add=True needs an out array", lambda: decode(encode(X, Int8()), add=True)),
     ("got an array of f64", lambda: decode(encode(X, Int8()), np.zeros(6))),
     ("got a NoneType", lambda: decode(None)),
     ("got a list", lambda: decode([1, 2, 3])),

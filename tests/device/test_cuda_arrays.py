@@ -170,7 +170,7 @@ def test_arrays_of_two_streams_are_used_on_one_that_the_others_wait_for(called):
 
 
 def test_stream_0_is_none(called):
-    with pytest.raises(InvalidArgument, match="names stream 0, which says nothing"):
+    with pytest.raises(InvalidArgument, match="names stream 0, which is ambiguous"):
         decode(Array(500, "uint8", stream=0), Array(COUNT))
 
 

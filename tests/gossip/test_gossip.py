@@ -170,19 +170,19 @@ def test_choco_with_one_percent_converges():
     ("words", "topology", "how"),
     [
         ("topology is 'ring', wanted one of pycoll.gossip", "ring", {}),
-        ("Torus: 3 ranks make no grid", Torus(), {}),
+        ("Torus: 3 ranks do not form a grid", Torus(), {}),
         ("Torus: 3 ranks do not make 2 rows", Torus(2), {}),
         ("Torus: rows is -1", Torus(-1), {}),
         ("RandomMatching: seed is -1", RandomMatching(-1), {}),
         ("gamma is 0", Ring(), {"gamma": 0}),
         ("gamma is nan", Ring(), {"gamma": math.nan}),
         ("push_sum is 1", Ring(), {"push_sum": 1}),
-        ("only push_sum=True comes to the mean", RandomPeer(), {}),
-        ("push_sum has neither", Ring(), {"push_sum": True, "codec": pycoll.Int8()}),
+        ("needs push_sum=True to converge", RandomPeer(), {}),
+        ("push_sum supports neither", Ring(), {"push_sum": True, "codec": pycoll.Int8()}),
         ("codec is 8", Ring(), {"codec": 8}),
         ("codec is SharedScale", Ring(), {"codec": pycoll.SharedScale()}),
         ("codec is PowerSGD", Ring(), {"codec": pycoll.PowerSGD(1)}),
-        ("wants a static one", RandomMatching(), {"codec": pycoll.Int8()}),
+        ("needs a static one", RandomMatching(), {"codec": pycoll.Int8()}),
         ("wanted a gamma for TopK", Ring(), {"codec": pycoll.TopK(k=3)}),
     ],
 )
@@ -203,7 +203,7 @@ def test_bad_arrays_and_ranks_that_disagree():
             with pytest.raises(pycoll.InvalidArgument, match=r"Gossip: rank 0 got (int32|float64|list|str)"):
                 gossip.mix(bad)
         gossip.mix(np.ones(4))
-        with pytest.raises(pycoll.InvalidArgument, match=re.escape("got float64[5], before it was float64[4]")):
+        with pytest.raises(pycoll.InvalidArgument, match=re.escape("float64[5], but earlier exchanges had float64[4]")):
             gossip.mix(np.ones(5))
         with pytest.raises(pycoll.InvalidArgument, match=r"rank . got finish\(\) without a start"):
             gossip.finish(np.ones(4))

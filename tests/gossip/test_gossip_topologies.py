@@ -113,8 +113,8 @@ def test_topologies_of_ones_own():
             "Offsets: at step 2 peers of rank 2 are [3], wanted others of 3 ranks, each once",
             "Graph: at step 0 peers of rank 0 are [1, 1], wanted others of 3 ranks, each once",
             "Graph: at step 0 peers of rank 0 are [0], wanted others of 3 ranks, each once",
-            "Graph: at step 0 weights of what rank 0 hears sum to 0.5, wanted 1 of a balanced topology; say balanced = "
-            "False and take push_sum=True",
+            "Graph: at step 0 the incoming weights of rank 0 sum to 0.5, wanted 1 for a balanced topology; "
+            "set balanced = False and pass push_sum=True",
             "Gossip: topology is Graph(edges={0: [1]}, balanced=True) on rank 1, but Graph(edges={0: [2]}, "
             "balanced=True) on rank 0",
             "Gossip: topology is Offsets(offsets=[2]) on rank 1, but Offsets(offsets=[1]) on rank 0",

@@ -124,7 +124,7 @@ def test_who_keeps_the_state_is_lost_as_well() -> None:
         if comm.rank in (1, 2):
             os.kill(os.getpid(), signal.SIGKILL)
         time.sleep(0.2)
-        with pytest.raises(pycoll.Error, match=r"ranks 1, 2 are lost, and with them .* begin again from a snapshot"):
+        with pytest.raises(pycoll.Error, match=r"ranks 1, 2 are lost, and with them .* restart from a snapshot"):
             training.step(1)
 
     well(run_forked(4, body, 60), {1, 2})

@@ -44,7 +44,7 @@ def test_a_scheduler_that_sees_the_loss_of_its_own_rank(kind):
         return str(raised.value)
 
     sentence = f"{kind}: lr of parameter group 0 is 0.25 on rank 1, but 0.5 on rank 0"
-    assert loopback.run(3, run, timeout=60) == [f"{sentence}; where that is meant, name the option in own_options"] * 3
+    assert loopback.run(3, run, timeout=60) == [f"{sentence}; if that is intended, list the option in own_options"] * 3
 
 
 def test_at_the_end_of_training():

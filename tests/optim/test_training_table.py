@@ -16,8 +16,8 @@ import pycoll  # noqa: E402
 REFUSED = {
     ("Sharded", "PowerSGD"): "any but PowerSGD and SharedScale",
     ("Sharded", "SharedScale"): "any but PowerSGD and SharedScale",
-    ("LocalSGD", "PowerSGD"): "wanted one of pycoll.codec but PowerSGD",
-    ("DiLoCo", "PowerSGD"): "wanted one of pycoll.codec but PowerSGD",
+    ("LocalSGD", "PowerSGD"): "wanted one of pycoll.codec except PowerSGD",
+    ("DiLoCo", "PowerSGD"): "wanted one of pycoll.codec except PowerSGD",
     ("Gossip", "PowerSGD"): "codec is PowerSGD",
     ("Gossip", "SharedScale"): "codec is SharedScale",
     ("PS", "PowerSGD"): "its factors are made by all ranks",

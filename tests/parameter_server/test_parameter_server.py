@@ -68,7 +68,7 @@ def test_delay_hides_communication_behind_the_next_step():
             pending = ps.push_pull({name: torch.ones_like(p) for name, p in model.named_parameters()}, wait=False)
             if comm.rank == 0:
                 assert not pending.done()
-                with pytest.raises(pycoll.Timeout, match="it goes on"):
+                with pytest.raises(pycoll.Timeout, match="still running"):
                     pending.wait(0.01)
                 returned.set(0)
             pending.wait()

@@ -250,7 +250,7 @@ def powersgd():
         ("wanted sum or avg", lambda: comm.allreduce(x, "max", codec=codec)),
         ("wanted C-contiguous float32", lambda: comm.allreduce(x.astype(float), codec=codec)),
         ("residual of 5 elements for 600", lambda: comm.allreduce(x, codec=codec, feedback=Feedback(5))),
-        ("differ from its arrays in shape", lambda: comm.allreduce(x, out=x[:5], codec=codec)),
+        ("shapes differ from the inputs'", lambda: comm.allreduce(x, out=x[:5], codec=codec)),
     ):
         raises(pycoll.InvalidArgument, words, call)
 
@@ -277,8 +277,8 @@ def bad_input():
     x = np.ones(6, F)
     for words, call in (
         ("residual of 5 elements for an array of 6", lambda: comm.allreduce(x, codec=Int8(), feedback=Feedback(5))),
-        ("go with a codec, and only with one", lambda: comm.allreduce(x, feedback=Feedback(6))),
-        ("go with a codec, and only with one", lambda: comm.allreduce(x, intra_node=True)),
+        ("require a codec", lambda: comm.allreduce(x, feedback=Feedback(6))),
+        ("require a codec", lambda: comm.allreduce(x, intra_node=True)),
         ("wanted a pycoll.Feedback", lambda: comm.allreduce(x, codec=Int8(), feedback=x)),
         ('codec is "int9"', lambda: comm.allreduce(x, codec="int9")),
         ("its ratio follows a schedule", lambda: comm.allreduce(x, codec=TopK(pycoll.Warmup(0.01, 5)))),

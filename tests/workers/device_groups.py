@@ -85,7 +85,7 @@ def ddp_compressed_by_another_backend():
         assert torch.equal(x, y)
     for kind, words, codec in (
         (pycoll.MismatchError, ") on rank 0 and Compression(codec=Int8", Int8() if RANK else TopK(0.1)),
-        (pycoll.InvalidArgument, "does not encode one rank's gradients", PowerSGD() if RANK else Int8()),
+        (pycoll.InvalidArgument, "another backend needs a codec that", PowerSGD() if RANK else Int8()),
     ):
         raises(kind, words, lambda codec=codec: pycoll.torch.state(codec=codec, process_group=group))
 

@@ -137,7 +137,7 @@ def _read(
                         f"'{name}', wanted {list(own[name].shape)}"
                     )
         if lost:
-            here = f"it keeps them for {_some(own)}" if own else "it keeps none"
+            here = f"this model has {key} for {_some(own)}" if own else f"this model has no {key}"
             warn_of_loss(who, rank, f"drops the saved {key} of {_some(lost)}, which match no parameter: {here}")
     return saved
 

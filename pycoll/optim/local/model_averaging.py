@@ -78,7 +78,7 @@ class ModelAveragingOptimizer(OptimizerWrapper):
             if parameter.is_complex():
                 raise InvalidArgument(f"parameter '{name}' is {parameter.dtype}; wanted real numbers")
             if codec is not None and parameter.requires_grad and parameter.dtype == torch.float64:
-                raise InvalidArgument(f"{who}: parameter '{name}' is float64; {codec!r} wants float32 or shorter")
+                raise InvalidArgument(f"{who}: parameter '{name}' is float64; {codec!r} needs a 16- or 32-bit float")
         self._trained = [parameter for _, parameter in named if parameter.requires_grad]
         models = {f"parameter {i}": f"'{name}' {describe(parameter)}" for i, (name, parameter) in enumerate(named)}
         groups = group_facts(optimizer, {id(parameter): name for name, parameter in named})
@@ -106,7 +106,7 @@ class ModelAveragingOptimizer(OptimizerWrapper):
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Not supported: the set of exchanged parameters is fixed at construction."""
         raise InvalidArgument(
-            f"add_param_group: a {type(self).__name__} has its parameters from the start; close() it and build another"
+            f"add_param_group: a {type(self).__name__} cannot take more parameters; close() it and build another"
         )
 
     _step_supports_amp_scaling = True

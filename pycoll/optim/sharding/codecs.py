@@ -14,7 +14,7 @@ def shard_compression(who: str, rank: int, argument: str, codec: Any) -> Compres
     try:
         how = compression_of(codec)
     except InvalidArgument as error:
-        raise InvalidArgument(f"{who}: rank {rank} got a wrong {argument}: {error}") from None
+        raise InvalidArgument(f"{who}: rank {rank} got an invalid {argument}: {error}") from None
     if how and not how.codec.encodes_alone:
         raise InvalidArgument(
             f"{got}, wanted a codec that encodes an array by itself: any but PowerSGD and SharedScale"

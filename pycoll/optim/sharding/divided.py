@@ -295,8 +295,8 @@ class DividedOptimizer(ContinuingOptimizer):
                 if missing(its, 0, parameter.numel()):
                     who = ", ".join(str(self._members[rank]) for rank in sorted(lost))
                     raise Error(
-                        f"{type(self).__name__}: ranks {who} are lost, and with them all that there was of the state "
-                        f"of parameter '{entry.name}'; begin again from a snapshot"
+                        f"{type(self).__name__}: ranks {who} are lost, and with them every replica of the state "
+                        f"of parameter '{entry.name}'; restart from a snapshot"
                     )
                 values = [(begin, end, {VALUES: state[VALUES]}) for begin, end, state in its]
                 whole = assemble(values, Elements(parameter), 0, parameter.numel())

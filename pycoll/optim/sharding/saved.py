@@ -76,7 +76,7 @@ def read_carried(
         for number, lag in _lags_in(part).items():
             lags.setdefault(number, []).append(lag)
     if lags and not any(bucket.has_lags for bucket in buckets):
-        warn_of_loss(_WHO, comm.rank, "drops what the saved weights lack of exact ones, because it has no weight_codec")
+        warn_of_loss(_WHO, comm.rank, "drops the saved rounding errors of the weights, because it has no weight_codec")
     if not buckets and any(part.get("residuals") for part in parts):
         warn_of_loss(_WHO, comm.rank, "drops the saved residuals, because it has no codec")
     if kept and not parts:

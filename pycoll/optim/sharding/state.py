@@ -99,7 +99,7 @@ class Shards:
             own = parts.get(number[id(parameter)], [])
             if own and (lacks := missing(own, piece.begin, piece.end)):
                 raise InvalidArgument(
-                    f"load_state_dict: rank {rank} got no state of {lacks} elements of parameter "
+                    f"load_state_dict: rank {rank} is missing the state of {lacks} elements of parameter "
                     f"'{piece.entry.name}', wanted a list of all ranks' states, or a full one"
                 )
             own_states[piece.own] = assemble(own, Elements(parameter), piece.begin, piece.end)
@@ -136,7 +136,7 @@ def _check_layout(saved: Entries, sharded: bool) -> None:
     parts = saved.part("shards" if sharded else "state")
     for i, part in parts.state.items():
         if i not in range(count):
-            raise saved.damaged(f"it has state of parameter {i!r}, and {count} parameters")
+            raise saved.damaged(f"it has state of parameter {i!r}, but only {count} parameters")
         if not sharded:
             parts.part(i)
         elif not isinstance(part, (tuple, list)) or len(part) != 3 or not all(map(isinstance, part, (int, int, dict))):
@@ -158,6 +158,6 @@ def check_saved(states: Sequence[dict[str, Any]], mine: dict[str, Any]) -> None:
     if len(states) > 1 or not same or ranges[0] != ranges[1]:
         raise InvalidArgument(
             f"load_state_dict: rank {mine['rank']} of {mine['ranks']} got the state of rank "
-            f"{', '.join(str(state['rank']) for state in states)} of {saved['ranks']}, or of other buckets; "
+            f"{', '.join(str(state['rank']) for state in states)} of {saved['ranks']}, which is sharded differently; "
             "pass a list of all ranks' states, in rank order, or a full one"
         )
