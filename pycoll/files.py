@@ -122,7 +122,7 @@ def parse_json(text: str, depth: int = MOST_DEPTH) -> Any:
     except json.JSONDecodeError as error:
         place = f"line {error.lineno}, column {error.colno}" if "\n" in text else f"column {error.colno}"
         if error.pos >= len(text.rstrip()) or error.msg.startswith("Unterminated string"):
-            raise ValueError(f"is cut off: its JSON is unfinished at {place}") from None
+            raise ValueError(f"is truncated: its JSON is unfinished at {place}") from None
         raise ValueError(f"is not JSON: {error.msg.removesuffix(' at')} at {place}") from None
     except ValueError:
         raise ValueError("has a whole number with more digits than Python reads") from None
@@ -163,7 +163,7 @@ def _text(path: str | os.PathLike[str], limit: int) -> str:
         return data.decode(encoding or "utf-8")
     except UnicodeDecodeError as error:
         if encoding not in (None, "utf-8"):
-            raise ValueError(f"begins as {encoding.upper()} but is not at byte {mark + error.start}") from None
+            raise ValueError(f"begins as {encoding.upper()} but is invalid at byte {mark + error.start}") from None
         return data.decode("cp1252", "replace")
 
 
@@ -183,6 +183,6 @@ def _blocks(path: str | os.PathLike[str], limit: int) -> Iterator[bytes]:
                     raise ValueError(f"expands to more than {MOST_EXPANSION} times its size, which is the limit")
                 yield block
         except EOFError:
-            raise ValueError("is cut off: its gzip stream has no end") from None
+            raise ValueError("is truncated: its gzip stream has no end") from None
         except (gzip.BadGzipFile, zlib.error) as error:
             raise ValueError(f"is damaged: its gzip stream cannot be unpacked ({error})") from None

@@ -31,7 +31,7 @@ class ThreadRendezvous(Rendezvous):
             gathered = list(self._table)
             self._meeting.wait()  # nobody writes before all have read
         except threading.BrokenBarrierError:
-            raise Timeout(f"init: rank {self.rank}: not all {self.size} threads came in time") from None
+            raise Timeout(f"init: rank {self.rank}: not all {self.size} threads arrived before the timeout") from None
         return gathered
 
 

@@ -46,7 +46,7 @@ def parse_bytes(text: str) -> int:
 def parse_byte_list(text: str) -> list[int]:
     """Sizes with commas between them, and perhaps after them."""
     if re.search(r"\d,0\d\d", text):
-        raise ValueError("wanted sizes with commas between them, and none between the thousands of a size")
+        raise ValueError("wanted comma-separated sizes without thousands separators")
     return [parse_bytes(part) for part in [part for part in text.split(",") if part.strip()] or [""]]
 
 
@@ -60,7 +60,7 @@ def parse_count(text: str) -> int:
 
 def parse_rate(text: str) -> float:
     """Bytes a second: "1G" and "1GB/s" are 1e9; "8Gbit", "8Gb/s" and "8Gbps" are the same, in bits."""
-    wanted = "bytes a second such as 1.25e9, 1.25G or 1.25GB/s, or bits such as 10Gbit/s"
+    wanted = "bytes per second such as 1.25e9, 1.25G or 1.25GB/s, or bits such as 10Gbit/s"
     # Only here does case matter, between b and B.
     spelled = re.sub(r"bps$|(?<=[KMGTP])(i?)b(?=$|/)", r"\1bit", text.strip())
     if re.search(r"b(?:$|/)|BPS$", spelled):

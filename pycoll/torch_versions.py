@@ -9,7 +9,7 @@ from .errors import Error
 
 BACKEND = "the torch.distributed backend"
 CLIPPING = "clipping by an optimizer"
-STORE = "meeting at torch's store"
+STORE = "rendezvous through torch's store"
 
 OLDEST = {
     BACKEND: (2, 8),  # The options of collectives have asyncOp.

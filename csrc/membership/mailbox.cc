@@ -77,7 +77,8 @@ std::optional<Letter> Mailbox::take_from(int peer) {
     if (!transport_->test(incoming.ticket)) return {};
     if (!incoming.in_body) {
       const uint64_t bytes = incoming.header.bytes;
-      PYCOLL_CHECK_AS(TransportError, bytes <= kLongest, "membership: a letter of ", bytes, " bytes came");
+      PYCOLL_CHECK_AS(TransportError, bytes <= kLongest, "membership: got a message of ", bytes,
+                      " bytes, wanted at most ", kLongest);
       incoming.body.resize(bytes);
       incoming.in_body = bytes > 0;
       if (incoming.in_body) {

@@ -145,21 +145,22 @@ void Membership::give_up(const Consensus& consensus) const {
   const Losses& losses = consensus.losses();
   if (consensus.members() || transport_->peers().is_excluded())
     throw PartitionLost(concat("shrink: ", name_of(transport_->rank()),
-                               " may not go on: the others have gone on without it, as it was silent or late"));
+                               " cannot continue: the other ranks excluded it because it was unresponsive or late"));
   std::string lost;
   for (int place = 0; place < int(members_.size()); ++place)
     if (losses.dead.contains(place) || losses.misses(self, place) || losses.misses(place, self))
       lost += concat(lost.empty() ? "" : ", ", name_of(members_[size_t(place)]));
-  throw PartitionLost(concat("shrink: ", name_of(transport_->rank()), " may not go on: it does not hear ",
-                             lost.empty() ? "all others" : lost, ", and of the last ", members_.size(),
-                             " ranks more than half have to hear each other (by PYCOLL_WEIGHT, where it is set)"));
+  throw PartitionLost(concat("shrink: ", name_of(transport_->rank()),
+                             " cannot continue without a quorum: it cannot reach ",
+                             lost.empty() ? "the other ranks" : lost, ", and a majority of the last ", members_.size(),
+                             " ranks must reach each other (weighted by PYCOLL_WEIGHT, if set)"));
 }
 
 // To be caught by whoever makes the next group.
 void Membership::begin_anew(int lost, const char* why) const {
   const Member& member = transport_->peers().member(lost);
-  throw PeerFailed(concat("shrink: ", name_of(lost), " ", why, " while the next group was made"), member.world_rank,
-                   member.host, "");
+  throw PeerFailed(concat("shrink: ", name_of(lost), " ", why, " while the new group was being created"),
+                   member.world_rank, member.host, "");
 }
 
 // One that has come and left may have been excluded, which says nothing about the need for an agreement.
@@ -190,11 +191,11 @@ void Membership::decide(Agreement& agreement, Deadline deadline, double healing,
       if (consensus.members()) return;
       const bool gives_up = waiting.gives_up(consensus, sights, now);
       if ((is_needless && consensus.is_cut_off()) || (optional && gives_up && waiting.has_expired()))
-        throw Timeout(concat("shrink: too few ranks have come to agree with ", name_of(transport_->rank())));
+        throw Timeout(concat("shrink: too few ranks arrived to form a quorum with ", name_of(transport_->rank())));
       if (gives_up) give_up(consensus);
       poll_interrupt();
       PYCOLL_CHECK_AS(Timeout, !last.passed(), "shrink: ", name_of(transport_->rank()),
-                      " passed its timeout while ranks agreed on who goes on");
+                      " timed out waiting for consensus on the new membership");
     }
     if (quiet && post(agreement)) {
       rest(kPausePerMember * double(members_.size()));
@@ -290,7 +291,7 @@ std::map<int, std::string> Membership::exchange(const Ranks& to, const std::stri
     if (const double now = Deadline::now(); now - looked > look) {
       looked = now;
       poll_interrupt();
-      if (transport_->peers().is_excluded()) begin_anew(transport_->rank(), "was left out");
+      if (transport_->peers().is_excluded()) begin_anew(transport_->rank(), "was excluded");
       // A member that has done its part may end. One that is silent would fail the next group, and may be what the
       // awaited one waits for. The next agreement keeps it if it is heard again by then.
       for (const int place : partners) {
@@ -298,8 +299,8 @@ std::map<int, std::string> Membership::exchange(const Ranks& to, const std::stri
         const Life life = transport_->peers().life(rank);
         if (life == Life::silent || (life == Life::gone && is_open(place))) begin_anew(rank, "was lost");
       }
-      PYCOLL_CHECK_AS(Timeout, !deadline.passed(), "shrink: ", name_of(transport_->rank()),
-                      " passed its timeout waiting for ", name_of(members_[size_t(*awaited)]));
+      PYCOLL_CHECK_AS(Timeout, !deadline.passed(), "shrink: ", name_of(transport_->rank()), " timed out waiting for ",
+                      name_of(members_[size_t(*awaited)]));
     }
     std::optional<Letter> letter = next(look);
     if (!letter) continue;

@@ -24,7 +24,7 @@ std::string Peers::status_of(int rank, const PeerStatus& status) const {
 }
 
 std::string Peers::current() const {
-  if (current_.kind == Kind::none) return "making a group";
+  if (current_.kind == Kind::none) return "creating a group";
   return concat(describe(current_), " (operation ", operation_, ")");
 }
 
@@ -35,7 +35,7 @@ std::optional<uint32_t> Peers::started(int rank) const {
 
 std::string Peers::status(int rank) const {
   if (rank == rank_) return status_of(rank, *own_);
-  return concat("what rank ", world_rank(rank), " is doing is not known");
+  return concat("the state of rank ", world_rank(rank), " is unknown");
 }
 
 bool Peers::record(const Failure& failure) {
@@ -67,8 +67,7 @@ void Peers::expire(const std::vector<int>& awaited) {
   for (const int peer : awaited)
     if (peer != kAnySource) statuses += concat("; ", status(peer));
   fail({Failure::Kind::timeout, -1, "", "",
-        concat(current(), ": rank ", world_rank(rank_), " passed its timeout waiting for ", names_of(awaited),
-               statuses)});
+        concat(current(), ": rank ", world_rank(rank_), " timed out waiting for ", names_of(awaited), statuses)});
 }
 
 Failure Peers::end_of(int rank, const std::string& how) const {

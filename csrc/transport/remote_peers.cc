@@ -353,9 +353,9 @@ void RemotePeers::lose(int rank, double silence) {
   if (const int first = first_gone(); silence == 0 || link_.first_gone({address(rank).rank}) == 0)
     fail(end_of(first < 0 ? rank : first, kDied));
   const std::string trouble = link_.trouble(address(rank).rank);
-  fail(end_of(
-      rank, concat("has not answered for ", std::round(10 * silence) / 10, " s: its host, or the way there from host ",
-                   member(this->rank()).host, ", is down", trouble.empty() ? "" : " (" + trouble + ")")));
+  fail(end_of(rank, concat("has not answered for ", std::round(10 * silence) / 10,
+                           " s: its host, or the network path from host ", member(this->rank()).host, ", is down",
+                           trouble.empty() ? "" : " (" + trouble + ")")));
 }
 
 int RemotePeers::first_gone() const {
@@ -462,8 +462,8 @@ void RemotePeers::expire(const std::vector<int>& awaited) {
         !trouble.empty())
       fail({Failure::Kind::timeout, -1, "", "",
             concat(current(), ": rank ", world_rank(rank()), " on host ", member(rank()).host,
-                   " passed its timeout, and cannot reach rank ", world_rank(peer), " on host ", member(peer).host,
-                   " (", trouble, ")")});
+                   " timed out, and cannot reach rank ", world_rank(peer), " on host ", member(peer).host, " (",
+                   trouble, ")")});
   const std::vector<int> late = behind(), &ranks = late.empty() ? awaited : late;
   // The neighbours of a late rank reach their deadlines about now too, and can name it.
   if (wide_ && late.empty() && in_collective())

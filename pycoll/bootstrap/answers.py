@@ -64,7 +64,7 @@ def error_in(answer: bytes) -> Error:
 
 
 def has_ended(rank: int) -> TransportError:
-    return TransportError(f"init: rank {rank} ended before all had come")
+    return TransportError(f"init: rank {rank} exited before all ranks had arrived")
 
 
 def send_to(connections: Iterable[Connection], answer: bytes, seconds: float = 1) -> None:

@@ -104,14 +104,14 @@ class Applicants:
         self.waiting[connection], peers, conflict = identity, self._sure if sure else self._unsure, ""
         if rank == self._job.root:
             self._rivals.append(identity)
-            conflict = f"two processes were told that they are rank {rank} at port {self._job.port}"
+            conflict = f"two processes claim rank {rank} at port {self._job.port}"
         elif connection.size != self._job.size or rank >= self._job.size:
-            conflict = f"rank {rank} was told of {connection.size} ranks, rank 0 of {self._job.size}"
+            conflict = f"rank {rank} has world size {connection.size}, but rank 0 has {self._job.size}"
             if sure:
                 raise TransportError(f"init: {conflict}")
         else:
             if rank in self._sure or rank in self._unsure:
-                conflict = f"two processes were told that they are rank {rank}"
+                conflict = f"two processes claim rank {rank}"
             if sure and rank in peers:
                 raise TransportError(f"init: {conflict}: {self._advice()}")
             peers[rank] = connection
@@ -145,8 +145,8 @@ class Applicants:
         if not settled:
             return False
         log.info(
-            "init: rank %d has another command line or folder than rank 0, and is taken for a rank of this job because "
-            "no other job has come to port %d; set the same PYCOLL_JOB_ID on all ranks to make that certain",
+            "init: rank %d has a different command line or working directory than rank 0, and is accepted because no "
+            "other job has connected to port %d; set the same PYCOLL_JOB_ID on all ranks to identify the job",
             *(min(self._unsure), self._job.port),
         )
         return True

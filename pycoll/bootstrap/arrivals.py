@@ -101,17 +101,17 @@ def meet(start: Callable[[], T], timeout: float) -> T:
             outcome.set_exception(error)
 
     start_thread("init", run)
-    log.info("init: waits for the others")
+    log.info("init: waiting for the other ranks")
     begin = said = time.monotonic()
     seen: set[int] = set()
     while not wait([outcome], _LOOK).done:
         now = time.monotonic()
         if arrivals is None:
             if now - begin >= timeout:
-                raise Timeout(f"init: not all ranks have come within {timeout:g} s")
+                raise Timeout(f"init: not all ranks arrived within {timeout:g} s")
             continue
         if missing := arrivals.given_up():
-            raise Timeout(f"init: {missing} has not come within {timeout:g} s")
+            raise Timeout(f"init: {missing} did not arrive within {timeout:g} s")
         present = arrivals.present()
         if dead := seen - present:
             host = socket.gethostname()
@@ -120,8 +120,8 @@ def meet(start: Callable[[], T], timeout: float) -> T:
         if now - begin >= timeout:
             missing = arrivals.missing()
             arrivals.give_up(missing)
-            raise Timeout(f"init: {missing} has not come within {timeout:g} s")
+            raise Timeout(f"init: {missing} did not arrive within {timeout:g} s")
         if now - said >= _PATIENCE:
             said = now
-            log.warning("init: rank %d waits for %s", arrivals.rank, arrivals.missing())
+            log.warning("init: rank %d is waiting for %s", arrivals.rank, arrivals.missing())
     return outcome.result()

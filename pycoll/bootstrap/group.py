@@ -157,7 +157,7 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
     elif link:
         world = link.transport(rank, members, addresses, memory, len(neighbours) > cores, max(round_trips))
     log.debug(
-        "is rank %d of %d, met by %s, as pid %d on cores %s; shares %d bytes with ranks %s",
+        "is rank %d of %d, rendezvous by %s, as pid %d on cores %s; shares %d bytes with ranks %s",
         *(rank, rendezvous.size, type(rendezvous).__name__, os.getpid(), own_cores, nbytes, neighbours),
     )
     if rank == 0:
@@ -230,7 +230,7 @@ def _want_same_authority(authorities: list[str]) -> None:
             )
         if authority != authorities[0]:
             raise MismatchError(
-                f"init: rank {other} has another secret or authority than rank 0; PYCOLL_SECRET, or the ca.pem in "
+                f"init: rank {other} has a different secret or CA than rank 0; PYCOLL_SECRET, or the ca.pem in "
                 "PYCOLL_IDENTITY, must be the same on all ranks"
             )
 

@@ -46,6 +46,6 @@ class UnderWay(TransportError):
     def __init__(self, directions: Directions, rank: int) -> None:
         self.directions = directions
         super().__init__(
-            f"init: rank {rank} found a job under way at the rendezvous address, which misses no such rank with this "
+            f"init: rank {rank} found a running job at the rendezvous address that has no vacancy for this rank and "
             f"command line; use another port, or join that job with PYCOLL_JOIN={directions.addresses[0]}"
         )

@@ -187,7 +187,7 @@ class StoreRendezvous(Rendezvous):
     def _begin(self) -> str:
         """The session's name."""
         note(State.BEGINNING)
-        log.info("init: rank %d waits for the others", self._name)
+        log.info("init: rank %d is waiting for the other ranks", self._name)
         mine = os.urandom(16).hex()
         if self.rank == 0:
             return mine
@@ -225,7 +225,7 @@ class StoreRendezvous(Rendezvous):
                     return
                 if now > begin + self._timeout:
                     self._give_up(late)
-                log.warning("init: rank %d waits for rank %s", self._name, late)
+                log.warning("init: rank %d is waiting for rank %s", self._name, late)
                 warning = now + _PATIENCE
             time.sleep(pause if self.size > FEW else min(_LATENESS * (now - begin), self._longest))
             pause = min(2 * pause, self._longest)
@@ -235,7 +235,7 @@ class StoreRendezvous(Rendezvous):
             with suppress(RuntimeError):  # the store is gone
                 self._store.set(f"{self._session}/late", late)
             time.sleep(_LAST_WORDS + self._longest - _PAUSES[1])
-        raise Timeout(f"init: rank {late} has not come within {self._timeout:g} s")
+        raise Timeout(f"init: rank {late} did not arrive within {self._timeout:g} s")
 
 
 def at_environments_store(timeout: float) -> StoreRendezvous:
@@ -257,7 +257,7 @@ def at_environments_store(timeout: float) -> StoreRendezvous:
     except RuntimeError as error:  # DistNetworkError and its kin; frames of C++ follow the sentence
         said = str(error).partition("\n")[0]
         raise Timeout(
-            f"init: rank {rank} found no store of torchrun at {host}:{port} within {timeout:g} s: {said}"
+            f"init: rank {rank} could not connect to torchrun's store at {host}:{port} within {timeout:g} s: {said}"
         ) from None
     return StoreRendezvous(dist.PrefixStore("pycoll", store), rank, size, timeout)
 

@@ -120,8 +120,8 @@ def _want_descriptors(size: int, is_secure: bool) -> None:
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         job = "a secure job" if is_secure else "a job"
         raise errors.TransportError(
-            f"init: {job} of {size} ranks needs {most + lacking} descriptors a rank, and host {socket.gethostname()} "
-            f"allows {most}; wanted a higher `ulimit -Hn`"
+            f"init: {job} of {size} ranks needs {most + lacking} file descriptors per rank, and host "
+            f"{socket.gethostname()} allows {most}; wanted a higher `ulimit -Hn`"
         )
 
 
@@ -147,7 +147,7 @@ def _await_joined(link: Any, rendezvous: Rendezvous, hosts: list[str], timeout: 
             if other in troubles.get(one, ())
         )
         if attempt == 0 and rendezvous.rank == pair[0]:
-            log.warning("%s; it tries on", sentence)
+            log.warning("%s; retrying", sentence)
     raise errors.TransportError(sentence)
 
 
@@ -163,7 +163,7 @@ def _want_all_well(facts: list[dict[str, Any]]) -> None:
     for rank, fact in enumerate(facts):
         if fact["check"] != facts[0]["check"]:
             raise errors.MismatchError(
-                f"init: rank {rank} has another secret than rank 0; PYCOLL_SECRET must be the same on all ranks"
+                f"init: rank {rank} has a different secret than rank 0; PYCOLL_SECRET must be the same on all ranks"
             )
     for rank, fact in enumerate(facts):
         name, sentence = fact["wrong"]

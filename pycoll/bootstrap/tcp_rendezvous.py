@@ -96,7 +96,7 @@ class TcpRendezvous(Rendezvous):
         self._place = f"{job.host}:{job.port}" + f"/{job.inner}" * bool(job.inner)
         self._begin = time.monotonic()
         note(State.BEGINNING)
-        log.info("init: rank %d waits for the others", self.rank)
+        log.info("init: rank %d is waiting for the other ranks", self.rank)
         make_room(self.size)
         if ports:
             announced_hosts(ports)
@@ -125,7 +125,7 @@ class TcpRendezvous(Rendezvous):
         except Error:  # a Timeout is an OSError as well
             raise
         except OSError as error:
-            raise TransportError(f"init: rank {self.rank} lost the connection to the others: {error}") from None
+            raise TransportError(f"init: rank {self.rank} lost the connection to the other ranks: {error}") from None
 
     def _left(self) -> float:
         return max(self._begin + self._timeout - time.monotonic(), 0.001)
@@ -148,7 +148,7 @@ class TcpRendezvous(Rendezvous):
             except Error:
                 raise
             except OSError as error:  # perhaps of a job that is about to end
-                sentence = f"init: rank {self.rank} cannot listen at port {self._job.port} for the others: "
+                sentence = f"init: rank {self.rank} cannot listen on port {self._job.port} for the rendezvous: "
                 sentence += error.strerror or str(error)
                 if error.errno != errno.EADDRINUSE or self._is_late():
                     raise TransportError(sentence) from None
@@ -188,7 +188,7 @@ class TcpRendezvous(Rendezvous):
                 if (self._is_late() or starves) and self._heard.empty() and not self._is_complete(bodies):
                     raise self._lateness(bodies)
                 if time.monotonic() > warning:
-                    log.warning("init: rank %d waits for rank %s", self.rank, self._missing(bodies))
+                    log.warning("init: rank %d is waiting for rank %s", self.rank, self._missing(bodies))
                     warning = time.monotonic() + _PATIENCE
         except UnderWay as under_way:
             self._fail(under_way, under_way.directions.pack())
@@ -284,15 +284,15 @@ class TcpRendezvous(Rendezvous):
         assert self._listener
         if self._listener.starved:
             return TransportError(
-                f"init: rank {self.rank} cannot accept all {self.size} ranks: Too many open files; it may have "
+                f"init: rank {self.rank} cannot accept all {self.size} ranks: Too many open files; its limit is "
                 f"{resource.getrlimit(resource.RLIMIT_NOFILE)[0]} descriptors, wanted a higher `ulimit -Hn`"
             )
         if missing := self._missing(bodies):
-            refusal = f"; a caller was refused: {self._listener.refusal}" if self._listener.refusal else ""
-            return Timeout(f"init: rank {missing} has not come within {self._timeout:g} s{refusal}")
+            refusal = f"; a connection was refused: {self._listener.refusal}" if self._listener.refusal else ""
+            return Timeout(f"init: rank {missing} did not arrive within {self._timeout:g} s{refusal}")
         return Timeout(
-            f"init: rank 0 could not tell within {self._timeout:g} s whether all ranks at port {self._job.port} are of "
-            "one job; wanted the same PYCOLL_JOB_ID on them"
+            f"init: rank 0 could not tell within {self._timeout:g} s whether all ranks at port {self._job.port} "
+            "belong to one job; wanted the same PYCOLL_JOB_ID on them"
         )
 
     def _fail(self, error: Error, word: bytes) -> NoReturn:
@@ -327,11 +327,14 @@ class TcpRendezvous(Rendezvous):
             except TimeoutError as why:
                 if self._is_late():
                     raise Timeout(
-                        f"init: rank {self.rank} found no {root} at {place} within {self._timeout:g} s: {why}"
+                        f"init: rank {self.rank} could not connect to {root} at {place} within {self._timeout:g} s: "
+                        f"{why}"
                     ) from None
-                log.warning("init: rank %d finds nobody at %s, where %s is to listen: %s", self.rank, place, root, why)
+                log.warning(
+                    "init: rank %d cannot connect to %s, where %s should be listening: %s", self.rank, place, root, why
+                )
             except OSError as error:
-                raise TransportError(f"init: rank {self.rank} cannot call {root} at {place}: {error}") from None
+                raise TransportError(f"init: rank {self.rank} cannot connect to {root} at {place}: {error}") from None
         if connection.key is key and key.kind == "unknown" and is_loopback(self._job.host):
             connection.close()
             raise TransportError(
@@ -369,7 +372,7 @@ class TcpRendezvous(Rendezvous):
                 f"init: rank {self._job.root} has not answered rank {self.rank} within {self._timeout:g} s"
             ) from None
         except ValueError as strange:
-            raise TransportError(f"init: rank {self.rank} did not understand rank 0: {strange}") from None
+            raise TransportError(f"init: rank {self.rank} got a malformed message from rank 0: {strange}") from None
 
     def _answer_by_tree(self, tree: Tree, word: bytes) -> bytes:
         """word: with which rank 0 has registered this rank."""

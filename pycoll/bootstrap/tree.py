@@ -65,7 +65,7 @@ class Tree:
             bound: socket.socket | Inner = shared.inner() if shared else bind(host)
             self._listener = Listener(bound, "rendezvous", root.key.of_listener(self.token), self._take)
         except (OSError, Error) as error:  # If the job needs what is lacking here, a later step says so on all ranks.
-            log.debug("init: rank %d takes no children: %s", self._job.rank, error)
+            log.debug("init: rank %d cannot relay the rendezvous for other ranks: %s", self._job.rank, error)
             return Offer(node, "", self.token, False)
         if shared:
             return Offer(node, shared.address(self._listener.inner), self.token, True)
@@ -85,7 +85,7 @@ class Tree:
                 connection.request("placed", self.token.encode(), seconds)
                 failure.pop_all()
         except (OSError, ValueError) as error:
-            log.debug("init: rank %d cannot call rank %d at %s: %s", job.rank, parent.rank, parent.address, error)
+            log.debug("init: rank %d cannot connect to rank %d at %s: %s", job.rank, parent.rank, parent.address, error)
             return False
         self.parent, self._parent_rank = connection, parent.rank
         return True
@@ -112,7 +112,7 @@ class Tree:
 
     def _take(self, caller: Connection, request: str, _: bytes) -> None:
         if request != "attach" or not (listener := self._listener):
-            raise ValueError("it is no child of this rank")
+            raise ValueError("it is not a child of this rank")
         listener.release(caller)
         self._callers.put(caller)
         with suppress(OSError):  # The first round has ended just now.
@@ -168,11 +168,11 @@ class Tree:
             look = now + interval
             missing = [rank for child in waiting for rank in late.get(child, [child.rank])]
             if now > until + GRACE * bool(self.parent):
-                raise Timeout(f"init: rank {listed(missing)} has not come within {self._timeout:g} s")
+                raise Timeout(f"init: rank {listed(missing)} did not arrive within {self._timeout:g} s")
             if missing != reported:
                 self._tell_parent("late", json.dumps(reported := missing).encode())
             if now > warning and not self.parent:
-                log.warning("init: rank %d waits for rank %s", self._job.rank, listed(missing))
+                log.warning("init: rank %d is waiting for rank %s", self._job.rank, listed(missing))
                 warning = now + _WARNINGS
         return b"".join(bodies.values())
 
@@ -204,7 +204,7 @@ class Tree:
 
     def _unanswered(self) -> Timeout:
         job = self._job
-        way = f", by way of rank {self._parent_rank}," * (self._parent_rank != job.root)
+        way = f", via rank {self._parent_rank}," * (self._parent_rank != job.root)
         return Timeout(f"init: rank {job.root} has not answered rank {job.rank}{way} within {self._timeout:g} s")
 
     def _hear(self, until: float) -> Iterator[tuple[Connection, str, bytes]]:
@@ -240,7 +240,9 @@ class Tree:
                 yield connection, name, body
         except ValueError as strange:
             other = self._parent_rank if connection is self.parent else connection.rank
-            raise TransportError(f"init: rank {self._job.rank} did not understand rank {other}: {strange}") from None
+            raise TransportError(
+                f"init: rank {self._job.rank} got a malformed message from rank {other}: {strange}"
+            ) from None
         except OSError:
             if connection is self.parent:
                 raise has_ended(self._parent_rank) from None

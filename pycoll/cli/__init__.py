@@ -1,8 +1,7 @@
-"""The `pycoll` command: `doctor` (what is wrong here), `run` (start ranks), `bench` (measure a collective), `tune`
-(choose algorithms for this machine), `advise` (whether compression pays), `check` (which rank or link is odd),
-`status` (what runs here), `top` (watch it), `timeline` (where its time went), `explain` (why it failed); for secure
-jobs `keys` (certificates), `evict` (remove a party), `audit` (verify the log); `federate` (deploy a
-federated script)."""
+"""The `pycoll` command launches, benchmarks, monitors and debugs distributed jobs.
+
+Run `pycoll COMMAND --help` for the options of a command.
+"""
 
 from __future__ import annotations
 

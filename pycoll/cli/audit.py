@@ -1,6 +1,7 @@
-"""`pycoll audit verify FILE`: whether a secure job's audit log is as its ranks have written it.
+"""`pycoll audit verify FILE`: checks that a secure job's audit log has not been tampered with.
 
-Signers must be from the authority of --ca, else from that of PYCOLL_IDENTITY or PYCOLL_SECRET."""
+Signers must be certified by the CA given with --ca, or else by that of PYCOLL_IDENTITY or PYCOLL_SECRET.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +22,9 @@ from .error import CommandError
 def add_parser(commands: argparse._SubParsersAction) -> None:
     parser = commands.add_parser("audit", help="verify a secure job's audit log", description=__doc__)
     actions = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
-    add = actions.add_parser("verify", help="find changes, insertions and cuts", description=__doc__).add_argument
-    add("file", type=Path, help="the log")
-    add("--ca", type=Path, metavar="PATH", help=f"the authority's {AUTHORITY}, or a folder that has it")
+    add = actions.add_parser("verify", help="detect tampering and truncation", description=__doc__).add_argument
+    add("file", type=Path, help="the audit log")
+    add("--ca", type=Path, metavar="PATH", help=f"the CA certificate ({AUTHORITY}), or a folder that contains it")
     add("--head", type=Path, metavar="FILE", help="a copy of the log's head file that was kept elsewhere")
     parser.set_defaults(main=main)
 
@@ -43,11 +44,11 @@ def main(args: argparse.Namespace) -> int:
     print(f"{args.file}: {counted(found.events, 'event')} in {counted(found.lines, 'line')} are intact")
     print(f"signed by {', '.join(sorted(found.parties))}; the last hash is {found.hash.decode()}")
     if not found.is_closed:
-        print("it is not closed: its job still runs, or was killed")
+        print("the log is not closed: its job is still running, or was killed")
     if found.lost:
         print(f"{counted(found.lost, 'event')} could not be written")
     if not authority:
-        print(f"its authority, {' and '.join(sorted(found.authorities))}, is not checked without --ca or PYCOLL_SECRET")
+        print(f"its CA, {' and '.join(sorted(found.authorities))}, is not checked without --ca or PYCOLL_SECRET")
     return 0
 
 

@@ -1,6 +1,7 @@
 """`pycoll evict PARTY`: removes a party's ranks from a running secure job, and keeps it out until the job ends.
 
-It needs an admin's certificate in PYCOLL_IDENTITY. `pycoll keys revoke` keeps a party out of later jobs too."""
+A party is the name in a certificate. The command needs an admin's certificate in PYCOLL_IDENTITY.
+`pycoll keys revoke` keeps a party out of later jobs too."""
 
 from __future__ import annotations
 
@@ -16,8 +17,8 @@ _ANSWER = 10.0  # seconds for all ranks
 
 
 def add_parser(commands: argparse._SubParsersAction) -> None:
-    parser = commands.add_parser("evict", help="remove a party from a secure job", description=__doc__)
-    parser.add_argument("party", help="as its certificate names it")
+    parser = commands.add_parser("evict", help="remove a party's ranks from a secure job", description=__doc__)
+    parser.add_argument("party", help="the name in the party's certificate")
     choice.add_options(parser)
     parser.set_defaults(main=main)
 
@@ -26,7 +27,9 @@ def main(args: argparse.Namespace) -> int:
     """Exit code 1 if some rank has not confirmed it."""
     party = args.party
     if not 0 < len(party) <= 64 or not party.isprintable() or party == HOLDER:
-        raise CommandError(f"the party is {party!r}, wanted the name in a certificate that is not from a secret")
+        raise CommandError(
+            f"the party is {party!r}, wanted the name in a certificate that is not derived from PYCOLL_SECRET"
+        )
     with closing(choice.choose(args, certified=True)) as job:
         answers = job.ask(b"evict " + party.encode(), _ANSWER)
         # One that has joined meanwhile may have inherited the members' verdicts just before this one.
@@ -37,10 +40,13 @@ def main(args: argparse.Namespace) -> int:
             answers |= job.ask(b"evict " + party.encode(), _ANSWER)
             job.ranks |= asked
         if not answers:
-            raise CommandError(f"no rank has accepted it: {job.denial or 'none answers as that of a secure job'}")
+            raise CommandError(f"no rank accepted the eviction: {job.denial or 'no rank of a secure job answered'}")
         own = {rank for rank, answer in answers.items() if answer}
         outcome = f"had {named_ranks(own)}" if own else "has none of the ranks that answered"
         print(f"party {party!r} is evicted by {counted(len(answers), 'rank')}; it {outcome}")
         if silent := job.ranks.keys() - answers.keys():
-            print(f"no confirmation from {named_ranks(silent)}; unless that is the party's own, run this again")
+            print(
+                f"no confirmation from {named_ranks(silent)}; run this again unless only the evicted party's ranks "
+                "are listed"
+            )
         return int(bool(silent))

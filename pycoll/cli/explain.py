@@ -1,4 +1,4 @@
-"""`pycoll explain DIR`: reads flight records and says in one sentence who was late or wrong."""
+"""`pycoll explain DIR`: reads flight records and names the rank that caused a hang, failure or slowdown."""
 
 from __future__ import annotations
 
@@ -21,11 +21,17 @@ from .table import table
 
 
 def add_parser(commands: argparse._SubParsersAction) -> None:
-    parser = commands.add_parser("explain", help="who was late or wrong, from flight records", description=__doc__)
+    parser = commands.add_parser("explain", help="diagnose a hang or failure from flight records", description=__doc__)
     add = parser.add_argument
-    add("directory", nargs="?", type=Path, metavar="DIR", help="default: the newest in ~/.cache/pycoll/flight")
-    add("--last", type=int, default=0, metavar="N", help="list each rank's last N operations, too")
-    add("--json", action="store_true", help="kind, ranks, operation and sentence as JSON")
+    add(
+        "directory",
+        nargs="?",
+        type=Path,
+        metavar="DIR",
+        help="folder of flight records (default: the newest in ~/.cache/pycoll/flight)",
+    )
+    add("--last", type=int, default=0, metavar="N", help="also list each rank's last N operations")
+    add("--json", action="store_true", help="print the diagnosis as JSON")
     parser.set_defaults(main=main)
 
 
@@ -37,7 +43,7 @@ def main(args: argparse.Namespace) -> int:
     except (ArithmeticError, LookupError, TypeError, ValueError) as error:
         raise CommandError(f"{folder} has flight records that contradict each other ({error})") from None
     if verdict is None and unread:
-        raise CommandError(f"there is no verdict, since {unread[0]}")
+        raise CommandError(f"no diagnosis is possible, because {unread[0]}")
     verdict = verdict or _nothing(reports)
     print(json.dumps(verdict._asdict()) if args.json else verdict.sentence)
     if args.last > 0 and not args.json:
@@ -52,12 +58,12 @@ def read(folder: Path) -> tuple[list[Report], list[str]]:
     for path in sorted(folder.glob("rank_*")):
         try:
             if not path.is_file():  # a pipe would be waited for without end
-                raise InvalidArgument(f"{path} is no regular file")
+                raise InvalidArgument(f"{path} is not a regular file")
             reports.append(flight.read(path))
         except (OSError, InvalidArgument) as error:
             cause = f"{path} cannot be read: {error.strerror}" if isinstance(error, OSError) else str(error)
             cause = cause.removeprefix("explain: ")
-            print(f"pycoll explain: {cause}; it is left out", file=sys.stderr)
+            print(f"pycoll explain: {cause}; skipping it", file=sys.stderr)
             if re.fullmatch(r"rank_\d+", path.name):  # and not a log beside them, for example
                 unread.append(cause)
     if not reports and unread:
@@ -70,7 +76,7 @@ def read(folder: Path) -> tuple[list[Report], list[str]]:
 
 def _nothing(reports: list[Report]) -> Verdict:
     events = max(sum(len(group.events) for group in report.groups) for report in reports)
-    sentence = f"nobody was late or wrong in the last {counted(events, 'operation')} of "
+    sentence = f"found no straggler or mismatched call in the last {counted(events, 'operation')} of "
     sentence += named_ranks(report.rank for report in reports)
     raised = [group.failure.sentence for report in reports for group in report.groups if group.failure.at]
     return Verdict("none", [], "", sentence + (f", but this was raised: {raised[0]}" if raised else ""))

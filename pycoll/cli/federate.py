@@ -1,6 +1,7 @@
-"""`pycoll federate serve` and `join`: run a script with a Federation as its server, or as one of its parties.
+"""`pycoll federate serve` and `join`: run a federated script as the server, or as a client (a party).
 
-The script is the one that `pycoll run` simulates. Options come before it. Certificates are from `pycoll keys`."""
+Use the same script that `pycoll run` simulates, and put options before it. Create certificates with `pycoll keys`.
+"""
 
 from __future__ import annotations
 
@@ -23,30 +24,65 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
     parser.set_defaults(main=main)
     actions = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
 
-    add = actions.add_parser("serve", help="be the server", description=__doc__).add_argument
-    add("--port", type=int, required=True, help="the one port that parties must reach")
-    add("--host", default="", help="the address to listen at (all)")
-    add("--parties", required=True, metavar="NAMES", help="with commas, as in their certificates; or @FILE of them")
-    add("--identity", type=Path, metavar="FOLDER", help="with the role member (PYCOLL_IDENTITY)")
-    add("--state", type=Path, metavar="FILE", help="written after each round; a restarted server resumes from it")
-    add("--encrypt", type=Path, metavar="FILE", help="the key of the state, from `pycoll keys data`")
-    add("--audit", type=Path, metavar="FILE", help="the audit log (PYCOLL_AUDIT)")
-    add("--least", type=values.count, metavar="N", help="no round begins with fewer parties")
+    add = actions.add_parser("serve", help="run the server", description=__doc__).add_argument
+    add("--port", type=int, required=True, help="the port that clients connect to")
+    add("--host", default="", help="the address to listen on (default: all)")
+    add(
+        "--parties",
+        required=True,
+        metavar="NAMES",
+        help="the clients' certificate names, comma-separated, or @FILE to read them from a file",
+    )
+    add(
+        "--identity",
+        type=Path,
+        metavar="FOLDER",
+        help="certificate folder with the role member (default: PYCOLL_IDENTITY)",
+    )
+    add(
+        "--state",
+        type=Path,
+        metavar="FILE",
+        help="checkpoint that is written after each round; a restarted server resumes from it",
+    )
+    add("--encrypt", type=Path, metavar="FILE", help="encrypt --state with this key file from `pycoll keys data`")
+    add("--audit", type=Path, metavar="FILE", help="write an audit log to FILE (default: PYCOLL_AUDIT)")
+    add("--least", type=values.count, metavar="N", help="minimum number of clients to start a round")
     seconds = {"type": values.deadline, "metavar": "SECONDS"}
-    add("--wait", default=Server.wait, **seconds, help="for all parties at the start (%(default)g)")
-    add("--silence", default=Server.silence, **seconds, help="after which either end hangs up (%(default)g)")
-    add("--timeout", default=Server.timeout, **seconds, help="for enough parties, and for answers (%(default)g)")
-    add("script", help="a Python file")
-    add("arguments", nargs=argparse.REMAINDER, help="its arguments")
+    add("--wait", default=Server.wait, **seconds, help="time to wait for all clients at startup (default: %(default)g)")
+    add(
+        "--silence",
+        default=Server.silence,
+        **seconds,
+        help="heartbeat timeout, after which either side disconnects (default: %(default)g)",
+    )
+    add(
+        "--timeout",
+        default=Server.timeout,
+        **seconds,
+        help="time to wait for enough clients, and for their replies (default: %(default)g)",
+    )
+    add("script", help="the Python script to run")
+    add("arguments", nargs=argparse.REMAINDER, help="arguments for the script")
 
-    add = actions.add_parser("join", help="be a party", description=__doc__).add_argument
-    add("--server", required=True, metavar="HOST:PORT", help="its address")
-    add("--identity", type=Path, metavar="FOLDER", help="with the role client (PYCOLL_IDENTITY)")
-    add("--state", type=Path, metavar="FILE", help="keeps a codec's residual across restarts")
-    add("--encrypt", type=Path, metavar="FILE", help="the key of the state, from `pycoll keys data`")
-    add("--timeout", default=Party.timeout, **seconds, help="for reaching the server (%(default)g)")
-    add("script", help="a Python file")
-    add("arguments", nargs=argparse.REMAINDER, help="its arguments")
+    add = actions.add_parser("join", help="run a client", description=__doc__).add_argument
+    add("--server", required=True, metavar="HOST:PORT", help="the server's address")
+    add(
+        "--identity",
+        type=Path,
+        metavar="FOLDER",
+        help="certificate folder with the role client (default: PYCOLL_IDENTITY)",
+    )
+    add("--state", type=Path, metavar="FILE", help="file that keeps the error-feedback residual across restarts")
+    add("--encrypt", type=Path, metavar="FILE", help="encrypt --state with this key file from `pycoll keys data`")
+    add(
+        "--timeout",
+        default=Party.timeout,
+        **seconds,
+        help="timeout for connecting to the server (default: %(default)g)",
+    )
+    add("script", help="the Python script to run")
+    add("arguments", nargs=argparse.REMAINDER, help="arguments for the script")
 
 
 def main(args: argparse.Namespace) -> int:
@@ -56,7 +92,7 @@ def main(args: argparse.Namespace) -> int:
     except InvalidArgument as wrong:
         raise CommandError(str(wrong).partition(": ")[2]) from None
     if not Path(args.script).exists():
-        raise CommandError(f"the script {args.script} is not there, wanted a Python file")
+        raise CommandError(f"the script {args.script} does not exist, wanted a Python file")
     # A script may call init() for its simulation. That makes a job of one rank, which these are not meant for.
     env = {name: value for name, value in os.environ.items() if name not in ("PYCOLL_IDENTITY", "PYCOLL_AUDIT")}
     env |= {VARIABLE: as_text(deployment), "PYCOLL_LOG": variables.text("PYCOLL_LOG") or "info"}

@@ -17,8 +17,8 @@ SSH = "ssh -T -o BatchMode=yes"
 def add_to(parser: argparse.ArgumentParser, purpose: str) -> None:
     add = parser.add_argument
     add("--hosts", default="", help=f"{purpose}, as a:4,b:4 or node[01-04]:8 (default: this machine)")
-    add("--hostfile", type=Path, help="the same from a host file of Open MPI, MPICH, PBS or SGE")
-    add("--ssh", default=SSH, help="how to reach them (default %(default)r)")
+    add("--hostfile", type=Path, help="read the hosts from an Open MPI, MPICH, PBS or SGE host file")
+    add("--ssh", default=SSH, help="remote shell command (default: %(default)r)")
 
 
 def entries_of(args: argparse.Namespace) -> list[Host]:

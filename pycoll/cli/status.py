@@ -1,5 +1,7 @@
-"""`pycoll status`: the jobs that `pycoll run` has started on this machine: who is there, what each is doing, who is
-slow, and who was lost and when."""
+"""`pycoll status`: lists the jobs that `pycoll run` started on this machine.
+
+It shows what each rank is doing, which ranks are stragglers, and which were lost and when.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,7 @@ _STOPPED = "T"  # as Linux calls the state
 
 
 def add_parser(commands: argparse._SubParsersAction) -> None:
-    parser = commands.add_parser("status", help="jobs on this machine", description=__doc__)
+    parser = commands.add_parser("status", help="list the jobs on this machine", description=__doc__)
     parser.set_defaults(main=main)
 
 
@@ -47,7 +49,7 @@ def describe(folder: Path) -> str:
     view = _last_second(folder)
     rows = {row["rank"]: row for row in view.get("ranks", ()) if "shares" in row}
     for rank, state in sorted(running.items()):
-        known = "is stopped" if state == _STOPPED else said(folder, rank) or "has begun"
+        known = "is stopped" if state == _STOPPED else said(folder, rank) or "has started"
         member = member_of(folder, rank)
         who = f"rank {rank}" if member == rank else f"rank {rank}, now member {member},"
         lines.append(f"  {who} {_status_of(rows[member]) if member in rows else known}")
@@ -73,7 +75,7 @@ def _last_second(folder: Path) -> View:
 
 
 def _status_of(row: dict[str, Any]) -> str:
-    now = f"is in {row['operation']}" if row["state"] == "in" else "is in no collective"
+    now = f"is in {row['operation']}" if row["state"] == "in" else "is not in a collective"
     place = f", at {row['place']}" if row["place"] else ""
     return f"{now}{place}; {1 - row['shares']['compute']:.0%} of the last second in collectives and codecs"
 

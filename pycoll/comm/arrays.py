@@ -10,6 +10,7 @@ import numpy as np
 
 from ..device_arrays import is_on_device, new_like
 from ..errors import InvalidArgument
+from ..logger import counted
 from .types import Counts
 
 
@@ -40,7 +41,9 @@ def own_chunk(operation: str, x: Any, counts: list[int] | None, rank: int, size:
     if counts is None:
         return _like(operation, x, 1, size, rank)
     if rank >= len(counts):
-        raise InvalidArgument(f"{operation}: rank {rank} got {len(counts)} counts, wanted one for each of {size} ranks")
+        raise InvalidArgument(
+            f"{operation}: rank {rank} got {counted(len(counts), 'count')}, wanted one for each of {size} ranks"
+        )
     return _flat(operation, x, counts[rank])
 
 

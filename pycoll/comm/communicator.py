@@ -69,7 +69,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         if group.transcript and set(allgather_bytes(self, group.transcript)) != {group.transcript}:
             self.close()
             raise TransportError(
-                f"init: rank {self.rank} has read other values in the store than the ranks wrote there"
+                f"init: rank {self.rank} read values from the store that differ from those that the ranks wrote"
             )
         if self.node_size > 1 and self.node_rank == 0:
             log.info("%d ranks on %s: %s", self.node_size, self.hosts[self.rank], found)

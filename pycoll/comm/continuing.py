@@ -17,6 +17,7 @@ from ..arguments import wait_limit
 from ..codec.feedback import Feedback
 from ..device_arrays import is_on_device
 from ..errors import Error, PeerFailed, Timeout
+from ..logger import counted
 from ..membership.backup import Kept, overlap
 from ..membership.recovery import Recovery
 from .call_streams import CallStreams, streams_of
@@ -239,7 +240,7 @@ def _arrays(arguments: dict[str, Any]) -> list[Any]:
 
 def _unfinished(name: str, error: Error, left: int) -> PeerFailed:
     who = (error.rank, error.host, error.operation) if isinstance(error, PeerFailed) else ()
-    return PeerFailed(f"{error}; the {left} ranks that are left can call {name} again", *who)
+    return PeerFailed(f"{error}; the remaining {counted(left, 'rank')} can call {name} again", *who)
 
 
 def _changed(name: str, arguments: dict[str, Any]) -> list[Any]:

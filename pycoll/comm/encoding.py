@@ -22,7 +22,7 @@ def checked_codec(operation: str, codec: Any, feedback: Any, step: int | None, i
     """What the argument `codec` means. Raises InvalidArgument unless the other arguments go with it."""
     codec = None if codec is None else codecs().named(codec)
     if codec is None and (feedback is not None or step is not None or intra_node):
-        raise InvalidArgument(f"{operation}: feedback, step and intra_node go with a codec, and only with one")
+        raise InvalidArgument(f"{operation}: feedback, step and intra_node require a codec")
     if feedback is not None and not isinstance(feedback, codecs().Feedback):
         raise InvalidArgument(f"{operation}: got feedback {feedback!r}, wanted a pycoll.Feedback")
     return codec

@@ -14,7 +14,7 @@ from ..messages.agreement import agreement
 
 # Containers let nobody open another's memory by its handle, but may pass on a file.
 _HANDLES, _FILES = "by handles", "as files"
-_ORDINARY = 'comm.empty(device="cuda") gives ordinary memory, which the other ranks do not reach'
+_ORDINARY = 'comm.empty(device="cuda") gives ordinary memory, which the other ranks cannot access'
 
 
 class PeerAccess:

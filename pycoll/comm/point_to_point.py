@@ -45,7 +45,8 @@ class PointToPoint(_core.Communicator):
         """
         if source is None and wait:
             raise InvalidArgument(
-                f"recv: rank {self.rank} named no source, which goes with wait=False: the Work says who it was"
+                f"recv: rank {self.rank} got no source, which requires wait=False so that the Work can report the "
+                "sender"
             )
         if source == ANY_SOURCE:
             raise InvalidArgument(f"recv: rank {self.rank} named rank {source}, wanted 0 to {self.size - 1}, or None")

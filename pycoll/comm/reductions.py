@@ -97,7 +97,7 @@ class Reductions(_core.Communicator):
         codec = checked_codec("allreduce", codec, feedback, step, intra_node)
         result = x if out is None else out
         if codec is not None and getattr(codec, "needs_matrices", False):  # several allreduces
-            return codec.allreduce(self, x, result, feedback, wait, op=op, algo=algo, timeout=timeout)
+            return codec.allreduce(self, x, result, feedback, wait, op=op, algo=algo, timeout=timeout)  # type: ignore[union-attr]
         return self._call(
             "allreduce",
             x,
@@ -239,4 +239,4 @@ class Reductions(_core.Communicator):
 
 def _check_factor(operation: str, op: Op, factor: float | None) -> None:
     if (op == "premul_sum") != (factor is not None):
-        raise InvalidArgument(f'{operation}: factor goes with op="premul_sum", and only with it')
+        raise InvalidArgument(f'{operation}: op="premul_sum" requires factor, and no other op accepts it')

@@ -114,10 +114,14 @@ def _init(
         if _world is not None and not _world.closed:
             if timeout is not None and checked_seconds("timeout", timeout) != _world.timeout:
                 raise InvalidArgument(
-                    f"init: the world has a timeout of {_world.timeout} s, wanted {timeout}; set comm.timeout"
+                    f"init: pycoll is already initialized with a timeout of {_world.timeout} s, wanted {timeout}; set "
+                    "comm.timeout"
                 )
             if transport and transport_named(transport) not in ("auto", _world._settings.transport):
-                raise InvalidArgument(f"init: the world has transport {_world._settings.transport}, wanted {transport}")
+                raise InvalidArgument(
+                    f"init: pycoll is already initialized with transport {_world._settings.transport}, wanted "
+                    f"{transport}"
+                )
             if (rank, size) not in ((None, None), (_world.rank, _world.size)):
                 raise InvalidArgument(f"init: this is rank {_world.rank} of {_world.size}, wanted {rank} of {size}")
             return _world
@@ -130,7 +134,7 @@ def _init(
         elif rank is None and size is None and address is None:
             _world = _make_world(settings, wait)
         elif rank is None or size is None or address is None:
-            raise InvalidArgument("init: rank, size and address are given together, or none of them")
+            raise InvalidArgument("init: rank, size and address must be given together, or not at all")
         else:
             launched = os.environ.get("RANK"), os.environ.get("WORLD_SIZE")
             # The others have another launcher's key. A secure rank keeps its own, and is refused if that is so.
@@ -152,7 +156,7 @@ def _meet_at_rank_0(job: Job, settings: Settings, wait: bool) -> Communicator:
         linger = 0.0 if settings.key.is_drawn else _LINGER
     while True:
         if directions:
-            log.warning("init: the job at %s:%d is under way, so rank %d joins it", job.host, job.port, job.rank)
+            log.warning("init: the job at %s:%d is already running, so rank %d joins it", job.host, job.port, job.rank)
             joining = replace(settings, join=tuple(directions.addresses), directed=wait, key=replace(settings.key))
             try:
                 return enter(joining, Communicator, wait)

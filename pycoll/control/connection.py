@@ -46,7 +46,7 @@ class Denied(Refused):
 def prefix_of(inner: str) -> bytes:
     """What a caller of a shared port sends first. Raises ValueError for what is no name of an inner listener."""
     if inner and not (inner.isascii() and inner.isalnum() and len(_PREFIX) + len(inner) <= HEAD_BYTES):
-        raise ValueError(f"{inner!r} is no name of a listener, wanted up to 8 letters and digits")
+        raise ValueError(f"{inner!r} is not a valid listener name, wanted up to 8 letters and digits")
     return (_PREFIX + inner.encode()).ljust(HEAD_BYTES) if inner else b""
 
 

@@ -114,7 +114,7 @@ def dial(
                 pause = min(renewal, until) - now if calls.is_busy() or not once else 0
                 for ready, _ in selector.select(min(pause, _LOOK) if calls.lookups else pause):
                     if ready.data is None:
-                        raise InterruptedError("another connection has something to say")
+                        raise InterruptedError("another connection became readable")
                     if connection := calls.advance(ready.data):
                         return connection
                 if not calls.is_busy() and (once or isinstance(calls.why, Refused if len(addresses) == 1 else Denied)):
@@ -153,7 +153,7 @@ class _Calls:
         self.under_way: dict[Call, str] = {}  # with their addresses
         self.lookups: dict[str, _Lookup] = {}  # by their addresses
         self._asked: set[Call] = set()
-        self._no_answer = ConnectionError("nobody answers")
+        self._no_answer = ConnectionError("no response")
         self.why: OSError = self._no_answer
 
     def is_busy(self) -> bool:

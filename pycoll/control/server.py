@@ -210,7 +210,7 @@ class _Server:
         message = memoryview(connection.sign(payload) + payload)
         with self._lock:
             if connection in self._unsent:
-                self._end(connection, "it asks before it has taken its reply")
+                self._end(connection, "it sent a request before reading the previous reply")
             elif connection in self._listener_of:
                 self._write(connection, message)
 
@@ -248,7 +248,7 @@ class _Server:
                 if listener.ended:
                     listener.ended(connection)
             except Exception as error:  # The other services need this thread.
-                log.warning("%s: port %d failed at a connection's end: %r", listener.service, listener.port, error)
+                log.warning("%s: port %d failed while closing a connection: %r", listener.service, listener.port, error)
 
     def _write(self, connection: Connection, rest: memoryview) -> None:
         """Sends what the socket takes now. The caller holds the lock."""
@@ -279,7 +279,7 @@ class _Server:
                                 self._write(key.data, self._unsent[key.data][0])
                 with self._lock:
                     for late in [each for each, (_, until) in self._unsent.items() if time.monotonic() > until]:
-                        self._end(late, "it takes no reply")
+                        self._end(late, "it does not read its reply")
                     for callers in (self._silent, self._greeted, self._brief):
                         most = _MOST_SILENT if callers is self._silent else _MOST_GREETED
                         while callers and (len(callers) > most or _is_late(next(iter(callers)))):
@@ -353,7 +353,7 @@ class _Server:
             return False
         except Exception as error:  # Whatever one caller has sent, the others are served.
             self._note_lack(error)
-            log.debug("a caller of a shared port was not passed on: %r", error)
+            log.debug("a connection to a shared port could not be forwarded: %r", error)
         return True
 
     def _hear(self, connection: Connection) -> None:
@@ -371,7 +371,10 @@ class _Server:
             if isinstance(error, Refused | requests.TooLong) and not listener.refusal:
                 listener.refusal = str(error)
                 log.warning(
-                    "%s: port %d refused a caller, and names no more: %s", listener.service, listener.port, error
+                    "%s: port %d refused a connection (further refusals are not logged): %s",
+                    listener.service,
+                    listener.port,
+                    error,
                 )
             self._end(connection, error)
 

@@ -118,8 +118,9 @@ def shared_port(settings: Ports) -> SharedPort:
                 if error.errno != errno.EADDRINUSE or time.monotonic() > until:
                     first, last = settings.ports[0], settings.ports[-1]
                     raise TransportError(
-                        f"init: host {socket.gethostname()} cannot listen at port {first}{f'-{last}' * (last > first)}"
-                        f": {error.strerror}; wanted a port in PYCOLL_PORT that is free, or that this user's ranks have"
+                        f"init: host {socket.gethostname()} cannot listen on port "
+                        f"{first}{f'-{last}' * (last > first)}: {error.strerror}; wanted a port in PYCOLL_PORT that "
+                        "is free, or that this user's ranks have"
                     ) from None
                 time.sleep(0.05)
     return ports.own[settings]

@@ -141,7 +141,9 @@ class Batches:
         saved = Entries("Batches", state, self._rank).versioned()
         for what, mine in (("count", self._epochs.count), ("seed", self._epochs.seed)):
             if not np.array_equal(saved.get(what), mine):
-                raise InvalidArgument(f"Batches: the checkpoint's {what} is {state[what]!r}, this one's {mine}")
+                raise InvalidArgument(
+                    f"Batches: the checkpoint's {what} is {state[what]!r}, but this sampler's is {mine}"
+                )
         epoch, done = saved.whole("epoch"), saved.whole("done")
         places = saved.wholes("again", self._epochs.count) if "again" in state else []
         if done > self._epochs.count + len(places):

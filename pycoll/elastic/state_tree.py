@@ -99,7 +99,7 @@ def _names(state: Any) -> dict[int, str]:
 def check_state(who: str, what: str, thing: Any) -> None:
     """Raises InvalidArgument unless `thing` has a state that `who` can save as `what`."""
     if not what.isidentifier() or what in ("random", "trees") or what.startswith("rank"):
-        raise InvalidArgument(f"{who}: '{what}' is taken, wanted another name for what is saved")
+        raise InvalidArgument(f"{who}: '{what}' is reserved, wanted another name for what is saved")
     if not all(callable(getattr(thing, method, None)) for method in ("state_dict", "load_state_dict")):
         kind = type(thing).__name__
         wanted = "something with state_dict and load_state_dict"

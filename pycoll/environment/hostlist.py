@@ -106,7 +106,7 @@ def _collect(source: str, lines: Iterable[tuple[str, str]]) -> list[Host]:
                 found += _hosts_of(entry, MOST_ENTRIES - len(found))
             except ValueError as wrong:
                 shown = entry if len(entry) <= 80 else f"{entry[:77]}..."
-                raise InvalidArgument(f"{where}: {shown!r} is no host: {wrong}") from None
+                raise InvalidArgument(f"{where}: {shown!r} is not a valid host: {wrong}") from None
     if not found:
         raise InvalidArgument(f"{source}: no host is named")
     return found
@@ -183,7 +183,7 @@ def _expand(pattern: str, room: int) -> Iterator[str]:
     if sum(map(len, parts[::2])) + len(parts) // 2 > LONGEST_NAME:
         raise ValueError(f"its name is longer than the limit of {LONGEST_NAME} characters")
     if math.prod(sum(len(numbers) for numbers, _ in group) for group in groups) > room:
-        raise ValueError(f"with it there are more than the limit of {MOST_ENTRIES:,} entries")
+        raise ValueError(f"it takes the list over the limit of {MOST_ENTRIES:,} entries")
     choices = [[f"{number:0{width}}" for numbers, width in group for number in numbers] for group in groups]
     for chosen in itertools.product(*choices):
         yield "".join(itertools.chain(*zip(parts[::2], (*chosen, ""), strict=True)))
@@ -193,7 +193,7 @@ def _span(text: str) -> tuple[range, int]:
     """The numbers of "08-10" or "12", and how many digits they are padded to."""
     found = re.fullmatch(r"(\d{1,18})(?:-(\d{1,18}))?", text)
     if not found or int(found[1]) > int(found[2] or found[1]):
-        raise ValueError("wanted rising numbers in its brackets, as in node[01-04,7]")
+        raise ValueError("wanted ascending numbers in its brackets, as in node[01-04,7]")
     return range(int(found[1]), int(found[2] or found[1]) + 1), len(found[1])
 
 

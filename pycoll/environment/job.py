@@ -75,7 +75,7 @@ def _by_torchrun(env: Mapping[str, str]) -> Job | None:
     if here > size > 1:  # some clouds count nodes there
         raise InvalidArgument(
             f"init: WORLD_SIZE is {size} and LOCAL_WORLD_SIZE {here}, so WORLD_SIZE and RANK seem to count nodes; "
-            "wanted the number of all processes, and this one's among them"
+            "wanted the total number of processes and this process's global rank"
         )
     return Job(_number(env, "RANK"), size, env["MASTER_ADDR"], _number(env, "MASTER_PORT"), BY_RANK)
 

@@ -39,8 +39,8 @@ def job_key() -> Key:
         key = next(filter(None, (split_address(address)[0] for address in join)), key)
     if key.kind == "unknown":
         raise InvalidArgument(
-            "init: PYCOLL_SECURE is set and nothing tells ranks from strangers; wanted PYCOLL_SECRET or "
-            "PYCOLL_IDENTITY, or a start by `pycoll run --secure`"
+            "init: PYCOLL_SECURE is set, but the ranks have no credentials to authenticate with; wanted "
+            "PYCOLL_SECRET or PYCOLL_IDENTITY, or a launch with `pycoll run --secure`"
         )
     from ..security.rank_guard import Sources, guard_of_rank  # It imports cryptography.
 

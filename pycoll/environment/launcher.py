@@ -54,14 +54,14 @@ def starting_mpi() -> str | None:
         if by_srun:
             load_mpi()
     except TransportError as error:
-        log.debug("srun's ranks meet without MPI: %s", error)
+        log.debug("srun's ranks rendezvous without MPI: %s", error)
         return None
     return by_mpi
 
 
 @cache
 def _warn_of_left_variables(by_mpi: str, size: int) -> None:
-    log.warning("init: %s has left its variables here; these %d ranks are torchrun's", by_mpi, size)
+    log.warning("init: ignoring the environment variables of %s, because torchrun started these %d ranks", by_mpi, size)
 
 
 def torch_group() -> ModuleType | None:
@@ -105,10 +105,10 @@ def refuse_to_be_alone() -> None:
         return
     torchrun = ("RANK", "MASTER_ADDR", "MASTER_PORT")
     lacking = [name for name in torchrun if name not in os.environ] if found == "WORLD_SIZE" else []
-    why = f"there is no {' and no '.join(lacking)}" if lacking else "nothing says how the ranks find each other"
+    why = f"there is no {' and no '.join(lacking)}" if lacking else "no rendezvous address is set"
     raise TransportError(
-        f"init: {found} is {os.environ[found]}, but {why}, so each would be alone; start them by pycoll run, torchrun, "
-        "mpirun or srun --mpi=pmix, or set WORLD_SIZE=1 if this process is meant to be alone"
+        f"init: {found} is {os.environ[found]}, but {why}, so each rank would run alone; start them with pycoll run, "
+        "torchrun, mpirun or srun --mpi=pmix, or set WORLD_SIZE=1 if this process is meant to be alone"
     )
 
 
@@ -173,7 +173,7 @@ def warn_of_fatal_losses() -> None:
     else:
         return
     log.warning(
-        "init: on_failure is continue, but %s ends all ranks when one is lost: use `pycoll run --elastic 1`%s",
+        "init: on_failure is continue, but %s aborts all ranks when one is lost: use `pycoll run --elastic 1`%s",
         who,
         ", or mpirun --with-ft ulfm" if by_mpi == OPEN_MPI else "",
     )
@@ -196,6 +196,6 @@ def finalize(healthy: bool, failed: bool) -> None:
     if not healthy:
         _link.stop()
     elif obstacle := _link.end():
-        log.log(logging.DEBUG if failed else logging.WARNING, "%s, so MPI is left without its end", obstacle)
+        log.log(logging.DEBUG if failed else logging.WARNING, "%s, so MPI_Finalize is skipped", obstacle)
     elif _finalize_mpi:
         load_mpi().finalize()

@@ -54,5 +54,7 @@ def _address(given: str) -> tuple[str, int]:
     if not host and (found := re.fullmatch(r"(?:\[([\w:.%]+)\]|([\w.-]+))(?::([0-9]{1,5}))?", given)):
         host, port = found[1] or found[2], found[3]
     if host in ("", "0.0.0.0", "::") or host.isdecimal() or (port and not 0 < int(port) <= _LAST):
-        raise InvalidArgument(f'init: PYCOLL_ADDRESS is {given!r}, wanted the "host" or "host:port" that others call')
+        raise InvalidArgument(
+            f'init: PYCOLL_ADDRESS is {given!r}, wanted the "host" or "host:port" that other ranks connect to'
+        )
     return host, int(port or 0)

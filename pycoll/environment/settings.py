@@ -155,7 +155,7 @@ class Settings:
         transport = transport_named(transport) if transport else _transport()
         if key.guard and transport == "mpi":
             raise InvalidArgument(
-                "init: transport is mpi, which carries data in clear; wanted auto or tcp in a secure job"
+                "init: transport is mpi, which carries data in plaintext; wanted auto or tcp in a secure job"
             )
         return Settings(
             timeout=seconds,
@@ -263,7 +263,7 @@ def _measured() -> tuple[list[Rule], str]:
         return [], ""
     # Not an error: a job may name the file that `pycoll tune` is yet to write. /dev/null asks for no table.
     if variables.text("PYCOLL_TUNED") and str(path) != os.devnull and not os.path.isfile(path):  # noqa: PTH113
-        return [], f"init: PYCOLL_TUNED is {path}, which is no file that can be read; algorithms are chosen by default"
+        return [], f"init: PYCOLL_TUNED is {path}, which is not a readable file; using the default algorithms"
     return load_rules(path), ""
 
 

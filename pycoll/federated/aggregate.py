@@ -11,6 +11,7 @@ import numpy as np
 
 from ..arguments import check_whole
 from ..errors import InvalidArgument
+from ..logger import counted
 
 _BLOCK = 1 << 15  # elements
 
@@ -128,7 +129,7 @@ class TrimmedMean(Aggregate):
         cut = int(self.trim * len(updates))
         if self.trim and not cut:
             raise TooFewUpdates(
-                f"TrimmedMean: {len(updates)} clients reported, wanted at least {self.fewest_updates()} "
+                f"TrimmedMean: {counted(len(updates), 'client')} reported, wanted at least {self.fewest_updates()} "
                 f"for trim {self.trim:g}"
             )
         kept = np.sort(updates, axis=0)[cut : len(updates) - cut]
@@ -158,8 +159,8 @@ class Krum(Aggregate):
         clients = len(updates)
         if clients < self.fewest_updates():
             raise TooFewUpdates(
-                f"Krum: {clients} clients reported, wanted at least {self.fewest_updates()} "
-                f"for faulty {self.faulty} and keep {self.keep}"
+                f"Krum: {counted(clients, 'client')} reported, wanted at least {self.fewest_updates()} for faulty "
+                f"{self.faulty} and keep {self.keep}"
             )
         points = updates.astype(np.float64)
         squares = (points**2).sum(axis=1)

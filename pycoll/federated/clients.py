@@ -290,7 +290,7 @@ def _labels(purpose: str, targets: Any) -> np.ndarray:
     if not _are_classes(targets) or (targets < 0).any():
         came = f"{getattr(targets, 'dtype', type(targets).__name__)}{list(getattr(targets, 'shape', ()))}"
         raise InvalidArgument(
-            f"TorchClients: targets are {came}, wanted a class from 0 on for each sample for {purpose}"
+            f"TorchClients: targets are {came}, wanted a non-negative class index for each sample for {purpose}"
         )
     return targets.cpu().numpy().astype(np.int64)
 

@@ -150,7 +150,7 @@ class Federation:
             raise InvalidArgument("epsilon: the method has no privacy")
         if not self.is_server:
             who, where = ("a party", "") if self._client else (f"rank {self._rank}", f", rank {self._server}")
-            raise InvalidArgument(f"epsilon: {who} keeps no account, wanted a call on the server{where}")
+            raise InvalidArgument(f"epsilon: {who} does no privacy accounting, wanted a call on the server{where}")
         rounds = self.round if isinstance(privacy, Central) else max(self._asked.values(), default=0)
         interrupted = self._journal.restarts if self._journal else 0
         return privacy.epsilon(delta, self.method.sample.rate(self._clients), rounds + interrupted)
@@ -241,8 +241,8 @@ class Federation:
         hosts_clients = not self._deployment and (not self.is_server or self._size == 1)
         if self.method.codec and self.method.feedback and hosts_clients:
             warnings.warn(
-                f"Federation: rank {self._rank} goes on in round {round} without its clients' residuals, so what "
-                "error feedback had not sent is lost; each rank's own state_dict(), on as many ranks, keeps them",
+                f"Federation: rank {self._rank} resumes in round {round} without its clients' error-feedback "
+                "residuals; to keep them, load each rank's own state_dict() at the same world size",
                 RuntimeWarning,
                 stacklevel=3,
             )

@@ -87,7 +87,7 @@ class RemoteLink:
     def next(self, until: float | None) -> Reply | None:
         message = self._messages.next(self._comm.timeout if until is None else max(0.0, until - time.monotonic()))
         if message is None and until is None:
-            raise Timeout(f"federated: rank {self._comm.rank} had no reply of any client in {self._comm.timeout:g} s")
+            raise Timeout(f"federated: rank {self._comm.rank} got no reply from any client in {self._comm.timeout:g} s")
         return message and Reply.decode(message.content)
 
     def stop(self, round: int, parameters: np.ndarray) -> None:
@@ -115,7 +115,8 @@ class HostLink:
         message = self._messages.next(timeout)
         if message is None:
             raise Timeout(
-                f"federated: rank {self._comm.rank} had no request of the server, rank {self._server}, in {timeout:g} s"
+                f"federated: rank {self._comm.rank} got no request from the server, rank {self._server}, in "
+                f"{timeout:g} s"
             )
         request = Request.decode(message.content)
         self._asked = len(request.clients)

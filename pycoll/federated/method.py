@@ -92,12 +92,16 @@ class Method:
             raise InvalidArgument("Method: secure aggregation sends integers modulo 2^bits, which no codec encodes")
         if isinstance(self.privacy, Central):
             if not mean:
-                raise InvalidArgument(f"Method: central privacy is of a sum, and {self.aggregate} is none; use Local")
+                raise InvalidArgument(
+                    f"Method: central privacy requires a sum, which {self.aggregate} is not; use Local"
+                )
             if not isinstance(self.sample, (Everyone, Poisson)):
-                raise InvalidArgument(f"Method: the account of privacy needs Poisson or Everyone, got {self.sample}")
+                raise InvalidArgument(f"Method: privacy accounting needs Poisson or Everyone, got {self.sample}")
         if self.privacy and self.codec:
             # What feedback carries over is not clipped, and neither is what a decoder makes of it.
-            raise InvalidArgument("Method: a codec after clipping could exceed the clip; use one of codec and privacy")
+            raise InvalidArgument(
+                "Method: a codec after clipping could exceed the clipping norm; use one of codec and privacy"
+            )
         if self.privacy and (self.count_labels or isinstance(self.aggregate, Fisher)):
             what = "label counts" if self.count_labels else "Fisher information"
             raise InvalidArgument(f"Method: privacy adds no noise to {what}; use one of the two")

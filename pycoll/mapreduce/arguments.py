@@ -63,7 +63,11 @@ def encrypts(comm: Communicator, encrypt: bool | Encrypt, output: Any) -> bool:
         if not Keys("mapreduce", None if encrypt is False else encrypt).writer:
             return False
         if output is not None and comm.rank == 0:
-            log.warning("mapreduce: encrypt= covers spills, which need no key of yours; %s gets plain files", output)
+            log.warning(
+                "mapreduce: encrypt= covers only spill files, which need no key of yours; the output in %s is "
+                "plaintext",
+                output,
+            )
     import _ssl  # Python's own OpenSSL is there also where the system has none.
 
     _core.openssl_version(getattr(_ssl, "__file__", ""))

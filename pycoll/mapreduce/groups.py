@@ -73,7 +73,9 @@ def _results(reducer: Reducer, key: Any, values: Iterator[Any]) -> Iterator[tupl
 
 def _put(record_log: RecordLog, key: Any, result: Any) -> None:
     if isinstance(result, Iterator):
-        raise InvalidArgument(f"mapreduce: the result of key {key!r} is an iterator, wanted its values, list() of it")
+        raise InvalidArgument(
+            f"mapreduce: the result of key {key!r} is an iterator, wanted its values; wrap it in list()"
+        )
     try:
         record_log.put(key, result)
     except InvalidArgument:

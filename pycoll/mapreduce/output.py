@@ -16,6 +16,7 @@ import numpy as np
 from .._records import Merge
 from ..comm import Communicator
 from ..errors import InvalidArgument
+from ..logger import counted
 from ..messages.agreement import agreement
 from .parquet_output import write_parquet
 from .sources.source import file_system
@@ -78,7 +79,7 @@ class Output:
         self.old = [e["name"] for e in entries if e["type"] == "file" and _SHARD.fullmatch(basename(e["name"]))]
         if self.old and not self._overwrite:
             raise InvalidArgument(
-                f"mapreduce: {self.folder} has {len(self.old)} shards already; overwrite=True replaces them"
+                f"mapreduce: {self.folder} has {counted(len(self.old), 'shard')} already; overwrite=True replaces them"
             )
 
     def write(self, merge: Merge, kinds: Kinds, bytes: int, step: Callable[[], None]) -> None:

@@ -116,8 +116,8 @@ class Phases:
         self.comm = comm
         lost = [member for member in self._dealt if member not in comm.members]
         if isinstance(source, Records):
-            raise Error("mapreduce: ranks are lost, and with them records that they alone had")
-        log.info("mapreduce: in %s, ranks %s were lost; %d go on", self.phase, lost, comm.size)
+            raise Error("mapreduce: lost ranks held the only copy of some records")
+        log.info("mapreduce: in %s, ranks %s were lost; continuing with world size %d", self.phase, lost, comm.size)
         if self.watchdog.error:  # It has given up and stopped the collector, perhaps in the middle of a split.
             self._collector = Collector(self.fold, self.order, self.memory.records, self.folder)
             self._splits = list(self._dealt[comm.members[comm.rank]])

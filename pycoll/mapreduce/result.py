@@ -46,7 +46,7 @@ class Result:
 
     def __iter__(self) -> Iterator[tuple[Any, Any]]:
         if self._record_log is None:
-            raise TypeError("the results are in files, see Result.files; run without output= keeps them")
+            raise TypeError("the results are in files, see Result.files; run without output= to keep them in memory")
         merge = Merge("none", "hash", [self._record_log.segments()], _PIECE)
         while pairs := merge.pairs(_PIECE):
             yield from pairs

@@ -65,7 +65,10 @@ def find(job: Job, key: Key, seconds: float) -> Directions | None:
                 break
             continue
         if time.monotonic() > warning:
-            log.warning("init: rank %d waits until the job that has lost it notices that, or ends", job.rank)
+            log.warning(
+                "init: rank %d is waiting for the running job to detect the loss of its previous process, or to exit",
+                job.rank,
+            )
             warning += _PATIENCE
         time.sleep(_PAUSE)
     return None

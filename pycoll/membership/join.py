@@ -18,7 +18,7 @@ from ..environment.job import job_at
 from ..environment.rank_state import note_member
 from ..environment.settings import Settings
 from ..errors import Error, TransportError
-from ..logger import log, set_rank
+from ..logger import counted, log, set_rank
 from .backoff import Candidate, choose
 from .communicator import Communicator
 from .confirmation import LOSSES, confirm
@@ -57,7 +57,7 @@ def admit(comm: Communicator, join_server: JoinServer, generation: int, first_nu
         grown = meet(own, replace(comm._settings, timeout=comm.timeout), type(comm))
     except Error as error:
         why = f"{type(error).__name__}: {error}"
-        log.warning("grow: %d newcomers did not come to the end: %s", len(chosen), error)
+        log.debug("grow: the join failed on this rank: %s", why)
     try:
         whys = [each.decode() for each in allgather_bytes(comm, why.encode(errors="replace")) if each]
         confirm(comm)  # Without it, some might go on in the new group, and others in what is left of this one.
@@ -67,6 +67,8 @@ def admit(comm: Communicator, join_server: JoinServer, generation: int, first_nu
             grown.close()
     names = [candidates[index][1].name for index in chosen]
     if grown is None or not all_there:
+        if comm.rank == 0:  # The members usually see the same cause, so only one of them reports it.
+            log.warning("grow: %s failed to join: %s", counted(len(chosen), "rank"), whys[0])
         join_server.backoff.note_failure(names, time.monotonic() - begin, "; ".join([*dict.fromkeys(whys)][:_REASONS]))
         return None
     _keep(grown)

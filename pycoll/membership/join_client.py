@@ -46,22 +46,22 @@ def knock(
     """
     if settings.ports:  # If that fails, it is better that the members do not wait for this process.
         shared_port(settings.ports)
-    client, why = _JoinClient(addresses, settings), "nobody answers"
+    client, why = _JoinClient(addresses, settings), "no response"
     places = " or ".join(split_address(address)[1] for address in addresses)
     note(State.JOINING)
-    log.info("init: waits to be let in at %s", places)
+    log.info("init: waiting to join the job at %s", places)
     while client.seconds_left > 0:
         try:
             return client.join(learn)
         except (InvalidArgument, JobEnded):
             raise
         except Denied as denial:
-            raise TransportError(f"init: was refused at {places}: {denial}") from None
+            raise TransportError(f"init: the join was refused at {places}: {denial}") from None
         except (OSError, ValueError) as error:
             why = str(error)
         time.sleep(_PAUSE)
-    why = client.pause or (f"{why}; its last meeting with the members failed: {failure}" if failure else why)
-    raise Timeout(f"init: was not let in at {places} within {settings.timeout:g} s: {why}")
+    why = client.pause or (f"{why}; the last join attempt failed: {failure}" if failure else why)
+    raise Timeout(f"init: could not join the job at {places} within {settings.timeout:g} s: {why}")
 
 
 def _own_name() -> bytes:
@@ -102,7 +102,7 @@ class _JoinClient:
                     log.warning("init: %s", sentence)
         if answer == ASK_FIRST:
             raise InvalidArgument(
-                "init: the job admits newcomers by a pycoll.Handover; got wait=True, wanted wait=False in "
+                "init: the job admits joining ranks through a pycoll.Handover; got wait=True, wanted wait=False in "
                 "pycoll.init() and comm.rejoin()"
             )
         return Invitation(**json.loads(answer))
@@ -111,7 +111,7 @@ class _JoinClient:
         try:
             return dial(self._addresses, self._known, self.seconds_left, once=self._directed)
         except (ConnectionRefusedError, ConnectionResetError) as error:
-            raise JobEnded(f"init: the job under way has ended: {error}") from None
+            raise JobEnded(f"init: the job to be joined has ended: {error}") from None
 
     def _answer(self, member: Connection) -> bytes:
         """A member's step may take any time, so it counts as lost only when others have taken several."""
@@ -123,5 +123,5 @@ class _JoinClient:
                 other = dial(self._addresses, self._known, self.seconds_left, request="watch", unless=member)
                 if (rounds := rounds + 1) == _ROUNDS:
                     self._active = other
-                    raise ConnectionError("the member is silent while others go on")
+                    raise ConnectionError("the contacted member does not respond, although others do")
                 other.close()

@@ -143,7 +143,7 @@ class JoinServer:
         self._knocked[caller] = name, time.monotonic()
         failure = self.backoff.of(name)
         if (pause := failure.until - time.monotonic()) > 0:
-            sentence = f"the members pause for {pause:.1f} s, since their last meeting with this program on this host"
+            sentence = f"join backoff of {pause:.1f} s, because the last attempt by this program on this host"
             reply(caller, PAUSED + f"{sentence} failed: {failure.why}".encode())
 
     def tell(self, answer: Any) -> None:

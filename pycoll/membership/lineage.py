@@ -101,16 +101,16 @@ class Lineage:
             survivors.leave()
             if isinstance(error, PartitionLost) and guard:
                 if why := guard.exclusion():  # The others may have cut this rank off before it heard the verdict.
-                    raise PartitionLost(f"shrink: rank {own} is no member any more: {why}") from None
+                    raise PartitionLost(f"shrink: rank {own} is no longer a member: {why}") from None
                 if why := guard.objection():
-                    raise PartitionLost(f"{error}; it gets no new connection, because {why}") from None
+                    raise PartitionLost(f"{error}; it cannot open new connections, because {why}") from None
             raise
         give_up_spares()  # Other threads may have ended confirmations meanwhile.
         launcher.note_loss()
         lost = rank_of.keys() - successor.members
         successor._lineage.set_generation(self._generation + survivors.generation - before, lost)
         if successor.rank == 0:
-            log.info("%d of %d go on: %s", successor.size, comm.size, successor.members)
+            log.info("shrink: continuing with %d of %d ranks: %s", successor.size, comm.size, successor.members)
         if self.join_server:  # Lost ranks may be started again before the next grow().
             self.join_server.directory.update(successor.members)
         return self._replace(successor, survivors)

@@ -93,7 +93,7 @@ class Recovery:
         self.comm, self._rounds = comm, self._rounds + stands
         _check_attempts("continue", comm, attempts)
         if attempts and comm.rank == 0:
-            log.warning("continue: an operation was interrupted although all %d ranks are there", comm.size)
+            log.warning("continue: an operation was interrupted although all %d ranks are alive", comm.size)
         if self._on_members:
             self._on_members(comm.members)
         return stands, attempts
@@ -123,6 +123,6 @@ def _check_attempts(who: str, comm: Communicator, attempts: int) -> None:
     if attempts >= _ATTEMPTS:
         comm.close()
         raise Timeout(
-            f"{who}: rank {comm.members[comm.rank]} was interrupted {_ATTEMPTS} times in one operation "
-            f"although all {comm.size} ranks are there; wanted it to end within its timeout"
+            f"{who}: rank {comm.members[comm.rank]} was interrupted {_ATTEMPTS} times in one operation although all "
+            f"{comm.size} ranks are alive; wanted it to end within its timeout"
         )

@@ -60,7 +60,7 @@ class RedirectServer:
 
     def _answer(self, caller: Connection, request: str, _: bytes) -> None:
         if request == "redirect" or caller.size != self._job.size:
-            raise ValueError("it is no rank of this job")
+            raise ValueError("it is not a rank of this job")
         if request == "gather":
             reply(caller, self._directions().pack())
 

@@ -138,7 +138,7 @@ def describe(error: BaseException) -> str:
     try:
         return str(error) if isinstance(error, Error) else f"{type(error).__name__}: {error}"
     except Exception as another:
-        return f"{type(error).__name__}, whose text cannot be had: {type(another).__name__}"
+        return f"{type(error).__name__}, whose str() raised {type(another).__name__}"
 
 
 def headline(error: BaseException) -> str:

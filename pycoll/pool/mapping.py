@@ -78,7 +78,7 @@ class Mapping:
                 return self._open.popleft()
             future = self._came.get(timeout=left)
         except (futures.TimeoutError, queue.Empty):
-            raise TimeoutError("TaskPool.map: a result was not there in time") from None
+            raise TimeoutError("TaskPool.map: timed out waiting for a result") from None
         task = next(task for task in self._open if task.future is future)
         self._open.remove(task)
         return task

@@ -102,7 +102,7 @@ class TaskPool(Executor):
     def _put(self, call: Call) -> Task:
         """A task that waits, is being done, or, where there is one rank alone, is done."""
         if self._worker:
-            raise RuntimeError(f"cannot submit to a TaskPool on rank {self.rank}, which works")
+            raise RuntimeError(f"cannot submit to a TaskPool on rank {self.rank}, which is a worker")
         task = Task(call, Future(), self._retries)
         if not self._workers:
             self._tasks.check_open()

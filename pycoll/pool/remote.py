@@ -98,7 +98,7 @@ class RemoteWorker:
         """What the worker had not answered goes to the others."""
         self.is_dead = True
         again, failed = self._tasks.lose(self._out)
-        log.warning("TaskPool: rank %d failed, %d of its tasks go to others: %s", self._rank, again, error)
+        log.warning("TaskPool: rank %d failed, reassigning %d of its tasks: %s", self._rank, again, error)
         for task in failed:
             task.fail(PeerFailed(f"TaskPool: rank {self._rank} failed: {error}", self._rank))
         announce(self.pair, error)

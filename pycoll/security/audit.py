@@ -160,7 +160,7 @@ class AuditLog:
         except OSError as error:
             if closing or not (self._has_warned or isinstance(error, BlockingIOError)):
                 self._has_warned = True
-                log.warning("audit: %s is not written: %s", self._path, error.strerror)
+                log.warning("audit: %s cannot be written: %s", self._path, error.strerror)
 
     def _is_alone(self) -> bool:
         with suppress(BlockingIOError):

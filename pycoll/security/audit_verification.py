@@ -89,7 +89,7 @@ class _Reader:
         n = self._summary.lines
         said = int(found[1]) if (found := _NUMBER.match(line)) else n
         if not line.endswith(b"\n"):
-            return Altered(n, f"line {n} is cut off")
+            return Altered(n, f"line {n} is truncated")
         if said != n:
             return Altered(n, f"line {n} has the number {said}: it was changed, or lines were removed, added or moved")
         return Altered(n, f"line {n} was changed or inserted: its hash does not follow from it and the line before")
@@ -116,7 +116,7 @@ class _Reader:
         )
         authority, who = self._authority or named, identity_of(certificate)
         if not is_issued_by(certificate, authority):
-            raise self._forged(f"their signer is not from the authority {fingerprint(authority.public_key())}")
+            raise self._forged(f"their signer was not certified by the CA {fingerprint(authority.public_key())}")
         if who.role not in form.SIGNING_ROLES:
             raise self._forged(f"their signer is {who}, wanted a member or an admin")
         self._summary.parties.add(who.party)
@@ -126,19 +126,23 @@ class _Reader:
     def finish(self) -> Summary:
         summary, after = self._summary, self._summary.lines + 1
         if self._head_line > summary.lines:
-            raise Altered(after, f"its tail is cut: it ends with line {summary.lines}, and has had {self._head_line}")
+            raise Altered(
+                after,
+                f"the log is truncated: it ends at line {summary.lines}, but its head file records line "
+                f"{self._head_line}",
+            )
         if self._signed < summary.lines:
             first = self._signed + 1
             raise Altered(
-                first, f"lines {first} to {summary.lines} have no checkpoint: its tail is cut, or they were added"
+                first, f"lines {first} to {summary.lines} have no checkpoint: the log is truncated, or they were added"
             )
         if self._head is not None and not self._is_head(self._head):
-            raise Altered(after, "its head file was changed, or is that of another log")
+            raise Altered(after, "its head file was changed, or belongs to another log")
         if self._head is None and not summary.is_closed:
             raise Altered(
                 after,
-                f"its tail is cut after line {summary.lines}, unless its job still runs or was killed: "
-                f"{form.head_of(self._path).name} would tell, and is not there",
+                f"the log is truncated after line {summary.lines}, unless its job is still running or was killed: the "
+                f"head file {form.head_of(self._path).name}, which would tell, is missing",
             )
         return summary
 

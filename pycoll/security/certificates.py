@@ -113,7 +113,7 @@ def _read(operation: str, path: Path, parse: Callable[[bytes], T], wanted: str) 
     try:
         return parse(text.encode())
     except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion):
-        raise InvalidArgument(f"{operation}: {path} is something else or damaged, wanted {wanted} in PEM") from None
+        raise InvalidArgument(f"{operation}: {path} is damaged or of the wrong type, wanted {wanted} in PEM") from None
 
 
 def write_public(path: Path, public: Any) -> None:

@@ -79,5 +79,5 @@ def read_revocations(operation: str, folder: Path, authority: Any) -> Any:
         return None
     revocations = certificates.read_revocations(operation, path)
     if not revocations.is_signature_valid(authority.public_key()):
-        raise InvalidArgument(f"{operation}: {path} is from another authority, wanted one from {AUTHORITY}")
+        raise InvalidArgument(f"{operation}: {path} is from a different CA, wanted one from {AUTHORITY}")
     return revocations

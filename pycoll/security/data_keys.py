@@ -36,7 +36,7 @@ class Cipher:
         self._secret = secrets.token_bytes(KEY_BYTES) if secret is None else secret
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError("a key of encrypt= is never pickled")
+        raise TypeError("a key of encrypt= cannot be pickled")
 
     @property
     def id(self) -> bytes:
@@ -143,14 +143,16 @@ def _key_of(operation: str, source: object) -> Cipher | None:
             content = stream.read(1024)
     except (OSError, ValueError) as error:
         if isinstance(source, str) and _may_be_secret(source):
-            raise InvalidArgument(f"{operation}: encrypt is a text that names no file, wanted {wanted}") from None
+            raise InvalidArgument(f"{operation}: encrypt is a string that names no file, wanted {wanted}") from None
         cause = getattr(error, "strerror", error)
         raise InvalidArgument(f"{operation}: the key file {path} cannot be read: {cause}") from None
     if digits := re.fullmatch(rb"\s*([0-9a-fA-F]{64})\s*", content):
         return Cipher(bytes.fromhex(digits[1].decode()))
     if len(content) == KEY_BYTES and not content.isascii():
         return Cipher(content)
-    raise InvalidArgument(f"{operation}: {path} is no key file, wanted 64 hexadecimal digits or 32 random bytes in it")
+    raise InvalidArgument(
+        f"{operation}: {path} is not a key file, wanted 64 hexadecimal digits or 32 random bytes in it"
+    )
 
 
 def _may_be_secret(text: str) -> bool:

@@ -77,7 +77,7 @@ def _wrapped_key(operation: str, file: IO[bytes]) -> bytes | None:
     if not _MAGIC.startswith(header[: len(_MAGIC)]):
         return None
     if len(header) < _WRAP_AT + WRAP_BYTES:
-        raise damaged(operation, file.name, f"it is cut off after {len(header)} bytes")
+        raise damaged(operation, file.name, f"it is truncated after {len(header)} bytes")
     check_version(operation, file.name, header[len(_MAGIC)], VERSION)
     return header[_WRAP_AT:]
 

@@ -105,6 +105,6 @@ class EncryptedReader(io.RawIOBase):
 
     def _flaw(self, number: int, begin: int, end: int) -> str:
         if end - begin < OVERHEAD + TAG_BYTES:
-            return f"it is cut off after {end} bytes"
+            return f"it is truncated after {end} bytes"
         flaw = f"its bytes {begin} to {end} were changed, reordered, or taken from another file"
-        return f"it is cut off, or {flaw}" if number == self._last else flaw
+        return f"it is truncated, or {flaw}" if number == self._last else flaw

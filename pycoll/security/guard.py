@@ -185,7 +185,7 @@ class Guard:
     def _review_link(self, link: Any) -> None:
         for rank, denial in self.denials_in(link).items():
             link.expel(rank)
-            log.warning("secure: a rank is cut off: %s", denial.sentence)
+            log.warning("secure: disconnecting a rank: %s", denial.sentence)
             self.record("expulsion", reason=denial.reason, why=denial.sentence)
         for address, reason, sentence, certificate in link.take_refusals():
             self.record_refusal("data", address, Denial(reason, sentence), certificate)
@@ -195,7 +195,7 @@ class Guard:
         if number_of(revocations) <= number_of(self.credentials.revocations):
             return
         if not revocations.is_signature_valid(self.credentials.authority.public_key()):
-            log.warning("secure: a revocation list is from another authority, and is ignored")
+            log.warning("secure: a revocation list is from a different CA, and is ignored")
             return
         self.spread(revocations.public_bytes(DER))
         with self._lock:
@@ -216,8 +216,8 @@ class Guard:
         if self._warned_of != stage and end < now() + _LAST_SHARE * (end - begin):
             self._warned_of = stage
             log.warning(
-                "secure: the certificate of %s %s at %s, and from then on this rank gets no new connection; "
-                "put a new one in %s",
+                "secure: the certificate of %s %s at %s, after which this rank cannot open new connections; put a "
+                "renewed certificate in %s",
                 *(self.identity, "has expired" if stage[1] else "expires", moment(end), self.folder),
             )
 

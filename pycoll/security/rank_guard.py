@@ -80,10 +80,10 @@ def _open_audit(operation: str, guard: Guard, sources: Sources, path: Path) -> N
         )
     owner = DRAWN if sources.is_drawn else guard.authority
     if owner_of(path) not in ("", owner):
-        sentence = f"{operation}: {path} is the audit log of another secret or authority, wanted a file for this one"
+        sentence = f"{operation}: {path} is the audit log of another secret or CA, wanted a file for this one"
         if not sources.joins:
             raise InvalidArgument(sentence)
-        log.warning("%s; this rank writes none", sentence)
+        log.warning("%s; this rank writes no audit log", sentence)
         return
     try:
         guard.audit = audit = AuditLog(path, guard.credentials, owner)
@@ -120,11 +120,11 @@ class _Files:
                 try:
                     take(guard)
                 except (Error, OSError) as error:
-                    log.warning("%s; the former one still counts", error)
+                    log.warning("%s; the previous one stays in effect", error)
             try:
                 guard.review()
             except Exception as error:  # Later verdicts need this thread.
-                log.warning("secure: the members could not be reviewed: %r", error)
+                log.warning("secure: the members' certificates could not be rechecked: %r", error)
 
     def _take_policy(self, guard: Guard) -> None:
         guard.set_policy(self._sources.read_policy("secure") or guard.policy)
@@ -140,7 +140,7 @@ class _Files:
         if new.certificate != guard.credentials.certificate:
             is_same = new.certificate.subject == guard.credentials.certificate.subject
             if not is_same or fingerprint(new.authority.public_key()) != guard.authority:
-                raise InvalidArgument(f"secure: {self._folder / CERTIFICATE} has another party, role or authority")
+                raise InvalidArgument(f"secure: {self._folder / CERTIFICATE} has a different party, role or CA")
             if flaw := new.flaw():
                 raise InvalidArgument(f"secure: {self._folder / CERTIFICATE} {flaw}")
         guard.renew(new)

@@ -44,7 +44,7 @@ def breakdown(reports: Sequence[Report]) -> list[str]:
     notes = {
         "compute": f"hiding {duration(hidden)} of communication" if hidden > noticeable else "",
         "waiting": f"for {whom}" if whom else "",
-        "wire": f"{size(mean['wire_bytes'])} sent a rank in {counted(round(mean['calls']), 'operation')}",
+        "wire": f"{size(mean['wire_bytes'])} sent per rank in {counted(round(mean['calls']), 'operation')}",
         "codec": f"{duration(background)} of it in the background" if background > noticeable else "",
     }
     head = f"where the time went: {duration(mean['elapsed'])} on {counted(len(reports), 'rank')}"

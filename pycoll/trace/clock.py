@@ -55,7 +55,7 @@ def measure(connection: socket.socket) -> Sample:
         theirs = connection.recv(8)
         back = now()
         if len(theirs) < 8:
-            raise ConnectionResetError("the other has ended")
+            raise ConnectionResetError("the peer closed the connection")
         rounds.append((sent, int.from_bytes(theirs, "little"), back))
     at = min(rounds, key=lambda each: each[2] - each[0])[0]
     least = max(read - back - int(DRIFT * abs(back - at)) for _, read, back in rounds)

@@ -68,7 +68,7 @@ def read(path: Path) -> Report:
             raise InvalidArgument(f"explain: {path} has more than the limit of {MOST_BYTES:,} bytes")
         data = file.read(size)
     if not data.startswith(pickle.PROTO):
-        what = files.binary_format(data[: files.HEAD]) or ("no pickle" if data else "empty")
+        what = files.binary_format(data[: files.HEAD]) or ("not a pickle" if data else "empty")
         raise InvalidArgument(f"explain: {path} is {what}, wanted a flight record")
     try:
         packed = _own_part(data)
@@ -94,7 +94,7 @@ def _own_part(data: bytes) -> bytes:
             if opcode.name in ("SHORT_BINBYTES", "BINBYTES", "BINBYTES8"):
                 found = argument
     except (ValueError, DeprecationWarning) as error:
-        raise ValueError(f"its pickle is cut off or garbled ({error!s:.100})") from None
+        raise ValueError(f"its pickle is truncated or garbled ({error!s:.100})") from None
     if not isinstance(found, bytes):
         raise ValueError("its pickle has no report of pycoll's")
     return found

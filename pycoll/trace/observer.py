@@ -374,7 +374,7 @@ def observer(settings: TraceSettings | None = None) -> Observer | None:
     try:
         return _observer.get(lambda: Observer(settings)) if settings else _observer.made
     except (OSError, Error) as error:
-        log.info("init: this rank cannot be looked at while it runs: %s", error)
+        log.info("init: this rank cannot be monitored while it runs: %s", error)
         return None
 
 

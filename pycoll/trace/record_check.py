@@ -64,6 +64,6 @@ def _check_group(report: Report, group: GroupReport) -> None:
     }
     for what, fits in possible.items():
         if not fits.all():
-            raise ValueError(f"an event of communicator {group.id} has {what} that cannot be")
+            raise ValueError(f"an event of communicator {group.id} has {what} that is invalid")
     for event in events:
         call_of(event)  # raises InvalidArgument, a ValueError, for a call that there is not

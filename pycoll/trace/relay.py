@@ -74,7 +74,7 @@ def relay(question: bytes, known: Sequence[Address]) -> bytes:
     """The reply to a request "relay". A rank calls only monitors of its own job. Raises OSError and ValueError."""
     request, seconds, names = json.loads(question)
     if request.encode() not in RELAYED:
-        raise ValueError(f"a monitor passes on no request {request[:20]!r}")
+        raise ValueError(f"a monitor does not relay the request {request[:20]!r}")
     by_name, names = {address.name: address for address in known}, list(dict.fromkeys(names))
     with closing(Client()) as client:
         part = [by_name[name] for name in names if name in by_name]

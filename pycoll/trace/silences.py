@@ -108,7 +108,7 @@ def _sentence(state: str, silences: Collection[Silence]) -> str:
     verb, pronoun = ("is", "it") if len(silences) == 1 else ("are", "them")
     if state == "silent":
         return f"{_have_been_silent(silences)}; the job waits for {pronoun}"
-    outcome = "heard again" if state == "heard" else "no longer waited for"
+    outcome = "responding again" if state == "heard" else "no longer waited for"
     return f"{_who(silences)} {verb} {outcome} after {_how_long(silences)} of silence"
 
 

@@ -74,7 +74,7 @@ def _straggler(views: Views, table: np.ndarray, least: float) -> Iterator[Findin
     rank, worst = list(views)[i], table[i, late[i].argmax()]
     times = late[i][late[i] >= late[i].max() / 4]
     sentence = (
-        f"rank {rank} on {views[rank][0].host} is slow: it came late to {len(times)} of the last {table.shape[1]} "
+        f"rank {rank} on {views[rank][0].host} is slow: it arrived late at {len(times)} of the last {table.shape[1]} "
         f"operations, by {duration(times.mean())} on average and {duration(times.max())} to {describe(worst)}"
     )
     yield int(costs[i]), Verdict("straggler", [rank], describe(worst), sentence)

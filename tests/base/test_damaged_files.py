@@ -60,7 +60,7 @@ def test_flight_records_of_all_versions(records, command):
     ):
         rewrite(records[1], packed)
         code, out, err = command("explain", folder)
-        assert code == 2 and "nobody" not in out and f"{records[1]} {cause}" in err, err
+        assert code == 2 and "no straggler" not in out and f"{records[1]} {cause}" in err, err
 
 
 def test_a_garbled_flight_record_is_read_rightly_or_refused(records):
@@ -87,7 +87,7 @@ def test_timelines(records, command, tmp_path):
         (trace | {"pycoll": {"other": 1}}, 'is damaged: its part "pycoll" has no "ranks"'),
         (trace | {"traceEvents": untimed}, "is damaged: event 0 has 'soon' for \"ts\""),
         (trace | {"traceEvents": [None]}, 'is damaged: event 0 has no "ph"'),
-        (path.read_bytes()[:-50], "is cut off"),
+        (path.read_bytes()[:-50], "is truncated"),
         (b"[" * 100_000, "nests arrays and objects more than 200 deep"),
         (gzip.compress(b" " * (1 << 20)) * 2048, "expands to more than 200 times its size"),
     ):
@@ -125,7 +125,7 @@ def test_files_of_the_logistic_example(tmp_path, monkeypatch, capsys):
     lines = "\ufeff+1 qid:1 1:1\r-1 qid:1 2:1\r+1 1:2\r-1 2:2\r".encode()
     assert "4 of 4 lines" in train("a.svm", lines) and "4 of 4 lines" in train("a.bz2", bz2.compress(lines))
     for name, data, cause in (
-        ("mistyped.svm", None, "names no file"),
+        ("mistyped.svm", None, "matches no file"),
         ("empty.svm", b"", "it has no samples"),
         ("wide.svm", b"1 47236:1\n-1 1:1\n", "47236 features, wanted at most 20000"),
     ):

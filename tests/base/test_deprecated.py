@@ -87,7 +87,7 @@ def test_everywhere_compresses_inside_a_node(kind):
         assert got == summed(intra_node=True) and summed(everywhere=False) == summed()
         work = comm.allreduce(numbers(512, 1 + comm.rank), codec=pycoll.Int8(), everywhere=True, wait=False)
         assert work.result().tolist() == got
-        with pytest.raises(pycoll.InvalidArgument, match="go with a codec"):
+        with pytest.raises(pycoll.InvalidArgument, match="require a codec"):
             comm.allreduce(numbers(4, 1), everywhere=True)
         comm.close()
 

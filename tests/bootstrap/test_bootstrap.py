@@ -60,10 +60,10 @@ def test_alone_in_the_environment_of_one_rank():
     [
         (
             {"SLURM_NTASKS": "4", "SLURM_PROCID": "1"},
-            "SLURM_NTASKS is 4, but nothing says how the ranks find each other",
+            "SLURM_NTASKS is 4, but no rendezvous address is set",
         ),
-        ({"RANK": "1"}, "RANK is 1, but nothing"),
-        ({"MV2_COMM_WORLD_SIZE": "2"}, "MV2_COMM_WORLD_SIZE is 2, but nothing"),
+        ({"RANK": "1"}, "RANK is 1, but no rendezvous"),
+        ({"MV2_COMM_WORLD_SIZE": "2"}, "MV2_COMM_WORLD_SIZE is 2, but no rendezvous"),
         ({"WORLD_SIZE": "2", "RANK": "0"}, "WORLD_SIZE is 2, but there is no MASTER_ADDR and no MASTER_PORT"),
     ],
 )
@@ -94,7 +94,7 @@ def test_shares_mpi_with_mpi4py(launcher, case):
 def test_torchrun_in_a_shell_of_an_mpi():
     run = run_ranks(WORKER, 2, "torchrun", ["torch_too"], env={"PMIX_RANK": "0"})
     said_ok(run, 2, "torch_too", "shm")
-    assert "another MPI has left its variables here; these 2 ranks are torchrun's" in run.stderr, run
+    assert "variables of another MPI, because torchrun started these 2 ranks" in run.stderr, run
 
 
 @pytest.mark.skipif(not available("torchrun"), reason="no torch")
@@ -209,12 +209,12 @@ except pycoll.MismatchError as error:
 def test_a_rank_that_never_comes():
     run = run_ranks(WORKER, 2, "torchrun", ["silent"], timeout=50)
     assert run.returncode != 0 and not run.timed_out
-    assert "pycoll.errors.Timeout: init: rank 1 has not come within 2 s" in run.stderr, run
+    assert "pycoll.errors.Timeout: init: rank 1 did not arrive within 2 s" in run.stderr, run
 
 
 @pytest.mark.parametrize(
     ("rank", "sentence"),
-    [("0", "rank 1 has not come within 2 s"), ("1", "rank 1 found no rank 0 at localhost:")],
+    [("0", "rank 1 did not arrive within 2 s"), ("1", "rank 1 could not connect to rank 0 at localhost:")],
 )
 def test_a_rank_that_was_never_started(rank, sentence):
     """By hand: rank 0 listens."""

@@ -117,12 +117,12 @@ def test_a_rank_that_ends_while_others_come(port):
     leaving.start()
     (error,) = gather([Job(0, 3, "localhost", port, "")], 20)
     leaving.join()
-    assert isinstance(error, TransportError) and "rank 1 ended before all had come" in str(error)
+    assert isinstance(error, TransportError) and "rank 1 exited before all ranks had arrived" in str(error)
 
 
 def test_two_sizes(port):
     outcomes = gather([Job(0, 2, "localhost", port, ""), Job(1, 3, "localhost", port, "")])
-    assert ["told of 3 ranks, rank 0 of 2" in str(each) for each in outcomes] == [True, True]
+    assert ["has world size 3, but rank 0 has 2" in str(each) for each in outcomes] == [True, True]
 
 
 def test_who_does_not_know_the_secret(port):

@@ -108,7 +108,7 @@ def test_children_of_ranks_that_cannot_be_called_stay_with_rank_0(
 def test_all_hear_who_has_not_come(ranks: Ranks) -> None:
     started = ranks.start(rank for rank in range(SIZE) if rank not in (5, 17))
     ranks.await_placed(SIZE - 3)._timeout = 0
-    assert sentences(started) == {"init: rank 5, 17 has not come within 0 s"}
+    assert sentences(started) == {"init: rank 5, 17 did not arrive within 0 s"}
 
 
 @pytest.mark.parametrize("where", ["leaf", "inside"])
@@ -120,7 +120,7 @@ def test_all_hear_who_has_ended_while_others_come(ranks: Ranks, where: str) -> N
     its.pass_down = lambda *_: None  # A process that is killed has no last words.
     its.parent.socket.shutdown(socket.SHUT_RD)
     started.pop(gone).exception()
-    assert sentences(started) == {f"init: rank {gone} ended before all had come"}
+    assert sentences(started) == {f"init: rank {gone} exited before all ranks had arrived"}
 
 
 def test_all_hear_who_has_ended_between_two_rounds(ranks: Ranks) -> None:
@@ -131,7 +131,7 @@ def test_all_hear_who_has_ended_between_two_rounds(ranks: Ranks) -> None:
 
     assert sentences(ranks.start(range(SIZE), body)) == {
         "None",
-        f"init: rank {ranks.deepest()} ended before all had come",
+        f"init: rank {ranks.deepest()} exited before all ranks had arrived",
     }
 
 

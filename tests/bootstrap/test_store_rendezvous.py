@@ -36,7 +36,7 @@ def test_a_store_that_has_seen_them_before():
         # Rank 1 would wait for longer, but is told.
         ranks = [StoreRendezvous(store, rank, SIZE, timeout) for rank, timeout in ((0, 0.3), (1, 20))]
         for waiting in [two.submit(rank.allgather, b"old") for rank in ranks]:
-            with pytest.raises(Timeout, match=r"rank 2 has not come within"):
+            with pytest.raises(Timeout, match=r"rank 2 did not arrive within"):
                 waiting.result()
     sessions = set()
     for size in (SIZE, 2, SIZE):
@@ -60,7 +60,7 @@ def test_the_dead_are_answered_in_vain():
 
 def test_who_is_missing_has_the_number_that_the_world_knows():
     rank = StoreRendezvous(dist.HashStore(), 0, 2, 0.2, world_ranks=[4, 7])
-    with pytest.raises(Timeout, match=r"^init: rank 7 has not come within 0.2 s$"):
+    with pytest.raises(Timeout, match=r"^init: rank 7 did not arrive within 0.2 s$"):
         rank.allgather(b"")
 
 
@@ -117,7 +117,7 @@ def test_who_is_missing_among_many_is_named_by_those_above_and_below(monkeypatch
         store.wait([f"{ranks[0].session}/0/subtree/{rank}" for rank in (2, 4)])
         for rank in (0, *below):
             ranks[rank]._timeout = 0
-        assert all(str(each.exception()).startswith("init: rank 3 has not come within") for each in waiting)
+        assert all(str(each.exception()).startswith("init: rank 3 did not arrive within") for each in waiting)
 
 
 @pytest.mark.parametrize("fails", [False, True])

@@ -56,7 +56,7 @@ def sentences(links: list[Link]) -> list[str]:
     ("count", "rates", "said"),
     [
         (2, {}, []),
-        (2, {"l01": 20}, ["the link from host 0 to host 1 carries 20 MB/s, 0.2 of the way back (100 MB/s)"]),
+        (2, {"l01": 20}, ["the link from host 0 to host 1 carries 20 MB/s, 0.2 of the reverse direction (100 MB/s)"]),
         (3, {"l01": 20}, ["the link from host 0 to host 1 carries 20 MB/s, 0.2 of the median (100 MB/s)"]),
         (3, {"l20": 20, "l21": 25}, ["host 2 sends 25 MB/s at most, 0.25 of the median (100 MB/s)"]),
         (3, {"l02": 20, "l12": 25}, ["host 2 receives 25 MB/s at most, 0.25 of the median (100 MB/s)"]),
@@ -120,7 +120,7 @@ def test_the_command(tmp_path):
     assert [each["rank"] for each in found["ranks"]] == [0, 1, 2]
     assert [(link["a"], link["b"]) for link in found["links"]] == [(0, 1), (0, 2), (1, 2)]
     # Others use these cores, too: whether a rank was odd is not known, only that all say the same of it.
-    assert done.returncode == bool(found["odd"]) and ("nothing odd" in done.stdout) == (not found["odd"]), done
+    assert done.returncode == bool(found["odd"]) and ("no outliers" in done.stdout) == (not found["odd"]), done
 
 
 @pytest.mark.mpi

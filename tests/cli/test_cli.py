@@ -113,7 +113,7 @@ class TestRun:
         body = "if rank == 1: os.kill(os.getpid(), 9)\ntime.sleep(2)\nos.write(1, f'survived {rank}\\n'.encode())"
         done = run("--launcher", launcher, "-n", "3", script(body))
         assert sorted(done.stdout.splitlines()) == ["survived 0", "survived 2"]
-        assert "rank 1 was ended by SIGKILL; the others have 10 s to end" in done.stderr
+        assert "rank 1 was ended by SIGKILL; the others have 10 s to exit" in done.stderr
         assert done.returncode == 137
 
     def test_survivors_that_hang_are_ended(self, launcher, script):

@@ -54,10 +54,10 @@ def test_what_is_refused(tmp_path):
     assert "wanted a signing request" in refusal("sign", tmp_path / "alice/cert.pem", *ca)
     assert "wanted --ca FOLDER, or PYCOLL_SECRET" in refusal("sign", tmp_path / "alice")
     assert "for another key" in refusal("issue", tmp_path / "impostor", "--party", "alice", *ca)
-    assert "is no party" in refusal("revoke", "nobody", *ca) and refusal(
+    assert "is neither a party" in refusal("revoke", "nobody", *ca) and refusal(
         "revoke", tmp_path / "other/fred/cert.pem", *ca
     )
-    for name, sentence in (("crl.pem", "is from another authority"), ("key.pem", "is for another key")):
+    for name, sentence in (("crl.pem", "is from a different CA"), ("key.pem", "is for another key")):
         shutil.copy(tmp_path / "other/fred" / name, tmp_path / "alice")
         assert sentence in refusal("show", tmp_path / "alice")
 
@@ -66,7 +66,7 @@ def test_a_secret_is_an_authority_that_never_changes(tmp_path, monkeypatch):
     monkeypatch.setenv("PYCOLL_SECRET", SECRET)
     keys("issue", tmp_path, "--party", "prometheus", "--role", "observer")
     # Audit logs and certificates of earlier releases are checked against it.
-    assert keys("show", tmp_path).endswith("from the authority 95cea75640d4425d5a7d30c8f20b5d68\n")
+    assert keys("show", tmp_path).endswith("issued by the CA 95cea75640d4425d5a7d30c8f20b5d68\n")
     assert fingerprint(Authority.of_secret(SECRET + " ").key.public_key()) not in keys("show", tmp_path)
 
 

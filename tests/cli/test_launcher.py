@@ -257,7 +257,7 @@ def test_logs_that_cannot_be_written(way):
     more = [] if "--hosts" in WAYS[way] else ["--history", "/dev/full"]
     done = run("-q", *WAYS[way], "--log-dir", "logs", *more, program(CHATTY))
     assert done.returncode == 0 and done.stdout.count("step 19999\n") == 2, done.stderr
-    warnings = re.findall(r"(rank\d.log|full) cannot be written: .*; the job goes on without it", done.stderr)
+    warnings = re.findall(r"(rank\d.log|full) cannot be written: .*; the job continues without it", done.stderr)
     assert sorted(warnings) == ["full"] * bool(more) + ["rank0.log", "rank1.log"], done.stderr
 
 
@@ -348,4 +348,4 @@ def test_ulfm_can_be_switched_off(words, has_ulfm, warns, monkeypatch, capfd):
 def test_without_ulfm_a_job_that_would_continue_is_warned():
     body = "import pycoll; pycoll.init(on_failure='continue').barrier(); raise SystemExit(3)"
     done = run(*WAYS["mpi"], "--ulfm", "off", sys.executable, "-c", body)
-    assert done.returncode == 3 and "mpirun ends all ranks when one is lost" in done.stderr, done
+    assert done.returncode == 3 and "mpirun aborts all ranks when one is lost" in done.stderr, done

@@ -128,8 +128,8 @@ LOCAL = [
     ("and of float", InvalidArgument, "and of f32", lambda c: c.allreduce(f(), "and")),
     ("avg of bool", InvalidArgument, "avg of bool", lambda c: c.allreduce(f(6, bool), "avg")),
     ("premul_sum of int", InvalidArgument, "of i32", lambda c: c.allreduce(f(6, np.int32), "premul_sum", factor=2)),
-    ("premul_sum, no factor", InvalidArgument, "factor goes with", lambda c: c.allreduce(f(), "premul_sum")),
-    ("factor without premul_sum", InvalidArgument, "factor goes with", lambda c: c.allreduce(f(), factor=2)),
+    ("premul_sum, no factor", InvalidArgument, "requires factor", lambda c: c.allreduce(f(), "premul_sum")),
+    ("factor without premul_sum", InvalidArgument, "requires factor", lambda c: c.allreduce(f(), factor=2)),
     ("factor is no number", InvalidArgument, "factor is 'x'", lambda c: c.allreduce(f(), "premul_sum", factor="x")),
     ("root 3 of 3", InvalidArgument, "named rank 3, wanted 0 to 2", lambda c: c.broadcast(f(), root=3)),
     ("root -1", InvalidArgument, "named rank -1, wanted 0 to 2", lambda c: c.gather(f(), root=-1)),
@@ -188,7 +188,7 @@ SOME = [
     ("recv of another type", MismatchError, "recv i32[6] from rank 0; rank 0 called send f32[6]", (1,),
      lambda c: by_rank(c, lambda: c.send(f(), 1), lambda: c.recv(f(6, np.int32), 0), lambda: None)),
     ("a rank has closed its communicator", PeerFailed, "allreduce f32[6] sum (operation", (1, 2), deserted),
-    ("a rank comes late", Timeout, "passed its timeout waiting for rank 0", (1, 2), late),
+    ("a rank comes late", Timeout, "timed out waiting for rank 0", (1, 2), late),
 ]  # fmt: skip
 ROWS = (
     [(what, kind, words, tuple(range(SIZE)), call) for what, kind, words, call in LOCAL]

@@ -67,7 +67,7 @@ def test_another_key_is_refused_and_named_once(echo, caplog):
         with pytest.raises(Refused, match="another key"):
             echo.echoes(key)
     assert echo.echoes() and len(echo.heard) == 1
-    assert len([record for record in caplog.records if "refused a caller" in record.message]) == 1
+    assert len([record for record in caplog.records if "refused a connection" in record.message]) == 1
 
 
 class Recording(socket.socket):

@@ -103,7 +103,7 @@ def test_the_first_free_port_is_taken_and_none_of_another_program() -> None:
         with socket.create_server(("", 0)) as other:
             taken = other.getsockname()[1]
             pycoll.control.shared_port._PATIENCE = 0
-            with pytest.raises(pycoll.TransportError, match=f"cannot listen at port {taken}: Address already in use"):
+            with pytest.raises(pycoll.TransportError, match=f"cannot listen on port {taken}: Address already in use"):
                 shared_port(PortSettings(range(taken, taken + 1)))
             shared = shared_port(PortSettings(range(taken, min(taken + 50, 65536)), "localhost", -1000))
             assert shared.local[1] > taken and shared.address("a") == f"localhost:{shared.local[1] - 1000}/a"

@@ -67,7 +67,7 @@ def test_each_kind_of_damage_has_its_sentence(tmp_path: Path) -> None:
     data = genuine[part]
     reordered = data[:56] + data[16456:32856] + data[56:16456] + data[32856:]
     for files, forges, sentence in (
-        ({part: data[:-1]}, False, "distcp is cut off: it has"),
+        ({part: data[:-1]}, False, "distcp is truncated: it has"),
         ({part: reordered}, False, "distcp is damaged: its bytes were changed, reordered"),
         ({part: genuine[table], table: data}, False, "has the content of .*: files were swapped"),
         ({part: reordered}, True, "manifest.json is damaged: it was changed by somebody who does not have the key"),

@@ -72,7 +72,7 @@ def test_a_log_is_given_up_beside_other_hooks() -> None:
     optimizer.step()
     assert log.step(0) and log.step(1) is None
     optimizer.step()
-    with pytest.raises(LookupError, match="given up"):
+    with pytest.raises(LookupError, match="discarded"):
         log.step(0)
 
 
@@ -239,9 +239,11 @@ def test_a_rank_that_was_left_out_trains_again() -> None:
             with pytest.raises(pycoll.InvalidArgument, match="got wait=True, wanted wait=False"):
                 program.comm.rejoin()
             alone = program.comm.rejoin(wait=False)
-            with pytest.raises(pycoll.InvalidArgument, match=r"Handover.grow: it was made before comm.rejoin\(\)"):
+            with pytest.raises(
+                pycoll.InvalidArgument, match=r"Handover.grow: the Handover was created before comm.rejoin\(\)"
+            ):
                 program.handover.grow(0)
-            with pytest.raises(pycoll.InvalidArgument, match="the optimizer was made before"):
+            with pytest.raises(pycoll.InvalidArgument, match="the optimizer was created before"):
                 pycoll.Handover(program.model, program.optimizer, comm=alone)
             program = Program(alone.current, pycoll.DistributedOptimizer, codec="topk:0.1")
         program.train(3, lost=1)

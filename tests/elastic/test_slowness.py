@@ -37,7 +37,7 @@ def test_a_slow_rank_is_named_once_and_when_it_has_recovered():
     assert not ranks.compare(slow)  # once is chance
     (found,) = ranks.compare(slow)
     assert (found.rank, found.slow) == (3, True)
-    assert found.evidence.startswith("rank 3 is slow: busy for 200 ms a step, 2 times the median (100 ms, MAD ")
+    assert found.evidence.startswith("rank 3 is slow: busy for 200 ms per step, 2 times the median (100 ms, MAD ")
     assert found.evidence.endswith("it waits for 10 ms, the others for 110 ms")
     assert not any(ranks.compare(slow) for _ in range(20))
     well = windows(0.1, 0.101, 0.1, 0.102)
@@ -77,7 +77,7 @@ def test_slow_communication_is_told_by_who_comes_last():
     usual, late = windows(0.1, 0.3), [Window(0.1, 0, 0.4), Window(0.3, 0, 0.2)]
     assert not any(links.compare(usual) for _ in range(10))  # a slow rank is no slow link
     (found,) = filter(None, (links.compare(late) for _ in range(60)))
-    assert found.slow and found.evidence.startswith("communication has become slow: 200 ms a step, the median before")
+    assert found.slow and found.evidence.startswith("communication has become slow: 200 ms per step, the median before")
     (found,) = filter(None, (links.compare(usual) for _ in range(3)))
     assert not found.slow
 
@@ -90,12 +90,12 @@ def test_links_are_compared_with_what_they_were():
 
     a, b, c = before
     assert said(a, b._replace(back=80e6), c) == []
-    carries = "the link from host 2 to host 0 carries 20 MB/s, and did 100 MB/s at the beginning"
+    carries = "the link from host 2 to host 0 carries 20 MB/s, down from 100 MB/s at the beginning"
     assert said(a, b._replace(back=20e6), c) == [carries]
-    sends = "host 0 sends 20 MB/s at most, and did 100 MB/s at the beginning"
+    sends = "host 0 sends 20 MB/s at most, down from 100 MB/s at the beginning"
     assert said(a._replace(there=10e6), b._replace(there=20e6), c) == [sends]
     assert said(a, b, c._replace(latency=1e-2)) == [
-        "messages between host 1 and host 2 take 10 ms, and did 0.1 ms at the beginning"
+        "messages between host 1 and host 2 take 10 ms, up from 0.1 ms at the beginning"
     ]
 
 
@@ -179,7 +179,7 @@ def test_a_slow_rank_is_left_out():
         if me == 0:
             os.kill(os.getpid(), signal.SIGKILL)
         if me == 1:
-            with pytest.raises(pycoll.Error, match=r"left out, since rank 1 on host .* is slow: busy for"):
+            with pytest.raises(pycoll.Error, match=r"was evicted because rank 1 on host .* is slow: busy for"):
                 for _ in range(5000):
                     step()
             return
@@ -202,7 +202,7 @@ def test_arguments():
         with pytest.raises(pycoll.InvalidArgument, match="wanted a torch optimizer"):
             pycoll.SlownessWatch("adam", comm=comm)
         watch = pycoll.SlownessWatch(window=3, comm=comm)
-        with pytest.raises(pycoll.InvalidArgument, match="no rank has said when it waits"):
+        with pytest.raises(pycoll.InvalidArgument, match="no rank has reported its waiting time"):
             for _ in range(4):
                 watch.step()
 
@@ -230,7 +230,7 @@ def test_a_link_that_degrades():
             watch.step()
         (found,) = seen
         assert found.rank is None and found.evidence.startswith("communication has become slow"), found
-        assert found.evidence.endswith("host c sends 20 MB/s at most, and did 100 MB/s at the beginning"), found
+        assert found.evidence.endswith("host c sends 20 MB/s at most, down from 100 MB/s at the beginning"), found
 
     ranks = run_forked(3, body)
     assert [rank.code for rank in ranks] == [0, 0, 0], "".join(rank.output for rank in ranks)

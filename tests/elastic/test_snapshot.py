@@ -147,9 +147,7 @@ def test_a_rank_that_dies_leaves_the_one_before(tmp_path):
         if comm.rank == 1:
             taken.save(2)
             os.kill(os.getpid(), signal.SIGKILL)
-        with pytest.raises(
-            pycoll.PeerFailed, match=r"step 2 was not saved, .* has what it had before: .*rank 1 .* was killed"
-        ):
+        with pytest.raises(pycoll.PeerFailed, match=r"step 2 was not saved, .* is unchanged: .*rank 1 .* was killed"):
             taken.save(2)
             taken.save(3)
         with pytest.raises(pycoll.PeerFailed, match="rank 1"):
@@ -222,7 +220,7 @@ def test_a_lost_node_is_replaced_from_the_memory_of_another(tmp_path, monkeypatc
     with monkeypatch.context() as full:
         full.setattr(transfer, "_allocate", refuse)
         output = ended_well(run_forked(3, on_node(save)))
-        assert "rank 0's part has no copy in memory: rank 1 has no place for it" in output
+        assert "rank 0's part has no copy in memory: rank 1 cannot store it" in output
     ended_well(run_forked(3, load(3)))
     # Disks that were emptied begin anew, whatever memory has; and it is given back when all end well.
     for node in range(3):

@@ -83,7 +83,7 @@ def test_host_files(hostfile, content, wanted):
         ("me@", "wanted NAME"),
         ("^a", "excluded"),
         ("n[1-", "wanted NAME"),
-        ("n[4-1]", "rising numbers"),
+        ("n[4-1]", "ascending numbers"),
         ("n[1-99999999999]", "limit of 200,000 entries"),
         pytest.param("n" + "[1-9]" * 100, "limit of 200,000 entries", id="many ranges"),
         pytest.param("n" * 513, "limit of 512 characters", id="long name"),
@@ -210,7 +210,7 @@ def test_options_win_over_the_environment_on_other_hosts(dry_run, monkeypatch):
 @pytest.mark.parametrize(
     ("words", "sentence"),
     [
-        (["--hosts=-oPort=1"], "'-oPort=1' is no host"),
+        (["--hosts=-oPort=1"], "'-oPort=1' is not a valid host"),
         (["--hosts", "a\nb"], "control character"),
         (["--hosts", ","], "no host is named"),
         (["--hostfile", "absent"], "absent cannot be read"),

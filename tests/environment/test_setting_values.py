@@ -102,7 +102,7 @@ def test_no_deadline(timeout):
 def test_a_named_table_that_is_not_there(monkeypatch, caplog, tmp_path):
     monkeypatch.setenv("PYCOLL_TUNED", str(tmp_path / "absent.json"))
     pycoll.loopback.run(2, lambda comm: comm.dup().barrier())
-    assert caplog.text.count(f"PYCOLL_TUNED is {tmp_path}/absent.json, which is no file") == 1
+    assert caplog.text.count(f"PYCOLL_TUNED is {tmp_path}/absent.json, which is not a readable file") == 1
 
 
 def table(**changes):
@@ -131,7 +131,7 @@ def test_a_table_after_an_editor(encoding, tmp_path):
         ('{"version": "one", "entries": []}', 'its version is "one"'),
         ('{"version": 2, "rules": []}', "has version 2 and this release reads up to version 1"),
         ("null", 'no list of "entries"'),
-        (table()[:50], "is cut off"),
+        (table()[:50], "is truncated"),
         pytest.param("[" * 100_000 + "]" * 100_000, "deep", id="deep"),
     ],
 )

@@ -298,11 +298,11 @@ def test_stored_states_go_on(keys, tmp_path, sample):
 @pytest.mark.parametrize(
     ("settings", "sentence"),
     [
-        ({"parties": NAMES[::-1]}, "has the parties a,b,c,d,e, wanted a list that begins so"),
+        ({"parties": NAMES[::-1]}, "has the parties a,b,c,d,e, wanted a list that starts with these"),
         ({"encrypt": bytes(32)}, "is not encrypted"),
         ({"state": "a/state"}, "cannot write"),
         ({"state": "a"}, "is not a deployed server's state"),
-        ({"state": None, "timeout": 0.1}, "has 0 parties after 0.1 s, wanted at least 1; party 'a' is not connected"),
+        ({"state": None, "timeout": 0.1}, "has 0 clients after 0.1 s, wanted at least 1; party 'a' is not connected"),
     ],
 )
 def test_a_server_that_cannot_go_on_says_why(keys, tmp_path, monkeypatch, settings, sentence):
@@ -326,7 +326,7 @@ def test_a_server_that_cannot_go_on_says_why(keys, tmp_path, monkeypatch, settin
         (lambda: federated.Federation(Waves(), deployment=federated.Party("localhost:1")), "there is no identity"),
         (
             lambda: federated.Federation(Waves(), Method(federated.Krum(2)), deployment=federated.Server(1, NAMES)),
-            "there are 5 parties, wanted at least 7 for Krum",
+            "parties has 5 names, wanted at least 7 for Krum",
         ),
     ],
 )

@@ -162,7 +162,7 @@ def regression(**options):
         (lambda: federated.Fisher(damping=0), "damping is 0"),
         (lambda: federated.Federation(Sines(), Method(evaluate_every=1), Alone()), "Sines has no 'evaluate'"),
         (lambda: regression(balance="even"), "balance is 'even', wanted logits or sampling"),
-        (lambda: simulated(Method(), 1, lambda: regression(balance="logits")), "wanted a class from 0 on"),
+        (lambda: simulated(Method(), 1, lambda: regression(balance="logits")), "wanted a non-negative class index"),
         (lambda: simulated(Method(evaluate_every=1), 1, regression), "wanted class numbers for the accuracy"),
         (lambda: simulated(Method(federated.Distill(linear(), None)), 1), "the server's inputs are a NoneType"),
         (lambda: simulated(Method(federated.Distill(linear(), torch.ones(1, 2))), 1), r"float64\[9\], wanted the"),

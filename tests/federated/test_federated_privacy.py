@@ -148,7 +148,9 @@ def test_the_server_alone_keeps_the_account():
     def account(comm):
         federation = federated.Federation(Zeros(), federated.Method(privacy=federated.Central(1.0, 1.0)), comm=comm)
         if not federation.is_server:
-            with pytest.raises(pycoll.InvalidArgument, match=r"rank 1 keeps no account, wanted .* the server, rank 0"):
+            with pytest.raises(
+                pycoll.InvalidArgument, match=r"rank 1 does no privacy accounting, .* the server, rank 0"
+            ):
                 federation.epsilon(1e-5)
 
     loopback.run(2, account, timeout=30)

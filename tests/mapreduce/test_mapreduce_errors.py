@@ -51,7 +51,7 @@ def test_wrong_arguments():
     fails(invalid, "format is 'xml', wanted tsv, jsonl or parquet", [1], pair, "sum", format="xml")
     fails(invalid, "memory is '1 MB/s', wanted a number of bytes such as", [1], pair, "sum", memory="1 MB/s")
     fails(invalid, "memory is 1000 bytes, wanted at least", [1], pair, "sum", memory=1000)
-    fails(invalid, "names no file", mapreduce.text("/no/such/file"), pair, "sum")
+    fails(invalid, "matches no file", mapreduce.text("/no/such/file"), pair, "sum")
     fails(pycoll.Error, "cannot write to /no/such/folder", [1], pair, "sum", folder="/no/such/folder")
     fails(invalid, "map gave 3, wanted pairs of key and value", [1], lambda x: [3], "sum")
     fails(invalid, "got a key of type list, wanted str, bytes, int, float or a tuple", [1], lambda x: [([], 1)], "sum")
@@ -104,7 +104,7 @@ def test_what_raises_in_a_strange_way_ends_the_job_as_well():
 
     first, second = loopback.run(2, mute_on_1, timeout=60)
     assert isinstance(second, Mute)
-    assert str(first) == "mapreduce: rank 1 failed in map: Mute, whose text cannot be had: ValueError"
+    assert str(first) == "mapreduce: rank 1 failed in map: Mute, whose str() raised ValueError"
 
     def broken(phase, done, total):
         raise ValueError("a bar that breaks")
@@ -170,7 +170,7 @@ def test_files_that_are_wrong(tmp_path):
     (tmp_path / "a.jsonl").write_text("a,b\n1,2\n1\n")
     fails(
         pycoll.InvalidArgument,
-        "line 3: a row has 1 fields, wanted 2",
+        "line 3: a row has 1 field, wanted 2",
         mapreduce.csv(str(tmp_path)),
         dict.items,
         "count",

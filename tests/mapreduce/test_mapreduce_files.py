@@ -43,7 +43,7 @@ def test_shards_are_replaced_once_all_is_well(tmp_path):
     fails(KeyError, "broken", source, broken, "sum", **again)
     fails(KeyError, "broken", source, one, broken, **again)
     fails(INVALID, "memory is 1000 bytes", source, mapreduce.Words(), "sum", memory=1000, **again)
-    fails(INVALID, "is to be read, and lies in output=", mapreduce.text(out), one, "count", **again)
+    fails(INVALID, "is inside output=", mapreduce.text(out), one, "count", **again)
     assert {path.name: path.read_text() for path in out.iterdir()} == before
 
     over(1, source, mapreduce.Words(), "sum", **again)
@@ -262,7 +262,7 @@ def test_csv_errors_name_the_line(tmp_path):
     """In which the row begins: fields may have ends of lines in them, also those of the header."""
     begin = '"a\nb",c\r\n\n"x\r\ny",1\n'  # lines 1 to 5
     for told, data, encoding in (
-        ("line 6: a row has 1 fields, wanted 2", '"x\n\n\ny"\n', "utf-8"),
+        ("line 6: a row has 1 field, wanted 2", '"x\n\n\ny"\n', "utf-8"),
         ("line 6: unexpected end of data", '"x\n\n\ny', "utf-8"),
         ("line 7: ',' expected after '\"'", '1,1\n1,"1"1\n', "utf-8"),
         ("line 5007, is not utf-8: invalid", "ab,1\n" * 5000 + '1,"\nä"\n', "latin-1"),

@@ -139,7 +139,7 @@ def test_csv_that_python_writes_comes_back(saved):
 def test_csv_that_is_ambiguous(saved):
     assert read(mapreduce.csv(saved("a|b\n1\n"))) == [{"a|b": "1"}]
     assert read(mapreduce.csv(saved("a;b\n1;2\n"), delimiter=",")) == [{"a;b": "1;2"}]
-    refused("can be divided at ',' and at ';': name its delimiter=", mapreduce.csv(saved("a;b;c, EUR\nx;y;1,5\n")))
+    refused("could be split at ',' and at ';': name its delimiter=", mapreduce.csv(saved("a;b;c, EUR\nx;y;1,5\n")))
     refused("line 2: column 2 has a value, but no name", mapreduce.csv(saved("a,,\n1,2,\n")))
     quotes = saved('a\tb\n1\t"Hello\n2\tworld"\n')
     refused("line 2: quotation marks join 2 lines that each look like a row", mapreduce.csv(quotes, delimiter="\t"))
@@ -162,6 +162,6 @@ def test_a_bomb_is_refused_before_it_is_unpacked(end, saved):
     # It has 4 GiB in one line, and a reader that came to its end would say that it is cut off.
     bomb = saved((packer.compress(b"a" * (1 << 20)) * 4096)[:-3], f"bomb.{end}")
     for source in (mapreduce.text, mapreduce.jsonl, mapreduce.csv):
-        refused("for which memory= has no room", source(bomb))
+        refused("which does not fit in memory=", source(bomb))
     with pytest.raises(pycoll.InvalidArgument, match="expands to more than" if end == "gz" else "is compressed with"):
         read_text("--hostfile", bomb)

@@ -89,7 +89,7 @@ def test_records_that_a_rank_alone_had() -> None:
                 os.kill(os.getpid(), signal.SIGKILL)
             return [(x, 1)]
 
-        with pytest.raises(pycoll.Error, match="with them records that they alone had"):
+        with pytest.raises(pycoll.Error, match="lost ranks held the only copy of some records"):
             mapreduce.run(range(9), pairs, "sum", on_failure="continue")
 
     well(run_forked(3, body, 60), {1})
@@ -107,7 +107,7 @@ def test_who_lists_the_files_is_lost(texts: str, tmp_path: Path, overwrite: bool
         if comm.rank == 0:
             type(source).splits = lambda _: (time.sleep(0.5), os.kill(os.getpid(), signal.SIGKILL))
         how = {"output": str(old.parent), "format": "jsonl", "overwrite": overwrite, "on_failure": "continue"}
-        with contextlib.nullcontext() if overwrite else pytest.raises(pycoll.InvalidArgument, match="shards already"):
+        with contextlib.nullcontext() if overwrite else pytest.raises(pycoll.InvalidArgument, match="overwrite=True"):
             mapreduce.run(source, mapreduce.Words(), "sum", **how)
 
     well(run_forked(3, body, 60), {0})

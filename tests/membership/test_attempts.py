@@ -22,7 +22,7 @@ from pycoll.membership import join, recovery
 from pycoll.optim.buckets import Bucket
 from pycoll.optim.sharding.bucket import ShardedBucket
 
-LIMIT = "interrupted 3 times in one operation although all 2 ranks are there"
+LIMIT = "interrupted 3 times in one operation although all 2 ranks are alive"
 FAR_MORE = 20  # Without a limit the work then succeeds, so that the test fails and does not hang.
 
 

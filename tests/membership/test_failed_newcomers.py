@@ -45,7 +45,7 @@ def test_a_newcomer_that_hangs_in_the_meeting(where: str) -> None:
             raise pycoll.TransportError("it hung")
 
         def note(_: str, sentence: object, *__: object) -> None:
-            if "the members pause" in str(sentence):
+            if "join backoff" in str(sentence):
                 said.append(str(sentence))
                 flags.set(2)
 
@@ -58,7 +58,7 @@ def test_a_newcomer_that_hangs_in_the_meeting(where: str) -> None:
             pycoll.Communicator._warm_up = hang
         threading.Thread(target=join.join, args=(settings, pycoll.Communicator), daemon=True).start()
         comm.barrier()
-        assert "last meeting with this program on this host failed: " in said[0]
+        assert "last attempt by this program on this host failed: " in said[0]
 
     def body(comm: pycoll.Communicator) -> None:
         part = comm.split(0 if comm.rank < 2 else None)
@@ -83,6 +83,36 @@ def test_a_newcomer_that_hangs_in_the_meeting(where: str) -> None:
         comm.barrier()
 
     well(run_forked(4, body, 90, 1000, transport="tcp"), set())
+
+
+@pytest.mark.parametrize("failing", [(0, 1), (1,)])
+def test_one_member_logs_the_cause_of_a_failed_join(failing: tuple[int, ...]) -> None:
+    """Rank 0 reports the cause even if only another member has seen it. The second attempt succeeds."""
+
+    def body(comm: pycoll.Communicator) -> None:
+        def fail_once(*arguments: object, original=join.meet) -> pycoll.Communicator:
+            join.meet = original
+            grown = original(*arguments)
+            comm.barrier()  # No rank may see a second cause, the closed group, while it still creates that group.
+            if comm.rank not in failing:
+                return grown
+            grown.close()
+            raise pycoll.TransportError("no route")
+
+        warnings: list[str] = []
+        join.log.warning = lambda text, *values, **_: warnings.append(text % values)
+        join.meet, join._MEETING_SECONDS, backoff._SHORTEST = fail_once, 30, 0
+        part = comm.split(0 if comm.rank < 2 else None)
+        address = comm.broadcast_object(part.join_address if part else None)
+        if part is None:
+            part = join.join(Settings(60, transport="tcp", join=(address,)), pycoll.Communicator)
+        while part.size == 2:
+            part = part.grow()
+        wanted = ["grow: 1 rank failed to join: TransportError: no route"] if comm.rank == 0 else []
+        assert [line for line in warnings if line.startswith("grow:") and "no route" in line] == wanted
+        comm.barrier()
+
+    well(run_forked(3, body, 90, 60, transport="tcp"), set())
 
 
 def test_only_a_group_that_is_kept_waits_for_its_last_bytes() -> None:

@@ -89,7 +89,7 @@ def test_who_does_not_know_the_secret_is_not_let_in() -> None:
             part._settings = replace(part._settings, key=Key("ours", "given"))
         address = comm.broadcast_object(part.join_address if part else None)
         if part is None:
-            with pytest.raises(pycoll.Timeout, match="was not let in at"):
+            with pytest.raises(pycoll.Timeout, match="could not join the job at"):
                 knock([address], Settings(0.5, key=Key("theirs", "given")))
             comm.barrier()
             return
@@ -139,8 +139,8 @@ def test_a_lost_rank_is_started_again(tmp_path: Path) -> None:
     history = tmp_path / "history.jsonl"
     done = elastic("2:3", "--history", str(history), str(WORKER), "until-back")
     assert done.returncode == 0, done
-    assert "rank 1 was ended by SIGKILL; 2 are left and go on" in done.stderr, done
-    assert "rank 3 is started, and joins when the others let it in" in done.stderr, done
+    assert "rank 1 was ended by SIGKILL; continuing with 2 ranks" in done.stderr, done
+    assert "started rank 3, which joins when the running ranks admit it" in done.stderr, done
     assert done.stdout.count("members [0, 2, 3]") == 3, done
     events = [json.loads(line) for line in history.read_text().splitlines()]
     first, lost, again, *ends, last = events
@@ -183,14 +183,14 @@ def test_status_says_who_is_waited_for(tmp_path: Path) -> None:
     lines = ["import numpy, pycoll, time", "comm = pycoll.init()", "time.sleep(60 * (comm.rank == 1))"]
     script.write_text("\n".join([*lines, "comm.allreduce(numpy.ones(5))"]))
     said = status_of("rank 1 kept ranks 0, 2 waiting", "--launcher", "env", str(script))
-    assert "rank 1 is in no collective, at late.py:3" in said, said
+    assert "rank 1 is not in a collective, at late.py:3" in said, said
     assert re.search(r"rank [02] is in allreduce f64\[5\] sum \(operation \d+\), at late.py:4", said), said
 
 
 def test_too_few_are_left() -> None:
     done = elastic("3", "--grace", "1", str(WORKER), "for-ever")
     assert done.returncode == 128 + signal.SIGKILL, done
-    assert "rank 1 was ended by SIGKILL; 2 are left, and 3 have to be" in done.stderr, done
+    assert "rank 1 was ended by SIGKILL; 2 ranks left, below the minimum of 3" in done.stderr, done
 
 
 @pytest.mark.slow

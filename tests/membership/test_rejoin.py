@@ -94,7 +94,7 @@ def test_nobody_is_left_to_let_it_in() -> None:
         if comm.rank == 1:
             comm.timeout = 0.3
             for _ in range(2):
-                with pytest.raises(pycoll.Timeout, match="was not let in at"):
+                with pytest.raises(pycoll.Timeout, match="could not join the job at"):
                     comm.rejoin()
 
     well(run_forked(2, body), set())

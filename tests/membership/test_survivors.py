@@ -65,7 +65,7 @@ def test_a_stopped_rank_is_left_out_and_told() -> None:
             os.kill(os.getpid(), signal.SIGSTOP)  # until all others have ended
             with pytest.raises(pycoll.PeerFailed):
                 comm.barrier()
-            with pytest.raises(pycoll.PartitionLost, match=r"rank 1 on host .* may not go on"):
+            with pytest.raises(pycoll.PartitionLost, match=r"rank 1 on host .* cannot continue"):
                 comm.shrink()
             return
         until(lambda: is_stopped(stopped))
@@ -279,7 +279,7 @@ def test_what_has_a_part_for_every_rank_is_called_again() -> None:
         me = comm.rank
         if me == 1:
             os.kill(os.getpid(), signal.SIGKILL)
-        with pytest.raises(pycoll.PeerFailed, match="the 2 ranks that are left can call allgather again"):
+        with pytest.raises(pycoll.PeerFailed, match="the remaining 2 ranks can call allgather again"):
             going.allgather(np.array([me]))
         assert going.allgather(np.array([me])).tolist() == [0, 2] and seen == [[0, 2]]
         assert going.allgather_object({me}) == [{0}, {2}] and going.broadcast_object(me, root=1) == 2
@@ -310,7 +310,7 @@ def test_without_a_root_there_is_nothing_to_broadcast() -> None:
         me, going = comm.rank, ContinuingCommunicator(comm)
         if me == 0:
             os.kill(os.getpid(), signal.SIGKILL)
-        with pytest.raises(pycoll.PeerFailed, match="2 ranks that are left can call broadcast again"):
+        with pytest.raises(pycoll.PeerFailed, match="remaining 2 ranks can call broadcast again"):
             going.broadcast(np.array([me]))
 
     well(run_forked(3, body, 30), {0})
@@ -349,7 +349,7 @@ def test_an_operation_that_never_ends_is_not_repeated_for_ever() -> None:
         def deadlock() -> None:
             going.recv(np.empty(1), 1 - going.rank, timeout=0.1)
 
-        with pytest.raises(pycoll.Timeout, match="interrupted 3 times in one operation although all 2 ranks are there"):
+        with pytest.raises(pycoll.Timeout, match="interrupted 3 times in one operation although all 2 ranks are alive"):
             recovery_of(going).run(deadlock)
 
     well(run_forked(2, body, 30), set())

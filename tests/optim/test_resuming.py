@@ -141,7 +141,7 @@ def test_a_newer_snapshot_is_neither_skipped_nor_removed(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        ('{"format": 1, "st', "is cut off"),
+        ('{"format": 1, "st', "is truncated"),
         pytest.param("[" * 100_000, "nests arrays", id="deep"),
         pytest.param(" " * (17 << 20), "more than the limit", id="huge"),
         ("[]", "holds a list"),

@@ -121,7 +121,7 @@ def joins(address, user=None, seconds=60, **variables):
     line = [sys.executable, "-c", NEWCOMER, str(os.geteuid() if user is None else user), str(seconds)]
     variables |= {"PYCOLL_JOIN": address}
     done = subprocess.run(line, env=os.environ | variables, capture_output=True, text=True, timeout=90)
-    assert done.returncode == 0 or "was not let in" in done.stderr, done
+    assert done.returncode == 0 or "could not join the job" in done.stderr, done
     assert "@" not in done.stderr.splitlines()[-1] if done.returncode else True
     return done.returncode == 0
 

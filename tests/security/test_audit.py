@@ -56,10 +56,10 @@ def test_the_head_tells_a_cut_from_a_job_that_runs_or_was_killed(path):
     writer(path).record("join")
     assert not verify(path).is_closed
     head = shutil.move(audit_format.head_of(path), path.with_name("kept"))
-    with pytest.raises(Altered, match="its tail is cut after line 5, unless its job still runs"):
+    with pytest.raises(Altered, match="the log is truncated after line 5, unless its job is still running"):
         verify(path)
     path.write_bytes(first_job)
-    with pytest.raises(Altered, match="it ends with line 3, and has had 5"):
+    with pytest.raises(Altered, match="it ends at line 3, but its head file records line 5"):
         verify(path, head=Path(head))
     audit_format.head_of(path).write_bytes(first_job.splitlines(keepends=True)[-1])
     with pytest.raises(Altered, match="its head file was changed"):
@@ -83,7 +83,7 @@ def test_a_writer_does_not_cover_up_what_was_done_meanwhile(path, what):
 
 @pytest.mark.parametrize(
     ("role", "secret", "sentence"),
-    [("admin", "another", "is not from the authority"), ("observer", SECRET, "wanted a member or an admin")],
+    [("admin", "another", "was not certified by the CA"), ("observer", SECRET, "wanted a member or an admin")],
 )
 def test_only_the_jobs_members_sign(path, monkeypatch, role, secret, sentence):
     writer(path, role, Authority.of_secret(secret)).close()

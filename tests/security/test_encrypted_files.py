@@ -40,11 +40,11 @@ def test_a_key_file_is_private_and_never_overwritten(tmp_path: Path, capsys: Any
 @pytest.mark.parametrize(
     ("encrypt", "sentence"),
     [
-        ("correct horse battery", "is a text that names no file"),
-        ("correct/horse\0", "is a text that names no file"),
+        ("correct horse battery", "is a string that names no file"),
+        ("correct/horse\0", "is a string that names no file"),
         (b"correct horse", "has 13 bytes, wanted the path of a key file"),
         ("missing.key", "missing.key cannot be read: No such file"),
-        (__file__, "is no key file"),
+        (__file__, "is not a key file"),
         (True, "is of type bool"),
         ([None, KEY], "is of type NoneType"),
         ([], "is an empty list"),
@@ -60,7 +60,7 @@ def test_keys_are_neither_shown_nor_pickled() -> None:
     keys = Keys("test", KEY)
     shown = f"{keys} {keys!r} {vars(keys)}"
     assert KEY.hex() not in shown and "defgh" not in shown
-    with pytest.raises(TypeError, match="never pickled"):
+    with pytest.raises(TypeError, match="cannot be pickled"):
         pickle.dumps(keys)
 
 
@@ -90,9 +90,9 @@ def test_segments_cannot_be_cut_off_moved_or_borrowed(tmp_path: Path) -> None:
     path, one = tmp_path / "file", STORED_SEGMENT
     stored = write_stream(path, bytes(2 * SEGMENT + 100))
     for content, name, sentence in (
-        (stored[: 2 * one], "name", f"is cut off after {2 * one} bytes"),
-        (stored[: one + 56 + 16400], "name", "is cut off, or"),
-        (stored[:-1], "name", "is cut off, or"),
+        (stored[: 2 * one], "name", f"is truncated after {2 * one} bytes"),
+        (stored[: one + 56 + 16400], "name", "is truncated, or"),
+        (stored[:-1], "name", "is truncated, or"),
         (stored + b"\0", "name", "were changed"),
         (stored[one : 2 * one] + stored[:one] + stored[2 * one :], "name", f"bytes 0 to {one} were changed, reordered"),
         (stored[:one] + stored[2 * one :], "name", "reordered"),

@@ -35,7 +35,7 @@ def job_of(folder, **settings):
 
 def refusal_of(job, **settings):
     (end,) = ends([{"JOIN": job.address} | settings], lambda _: pycoll.init())
-    assert f"TransportError: init: was refused at {job.address}: " in last_words(end)
+    assert f"TransportError: init: the join was refused at {job.address}: " in last_words(end)
     return last_words(end)
 
 
@@ -180,7 +180,7 @@ def test_a_member_is_put_out_and_stays_out(tmp_path, monkeypatch, how, transport
             (tmp_path / "stop").touch()
             assert fourth.wait(60)[0].returncode == 0
     assert [end.returncode for end in job.ends[:2]] == [0, 0]
-    assert "PartitionLost: shrink: rank 2 is no member any more" in (said := last_words(job.ends[2])) and how in said
+    assert "PartitionLost: shrink: rank 2 is no longer a member" in (said := last_words(job.ends[2])) and how in said
     changes = [(event["event"], event["member"]) for event in events(job.audit, "loss", "join", "invitation")]
     assert changes == [("loss", 2), ("invitation", 3), ("join", 3)]
 

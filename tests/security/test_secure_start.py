@@ -63,8 +63,8 @@ def test_every_length_arrives_and_resets_are_survived():
     [
         ([SECURE, {"SECRET": SECRET}], "init: rank 0 is secure and rank 1 is not; PYCOLL_SECURE must be the same"),
         ([{}, SECURE], "init: rank 1 is secure and rank 0 is not"),
-        ([SECURE, SECURE | {"SECRET": "another"}], "init: rank 1 has another secret or authority than rank 0"),
-        ([SECURE, SECURE | {"TRANSPORT": "mpi"}], "init: transport is mpi, which carries data in clear"),
+        ([SECURE, SECURE | {"SECRET": "another"}], "init: rank 1 has a different secret or CA than rank 0"),
+        ([SECURE, SECURE | {"TRANSPORT": "mpi"}], "init: transport is mpi, which carries data in plaintext"),
     ],
 )
 def test_ranks_that_disagree_at_a_store(tmp_path, settings, sentence):
@@ -89,7 +89,7 @@ def test_ranks_that_disagree_at_rank_0(settings, callers, callees):
 
     first, second = ends(settings, body)
     assert "init: rank 1 was refused by rank 0" in last_words(second) and callers in last_words(second)
-    assert "init: rank 1 has not come" in last_words(first) and callees in last_words(first)
+    assert "init: rank 1 did not arrive" in last_words(first) and callees in last_words(first)
 
 
 def test_a_store_gets_nothing_secret(tmp_path, monkeypatch):
@@ -234,7 +234,7 @@ def test_what_a_store_has_changed_is_found(tmp_path):
     def body(rank):
         pycoll.Communicator(make_group(Changing(tmp_path, rank, 2, 30), Settings.from_environment()))
 
-    assert all("has read other values in the store" in last_words(end) for end in ends([SECURE] * 2, body))
+    assert all("read values from the store that differ" in last_words(end) for end in ends([SECURE] * 2, body))
 
 
 def test_a_revocation_list_counts_after_its_last_day(tmp_path):

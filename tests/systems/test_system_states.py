@@ -101,7 +101,7 @@ def test_clients_keep_their_residuals_or_say_so() -> None:
         resumed.run(1)
 
     assert all(loopback.run(3, body))
-    with pytest.warns(RuntimeWarning, match="rank 1 goes on in round 2 without its clients' residuals"):
+    with pytest.warns(RuntimeWarning, match="rank 1 resumes in round 2 without its clients' error-feedback residuals"):
         loopback.run(2, only_the_server)
 
 

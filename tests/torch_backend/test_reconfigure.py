@@ -82,7 +82,7 @@ def test_what_is_refused_changes_nothing(tmp_path):
         for uuid, members, words in ((1, [me], "already used"), (2, [other], "its own"), (2, [me, me], "each once")):
             with pytest.raises(pycoll.InvalidArgument, match=words):
                 member.go_with(uuid, members)
-        with pytest.raises(pycoll.Timeout, match="has not come"):
+        with pytest.raises(pycoll.Timeout, match="did not arrive"):
             member.go_with(2, [me, other], 0.2)
         assert member.total() == 111
 

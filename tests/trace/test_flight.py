@@ -144,7 +144,7 @@ def test_on_demand(tmp_path):
         return comm.flight_record(tmp_path)
 
     pycoll.loopback.run(4, lambda comm: comm.flight_record(tmp_path))  # an earlier job's rank_3 stays
-    assert command("explain", tmp_path).stdout.startswith("nobody was late or wrong")
+    assert command("explain", tmp_path).stdout.startswith("found no straggler or mismatched call")
     assert pycoll.loopback.run(3, body) == [tmp_path / f"rank_{rank}" for rank in range(3)]
     verdict = verdict_of(tmp_path)
     assert (verdict["ranks"], verdict["operation"]) == ([1], "allreduce f64[4] sum (operation 4)"), verdict
@@ -159,4 +159,4 @@ def test_nothing_in_a_record_is_run(tmp_path):
     (tmp_path / "rank_0").write_bytes(pickle.dumps({"pycoll": Harmful()}))
     (tmp_path / "rank_1").write_bytes(b"")
     done = command("explain", tmp_path)
-    assert done.returncode == 2 and done.stderr.count("is left out") == 2 and not (tmp_path / "harm").exists(), done
+    assert done.returncode == 2 and done.stderr.count("skipping it") == 2 and not (tmp_path / "harm").exists(), done

@@ -85,7 +85,7 @@ def test_a_stopped_rank_hides_no_other() -> None:
 
 
 def test_a_rank_passes_on_only_looks_and_only_within_its_job() -> None:
-    with pytest.raises(ValueError, match="passes on no request 'fetch'"):
+    with pytest.raises(ValueError, match="does not relay the request 'fetch'"):
         relay.relay(b'["fetch", 1, []]', [])
     assert relay.unpack(relay.relay(b'["look", 1, ["other"]]', [])) == ({}, [[], ["other"]])
 

@@ -43,7 +43,7 @@ def lines(caplog):
     return lambda: caplog.messages
 
 
-@pytest.mark.parametrize(("end", "words"), [("heard", "heard again"), ("lost", "no longer waited for")])
+@pytest.mark.parametrize(("end", "words"), [("heard", "responding again"), ("lost", "no longer waited for")])
 def test_a_silence_has_two_lines(end, words, lines):
     log = SilenceLog()
     for now, state in enumerate(["silent", "silent", end, end]):
@@ -69,7 +69,7 @@ def test_a_flapping_link_is_summed_up(lines):
         log.update([silence(2, "heard" if second % 2 else "silent", second // 2 + 1)], second)
     assert len(lines()) <= 30 and "(15 silences since the last warning)" in lines()[-1]
     log.close([silence(2, "heard", 300)])
-    assert "heard again" in lines()[-1]
+    assert "responding again" in lines()[-1]
 
 
 def test_nothing_is_said_of_a_rank_that_leaves_or_after_the_end(lines):
@@ -157,4 +157,4 @@ def test_an_outage_between_hosts(tmp_path):
         for rank in ranks:
             rank.stdin.close()
         assert [rank.wait(DEADLINE) for rank in ranks] == [0, 0, 0]
-    assert re.search(rf"WARNING: .*{host} \w+ heard again after .* of silence", logs[0].read_text())
+    assert re.search(rf"WARNING: .*{host} \w+ responding again after .* of silence", logs[0].read_text())

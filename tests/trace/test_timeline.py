@@ -91,7 +91,7 @@ def test_five_lines_at_the_end(job):
 
 def test_a_job_that_fails_has_one_too(tmp_path):
     command("run", "-n", 4, "--launcher", "env", "--timeline", tmp_path / "t.json", CULPRIT, "SIGKILL")
-    assert "nothing came from rank 2\n" in command("timeline", "summary", tmp_path / "t.json").stdout
+    assert "no events from rank 2\n" in command("timeline", "summary", tmp_path / "t.json").stdout
 
 
 @pytest.mark.parametrize("launcher", ["env", "auto"])

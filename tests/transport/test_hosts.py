@@ -102,7 +102,7 @@ print(comm.members, flush=True)"""
         command = by_ssh(hosts, 2, "--elastic", "3:6", sys.executable, "-c", program)
         result = hosts.run(command, DEADLINE)
     assert result.returncode == 0 and result.stdout.count("[2, 4, 5, 6]") == 4, result
-    assert f"host {hosts.names[0]} is lost; the others, of 4 ranks, go on" in result.stderr, result
+    assert f"host {hosts.names[0]} is lost; continuing with 4 ranks on the other hosts" in result.stderr, result
 
 
 @pytest.mark.skipif(not Path("/dev/net/tun").exists(), reason="a line that loses packets needs /dev/net/tun")

@@ -32,7 +32,7 @@ def test_a_rank_that_ends_after_the_last_operation(begin, end):
 def test_a_rank_that_never_comes():
     run = run_ranks(WORKER, 3, "mpi", ["missing"], 60, survive=True)
     errors = re.findall(r"rank \d raised (\w+): (.*)", run.stdout)
-    assert errors == [("Timeout", "init: rank 2 has not come within 3 s")] * 2, run
+    assert errors == [("Timeout", "init: rank 2 did not arrive within 3 s")] * 2, run
 
 
 def test_a_death_in_init():

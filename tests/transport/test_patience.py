@@ -80,8 +80,8 @@ def test_a_rank_says_why_its_end_waits_and_can_be_interrupted(end):
         flags.wait(0, 1)
         with hosts.cut_off([1]):
             flags.set(TEST)
-            until(lambda: "has not yet taken" in ranks.wait(0)[0].stderr or ranks.running() < 2)
+            until(lambda: "has not yet received" in ranks.wait(0)[0].stderr or ranks.running() < 2)
             os.kill(ranks.pids[0], signal.SIGINT)
             until(lambda: ranks.running() == 1)
         first = ranks.wait(0)[0]
-    assert first.returncode == 0 and first.stderr.count("because rank 1 has not yet taken") == 1, first.stderr
+    assert first.returncode == 0 and first.stderr.count("because rank 1 has not yet received") == 1, first.stderr

@@ -113,7 +113,7 @@ def wrong_arguments():
         call = partial(operation, x)
         raises(InvalidArgument, "PowerSGD, which supports only allreduce", partial(call, codec="powersgd:2"))
         raises(InvalidArgument, "SharedScale, whose scales are made by all ranks", partial(call, codec="shared"))
-        raises(InvalidArgument, "go with a codec", partial(call, feedback=Feedback(x)))
+        raises(InvalidArgument, "require a codec", partial(call, feedback=Feedback(x)))
         raises(InvalidArgument, "a residual of 3 elements", partial(call, codec="int8", feedback=Feedback(3)))
         raises(InvalidArgument, "wanted f32, f16 or bf16", partial(operation, x.astype(np.int32), codec="int8"))
         for other in ("int4", None) if SIZE > 1 else ():

@@ -175,7 +175,7 @@ def damage_is_named_and_the_one_before_is_loaded(directory: Path) -> None:
         (cut, "__1_0.distcp", "bytes, wanted"),
         (flip, "__1_0.distcp", "is damaged: its checksum is"),
         (flip, ".metadata", "is damaged"),
-        (cut, "manifest.json", "no manifest that is whole"),
+        (cut, "manifest.json", "no valid manifest"),
         (Path.unlink, "__0_0.distcp", "__0_0.distcp is missing"),
     ]
     for i, (harm, file, said) in enumerate(harms):
@@ -211,7 +211,7 @@ def a_disk_that_refuses_is_named_on_all_ranks(directory: Path) -> None:
     if cases.RANK == 1:
         resource.setrlimit(resource.RLIMIT_FSIZE, (20_000, before[1]))
     snapshot.save(2)
-    cause = raises(pycoll.Error, f"step 2 was not saved, {directory} has what it had before", lambda: snapshot.save(3))
+    cause = raises(pycoll.Error, f"step 2 was not saved, {directory} is unchanged", lambda: snapshot.save(3))
     assert "rank 1 could not write to" in cause
     assert "File too large" in cause
     resource.setrlimit(resource.RLIMIT_FSIZE, before)

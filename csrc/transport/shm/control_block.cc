@@ -261,7 +261,7 @@ void ControlBlock::expire(const std::vector<int>& awaited) {
   // The rank waited for may itself wait for one that is stopped.
   for (int peer = 0; peer < size(); ++peer)
     if (holds_up(peer, awaited) && stopped(peer))
-      fail(end_of(peer, "is stopped (SIGSTOP or a debugger) and the deadline passed"));
+      fail(end_of(peer, "is stopped (SIGSTOP or a debugger) and the timeout expired"));
   Peers::expire(awaited);
 }
 

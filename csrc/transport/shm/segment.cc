@@ -67,7 +67,7 @@ std::shared_ptr<Segment> Segment::create(size_t bytes) {
   if (ftruncate(fd, off_t(bytes)) != 0) {
     const int reason = errno;
     close(fd);
-    throw TransportError(concat("shared memory: ", bytes, " bytes cannot be had: ", std::strerror(reason),
+    throw TransportError(concat("shared memory: ", bytes, " bytes cannot be allocated: ", std::strerror(reason),
                                 limit_to_raise(RLIMIT_FSIZE, "the size of files (ulimit -f)")));
   }
   return map(fd, bytes);
@@ -80,7 +80,7 @@ std::shared_ptr<Segment> Segment::open(int pid, int fd, size_t bytes) {
   if (mine < 0) mine = copy_descriptor(pid, fd);
   PYCOLL_CHECK_AS(
       TransportError, mine >= 0, "shared memory: opening ", path, " of a peer failed: ", std::strerror(reason),
-      " (ranks of one node must run as one user and in one PID namespace; PYCOLL_TRANSPORT=mpi goes without)");
+      " (ranks of one node must run as one user and in one PID namespace; PYCOLL_TRANSPORT=mpi avoids this)");
   struct stat facts;
   if (fstat(mine, &facts) != 0 || size_t(facts.st_size) != bytes) {
     close(mine);
@@ -106,7 +106,8 @@ void Segment::detach(size_t offset, size_t bytes) {
     std::memcpy(own, data_ + offset, bytes);
     if (mremap(own, bytes, bytes, MREMAP_MAYMOVE | MREMAP_FIXED, data_ + offset) != MAP_FAILED) return;
   }
-  throw TransportError(concat("shared memory: a copy of ", bytes, " bytes cannot be had: ", std::strerror(errno)));
+  throw TransportError(
+      concat("shared memory: a copy of ", bytes, " bytes cannot be allocated: ", std::strerror(errno)));
 }
 
 void Segment::close_fd() {

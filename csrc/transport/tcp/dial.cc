@@ -104,9 +104,9 @@ std::string Dial::trouble() const {
       case Why::refused: return "Connection refused, as when the address is another machine's or a firewall rejects it";
       case Why::unanswered: return "no answer, as when a firewall drops packets or the address is wrong";
       case Why::mute:
-        return "connected, but nobody answers, as when the rank is stopped or another program has the port";
+        return "connected, but got no response, as when the rank is stopped or another program has the port";
       case Why::dropped:
-      case Why::stranger: return "somebody else answers there, who does not have this job's key";
+      case Why::stranger: return "another process answers there, which does not have this job's key";
       default:
         return concat(Socket::Broken{error_}.what(), error_ == ENETUNREACH || error_ == EHOSTUNREACH
                                                          ? ", as when the address is wrong or its host is down"

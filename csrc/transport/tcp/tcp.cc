@@ -212,7 +212,7 @@ void TcpTransport::look_around(const std::function<bool()>& ready, int peer, Dea
   news_ = false;
   has_lost_ = peers_.has_lost();
   PYCOLL_CHECK_AS(TransportError, !link_->starved() || ready(),
-                  "tcp: it cannot make or take connections: too many files are open");
+                  "tcp: cannot open or accept connections: too many files are open");
   // Of who has left or ended, all that it sent counts first.
   const auto ready_at_last = [&] {
     if (ready()) return true;

@@ -83,7 +83,8 @@ TcpLink::TcpLink(const tcp::Key& key, int rank, int size, Silence silence, const
   try {
     thread_ = std::thread([this] { run(); });
   } catch (const std::system_error& refused) {
-    throw TransportError(concat("tcp: rank ", rank, " could not start the thread that hears others: ", refused.what()));
+    throw TransportError(
+        concat("tcp: rank ", rank, " could not start the thread of the failure detector: ", refused.what()));
   }
 }
 
@@ -296,8 +297,8 @@ void TcpLink::linger(bool interruptible) {
       const bool explains = interruptible && unexplained.passed() && !std::exchange(explained, true);
       lock.unlock();
       if (explains)
-        log_warning(concat("rank ", rank_, " waits before it ends, because rank ", rank,
-                           " has not yet taken all that was sent to it; it gives up after ", std::ceil(for_data.left()),
+        log_warning(concat("rank ", rank_, " delays its exit because rank ", rank,
+                           " has not yet received all data sent to it; it gives up after ", std::ceil(for_data.left()),
                            " s, or at Ctrl-C"));
       if (interruptible) poll_interrupt();
       lock.lock();

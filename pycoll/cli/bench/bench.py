@@ -1,6 +1,6 @@
-"""`pycoll bench allreduce -n 4 --sizes 8:256M`: measures a collective and checks its results, in nccl-tests' columns.
+"""`pycoll bench allreduce -n 4 --sizes 8:256M`: benchmarks a collective and verifies its results.
 
-Under a launcher it measures those ranks; alone it starts `-n` ranks itself.
+The table has the columns of nccl-tests. Under a launcher it uses the launcher's ranks; otherwise it starts `-n` ranks.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from .report import environment_of, header, row
 
 
 def add_parser(commands: argparse._SubParsersAction) -> None:
-    parser = commands.add_parser("bench", help="measure a collective", description=__doc__)
+    parser = commands.add_parser("bench", help="benchmark a collective", description=__doc__)
     options.add_to(parser)
     parser.set_defaults(main=main)
 

@@ -40,21 +40,41 @@ def _iterations(text: str) -> str:
 
 def add_to(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("collective", choices=COLLECTIVES)
-    add("-n", "--ranks", type=ranks_from(1), default=2, help="ranks to start where no launcher did (2)")
-    add("--sizes", type=parse_sizes, default="8:64M", help="bytes: 8:64M doubles, 8:64M:8, or 8,1K,1M (8:64M)")
-    add("--dtype", choices=DTYPES, default="float32")
-    add("--op", choices=OPS, default="sum", help="reductions only")
+    add("collective", choices=COLLECTIVES, help="the collective to benchmark")
+    add(
+        "-n",
+        "--ranks",
+        type=ranks_from(1),
+        default=2,
+        help="number of ranks to start when not run under a launcher (default: 2)",
+    )
+    add(
+        "--sizes",
+        type=parse_sizes,
+        default="8:64M",
+        help="message sizes in bytes: MIN:MAX (doubling), MIN:MAX:FACTOR, or a list such as 8,1K,1M (default: 8:64M)",
+    )
+    add("--dtype", choices=DTYPES, default="float32", help="element type (default: %(default)s)")
+    add("--op", choices=OPS, default="sum", help="reduction operator (default: sum)")
     add("--algo", type=str.lower, help="force an algorithm, for example ring")
-    add("--symmetric", action="store_true", help="pycoll's arrays from comm.empty(), read by peers in place")
-    add("--iterations", type=_iterations, default="auto", help="calls a size, or auto: as many as fit in --seconds")
-    add("--seconds", type=values.duration, default=0.5, help="auto: seconds a size and contestant (0.5)")
-    add("--warmup", type=int, default=5, help="calls before anything is timed (5)")
-    add("--rounds", type=int, default=7, help="turns that pycoll and its peer take (7)")
-    add("--peer", choices=("mpi4py", "none"), help="run beside pycoll (mpi4py where the type and op allow it)")
-    add("--no-check", action="store_true", help="do not compare results with the oracle")
-    add("--json", type=Path, metavar="FILE", help="write results there as well")
-    add("--plot", type=Path, metavar="FILE", help="draw them there: .png, .svg or .pdf; needs matplotlib")
+    add("--symmetric", action="store_true", help="allocate with comm.empty(), so that peers read without a copy")
+    add("--iterations", type=_iterations, default="auto", help="calls per size, or auto to fill --seconds (default)")
+    add(
+        "--seconds",
+        type=values.duration,
+        default=0.5,
+        help="time per size and library with --iterations auto (default: 0.5)",
+    )
+    add("--warmup", type=int, default=5, help="untimed warm-up calls (default: 5)")
+    add("--rounds", type=int, default=7, help="rounds in which pycoll and --peer alternate (default: 7)")
+    add(
+        "--peer",
+        choices=("mpi4py", "none"),
+        help="library to compare with (default: mpi4py, if it supports the dtype and op)",
+    )
+    add("--no-check", action="store_true", help="do not verify the results")
+    add("--json", type=Path, metavar="FILE", help="also write the results to FILE")
+    add("--plot", type=Path, metavar="FILE", help="plot the results to a .png, .svg or .pdf file; needs matplotlib")
 
 
 def check(args: argparse.Namespace, *, writes: bool) -> None:

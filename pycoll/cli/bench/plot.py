@@ -20,7 +20,7 @@ def plot(file: Path, environment: dict[str, Any], results: list[dict[str, Any]])
     for name, taken in times.items():
         left.plot(sizes, taken, "o-", label=name)
         right.plot(sizes, [r["busbw_gbs"] * r["time_us"] / us for r, us in zip(results, taken, strict=True)], "o-")
-    left.set(yscale="log", ylabel="µs a call")
+    left.set(yscale="log", ylabel="µs per call")
     right.set(ylim=(0, None), ylabel="bus bandwidth, GB/s")
     for axes in (left, right):
         axes.set(xscale="log", xlabel="bytes")

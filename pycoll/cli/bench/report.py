@@ -48,16 +48,16 @@ def header(bench: Bench, environment: dict[str, Any]) -> None:
     e, a = environment, bench.arguments
     mpi = f"{e['mpi']}, mpi4py {e['mpi4py']}" if e["mpi"] else "no peer"
     print(
-        f"# {bench.collective.name}: {counted(e['ranks'], 'rank')}, transport {e['transport']}; "
-        f"{e['machine']}, {counted(e['cores'], 'core')} a rank"
+        f"# {bench.collective.name}: {counted(e['ranks'], 'rank')}, transport {e['transport']}; {e['machine']}, "
+        f"{counted(e['cores'], 'core')} per rank"
     )
     print(
         f"# pycoll {e['pycoll']} ({e['simd']}, {e['compiler']}), Python {e['python']}, NumPy {e['numpy']}; "
         f"{mpi}; {e['time']}"
     )
     print(
-        f"# algorithm {a.algo or 'chosen'}, pycoll's memory {'symmetric' if a.symmetric else 'private'}, "
-        f"{a.rounds} rounds, iterations {a.iterations}; us are of the slowest rank"
+        f"# algorithm {a.algo or 'chosen'}, pycoll's memory {'symmetric' if a.symmetric else 'private'}, {a.rounds} "
+        f"rounds, iterations {a.iterations}; times are those of the slowest rank"
     )
     names = ["size", "count", "type", "redop", "time", "algbw", "busbw", "#wrong", "p50", "p99", "wire", "error"]
     units = ["B", "elements", "-", "-", "us", "GB/s", "GB/s", "-", "us", "us", "B", "-"]

@@ -1,9 +1,9 @@
-"""`pycoll check`: measures every rank and every link beside the others, and names the odd ones.
+"""`pycoll check`: measures every rank and every link, and reports the outliers.
 
     pycoll run -n 4 -m pycoll.cli check
     mpirun -n 4 pycoll check --json figures.json
 
-Exit code 0: nothing is odd. 1: something is. docs/check.md says what is measured, and what counts as odd.
+The exit code is 1 if there is an outlier, else 0. docs/check.md describes the measurements and thresholds.
 """
 
 from __future__ import annotations
@@ -27,9 +27,10 @@ from ..error import CommandError
 from ..table import table
 from . import ranks
 
-HOW = """started alone: ranks are compared with each other. Start it on those it is about:
-    pycoll run -n 4 -m pycoll.cli check
-    mpirun -n 4 pycoll check"""
+HOW = (
+    "this command compares ranks with each other, so start it under a launcher:\n    pycoll run -n 4 -m pycoll.cli "
+    "check\n    mpirun -n 4 pycoll check"
+)
 LOOKS = 4  # at what seems odd; the best counts, since others may use the machine or the network too
 LEAST, MOST = 0.02, 10.0  # seconds for a round of links, and for a look at all; many rounds take LEAST each
 CROWDED = 0.8  # of a core: ranks that had less measure whose turn it was, and not what lies between them
@@ -49,13 +50,18 @@ class Kind(NamedTuple):
 def add_parser(commands: argparse._SubParsersAction) -> None:
     parser = commands.add_parser(
         "check",
-        help="name the rank or link that is odd",
+        help="find slow ranks and links",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("--seconds", type=values.duration, default=0.3, help="time for one measurement, less for many links (0.3)")
-    add("--json", type=Path, metavar="FILE", help="write all figures there")
+    add(
+        "--seconds",
+        type=values.duration,
+        default=0.3,
+        help="time per measurement; shortened if there are many links (default: 0.3)",
+    )
+    add("--json", type=Path, metavar="FILE", help="write all measurements to FILE")
     parser.set_defaults(main=main)
 
 
@@ -148,4 +154,4 @@ def show(figures: Sequence[ranks.Figures], links: Mapping[str, Collection[Link]]
     if len(figures) == 1:
         print("one rank: there is nothing to compare it with")
     else:
-        print("\n".join(odd) or "nothing odd")
+        print("\n".join(odd) or "no outliers")

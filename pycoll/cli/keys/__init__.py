@@ -1,4 +1,7 @@
-"""`pycoll keys`: an authority, certificates with roles, and keys for files. See docs/security.md."""
+"""`pycoll keys`: manages a certificate authority (CA), mTLS certificates, and keys for encrypted files.
+
+Each certificate names a party (its holder) and a role. See docs/security.md.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from . import data, identities
 
 
 def add_parser(commands: argparse._SubParsersAction) -> None:
-    parser = commands.add_parser("keys", help="make, sign and revoke keys", description=__doc__)
+    parser = commands.add_parser("keys", help="manage mTLS certificates and encryption keys", description=__doc__)
     actions = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
     identities.add_parsers(actions)
     data.add_parsers(actions)

@@ -14,16 +14,20 @@ from ..error import CommandError
 
 
 def add_parsers(actions: argparse._SubParsersAction) -> None:
-    about = "make a key file for encrypt="
+    about = "create a key file for encrypt="
     parser = actions.add_parser("data", help=about, description=about)
-    parser.add_argument("file", type=Path, help="where the key goes; it must not exist")
+    parser.add_argument("file", type=Path, help="the key file to create; it must not exist")
     parser.set_defaults(act=make_key)
 
     about = "change the key of snapshots or federated states, without rewriting their data"
     parser = actions.add_parser("rekey", help=about, description=about)
-    parser.add_argument("paths", nargs="+", type=Path, metavar="PATH", help="a snapshot directory, or a state's file")
-    parser.add_argument("--old", required=True, action="append", metavar="FILE", help="a present key; may be repeated")
-    parser.add_argument("--new", required=True, metavar="FILE", help="the key that they get")
+    parser.add_argument(
+        "paths", nargs="+", type=Path, metavar="PATH", help="a snapshot directory or a federated state file"
+    )
+    parser.add_argument(
+        "--old", required=True, action="append", metavar="FILE", help="current key file; may be repeated"
+    )
+    parser.add_argument("--new", required=True, metavar="FILE", help="new key file")
     parser.set_defaults(act=rekey)
 
 

@@ -28,42 +28,47 @@ def add_parsers(actions: argparse._SubParsersAction) -> None:
         return parser.add_argument
 
     add = action("ca", make_authority)
-    add("folder", type=Path)
-    add("--days", type=_days, default=3650, help="for which it is valid (3650)")
+    add("folder", type=Path, help="folder for the key and certificate")
+    add("--days", type=_days, default=3650, help="validity in days (default: 3650)")
     add = action("request", request)
-    add("folder", type=Path, help="which becomes the party's PYCOLL_IDENTITY")
-    add("--party", required=True, metavar="NAME")
+    add("folder", type=Path, help="the folder that the party will use as PYCOLL_IDENTITY")
+    add("--party", required=True, metavar="NAME", help="the name to put in the certificate")
     add_to_sign = action("sign", sign)
     add_to_sign("request", type=Path, help=f"a {REQUEST}, or its folder; the results are written beside it")
     add_to_issue = action("issue", issue)
-    add_to_issue("folder", type=Path)
-    add_to_issue("--party", required=True, metavar="NAME")
+    add_to_issue("folder", type=Path, help="folder for the key and certificate")
+    add_to_issue("--party", required=True, metavar="NAME", help="the name to put in the certificate")
     for add in (add_to_sign, add_to_issue):
-        add("--ca", type=Path, metavar="FOLDER", help="the authority (default: that of PYCOLL_SECRET)")
-        add("--role", type=str.lower, choices=ROLES, help="default: as in its last certificate, else member")
-        add("--days", type=_days, default=90, help="for which it is valid (90)")
-        add("--new-key", action="store_true", help="although the party has a certificate for another key")
+        add("--ca", type=Path, metavar="FOLDER", help="the CA's folder (default: the CA derived from PYCOLL_SECRET)")
+        add(
+            "--role",
+            type=str.lower,
+            choices=ROLES,
+            help="the certificate's role (default: that of the party's last certificate, else member)",
+        )
+        add("--days", type=_days, default=90, help="validity in days (default: 90)")
+        add("--new-key", action="store_true", help="sign even if the party has a certificate for another key")
     add = action("revoke", revoke)
-    add("who", metavar="PARTY|FILE", help=f"all certificates of a party, or the one in a {CERTIFICATE}")
-    add("--ca", type=Path, required=True, metavar="FOLDER", help="the authority")
-    action("show", show)("folder", type=Path)
+    add("who", metavar="PARTY|FILE", help=f"a party's name, to revoke all its certificates, or one {CERTIFICATE}")
+    add("--ca", type=Path, required=True, metavar="FOLDER", help="the CA's folder")
+    action("show", show)("folder", type=Path, help="folder for the key and certificate")
 
 
 def make_authority(args: argparse.Namespace) -> None:
-    """make an authority in a new folder"""
+    """create a certificate authority (CA) in a new folder"""
     made = AuthorityFolder.create(args.folder, args.days).authority
     name = certificates.fingerprint(made.key.public_key())
-    print(f"{args.folder} has the authority {name}; keep it away from the job's machines")
+    print(f"{args.folder} now holds the CA {name}; keep it away from the job's machines")
 
 
 def request(args: argparse.Namespace) -> None:
-    """make a private key, unless the folder has one, and a signing request"""
+    """create a certificate signing request, and a private key if the folder has none"""
     _write_request(args.folder, args.party)
-    print(f"send {args.folder / REQUEST} to the authority; {KEY} stays here")
+    print(f"send {args.folder / REQUEST} to the CA; {KEY} stays here")
 
 
 def sign(args: argparse.Namespace) -> None:
-    """answer a signing request with a certificate; again, to renew it"""
+    """issue or renew a certificate from a signing request"""
     path = args.request / REQUEST if args.request.is_dir() else args.request
     asked = certificates.read_request("keys", path)
     if not asked.is_signature_valid:
@@ -84,31 +89,29 @@ def sign(args: argparse.Namespace) -> None:
 
 
 def issue(args: argparse.Namespace) -> None:
-    """request and sign in one step, where the authority is on the party's machine"""
+    """request and sign in one step, if the CA is on the party's machine"""
     _authority(args.ca)  # so that a wrong one leaves no folder behind
     args.request = _write_request(args.folder, args.party)
     sign(args)
 
 
 def revoke(args: argparse.Namespace) -> None:
-    """add certificates to the authority's revocation list"""
+    """add certificates to the CA's revocation list"""
     kept, file = AuthorityFolder(args.ca), Path(args.who)
     revoked = [certificates.read_certificate("keys", file)] if file.is_file() else kept.issued_to(args.who)
     if not revoked or not certificates.is_issued_by(revoked[0], kept.authority.certificate):
-        raise CommandError(
-            f"{args.who} is no party with a certificate of {args.ca} that still counts, and no such file"
-        )
+        raise CommandError(f"{args.who} is neither a party with a valid certificate from {args.ca} nor a file")
     kept.revoke(revoked)
     print(f"{counted(len(revoked), 'certificate')} revoked; copy {args.ca / REVOCATIONS} into the parties' folders")
 
 
 def show(args: argparse.Namespace) -> None:
-    """say whose identity a folder has, and whether it is valid"""
+    """show the identity in a folder, and whether it is valid"""
     credentials = Credentials.read("keys", args.folder)
     if flaw := credentials.flaw():
         raise CommandError(f"the certificate of {certificates.identity_of(credentials.certificate)} {flaw}")
     authority = certificates.fingerprint(credentials.authority.public_key())
-    print(f"{_described(credentials.certificate)}, from the authority {authority}")
+    print(f"{_described(credentials.certificate)}, issued by the CA {authority}")
 
 
 def _check_key(kept: AuthorityFolder, party: str, key: str, *, is_new: bool) -> None:
@@ -143,7 +146,7 @@ def _authority(folder: Path | None) -> tuple[AuthorityFolder | None, Authority]:
         return kept, kept.authority
     if secret := os.environ.get("PYCOLL_SECRET"):
         return None, Authority.of_secret(secret)
-    raise CommandError("nobody is there to sign; wanted --ca FOLDER, or PYCOLL_SECRET")
+    raise CommandError("there is no CA to sign with; wanted --ca FOLDER, or PYCOLL_SECRET")
 
 
 def _described(certificate: Any) -> str:

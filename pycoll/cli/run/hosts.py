@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ...environment.hostlist import Host, is_local
+from ...logger import counted
 from ..addresses import first_address
 from ..error import CommandError
 from .elastic import Elastic
@@ -87,7 +88,9 @@ def run_on_hosts(
                     line, stdin=subprocess.PIPE, stdout=out, stderr=errors, start_new_session=True
                 )
             except OSError as error:
-                raise CommandError(f"{line[0]} cannot be started: {error.strerror}; --ssh names another") from None
+                raise CommandError(
+                    f"{line[0]} cannot be started: {error.strerror}; choose another remote shell with --ssh"
+                ) from None
         processes.append(process)
     for process in processes:
         _tell(process, json.dumps(keys) + "\n")
@@ -112,7 +115,7 @@ def run_on_hosts(
             for i in failed.keys() - lost if not ended_by else ():
                 lost.add(i)
                 if others >= least > 0:
-                    say(f"host {hosts[i].name} is lost; the others, of {others} ranks, go on")
+                    say(f"host {hosts[i].name} is lost; continuing with {counted(others, 'rank')} on the other hosts")
                 elif not first_code:
                     first_code, give_up = failed[i], min(give_up, time.monotonic() + grace)
             left = [process for process in processes if process.poll() is None]
@@ -142,7 +145,7 @@ def _end(processes: Sequence[subprocess.Popen]) -> None:
     """A host ends its ranks when its connection is closed."""
     left = [process for process in processes if process.poll() is None]
     if left:
-        say("ending the ranks that are left")
+        say("terminating the remaining ranks")
     for process in processes:
         assert process.stdin
         with suppress(OSError):
@@ -163,7 +166,7 @@ def read_keys() -> dict[str, str]:
             return dict(json.loads(sys.stdin.readline()))
     except ValueError:
         pass
-    raise CommandError("the job's key did not come by standard input; wanted a remote shell that passes it on")
+    raise CommandError("the job's key did not arrive on standard input; wanted a remote shell that forwards stdin")
 
 
 def follow_connection(job: Job) -> None:

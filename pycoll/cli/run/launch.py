@@ -1,4 +1,4 @@
-"""`pycoll run -n 4 script.py`: starts ranks with the right flags for whichever MPI is here, or without one."""
+"""`pycoll run -n 4 script.py`: starts ranks with the right flags for the installed MPI, or without MPI."""
 
 from __future__ import annotations
 
@@ -35,41 +35,68 @@ RANK_SCRIPT = str(Path(__file__).with_name("rank.sh"))
 
 
 def add_parser(commands: argparse._SubParsersAction) -> None:
-    parser = commands.add_parser("run", help="start ranks", description=__doc__)
+    parser = commands.add_parser("run", help="launch a job", description=__doc__)
     add = parser.add_argument
-    add("-n", "-np", "--ranks", type=int, help="how many ranks (default 2, or one for each slot of the hosts)")
+    add("-n", "-np", "--ranks", type=int, help="number of ranks (default: 2, or one per host slot)")
     host_options.add_to(parser, "where")
-    add("--launcher", type=str.lower, choices=("auto", "mpi", "env"), default="auto", help="default auto: MPI if there")
-    add("--ulfm", choices=("on", "off"), help="off: Open MPI 5 may use UCX, OFI and PSM2, but a lost rank ends all")
-    add("--bind", choices=("auto", "core", "none"), default="auto", help="auto: shared out if there are enough")
+    add(
+        "--launcher",
+        type=str.lower,
+        choices=("auto", "mpi", "env"),
+        default="auto",
+        help="start ranks with mpirun, or directly with environment variables (default: auto, MPI if available)",
+    )
+    add(
+        "--ulfm",
+        choices=("on", "off"),
+        help="Open MPI 5's fault tolerance; off allows UCX, OFI and PSM2, but a lost rank then aborts the job",
+    )
+    add(
+        "--bind",
+        choices=("auto", "core", "none"),
+        default="auto",
+        help="CPU binding (default: auto, which divides the cores among the ranks if there are enough)",
+    )
     add("--transport", type=str.lower, choices=("auto", "shm", "mpi", "tcp"), help="sets PYCOLL_TRANSPORT")
-    add("--timeout", type=values.deadline, metavar="S", help="deadline of an operation: sets PYCOLL_TIMEOUT")
+    add("--timeout", type=values.deadline, metavar="S", help="timeout of each operation: sets PYCOLL_TIMEOUT")
     add("--replace-gloo", action="store_true", help="run Gloo's process groups over pycoll: sets PYCOLL_REPLACE_GLOO")
-    add("--secure", action="store_true", help="encrypt all that goes between machines: sets PYCOLL_SECURE")
-    add("--audit", type=Path, metavar="FILE", help="a secure job's log of joins and refusals: sets PYCOLL_AUDIT")
-    add("--env", action="append", default=[], metavar="NAME[=VALUE]", help="set for the ranks; may be repeated")
-    add("--grace", type=values.deadline, default=10, metavar="S", help="the others' time to end after a failure (10)")
+    add("--secure", action="store_true", help="encrypt all traffic between hosts with mTLS: sets PYCOLL_SECURE")
+    add("--audit", type=Path, metavar="FILE", help="write a secure job's audit log to FILE: sets PYCOLL_AUDIT")
+    add(
+        "--env",
+        action="append",
+        default=[],
+        metavar="NAME[=VALUE]",
+        help="set or forward an environment variable; may be repeated",
+    )
+    add(
+        "--grace",
+        type=values.deadline,
+        default=10,
+        metavar="S",
+        help="time that the other ranks get to exit after one fails (default: 10)",
+    )
     add(
         "--elastic",
         type=Elastic.parse,
         metavar="MIN[:MAX]",
-        help="go on while MIN ranks are left; start new ones up to MAX",
+        help="continue while at least MIN ranks remain, and start new ranks up to MAX",
     )
-    add("--history", type=Path, metavar="FILE", help="write there what becomes of ranks, as JSON lines")
-    add("--log-dir", type=Path, metavar="DIR", help="write what each rank says to DIR/rankN.log, too")
+    add("--history", type=Path, metavar="FILE", help="log rank starts and exits to FILE, as JSON lines")
+    add("--log-dir", type=Path, metavar="DIR", help="also write each rank's output to DIR/rankN.log")
     add("--timeline", type=Path, metavar="FILE", help="write a Chrome trace of all ranks: sets PYCOLL_TIMELINE")
-    add("--flight-dir", type=Path, metavar="DIR", help="where flight records go: sets PYCOLL_FLIGHT_DIR")
-    add("--quiet", "-q", action="store_true", help="do not say at the end where the time went")
+    add("--flight-dir", type=Path, metavar="DIR", help="folder for flight records: sets PYCOLL_FLIGHT_DIR")
+    add("--quiet", "-q", action="store_true", help="do not print the time breakdown at exit")
     add("--tag", action="store_true", help="prefix each line with the rank that wrote it")
     add("--verbose", "-v", action="store_true", help="print the command before running it")
-    add("--dry-run", action="store_true", help="print the command and stop")
+    add("--dry-run", action="store_true", help="print the command without running it")
     add("--version", action="version", version=f"pycoll {VERSION}")
     add("--part", type=Part.parse, help=argparse.SUPPRESS)  # of a job on several hosts
     add("--name-of-first", default="", help=argparse.SUPPRESS)
     add("--keys-by-input", action="store_true", help=argparse.SUPPRESS)
     add("-m", dest="module", action="store_true", help="the program is a Python module")
     add("program", help="a Python script, a module (with -m), or any program")
-    add("arguments", nargs=argparse.REMAINDER, help="its arguments")
+    add("arguments", nargs=argparse.REMAINDER, help="arguments for the program")
     parser.set_defaults(main=main)
 
 
@@ -91,7 +118,7 @@ def main(args: argparse.Namespace) -> int:
     if mpi and args.ulfm:
         mpi = replace(mpi, ulfm=args.ulfm == "on")
     elif mpi and mpi.has_ulfm and entries and has_fast_network():
-        say("Open MPI may fall back to TCP: `--ulfm off` allows UCX, OFI and PSM2; `--ulfm on` keeps survivors")
+        say("Open MPI may fall back to TCP: `--ulfm off` allows UCX, OFI and PSM2; `--ulfm on` keeps fault tolerance")
     sent = adopt(read_keys()) if args.keys_by_input else {}
     program, at = program_of(args), placement_of(args, entries, mpi)
     variables = variables_of(args, elsewhere=bool(entries))
@@ -102,7 +129,9 @@ def main(args: argparse.Namespace) -> int:
     if "OMP_NUM_THREADS" not in os.environ:  # else every rank would start a thread for every core
         env = {"OMP_NUM_THREADS": str(max(1, at.cores // at.here))} | env
     if args.secure and entries and not os.environ.get("PYCOLL_IDENTITY"):
-        say("mpirun may pass the job's key to other hosts in clear; `--launcher env` or PYCOLL_IDENTITY avoids that")
+        say(
+            "mpirun may pass the job's key to other hosts in plaintext; `--launcher env` or PYCOLL_IDENTITY avoids that"
+        )
     part = part_of(args, entries)
     with job_folder() as folder:
         if mpi:
@@ -157,17 +186,19 @@ def check(args: argparse.Namespace, entries: Sequence[Host]) -> None:
     if args.ranks is not None and args.ranks < 1:
         raise CommandError(f"-n {args.ranks}: at least one rank is needed")
     if args.timeout == 0:
-        raise CommandError("--timeout 0: wanted more than 0 seconds, or inf for no deadline")
+        raise CommandError("--timeout 0: wanted more than 0 seconds, or inf for no timeout")
     if args.program.startswith("-"):  # Python, or the `pycoll run` of another host, would take it for an option
         raise CommandError(f"{args.program}: a program cannot begin with -; write a file as ./{args.program}")
     if entries and args.elastic and args.launcher == "mpi":
         raise CommandError("--elastic with --hosts starts ranks by ssh: leave --launcher mpi out")
     if args.elastic and args.launcher == "mpi" and args.ulfm == "off":
-        raise CommandError("--elastic with --ulfm off: without ULFM, Open MPI ends all ranks when one is lost")
+        raise CommandError("--elastic with --ulfm off: without ULFM, Open MPI aborts all ranks when one is lost")
     if args.secure and args.transport == "mpi":
-        raise CommandError("--secure with --transport mpi: MPI carries data in clear, so leave the transport at auto")
+        raise CommandError(
+            "--secure with --transport mpi: MPI carries data in plaintext, so leave the transport at auto"
+        )
     if entries and args.history:
-        raise CommandError("--history is for ranks of one machine; on each host, `pycoll status` tells")
+        raise CommandError("--history works on one machine only; run `pycoll status` on each host instead")
 
 
 def check_elastic(args: argparse.Namespace) -> None:

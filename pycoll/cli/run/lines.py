@@ -209,7 +209,7 @@ def say(sentence: str) -> None:
 
 
 def warn_unwritable(name: str, error: OSError) -> None:
-    say(f"{name} cannot be written: {error.strerror}; the job goes on without it")
+    say(f"{name} cannot be written: {error.strerror}; the job continues without it")
 
 
 def log_of(folder: str, rank: int) -> File | None:

@@ -54,11 +54,13 @@ def job_folder() -> tempfile.TemporaryDirectory[str]:
     except OSError as error:
         with suppress(OSError):
             return tempfile.TemporaryDirectory(prefix="pycoll-run-", dir="/dev/shm", ignore_cleanup_errors=True)
-        raise CommandError(f"the job's folder cannot be made: {error.strerror}; set TMPDIR to a writable one") from None
+        raise CommandError(
+            f"the job's folder cannot be created: {error.strerror}; set TMPDIR to a writable one"
+        ) from None
 
 
 def last_lines(folder: Path, failed: bool) -> list[str]:
     """Of what ranks have left in the job's folder."""
     file = folder / ("flight" if failed else "breakdown")
     text = file.read_text() if file.exists() else ""
-    return [f"what happened before: pycoll explain {shlex.quote(text)}"] if failed and text else text.splitlines()
+    return [f"to diagnose the failure: pycoll explain {shlex.quote(text)}"] if failed and text else text.splitlines()

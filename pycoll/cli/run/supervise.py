@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ...environment.rank_state import ended_early, error_of, only_joining
+from ...logger import counted
 from .elastic import Elastic
 from .history import History
 from .lines import say
@@ -81,7 +82,7 @@ class Job:
             if self.give_up is None:
                 self.give_up = time.monotonic() + self.grace
                 if any(process.poll() is None for process in self.processes):
-                    say(f"rank {rank} {how}; the others have {self.grace:g} s to end")
+                    say(f"rank {rank} {how}; the others have {self.grace:g} s to exit")
         if self.elastic.least and 0 in ended.values():
             self.dismiss({self.number(i): p for i, p in enumerate(self.processes) if self.number(i) not in ended})
         if (ended or self.others_ended) and self.give_up is None:
@@ -90,7 +91,7 @@ class Job:
                 number = self.number(new)
                 self.elastic.started[number] = time.monotonic()
                 self.history.note("rank started", rank=number)
-                say(f"rank {number} is started, and joins when the others let it in")
+                say(f"started rank {number}, which joins when the running ranks admit it")
 
     def note(self, ended: dict[int, int]) -> None:
         """In the history."""
@@ -114,11 +115,11 @@ class Job:
             return False
         elastic.note_end(rank, code)
         if left < elastic.least:
-            say(f"rank {rank} {how}; {left} are left, and {elastic.least} have to be")
+            say(f"rank {rank} {how}; {counted(left, 'rank')} left, below the minimum of {elastic.least}")
             return False
-        say(f"rank {rank} {how}; {left} are left and go on")
+        say(f"rank {rank} {how}; continuing with {counted(left, 'rank')}")
         if elastic.gives_up:
-            say("ranks that are started again fail at once: no more are started")
+            say("restarted ranks keep failing immediately; no more will be started")
         return True
 
     def look_for_stopped(self, ended: Collection[int]) -> None:
@@ -173,7 +174,7 @@ class Job:
             while self.children() or (self.ending and self.ending & members(self.folder).keys()):
                 self.look()
                 if self.give_up is not None and time.monotonic() >= self.give_up:
-                    say("ending the ranks that are left")
+                    say("terminating the remaining ranks")
                     self.cut_short = True
                     break
                 time.sleep(0.05)

@@ -1,4 +1,4 @@
-"""`pycoll timeline`: what a file of `pycoll run --timeline` says, and a file a rank for tools that want that."""
+"""`pycoll timeline`: summarizes a trace from `pycoll run --timeline`, or splits it into one file per rank."""
 
 from __future__ import annotations
 
@@ -15,14 +15,18 @@ from .summary import as_text, summarize
 def add_parser(commands: argparse._SubParsersAction) -> None:
     parser = commands.add_parser("timeline", help="summarize or split a timeline", description=__doc__)
     actions = parser.add_subparsers(dest="action", required=True)
-    summary = actions.add_parser("summary", help="overlap, exposed communication, slowest ranks, bytes by codec")
-    summary.add_argument("file", type=Path, metavar="FILE")
-    summary.add_argument("--steps", type=int, default=5, metavar="N", help="list the N steps that lost most (5)")
-    summary.add_argument("--json", action="store_true", help="all of it, with every step, as JSON")
+    summary = actions.add_parser(
+        "summary", help="report overlap, exposed communication, stragglers and bytes per codec"
+    )
+    summary.add_argument("file", type=Path, metavar="FILE", help="a trace from `pycoll run --timeline`")
+    summary.add_argument(
+        "--steps", type=int, default=5, metavar="N", help="list the N steps that lost most time (default: 5)"
+    )
+    summary.add_argument("--json", action="store_true", help="print the full summary, with every step, as JSON")
     summary.set_defaults(main=_summary)
-    parts = actions.add_parser("split", help="a file a rank, for the analyses of HTA and TraceLens")
-    parts.add_argument("file", type=Path, metavar="FILE")
-    parts.add_argument("directory", type=Path, metavar="DIR")
+    parts = actions.add_parser("split", help="write one file per rank, for HTA and TraceLens")
+    parts.add_argument("file", type=Path, metavar="FILE", help="a trace from `pycoll run --timeline`")
+    parts.add_argument("directory", type=Path, metavar="DIR", help="output folder")
     parts.set_defaults(main=_split)
 
 

@@ -64,7 +64,7 @@ def _check(trace: dict[str, Any]) -> None:
         if counted:
             _check_fields(f'"args" of {where}', event["args"], _ARGUMENTS[event["cat"]])
             if event["dur"] < 0 or event["pid"] not in ranks:
-                raise ValueError(f"{where} lasts {event['dur']} µs on rank {event['pid']}, which cannot be")
+                raise ValueError(f"{where} lasts {event['dur']} µs on rank {event['pid']}, which is impossible")
 
 
 def _has(value: Any, name: str) -> bool:

@@ -86,7 +86,7 @@ def as_text(summary: dict[str, Any], most_steps: int) -> str:
     ]
     parts = [table(names, (_row(rank, slowest) for rank in summary["ranks"]), "><>>>>>>>>")]
     if summary["missing_ranks"]:
-        parts.append(f"nothing came from {named_ranks(summary['missing_ranks'])}")
+        parts.append(f"no events from {named_ranks(summary['missing_ranks'])}")
     worst = sorted(summary["steps"], key=lambda step: -step["lost_seconds"])[:most_steps]
     steps = [[step["step"], step["slowest"], *_durations(step, "compute", "lost")] for step in worst]
     if steps:

@@ -1,7 +1,8 @@
-"""`pycoll top`: a running job's ranks, live: operation, bandwidth, who waits for whom, who is slow or hangs.
+"""`pycoll top`: shows a running job live: each rank's operation and bandwidth, stragglers and hangs.
 
-On any machine of the job, as the job's user; whatever has started the ranks. A secure job also from elsewhere, by
---at and a certificate."""
+Run it on any host of the job, as the job's user; it works with every launcher. A secure job can also be watched
+from another host, with --at and a certificate.
+"""
 
 from __future__ import annotations
 
@@ -25,12 +26,18 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
     parser = commands.add_parser("top", help="watch a running job", description=__doc__)
     add = parser.add_argument
     choice.add_options(parser)
-    add("--interval", type=values.duration, default=0.5, metavar="S", help="between two looks (0.5)")
-    add("--once", action="store_true", help="print one view and stop")
+    add("--interval", type=values.duration, default=0.5, metavar="S", help="refresh interval (default: 0.5)")
+    add("--once", action="store_true", help="print once and exit")
     how = parser.add_mutually_exclusive_group().add_argument
-    how("--json", action="store_true", help="a line of JSON for each view")
-    how("--web", nargs="?", const="0", metavar="[HOST:]PORT", help="serve a page (default: 127.0.0.1, a free port)")
-    how("--record", type=Path, metavar="DIR", help="write the flight records of all ranks there, and stop")
+    how("--json", action="store_true", help="print one line of JSON per refresh")
+    how(
+        "--web",
+        nargs="?",
+        const="0",
+        metavar="[HOST:]PORT",
+        help="serve a web dashboard (default: 127.0.0.1, a free port)",
+    )
+    how("--record", type=Path, metavar="DIR", help="write all ranks' flight records to DIR and exit")
     parser.set_defaults(main=main)
 
 

@@ -23,8 +23,12 @@ _REACH = 10.0  # seconds for a member to answer
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     add = parser.add_mutually_exclusive_group().add_argument
-    add("--job", metavar="ID", help="which one, by its id or a part of its command line (default: the newest)")
-    add("--at", metavar="ADDRESS", help="a secure job's comm.join_address; with PYCOLL_IDENTITY or PYCOLL_SECRET")
+    add("--job", metavar="ID", help="the job's id, or part of its command line (default: the newest job)")
+    add(
+        "--at",
+        metavar="ADDRESS",
+        help="connect to a secure job at its comm.join_address; needs PYCOLL_IDENTITY or PYCOLL_SECRET",
+    )
 
 
 def choose(args: argparse.Namespace, *, certified: bool = False) -> RunningJob:
@@ -64,9 +68,7 @@ def _own_guard(command: str, drawn: str = "") -> Any:
     secret = drawn or os.environ.get("PYCOLL_SECRET", "")
     sources = Sources(secret, variables.path("PYCOLL_IDENTITY"), variables.path("PYCOLL_POLICY"))
     if not (sources.secret or sources.folder):
-        raise CommandError(
-            "a secure job hears only callers with a certificate; wanted PYCOLL_IDENTITY or PYCOLL_SECRET"
-        )
+        raise CommandError("a secure job requires a client certificate; wanted PYCOLL_IDENTITY or PYCOLL_SECRET")
     try:
         return guard_of_caller(command, sources)
     except Error as error:

@@ -51,7 +51,7 @@ def _draw(view: View, width: int, most_rows: int) -> Group:
         table.add_row(*texts, style="bold red" if row["rank"] in culprits else "")
     head = f"job {view['job']}, {counted(len(rows), 'rank')}, generation {view['generation']}"
     head += "" if view["slowest"] is None else f", slowest: rank {view['slowest']}"
-    said = Text(f"{verdict['kind']}: {verdict['sentence']}", "red") if verdict else Text("nobody is late", "green")
+    said = Text(f"{verdict['kind']}: {verdict['sentence']}", "red") if verdict else Text("no stragglers", "green")
     more = [f"and {len(rows) - len(shown)} more"] if len(rows) > len(shown) else []
     return Group(Text(f"{head}: {view['program']}", "bold", no_wrap=True), said, table, *more)
 

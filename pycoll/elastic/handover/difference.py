@@ -70,7 +70,7 @@ def _send_differences(
                 content = np.empty(pieces.bytes_at(number), np.uint8)
                 comm.recv(content, owner)
                 if _signed(_core.checksum(content)) != table[owner, number]:
-                    raise TransportError(f"Handover: piece {number} of the state came damaged to rank {comm.rank}")
+                    raise TransportError(f"Handover: piece {number} of the state arrived corrupted at rank {comm.rank}")
                 pieces.write(number, content)
                 came += content.nbytes
     for work in sending:

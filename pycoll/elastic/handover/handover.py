@@ -91,7 +91,7 @@ class Handover:
             if isinstance(optimizer, OptimizerWrapper) and not optimizer.goes_on:
                 raise InvalidArgument('Handover: the optimizer has on_failure="raise", wanted "continue"')
             if isinstance(optimizer, OptimizerWrapper) and self._lineage.outside and optimizer._comm.size > 1:
-                raise InvalidArgument("Handover: the optimizer was made before comm.rejoin(), wanted a new one")
+                raise InvalidArgument("Handover: the optimizer was created before comm.rejoin(), wanted a new one")
         if isinstance(optimizer, OptimizerWrapper):
             optimizer._in_step = True
         self._batches = [each for each in (*self._things.values(), *self._followers) if isinstance(each, Batches)]
@@ -125,7 +125,7 @@ class Handover:
         """
         if self._lineage.outside:
             if self._members:
-                raise InvalidArgument("Handover.grow: it was made before comm.rejoin(), wanted a new one")
+                raise InvalidArgument("Handover.grow: the Handover was created before comm.rejoin(), wanted a new one")
             recovery_of(self._comm).follow(self._lineage.join(self._learn))
             return self._take_in(step, time.monotonic())
         begin = time.monotonic()
@@ -276,14 +276,14 @@ class Handover:
         self._close_fetch()
         self._stats["seconds"] = time.monotonic() - begin
         if self._comm.rank == 0 or self._stats["fetched_bytes"]:
-            log.info("%s go on at step %d: %s", self._members, step, self._stats)
+            log.info("members %s continue at step %d: %s", self._members, step, self._stats)
         return step
 
     def _pass_on(self, comm: Communicator, step: int) -> tuple[int, list[Move]]:
         knows, moving = comm.allgather(np.array([bool(self._members), self._moving])).reshape(-1, 2).T
         members = np.flatnonzero(knows).tolist()
         if not members:
-            raise Error("Handover: all ranks are lost that had the state; begin again from a snapshot")
+            raise Error("Handover: all ranks that had the state are lost; restart from a snapshot")
         moves = [_agree_on_move(batches, comm, members[0]) for batches in self._batches]
         if knows.all() and not moving.any():  # there were losses only, which optimizers have dealt with
             for each in (self._things.get("data"), *self._followers):

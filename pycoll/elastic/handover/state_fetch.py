@@ -118,7 +118,7 @@ class _Download:
         with self._change:  # it ends, as each caller gives up on a member that is silent
             self._change.wait_for(lambda: not self._lacking or not self._callers)
             if self._lacking:
-                raise ConnectionError(f"no member is left that has the state: {self._why}")
+                raise ConnectionError(f"no remaining member has the state: {self._why}")
             for connection in self._connections:  # some may still be at a piece that has come from another member
                 with suppress(OSError):
                     connection.socket.shutdown(socket.SHUT_RDWR)

@@ -91,7 +91,7 @@ class StateSource:
         self._listener.release(connection)
         connection.record("state transfer", request=request)
         self._connections.append(connection)
-        start_thread("StateSource of a newcomer", lambda: self._serve(connection, request, body))
+        start_thread("StateSource of a joining rank", lambda: self._serve(connection, request, body))
 
     def _serve(self, connection: Connection, request: str, body: bytes) -> None:
         with closing(connection):
@@ -101,7 +101,7 @@ class StateSource:
                     request, body = connection.parse(connection.receive(self._timeout))
             except (OSError, ValueError, LookupError) as strange:
                 if not self._closed and not isinstance(strange, ConnectionResetError):
-                    log.info("a newcomer's connection to %s has ended: %s", self.address, strange)
+                    log.info("a joining rank's connection to %s has ended: %s", self.address, strange)
 
     def _answer(self, connection: Connection, request: str, number: int) -> None:
         """Raises LookupError for what there is not."""
@@ -112,7 +112,7 @@ class StateSource:
         elif request != "step":
             connection.send((self._common if request == "common" else self._others).read(number).data, self._timeout)
         elif self._steps is None:
-            raise LookupError("there is no log")
+            raise LookupError("there is no step log")
         elif step := self._steps.step(number):
             connection.send(json.dumps([step.has, [part.nbytes for part in step.share]]).encode(), self._timeout)
             connection.send(pickle.dumps(step.options), self._timeout)

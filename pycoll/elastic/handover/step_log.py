@@ -43,7 +43,7 @@ class StepLog:
         """None if it has not been taken yet. Raises LookupError if the log was given up."""
         with self._lock:
             if self._steps is None:
-                raise LookupError("the log was given up")
+                raise LookupError("the step log was discarded")
             return self._steps[number] if number < len(self._steps) else None
 
     def close(self) -> None:

@@ -38,13 +38,13 @@ def degraded_links(
             if len(own) > 1 and own <= slow:
                 slow -= own
                 most, was = max(new[way] for way in own), max(old[way] for way in own)
-                found.append(f"{name(rank)} {verb} {_rate(most)} at most, and did {_rate(was)} at the beginning")
+                found.append(f"{name(rank)} {verb} {_rate(most)} at most, down from {_rate(was)} at the beginning")
     for a, b in sorted(slow):
-        carried = f"{_rate(new[a, b])}, and did {_rate(old[a, b])} at the beginning"
+        carried = f"{_rate(new[a, b])}, down from {_rate(old[a, b])} at the beginning"
         found.append(f"the link from {name(a)} to {name(b)} carries {carried}")
     for first, link in zip(sorted(before), sorted(now), strict=True):
         if not found and link.latency > LATE * max(first.latency, SHORT):
-            took = f"{link.latency * 1e3:.2g} ms, and did {first.latency * 1e3:.2g} ms at the beginning"
+            took = f"{link.latency * 1000.0:.2g} ms, up from {first.latency * 1000.0:.2g} ms at the beginning"
             found.append(f"messages between {name(link.a)} and {name(link.b)} take {took}")
     return found
 
@@ -121,7 +121,7 @@ def below(speeds: Mapping[K, float], factor: float) -> dict[K, tuple[float, floa
 
 
 def _part(speed: float, middle: float, among: int = 3) -> str:
-    return f"{speed / middle:.2g} of " + ("the way back" if among == 2 else "the median")
+    return f"{speed / middle:.2g} of " + ("the reverse direction" if among == 2 else "the median")
 
 
 def _rate(speed: float) -> str:

@@ -82,11 +82,14 @@ class SlowRanks:
     def _sentence(self, rank: int, windows: Sequence[Window], usual: Usual) -> str:
         busy, waiting = windows[rank].busy, windows[rank].waiting
         if not self._verdicts[rank].slow:
-            return f"{self._names[rank]} has recovered: busy for {_ms(busy)} a step, the median is {_ms(usual.middle)}"
+            return (
+                f"{self._names[rank]} has recovered: busy for {_ms(busy)} per step, the median is {_ms(usual.middle)}"
+            )
         others = statistics.median(window.waiting for i, window in enumerate(windows) if i != rank)
         return (
-            f"{self._names[rank]} is slow: busy for {_ms(busy)} a step, {busy / usual.middle:.2g} times the median "
-            f"({_ms(usual.middle)}, MAD {_ms(usual.spread)}); it waits for {_ms(waiting)}, the others for {_ms(others)}"
+            f"{self._names[rank]} is slow: busy for {_ms(busy)} per step, {busy / usual.middle:.2g} times the median "
+            f"({_ms(usual.middle)}, MAD {_ms(usual.spread)}); it waits for {_ms(waiting)}, the others for "
+            f"{_ms(others)}"
         )
 
 
@@ -112,7 +115,7 @@ class SlowLinks:
             self._before.append(taken)
         if not self._verdict.changes(slow, step * self._steps):
             return None
-        evidence = f"{_ms(taken)} a step, the median before was {_ms(usual.middle)} (MAD {_ms(usual.spread)})"
+        evidence = f"{_ms(taken)} per step, the median before was {_ms(usual.middle)} (MAD {_ms(usual.spread)})"
         return Slowness(None, slow, f"communication {'has become slow' if slow else 'has recovered'}: {evidence}")
 
 

@@ -84,7 +84,7 @@ class SlownessWatch:
             self._continuing = optimizer if getattr(optimizer, "_on_failure", None) == "continue" else None
             if on_slow == "evict" and not self._continuing:
                 raise InvalidArgument(
-                    "SlownessWatch: on_slow is 'evict', wanted an optimizer with on_failure=\"continue\" beside it"
+                    "SlownessWatch: on_slow is 'evict', wanted an optimizer with on_failure=\"continue\""
                 )
         self._evicts, self._callback = on_slow == "evict", callback
         self._begin_with(comm.dup())
@@ -181,8 +181,8 @@ class SlownessWatch:
         windows = [Window(*row) for row in self._comm.allgather(mine).reshape(-1, 3).tolist()]
         if not any(window.waiting for window in windows):
             raise InvalidArgument(
-                "SlownessWatch: no rank has said when it waits for others: give it the optimizer, or put the calls in "
-                "which ranks meet into `with watch.waiting():`"
+                "SlownessWatch: no rank has reported its waiting time: pass the optimizer, or wrap the collectives "
+                "in `with watch.waiting():`"
             )
         changed = self._ranks.compare(windows)
         if self._rounds and (links := self._links.compare(windows)):
@@ -197,7 +197,7 @@ class SlownessWatch:
             if self._callback:
                 self._callback(each)
             if self._evicts and each.slow and each.rank == self._comm.rank:
-                left_out = Error(f"SlownessWatch: left out, since {each.evidence}")
+                left_out = Error(f"SlownessWatch: this rank was evicted because {each.evidence}")
                 announce(self._continuing._comm, left_out)  # type: ignore[union-attr]
                 raise left_out
 
@@ -228,8 +228,8 @@ def _watched(optimizer: Any) -> list[Any]:
     device = next((p.device for p in trained if p.device.type != "cpu"), None)
     if device is not None:
         raise InvalidArgument(
-            f"SlownessWatch: got parameters on {device}, wanted the CPU: when a device waits is not seen from here; "
-            "use waiting() and step(), with the device synchronized before each"
+            f"SlownessWatch: got parameters on {device}, wanted the CPU: a device's waiting time cannot be measured "
+            "from the host; use waiting() and step(), with the device synchronized before each"
         )
     return trained
 

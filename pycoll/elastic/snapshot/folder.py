@@ -71,7 +71,7 @@ class Folder:
             try:
                 path.mkdir(mode=0o700 if private else 0o777, exist_ok=True)
                 if private and path.stat().st_uid != os.getuid():
-                    raise PermissionError(errno.EACCES, "it is somebody else's")
+                    raise PermissionError(errno.EACCES, "it belongs to another user")
                 own.touch()
             except OSError as error:
                 raise InvalidArgument(

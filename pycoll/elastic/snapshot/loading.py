@@ -95,9 +95,11 @@ def recover(comm: Communicator, disk: Path, memory: Path | None, keys: Keys) -> 
         if name in names:
             damaged[name] = why
             if comm.rank == 0:
-                log.warning("Snapshot: %s in %s cannot be loaded: %s; trying the one before", name, disk, why)
+                log.warning("Snapshot: %s in %s cannot be loaded: %s; trying the previous one", name, disk, why)
         elif any(comm.allgather_object(time.monotonic() > deadline)):
-            raise Timeout(f"Snapshot: for {comm.timeout:g} s each snapshot in {disk} was removed before it was open")
+            raise Timeout(
+                f"Snapshot: for {comm.timeout:g} s each snapshot in {disk} was removed before it could be opened"
+            )
     if damaged:
         causes = "; ".join(f"{name}: {why}" for name, why in damaged.items())
         raise Error(f"Snapshot: no snapshot in {disk} can be loaded: {causes}")
@@ -130,7 +132,7 @@ def _open(comm: Communicator, disk: Path, memory: Path | None, name: str, found:
     found.path = _place(disk, name)
     manifest = _manifest(comm, found.path / MANIFEST, name, found.keys)
     if isinstance(manifest, str):
-        return f"it has no manifest that is whole: {manifest}"
+        return f"it has no valid manifest: {manifest}"
     found.manifest, found.data_key = manifest, manifest.authenticate(found.path / MANIFEST, found.keys)
     flaws: dict[str, str] = {}
     whole = _look(comm, found.path, manifest, list(manifest.files), found, flaws)
@@ -141,7 +143,7 @@ def _open(comm: Communicator, disk: Path, memory: Path | None, name: str, found:
         if missing := [file for file in wanted if not any(file in each for each in kept)]:
             return ", ".join(flaws.get(file, f"{file} is missing") for file in missing)
         if comm.rank == 0 and flaws:
-            log.warning("Snapshot: in %s %s; there is another copy", name, ", ".join(flaws.values()))
+            log.warning("Snapshot: in %s, %s; there is another copy", name, ", ".join(flaws.values()))
         sources = {file: rank for has in (kept, whole) for rank, files in enumerate(has) for file in files}
         lacking = [[file for file in manifest.files if file not in files] for files in whole]
         if any(lacking):
@@ -157,7 +159,7 @@ def _manifest(comm: Communicator, path: Path, name: str, keys: Keys) -> Manifest
             mine = Manifest.parse(path)
             mine.authenticate(path, keys)
             if mine.encryption and name not in (".", mine.encryption.name):
-                mine = f"{path} is that of {mine.encryption.name}: snapshots were renamed or reordered"
+                mine = f"{path} belongs to {mine.encryption.name}: snapshots were renamed or reordered"
         except (NewerSnapshot, WrongKey):
             raise
         except InvalidArgument as error:
@@ -211,7 +213,7 @@ def _flaw(files: Files, name: str, manifest: Manifest) -> str:
         if other := next((other for other, file in manifest.files.items() if file == found), None):
             return f"{path} has the content of {other}: files were swapped"
         if found.bytes < wanted.bytes:
-            return f"{path} is cut off: it has {found.bytes} bytes, wanted {wanted.bytes}"
+            return f"{path} is truncated: it has {found.bytes} bytes, wanted {wanted.bytes}"
         if found.bytes == wanted.bytes:
             return f"{path} is damaged: its bytes were changed, reordered, or taken from another file"
     if found.bytes != wanted.bytes:
@@ -234,7 +236,9 @@ def _fetch(comm: Communicator, found: Found, lacking: list[list[str]], sources: 
     transfers = [Transfer(file, found.manifest.files[file].bytes, sources[file], to, folders[to]) for to, file in pairs]
     if refused := transfer(comm, transfers, lambda file: (spare if file in spare.paths else found).open(file)):
         # The snapshot is whole, so an older one must not be loaded instead.
-        raise Error(f"Snapshot: {found.path} cannot be loaded: {next(iter(refused.values()))}; TMPDIR names the place")
+        raise Error(
+            f"Snapshot: {found.path} cannot be loaded: {next(iter(refused.values()))}; set TMPDIR to use another folder"
+        )
     comm.barrier()
     with all_or_none(comm, "open the fetched files of", found.path):
         for file in lacking[comm.rank]:

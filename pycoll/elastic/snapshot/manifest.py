@@ -116,7 +116,7 @@ class Manifest:
             cause = f'"files" is not a table of the bytes and sha256 of {METADATA} and the files beside it'
             raise damaged("Snapshot", path, cause)
         if about.pop("sha256", None) != _seal(about):
-            raise damaged("Snapshot", path, "its checksum is not that of its content")
+            raise damaged("Snapshot", path, "its checksum does not match its content")
         manifest = Manifest(about["step"], about["ranks"], {name: File(**file) for name, file in files.items()})
         return manifest if version == PLAIN_FORMAT else _with_encryption(manifest, about, path)
 

@@ -170,7 +170,7 @@ class Snapshot:
                 seconds = time.monotonic() - begin
                 raise Timeout(
                     f"Snapshot: rank {self._comm.rank} has waited {seconds:.0f} s for a snapshot in {self._path}, "
-                    "which is still being written; large ones want a longer timeout"
+                    "which is still being written; large snapshots need a longer timeout"
                 )
             self._thread = None
         error, self._error = self._error, None
@@ -256,7 +256,7 @@ class Snapshot:
 
     def _write(self, state: State) -> None:
         """In a thread of its own."""
-        what = f"Snapshot: step {state.step} was not saved, {self._path} has what it had before"
+        what = f"Snapshot: step {state.step} was not saved, {self._path} is unchanged"
         try:
             with error_context(what, (MismatchError, PeerFailed, Timeout)):
                 self._meet()

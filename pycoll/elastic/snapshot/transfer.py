@@ -40,7 +40,7 @@ def transfer(
             try:
                 _allocate(_draft(each), each.bytes)
             except OSError as error:
-                refused[i] = f"rank {comm.rank} has no place for it in {each.to_folder}: {error.strerror}"
+                refused[i] = f"rank {comm.rank} cannot store it in {each.to_folder}: {error.strerror}"
     # Who finds no room says so before anything is on its way to him.
     for others in comm.allgather_object(refused):
         refused.update(others)

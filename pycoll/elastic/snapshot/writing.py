@@ -67,7 +67,7 @@ def _tidying(comm: Communicator, folder: Folder) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        log.warning("Snapshot: rank %d could not remove old ones in %s: %s", comm.rank, folder.path, error)
+        log.warning("Snapshot: rank %d could not remove old snapshots in %s: %s", comm.rank, folder.path, error)
 
 
 def _write_all(comm: Communicator, disk: Folder, memory: Folder | None, name: str, part: Tensors) -> None:

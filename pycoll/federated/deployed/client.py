@@ -70,15 +70,17 @@ class Client:
             try:
                 return self._call(min(_CALL, timeout))
             except Denied as error:
-                raise TransportError(f"{self._who} is refused by, or refuses, {address}: {printable(error)}") from None
+                raise TransportError(
+                    f"{self._who} failed mutual authentication with {address}: {printable(error)}"
+                ) from None
             except (OSError, ValueError) as error:
                 if isinstance(error, InvalidArgument):
                     raise
                 why = printable(getattr(error, "strerror", None) or error)
             if (waited := time.monotonic() - begin) >= timeout:
-                raise Timeout(f"{self._who} has not reached a server at {address} in {timeout:g} s: {why}")
+                raise Timeout(f"{self._who} could not connect to the server at {address} in {timeout:g} s: {why}")
             if waited > _QUIET and not has_warned:
-                log.warning("federation: dialling %s for up to %g s: %s", address, timeout, why)
+                log.warning("federation: trying to connect to %s for up to %g s: %s", address, timeout, why)
                 has_warned = True
             time.sleep(pause * random.SystemRandom().uniform(0.5, 1))
             pause = min(2 * pause, _PAUSES[1])
@@ -102,11 +104,11 @@ class Client:
             if reason in ("occupied", "rate", "ending"):
                 raise ConnectionError(why)
             kind = MismatchError if reason == "mismatch" else TransportError
-            raise kind(f"Federation.run: the server at {self._settings.address} refuses: {why}")
+            raise kind(f"Federation.run: the server at {self._settings.address} refused this client: {why}")
         client, clients, silence = said.get("client", -1), said.get("clients", 0), said.get("silence", 0)
         are_numbers = type(client) is int and type(clients) is int and isinstance(silence, (int, float))
         if not (are_numbers and 0 <= client < clients <= _MOST_CLIENTS and 0 < silence < math.inf):
-            raise TransportError(f"{self._who} got {printable(answer)} from the server, wanted a welcome")
+            raise TransportError(f"{self._who} got {printable(answer)} from the server, wanted a handshake reply")
         if self._entries not in (1, clients):
             raise InvalidArgument(
                 f"{self._who} has data of {self._entries} clients, wanted its own alone or that of all {clients}"

@@ -18,7 +18,7 @@ from ...control.server import Listener, reply
 from ...control.sockets import allow_descriptors, bind
 from ...errors import InvalidArgument, Timeout, TransportError
 from ...files import parse_json
-from ...logger import log
+from ...logger import counted, log
 from ...security.guard import Guard
 from ...threads import start_thread
 from ..protocol import DROPPED, REFUSED, Kind, Reply, Request
@@ -61,15 +61,15 @@ class Gateway:
         host, port, parties = self.settings.host, self.settings.port, len(self._numbers)
         if lacking := allow_descriptors(_DESCRIPTORS * parties + 16):
             raise InvalidArgument(
-                f"Server: {parties} parties need {lacking} more descriptors, wanted a higher ulimit -n"
+                f"Server: {parties} parties need {lacking} more file descriptors, wanted a higher ulimit -n"
             )
         with self._changed:
             try:
                 self._listener = Listener(bind(host, port), SERVICE, key_of(self._guard), self._greet, is_brief=True)
             except OSError as error:
-                raise TransportError(f"Server: cannot listen at {host}:{port}: {error.strerror}") from None
+                raise TransportError(f"Server: cannot listen on {host}:{port}: {error.strerror}") from None
             self._is_open = True
-        log.info("federation: listening on port %d for %d parties", port, parties)
+        log.info("federation: listening on port %d (clients expected: %d)", port, parties)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -103,8 +103,9 @@ class Gateway:
             while True:
                 if not self._await(lambda: len(self._free()) >= self._least, self.settings.timeout):
                     raise Timeout(
-                        f"Federation.run: the server has {len(self._free())} parties after {self.settings.timeout:g} "
-                        f"s, wanted at least {self._least}; {self._named(self._unavailable())}"
+                        f"Federation.run: the server has {counted(len(self._free()), 'client')} after "
+                        f"{self.settings.timeout:g} s, wanted at least {self._least}; "
+                        f"{self._named(self._unavailable())}"
                     )
                 if not self._expected:
                     break
@@ -117,7 +118,7 @@ class Gateway:
         with self._changed:
             if not self._has_missed:
                 return []
-            log.warning("federation: a round is void because parties are missing, and is tried again")
+            log.warning("federation: retrying a round that was discarded because clients are missing")
             self.await_parties()
             return sorted(self._free())
 
@@ -239,7 +240,7 @@ class Gateway:
             if client not in self._greeted:
                 self._greeted.add(client)
                 connection.record("arrival", client=client)
-                log.info("federation: party %r has come", party)
+                log.info("federation: party %r connected", party)
 
     def _objection(self, party: str, hello: bytes) -> tuple[str, str]:
         """A reason of docs/wire.md and a sentence; two empty texts if the party may come."""
@@ -270,7 +271,9 @@ def least_of(settings: Server, schema: Schema) -> int:
     fewest = max(method.aggregate.fewest_updates(), 2 if method.secure else 1)
     if fewest > len(settings.parties):
         rule = "secure aggregation" if method.secure else type(method.aggregate).__name__
-        raise InvalidArgument(f"Server: there are {len(settings.parties)} parties, wanted at least {fewest} for {rule}")
+        raise InvalidArgument(
+            f"Server: parties has {counted(len(settings.parties), 'name')}, wanted at least {fewest} for {rule}"
+        )
     return max(fewest, settings.least or 1)
 
 

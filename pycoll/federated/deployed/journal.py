@@ -58,8 +58,12 @@ class Journal:
         if self._schema.method.privacy:  # The restart counts even if this server ends no round either.
             self._write(state, report)
         self._guard.record("resume", **self._facts_of(report))
-        rest = "goes on" if report.round + 1 < goal else "has none left to train; to begin anew, remove that file"
-        log.warning("federation: %s has %d rounds of %d, and this run %s", self._path, report.round + 1, goal, rest)
+        rest = (
+            "resumes from there"
+            if report.round + 1 < goal
+            else "has none left to train; to start over, remove that file"
+        )
+        log.warning("federation: %s has %d of %d rounds, and this run %s", self._path, report.round + 1, goal, rest)
 
     def commit(self, state: dict[str, Any], report: Report, gateway: Gateway) -> None:
         """Raises Error if the state cannot be written."""
@@ -77,7 +81,7 @@ class Journal:
         said = [f"{len(report.reported)} of {len(report.asked)} updates", *list(report.missing.values())[:5]]
         said += [f"void: {report.void}"] * bool(report.void)
         if self._schema.method.count_labels and report.round == 0 and report.labels is None:
-            said.append("too few parties have counted their labels")
+            said.append("too few clients have counted their labels")
         (log.warning if len(said) > 1 else log.info)("federation: round %d: %s", report.round, "; ".join(said))
 
     def announce(self, on_round: Callable[[Report], object] | None) -> list[Report]:
@@ -107,8 +111,8 @@ class Journal:
         """Parties may have been added at the end of the list."""
         if not isinstance(own, dict):
             raise InvalidArgument(
-                f"Server: {self._path} is not a deployed server's state, wanted one or a new file; to go on from "
-                "it, call Federation.load() before run()"
+                f"Server: {self._path} is not a deployed server's state, wanted one or a new file; to resume from it, "
+                "call Federation.load() before run()"
             )
         check_version("Server", self._path, own.get("version"), VERSION)
         try:
@@ -121,8 +125,8 @@ class Journal:
             raise damaged("Server", self._path, "its entry 'server' is not what a server writes") from None
         if parties != list(self._settings.parties[: len(parties)]):
             raise InvalidArgument(
-                f"Server: {self._path} has the parties {','.join(map(str, parties))}, wanted a list that begins so; "
-                "new parties go to its end"
+                f"Server: {self._path} has the parties {','.join(map(str, parties))}, wanted a list that starts with "
+                "these; append new parties at the end"
             )
         self._counted[: len(parties)], self._present[: len(parties)] = counted, present
         self._unannounced, self.restarts = report, restarts

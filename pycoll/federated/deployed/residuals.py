@@ -37,7 +37,9 @@ class Residuals:
                 )
             check_version("Party", self._path, own.get("version"), VERSION)
             if any((each.dtype, each.shape) != (np.float32, (self._count,)) for each in self._by_round.values()):
-                raise InvalidArgument(f"Party: {self._path} is of another model, wanted {self._count} parameters")
+                raise InvalidArgument(
+                    f"Party: {self._path} belongs to a different model, wanted {self._count} parameters"
+                )
 
     def after(self, counted: int) -> np.ndarray:
         """A copy of the residual after that round, or -1. All others are of updates that have not counted."""

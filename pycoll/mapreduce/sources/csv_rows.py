@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from ...errors import InvalidArgument
-from ...logger import log
+from ...logger import counted, log
 
 _DELIMITERS = ",;\t|"
 _SAMPLE_LINES, _SAMPLE_CHARACTERS = 20, 1 << 20  # by which the delimiter is found
@@ -84,7 +84,7 @@ class Rows:
         fitting = [delimiter for delimiter, count in columns.items() if count > 1 and count >= columns[","]]
         if len(fitting) < 2:
             return fitting[0] if fitting else ","
-        doubt = f"csv: {self._url} can be divided at {' and at '.join(map(repr, fitting))}: name its delimiter="
+        doubt = f"csv: {self._url} could be split at {' and at '.join(map(repr, fitting))}: name its delimiter="
         if columns[","] < max(columns.values()):
             raise InvalidArgument(doubt)
         log.warning("%s; it is read with commas", doubt)
@@ -105,7 +105,9 @@ class Rows:
                 yield record
             elif any(map(str.strip, map(str, row))):
                 if names:
-                    raise self._refusal(f"a row has {len(row)} fields, wanted {len(names)}{self._advice(row, names)}")
+                    raise self._refusal(
+                        f"a row has {counted(len(row), 'field')}, wanted {len(names)}{self._advice(row, names)}"
+                    )
                 names = self._header(row)
                 unnamed = [place for place, name in enumerate(names) if not name] if names.count("") > 1 else []
             self._line += len(self._text)
@@ -142,7 +144,7 @@ class Rows:
 
     def _too_long(self, line: int) -> InvalidArgument:
         return InvalidArgument(
-            f"csv: {self._url}, line {line}: a row has more than {self._most} characters, for which memory= has no room"
+            f"csv: {self._url}, line {line}: a row has more than {self._most} characters, which does not fit in memory="
         )
 
     def _refusal(self, cause: str) -> InvalidArgument:

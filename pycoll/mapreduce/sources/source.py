@@ -103,7 +103,7 @@ class Files:
             chain = "::" + url.partition("::")[2] if "::" in url else ""
             found = _found(system, path)
             if not found:
-                raise InvalidArgument(f"mapreduce: {url!r} names no file")
+                raise InvalidArgument(f"mapreduce: {url!r} matches no file")
             splits += [
                 Split(system.unstrip_protocol(name) + chain, 0, nbytes, 0, nbytes, name, url) for name, nbytes in found
             ]
@@ -137,7 +137,7 @@ class Files:
         for split in splits:
             its, _ = self._system(split.root)
             if type(its) is type(system) and _real(its, split.path).startswith(begin):
-                raise InvalidArgument(f"mapreduce: {split.url} is to be read, and lies in output={folder!r}")
+                raise InvalidArgument(f"mapreduce: the input {split.url} is inside output={folder!r}")
 
     def _system(self, url: str) -> tuple[Any, str]:
         if url not in self._systems:
@@ -185,7 +185,9 @@ def compression(url: str) -> str | None:
     from fsspec.compression import compr
 
     if codec not in compr:
-        raise InvalidArgument(f"mapreduce: {url} is compressed with {codec}, which needs {package or codec}, a package")
+        raise InvalidArgument(
+            f"mapreduce: {url} is compressed with {codec}, which needs the package {package or codec}"
+        )
     return codec
 
 

@@ -123,7 +123,7 @@ class Text(Source):
                         if nbytes > most:
                             raise InvalidArgument(
                                 f"{self.kind}: {split.url} has a {'word' if words else 'line'} of more than {most} "
-                                f"bytes ({self._place(split, at + cut)}), for which memory= has no room"
+                                f"bytes ({self._place(split, at + cut)}), which does not fit in memory="
                             )
                     data = b"".join(pieces)
                     if at == 0 and b"\n" not in data:  # its first line was too long to show that lines end with CR

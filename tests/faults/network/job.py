@@ -235,7 +235,7 @@ class Job:
             return ready() or self.noted("ended") or (self.may_end and hopeless())
 
         self.until(over, seconds + late)
-        if newcomers and (pauses := self.said(r"the members pause for ([\d.]+) s", since)):
+        if newcomers and (pauses := self.said(r"join backoff of ([\d.]+) s", since)):
             self.until(over, min(float(pauses[0][1][1]), seconds))
         if not ready():
             if not self.may_end:  # To print its stacks can crash a process, which would count as a fault.

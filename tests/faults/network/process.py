@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 import numpy as np
 
 import pycoll
+from pycoll.membership import join
 
 from ..events import note
 from ..workload import WrongResult, numbers, want
@@ -27,6 +28,7 @@ class Process:
     def run(self, timeout: float, **where: Any) -> NoReturn:
         """Works until it is killed, or raises. where: as for init(); nothing for a newcomer."""
         self._note_recoveries()
+        self._print_failed_joins()
         if not where:
             note(self.index, "asks")
         self.comm = pycoll.init(timeout, on_failure="continue", on_members=lambda _: self._note_members(), **where)
@@ -57,6 +59,20 @@ class Process:
             return shrink(comm, timeout)
 
         pycoll.Communicator.shrink = noted  # type: ignore[method-assign]
+
+    def _print_failed_joins(self) -> None:
+        """The verdict needs the time at which each member gave up a join, and pycoll warns on rank 0 only."""
+        meet = join.meet
+
+        def printed(*arguments: Any) -> Any:
+            try:
+                return meet(*arguments)
+            except pycoll.Error as error:
+                if not self.fresh:
+                    print(f"process {self.index} gave up a join: {error}", flush=True)
+                raise
+
+        join.meet = printed
 
     def _sum(self) -> None:
         """Each process fills a row of its own in front of the numbers, so a sum says whose numbers it must hold."""

@@ -83,7 +83,7 @@ def slowest_notice(job: Job) -> float | None:
         damage = [each for each in job.history if each.since < event["at"]][-1]
         if damage.whole:
             # A member that was stopped just before a meeting with newcomers looks for it until its time is up.
-            meetings = job.said(rf"pycoll rank {event['rank']} .* grow: .* found no rank", damage.since)
+            meetings = job.said(rf"process {event['rank']} gave up a join: .* could not connect to rank", damage.since)
             free = [damage.since, job.late_until[event["rank"]], *(at for at, _ in meetings[:1])]
             seconds.append(max(event["at"] - max(free), 0))
     return max(seconds, default=None)
