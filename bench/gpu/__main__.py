@@ -16,7 +16,8 @@ import time
 from pathlib import Path
 
 # Python puts only bench/gpu on the path when it runs this folder. The harness adds the rest.
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+if not __package__:
+    sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from harness.command import exit_on_sigterm, parser_of
 
