@@ -6,8 +6,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from harness.launch import PYCOLL
-
 from .contestants import BY_NAME
 from .results import arrivals, curve
 from .table import DENSE
@@ -15,6 +13,7 @@ from .task import TARGET
 
 INK, GREY = "#22303c", "#8a97a3"
 GLOO = ("#d99a2b", "#e9b96e", "#c8553d", "#dd8670", "#a8452f")
+PYCOLL = ("#0b5fa5", "#4fa3dd", "#2a9d8f", "#5b8c5a", "#93b04b", "#8a6bb1", "#b48ed6", "#3d4f9f")
 TICKS = (0.2, 0.5, 0.8, 0.9, 0.95, 0.97, 0.98, 0.99)
 
 
