@@ -45,7 +45,7 @@ class Timeout(Error, TimeoutError):
 
 class PartitionLost(Error):
     """This rank is in a network partition with too few ranks. The others may continue, but this rank must not. See
-    docs/membership.md."""
+    docs/failure-detection.md."""
 
 
 class TransportError(Error):

@@ -56,7 +56,7 @@ class ChangingMembers(_core.Communicator):
         others need their own shrink().
 
         Raises PartitionLost if this rank is in a partition too small to continue; TransportError if the ranks cannot
-        form a group. docs/membership.md explains which ranks continue.
+        form a group. docs/failure-detection.md explains which ranks continue.
         """
         seconds = self.timeout if timeout is None else check_number("shrink", "timeout", timeout, above=0)
         return self._lineage.shrink(self, seconds)

@@ -15,7 +15,7 @@ class Request(NamedTuple):
     body: str
     most_bytes: int  # of the body
     reply: str
-    actions: tuple[str, ...] = ("join",)  # In a secure job, the policy must allow the caller one of them.
+    actions: tuple[str, ...] = ("join",)  # In a secure job, the policy must allow the client one of them.
 
 
 _WATCH, _FETCH, _ANY = ("watch", "join"), ("fetch",), ("watch", "join", "evict")
@@ -23,28 +23,30 @@ _WATCH, _FETCH, _ANY = ("watch", "join"), ("fetch",), ("watch", "join", "evict")
 #: By service, and by name.
 REQUESTS = {
     "rendezvous": {
-        "identify": Request("JSON: fingerprints of the caller's job", 8 << 10, "none"),
+        "identify": Request("JSON: fingerprints of the client's job", 8 << 10, "none"),
         "gather": Request(
-            "the rank's bytes of this round", MOST_BYTES, "those of all ranks, an error, a redirect, or `~`"
+            "the rank's data for this round", MOST_BYTES, "all ranks' data, an error, a redirect, or `~`"
         ),
         "redirect": Request("JSON: join addresses and vacant ranks", 1 << 20, "a redirect, or none"),
-        "offer": Request("JSON: the caller's node, and where it takes children", 1 << 10, "none"),
+        "offer": Request("JSON: the client's node, and its listening address for children", 1 << 10, "none"),
         "attach": Request("", 0, "`=`"),
-        "placed": Request("the caller's token; empty if it could not call its parent", 64, "none"),
-        "ended": Request("JSON: a rank below the caller, and its token", 128, "none"),
-        "late": Request("JSON: the ranks below the caller that it waits for", 1 << 20, "none"),
+        "placed": Request("the client's token; empty if it could not connect to its parent", 64, "none"),
+        "ended": Request("JSON: a rank in the client's subtree, and its token", 128, "none"),
+        "late": Request("JSON: the ranks that are still missing in the client's subtree", 1 << 20, "none"),
         "failed": Request("an error", 1 << 20, "none"),
     },
     "join": {
-        "knock": Request("the newcomer's name", 64, "JSON: an invitation, at a `grow()`; before it, why it waits"),
+        "knock": Request(
+            "the joining rank's name", 64, "JSON: an invitation at `grow()`; until then, any reason for backoff"
+        ),
         "directions": Request("", 0, "a redirect"),
-        "ask": Request("", 0, "JSON: where the members serve their state", _FETCH),
+        "ask": Request("", 0, "JSON: the addresses of the members' state services", _FETCH),
         "watch": Request("", 0, "empty, at the next `grow()`", ("join", "fetch")),
         "job": Request("", 0, "JSON: the job and its ranks' monitors", _ANY),
     },
     "state": {
         "outline": Request("", 0, "JSON: the state's parts and tensors; then each part without its tensors", _FETCH),
-        "common": Request("a number", 20, "that piece of the tensors that all members have", _FETCH),
+        "common": Request("a number", 20, "that piece of the replicated tensors", _FETCH),
         "other": Request("a number", 20, "that piece of the other tensors", _FETCH),
         "step": Request(
             "a number", 20, "JSON: that step, then its options and gradients; empty if not taken yet", _FETCH
@@ -56,16 +58,19 @@ REQUESTS = {
         "job": Request("", 0, "JSON: the job and its ranks' monitors", _ANY),
         "look": Request("", 0, "a report of recent events", _WATCH),
         "relay": Request("JSON: `look`, seconds, and names of monitors", 4 << 20, "their answers", _WATCH),
-        "report": Request("", 0, "a report as in a flight record", _WATCH),
-        "record": Request("the caller's member number", 20, "empty, once a flight record is written"),
-        "fetch": Request("", 0, "the rank's last report, and those that it holds"),
-        "hand-in": Request("the caller's last report, and those that it holds", MOST_BYTES, "empty, or `no`"),
-        "revocations": Request("the authority's list, in DER", 1 << 20, "empty"),
+        "report": Request("", 0, "a report with the contents of a flight record", _WATCH),
+        "record": Request("the client's member id", 20, "empty, once a flight record is written"),
+        "fetch": Request("", 0, "the rank's final report, and those that it has collected"),
+        "hand-in": Request("the client's final report, and those that it has collected", MOST_BYTES, "empty, or `no`"),
+        "revocations": Request("the certificate revocation list, in DER", 1 << 20, "empty"),
         "evict": Request("a party's name", 256, "`own` from a rank of that party, else empty", ("evict",)),
     },
     "federation": {
         "hello": Request(
-            "JSON: the party's model and method", 16 << 10, "JSON: its number, or why it is refused", ("train",)
+            "JSON: the client's model and method",
+            16 << 10,
+            "JSON: its client number, or the reason for refusal",
+            ("train",),
         )
     },
     "metrics": {"GET": Request("the rest of an HTTP request", 8 << 10, "text for Prometheus", ("watch",))},
@@ -78,7 +83,7 @@ def most_bytes(service: str) -> int:
 
 
 def actions_of(service: str) -> list[str]:
-    """A caller who may do none of them has no business there."""
+    """The permissions of the service's requests. A client needs at least one of them to connect."""
     return list(dict.fromkeys(action for request in REQUESTS[service].values() for action in request.actions))
 
 

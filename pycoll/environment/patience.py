@@ -1,4 +1,4 @@
-"""How long a rank may give no sign of life. docs/errors.md has the table, and why these are the defaults."""
+"""How long a rank may be unresponsive. docs/failure-detection.md lists and explains the defaults."""
 
 from __future__ import annotations
 

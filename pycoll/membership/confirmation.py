@@ -1,4 +1,4 @@
-"""A barrier that all survivors of a loss pass, or none. docs/membership.md says why that holds.
+"""A barrier that all survivors of a loss pass, or none. docs/membership-protocol.md says why that holds.
 
 It has two halves. Who is through the first one knows that all have come; who is through the second one, that all know.
 Those who are interrupted in either ask each other whether any of them knows. They do so on a spare communicator, which

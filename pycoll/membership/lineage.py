@@ -1,4 +1,4 @@
-"""What outlives a communicator when its members change. See docs/membership.md."""
+"""What outlives a communicator when its members change. See docs/membership-protocol.md."""
 
 from __future__ import annotations
 

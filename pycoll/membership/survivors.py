@@ -1,4 +1,4 @@
-"""Those that are left of a group which has lost ranks, on their way to the next one. See docs/membership.md."""
+"""The survivors of a failure, while they form the next group. See docs/membership-protocol.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who has to go on, by the rule of docs/membership.md. It tries every subset, and shares no code with pycoll."""
+"""Which ranks must continue, by docs/failure-detection.md. It tries every subset, and shares no code with pycoll."""
 
 from __future__ import annotations
 
