@@ -2,8 +2,9 @@
 """Who may import whom in pycoll/: the table of docs/architecture.md, checked; and that nothing is imported in a circle.
 
 Imports under `if TYPE_CHECKING:` count like any other. What a function imports counts for the table, but makes no
-circle. Three more rules: only control/ opens network sockets, only listed modules load a pickle, and only comm/ uses a
-communicator's private attributes. Prints one line for each broken rule and exits with 1 if there is any.
+circle. Four more rules: only control/ opens network sockets, only listed modules load a pickle, only comm/ uses a
+communicator's private attributes, and only torch_internals/ reads frame locals or closures or searches the heap.
+Prints one line for each broken rule and exits with 1 if there is any.
 """
 
 from __future__ import annotations
@@ -41,13 +42,13 @@ LAYERS: dict[str, set[str]] = {
     "control": GROUND,
     "messages": GROUND,
     "codec": GROUND | {"messages", "trace"},
-    "trace": GROUND | {"messages", "control", "environment"},
+    "trace": GROUND | {"messages", "control", "environment", "torch_internals"},
     "bootstrap": GROUND | {"environment", "control", "trace"},
     "membership": GROUND | START | {"control", "messages"},
     "comm": TALK | START,
     "loopback": TALK | START,
-    "data": TALK,
-    "optim": TALK | {"data"},
+    "data": TALK | {"torch_internals"},
+    "optim": TALK | {"data", "torch_internals"},
     "torch_internals": GROUND | {"environment"},
     "torch": TALK | START | {"optim", "torch_internals"},
     "torchft": {"torch", "torch_versions"},
@@ -85,6 +86,9 @@ LOADS_PICKLES = (
     "cli/run/function.py",
     "transformers/checkpoint.py",  # With weights_only.
 )
+
+INSPECTION_NAMES = {"f_locals", "getargvalues", "cell_contents", "getclosurevars"}
+INSPECTION_NAMES |= {"get_referrers", "get_referents", "get_objects"}
 
 # These rooms lie below comm/. Each may use the private names that the Protocol in its communicator.py declares.
 HAS_PROTOCOL = ("messages", "membership")
@@ -191,6 +195,17 @@ def sockets_and_pickles(path: str, tree: ast.AST) -> Iterator[str]:
             yield f"{path}:{line}: uses {name}: only {', '.join(LOADS_PICKLES)} load pickles"
 
 
+def inspections(path: str, tree: ast.AST) -> Iterator[str]:
+    """Finds the names as attributes, in imports, and as strings, which getattr() takes."""
+    if path.startswith("torch_internals/"):
+        return
+    for node in ast.walk(tree):
+        match node:
+            case ast.Attribute(attr=name) | ast.alias(name=name) | ast.Constant(value=str(name)):
+                if name in INSPECTION_NAMES:
+                    yield f"{path}:{node.lineno}: uses {name}: only torch_internals/ inspects variables or the heap"
+
+
 def is_private(name: str) -> bool:
     return name.startswith("_") and not name.startswith("__")
 
@@ -262,6 +277,7 @@ def complaints(root: Path) -> list[str]:
         path = source.relative_to(root).as_posix()
         trees[path] = ast.parse(source.read_text())
         lines += sockets_and_pickles(path, trees[path])
+        lines += inspections(path, trees[path])
         found[name] = list(imports(trees[path], list(parts[:-1])))
         for each in found[name]:
             if why := complaint(parts[0], each):

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import hashlib
 import random
-import sys
 import weakref
 from types import FrameType
 from typing import Any
 
 import numpy as np
 
+from ..torch_internals.data_loader import calling_loader
 from .plan import Position
 
 #: Loaders that have a generator of ours until they ask for their first batch.
@@ -23,13 +23,8 @@ _lent: weakref.WeakSet[Any] = weakref.WeakSet()
 
 def loader_of(sampler: object, caller: FrameType, start: Position, member: int) -> Loader | None:
     """The DataLoader whose iterator is calling ``iter(sampler)`` in the frame `caller`, if it is one."""
-    module = sys.modules.get("torch.utils.data.dataloader")
-    if module is None or caller.f_globals is not vars(module):
-        return None
-    loader = caller.f_locals.get("loader")
-    if not isinstance(loader, module.DataLoader) or not (loader.batch_sampler is sampler or loader.sampler is sampler):
-        return None
-    return Loader(loader, start, member)
+    loader = calling_loader(sampler, caller)
+    return None if loader is None else Loader(loader, start, member)
 
 
 class Loader:

@@ -8,14 +8,10 @@ what they always did.
 
 from __future__ import annotations
 
-import functools
 import threading
-from collections.abc import Callable, Iterable
-from typing import Any
 
-import torch
-
-Prepare = Callable[[list[torch.Tensor]], None]
+from ..torch_internals.clipping import Prepare, watch_clipping
+from ..torch_internals.grad_scaler import watch_unscaling
 
 _lock = threading.Lock()
 _watching = False
@@ -28,38 +24,6 @@ def watch_readers(before_clipping: Prepare, before_unscaling: Prepare) -> None:
         if _watching:
             return
         _watching = True
-        _watch_clipping(torch.nn.utils.clip_grad_norm_, before_clipping)
-        _watch_clipping(torch.nn.utils.clip_grad_value_, before_clipping)
-        _watch_unscaling(before_unscaling)
-
-
-def _watch_clipping(decorated: Any, prepare: Prepare) -> None:
-    """Programs import these functions by name, so the body inside torch's no_grad decorator is replaced, and not the
-    module's attribute. Where a release has no such decorator, step() reports the changed gradients."""
-    plain = getattr(decorated, "__wrapped__", None)
-    if plain is None:
-        return
-
-    def clip(parameters: torch.Tensor | Iterable[torch.Tensor], *args: Any, **kwargs: Any) -> Any:
-        listed = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
-        prepare(listed)
-        return plain(listed or parameters, *args, **kwargs)  # torch warns of an empty generator.
-
-    for cell in getattr(decorated, "__closure__", None) or ():
-        if cell.cell_contents is plain:
-            cell.cell_contents = clip
-
-
-def _watch_unscaling(prepare: Prepare) -> None:
-    """GradScaler.step() calls unscale_() too. Were it to see each rank's own gradients, some ranks would skip a step
-    that others make."""
-    kind: Any = getattr(torch.amp, "GradScaler", None) or torch.cuda.amp.GradScaler  # by torch's release
-    plain = kind.unscale_
-
-    @functools.wraps(plain)
-    def unscale_(self: Any, optimizer: Any) -> None:
-        if self.is_enabled():
-            prepare([parameter for group in optimizer.param_groups for parameter in group["params"]])
-        plain(self, optimizer)
-
-    kind.unscale_ = unscale_
+        watch_clipping(before_clipping)
+        # If a scaler saw each rank's own gradients, some ranks would skip a step that others make.
+        watch_unscaling(before_unscaling)

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import functools
-import gc
 import sys
+import traceback
 import warnings
 import weakref
 from collections import Counter
@@ -14,10 +13,13 @@ import torch
 import torch.distributed as dist
 from torch.utils.hooks import RemovableHandle
 
+from ..torch_internals.ddp import averages_any, ddp_models_of, watch_ddp
+from ..torch_internals.fsdp import sharded_shapes
+
 
 class FirstPass:
     """Looks for wrappers of the model at the first gradient, or at a first step that no gradient came before; and
-    again at the first gradient after the model was put into DistributedDataParallel."""
+    again at the first gradient after a new DistributedDataParallel has run the model."""
 
     def __init__(self, wrapper: torch.optim.Optimizer, optimizer: torch.optim.Optimizer) -> None:
         parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
@@ -32,17 +34,17 @@ class FirstPass:
         self._await_gradient(wrapper)
         if hasattr(optimizer, "_optimizer_step_pre_hooks"):
             self._handles.append(optimizer.register_step_pre_hook(self._on_step))
-        self._stepped = False
-        _watch_registrations()
+        self._stepped = self._warned = False
         _watchers[wrapper] = self
 
     def _await_gradient(self, wrapper: torch.optim.Optimizer) -> None:
-        self._handles = [parameter.register_post_accumulate_grad_hook(self._on_gradient) for parameter in self._alive()]
+        trained = [parameter for parameter in self._alive() if parameter.requires_grad]
+        self._handles = [parameter.register_post_accumulate_grad_hook(self._on_gradient) for parameter in trained]
         self._unhook = weakref.finalize(wrapper, remove_hooks, self._handles)
 
     def on_new_wrapper(self, model: torch.nn.Module) -> None:
         wrapper = self._wrapper()
-        if wrapper is not None and not self._unhook.alive and not set(self._alive()).isdisjoint(model.parameters()):
+        if wrapper is not None and not (self._unhook.alive or self._warned) and averages_any(model, self._alive()):
             self._await_gradient(wrapper)
 
     def _alive(self) -> list[torch.Tensor]:
@@ -52,7 +54,7 @@ class FirstPass:
         wrapper = self._wrapper()
         self._unhook()
         if wrapper is not None and _is_distributed():
-            _warn_of_ddp(wrapper, self._alive())
+            self._warned = _warn_of_ddp(wrapper, self._alive())
 
     def _on_step(self, *_: Any) -> None:
         if self._stepped:  # The hook cannot be removed here, since torch is iterating over the hooks.
@@ -65,15 +67,13 @@ class FirstPass:
 _watchers: weakref.WeakKeyDictionary[torch.optim.Optimizer, FirstPass] = weakref.WeakKeyDictionary()
 
 
-@functools.cache
-def _watch_registrations() -> None:
-    torch.nn.modules.module.register_module_module_registration_hook(_on_registration)
+def _on_first_forward(model: torch.nn.Module) -> None:
+    for watcher in list(_watchers.values()):
+        watcher.on_new_wrapper(model)
 
 
-def _on_registration(parent: torch.nn.Module, _: str, child: torch.nn.Module | None) -> None:
-    if child is not None and isinstance(parent, torch.nn.parallel.DistributedDataParallel):
-        for watcher in list(_watchers.values()):
-            watcher.on_new_wrapper(child)
+# This runs on import, since compress_hook calls ddp_models_of() too, and has no optimizer.
+watch_ddp(_on_first_forward)
 
 
 def remove_hooks(handles: list[RemovableHandle]) -> None:
@@ -85,30 +85,12 @@ def _is_distributed() -> bool:
     return dist.is_available() and dist.is_initialized()
 
 
-def _instances(kind: type) -> list[Any]:
-    """Of a class and its subclasses. A parameter does not know what wraps it, and torch keeps no list."""
-    kinds = [kind]
-    for each in kinds:
-        kinds += each.__subclasses__()
-    return [thing for thing in gc.get_referrers(*kinds) if type(thing) in kinds]
-
-
-def ddp_models_of(parameters: list[torch.Tensor]) -> list[Any]:
-    """Each DistributedDataParallel that averages the gradients of some of these."""
-    own = set(map(id, parameters))
-    return [
-        model
-        for model in _instances(torch.nn.parallel.DistributedDataParallel)
-        if not own.isdisjoint(map(id, getattr(model, "_module_parameters", ())))
-        and getattr(model, "_lazy_init_ran", True)  # Without a forward pass it averages nothing.
-    ]
-
-
 def advice_for_trainer() -> str:
     """The end of a message, if Hugging Face's Trainer runs the loop: its user can change neither that nor the model's
     wrapper."""
-    kind = getattr(sys.modules.get("transformers.trainer"), "Trainer", None)
-    if kind is None or not any(getattr(trainer, "is_in_train", False) for trainer in _instances(kind)):
+    # Autograd may call this on a thread of its own, so the stacks of all threads count.
+    frames = (frame for top in sys._current_frames().values() for frame, _ in traceback.walk_stack(top))
+    if not any(frame.f_globals.get("__name__") == "transformers.trainer" for frame in frames):
         return ""
     return "; with Trainer, call pycoll.transformers.distribute(trainer) before train()"
 
@@ -122,10 +104,11 @@ def _members_of(wrapper: torch.optim.Optimizer) -> list[int]:
     return own["server"]._settings.workers if "server" in own else []
 
 
-def _warn_of_ddp(wrapper: torch.optim.Optimizer, parameters: list[torch.Tensor]) -> None:
+def _warn_of_ddp(wrapper: torch.optim.Optimizer, parameters: list[torch.Tensor]) -> bool:
+    """True if it has warned."""
     members = _members_of(wrapper)
     if not members:
-        return
+        return False
     for model in ddp_models_of(parameters):
         try:
             ranks = set(dist.get_process_group_ranks(model.process_group))
@@ -145,16 +128,15 @@ def _warn_of_ddp(wrapper: torch.optim.Optimizer, parameters: list[torch.Tensor])
             UserWarning,
             stacklevel=2,
         )
-        return
+        return True
+    return False
 
 
 def _warn_of_fully_shard(wrapper: torch.optim.Optimizer, parameters: list[torch.Tensor]) -> None:
     """fully_shard replaces a model's parameters, and remembers only the shapes of the former ones."""
-    module = sys.modules.get("torch.distributed.fsdp._fully_shard._fsdp_param")
-    if module is None or not parameters or any(parameter.grad is not None for parameter in parameters):
+    if not parameters or any(parameter.grad is not None for parameter in parameters):
         return
-    sharded = Counter(getattr(each, "_orig_size", None) for each in _instances(module.FSDPParam))
-    if Counter(parameter.shape for parameter in parameters) <= sharded:
+    if Counter(parameter.shape for parameter in parameters) <= Counter(sharded_shapes()):
         warnings.warn(
             f"{type(wrapper).__name__}: none of its parameters has a gradient: fully_shard seems to have replaced them "
             "after the optimizer was built, so nothing is trained; build a plain torch optimizer after fully_shard, "

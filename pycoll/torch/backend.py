@@ -36,7 +36,7 @@ def create(options: Any, backend_options: Any = None) -> ProcessGroup:
     timeout = options.timeout.total_seconds()
     if getattr(options, "enable_reconfigure", False):
         if more := set(named_backends().values()) - {"pycoll"}:
-            raise InvalidArgument(f"init_process_group: enable_reconfigure wants one backend, got {more.pop()} too")
+            raise InvalidArgument(f"init_process_group: enable_reconfigure cannot be combined with {more.pop()}")
         return ReconfigurableGroup(options.store, options.group_rank, options.group_size, timeout, options.group_id)
     world, members = dist.group.WORLD, list(options.global_ranks_in_group)
     store, look, session = options.store, None, ""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -14,6 +13,7 @@ import torch.distributed as dist
 from ..comm import Communicator
 from ..optim.compression import Compression
 from ..optim.loss_scaling import LossScaling, spread_overflow_
+from ..torch_internals.fsdp import has_own_all_gather, reduced_parameters
 from .fsdp_buffers import Packing, SymmetricBuffers
 from .fsdp_residuals import Residuals
 from .reduce_op import operator_of
@@ -79,7 +79,7 @@ class AllGather:
         """None where nothing is to be encoded."""
         parameters = self._group.fsdp_params
         # Shards that were kept of the forward pass are rounded already. A tensor subclass has a format of its own.
-        extended = any(hasattr(p._sharded_local_tensor, "fsdp_pre_all_gather") for p in parameters)
+        extended = any(map(has_own_all_gather, parameters))
         if self._how is None or self._group.is_sharded_post_forward or extended:
             return None
         packing = Packing(self._how, parameters, [p.param_dtype or p.orig_dtype for p in parameters], row.dtype)
@@ -119,9 +119,7 @@ class ReduceScatter:
     def __call__(
         self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: Any, op: Any, async_op: bool = False
     ) -> None:
-        # Parameters without a gradient are left out of the buffer, and only the caller knows which they are.
-        parameters = sys._getframe(1).f_locals.get("fsdp_params")
-        packing = self._packing(parameters or self._trained(), output_tensor)
+        packing = self._packing(reduced_parameters() or self._trained(), output_tensor)
         link, how, step = self._link, self._how, self._passes.count
         self._has_input, self._passes.count = False, step + 1
         op = op if type(op) is dist.ReduceOp else dist.ReduceOp(op)

@@ -14,10 +14,12 @@ import torch
 from torch.distributed import distributed_c10d as c10d
 
 from .._core import allreduce_plain, call_plain
+from . import warn_unsupported
 from .dynamo import not_compiled
 from .modes import OBSERVERS
 
 _SUM = c10d.ReduceOp.SUM
+_patched = False
 
 
 def _is_real(tensor: Any) -> bool:
@@ -25,22 +27,30 @@ def _is_real(tensor: Any) -> bool:
     return type(tensor) is torch.Tensor and not tensor.is_complex()
 
 
+def _is_known(function: Any) -> bool:
+    """Whether this is torch's own all_reduce, with the signature that the fast path has."""
+    if getattr(function, "__globals__", None) is not vars(c10d) or function.__defaults__ != (_SUM, None, False):
+        return False
+    code = function.__code__
+    return code.co_varnames[: code.co_argcount + code.co_kwonlyargcount] == ("tensor", "op", "group", "async_op")
+
+
 def add_fast_path(kind: Any, method: Callable[..., Any], operations: Mapping[Any, str]) -> None:
     """Calls on plain tensors go straight to the communicator of a group of this class.
 
     method: its allreduce, which a program may have replaced to see the calls.
-    operations: the core's names of torch's reduce operations. Nothing happens where dist.all_reduce is not as expected.
+    operations: the core's names of torch's reduce operations. Later calls do nothing.
     """
+    global _patched
+    if _patched:
+        return
     cells: Any = getattr(c10d.all_reduce, "__closure__", None) or ()
     original: Any = cells[0].cell_contents if len(cells) == 1 else None
-    if getattr(original, "__globals__", None) is not vars(c10d) or original.__defaults__ != (_SUM, None, False):
-        return
-    code = original.__code__
-    if code.co_varnames[: code.co_argcount + code.co_kwonlyargcount] != ("tensor", "op", "group", "async_op"):
-        return
     world = c10d._world
-    if not hasattr(world, "_default_pg"):
+    if not (_is_known(original) and hasattr(world, "_default_pg") and hasattr(world, "pg_coalesce_state")):
+        warn_unsupported("patch dist.all_reduce", "small all-reduces will be slower")
         return
+    _patched = True
     names, coalescing = {id(op): name for op, name in operations.items()}, world.pg_coalesce_state
     obstacles, is_compiling = (torch._C._is_torch_function_mode_enabled, *OBSERVERS), torch.compiler.is_dynamo_compiling
 

@@ -12,27 +12,30 @@ from typing import Any, TypeVar
 
 import torch
 
-from ..logger import log
+from . import warn_unsupported
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 Class = TypeVar("Class", bound=type)
 
 
 @functools.cache
-def _skipper() -> Callable[[Any], object]:
+def frame_skipper() -> Callable[[Any], object] | None:
+    """The function that makes Dynamo skip a code object, if this torch has one."""
     try:
         frames = torch._C._dynamo.eval_frame
         skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
         set_strategy = frames.set_code_exec_strategy
-    except (AttributeError, TypeError) as error:
-        log.warning("torch %s may fail to compile code that calls a process group: %s", torch.__version__, error)
-        return lambda code: None
+    except (AttributeError, TypeError):
+        return None
     return lambda code: set_strategy(code, skip)
 
 
 def not_compiled(function: Function) -> Function:
     """Neither the function nor what it calls starts a compilation. Dynamo may still inline it into its caller."""
-    _skipper()(function.__code__)
+    if skip := frame_skipper():
+        skip(function.__code__)
+    else:
+        warn_unsupported("hide the backend from Dynamo", "torch.compile may fail on code that calls a process group")
     return function
 
 

@@ -6,6 +6,8 @@ import sys
 
 from torch.distributed import distributed_c10d as c10d
 
+from . import warn_unsupported
+
 _OF_TORCH = vars(c10d)
 
 
@@ -30,4 +32,7 @@ def named_backends() -> dict[str, str]:
     while frame is not None and frame.f_code.co_name != "_new_process_group_helper":
         frame = frame.f_back
     config = frame.f_locals.get("backend_config") if frame is not None else None
-    return dict(config.get_device_backend_map()) if config else {}
+    if config is None:
+        warn_unsupported("read a new group's backends", "pycoll will handle the tensors of all devices")
+        return {}
+    return dict(config.get_device_backend_map())

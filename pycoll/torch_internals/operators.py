@@ -7,6 +7,7 @@ groups a call of Python, so the kernels are registered only when one of our grou
 from __future__ import annotations
 
 import functools
+import sys
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
@@ -17,6 +18,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
+from ..errors import Error
 from .dynamo import not_compiled
 from .modes import unobserved
 
@@ -30,6 +32,9 @@ _lock = threading.Lock()
 _libraries: list[torch.library.Library] = []  # The kernels last as long as their library.
 _boxed_ops: dict[tuple[int, float], Any] = {}
 _unboxed_ops: dict[int, dist.ReduceOp] = {}  # by the hash of the boxed one
+#: Each factor of PREMUL_SUM is an op of its own. The cache keeps this many, besides those that traced graphs hold.
+MAX_BOXED_OPS = 256
+_evictable: dict[tuple[int, float], None] = {}  # The least recently used comes first.
 
 
 class _Caller(threading.local):
@@ -133,17 +138,34 @@ class _Boxed(Exception):
 
 def _box(op: dist.ReduceOp) -> Any:
     key = op.op.value, float(op.__getstate__()[1] or 0)  # PREMUL_SUM has a factor.
-    if key not in _boxed_ops:
-        options = dist.AllreduceOptions()
-        options.reduceOp = op
-        try:
-            unobserved(lambda: _Boxer(0, 1).allreduce([torch.empty(0)], options))
-        except _Boxed as boxed:
-            _unboxed_ops[hash(_boxed_ops.setdefault(key, boxed.args[0]))] = options.reduceOp
-    return _boxed_ops[key]
+    with _lock:
+        if key not in _boxed_ops:
+            options = dist.AllreduceOptions()
+            options.reduceOp = op
+            try:
+                unobserved(lambda: _Boxer(0, 1).allreduce([torch.empty(0)], options))
+            except _Boxed as boxed:
+                _boxed_ops[key], _evictable[key] = boxed.args[0], None
+                _unboxed_ops[hash(boxed.args[0])] = options.reduceOp
+        if key in _evictable:
+            del _evictable[key]
+            if not _is_recording_graph():
+                _evictable[key] = None
+        if len(_evictable) > MAX_BOXED_OPS:
+            oldest = next(iter(_evictable))
+            del _evictable[oldest], _unboxed_ops[hash(_boxed_ops[oldest])], _boxed_ops[oldest]
+        return _boxed_ops[key]
+
+
+def _is_recording_graph() -> bool:
+    fx = sys.modules.get("torch.fx.experimental.proxy_tensor")
+    return torch._C._is_tracing() or (fx is not None and fx.get_proxy_mode() is not None)
 
 
 def _unbox(boxed: Any) -> dist.ReduceOp:
     with suppress(KeyError):
         return _unboxed_ops[hash(boxed)]
-    return dist.ReduceOp(dist.ReduceOp.RedOpType(boxed.op()))
+    kind = dist.ReduceOp.RedOpType(boxed.op())
+    if kind == dist.ReduceOp.PREMUL_SUM:
+        raise Error("torch.ops.c10d: the factor of this PREMUL_SUM is unknown; call torch.distributed's function")
+    return dist.ReduceOp(kind)

@@ -27,16 +27,22 @@ _VARIABLE = "PYCOLL_REPLACE_GLOO"
 _ACCELERATED = {"nccl", "xccl", "ucc"}
 
 
+def group_factory() -> tuple[Callable[..., Any], inspect.Signature]:
+    """torch's function that creates process groups, and its signature. Raises Error if it cannot be patched."""
+    make = c10d._new_process_group_helper
+    signature = inspect.signature(make)
+    has_tables = hasattr(c10d._world, "pg_map") and hasattr(c10d._world, "pg_backend_config")
+    if not has_tables or not {"backend", "backend_options", "group_rank"} <= signature.parameters.keys():
+        raise Error(f"torch {torch.__version__} creates process groups in a way that pycoll does not support")
+    return make, signature
+
+
 def install(load_backend: Callable[[], object]) -> None:
     """To be called once. Raises where it cannot take hold, and then leaves torch as it is."""
     if not replaces_gloo():
         return
     check_torch(BACKEND)
-    make = c10d._new_process_group_helper
-    signature = inspect.signature(make)
-    has_tables = hasattr(c10d._world, "pg_map") and hasattr(c10d._world, "pg_backend_config")
-    if not has_tables or not {"backend", "backend_options", "group_rank"} <= signature.parameters.keys():
-        raise Error(f"torch {torch.__version__} makes its process groups in a way that pycoll does not know")
+    make, signature = group_factory()
 
     @functools.wraps(make)
     def make_replaced(*given: Any, **named: Any) -> Any:
@@ -77,14 +83,14 @@ def _why_not(others: set[str], arguments: dict[str, Any]) -> str:
     if others & _ACCELERATED or (others and (arguments.get("backend_options") or arguments.get("device_id"))):
         return f'they also have {", ".join(sorted(others))}; new_group(backend="gloo") would run over pycoll'
     if getattr(c10d, "_use_torchcomms_enabled", bool)():
-        return "torchcomms makes them"
+        return "torchcomms creates them"
     if arguments.get("enable_reconfigure"):
-        return "they are reconfigurable, for which pycoll has to be named"
+        return "they are reconfigurable, which requires backend='pycoll'"
     transport = variables.text("GLOO_DEVICE_TRANSPORT").upper()
     if transport == "TCP_TLS":
         remedy = "set PYCOLL_IDENTITY, or PYCOLL_SECURE and PYCOLL_SECRET, for pycoll's own TLS"
         return "" if is_secure() else f"GLOO_DEVICE_TRANSPORT asks for TLS; {remedy}"
-    return "" if transport in ("", "TCP", "UV") else f"pycoll has nothing like GLOO_DEVICE_TRANSPORT={transport}"
+    return "" if transport in ("", "TCP", "UV") else f"pycoll does not support GLOO_DEVICE_TRANSPORT={transport}"
 
 
 def _why_not_loaded(load_backend: Callable[[], object]) -> str:

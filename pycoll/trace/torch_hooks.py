@@ -20,7 +20,7 @@ uncounted: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def install() -> None:
-    """May be called again and again. Imports nothing."""
+    """May be called again and again. Does not import torch."""
     if "torch.optim.optimizer" in sys.modules:
         _count_steps()
         if journal().keeps_history:
@@ -47,18 +47,14 @@ def _count_steps() -> None:
 
 @functools.cache
 def _join_profiler() -> None:
-    """torch has no hook for the end of a profile that somebody else has made."""
-    profile = sys.modules["torch.autograd.profiler"].profile
-    leave = profile.__exit__
+    from ..torch_internals.profiler import watch_profiles  # It imports torch.
 
-    @functools.wraps(leave)
-    def leave_and_join(self: Any, *error: Any) -> Any:
-        result = leave(self, *error)
-        if len(journal().ranges) < _MOST_RANGES:
-            journal().ranges += ranges_of(self) or []
-        return result
+    watch_profiles(_add_ranges)
 
-    profile.__exit__ = leave_and_join
+
+def _add_ranges(profile: Any) -> None:
+    if len(journal().ranges) < _MOST_RANGES:
+        journal().ranges += ranges_of(profile) or []
 
 
 def ranges_of(profile: Any) -> list[Any] | None:

@@ -239,7 +239,7 @@ def test_doctor_sees_too_many_ranks():
     done = subprocess.run([*PYCOLL, "doctor", "--json", "-n", "4096"], capture_output=True, text=True, timeout=120)
     (cores,) = [check for check in json.loads(done.stdout) if check["name"] == "cores"]
     assert cores["status"] == "warn"
-    assert "they take turns" in cores["found"]
+    assert "oversubscribed" in cores["found"]
 
 
 @pytest.mark.mpi

@@ -124,14 +124,14 @@ def test_the_doctor_knows_arm(monkeypatch):
     monkeypatch.setattr(check_software.machine, "read_if_there", lambda _: "processor\t: 0\nFeatures\t: fp asimd aes\n")
     monkeypatch.setenv("PYCOLL_SIMD", "scalar")
     assert check_software.simd("neon").status == "ok"
-    assert check_software.simd("scalar").found == "scalar, where this processor has neon"
+    assert check_software.simd("scalar").found == "scalar, but this CPU supports neon"
 
 
 def test_the_doctor_compares_versions(monkeypatch):
     vendor = next(iter(built_for()))
     monkeypatch.setattr(check_mpi, "load", lambda _: (None, Library("libmpi.so", vendor, "4.1.6")))
     assert check_mpi.transport(Mpi("mpirun", vendor, (4, 1, 2))).status == "ok"
-    assert f"but mpirun is of {vendor} 5.0.1" in check_mpi.transport(Mpi("mpirun", vendor, (5, 0, 1))).found
+    assert f"but mpirun is from {vendor} 5.0.1" in check_mpi.transport(Mpi("mpirun", vendor, (5, 0, 1))).found
 
 
 def test_the_doctor_names_the_parts_that_an_old_torch_lacks(monkeypatch):
@@ -140,7 +140,7 @@ def test_the_doctor_names_the_parts_that_an_old_torch_lacks(monkeypatch):
         return check_software.torch()
 
     assert said("2.8.0a0+git1").status == said("2.10.0+cpu").status == "ok"
-    assert said("2.7.1").found == "2.7.1, but the torch.distributed backend wants 2.8"
+    assert said("2.7.1").found == "2.7.1, but the torch.distributed backend needs 2.8"
     assert "ShardedOptimizer" in said("2.1.2").found and said("2.1.2").fix.endswith("'torch>=2.8'")
 
 

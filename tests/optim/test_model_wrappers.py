@@ -1,6 +1,11 @@
 """An optimizer warns once of a model in DistributedDataParallel or fully_shard, and of nothing else."""
 
+import copy
+import gc
+import subprocess
+import sys
 import warnings
+import weakref
 from contextlib import suppress
 
 import pytest
@@ -40,7 +45,7 @@ def said(kind, comm, wrap, before=False, late=False):
         if late:
             net(torch.ones(2, 4)).sum().backward()
             optimizer.step()
-        model = model or wrap(net)
+        model = model if before else wrap(net)
         with suppress(pycoll.Error):  # The gradients were overwritten.
             for _ in range(3):
                 optimizer.zero_grad()
@@ -66,6 +71,83 @@ def test_a_wrapped_model_is_named_once(tmp_path):
         for kind in KINDS:
             (text,) = said(kind, comm, fully_shard)
             assert "fully_shard" in text
+
+    in_group(2, tmp_path, body)
+
+
+def frozen(model):
+    gc.freeze()
+    return model
+
+
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        lambda net: frozen(DistributedDataParallel(net)),
+        lambda net: DistributedDataParallel(frozen(net)),
+        lambda net: frozen(torch.nn.Sequential(DistributedDataParallel(torch.nn.Sequential(net)))),
+        lambda net: frozen(torch.compile(DistributedDataParallel(net), backend="eager")),
+        lambda net: frozen(DistributedDataParallel(torch.compile(net, backend="eager"))),
+        lambda net: frozen(copy.deepcopy(DistributedDataParallel(net), {id(p): p for p in net.parameters()})),
+    ],
+    ids=["frozen", "after freezing", "nested", "compiled", "compiled inside", "copied"],
+)
+def test_ddp_is_found_in_a_frozen_heap(tmp_path, wrap):
+    def body(comm):
+        marker = frozen([])
+        for before, late in ((0, 0), (1, 0), (0, 1)):
+            (text,) = said(pycoll.LocalSGD, comm, wrap, before, late)
+            assert "DistributedDataParallel" in text
+        assert not any(each is marker for each in gc.get_objects())
+
+    in_group(2, tmp_path, body)
+
+
+def test_fully_shard_is_found_in_a_frozen_heap(tmp_path):
+    def body(comm):
+        (text,) = said(pycoll.LocalSGD, comm, lambda net: frozen(fully_shard(net)))
+        assert "fully_shard" in text
+
+    in_group(2, tmp_path, body)
+
+
+BEFORE_IMPORT = """
+import gc, sys, torch, torch.distributed as dist
+from torch.testing._internal.distributed.fake_pg import FakeStore
+dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=2)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4), init_sync=False)
+gc.freeze()
+assert "pycoll" not in sys.modules
+import pycoll
+def body(comm):
+    own = torch.nn.Sequential(torch.nn.Linear(4, 4) if comm.rank else model.module)
+    optimizer = pycoll.LocalSGD(torch.optim.SGD(own.parameters()), own.named_parameters(), comm)
+    if comm.rank == 0:
+        with model.no_sync():  # The mock group cannot average.
+            model(torch.ones(4)).sum().backward()
+    optimizer.close()
+pycoll.loopback.run(2, body)
+"""
+
+
+@pytest.mark.cold
+def test_ddp_is_found_that_was_frozen_before_the_import():
+    done = subprocess.run([sys.executable, "-c", BEFORE_IMPORT], capture_output=True, text=True, timeout=300)
+    assert done.stderr.count("the model is in DistributedDataParallel") == 1, done.stderr
+
+
+def test_a_deleted_ddp_is_freed_and_not_reported(tmp_path):
+    def wrap_and_delete(net):
+        model = DistributedDataParallel(net)
+        model(torch.ones(4)).sum().backward()
+        ref = weakref.ref(model)
+        del model
+        gc.collect()
+        assert ref() is None
+        return net
+
+    def body(comm):
+        assert said(pycoll.LocalSGD, comm, wrap_and_delete, before=True) == []
 
     in_group(2, tmp_path, body)
 

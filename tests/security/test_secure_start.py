@@ -146,7 +146,7 @@ def test_a_wrong_setting_never_gives_a_job_in_clear(tmp_path, monkeypatch, setti
 def test_doctor_says_whether_a_job_would_be_in_clear(tmp_path, monkeypatch):
     from pycoll.cli.doctor.check_security import encryption
 
-    assert "in clear" in encryption(between_hosts=False).found and encryption(between_hosts=True).status == "warn"
+    assert "plaintext" in encryption(between_hosts=False).found and encryption(between_hosts=True).status == "warn"
     monkeypatch.setenv("PYCOLL_SECURE", "1")
     assert encryption(between_hosts=True).found.startswith("TLS 1.3 by OpenSSL")
     monkeypatch.setenv("PYCOLL_SECRET", "short")

@@ -127,6 +127,11 @@ def test_the_package_keeps_its_rules():
         ({"pool/pool.py": "import pickle\nclass Reader(pickle.Unpickler): ..."}, "load pickles"),
         ({"optim/checkpoint.py": "import torch\ntorch.load(path)"}, "load pickles"),
         ({"data/shards.py": "import numpy as np\nnp.load(path, allow_pickle=True)"}, "load pickles"),
+        ({"optim/wrapper.py": "sys._getframe(1).f_locals"}, "only torch_internals/"),
+        ({"optim/wrapper.py": "getattr(frame, 'f_locals')"}, "only torch_internals/"),
+        ({"optim/wrapper.py": "gc.get_referrers(kind)"}, "only torch_internals/"),
+        ({"optim/wrapper.py": "from gc import get_objects as everything"}, "only torch_internals/"),
+        ({"optim/wrapper.py": "cell.cell_contents = patch"}, "only torch_internals/"),
         ({"pool/pool.py": "self._comm._anything"}, PRIVATE),
         ({"pool/pool.py": "getattr(comm, '_anything')"}, PRIVATE),
         ({**COMMUNICATOR, "pool/pool.py": "ranks._roster"}, PRIVATE),
@@ -166,6 +171,7 @@ def test_sockets_pickles_and_private_names_that_are_allowed_pass(tmp_path):
         "messages/pickling.py": "import pickle\npickle.loads(data)",
         "messages/requests.py": "comm._abort()",
         "comm/world.py": "comm._roster",
+        "torch_internals/frames.py": "frame.f_locals, gc.get_objects()",
         "pool/pool.py": "class Pool:\n    _roster = []\n\npool._roster, self._comm.rank, comm.__class__",
     }
     write(tmp_path, files)

@@ -197,10 +197,10 @@ def test_doctor_measures_the_slow_host():
     checks = {check["name"]: check for check in json.loads(result.stdout)}
     fast, slow = (checks[f"{hosts.names[0]} - {name}"] for name in hosts.names[1:])
     # A busy machine can only slow links down: bench/shaped_links.py holds the rates to those that were set.
-    rates = r"(\d+) Mbit/s there, (\d+) back, MTU 1500"
+    rates = r"(\d+) Mbit/s out, (\d+) in, MTU 1500"
     assert max(map(int, re.search(rates, fast["found"]).groups())) < 1000, result
     assert int(re.search(rates, slow["found"])[2]) <= 25, result
-    assert nobody.returncode == 1 and "leads nowhere" in nobody.stdout
+    assert nobody.returncode == 1 and "cannot resolve" in nobody.stdout
 
 
 def test_torchrun_over_two_hosts():

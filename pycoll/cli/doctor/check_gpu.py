@@ -32,7 +32,7 @@ def everything() -> list[Check]:
     too_old = {device: why for device in devices if (why := _cuda.why_no_kernels(device))}
     usable = [device for device in devices if device not in too_old]
     if too_old:
-        found = f"{'; '.join(too_old.values())}: only the torch backend takes such tensors, through host memory"
+        found = f"{'; '.join(too_old.values())}: only the torch backend accepts its tensors, via host memory"
         cuda = warn("CUDA", found, f"export CUDA_VISIBLE_DEVICES={','.join(map(str, usable))}" if usable else "x.cpu()")
     else:
         cuda = ok("CUDA", f"{_cuda.describe_device(0)}, with the CUDA kernels" if usable else "no GPU")
@@ -45,14 +45,14 @@ def trials(devices: list[int]) -> list[Check]:
     if "error" in facts and "peers" not in facts:
         return [fail("GPU peers", facts["error"], "export PYCOLL_CUDA_DIRECT=0")]
     if not facts["direct"]:
-        return [warn("GPU peers", "not tried: data of GPUs go through host memory", "unset PYCOLL_CUDA_DIRECT")]
+        return [warn("GPU peers", "not tested: GPU data is staged through host memory", "unset PYCOLL_CUDA_DIRECT")]
     among = f"{len(devices)} GPUs" if len(devices) > 1 else "two ranks on one GPU"
-    reached = ok("GPU peers", f"{among} write to and read from each other's memory")
+    reached = ok("GPU peers", f"{among} have working peer-to-peer memory access")
     checks = [warn("GPU peers", facts["peers"], FIND_CAUSE) if facts["peers"] else reached]
     if why := facts.get("error") or facts.get("nccl"):
         checks.append(warn("NCCL", why, "export NCCL_P2P_DISABLE=1"))
     elif "nccl" in facts:
-        checks.append(ok("NCCL", f"the sum of {among} was right"))
+        checks.append(ok("NCCL", f"an all-reduce over {among} gave the right result"))
     return checks
 
 
@@ -68,6 +68,6 @@ def ask(devices: list[int]) -> dict[str, str]:
                 error = said[-1].removeprefix("pycoll run: ") if said else f"exit code {job.returncode}"
             except subprocess.TimeoutExpired:
                 job.terminate()  # It ends its ranks, which a kill would leave on the GPUs.
-                error = f"the ranks were not done within {SECONDS} s"
+                error = f"the ranks timed out after {SECONDS} s"
         facts = json.loads(report.read_text()) if report.exists() else {}
     return facts | {"error": error} if job.returncode else facts

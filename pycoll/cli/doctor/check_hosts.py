@@ -34,22 +34,22 @@ def everything(entries: Sequence[Host], ssh: str) -> list[Check]:
         )
         said, why = done.stdout, done.stderr
     except subprocess.TimeoutExpired:
-        said, why = "", f"they were not done within {TIMEOUT:g} s"
+        said, why = "", f"the ranks timed out after {TIMEOUT:g} s"
     found = next((line.partition("] ")[2] for line in said.splitlines() if line.startswith("[0] [")), "")
     if found:
         return [*checks, *between(json.loads(found))]
     words = [line for line in (said + why).splitlines() if "rror" in line or "cannot" in line] or why.splitlines()
-    return [*checks, fail("ranks", (words or ["they said nothing"])[-1].strip(), "see docs/launching.md")]
+    return [*checks, fail("ranks", (words or ["the ranks printed no output"])[-1].strip(), "see docs/launching.md")]
 
 
 def name_of(name: str) -> Check:
     host = name.rpartition("@")[2]
     try:
-        return ok(host, f"is {socket.getaddrinfo(host, None)[0][4][0]}")
+        return ok(host, f"resolves to {socket.getaddrinfo(host, None)[0][4][0]}")
     except socket.gaierror as error:
-        return fail(host, f"its name leads nowhere: {error.strerror}", f"add it to /etc/hosts: ADDRESS {host}")
+        return fail(host, f"cannot resolve the hostname: {error.strerror}", f"add it to /etc/hosts: ADDRESS {host}")
     except UnicodeError:
-        return fail(host, "a part of its name is empty, or longer than 63 characters", "correct the name")
+        return fail(host, "a label of the hostname is empty or longer than 63 characters", "correct the hostname")
 
 
 def between(ranks: list[dict[str, Any]]) -> list[Check]:
@@ -62,21 +62,23 @@ def between(ranks: list[dict[str, Any]]) -> list[Check]:
 def line_of(first: dict[str, Any], rank: dict[str, Any], usual: float) -> Check:
     name = f"{first['host']} - {rank['host']}"
     found = (
-        f"{rank['latency'] * 1e3:.2f} ms, {rank['there'] / 1e6:.0f} Mbit/s there, {rank['back'] / 1e6:.0f} back, "
-        f"MTU {rank['mtu']}, clock {rank['offset'] * 1e3:+.1f} ms"
+        f"latency {rank['latency'] * 1e3:.2f} ms, {rank['there'] / 1e6:.0f} Mbit/s out, {rank['back'] / 1e6:.0f} in, "
+        f"MTU {rank['mtu']}, clock offset {rank['offset'] * 1e3:+.1f} ms"
     )
     slower = min(rank["there"], rank["back"])
     if slower < SLOW * max(usual, rank["there"], rank["back"]):
         way = "from" if rank["back"] <= rank["there"] else "to"
-        return warn(name, f"{found}: slow {way} {rank['host']}", f"ethtool, and the cable, of {rank['host']}")
+        return warn(
+            name, f"{found}: slow {way} {rank['host']}", f"ethtool DEVICE  # on {rank['host']}; check its cable"
+        )
     if rank["mtu"] != first["mtu"]:
         fix = as_root("ip link set DEVICE mtu NUMBER")
-        return warn(name, f"{found}, but {first['mtu']} at {first['host']}", fix)
+        return warn(name, f"{found}, but {first['host']} has MTU {first['mtu']}", fix)
     wanted = int(slower / 8 * 2 * rank["latency"])
     if wanted > min(rank["buffers"], first["buffers"]):
         limits = f"net.ipv4.tcp_rmem='4096 131072 {2 * wanted}' net.ipv4.tcp_wmem='4096 16384 {2 * wanted}'"
-        fix = as_root(f"sysctl -w {limits}  # on both")
-        return warn(name, f"{found}; connections may not have that much under way", fix)
+        fix = as_root(f"sysctl -w {limits}  # on both hosts")
+        return warn(name, f"{found}: TCP buffers are smaller than the bandwidth-delay product", fix)
     if abs(rank["offset"]) > 1:
-        return warn(name, f"{found}: clocks differ, and so will times in logs", as_root("chronyc makestep"))
+        return warn(name, f"{found}: clock skew will affect log timestamps", as_root("chronyc makestep"))
     return ok(name, found)

@@ -39,22 +39,22 @@ def shared_memory() -> Check:
         _, why = owner.communicate()
     if done is None:
         fix = "run outside this sandbox, or allow memfd_create in its seccomp profile"
-        return fail(name, f"a process cannot make any: {last_line(why)}", fix)
+        return fail(name, f"cannot create a segment: {last_line(why)}", fix)
     if done.returncode:
         why = last_line(done.stderr)
-        return fail(name, f"a process cannot open its sibling's: {why}", "docker run --cap-add SYS_PTRACE ...")
+        return fail(name, f"cannot open another process's segment: {why}", "docker run --cap-add SYS_PTRACE ...")
     limit = machine.memory_limit()
     known = [nbytes for nbytes in (machine.meminfo("MemAvailable"), limit) if nbytes]
     found = "shared by processes" + (f"; {gigabytes(min(known))} available" if known else "")
     if limit:
-        found += f", control group limit {gigabytes(limit)}"
+        found += f", cgroup limit {gigabytes(limit)}"
     if known and min(known) < 1 << 30:
         return warn(name, found, "docker run --memory 4g ..., or fewer ranks")
     return ok(name, found)
 
 
 def last_line(text: str) -> str:
-    return (text.strip().splitlines() or ["it does not say why"])[-1]
+    return (text.strip().splitlines() or ["no error message"])[-1]
 
 
 def chosen(setting: Path) -> str:
@@ -86,7 +86,7 @@ def huge_pages() -> list[Check]:
             fix = huge_pages_fix(setting) if value else "boot a kernel that has CONFIG_TRANSPARENT_HUGEPAGE"
             checks.append(warn(name, f"transparent: {value or 'not in this kernel'}; large arrays are slower", fix))
     if reserved:
-        checks.append(ok("hugetlbfs", f"{free} of {reserved} pages free, mounted at {', '.join(mounts) or 'nothing'}"))
+        checks.append(ok("hugetlbfs", f"{free} of {reserved} pages free, mounts: {', '.join(mounts) or 'none'}"))
     else:
         checks.append(ok("hugetlbfs", "no pages reserved (not needed where transparent huge pages are on)"))
     return checks
@@ -98,9 +98,9 @@ def cores(ranks: int) -> Check:
     found = f"{len(own)} cores ({threads} hardware threads) for {ranks} ranks"
     granted = min(len(own), quota) if quota else len(own)
     if quota and quota < len(own):
-        found += f", but the control group grants the time of {quota:g}"
+        found += f", but the cgroup's CPU quota is {quota:g}"
     if ranks > granted:
-        return warn("cores", f"{found}: they take turns", f"pycoll run -n {max(1, int(granted))} ...")
+        return warn("cores", f"{found}: oversubscribed", f"pycoll run -n {max(1, int(granted))} ...")
     return ok("cores", found)
 
 
@@ -117,8 +117,8 @@ def network() -> list[Check]:
         if state in ("up", "unknown"):
             checks.append(ok(f"network {name}", f"up{rate}"))
         else:
-            checks.append(warn(f"network {name}", state or "no state", as_root(f"ip link set {name} up")))
-    return checks or [ok("network", "loopback only: ranks on this machine")]
+            checks.append(warn(f"network {name}", state or "state unknown", as_root(f"ip link set {name} up")))
+    return checks or [ok("network", "loopback only: all ranks must run on this machine")]
 
 
 def everything(ranks: int) -> list[Check]:

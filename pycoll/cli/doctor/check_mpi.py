@@ -59,18 +59,18 @@ def ask(mpi: Mpi, extra: dict[str, str]) -> dict | str:
         try:
             done = subprocess.run(line, capture_output=True, text=True, timeout=SECONDS, env=os.environ | AS_ROOT)
         except subprocess.TimeoutExpired:
-            return f"two ranks did not answer within {SECONDS} s"
+            return f"two ranks timed out after {SECONDS} s"
     for said in done.stdout.splitlines():
         if said.startswith("{"):
             return json.loads(said)
     lines = [said.strip() for said in (done.stderr + done.stdout).splitlines() if said.strip()]
     errors = [said for said in lines if "Error" in said or "error" in said]
-    return ((errors or lines or ["nothing was said"])[-1])[:200]
+    return ((errors or lines or ["the ranks printed no output"])[-1])[:200]
 
 
 def everything() -> list[Check]:
     if not (mpirun := find_mpirun()):
-        return [ok("MPI", "none, and none is needed: ranks on several machines talk over TCP")]
+        return [ok("MPI", "not installed (optional): ranks on different hosts use TCP")]
     mpi = identify(mpirun)
     return [launcher(mpi), transport(mpi), *library(mpi)] if mpi.vendor in PACKAGES else [launcher(mpi)]
 
@@ -89,7 +89,7 @@ def transport(mpi: Mpi) -> Check:
     """The library that pycoll would load against the mpirun that starts ranks: vendor and version."""
     name, built = "MPI transport", built_for()
     if mpi.vendor not in built:
-        return warn(name, f"pycoll was built without {mpi.vendor}, so pycoll run starts ranks by itself", reinstall())
+        return warn(name, f"pycoll was built without {mpi.vendor}, so pycoll run uses its own launcher", reinstall())
     fix = "unset PYCOLL_LIBMPI" if named_mpi_library() else f"{PIP} --force-reinstall {PACKAGES[mpi.vendor]}"
     try:
         _, loaded = load(mpi.vendor)
@@ -97,7 +97,7 @@ def transport(mpi: Mpi) -> Check:
         return fail(name, str(error), fix)
     found = f"{loaded.vendor} {loaded.version} from {loaded.file}"
     if tuple(map(int, loaded.version.split(".")[:2])) != mpi.version[:2]:
-        return warn(name, f"{found}, but mpirun is of {mpi}: its ranks may not find each other", fix)
+        return warn(name, f"{found}, but mpirun is from {mpi}: its ranks may fail to connect", fix)
     return ok(name, f"{found}; compiled for {built[mpi.vendor]}")
 
 
@@ -115,9 +115,9 @@ def library(mpi: Mpi) -> list[Check]:
             )
         ]
     if facts["size"] != 2 or not facts["library"].startswith(mpi.vendor):
-        found = f"mpirun is of {mpi}, but its ranks loaded {facts['library']} (world of {facts['size']})"
+        found = f"mpirun is from {mpi}, but its ranks loaded {facts['library']} (world size {facts['size']})"
         return [fail("MPI ranks", found, f"{PIP} --force-reinstall {PACKAGES[mpi.vendor]} mpi4py")]
-    checks = [ok("MPI ranks", f"two started; loaded {facts['library'].split(',')[0]}")]
+    checks = [ok("MPI ranks", f"two ranks started; loaded {facts['library'].split(',')[0]}")]
     if facts["thread"] == "multiple":
         checks.append(ok("MPI threads", "multiple"))
     else:
@@ -133,9 +133,13 @@ def cuda_aware(mpi: Mpi) -> Check:
     if not gpu():
         return ok(name, "no GPU")
     if not (installed("torch") or any(installed(f"cupy-cuda{v}x") for v in (11, 12, 13))):
-        return warn(name, "not tried: neither torch nor CuPy is here", f"{PIP} cupy-cuda12x")
+        return warn(name, "not tested: neither torch nor CuPy is installed", f"{PIP} cupy-cuda12x")
     facts = ask(mpi, {"PYCOLL_DOCTOR_GPU": "1"})
     if isinstance(facts, dict) and facts.get("cuda"):
-        return ok(name, "a message went to the other rank and back")
-    why = facts if isinstance(facts, str) else "wrong numbers arrived"
-    return warn(name, f"no ({why}): arrays are staged through host memory", "conda install -c conda-forge openmpi ucx")
+        return ok(name, "CUDA-aware: a round trip between two ranks succeeded")
+    why = facts if isinstance(facts, str) else "received wrong data"
+    return warn(
+        name,
+        f"not CUDA-aware ({why}): arrays are staged through host memory",
+        "conda install -c conda-forge openmpi ucx",
+    )

@@ -20,7 +20,7 @@ def everything() -> list[Check]:
     if is_launched():  # by who starts ranks in another way
         return []
     if not (why := attempt()):
-        return [ok("pycoll run", "two ranks started, and their sum was right")]
+        return [ok("pycoll run", "two ranks started and completed an all-reduce")]
     return [fail("pycoll run", why, remedy())]
 
 
@@ -40,8 +40,8 @@ def attempt(without: Sequence[str] = (), launcher: str = "auto") -> str:
     try:
         done = subprocess.run([*line, "-c", PROGRAM], env=env, capture_output=True, text=True, timeout=SECONDS)
     except subprocess.TimeoutExpired:
-        return f"two ranks were not done within {SECONDS} s"
+        return f"two ranks timed out after {SECONDS} s"
     if not done.returncode:
         return ""
     said = [line for line in done.stderr.splitlines() if line.strip(" -")]
-    return said[-1].removeprefix("pycoll run: ") if said else f"it ended with exit code {done.returncode}"
+    return said[-1].removeprefix("pycoll run: ") if said else f"exited with code {done.returncode}"

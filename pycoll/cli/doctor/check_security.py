@@ -1,4 +1,4 @@
-"""`pycoll doctor`: whether a job that is started from this environment would be in clear."""
+"""`pycoll doctor`: whether a job that is started from this environment would use plaintext."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ def encryption(*, between_hosts: bool) -> Check:
         fix = as_root("apt-get install libssl3") if "libssl" in str(error) else "pycoll keys --help"
         return fail(_NAME, str(error).partition(": ")[2], fix)
     if between_hosts:
-        return warn(_NAME, "a job would be in clear between these hosts", "pycoll run --secure ...")
-    return ok(_NAME, "off: between machines a job would be in clear, unless it has --secure or PYCOLL_SECURE=1")
+        return warn(_NAME, "traffic between these hosts would be plaintext", "pycoll run --secure ...")
+    return ok(_NAME, "off: traffic between hosts is plaintext unless you use --secure or PYCOLL_SECURE=1")
 
 
 def _of_secure_job() -> Check:
@@ -36,8 +36,8 @@ def _of_secure_job() -> Check:
             return fail(_NAME, objection, f"pycoll keys sign {folder} --ca FOLDER --role member")
         return ok(_NAME, f"{found}, as {guard.identity}")
     if not (secret := os.environ.get("PYCOLL_SECRET")):
-        return ok(_NAME, f"{found}, with the key that `pycoll run` draws; other launchers need PYCOLL_SECRET")
+        return ok(_NAME, f"{found}, with a key that `pycoll run` generates; other launchers need PYCOLL_SECRET")
     if len(secret) < _SHORT:
         fix = "export PYCOLL_SECRET=$(openssl rand -hex 16)"
-        return warn(_NAME, f"{found}, with a secret of {len(secret)} characters, which may be guessed", fix)
+        return warn(_NAME, f"{found}, with a secret of {len(secret)} characters, which is too short", fix)
     return ok(_NAME, f"{found}, with PYCOLL_SECRET")

@@ -73,16 +73,16 @@ def simd(used: str) -> Check:
     if used == best or best == "scalar":
         return ok("SIMD", used)
     if "PYCOLL_SIMD" in os.environ:
-        return warn("SIMD", f"{used}, where this processor has {best}", "unset PYCOLL_SIMD")
-    return warn("SIMD", f"{used}, where this processor has {best}", reinstall())
+        return warn("SIMD", f"{used}, but this CPU supports {best}", "unset PYCOLL_SIMD")
+    return warn("SIMD", f"{used}, but this CPU supports {best}", reinstall())
 
 
 def torch() -> Check:
     version = installed("torch")
     if not version:
-        return warn("torch", "not installed: no DistributedOptimizer, no torchrun", f"{PIP} torch")
+        return warn("torch", "not installed: the optimizers and the torch backend need it", f"{PIP} torch")
     have = release_of(version)
-    if parts := [f"{part} wants {major}.{minor}" for part, (major, minor) in OLDEST.items() if have < (major, minor)]:
+    if parts := [f"{part} needs {major}.{minor}" for part, (major, minor) in OLDEST.items() if have < (major, minor)]:
         newest = ".".join(map(str, max(OLDEST.values())))
         return warn("torch", f"{version}, but {', '.join(parts)}", f"{PIP} 'torch>={newest}'")
     return ok("torch", version)
@@ -91,7 +91,7 @@ def torch() -> Check:
 def mpi4py() -> Check:
     version = installed("mpi4py")
     if not version:
-        return warn("mpi4py", "not installed: no Communicator.from_mpi", f"{PIP} mpi4py")
+        return warn("mpi4py", "not installed: Communicator.from_mpi needs it", f"{PIP} mpi4py")
     return ok("mpi4py", version)
 
 

@@ -1,4 +1,4 @@
-"""`pycoll doctor`: looks at everything that ranks need here; each line is ok, or names the command that fixes it."""
+"""`pycoll doctor`: checks the installation and this machine, and suggests a fix for each problem."""
 
 from __future__ import annotations
 
@@ -12,18 +12,27 @@ import textwrap
 from .. import host_options
 from ..machine import ranks_from
 from ..table import table
-from . import check_gpu, check_hosts, check_machine, check_mpi, check_ranks, check_security, check_software
+from . import (
+    check_gpu,
+    check_hosts,
+    check_machine,
+    check_mpi,
+    check_patches,
+    check_ranks,
+    check_security,
+    check_software,
+)
 from .check import Check
 
 
 def add_parser(commands: argparse._SubParsersAction) -> None:
-    parser = commands.add_parser("doctor", help="what this machine has, and what fixes the rest", description=__doc__)
+    parser = commands.add_parser("doctor", help="check the installation and suggest fixes", description=__doc__)
     sizes = (os.environ.get(name, "").strip() for name in ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "WORLD_SIZE"))
     size = next((int(size) for size in sizes if size.isdecimal()), 2)
     parser.add_argument(
-        "-n", "--ranks", type=ranks_from(1), default=size, help="how many ranks you mean to start (default 2)"
+        "-n", "--ranks", type=ranks_from(1), default=size, help="number of ranks you plan to run (default 2)"
     )
-    host_options.add_to(parser, "look at what lies between these hosts")
+    host_options.add_to(parser, "test the network between these hosts")
     parser.add_argument("--json", action="store_true", help="print JSON: a list of {name, status, found, fix}")
     parser.set_defaults(main=main)
 
@@ -33,7 +42,8 @@ def main(args: argparse.Namespace) -> int:
     if entries := host_options.entries_of(args):
         checks = check_hosts.everything(entries, args.ssh)
     else:
-        checks = [*check_software.everything(), *check_gpu.everything(), *check_mpi.everything()]
+        checks = [*check_software.everything(), *check_patches.everything()]
+        checks += [*check_gpu.everything(), *check_mpi.everything()]
         checks += [*check_machine.everything(args.ranks), *check_ranks.everything()]
     checks.append(check_security.encryption(between_hosts=bool(entries)))
     if args.json:
@@ -49,5 +59,5 @@ def show(checks: list[Check]) -> None:
     for check in checks:  # a command stays on its line, so that it can be copied
         found = textwrap.fill(check.found, room, break_on_hyphens=False)
         rows.append((check.status, check.name, f"{found}\nfix: {check.fix}" if check.fix else found))
-    print(table(("", "what", "found"), rows, "<<<"))
+    print(table(("", "check", "result"), rows, "<<<"))
     print(", ".join(f"{sum(check.status == status for check in checks)} {status}" for status in ("ok", "warn", "fail")))

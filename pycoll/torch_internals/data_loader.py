@@ -1,0 +1,22 @@
+"""Finds the DataLoader that iterates over a sampler. Does not import torch."""
+
+from __future__ import annotations
+
+import sys
+from types import FrameType
+from typing import Any
+
+from . import warn_unsupported
+
+
+def calling_loader(sampler: object, caller: FrameType) -> Any:
+    """The DataLoader whose iterator is calling ``iter(sampler)`` in the frame `caller`, or None."""
+    module = sys.modules.get("torch.utils.data.dataloader")
+    if module is None or caller.f_globals is not vars(module):
+        return None
+    loader = caller.f_locals.get("loader")
+    if loader is None:
+        warn_unsupported("inspect the DataLoader", "a resumed run may skip prefetched batches")
+    if isinstance(loader, module.DataLoader) and (loader.batch_sampler is sampler or loader.sampler is sampler):
+        return loader
+    return None

@@ -1,0 +1,59 @@
+"""Finds the DistributedDataParallel around a parameter, by a patch that records each one in its forward pass.
+
+torch keeps no list of them. A search of the heap would miss those that gc.freeze() has frozen, and a hook on the
+constructor would miss copies and those that were built before pycoll was imported.
+"""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from . import warn_unsupported
+from .dynamo import frame_skipper, not_compiled
+
+_models: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+
+
+def watch_ddp(on_first_forward: Callable[[Any], None]) -> None:
+    """To be called once. The callback gets each DistributedDataParallel before its next forward pass."""
+    kind: Any = torch.nn.parallel.distributed.DistributedDataParallel
+    plain = getattr(kind, "_pre_forward", None)
+    if plain is None:
+        _warn()
+        return
+    is_compiling = getattr(torch.compiler, "is_dynamo_compiling", bool)
+
+    @functools.wraps(plain)
+    def pre_forward(self: Any, /, *inputs: Any, **named: Any) -> Any:
+        # torch.compile breaks its graph at DDP's C++ reducer, and then runs this function uncompiled.
+        if not is_compiling() and id(self) not in _models:
+            _models[id(self)] = self
+            on_first_forward(self)
+        return plain(self, *inputs, **named)
+
+    kind._pre_forward = not_compiled(pre_forward) if frame_skipper() else torch._disable_dynamo(pre_forward)
+
+
+def averages_any(model: Any, parameters: list[torch.Tensor]) -> bool:
+    """Whether this DistributedDataParallel averages the gradient of one of the parameters."""
+    if not hasattr(model, "_module_parameters"):
+        _warn()
+        return False
+    return not set(map(id, parameters)).isdisjoint(map(id, model._module_parameters))
+
+
+def ddp_models_of(parameters: list[torch.Tensor]) -> list[Any]:
+    """Each DistributedDataParallel that has run a forward pass, and averages the gradients of some of these."""
+    models = [ref() for ref in _models.valuerefs()]  # This is a copy, so other threads may add models meanwhile.
+    return [model for model in models if model is not None and averages_any(model, parameters)]
+
+
+def _warn() -> None:
+    warn_unsupported(
+        "detect DistributedDataParallel", "optimizers will not warn about it, and compress_hook may not resume exactly"
+    )

@@ -1,0 +1,115 @@
+"""Patches of torch.amp.GradScaler, which tells neither an optimizer nor a hook of its scale before gradients are sent.
+
+scale() marks the backward passes of its results, unscale_() runs a hook, step() records its optimizer, and update()
+ends an iteration. Their results do not change.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+import weakref
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from . import warn_unsupported
+
+
+@dataclass
+class _Pass:
+    """A backward pass of a scaled loss. Autograd holds it as a callback, so it lives as long as the pass does."""
+
+    scaler: Any
+
+    def __call__(self) -> None:
+        pass
+
+
+# By autograd's number of the pass, and by thread for the passes that reentrant checkpointing nests in it.
+_passes: weakref.WeakValueDictionary[tuple[str, int], _Pass] = weakref.WeakValueDictionary()
+# By scaler, until its update(): the optimizers that its step() was given.
+iterations: weakref.WeakKeyDictionary[Any, list[Any]] = weakref.WeakKeyDictionary()
+_lock = threading.Lock()
+_watching = False
+_task_id: Callable[[], int] = getattr(torch._C, "_current_graph_task_id", lambda: -1)
+
+
+def in_backward_pass() -> bool:
+    return _task_id() != -1
+
+
+def scaler_of_pass() -> Any:
+    """The scaler that has scaled the loss of the running backward pass, or None."""
+    found = _passes.get(("task", _task_id())) or _passes.get(("thread", threading.get_ident()))
+    return found.scaler if found else None
+
+
+def _scaler_class() -> Any:
+    return getattr(torch.amp, "GradScaler", None) or torch.cuda.amp.GradScaler  # It moved in torch 2.3.
+
+
+def watch_unscaling(prepare: Callable[[list[torch.Tensor]], None]) -> None:
+    """From now on `prepare` is called with the parameters whose gradients unscale_() or step() is about to check."""
+    kind = _scaler_class()
+    plain = getattr(kind, "unscale_", None)
+    if plain is None:
+        warn_unsupported("patch GradScaler.unscale_", "call optimizer.synchronize() before scaler.step()")
+        return
+
+    @functools.wraps(plain)
+    def unscale_(self: Any, optimizer: Any) -> None:
+        if self.is_enabled():
+            prepare([parameter for group in optimizer.param_groups for parameter in group["params"]])
+        plain(self, optimizer)
+
+    kind.unscale_ = unscale_
+
+
+def watch_scalers() -> None:
+    """Patches scale(), step() and update(). Idempotent."""
+    global _watching
+    with _lock:
+        if _watching:
+            return
+        _watching = True
+        kind, engine = _scaler_class(), torch.autograd.Variable._execution_engine
+        has_methods = all(hasattr(kind, name) for name in ("scale", "step", "update"))
+        if not (has_methods and hasattr(engine, "queue_callback") and hasattr(torch._C, "_current_graph_task_id")):
+            warn_unsupported("patch GradScaler", "do not combine loss scaling with error feedback")
+            return
+        plain_scale, plain_step, plain_update = kind.scale, kind.step, kind.update
+
+        @functools.wraps(plain_scale)
+        def scale(self: Any, outputs: Any) -> Any:
+            scaled = plain_scale(self, outputs)
+            return _marked(self, scaled) if self.is_enabled() else scaled
+
+        @functools.wraps(plain_step)
+        def step(self: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+            iterations.get(self, []).append(optimizer)
+            return plain_step(self, optimizer, *args, **kwargs)
+
+        @functools.wraps(plain_update)
+        def update(self: Any, *args: Any, **kwargs: Any) -> Any:
+            iterations.pop(self, []).clear()  # An optimizer is not to be kept alive by its own LossScaling.
+            return plain_update(self, *args, **kwargs)
+
+        kind.scale, kind.step, kind.update = scale, step, update
+
+
+def _marked(scaler: Any, scaled: Any) -> Any:
+    if isinstance(scaled, torch.Tensor):
+        if scaled.requires_grad:
+            scaled.register_hook(lambda _: _begin_pass(scaler))
+        return scaled
+    marked = (_marked(scaler, each) for each in scaled)
+    return type(scaled)(marked) if isinstance(scaled, (list, tuple)) else marked
+
+
+def _begin_pass(scaler: Any) -> None:
+    this = _Pass(scaler)
+    torch.autograd.Variable._execution_engine.queue_callback(this)
+    _passes["task", _task_id()] = _passes["thread", threading.get_ident()] = this

@@ -1,0 +1,282 @@
+"""A probe for each patch and inspection, which raises if the installed torch is not as expected.
+
+Probes apply the patches for good, so `pycoll doctor` runs them in a process of its own. They open no socket.
+Dynamo, FSDP2 and ShardedTensor take seconds to import, so their probes read bytecode instead of running it. Each probe
+imports the module that it tests, since that import may be what fails.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+from types import CodeType, SimpleNamespace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed import distributed_c10d as c10d
+
+from ..errors import Error
+
+
+def _require(holds: object, otherwise: str) -> None:
+    if not holds:
+        raise Error(otherwise)
+
+
+def _nested(code: Any) -> Iterator[CodeType]:
+    if isinstance(code, CodeType):
+        yield code
+        for constant in code.co_consts:
+            yield from _nested(constant)
+
+
+def _code_in(file: str) -> list[CodeType]:
+    """All code in one of torch's files, which is not imported."""
+    return list(_nested(SourceFileLoader("probed", str(Path(torch.__file__).parent / file)).get_code("probed")))
+
+
+def _uses(file: str, name: str) -> bool:
+    return any(name in (*code.co_names, *code.co_consts) for code in _code_in(file))
+
+
+def _require_names(file: str, *names: str) -> None:
+    for name in names:
+        _require(_uses(file, name), f"torch/{file} does not use {name}")
+
+
+class _Done(dist.Work):
+    def wait(self, timeout: Any = None) -> bool:
+        return True
+
+
+@contextmanager
+def _mock_world(**methods: Any) -> Iterator[Any]:
+    """A default group with these methods, as rank 0 of 2. Its `backends` are what named_backends() has found."""
+    from .frames import named_backends
+
+    def create(*_: Any) -> Any:
+        return type("MockGroup", (dist.ProcessGroup,), {**methods, "backends": named_backends()})(0, 2)
+
+    name = f"probe{len(dist.Backend.backend_list)}"
+    dist.Backend.register_backend(name, create, extended_api=True, devices=["cpu"])
+    dist.init_process_group(name, store=dist.HashStore(), rank=0, world_size=2)
+    try:
+        yield dist.group.WORLD
+    finally:
+        dist.destroy_process_group()
+
+
+def _clipping() -> None:
+    from .clipping import watch_clipping
+
+    seen: list[Any] = []
+    functions = torch.nn.utils.clip_grad_norm_, torch.nn.utils.clip_grad_value_
+    watch_clipping(seen.append)
+    weight = torch.ones(1, requires_grad=True)
+    weight.grad = torch.ones(1)
+    for clip in functions:
+        clip(weight, 1.0)
+    _require(len(seen) == 2, "clipping bypasses the patch")
+
+
+def _grad_scaler() -> None:
+    from .grad_scaler import iterations, scaler_of_pass, watch_scalers, watch_unscaling
+
+    seen: list[Any] = []
+    watch_scalers()
+    watch_unscaling(lambda _: seen.append("unscale"))
+    scaler, weight = torch.amp.GradScaler("cpu"), torch.ones(1, requires_grad=True)
+    weight.register_hook(lambda _: seen.append(scaler_of_pass()))
+    optimizer: Any = SimpleNamespace(param_groups=[{"params": [weight]}], step=lambda: None)
+    iterations[scaler] = []
+    scaler.scale(weight.sum()).backward()
+    scaler.step(optimizer)
+    _require(seen == [scaler, "unscale"] and iterations[scaler], "scale() or step() bypasses the patch")
+    scaler.update()
+    _require(scaler not in iterations, "update() bypasses the patch")
+
+
+def _ddp() -> None:
+    from .ddp import watch_ddp
+
+    seen: list[Any] = []
+    watch_ddp(seen.append)
+    with suppress(AttributeError):  # The constructor would import Dynamo, so the pass ends right after the patch.
+        object.__new__(torch.nn.parallel.DistributedDataParallel).forward()
+    _require(seen, "forward() bypasses the patch")
+    _require_names("nn/parallel/distributed.py", "_module_parameters", "_compute_bucket_assignment_by_size")
+
+
+def _fsdp() -> None:
+    folder = "distributed/fsdp/_fully_shard"
+    _require_names("distributed/_composable_state.py", "_module_state_mapping", "WeakKeyDictionary")
+    _require_names(f"{folder}/_fully_shard.py", "_get_fsdp_state")
+    _require_names(f"{folder}/_fsdp_state.py", "_insert_module_state", "_fsdp_param_group", "fsdp_params")
+    _require_names(f"{folder}/_fsdp_param.py", "_orig_size", "_sharded_local_tensor", "_module_info")
+    if _uses(f"{folder}/_fully_shard.py", "set_custom_reduce_scatter"):  # Otherwise compress_fsdp refuses this torch.
+        variables = [code.co_varnames + code.co_cellvars for code in _code_in(f"{folder}/_fsdp_collectives.py")]
+        callers = [names for names in variables if "reduce_scatter_comm" in names]
+        _require(callers and all("fsdp_params" in names for names in callers), "the reduce-scatter has no fsdp_params")
+
+
+def _data_loader() -> None:
+    from .data_loader import calling_loader
+
+    seen: list[Any] = []
+
+    class Sampler:
+        def __iter__(self) -> Iterator[list[int]]:
+            seen.append(calling_loader(self, sys._getframe(1)))
+            return iter([])
+
+    loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(torch.ones(1)), batch_sampler=Sampler())
+    iter(loader)
+    _require(loader in seen, "a sampler cannot find its loader")
+
+
+def _profiler() -> None:
+    from .profiler import watch_profiles
+
+    seen: list[Any] = []
+    watch_profiles(lambda profile: seen.extend(event.name() for event in profile.kineto_results.events()))
+    with torch.autograd.profiler.profile():
+        torch.ones(1)
+    _require("aten::ones" in seen, "the end of a profile bypasses the patch")
+
+
+def _frames() -> None:
+    from .frames import torch_caller
+
+    seen: list[Any] = []
+
+    def record(*_: Any) -> dist.Work:
+        seen.append((torch_caller(1), torch_caller(2)))
+        return _Done()
+
+    with _mock_world(broadcast=record, send=record, recv=record) as group:
+        _require(list(group.backends) == ["cpu"], "a new group's backends are not found")
+        for call in (dist.broadcast, dist.send, dist.recv):
+            call(torch.ones(1), 1)
+    _require(seen == [("broadcast", ""), ("isend", "send"), ("irecv", "recv")], "blocking calls are not recognized")
+    _require_names("distributed/_shard/sharded_tensor/api.py", "_get_backend_name")
+
+
+def _all_reduce() -> None:
+    from .all_reduce import add_fast_path
+
+    seen: list[Any] = []
+
+    def communicator(group: Any) -> None:
+        seen.append(group)
+        raise NotImplementedError
+
+    with _mock_world(allreduce=lambda *_: _Done(), _comm=property(communicator)) as group:
+        add_fast_path(type(group), type(group).allreduce, {})
+        with suppress(NotImplementedError):
+            dist.all_reduce(torch.ones(1))
+    _require(seen, "dist.all_reduce bypasses the patch")
+
+
+def _gloo_backend() -> None:
+    from .gloo_backend import BackendView
+
+    seen: list[Any] = []
+    view, timeout = BackendView(SimpleNamespace(set_timeout=seen.append)), timedelta(seconds=1)
+    with _mock_world(_device_types=[torch.device("cpu")], _get_backend=lambda *_: view) as group:
+        c10d._set_pg_timeout(timeout, group)
+    _require(seen == [timeout], "a new timeout does not reach the backend")
+
+
+def _dynamo() -> None:
+    from .dynamo import frame_skipper, not_compiled
+
+    _require(frame_skipper(), "Dynamo cannot be told to skip a function")
+    not_compiled(lambda: None)
+    _require_names("_dynamo/eval_frame.py", "_torchdynamo_disable")
+
+
+def _modes() -> None:
+    from torch.utils._python_dispatch import TorchDispatchMode
+
+    from .modes import OBSERVERS, has_mode, is_ordinary, unobserved
+
+    _require(is_ordinary([torch.ones(1)]) and not any(each() for each in OBSERVERS), "a mode is reported wrongly")
+    with TorchDispatchMode():  # It raises if it sees an operator.
+        _require(has_mode() and any(each() for each in OBSERVERS), "an active mode is not detected")
+        unobserved(torch.ones, 1)
+
+
+def _operators() -> None:
+    from . import operators
+
+    seen: list[Any] = []
+
+    class Group(dist.ProcessGroup, operators.Dispatchable):
+        def _run_operator(self, operator: str, arguments: list[Any], options: dict[str, Any]) -> Any:
+            seen.append(options["reduceOp"].op)
+            return _Done()
+
+    options = dist.AllreduceOptions()
+    options.reduceOp = dist.ReduceOp(dist.ReduceOp.MAX)
+    operators.register_kernels(["allreduce_"])
+    operators.dispatch(Group(0, 1), "allreduce_", [[torch.ones(1)]], options)
+    _require(seen == [dist.ReduceOp.MAX], "torch.ops.c10d does not reach a group in Python")
+
+
+def _functional() -> None:
+    """The kernels of torch/functional.py take these arguments, and pass other backends' calls to torch's kernel."""
+    for name, count in (("all_gather_into_tensor_out", 4), ("batch_p2p_ops", 5)):
+        if operator := getattr(torch.ops._c10d_functional, name, None):
+            has_kernel = operator.default.has_kernel_for_dispatch_key(torch._C.DispatchKey.CompositeExplicitAutograd)
+            _require(has_kernel and len(operator.default._schema.arguments) == count, f"{name} has changed")
+
+
+def _registration() -> None:
+    from _pycoll_torch import register
+
+    register()
+    _require("PYCOLL" in dist.Backend._plugins, "the backend is not registered")
+    _require("PYCOLL" not in list(dist.Backend._plugins.keys()), "the backend affects Gloo's groups")
+
+
+def _replace_gloo() -> None:
+    from .replace_gloo import group_factory
+
+    group_factory()
+    for function in (c10d.init_process_group, c10d._new_group_with_tag):
+        _require("_new_process_group_helper" in inspect.unwrap(function).__code__.co_names, "groups bypass the patch")
+
+
+#: The names are those of docs/torch-patches.md.
+PROBES: dict[str, Callable[[], None]] = {
+    "registration": _registration,
+    "all_reduce": _all_reduce,
+    "stack frames": _frames,
+    "timeouts": _gloo_backend,
+    "Dynamo": _dynamo,
+    "dispatch modes": _modes,
+    "c10d operators": _operators,
+    "functional collectives": _functional,
+    "Gloo replacement": _replace_gloo,
+    "clipping": _clipping,
+    "GradScaler": _grad_scaler,
+    "DDP": _ddp,
+    "FSDP2": _fsdp,
+    "DataLoader": _data_loader,
+    "profiler": _profiler,
+}
+
+
+def failure_of(name: str) -> str:
+    """Why this probe fails; "" if it passes."""
+    try:
+        PROBES[name]()
+    except Exception as error:  # A torch that has changed may raise anything.
+        return str(error).strip().partition("\n")[0] or type(error).__name__
+    return ""

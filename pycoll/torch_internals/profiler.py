@@ -1,0 +1,28 @@
+"""A hook on the end of every profile. torch has none for a profile that other code has started."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from . import warn_unsupported
+
+
+def watch_profiles(on_end: Callable[[Any], None]) -> None:
+    """From now on the callback gets each profile that has ended."""
+    kind: Any = torch.autograd.profiler.profile
+    plain = kind.__exit__
+
+    @functools.wraps(plain)
+    def leave(self: Any, *error: Any) -> Any:
+        result = plain(self, *error)
+        if hasattr(self, "kineto_results"):
+            on_end(self)
+        elif getattr(self, "enabled", True):
+            warn_unsupported("read the profiler's results", "timelines will lack torch's operators")
+        return result
+
+    kind.__exit__ = leave
