@@ -84,6 +84,7 @@ void bind_communicator(py::module_& m) {
       .def("_set_patience", &set_patience, py::arg("stopped"), py::arg("silent"), py::arg("needs_quorum"))
       .def("_move_as_bytes", &Communicator::move_as_bytes)
       .def("_is_silent", &Communicator::is_silent, py::arg("rank"), py::call_guard<py::gil_scoped_release>())
+      .def("_is_gone", &Communicator::is_gone, py::arg("rank"), py::call_guard<py::gil_scoped_release>())
       .def_property_readonly("_trace", &Communicator::trace)
       .def("_refuse", &Communicator::refuse, py::arg("sentence"), py::call_guard<py::gil_scoped_release>())
       .def_property_readonly("failed", &Communicator::failed, "True after a failure that the group cannot go on after.")

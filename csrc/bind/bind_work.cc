@@ -35,6 +35,7 @@ void bind_work(py::module_& m) {
       .def("done", &PyWork::done, "True if the operation has ended, well or not. Never waits.")
       .def("_when_done", &PyWork::when_done, py::arg("call"),
            "Calls `call()` once the operation has ended, well or not: on the thread that ends it, so it must be short.")
+      .def("_deliver_by", &PyWork::deliver_by, py::arg("call"), "As _when_done, but it starts no receive's timeout.")
       .def_property_readonly("source", &PyWork::source,
                              "Of a receive: the rank that sent the message; None until it has come.")
       .def("result", &PyWork::result,

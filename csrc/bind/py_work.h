@@ -53,6 +53,10 @@ struct PyWork {
     if (work->ended()) arrays.reset();
     return work->done();
   }
+  void deliver_by(py::function call) {
+    work->expect_passive_call();
+    when_done(std::move(call));
+  }
   void when_done(py::function call) {
     unheeded = false;
     work->when_done([held = held_by_core(std::move(call))] {

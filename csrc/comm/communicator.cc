@@ -101,8 +101,15 @@ void Communicator::close() {
   peers_.leave();
 }
 
+bool Communicator::is_gone(int rank) {
+  bool gone = false;
+  if (!closed_) engine_->run_here([&] { gone = world_->peers().life(rank) == Life::gone; });
+  return gone;
+}
+
 void Communicator::finish() {
-  p2p_.begin_closing();
+  // Only a group that replaces Gloo moves bytes, and Gloo does not wait for posted receives.
+  p2p_.begin_closing(moves_bytes_ ? PointToPoint::Cancel::soon : PointToPoint::Cancel::when_source_closes);
   if (!engine_->stop(timeout_)) return;
   devices_.finish(Deadline::after(timeout_));
   world_->abandon();  // first, since whoever learns that a send has ended may change its array

@@ -77,6 +77,8 @@ class Communicator {
   }
   // Whether the rank is stopped or suspected just now. Any thread may ask.
   bool is_silent(int rank) { return peers_.stopped(rank) || world_->peers().silence(rank) > 0; }
+  // True if the rank has died or left. While an operation runs, the answer is false.
+  bool is_gone(int rank);
   bool closed() const { return closed_.load(); }
   // True in a fork of the rank, which is no rank: its operations raise, and it must not destroy the communicator, whose
   // threads stayed behind.

@@ -115,7 +115,9 @@ bool PointToPoint::hear(int peer) {
   PYCOLL_CHECK_AS(TransportError, inbox.header.magic == MessageHeader{}.magic && inbox.header.version == 1,
                   "recv: rank ", name(transport_.rank()), " got a damaged header from rank ", name(peer));
   const Signature& sent = inbox.header.signature;
-  if (Operation* const operation = first_wanting(peer, sent.detail))
+  if (sent.kind == Kind::barrier)
+    inbox.closing = true;
+  else if (Operation* const operation = first_wanting(peer, sent.detail))
     begin_payload(*operation, peer, sent);
   else
     inbox.aside.push_back(take(peer, sent));
@@ -225,30 +227,17 @@ void PointToPoint::look_around() {
   show_awaited();
   for (const auto& operation : operations_) {
     if (!operation->work) continue;  // the transport looks around for whoever waits
-    if (operation->lenient && postpone(*operation)) continue;
+    if (is_unattended(*operation) && postpone(*operation)) continue;
     for (const Direction* d : {&operation->receiving, &operation->sending})
       if (d->state != Direction::State::absent && d->state != Direction::State::done) look_at(*operation, *d);
   }
-}
-
-// Moves the deadline of a receive that nobody waits for yet. True if it is cancelled instead.
-bool PointToPoint::postpone(Operation& operation) {
-  Direction& d = operation.receiving;
-  if (d.state != Direction::State::queued || operation.work->is_awaited()) return false;
-  operation.deadline = Deadline::after(patience_);
-  const double end = cancels_at_;
-  if (end == 0 || Deadline::now() < end) return false;
-  d.state = Direction::State::done;
-  operation.error = std::make_exception_ptr(
-      Error(concat("recv: rank ", name(transport_.rank()), " closed its communicator before the message came")));
-  return true;
 }
 
 void PointToPoint::look_at(Operation& operation, const Direction& d) {
   Peers& peers = transport_.peers();
   // A peer whose part is done may leave, although the other direction still takes time.
   const auto ready = [&] { return advance(operation) || d.state == Direction::State::done; };
-  peers.check({d.peer}, ready);
+  peers.check({d.peer}, [&] { return ready() || cancel_if_source_left(operation); });
   if (d.peer != kAnySource) look_at_process(d.peer);
   if (!operation.deadline.passed() || ready()) return;
   for (int peer = 0; peer < transport_.size(); ++peer)

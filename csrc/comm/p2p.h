@@ -6,6 +6,7 @@
 #include <exception>
 #include <list>
 #include <memory>
+#include <optional>
 #include <utility>
 #include <vector>
 
@@ -44,8 +45,13 @@ class PointToPoint {
   bool poll();
   // Finishes all with this error.
   void fail(const std::exception_ptr& error);
-  // From any thread: lenient receives that have no message within a moment, and that nobody waits for, are cancelled.
-  void begin_closing() { cancels_at_ = Deadline::now() + kClosing; }
+  // When closing cancels a lenient receive that has no message and that nobody waits for.
+  enum class Cancel { soon, when_source_closes };
+  // From any thread.
+  void begin_closing(Cancel cancel) {
+    cancel_ = cancel;
+    cancels_at_ = Deadline::now() + kClosing;
+  }
   // Bytes of all sends so far.
   uint64_t wire_bytes() const { return wire_bytes_; }
   // How many operations with a Work poll() has finished, well or with an error of their own. From any thread.
@@ -73,6 +79,7 @@ class PointToPoint {
     MessageHeader header;
     Transport::Ticket ticket = 0;
     bool listening = false;
+    bool closing = false;          // The peer has said that it sends no more messages.
     uint64_t sent = 0, heard = 0;  // messages to the peer, and headers from it
     std::list<Message> aside;      // in the order sent
     // When it was last looked whether the peer's process is stopped, and since when it is; 0: it runs.
@@ -106,7 +113,11 @@ class PointToPoint {
   // What messages call a rank.
   int name(int rank) const { return transport_.peers().world_rank(rank); }
   void look_around();
+  static bool is_unattended(const Operation& operation);
   bool postpone(Operation& operation);
+  void announce_closing();
+  bool may_still_send(int source) const;
+  bool cancel_if_source_left(Operation& operation);
   void look_at(Operation& operation, const Direction& d);
   void look_at_process(int peer);
   bool advance(Operation& operation);
@@ -138,6 +149,9 @@ class PointToPoint {
   Deadline::Clock::time_point looked_{};
   std::atomic<uint64_t> finished_{0}, refused_{0};
   std::atomic<double> cancels_at_{0};  // 0: never
+  std::atomic<Cancel> cancel_{Cancel::soon};
+  MessageHeader closing_notice_;
+  std::optional<std::vector<Transport::Ticket>> notices_;  // those still under way, once they are posted
   uint64_t wire_bytes_ = 0;
 };
 

@@ -72,7 +72,12 @@ class Work {
   // Whether a thread or a callback waits for it.
   bool is_awaited() const {
     std::lock_guard lock(mutex_);
-    return blocked() || !calls_.empty();
+    return blocked() || calls_.size() > passive_calls_;
+  }
+  // The next callback only delivers the result, and does not count as waiting for it.
+  void expect_passive_call() {
+    std::lock_guard lock(mutex_);
+    ++passive_calls_;
   }
   // What blocked() says is kept there for as long as it waits. To be set before anybody does.
   void show_blocked_at(std::shared_ptr<std::atomic<Ticks>> shown) { shown_ = std::move(shown); }
@@ -146,6 +151,7 @@ class Work {
   std::shared_ptr<DeviceEvent> end_;
   std::function<void()> check_;
   std::vector<std::function<void()>> calls_;
+  size_t passive_calls_ = 0;
 };
 
 }  // namespace pycoll

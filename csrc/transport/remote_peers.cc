@@ -225,7 +225,7 @@ void RemotePeers::check_node(const std::vector<int>& awaited, const std::functio
     for (int peer = 0; peer < size() && !coming; ++peer)
       coming = peer != rank() && on_this_node(peer) && (any || std::ranges::find(awaited, peer) != awaited.end()) &&
                node_->life(node_rank_[size_t(peer)]) == Life::gone && is_coming(peer);
-    return ready() || coming;
+    return coming || ready();
   };
   if (any && node_->size() < size())
     node_->check_deaths(ready_or_coming);

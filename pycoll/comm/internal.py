@@ -33,6 +33,11 @@ def started_by_mpi(comm: Communicator) -> bool:
     return comm._link is not None
 
 
+def is_gone(comm: Communicator, rank: int) -> bool:
+    """True if the rank is known to have died or left."""
+    return comm._is_gone(rank)
+
+
 def is_silent(comm: Communicator, rank: int) -> bool:
     """True while the rank is stopped or suspected."""
     return comm._is_silent(rank)

@@ -7,6 +7,7 @@ from functools import wraps
 from inspect import Parameter, signature
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from ..torch_internals import modes, operators
@@ -39,12 +40,19 @@ class Dispatching(Messages, operators.Dispatchable):
         return getattr(super(), name)
 
 
+def _has_lazy_view(outputs: Any) -> bool:
+    if isinstance(outputs, list):
+        return any(map(_has_lazy_view, outputs))
+    return isinstance(outputs, torch.Tensor) and (outputs.is_conj() or outputs.is_neg())
+
+
 def _method(form: Form) -> Callable[..., Any]:
     direct = getattr(Messages, form.names[0])
     count = len(form.parameters)
 
     def observed(self: Dispatching, values: list[Any]) -> Any:
-        if not modes.has_mode():
+        # The dispatcher would hand the kernel a copy of a conjugated or negated view, and the result would be lost.
+        if not modes.has_mode() or (form.operator != "send" and modes.unobserved(_has_lazy_view, values[0])):
             values = modes.awaited(values)  # Tensor parallelism gives such tensors so often that it saves the detour.
             if not modes.unobserved(any, map(modes.handles_operators, form.tensors(values))):
                 return modes.unobserved(direct, self, *values)

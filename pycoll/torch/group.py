@@ -16,6 +16,7 @@ from ..comm.internal import abort, move_as_bytes
 from ..environment import launcher, variables
 from ..environment.patience import limits_of
 from ..environment.settings import Settings
+from ..errors import Timeout
 from ..torch_internals.dynamo import not_compiled, on_methods
 from ..torch_internals.frames import called_by_sharded_tensor
 from ..torch_internals.gloo_backend import BackendView
@@ -139,7 +140,7 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
         store = dist.PrefixStore(f"monitored/{self._barriers}", self._store)
         if timeout is None:
             timeout = timedelta(seconds=min(self._comm.timeout, 1e8))
-        monitored_barrier(store, self._comm.rank, self._comm.size, timeout, wait_all_ranks)
+        monitored_barrier(store, self._comm, timeout, wait_all_ranks)
 
     # ---- End
 
@@ -177,7 +178,12 @@ def make_group(
     # A program for Gloo may start MPI by itself, or make groups in child processes, which MPI does not know.
     may_use_mpi = not replaces_gloo or settings.transport == "mpi"
     link = _link(rendezvous, settings, name) if may_use_mpi and launcher.starting_mpi() else None
-    communicator = Communicator(bootstrap.make_group(rendezvous, settings, link))
+    try:
+        communicator = Communicator(bootstrap.make_group(rendezvous, settings, link))
+    except Timeout as error:
+        if not replaces_gloo:
+            raise
+        raise Timeout(f"{error}; check that PYCOLL_REPLACE_GLOO is in effect on all ranks") from None
     group = ProcessGroup(store, rendezvous.session, communicator, name)
     if replaces_gloo:
         group._backend_name = "gloo"

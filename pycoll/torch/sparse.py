@@ -101,6 +101,8 @@ class _Sum:
 
         self._first._when_done(follow)
 
+    _deliver_by = _when_done
+
     def result(self) -> torch.Tensor:
         indices, values = self._second.result().split(self._widths, 1)
         return torch.sparse_coo_tensor(

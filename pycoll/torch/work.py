@@ -61,7 +61,7 @@ class Work(dist.Work):
         self._parts, self._result, self._staging = parts, result, staging
         self._lock = threading.Lock()
         if staging and staging.has_copies and staging.is_on_host:
-            parts[-1]._when_done(self._deliver)
+            parts[-1]._deliver_by(self._deliver)
 
     def _deliver(self) -> None:
         """Runs before the group's next collective, so that the result is there after a barrier, without a wait()."""

@@ -1,6 +1,7 @@
 """What programs for Gloo rely on beyond single calls. Each test also runs over Gloo, as the reference."""
 
 import contextlib
+import os
 import threading
 import time
 from datetime import timedelta
@@ -72,6 +73,38 @@ def test_a_receive_may_stay_posted(backend):
         assert got.tolist() == [1, 1, 0]
         kept.append(dist.irecv(got, other))
         dist.barrier()
+
+    run(2, body, backend=backend)
+
+
+@pytest.mark.parametrize("transport", ["shm", "tcp"])
+def test_a_posted_receive_outlives_its_source(backend, transport, monkeypatch):
+    monkeypatch.setenv("PYCOLL_TRANSPORT", transport)
+
+    def body(group):
+        posted = dist.irecv(torch.zeros(1), 2) if group.rank() == 0 else None
+        dist.barrier()
+        if group.rank() == 1:
+            dist.recv(x := torch.zeros(1), 0)
+            assert x == 1
+        elif group.rank() == 0:
+            if backend == "pycoll":  # Gloo notices nothing before a wait.
+                until(posted.is_completed)
+            dist.send(torch.ones(1), 1)
+            with pytest.raises(RuntimeError):
+                posted.wait()
+
+    run(3, body, backend=backend)
+
+
+@pytest.mark.parametrize("victim", [0, 1])
+def test_a_monitored_barrier_notices_a_death_before_its_timeout(backend, victim):
+    def body(group):
+        dist.barrier()
+        if group.rank() == victim:
+            os._exit(0)
+        with pytest.raises(RuntimeError, match="monitoredBarrier"):
+            group.monitored_barrier(timedelta(hours=1))
 
     run(2, body, backend=backend)
 
