@@ -118,17 +118,16 @@ asan: $(OPENMPI)/setup | build ## the C++ tests under the address and undefined-
 # Only the tests that have threads. Without address randomization: the thread sanitizer of older compilers cannot map its
 # shadow on some kernels otherwise.
 tsan: $(OPENMPI)/setup | build ## the C++ tests under the thread sanitizer
-	$(call cpp_tests,tsan,thread,PYCOLL_TEST_QUICK=1 TSAN_OPTIONS=halt_on_error=1:second_deadlock_stack=1 $(NO_ASLR),-R "^test_(collectives|choices|device_collectives|meeting_order|messages|tcp|trace)$$",test_collectives test_choices test_device_collectives test_meeting_order test_messages test_tcp test_trace)
+	$(call cpp_tests,tsan,thread,PYCOLL_TEST_QUICK=1 TSAN_OPTIONS=halt_on_error=1:second_deadlock_stack=1 $(NO_ASLR),-L thread_tests,thread_tests)
 NO_ASLR := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 comma := ,
 
 # All of the core is compiled, and its arithmetic is run. qemu-user keeps the host's memory order, so tests of threads and
 # shared memory would show nothing new.
-ARM_TESTS := test_reduce test_quantize test_topk test_tiles test_codec test_sparse_codecs test_same_bytes
 ARM_MISSING := $(strip $(foreach tool,aarch64-linux-gnu-g++ qemu-aarch64,$(if $(shell command -v $(tool)),,$(tool))))
 arm-test: $(if $(ARM_MISSING),,$(OPENMPI)/setup) | build ## kernels and codecs for 64-bit Arm, cross-compiled and run by qemu-user
 ifeq ($(ARM_MISSING),)
-	$(call cpp_tests,arm,,PYCOLL_TEST_QUICK=1,-j $(JOBS) -R "^($(subst $() ,|,$(ARM_TESTS)))$$",$(ARM_TESTS))
+	$(call cpp_tests,arm,,PYCOLL_TEST_QUICK=1,-j $(JOBS) -L kernel_tests,kernel_tests)
 else
 	@echo "arm-test is skipped: PATH has no $(subst $() , and no ,$(ARM_MISSING)) (Debian: apt-get install g++-aarch64-linux-gnu qemu-user)."
 endif

@@ -1,27 +1,40 @@
-# One executable a subject: test_<subject>.cc. They take as long at -O1, and a third less to compile; the library has all
-# of its optimizations.
-add_compile_options(-O1)
+# One test a subject: test_<subject>.cc. They take as long at -O1, and a third less to compile; the library has all of its
+# optimizations.
+add_compile_options(-O1 $<$<CXX_COMPILER_ID:GNU>:-Wno-subobject-linkage>)
 file(GLOB test_sources CONFIGURE_DEPENDS test_*.cc)
-foreach(source IN LISTS test_sources)
-  get_filename_component(name ${source} NAME_WE)
-  add_executable(${name} ${source})
-  target_link_libraries(${name} PRIVATE pycoll pycoll_flags)
-  if(NOT first_test)
-    set(first_test ${name})
-    target_precompile_headers(${name} PRIVATE <algorithm> <array> <atomic> <bit> <chrono> <cmath> <condition_variable>
-                              <functional> <map> <memory> <mutex> <optional> <random> <span> <sstream> <string> <thread>
-                              <vector> ${CMAKE_CURRENT_SOURCE_DIR}/check.h)
-  else()
-    target_precompile_headers(${name} REUSE_FROM ${first_test})
-  endif()
-  add_test(NAME ${name} COMMAND ${name})
-  set_tests_properties(${name} PROPERTIES TIMEOUT 900)
-endforeach()
-foreach(name test_records test_record_coding)
-  target_link_libraries(${name} PRIVATE pycoll_records)
-endforeach()
-# Its ranks keep all cores busy; beside another test it takes three times as long.
-set_tests_properties(test_collectives PROPERTIES RUN_SERIAL ON)
+set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS ${test_sources}) # Their includes are read below.
+
+# Takes the subjects that match `pattern` out of test_sources, and compiles them as one program, each in a namespace of
+# its own: they share most of their templates. test_<subject> is a link to the program, which runs that subject's cases.
+function(pycoll_tests program pattern)
+  set(sources ${test_sources})
+  list(FILTER sources INCLUDE REGEX "/test_(${pattern})\\.cc$")
+  list(REMOVE_ITEM test_sources ${sources})
+  set(test_sources ${test_sources} PARENT_SCOPE)
+  foreach(source IN LISTS sources)
+    get_filename_component(name ${source} NAME_WE)
+    file(STRINGS ${source} lines REGEX "^#include")
+    list(APPEND includes ${lines})
+    string(APPEND subjects "namespace ${name} {\n#include \"${source}\"\n}\n")
+    file(CREATE_LINK ${program} ${CMAKE_CURRENT_BINARY_DIR}/${name} SYMBOLIC)
+    add_test(NAME ${name} COMMAND ${CMAKE_CURRENT_BINARY_DIR}/${name})
+    set_tests_properties(${name} PROPERTIES TIMEOUT 900 LABELS ${program})
+  endforeach()
+  list(JOIN includes "\n" includes)
+  file(CONFIGURE OUTPUT ${program}.cc
+       CONTENT "${includes}\n${subjects}int main(int argc, char** argv) { return check::run(argc, argv); }\n")
+  add_executable(${program} ${CMAKE_CURRENT_BINARY_DIR}/${program}.cc)
+  target_include_directories(${program} PRIVATE .)
+  target_link_libraries(${program} PRIVATE pycoll pycoll_flags)
+endfunction()
+
+# `make tsan` runs the first of these, and `make arm-test` the second.
+pycoll_tests(thread_tests "collectives|choices|device_collectives|meeting_order|messages|tcp|trace")
+pycoll_tests(kernel_tests "reduce|quantize|topk|tiles|codec|sparse_codecs|same_bytes")
+pycoll_tests(device_tests "device|device_(codecs|entries|reduce|sparse|wires)|meeting")
+pycoll_tests(other_tests "[a-z0-9_]+")
+target_link_libraries(other_tests PRIVATE pycoll_records)
+
 # The host side of the CUDA kernels with fibers in place of a device: what on_fibers/ has is found before CUDA's.
 set(kernels ${PROJECT_SOURCE_DIR}/csrc/kernels/device)
 set(cuda_sources)
@@ -32,12 +45,9 @@ set_source_files_properties(${cuda_sources} PROPERTIES LANGUAGE CXX)
 add_library(kernels_on_fibers STATIC ${cuda_sources} on_fibers/device_fibers.cc)
 target_include_directories(kernels_on_fibers BEFORE PRIVATE on_fibers)
 target_link_libraries(kernels_on_fibers PRIVATE pycoll pycoll_flags)
-target_link_libraries(test_device_reduce PRIVATE kernels_on_fibers)
-foreach(name test_device_entries test_device_wires)
-  target_sources(${name} PRIVATE ${PROJECT_SOURCE_DIR}/csrc/codec/codec_cuda.cc)
-  target_link_libraries(${name} PRIVATE kernels_on_fibers)
-endforeach()
-target_sources(test_device_entries PRIVATE ${PROJECT_SOURCE_DIR}/csrc/codec/device_codec_cuda.cc)
+target_link_libraries(device_tests PRIVATE kernels_on_fibers)
+target_sources(device_tests PRIVATE ${PROJECT_SOURCE_DIR}/csrc/codec/codec_cuda.cc
+                                    ${PROJECT_SOURCE_DIR}/csrc/codec/device_codec_cuda.cc)
 # A fake stack for each fiber takes seven times as long.
 set_tests_properties(test_device test_meeting test_device_codecs test_device_entries test_device_reduce test_device_sparse test_device_wires PROPERTIES
   ENVIRONMENT ASAN_OPTIONS=detect_stack_use_after_return=0)

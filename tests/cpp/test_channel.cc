@@ -105,7 +105,3 @@ TEST("a copy changes its bytes and no others, wherever they lie") {
         CHECK(got == wanted, bytes, " bytes at ", at);
       }
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

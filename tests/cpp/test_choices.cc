@@ -121,7 +121,3 @@ TEST("a choice that there is not is refused") {
   unsetenv("PYCOLL_STORES");
   CHECK(sentence == "PYCOLL_STORES is 'fast', wanted ordinary or streaming", sentence);
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

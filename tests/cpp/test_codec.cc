@@ -223,7 +223,3 @@ TEST("fuzz: a decoder refuses with a reason or decodes, and touches nothing else
         " decoded");
   std::printf("        %zu inputs, %zu refused, %zu decoded\n", wires * mutations, refused, decoded);
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

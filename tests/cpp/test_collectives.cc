@@ -76,7 +76,3 @@ TEST("float sums are within their bound, and the same bits on every rank") {
 }
 
 }  // namespace
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

@@ -228,7 +228,3 @@ TEST("ranks with different codecs all raise one sentence that names them") {
   CHECK(said[0] == said[1]);
   CHECK(said[0].find("int8") != std::string::npos && said[0].find("topk ratio 0.1") != std::string::npos, said[0]);
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

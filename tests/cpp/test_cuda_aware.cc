@@ -135,7 +135,3 @@ TEST("and where the setting says so") {
 }
 
 }  // namespace
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

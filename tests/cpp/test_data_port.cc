@@ -297,7 +297,3 @@ TEST("descriptors are taken from the same user only") {
   CHECK(takes_descriptor_of(getuid()));
   if (getuid() == 0) CHECK(!takes_descriptor_of(12345));  // only root can be another user
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

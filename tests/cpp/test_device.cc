@@ -134,7 +134,3 @@ TEST("fibers: a missing barrier gives something else under some seed") {
 }
 
 }  // namespace
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

@@ -225,7 +225,3 @@ TEST("device: what is wrong with a payload is found") {
 }
 
 }  // namespace
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

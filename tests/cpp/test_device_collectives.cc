@@ -25,7 +25,3 @@ TEST("collectives on a device, several nodes") {
 }
 
 }  // namespace
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

@@ -98,7 +98,3 @@ TEST("codecs on a device: a corrupted payload raises, and says whose it is") {
 }
 
 }  // namespace
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

@@ -144,7 +144,3 @@ TEST("device: whatever is wrong with a payload, the verdict says whose it is") {
 }
 
 }  // namespace
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

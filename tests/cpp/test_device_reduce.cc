@@ -152,7 +152,3 @@ TEST("device: what the reduce kernels refuse") {
 }
 
 }  // namespace
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

@@ -346,7 +346,3 @@ TEST("device: sparse entries out of their places are found, and touch nothing") 
 }
 
 }  // namespace
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

@@ -208,7 +208,3 @@ TEST("device: what has no kernels is refused") {
 }
 
 }  // namespace
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

@@ -191,7 +191,3 @@ TEST("the number of connections") {
   for (int i = 0; i < 9; ++i) step(5, kRoundTrip);
   CHECK(width.streams() == tcp::Width::kMost);
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

@@ -183,7 +183,3 @@ TEST("mutated notes have texts that end, or close their connection") {
     return taken == words;
   });
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

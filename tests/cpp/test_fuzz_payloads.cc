@@ -120,7 +120,3 @@ TEST("mutated payloads are decoded or refused") {
     return decoded;
   });
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

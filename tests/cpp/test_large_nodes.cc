@@ -136,7 +136,3 @@ TEST("sums are right where each rank has a core, and all take a piece of each bl
     }
   });
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

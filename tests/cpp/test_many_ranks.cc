@@ -369,7 +369,3 @@ TEST("many ranks: arrays of a device get the bits of the host's") {
 }
 
 }  // namespace
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

@@ -77,7 +77,3 @@ TEST("a rank that gives up, or is told to, waits no more, and others still do") 
 }
 
 }  // namespace
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

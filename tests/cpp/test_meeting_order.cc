@@ -93,7 +93,3 @@ TEST("a meeting orders every access of one rank before those of the others") {
 }
 
 }  // namespace
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

@@ -379,7 +379,3 @@ TEST("who goes on") {
   // No more than three hear each other.
   CHECK(left(7, {}, {{1, 2}, {1, 3}, {2, 3}, {4, 5}, {4, 6}, {5, 6}}) == Ranks());
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

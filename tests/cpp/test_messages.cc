@@ -199,10 +199,6 @@ TEST("the source of a sendrecv may leave while the send goes on") {
   CHECK(own.poll() && received == sent);
 }
 
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}
-
 TEST("messages and collectives pass each other, whichever thread runs them") {
   for (const std::vector<int>& nodes : {std::vector<int>{}, std::vector<int>{2, 2}}) {
     const int size = nodes.empty() ? 2 : 4;

@@ -36,7 +36,3 @@ TEST("a steady stream, a pause, and cores that move apart") {
   double longer = kBlock;
   for (int i = 0; i < 10; ++i, longer *= 2.5) CHECK(!pace.due(now += longer * 1e-3, kBytes));
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

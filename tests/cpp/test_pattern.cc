@@ -239,7 +239,3 @@ TEST("pattern: rails exist on every node, and their chunks fill the array") {
 }
 
 }  // namespace
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

@@ -280,7 +280,3 @@ TEST("checksum: every length, in parts, and every single bit") {
     }
   }
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

@@ -201,7 +201,3 @@ TEST("messages are decoded as they were, and other bytes refused") {
   sent.losses.reports.at(2).silent.insert(2);
   CHECK(is_refused(encode(sent), size));
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

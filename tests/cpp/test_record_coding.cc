@@ -100,7 +100,3 @@ TEST("NaN is the least and the most of what it is among, in any order") {
       CHECK(acc.real && std::isnan(acc.value), "NaN at place ", place, " gives ", acc.as_double());
     }
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

@@ -335,7 +335,3 @@ TEST("rows: lines and columns") {
   CHECK(numbers.kind == 'i' && numbers.wholes == std::vector<int64_t>({1, -2}) && numbers.keys == "ab", "numbers");
   CHECK(texts.kind == 's' && texts.values == "text\n" && texts.key_ends == std::vector<int64_t>({3}), "texts");
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

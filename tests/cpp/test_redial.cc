@@ -412,7 +412,3 @@ TEST("a way that is cut in one direction is silent at both ends, until it is who
   beat(0.1, true);
   CHECK(!deaf.is_silent(now) && !unheard.is_silent(now));
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

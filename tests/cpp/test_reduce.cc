@@ -233,7 +233,3 @@ TEST("PYCOLL_SIMD is a ceiling, also where it names what another kind of process
   CHECK(chosen("neon") == "scalar" && chosen("avx2") == (levels.size() > 1 ? "avx2" : "scalar"));
 #endif
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

@@ -381,7 +381,3 @@ TEST("rounds: hierarchical, several blocks") {
 }
 
 }  // namespace
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

@@ -178,7 +178,3 @@ TEST("shared scales") {
     add_shared_scale<int16_t>(digest, 10922);
   });
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

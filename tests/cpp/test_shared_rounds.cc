@@ -191,7 +191,3 @@ TEST("recorder: a barrier of shared memory ends a round for all ranks") {
 }
 
 }  // namespace
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

@@ -217,7 +217,3 @@ TEST("collectives that only copy, also where the kernel cannot read one rank's a
       });
     }
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

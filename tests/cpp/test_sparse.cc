@@ -167,7 +167,3 @@ TEST("mutated and truncated payloads are refused or decoded, never more") {
   }
   CHECK(refused > rounds / 10 && refused < rounds, refused, " refused of ", rounds);
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

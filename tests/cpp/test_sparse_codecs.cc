@@ -189,7 +189,3 @@ TEST("parameters that mean nothing are refused; descriptions tell codecs apart")
   const TopK tenth({0.1, 0}, false, ValueFormat::f32);
   CHECK(tenth.describe() == "topk ratio 0.1 f32", tenth.describe());
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

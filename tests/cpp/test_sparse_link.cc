@@ -235,7 +235,3 @@ TEST("a packet that is cut short or goes on is refused") {
     CHECK(refused == (bytes != packet.size()), bytes, " bytes");
   }
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

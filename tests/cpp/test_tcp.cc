@@ -232,7 +232,3 @@ TEST("strangers") {
         " refused");
   CHECK(job.links[0]->first_gone({1}) == -1 && job.links[1]->first_gone({0}) == -1);
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

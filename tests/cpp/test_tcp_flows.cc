@@ -177,7 +177,3 @@ TEST("the steps of two ranks come to share one connection") {
   while (connections().size() != before + 2 && !deadline.passed());
   CHECK(connections().size() == before + 2, connections().size() - before, " sockets");
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

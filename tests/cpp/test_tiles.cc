@@ -166,7 +166,3 @@ TEST("an allreduce keeps every rank's entries, in one shot or through owners, an
     }
   }
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

@@ -211,7 +211,3 @@ TEST("near: between 3/4 k and k of the largest, the same on every instruction se
           }
         }
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

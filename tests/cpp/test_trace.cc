@@ -43,7 +43,3 @@ TEST("a reader gets whole events in order while they are written") {
     for (const Series& series : trace.totals().series()) CHECK(series.key.codec < trace.codecs().size(), "no codec");
   }
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

@@ -39,8 +39,8 @@ class Check(NamedTuple):
     transport: str = "shm"
 
 
-def in_cpp(name: str) -> Check:
-    return Check(name, (str(BUILT / "tests" / "cpp" / name),), name)
+def in_cpp(program: str, name: str) -> Check:
+    return Check(name, (str(BUILT / "tests" / "cpp" / name),), program)
 
 
 def on_ranks(ranks: int, *cases: str, transport: str = "shm") -> Check:
@@ -55,7 +55,7 @@ def in_python(file: str) -> Check:
 CORE = [
     on_ranks(2, "device_order"),
     on_ranks(2, "device_order", transport="mpi"),
-    in_cpp("test_device_collectives"),
+    in_cpp("thread_tests", "test_device_collectives"),
     on_ranks(2, "collectives.matrix"),
     in_python("device/test_device_failures.py"),
     on_ranks(2, "device_graphs"),
@@ -65,7 +65,7 @@ KERNELS = [in_python("device/test_cuda.py")]
 
 def checks_of(mutation: Mutation) -> list[Check]:
     if "meeting" in mutation.file:
-        return [in_cpp("test_meeting"), on_ranks(2, "device_graphs"), *CORE]
+        return [in_cpp("device_tests", "test_meeting"), on_ranks(2, "device_graphs"), *CORE]
     return KERNELS if mutation.file.startswith("csrc/kernels") else CORE
 
 
