@@ -164,7 +164,7 @@ TEST("pattern: a binomial tree's children have their parent, and their spans fil
 // Checks that the places are one tree, and returns the ranks in order: first child's, own, second child's.
 template <class PlaceOf>
 std::vector<int> in_order(int rank, int level, const PlaceOf& place_of) {
-  const Place place = place_of(rank);
+  const pattern::Place place = place_of(rank);
   CHECK(place.level == level, "rank ", rank, " at level ", level);
   CHECK(place.level + place.height <= place.depth, "rank ", rank);
   std::vector<int> ranks;
@@ -172,7 +172,7 @@ std::vector<int> in_order(int rank, int level, const PlaceOf& place_of) {
   for (size_t c = 0; c < 2; ++c) {
     if (c == 1) ranks.push_back(rank);
     if (place.children[c] == none) continue;
-    const Place child = place_of(place.children[c]);
+    const pattern::Place child = place_of(place.children[c]);
     CHECK(child.parent == rank, "child ", place.children[c], " of ", rank);
     height = std::max(height, child.height + 1);
     const auto below = in_order(place.children[c], level + 1, place_of);

@@ -23,7 +23,7 @@ Memory expected(ReduceOp op, DType t, const std::vector<Memory>& srcs, int divis
     using Type = decltype(type);
     for (size_t at = 0; at < out.size(); at += size_of(t)) {
       auto value = Type::get(srcs[0].data() + at);
-      for (size_t s = 1; s < srcs.size(); ++s) value = oracle(op, value, Type::get(srcs[s].data() + at));
+      for (size_t s = 1; s < srcs.size(); ++s) value = reduce_oracle::oracle(op, value, Type::get(srcs[s].data() + at));
       Type::put(out.data() + at, divisor == 1 ? value : divided(value, divisor));
     }
   });
