@@ -1,0 +1,245 @@
+// Which algorithm a call gets, what it sends, and the bits of its result, as digests over grids of calls.
+//
+// The digests are those of release 479b7b6. SHOW_CHOICES=1 prints a line for each call, so that two builds can be
+// compared with diff.
+#include "algo/local.h"
+#include "check.h"
+#include "codec/blocks.h"
+#include "codec/tiles.h"
+#include "threads.h"
+#include "transport/recorder.h"
+
+using namespace pycoll;
+using algo::Medium;
+using Codec = std::shared_ptr<const codec::Codec>;
+
+namespace {
+
+// FNV-1a.
+struct Digest {
+  uint64_t value = 1469598103934665603u;
+  void add(auto... words) { ((value = (value ^ uint64_t(words)) * 1099511628211u), ...); }
+};
+
+struct Collective {
+  Kind kind;
+  std::vector<Algo> named;  // what algo= took in that release, beside direct and nccl
+  uint64_t plans, messages, bits;
+};
+using enum Algo;
+const Collective kCollectives[] = {
+    {Kind::allreduce,
+     {ring, tree, doubling, halving, circulant, pairwise, hierarchical},
+     0xe0e48ff0e022f32b,
+     0x7259292931d223fb,
+     0x21d55bb949dbb6f9},
+    {Kind::reduce_scatter, {ring, circulant, pairwise}, 0xabd4ca3e7b27e1c7, 0x82b3da089e2be5ff, 0xcc95e4de6f7e0bdc},
+    {Kind::allgather, {ring, circulant, pairwise}, 0x7b01670c495e9a67, 0x8421bfa0cd10eeaf, 0xdd846ff17e445bbf},
+    {Kind::broadcast, {tree}, 0x6a5163fa08c68b83, 0x2a1f3466aafb2d28, 0x59ef1c4df62bdd27},
+    {Kind::reduce, {tree}, 0x75bb93bf0c84a563, 0x19ad51fa8a02073b, 0x5178c6ac008a50a5},
+    {Kind::gather, {tree, pairwise}, 0xe013342fd4831fe7, 0xae2f09d66eaaece9, 0x86197e97a6823629},
+    {Kind::scatter, {tree, pairwise}, 0x5737b0feb1422ea3, 0x02ad1b4be3f6b148, 0x3da3924b9a72856e},
+    {Kind::alltoall, {pairwise}, 0x37b0f7ec4ce2c603, 0xa5b4831da0f556dc, 0x1654dcd544e3b843},
+    {Kind::barrier, {dissemination}, 0x498e92147ba5f4c3, 0x76f51069ca5f1d6b, 0xee314e07fcc7dda3},
+};
+
+bool has_chunks(Kind kind) {
+  return kind != Kind::allreduce && kind != Kind::broadcast && kind != Kind::reduce && kind != Kind::barrier;
+}
+
+std::vector<Codec> codecs_for(Kind kind) {
+  if (kind != Kind::allreduce && kind != Kind::reduce_scatter && kind != Kind::allgather) return {};
+  std::vector<Codec> all{codec::make({codec::ValueFormat::int8}),
+                         codec::make({codec::ValueFormat::f16}),
+                         codec::Tiled::int2(64),
+                         codec::Tiled::top_k({0.125, 0}, 256, 16),
+                         std::make_shared<codec::TopK>(codec::Sparsity{0.01, 0}, true, codec::ValueFormat::f32),
+                         std::make_shared<codec::RandomK>(codec::Sparsity{0.25, 0}, 7)};
+  if (kind == Kind::allreduce) all.push_back(std::make_shared<codec::SharedScale>(16, 256));
+  return all;
+}
+
+// The forms of one rank's call on about `count` elements in all. Their arrays have no memory yet.
+std::vector<Call> calls_of(const Collective& collective, size_t count, int rank, int ranks) {
+  const Kind kind = collective.kind;
+  const size_t chunk = (count + size_t(ranks) - 1) / size_t(ranks);
+  Call plain;
+  plain.kind = kind;
+  plain.in.dtype = plain.out.dtype = DType::f32;
+  if (has_chunks(kind)) plain.layout = layout_of(std::vector<size_t>(size_t(ranks), chunk));
+  if (kind == Kind::alltoall) plain.received = plain.layout;
+  const size_t whole = kind == Kind::barrier ? 0 : has_chunks(kind) ? total_of(plain.layout) : count;
+  plain.in.count = kind == Kind::allgather || kind == Kind::gather ? chunk : whole;
+  plain.out.count = kind == Kind::reduce_scatter || kind == Kind::scatter ? chunk : whole;
+  if (rank != 0 && kind == Kind::scatter) plain.in.count = 0;
+  if (rank != 0 && (kind == Kind::gather || kind == Kind::reduce)) plain.out.count = 0;
+
+  std::vector<Call> calls{plain, plain};
+  calls.back().in.dtype = calls.back().out.dtype = DType::bf16;
+  if (has_chunks(kind)) calls.emplace_back(plain).uneven = true;
+  for (const Codec& codec : codecs_for(kind))
+    for (const bool intra_node : {false, true}) calls.emplace_back(plain).compression = {codec, nullptr, 3, intra_node};
+  for (Call call : std::vector(calls))
+    for (const Algo algo : collective.named) {
+      call.algo = algo;
+      if (!call.compression.codec || algo != hierarchical) calls.push_back(call);
+    }
+  return calls;
+}
+
+std::string text_of(const Call& call, int ranks, int nodes) {
+  return concat(describe(signature_of(call)), " ", call.compression.codec ? call.compression.codec->describe() : "",
+                call.compression.intra_node ? " intra_node" : "", " on ", ranks, " ranks, ", nodes, " nodes");
+}
+
+void note(Digest& digest, const Call& call, int ranks, int nodes, uint64_t outcome) {
+  static const bool shows = check::flag("SHOW_CHOICES");
+  if (shows) std::puts(concat(text_of(call, ranks, nodes), ": ", outcome).c_str());
+  digest.add(outcome, outcome >> 32);
+}
+
+void compare(uint64_t Collective::* stored, const std::function<void(const Collective&, Digest&)>& walk) {
+  std::string changed;
+  for (const Collective& collective : kCollectives) {
+    Digest digest;
+    walk(collective, digest);
+    if (digest.value != collective.*stored) changed += concat(" ", name_of(collective.kind), "=", digest.value);
+  }
+  CHECK(changed.empty(), "other digests:", changed);
+}
+
+// Groups of every layout, without settings, with each PYCOLL_ALGO, and with tuned tables.
+std::vector<Planning> plannings_of(const Collective& collective, int ranks) {
+  std::vector<Planning> all(1);
+  all[0].size = ranks;
+  for (const int nodes : {1, (ranks + 3) / 4, ranks})
+    for (const double round_trip : {0.0, 0.002, 0.05})
+      all.push_back({ranks, nodes, Medium::messages, automatic, {}, round_trip});
+  for (const Planning& plain : std::vector(all)) {
+    for (int algo = int(ring); algo <= int(nccl); ++algo) all.emplace_back(plain).algo = Algo(algo);
+    for (const bool on_device : {false, true}) {
+      std::vector<algo::Rule> rules{{collective.kind, plain.medium, ranks + 1, 0, collective.named[0], on_device}};
+      size_t bytes = 16;
+      for (const Algo algo : {collective.named.back(), halving, collective.named[0], direct, nccl})
+        rules.push_back({collective.kind, plain.medium, ranks, bytes *= 16, algo, on_device});
+      all.emplace_back(plain).table = algo::Table(rules);
+    }
+  }
+  return all;
+}
+
+uint64_t outcome_of(const Plan& plan) {
+  // That release gave these calls names that did not say what ran. Their messages are compared below.
+  const bool misnamed = plan.encoded || (plan.kind == Kind::barrier && plan.in_opening);
+  return uint64_t((misnamed ? 0 : int(plan.algo)) * 10000 + plan.widen * 1000 + plan.eager * 100 +
+                  plan.in_arrival * 10 + plan.in_opening);
+}
+
+// The sizes of nodes.
+const std::vector<int> kLayouts[] = {
+    {1, 1}, {1, 1, 1},         {4}, {2, 2}, {3, 2}, std::vector(9, 1), {8, 8}, std::vector(17, 1), {6, 6, 6},
+    {9, 8}, std::vector(17, 2)};
+
+void give_memory(Call& call, Scratch& in, Scratch& out) {
+  call.in = algo::borrow(in, call.in.count, call.in.dtype);
+  call.out = algo::borrow(call.kind == Kind::broadcast ? in : out, call.out.count, call.out.dtype);
+}
+
+// Of every send, receive, wait and kernel of rank 0.
+uint64_t messages_of(Call call, const Planning& planning, const std::vector<int>& node_of) {
+  Recording recording(planning.size);
+  Recorder transport(recording, 0, planning.size, Recorder::Memory::separate);
+  transport.set_round_trip(planning.round_trip);
+  transport.mirror();
+  CollectiveRunner runner({transport, nullptr}, {transport, nullptr}, planning, node_of);
+  Scratch in, out;
+  give_memory(call, in, out);
+  const DryRun dry([&](Task task, size_t count) { transport.note(task, count); });
+  runner.run(call, false, Deadline::after(60));
+  Digest digest;
+  for (const Event& event : recording.trace(0)) digest.add(event.kind, event.peer, event.bytes);
+  return digest.value;
+}
+
+void for_recorded_calls(const Collective& collective,
+                        const std::function<void(Call, const Planning&, const std::vector<int>&)>& body) {
+  for (const std::vector<int>& nodes : kLayouts) {
+    std::vector<int> node_of;
+    for (size_t node = 0; node < nodes.size(); ++node) node_of.insert(node_of.end(), size_t(nodes[node]), int(node));
+    for (const double round_trip : {0.0, 0.05}) {
+      Planning planning{int(node_of.size()), int(nodes.size()), Medium::messages, automatic, {}, round_trip};
+      for (const size_t count : {600, 40'000, 1'200'000})
+        for (const Call& call : calls_of(collective, count, 0, planning.size))
+          if (call.kind != Kind::alltoall || !call.uneven) body(call, planning, node_of);  // Counts need real peers.
+    }
+  }
+}
+
+// Runs the call on numbers whose sum depends on their order.
+uint64_t bits_of(Communicator& comm, Call call) {
+  Scratch in, out;
+  give_memory(call, in, out);
+  std::vector<float> numbers(call.in.count);
+  for (size_t i = 0; i < numbers.size(); ++i)
+    numbers[i] = float(int((i + 1) * size_t(2 * comm.rank() + 7919) % 100003) - 50000) / 977;
+  const Buffer input{const_cast<std::byte*>(call.in.data), call.in.count, call.in.dtype};
+  if (input.count && is_half(input.dtype))
+    kernels::narrow_into(input, numbers.data());
+  else
+    std::ranges::copy(std::as_bytes(std::span(numbers)), input.data);
+  comm.run(call);
+  Digest digest;
+  for (const std::byte byte : call.out.span()) digest.add(byte);
+  return digest.value;
+}
+
+const threads::Shape kShapes[] = {{3}, {3, {1, 1, 1}}, {4, {2, 2}}, {17, {9, 8}}, {18, {6, 6, 6}}};
+
+}  // namespace
+
+TEST("selection: plans are those of the release") {
+  compare(&Collective::plans, [](const Collective& collective, Digest& digest) {
+    for (const int ranks : {1, 2, 3, 8, 9, 16, 17, 64}) {
+      const std::vector<Planning> plannings = plannings_of(collective, ranks);
+      for (size_t power = 1; power <= 1 << 26; power *= power < 1024 ? 32 : 2)
+        for (const size_t count : {power, power + 1})
+          for (Call& call : calls_of(collective, count, 0, ranks)) {
+            const bool is_plain = !call.compression.codec && call.algo == automatic;
+            if (!is_plain && (count != power || (call.compression.codec && call.algo != automatic))) continue;
+            for (const Device device : {Device{}, Device{0}}) {
+              call.device = device;
+              for (const Planning& planning : std::span(plannings).first(is_plain ? plannings.size() : 22))
+                note(digest, call, ranks, planning.nodes, outcome_of(plan_of(call, planning)));
+            }
+          }
+    }
+  });
+}
+
+TEST("selection: messages are those of the release") {
+  compare(&Collective::messages, [](const Collective& collective, Digest& digest) {
+    for_recorded_calls(collective, [&](Call call, const Planning& planning, const std::vector<int>& node_of) {
+      note(digest, call, planning.size, planning.nodes, messages_of(call, planning, node_of));
+    });
+  });
+}
+
+TEST("selection: bits are those of the release") {
+  compare(&Collective::bits, [](const Collective& collective, Digest& digest) {
+    for (const threads::Shape& shape : kShapes) {
+      const auto comms = threads::make(shape);
+      threads::run(shape.ranks, [&](int rank) {
+        for (const size_t count : {600, 20'000})
+          for (const Call& call : calls_of(collective, count, rank, shape.ranks)) {
+            if (call.compression.codec && call.algo != automatic) continue;
+            const uint64_t bits = bits_of(*comms[size_t(rank)], call);
+            if (rank == 0) note(digest, call, shape.ranks, int(shape.nodes.size()), bits);
+          }
+      });
+    }
+  });
+}
+
+int main(int argc, char** argv) {
+  return check::run(argc, argv);
+}
