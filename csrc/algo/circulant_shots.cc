@@ -30,8 +30,7 @@ bool is_worth_encoding(const codec::Codec& codec, int chunks, int ranks) {
 // Partial sums of a round have up to 2^round terms, which f16 may not hold although it holds each term and the result.
 // They travel divided by this, which is exact.
 double headroom(const codec::Codec& codec, int round) {
-  const auto* const dense = dynamic_cast<const codec::Dense*>(&codec);
-  return dense && dense->parameters().format == codec::ValueFormat::f16 ? double(1 << round) : 1;
+  return codec.properties().has_narrow_range ? double(1 << round) : 1;
 }
 
 void rescale(Buffer x, double factor) {
@@ -57,12 +56,8 @@ Layout turned(const Layout& layout, size_t first) {
 
 }  // namespace
 
-bool chooses_in_whole(const codec::Codec& codec) {
-  return dynamic_cast<const codec::TopK*>(&codec) || dynamic_cast<const codec::RandomK*>(&codec);
-}
-
 size_t carried(const codec::Codec& codec, ConstBytes wire, size_t count) {
-  if (count == 0 || !chooses_in_whole(codec)) return count;
+  if (count == 0 || !codec.properties().selects_globally) return count;
   codec::WireHeader header;
   std::memcpy(&header, wire.data(), sizeof header);
   return codec::CodecId(header.codec) == codec::CodecId::identity ? count : header.parameter;
@@ -91,12 +86,12 @@ size_t CirculantShots::encode(ConstBuffer numbers, Buffer residual, const codec:
   if (numbers.count == 0) return 0;
   const size_t bytes = how_.payloads.encode(how_.codec, numbers, residual, moment, wire.span());
   if (bytes < wire.count) fill_with_zeros(wire[{bytes, wire.count - bytes}]);
-  if (residual.data && chooses_in_whole(how_.codec)) codec::drop_non_finite(residual);
+  if (residual.data && how_.codec.properties().selects_globally) codec::drop_non_finite(residual);
   return carried(how_.codec, wire.span(), numbers.count);
 }
 
 void CirculantShots::reduce_scatter(ConstBuffer in, Buffer sums, Buffer residual) {
-  if (chooses_in_whole(how_.codec) || codec::as_tile_top_k(how_.codec))
+  if (how_.codec.properties().is_sparse)
     add_at_owners(in, sums, residual);
   else
     add_on_the_way(in, sums, residual);

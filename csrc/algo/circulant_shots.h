@@ -4,8 +4,6 @@
 
 namespace pycoll::algo {
 
-// Whether the codec chooses elements among all that it is given, so that a chunk must not be cut into segments.
-bool chooses_in_whole(const codec::Codec& codec);
 // Elements that a payload for `count` of them has values of. The host has it if the codec chooses in whole.
 size_t carried(const codec::Codec& codec, ConstBytes wire, size_t count);
 

@@ -6,7 +6,7 @@
 //   ranks end with the same bits. Where a reduction's order is not rank order the file says so.
 //   avg is sum divided by net.size() on the owner of a chunk before it is passed on. premul_sum is summed: the caller
 //   scaled. Halves: the caller widened them to f32 first, but for the algorithms that round once by themselves
-//   (rounds_once()).
+//   (Algorithm::rounds_once).
 #pragma once
 #include <memory>
 #include <span>
@@ -122,11 +122,8 @@ void single_copy_allreduce(Net& net, const Places& places, ConstBuffer in, Buffe
 void single_copy_reduce_scatter(Net& net, const Places& places, ConstBuffer in, Buffer out, const Layout& layout,
                                 Reduction reduction, Scratch& scratch);
 
-// dense.cc: allreduce by the algorithm named, or one that suits the count if none is. Not direct, not hierarchical.
+// registry.cc: an allreduce inside another algorithm, over messages on one level, not of halves. automatic: by size.
 void dense_allreduce(Net& net, Algo algo, ConstBuffer in, Buffer out, Reduction reduction, Scratch& scratch);
-// Of halves, by ring or circulant: they are summed as f32 in `wide`, rounded once, and gathered as halves.
-void halves_allreduce(Net& net, Algo algo, ConstBuffer in, Buffer out, Reduction reduction, Scratch& wide,
-                      Scratch& scratch);
 
 // dissemination.cc
 void dissemination_barrier(Net& net);

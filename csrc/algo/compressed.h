@@ -13,10 +13,8 @@
 #include "codec/payloads.h"
 #include "codec/randomk.h"
 #include "codec/shared_scale.h"
-#include "codec/tiles.h"
 #include "codec/topk.h"
 #include "core/signature.h"
-#include "pattern/many_ranks.h"
 
 namespace pycoll::algo {
 
@@ -26,14 +24,15 @@ struct Compression {
   Buffer residual;            // f32, where the arrays are; without data: no error feedback
   codec::Payloads& payloads;
   uint64_t step;  // of random numbers
-  Algo algo;      // of what is dense inside: shared scales, RandomK's values; automatic: by size. And see relays()
+  Algo algo;      // by which payloads travel: for_payloads()
+  Algo asked;     // by the call, for further dense steps; automatic: by size
   int divisor;    // 1, or the number of ranks for an average
   Scratch& sums;  // of the sums; the dense allreduces inside use another one
 };
 
 // Whether payloads take few rounds, through other ranks, in place of one message for each pair.
-inline bool relays(const Net& net, const Compression& how) {
-  return pattern::are_many(net.size()) && how.algo != Algo::pairwise;
+inline bool relays(const Compression& how) {
+  return how.algo == Algo::circulant;
 }
 
 // Arrays are of f32, in the memory of the host or of a device. `in` may be `out`. Goes by what the codec is.
@@ -61,9 +60,8 @@ class OneShot {
 // two_shot.cc: codecs whose bytes follow from the count.
 void two_shot_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch);
 // tiles.cc: keeps every rank's entries.
-bool tiles_take_one_shot(const codec::Tiled& codec, int ranks);
-void tiles_allreduce(Net& net, ConstBuffer in, Buffer out, const codec::Tiled& codec, const Compression& how,
-                     Scratch& scratch);
+bool tiles_take_one_shot(const codec::Codec& codec, int ranks);
+void tiles_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch);
 // sparse.cc. The first gives a rank's selection, without zeros, and reports on it; `scratch` is the host's.
 codec::EntryList select_entries(ConstBuffer in, const codec::TopK& codec, const Compression& how, Scratch& scratch,
                                 Deadline deadline);

@@ -10,6 +10,7 @@
 #include "algo/compressed_chunks.h"
 #include "algo/local.h"
 #include "algo/rails.h"
+#include "algo/select.h"
 #include "pattern/hierarchy.h"
 
 namespace pycoll::algo {
@@ -36,6 +37,12 @@ Layout chunks_of_rail(const Levels& levels, const Layout& layout) {
   return rail;
 }
 
+// The same compression for this rank's rail, on `count` elements.
+Compression on_rail(const Levels& levels, Compression how, Kind kind, size_t count) {
+  how.algo = for_payloads(how.codec, kind, count, levels.across->size(), how.asked);
+  return how;
+}
+
 }  // namespace
 
 void hierarchical_reduce_scatter(Levels& levels, ConstBuffer in, Buffer out, const Layout& layout,
@@ -56,12 +63,14 @@ void hierarchical_reduce_scatter(Levels& levels, ConstBuffer in, Buffer out, con
       reduce_scatter_inside(levels, sums[all], own, each, {ReduceOp::sum}, scratch);
     }
   }
-  compressed_reduce_scatter(*levels.across, sums, out, chunks_of_rail(levels, layout), how, scratch);
+  compressed_reduce_scatter(*levels.across, sums, out, chunks_of_rail(levels, layout),
+                            on_rail(levels, how, Kind::reduce_scatter, in.count), scratch);
 }
 
 void hierarchical_allgather(Levels& levels, ConstBuffer in, Buffer out, const Layout& layout, const Compression& how,
                             Scratch& scratch) {
-  compressed_allgather(*levels.across, in, out, chunks_of_rail(levels, layout), how, scratch);
+  compressed_allgather(*levels.across, in, out, chunks_of_rail(levels, layout),
+                       on_rail(levels, how, Kind::allgather, in.count), scratch);
   if (takes_few_rounds(levels, out.bytes(), levels.ranks)) {
     ByRail sorted(levels, layout, DType::f32, scratch);
     sorted.take_own(out);
@@ -79,11 +88,10 @@ void hierarchical_compressed(Levels& levels, ConstBuffer in, Buffer out, const C
   const Buffer chunk = out[{own.count ? own.begin : 0, own.count}];
   reduce_scatter_inside(levels, in, chunk, layout, {ReduceOp::sum}, scratch);
   if (levels.across) {
+    Compression across = on_rail(levels, how, Kind::allreduce, chunk.count);
     // This rank's residual is of its own chunk; the rest of it stays zero.
-    const Buffer residual = how.residual.data ? how.residual[{own.count ? own.begin : 0, own.count}] : Buffer{};
-    compressed_allreduce(*levels.across, chunk, chunk,
-                         {how.codec, how.feedback, residual, how.payloads, how.step, how.algo, how.divisor, how.sums},
-                         scratch);
+    across.residual = how.residual.data ? how.residual[{own.count ? own.begin : 0, own.count}] : Buffer{};
+    compressed_allreduce(*levels.across, chunk, chunk, across, scratch);
   }
   allgather_inside(levels, out, layout, scratch);
 }

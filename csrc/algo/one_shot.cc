@@ -46,16 +46,16 @@ void add_payloads(const Inputs& payloads, ConstBytes own, Buffer out, const Comp
   codec::Report& report = how.feedback.report;
   report.wire_bytes = own.size() * (payloads.size() - 1);
   report.sent = report.kept = out.count;
-  if (const auto* tiles = codec::as_tile_top_k(how.codec)) {
-    report.sent = tiles->layout(out.count).entries();
-  } else if (how.codec.id() == codec::CodecId::topk) {
+  const codec::Properties properties = how.codec.properties();
+  if (!properties.is_sparse) return;
+  if (properties.selects_globally) {
     codec::WireHeader header;
     std::memcpy(&header, own.data(), sizeof header);
-    if (codec::CodecId(header.codec) != codec::CodecId::topk) return;
+    if (codec::CodecId(header.codec) == codec::CodecId::identity) return;
     report.sent = header.parameter;
     if (how.residual.data) codec::drop_non_finite(how.residual);
   } else {
-    return;
+    report.sent = how.codec.entries(out.count);
   }
   // A device is not waited for to count.
   report.kept = out.device.is_host() ? count_nonzero({codec::floats(out), out.count})
@@ -66,8 +66,9 @@ void add_payloads(const Inputs& payloads, ConstBytes own, Buffer out, const Comp
 
 bool suits_one_shot(const codec::Codec& codec, size_t count, int ranks, double round_trip) {
   if (round_trip < kLongWay || count == 0 || count * sizeof(float) > kMostBytes) return false;
-  if (const auto* tiles = codec::as_tile_top_k(codec)) return tiles_take_one_shot(*tiles, ranks);
-  if (dynamic_cast<const codec::SharedScale*>(&codec) || dynamic_cast<const codec::RandomK*>(&codec)) return false;
+  const codec::Properties properties = codec.properties();
+  if (properties.tile) return tiles_take_one_shot(codec, ranks);
+  if (properties.summed_width) return false;
   const size_t shown = codec.most_bytes(count) * size_t(ranks - 1), shared = 2 * shown / size_t(ranks);
   return shown <= shared + bytes_sent_in(round_trip);  // two-shot sends `shared`, and takes a round trip more
 }
@@ -102,7 +103,7 @@ void one_shot_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression&
   const Bytes own = all[layout[size_t(net.rank())]].span();
   write_payload(in, how.residual, net.rank(), how, own);
   report.encode = clock.lap(trace::Phase::encode);
-  relays(net, how) ? circulant_allgather(net, all, layout, scratch) : pairwise_allgather(net, all, layout);
+  relays(how) ? circulant_allgather(net, all, layout, scratch) : pairwise_allgather(net, all, layout);
   report.wire = clock.lap();
   Inputs payloads;
   for (const Range& range : layout) payloads.push_back(all.at(range.begin));

@@ -2,16 +2,16 @@
 
 #include <algorithm>
 
-#include "core/error.h"
-#include "core/setting.h"
+#include "algo/compressed.h"
+#include "algo/opening.h"
 #include "transport/transport.h"
 
 namespace pycoll::algo {
 namespace {
 
-constexpr Algo kAll[] = {Algo::ring,     Algo::tree,   Algo::doubling,     Algo::halving,       Algo::circulant,
-                         Algo::pairwise, Algo::direct, Algo::hierarchical, Algo::dissemination, Algo::nccl};
-
+// Over messages each rank sends its whole input to all others, so long as that is as quick as sending less more often:
+// while a rank receives no more than a round trip is worth, or than this.
+constexpr size_t kOneShotRead = 32 << 10;
 // Latency-bound below, bandwidth-bound above. Over messages, from bench/hosts.py; a measured table replaces
 // it.
 constexpr size_t kSmall = 16 << 10, kMiddle = 1 << 20;
@@ -26,14 +26,13 @@ constexpr size_t kLongChunk = 256 << 10;
 Algo for_many_ranks(const Question& q) {
   const size_t chunk = q.bytes / size_t(q.ranks);
   const bool is_short = chunk < (q.round_trip >= kLongWay ? kSteady : kLongChunk);
-  const bool has_levels = q.nodes > 1 && q.nodes < q.ranks;
   switch (q.kind) {
     case Kind::allreduce:
       // On one level all ranks of a node would send their arrays over its link.
-      if (has_levels && q.bytes * size_t(q.ranks / q.nodes) > kSmall) return Algo::hierarchical;
+      if (q.has_levels() && q.bytes * size_t(q.ranks / q.nodes) > kSmall) return Algo::hierarchical;
       return is_short ? in_few_rounds(q.bytes) : Algo::ring;
     case Kind::reduce_scatter:
-    case Kind::allgather: return !is_short ? Algo::ring : has_levels ? Algo::hierarchical : Algo::circulant;
+    case Kind::allgather: return !is_short ? Algo::ring : q.has_levels() ? Algo::hierarchical : Algo::circulant;
     case Kind::broadcast:
     case Kind::reduce:
     case Kind::gather:
@@ -46,15 +45,15 @@ Algo for_many_ranks(const Question& q) {
 Algo by_default(const Question& q) {
   if (q.medium == Medium::shared) return Algo::direct;
   if (pattern::are_many(q.ranks)) return for_many_ranks(q);
-  if (q.round_trip >= kLongWay && q.nodes == q.ranks && supports(Algo::pairwise, q.kind, q.medium)) {
+  if (q.round_trip >= kLongWay && q.nodes == q.ranks && find_algorithm(q.kind, Algo::pairwise)) {
     const bool steady = q.ranks > 2 && q.bytes >= kSteady * size_t(q.ranks) && !is_half(q.dtype);
-    return steady && supports(Algo::ring, q.kind, q.medium) ? Algo::ring : Algo::pairwise;
+    return steady && find_algorithm(q.kind, Algo::ring) ? Algo::ring : Algo::pairwise;
   }
   // Of two ranks no algorithm has fewer rounds, and this one begins while they agree.
-  if (q.ranks == 2 && q.kind != Kind::allreduce && supports(Algo::pairwise, q.kind, q.medium)) return Algo::pairwise;
+  if (q.ranks == 2 && q.kind != Kind::allreduce && find_algorithm(q.kind, Algo::pairwise)) return Algo::pairwise;
   switch (q.kind) {
     case Kind::allreduce:
-      if (q.nodes > 1 && q.nodes < q.ranks && q.bytes > kSmall) return Algo::hierarchical;
+      if (q.has_levels() && q.bytes > kSmall) return Algo::hierarchical;
       return is_half(q.dtype) && q.bytes > kSmall ? Algo::pairwise : suited(q.bytes, q.ranks);
     case Kind::reduce_scatter:
       if (is_half(q.dtype)) return Algo::pairwise;
@@ -67,6 +66,40 @@ Algo by_default(const Question& q) {
     case Kind::alltoall: return Algo::pairwise;
     default: return Algo::dissemination;
   }
+}
+
+// Halves have not been widened for NCCL, so its substitute has to round once too.
+Algo instead_of_nccl(const Question& q) {
+  if (q.medium == Medium::shared) return Algo::direct;
+  if (rooted(q.kind)) return Algo::tree;
+  return are_many(q.ranks) && !(q.kind == Kind::reduce_scatter && is_half(q.dtype)) ? Algo::circulant : Algo::pairwise;
+}
+
+// Inside a node, memory is faster than a codec.
+bool encodes_between_nodes(const Question& q) {
+  return q.has_levels() && !q.intra_node && (q.kind == Kind::allreduce || q.even_nodes);
+}
+
+// PYCOLL_ALGO and tuned tables cover calls of any size, and over messages only short ones can be direct.
+const Algorithm* for_any_size(const Question& q, Algo algo) {
+  return algo == Algo::direct && q.medium == Medium::messages ? nullptr : find_algorithm(q.kind, algo);
+}
+
+bool is_usable(const Algorithm* row, const Question& q) {
+  return row && (row->fallback != Algo::automatic || row->applies(q));
+}
+
+// In the order of precedence.
+Algo preferred(const Question& q, const Table& tuned) {
+  if (q.nccl_failed) return instead_of_nccl(q);
+  if (q.asked == Algo::direct || q.captured) return Algo::direct;
+  if (q.asked == Algo::automatic && q.setting == Algo::automatic && is_one_shot(q)) return Algo::direct;
+  if (q.codec && encodes_between_nodes(q)) return Algo::hierarchical;
+  if (q.codec) return for_payloads(*q.codec, q.kind, q.count(), q.ranks, on_one_level(q.kind, q.asked));
+  if (q.asked != Algo::automatic) return q.asked;
+  if (const Algorithm* row = for_any_size(q, q.setting); is_usable(row, q) && row->by_setting) return row->algo;
+  if (const Algorithm* row = tuned.lookup(q); is_usable(row, q)) return row->algo;
+  return by_default(q);
 }
 
 }  // namespace
@@ -85,62 +118,50 @@ Algo suited(size_t bytes, int ranks) {
   return bytes <= (ranks == 2 ? kMiddle : kMiddle / 2) ? Algo::circulant : Algo::ring;
 }
 
-bool supports(Algo algo, Kind kind, Medium medium) {
-  switch (algo) {
-    case Algo::automatic: return true;
-    case Algo::direct: return medium == Medium::shared;
-    case Algo::ring:
-    case Algo::circulant: return kind == Kind::allreduce || kind == Kind::reduce_scatter || kind == Kind::allgather;
-    case Algo::doubling:
-    case Algo::halving:
-    case Algo::hierarchical: return kind == Kind::allreduce;
-    case Algo::tree:
-      return kind == Kind::allreduce || kind == Kind::broadcast || kind == Kind::reduce || kind == Kind::gather ||
-             kind == Kind::scatter;
-    case Algo::pairwise:
-      return kind == Kind::allreduce || kind == Kind::reduce_scatter || kind == Kind::allgather ||
-             kind == Kind::gather || kind == Kind::scatter || kind == Kind::alltoall;
-    case Algo::dissemination: return kind == Kind::barrier;
-    case Algo::nccl: return reduces(kind) || kind == Kind::allgather || kind == Kind::broadcast;
-  }
-  return false;
+bool is_one_shot(const Question& q) {
+  if (q.medium != Medium::messages || q.ranks > kMostOpening || q.on_device || q.is_alltoallv) return false;
+  if (q.codec)
+    return q.kind == Kind::allreduce && (q.intra_node || q.nodes == q.ranks) &&
+           suits_one_shot(*q.codec, q.count(), q.ranks, q.round_trip);
+  return q.contribution * size_t(q.ranks - 1) <= std::max(kOneShotRead, bytes_sent_in(q.round_trip));
 }
 
-bool rounds_once(Algo algo, Kind kind, int ranks) {
-  if (algo == Algo::ring || algo == Algo::circulant) return kind == Kind::allreduce && pattern::are_many(ranks);
-  return algo == Algo::direct || algo == Algo::pairwise || algo == Algo::nccl;
+bool opens_by_doubling(const Question& q) {
+  return are_many(q.ranks) && q.medium == Medium::messages && !q.on_device;
 }
 
-Algo parse_algo(std::string_view name) {
-  const std::string plain = normalized(name);
-  if (plain == name_of(Algo::automatic)) return Algo::automatic;
-  for (const Algo algo : kAll)
-    if (name_of(algo) == plain) return algo;
-  std::string known;
-  for (const Algo algo : kAll) known += concat(", ", name_of(algo));
-  throw InvalidArgument(concat("algo is \"", name, "\", wanted one of auto", known));
+Algo on_one_level(Kind kind, Algo asked) {
+  return asked == Algo::automatic || find_algorithm(kind, asked)->two_levels ? Algo::automatic : asked;
 }
 
-std::vector<std::string> names_for(Kind kind) {
-  std::vector<std::string> names;
-  for (const Algo algo : kAll)
-    if (algo != Algo::nccl && supports(algo, kind, Medium::shared)) names.emplace_back(name_of(algo));
-  return names;
+Algo for_payloads(const codec::Codec& codec, Kind kind, size_t count, int ranks, Algo asked) {
+  if (const size_t width = codec.properties().summed_width; width && kind == Kind::allreduce)
+    return asked != Algo::automatic ? asked : suited(codec.entries(count) * width, ranks);
+  return are_many(ranks) && asked != Algo::pairwise ? Algo::circulant : Algo::pairwise;
 }
 
 Table::Table(std::vector<Rule> rules) : rules_(std::move(rules)) {
   std::stable_sort(rules_.begin(), rules_.end(), [](const Rule& a, const Rule& b) { return a.bytes < b.bytes; });
 }
 
-Algo Table::choose(const Question& q) const {
-  Algo best = by_default(q);
+const Algorithm* Table::lookup(const Question& q) const {
+  const Algorithm* best = nullptr;
   for (const Rule& rule : rules_) {
     if (rule.bytes > q.bytes) break;
-    if (rule.kind == q.kind && rule.medium == q.medium && rule.ranks == q.ranks && rule.on_device == q.on_device &&
-        supports(rule.algo, q.kind, q.medium))
-      best = rule.algo;
+    if (rule.kind != q.kind || rule.medium != q.medium || rule.ranks != q.ranks || rule.on_device != q.on_device)
+      continue;
+    if (const Algorithm* row = for_any_size(q, rule.algo); row || rule.algo == Algo::automatic) best = row;
   }
   return best;
+}
+
+bool accepts(const Question& q) {
+  return q.asked == Algo::automatic || is_usable(find_algorithm(q.kind, q.asked), q);
+}
+
+const Algorithm& choose(const Question& q, const Table& tuned) {
+  const Algorithm& row = *find_algorithm(q.kind, preferred(q, tuned));
+  return row.fallback == Algo::automatic || row.applies(q) ? row : *find_algorithm(q.kind, row.fallback);
 }
 
 }  // namespace pycoll::algo

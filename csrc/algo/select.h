@@ -1,10 +1,8 @@
-// Which algorithm runs: asked for by the call, else by the measured table, else by the shipped default.
+// Which algorithm runs: the call's, else PYCOLL_ALGO's, else the tuned table's, else the default. All of it is pure.
 #pragma once
-#include <string>
-#include <string_view>
 #include <vector>
 
-#include "core/signature.h"
+#include "algo/registry.h"
 #include "pattern/many_ranks.h"
 
 namespace pycoll::algo {
@@ -12,11 +10,6 @@ namespace pycoll::algo {
 using pattern::are_many;
 using pattern::kFewRanks;
 
-enum class Medium : uint8_t { shared, messages };  // memory common to all ranks, or not
-
-// True if `algo` can be asked for with `kind`, and can run there. For many ranks the default has two more:
-// hierarchical for reduce_scatter and allgather, and dissemination for alltoall.
-bool supports(Algo algo, Kind kind, Medium medium);
 // For an allreduce of so many bytes over messages, where nothing was measured.
 Algo suited(size_t bytes, int ranks);
 // Whether one chunk a rank of so many bytes is too short to be worth a message of its own, in a job of many ranks.
@@ -29,12 +22,14 @@ inline constexpr size_t kMostRelayed = 16 << 10;
 constexpr size_t bytes_sent_in(double seconds) {
   return size_t(seconds * 12.5e6);  // 100 Mbit/s
 }
-// Halves are summed in f32 and rounded once by the algorithm itself; for others the caller widens them.
-bool rounds_once(Algo algo, Kind kind, int ranks);
-// Throws InvalidArgument, listing what there is.
-Algo parse_algo(std::string_view name);
-// Without nccl, which only arrays on devices have.
-std::vector<std::string> names_for(Kind kind);
+// Whether ranks that share no memory can send their whole inputs to each other while they compare their calls.
+bool is_one_shot(const Question& question);
+// Whether ranks compare their calls by recursive doubling, which completes a barrier or a short allreduce.
+bool opens_by_doubling(const Question& question);
+// What algo= asks of a codec's exchange. The layout alone decides whether that has two levels.
+Algo on_one_level(Kind kind, Algo asked);
+// How the payloads of `count` elements travel between `ranks` ranks on one level.
+Algo for_payloads(const codec::Codec& codec, Kind kind, size_t count, int ranks, Algo asked);
 
 // One line of the measured table: `algo` is best for this kind, number of ranks and arrays, from `bytes` on.
 struct Rule {
@@ -42,29 +37,24 @@ struct Rule {
   Medium medium;
   int ranks;
   size_t bytes;
-  Algo algo;
+  Algo algo;               // automatic: the default
   bool on_device = false;  // measured with arrays on CUDA devices
-};
-
-struct Question {
-  Kind kind;
-  DType dtype;
-  size_t bytes;  // allreduce, broadcast, reduce: of the array; others: of all ranks' chunks together
-  int ranks;
-  int nodes;  // over which the ranks are spread
-  Medium medium;
-  bool on_device = false;  // the arrays are on CUDA devices
-  double round_trip = 0;   // Transport::round_trip()
 };
 
 class Table {
  public:
   Table() = default;
   explicit Table(std::vector<Rule> rules);
-  Algo choose(const Question& question) const;
+  // Null where the table leaves the choice to the default.
+  const Algorithm* lookup(const Question& question) const;
 
  private:
   std::vector<Rule> rules_;  // by bytes, ascending
 };
+
+// Whether a call may name question.asked.
+bool accepts(const Question& question);
+// The row that runs, for a question that is accepted. The same question is accepted with that row's name, too.
+const Algorithm& choose(const Question& question, const Table& tuned = {});
 
 }  // namespace pycoll::algo

@@ -25,7 +25,7 @@ void shared_scale_allreduce(Net& net, ConstBuffer in, Buffer out, const codec::S
   add_residual(work, in, how.residual);
   codec::absmax_into(scales, work, codec.block());
   report.encode += clock.lap(trace::Phase::encode);
-  dense_allreduce(net, how.algo, scales, scales, {ReduceOp::max}, scratch);
+  dense_allreduce(net, how.asked, scales, scales, {ReduceOp::max}, scratch);
   report.wire += clock.lap();
   kernels::divide(scales, largest);
   codec::snap(codes, work, scales, codec.block(), largest);

@@ -4,8 +4,6 @@
 // Cost of P ranks, S bytes encoded, D bytes dense: one shot, (P-1) S sent by each in one round. Where that is more,
 // (S + D)(P-1)/P in two: each rank sends whole tiles to their owners, who add them up and send the sums to all, dense.
 // Many ranks pass payloads on for each other: ceil(log2 P) rounds for each of those, and S log2(P) / 2 to the owners.
-#include "codec/tiles.h"
-
 #include "algo/circulant_shots.h"
 #include "algo/local.h"
 
@@ -21,12 +19,12 @@ Layout layout_of_tiles(size_t count, size_t tile, size_t ranks) {
   return layout;
 }
 
-void through_owners(Net& net, ConstBuffer in, Buffer out, const codec::Tiled& codec, const Compression& how,
-                    Scratch& scratch) {
+void through_owners(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
+  const codec::Codec& codec = how.codec;
   codec::Report& report = how.feedback.report;
   Stopwatch clock;
   const size_t ranks = size_t(net.size()), rank = size_t(net.rank());
-  const Layout chunks = (relays(net, how) ? spread_layout : layout_of_tiles)(in.count, codec.tiling().tile, ranks);
+  const Layout chunks = (relays(how) ? spread_layout : layout_of_tiles)(in.count, codec.properties().tile, ranks);
   std::vector<size_t> bytes;
   for (const Range& chunk : chunks) bytes.push_back(chunk.count ? codec.most_bytes(chunk.count) : 0);
   const Layout sent = layout_of(bytes), received = layout_of(std::vector<size_t>(ranks, bytes[rank]));
@@ -38,7 +36,7 @@ void through_owners(Net& net, ConstBuffer in, Buffer out, const codec::Tiled& co
     how.payloads.encode(codec, in[chunks[owner]], residual, {}, outgoing[sent[owner]].span());
   }
   report.encode = clock.lap(trace::Phase::encode);
-  if (relays(net, how))
+  if (relays(how))
     bruck_alltoall(net, outgoing, sent, landed, scratch);
   else
     pairwise_alltoall(net, outgoing, sent, landed, received);
@@ -50,24 +48,23 @@ void through_owners(Net& net, ConstBuffer in, Buffer out, const codec::Tiled& co
     complete(own, how.divisor);
   }
   report.decode = clock.lap(trace::Phase::decode);
-  relays(net, how) ? circulant_allgather(net, out, chunks, scratch) : pairwise_allgather(net, out, chunks);
+  relays(how) ? circulant_allgather(net, out, chunks, scratch) : pairwise_allgather(net, out, chunks);
   report.wire += clock.lap();
-  report.sent = codec.layout(in.count).entries();
+  report.sent = codec.entries(in.count);
   report.kept = in.count;
 }
 
 }  // namespace
 
-bool tiles_take_one_shot(const codec::Tiled& codec, int ranks) {
-  const kernels::TileRecord record = codec.layout(0).whole;
-  return size_t(ranks - 1) * record.bytes <= record.length * sizeof(float);
+bool tiles_take_one_shot(const codec::Codec& codec, int ranks) {
+  const codec::Properties properties = codec.properties();
+  return size_t(ranks - 1) * properties.tile_bytes <= properties.tile * sizeof(float);
 }
 
-void tiles_allreduce(Net& net, ConstBuffer in, Buffer out, const codec::Tiled& codec, const Compression& how,
-                     Scratch& scratch) {
+void tiles_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
   if (in.count == 0) return;
-  if (tiles_take_one_shot(codec, net.size())) return one_shot_allreduce(net, in, out, how, scratch);
-  through_owners(net, in, out, codec, how, scratch);
+  if (tiles_take_one_shot(how.codec, net.size())) return one_shot_allreduce(net, in, out, how, scratch);
+  through_owners(net, in, out, how, scratch);
 }
 
 }  // namespace pycoll::algo

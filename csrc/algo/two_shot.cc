@@ -27,7 +27,7 @@ constexpr size_t kWindow = 16;
 constexpr size_t kLeastChunk = 1024;
 
 size_t segment_for(const codec::Codec& codec, const Layout& layout, Device device) {
-  if (chooses_in_whole(codec)) return std::max<size_t>(largest_of(layout), 1);
+  if (codec.properties().selects_globally) return std::max<size_t>(largest_of(layout), 1);
   return device.is_host() ? kHostSegment : kDeviceSegment;
 }
 
@@ -136,7 +136,7 @@ class TwoShot {
     const size_t bytes = how_.payloads.encode(how_.codec, numbers, residual, moment, wire);
     // The receiver knows only the most bytes, of which a sparse payload may have fewer.
     if (bytes < wire.size()) fill_with_zeros({wire.data() + bytes, wire.size() - bytes, DType::u8, numbers.device});
-    if (residual.data && chooses_in_whole(how_.codec)) codec::drop_non_finite(residual);
+    if (residual.data && how_.codec.properties().selects_globally) codec::drop_non_finite(residual);
     report().encode += clock_.lap(trace::Phase::encode);
     return wire;
   }
@@ -192,7 +192,7 @@ class TwoShot {
 // Runs body(shots), with the shots that suit the number of ranks.
 template <class Body>
 void with_shots(Net& net, const Layout& layout, const Compression& how, Scratch& scratch, Body&& body) {
-  if (relays(net, how)) return body(CirculantShots(net, layout, how, scratch));
+  if (relays(how)) return body(CirculantShots(net, layout, how, scratch));
   body(TwoShot(net, layout, how, scratch, scratch.device()));
 }
 
@@ -203,7 +203,7 @@ void run_shot(Net& net, ConstBuffer in, Buffer out, const Layout& layout, const 
               Shot&& shot) {
   how.feedback.report = {};
   if (largest_of(layout) == 0) return;
-  if (scratch.device().is_host() || !chooses_in_whole(how.codec))
+  if (scratch.device().is_host() || !how.codec.properties().selects_globally)
     return with_shots(net, layout, how, scratch, [&](auto&& shots) { shot(shots, in, out, how.residual); });
   Scratch arrays, payloads;
   const Buffer all = borrow(arrays, in.count + out.count + how.residual.count, DType::f32);
@@ -225,7 +225,7 @@ void two_shot_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression&
   if (in.count == 0) return;
   const size_t ranks = size_t(net.size());
   const Layout layout =
-      relays(net, how) ? spread_layout(in.count, kLeastChunk, ranks) : layout_of(Partition{in.count, ranks});
+      relays(how) ? spread_layout(in.count, kLeastChunk, ranks) : layout_of(Partition{in.count, ranks});
   const Range own = layout[size_t(net.rank())];
   with_shots(net, layout, how, scratch, [&](auto&& shots) {
     shots.reduce_scatter(in, out[own], how.residual);

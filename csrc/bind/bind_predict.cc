@@ -29,6 +29,12 @@ py::tuple schedule_timing(const predict::Schedule& self, double latency, double 
   return py::make_tuple(timing.seconds, timing.kernels, timing.bytes);
 }
 
+py::tuple replay_schedules(const std::vector<const predict::Schedule*>& schedules, double latency, double bandwidth,
+                           double spread, double inside, std::array<double, kTasks> tasks) {
+  const predict::Timing timing = predict::replay(schedules, {latency, bandwidth, spread, inside, tasks});
+  return py::make_tuple(timing.seconds, timing.kernels, timing.bytes);
+}
+
 py::list schedule_events(const predict::Schedule& self) {
   constexpr const char* kNames[] = {"send", "recv", "wait", "barrier", "access", "task"};
   py::list events;
@@ -47,7 +53,10 @@ void bind_predict(py::module_& m) {
       .def("__len__", [](const predict::Schedule& self) { return self.events.size(); })
       .def("events", &schedule_events, "Each as (kind, peer or number of the task, bytes or its count, ticket).")
       .def("timing", &schedule_timing, py::arg("latency"), py::arg("bandwidth"), py::arg("spread"), py::arg("inside"),
-           py::arg("tasks"), "Seconds, those of kernels, and bytes that leave the node.");
+           py::arg("tasks"), "Seconds, those of kernels, and bytes that leave the node.")
+      .def_static("replay", &replay_schedules, py::arg("schedules"), py::arg("latency"), py::arg("bandwidth"),
+                  py::arg("spread"), py::arg("inside"), py::arg("tasks"),
+                  "As timing(), from the schedules of all ranks.");
 }
 
 }  // namespace pycoll::bind

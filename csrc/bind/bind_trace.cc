@@ -1,6 +1,7 @@
 // Records go to Python as bytes, with times in nanoseconds; pycoll/trace/events.py knows their layouts.
 #include <pybind11/stl.h>
 
+#include "algo/registry.h"
 #include "bind/bind.h"
 #include "trace/alarm.h"
 #include "trace/silences.h"
@@ -52,7 +53,7 @@ std::string describe_event(const std::string& event) {
   PYCOLL_CHECK(event.size() == sizeof(trace::Event), "an event of ", event.size(), " bytes");
   std::memcpy(static_cast<void*>(&signature), event.data(), sizeof signature);
   PYCOLL_CHECK(int(signature.kind) < kKinds && int(signature.dtype) < kDTypes && int(signature.op) < kReduceOps &&
-                   int(signature.algo) < kAlgos,
+                   int(signature.algo) < algo::algo_count(),
                "a damaged event");
   return describe(signature);
 }
@@ -89,7 +90,7 @@ void bind_trace(py::module_& m) {
       "The latest silence of each rank: its number, its host, \"silent\", \"heard\" or \"lost\", seconds, and how many "
       "it has had.");
   m.attr("KINDS") = names_of_all<Kind>(kKinds);
-  m.attr("ALGOS") = names_of_all<Algo>(kAlgos);
+  m.attr("ALGOS") = names_of_all<Algo>(algo::algo_count());
   m.attr("DTYPES") = names_of_all<DType>(kDTypes);
 }
 

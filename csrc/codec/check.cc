@@ -16,24 +16,55 @@ namespace {
 
 constexpr uint64_t kMostCount = uint64_t(1) << 56;  // so that no number of bytes overflows
 
-bool is_sparse(const WireHeader& header) {
-  return CodecId(header.codec) == CodecId::topk || CodecId(header.codec) == CodecId::randomk;
+template <auto decode>
+void from_blocks(std::span<float> out, const WireHeader& header, ConstBytes payload, const std::string&) {
+  decode(out, header, payload);
+}
+template <kernels::Store store>
+void from_tiles(std::span<float> out, const WireHeader& header, ConstBytes payload, const std::string& source) {
+  kernels::decode_tiles(store, tile_layout(header, source), out.data(), payload.data());
+}
+size_t bytes_of_tiles(const WireHeader& header, const std::string& source) {
+  return tile_layout(header, source).bytes();
 }
 
+constexpr Decoder kBlockDecoder{blocks_bytes, check_scales, from_blocks<blocks_into>, from_blocks<blocks_add>};
+constexpr Decoder kTileDecoder{bytes_of_tiles, check_records, from_tiles<kernels::Store::into>,
+                               from_tiles<kernels::Store::add>, false};
+
+// By CodecId. A new row goes at the end, because payloads carry the number.
+constexpr Decoder kDecoders[] = {
+    kBlockDecoder,                                            // identity
+    kBlockDecoder,                                            // cast
+    kBlockDecoder,                                            // int8
+    kBlockDecoder,                                            // int4
+    kBlockDecoder,                                            // fp8
+    kBlockDecoder,                                            // sign
+    {nullptr, check_sparse_length, sparse_into, sparse_add},  // topk
+    {nullptr, check_random_length, random_into, random_add},  // randomk
+    kTileDecoder,                                             // int2
+    kTileDecoder,                                             // tiles
+};
+
 }  // namespace
+
+size_t codec_count() {
+  return std::size(kDecoders);
+}
 
 #define PYCOLL_WANT(condition, ...) PYCOLL_CHECK_AS(TransportError, condition, "payload ", source, ": ", __VA_ARGS__)
 
 void check_header(const WireHeader& header, size_t wire_bytes, size_t count, const std::string& source) {
   PYCOLL_WANT(header.magic == kMagic, "magic is ", header.magic, ", wanted ", kMagic);
   PYCOLL_WANT(header.version == kVersion, "version ", int(header.version), ", this build reads ", int(kVersion));
-  PYCOLL_WANT(header.codec < kCodecs, "unknown codec ", int(header.codec));
-  PYCOLL_WANT(is_tiled(header) || header.format < kValueFormats, "unknown format ", int(header.format));
+  PYCOLL_WANT(header.codec < codec_count(), "unknown codec ", int(header.codec));
+  const Decoder& decoder = kDecoders[header.codec];
+  PYCOLL_WANT(!decoder.has_value_format || header.format < kValueFormats, "unknown format ", int(header.format));
   PYCOLL_WANT(header.reserved == 0, "reserved byte is ", int(header.reserved), ", wanted 0");
   PYCOLL_WANT(header.count == count, "holds ", header.count, " elements, wanted ", count);
   PYCOLL_WANT(count <= kMostCount, "claims ", count, " elements, which no memory holds");
-  if (!is_sparse(header)) {
-    const size_t bytes = is_tiled(header) ? tile_layout(header, source).bytes() : blocks_bytes(header, source);
+  if (decoder.bytes) {
+    const size_t bytes = decoder.bytes(header, source);
     PYCOLL_WANT(header.bytes == bytes, "of ", header.bytes, " bytes, wanted ", bytes, " for ", count, " elements");
   }
   const size_t there = wire_bytes - sizeof(header);
@@ -48,13 +79,7 @@ WireHeader check(ConstBytes wire, size_t count, const std::string& source) {
   const ConstBytes payload = payload_of(header, wire);
   const uint32_t computed = check_of(header, kernels::checksum(payload));
   PYCOLL_WANT(header.check == computed, "corrupted, checksum is ", computed, ", header says ", header.check);
-  switch (CodecId(header.codec)) {
-    case CodecId::topk: check_sparse_length(header, payload, source); break;
-    case CodecId::randomk: check_random_length(header, payload, source); break;
-    case CodecId::int2:
-    case CodecId::tiles: check_records(header, payload, source); break;
-    default: check_scales(header, payload, source);
-  }
+  kDecoders[header.codec].check(header, payload, source);
   return header;
 }
 
@@ -63,29 +88,13 @@ WireHeader check(ConstBytes wire, size_t count, const std::string& source) {
 void decode_into(std::span<float> out, ConstBytes wire, const std::string& source) {
   if (DryRun::skips(Task::decode, out.size())) return;
   const WireHeader header = check(wire, out.size(), source);
-  const ConstBytes payload = payload_of(header, wire);
-  switch (CodecId(header.codec)) {
-    case CodecId::topk: return sparse_into(out, header, payload, source);
-    case CodecId::randomk: return random_into(out, header, payload, source);
-    case CodecId::int2:
-    case CodecId::tiles:
-      return kernels::decode_tiles(kernels::Store::into, tile_layout(header, source), out.data(), payload.data());
-    default: return blocks_into(out, header, payload);
-  }
+  kDecoders[header.codec].into(out, header, payload_of(header, wire), source);
 }
 
 void decode_add(std::span<float> acc, ConstBytes wire, const std::string& source) {
   if (DryRun::skips(Task::decode_add, acc.size())) return;
   const WireHeader header = check(wire, acc.size(), source);
-  const ConstBytes payload = payload_of(header, wire);
-  switch (CodecId(header.codec)) {
-    case CodecId::topk: return sparse_add(acc, header, payload, source);
-    case CodecId::randomk: return random_add(acc, header, payload, source);
-    case CodecId::int2:
-    case CodecId::tiles:
-      return kernels::decode_tiles(kernels::Store::add, tile_layout(header, source), acc.data(), payload.data());
-    default: return blocks_add(acc, header, payload);
-  }
+  kDecoders[header.codec].add(acc, header, payload_of(header, wire), source);
 }
 
 }  // namespace pycoll::codec

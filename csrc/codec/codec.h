@@ -18,10 +18,30 @@ struct Moment {
   uint64_t index = 0;   // of the first element, in the whole array
 };
 
+// What algorithms need to know of a codec. The defaults describe a quantizer, which encodes every element.
+struct Properties {
+  // It sends only some elements, so partial sums are not encoded again on their way.
+  bool is_sparse = false;
+  // It selects among all elements that it is given, so a chunk must not be cut into segments. A payload may be shorter
+  // than most_bytes(). Its header has the number of entries as `parameter`, or is that of an identity.
+  bool selects_globally = false;
+  // It selects inside tiles of so many elements, each of which takes `tile_bytes`. 0: it does not.
+  size_t tile = 0, tile_bytes = 0;
+  // encode() works without the other ranks.
+  bool encodes_alone = true;
+  // A dense allreduce sums its entries without decoding them, each of so many bytes. 0: payloads are decoded first.
+  size_t summed_width = 0;
+  // A partial sum can overflow its format although every term and the result fit.
+  bool has_narrow_range = false;
+};
+
 class Codec {
  public:
   virtual ~Codec() = default;
   virtual CodecId id() const = 0;
+  virtual Properties properties() const { return {}; }
+  // How many of `count` elements it sends.
+  virtual size_t entries(size_t count) const { return count; }
   // For messages and for agreement between ranks: equal if and only if the parameters are. "int8 block 256".
   virtual std::string describe() const = 0;
   // Bytes of header and payload that `count` elements need at most.
@@ -30,6 +50,18 @@ class Codec {
   // payload does not carry. `residual` is null or as long as `in`; `wire` has most_bytes(). Returns the bytes written.
   virtual size_t encode(std::span<const float> in, float* residual, const Moment& moment, Bytes wire) const = 0;
 };
+
+// How the payloads of one CodecId are read: a row of the table in check.cc. All functions may raise TransportError.
+struct Decoder {
+  using Decode = void (*)(std::span<float>, const WireHeader&, ConstBytes payload, const std::string& source);
+  // The length that the header implies. Null if it depends on the payload, so that `check` has to verify it.
+  size_t (*bytes)(const WireHeader&, const std::string& source);
+  void (*check)(const WireHeader&, ConstBytes payload, const std::string& source);
+  Decode into, add;
+  bool has_value_format = true;  // header.format is a ValueFormat
+};
+// One more than the highest CodecId.
+size_t codec_count();
 
 // The header of a wire that holds `count` elements. Raises TransportError if the wire is cut off, corrupted, or of
 // something else; `source` says where it came from: "from rank 3". What lies behind the payload is not looked at.

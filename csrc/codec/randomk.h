@@ -24,12 +24,15 @@ class RandomK final : public Codec {
   // format: of the values, one of values.h. Raises InvalidArgument.
   RandomK(Sparsity sparsity, uint64_t seed, ValueFormat format = ValueFormat::f32);
   CodecId id() const override { return CodecId::randomk; }
+  Properties properties() const override {
+    return {.is_sparse = true, .selects_globally = true, .summed_width = sizeof(float)};
+  }
   std::string describe() const override;
   size_t most_bytes(size_t count) const override;
   // Depends on the step of the moment, not on its stream and index.
   size_t encode(std::span<const float> in, float* residual, const Moment& moment, Bytes wire) const override;
 
-  size_t entries(size_t count) const { return sparsity_.of(count); }
+  size_t entries(size_t count) const override { return sparsity_.of(count); }
   uint64_t seed() const { return seed_; }
   ValueFormat format() const { return format_; }
 

@@ -17,6 +17,11 @@ class Tiled final : public Codec {
   static std::unique_ptr<Tiled> int2(uint32_t block);
 
   CodecId id() const override { return tiling_.entries ? CodecId::tiles : CodecId::int2; }
+  Properties properties() const override {
+    if (!tiling_.entries) return {};
+    return {.is_sparse = true, .tile = tiling_.tile, .tile_bytes = layout(0).whole.bytes};
+  }
+  size_t entries(size_t count) const override { return layout(count).entries(); }
   std::string describe() const override;
   size_t most_bytes(size_t count) const override { return sizeof(WireHeader) + layout(count).bytes(); }
   size_t encode(std::span<const float> in, float* residual, const Moment& moment, Bytes wire) const override;
@@ -30,11 +35,6 @@ class Tiled final : public Codec {
   explicit Tiled(const kernels::Tiling& tiling) : tiling_(tiling) {}
   const kernels::Tiling tiling_;
 };
-
-// `codec` if it sends the largest elements of each tile, else null.
-inline const Tiled* as_tile_top_k(const Codec& codec) {
-  return codec.id() == CodecId::tiles ? static_cast<const Tiled*>(&codec) : nullptr;
-}
 
 // The parts of codec.h's check() and decoders for these codecs. Both raise TransportError.
 

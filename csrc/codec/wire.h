@@ -7,8 +7,8 @@
 
 namespace pycoll::codec {
 
+// The place of a decoder in the table of check.cc. A codec needs an enumerator only if other files refer to it.
 enum class CodecId : uint8_t { identity, cast, int8, int4, fp8, sign, topk, randomk, int2, tiles };
-inline constexpr int kCodecs = 10;
 
 using kernels::kValueFormats;
 using kernels::ValueFormat;  // what the numbers of a payload are written in

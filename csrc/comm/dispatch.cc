@@ -3,21 +3,12 @@
 #include <algorithm>
 #include <optional>
 
-#include "algo/compressed_chunks.h"
-#include "algo/local.h"
 #include "algo/select.h"
 #include "comm/nccl_collectives.h"
-#include "core/copy.h"
 #include "device/cuda_aware.h"
-#include "kernels/reduce.h"
 
 namespace pycoll {
 namespace {
-
-// allgather algorithms work in the gathered array; a rank's own chunk has to be there first.
-void place_own(const Net& net, const Call& call) {
-  copy_into(call.out[call.layout[size_t(net.rank())]], call.in, algo::result_stores(net, call.out.bytes()));
-}
 
 std::vector<int> ranks_of(const std::vector<int>& node_of, int node) {
   std::vector<int> ranks;
@@ -26,57 +17,13 @@ std::vector<int> ranks_of(const std::vector<int>& node_of, int node) {
   return ranks;
 }
 
-void run_encoded(Net& net, const Call& call, const algo::Compression& how, Scratch& scratch) {
-  switch (call.kind) {
-    case Kind::reduce_scatter:
-      return algo::compressed_reduce_scatter(net, call.in, call.out, call.layout, how, scratch);
-    case Kind::allgather: return algo::compressed_allgather(net, call.in, call.out, call.layout, how, scratch);
-    default: return algo::compressed_allreduce(net, call.in, call.out, how, scratch);
-  }
-}
-
-void run_encoded(algo::Levels& levels, const Call& call, const algo::Compression& how, Scratch& scratch) {
-  switch (call.kind) {
-    case Kind::reduce_scatter:
-      return algo::hierarchical_reduce_scatter(levels, call.in, call.out, call.layout, how, scratch);
-    case Kind::allgather: return algo::hierarchical_allgather(levels, call.in, call.out, call.layout, how, scratch);
-    default: return algo::hierarchical_compressed(levels, call.in, call.out, how, scratch);
-  }
-}
-
 }  // namespace
-
-void plan_head_start(const Net& net, const Call& call, Algo chosen, HeadStart& head_start) {
-  // If ranks disagree it is received into scratch memory; and beside a longer message half a round trip hardly counts.
-  constexpr size_t kMostBytes = 4 << 20;
-  const int rank = net.rank(), size = net.size();
-  if (!call.device.is_host() || size == 1) return;
-  const auto to_others = [&](const auto& bytes_for) {
-    for (int hop = 1; hop < size; ++hop) head_start.plan((rank + hop) % size, bytes_for((rank + hop) % size).span());
-  };
-  if (chosen == Algo::ring && call.kind == Kind::allreduce) return algo::plan_ring(net, call.in, head_start);
-  if (chosen == Algo::pairwise && call.kind == Kind::allreduce)
-    return algo::plan_pairwise(net, call.in, layout_of(Partition{call.in.count, size_t(size)}), head_start);
-  if (chosen == Algo::pairwise && call.kind == Kind::reduce_scatter)
-    return algo::plan_pairwise(net, call.in, call.layout, head_start);
-  if (call.in.bytes() > kMostBytes) return;
-  const bool at_root = rank == call.root;
-  const auto whole = [&](int) { return call.in; };
-  const auto chunk = [&](int peer) { return call.in[call.layout[size_t(peer)]]; };
-  if (size == 2 && chosen == Algo::doubling) return to_others(whole);
-  if (size == 2 && chosen == Algo::tree && call.kind == Kind::broadcast && at_root) return to_others(whole);
-  if (chosen != Algo::pairwise) return;
-  if (call.kind == Kind::allgather) return to_others([&](int) { return algo::first_segment_shown(call.in); });
-  if (call.kind == Kind::gather && !at_root) return head_start.plan(call.root, call.in.span());
-  if ((call.kind == Kind::scatter && at_root) || (call.kind == Kind::alltoall && !call.uneven)) to_others(chunk);
-}
 
 Dispatcher::Dispatcher(Transport& world, Transport* node, std::vector<int> node_of, DeviceStream* stream)
     : world_(world),
       node_(node),
       node_of_(std::move(node_of)),
       nodes_(*std::max_element(node_of_.begin(), node_of_.end()) + 1),
-      even_nodes_(algo::has_even_nodes(node_of_)),
       scratch_(stream),
       sums_(stream),
       residual_(stream),
@@ -97,99 +44,46 @@ void Dispatcher::trim(size_t keep) {
   residual_.trim(keep);
 }
 
-void Dispatcher::run(const Call& call, Algo chosen, Deadline deadline, HeadStart* head_start) {
-  if (call.compression.codec) return compressed(call, deadline);
-  if (chosen == Algo::nccl) return run_by_nccl(call, deadline);
-  Net net(world_, deadline, head_start);
-  const algo::Reduction reduction = reduction_of(call, world_.size());
-  const ConstBuffer in = call.in;
-  const Buffer out = call.out;
-  if (chosen == Algo::hierarchical && call.kind != Kind::allreduce && !even_nodes_) chosen = Algo::circulant;
-  switch (call.kind) {
-    case Kind::allreduce:
-      if (is_half(in.dtype) && (chosen == Algo::ring || chosen == Algo::circulant))
-        return algo::halves_allreduce(net, chosen, in, out, reduction, sums_, scratch_);
-      switch (chosen) {
-        case Algo::direct: return algo::direct_allreduce(net, in, out, reduction);
-        case Algo::hierarchical:
-          return on_levels(deadline, [&](algo::Levels& levels) {
-            algo::hierarchical_allreduce(levels, in, out, reduction, scratch_);
-          });
-        default: return algo::dense_allreduce(net, chosen, in, out, reduction, scratch_);
-      }
-    case Kind::reduce_scatter:
-      switch (chosen) {
-        case Algo::ring: return algo::ring_reduce_scatter(net, in, out, call.layout, reduction, scratch_);
-        case Algo::circulant: return algo::circulant_reduce_scatter(net, in, out, call.layout, reduction, scratch_);
-        case Algo::pairwise: return algo::pairwise_reduce_scatter(net, in, out, call.layout, reduction, scratch_);
-        case Algo::hierarchical:
-          return on_levels(deadline, [&](algo::Levels& levels) {
-            algo::hierarchical_reduce_scatter(levels, in, out, call.layout, reduction, scratch_);
-          });
-        default: return algo::direct_reduce_scatter(net, in, out, call.layout, reduction);
-      }
-    case Kind::allgather:
-      if (chosen == Algo::direct) return algo::direct_allgather(net, in, out, call.layout);
-      place_own(net, call);
-      switch (chosen) {
-        case Algo::ring: return algo::ring_allgather(net, out, call.layout);
-        case Algo::circulant: return algo::circulant_allgather(net, out, call.layout, scratch_);
-        case Algo::hierarchical:
-          return on_levels(deadline, [&](algo::Levels& levels) {
-            algo::hierarchical_allgather(levels, out, call.layout, scratch_);
-          });
-        default: return algo::pairwise_allgather(net, out, call.layout);
-      }
-    case Kind::broadcast:
-      return chosen == Algo::tree ? algo::tree_broadcast(net, out, call.root)
-                                  : algo::direct_broadcast(net, out, call.root);
-    case Kind::reduce:
-      return chosen == Algo::tree ? algo::tree_reduce(net, in, out, call.root, reduction, scratch_)
-                                  : algo::direct_reduce(net, in, out, call.root, reduction);
-    case Kind::gather:
-      switch (chosen) {
-        case Algo::tree: return algo::tree_gather(net, in, out, call.root, call.layout, scratch_);
-        case Algo::pairwise: return algo::pairwise_gather(net, in, out, call.root, call.layout);
-        default: return algo::direct_gather(net, in, out, call.root, call.layout);
-      }
-    case Kind::scatter:
-      switch (chosen) {
-        case Algo::tree: return algo::tree_scatter(net, in, out, call.root, call.layout, scratch_);
-        case Algo::pairwise: return algo::pairwise_scatter(net, in, out, call.root, call.layout);
-        default: return algo::direct_scatter(net, in, out, call.root, call.layout);
-      }
-    case Kind::alltoall:
-      if (chosen == Algo::dissemination && !call.uneven)
-        return algo::bruck_alltoall(net, in, call.layout, out, scratch_);
-      // How long uneven chunks are was not known when the algorithm was chosen.
-      if (chosen == Algo::dissemination && call.largest * size_of(in.dtype) <= algo::kMostRelayed)
-        return algo::bruck_alltoallv(net, in, call.layout, out, call.received, call.largest, scratch_);
-      return chosen == Algo::direct ? algo::direct_alltoall(net, in, call.layout, out, call.received, call.largest)
-                                    : algo::pairwise_alltoall(net, in, call.layout, out, call.received);
-    default:
-      if (chosen == Algo::dissemination) algo::dissemination_barrier(net);  // sharing memory, arrival was the barrier
-  }
+algo::Operands Dispatcher::operands_of(Net& net, const Call& call) {
+  return {.net = net,
+          .in = call.in,
+          .out = call.out,
+          .reduction = reduction_of(call, world_.size()),
+          .scratch = scratch_,
+          .wide = &sums_,
+          .root = call.root,
+          .layout = call.layout,
+          .received = call.received,
+          .uneven = call.uneven,
+          .largest = call.largest};
 }
 
-// Or by an algorithm of pycoll's, on all ranks, once NCCL has failed its trial.
-void Dispatcher::run_by_nccl(const Call& call, Deadline deadline) {
-  // NCCL would carry the data between machines in clear.
+void Dispatcher::plan_head_start(Net& net, const Call& call, const algo::Algorithm& algorithm, HeadStart& head_start) {
+  if (algorithm.first_messages && call.device.is_host() && net.size() > 1)
+    algorithm.first_messages(operands_of(net, call), head_start);
+}
+
+void Dispatcher::run(const Call& call, const algo::Algorithm& algorithm, Deadline deadline, HeadStart& head_start) {
+  Net net(world_, deadline, &head_start);
+  algo::Operands operands = operands_of(net, call);
+  const auto enter = [&] { call.compression.codec ? compressed(call, algorithm, operands) : algorithm.run(operands); };
+  if (!algorithm.two_levels) return enter();
+  on_levels(deadline, [&](algo::Levels& levels) {
+    operands.levels = &levels;
+    enter();
+  });
+}
+
+bool Dispatcher::run_by_nccl(const Call& call, Deadline deadline) {
+  // NCCL would carry the data between machines in plaintext.
   nccl_unusable_ |= nodes_ > 1 && world_.of_host().is_secure();
   try {
-    if (!nccl_unusable_) return nccl_->run(call, deadline);
+    if (!nccl_unusable_) nccl_->run(call, deadline);
   } catch (const NcclUnusable&) {
     nccl_unusable_ = true;
   }
-  SharedDevices* const devices = world_.devices();
-  if (devices) devices->begin(deadline);
-  // Halves have not been widened for NCCL.
-  const bool relays = algo::are_many(world_.size()) && !(call.kind == Kind::reduce_scatter && is_half(call.in.dtype));
-  run(call,
-      devices             ? Algo::direct
-      : rooted(call.kind) ? Algo::tree
-      : relays            ? Algo::circulant
-                          : Algo::pairwise,
-      deadline);
+  if (nccl_unusable_ && world_.devices()) world_.devices()->begin(deadline);
+  return !nccl_unusable_;
 }
 
 void Dispatcher::run_eager(const Call& call, algo::Inputs& inputs) {
@@ -232,41 +126,36 @@ void Dispatcher::on_levels(Deadline deadline, Run&& run) {
   run(levels);
 }
 
-algo::Compression Dispatcher::compression_of(const Call& call) {
+algo::Compression Dispatcher::compression_of(const Call& call, Algo chosen) {
   codec::Feedback& feedback = call.compression.feedback ? *call.compression.feedback : unwanted_;
   return {*call.compression.codec,
           feedback,
           residual_.begin(feedback.residual),
           payloads_,
           call.compression.step.value_or(call.compression.number),
-          call.algo,
+          chosen,
+          algo::on_one_level(call.kind, call.algo),
           call.op == ReduceOp::avg ? world_.size() : 1,
           sums_};
 }
 
 ConstBytes Dispatcher::encode(const Call& call) {
-  return one_shot_.encode(call.in, world_.rank(), compression_of(call));
+  return one_shot_.encode(call.in, world_.rank(), compression_of(call, Algo::direct));
 }
 
 void Dispatcher::decode(const Call& call, const algo::Inputs& payloads) {
-  one_shot_.decode(payloads, call.out, compression_of(call));
+  one_shot_.decode(payloads, call.out, compression_of(call, Algo::direct));
   residual_.end();
 }
 
-// Between nodes only where some node has several ranks: inside it, memory is faster than a codec. Counts what was sent.
-void Dispatcher::compressed(const Call& call, Deadline deadline) {
+// Also counts what was sent.
+void Dispatcher::compressed(const Call& call, const algo::Algorithm& algorithm, const algo::Operands& operands) {
   const Transport& sending = world_.of_host();
   const uint64_t before = sending.wire_bytes();
-  const algo::Compression how = compression_of(call);
-  const bool has_levels = call.kind == Kind::allreduce || even_nodes_;
-  if (call.compression.intra_node || nodes_ == 1 || nodes_ == world_.size() || !has_levels) {
-    Net net(world_, deadline);
-    run_encoded(net, call, how, scratch_);
-  } else {
-    on_levels(deadline, [&](algo::Levels& levels) { run_encoded(levels, call, how, scratch_); });
-  }
+  const algo::Compression how = compression_of(call, algorithm.algo);
+  algo::run_encoded(algorithm, operands, how);
   residual_.end();
-  if (!call.device.is_host()) payloads_.finish(deadline, name_of(call.kind));
+  if (!call.device.is_host()) payloads_.finish(operands.net.deadline(), name_of(call.kind));
   how.feedback.report.wire_bytes = sending.wire_bytes() - before;
 }
 

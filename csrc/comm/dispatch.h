@@ -1,4 +1,4 @@
-// The table from (kind, algorithm) to code.
+// Calls a row of algo/registry.h with the transports and the memory of one communicator.
 #pragma once
 #include <memory>
 #include <vector>
@@ -6,6 +6,7 @@
 #include "algo/collectives.h"
 #include "algo/compressed.h"
 #include "algo/eager.h"
+#include "algo/registry.h"
 #include "comm/call.h"
 #include "comm/working_residual.h"
 #include "transport/transport.h"
@@ -18,9 +19,6 @@ inline algo::Reduction reduction_of(const Call& call, int size) {
   return {call.op, call.op == ReduceOp::avg ? size : 1};
 }
 
-// What the algorithm sends first, and may send while ranks compare their calls.
-void plan_head_start(const Net& net, const Call& call, Algo chosen, HeadStart& head_start);
-
 // Runs algorithms on calls that are complete and that all ranks agree on.
 class Dispatcher {
  public:
@@ -29,8 +27,12 @@ class Dispatcher {
   Dispatcher(Transport& world, Transport* node, std::vector<int> node_of, DeviceStream* stream);
   ~Dispatcher();
 
+  // What the algorithm sends first, and may send while ranks compare their calls.
+  void plan_head_start(Net& net, const Call& call, const algo::Algorithm& algorithm, HeadStart& head_start);
   // head_start: what of it has been sent already.
-  void run(const Call& call, Algo algo, Deadline deadline, HeadStart* head_start = nullptr);
+  void run(const Call& call, const algo::Algorithm& algorithm, Deadline deadline, HeadStart& head_start);
+  // False on all ranks if NCCL cannot be used. The call has not run then.
+  bool run_by_nccl(const Call& call, Deadline deadline);
   // What this rank shows all others of a call with a codec; decode() comes next, with what all have shown, or the call
   // is dropped.
   ConstBytes encode(const Call& call);
@@ -39,6 +41,7 @@ class Dispatcher {
   void run_eager(const Call& call, algo::Inputs& inputs);
 
   int nodes() const { return nodes_; }
+  bool has_even_nodes() const { return algo::has_even_nodes(node_of_); }
   Scratch& scratch() { return scratch_; }
   // After a failure: this rank's device waits for nobody any more.
   void abandon();
@@ -46,9 +49,9 @@ class Dispatcher {
   void trim(size_t keep);
 
  private:
-  algo::Compression compression_of(const Call& call);
-  void run_by_nccl(const Call& call, Deadline deadline);
-  void compressed(const Call& call, Deadline deadline);
+  algo::Operands operands_of(Net& net, const Call& call);
+  algo::Compression compression_of(const Call& call, Algo chosen);
+  void compressed(const Call& call, const algo::Algorithm& algorithm, const algo::Operands& operands);
   template <class Run>
   void on_levels(Deadline deadline, Run&& run);
 
@@ -56,7 +59,6 @@ class Dispatcher {
   Transport* const node_;
   const std::vector<int> node_of_;
   const int nodes_;
-  const bool even_nodes_;
   // Found by the first operation on two levels: the ranks of this node, and of this rank's rail if it is on one.
   std::vector<int> neighbours_, rail_;
   int rails_ = 0;

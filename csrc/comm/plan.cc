@@ -1,6 +1,5 @@
 #include "comm/plan.h"
 
-#include "algo/compressed.h"
 #include "algo/opening.h"
 #include "comm/nccl_collectives.h"
 #include "device/bounce.h"
@@ -15,9 +14,8 @@ constexpr size_t kEagerReadBytes = 256 << 10;  // a rank reads
 // The same between devices, which read many inputs at once.
 constexpr size_t kOneShotBytes = DeviceBounce::kMostShown;
 
-// Over messages each rank sends its whole input to all others, so long as that is as quick as sending less more often:
-// while a rank receives no more than a round trip is worth, or than this.
-constexpr size_t kOneShotRead = 32 << 10;
+// Of a rank that comes only to say what was wrong with its arguments.
+constexpr algo::Algorithm kNoAlgorithm{"auto", Kind::none, [](const algo::Operands&) {}};
 
 // FNV-1a over the counts; never 0, which stands for even counts.
 uint64_t hash_of(const Layout& layout) {
@@ -34,40 +32,36 @@ uint64_t hash_of(const Compression& compression) {
   return (hash ^ (compression.step ? *compression.step + 1 : 0)) * 1099511628211u | 1;
 }
 
-// Whether a call of ranks that share no memory is done as it is opened: each shows all others its input.
-bool is_one_shot(const Call& call, const Planning& planning) {
-  if (planning.medium != algo::Medium::messages || planning.size > algo::kMostOpening || !call.device.is_host() ||
-      call.algo != Algo::automatic || planning.algo != Algo::automatic || (call.kind == Kind::alltoall && call.uneven))
-    return false;
-  if (call.compression.codec)
-    return call.kind == Kind::allreduce && (call.compression.intra_node || planning.nodes == planning.size) &&
-           algo::suits_one_shot(*call.compression.codec, call.in.count, planning.size, planning.round_trip);
-  return contribution(call) * size_t(planning.size - 1) <=
-         std::max(kOneShotRead, algo::bytes_sent_in(planning.round_trip));
-}
-
-Algo select(const Call& call, const Planning& planning) {
-  if (call.kind == Kind::none) return Algo::automatic;
-  if (call.compression.codec && algo::are_many(planning.size) && call.algo != Algo::pairwise) return Algo::circulant;
-  if (call.compression.codec) return is_one_shot(call, planning) ? Algo::direct : Algo::pairwise;
-  if (call.algo != Algo::automatic) return call.algo;
-  if (call.ordering && call.ordering->captured) return Algo::direct;
-  if (is_one_shot(call, planning)) return Algo::direct;
-  const auto fits = [&](Algo algo) {
-    return algo::supports(algo, call.kind, planning.medium) && (algo != Algo::nccl || why_not_nccl(call).empty());
-  };
-  if (planning.algo != Algo::automatic && fits(planning.algo)) return planning.algo;
-  size_t bytes = contribution(call);
-  if (call.kind == Kind::allgather || call.kind == Kind::gather) bytes = total_of(call.layout) * size_of(call.in.dtype);
-  if (call.kind == Kind::alltoall && call.uneven) bytes = 0;  // ranks differ in theirs, and must choose alike
-  const algo::Question question{
-      call.kind,          call.in.dtype, bytes, planning.size, planning.nodes, planning.medium, !call.device.is_host(),
-      planning.round_trip};
-  const Algo chosen = planning.table.choose(question);
-  return fits(chosen) ? chosen : algo::Table().choose(question);  // as shipped
-}
-
 }  // namespace
+
+algo::Question question_of(const Call& call, const Planning& planning) {
+  const bool is_alltoallv = call.kind == Kind::alltoall && call.uneven;
+  const bool gathers = call.kind == Kind::allgather || call.kind == Kind::gather;
+  DType dtype = call.in.dtype;
+  size_t given = is_alltoallv ? 0 : contribution(call);
+  if (call.in.count == 0 && !call.pieces_in.empty()) {  // A list of arrays is validated before it is packed.
+    dtype = call.pieces_in.front().dtype;
+    for (const ConstBuffer& piece : call.pieces_in) given += piece.bytes();
+  }
+  return {.kind = call.kind,
+          .dtype = dtype,
+          .bytes = gathers ? total_of(call.layout) * size_of(dtype) : given,
+          .ranks = planning.size,
+          .nodes = planning.nodes,
+          .medium = planning.medium,
+          .on_device = !call.device.is_host(),
+          .round_trip = planning.round_trip,
+          .even_nodes = planning.even_nodes,
+          .asked = call.algo,
+          .setting = planning.algo,
+          .contribution = given,
+          .is_alltoallv = is_alltoallv,
+          .largest_chunk = is_alltoallv ? call.largest * size_of(dtype) : 0,
+          .codec = call.compression.codec.get(),
+          .intra_node = call.compression.intra_node,
+          .captured = call.ordering && call.ordering->captured,
+          .suits_nccl = !call.device.is_host() && why_not_nccl(call).empty()};
+}
 
 Signature signature_of(const Call& call) {
   Signature s{call.kind, call.in.dtype, call.op, call.algo,
@@ -122,22 +116,21 @@ Plan plan_of(const Call& call, const Planning& planning) {
   plan.device = call.device;
   plan.layout = call.layout;
   plan.signature = signature_of(call);
-  plan.algo = select(call, planning);
+  const algo::Question question = question_of(call, planning);
+  plan.algorithm = call.kind == Kind::none ? &kNoAlgorithm : &algo::choose(question, planning.table);
   plan.encoded = bool(call.compression.codec);
   plan.premul = reduces(call.kind) && call.op == ReduceOp::premul_sum;
-  plan.widen =
-      is_half(call.in.dtype) &&
-      (plan.encoded || plan.premul || (reduces(call.kind) && !algo::rounds_once(plan.algo, call.kind, planning.size)));
+  plan.widen = is_half(call.in.dtype) &&
+               (plan.encoded || plan.premul || (reduces(call.kind) && !plan.algorithm->rounds_once(question)));
   plan.bytes = contribution(call);
   const bool is_short = call.device.is_host()
                             ? plan.bytes <= kEagerBytes && plan.bytes * size_t(planning.size) <= kEagerReadBytes
                             : plan.bytes <= kOneShotBytes;
-  plan.eager = plan.algo == Algo::direct && !(call.kind == Kind::alltoall && call.uneven) &&
-               (is_short || planning.medium == algo::Medium::messages);
+  plan.eager =
+      plan.algo() == Algo::direct && !question.is_alltoallv && (is_short || planning.medium == algo::Medium::messages);
   plan.in_arrival = plan.eager && call.device.is_host() && plan.bytes <= sizeof Arrival::payload;
-  const bool is_short_sum = plan.algo == Algo::doubling && plan.bytes * (plan.widen ? 2 : 1) <= algo::kMostSummed;
-  plan.in_opening = algo::are_many(planning.size) && planning.medium == algo::Medium::messages &&
-                    call.device.is_host() && (is_short_sum || call.kind == Kind::barrier);
+  plan.in_opening = plan.algo() == Algo::doubling && !plan.encoded && algo::opens_by_doubling(question) &&
+                    plan.bytes * (plan.widen ? 2 : 1) <= algo::kMostSummed;
   return plan;
 }
 

@@ -11,7 +11,8 @@ struct Planning {
   algo::Medium medium = algo::Medium::shared;
   Algo algo = Algo::automatic;  // the user's for all calls, for kinds that it supports
   algo::Table table;
-  double round_trip = 0;  // Transport::round_trip()
+  double round_trip = 0;   // Transport::round_trip()
+  bool even_nodes = true;  // algo::has_even_nodes()
 };
 
 struct Plan {
@@ -27,7 +28,7 @@ struct Plan {
   Layout layout;
 
   Signature signature;
-  Algo algo = Algo::automatic;
+  const algo::Algorithm* algorithm = nullptr;
   bool encoded = false;                // numbers travel as a codec has them; such a plan fits no second call
   bool premul = false, widen = false;  // the input is scaled, or halves are summed as f32, in scratch memory
   bool eager = false;                  // each rank shows all others its whole input when it comes ...
@@ -35,6 +36,7 @@ struct Plan {
   bool in_opening = false;             // many ranks are done with it once they have compared their calls
   size_t bytes = 0;                    // a rank contributes
 
+  Algo algo() const { return algorithm->algo; }
   bool fits(const Call& call) const {
     return !encoded && !call.compression.codec && kind == call.kind && asked == call.algo && op == call.op &&
            in_dtype == call.in.dtype && out_dtype == call.out.dtype && uneven == call.uneven && root == call.root &&
@@ -43,6 +45,7 @@ struct Plan {
   }
 };
 
+algo::Question question_of(const Call& call, const Planning& planning);
 Plan plan_of(const Call& call, const Planning& planning);
 Signature signature_of(const Call& call);
 

@@ -69,6 +69,9 @@ CollectiveRunner::CollectiveRunner(Routes host, Routes arrays, Planning planning
       wide_in_(stream),
       wide_out_(stream) {
   planning_.nodes = dispatcher_.nodes();
+  planning_.even_nodes = dispatcher_.has_even_nodes();
+  // A refusal is an empty call, which fits an empty plan and so counts as repeated from the start.
+  plans_[size_t(Kind::none)] = plan_of(Call{}, planning_);
 }
 
 // The same call over scratch memory: halves widened to f32, arrays scaled by premul_sum's factor.
@@ -95,7 +98,7 @@ void CollectiveRunner::begin_timed(const Call& call, Ticks started) const {
   Signature shown = plan_->signature;
   if (call.kind == Kind::alltoall) shown.count = total_of(call.layout);  // also where ranks differ in it
   call.trace->begin(shown, started);
-  call.trace->time_phases(plan_->algo, plan_->encoded ? call.compression.codec->describe() : "");
+  call.trace->time_phases(plan_->algo(), plan_->encoded ? call.compression.codec->describe() : "");
 }
 
 // Packs lists, scales and widens where that is needed, runs, and puts the result where the user wants it.
@@ -132,7 +135,9 @@ void CollectiveRunner::prepare_and_run(Call& call, Deadline deadline) {
   if (sharing_) {
     Plan plan = plan_of(inner, planning_);
     plan.signature = plan_->signature;
-    plan.algo = plan_->algo;
+    plan.algorithm = plan_->algorithm;
+    // A tuned table may make the widened array eager although it names another algorithm for the halves.
+    if (call.trace && plan.eager && plan.algo() != Algo::nccl) call.trace->set_algorithm(Algo::direct);
     run_sharing(inner, call, plan, deadline);
   } else {
     open(inner, call, deadline);
@@ -141,7 +146,7 @@ void CollectiveRunner::prepare_and_run(Call& call, Deadline deadline) {
     else if (plan_->eager)
       dispatcher_.run_eager(inner, inputs_);
     else if (!plan_->in_opening)
-      carry_out(inner, plan_->algo, deadline);
+      carry_out(inner, deadline);
   }
   const algo::CodecSpan span(trace::Phase::decode, call.compression.codec.get());
   if (plan_->widen && inner.out.count) kernels::narrow_into(call.out, reinterpret_cast<const float*>(inner.out.data));
@@ -158,7 +163,7 @@ void CollectiveRunner::open(const Call& inner, const Call& call, Deadline deadli
   const ConstBytes shown = plan_->eager && gives(call, rank()) ? own : ConstBytes();
   head_start_.clear();
   if (!plan_->eager && !plan_->encoded && size() <= algo::kMostOpening)
-    plan_head_start(net, inner, plan_->algo, head_start_);
+    dispatcher_.plan_head_start(net, inner, *plan_->algorithm, head_start_);
   const bool sums = plan_->in_opening && call.kind == Kind::allreduce;
   const bool agreed =
       algo::are_many(size()) ? algo::open_by_doubling(net, plan_->signature, sums ? inner.in : ConstBuffer{},
@@ -172,15 +177,28 @@ void CollectiveRunner::open(const Call& inner, const Call& call, Deadline deadli
   inputs_[size_t(rank())] = own.data();
 }
 
-void CollectiveRunner::carry_out(const Call& call, Algo algo, Deadline deadline) {
-  if (call.kind != Kind::alltoall) return dispatcher_.run(call, algo, deadline, &head_start_);
+void CollectiveRunner::carry_out(const Call& call, Deadline deadline) {
+  if (plan_->algo() == Algo::nccl) {
+    if (dispatcher_.run_by_nccl(call, deadline)) return;
+    algo::Question question = question_of(call, planning_);
+    question.nccl_failed = true;
+    if (!devices_) question.medium = algo::Medium::messages;
+    return choose_again_and_run(call, question, deadline);
+  }
+  if (call.kind != Kind::alltoall) return dispatcher_.run(call, *plan_->algorithm, deadline, head_start_);
   Call complete = call;
   complete.largest = largest_of(call.layout);
-  if (call.uneven) {
-    Net net(world_, deadline);
-    complete.largest = check_pairs(net, call);
-  }
-  dispatcher_.run(complete, algo, deadline, &head_start_);
+  if (!call.uneven) return dispatcher_.run(complete, *plan_->algorithm, deadline, head_start_);
+  Net net(world_, deadline);
+  complete.largest = check_pairs(net, call);
+  choose_again_and_run(complete, question_of(complete, planning_), deadline);
+}
+
+// The ranks have learnt something from each other that the plan could not know. The plan stays as it is.
+void CollectiveRunner::choose_again_and_run(const Call& call, const algo::Question& question, Deadline deadline) {
+  const algo::Algorithm& algorithm = algo::choose(question, planning_.table);
+  if (call.trace) call.trace->set_algorithm(algorithm.algo);
+  dispatcher_.run(call, algorithm, deadline, head_start_);
 }
 
 // Every rank shows on arrival what it means to do, and its whole input or where its arrays are.
@@ -197,7 +215,7 @@ void CollectiveRunner::run_sharing(const Call& inner, const Call& call, const Pl
     if (memory.has_common()) bounce = memory.allocate(plan.bytes);
     if (plan.bytes && gives(call, rank())) std::memcpy(own.payload, inner.in.data, inner.in.bytes());
   } else {
-    placed = plan.algo == Algo::direct && plan.bytes >= kZeroCopyBytes && !(devices_ && plan.eager);
+    placed = plan.algo() == Algo::direct && plan.bytes >= kZeroCopyBytes && !(devices_ && plan.eager);
     Place place{.device = call.device};
     if (placed)
       place = &inner == &call && call.pieces_in.empty() ? zero_copy_.place_of(inner) : zero_copy_.addresses_of(inner);
@@ -237,7 +255,7 @@ void CollectiveRunner::run_sharing(const Call& inner, const Call& call, const Pl
   }
   // With a codec devices only exchange messages, and the host waits for its own: it could not tell that a peer's will
   // never come. NCCL has memory of its own.
-  if (devices_ && !plan.encoded && plan.algo != Algo::nccl) {
+  if (devices_ && !plan.encoded && plan.algo() != Algo::nccl) {
     std::vector<Device> devices;
     for (const Place& place : places) devices.push_back(place.device);
     devices_->begin(devices, std::ranges::any_of(places, &Place::captured), deadline);
@@ -246,11 +264,11 @@ void CollectiveRunner::run_sharing(const Call& inner, const Call& call, const Pl
   }
   if (placed && zero_copy_.run(inner, places, deadline, dispatcher_.scratch()))
     return world_.account(direct_bytes(inner, rank(), size()));
-  if (plan.encoded && !devices_) return run_as_codec([&] { carry_out(inner, plan.algo, deadline); });
+  if (plan.encoded && !devices_) return run_as_codec([&] { carry_out(inner, deadline); });
   if (!eager || !all_bounce) {
     // Messages, and the pipelines of devices, count their own bytes.
-    if (plan.algo == Algo::direct && !devices_) world_.account(direct_bytes(inner, rank(), size()));
-    return carry_out(inner, plan.algo, deadline);
+    if (plan.algo() == Algo::direct && !devices_) world_.account(direct_bytes(inner, rank(), size()));
+    return carry_out(inner, deadline);
   }
   world_.account(eager_bytes(inner, rank(), size()));
   if (sums_for_all) return algo::eager_copy(memory.common(bounce), inner.out, 0);

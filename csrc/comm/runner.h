@@ -43,7 +43,8 @@ class CollectiveRunner {
   Call prepare(const Call& call, bool widen);
   void prepare_and_run(Call& call, Deadline deadline);
   void open(const Call& inner, const Call& call, Deadline deadline);
-  void carry_out(const Call& call, Algo algo, Deadline deadline);
+  void carry_out(const Call& call, Deadline deadline);
+  void choose_again_and_run(const Call& call, const algo::Question& question, Deadline deadline);
   void run_sharing(const Call& inner, const Call& call, const Plan& plan, Deadline deadline);
   Range own_chunk(const Call& call) const;
   int rank() const { return world_.rank(); }

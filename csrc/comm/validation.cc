@@ -1,9 +1,17 @@
 // What a communicator wants of the arguments of a call.
-#include "codec/shared_scale.h"
 #include "comm/communicator.h"
 #include "comm/nccl_collectives.h"
 
 namespace pycoll {
+namespace {
+
+std::string why_refused(const Call& call, const std::string& transport) {
+  if (!algo::find_algorithm(call.kind, call.algo)) return "which does not do that collective";
+  if (call.compression.codec) return "which cannot run this call with a codec, wanted one that sends messages";
+  return call.algo == Algo::nccl ? why_not_nccl(call) : concat("which cannot run this call over ", transport);
+}
+
+}  // namespace
 
 // Each sentence names the operation, this rank, what was wanted and what came.
 void Communicator::check(const Call& call) const {
@@ -23,12 +31,10 @@ void Communicator::check(const Call& call) const {
   PYCOLL_CHECK(!reduces(call.kind) || is_defined(call.op, dtype), kind, ": rank ", self, " asked for ",
                name_of(call.op), " of ", name_of(dtype), ", which is not defined");
   if (call.compression.codec) check_compression(call, dtype);
-  PYCOLL_CHECK(algo::supports(call.algo, call.kind, on_host_.planning().medium), kind, ": rank ", self,
-               " asked for algo \"", name_of(call.algo), "\", which does not do that over ", world_->name());
+  if (call.algo != Algo::automatic && !algo::accepts(question_of(call, on_host_.planning())))
+    throw InvalidArgument(concat(kind, ": rank ", self, " asked for algo \"", name_of(call.algo), "\", ",
+                                 why_refused(call, world_->name())));
   if (call.ordering && call.ordering->captured) check_capture(call);
-  if (call.algo != Algo::nccl) return;
-  const std::string why_not = why_not_nccl(call);
-  PYCOLL_CHECK(why_not.empty(), kind, ": rank ", self, " asked for algo \"nccl\", ", why_not);
 }
 
 // Into a graph goes what no host has a part in.
@@ -52,8 +58,8 @@ void Communicator::check_compression(const Call& call, DType dtype) const {
   const int self = world_rank(rank());
   PYCOLL_CHECK(call.kind == Kind::allreduce || call.kind == Kind::reduce_scatter || call.kind == Kind::allgather, kind,
                ": rank ", self, " got a codec, which only allreduce, reduce_scatter and allgather take");
-  PYCOLL_CHECK(call.kind == Kind::allreduce || !dynamic_cast<const codec::SharedScale*>(call.compression.codec.get()),
-               kind, ": rank ", self,
+  PYCOLL_CHECK(call.kind == Kind::allreduce || call.compression.codec->properties().encodes_alone, kind, ": rank ",
+               self,
                " got SharedScale, whose scales are made by all ranks, wanted a codec that encodes an array by itself");
   PYCOLL_CHECK(dtype == DType::f32 || is_half(dtype), kind, ": rank ", self, " got a codec and an array of ",
                name_of(dtype), ", wanted f32, f16 or bf16");
@@ -70,8 +76,6 @@ void Communicator::check_compression(const Call& call, DType dtype) const {
     PYCOLL_CHECK(feedback->residual.device.is_host() || feedback->residual.device == call.device, kind, ": rank ", self,
                  " got a residual in ", name_of(feedback->residual.device), " for an array in ", name_of(call.device));
   }
-  PYCOLL_CHECK(call.algo != Algo::direct && call.algo != Algo::hierarchical && call.algo != Algo::nccl, kind, ": rank ",
-               self, " got a codec and algo ", name_of(call.algo), ", wanted one that sends messages");
 }
 
 }  // namespace pycoll

@@ -45,6 +45,7 @@ constexpr bool rooted(Kind k) {
   return k == Kind::broadcast || k == Kind::reduce || k == Kind::gather || k == Kind::scatter;
 }
 
+// The number of an algorithm in algo/registry.cc. One needs an enumerator only if code refers to it.
 enum class Algo : uint8_t {
   automatic,
   ring,
@@ -58,14 +59,9 @@ enum class Algo : uint8_t {
   dissemination,
   nccl  // a library's, on CUDA devices
 };
-inline constexpr int kAlgos = 11;
 
-constexpr std::string_view name_of(Algo algo) {
-  constexpr std::string_view names[kAlgos] = {"auto",         "ring",          "tree",     "doubling",
-                                              "halving",      "circulant",     "pairwise", "direct",
-                                              "hierarchical", "dissemination", "nccl"};
-  return names[size_t(algo)];
-}
+// Defined by the registry.
+std::string_view name_of(Algo algo);
 
 struct Signature {
   Kind kind = Kind::none;

@@ -37,9 +37,6 @@ void check(const Job& job, const Collective& collective, int rank) {
                name_of(collective.kind), ", wanted allreduce or allgather");
   PYCOLL_CHECK(collective.count > 0 && collective.count <= UINT32_MAX, "record: got ", collective.count,
                " elements, wanted 1 to ", UINT32_MAX);
-  PYCOLL_CHECK(
-      collective.algo != Algo::nccl && algo::supports(collective.algo, collective.kind, algo::Medium::messages),
-      "record: ", name_of(collective.algo), " is no algorithm for ", name_of(collective.kind), " by messages");
 }
 
 }  // namespace
@@ -61,9 +58,11 @@ Schedule record(const Job& job, const Collective& collective, int rank) {
   CollectiveRunner runner({transport, nullptr}, {transport, nullptr}, planning, std::move(node_of));
 
   UntouchedCall untouched(collective, size_t(job.ranks()));
+  PYCOLL_CHECK(algo::accepts(question_of(untouched.call, runner.planning())), "record: ", name_of(collective.algo),
+               " is no algorithm for ", name_of(collective.kind), " by messages");
   const DryRun dry([&](Task task, size_t count) { transport.note(task, count); });
   runner.run(untouched.call, false, Deadline::after(60));
-  return {job, rank, plan_of(untouched.call, runner.planning()).algo, std::move(recording.trace(rank))};
+  return {job, rank, plan_of(untouched.call, runner.planning()).algo(), std::move(recording.trace(rank))};
 }
 
 }  // namespace pycoll::predict

@@ -1,6 +1,6 @@
 // How long a schedule takes if all ranks do the same at the same time: what a rank receives has left its sender when
 // the like message left this rank. That holds for rings, hypercubes, circulant graphs and pairwise exchanges; for trees
-// it does not.
+// it does not, so all their ranks are replayed.
 #pragma once
 #include <array>
 
@@ -24,5 +24,7 @@ struct Timing {
 
 // Of rank 0's schedule, which has the longest chunks, and takes in a rank that is beyond a power of two.
 Timing timing_of(const Schedule& schedule, const Speeds& speeds);
+// Of the slowest rank, from the schedules of all ranks in rank order.
+Timing replay(std::span<const Schedule* const> schedules, const Speeds& speeds);
 
 }  // namespace pycoll::predict

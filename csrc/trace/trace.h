@@ -30,6 +30,8 @@ class Trace {
   }
   // Unless it is short. codec: "" if it has none.
   void time_phases(Algo algo, const std::string& codec);
+  // Where another one runs than time_phases() was told.
+  void set_algorithm(Algo algo) { event_.algo = algo; }
   void all_came(int last) {
     late_ = last;
     if (!timed_) return;

@@ -97,6 +97,8 @@ class Reductions(_core.Communicator):
         codec = checked_codec("allreduce", codec, feedback, step, intra_node)
         result = x if out is None else out
         if codec is not None and isinstance(codec, codecs().PowerSGD):  # several allreduces
+            if algo == "direct" and self.transport != "shm":
+                algo = None  # Over a network it fits only the codec's short allreduces, where it is the default.
             return codec.allreduce(self, x, result, feedback, wait, op=op, algo=algo, timeout=timeout)
         return self._call(
             "allreduce",

@@ -12,19 +12,7 @@ Array = TypeVar("Array")
 Op = Literal["sum", "avg", "min", "max", "prod", "and", "or", "xor", "premul_sum"]
 
 #: What `algo=` takes; pycoll.algorithms(collective) says which of them a collective has. "nccl" is for arrays on GPUs.
-Algorithm = Literal[
-    "auto",
-    "ring",
-    "tree",
-    "doubling",
-    "halving",
-    "circulant",
-    "pairwise",
-    "direct",
-    "hierarchical",
-    "dissemination",
-    "nccl",
-]
+Algorithm = str
 
 #: Elements of each rank's chunk, in rank order.
 Counts = Sequence[int]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -28,10 +27,9 @@ def rules_over(transport: str, rules: list[Rule]) -> list[tuple[str, bool, int, 
     return [(kind, over == "shm", *rest) for kind, over, *rest in rules if over == transport]  # type: ignore[misc]
 
 
-@cache
 def algorithm_names() -> tuple[str, ...]:
     """All that algo= takes."""
-    return ("auto", *dict.fromkeys(name for kind in _core.KINDS[1:] for name in _core.algorithms(kind)), "nccl")
+    return tuple(_core.ALGOS)
 
 
 def load_rules(path: Path) -> list[Rule]:

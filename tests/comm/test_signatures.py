@@ -8,7 +8,7 @@ import pytest
 
 import pycoll
 from pycoll import loopback
-from pycoll.comm.types import Algorithm, Op
+from pycoll.comm.types import Op
 
 COLLECTIVES = (
     *("allreduce", "reduce", "reduce_scatter", "broadcast", "allgather", "gather", "scatter", "alltoall", "barrier"),
@@ -34,9 +34,6 @@ def test_allreduce_shows_what_it_takes():
 
 
 def test_names_are_those_of_the_core():
-    known = {algo for name in COLLECTIVES[:9] for algo in pycoll.algorithms(name)}
-    assert set(get_args(Algorithm)) == known | {"auto", "nccl"}
-
     def every_op(comm):
         for op in get_args(Op):
             x = np.ones(3, np.float32 if op == "premul_sum" else np.int32)

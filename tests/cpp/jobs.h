@@ -303,9 +303,7 @@ inline std::vector<Job> jobs(const Shape& shape, DType dtype, ReduceOp op) {
     if (kind == Kind::barrier && dtype != DType::f32) continue;
     const bool chunked = kind != Kind::allreduce && kind != Kind::reduce && kind != Kind::broadcast;
     const size_t large = large_count(shape.ranks, kind, dtype, op);
-    for (int a = 0; a < kAlgos; ++a) {
-      const Algo algo = Algo(a);
-      if (algo == Algo::nccl || !algo::supports(algo, kind, medium)) continue;
+    for (const Algo algo : threads::algorithms_for(kind, medium)) {
       for (const size_t count : counts) all.push_back({kind, algo, dtype, op, count, false, count % 2 == 1});
       if (chunked && !counts.empty() && (op == ReduceOp::sum || op == ReduceOp::avg))
         all.push_back({kind, algo, dtype, op, 13, true, false});

@@ -51,13 +51,12 @@ TEST("float sums are within their bound, and the same bits on every rank") {
     std::normal_distribution<float> normal;
     for (auto& x : inputs)
       for (float& v : x) v = normal(random);
-    for (int a = 0; a < kAlgos; ++a) {
-      if (Algo(a) == Algo::nccl || !algo::supports(Algo(a), Kind::allreduce, medium)) continue;
+    for (const Algo algo : threads::algorithms_for(Kind::allreduce, medium)) {
       auto x = inputs;
       threads::run(shape.ranks, [&](int rank) {
         Call call;
         call.kind = Kind::allreduce;
-        call.algo = Algo(a);
+        call.algo = algo;
         call.out = {reinterpret_cast<std::byte*>(x[size_t(rank)].data()), count, DType::f32};
         call.in = call.out;
         comms[size_t(rank)]->run(call);
@@ -66,11 +65,11 @@ TEST("float sums are within their bound, and the same bits on every rank") {
         double sum = 0, magnitude = 0;
         for (const auto& in : inputs) sum += double(in[i]), magnitude += std::abs(double(in[i]));
         const double bound = double(shape.ranks - 1) * std::ldexp(1.0, -24) * magnitude * (1 + 1e-6);
-        CHECK(std::abs(double(x[0][i]) - sum) <= bound, name_of(Algo(a)), " element ", i, " off by ",
+        CHECK(std::abs(double(x[0][i]) - sum) <= bound, name_of(algo), " element ", i, " off by ",
               double(x[0][i]) - sum, ", bound ", bound);
       }
       for (const auto& other : x)
-        CHECK(std::memcmp(other.data(), x[0].data(), count * 4) == 0, name_of(Algo(a)), ": ranks differ");
+        CHECK(std::memcmp(other.data(), x[0].data(), count * 4) == 0, name_of(algo), ": ranks differ");
     }
   }
 }

@@ -50,7 +50,7 @@ void mutate(Random& random, Data& wire) {
   Data payload(wire.begin() + sizeof header, wire.end());
   for (size_t left = 1 + random.below(3); left; --left) {
     switch (random.below(8)) {
-      case 0: header.codec = uint8_t(random.below(kCodecs + 1)); break;
+      case 0: header.codec = uint8_t(random.below(codec_count() + 1)); break;
       case 1:
         header.format = uint8_t(random.one_in(4) ? 2u << random.below(6) : random.below(kValueFormats + 1));
         break;

@@ -2,6 +2,7 @@
 // error` prints the errors of codecs up to 1024 ranks.
 #include <bit>
 
+#include "codec/tiles.h"
 #include "compressed.h"
 #include "counted.h"
 #include "jobs.h"
@@ -85,7 +86,7 @@ TEST("many ranks: long chunks are gathered and scattered in pieces") {
 
 TEST("many ranks: the choice goes by the bytes of a chunk") {
   const auto choice = [](Kind kind, size_t bytes, int ranks, double round_trip = 0) {
-    return algo::Table().choose({kind, DType::bf16, bytes, ranks, ranks, algo::Medium::messages, false, round_trip});
+    return algo::choose({kind, DType::bf16, bytes, ranks, ranks, algo::Medium::messages, false, round_trip}).algo;
   };
   for (const Kind kind : {Kind::allreduce, Kind::reduce_scatter, Kind::allgather}) {
     CHECK(choice(kind, 64 << 20, 1024) == Algo::circulant && choice(kind, 64 << 20, 32) == Algo::ring, name_of(kind));

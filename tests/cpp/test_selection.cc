@@ -131,7 +131,7 @@ std::vector<Planning> plannings_of(const Collective& collective, int ranks) {
 uint64_t outcome_of(const Plan& plan) {
   // That release gave these calls names that did not say what ran. Their messages are compared below.
   const bool misnamed = plan.encoded || (plan.kind == Kind::barrier && plan.in_opening);
-  return uint64_t((misnamed ? 0 : int(plan.algo)) * 10000 + plan.widen * 1000 + plan.eager * 100 +
+  return uint64_t((misnamed ? 0 : int(plan.algo())) * 10000 + plan.widen * 1000 + plan.eager * 100 +
                   plan.in_arrival * 10 + plan.in_opening);
 }
 
@@ -168,6 +168,7 @@ void for_recorded_calls(const Collective& collective,
     for (size_t node = 0; node < nodes.size(); ++node) node_of.insert(node_of.end(), size_t(nodes[node]), int(node));
     for (const double round_trip : {0.0, 0.05}) {
       Planning planning{int(node_of.size()), int(nodes.size()), Medium::messages, automatic, {}, round_trip};
+      planning.even_nodes = algo::has_even_nodes(node_of);
       for (const size_t count : {600, 40'000, 1'200'000})
         for (const Call& call : calls_of(collective, count, 0, planning.size))
           if (call.kind != Kind::alltoall || !call.uneven) body(call, planning, node_of);  // Counts need real peers.
@@ -191,6 +192,10 @@ uint64_t bits_of(Communicator& comm, Call call) {
   Digest digest;
   for (const std::byte byte : call.out.span()) digest.add(byte);
   return digest.value;
+}
+
+Algo last_algorithm(const Communicator& comm) {
+  return comm.trace()->events().read(comm.trace()->begun() - 1, 1).records.at(0).algo;
 }
 
 const threads::Shape kShapes[] = {{3}, {3, {1, 1, 1}}, {4, {2, 2}}, {17, {9, 8}}, {18, {6, 6, 6}}};
@@ -238,6 +243,63 @@ TEST("selection: bits are those of the release") {
       });
     }
   });
+}
+
+TEST("selection: the name of a choice is accepted, and sends the same messages") {
+  for (const Collective& collective : kCollectives)
+    for_recorded_calls(collective, [](Call call, const Planning& planning, const std::vector<int>& node_of) {
+      Call named = call;
+      named.algo = plan_of(call, planning).algo();
+      const std::string text = text_of(named, planning.size, planning.nodes);
+      CHECK(algo::accepts(question_of(named, planning)) && plan_of(named, planning).algo() == named.algo, text);
+      // A name also applies to the short allreduce of shared scales.
+      if (call.algo != automatic || (call.compression.codec && !call.compression.codec->properties().encodes_alone))
+        return;
+      CHECK(messages_of(named, planning, node_of) == messages_of(call, planning, node_of), text);
+    });
+}
+
+TEST("selection: the name in an event gives the same event and the same bits") {
+  for (const threads::Shape& shape : kShapes) {
+    const auto comms = threads::make(shape);
+    threads::run(shape.ranks, [&](int rank) {
+      Communicator& comm = *comms[size_t(rank)];
+      for (const Collective& collective : kCollectives)
+        for (const size_t count : {600, 80'000})
+          for (Call call : calls_of(collective, count, rank, shape.ranks)) {
+            if (call.algo != automatic) continue;
+            const uint64_t bits = bits_of(comm, call);
+            call.algo = last_algorithm(comm);
+            const std::string text = text_of(call, shape.ranks, int(shape.nodes.size()));
+            CHECK(call.algo != automatic && bits_of(comm, call) == bits && last_algorithm(comm) == call.algo, text);
+          }
+    });
+  }
+}
+
+TEST("selection: an event names the fallback that ran") {
+  const auto comms = threads::make({17, {9, 8}});
+  threads::run(17, [&](int rank) {
+    const auto ran = [&](Kind kind, size_t count) {
+      Call call = calls_of(kCollectives[size_t(kind) - 1], count, rank, 17)[0];
+      call.uneven = true;
+      bits_of(*comms[size_t(rank)], call);
+      return last_algorithm(*comms[size_t(rank)]);
+    };
+    CHECK(ran(Kind::allgather, 600) == circulant && ran(Kind::reduce_scatter, 600) == circulant);
+    CHECK(ran(Kind::alltoall, 17 * 4096) == dissemination && ran(Kind::alltoall, 17 * 4097) == pairwise);
+  });
+}
+
+TEST("selection: a tuned table can name every default, and return to it") {
+  const algo::Table table({{Kind::alltoall, Medium::messages, 20, 100, pairwise},
+                           {Kind::alltoall, Medium::messages, 20, 1000, automatic},
+                           {Kind::alltoall, Medium::messages, 20, 2 << 20, dissemination}});
+  const auto choice = [&](size_t bytes) {
+    return algo::choose({Kind::alltoall, DType::f32, bytes, 20, 20, Medium::messages}, table).algo;
+  };
+  CHECK(choice(999) == pairwise && choice(1000) == dissemination);
+  CHECK(choice(1 << 20) == pairwise && choice(2 << 20) == dissemination);
 }
 
 int main(int argc, char** argv) {

@@ -31,6 +31,15 @@ struct Shape {
   }
 };
 
+// What algo= takes for arrays of any size in the host's memory.
+inline std::vector<Algo> algorithms_for(Kind kind, algo::Medium medium) {
+  std::vector<Algo> all{Algo::automatic};
+  for (const algo::Algorithm& row : algo::algorithms())
+    if (row.kind == kind && row.algo != Algo::nccl && (row.algo != Algo::direct || medium == algo::Medium::shared))
+      all.push_back(row.algo);
+  return all;
+}
+
 inline std::vector<Member> members(int first, int count) {
   std::vector<Member> all;
   for (int i = 0; i < count; ++i) all.push_back({first + i, "loopback", {}});

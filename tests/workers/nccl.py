@@ -74,4 +74,4 @@ def what_it_has_not() -> None:
     raises(InvalidArgument, 'algo "nccl", which cannot reduce i16', lambda: comm.allreduce(short, algo="nccl"))
     raises(InvalidArgument, 'algo "nccl", which has no xor', lambda: comm.allreduce(whole, "xor", algo="nccl"))
     raises(InvalidArgument, "takes arrays on CUDA devices", lambda: comm.allreduce(np.ones(3), algo="nccl"))
-    raises(InvalidArgument, "got a codec", lambda: comm.allreduce(x, algo="nccl", codec=pycoll.Int8()))
+    raises(InvalidArgument, "with a codec", lambda: comm.allreduce(x, algo="nccl", codec=pycoll.Int8()))

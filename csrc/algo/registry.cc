@@ -1,0 +1,264 @@
+#include "algo/registry.h"
+
+#include <algorithm>
+#include <array>
+
+#include "algo/compressed_chunks.h"
+#include "algo/local.h"
+#include "algo/select.h"
+#include "core/copy.h"
+#include "core/error.h"
+#include "core/setting.h"
+
+namespace pycoll::algo {
+namespace {
+
+using On = const Operands&;
+
+// ---- Preconditions
+
+bool has_many_ranks(const Question& q) {
+  return are_many(q.ranks);
+}
+bool can_be_direct(const Question& q) {
+  return q.medium == Medium::shared ? !q.codec : is_one_shot(q);
+}
+bool has_even_levels(const Question& q) {
+  return q.has_levels() && q.even_nodes;
+}
+bool nccl_applies(const Question& q) {
+  return q.suits_nccl && !q.codec;
+}
+
+// ---- Entry points
+
+template <auto allreduce>
+void allreduce_by(On o) {
+  allreduce(o.net, o.in, o.out, o.reduction, o.scratch);
+}
+template <auto reduce_scatter>
+void reduce_scatter_by(On o) {
+  reduce_scatter(o.net, o.in, o.out, o.layout, o.reduction, o.scratch);
+}
+
+// Allgather algorithms work in the gathered array, so a rank's own chunk has to be there first.
+Buffer with_own_chunk(On o) {
+  copy_into(o.out[o.layout[size_t(o.net.rank())]], o.in, result_stores(o.net, o.out.bytes()));
+  return o.out;
+}
+
+// The first half of an allreduce of halves: sums them as f32, and rounds this rank's chunk into `out`.
+Layout sum_halves(On o, decltype(ring_reduce_scatter) reduce_scatter) {
+  const Layout layout = layout_of(Partition{o.in.count, size_t(o.net.size())});
+  const Range own = layout[size_t(o.net.rank())];
+  const Buffer sums = borrow(*o.wide, o.in.count, DType::f32);
+  kernels::widen_into(reinterpret_cast<float*>(sums.data), o.in);
+  reduce_scatter(o.net, sums, sums[own], layout, o.reduction, o.scratch);
+  if (own.count) kernels::narrow_into(o.out[own], reinterpret_cast<const float*>(sums[own].data));
+  return layout;
+}
+void allreduce_by_ring(On o) {
+  if (!is_half(o.in.dtype)) return allreduce_by<ring_allreduce>(o);
+  if (o.in.count) ring_allgather(o.net, o.out, sum_halves(o, ring_reduce_scatter));
+}
+void allreduce_by_circulant(On o) {
+  if (!is_half(o.in.dtype)) return allreduce_by<circulant_allreduce>(o);
+  if (o.in.count) circulant_allgather(o.net, o.out, sum_halves(o, circulant_reduce_scatter), o.scratch);
+}
+void alltoall_by_bruck(On o) {
+  if (o.uneven) return bruck_alltoallv(o.net, o.in, o.layout, o.out, o.received, o.largest, o.scratch);
+  bruck_alltoall(o.net, o.in, o.layout, o.out, o.scratch);
+}
+// Comparing the calls was the barrier.
+void already_done(On) {}
+
+// ---- First messages
+
+// If ranks disagree, these are received into scratch memory. Beside a longer message half a round trip hardly counts.
+constexpr size_t kMostSentFirst = 4 << 20;
+
+void first_to_others(On o, HeadStart& first, const auto& part_for) {
+  if (o.in.bytes() > kMostSentFirst) return;
+  for (int hop = 1; hop < o.net.size(); ++hop) {
+    const int peer = (o.net.rank() + hop) % o.net.size();
+    first.plan(peer, part_for(peer).span());
+  }
+}
+void first_of_pair(On o, HeadStart& first) {
+  if (o.net.size() == 2) first_to_others(o, first, [&](int) { return o.in; });
+}
+void first_chunks(On o, HeadStart& first) {
+  first_to_others(o, first, [&](int peer) { return o.in[o.layout[size_t(peer)]]; });
+}
+void first_even_chunks(On o, HeadStart& first) {
+  if (!o.uneven) first_chunks(o, first);
+}
+void first_segment(On o, HeadStart& first) {
+  first_to_others(o, first, [&](int) { return first_segment_shown(o.in); });
+}
+void first_to_root(On o, HeadStart& first) {
+  if (o.net.rank() != o.root && o.in.bytes() <= kMostSentFirst) first.plan(o.root, o.in.span());
+}
+void first_to_owners(On o, HeadStart& first) {
+  plan_pairwise(o.net, o.in, layout_of(Partition{o.in.count, size_t(o.net.size())}), first);
+}
+template <auto plan>
+void only_at_root(On o, HeadStart& first) {
+  if (o.net.rank() == o.root) plan(o, first);
+}
+
+// ---- The table
+
+constexpr Algorithm direct_row(Kind kind, void (*run)(On)) {
+  return {.name = "direct", .kind = kind, .run = run, .rounds_once = always, .applies = can_be_direct};
+}
+constexpr Algorithm nccl_row(Kind kind) {
+  return {.name = "nccl", .kind = kind, .rounds_once = always, .applies = nccl_applies};
+}
+
+// A new name goes at the end, because the numbers of names are stored in flight records. `by_setting` is off in rows
+// that earlier releases lacked under the same name, so that PYCOLL_ALGO keeps its effect.
+// clang-format off
+constexpr Algorithm kRows[] = {
+    {"ring", Kind::allreduce, allreduce_by_ring, [](On o, HeadStart& first) { plan_ring(o.net, o.in, first); },
+     has_many_ranks},
+    {"ring", Kind::reduce_scatter, reduce_scatter_by<ring_reduce_scatter>},
+    {"ring", Kind::allgather, [](On o) { ring_allgather(o.net, with_own_chunk(o), o.layout); }},
+
+    {.name = "tree", .kind = Kind::allreduce, .run = allreduce_by<tree_allreduce>, .uniform = false},
+    {.name = "tree", .kind = Kind::broadcast, .run = [](On o) { tree_broadcast(o.net, o.out, o.root); },
+     .first_messages = only_at_root<first_of_pair>, .uniform = false},
+    {.name = "tree", .kind = Kind::reduce,
+     .run = [](On o) { tree_reduce(o.net, o.in, o.out, o.root, o.reduction, o.scratch); }, .uniform = false},
+    {.name = "tree", .kind = Kind::gather,
+     .run = [](On o) { tree_gather(o.net, o.in, o.out, o.root, o.layout, o.scratch); }, .uniform = false},
+    {.name = "tree", .kind = Kind::scatter,
+     .run = [](On o) { tree_scatter(o.net, o.in, o.out, o.root, o.layout, o.scratch); }, .uniform = false},
+
+    {"doubling", Kind::allreduce, allreduce_by<doubling_allreduce>, first_of_pair},
+    {.name = "doubling", .kind = Kind::barrier, .run = already_done, .applies = opens_by_doubling,
+     .fallback = Algo::dissemination, .by_setting = false},
+
+    {"halving", Kind::allreduce, allreduce_by<halving_allreduce>},
+
+    {.name = "circulant", .kind = Kind::allreduce, .run = allreduce_by_circulant, .rounds_once = has_many_ranks},
+    {"circulant", Kind::reduce_scatter, reduce_scatter_by<circulant_reduce_scatter>},
+    {"circulant", Kind::allgather, [](On o) { circulant_allgather(o.net, with_own_chunk(o), o.layout, o.scratch); }},
+
+    {"pairwise", Kind::allreduce, allreduce_by<pairwise_allreduce>, first_to_owners, always},
+    {"pairwise", Kind::reduce_scatter, reduce_scatter_by<pairwise_reduce_scatter>,
+     [](On o, HeadStart& first) { plan_pairwise(o.net, o.in, o.layout, first); }, always},
+    {"pairwise", Kind::allgather, [](On o) { pairwise_allgather(o.net, with_own_chunk(o), o.layout); }, first_segment},
+    {.name = "pairwise", .kind = Kind::gather,
+     .run = [](On o) { pairwise_gather(o.net, o.in, o.out, o.root, o.layout); },
+     .first_messages = first_to_root, .uniform = false},
+    {.name = "pairwise", .kind = Kind::scatter,
+     .run = [](On o) { pairwise_scatter(o.net, o.in, o.out, o.root, o.layout); },
+     .first_messages = only_at_root<first_chunks>, .uniform = false},
+    {"pairwise", Kind::alltoall, [](On o) { pairwise_alltoall(o.net, o.in, o.layout, o.out, o.received); },
+     first_even_chunks},
+
+    // Eager and zero-copy calls are direct too. The runner has inlined paths for them.
+    direct_row(Kind::allreduce, [](On o) { direct_allreduce(o.net, o.in, o.out, o.reduction); }),
+    direct_row(Kind::reduce_scatter, [](On o) { direct_reduce_scatter(o.net, o.in, o.out, o.layout, o.reduction); }),
+    direct_row(Kind::allgather, [](On o) { direct_allgather(o.net, o.in, o.out, o.layout); }),
+    direct_row(Kind::broadcast, [](On o) { direct_broadcast(o.net, o.out, o.root); }),
+    direct_row(Kind::reduce, [](On o) { direct_reduce(o.net, o.in, o.out, o.root, o.reduction); }),
+    direct_row(Kind::gather, [](On o) { direct_gather(o.net, o.in, o.out, o.root, o.layout); }),
+    direct_row(Kind::scatter, [](On o) { direct_scatter(o.net, o.in, o.out, o.root, o.layout); }),
+    direct_row(Kind::alltoall, [](On o) { direct_alltoall(o.net, o.in, o.layout, o.out, o.received, o.largest); }),
+    direct_row(Kind::barrier, already_done),
+
+    {.name = "hierarchical", .kind = Kind::allreduce,
+     .run = [](On o) { hierarchical_allreduce(*o.levels, o.in, o.out, o.reduction, o.scratch); }, .two_levels = true},
+    {.name = "hierarchical", .kind = Kind::reduce_scatter,
+     .run = [](On o) { hierarchical_reduce_scatter(*o.levels, o.in, o.out, o.layout, o.reduction, o.scratch); },
+     .applies = has_even_levels, .fallback = Algo::circulant, .two_levels = true, .by_setting = false},
+    {.name = "hierarchical", .kind = Kind::allgather,
+     .run = [](On o) { hierarchical_allgather(*o.levels, with_own_chunk(o), o.layout, o.scratch); },
+     .applies = has_even_levels, .fallback = Algo::circulant, .two_levels = true, .by_setting = false},
+
+    {.name = "dissemination", .kind = Kind::alltoall, .run = alltoall_by_bruck,
+     .applies = [](const Question& q) { return q.largest_chunk <= kMostRelayed; },
+     .fallback = Algo::pairwise, .by_setting = false},
+    {.name = "dissemination", .kind = Kind::barrier, .run = [](On o) { dissemination_barrier(o.net); },
+     .applies = [](const Question& q) { return !opens_by_doubling(q); }, .fallback = Algo::doubling},
+
+    nccl_row(Kind::allreduce),
+    nccl_row(Kind::reduce_scatter),
+    nccl_row(Kind::allgather),
+    nccl_row(Kind::broadcast),
+    nccl_row(Kind::reduce),
+};
+// clang-format on
+
+// The rows with their numbers, and an index of them, made by the compiler.
+struct AlgorithmIndex {
+  static constexpr size_t kSize = std::size(kRows);
+  std::array<Algorithm, kSize> rows = std::to_array(kRows);
+  std::array<std::string_view, kSize + 1> names{};
+  std::array<std::array<uint8_t, kSize + 1>, kKinds> places{};  // by kind and number, counted from 1
+  size_t count = 1;
+
+  constexpr AlgorithmIndex() {
+    names.fill("auto");
+    for (size_t place = 0; place < kSize; ++place) {
+      const size_t number = size_t(number_of(rows[place].name));
+      if (number == count) names[count++] = rows[place].name;
+      rows[place].algo = Algo(number);
+      places[size_t(rows[place].kind)][number] = uint8_t(place + 1);
+    }
+  }
+  constexpr Algo number_of(std::string_view name) const {
+    return Algo(std::find(names.begin(), names.begin() + count, name) - names.begin());
+  }
+};
+constexpr AlgorithmIndex kIndex;
+static_assert(kIndex.number_of("nccl") == Algo::nccl, "a new algorithm goes at the end of the table");
+
+}  // namespace
+
+std::span<const Algorithm> algorithms() {
+  return kIndex.rows;
+}
+
+const Algorithm* find_algorithm(Kind kind, Algo algo) {
+  const size_t place = kIndex.places[size_t(kind)][size_t(algo)];
+  return place ? &kIndex.rows[place - 1] : nullptr;
+}
+
+int algo_count() {
+  return int(kIndex.count);
+}
+
+Algo parse_algo(std::string_view name) {
+  if (const Algo algo = kIndex.number_of(normalized(name)); int(algo) < algo_count()) return algo;
+  std::string known;
+  for (size_t number = 1; number < kIndex.count; ++number) known += concat(", ", kIndex.names[number]);
+  throw InvalidArgument(concat("algo is \"", name, "\", wanted one of auto", known));
+}
+
+void dense_allreduce(Net& net, Algo algo, ConstBuffer in, Buffer out, Reduction reduction, Scratch& scratch) {
+  if (algo == Algo::automatic) algo = suited(in.bytes(), net.size());
+  find_algorithm(Kind::allreduce, algo)->run({net, in, out, reduction, scratch});
+}
+
+void run_encoded(const Algorithm& algorithm, On o, const Compression& how) {
+  switch (algorithm.kind) {
+    case Kind::reduce_scatter:
+      return algorithm.two_levels ? hierarchical_reduce_scatter(*o.levels, o.in, o.out, o.layout, how, o.scratch)
+                                  : compressed_reduce_scatter(o.net, o.in, o.out, o.layout, how, o.scratch);
+    case Kind::allgather:
+      return algorithm.two_levels ? hierarchical_allgather(*o.levels, o.in, o.out, o.layout, how, o.scratch)
+                                  : compressed_allgather(o.net, o.in, o.out, o.layout, how, o.scratch);
+    default:
+      return algorithm.two_levels ? hierarchical_compressed(*o.levels, o.in, o.out, how, o.scratch)
+                                  : compressed_allreduce(o.net, o.in, o.out, how, o.scratch);
+  }
+}
+
+}  // namespace pycoll::algo
+
+std::string_view pycoll::name_of(Algo number) {
+  return int(number) < algo::algo_count() ? algo::kIndex.names[size_t(number)] : "unknown";
+}

@@ -1,0 +1,68 @@
+// The algorithms: one row for each collective that an algorithm implements. select.h chooses among the rows.
+#pragma once
+#include <span>
+#include <string_view>
+
+#include "algo/collectives.h"
+#include "algo/question.h"
+
+namespace pycoll::algo {
+
+struct Compression;
+
+inline const Layout kNoLayout;
+
+// What an algorithm runs on. collectives.h has the rules for the arrays.
+struct Operands {
+  Net& net;
+  ConstBuffer in;
+  Buffer out;
+  Reduction reduction;
+  Scratch& scratch;
+  Scratch* wide = nullptr;  // for the f32 sums of halves that come unwidened
+  int root = 0;
+  const Layout& layout = kNoLayout;
+  const Layout& received = kNoLayout;  // alltoall
+  bool uneven = false;                 // the user gave counts
+  size_t largest = 0;                  // alltoall: elements of the largest chunk of all ranks
+  Levels* levels = nullptr;            // for a row with `two_levels`
+};
+
+using Condition = bool (*)(const Question&);
+constexpr bool always(const Question&) {
+  return true;
+}
+constexpr bool never(const Question&) {
+  return false;
+}
+
+struct Algorithm {
+  std::string_view name;
+  Kind kind;
+  // Null for NCCL, whose communicators the dispatcher owns.
+  void (*run)(const Operands&) = nullptr;
+  // Plans the messages that it may send while the ranks compare their calls.
+  void (*first_messages)(const Operands&, HeadStart&) = nullptr;
+  // It sums halves in f32 and rounds once. Otherwise the caller widens them first.
+  Condition rounds_once = never;
+  // The precondition. Where it fails, `fallback` runs. Without a fallback, a call that names the algorithm is refused.
+  Condition applies = always;
+  Algo fallback = Algo::automatic;
+  bool two_levels = false;      // It works inside nodes and between them.
+  bool uniform = true;          // All ranks do the same at the same time, so one rank's schedule predicts its duration.
+  bool by_setting = true;       // PYCOLL_ALGO selects it.
+  Algo algo = Algo::automatic;  // The registry numbers the names in the order of their first rows.
+};
+
+std::span<const Algorithm> algorithms();
+// Null if there is no such row.
+const Algorithm* find_algorithm(Kind kind, Algo algo);
+// One more than the highest number of an algorithm.
+int algo_count();
+// Throws InvalidArgument, listing the names.
+Algo parse_algo(std::string_view name);
+
+// The entry point of a call with a codec.
+void run_encoded(const Algorithm& algorithm, const Operands& operands, const Compression& how);
+
+}  // namespace pycoll::algo
