@@ -1,4 +1,4 @@
-"""`pycoll tune`: measures every algorithm of every collective here and writes the choices that pycoll.init() loads.
+"""`pycoll tune`: benchmarks the algorithms of each collective and saves the fastest for pycoll.init() to load.
 
 Under mpirun or `pycoll run` it measures those ranks; alone it starts `-n` ranks itself. The table is
 ~/.config/pycoll/tuned.json (XDG_CONFIG_HOME and PYCOLL_TUNED are heeded):
@@ -8,9 +8,9 @@ Under mpirun or `pycoll run` it measures those ranks; alone it starts `-n` ranks
 
 `bytes` is what the call's cost grows with: the array of allreduce, broadcast and reduce; all chunks together of
 reduce_scatter (in), allgather and gather (out), scatter (in), alltoall (what one rank sends). `seconds` is for
-one call: median over batches, slowest rank. An algorithm holds from its `bytes` up to the next entry's. With
-`--device cuda` arrays are on GPUs and NCCL is measured, too; those entries have "device": "cuda". What the file says of
-other numbers of ranks, transports and devices stays in it.
+one call: median over batches, slowest rank. An entry applies from its `bytes` up to the next entry's. Its algorithm is
+"auto" where none was clearly faster than the default. With `--device cuda` arrays are on GPUs and NCCL is measured too;
+those entries have "device": "cuda". Entries for other world sizes, transports and devices are kept.
 """
 
 from __future__ import annotations
@@ -63,9 +63,9 @@ class Arrays(NamedTuple):
         try:
             import torch
         except ModuleNotFoundError:
-            raise InvalidArgument("tune: --device cuda makes its arrays with torch, which is not installed") from None
+            raise InvalidArgument("tune: --device cuda requires torch, which is not installed") from None
         if not torch.cuda.is_available():
-            raise InvalidArgument("tune: --device cuda wants a GPU, and torch finds none")
+            raise InvalidArgument("tune: --device cuda requires a GPU, but torch found none")
         torch.cuda.set_device(rank % torch.cuda.device_count())
         return Arrays(partial(torch.zeros, dtype=torch.float32, device="cuda"), torch.cuda.synchronize)
 
@@ -81,22 +81,22 @@ class Row(NamedTuple):
 
 
 def add_parser(commands: argparse._SubParsersAction) -> None:
-    parser = commands.add_parser("tune", help="measure the algorithms here", description=(__doc__ or "").split("\n")[0])
+    parser = commands.add_parser("tune", help="find the fastest algorithms", description=(__doc__ or "").split("\n")[0])
     add = parser.add_argument
-    add("-n", "--ranks", type=ranks_from(2), default=2, help="ranks to start where no launcher did (default 2)")
-    add("--collectives", default="", metavar="A,B", help="default: all that have a choice")
-    add("--least", type=values.size, default=64, metavar="BYTES", help="smallest size (64)")
+    add("-n", "--ranks", type=ranks_from(2), default=2, help="ranks to start if not run by a launcher (default 2)")
+    add("--collectives", default="", metavar="A,B", help="collectives to tune (default: all)")
+    add("--least", type=values.size, default=64, metavar="BYTES", help="smallest size (default 64)")
     add("--most", type=values.size, default=16 << 20, metavar="BYTES", help="largest size (default 16 MiB)")
-    add("--factor", type=int, default=4, help="from one size to the next (default 4)")
-    add("--seconds", type=values.duration, default=0.1, help="time for one measurement (default 0.1)")
-    add("--device", type=str.lower, choices=("cpu", "cuda"), default="cpu", help="where the arrays are (default cpu)")
-    add("--output", type=Path, default=tuned_path(), help="default %(default)s")
+    add("--factor", type=int, default=4, help="ratio between consecutive sizes (default 4)")
+    add("--seconds", type=values.duration, default=0.1, help="duration of each measurement (default 0.1)")
+    add("--device", type=str.lower, choices=("cpu", "cuda"), default="cpu", help="device of the arrays (default cpu)")
+    add("--output", type=Path, default=tuned_path(), help="file to write (default %(default)s)")
     parser.set_defaults(main=main)
 
 
 def main(args: argparse.Namespace) -> int:
     if unknown := [name for name in values.names(args.collectives) if name not in _core.KINDS[1:]]:
-        raise CommandError(f"--collectives: {unknown[0]!r} is none of {', '.join(_core.KINDS[1:])}")
+        raise CommandError(f"--collectives: {unknown[0]!r} is not one of {', '.join(_core.KINDS[1:])}")
     if not is_launched():
         if why := refusal(args, args.ranks):
             raise CommandError(why)
@@ -112,16 +112,16 @@ def main(args: argparse.Namespace) -> int:
         if comm.rank == 0:
             show(rows)
             write(args.output, rows, comm.transport, comm.size, args.device)
-            print(f"{len(rows)} choices for {comm.size} ranks over {comm.transport}, written to {args.output}")
+            print(f"Wrote {len(rows)} entries for {comm.size} ranks over {comm.transport} to {args.output}")
     return 0
 
 
 def refusal(args: argparse.Namespace, ranks: int) -> str:
     """Why measuring would be in vain, or "". For the machine that has the table."""
     if not sizes(args, ranks):
-        return f"--most is {args.most} bytes, wanted at least {max(args.least, 4 * ranks)}: --least, and 4 a rank"
+        return f"--most is {args.most} bytes, but the smallest size to measure is {max(args.least, 4 * ranks)}"
     if args.output.is_dir():
-        return f"--output {args.output} is a folder, wanted a file"
+        return f"--output {args.output} is a directory; expected a file"
     try:
         table = read_json("--output", args.output) if args.output.is_file() else None
     except InvalidArgument:  # a damaged table is replaced
@@ -159,7 +159,7 @@ def measure(
 ) -> dict[str | None, float]:
     """Seconds a call, by algorithm (None: the default): median over batches, slowest rank.
 
-    All take turns, batch by batch, so that they meet the same moods of the machine.
+    All take turns, batch by batch, so that changes in the machine's load affect them alike.
     """
     batches: dict[str | None, int] = {}
     times: dict[str | None, list[float]] = {}
@@ -195,27 +195,34 @@ def sizes(args: argparse.Namespace, ranks: int) -> list[int]:
     return found
 
 
+def fastest(times: dict[str | None, float], before: str | None) -> str | None:
+    """The algorithm to store for one size, or None unless one is clearly faster than the default.
+
+    `before`, the choice for the next smaller size, wins a tie among those that are.
+    """
+    faster = {name: seconds for name, seconds in times.items() if seconds < times[None] * TIE}
+    best = min(faster, key=faster.__getitem__, default=None)
+    return before if faster.get(before, inf) * TIE < times[best] else best
+
+
 def measure_all(comm: Any, args: argparse.Namespace) -> list[Row]:
     """Every collective at every size, on all ranks at once."""
     arrays = Arrays.on(args.device, comm.node_rank)
     others = ["nccl"] if args.device == "cuda" else []
     rows: list[Row] = []
-    chosen: dict[str, str] = {}
+    chosen: dict[str, str | None] = {}
     for size in sizes(args, comm.size):
         for kind, call in calls(comm, arrays.zeros, size // 4 // comm.size).items():
             names = _core.algorithms(kind) + others
             if len(names) < 2 or kind not in (values.names(args.collectives) or [kind]):
                 continue
+            if comm.transport != "shm":  # There "direct" is the default wherever it can run, and tables cannot name it.
+                names.remove("direct")
             if comm.rank == 0 and sys.stderr.isatty():
                 print(f"\r{kind:15}{size:>12} bytes", end="", file=sys.stderr, flush=True)
             times = measure(comm, call, arrays.finish, [None, *names], args.seconds)
-            default = times.pop(None)
-            best = str(min(times, key=times.__getitem__))
-            before = chosen.get(kind, best)
-            if times.get(before, inf) * TIE < times[best]:  # the smaller size's choice stays where it is as good
-                best = before
-            chosen[kind] = best
-            rows.append(Row(kind, size, default, best, times[best]))
+            best = chosen[kind] = fastest(times, chosen.get(kind))
+            rows.append(Row(kind, size, times[None], best or "auto", times[best]))
     return rows
 
 
@@ -225,7 +232,7 @@ def show(rows: list[Row]) -> None:
         (r.kind, r.bytes, f"{r.default * 1e6:.1f}", f"{r.seconds * 1e6:.1f}", f"{r.default / r.seconds:.2f}x", r.algo)
         for r in sorted(rows)
     ]
-    print(table(("collective", "bytes", "default µs", "choice µs", "gain", "choice"), cells, "<>>>><"))
+    print(table(("collective", "bytes", "default µs", "tuned µs", "speedup", "algorithm"), cells, "<>>>><"))
 
 
 def write(path: Path, rows: list[Row], transport: str, ranks: int, device: str) -> None:
@@ -237,7 +244,7 @@ def write(path: Path, rows: list[Row], transport: str, ranks: int, device: str) 
             rules = rules_of(content)
             old = list(zip(content["entries"], rules, strict=True))
         except ValueError as wrong:
-            print(f"pycoll tune: {path} is replaced, since it is no table: {wrong}", file=sys.stderr)
+            print(f"pycoll tune: {path} is replaced because it is not a valid table: {wrong}", file=sys.stderr)
     key = {"transport": transport, "ranks": ranks} | ({"device": device} if device != "cpu" else {})
     new = [{"collective": r.kind, **key, "bytes": r.bytes, "algo": r.algo, "seconds": r.seconds} for r in sorted(rows)]
     measured = (transport, ranks, device == "cuda")

@@ -94,12 +94,14 @@ def test_break_even_is_where_both_take_as_long():
 def test_topk_that_does_not_pay_is_told_what_it_needs():
     speed = Speed(1e-9)
     _, said = advised(speed, Link(0.0, 2.8e9, 2.8e9))
-    assert "Use no codec" in said and "topk:0.05 off: needs k/N below" in said and "you asked 5 %" in said
+    assert (
+        "Use no codec" in said and "topk:0.05 is slower than dense: needs k/N below" in said and "requested 5 %" in said
+    )
     needed = float(said.split("below ")[1].split()[0]) / 100
     below, _ = advised(speed, Link(0.0, 2.8e9, 2.8e9), f"topk:{0.9 * needed}")
     assert below[2].seconds < below[1].seconds
     _, said = advised(speed, Link(0.0, 1e12, 1e12))
-    assert "no k/N pays" in said
+    assert "no k/N saves time" in said
 
 
 def test_compute_hides_what_fits_beside_it():
@@ -166,7 +168,7 @@ def test_local_methods_share_a_round_among_steps_and_hide_it_behind_their_delay(
 
 def test_a_local_method_wants_a_link_and_a_clearly_shorter_step():
     prices = {"int4": 0.0, "SparseLoCo": 0.0}
-    assert "after every step, use int4: " in advice(prices, SLOW, compute=1.0)[1][2]
+    assert "in every step, use int4: " in advice(prices, SLOW, compute=1.0)[1][2]
     assert advice(prices, SLOW, compute=100.0)[1][0].startswith("Use int4: ")
     assert advice(prices, Group(FREE, 4, memory=1e-9))[1][0].startswith("Use int4: ")
 
@@ -179,7 +181,7 @@ def test_a_local_method_wants_a_link_and_a_clearly_shorter_step():
         (["--optimizer", "SGD"], "topk:0.01", "handwritten digits with SGD"),
         (["--from", "SGD"], "topk:0.01", "handwritten digits with SGD"),
         (["--from", "Adam"], "int4", "Adam was not measured"),
-        (["--methods", "sparseloco"], "SparseLoCo", "after every step, use int4"),
+        (["--methods", "sparseloco"], "SparseLoCo", "in every step, use int4"),
     ],
 )
 def test_the_optimizer_decides_whose_results_count(words, wanted, note, tmp_path, monkeypatch):
@@ -250,7 +252,7 @@ def test_another_group(tmp_path):
     found = json.loads(out.read_text())
     assert found["group"]["nodes"] == 64 and found["recommendation"].startswith("Use topk:0.01")
     assert len(found["rows"]) == 4 and {row["price"] for row in found["local_rows"]} == {None}
-    assert "64 ranks, link as asked: 50 µs a message, 10 MB/s" in done.stdout
+    assert "64 ranks, link as specified: 50 µs latency, 10 MB/s" in done.stdout
 
 
 @pytest.mark.mpi

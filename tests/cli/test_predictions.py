@@ -162,7 +162,7 @@ def test_the_command_predicts_for_a_list_of_ranks(tmp_path, monkeypatch):
     assert outcome.code == 0, outcome.output
     for said in ("predicted efficiency", "65,536 ranks", "best algorithm", "shared does not run", "Use int8 at "):
         assert said in outcome.output
-    assert "assumed, since not given: --compute 1" in outcome.output
+    assert "assumed defaults: --compute 1" in outcome.output
     found = json.loads((tmp_path / "out.json").read_text())["scaling"]
     assert [each["ranks"] for each in found] == [1, 2, 8, 32, 65536]
     dense = [each["rows"][0]["seconds"] for each in found]
@@ -170,6 +170,21 @@ def test_the_command_predicts_for_a_list_of_ranks(tmp_path, monkeypatch):
     assert [list(each["refused"]) for each in found] == [[], [], [], [], ["shared"]]
     assert found[-1]["algorithms"]["ring"] > found[-1]["algorithms"]["hierarchical"]
     assert "Predictions for" in (tmp_path / "out.svg").read_text()
+
+
+@pytest.mark.parametrize("algo", ["ring", "circulant", "doubling"])
+def test_a_replay_of_all_ranks_agrees_with_one_rank_where_all_do_the_same(algo):
+    group = Group(LINK, 8)
+    replayed = cost.replayed(Call(1 << 20, algo=algo), group, Speed(0.0), 1e-10)
+    assert replayed.seconds == pytest.approx(cost.dense(1 << 20, group, 1e-10, algo=algo).seconds, rel=0.02)
+
+
+@pytest.mark.parametrize("ranks", [32, 4096])
+def test_a_short_tree_takes_a_latency_for_each_level(ranks):
+    group = Group(Link(1e-4, 1e15, 1e15), ranks)
+    assert "tree" in cost.algorithms(group)
+    # One pass compares the calls, one goes up the tree, and one down.
+    assert cost.dense(1, group, 0.0, algo="tree").seconds == pytest.approx(3e-4 * math.log2(ranks), rel=0.01)
 
 
 def test_the_check_by_simgrid_says_what_to_install(tmp_path):

@@ -1,10 +1,10 @@
-"""`pycoll advise`: measures these ranks' link and kernels, and names the fastest compression that keeps the loss.
+"""`pycoll advise`: benchmarks the network and the codecs, and recommends the fastest compression that trains well.
 
     pycoll run -n 4 -m pycoll.cli advise --parameters 25e6 --optimizer adamw
     mpirun -n 4 pycoll advise --from train.py:make_model --compute 0.15 --verify
     pycoll advise --ranks 8,64,...,65536 --bandwidth 100Gbit --latency 20us --compute 0.5 --plot scale.png
 
-docs/advise.md says what is measured, what is computed from it, and how near that comes.
+docs/advise.md describes the measurements, the model and its accuracy.
 """
 
 from __future__ import annotations
@@ -31,39 +31,39 @@ MOST_PARAMETERS = 10**13  # every matrix of a million is listed
 # What a list of ranks is predicted with where the command line leaves it open: each with the words for it.
 ASSUMED = {"parameters": (25 * 10**6, "25e6"), "compute": (1.0, "1")}
 ASSUMED_LINK = {"bandwidth": (1.25e9, "10Gbit"), "latency": (50e-6, "50us")}
-HOW = """started alone: the link between ranks is what it measures. Start it on those it is about:
+HOW = """started alone, so there is no network to measure. Run it under a launcher:
     pycoll run -n 4 -m pycoll.cli advise --parameters 25e6
     mpirun -n 4 pycoll advise --parameters 25e6
-or name the link, then only kernels are measured:
+or describe the network, so that only the kernels are measured:
     pycoll advise --parameters 25e6 --ranks 64 --bandwidth 1.25e9 --latency 50e-6"""
 
 
 def add_parser(commands: argparse._SubParsersAction) -> None:
     parser = commands.add_parser(
         "advise",
-        help="predict whether a codec pays, and how a job scales",
+        help="predict whether compression saves time, and how a job scales",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
     what = parser.add_mutually_exclusive_group()
-    what.add_argument("--parameters", type=values.count, metavar="N", help="float32 numbers, in buckets of 25 MiB")
-    what.add_argument("--buckets", type=values.sizes, metavar="25M,10M", help="bytes of each bucket")
+    what.add_argument("--parameters", type=values.count, metavar="N", help="float32 parameters, in buckets of 25 MiB")
+    what.add_argument("--buckets", type=values.sizes, metavar="25M,10M", help="size of each bucket in bytes")
     what.add_argument(
-        "--from", dest="model", metavar="FILE.py:FUNCTION", help="makes a torch model, or (model, optimizer)"
+        "--from", dest="model", metavar="FILE.py:FUNCTION", help="returns a torch model or (model, optimizer)"
     )
-    add("--codecs", default=CODECS, metavar="A,B", help="default %(default)s")
+    add("--codecs", default=CODECS, metavar="A,B", help="codecs to compare (default %(default)s)")
     add("--methods", metavar="A,B", help="local methods to compare, or none; default: all, but none with --codecs")
-    add("--optimizer", metavar="NAME", help="adamw, sgd, muon, ...: whose training results count (default adamw)")
-    add("--compute", type=values.duration, default=0.0, metavar="S", help="seconds of a step without communication")
-    add("--ranks", type=groups.rank_counts, metavar="P", help="predict for so many, or for each of 8,64,...,65536")
-    add("--ranks-per-node", type=int, metavar="N", help="of which so many share a node and its link (default 1)")
-    add("--bandwidth", type=values.rate, metavar="B", help="predict for a link of B bytes a second (or 10Gbit)")
-    add("--latency", type=values.duration, metavar="S", help="and of S seconds a message")
-    add("--seconds", type=values.duration, default=0.3, help="time for one measurement (default 0.3)")
-    add("--verify", action="store_true", help="measure each codec as well")
-    add("--json", type=Path, metavar="FILE", help="write everything there as well")
-    add("--plot", type=Path, metavar="FILE", help="draw a list of --ranks: .png, .svg or .pdf; needs matplotlib")
+    add("--optimizer", metavar="NAME", help="adamw, sgd, muon, ...: selects the quality benchmark (default adamw)")
+    add("--compute", type=values.duration, default=0.0, metavar="S", help="compute time per step, in seconds")
+    add("--ranks", type=groups.rank_counts, metavar="P", help="world size, or a list such as 8,64,...,65536")
+    add("--ranks-per-node", type=int, metavar="N", help="ranks that share a node and its link (default 1)")
+    add("--bandwidth", type=values.rate, metavar="B", help="bandwidth per node in bytes/s, or such as 10Gbit")
+    add("--latency", type=values.duration, metavar="S", help="one-way latency in seconds, or such as 50us")
+    add("--seconds", type=values.duration, default=0.3, help="duration of each measurement (default 0.3)")
+    add("--verify", action="store_true", help="also run each codec, to check the predictions")
+    add("--json", type=Path, metavar="FILE", help="also write the results to this file")
+    add("--plot", type=Path, metavar="FILE", help="plot a list of --ranks as .png, .svg or .pdf; needs matplotlib")
     parser.set_defaults(main=main)
 
 
@@ -93,7 +93,7 @@ def main(args: argparse.Namespace) -> int:
         predictions = [scaling.predict(training, group) for group in asked]
         last = predictions[-1]
         if is_list(args):
-            origin = "measured" if (args.bandwidth, args.latency) == (None, None) else "as asked"
+            origin = "measured" if (args.bandwidth, args.latency) == (None, None) else "as specified"
             origin = "assumed" if any(words.startswith("--bandwidth") for words in assumed) else origin
             scaling.show(training, predictions, origin, assumed)
             reason = scaling.recommendation(predictions)
@@ -173,7 +173,7 @@ def check(args: argparse.Namespace) -> None:
         if ranks % min(ranks, args.ranks_per_node or 1):
             raise CommandError(f"--ranks: got {ranks}, wanted a multiple of --ranks-per-node {args.ranks_per_node}")
     if args.ranks_per_node and not args.ranks:
-        raise CommandError("--ranks-per-node: wanted --ranks as well")
+        raise CommandError("--ranks-per-node requires --ranks")
     if args.plot and not is_list(args):
         raise CommandError("--plot draws times against ranks: wanted a list of them, such as --ranks 8,64,...,65536")
     if args.plot and args.plot.suffix not in (".png", ".svg", ".pdf"):
@@ -183,7 +183,7 @@ def check(args: argparse.Namespace) -> None:
     if not args.seconds > 0:
         raise CommandError("--seconds: wanted more than 0")
     if args.verify and (args.ranks, args.bandwidth, args.latency) != (None, None, None):
-        raise CommandError("--verify measures these ranks: it does not go with --ranks, --bandwidth or --latency")
+        raise CommandError("--verify runs on this job and cannot be used with --ranks, --bandwidth or --latency")
 
 
 def codecs_of(names: str) -> dict[str, Codec]:
@@ -192,7 +192,7 @@ def codecs_of(names: str) -> dict[str, Codec]:
     except InvalidArgument as error:
         raise CommandError(f"--codecs: {error}") from None
     if None in found.values():
-        raise CommandError("--codecs: none is no codec; the dense ones are always in the table")
+        raise CommandError("--codecs: none is not a codec; the table always includes the uncompressed rows")
     return {name: codec for name, codec in found.items() if codec}
 
 

@@ -10,17 +10,21 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
+from functools import lru_cache, partial
 from typing import NamedTuple
 
 from ... import _core
-from ...codec import Codec, RandomK, SharedScale
+from ...codec import Codec
 from ...codec.powersgd import PowerSGD
 
 MOST_RANKS = 1 << 20
 MOST_RECORDED = 1 << 26  # elements; a longer array counts as several calls
 MOST_KEPT = 4 << 20  # events of the schedules that are kept, 24 bytes each
-# A tree's ranks differ, so one rank's schedule does not tell its time; direct needs shared memory.
-UNPREDICTED = ("tree", "direct")
+# Where ranks differ, as in a tree, all are simulated: up to so many, on at least so many nodes.
+MOST_REPLAYED, LEAST_REPLAYED_NODES = 64, 8
+TWO_LEVELS = {name for name, kind, two_levels, _ in _core.algorithm_rows() if kind == "allreduce" and two_levels}
+REPLAYED = {name for name, kind, _, uniform in _core.algorithm_rows() if kind == "allreduce" and not uniform}
+UNPREDICTED = ("direct",)  # Long arrays need shared memory for it.
 
 
 @dataclass(frozen=True)
@@ -155,7 +159,9 @@ def schedule_of(call: Call, group: Group) -> _core.Schedule:
 
 def algorithms(group: Group) -> list[str]:
     """Of a dense allreduce, those that can be predicted."""
-    left_out = (*UNPREDICTED, *["hierarchical"] * (group.per_node == 1))
+    left_out = {*UNPREDICTED, *(TWO_LEVELS if group.per_node == 1 else ())}
+    if group.per_node > MOST_REPLAYED:
+        left_out |= REPLAYED
     return [] if group.memory or group.ranks == 1 else [a for a in _core.algorithms("allreduce") if a not in left_out]
 
 
@@ -175,9 +181,8 @@ def compressed(codec: Codec, bucket: Bucket, group: Group, speed: Speed, add: fl
     """Allreduce of a bucket with a codec. add: seconds to add one float32."""
     if not bucket.compressed:
         return dense(bucket.count, group, add)
-    if not isinstance(codec, PowerSGD):
-        found = _timed(Call(bucket.count, codec=codec), group, speed, add)
-        return replace(found, algorithm="as dense") if isinstance(codec, (RandomK, SharedScale)) else found
+    if not isinstance(codec, PowerSGD):  # The sizes of its factors follow from its rank.
+        return _timed(Call(bucket.count, codec=codec), group, speed, add)
     thin = [shape for shape in bucket.shapes if codec.compresses(shape)]
     whole = sum(math.prod(shape) for shape in bucket.shapes if not codec.compresses(shape))
     p = sum(shape[0] for shape in thin) * codec.rank + whole
@@ -193,11 +198,30 @@ def total(buckets: Iterable[Bucket], cost: Callable[[Bucket], Cost]) -> Cost:
 
 def _timed(call: Call, group: Group, speed: Speed, add: float) -> Cost:
     calls = math.ceil(call.elements / MOST_RECORDED)
-    schedule = schedule_of(call._replace(elements=math.ceil(call.elements / calls)), group)
+    call = call._replace(elements=math.ceil(call.elements / calls))
+    if call.algo in REPLAYED:
+        return replayed(call, group, speed, add) * calls
+    schedule = schedule_of(call, group)
+    return replace(_cost(schedule.timing, group, speed, add), algorithm=schedule.algo) * calls
+
+
+def _cost(timing: Callable[..., tuple[float, float, float]], group: Group, speed: Speed, add: float) -> Cost:
     link = group.link.latency, group.link.bandwidth, group.link.spread
-    seconds, kernels, bytes = schedule.timing(*link, group.inside_message, speed.tasks(add))
-    wire, _, _ = schedule.timing(*link, 0.0, Speed(0.0).tasks(0.0))
-    return Cost(wire, kernels, seconds, bytes, schedule.algo) * calls
+    seconds, kernels, bytes = timing(*link, group.inside_message, speed.tasks(add))
+    wire, _, _ = timing(*link, 0.0, Speed(0.0).tasks(0.0))
+    return Cost(wire, kernels, seconds, bytes)
+
+
+@lru_cache(maxsize=256)
+def replayed(call: Call, group: Group, speed: Speed, add: float) -> Cost:
+    """From the schedules of all ranks. In a larger job, each doubling adds what the last simulated one added."""
+    nodes = max(MOST_REPLAYED // group.per_node // 2 * 2, LEAST_REPLAYED_NODES)
+    if group.nodes <= nodes:
+        schedules = [record(call, group, rank) for rank in range(group.ranks)]
+        return replace(_cost(partial(_core.Schedule.replay, schedules), group, speed, add), algorithm=schedules[0].algo)
+    half, whole = (replayed(call, replace(group, nodes=each), speed, add) for each in (nodes // 2, nodes))
+    added = max(whole.seconds - half.seconds, 0.0) * math.log2(group.nodes / nodes)
+    return whole + Cost(wire=added, seconds=added)
 
 
 def crossing(falls: Callable[[float], float], low: float, high: float) -> float:

@@ -31,7 +31,7 @@ def rank_counts(text: str) -> list[int]:
         counts = []
     if not counts or words[-1] == "...":
         raise ValueError(
-            "wanted whole numbers such as 64, 8,24,100 or 8,64,...,65536, with two rising ones before dots"
+            "wanted whole numbers such as 64, 8,24,100 or 8,64,...,65536, with two increasing numbers before the dots"
         )
     if len(counts) > MOST_COUNTS:
         raise ValueError(f"wanted at most {MOST_COUNTS} numbers")

@@ -42,7 +42,7 @@ def plot(file: Path, training: Training, predictions: Sequence[Prediction]) -> N
     link = f"{report.speed_of(group.link.bandwidth * group.per_node)} and {report.duration(group.link.latency)}"
     figure.suptitle(
         f"Predictions for {report.workload_line(training.buckets)}, {report.duration(training.compute)} of compute, "
-        f"links of {link}, {group.per_node} rank{'s' * (group.per_node > 1)} a node"
+        f"links of {link}, {group.per_node} rank{'s' * (group.per_node > 1)} per node"
     )
     figure.savefig(file, dpi=100)
 
@@ -54,5 +54,5 @@ def _plot_algorithms(axes: Any, predictions: Sequence[Prediction]) -> None:
     for name in predictions[-1].algorithms:
         known = [each for each in linked if name in each.algorithms]
         axes.plot([each.group.ranks for each in known], [each.algorithms[name] for each in known], ".-", label=name)
-    axes.set(yscale="log", title=f"communication of {report.DENSE}", ylabel="predicted seconds a step")
+    axes.set(yscale="log", title=f"communication of {report.DENSE}", ylabel="predicted seconds per step")
     axes.legend()

@@ -149,7 +149,7 @@ def recommendation(
     local: rows of local methods. compute: seconds of a step without communication.
     """
     if group.ranks == 1:
-        return "Use no codec: one rank has nobody to send to."
+        return "Use no codec: a single rank does not communicate."
     plain, in_step, paying, best = choice(codecs, rows, local, group, compute)
     if best is plain:
         lines = [_why_no_codec(rows, plain, benchmark)]
@@ -158,8 +158,10 @@ def recommendation(
         lines = [_why(best, plain, group), _evidence(result, benchmark)]
     if best is not in_step:
         other = "no codec" if in_step is plain else in_step.name
-        lines.append(f"For one model on all ranks after every step, use {other}: {duration(in_step.exposed)} a step.")
-        lines += ["With --compute, a local method is chosen only if it shortens the step by a tenth."] * (not compute)
+        lines.append(
+            f"To keep the ranks synchronized in every step, use {other}: {duration(in_step.exposed)} per step."
+        )
+        lines += ["With --compute, a local method is chosen only if it shortens the step by 10 %."] * (not compute)
     if faster := [row for row in (*rows[2:], *paying) if row.exposed < best.exposed and not keeps_quality(row.price)]:
         prices = "; ".join(f"{row.name} {benchmark.words_for(row.price)}" for row in faster)
         lines.append(f"Faster, but not shown to keep the {benchmark.measure}: {prices}.")
@@ -195,30 +197,30 @@ def fastest_in_step(codecs: Mapping[str, Codec], rows: Sequence[Row], plain: Row
 
 def _why_no_codec(rows: Sequence[Row], plain: Row, benchmark: Benchmark) -> str:
     if rows[0].exposed == 0:
-        return f"Use no codec: {DENSE} is hidden behind the compute, all of its {duration(rows[0].seconds)}."
-    said = f"Use no codec: {plain.name} takes {duration(plain.exposed)} a step"
+        return f"Use no codec: {DENSE} takes {duration(rows[0].seconds)} and is hidden behind the compute."
+    said = f"Use no codec: {plain.name} takes {duration(plain.exposed)} per step"
     if not rows[2:]:
         return f"{said}."
     nearest = min(rows[2:], key=lambda row: row.exposed)
     if nearest.exposed < plain.exposed:
         return f"{said}, and no faster codec was shown to keep the {benchmark.measure}."
-    cause = "kernels" if nearest.kernels > nearest.wire else "messages and bytes"
-    return f"{said}, the nearest codec, {nearest.name}, {duration(nearest.exposed)}, most of it for its {cause}."
+    cause = "kernels" if nearest.kernels > nearest.wire else "communication"
+    return f"{said}. The fastest codec, {nearest.name}, takes {duration(nearest.exposed)}, mostly for {cause}."
 
 
 def _why(best: Row, plain: Row, group: Group) -> str:
-    link = f", as the link's {speed_of(group.link.bandwidth)} are below its break-even"
+    link = f", because the bandwidth of {speed_of(group.link.bandwidth)} is below its break-even"
     why = f"{link}, {speed_of(best.pays_below)}" if best.pays_below and math.isfinite(best.pays_below) else ""
     return (
-        f"Use {best.name}: {duration(best.exposed)} a step instead of {duration(plain.exposed)} for {plain.name}, "
-        f"{plain.exposed / max(best.exposed, 1e-9):.1f} times less{why}."
+        f"Use {best.name}: {duration(best.exposed)} per step instead of {duration(plain.exposed)} for {plain.name}, "
+        f"{plain.exposed / max(best.exposed, 1e-9):.1f} times faster{why}."
     )
 
 
 def _evidence(result: Result, benchmark: Benchmark) -> str:
     fewer = f", with {result.ratio:g} times fewer bytes" if result.ratio else ""
     return (
-        f"It kept the {benchmark.measure} of {benchmark.task}, trained by {benchmark.optimizer}: "
+        f"It kept the {benchmark.measure} of {benchmark.task}, trained with {benchmark.optimizer}: "
         f"{benchmark.words_for(result.price)} against dense training{fewer}."
     )
 
@@ -235,9 +237,9 @@ def _densities_needed(
         codec = codecs[row.name]
         if isinstance(codec, TopK) and not codec.scheduled() and row.seconds >= min(r.seconds for r in rows[:2]):
             needed = density_needed(codec, buckets, group, speeds[row.name], add)
-            needs = f"needs k/N below {100 * needed:.2g} %" if needed else "no k/N pays"
-            asked = f"you asked {100 * density_of(codec, buckets):.2g} %"
-            yield f"{row.name} off: {needs} at {group.ranks} ranks, {asked}."
+            needs = f"needs k/N below {100 * needed:.2g} %" if needed else "no k/N saves time"
+            asked = f"requested {100 * density_of(codec, buckets):.2g} %"
+            yield f"{row.name} is slower than dense: {needs} at {group.ranks} ranks ({asked})."
 
 
 def show(
@@ -247,12 +249,12 @@ def show(
     print(workload_line(buckets))
     where = f"{group.nodes} nodes of {group.per_node} ranks" if group.per_node > 1 else f"{group.ranks} ranks"
     if group.ranks > 1:
-        print(f"{where}, {link_line(group, 'measured' if group.link == measured.link else 'as asked')}")
+        print(f"{where}, {link_line(group, 'measured' if group.link == measured.link else 'as specified')}")
     if group.memory:
-        print(f"dense ones go through shared memory, {speed_of(1 / group.memory)}, measured: no link is used")
+        print(f"dense all-reduces go through shared memory, measured at {speed_of(1 / group.memory)}")
     better = min(rows[:2], key=lambda row: row.seconds)
     verified = any(row.measured for row in rows)
-    titles = ["", "predicted", "wire", "kernels", "bytes a rank", "ratio", benchmark.measure, "pays below"]
+    titles = ["", "predicted", "wire", "kernels", "bytes/rank", "ratio", benchmark.measure, "break-even"]
     titles += ["algorithm"]
     titles += ["beyond compute", "hidden"] * bool(compute) + ["measured", "pred/meas"] * verified
     lines = []
@@ -273,15 +275,15 @@ def show(
 def workload_line(buckets: Sequence[Bucket]) -> str:
     count = sum(b.count for b in buckets)
     plain = sum(b.count for b in buckets if not b.compressed)
-    kept = f", {plain / 1e6:.3g} M of them dense with every codec" if plain else ""
+    kept = f", {plain / 1e6:.3g} M of them never compressed" if plain else ""
     return f"{count / 1e6:.4g} M float32 in {len(buckets)} bucket{'s' * (len(buckets) > 1)}{kept}"
 
 
 def link_line(group: Group, origin: str) -> str:
     link = group.link
     said = (
-        f"link {origin}: {duration(link.latency)} a message, "
-        f"{speed_of(link.bandwidth)} each way to a neighbour, {speed_of(link.spread)} to all at once"
+        f"link {origin}: {duration(link.latency)} latency, "
+        f"{speed_of(link.bandwidth)} each way to a neighbour, {speed_of(link.spread)} to all ranks at once"
     )
     if not group.inside_message:
         return said
@@ -291,13 +293,13 @@ def link_line(group: Group, origin: str) -> str:
 def origin_of_prices(benchmark: Benchmark, optimizer: str | None) -> str:
     """The line below the table. optimizer: None if the command does not know it."""
     said = (
-        f"{benchmark.measure}: against dense training, of {benchmark.task} with {benchmark.optimizer} "
-        f"({benchmark.page}); within {TOLERANCE:g} % it counts as kept"
+        f"{benchmark.measure}: change against dense training of {benchmark.task} with {benchmark.optimizer} "
+        f"({benchmark.page}); up to {TOLERANCE:g} % is accepted"
     )
     if optimizer is None:
-        return f"{said}\nwithout --optimizer, {benchmark.optimizer} is assumed, which is the careful case"
+        return f"{said}\nwithout --optimizer, {benchmark.optimizer} is assumed, which is the conservative choice"
     if optimizer.strip().lower() != benchmark.optimizer.lower():
-        return f"{said}\n{optimizer} was not measured, so the results of {benchmark.optimizer} stand in for it"
+        return f"{said}\n{optimizer} was not measured, so the results of {benchmark.optimizer} are used"
     return said
 
 
@@ -310,7 +312,7 @@ def duration(seconds: float) -> str:
 
 def speed_of(bytes_a_second: float) -> str:
     if bytes_a_second == 0:
-        return "nothing"
+        return "never"
     if math.isinf(bytes_a_second):
         return "any speed"
     for unit, scale in (("GB/s", 1e9), ("MB/s", 1e6)):

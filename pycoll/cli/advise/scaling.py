@@ -15,7 +15,7 @@ from .cost import Bucket, Group, Speed
 from .evidence import Benchmark, Result
 from .report import DENSE, Row, duration
 
-PAIRWISE = "pairwise needs a connection to every rank; their cost, and the processor time of messages, are not counted"
+PAIRWISE = "pairwise needs a connection to every rank; connection setup and CPU time per message are not modelled"
 
 
 class Training(NamedTuple):
@@ -110,10 +110,10 @@ def names_of(predictions: Sequence[Prediction]) -> list[str]:
 
 def show(training: Training, predictions: Sequence[Prediction], origin: str, assumed: Sequence[str]) -> None:
     """A table each for step time, efficiency and algorithms, with a column for each number of ranks."""
-    print(f"{report.workload_line(training.buckets)}, {duration(training.compute)} of compute a step")
+    print(f"{report.workload_line(training.buckets)}, {duration(training.compute)} of compute per step")
     print(report.link_line(predictions[-1].group, origin))
     if assumed:
-        print(f"assumed, since not given: {' '.join(assumed)}")
+        print(f"assumed defaults: {' '.join(assumed)}")
 
     def lines(cell: Callable[[Row], str]) -> list[list[str]]:
         return [
@@ -153,4 +153,6 @@ def recommendation(predictions: Sequence[Prediction]) -> str:
     ):
         first, *others = (f"{each.group.ranks:,}" for each in stretch)
         said.append(f"Use {best or 'no codec'} at {first}{f' to {others[-1]}' if others else ''} ranks.")
-    return "\n".join([*said, "Prices were measured on a few ranks, and a codec's error may grow with their number."])
+    return "\n".join(
+        [*said, "Model quality was measured on a few ranks; a codec's error may grow with the world size."]
+    )

@@ -13,8 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ... import _core
-from ...codec import Codec, Identity, RandomK, SharedScale, TopK
-from ...codec.powersgd import PowerSGD
+from ...codec import Codec, Identity, TopK
 from ..tune import slowest, time_batch
 from .cost import Bucket, Call, Group, Link, Speed, record
 
@@ -107,10 +106,10 @@ def speeds_of(comm: Any, codecs: Sequence[Codec], bucket: Bucket, seconds: float
     x = np.random.default_rng(comm.rank).standard_normal(count, np.float32)
     found = []
     for codec in codecs:
-        if isinstance(codec, PowerSGD):
+        if codec.needs_matrices:
             arrays: Any = [np.resize(x, shape) for shape in bucket.shapes]
             found.append(Speed(_whole(comm, alone, codec, arrays, seconds)))
-        elif isinstance(codec, (RandomK, SharedScale)):
+        elif codec.is_summable:
             found.append(Speed(_whole(comm, alone, codec, x, seconds)))
         else:
             found.append(_parts(comm, codec, x, seconds))

@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 
 from ...codec import Codec
-from ...codec.powersgd import PowerSGD
 from ..tune import slowest, time_batch
 from .cost import Bucket
 from .report import HALVES, Row
@@ -74,7 +73,7 @@ def _call(comm: Any, codec: Codec | None, bucket: Bucket, gradient: np.ndarray) 
         return lambda: comm.allreduce(gradient, out=out)
     x: Any = gradient
     result: Any = np.empty_like(gradient)
-    if isinstance(codec, PowerSGD):
+    if codec.needs_matrices:
         ends = np.cumsum([int(np.prod(shape)) for shape in bucket.shapes])[:-1]
         x = [part.reshape(shape) for part, shape in zip(np.split(gradient, ends), bucket.shapes, strict=True)]
         result = [np.empty_like(part) for part in x]

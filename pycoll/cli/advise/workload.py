@@ -51,7 +51,7 @@ def of_script(where: str) -> tuple[list[Bucket], str | None]:
     path, _, function = where.rpartition(":")
     script = Path(os.path.expanduser(path))  # noqa: PTH111 (Path's raises for an unknown user)
     if not path or not script.is_file():
-        raise CommandError(f"--from {where}: wanted script.py:function, and the script to be there")
+        raise CommandError(f"--from {where}: wanted script.py:function, with a script that exists")
     try:
         with _imported(script.resolve()) as module:
             make = getattr(module, function, None)
