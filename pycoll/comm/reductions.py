@@ -96,10 +96,10 @@ class Reductions(_core.Communicator):
         _check_factor("allreduce", op, factor)
         codec = checked_codec("allreduce", codec, feedback, step, intra_node)
         result = x if out is None else out
-        if codec is not None and isinstance(codec, codecs().PowerSGD):  # several allreduces
+        if codec is not None and getattr(codec, "needs_matrices", False):  # several allreduces
             if algo == "direct" and self.transport != "shm":
                 algo = None  # Over a network it fits only the codec's short allreduces, where it is the default.
-            return codec.allreduce(self, x, result, feedback, wait, op=op, algo=algo, timeout=timeout)
+            return codec.allreduce(self, x, result, feedback, wait, op=op, algo=algo, timeout=timeout)  # type: ignore[union-attr]
         return self._call(
             "allreduce",
             x,
@@ -241,4 +241,4 @@ class Reductions(_core.Communicator):
 
 def _check_factor(operation: str, op: Op, factor: float | None) -> None:
     if (op == "premul_sum") != (factor is not None):
-        raise InvalidArgument(f'{operation}: factor goes with op="premul_sum", and only with it')
+        raise InvalidArgument(f'{operation}: op="premul_sum" requires factor, and no other op accepts it')

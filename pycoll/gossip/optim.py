@@ -22,7 +22,7 @@ from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION, Entries
 from ..optim.buckets import Named
 from ..optim.checkpoint import state_of
-from ..optim.model_averaging import Flat, ModelAveragingOptimizer
+from ..optim.local.model_averaging import Flat, ModelAveragingOptimizer
 from ..optim.option_watch import OptionWatch
 from .mixing import Gossip
 from .topology import Exponential, Topology
@@ -221,7 +221,7 @@ def _fitting(topology: Topology, size: int) -> Topology:
         topology.check(size)
         return topology
     except InvalidArgument as error:
-        log.info("GossipOptimizer: goes on with Exponential: %s", error)
+        log.info("GossipOptimizer: falls back to the Exponential topology: %s", error)
         return Exponential()
 
 

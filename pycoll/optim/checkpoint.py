@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
 from ..comm import Communicator
+from ..deprecated import level_of_program
 from ..messages.state_dicts import Entries
 
 State = dict[str, Any]
@@ -83,7 +84,7 @@ def check_rank(saved: Entries) -> None:
 
 def warn_of_loss(who: str, rank: int, what: str) -> None:
     """For a checkpoint that is loaded, but not whole."""
-    warnings.warn(f"{who}: rank {rank} {what}", RuntimeWarning, stacklevel=5)
+    warnings.warn(f"{who}: rank {rank} {what}", RuntimeWarning, level_of_program())
 
 
 def check_residuals(who: str, rank: int, ranks: int, states: Sequence[State]) -> None:
@@ -97,5 +98,5 @@ def warn_of_residuals(who: str, rank: int, lacking: Collection[int]) -> None:
     """lacking: ranks of the time when the checkpoint was saved."""
     if lacking:
         ranks = ", ".join(map(str, sorted(lacking)))
-        cause = f"goes on without the residuals of rank {ranks}, so what error feedback had not sent there is lost"
-        warn_of_loss(who, rank, f"{cause}; a full_state_dict(), loaded by as many ranks, keeps them")
+        cause = f"continues without the residuals of rank {ranks}, so their unsent gradients are lost"
+        warn_of_loss(who, rank, f"{cause}; to keep them, load a full_state_dict() on all ranks")

@@ -17,7 +17,7 @@ from ..comm import Communicator, init
 from ..errors import InvalidArgument
 from ..optim.broadcast import broadcast_tensors
 from ..optim.data_parallel import DataParallelOptimizer
-from ..optim.local_optimizer import LocalOptimizer
+from ..optim.local.optimizer import LocalOptimizer
 from ..optim.wrapper import OptimizerWrapper
 from ..torch.group import make_group
 
@@ -44,8 +44,8 @@ class Replica:
         comm = init()
         if comm.size > 1:
             raise InvalidArgument(
-                f"distribute: rank {comm.rank} of {comm.size} got a Trainer that takes itself for the only process, "
-                "wanted one that knows the others; without GPUs, pass TrainingArguments(use_cpu=True)"
+                f"distribute: rank {comm.rank} of {comm.size} got a Trainer whose world size is 1, "
+                "wanted a distributed one; without GPUs, pass TrainingArguments(use_cpu=True)"
             )
         return comm
 

@@ -121,7 +121,7 @@ def joins(address, user=None, seconds=60, **variables):
     line = [sys.executable, "-c", NEWCOMER, str(os.geteuid() if user is None else user), str(seconds)]
     variables |= {"PYCOLL_JOIN": address}
     done = subprocess.run(line, env=os.environ | variables, capture_output=True, text=True, timeout=90)
-    assert done.returncode == 0 or "was not let in" in done.stderr, done
+    assert done.returncode == 0 or "could not join the job" in done.stderr, done
     assert "@" not in done.stderr.splitlines()[-1] if done.returncode else True
     return done.returncode == 0
 
@@ -254,7 +254,7 @@ def test_a_message_is_not_received_once_close_has_ended_its_send(monkeypatch):
 
 @pytest.mark.parametrize(("transport", "each"), [("shm", 1), ("tcp", 4)])
 def test_a_rank_has_as_many_descriptors_as_documented(transport, each):
-    """docs/transports.md has these numbers."""
+    """docs/networks.md has these numbers."""
 
     def body(comm):
         comm.alltoall(np.ones(1024 * comm.size))

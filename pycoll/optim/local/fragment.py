@@ -1,0 +1,184 @@
+"""Parts of a model that ranks agree on together, after training alone."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+from ...comm import Communicator
+from ...messages.fingerprint import fingerprint
+from ...messages.state_dicts import Entries
+from ..checkpoint import check_torch_state
+from ..compressed_mean import CompressedMean
+from ..compression import Compression
+from ..feedback.layout import FlatLayout
+from ..feedback.store import FeedbackStore
+from ..orthogonal import orthogonalize_
+from .model_averaging import Flat
+from .rounds import Rounds
+
+#: Makes the outer optimizer of a list of parameters.
+OuterOptimizer = Callable[[list[torch.nn.Parameter]], torch.optim.Optimizer]
+
+
+class Fragment:
+    """Parameters that travel together: what ranks agreed on last, and the pseudo-gradient on its way."""
+
+    def __init__(
+        self,
+        comm: Communicator,
+        parameters: Sequence[torch.Tensor],
+        outer_optimizer: OuterOptimizer,
+        rounds: Rounds,
+    ) -> None:
+        self._comm, self._how = comm, rounds
+        self._flat = Flat(parameters)
+        self.shared = torch.nn.Parameter(self._flat.read())
+        self._outer_optimizer = outer_optimizer([self.shared])
+        compression = Compression(rounds.codec, rounds.feedback) if rounds.codec else None
+        view = FeedbackStore(compression).view(FlatLayout.without_gaps([self.shared]))
+        self._compressed = CompressedMean(compression, view) if compression else None
+        self.residual = view.residual
+        self._mean: torch.Tensor | None = None  # of pseudo-gradients, once the work is done
+        self._launched: torch.Tensor | None = None  # this rank's parameters when they left, if it keeps its progress
+        self._work: Any = None
+        self._rounds = 0
+        self.differs = False  # there may be something in this rank's parameters that is not in the common ones
+
+    def facts(self) -> list[tuple[str, str]]:
+        """What must be the same on all ranks: the outer optimizer."""
+        options = [
+            (f"{option} of the outer optimizer", fingerprint(value))
+            for group in self._outer_optimizer.param_groups
+            for option, value in group.items()
+            if option != "params"
+        ]
+        return [("the outer optimizer", type(self._outer_optimizer).__name__), *options]
+
+    @property
+    def under_way(self) -> bool:
+        """True between launch() and merge()."""
+        return self._mean is not None
+
+    @torch.no_grad()
+    def launch(self, alpha: float | None) -> None:
+        """Starts to average how far the ranks went since they agreed last. alpha: that merge() will get."""
+        own = self._flat.read()
+        self._launched = own.clone() if alpha is None else None
+        self._mean = torch.sub(self.shared, own, out=own)
+        if self._compressed:
+            if self.residual is not None and self._how.decay < 1:
+                self.residual.mul_(self._how.decay)
+            self._work = self._compressed.start(self._comm, self._mean, [self._mean], self._rounds)
+        else:
+            self._work = self._comm.allreduce(self._mean, op="avg", wait=False)
+        self._rounds += 1
+
+    @torch.no_grad()
+    def merge(self, alpha: float | None) -> None:
+        """Waits for the mean, lets the outer optimizer step, and takes the common parameters.
+
+        alpha: the share of its own that the rank keeps; None: it keeps how far it has gone since launch().
+        """
+        self.wait()
+        assert self._mean is not None
+        if self._how.orthogonal_gain is not None:
+            orthogonalize_(self._mean, self._flat.shapes, self._how.orthogonal_gain)
+        self.shared.grad, self._mean = self._mean, None
+        self._outer_optimizer.step()
+        self.shared.grad = None
+        launched, self._launched = self._launched, None
+        self.differs = alpha != 0
+        if alpha:
+            own = self._flat.read()
+            self._flat.write(torch.lerp(self.shared, own, alpha, out=own))
+        elif alpha is None and launched is not None:
+            self._flat.write(self._flat.read().sub_(launched).add_(self.shared))
+        else:
+            self.show()
+
+    @torch.no_grad()
+    def show(self) -> None:
+        """Takes the common parameters as they are."""
+        self._flat.write(self.shared)
+
+    @contextmanager
+    def shown(self) -> Iterator[None]:
+        """Takes the common parameters for a while."""
+        own = self._flat.read()
+        self.show()
+        try:
+            yield
+        finally:
+            self._flat.write(own)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Of this rank; waits for a pseudo-gradient under way."""
+        self.wait()
+        kept = {"shared": self.shared.detach(), "mean": self._mean, "residual": self.residual}
+        if self._launched is not None:
+            kept["launched"] = self._launched
+        copies = {what: None if tensor is None else tensor.clone() for what, tensor in kept.items()}
+        return {
+            **copies,
+            "outer_optimizer": self._outer_optimizer.state_dict(),
+            "rounds": self._rounds,
+            "differs": self.differs,
+        }
+
+    def check(self, saved: Entries) -> None:
+        """Raises InvalidArgument for a damaged state_dict()."""
+        for key in ("mean", "residual", *({"launched"} & saved.state.keys())):
+            if (got := saved.get(key)) is not None and not (torch.is_tensor(got) and got.shape == self.shared.shape):
+                raise saved.wrong(key, f"None or a flat tensor of {self._flat.count} elements")
+        saved.whole("rounds")
+        if saved.get("differs") not in (False, True):
+            raise saved.wrong("differs", "True or False")
+        got = check_torch_state(saved.part(_outer_optimizer_key(saved.state)))
+        if got != (wanted := [len(group["params"]) for group in self._outer_optimizer.param_groups]):
+            raise saved.damaged(f"its outer optimizer has groups of {got} parameters, wanted {wanted}")
+
+    @torch.no_grad()
+    def load_state_dict(self, state: dict[str, Any], residual: torch.Tensor | None) -> None:
+        """residual: what this rank takes over, in place of the one in `state`, which may be another rank's."""
+        self.wait()
+        self.shared.copy_(state["shared"])
+        self._mean, self._launched = (
+            None if saved is None else saved.to(self.shared.device, copy=True)
+            for saved in (state["mean"], state.get("launched"))
+        )
+        self._outer_optimizer.load_state_dict(state[_outer_optimizer_key(state)])
+        self._rounds, self.differs = state["rounds"], state["differs"]
+        if self.residual is not None:
+            self.residual.zero_() if residual is None else self.residual.copy_(residual)
+
+    def stats(self) -> dict[str, Any]:
+        """Elements, rounds so far, and the norm of what error feedback holds."""
+        norm = 0.0 if self.residual is None else float(torch.linalg.vector_norm(self.residual))
+        return {"elements": self._flat.count, "rounds": self._rounds, "residual_norm": norm}
+
+    def wait(self) -> None:
+        """Until a pseudo-gradient under way is averaged."""
+        if self._work is not None:
+            self._work.wait()
+            self._work = None
+
+
+def _outer_optimizer_key(state: Mapping[str, Any]) -> str:
+    """Layout 1 calls the outer optimizer's state "outer"."""
+    return "outer" if "outer" in state else "outer_optimizer"
+
+
+def deal(parameters: Sequence[torch.Tensor], parts: int) -> list[list[torch.Tensor]]:
+    """Each parameter to the part that has least, the largest first: the same on all ranks. Parts that get none are left
+    out."""
+    dealt: list[list[int]] = [[] for _ in range(parts)]
+    counts = [0] * parts
+    for i in sorted(range(len(parameters)), key=lambda i: (-parameters[i].numel(), i)):
+        least = counts.index(min(counts))
+        dealt[least].append(i)
+        counts[least] += parameters[i].numel()
+    return [[parameters[i] for i in sorted(part)] for part in dealt if part]

@@ -1,0 +1,195 @@
+"""What optimizers have in common whose ranks train alone for many steps, and agree on what came of it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from typing import Any, cast
+
+import torch
+
+from ...arguments import check_name
+from ...codec.parse import named
+from ...comm import Communicator, ContinuingCommunicator, init
+from ...comm.continuing import recovery_of
+from ...errors import InvalidArgument
+from ...membership.lineage import lineage_of
+from ...messages.agreement import agreement
+from ...messages.state_dicts import VERSION
+from ...trace.journal import journal
+from ..buckets import Named
+from ..checkpoint import check_rank, check_residuals, check_torch_state, dicts_in, entries_of, states_of, warn_of_loss
+from ..feedback.saved import inherited
+from ..option_watch import OptionWatch
+from .fragment import Fragment, OuterOptimizer, deal
+from .model_averaging import ModelAveragingOptimizer
+from .rounds import Rounds
+
+
+class LocalOptimizer(ModelAveragingOptimizer):
+    """Each rank takes `sync_every` local steps, then an outer optimizer applies the mean parameter change."""
+
+    def __init__(
+        self,
+        optimizer: torch.optim.Optimizer,
+        named_parameters: Iterable[Named] | None,
+        comm: Communicator | None,
+        rounds: Rounds,
+        outer_optimizer: OuterOptimizer,
+        on_failure: str,
+        on_members: Callable[[list[int]], object] | None,
+    ) -> None:
+        who, comm = type(self).__name__, init() if comm is None else comm
+        with agreement(comm, who) as facts:
+            rounds = replace(rounds, codec=named(rounds.codec))
+            facts.update(rounds.facts(who))
+            facts["on_failure"] = check_name(who, "on_failure", on_failure, ("raise", "continue"))
+            facts.update(self._take(optimizer, named_parameters, rounds.codec))
+        super().__init__(comm)
+        if on_failure == "continue":
+            self._comm = cast("Communicator", ContinuingCommunicator(self._comm, on_members))
+            self.goes_on = True
+        self._rounds, self._steps = rounds, 0
+        self._options = OptionWatch(who, self._comm, optimizer)
+        try:
+            with agreement(self._comm, who) as facts:
+                parts = deal(self._trained, rounds.fragments)
+                self._fragments = [Fragment(self._comm, part, outer_optimizer, rounds) for part in parts]
+                facts.update(fact for fragment in self._fragments for fact in fragment.facts())
+        except Exception:
+            self._comm.close()
+            raise
+        journal().systems.add(self)
+
+    def _communicate(self) -> None:
+        self._steps += 1
+        every, delay = self._rounds.sync_every, self._rounds.delay
+        # Without a delay, ranks would wait for the comparison's way there before their pseudo-gradients could leave.
+        if (self._steps + (0 if delay else every // 2)) % every == 0:
+            self._options.post(self.own_options)
+        for i, fragment in enumerate(self._fragments):
+            fragment.differs = True
+            since = self._steps - every * (i + 1) // len(self._fragments)  # steps since its first launch
+            if since >= 0 and since % every == 0:
+                fragment.launch(self._rounds.kept)
+            if since >= delay and (since - delay) % every == 0:
+                fragment.merge(self._rounds.kept)
+        if self._steps % every == delay:
+            self._options.wait()
+
+    def synchronize(self) -> None:
+        """Synchronizes all parameters and waits. All ranks then have the same model, and a round begins. Collective.
+
+        If ranks have stepped since the last synchronization, this ends the round early with a regular outer step, which
+        changes the course of training. Otherwise the models are already identical and nothing changes, so evaluate at
+        those points: after every `sync_every` steps (without fragments, delay and alpha), or after another
+        synchronize().
+        """
+        for fragment in self._fragments:
+            if fragment.under_way:
+                fragment.merge(self._rounds.kept)
+        behind = [fragment for fragment in self._fragments if fragment.differs]
+        for fragment in behind:
+            fragment.launch(0.0)
+        for fragment in behind:
+            fragment.merge(0.0)
+        for fragment in self._fragments:
+            fragment.show()
+        self._steps = 0
+        self._options.post(self.own_options)
+        self._options.wait()
+
+    @contextmanager
+    def global_parameters(self) -> Iterator[None]:
+        """Inside, the model has the parameters that ranks agreed on last, to be evaluated or saved. Do not step there.
+
+        Unlike synchronize(), it sends nothing and does not change the course of training. It waits for fragments in
+        flight, and keeps a copy of this rank's own parameters meanwhile.
+        """
+        for fragment in self._fragments:
+            fragment.wait()
+        with ExitStack() as stack:
+            for fragment in self._fragments:
+                stack.enter_context(fragment.shown())
+            yield
+
+    def move(self, comm: Communicator) -> None:
+        """Switches to the communicator `comm`. Collective over `comm`; a newcomer then loads a common_state()."""
+        ranks = self._comm
+        if not isinstance(ranks, ContinuingCommunicator):
+            return super().move(comm)  # which refuses
+        for fragment in self._fragments:
+            fragment.wait()
+        self._options.wait()
+        recovery_of(ranks).follow(lineage_of(ranks).move(comm))
+        return None
+
+    def residuals(self) -> list[torch.Tensor]:
+        """This rank's error feedback residuals, as one flat tensor per fragment (not copies)."""
+        return [fragment.residual for fragment in self._fragments if fragment.residual is not None]
+
+    def common_state(self) -> Any:
+        """Returns the state_dict without residuals, which differ between ranks."""
+        state = self.state_dict()
+        for fragment in state["pycoll"]["fragments"]:
+            fragment["residual"] = None
+        return state
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the wrapped optimizer's state and, under the key ``"pycoll"``, the global parameters, the outer
+        optimizers' state and the residuals. It differs between ranks, so each rank saves its own. Waits for fragments
+        in flight, which resume from that point after loading."""
+        own = {"version": VERSION, "rank": self._comm.rank, "ranks": self._comm.size, "steps": self._steps}
+        return {
+            **self.optimizer.state_dict(),
+            "pycoll": {**own, "fragments": [fragment.state_dict() for fragment in self._fragments]},
+        }
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Loads a state_dict(), a list of all ranks' or a full_state_dict(); load the model parameters yourself. The
+        last two may come from a different number of ranks: the mean of the residuals over ranks stays as it was. Raises
+        InvalidArgument if the fragments differ, or if the state is damaged, newer, or from a plain optimizer."""
+        who, rank, ranks = type(self).__name__, self._comm.rank, self._comm.size
+        states = states_of(state_dict)
+        parts = [self._checked(state) for state in states]
+        for part in parts:
+            by_number = enumerate(fragment["residual"] for fragment in part["fragments"])
+            part["residuals"] = {str(i): residual for i, residual in by_number if residual is not None}
+        if self.residuals():
+            check_residuals(who, rank, ranks, parts)
+        elif any(part["residuals"] for part in parts):
+            warn_of_loss(who, rank, "drops the saved residuals, because it has no codec with error feedback")
+        residuals = inherited(rank, ranks, parts, "residuals")
+        own = parts[rank % len(parts)]
+        self.optimizer.load_state_dict(states[rank % len(states)])
+        self._steps = own["steps"]
+        for i, (fragment, saved) in enumerate(zip(self._fragments, own["fragments"], strict=True)):
+            fragment.load_state_dict(saved, residuals.get(str(i)))
+
+    def _checked(self, state: dict[str, Any]) -> dict[str, Any]:
+        """A copy of our part of one rank's state. Raises InvalidArgument unless all of the state can be loaded."""
+        self._own(state, "fragments")
+        whole = entries_of(state, self._comm.rank)
+        check_torch_state(whole)
+        own = whole.part("pycoll")
+        check_rank(own)
+        own.whole("steps")
+        fragments = dicts_in(own, "fragments", 0)
+        for saved in fragments:
+            if not torch.is_tensor(shared := saved.get("shared")) or shared.dim() != 1:
+                raise saved.wrong("shared", "a flat tensor")
+        counts = [saved.get("shared").numel() for saved in fragments]
+        wanted = [fragment.shared.numel() for fragment in self._fragments]
+        if counts != wanted:
+            raise InvalidArgument(
+                f"{type(self).__name__}: the state has fragments of {counts} elements, wanted {wanted}"
+            )
+        for fragment, saved in zip(self._fragments, fragments, strict=True):
+            fragment.check(saved)
+        return dict(own.state)
+
+    def stats(self) -> dict[str, Any]:
+        """This rank's statistics for the pseudo-gradient communicator, including wire bytes (see ``comm.stats``).
+        ``"fragments"`` lists each fragment's ``elements``, ``rounds`` and ``residual_norm``."""
+        return {**super().stats(), "fragments": [fragment.stats() for fragment in self._fragments]}

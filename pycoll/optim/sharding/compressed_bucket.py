@@ -1,0 +1,186 @@
+"""A sharded bucket whose gradients, or whose parameters' changes, travel encoded."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+
+from ...comm import Communicator
+from ...comm.internal import await_devices
+from ..buckets import Named
+from ..compression import Compression
+from ..feedback.layout import FlatLayout
+from ..feedback.scaling import FeedbackScaling
+from ..feedback.store import FeedbackStore
+from ..loss_scaling import spread_overflow_
+from .bucket import BounceBuffers, Layout, Piece, ShardedBucket
+from .codecs import block_of
+
+
+class Codecs:
+    """Of a ShardedOptimizer; its buckets share them."""
+
+    def __init__(self, gradients: Compression | None, weights: Compression | None) -> None:
+        self.gradients, self.weights = gradients, weights
+        self.store = FeedbackStore(gradients)  # Its step counts the optimizer's, and serves both codecs.
+        self.scaling = FeedbackScaling(self.store) if gradients else None
+
+    def __bool__(self) -> bool:
+        return bool(self.gradients or self.weights)
+
+    def of(self, parameter: torch.Tensor) -> tuple[Compression | None, Compression | None]:
+        """Those that take the parameter: for its gradient, and for its values."""
+        gradients, weights = (how if how and how.takes(parameter) else None for how in (self.gradients, self.weights))
+        return gradients, weights
+
+    def block(self, parameter: torch.Tensor) -> int:
+        """Elements, at a multiple of which the parameter is to begin."""
+        return math.lcm(*map(block_of, self.of(parameter)))
+
+    def options(self, how: Compression) -> dict[str, Any]:
+        """Of a collective of this step."""
+        return {"codec": how.codec.at(self.store.step), "step": self.store.step, "intra_node": how.intra_node}
+
+
+class CompressedShardedBucket(ShardedBucket):
+    """Gradients are scattered with error feedback. Of parameters, the difference to what all ranks hold is gathered
+    (SDP4Bit, Jia et al., arXiv 2410.15526): it is far smaller than they are, and so is its rounding error.
+
+    All ranks hold the same parameters. What these lack of the exact ones is their owner's lag, which it adds before an
+    update. So the optimizer steps exact values, and yet a change that the user makes to the model stands.
+    """
+
+    def __init__(
+        self,
+        comm: Communicator,
+        named: Sequence[Named],
+        layout: Layout,
+        buffers: BounceBuffers,
+        keeps: bool,
+        keepers: Sequence[int],
+        *,
+        codecs: Codecs,
+    ) -> None:
+        super().__init__(comm, named, layout, buffers, keeps, keepers)
+        self._codecs = codecs
+        self._for_gradients, self._for_weights = codecs.of(named[0][1])
+        self._gaps = _gaps_of(layout, named).to(self._memory.device)
+        offsets = {parameter: begin for (_, parameter), begin in zip(named, layout.begins, strict=True)}
+        # After resharding, the new view takes over the residuals of the old one.
+        self._state = codecs.store.view(FlatLayout(offsets, layout.count)) if self._for_gradients else None
+        self._aside: list[tuple[torch.Tensor, torch.Tensor]] = []  # residuals that sit this round out, and their values
+        updated = [comm.rank, *self._kept_for] if self._for_weights else []
+        self._lags = {rank: torch.zeros_like(self._chunks[rank], dtype=torch.float32) for rank in updated}
+        self._shared: dict[int, torch.Tensor] = {}  # from an update to its gather: chunks as the other ranks hold them
+
+    @property
+    def has_lags(self) -> bool:
+        return bool(self._lags)
+
+    def lags(self) -> Iterator[tuple[Piece, torch.Tensor]]:
+        """This rank's pieces, each with a flat view of its lag."""
+        for piece in self.pieces if self._lags else ():
+            first = piece.own.storage_offset() - self._chunk.storage_offset()
+            yield piece, self._lags[self._comm.rank][first : first + piece.end - piece.begin]
+
+    def stats(self) -> dict[str, Any] | None:
+        """Of the last reduce-scatter; None if that has no codec."""
+        if not self._state:
+            return None
+        report = self._state.feedback.report
+        return {
+            "parameters": [entry.name for entry in self.entries],
+            "elements": sum(entry.parameter.numel() for entry in self.entries),
+            "residual_norm": self._state.residual_norm(torch.float32),
+            **{key: report[key] for key in ("wire_bytes", "encode_seconds", "wire_seconds", "decode_seconds")},
+        }
+
+    # Gradients.
+
+    def _scatter(self, memory: torch.Tensor) -> Any:
+        if not self._for_gradients or not self._state:
+            return super()._scatter(memory)
+        # What lies between parameters has a say in their scales, and is in no checkpoint.
+        memory.index_fill_(0, self._gaps, 0)
+        if (residual := self._state.residual) is not None:
+            residual.index_fill_(0, self._gaps, 0)
+            # A parameter that no rank has a gradient for is skipped, and what was sent for it would be lost.
+            absent = [self._state.layout.read(residual, entry.parameter) for entry in self.entries if not entry.present]
+            self._aside = [(view, view.clone()) for view in absent]
+            for view, _ in self._aside:
+                view.zero_()
+        if self._codecs.store.scale is not None:
+            spread_overflow_(memory)
+        options = self._codecs.options(self._for_gradients)
+        return self._comm.reduce_scatter(
+            memory, self._means, "avg", counts=self._counts, feedback=self._state.feedback, wait=False, **options
+        )
+
+    def finish(self) -> None:
+        super().finish()
+        for view, values in self._aside:
+            view.add_(values)
+        self._aside = []
+
+    def keep(self) -> None:
+        super().keep()
+        if self._state:
+            self._state.back_up()
+
+    def restore(self) -> None:
+        super().restore()
+        if self._state:
+            self._state.restore()
+        self._aside = []
+
+    def let_go(self) -> None:
+        super().let_go()
+        if self._state:
+            self._state.free_backup()
+
+    # Parameters.
+
+    def begin_update(self) -> None:
+        self._shared = self._shared or {rank: self._chunks[rank].clone() for rank in self._lags}
+        self.make_exact()
+
+    def make_exact(self) -> None:
+        for rank, lag in self._lags.items():
+            self._chunks[rank].add_(lag)
+            lag.zero_()
+
+    def copy_lags(self) -> list[Any]:
+        return self._to_keeper(self._lags) if self._lags else []
+
+    def replicas(self, *, means: bool) -> list[torch.Tensor]:
+        return super().replicas(means=means) if means or not self._shared else []  # Differences land elsewhere.
+
+    def gather(self) -> Any:
+        if not self._shared or not self._for_weights:  # also where all was divided anew since the update
+            return super().gather()
+        torch.autograd.graph.increment_version([entry.parameter for entry in self.entries])
+        differences = self._buffers.take()[: self._memory.numel()]  # Gradients have been applied.
+        own = torch.sub(
+            self._chunk, self._shared[self._comm.rank], out=differences.split(self._counts)[self._comm.rank]
+        )
+        differences.index_fill_(0, self._gaps, 0)
+        self._comm.allgather(own, differences, counts=self._counts, **self._codecs.options(self._for_weights))
+        await_devices(self._comm)  # Nothing of an operation that fails may be added.
+        for rank, lag in self._lags.items():
+            lag.copy_(self._chunks[rank])
+            self._chunks[rank].copy_(self._shared[rank])
+        self._memory.add_(differences)
+        for rank, lag in self._lags.items():
+            lag.sub_(self._chunks[rank])
+        self._shared = {}
+        return None
+
+
+def _gaps_of(layout: Layout, named: Sequence[Named]) -> torch.Tensor:
+    """The indices of the elements that belong to no parameter."""
+    places = sorted((begin, begin + p.numel()) for begin, (_, p) in zip(layout.begins, named, strict=True))
+    ends, begins = [0, *(end for _, end in places)], [*(begin for begin, _ in places), layout.count]
+    return torch.cat([torch.arange(end, begin) for end, begin in zip(ends, begins, strict=True)])
