@@ -98,7 +98,7 @@ struct PyWork {
       const py::gil_scoped_release unlocked;
       done = work->wait(seconds);
     }
-    PYCOLL_CHECK_AS(Timeout, done, name, ": the operation was not done within ", seconds, " s; it goes on");
+    PYCOLL_CHECK_AS(Timeout, done, name, ": the operation was not done within ", seconds, " s; it is still running");
     arrays.reset();
     if (const auto error = work->exception()) std::rethrow_exception(error);
     if (!work->end()) return;

@@ -120,7 +120,7 @@ void Communicator::finish() {
 std::shared_ptr<Transport> Communicator::hand_over() {
   PYCOLL_CHECK_AS(Error, !closed_.exchange(true), "shrink: rank ", world_rank(rank()), " has closed this communicator");
   // Peers may be in an operation that this rank will not come to.
-  if (!failed_) announce(own_failure("wants to go on with fewer ranks"));
+  if (!failed_) announce(own_failure("is shrinking the group"));
   finish();
   for (Transport* transport : {world_.get(), node_.get()})
     if (transport) transport->set_progress_hook({});

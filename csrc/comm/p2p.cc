@@ -243,7 +243,7 @@ void PointToPoint::look_at(Operation& operation, const Direction& d) {
   for (int peer = 0; peer < transport_.size(); ++peer)
     if (peer != transport_.rank() && (d.peer == peer || d.peer == kAnySource) && peers.stopped(peer))
       peers.expire({peer});
-  throw Timeout(concat(name_of(operation.kind), ": rank ", name(transport_.rank()), " passed its timeout waiting for ",
+  throw Timeout(concat(name_of(operation.kind), ": rank ", name(transport_.rank()), " timed out waiting for ",
                        d.peer == kAnySource ? std::string("any rank") : concat("rank ", name(d.peer))));
 }
 

@@ -42,7 +42,7 @@ class ContinuingWork:
         """Returns when the operation is done; raises what it raised, and Timeout after so many seconds, though the
         operation goes on."""
         if not futures.wait([self._future], wait_limit(timeout)).done:
-            raise Timeout(f"wait: the operation was not done within {timeout:g} s; it goes on")
+            raise Timeout(f"wait: the operation was not done within {timeout:g} s; it is still running")
         if self._streams:  # also after a failure, which has restored the arrays
             self._streams.hold_up(None if self._future.exception() else self._future.result()[0])
         self._future.result()

@@ -301,7 +301,3 @@ TEST("selection: a tuned table can name every default, and return to it") {
   CHECK(choice(999) == pairwise && choice(1000) == dissemination);
   CHECK(choice(1 << 20) == pairwise && choice(2 << 20) == dissemination);
 }
-
-int main(int argc, char** argv) {
-  return check::run(argc, argv);
-}

@@ -87,7 +87,7 @@ def asynchronous():
         side = comm.dup()
         if RANK == 0:
             waiting = comm.barrier(wait=False)
-            raises(pycoll.Timeout, "it goes on", lambda: waiting.wait(timeout=0.05))
+            raises(pycoll.Timeout, "it is still running", lambda: waiting.wait(timeout=0.05))
             assert not waiting.done()
             side.barrier()
             waiting.wait()
