@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable
 from typing import Any
 
 import torch
@@ -12,20 +12,13 @@ from ..torch_internals.grad_scaler import in_backward_pass, iterations, scaler_o
 
 
 class LossScaling:
-    """Keeps residuals and velocities in unscaled units between averages, and takes back those of a skipped step.
-
-    During an average they are multiplied by the scale, since gradients divided by it could underflow. Without a scaler
-    nothing is copied or computed.
-    """
+    """Follows the GradScaler of the backward passes: its scale, its iterations and the optimizers that it steps."""
 
     def __init__(self) -> None:
         watch_scalers()
-        self.scale: float | None = None  # of the average under way, if it has one
         self._scaler: Any = None
-        self._iteration: list[Any] | None = None  # before which the following were kept
+        self._iteration: list[Any] | None = None  # of the last average
         self._steps = 0  # of that iteration, before the last average
-        self._copies: dict[Any, torch.Tensor] = {}
-        self._counters: Any = None
 
     def note_pass(self) -> None:
         """Called in a backward pass. A rank that has none in some step goes by the scaler of its last one."""
@@ -38,9 +31,9 @@ class LossScaling:
         return None if self._scaler is None else float(self._scaler.get_scale())
 
     @property
-    def due(self) -> bool:
-        """True if gradients are scaled, and begin() is still to come."""
-        return self._scaler is not None and self.scale is None
+    def is_scaled(self) -> bool:
+        """True if the last backward pass had a scaler."""
+        return self._scaler is not None
 
     def has_stepped(self, parameters: Container[torch.Tensor]) -> bool:
         """True if the scaler was given an optimizer of one of these since the last average of this iteration."""
@@ -49,34 +42,12 @@ class LossScaling:
         groups = (group for optimizer in self._iteration[self._steps :] for group in optimizer.param_groups)
         return any(parameter in parameters for group in groups for parameter in group["params"])
 
-    def begin(self, state: Mapping[Any, torch.Tensor], counters: Any) -> None:
-        """Brings the state into the gradients' unit. counters: whatever else undo() is to give back."""
+    def begin_average(self) -> tuple[float, bool]:
+        """Returns the scale, and whether this is the first average since the scaler's update()."""
         iteration = iterations.setdefault(self._scaler, [])
-        if iteration is not self._iteration:  # a step may have several averages, and is skipped as a whole
-            self._iteration, self._counters = iteration, counters
-            self._copies = {key: tensor.clone() for key, tensor in state.items()}
-        self._steps = len(iteration)
-        self.scale = float(self._scaler.get_scale())
-        for tensor in state.values():
-            tensor.mul_(self.scale)
-
-    def end(self, state: Mapping[Any, torch.Tensor]) -> None:
-        """Brings the state back into unscaled units."""
-        assert self.scale is not None
-        for tensor in state.values():
-            tensor.div_(self.scale)
-        self.scale = None
-
-    def undo(self, state: Mapping[Any, torch.Tensor]) -> Any:
-        """Instead of end(): makes the state what it was before this step, and returns the counters of then."""
-        for key, tensor in state.items():
-            tensor.copy_(self._copies[key]) if key in self._copies else tensor.zero_()
-        self.scale = None
-        return self._counters
-
-    def forget(self) -> None:
-        """The state as it is now is not to be taken back: a step was made with it, or it was loaded."""
-        self.scale, self._iteration, self._copies, self._counters = None, None, {}, None
+        is_first = iteration is not self._iteration
+        self._iteration, self._steps = iteration, len(iteration)
+        return float(self._scaler.get_scale()), is_first
 
 
 def spread_overflow_(gradients: torch.Tensor) -> None:

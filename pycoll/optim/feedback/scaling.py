@@ -21,7 +21,7 @@ class FeedbackScaling:
     @property
     def due(self) -> bool:
         """True if gradients are scaled, and begin() is still to come."""
-        return self._scaling.due and self._store.scale is None
+        return self._scaling.is_scaled and self._store.scale is None
 
     def has_stepped(self) -> bool:
         """True if the scaler was given an optimizer of the store's parameters since this iteration's last pass."""
@@ -29,10 +29,7 @@ class FeedbackScaling:
 
     def begin(self, extra: Any = None) -> None:
         """Calls the store's begin(). The caller ends the pass with the store's commit() or rollback()."""
-        token = object()
-        self._scaling.begin({}, token)
-        scale = self._scaling.scale
-        assert scale is not None
-        if self._scaling.undo({}) is token:  # This is the first pass of an iteration.
+        scale, is_first = self._scaling.begin_average()
+        if is_first:
             self._store.forget()
         self._store.begin(scale, extra)
