@@ -28,7 +28,7 @@ PYTEST = $(1)/bin/pytest tests -n 3 --dist loadfile --no-loadscope-reorder
 OPENMPI := .venv/.stamps
 MPICH := .venv-mpich/.stamps
 
-.PHONY: help demo check test cpp-test arm-test stand-in mutations py-test mpich-test tcp-test faults model-check simgrid wheel-test wheels site torch-suite differential apps-test bench bench-apps bench-peers bench-codec bench-accuracy bench-language bench-hosts bench-federated bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
+.PHONY: help demo check test slow-test campaigns cpp-test arm-test stand-in mutations py-test mpich-test tcp-test faults model-check simgrid wheel-test wheels site torch-suite differential apps-test bench bench-apps bench-peers bench-codec bench-accuracy bench-language bench-hosts bench-federated bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -58,13 +58,25 @@ check: build/core $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test $(OPENMPI)/li
 PY_TEST_NEEDS := $(addprefix $(OPENMPI)/,build demo test frameworks viewers) stand-in
 MPICH_TEST_NEEDS := $(MPICH)/build $(MPICH)/test
 # What ranks do in shared memory does not depend on who started them, but for the starting itself; nor does Python.
-UNDER_MPICH := -m mpi -k "bootstrap or not (shm or optim or advise or choices or instructions or memory or overlap or \
+UNDER_MPICH := -k "bootstrap or not (shm or optim or advise or choices or instructions or memory or overlap or \
   federated or gossip or server or mapreduce or device or cuda or nccl)"
 
 # The tests under MPICH mostly wait, so one process runs them beside the others. A pipe keeps both within reach of Ctrl-C.
-test: cpp-test $(PY_TEST_NEEDS) $(MPICH_TEST_NEEDS) ## every test: C++, Python, and MPI under both Open MPI and MPICH
+define python_tests
 	trap 'echo "Under MPICH:"; cat build/mpich-test.log' EXIT; \
-	.venv-mpich/bin/pytest tests $(UNDER_MPICH) $(PYTEST_ARGS) >build/mpich-test.log 2>&1 | $(call PYTEST,.venv) $(PYTEST_ARGS)
+	.venv-mpich/bin/pytest tests -m "$(1) and mpi" $(UNDER_MPICH) $(PYTEST_ARGS) >build/mpich-test.log 2>&1 \
+	  | $(call PYTEST,.venv) -m "$(1)" $(PYTEST_ARGS)
+endef
+
+test slow-test: export PYCOLL_TEST_QUICK ?= 1
+test: cpp-test $(PY_TEST_NEEDS) $(MPICH_TEST_NEEDS) ## C++ and Python tests, with MPI under both Open MPI and MPICH
+	$(call python_tests,not slow)
+
+slow-test: $(PY_TEST_NEEDS) $(MPICH_TEST_NEEDS) ## the Python tests that make test leaves out: tutorials, frameworks, whole trainings
+	$(call python_tests,slow)
+
+campaigns: ## both, with more seeds, ranks and sizes
+	PYCOLL_TEST_QUICK=0 $(MAKE) --no-print-directory -j1 test slow-test
 
 # _cuda once more, linked to a CUDA runtime that needs no GPU. Without nvcc there is none, and its tests are skipped.
 stand-in: $(OPENMPI)/build ## what the tests of CUDA run on where there is no GPU
@@ -79,7 +91,7 @@ py-test: $(PY_TEST_NEEDS)
 	$(call PYTEST,.venv) $(PYTEST_ARGS)
 
 mpich-test: $(MPICH_TEST_NEEDS) ## the tests that start ranks by MPI or send over it, under MPICH
-	$(call PYTEST,.venv-mpich) $(UNDER_MPICH) $(PYTEST_ARGS)
+	$(call PYTEST,.venv-mpich) -m mpi $(UNDER_MPICH) $(PYTEST_ARGS)
 
 # Which transport is chosen is not asked there. SECURE=1 runs this, and `make faults`, with encryption.
 ENCRYPTED = $(if $(SECURE),PYCOLL_SECURE=1 PYCOLL_SECRET=of-the-tests-alone)

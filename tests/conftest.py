@@ -3,16 +3,20 @@
 import contextlib
 import gc
 import os
+import re
 from collections.abc import Generator
 from importlib.util import find_spec
 from pathlib import Path
 
 import cuda_stand_in
 import fork_server
+import huge_pages
 import pytest
 from cuda_stand_in import runtime
 
 pytest.register_assert_rewrite("support")
+
+SIGNS = {"gpu": r"mark\.gpu", "slow": r"\.slow\b"}  # of a marker in a file's text
 
 # Ranks write to one stream: unbuffered, a line and its end would be two writes, and lines of ranks would mix.
 os.environ.pop("PYTHONUNBUFFERED", None)
@@ -65,12 +69,19 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
         return (yield)
 
 
+@pytest.fixture(scope="module", autouse=True)
+def cheap_forks() -> None:
+    """Once a file, because writes during a fork's life split the huge pages again."""
+    huge_pages.collapse()
+
+
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """With "-m gpu" only files that have such tests are imported: a machine with a GPU may lack what others need."""
-    chosen = (config.option.markexpr or "").split()[:1] == ["gpu"]
-    if chosen and collection_path.name.startswith("test_") and "mark.gpu" not in collection_path.read_text():
-        return True
-    return None
+    """Where "-m" requires a marker, only files that use it are imported. That saves time, and a machine with a GPU may
+    lack what the others need."""
+    words = (config.option.markexpr or "").split()
+    if not words or words[0] not in SIGNS or "or" in words or not collection_path.match("test_*.py"):
+        return None
+    return None if re.search(SIGNS[words[0]], collection_path.read_text()) else True
 
 
 @pytest.hookimpl(tryfirst=True)  # before "-m quick" chooses

@@ -40,6 +40,7 @@ def test_a_text_has_two_parts_that_share_nothing(tmp_path):
         text.read(tmp_path / "00.TXT")
 
 
+@pytest.mark.slow
 def test_the_example_learns_and_sends_less(tmp_path):
     small = ["--width", "32", "--layers", "1", "--context", "16", "--steps", "32", "--every", "16", "--held-out", "16"]
     done = run_ranks(

@@ -257,6 +257,7 @@ def test_another_group(tmp_path):
 
 @pytest.mark.mpi
 @pytest.mark.skipif(find_mpirun() is None, reason="no mpirun")
+@pytest.mark.slow
 def test_verify_over_ranks():
     words = ["--buckets", "256K,64K", "--codecs", "topk:0.01,powersgd:2", "--seconds", "0.01", "--verify"]
     done = command("run", "-n", "2", "-m", "pycoll.cli", "advise", *words)
@@ -266,6 +267,7 @@ def test_verify_over_ranks():
 
 @pytest.mark.mpi
 @pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
+@pytest.mark.slow
 def test_a_slow_link_is_measured_and_predicted(tmp_path):
     out = tmp_path / "out.json"
     words = ["--buckets", "1M", "--codecs", "int8", "--seconds", "0.05", "--verify", "--json", str(out)]

@@ -88,6 +88,7 @@ def test_what_all_ranks_raise_is_said_once(launcher):
         ("MPI4PY_RC_THREAD_LEVEL=single", {"MPI threads"}),
     ],
 )
+@pytest.mark.slow
 def test_what_the_doctor_says_helps(setting, wrong):
     def doctor(before):
         line = ["bash", "-c", f'export {setting}; {before}; "$@" doctor --json', "-", *PYCOLL]

@@ -13,14 +13,16 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.effort import QUICK
 from support.launch import available, run_forked, run_ranks
 from support.waiting import NEVER, Flags, is_stopped, until
 from workers.death import MODES, run
 
 import pycoll
 
-MOMENTS = 20  # each run of the tests draws them anew
-FEW = 8  # where each takes seconds: ranks that MPI starts, and a rank that is stopped, which only a deadline tells
+MOMENTS = 5 if QUICK else 20  # each run of the tests draws them anew
+# Where each takes seconds: ranks that MPI starts, and a stopped rank, which only a timeout detects.
+FEW = 2 if QUICK else 8
 WORKER = Path(__file__).parents[1] / "workers" / "death.py"
 DEADLINE = 1.0  # of an operation, where the victim is only stopped
 
@@ -46,7 +48,6 @@ def test_death_over_shared_memory(mode: str) -> None:
         check("\n".join(outcome.output for outcome in ended), 3)
 
 
-@pytest.mark.slow
 @pytest.mark.mpi
 @pytest.mark.skipif(not available("mpi"), reason="no mpirun here")
 @pytest.mark.parametrize("mode", MODES)

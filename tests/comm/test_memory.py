@@ -34,6 +34,7 @@ def test_shared_memory_after_every_operation():
     assert sum(one["Pss"] for one in facts) <= SHARED_MOST, facts
 
 
+@pytest.mark.slow
 def test_operations_leave_nothing_behind():
     """Less than a byte each: whatever they allocated and kept would be more."""
     for one in facts_of(["growth", str(OPERATIONS)]):

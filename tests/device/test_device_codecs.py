@@ -66,6 +66,7 @@ def same_bits(got, wanted):
 
 
 @pytest.mark.parametrize("name", CODECS)
+@pytest.mark.slow
 def test_the_bits_are_those_of_the_host(name):
     from cuda_stand_in.arrays import DeviceArray, Stream
 

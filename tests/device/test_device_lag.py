@@ -14,11 +14,13 @@ pytestmark = pytest.mark.skipif(bool(cuda_stand_in.why_not()), reason=cuda_stand
 
 
 @over_ranks(Start("shm", 2, "device_overlap", INIT_METHOD="mpi://", **on_device(seed=3, torch=1, devices=2)))
+@pytest.mark.slow
 def test_overlap(start, case):
     start.check(case)
 
 
 @pytest.mark.cold
+@pytest.mark.slow
 def test_survivors_have_right_results():
     """By this seed each victim's GPU stalls, and in the two sharded jobs it does so in a gather."""
     workloads = ["sharded", "synchronized", "distributed", "hook", "plain", "torch-async", "per-thread-async"]
@@ -26,6 +28,7 @@ def test_survivors_have_right_results():
 
 
 @pytest.mark.cold
+@pytest.mark.slow
 def test_a_lost_root_and_a_codec():
     """By this seed the first victim is the root, and its GPU stalls."""
     survive(5, ["broadcast", "encoded"])

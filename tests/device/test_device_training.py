@@ -21,5 +21,6 @@ BACKEND = ("device_groups", *(f"torch_collectives.{case}" for case in COLLECTIVE
     Start("shm", 2, "device_training", **on_device(seed=1, torch=1)),
     Start("shm", 2, *BACKEND, INIT_METHOD="mpi://", **on_device(seed=2, torch=1)),
 )
+@pytest.mark.slow
 def test_training(start, case):
     start.check(case)

@@ -193,6 +193,7 @@ dist.destroy_process_group()
 """
 
 
+@pytest.mark.slow
 def test_the_torch_backend_then_goes_through_the_host(tmp_path):
     pytest.importorskip("torch")
     program = tmp_path / "program.py"

@@ -27,7 +27,7 @@ FOUND = {"PYCOLL_NCCL": str(cuda_stand_in.NCCL)}
 
 @over_ranks(
     Start("shm", 2, "nccl", **on_device(seed=1, devices=2), **FOUND),
-    Start("shm", 3, "nccl", **on_device(seed=2, devices=3, races=1), **FOUND),
+    Start("shm", 3, "nccl", **on_device(seed=2, devices=3, races=1), **FOUND).slow(),
     Start("mpi", 2, "nccl", **on_device(seed=3, devices=2), **FOUND),
 )
 def test_collectives(start, case):
@@ -104,6 +104,7 @@ def test_a_device_does_not_wait_for_a_dead_rank():
     assert survivor.code == 0, survivor.output
 
 
+@pytest.mark.slow
 def test_tune_measures_it_for_arrays_on_devices(tmp_path):
     table = tmp_path / "tuned.json"
     sizes = ["--collectives", "allreduce", "--most", "64", "--seconds", "0.01"]

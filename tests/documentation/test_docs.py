@@ -109,6 +109,7 @@ def test_fragment(block, tmp_path, monkeypatch):
 
 
 @pytest.mark.skipif(bool(cuda_stand_in.why_not()) or cuda_stand_in.has_gpu(), reason="wants the stand-in's devices")
+@pytest.mark.slow
 def test_fragments_for_gpus():
     codes = [block.code for block in BLOCKS if block.remark == "run on a device"]
     env = on_device(torch=1, devices=2) | {"PYCOLL_NCCL": str(cuda_stand_in.NCCL)}
@@ -127,6 +128,7 @@ def test_page(page, tmp_path):
 
 
 @pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
+@pytest.mark.slow
 def test_several_machines(tmp_path):
     (tmp_path / "ssh").write_text(f'#!/bin/sh\nexec "{LAUNCHER}" "$@"\n')
     (tmp_path / "ssh").chmod(0o755)
@@ -135,6 +137,7 @@ def test_several_machines(tmp_path):
         follow(blocks_of(MACHINES), tmp_path, env, lambda code: hosts.on(0, shell(code.replace("node", hosts.group))))
 
 
+@pytest.mark.slow
 def test_in_a_notebook(tmp_path):
     if not importlib.util.find_spec("nbclient"):
         pytest.skip("no nbclient")

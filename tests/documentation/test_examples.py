@@ -167,20 +167,24 @@ def spawned():
     return done.stdout
 
 
+@pytest.mark.slow
 def test_spawn_ddp():
     same_as_one_process(spawned(), sampled_batches)
 
 
+@pytest.mark.slow
 def test_mirrored():
     printed = of_torch()["mirrored"]
     assert "2 replicas of 76,564 variables and momenta: the same to the last bit\n" in printed
     same_as_one_process(printed, mirrored_batches)
 
 
+@pytest.mark.slow
 def test_mirrored_sees_what_differs():
     assert sorted(of_torch()["replicas"].splitlines()) == [f"rank {rank}: True, then False" for rank in (0, 1)]
 
 
+@pytest.mark.slow
 def test_ray(tmp_path):
     pytest.importorskip("ray")
     env = ray_variables(tmp_path)
@@ -188,6 +192,7 @@ def test_ray(tmp_path):
     assert ran.ok and "2 actors: test accuracy" in ran.stdout and "parameters alike" in ran.stdout, ran
 
 
+@pytest.mark.slow
 def test_lightning():
     """It deals out the samples as spawn_ddp.py does."""
     pytest.importorskip("lightning")
@@ -196,6 +201,7 @@ def test_lightning():
     assert accuracies(printed) == accuracies(spawned())
 
 
+@pytest.mark.slow
 def test_accelerate():
     pytest.importorskip("accelerate")
     printed = of_torch()["accelerate_digits"]
@@ -222,6 +228,7 @@ def test_the_demo_fits_one_screen(tmp_path, monkeypatch):
 
 
 @pytest.mark.skipif(not available("shm"), reason="no mpirun")
+@pytest.mark.slow
 def test_search(tmp_path):
     plot = f"--plot {tmp_path}/plot.png" if importlib.util.find_spec("matplotlib") else ""
     printed = run(f"search_digits.py --grid 2 --verify {plot}", n=3, launcher="shm", env=IMPORTS_TORCH)["search_digits"]
@@ -264,6 +271,7 @@ def compared(folder):
     return printed["compare_systems"], *({(f["system"], f["codec"]): f for f in file} for file in files)
 
 
+@pytest.mark.slow
 def test_every_system_learns_and_sends_less_with_a_codec(tmp_path_factory):
     folder = tmp_path_factory.getbasetemp()
     printed, figures, _ = compared(folder)
@@ -279,6 +287,7 @@ def test_every_system_learns_and_sends_less_with_a_codec(tmp_path_factory):
             assert 0 < figure["sent"] < most * figures[system, ""]["sent"], system
 
 
+@pytest.mark.slow
 def test_a_slow_rank_holds_up_those_who_wait_for_it(tmp_path_factory):
     """In step, all wait for its 16 steps of 80 ms. bench/uneven_ranks.py checks what they gain apart."""
     _, _, figures = compared(tmp_path_factory.getbasetemp())

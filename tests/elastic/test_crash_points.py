@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 from support.counting_server import counting
+from support.effort import FULL, QUICK
 from support.growing_training import KINDS, Program, count_samples, run, torch
 from support.launch import run_forked
 from support.survivors import well
@@ -25,7 +26,7 @@ from pycoll import mapreduce
 from pycoll.mapreduce.phases import Phases
 
 CALLS = 60  # about as many as the longest of these phases has
-POINTS = range(CALLS) if os.environ.get("PYCOLL_TEST_FULL") else (2, 13, 24)
+POINTS = range(CALLS) if FULL else (13,) if QUICK else (2, 13, 24)
 
 
 def die() -> None:

@@ -1,6 +1,5 @@
 """A short seed of the faults in faults/, over shared memory; `make faults` runs the long one."""
 
-import os
 import re
 import subprocess
 import sys
@@ -8,10 +7,11 @@ from pathlib import Path
 
 import pytest
 from faults.kinds import KINDS, LONG
+from support.effort import FULL, QUICK
 from support.launch import available
 
 SEED = 16
-ROUNDS = 4 if os.environ.get("PYCOLL_TEST_FULL") else 1 if os.environ.get("PYCOLL_TEST_QUICK") else 2  # of each kind
+ROUNDS = 4 if FULL else 1 if QUICK else 2  # of each kind
 LIMIT = 240  # seconds for all, also on a machine that does something else
 
 

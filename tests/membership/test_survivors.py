@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from support.effort import QUICK
 from support.launch import mpi_kind, run_forked, run_ranks
 from support.survivors import die_within, well
 from support.waiting import NEVER, Flags, is_stopped, until
@@ -24,7 +25,7 @@ import pycoll
 from pycoll import _core
 from pycoll.comm.continuing import ContinuingCommunicator, recovery_of
 
-SEEDS = 12
+SEEDS = 4 if QUICK else 12
 COUNT = 50_000
 
 

@@ -61,6 +61,7 @@ def on_ranks(size, body, folder, backend="gloo"):
 
 
 @pytest.mark.parametrize("name", RUNS)
+@pytest.mark.slow
 def test_a_resumed_run_is_bitwise_the_uninterrupted_one(runs, name, tmp_path):
     """With dropout, accumulation and clipping; from within a round and an epoch."""
     ours, others = RUNS[name]

@@ -32,6 +32,7 @@ MODES: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("how", MODES)
 @pytest.mark.parametrize("lost", [0, 1])
+@pytest.mark.slow
 def test_no_push_is_lost(how: str, lost: int) -> None:
     """A server is killed at a random moment, while workers push; each count is what survivors have pushed, and what the
     lost one had."""

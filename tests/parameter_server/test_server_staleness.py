@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import random
 import time
 
 import numpy as np
 import pytest
+from support.effort import FULL, QUICK
 
 import pycoll
 from pycoll import loopback
@@ -20,9 +20,8 @@ from pycoll.parameter_server.protocol import Entry, Request
 from pycoll.parameter_server.server import Server
 from pycoll.parameter_server.staleness import StalenessBound, mode_of
 
-QUICK = bool(os.environ.get("PYCOLL_TEST_QUICK"))
 SCHEDULES = 1_000 if QUICK else 10_000
-MESSAGED = 10_000 if os.environ.get("PYCOLL_TEST_FULL") else SCHEDULES // 4  # of these, schedules over messages
+MESSAGED = 10_000 if FULL else SCHEDULES // 4  # of these, schedules over messages
 
 
 class Log:

@@ -64,6 +64,7 @@ def resident_bytes(pid):
 
 @pytest.mark.cold
 @pytest.mark.parametrize("kind", ["plain", "elastic", "handover", "traced", "vacant"])
+@pytest.mark.slow
 def test_every_listener_is_documented_and_guarded(kind, tmp_path):
     """Also among strangers, who come to each of rank 0's ports. The ranks check their sums meanwhile."""
     if kind in ("handover", "traced"):

@@ -216,6 +216,7 @@ def test_a_member_that_ignores_its_eviction_gets_no_further_sum(tmp_path, monkey
     assert [event["reason"] for event in events(job.audit, "expulsion")] == ["evicted"] * 2
 
 
+@pytest.mark.slow
 def test_certificates_and_policies_change_without_a_restart(tmp_path, monkeypatch):
     renewed = Flags()
 

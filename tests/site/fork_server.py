@@ -23,6 +23,7 @@ import socket
 import sys
 import types
 
+import huge_pages
 from fork_proxy import AT_ONCE, NAMESPACES, SERVERS, circumstances, namespace, note_start
 
 MARK = "PYCOLL_TEST_RUN"  # By this variable launch.py finds the processes of a run.
@@ -155,6 +156,7 @@ def main():
     assert SERVERS.keys() & sys.modules.keys() == {server}
     imported += [name for name in sys.modules.keys() - before if not name.startswith(HOLD_GROUPS)]
     gc.freeze()
+    huge_pages.collapse()
     if server == "torch":
         # The destructors of torch's libraries are skipped too. Those of libraries that a program loads come earlier.
         libc = ctypes.CDLL(None)

@@ -332,6 +332,12 @@ class Start:
 
     def __init__(self, launcher: str, n: int, *names: str, **env: str) -> None:
         self.launcher, self.n, self.names, self.env = launcher, n, names, env
+        self.marks: list[Any] = []
+
+    def slow(self) -> Start:
+        """Leaves this start to `make slow-test`."""
+        self.marks.append(pytest.mark.slow)
+        return self
 
     def __str__(self) -> str:
         return f"{self.launcher}-{self.n}"
@@ -368,6 +374,7 @@ class Start:
         """What pytest wants to know of each case; `end`: marks of the last."""
         by_mpi = self.launcher in ("shm", "mpi")
         marks = [pytest.mark.mpi, pytest.mark.skipif(not available("mpi"), reason="no mpirun")] if by_mpi else []
+        marks += self.marks
         for case in [case for name in self.names for case, _ in cases.cases_of(name)]:
             yield pytest.param(self, case, id=f"{self}-{case}", marks=marks)
         yield pytest.param(self, END, id=f"{self}-{END}", marks=[*marks, *end])

@@ -42,6 +42,7 @@ def test_a_file_without_vectors_proves_nothing(tmp_path):
 
 
 @pytest.mark.skipif(not shutil.which("nvcc"), reason="no nvcc")
+@pytest.mark.slow
 def test_codecs_store_whole_vectors(tmp_path):
     source = ROOT / "csrc" / "kernels" / "device" / "quantize_cuda.cu"
     command = ["nvcc", "-std=c++20", "-arch=sm_80", "-diag-suppress=554", "-I", ROOT / "csrc", "-ptx", source]

@@ -137,6 +137,7 @@ def test_tls_and_the_interface_carry_over(tmp_path):
 
 
 @pytest.mark.cold
+@pytest.mark.slow
 def test_the_option_of_pycoll_run(tmp_path):
     (program := tmp_path / "unchanged.py").write_text("""
 import torch, torch.distributed as dist

@@ -21,6 +21,7 @@ def test_a_rank_is_killed(tmp_path: Path) -> None:
 
 
 @pytest.mark.cold  # A rank kills its parent.
+@pytest.mark.slow
 def test_a_node_is_lost(tmp_path: Path) -> None:
     """The other one goes on alone, as --nnodes=1:4 allows."""
     with socket.socket() as probe:

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 from support.cases import RANK, SIZE, Cases, comm
 from support.devices import to_device, to_host
+from support.effort import FULL, QUICK
 from workers.oracle import BF16, DTYPES, FACTOR, OPS, defined, equal, reduced, source
 
 import pycoll
@@ -135,9 +136,9 @@ def algorithms(kind: str) -> list[str | None]:
 
 def each() -> Iterator[tuple[str, str | None, np.dtype, str]]:
     """Two ranks do all of it. Other numbers of them, and devices, which a processor mostly stands in for, do another
-    third each, and those that are both a sixth: PYCOLL_TEST_FULL=1 does all."""
-    part = 1 / 6 if ON_DEVICE and SIZE > 2 else 1 / 3
-    some = random.Random(SIZE) if (ON_DEVICE or SIZE != 2) and "PYCOLL_TEST_FULL" not in os.environ else None
+    third each, and those that are both a sixth: PYCOLL_TEST_FULL=1 does all, and `make test` a third of these parts."""
+    part = (1 / 6 if ON_DEVICE and SIZE > 2 else 1 / 3) / (3 if QUICK else 1)
+    some = random.Random(SIZE) if (ON_DEVICE or SIZE != 2) and not FULL else None
     for kind in KINDS:
         for algo in algorithms(kind):
             for dtype in DTYPES:
@@ -182,7 +183,7 @@ def large() -> None:
     for kind in KINDS:
         count = 1_000_000 if kind in ("allreduce", "reduce", "broadcast") else 1_000_000 // SIZE
         for algo in algorithms(kind):
-            for dtype in TELLING:
+            for dtype in [TELLING[done // 2 % len(TELLING)]] if QUICK and (ON_DEVICE or SIZE != 2) else TELLING:
                 run(Job(kind, algo, dtype, "sum", count, in_place=done % 2 == 0, torch=done % 3 == 0))
                 done += 1
 
