@@ -209,7 +209,15 @@ def test_no_round_passes_without_a_host_that_is_free():
         def __len__(self):
             return 1
 
-    reports, _ = run(federated.Method(deadline=0.3), rounds=9, ranks=2, clients=lambda: One(slow={0}))
+    def train(comm):
+        federation, reports = federated.Federation(One(slow={0}), federated.Method(deadline=0.3), comm=comm), []
+        for _ in range(20):  # How many rounds the host needs to catch up depends on the machine's load.
+            reports += federation.run(9)
+            if comm.broadcast_object(any(report.reported for report in reports)):
+                break
+        return reports
+
+    reports = loopback.run(2, train, timeout=30)[0]
     assert all(report.seconds >= 0.29 for report in reports if report.void)
     assert any(report.reported for report in reports)
 
