@@ -64,7 +64,7 @@ class SavedBuckets:
     def begin_pass(self, comm: Any, group: Any, one_bucket: bool) -> None:
         """The first one is collective over `comm`, or without one over `group`."""
         if self._own == 0:
-            model = self._model() if self._loaded else None  # None after gc.freeze(), too
+            model = self._model() if self._loaded else None
             early = int(one_bucket and bool(self._loaded)) if model is None else _early_passes(model)
             self._cuts = range(max(early - self.passes, 0), early)
             numbers = {parameter: i for i, parameter in enumerate(self._parameters)}

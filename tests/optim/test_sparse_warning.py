@@ -1,6 +1,5 @@
 """Sparse raw gradients before an Adam-like optimizer warn once, on one rank."""
 
-import gc
 import sys
 import warnings
 
@@ -83,7 +82,6 @@ def test_optimizers_warn_once_at_the_programs_line():
 @pytest.mark.parametrize(("kind", "wanted"), [(torch.optim.AdamW, 1), (torch.optim.SGD, 0)])
 def test_the_hook_finds_its_optimizer_and_stops_looking(kind, wanted, tmp_path):
     def body(comm):
-        gc.freeze()  # The hook finds its model among all objects, and so need not look at those of pytest.
         torch.set_num_threads(1)
         dist.init_process_group("pycoll", f"file://{tmp_path}/store", rank=comm.rank, world_size=2)
         model, hooks = DistributedDataParallel(torch.nn.Linear(64, 64)), sys.modules["torch.optim.optimizer"]

@@ -1,7 +1,6 @@
 """The hook of DistributedDataParallel: resuming before and after DDP rebuilds its buckets, and several optimizers."""
 
 import copy
-import gc
 import inspect
 import math
 
@@ -21,7 +20,6 @@ STEPS = 5
 
 def in_group(folder, body):
     def rank(comm):
-        gc.freeze()  # The hook finds its model among all objects, and so need not look at those of pytest.
         torch.set_num_threads(1)
         dist.init_process_group("pycoll", f"file://{folder}/store", rank=comm.rank, world_size=2)
         body()
