@@ -74,7 +74,7 @@ def doctor(targets: Targets) -> None:
         line = [*PYCOLL, "doctor", "--ssh", LAUNCHER, "--json", "--hosts", ",".join(hosts.names)]
         checks = {each["name"]: each for each in json.loads(hosts.run(hosts.on(0, line), LIMIT).stdout)}
     fast, slow = (checks[f"{hosts.names[0]} - {name}"] for name in hosts.names[1:])
-    rates = re.findall(r"(\d+) Mbit/s there, (\d+) back", fast["found"])[0]
+    rates = re.findall(r"(\d+) Mbit/s out, (\d+) in", fast["found"])[0]
     targets.check("doctor: Mbit/s of 1000", min(map(int, rates)), 500, 1000)
     named = fast["status"] == "ok" and slow["found"].endswith(f"slow from {hosts.names[2]}")
     targets.want("doctor: the slow host alone is named", named)

@@ -16,7 +16,7 @@ from cuda_stand_in import runtime
 
 pytest.register_assert_rewrite("support")
 
-SIGNS = {"gpu": r"mark\.gpu", "slow": r"\.slow\b"}  # of a marker in a file's text
+SIGNS = {"gpu": r"mark\.gpu", "slow": r"\.(slow|campaign)\b"}  # of a marker in a file's text
 
 # Ranks write to one stream: unbuffered, a line and its end would be two writes, and lines of ranks would mix.
 os.environ.pop("PYTHONUNBUFFERED", None)
@@ -88,6 +88,9 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Of each file one test is quick: those that are marked so, else the first that is not slow. Files that have slow
     tests come first: several run at a time, and the last ones should be short."""
+    for item in items:
+        if item.get_closest_marker("campaign"):
+            item.add_marker(pytest.mark.slow)
     chosen = {item.path for item in items if item.get_closest_marker("quick")}
     for item in items:
         if item.path not in chosen and not item.get_closest_marker("slow"):

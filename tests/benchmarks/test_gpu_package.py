@@ -24,7 +24,7 @@ def make_wheel(folder: Path, name: str) -> None:
             wheel.writestr(path, text)
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_an_archive_is_unpacked_and_used(tmp_path, capsys):
     wheels = tmp_path / "local"
     wheels.mkdir()

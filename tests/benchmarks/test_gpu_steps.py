@@ -203,7 +203,7 @@ def test_on_a_gpu_arrays_are_of_nvidias_runtime():
     assert "CudaError: cudaGetDevice: cudaErrorInsufficientDriver" in ended.stderr or "NoDevice" in ended.stderr, ended
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 @pytest.mark.skipif(bool(cuda_stand_in.why_not()), reason=cuda_stand_in.why_not())
 def test_all_steps_on_a_stand_in(tmp_path):
     command = [sys.executable, ROOT / "bench" / "gpu", "--stand-in", "--python", sys.executable, "--results", tmp_path]

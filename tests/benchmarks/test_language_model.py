@@ -52,7 +52,7 @@ def test_the_example_learns_and_sends_less(tmp_path):
     assert float(rows["dense"][1]) == 1 and float(rows["int8"][1]) > 3 and float(rows["sparseloco"][1]) > 100
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 @pytest.mark.skipif(bool(missing()), reason="needs hosts")
 def test_the_benchmark_runs_a_method_of_each_kind(tmp_path):
     command = [sys.executable, ROOT / "bench/language_model.py", "--quick", "--json", tmp_path / "out.json"]

@@ -89,7 +89,7 @@ def test_a_file_has_figures_and_not_each_block(tmp_path: Path) -> None:
     assert len(text.splitlines()) == 11
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_tables_and_pictures_of_what_was_kept(tmp_path: Path) -> None:
     file = next((BENCH / "results").glob("*peers-2-ranks.json"))
     command = [sys.executable, BENCH / "peers.py", "--show", file, "--plots", tmp_path]

@@ -93,7 +93,7 @@ def test_batches_deal_out_every_index_once_a_pass():
 
 
 @on_hosts
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_every_kind_of_contestant_trains(tmp_path):
     file, plot = tmp_path / "out.json", tmp_path / "out.png"
     result = subprocess.run(
@@ -116,7 +116,7 @@ def test_every_kind_of_contestant_trains(tmp_path):
 
 @on_hosts
 @pytest.mark.cold  # Its hosts are named by its process id.
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_nothing_is_left_when_it_is_ended():
     process = subprocess.Popen(SCRIPT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     space = f"pc{process.pid}h1"

@@ -95,7 +95,7 @@ def test_only_the_job_is_answered():
     well(run_forked(1, body), set())
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 @pytest.mark.skipif(bool(missing()), reason="no hosts on this machine")
 def test_five_kinds_of_faults_between_hosts():
     """How often and how soon they are named is the benchmark's matter; test_diagnosis.py has each rule by itself."""

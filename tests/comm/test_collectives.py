@@ -15,7 +15,7 @@ WORKERS = ("collectives", "communicator", "messages")
     Start("shm", 3, *WORKERS),
     Start("mpi", 2, *WORKERS),
     Start("tcp", 2, *WORKERS),
-    Start("tcp", 5, *WORKERS).slow(),
+    Start("tcp", 5, *WORKERS).campaign(),
 )
 def test_communicator(start, case):
     start.check(case)

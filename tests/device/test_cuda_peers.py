@@ -41,7 +41,7 @@ def test_as_many_blocks_wait_for_each_other_as_are_resident():
 
 
 def test_more_blocks_than_are_resident_wait_in_vain():
-    code = "from test_cuda_peers import *; n = most_resident() + 1; meet(places(n), 0, 3, n).get()"
+    code = "from device.test_cuda_peers import *; n = most_resident() + 1; meet(places(n), 0, 3, n).get()"
     env = os.environ | cuda_stand_in.environment({"patience": 1})
     ended = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True, timeout=60)
     assert ended.returncode == 97 and "a block waits for another in vain" in ended.stderr, ended

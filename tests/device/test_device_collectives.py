@@ -14,8 +14,8 @@ pytestmark = [pytest.mark.gpu, pytest.mark.skipif(bool(why_none()), reason=why_n
 @over_ranks(
     Start("shm", 2, "collectives", **on_device(seed=1)),
     Start("shm", 1, "collectives", **on_device(seed=2)),
-    Start("shm", 4, "collectives", **on_device(seed=3)).slow(),
-    Start("mpi", 3, "collectives", **on_device(seed=4)).slow(),
+    Start("shm", 4, "collectives", **on_device(seed=3)).campaign(),
+    Start("mpi", 3, "collectives", **on_device(seed=4)),
 )
 def test_collectives(start, case):
     start.check(case)
@@ -40,7 +40,7 @@ def test_long_arrays(start, case):
 @pytest.mark.skipif(cuda_stand_in.has_gpu(), reason="the stand-in counts the calls")
 @over_ranks(
     Start("shm", 2, "device_launches.an_allreduce_is_one_kernel", **on_device(devices=2)),
-    Start("shm", 8, "device_launches.an_allreduce_is_one_kernel", **on_device(devices=8)).slow(),
+    Start("shm", 8, "device_launches.an_allreduce_is_one_kernel", **on_device(devices=8)).campaign(),
 )
 def test_calls_of_cuda(start, case):
     start.check(case)
@@ -64,7 +64,7 @@ def test_ranks_that_take_turns_on_a_device(start, case):
 @pytest.mark.skipif(cuda_stand_in.has_gpu(), reason="its streams are the stand-in's")
 @over_ranks(
     Start("shm", 2, "device_order", "collectives.uneven", **on_device(seed=5, races=1)),
-    Start("shm", 3, "device_order", **on_device(seed=6, races=1)),
+    Start("shm", 3, "device_order", **on_device(seed=6, races=1)).campaign(),
 )
 @pytest.mark.slow
 def test_order_among_the_work_of_streams(start, case):

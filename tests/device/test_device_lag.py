@@ -20,7 +20,7 @@ def test_overlap(start, case):
 
 
 @pytest.mark.cold
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_survivors_have_right_results():
     """By this seed each victim's GPU stalls, and in the two sharded jobs it does so in a gather."""
     workloads = ["sharded", "synchronized", "distributed", "hook", "plain", "torch-async", "per-thread-async"]

@@ -184,7 +184,7 @@ def test_mirrored_sees_what_differs():
     assert sorted(of_torch()["replicas"].splitlines()) == [f"rank {rank}: True, then False" for rank in (0, 1)]
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_ray(tmp_path):
     pytest.importorskip("ray")
     env = ray_variables(tmp_path)
@@ -271,7 +271,7 @@ def compared(folder):
     return printed["compare_systems"], *({(f["system"], f["codec"]): f for f in file} for file in files)
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_every_system_learns_and_sends_less_with_a_codec(tmp_path_factory):
     folder = tmp_path_factory.getbasetemp()
     printed, figures, _ = compared(folder)
@@ -287,7 +287,7 @@ def test_every_system_learns_and_sends_less_with_a_codec(tmp_path_factory):
             assert 0 < figure["sent"] < most * figures[system, ""]["sent"], system
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_a_slow_rank_holds_up_those_who_wait_for_it(tmp_path_factory):
     """In step, all wait for its 16 steps of 80 ms. bench/uneven_ranks.py checks what they gain apart."""
     _, _, figures = compared(tmp_path_factory.getbasetemp())

@@ -84,7 +84,7 @@ def test_an_old_snapshot_cannot_pose_as_the_newest(tmp_path: Path, caplog: Any) 
     save(tmp_path, KEY, 1, 2)
     (tmp_path / "000001-step-1").rename(tmp_path / "000003-step-3")
     assert load(tmp_path, KEY) == 2
-    assert "is that of 000001-step-1: snapshots were renamed or reordered" in caplog.text
+    assert "belongs to 000001-step-1: snapshots were renamed or reordered" in caplog.text
 
 
 def test_a_file_that_changes_after_its_check_is_refused(tmp_path: Path, monkeypatch: Any) -> None:

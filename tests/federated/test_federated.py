@@ -161,7 +161,7 @@ def run(method, rounds=1, ranks=3, clients=Sines):
     return loopback.run(ranks, train, timeout=30)[0]
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_the_example_learns_digits(monkeypatch):
     monkeypatch.syspath_prepend(str(Path(__file__).parents[2] / "examples"))
     torch, example = pytest.importorskip("torch"), pytest.importorskip("federated_digits")

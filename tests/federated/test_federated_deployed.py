@@ -121,7 +121,7 @@ def test_replies_wait_in_files_and_not_in_memory(keys, tmp_path, monkeypatch, en
     assert got.parameters.tobytes() == simulated(Method(), 1, Many)[1].tobytes()
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 @pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
 def test_a_hundred_rounds_outlast_parties_and_the_server(keys, tmp_path):
     """Parties are killed, stopped and cut off, and the server is killed twice. It pauses before round `limit`."""
@@ -341,7 +341,7 @@ def test_bad_settings_are_named(make, sentence):
         ("serve --port 1 --parties a,a --identity x s.py", "parties has 'a' 2 times"),
         ("serve --port 1 --parties @nowhere --identity x s.py", "nowhere"),
         ("join --server localhost:1 s.py", "there is no identity"),
-        ("join --server localhost:1 --identity x nothing.py", "the script nothing.py is not there"),
+        ("join --server localhost:1 --identity x nothing.py", "the script nothing.py does not exist"),
     ],
 )
 def test_the_command_refuses_with_a_sentence(words, sentence):

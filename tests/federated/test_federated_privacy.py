@@ -73,7 +73,7 @@ def changes(member, noise, rounds):
 
 
 @pytest.mark.parametrize("noise", [0.0, 1.0, 4.0])
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_membership_can_be_told_as_well_as_the_noise_allows(noise):
     trials = 800
     best = math.erf(1 / (2 * math.sqrt(2) * noise)) if noise else 1.0  # of telling N(0, noise) from N(1, noise)

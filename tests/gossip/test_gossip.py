@@ -150,7 +150,7 @@ def test_choco_with_two_bits_converges(codec, steps):
     assert found[1] < found[0] / 50
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_choco_with_one_percent_converges():
     codec = pycoll.TopK(0.01)
     results = loopback.run(16, partial(distances, topology=Torus(), steps=210, every=70, codec=codec), timeout=60)

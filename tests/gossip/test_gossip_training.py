@@ -20,7 +20,7 @@ from pycoll.gossip import (
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_training_is_as_good_as_with_allreduce():
     digits, replicas = examples()
     data = digits.load(0, digits.torch.float32)

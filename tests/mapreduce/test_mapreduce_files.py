@@ -173,7 +173,7 @@ def test_a_compression_that_is_not_here(tmp_path, monkeypatch):
     compr = pytest.importorskip("fsspec.compression").compr
     monkeypatch.delitem(compr, "zstd", raising=False)
     (tmp_path / "a.zst").write_bytes(b"anything")
-    fails(INVALID, "a.zst is compressed with zstd, which needs zstandard", mapreduce.text(tmp_path), one, "sum")
+    fails(INVALID, "with zstd, which needs the package zstandard", mapreduce.text(tmp_path), one, "sum")
 
 
 def test_names_in_folders_that_are_no_data(tmp_path):

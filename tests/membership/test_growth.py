@@ -173,7 +173,7 @@ def status_of(wanted: str, *arguments: str) -> str:
 @pytest.mark.cold  # The job is known by its process id.
 def test_status_says_who_was_lost() -> None:
     said = status_of("rank 1 was ended by SIGKILL at", "--elastic", "2", str(WORKER), "for-ever")
-    assert re.findall(r"rank (\d) is in .*, at elastic.py:\d+;", said) == ["0", "2"], said
+    assert re.findall(r"rank (\d) is (?:not )?in .*, at elastic.py:\d+;", said) == ["0", "2"], said
     assert re.search(r": rank 1 has had enough\n  others may join with PYCOLL_JOIN=\S+:\d+,\S+:\d+$", said), said
 
 

@@ -4,6 +4,7 @@ import itertools
 import json
 
 import pytest
+from support.effort import QUICK
 from support.launch import run_forked
 
 torch = pytest.importorskip("torch")
@@ -26,6 +27,12 @@ REFUSED = {
 LEFT = 0.8  # at most this share of the loss on held-out data is left
 
 
+def precisions(kind, codec):
+    """A quick run takes turns, and still has each pair of optimizer, codec and precision."""
+    turn = list(OPTIMIZERS).index(kind) + list(CODECS).index(codec)
+    return [PRECISIONS[turn % len(PRECISIONS)]] if QUICK and codec != "dense" else PRECISIONS
+
+
 @pytest.fixture(scope="module", params=OPTIMIZERS)
 def row(request, tmp_path_factory):
     """An optimizer's name, and each rank's results. Ranks start once for all its cells."""
@@ -37,7 +44,7 @@ def row(request, tmp_path_factory):
             store = dist.FileStore(str(folder / "store"), 2)
             dist.init_process_group("pycoll", store=store, rank=comm.rank, world_size=2)
         results = {}
-        for codec, precision in itertools.product(CODECS, PRECISIONS):
+        for codec, precision in [(codec, each) for codec in CODECS for each in precisions(kind, codec)]:
             try:
                 results[f"{codec} {precision}"] = cells(comm, kind, codec, precision)
             except pycoll.InvalidArgument as error:
@@ -54,7 +61,7 @@ def row(request, tmp_path_factory):
 @pytest.mark.parametrize("codec", CODECS)
 def test_it_learns_and_resumes_or_is_refused(row, codec):
     kind, ranks = row
-    for results, precision in itertools.product(ranks, PRECISIONS):
+    for results, precision in itertools.product(ranks, precisions(kind, codec)):
         cell = results[f"{codec} {precision}"]
         if (kind, codec) in REFUSED:
             assert REFUSED[kind, codec] in cell.get("refused", "") and "\n" not in cell["refused"], (precision, cell)

@@ -228,7 +228,7 @@ def test_pycoll_does_not_import_transformers():
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=300).stdout == b"False\n"
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_the_example_fine_tunes_distilgpt2(tmp_path):
     import huggingface_hub
 

@@ -86,7 +86,7 @@ def test_an_unknown_torch_leaves_gloo(tmp_path):
         make = c10d._new_process_group_helper
         c10d._new_process_group_helper = lambda *given, **named: make(*given, **named)
 
-    assert "in a way that pycoll does not know" in said(tmp_path, is_gloos, before=change_torch)[0]
+    assert "in a way that pycoll does not support" in said(tmp_path, is_gloos, before=change_torch)[0]
 
 
 def test_other_backends_keep_their_groups_and_devices(tmp_path):
