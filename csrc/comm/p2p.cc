@@ -243,7 +243,8 @@ void PointToPoint::look_at(Operation& operation, const Direction& d) {
   for (int peer = 0; peer < transport_.size(); ++peer)
     if (peer != transport_.rank() && (d.peer == peer || d.peer == kAnySource) && peers.stopped(peer))
       peers.expire({peer});
-  throw Timeout(concat(name_of(operation.kind), ": rank ", name(transport_.rank()), " timed out waiting for ",
+  throw Timeout(concat(name_of(operation.kind), ": rank ", name(transport_.rank()),
+                       " exceeded its timeout waiting for ",
                        d.peer == kAnySource ? std::string("any rank") : concat("rank ", name(d.peer))));
 }
 

@@ -62,12 +62,14 @@ std::string Peers::names_of(const std::vector<int>& awaited) const {
   return names;
 }
 
+// Programs for Gloo, torch's tests among them, look for the word "timeout" in this message.
 void Peers::expire(const std::vector<int>& awaited) {
   std::string statuses;
   for (const int peer : awaited)
     if (peer != kAnySource) statuses += concat("; ", status(peer));
   fail({Failure::Kind::timeout, -1, "", "",
-        concat(current(), ": rank ", world_rank(rank_), " timed out waiting for ", names_of(awaited), statuses)});
+        concat(current(), ": rank ", world_rank(rank_), " exceeded its timeout waiting for ", names_of(awaited),
+               statuses)});
 }
 
 Failure Peers::end_of(int rank, const std::string& how) const {

@@ -462,8 +462,8 @@ void RemotePeers::expire(const std::vector<int>& awaited) {
         !trouble.empty())
       fail({Failure::Kind::timeout, -1, "", "",
             concat(current(), ": rank ", world_rank(rank()), " on host ", member(rank()).host,
-                   " timed out, and cannot reach rank ", world_rank(peer), " on host ", member(peer).host, " (",
-                   trouble, ")")});
+                   " exceeded its timeout, and cannot reach rank ", world_rank(peer), " on host ", member(peer).host,
+                   " (", trouble, ")")});
   const std::vector<int> late = behind(), &ranks = late.empty() ? awaited : late;
   // The neighbours of a late rank reach their deadlines about now too, and can name it.
   if (wide_ && late.empty() && in_collective())

@@ -44,7 +44,7 @@ def row(request, tmp_path_factory):
             store = dist.FileStore(str(folder / "store"), 2)
             dist.init_process_group("pycoll", store=store, rank=comm.rank, world_size=2)
         results = {}
-        for codec, precision in [(codec, each) for codec in CODECS for each in precisions(kind, codec)]:
+        for codec, precision in [(name, each) for name in CODECS for each in precisions(kind, name)]:
             try:
                 results[f"{codec} {precision}"] = cells(comm, kind, codec, precision)
             except pycoll.InvalidArgument as error:

@@ -171,7 +171,7 @@ def test_between_nodes_a_silent_worker_counts_as_dead(monkeypatch):
     def run(comm):
         with pycoll.TaskPool(comm, retries=0, timeout=0.5) as pool:
             if pool:
-                with pytest.raises(pycoll.PeerFailed, match=r"rank 1 failed: recv: rank 0 timed out"):
+                with pytest.raises(pycoll.PeerFailed, match=r"rank 1 failed: recv: rank 0 exceeded its timeout"):
                     pool.submit(time.sleep, 2).result()
 
     with pytest.raises(pycoll.Error, match="TaskPool: "):  # of the worker, which was given up
