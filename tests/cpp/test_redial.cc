@@ -377,7 +377,8 @@ TEST("a refusal proves a death only at an address that is known to be the rank's
 
 TEST("ranks whose proxy ends their sockets and drops their calls do not take each other for dead") {
   std::deque<Proxy> proxies;
-  Job job(2, 60, [&](tcp::Place& place, int) {
+  // On a busy machine the redials may give no early verdict, so the heartbeat timeout is shorter than the wait below.
+  Job job(2, 10, [&](tcp::Place& place, int) {
     place = {"here", place.hosts, proxies.emplace_back(place.port).port(), {}, {}, ">"};
   });
   for (Proxy& proxy : proxies) proxy.break_every(1);
