@@ -31,7 +31,8 @@ find_package(Threads REQUIRED)
 
 add_library(pycoll_flags INTERFACE)
 target_compile_options(pycoll_flags INTERFACE -ffp-contract=off)
-if(PYCOLL_WERROR OR NOT SKBUILD_STATE STREQUAL "wheel") # pip shows no warnings, and looking for them takes time
+# Looking for warnings takes time. pip shows none, and the plain build finds those of a sanitized one.
+if(NOT PYCOLL_SANITIZE AND (PYCOLL_WERROR OR NOT SKBUILD_STATE STREQUAL "wheel"))
   target_compile_options(pycoll_flags INTERFACE -Wall -Wextra)
 endif()
 # GCC collects its garbage from 1 GB on, and not from 128 MB.
@@ -46,6 +47,8 @@ if(PYCOLL_SANITIZE)
   if(PYCOLL_SANITIZE MATCHES "undefined")
     # What the address sanitizer finds as well; a quarter of the time to compile.
     target_compile_options(pycoll_flags INTERFACE -fno-sanitize=null,vptr,object-size)
+    # The tests stop at the first finding anyway, and code that need not continue compiles faster.
+    target_compile_options(pycoll_flags INTERFACE -fno-sanitize-recover=all)
   endif()
 endif()
 

@@ -86,7 +86,7 @@ def write(package: Path, files: dict[str, str]) -> None:
         (package / file).write_text(f'"""A module."""\n{text}\n')
 
 
-@pytest.mark.slow
+@pytest.mark.campaign  # make lint runs the same check.
 def test_the_package_keeps_its_rules():
     done = check_python(ROOT / "pycoll")
     assert done.returncode == 0, done.stdout
