@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 import sys
 import threading
 import time
@@ -15,6 +16,7 @@ from .journal import journal
 _OTHERS = 8  # steps of other optimizers in a row, after which the one that counted is taken to be out of use
 _MOST_RANGES = 1_000_000  # after which no further profile is joined
 _counting = threading.local()
+os.register_at_fork(after_in_child=lambda: vars(_counting).clear())  # A child counts its own optimizer's steps.
 #: Optimizers whose steps are not the rank's.
 uncounted: weakref.WeakSet[Any] = weakref.WeakSet()
 
@@ -28,15 +30,16 @@ def install() -> None:
 
 
 def note_step(optimizer: object, *_: Any) -> None:
-    """Of several optimizers the first one counts."""
+    """Of several optimizers the first one counts, for as long as it exists."""
     if getattr(sys.modules["torch"].compiler, "is_compiling", bool)():
         return
     if journal().marks_steps or optimizer in uncounted:
         return
-    if id(optimizer) != getattr(_counting, "optimizer", id(optimizer)) and _counting.others < _OTHERS:
+    counted = _counting.optimizer() if hasattr(_counting, "optimizer") else None
+    if counted is not None and counted is not optimizer and _counting.others < _OTHERS:
         _counting.others += 1
         return
-    _counting.optimizer, _counting.others = id(optimizer), 0
+    _counting.optimizer, _counting.others = weakref.ref(optimizer), 0
     journal().step()
 
 

@@ -159,6 +159,26 @@ def test_training_is_measured_without_a_line(name, options, value):
     well(run_forked(2, body), set())
 
 
+def test_steps_are_counted_after_a_fork_and_after_an_optimizer_is_replaced():
+    def stepped():
+        optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters(), 0.1)
+        optimizer.step()
+        return optimizer
+
+    def body(comm):
+        first, second = stepped(), stepped()
+        assert comm.metrics()["steps"] == 1
+        del first
+        second.step()
+        assert comm.metrics()["steps"] == 2
+
+    pycoll.trace.torch_hooks.install()
+    of_parent = stepped()
+    for _ in range(9):
+        of_parent.step()
+    well(run_forked(1, body), set())
+
+
 def test_prometheus_is_served(monkeypatch):
     def body():
         with socket.socket() as probe:
