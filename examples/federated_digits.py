@@ -179,7 +179,7 @@ def main():
     needed["dp_accounting"] = any(run.method.privacy for run in chosen)
     missing = [name for name, is_needed in needed.items() if is_needed and importlib.util.find_spec(name) is None]
     if missing:
-        sys.exit(f"{' and '.join(missing)} missing: pip install cryptography dp-accounting, or --only a method without")
+        sys.exit(f"{' and '.join(missing)} missing: pip install -r requirements/demo.txt, or --only a method without")
     with pycoll.init() as comm:
         for run in chosen:
             train(run, arguments, data, parts, comm)

@@ -91,5 +91,5 @@ def _accounting() -> Any:
     try:
         import dp_accounting
     except ImportError as error:
-        raise ImportError("privacy accounting needs the package dp-accounting: pip install dp-accounting") from error
+        raise ImportError("privacy accounting needs dp-accounting: pip install 'dp-accounting!=0.7.0'") from error
     return dp_accounting

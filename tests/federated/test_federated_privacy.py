@@ -85,7 +85,7 @@ def test_membership_can_be_told_as_well_as_the_noise_allows(noise):
 
 def test_a_missing_package_is_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "dp_accounting", None)
-    with pytest.raises(ImportError, match="dp-accounting: pip install dp-accounting"):
+    with pytest.raises(ImportError, match="dp-accounting: pip install 'dp-accounting"):
         federated.Central(1.0, 1.0).epsilon(1e-5, 1.0, 1)
     monkeypatch.setitem(sys.modules, "cryptography.hazmat.primitives", None)
     with pytest.raises(ImportError, match="cryptography: pip install cryptography"):
