@@ -32,6 +32,8 @@ INTERFACES = {
     "comm": {"transport/transport.h", "transport/net.h", "transport/shared_memory.h", "transport/wakeup.h"},
     "membership": {"transport/transport.h", "transport/wakeup.h"},
 }
+# Each of these includes only those before it.
+TCP_FOLDERS = ["transport/tcp/socket", "transport/tcp/link", "transport/tcp/data"]
 # Foreign headers and the only files that may include them.
 FOREIGN = [
     (re.compile(r"mpi\.h$"), re.compile(r"transport/mpi/")),
@@ -59,6 +61,9 @@ def complaint(name: str, header: str, quoted: bool) -> str | None:
     layer, other = name.split("/")[0], header.split("/")[0]
     if other not in LAYERS:
         return 'write it as "layer/file.h"'
+    folder, other_folder = name.rpartition("/")[0], header.rpartition("/")[0]
+    if folder in TCP_FOLDERS and other_folder in TCP_FOLDERS[TCP_FOLDERS.index(folder) + 1 :]:
+        return f"{folder} is below {other_folder}"
     if other == layer:
         return None
     if other not in LAYERS[layer]:

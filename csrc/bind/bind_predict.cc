@@ -3,7 +3,7 @@
 #include "bind/bind.h"
 #include "bind/parse.h"
 #include "predict/timing.h"
-#include "transport/tcp/tcp.h"
+#include "transport/tcp/data/tcp.h"
 
 namespace pycoll::bind {
 namespace py = pybind11;

@@ -3,7 +3,7 @@
 #include <algorithm>
 
 #include "bind/bind.h"
-#include "transport/tcp/tcp.h"
+#include "transport/tcp/data/tcp.h"
 
 namespace pycoll::bind {
 namespace py = pybind11;

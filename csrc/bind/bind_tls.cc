@@ -2,7 +2,7 @@
 #include <pybind11/stl.h>
 
 #include "bind/bind.h"
-#include "transport/tcp/socket.h"
+#include "transport/tcp/socket/socket.h"
 
 namespace pycoll::bind {
 namespace py = pybind11;

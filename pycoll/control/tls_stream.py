@@ -16,7 +16,7 @@ _PIECE = 256 << 10  # bytes of one call, which holds the GIL
 
 
 class TlsFailed(ConnectionError):
-    """reason: as csrc/transport/tcp/tls.h has them."""
+    """reason: as csrc/transport/tcp/socket/tls.h has them."""
 
     def __init__(self, reason: str, sentence: str) -> None:
         super().__init__(sentence)

@@ -4,7 +4,7 @@
 #include <vector>
 
 #include "threads.h"
-#include "transport/tcp/tcp.h"
+#include "transport/tcp/data/tcp.h"
 
 namespace tcp_job {
 

@@ -7,8 +7,8 @@
 #include <deque>
 
 #include "fuzz.h"
-#include "transport/tcp/incoming.h"
-#include "transport/tcp/note_stream.h"
+#include "transport/tcp/data/incoming.h"
+#include "transport/tcp/link/note_stream.h"
 
 using namespace pycoll;
 using namespace pycoll::tcp;

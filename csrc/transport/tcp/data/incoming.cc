@@ -1,0 +1,207 @@
+#include "transport/tcp/data/incoming.h"
+
+#include <algorithm>
+#include <cstring>
+#include <utility>
+
+#include "core/error.h"
+
+namespace pycoll::tcp {
+
+void Incoming::add(SharedConnection connection, uint32_t number) {
+  streams_.push_back(std::make_unique<Stream>());
+  streams_.back()->connection = std::move(connection);
+  streams_.back()->number = number;
+  called_ = true;
+}
+
+void Incoming::add_way_back(SharedConnection connection) {
+  streams_.push_back(std::make_unique<Stream>());
+  streams_.back()->connection = std::move(connection);
+  streams_.back()->number = ~0u;
+  streams_.back()->readable = false;
+  ordered_ |= !called_;
+}
+
+bool Incoming::has(uint32_t number) const {
+  return std::any_of(streams_.begin(), streams_.end(), [&](const auto& stream) { return stream->number == number; });
+}
+
+bool Incoming::open() const {
+  return std::any_of(streams_.begin(), streams_.end(),
+                     [](const auto& stream) { return stream->connection && !stream->held_up; });
+}
+
+// A sender is done with a chunk once any stream has taken a copy of it, and may then leave within another copy.
+bool Incoming::broken() const {
+  if (failed_) return true;
+  const auto is_missing = [&](const Frame& frame) { return !is_spare(frame); };
+  return std::ranges::any_of(cut_, is_missing) && (ordered_ || !open());
+}
+
+void Incoming::read() {
+  for (const auto& stream : streams_)
+    while (stream->connection && advance(*stream)) {
+    }
+}
+
+void Incoming::try_read() {
+  if (!last_ || !ordered_) return;
+  Stream& stream = *last_;
+  stream.readable = true;
+  while (stream.connection && advance(stream)) {
+  }
+}
+
+void Incoming::delay_acknowledgements() {
+  if (last_ && last_->connection && ordered_) last_->connection->on_socket(&Socket::delay_acknowledgements);
+}
+
+// False if the stream has to wait: for the peer, or for somebody who wants the next message.
+bool Incoming::advance(Stream& stream) {
+  if (!stream.within) return begin_chunk(stream);
+  take_ahead(stream);
+  if (!stream.rest.empty()) return receive(stream);
+  finish_chunk(stream);
+  return true;
+}
+
+bool Incoming::begin_chunk(Stream& stream) {
+  if (stream.end - stream.begin < sizeof(Frame)) return receive(stream);
+  std::memcpy(&stream.frame, stream.ahead.data() + stream.begin, sizeof(Frame));
+  const Frame& frame = stream.frame;
+  PYCOLL_CHECK_AS(TransportError, frame.bytes <= Frame::kMost, "tcp: got a chunk of ", uint32_t(frame.bytes), " bytes");
+  // Other connections may not be here yet, and have brought nothing; this one may bring a chunk twice all the same.
+  const bool spare = !ordered_ && (streams_.size() > 1 || frame.again) && is_spare(frame);
+  const uint32_t place = frame.message - first_;
+  const bool early = !spare && place >= wanted_.size() && int32_t(place) >= 0;
+  // Behind an early chunk there may be one that another stream has failed to bring, of the message that is waited for.
+  stream.held_up = early && (ordered_ || streams_.size() == 1 || wanted_.empty());
+  if (stream.held_up) return false;
+  stream.begin += sizeof(Frame);
+  stream.within = true;
+  last_ = &stream;
+  if (spare) {
+    make_spare(stream, frame.bytes);
+  } else if (early) {
+    stream.early = true;
+    stream.aside.resize(frame.bytes);
+    stream.rest = stream.aside;
+  } else {
+    check(frame);
+    stream.rest = wanted_[place].to.subspan(frame.at, frame.bytes);
+  }
+  return true;
+}
+
+void Incoming::check(const Frame& frame) const {
+  const uint32_t place = frame.message - first_;
+  PYCOLL_CHECK_AS(TransportError, place < wanted_.size() && wanted_[place].done, "tcp: message ", frame.message,
+                  " came again");
+  const Wanted& wanted = wanted_[place];
+  PYCOLL_CHECK_AS(TransportError, frame.total == wanted.to.size(), "tcp: got a message of ", frame.total,
+                  " bytes, wanted ", wanted.to.size());
+  PYCOLL_CHECK_AS(TransportError, frame.bytes <= wanted.missing && frame.at <= frame.total - frame.bytes, "tcp: bytes ",
+                  frame.at, " to ", frame.at + frame.bytes, " are not in a message of ", frame.total);
+}
+
+// Whether a chunk has come already, by another stream.
+bool Incoming::is_spare(const Frame& frame) const {
+  const uint32_t place = frame.message - first_;
+  if (place >= wanted_.size()) return int32_t(place) < 0;
+  const Wanted& wanted = wanted_[place];
+  return !wanted.done || std::find(wanted.chunks.begin(), wanted.chunks.end(), frame.at) != wanted.chunks.end();
+}
+
+void Incoming::make_spare(Stream& stream, size_t left) {
+  nowhere_.resize(Frame::kMost);
+  stream.rest = {nowhere_.data(), left};
+  stream.spare = true;
+  stream.early = false;
+}
+
+void Incoming::take_ahead(Stream& stream) {
+  const size_t count = std::min(stream.rest.size(), stream.end - stream.begin);
+  if (!count) return;
+  std::memcpy(stream.rest.data(), stream.ahead.data() + stream.begin, count);
+  stream.begin += count;
+  stream.rest = stream.rest.subspan(count);
+}
+
+// Once nothing is left ahead of a chunk, it is received where it goes, and what follows it is read ahead.
+bool Incoming::receive(Stream& stream) {
+  if (!stream.readable) return false;
+  std::memmove(stream.ahead.data(), stream.ahead.data() + stream.begin, stream.end - stream.begin);
+  stream.end -= stream.begin;
+  stream.begin = 0;
+  const iovec to[] = {{stream.rest.data(), stream.rest.size()},
+                      {stream.ahead.data() + stream.end, stream.ahead.size() - stream.end}};
+  std::optional<size_t> got;
+  try {
+    got = stream.connection->read(to);
+  } catch (const Socket::Broken&) {
+    failed_ = true;
+    got = 0;
+  }
+  if (!got) return stream.readable = stream.ending = false;
+  if (*got == 0) {  // the end
+    if (stream.within && !stream.frame.again) cut_.push_back(stream.frame);
+    if (!stream.within && stream.end > 0 && (ordered_ || streams_.size() == 1)) cut_.push_back({first_, 0, 0, 0, 0});
+    stream.connection.reset();
+    return false;
+  }
+  const size_t direct = std::min(*got, stream.rest.size());
+  stream.rest = stream.rest.subspan(direct);
+  stream.end += *got - direct;
+  // Where less came than there was room for, nothing is left; the end of the stream is told apart.
+  stream.readable = stream.ending || *got == to[0].iov_len + to[1].iov_len;
+  return true;
+}
+
+void Incoming::finish_chunk(Stream& stream) {
+  stream.within = false;
+  if (std::exchange(stream.spare, false)) return;
+  if (std::exchange(stream.early, false)) {
+    early_.push_back({stream.frame, std::exchange(stream.aside, {})});
+    return take_early();
+  }
+  land(stream.frame);
+}
+
+// A chunk is where it belongs. Chunks that overlap pass check() while they are under way side by side, and none of them
+// may go on writing into a message that is done.
+void Incoming::land(const Frame& frame) {
+  Wanted& wanted = wanted_[frame.message - first_];
+  PYCOLL_CHECK_AS(TransportError, frame.bytes <= wanted.missing, "tcp: chunks of message ", frame.message, " overlap");
+  const bool last = frame.bytes == wanted.missing;
+  for (const auto& other : streams_)
+    if (other->within && !other->spare && other->frame.message == frame.message &&
+        (last || other->frame.at == frame.at))
+      make_spare(*other, other->rest.size());
+  wanted.missing -= frame.bytes;
+  if (wanted.missing && !ordered_) wanted.chunks.push_back(frame.at);
+  if (wanted.missing) return;
+  *wanted.done = true;
+  wanted.done = nullptr;
+  for (; !wanted_.empty() && !wanted_.front().done; wanted_.pop_front()) ++first_;
+}
+
+void Incoming::want(Bytes to, bool& done) {
+  wanted_.push_back({to, to.size(), &done, {}});
+  take_early();
+}
+
+void Incoming::take_early() {
+  std::erase_if(early_, [&](const Early& early) {
+    const Frame& frame = early.frame;
+    if (is_spare(frame)) return true;
+    const uint32_t place = frame.message - first_;
+    if (place >= wanted_.size()) return false;
+    check(frame);
+    std::copy(early.bytes.begin(), early.bytes.end(), wanted_[place].to.begin() + ptrdiff_t(frame.at));
+    land(frame);
+    return true;
+  });
+}
+
+}  // namespace pycoll::tcp

@@ -1,0 +1,277 @@
+#include "transport/tcp/data/outgoing.h"
+
+#include <algorithm>
+#include <utility>
+
+#include "core/deadline.h"
+
+namespace pycoll::tcp {
+namespace {
+
+// Of streams that share messages: bytes of a chunk; seconds for which each is given something to send, or bytes of all
+// before their speed is known.
+constexpr size_t kLeast = 4 << 10, kMostShared = 32 << 10, kUnknown = 256 << 10;
+constexpr double kSoon = 0.02;
+constexpr double kSlow = 0.25;     // of the mean speed
+constexpr int kLongestPause = 64;  // calls of share()
+constexpr double kLook = 0.002;    // seconds between two looks for what takes long
+constexpr double kUrgent = 4;  // times the patience after which it comes before what is new: the peer may wait for it
+constexpr size_t kShort = 4 << 10;   // bytes that are not worth a stream's turn
+constexpr size_t kAtOnce = 1 << 20;  // bytes of a batch
+
+}  // namespace
+
+void Outgoing::send(ConstBytes bytes, bool& done) {
+  sending_.push_back({next_++, bytes, &done});
+}
+
+void Outgoing::reclaim(ConstBytes bytes) {
+  for (const auto& stream : streams_)
+    if (stream->connection) stream->connection->reclaim(bytes);
+}
+
+void Outgoing::reclaim_all() {
+  for (const auto& stream : streams_)
+    if (stream->connection) stream->connection->reclaim_all();
+}
+
+void Outgoing::add(SharedConnection connection) {
+  streams_.emplace_back(std::make_unique<Stream>())->connection = std::move(connection);
+}
+
+bool Outgoing::move_to(const SharedConnection& connection) {
+  if (broken_) return false;
+  if (streams_.empty()) streams_.push_back(std::make_unique<Stream>());
+  Stream& stream = *streams_.front();
+  if (stream.chunks || stream.arrived() < stream.given) return false;
+  stream.connection = connection;
+  stream.writable = true;
+  spread(spread_);
+  return true;
+}
+
+void Outgoing::ready(size_t place) {
+  if (place < streams_.size()) streams_[place]->writable = bool(streams_[place]->connection);
+}
+
+void Outgoing::discard() {
+  for (const auto& stream : streams_)
+    if (stream->connection) stream->connection->discard();
+}
+
+// The system holds little for each, so that one that is slow misses its turns.
+void Outgoing::spread(size_t streams) {
+  spread_ = std::min(streams, streams_.size());
+  turn_ = 0;
+  for (const auto& stream : streams_) {
+    stream->chunk = spread_ > 1 ? Flows::kChunk : Frame::kMost;
+    if (stream->connection) stream->connection->limit_unsent(spread_ > 1 ? 4 * Flows::kChunk : 0);
+  }
+}
+
+Backlog Outgoing::backlog() const {
+  Backlog all;
+  for (const auto& stream : streams_) {
+    const uint64_t arrived = stream->arrived();
+    all.arrived += arrived;
+    all.waiting += stream->given - arrived;
+    if (stream->connection) all.stalled += stream->connection->on_socket(&Socket::stalled);
+  }
+  return all;
+}
+
+Progress Outgoing::progress() const {
+  Progress all;
+  for (const auto& stream : streams_) {
+    const Progress one = stream->progress();
+    all.arrived += one.arrived;
+    all.repeated += one.repeated;
+    all.busy = std::max(all.busy, one.busy);
+    all.round_trip += one.round_trip / double(streams_.size());
+  }
+  return all;
+}
+
+// Each is given no more than it sends soon: what it is slow to send, another one can. One that is much slower than the
+// others gets nothing for a while, which is longer each time: a short message would wait in it.
+void Outgoing::share() {
+  double all = 0, made = 0;
+  for (const auto& stream : streams_) {
+    stream->speed = stream->progress().speed;
+    all += stream->speed;
+    made += stream->speed > 0;
+  }
+  for (const auto& stream : streams_) {
+    const size_t soon = stream->speed > 0 ? size_t(stream->speed * kSoon) : kUnknown / streams_.size();
+    stream->chunk = std::clamp(soon, kLeast, kMostShared);
+    if (stream->connection) stream->connection->limit_unsent(std::max(soon, kLeast));
+    if (stream->pause > 0) {
+      --stream->pause;
+    } else if (stream->speed > 0 && stream->speed * made < kSlow * all) {
+      stream->pause = stream->next_pause;
+      stream->next_pause = std::min(2 * stream->next_pause, kLongestPause);
+    } else {
+      stream->next_pause = 1;
+    }
+  }
+}
+
+// A chunk a stream and turn, so that streams share a message.
+void Outgoing::write() {
+  if (!keeps_) return write_in_turns();
+  look();
+  for (bool moved = true; moved;) {
+    moved = false;
+    for (const auto& stream : streams_)
+      if (stream->writable &&
+          (stream->chunks || begin_late(*stream, kUrgent) || begin_chunk(*stream) || begin_late(*stream, 1)))
+        moved |= write(*stream);
+  }
+}
+
+// Until no stream takes any more. Short messages go by the first one, where the peer looks for them.
+void Outgoing::write_in_turns() {
+  for (const auto& stream : streams_)
+    if (stream->writable && stream->chunks) write(*stream);
+  if (streams_.empty() || sending_.empty()) return;
+  if (sending_.back().bytes.size() < kShort) turn_ = 0;
+  for (size_t passed = 0; passed < spread_; turn_ = (turn_ + 1) % spread_) {
+    Stream& stream = *streams_[turn_];
+    if (!stream.writable) {
+      ++passed;
+      continue;
+    }
+    if (!begin_batch(stream)) return;
+    write(stream);
+    passed = 0;
+  }
+}
+
+// Chunks that leave in one call of the system fill their packets, and a header shares one with what follows it.
+bool Outgoing::begin_batch(Stream& stream) {
+  const size_t enough = spread_ > 1 ? kShort : kAtOnce;
+  for (size_t bytes = 0; bytes < enough && stream.chunks < kBatch && begin_chunk(stream);)
+    bytes += stream.batch[stream.chunks - 1].bytes.size();
+  return stream.chunks;
+}
+
+bool Outgoing::begin_chunk(Stream& stream) {
+  if (stream.pause > 0) return false;
+  const auto next = std::find_if(sending_.begin(), sending_.end(), [](const Message& message) {
+    return !message.begun || message.given < message.bytes.size();
+  });
+  if (next == sending_.end()) return false;
+  // Of a message that is alone each stream has an equal part: after a pause none may send more than some 14 KB at once.
+  size_t most = stream.chunk;
+  if (keeps_ && sending_.size() == 1) most = std::min(most, std::max(kLeast, next->bytes.size() / streams_.size()));
+  const ConstBytes bytes = next->bytes.subspan(next->given, std::min(most, next->bytes.size() - next->given));
+  const Frame frame{next->number, uint32_t(bytes.size()), 0, next->given, next->bytes.size()};
+  next->begun = true;
+  next->given += bytes.size();
+  ++next->open;
+  if (keeps_)
+    begin(stream, frame, std::make_shared<Kept::Copy>(std::vector<std::byte>(bytes.begin(), bytes.end())));
+  else
+    stream.batch[stream.chunks++] = {frame, bytes};
+  return true;
+}
+
+void Outgoing::begin(Stream& stream, const Frame& frame, std::shared_ptr<Kept::Copy> copy) {
+  stream.batch[stream.chunks++] = {frame, copy->bytes};
+  stream.copy = copy;
+  stream.kept.drop(stream.arrived());
+  const uint64_t end = stream.given + sizeof frame + copy->bytes.size();
+  stream.kept.add(frame, std::move(copy), Deadline::now(), end);
+}
+
+// Which chunks have arrived, and how long those of each stream may take.
+void Outgoing::look() {
+  const double now = Deadline::now();
+  if (now - looked_ < kLook) return;
+  looked_ = now;
+  bool stuck = true;
+  for (const auto& stream : streams_) {
+    if (!stream->connection) continue;
+    stream->kept.drop(stream->arrived());
+    if (stream->kept.since(now) == now) {
+      stuck &= stream->pause > 0;
+      continue;
+    }
+    stream->patience = stream->connection->on_socket(&Socket::patience);
+    stuck &= stream->pause > 0 || stream->kept.since(now) < now - stream->patience;
+  }
+  // Where those that are not slow bring nothing, as their line is cut, the slow ones have to.
+  for (const auto& stream : streams_)
+    if (stuck) stream->pause = 0;
+}
+
+// What another stream should have brought long ago, as this one has brought what it was given much later.
+bool Outgoing::begin_late(Stream& stream, double times_patience) {
+  if (!keeps_ || stream.pause > 0) return false;
+  const double since = stream.kept.since(Deadline::now());
+  for (const auto& owner : streams_) {
+    Kept::Chunk* const late =
+        owner.get() == &stream ? nullptr : owner->kept.late(since - times_patience * owner->patience);
+    if (!late) continue;
+    late->elsewhere = true;
+    Frame frame = late->frame;
+    frame.again = 1;
+    begin(stream, frame, late->copy);
+    return true;
+  }
+  return false;
+}
+
+// True if all that was pending is written.
+bool Outgoing::write(Stream& stream) {
+  std::array<iovec, 2 * kBatch> from;
+  size_t parts = 0, skip = stream.written;
+  const auto add = [&](const void* data, size_t bytes) {
+    if (skip < bytes) from[parts++] = {static_cast<std::byte*>(const_cast<void*>(data)) + skip, bytes - skip};
+    skip -= std::min(skip, bytes);
+  };
+  for (const Chunk& chunk : std::span(stream.batch).first(stream.chunks)) {
+    add(&chunk.frame, sizeof(Frame));
+    add(chunk.bytes.data(), chunk.bytes.size());
+  }
+  const auto memory = lends_ && !stream.copy ? Connection::Memory::lent : Connection::Memory::transient;
+  std::optional<size_t> put;
+  try {
+    put = stream.connection->write(std::span(from).first(parts), memory);
+  } catch (const Socket::Broken& error) {
+    return lose(error.what());
+  }
+  if (!put) return stream.writable = false;
+  stream.given += *put;
+  stream.written += *put;
+  size_t whole = 0;
+  for (; whole < stream.chunks && stream.written >= sizeof(Frame) + stream.batch[whole].bytes.size(); ++whole) {
+    stream.written -= sizeof(Frame) + stream.batch[whole].bytes.size();
+    finish_chunk(stream, stream.batch[whole].frame);
+  }
+  std::shift_left(stream.batch.begin(), stream.batch.begin() + stream.chunks, ptrdiff_t(whole));
+  stream.chunks -= whole;
+  return stream.writable = !stream.chunks;
+}
+
+// A connection ends only when the peer takes nothing more. Returns false.
+bool Outgoing::lose(const char* why) {
+  reclaim_all();
+  for (const auto& each : streams_) {
+    each->connection.reset();
+    each->writable = false;
+    each->chunks = each->written = 0;
+  }
+  broken_ = why;
+  return false;
+}
+
+void Outgoing::finish_chunk(Stream& stream, const Frame& frame) {
+  if (stream.copy && std::exchange(stream.copy->written, true)) return;  // by another one, before
+  Message& message = sending_[frame.message - sending_.front().number];
+  --message.open;
+  if (message.complete()) *message.done = true;
+  while (!sending_.empty() && sending_.front().complete()) sending_.pop_front();
+}
+
+}  // namespace pycoll::tcp

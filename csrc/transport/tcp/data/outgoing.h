@@ -1,0 +1,106 @@
+// The messages of one traffic class that this rank sends to a peer. They are cut into chunks, which go to whichever
+// stream is free, so that a slow one takes fewer.
+#pragma once
+#include <array>
+#include <deque>
+#include <memory>
+#include <vector>
+
+#include "core/bytes.h"
+#include "transport/tcp/data/flows.h"
+#include "transport/tcp/data/frame.h"
+#include "transport/tcp/data/kept.h"
+#include "transport/tcp/link/connection.h"
+
+namespace pycoll::tcp {
+
+class Outgoing {
+ public:
+  // done is set to true when the system has taken all of it.
+  void send(ConstBytes bytes, bool& done);
+  // From now on the memory of long messages stays in use when they are done, until it is reclaimed. The later that is,
+  // the less of it has to be copied.
+  void lend() { lends_ = true; }
+  void reclaim(ConstBytes bytes);
+  void reclaim_all();
+
+  // The next stream; ready() calls it by its place among them. It gets no chunk before that.
+  void add(SharedConnection connection);
+  // The first stream goes on over the way back of a connection that the peer has made. False, and nothing changes,
+  // while its own connection still has something to bring.
+  bool move_to(const SharedConnection& connection);
+  size_t streams() const { return streams_.size(); }
+  // Of all streams; busy: the busiest one.
+  Progress progress() const;
+  Backlog backlog() const;
+  // The stream can be written.
+  void ready(size_t place);
+  // Gives the system what it takes.
+  void write();
+
+  // Where chunks are not kept: from now on so many streams take turns.
+  void spread(size_t streams);
+
+  // From now on chunks are kept until they have arrived. One that takes long goes over another stream as well; write(),
+  // called now and then, sees to it.
+  void keep() { keeps_ = true; }
+  bool keeps() const { return keeps_; }
+  // From now on streams share messages, each by its speed, which is looked at now.
+  void share();
+
+  // Why messages will never be sent, in the system's words; null if nothing stands in their way.
+  const char* broken() const { return sending_.empty() ? nullptr : broken_; }
+  // What has been sent need not arrive any more.
+  void discard();
+
+ private:
+  struct Message {
+    uint32_t number;
+    ConstBytes bytes;
+    bool* done;
+    size_t given = 0;    // to streams
+    size_t open = 0;     // chunks that streams have not written yet
+    bool begun = false;  // one without bytes has a chunk, too
+    bool complete() const { return begun && open == 0 && given == bytes.size(); }
+  };
+  struct Chunk {
+    Frame frame;
+    ConstBytes bytes;
+  };
+  static constexpr size_t kBatch = 8;  // chunks that the system is given at once
+  struct Stream {
+    SharedConnection connection;  // null once it has ended
+    bool writable = false;
+    size_t chunk = Frame::kMost;    // bytes
+    double speed = 0;               // bytes a second; 0: the connection is not made yet
+    int pause = 0, next_pause = 1;  // calls of share() until it gets something again, as it is slow; and the next time
+    std::array<Chunk, kBatch> batch{};
+    size_t chunks = 0, written = 0;      // in the batch; bytes of the first, with its frame
+    std::shared_ptr<Kept::Copy> copy{};  // of the chunk, where they are kept
+    uint64_t given = 0;                  // bytes, to the system
+    Kept kept{};
+    double patience = 1;  // seconds after which a chunk that another stream was given later should have arrived
+    uint64_t arrived() const { return given - std::min<uint64_t>(given, connection ? connection->unanswered() : 0); }
+    Progress progress() const { return connection ? connection->on_socket(&Socket::progress) : Progress(); }
+  };
+
+  void write_in_turns();
+  bool begin_batch(Stream& stream);
+  bool begin_chunk(Stream& stream);
+  void begin(Stream& stream, const Frame& frame, std::shared_ptr<Kept::Copy> copy);
+  void look();
+  bool begin_late(Stream& stream, double times_patience);
+  bool write(Stream& stream);
+  bool lose(const char* why);
+  void finish_chunk(Stream& stream, const Frame& frame);
+
+  std::vector<std::unique_ptr<Stream>> streams_;
+  std::deque<Message> sending_;
+  uint32_t next_ = 0;             // number of the next message
+  size_t spread_ = 1, turn_ = 0;  // streams that take turns, and whose turn it is
+  bool keeps_ = false, lends_ = false;
+  double looked_ = 0;  // when, for chunks that take long
+  const char* broken_ = nullptr;
+};
+
+}  // namespace pycoll::tcp

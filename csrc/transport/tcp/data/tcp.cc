@@ -1,0 +1,264 @@
+#include "transport/tcp/data/tcp.h"
+
+#include <poll.h>
+
+#include <algorithm>
+#include <cmath>
+#include <utility>
+
+#include "core/interrupt.h"
+#include "pattern/many_ranks.h"
+#include "transport/tcp/data/name.h"
+
+namespace pycoll {
+namespace {
+
+constexpr size_t kBulk = 16 << 10;  // bytes of a message that may fill a line
+// For a message of at most so many bytes its connection is asked, which saves the call of epoll; so often between two.
+constexpr size_t kAsked = 32 << 10;
+constexpr int kAsks = 3;  // Among many ranks on few cores it is one, since the sender can hardly run meanwhile.
+constexpr double kShortWay = 300e-6;  // seconds of a round trip in which little is under way
+// Seconds between two looks around. Where many ranks share few cores they look less often, or would do little else.
+constexpr double kLookAtPeers = 0.02, kLookPerRank = 0.0005, kRarestLook = 0.5;
+constexpr double kLastNews = 0.005;  // that a peer whose connection broke gets to be known as dead, or as gone on
+
+// The ranks of the node, if they are many and share its cores; else 0.
+int sharers(bool crowded, const Peers* node) {
+  return crowded && node && node->size() > pattern::kFewRanks ? node->size() : 0;
+}
+
+}  // namespace
+
+TcpTransport::TcpTransport(std::shared_ptr<TcpLink> link, int rank, std::vector<Member> members,
+                           std::vector<LinkAddress> addresses, std::shared_ptr<Peers> node, bool crowded,
+                           double round_trip)
+    : Transport(rank, int(members.size())),
+      link_(std::move(link)),
+      visits_(link_->visits(addresses[size_t(rank)].inbox)),
+      epoll_(visits_->epoll()),
+      peers_(*link_, rank, std::move(members), std::move(addresses), node),
+      spin_(crowded, sharers(crowded, node.get())),
+      asks_(sharers(crowded, node.get()) ? 1 : kAsks),
+      round_trip_(round_trip),
+      look_(crowded && node ? std::clamp(kLookPerRank * node->size(), kLookAtPeers, kRarestLook) : kLookAtPeers),
+      channels_(size_t(kTraffics) * size_t(size())) {
+  epoll_.set(visits_->fd(), EPOLLIN | EPOLLET, tcp::Name::kNews);
+  peers_.set_coming([this](int peer) { return coming(peer); });
+}
+
+TcpTransport::~TcpTransport() {
+  channels_.clear();
+  link_->drop(peers_.address(rank()).inbox);
+}
+
+// Long segments take fewer calls of the system, and many short ones keep a longer line full.
+Pipeline TcpTransport::pipeline_for(double round_trip) {
+  if (round_trip < kShortWay) return {256 << 10, 4};
+  return {64 << 10, round_trip >= kLongWay ? 64u : 16u};
+}
+
+Transport::Ticket TcpTransport::new_ticket(int peer, tcp::Incoming* from) {
+  if (free_.empty()) {
+    free_.push_back(transfers_.size());
+    transfers_.emplace_back();
+  }
+  const Ticket ticket = free_.back();
+  free_.pop_back();
+  transfers_[ticket] = {false, peer, from};
+  return ticket;
+}
+
+void TcpTransport::complete(Ticket ticket) {
+  if (const Transfer& transfer = transfers_[ticket]; transfer.to) transfer.to->reclaim(transfer.lent);
+  free_.push_back(ticket);
+}
+
+Transport::Ticket TcpTransport::queue(int peer, ConstBytes bytes, Traffic traffic) {
+  const Ticket ticket = new_ticket(peer);
+  Channel& channel = this->channel(peer, traffic);
+  channel.bulk = bytes.size() >= kBulk;
+  if (channel.offered) take_offer(peer, traffic);
+  if (channel.outgoing.streams() == 0)
+    connect(peer, traffic);
+  else if (channel.width.streams() > 1)
+    look_at_width(peer, traffic);
+  else if (channel.bulk)
+    look_at_flows(peer, traffic);
+  // What survivors tell each other outlasts abandon(), so nothing would end its loans.
+  if (bytes.size() >= tcp::Connection::kLeastLent && traffic != Traffic::membership) {
+    channel.outgoing.lend();
+    transfers_[ticket].to = &channel.outgoing;
+    transfers_[ticket].lent = bytes;
+  }
+  channel.outgoing.send(bytes, transfers_[ticket].done);
+  return ticket;
+}
+
+Transport::Ticket TcpTransport::post_send(int peer, ConstBytes bytes, Traffic traffic) {
+  const Ticket ticket = queue(peer, bytes, traffic);
+  tcp::Outgoing& outgoing = channel(peer, traffic).outgoing;
+  std::erase(held_, &outgoing);
+  outgoing.write();
+  return ticket;
+}
+
+// It leaves with the next message to the peer, or when this rank next waits or tests.
+Transport::Ticket TcpTransport::post_header(int peer, ConstBytes bytes, Traffic traffic) {
+  const Ticket ticket = queue(peer, bytes, traffic);
+  tcp::Outgoing& outgoing = channel(peer, traffic).outgoing;
+  if (outgoing.keeps())
+    outgoing.write();  // what follows is shared out among the streams
+  else
+    held_.push_back(&outgoing);
+  return ticket;
+}
+
+void TcpTransport::release_headers() {
+  for (; !held_.empty(); held_.pop_back()) held_.back()->write();
+}
+
+Transport::Ticket TcpTransport::post_recv(int peer, Bytes bytes, Traffic traffic) {
+  tcp::Incoming& incoming = channel(peer, traffic).incoming;
+  const bool soon = bytes.size() <= kAsked;
+  const Ticket ticket = new_ticket(peer, soon ? &incoming : nullptr);
+  incoming.want(bytes, transfers_[ticket].done);
+  incoming.read();
+  if (soon && traffic == Traffic::p2p && !transfers_[ticket].done) incoming.delay_acknowledgements();
+  return ticket;
+}
+
+// Moves what can be moved, after at most so many seconds. True if there was something.
+bool TcpTransport::poll(double seconds) {
+  epoll_event events[32];
+  const int count = epoll_wait(epoll_.fd(), events, 32, int(std::ceil(seconds * 1000)));
+  for (int i = 0; i < count; ++i) {
+    if (events[i].data.u64 != tcp::Name::kNews) {
+      move(events[i].data.u64, events[i].events);
+      continue;
+    }
+    take_visits();
+    news_ = true;
+  }
+  return count > 0;
+}
+
+// On the connection of that name.
+void TcpTransport::move(uint64_t number, uint32_t events) {
+  const tcp::Name name = tcp::Name::of(number);
+  Channel& channel = *channels_[name.channel];
+  const bool ending = events & (EPOLLRDHUP | EPOLLHUP | EPOLLERR);
+  if (name.out != tcp::Name::kNone && (ending || events & EPOLLOUT)) {
+    if (channel.bulk) look_at_flows(int(name.channel / kTraffics), Traffic(name.channel % kTraffics));
+    channel.outgoing.ready(name.out);
+    channel.outgoing.write();
+  }
+  if (name.in != tcp::Name::kNone && (ending || events & EPOLLIN)) {
+    channel.incoming.ready(name.in, ending);
+    channel.incoming.read();
+  }
+}
+
+bool TcpTransport::test(Ticket ticket) {
+  release_headers();
+  const Transfer& transfer = transfers_[ticket];
+  if (!transfer.done && transfer.from) transfer.from->try_read();
+  if (!transfer.done && !waiting_) poll(0);
+  if (!transfer.done) return false;
+  complete(ticket);
+  return true;
+}
+
+void TcpTransport::wait(Ticket ticket, Deadline deadline) {
+  const Transfer& transfer = transfers_[ticket];
+  const auto done = [&] {
+    for (int i = 0; i < asks_ && transfer.from && !transfer.done; ++i) transfer.from->try_read();
+    return transfer.done;
+  };
+  if (!transfer.done) wait_until(done, transfer.peer, deadline);
+  complete(ticket);
+}
+
+void TcpTransport::wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) {
+  struct Waiting {
+    bool& flag;
+    const bool before = std::exchange(flag, true);
+    ~Waiting() { flag = before; }
+  } const waiting{waiting_};
+  news_ |= has_lost_;
+  release_headers();
+  if (ready()) return;
+  spin_.begin();
+  double looked = Deadline::now();
+  for (bool sleeps = false;;) {
+    run_progress_hook();
+    release_headers();
+    if (sleeps && ready()) return;  // the hook may have brought it about
+    const bool moved = poll(sleeps ? std::min(shares_ ? kAgain : look_, deadline.left()) : 0);
+    if (sleeps) spin_.woke();
+    if (ready()) return;
+    if (sleeps && shares_)
+      for (const auto& channel : channels_)
+        if (channel) channel->outgoing.write();  // what takes long, over another connection
+    if (const double now = Deadline::now(); news_ || now - looked >= look_) {
+      looked = now;
+      look_around(ready, peer, deadline);
+      if (ready()) return;
+    }
+    sleeps = !spin_.again(moved);
+  }
+}
+
+void TcpTransport::look_around(const std::function<bool()>& ready, int peer, Deadline deadline) {
+  news_ = false;
+  has_lost_ = peers_.has_lost();
+  PYCOLL_CHECK_AS(TransportError, !link_->starved() || ready(),
+                  "tcp: cannot open or accept connections: too many files are open");
+  // Of who has left or ended, all that it sent counts first.
+  const auto ready_at_last = [&] {
+    if (ready()) return true;
+    poll(0);
+    return ready();
+  };
+  peers_.check({peer}, ready_at_last);
+  poll_interrupt();
+  if (peer != kAnySource) {
+    for (const Traffic traffic : {Traffic::collective, Traffic::p2p}) {
+      const Channel& of = channel(peer, traffic);
+      const char* const why = of.incoming.broken() ? "it ended within a message" : of.outgoing.broken();
+      if (!why) continue;
+      for (const Deadline moment = Deadline::after(kLastNews + 2 * round_trip_); !moment.passed() && !ready();) {
+        poll(kLastNews / 4);
+        peers_.check({peer}, ready);
+      }
+      if (!ready()) peers_.disconnect(peer, why);
+    }
+  }
+  if (deadline.passed() && !ready()) peers_.expire({peer});
+}
+
+// Of a peer that has left or ended. Its connections were here before it wrote to them, and end behind all that it sent.
+RemotePeers::Coming TcpTransport::coming(int peer) {
+  take_visits();
+  const bool open = channel(peer, Traffic::collective).incoming.open() || channel(peer, Traffic::p2p).incoming.open();
+  return open ? RemotePeers::Coming::yes : RemotePeers::Coming::no;
+}
+
+bool TcpTransport::wait(double seconds) {
+  pollfd entry{epoll_.fd(), POLLIN, 0};
+  return ::poll(&entry, 1, int(std::ceil(seconds * 1000))) > 0;
+}
+
+// What has been sent still arrives, unless the group has failed: then it would only stand in the way of the next one.
+void TcpTransport::abandon() {
+  visits_->abandon();
+  held_.clear();
+  for (int peer = 0; peer < size(); ++peer)
+    for (const Traffic traffic : {Traffic::collective, Traffic::p2p}) {
+      if (!channels_[index_of(peer, traffic)]) continue;
+      if (peers_.has_failed()) channel(peer, traffic).outgoing.discard();
+      channel(peer, traffic).outgoing.reclaim_all();
+      channel(peer, traffic) = {};
+    }
+}
+
+}  // namespace pycoll

@@ -1,0 +1,117 @@
+// Transport over TCP: between nodes that no MPI joins, or wherever it is asked for.
+#pragma once
+#include <deque>
+#include <vector>
+
+#include "transport/remote_peers.h"
+#include "transport/tcp/data/incoming.h"
+#include "transport/tcp/data/outgoing.h"
+#include "transport/tcp/data/spin.h"
+#include "transport/tcp/data/width.h"
+#include "transport/tcp/link/tcp_link.h"
+#include "transport/transport.h"
+#include "transport/wakeup.h"
+
+namespace pycoll {
+
+// Connections are made when they are first needed, by who sends: one a peer and traffic class, or several if it is far
+// or if each is held to a rate.
+// Bytes move while a thread of the communicator's waits or looks; the system's buffers hold what comes meanwhile.
+class TcpTransport final : public Transport, private Wakeup {
+ public:
+  // Member i, in rank order, has addresses[i] of the link. `node`: what the ranks of this node know of each other, or
+  // null. crowded: ranks share cores, and a rank that waits must sleep. round_trip: the longest that a rank of the
+  // group has measured.
+  TcpTransport(std::shared_ptr<TcpLink> link, int rank, std::vector<Member> members, std::vector<LinkAddress> addresses,
+               std::shared_ptr<Peers> node, bool crowded, double round_trip = 0);
+  ~TcpTransport() override;
+
+  std::string name() const override { return "tcp"; }
+  bool is_secure() const override { return link_->is_secure(); }
+  static Pipeline pipeline_for(double round_trip);
+  Pipeline pipeline() const override { return pipeline_for(round_trip_); }
+  double round_trip() const override { return round_trip_; }
+  Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override;
+  Ticket post_header(int peer, ConstBytes bytes, Traffic traffic) override;
+  Ticket post_recv(int peer, Bytes bytes, Traffic traffic) override;
+  void wait(Ticket ticket, Deadline deadline) override;
+  void wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) override;
+  bool test(Ticket ticket) override;
+  void abandon() override;
+  Peers& peers() override { return peers_; }
+  Wakeup* wakeup() override { return this; }
+
+ private:
+  static constexpr double kAgain = 0.005;  // seconds between two looks at what goes to far peers
+
+  // What travels between this rank and a peer in one traffic class.
+  struct Channel {
+    Channel() = default;
+    Channel(Channel&&) = default;  // and no copies
+    Channel& operator=(Channel&&) = default;
+    tcp::Incoming incoming;
+    tcp::Outgoing outgoing;
+    tcp::Width width;   // to a far peer
+    tcp::Flows flows;   // to a near one
+    double looked = 0;  // when, at what its connections have done
+    bool bulk = false;  // the last message sent was long
+    // A connection of the peer's that `outgoing` is to move to, and its place in `incoming`.
+    tcp::SharedConnection offered;
+    size_t offered_place = 0;
+  };
+  struct Transfer {
+    bool done;
+    int peer;
+    tcp::Incoming* from;          // of a short message that is received; else null
+    tcp::Outgoing* to = nullptr;  // of a message whose memory is lent; else null
+    ConstBytes lent{};
+  };
+
+  void prepare() override {}
+  bool wait(double seconds) override;
+  void move() override { poll(0); }
+  bool may_be_done(Ticket ticket) const override { return transfers_[ticket].done; }
+  void notify() override { visits_->notify(); }
+
+  static size_t index_of(int peer, Traffic traffic) { return size_t(kTraffics) * size_t(peer) + size_t(traffic); }
+  Channel& channel(int peer, Traffic traffic) {
+    std::unique_ptr<Channel>& channel = channels_[index_of(peer, traffic)];
+    if (!channel) channel = std::make_unique<Channel>();
+    return *channel;
+  }
+  Ticket new_ticket(int peer, tcp::Incoming* from = nullptr);
+  void complete(Ticket ticket);
+  Ticket queue(int peer, ConstBytes bytes, Traffic traffic);
+  void release_headers();
+  void take_offer(int peer, Traffic traffic);
+  void connect(int peer, Traffic traffic);
+  void share(int peer, Traffic traffic);
+  void look_at_width(int peer, Traffic traffic);
+  void look_at_flows(int peer, Traffic traffic);
+  void add_stream(int peer, Traffic traffic, tcp::Description::Use use);
+  void take_visits();
+  void welcome(int peer, const tcp::Description& description, tcp::SharedConnection connection);
+  void move(uint64_t name, uint32_t events);
+  bool poll(double seconds);
+  RemotePeers::Coming coming(int peer);
+  void look_around(const std::function<bool()>& ready, int peer, Deadline deadline);
+
+  const std::shared_ptr<TcpLink> link_;
+  const std::shared_ptr<tcp::Visits> visits_;
+  tcp::Epoll& epoll_;
+  RemotePeers peers_;
+  tcp::Spin spin_;
+  const int asks_;  // of a short message's connection, between two calls of epoll
+  const double round_trip_;
+  const double look_;      // seconds between two looks around
+  bool shares_ = false;    // messages to some peer go over several connections
+  bool has_lost_ = false;  // a rank has been lost that nobody waited for when it was news: the next wait may be for it
+  std::vector<std::unique_ptr<Channel>> channels_;  // null until it is used
+  std::deque<Transfer> transfers_;
+  std::vector<Ticket> free_;
+  std::vector<tcp::Outgoing*> held_;  // with a header that waits for what follows it
+  bool waiting_ = false;              // in wait_until(), which looks at the connections for all who test
+  bool news_ = false;                 // the link has some that nobody has looked at
+};
+
+}  // namespace pycoll

@@ -1,0 +1,120 @@
+// How the transport makes connections, takes those of its peers, and adds more.
+#include <algorithm>
+
+#include "core/log.h"
+#include "transport/tcp/data/name.h"
+#include "transport/tcp/data/tcp.h"
+
+namespace pycoll {
+namespace {
+
+using tcp::Name;
+using Use = tcp::Description::Use;
+
+constexpr double kLookAtFlows = 0.002;  // seconds between two looks at what goes to near peers
+constexpr uint32_t kReadable = EPOLLIN | EPOLLRDHUP;
+
+}  // namespace
+
+// Over a short way one connection fills a line. The steps of collectives use the lower rank's both ways, so that
+// acknowledgements travel with data. The users' messages do not: who ends with one unread would reset the connection,
+// and lose what it has sent itself.
+void TcpTransport::connect(int peer, Traffic traffic) {
+  const bool near = round_trip_ < kLongWay;
+  const size_t routes = link_->rails(peers_.address(peer).rank);
+  if (near && routes == 1) {
+    add_stream(peer, traffic, traffic == Traffic::collective && rank() < peer ? Use::two_way : Use::one_way);
+    return;
+  }
+  Channel& channel = this->channel(peer, traffic);
+  channel.outgoing.keep();
+  channel.width = near ? tcp::Width::near(routes) : tcp::Width(tcp::Socket::can_be_steady(), routes);
+  shares_ = true;
+  share(peer, traffic);
+}
+
+void TcpTransport::take_offer(int peer, Traffic traffic) {
+  Channel& channel = this->channel(peer, traffic);
+  if (channel.outgoing.keeps()) return channel.offered.reset();
+  if (!channel.outgoing.move_to(channel.offered)) return;
+  const Name name{index_of(peer, traffic), channel.offered_place, 0};
+  std::exchange(channel.offered, {})->watch(visits_, kReadable | EPOLLOUT, name.number());
+}
+
+void TcpTransport::look_at_flows(int peer, Traffic traffic) {
+  Channel& channel = this->channel(peer, traffic);
+  const double now = Deadline::now();
+  if (now - channel.looked < kLookAtFlows || channel.outgoing.keeps()) return;
+  channel.looked = now;
+  tcp::Flows& flows = channel.flows;
+  const size_t count = flows.count(), best = flows.best();
+  flows.look(channel.outgoing.backlog(), now);
+  if (flows.best() != best)
+    log_info(concat("tcp: ", flows.best(), " instead of ", best, " connections carry what goes from rank ", rank(),
+                    " to rank ", peer, ": they sent ", int(flows.goodput() * 8e-6), " Mbit/s"));
+  if (flows.count() == count) return;
+  for (size_t have = channel.outgoing.streams(); have < flows.count(); ++have) add_stream(peer, traffic, Use::one_way);
+  channel.outgoing.spread(flows.count());
+}
+
+void TcpTransport::share(int peer, Traffic traffic) {
+  Channel& channel = this->channel(peer, traffic);
+  while (channel.outgoing.streams() < channel.width.streams()) add_stream(peer, traffic, Use::repeating);
+  channel.outgoing.share();
+}
+
+void TcpTransport::look_at_width(int peer, Traffic traffic) {
+  Channel& channel = this->channel(peer, traffic);
+  const double now = Deadline::now();
+  if (now - channel.looked < kAgain) return;
+  channel.looked = now;
+  if (!channel.width.look(channel.outgoing.progress(), round_trip_)) return;
+  const size_t before = channel.outgoing.streams();
+  share(peer, traffic);
+  if (channel.outgoing.streams() == before) return;
+  log_info(concat("tcp: ", channel.outgoing.streams(), " connections carry what goes from rank ", rank(), " to rank ",
+                  peer, ": half as many sent ", int(channel.width.goodput() * 8e-6),
+                  " Mbit/s, as packets were lost over a round trip of ", int(round_trip_ * 1000), " ms"));
+}
+
+void TcpTransport::add_stream(int peer, Traffic traffic, Use use) {
+  Channel& channel = this->channel(peer, traffic);
+  const LinkAddress& address = peers_.address(peer);
+  const size_t place = channel.outgoing.streams();
+  const tcp::SharedConnection connection = link_->open(address.rank, {address.inbox, uint16_t(place), traffic, use});
+  if (round_trip_ >= kLongWay) connection->make_far();
+  const Name name{index_of(peer, traffic), use == Use::two_way ? channel.incoming.streams() : Name::kNone, place};
+  connection->watch(visits_, use == Use::two_way ? kReadable | EPOLLOUT : uint32_t(EPOLLOUT), name.number());
+  if (use == Use::two_way) channel.incoming.add_way_back(connection);
+  channel.outgoing.add(connection);
+}
+
+void TcpTransport::take_visits() {
+  visits_->quiet();
+  for (auto& [from, description, connection] : visits_->take()) {
+    int peer = 0;
+    while (peer < size() && peers_.address(peer).rank != from) ++peer;
+    if (peer == size() || description.stream >= tcp::Width::kMost ||
+        channel(peer, description.traffic).incoming.has(description.stream))
+      link_->refuse();
+    else
+      welcome(peer, description, std::move(connection));
+  }
+  for (const uint64_t name : visits_->take_woken()) move(name, kReadable | EPOLLOUT);
+}
+
+void TcpTransport::welcome(int peer, const tcp::Description& description, tcp::SharedConnection connection) {
+  Channel& channel = this->channel(peer, description.traffic);
+  tcp::Incoming& incoming = channel.incoming;
+  const Name name{index_of(peer, description.traffic), incoming.streams(), Name::kNone};
+  connection->watch(visits_, kReadable, name.number());
+  if (description.use == Use::two_way) {
+    channel.offered = connection;
+    channel.offered_place = incoming.streams();
+  }
+  incoming.expect_order(description.use != Use::repeating);
+  incoming.add(std::move(connection), description.stream);
+  incoming.read();
+}
+
+}  // namespace pycoll

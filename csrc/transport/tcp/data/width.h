@@ -1,0 +1,59 @@
+// How many connections share what goes to a far peer, or to one that is reached by several interfaces.
+//
+// Most systems take a lost packet for a full line: the connection halves its speed, and over a long way it takes long
+// to get it back. At a loss of p it sends sqrt(3/2p) packets a round trip (Mathis and others 1997, "The macroscopic
+// behavior of the TCP congestion avoidance algorithm"), however fast the line is. So there are more of them, until
+// together they fill it, which shows in a longer round trip: packets queue before it.
+#pragma once
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+
+#include "transport/tcp/socket/socket.h"
+
+namespace pycoll::tcp {
+
+class Width {
+ public:
+  static constexpr size_t kMost = 64;
+
+  Width() = default;
+  // steady: the connections' speed does not follow losses, and a few will do. routes: that they share.
+  explicit Width(bool steady, size_t routes = 1)
+      : streams_(std::min(kMost, (steady ? 2 : 8) * routes)), most_(steady ? streams_ : kMost) {}
+  // Near peers: one a route.
+  static Width near(size_t routes) {
+    Width width;
+    width.streams_ = width.most_ = std::min(kMost, routes);
+    return width;
+  }
+
+  size_t streams() const { return streams_; }
+  // Bytes a second that they sent together, when last measured; 0 before that.
+  double goodput() const { return goodput_; }
+
+  // Asked now and then while there is something to send. all: what the streams have done, and their mean round trip;
+  // shortest: that of an idle line. True if it has measured again, and perhaps doubled the streams.
+  bool look(const Progress& all, double shortest) {
+    round_trips_ += all.round_trip;
+    ++looks_;
+    const double busy = all.busy - before_.busy;
+    if (busy < std::max(kLeast, kRoundTrips * shortest)) return false;
+    const bool lossy = all.repeated > before_.repeated, full = round_trips_ > kQueued * shortest * looks_;
+    goodput_ = std::max(0.0, double(all.arrived) - double(before_.arrived)) / busy;  // less if a stream has broken
+    before_ = all;
+    round_trips_ = looks_ = 0;
+    if (lossy && !full) streams_ = std::min(2 * streams_, most_);
+    return true;
+  }
+
+ private:
+  static constexpr double kLeast = 0.25, kRoundTrips = 10;  // seconds, or round trips, between two decisions
+  static constexpr double kQueued = 1.25;                   // times the shortest round trip: the line is full
+
+  size_t streams_ = 1, most_ = 1;
+  Progress before_;
+  double goodput_ = 0, round_trips_ = 0, looks_ = 0;
+};
+
+}  // namespace pycoll::tcp

@@ -1,0 +1,61 @@
+// One attempt to reach a rank at one address. Every machine may have the same address for its containers, so whoever
+// answers must prove who it is.
+#pragma once
+#include <string>
+
+#include "transport/tcp/socket/authenticator.h"
+#include "transport/tcp/socket/socket.h"
+
+namespace pycoll::tcp {
+
+struct Route {
+  Address to;
+  std::string interface{};  // "": that of the system's choice
+};
+
+class Dial {
+ public:
+  enum class Step { connecting, securing, connected, greeted, answered, failed };
+  // Of one that has failed. dropped: somebody took the call and ended it. stranger: the answer was not the rank's.
+  enum class Why { refused, unanswered, mute, dropped, stranger, starved, other };
+
+  // seconds: for the connection to be made, and twice that for TLS and for the answer. Nothing here waits.
+  // prefix: bytes that go first, in clear.
+  Dial(Route route, double seconds, int rank, std::string prefix);
+
+  const Route& route() const { return route_; }
+  Socket& socket() { return socket_; }
+  Step step() const { return step_; }
+  // When it fails unless it gets further, and when its hello was sent.
+  double until() const { return until_; }
+  double greeted() const { return until_ - 2 * seconds_; }
+  Why why() const { return why_; }
+  // The address, what happened there, and the likely cause.
+  std::string trouble() const;
+
+  // It stays at `connected` until greet().
+  Step advance(const Authenticator& authenticator);
+  void greet(const Hello& hello);
+
+ private:
+  void secure(const TlsContext& context);
+  void shake_hands(const Authenticator& authenticator);
+  bool send(const void* data, size_t bytes);
+  void read_answer(const Authenticator& authenticator);
+  void fail(Why why);
+  void fail(int error);
+
+  Route route_;
+  double seconds_, until_;
+  int rank_;
+  std::string prefix_;
+  Socket socket_;
+  Step step_ = Step::connecting;
+  Why why_ = Why::other;
+  int error_ = 0;
+  std::string refusal_;  // what TLS has said
+  Hello hello_{}, answer_{};
+  size_t got_ = 0;  // bytes of the answer
+};
+
+}  // namespace pycoll::tcp

@@ -1,0 +1,55 @@
+#include "transport/tcp/link/note_stream.h"
+
+namespace pycoll::tcp {
+namespace {
+
+void append(std::vector<std::byte>& to, const void* from, size_t bytes) {
+  const auto* const begin = static_cast<const std::byte*>(from);
+  to.insert(to.end(), begin, begin + bytes);
+}
+
+}  // namespace
+
+void NoteStream::send(const Word& word, const Note* note) {
+  append(out_, &word, sizeof word);
+  if (note) append(out_, note, sizeof *note);
+  const bool is_awaited = word.kind != Word::Kind::heartbeat && word.kind != Word::Kind::park;
+  heartbeat_bytes_ = is_awaited ? 0 : heartbeat_bytes_ + sizeof word;
+  write();
+}
+
+// An error is seen by who reads.
+void NoteStream::write() {
+  while (!out_.empty()) {
+    const iovec from[] = {{out_.data(), out_.size()}};
+    std::optional<size_t> put;
+    try {
+      put = connection_->write(from);
+    } catch (const Socket::Broken&) {
+      return out_.clear();
+    }
+    if (!put) return;
+    out_.erase(out_.begin(), out_.begin() + ptrdiff_t(*put));
+  }
+}
+
+std::optional<size_t> NoteStream::receive() {
+  std::byte buffer[16384];
+  const iovec to[] = {{buffer, sizeof buffer}};
+  try {
+    const std::optional<size_t> got = connection_->read(to);
+    append(in_, buffer, got.value_or(0));
+    return got;
+  } catch (const Socket::Broken&) {
+    return 0;
+  }
+}
+
+void NoteStream::terminate(Note& note) {
+  note.status[sizeof note.status - 1] = 0;
+  note.failure.host[sizeof note.failure.host - 1] = 0;
+  note.failure.operation[sizeof note.failure.operation - 1] = 0;
+  note.failure.text[sizeof note.failure.text - 1] = 0;
+}
+
+}  // namespace pycoll::tcp

@@ -1,0 +1,87 @@
+// A connection between two processes for what they tell each other beside the data. See docs/wire.md.
+#pragma once
+#include <cstring>
+#include <vector>
+
+#include "transport/link.h"
+#include "transport/tcp/link/connection.h"
+
+namespace pycoll::tcp {
+
+// What a note follows, or stands alone.
+struct Word {
+  enum class Kind : uint32_t {
+    heartbeat,  // number: as Hello::unheard; value: as Hello::asks
+    note,
+    suspect,  // number: a rank that the sender does not hear
+    call,     // number: a connection that the receiver is to dial; value: its Description
+    close,    // number: a connection that the sender has closed; value: the bytes that it has sent there, or kLost
+    key,      // value: the next part of the key that signs the sender's datagrams; only under TLS
+    park,     // The sender is short of descriptors, and ends its sockets with the receiver.
+    // These two pass from neighbour to neighbour. number: the rank that they are for.
+    invite,  // value: a rank that it is to dial
+    ended    // value: a rank that has ended for certain
+  };
+  static constexpr Kind kLastKind = Kind::ended;
+  static constexpr uint64_t kLost = ~0ull;
+
+  Kind kind;
+  uint32_t number = 0;
+  uint64_t value = 0;
+};
+
+class NoteStream {
+ public:
+  NoteStream() = default;
+  explicit NoteStream(SharedConnection connection) : connection_(std::move(connection)) {}
+
+  explicit operator bool() const { return bool(connection_); }
+  Connection& connection() const { return *connection_; }
+
+  // Sends at once what the system takes, and the rest when write() is called.
+  void send(const Word& word, const Note* note = nullptr);
+  void write();
+  // Bytes that the other's system does not have yet.
+  size_t backlog() const { return out_.size() + connection_->unanswered(); }
+  // Whether it has all but heartbeats, of which one is nearly always unacknowledged, and a word that parks it.
+  bool flushed() const { return backlog() <= heartbeat_bytes_; }
+
+  // Calls take(word, note) for all that has come; false at the end, and after what nobody sends who knows better.
+  template <class Take>
+  bool read(Take&& take) {
+    bool awaited = false;  // the sender may wait until it is flushed
+    std::optional<size_t> got;
+    while ((got = receive()).value_or(0) > 0) {
+      size_t at = 0;
+      for (Word word; in_.size() - at >= sizeof word;) {
+        std::memcpy(&word, in_.data() + at, sizeof word);
+        if (word.kind > Word::kLastKind) return false;
+        const size_t bytes = sizeof word + (word.kind == Word::Kind::note ? sizeof(Note) : 0);
+        if (in_.size() - at < bytes) break;
+        Note note{};
+        if (word.kind == Word::Kind::note) {
+          std::memcpy(&note, in_.data() + at + sizeof word, sizeof note);
+          terminate(note);
+        }
+        at += bytes;
+        awaited |= word.kind != Word::Kind::heartbeat;
+        take(word, note);
+      }
+      in_.erase(in_.begin(), in_.begin() + ptrdiff_t(at));
+    }
+    if (awaited) connection_->on_socket(&Socket::acknowledge);
+    return !got;
+  }
+
+ private:
+  // Bytes added to in_; none if there are none now, 0 at the end.
+  std::optional<size_t> receive();
+  // Texts end within their fields, whoever wrote them.
+  static void terminate(Note& note);
+
+  SharedConnection connection_;
+  std::vector<std::byte> in_, out_;
+  size_t heartbeat_bytes_ = 0;  // sent since the last other word
+};
+
+}  // namespace pycoll::tcp

@@ -1,0 +1,81 @@
+#include "transport/tcp/link/visitors.h"
+
+#include <sys/resource.h>
+
+#include <algorithm>
+#include <atomic>
+
+namespace pycoll::tcp {
+namespace {
+
+constexpr size_t kMostVisitors = 256;
+constexpr size_t kLeastVisitors = 8;  // that a link may have, however many the other links of the process have
+
+std::atomic<size_t> visitors_of_process{0};
+
+// Seven eighths of the descriptors remain for the program.
+size_t most_visitors() {
+  rlimit files{};
+  return getrlimit(RLIMIT_NOFILE, &files) == 0 ? std::min<size_t>(kMostVisitors, files.rlim_cur / 8) : kMostVisitors;
+}
+
+// False while more of the hello may come.
+bool read_hello(Visitor& visitor) {
+  const iovec to[] = {{reinterpret_cast<std::byte*>(&visitor.hello) + visitor.got, sizeof visitor.hello - visitor.got}};
+  try {
+    if (!visitor.socket.shake_hands()) return false;
+    const std::optional<size_t> got = visitor.socket.read(to);
+    visitor.got += got.value_or(0);
+    return got == 0u || visitor.has_greeted();
+  } catch (const Socket::Broken&) {
+    return true;
+  }
+}
+
+}  // namespace
+
+Visitors::Visitors() : most_(most_visitors()) {}
+
+Visitors::~Visitors() {
+  visitors_of_process -= all_.size();
+}
+
+void Visitors::add(Socket socket) {
+  std::string address;
+  try {
+    if (socket.tls()) address = socket.peer_address().host();
+  } catch (const Socket::Broken&) {
+  }
+  all_.push_back({std::move(socket), address});
+  ++visitors_of_process;
+}
+
+std::vector<int> Visitors::sockets() const {
+  std::vector<int> numbers;
+  for (const Visitor& visitor : all_) numbers.push_back(visitor.socket.fd());
+  return numbers;
+}
+
+std::optional<Visitor> Visitors::read(int fd) {
+  const auto found = std::ranges::find(all_, fd, [](const Visitor& visitor) { return visitor.socket.fd(); });
+  if (found == all_.end() || !read_hello(*found)) return {};
+  return take(found);
+}
+
+bool Visitors::oldest_must_leave() const {
+  return !empty() && (all_.front().until.passed() || (all_.size() > kLeastVisitors && visitors_of_process > most_));
+}
+
+Visitor Visitors::take_oldest() {
+  read_hello(all_.front());
+  return take(all_.begin());
+}
+
+Visitor Visitors::take(std::list<Visitor>::iterator visitor) {
+  Visitor leaving = std::move(*visitor);
+  all_.erase(visitor);
+  --visitors_of_process;
+  return leaving;
+}
+
+}  // namespace pycoll::tcp

@@ -1,0 +1,268 @@
+#include "transport/tcp/socket/socket.h"
+
+#include <linux/sockios.h>
+#include <linux/tcp.h>  // that of the C library does not know the shortest round trip
+#include <netinet/in.h>
+#include <poll.h>
+#include <pthread.h>
+#include <sys/ioctl.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <cerrno>
+#include <cstring>
+#include <mutex>
+#include <set>
+
+#include "core/error.h"
+
+namespace pycoll::tcp {
+namespace {
+
+constexpr int kKeepAlive = 30;  // seconds without a packet
+
+// What a fork has to close. Never destroyed: sockets may outlive it at the end of the process.
+struct Open {
+  std::mutex mutex;
+  std::set<int> all;
+};
+Open& open_sockets() {
+  static Open& open = *new Open;
+  return open;
+}
+
+void close_in_fork() {
+  Open& open = open_sockets();
+  for (const int fd : open.all) ::close(fd);
+  open.all.clear();
+  open.mutex.unlock();
+}
+[[maybe_unused]] const int registered =
+    pthread_atfork([] { open_sockets().mutex.lock(); }, [] { open_sockets().mutex.unlock(); }, close_in_fork);
+
+void set(int fd, int level, int option, int value) {
+  setsockopt(fd, level, option, &value, sizeof value);  // what a system does not know, it goes without
+}
+
+tcp_info info(int fd) {  // zeros where the system knows less
+  tcp_info info{};
+  socklen_t bytes = sizeof info;
+  getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &bytes);
+  return info;
+}
+
+Socket::Broken broken() {
+  return {errno};
+}
+
+}  // namespace
+
+const char* Socket::Broken::what() const {
+  return std::strerror(error);
+}
+
+Socket::Socket(int fd) {
+  if (fd < 0) return;
+  descriptor_ = std::make_shared<const Descriptor>(fd);
+  set(fd, IPPROTO_TCP, TCP_NODELAY, 1);
+  // What is between two machines may forget a connection over which nothing goes for minutes. Not TCP_USER_TIMEOUT: it
+  // also ends connections with a peer that is there but busy, and signs of life tell whether it is there.
+  set(fd, SOL_SOCKET, SO_KEEPALIVE, 1);
+  set(fd, IPPROTO_TCP, TCP_KEEPIDLE, kKeepAlive);
+  set(fd, IPPROTO_TCP, TCP_KEEPINTVL, kKeepAlive);
+}
+
+Socket::Descriptor::Descriptor(int fd) : fd(fd) {
+  Open& open = open_sockets();
+  const std::lock_guard lock(open.mutex);
+  open.all.insert(fd);
+}
+
+Socket::Descriptor::~Descriptor() {
+  Open& open = open_sockets();
+  const std::lock_guard lock(open.mutex);
+  if (open.all.erase(fd)) ::close(fd);  // else this is a fork, which has closed it
+}
+
+// None if the system refuses, and errno says why.
+Socket Socket::bound(int type, const std::string& host, uint16_t port) {
+  const Address address(host.empty() ? "::" : host, port);
+  Socket socket(::socket(address.family(), type | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
+  if (socket) {
+    set(socket.fd(), IPPROTO_IPV6, IPV6_V6ONLY, 0);
+    set(socket.fd(), IPPROTO_IP, IP_FREEBIND, 1);  // an address of IPv6 is listed before the system lets it be bound
+    if (bind(socket.fd(), address.raw(), address.bytes()) == 0) return socket;
+  }
+  return host.empty() ? bound(type, "0.0.0.0", port) : Socket();
+}
+
+Socket Socket::listen(const std::string& host, uint16_t port) {
+  Socket listening = bound(SOCK_STREAM, host, port);
+  if (!listening && port != 0 && errno == EADDRINUSE) return {};
+  PYCOLL_CHECK_AS(TransportError, listening && ::listen(listening.fd(), kBacklog) == 0,
+                  "tcp: no port to listen on: ", std::strerror(errno));
+  return listening;
+}
+
+Socket Socket::datagrams(const std::string& host, uint16_t port) {
+  return bound(SOCK_DGRAM, host, port);
+}
+
+Socket Socket::datagrams_to(const Address& to) {
+  Socket socket(::socket(to.family(), SOCK_DGRAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
+  if (socket && ::connect(socket.fd(), to.raw(), to.bytes()) != 0) socket.close();
+  return socket;
+}
+
+void Socket::defer_accept(int seconds) {
+  set(fd(), IPPROTO_TCP, TCP_DEFER_ACCEPT, seconds);
+}
+
+Socket Socket::connect(const Address& to, const std::string& interface) {
+  Socket socket(::socket(to.family(), SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
+  if (!interface.empty())
+    setsockopt(socket.fd(), SOL_SOCKET, SO_BINDTODEVICE, interface.data(), socklen_t(interface.size()));
+  if (!socket || (::connect(socket.fd(), to.raw(), to.bytes()) != 0 && errno != EINPROGRESS)) throw broken();
+  return socket;
+}
+
+Socket Socket::accept() {
+  return Socket(accept4(fd(), nullptr, nullptr, SOCK_NONBLOCK | SOCK_CLOEXEC));
+}
+
+int Socket::error() const {
+  int error = 0;
+  socklen_t bytes = sizeof error;
+  return getsockopt(fd(), SOL_SOCKET, SO_ERROR, &error, &bytes) == 0 ? error : errno;
+}
+
+void Socket::reset() {
+  const linger none{1, 0};
+  if (descriptor_) setsockopt(fd(), SOL_SOCKET, SO_LINGER, &none, sizeof none);
+  close();
+}
+
+bool Socket::is_connected() const {
+  sockaddr_storage raw;
+  socklen_t bytes = sizeof raw;
+  return getpeername(fd(), reinterpret_cast<sockaddr*>(&raw), &bytes) == 0;
+}
+
+void Socket::end_writing() {
+  shutdown(fd(), SHUT_WR);
+}
+
+bool Socket::has_ended() const {
+  pollfd entry{fd(), POLLRDHUP, 0};
+  return poll(&entry, 1, 0) == 1;
+}
+
+bool Socket::is_local() const {
+  try {
+    const Address peer = peer_address();
+    return peer.family() == AF_UNIX || own_address().host() == peer.host();
+  } catch (const Broken&) {
+    return false;
+  }
+}
+
+size_t Socket::segment_bytes() const {
+  return info(fd()).tcpi_snd_mss;
+}
+
+int Socket::retransmissions() const {
+  return info(fd()).tcpi_retransmits;
+}
+
+double Socket::round_trip() const {
+  return info(fd()).tcpi_min_rtt * 1e-6;
+}
+
+double Socket::patience() const {  // RFC 6298
+  const tcp_info now = info(fd());
+  return (now.tcpi_rtt + 4 * now.tcpi_rttvar) * 1e-6;
+}
+
+size_t Socket::unanswered() const {
+  if (tls_) return tls_->unanswered();
+  int bytes = 0;
+  return ioctl(fd(), SIOCOUTQ, &bytes) == 0 ? size_t(bytes) : 0;
+}
+
+void Socket::acknowledge() {
+  set(fd(), IPPROTO_TCP, TCP_QUICKACK, 1);
+}
+
+void Socket::delay_acknowledgements() {
+  set(fd(), IPPROTO_TCP, TCP_QUICKACK, 0);
+}
+
+double Socket::stalled() const {
+  return double(info(fd()).tcpi_rwnd_limited) * 1e-6;
+}
+
+Progress Socket::progress() const {
+  const tcp_info now = info(fd());
+  const double round_trip = now.tcpi_rtt * 1e-6, window = double(now.tcpi_snd_cwnd) * now.tcpi_snd_mss;
+  return {now.tcpi_bytes_acked, now.tcpi_total_retrans, now.tcpi_busy_time * 1e-6, round_trip,
+          round_trip > 0 ? std::min(window / round_trip, double(now.tcpi_pacing_rate)) : 0};
+}
+
+bool Socket::make_far() {
+  constexpr char kBbr[] = "bbr";
+  constexpr unsigned kAnyRate = ~0u - 1;  // bytes a second; that there is a limit makes the system pace
+  setsockopt(fd(), SOL_SOCKET, SO_MAX_PACING_RATE, &kAnyRate, sizeof kAnyRate);
+  return setsockopt(fd(), IPPROTO_TCP, TCP_CONGESTION, kBbr, sizeof kBbr - 1) == 0;
+}
+
+bool Socket::can_be_steady() {
+  return Socket(::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0)).make_far();
+}
+
+void Socket::make_local() {
+  constexpr char kReno[] = "reno";
+  setsockopt(fd(), IPPROTO_TCP, TCP_CONGESTION, kReno, sizeof kReno - 1);
+}
+
+void Socket::limit_unsent(size_t bytes) {
+  set(fd(), IPPROTO_TCP, TCP_NOTSENT_LOWAT, int(bytes));
+}
+
+Address Socket::own_address() const {
+  sockaddr_storage raw{};
+  socklen_t bytes = sizeof raw;
+  PYCOLL_CHECK_AS(TransportError, getsockname(fd(), reinterpret_cast<sockaddr*>(&raw), &bytes) == 0,
+                  "tcp: a socket has no address: ", std::strerror(errno));
+  return {raw, bytes};
+}
+
+Address Socket::peer_address() const {
+  sockaddr_storage raw{};
+  socklen_t bytes = sizeof raw;
+  if (getpeername(fd(), reinterpret_cast<sockaddr*>(&raw), &bytes) != 0) throw broken();
+  return {raw, bytes};
+}
+
+std::optional<size_t> Socket::write(std::span<const iovec> from) {
+  if (tls_) return tls_->write(from);
+  msghdr message{};
+  message.msg_iov = const_cast<iovec*>(from.data());
+  message.msg_iovlen = from.size();
+  const ssize_t moved = sendmsg(fd(), &message, MSG_DONTWAIT | MSG_NOSIGNAL);
+  if (moved >= 0) return size_t(moved);
+  if (errno == EAGAIN || errno == EINTR || errno == ENOTCONN) return {};
+  throw broken();
+}
+
+std::optional<size_t> Socket::read(std::span<const iovec> to) {
+  if (tls_) return tls_->read(to);
+  msghdr message{};
+  message.msg_iov = const_cast<iovec*>(to.data());
+  message.msg_iovlen = to.size();
+  const ssize_t moved = recvmsg(fd(), &message, MSG_DONTWAIT);
+  if (moved >= 0) return size_t(moved);
+  if (errno == EAGAIN || errno == EINTR) return {};
+  throw broken();
+}
+
+}  // namespace pycoll::tcp
