@@ -20,6 +20,7 @@
 #include "core/interrupt.h"
 #include "transport/mpi/mpi.h"
 #include "transport/mpi/mpi_link.h"
+#include "transport/mpi/mpi_request.h"
 
 namespace py = pybind11;
 
@@ -91,10 +92,12 @@ void complete(MPI_Request request, const char* what, double seconds) {
 
 // Over a communicator of the same ranks for pycoll alone.
 MpiLink* make_link(uintptr_t handle, double seconds, std::pair<double, double> silence) {
-  MPI_Comm copy;
+  auto* const made = new MPI_Comm;  // It stays if the wait raises, because MPI may still write to it.
   MPI_Request request;
-  PYCOLL_MPI(MPI_Comm_idup(comm_of(handle), &copy, &request));
+  PYCOLL_MPI(MPI_Comm_idup(comm_of(handle), made, &request));
   complete(request, "MPI_Comm_idup", seconds);
+  const MPI_Comm copy = *made;
+  delete made;
   return new MpiLink(copy, {silence.first, silence.second});
 }
 
@@ -239,10 +242,10 @@ PYBIND11_MODULE(PYCOLL_MODULE, m) {
       .def_property_readonly("rank", &MpiLink::rank)
       .def_property_readonly("size", &MpiLink::size)
       .def_property_readonly("claims_devices", [](const MpiLink&) { return claims_devices(); })
+      .def_property_readonly("survives_deaths", [](const MpiLink&) { return survives_deaths(); })
       .def("covers", &covers, py::arg("handle"))
       .def("new_inbox", &MpiLink::new_inbox)
-      .def(
-          "drop_inbox", [](MpiLink& link, uint32_t inbox) { link.serve(inbox, nullptr); }, py::arg("inbox"))
+      .def("drop_inbox", &MpiLink::drop_inbox, py::arg("inbox"))
       .def(
           "introduce", [](MpiLink& link, int rank, int pid, uint64_t started) { link.introduce(rank, {pid, started}); },
           py::arg("rank"), py::arg("pid"), py::arg("started"), unlocked)

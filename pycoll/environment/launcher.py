@@ -168,7 +168,7 @@ def warn_of_fatal_losses() -> None:
     by_mpi = mpi_launcher()
     if "TORCHELASTIC_RUN_ID" in os.environ:
         who = "torchrun"
-    elif by_mpi and ulfm != "1":
+    elif by_mpi and not (_link.survives_deaths if _link else ulfm == "1"):
         who = f"{by_mpi}'s mpirun"
     else:
         return

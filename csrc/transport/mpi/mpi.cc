@@ -2,11 +2,11 @@
 
 #include <sched.h>
 
-#include <cstring>
+#include <algorithm>
 #include <utility>
 
+#include "core/device_runtime.h"
 #include "core/interrupt.h"
-#include "transport/mpi/mpi_request.h"
 
 #if __has_include(<mpi-ext.h>)
 #include <mpi-ext.h>  // Open MPI declares its extensions apart
@@ -15,23 +15,11 @@
 namespace pycoll {
 namespace {
 
-// Up to its eager limit an MPI sends at once. Above, both sides first exchange short messages, which over TCP queue up
-// behind the data under way: the link then rests for as long as that takes. Open MPI's limit over TCP is 64 KiB, its
-// header included. So this is the longest piece that travels, until an array is too long to be sent ahead of its
-// receive.
-constexpr size_t kEagerPiece = 60 << 10;
-constexpr size_t kEagerMost = 4 << 20;
-constexpr size_t kPiece = 4 << 20;  // of longer ones: while pieces come, their sender is known to live
 constexpr size_t kDepth = 16;
 constexpr int kSpins = 2000;    // tests before the first look around
 constexpr int kHot = 4;         // tests before the first yield: what delivers the message may need this core
 constexpr double kLook = 0.02;  // seconds between two
 constexpr int kFewYields = 8;   // between two looks at the clock
-
-// The receiver's inbox says which group it is.
-constexpr int tag_of(const LinkAddress& receiver, Traffic traffic) {
-  return int(DeviceMemory::kAllTraffics * receiver.inbox) + int(traffic);
-}
 
 // Error classes of User-Level Failure Mitigation, where this MPI has them.
 #if defined(MPIX_ERR_PROC_FAILED)
@@ -47,7 +35,13 @@ bool peer_lost(int code) {
 }
 
 constexpr double kDying = 1.5;   // seconds that a peer gets to be seen dying, after an error of MPI's
-constexpr double kMoment = 0.3;  // seconds that abandoned requests get
+constexpr double kMoment = 0.3;  // seconds that abandoned requests on device memory get
+
+bool is_finalized() {
+  int finalized = 0;
+  MPI_Finalized(&finalized);
+  return finalized;
+}
 
 }  // namespace
 
@@ -55,69 +49,77 @@ MpiTransport::MpiTransport(MpiLink& link, int rank, std::vector<Member> members,
                            std::shared_ptr<Peers> node)
     : Transport(rank, int(members.size())),
       link_(link),
-      peers_(link, rank, std::move(members), std::move(addresses), std::move(node)) {}
+      peers_(link, rank, std::move(members), std::move(addresses), std::move(node)),
+      queues_(2 * size_t(kAllTraffics) * size_t(size())) {}
+
+MpiTransport::~MpiTransport() {
+  if (birth_.in_fork() || is_finalized()) return;
+  const Deadline deadline = Deadline::after(kMoment);
+  for (const auto& queue : queues_)
+    if (queue) queue->abandon(deadline);
+  link_.drop_inbox(peers_.address(rank()).inbox);
+}
 
 // Deep enough to keep a link of 10 Gbit/s busy for most of a millisecond.
 Pipeline MpiTransport::pipeline() const {
-  return {kEagerPiece, kDepth};
+  return {MpiQueue::kEagerPiece, kDepth};
 }
 
-Transport::Ticket MpiTransport::post(int peer, std::byte* data, size_t bytes, Traffic traffic, bool receiving) {
+MpiQueue& MpiTransport::queue_of(int peer, Traffic traffic, Direction direction) {
+  auto& queue = queues_[index_of(peer, traffic, direction)];
+  if (!queue) {
+    const uint32_t inbox = peers_.address(direction == Direction::send ? peer : rank()).inbox;
+    queue = std::make_unique<MpiQueue>(link_, peers_.address(peer).rank, inbox, traffic, direction);
+  }
+  return *queue;
+}
+
+bool MpiTransport::is_on_device(Bytes memory, Traffic traffic) const {
+  if (traffic != Traffic::collective) return traffic == kTrialTraffic;
+  return state == State::taken && !memory.empty() && !device_runtime().owner(memory.data()).is_host();
+}
+
+Transport::Ticket MpiTransport::post(int peer, Bytes memory, Traffic traffic, Direction direction) {
   if (free_.empty()) {
     free_.push_back(transfers_.size());
     transfers_.emplace_back();
   }
   const Ticket ticket = free_.back();
   free_.pop_back();
-  Transfer& transfer = transfers_[ticket];
-  transfer = {std::move(transfer.requests), 0, bytes, peer, receiving, false};
-  transfer.requests.clear();
-  const size_t most = bytes <= kEagerMost ? kEagerPiece : kPiece;
-  const LinkAddress& address = peers_.address(peer);
-  const int tag = tag_of(receiving ? peers_.address(rank()) : address, traffic);
-  size_t at = 0;
-  do {
-    const size_t part = std::min(most, bytes - at);
-    MPI_Request& request = transfer.requests.emplace_back(MPI_REQUEST_NULL);
-    std::unique_lock lock(link_.mutex());
-    const int code = receiving ? MPI_Irecv(data + at, int(part), MPI_BYTE, address.rank, tag, link_.comm(), &request)
-                               : start_send(data + at, int(part), address.rank, tag, link_.comm(), &request);
-    lock.unlock();
-    if (code != MPI_SUCCESS) fail(peer, code, receiving ? "MPI_Irecv" : "MPI_Isend");
-    at += part;
-  } while (at < bytes);
+  MpiQueue& queue = queue_of(peer, traffic, direction);
+  transfers_[ticket] = {&queue, memory, is_on_device(memory, traffic), peer};
+  queue.post(transfers_[ticket]);
+  if (queue.has_backlog() && std::ranges::find(backlog_, &queue) == backlog_.end()) backlog_.push_back(&queue);
   return ticket;
 }
 
 Transport::Ticket MpiTransport::post_send(int peer, ConstBytes bytes, Traffic traffic) {
-  // Read only; MPI_Isend takes a pointer to const.
-  return post(peer, const_cast<std::byte*>(bytes.data()), bytes.size(), traffic, false);
+  return post(peer, {const_cast<std::byte*>(bytes.data()), bytes.size()}, traffic, Direction::send);
 }
 
 Transport::Ticket MpiTransport::post_recv(int peer, Bytes bytes, Traffic traffic) {
-  return post(peer, bytes.data(), bytes.size(), traffic, true);
+  return post(peer, bytes, traffic, Direction::receive);
+}
+
+// A peer may need the rest of another transfer before it serves the one that is awaited. The queues take turns, so that
+// a test costs the same however many there are. An error stays in its queue until one of its own transfers is tested.
+void MpiTransport::advance_backlog(const MpiQueue& awaited) {
+  if (backlog_.empty()) return;
+  MpiQueue* const queue = backlog_.front();
+  if (queue != &awaited) queue->advance();
+  backlog_.pop_front();
+  if (queue->has_backlog()) backlog_.push_back(queue);
 }
 
 bool MpiTransport::complete(Transfer& transfer) {
-  for (; transfer.done < transfer.requests.size(); ++transfer.done, ++pieces_) {
-    int done = 0;
-    MPI_Status status;
-    std::unique_lock lock(link_.mutex());
-    const int code = poll_request(&transfer.requests[transfer.done], &done, &status);
-    lock.unlock();
-    if (code != MPI_SUCCESS) fail(transfer.peer, code, transfer.receiving ? "receive" : "send");
-    if (!done) return false;
-    if (transfer.receiving) {
-      int bytes = 0;
-      PYCOLL_MPI(MPI_Get_count(&status, MPI_BYTE, &bytes));
-      transfer.wanted -= size_t(bytes);
-    }
-  }
-  if (!transfer.complete && transfer.receiving)
-    PYCOLL_CHECK_AS(TransportError, transfer.wanted == 0, "mpi: rank ", peers_.world_rank(rank()), " got ",
-                    transfer.wanted, " bytes fewer than wanted from rank ", peers_.world_rank(transfer.peer));
-  transfer.complete = true;
-  return true;
+  if (transfer.complete) return true;
+  MpiQueue& queue = *transfer.queue;
+  advance_backlog(queue);
+  pieces_ += queue.advance(&transfer);
+  if (transfer.complete || queue.error() == MPI_SUCCESS) return transfer.complete;
+  PYCOLL_CHECK_AS(TransportError, queue.missing() == 0, "mpi: rank ", peers_.world_rank(rank()), " got ",
+                  queue.missing(), " bytes fewer than wanted from rank ", peers_.world_rank(transfer.peer));
+  fail(transfer.peer, queue.error(), queue.is_receiving() ? "receive" : "send");
 }
 
 bool MpiTransport::test(Ticket ticket) {
@@ -158,40 +160,14 @@ void MpiTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
   }
 }
 
-// Memory of an operation that failed belongs to the user again. Receives are cancelled, and what a peer has begun to
-// send gets a moment to end. MPI cannot cancel a send: each gets the same moment, unless nobody will read it.
 void MpiTransport::abandon() {
-  int finalized = 0;
-  MPI_Finalized(&finalized);
-  if (finalized) return;
+  if (birth_.in_fork() || is_finalized()) return;
   const Deadline deadline = Deadline::after(kMoment);
-  for (Transfer& transfer : transfers_)
-    if (transfer.receiving) abandon(transfer, deadline);
-  if (survives_deaths()) peers_.announce_abandoned();
-  for (Transfer& transfer : transfers_) abandon(transfer, deadline);
-}
-
-void MpiTransport::abandon(Transfer& transfer, Deadline deadline) {
-  for (MPI_Request& request : transfer.requests) {
-    for (bool first = true; request != MPI_REQUEST_NULL; first = false) {
-      if (!first) sched_yield();
-      const bool last = deadline.passed() || (!transfer.receiving && reads_no_more(transfer.peer));
-      const std::lock_guard lock(link_.mutex());
-      if (first && transfer.receiving) MPI_Cancel(&request);
-      int done = 0;
-      poll_request(&request, &done, MPI_STATUS_IGNORE);
-      if (!last) continue;
-      if (request != MPI_REQUEST_NULL) MPI_Request_free(&request);
-      break;
-    }
-  }
-  transfer.requests.clear();
-}
-
-// A note arrives behind the short messages sent before it, so none of these still waits in a queue here.
-bool MpiTransport::reads_no_more(int peer) {
-  return survives_deaths() &&
-         (peers_.has_died(peer) || (peers_.has_abandoned(peer) && link_.has_delivered(peers_.address(peer).rank)));
+  // Receives come first, since a send from device memory may use up the time.
+  for (const Direction direction : {Direction::receive, Direction::send})
+    for (const Traffic traffic : {Traffic::collective, Traffic::p2p, kTrialTraffic})
+      for (int peer = 0; peer < size(); ++peer)
+        if (const auto& queue = queues_[index_of(peer, traffic, direction)]) queue->abandon(deadline);
 }
 
 // What MPI's error means: the peer's end, or something else.

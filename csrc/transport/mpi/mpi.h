@@ -8,6 +8,7 @@
 
 #include "transport/device_memory.h"
 #include "transport/mpi/mpi_link.h"
+#include "transport/mpi/mpi_queue.h"
 #include "transport/remote_peers.h"
 #include "transport/transport.h"
 
@@ -19,6 +20,7 @@ class MpiTransport final : public Transport, public DeviceMemory {
   // null.
   MpiTransport(MpiLink& link, int rank, std::vector<Member> members, std::vector<LinkAddress> addresses,
                std::shared_ptr<Peers> node);
+  ~MpiTransport() override;
 
   std::string name() const override { return "mpi"; }
   bool takes(Device device) const override { return device.is_host() || state == State::taken; }
@@ -32,22 +34,24 @@ class MpiTransport final : public Transport, public DeviceMemory {
   Peers& peers() override { return peers_; }
 
  private:
-  struct Transfer {
-    std::vector<MPI_Request> requests;  // one for each piece, in the order that they travel
-    size_t done = 0;                    // of them
-    size_t wanted = 0;                  // bytes, of a receive
-    int peer = -1;
-    bool receiving = false, complete = false;
-  };
+  using Transfer = MpiQueue::Transfer;
+  using Direction = MpiQueue::Direction;
 
-  Ticket post(int peer, std::byte* data, size_t bytes, Traffic traffic, bool receiving);
+  static size_t index_of(int peer, Traffic traffic, Direction direction) {
+    return 2 * (size_t(peer) * kAllTraffics + size_t(traffic)) + size_t(direction);
+  }
+  MpiQueue& queue_of(int peer, Traffic traffic, Direction direction);
+  bool is_on_device(Bytes memory, Traffic traffic) const;
+  Ticket post(int peer, Bytes memory, Traffic traffic, Direction direction);
+  void advance_backlog(const MpiQueue& awaited);
   bool complete(Transfer& transfer);
-  void abandon(Transfer& transfer, Deadline deadline);
-  bool reads_no_more(int peer);
   [[noreturn]] void fail(int peer, int code, const char* what);
 
+  const Birth birth_;
   MpiLink& link_;
   RemotePeers peers_;
+  std::vector<std::unique_ptr<MpiQueue>> queues_;  // made on first use
+  std::deque<MpiQueue*> backlog_;
   std::deque<Transfer> transfers_;
   std::vector<Ticket> free_;
   uint64_t pieces_ = 0;  // that have come or gone

@@ -11,7 +11,6 @@
 
 #include "core/deadline.h"
 #include "core/interrupt.h"
-#include "transport/device_memory.h"
 #include "transport/mpi/mpi_end.h"
 #include "transport/transport.h"
 
@@ -55,16 +54,30 @@ MpiLink::MpiLink(MPI_Comm comm, Silence limits) : Link(limits), comm_(comm) {
   PYCOLL_MPI(MPI_Comm_size(comm_, &size));
   others_ = std::vector<Other>(size_t(size));
   void* most_tags = nullptr;
-  PYCOLL_MPI(MPI_Comm_get_attr(comm_, MPI_TAG_UB, &most_tags, &there));
-  most_inboxes_ = uint32_t((there ? *static_cast<int*>(most_tags) : 32767) / DeviceMemory::kAllTraffics - 1);
+  PYCOLL_MPI(MPI_Comm_get_attr(MPI_COMM_WORLD, MPI_TAG_UB, &most_tags, &there));
+  if (there) tags_ = MpiTags(*static_cast<int*>(most_tags));
   PYCOLL_MPI(MPI_Comm_create_keyval(MPI_COMM_NULL_COPY_FN, &before_finalize, &key, nullptr));
   PYCOLL_MPI(MPI_Comm_set_attr(MPI_COMM_SELF, key, this));
 }
 
+// Numbers whose tags an open group has are skipped.
 uint32_t MpiLink::new_inbox() {
-  PYCOLL_CHECK_AS(TransportError, last_inbox_ < most_inboxes_, "mpi: rank ", rank_, " has made ", last_inbox_,
-                  " groups, and this MPI has no tags for another");
-  return Link::new_inbox();
+  for (;;) {
+    const uint32_t inbox = Link::new_inbox();
+    std::unique_lock lock(mutex_);
+    if (tags_.open(inbox)) return inbox;
+    const bool full = tags_.is_full();
+    lock.unlock();
+    serve(inbox, nullptr);
+    PYCOLL_CHECK_AS(TransportError, !full, "mpi: rank ", rank_, " has ", tags_.slots(),
+                    " communicators, and no tags for another; close and delete those that it no longer needs");
+  }
+}
+
+void MpiLink::drop_inbox(uint32_t inbox) {
+  serve(inbox, nullptr);
+  const std::lock_guard lock(mutex_);
+  tags_.close(inbox);
 }
 
 void MpiLink::introduce(int rank, ProcessId process) {
@@ -119,13 +132,8 @@ void MpiLink::flush() {
   }
 }
 
-bool MpiLink::has_delivered(int rank) {
-  const std::lock_guard lock(mutex_);
-  return std::none_of(outgoing_.begin(), outgoing_.end(), [&](const Outgoing& sent) { return sent.to == rank; });
-}
-
 void MpiLink::send(int rank, const Note& note) {
-  Outgoing& sent = outgoing_.emplace_back(Outgoing{rank, note, MPI_REQUEST_NULL});
+  Outgoing& sent = outgoing_.emplace_back(Outgoing{note, MPI_REQUEST_NULL});
   amend(sent.note, rank);
   // Synchronous: done when it has arrived. Of others MPI says so while they still wait for a connection.
   if (MPI_Issend(&sent.note, int(sizeof sent.note), MPI_BYTE, rank, kNoteTag, comm_, &sent.request) != MPI_SUCCESS)
@@ -135,6 +143,7 @@ void MpiLink::send(int rank, const Note& note) {
 void MpiLink::poll() {
   const std::lock_guard lock(mutex_);
   listen_for_notes();
+  buffers_.collect();
 }
 
 void MpiLink::listen_for_notes() {
@@ -256,6 +265,7 @@ void MpiLink::stop() {
   while (listening_ && !deadline.passed()) rest(kRest / 10);
   flush();
   const std::lock_guard lock(mutex_);
+  if (!ended_) buffers_.free_requests();
   ended_ = true;
 }
 

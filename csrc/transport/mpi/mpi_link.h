@@ -9,6 +9,8 @@
 
 #include "core/fork.h"
 #include "transport/link.h"
+#include "transport/mpi/mpi_buffers.h"
+#include "transport/mpi/mpi_tags.h"
 
 namespace pycoll {
 
@@ -16,7 +18,7 @@ namespace pycoll {
 void check_mpi(int code, const char* call);
 #define PYCOLL_MPI(call) ::pycoll::check_mpi((call), #call)
 
-// The number of a group's inbox is the tag of its messages. So groups are made without any call of MPI, which would
+// The number of a group's inbox gives the tags of its messages. So groups are made without any call of MPI, which would
 // wait for ranks that have died, or die of them.
 class MpiLink final : public Link {
  public:
@@ -28,15 +30,17 @@ class MpiLink final : public Link {
   // To be held during each call of MPI's: Open MPI 5.0 crashes in a send while another thread finds out that the
   // receiver has died.
   std::mutex& mutex() { return mutex_; }
+  MpiBuffers& buffers() { return buffers_; }
+  MpiTags& tags() { return tags_; }
   int rank() const override { return rank_; }
   int size() const override { return int(others_.size()); }
 
   uint32_t new_inbox() override;
+  // Frees its tags for a later group.
+  void drop_inbox(uint32_t inbox);
   void introduce(int rank, ProcessId process) override;
   void tell(int rank, const Note& note) override;
   void flush() override;
-  // Whether the rank had all notes from here at the last poll().
-  bool has_delivered(int rank);
   Life look_at(int rank, const Note& question) override;
   double silence(int rank) override;
   // Whether the end of the job is to wait no longer for a rank that is silent.
@@ -61,7 +65,6 @@ class MpiLink final : public Link {
     double last_asked = -1;
   };
   struct Outgoing {
-    int to;
     Note note;
     MPI_Request request;
   };
@@ -76,7 +79,8 @@ class MpiLink final : public Link {
   const Birth birth_;
   const MPI_Comm comm_;
   int rank_ = 0;
-  uint32_t most_inboxes_ = 0;
+  MpiTags tags_;
+  MpiBuffers buffers_;
   std::vector<Other> others_;
   std::list<Outgoing> outgoing_;
   int deaths_ = 0;

@@ -1,15 +1,21 @@
 // MPI_Isend and MPI_Test, where a rank may die and the others live on.
 #pragma once
+#include <dlfcn.h>
 #include <mpi.h>
-
-#include <cstdlib>
 
 namespace pycoll {
 
-// True if mpirun was started --with-ft ulfm.
+// True if Open MPI runs with ULFM, however that was configured. MPI must be initialized.
 inline bool survives_deaths() {
 #if defined(OPEN_MPI)
-  static const bool survives = std::getenv("OMPI_MCA_mpi_ft_enable") != nullptr;
+  static const bool survives = [] {
+    // Open MPI 4 has the same ABI, but its header lacks MPI_FT and its library aborts on that key.
+    constexpr int kFaultTolerance = MPI_WIN_MODEL + 1;
+    if (!dlsym(RTLD_DEFAULT, "MPIX_Comm_revoke")) return false;
+    int* enabled = nullptr;
+    int there = 0;
+    return MPI_Comm_get_attr(MPI_COMM_WORLD, kFaultTolerance, &enabled, &there) == MPI_SUCCESS && there && *enabled;
+  }();
   return survives;
 #else
   return false;

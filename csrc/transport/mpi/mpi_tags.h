@@ -1,0 +1,57 @@
+// The MPI tags of a group's messages. Inbox numbers never repeat, but MPI promises only 32,767 tags. So an inbox has
+// the tags of a slot, its number modulo the count of slots, and a process has one open inbox in a slot at most.
+#pragma once
+#include <algorithm>
+#include <cstdint>
+#include <unordered_map>
+#include <unordered_set>
+#include <vector>
+
+#include "transport/device_memory.h"
+#include "transport/link.h"
+
+namespace pycoll {
+
+// Every call but tag() and is_reused() needs the link's mutex.
+class MpiTags {
+ public:
+  // `highest` is MPI_TAG_UB, which is the same on all ranks.
+  explicit MpiTags(int highest = 32767)
+      : slots_(uint32_t(std::min(highest / DeviceMemory::kAllTraffics - 1, kMostSlots))) {}
+
+  // The lowest tags are the link's own.
+  int tag(uint32_t inbox, Traffic traffic) const {
+    return DeviceMemory::kAllTraffics * int(slot_of(inbox) + 1) + int(traffic);
+  }
+  // Whether messages for an earlier inbox may still arrive under these tags.
+  bool is_reused(uint32_t inbox) const { return inbox > slots_; }
+
+  uint32_t slots() const { return slots_; }
+  bool is_full() const { return open_.size() == slots_; }
+  // False if the slot is taken.
+  bool open(uint32_t inbox) { return open_.insert(slot_of(inbox)).second; }
+  void close(uint32_t inbox) { open_.erase(slot_of(inbox)); }
+
+  // To be called before each send. False once this process has sent to a later inbox in that slot: the receiver has
+  // closed the group, and would take the message for one of the later group.
+  bool claim(const LinkAddress& receiver) {
+    if (newest_.empty() && !is_reused(receiver.inbox)) return true;
+    std::vector<uint32_t>& newest = newest_[receiver.rank];
+    const size_t slot = slot_of(receiver.inbox);
+    if (newest.size() <= slot) newest.resize(slot + 1);
+    newest[slot] = std::max(newest[slot], receiver.inbox);
+    return newest[slot] == receiver.inbox;
+  }
+
+ private:
+  // It bounds newest_. Each group maps a segment, and by default Linux allows a process fewer mappings than this.
+  static constexpr int kMostSlots = 1 << 16;
+
+  uint32_t slot_of(uint32_t inbox) const { return (inbox - 1) % slots_; }
+
+  uint32_t slots_;
+  std::unordered_set<uint32_t> open_;
+  std::unordered_map<int, std::vector<uint32_t>> newest_;  // the last inbox sent to, by rank and slot
+};
+
+}  // namespace pycoll
