@@ -53,7 +53,9 @@ void await_devices(Communicator& self) {
 }
 
 void add_region(Communicator& self, uint32_t id, const std::shared_ptr<Segment>& segment, size_t stride) {
-  self.add_region(id, Region::of({segment, segment->data()}, stride, self.node_size()), {});
+  Region region = Region::of({segment, segment->data()}, stride, self.node_size());
+  region.detach = [segment](Bytes pages) { segment->detach(size_t(pages.data() - segment->data()), pages.size()); };
+  self.add_region(id, std::move(region), {});
 }
 
 void add_peer_memory(Communicator& self, uint32_t id, const std::shared_ptr<PeerMemory>& memory) {

@@ -384,7 +384,12 @@ std::shared_ptr<Work> Communicator::execute(Call& call, bool repeats, const Work
     operations_.store(operations_.load(std::memory_order_relaxed) + 1, std::memory_order_relaxed);
     return nullptr;
   } catch (...) {
-    fail();
+    try {
+      fail();  // The peers hear of it before any array is copied.
+    } catch (...) {
+      if (failure_ && !point_to_point(call.kind) && call.device.is_host()) on_host_.detach_arrays(call);
+      throw;
+    }
   }
 }
 

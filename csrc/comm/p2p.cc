@@ -18,6 +18,16 @@ void PointToPoint::start(const Call& call, Deadline deadline, std::shared_ptr<Wo
   operations_.push_back(std::unique_ptr<Operation>(
       new Operation{{}, {}, deadline, std::move(work), call.kind, nullptr, call.enqueued, ticks(), call.lenient}));
   Operation& operation = *operations_.back();
+  try {
+    if (!post_error_) post(call, operation);
+  } catch (...) {
+    if (!operation.work || call.passage) throw;
+    // The transport may have the arrays already, so the Work must not end before it has abandoned them.
+    post_error_ = std::current_exception();
+  }
+}
+
+inline void PointToPoint::post(const Call& call, Operation& operation) {
   if (call.kind == Kind::recv || call.kind == Kind::sendrecv) {
     Direction& d = operation.receiving;
     d.buffer = call.out;
@@ -282,6 +292,7 @@ void PointToPoint::deliver() {
 
 bool PointToPoint::poll() {
   if (operations_.empty()) return false;
+  if (post_error_) std::rethrow_exception(std::exchange(post_error_, nullptr));
   deliver();
   look_around();
   return !operations_.empty();

@@ -112,6 +112,7 @@ class PointToPoint {
 
   // What messages call a rank.
   int name(int rank) const { return transport_.peers().world_rank(rank); }
+  void post(const Call& call, Operation& operation);
   void look_around();
   static bool is_unattended(const Operation& operation);
   bool postpone(Operation& operation);
@@ -146,6 +147,7 @@ class PointToPoint {
   bool shown_ = false;  // the trace shows a message as under way
   std::vector<Inbox> inboxes_;
   std::deque<std::unique_ptr<Operation>> operations_;
+  std::exception_ptr post_error_;  // for the poll() that follows every asynchronous start()
   Deadline::Clock::time_point looked_{};
   std::atomic<uint64_t> finished_{0}, refused_{0};
   std::atomic<double> cancels_at_{0};  // 0: never

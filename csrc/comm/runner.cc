@@ -278,6 +278,11 @@ void CollectiveRunner::run_sharing(const Call& inner, const Call& call, const Pl
   dispatcher_.run_eager(inner, inputs_);
 }
 
+void CollectiveRunner::detach_arrays(const Call& call) {
+  if (host_ && peers_.in_collective() && plan_->algo() == Algo::direct && plan_->bytes >= kZeroCopyBytes)
+    zero_copy_.detach(call);
+}
+
 // Of an input with one chunk a rank, the one that no peer reads.
 Range CollectiveRunner::own_chunk(const Call& call) const {
   const bool divided = call.kind == Kind::reduce_scatter || call.kind == Kind::scatter || call.kind == Kind::alltoall;

@@ -34,6 +34,8 @@ class CollectiveRunner {
 
   // After a failure: this rank's device waits for nobody any more.
   void abandon() { dispatcher_.abandon(); }
+  // After run() has failed on the host. A slow or stopped peer may still be in the operation, with its arrays mapped.
+  void detach_arrays(const Call& call);
 
   // Arrays in the regions added here are read and written where they are.
   ZeroCopy& zero_copy() { return zero_copy_; }

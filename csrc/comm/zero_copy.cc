@@ -1,5 +1,7 @@
 #include "comm/zero_copy.h"
 
+#include <unistd.h>
+
 #include "comm/dispatch.h"
 #include "comm/one_kernel.h"
 
@@ -48,6 +50,27 @@ Place ZeroCopy::place_of(const Call& call) const {
   return place;
 }
 
+void ZeroCopy::detach(const Call& call) {
+  const Place place = place_of(call);
+  detach(place.out_region, place.out, call.out.bytes());
+  if (call.in.data != call.out.data || call.in.bytes() > call.out.bytes())
+    detach(place.in_region, place.in, call.in.bytes());
+}
+
+void ZeroCopy::detach(uint32_t id, size_t offset, size_t bytes) {
+  const std::lock_guard lock(mutex_);
+  const auto region = regions_.find(id);
+  if (region == regions_.end() || !region->second.detach) return;
+  std::byte* const own = region->second.parts[size_t(transport_.rank())];
+  const size_t page = size_t(sysconf(_SC_PAGESIZE)), first = offset / page * page,
+               last = (offset + bytes - 1) / page * page;
+  // A write during the copy is lost, and the pages at both ends may hold other arrays. Alone they are copied quickly.
+  region->second.detach({own + first, page});
+  if (last == first) return;
+  region->second.detach({own + first + page, last - first - page});
+  region->second.detach({own + last, page});
+}
+
 bool ZeroCopy::run(const Call& call, const std::vector<Place>& places, Deadline deadline, Scratch& scratch) {
   if (call.kind == Kind::alltoall && call.uneven)
     return false;  // where a peer's chunk for this rank begins is not known
@@ -62,6 +85,8 @@ bool ZeroCopy::run(const Call& call, const std::vector<Place>& places, Deadline 
     offered &= place.offered && !place.in_region && !place.out_region;  // of a region only an offset was shown
   }
   if (!symmetric && !offered) return false;
+  // A rank that gave up in the first barrier has its arrays back.
+  if (!devices_ && transport_.peers().failed()) transport_.peers().failure()->raise();
 
   std::vector<std::shared_ptr<void>> held;  // while they are read
   const auto resolve = [&](int peer, uint32_t id, uint64_t at) -> std::byte* {

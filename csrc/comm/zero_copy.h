@@ -1,6 +1,7 @@
 // Collectives on arrays that peers read and write where they are: in memory that all ranks have in common, or, large
 // ones, in private memory that the kernel lets them read.
 #pragma once
+#include <functional>
 #include <map>
 #include <memory>
 #include <mutex>
@@ -18,8 +19,9 @@ namespace pycoll {
 // Memory with one part for each rank of the transport.
 struct Region {
   std::shared_ptr<void> memory;
-  std::vector<std::byte*> parts;  // in rank order, where this rank reaches them
-  size_t bytes = 0;               // of a part
+  std::vector<std::byte*> parts;           // in rank order, where this rank reaches them
+  size_t bytes = 0;                        // of a part
+  std::function<void(Bytes)> detach = {};  // makes whole pages of host memory private to this process
 
   // Parts that lie side by side, `stride` bytes each.
   static Region of(const std::shared_ptr<std::byte>& memory, size_t stride, int ranks) {
@@ -52,8 +54,11 @@ class ZeroCopy {
   // Runs the call if all ranks' arrays can be reached where they are. Every rank decides alike, from the places that
   // all showed on arrival.
   bool run(const Call& call, const std::vector<Place>& places, Deadline deadline, Scratch& scratch);
+  // After a failed call: takes its arrays out of the peers' reach, at the cost of one copy.
+  void detach(const Call& call);
 
  private:
+  void detach(uint32_t id, size_t offset, size_t bytes);
   void run_at(Net& net, const Call& call, const algo::Places& places, Scratch& scratch);
 
   Transport& transport_;

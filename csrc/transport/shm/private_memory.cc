@@ -70,8 +70,8 @@ bool ShmTransport::take_offer(Queue& queue, Bytes to, uint64_t from) {
   const auto has_offer = [this](const Queue* active) { return transfers_[active->tickets.front()].offered; };
   const bool wanted =
       crowded_ || (chosen_ & shm::kSingleCopy) || std::any_of(active_.begin(), active_.end(), has_offer);
-  const bool taken =
-      wanted && try_read(queue.peer, to, from) && !queue.channel.withdrawn() && !control_.is_gone(queue.peer);
+  const bool taken = wanted && !queue.channel.withdrawn() && try_read(queue.peer, to, from) &&
+                     !queue.channel.withdrawn() && !control_.is_gone(queue.peer);
   queue.channel.answer(taken);
   notify(queue);
   return taken;
@@ -83,6 +83,7 @@ bool ShmTransport::try_read(int peer, Bytes to, uint64_t from) const {
 }
 
 void ShmTransport::read(int peer, Bytes to, uint64_t from) {
+  if (control_.failed()) control_.failure()->raise();  // The peer may have its array back.
   if (try_read(peer, to, from)) return;
   const int reason = errno;
   // A process that is being killed loses its memory a little before it is seen to be gone.
