@@ -9,7 +9,7 @@ endif()
 file(GLOB core_sources RELATIVE "${CMAKE_CURRENT_SOURCE_DIR}" CONFIGURE_DEPENDS
      csrc/core/*.cc csrc/trace/*.cc csrc/pattern/*.cc csrc/kernels/*.cc csrc/kernels/cpu/*.cc
      csrc/transport/*.cc csrc/transport/shm/*.cc csrc/transport/tcp/*/*.cc csrc/codec/*.cc csrc/algo/*.cc csrc/device/*.cc csrc/comm/*.cc csrc/membership/*.cc
-     csrc/predict/*.cc)
+     csrc/liveness/*.cc csrc/predict/*.cc)
 list(FILTER core_sources EXCLUDE REGEX "_cuda\\.cc$")
 
 # Takes the files that match `pattern` out of core_sources, and compiles them as one, with the options that follow.
@@ -34,10 +34,10 @@ pycoll_part(pycoll_avx2 "kernels/cpu/.*_avx2" ${avx2})
 pycoll_part(pycoll_avx512 "kernels/cpu/.*_avx512" ${avx512})
 # Meeting, parting, failing and predicting.
 string(JOIN "|" seldom_files membership/ predict/ comm/mismatch "device/(descriptors|nccl_library|node_memory)"
-       "transport/(process|recorder)" "transport/tcp/[a-z]+/(address|dial|tls_context|visitors)")
+       "transport/(process|recorder)" "transport/tcp/[a-z]+/(address|dial\\.|tls_context|visitors)")
 pycoll_part(pycoll_seldom "${seldom_files}" ${seldom})
 pycoll_part(pycoll_elements "core/|kernels/|codec/")
-pycoll_part(pycoll_transports "transport/|trace/" ${often})
+pycoll_part(pycoll_transports "transport/|trace/|liveness/" ${often})
 pycoll_part(pycoll_calls ".*" ${often})
 add_library(pycoll SHARED $<TARGET_OBJECTS:pycoll_elements> $<TARGET_OBJECTS:pycoll_transports>
                           $<TARGET_OBJECTS:pycoll_calls> $<TARGET_OBJECTS:pycoll_seldom>

@@ -16,10 +16,11 @@ LAYERS: dict[str, set[str]] = {
     "trace": {"core"},
     "pattern": {"core"},
     "kernels": {"core", "trace"},
-    "transport": {"core", "trace", "pattern"},
+    "liveness": {"core", "pattern"},
+    "transport": {"core", "trace", "pattern", "liveness"},
     "codec": {"core", "kernels"},
     "records": {"core"},  # a library of its own
-    "membership": {"core", "pattern", "transport"},
+    "membership": {"core", "pattern", "liveness", "transport"},
     "device": {"core", "kernels", "transport"},
     "algo": {"core", "trace", "pattern", "kernels", "codec", "transport"},
     "comm": {"core", "trace", "kernels", "codec", "transport", "device", "algo"},
@@ -34,6 +35,9 @@ INTERFACES = {
 }
 # Each of these includes only those before it.
 TCP_FOLDERS = ["transport/tcp/socket", "transport/tcp/link", "transport/tcp/data"]
+# The simulator runs these state machines, so they get no header with clocks, sockets, threads or mutexes.
+PURE = re.compile(r"liveness/|membership/(?!mailbox|membership)")
+IMPURE = re.compile(r"chrono|ctime|thread|.*mutex|atomic|condition_variable|future|random|fstream|.*\.h")
 # Foreign headers and the only files that may include them.
 FOREIGN = [
     (re.compile(r"mpi\.h$"), re.compile(r"transport/mpi/")),
@@ -56,6 +60,9 @@ def complaint(name: str, header: str, quoted: bool) -> str | None:
     for headers, allowed in FOREIGN:
         if headers.match(header) and not allowed.search(name):
             return f"only {allowed.pattern} may include it" if allowed.pattern != "(?!)" else "nothing may include it"
+    if PURE.match(name) and IMPURE.fullmatch(header):
+        if not (PURE.match(header) or header.startswith("pattern/") or header == "core/error.h"):
+            return "state machines may use no clocks, sockets, threads or mutexes"
     if not quoted:
         return None
     layer, other = name.split("/")[0], header.split("/")[0]

@@ -44,12 +44,6 @@ std::vector<Multicast> Consensus::take_multicasts() {
   return std::exchange(outgoing_, {});
 }
 
-std::vector<std::pair<int, Message>> Consensus::take_outgoing() {
-  std::vector<std::pair<int, Message>> all;
-  for (const Multicast& each : take_multicasts()) each.to.each([&](int to) { all.emplace_back(to, each.message); });
-  return all;
-}
-
 // Only one at a time: who asks wrongly learns why from the losses that the answer brings.
 bool Consensus::proposes(int rank) const {
   return !survivors_.empty() && *survivors_.begin() == rank;

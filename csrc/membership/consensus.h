@@ -51,9 +51,7 @@ class Consensus {
   void find(Ranks dead, Report report);
   // Messages between two ranks arrive in the order sent, however late, unless one of the two dies.
   void hear(int from, const Message& message);
-  // To whom, in this order. All news since the last call goes into one message for each rank.
-  std::vector<std::pair<int, Message>> take_outgoing();
-  // The same, with what goes to many ranks only once.
+  // In this order. All news since the last call goes into one message.
   std::vector<Multicast> take_multicasts();
 
   // Those who go on, once that is known; this rank may not be among them.

@@ -6,12 +6,13 @@
 #include <optional>
 #include <string>
 
+#include "membership/agreement.h"
 #include "transport/transport.h"
 
 namespace pycoll::elastic {
 
 struct Letter {
-  enum class Kind : uint32_t { came, consensus, gathered, gossip };
+  using Kind = LetterKind;
   int from;
   uint32_t generation;
   Kind kind;

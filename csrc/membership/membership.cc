@@ -6,25 +6,12 @@
 #include "core/error.h"
 #include "core/interrupt.h"
 #include "membership/coding.h"
-#include "membership/neighbours.h"
 #include "pattern/dissemination.h"
 #include "pattern/many_ranks.h"
 
 namespace pycoll::elastic {
-namespace {
 
-constexpr double kLook = 0.02;  // seconds between two looks at who lives
-constexpr double kLast = 5;     // that an agreement may take after its deadline
-// Seconds for each member. Among many a look costs more, and news is worth collecting before it is passed on.
-constexpr double kLookPerMember = 500e-6, kPausePerMember = 4e-6;
-// Seconds after which a rank looks for itself at those whom others do not hear. Mostly the decision comes sooner.
-constexpr double kHearsay = 1;
-
-double seconds_between_looks(const std::vector<int>& members) {
-  return std::max(kLook, kLookPerMember * double(members.size()));
-}
-
-}  // namespace
+namespace timers = liveness::timers;
 
 Membership::Membership(std::shared_ptr<Transport> transport)
     : transport_(transport), mailbox_(std::move(transport)), members_(size_t(transport_->size())) {
@@ -69,39 +56,8 @@ void Membership::hear_late(const Letter& letter) {
     ++dropped_;
     return;
   }
-  hear(*last_, from, letter);
-  post(*last_);
-}
-
-void Membership::hear(Agreement& agreement, int from, const Letter& letter) {
-  if (letter.kind == Kind::consensus)
-    agreement.consensus.hear(from, decode(letter.bytes, int(agreement.members.size())));
-  else if (letter.kind == Kind::gossip && agreement.gossip)
-    agreement.gossip->hear(from, letter.bytes, agreement.consensus);
-}
-
-// Before the decision it sends one packet, to the neighbours in turn, so that the next one has the news of the meantime
-// too; true if it has. Packets are not piled up for a neighbour that does not take them.
-bool Membership::post(Agreement& agreement) {
-  auto& [generation, members, consensus, gossip, turn, hearsay] = agreement;
-  if (!gossip) {
-    for (const auto& [to, message] : consensus.take_outgoing())
-      mailbox_.send(members[size_t(to)], generation, Kind::consensus, encode(message));
-    return false;
-  }
-  gossip->collect(consensus);
-  const Neighbours neighbours(consensus.rank(), int(members.size()), consensus.losses());
-  for (const int place : neighbours.below) mailbox_.listen_to(members[size_t(place)]);
-  for (size_t i = 0; i < neighbours.above.size(); ++i) {
-    const auto next = neighbours.above.upper_bound(turn);
-    turn = next == neighbours.above.end() ? *neighbours.above.begin() : *next;
-    const int to = members[size_t(turn)];
-    const bool takes = consensus.members() || mailbox_.has_sent(to);
-    if (!takes || consensus.losses().dead.contains(turn) || !gossip->has_news_for(turn)) continue;
-    mailbox_.send(to, generation, Kind::gossip, gossip->packet_for(turn));
-    if (!consensus.members()) return true;
-  }
-  return false;
+  last_->agreement.hear(*last_, from, letter.kind, letter.bytes, Deadline::now());
+  last_->agreement.post(*last_);
 }
 
 // The places of all members but this one.
@@ -112,32 +68,13 @@ Ranks Membership::others() const {
   return places;
 }
 
-// A look at a rank may take a connection. Every rank is some other's neighbour, and the gossip tells the rest.
-Ranks Membership::worth_a_look(Agreement& agreement, double now) const {
-  if (!agreement.gossip) return others();
-  const Consensus& consensus = agreement.consensus;
-  Neighbours neighbours(consensus.rank(), int(members_.size()), consensus.losses());
-  Ranks places = std::move(neighbours.above);
-  places.merge(neighbours.below), places.merge(neighbours.ahead);
-  if (neighbours.reported.empty() || agreement.hearsay == 0) agreement.hearsay = neighbours.reported.empty() ? 0 : now;
-  neighbours.reported.each([&](int place) {
-    if (now - agreement.hearsay > kHearsay || consensus.losses().misses(consensus.rank(), place)) places.insert(place);
-  });
-  places.erase(consensus.rank());
-  return places;
-}
-
 // A process that a debugger holds is waited for until the deadline.
-std::vector<Sight> Membership::look_around(const Ranks& places, const Waiting& waiting) const {
-  Peers& peers = transport_->peers();
-  std::vector<Sight> sights(members_.size());
-  for (const int place : places) {
-    const int rank = members_[size_t(place)];
-    const Life life = peers.life(rank);
-    const bool silent = life == Life::silent || (life == Life::stopped && waiting.has_expired());
-    sights[size_t(place)] = {life == Life::gone, silent, silent ? peers.silence(rank) : 0};
-  }
-  return sights;
+Sight Membership::Election::look_at(int place) {
+  Peers& peers = owner.transport_->peers();
+  const int rank = members[size_t(place)];
+  const Life life = peers.life(rank);
+  const bool silent = life == Life::silent || (life == Life::stopped && agreement.waiting().has_expired());
+  return {life == Life::gone, silent, silent ? peers.silence(rank) : 0};
 }
 
 void Membership::give_up(const Consensus& consensus) const {
@@ -171,25 +108,25 @@ bool Membership::has_absent_left(const Waiting& waiting) const {
 }
 
 // Returns when the consensus has a decision.
-void Membership::decide(Agreement& agreement, Deadline deadline, double healing, bool optional) {
-  Consensus& consensus = agreement.consensus;
-  const double look = seconds_between_looks(members_);
-  Waiting waiting(int(members_.size()), healing);
-  const Deadline last = Deadline::after(deadline.left() + kLast);
+void Membership::decide(Election& election, Deadline deadline, bool optional) {
+  Agreement& agreement = election.agreement;
+  const Consensus& consensus = agreement.consensus();
+  const Waiting& waiting = agreement.waiting();
+  const double look = agreement.poll_interval();
+  const Deadline last = Deadline::after(deadline.left() + timers::kOvertime);
   double looked = 0;
-  std::vector<Sight> sights(members_.size());
   bool quiet = false;  // all that has come was read: who has ended may have said more before
   while (!consensus.members()) {
     if (const double now = Deadline::now(); quiet && now - looked > look) {
       looked = now;
-      if (deadline.passed()) waiting.expire();
-      sights = look_around(worth_a_look(agreement, now), waiting);
+      if (deadline.passed()) agreement.expire();
+      agreement.look(election, now);
       const bool is_needless = optional && has_absent_left(waiting);
       // Only after the look: those who went on without this rank have said so before they left.
       if (transport_->peers().is_excluded()) give_up(consensus);
-      waiting.look(consensus, sights, now);
+      agreement.report(now);
       if (consensus.members()) return;
-      const bool gives_up = waiting.gives_up(consensus, sights, now);
+      const bool gives_up = agreement.gives_up(now);
       if ((is_needless && consensus.is_cut_off()) || (optional && gives_up && waiting.has_expired()))
         throw Timeout(concat("shrink: too few ranks arrived to form a quorum with ", name_of(transport_->rank())));
       if (gives_up) give_up(consensus);
@@ -197,22 +134,14 @@ void Membership::decide(Agreement& agreement, Deadline deadline, double healing,
       PYCOLL_CHECK_AS(Timeout, !last.passed(), "shrink: ", name_of(transport_->rank()),
                       " timed out waiting for consensus on the new membership");
     }
-    if (quiet && post(agreement)) {
-      rest(kPausePerMember * double(members_.size()));
+    if (quiet && agreement.post(election)) {
+      rest(timers::kBatchPerMember * double(members_.size()));
       quiet = false;
     }
     const std::optional<Letter> letter = next(quiet ? look : 0);
     quiet = !letter;
     if (quiet || letter->kind == Kind::gathered) continue;
-    const int from = place_of(letter->from, members_);
-    waiting.note_arrival(from);
-    // An answer that still called the sender silent would make a rank that has just woken up go on without this one.
-    if (Sight& sight = sights[size_t(from)]; sight.silent && transport_->peers().life(letter->from) == Life::alive) {
-      sight = {};
-      waiting.look(consensus, sights, Deadline::now());
-    }
-    hear(agreement, from, *letter);
-    if (agreement.gossip) waiting.note_arrivals(agreement.gossip->came());
+    agreement.hear(election, place_of(letter->from, members_), letter->kind, letter->bytes, Deadline::now());
   }
 }
 
@@ -220,21 +149,12 @@ void Membership::agree(Deadline deadline, double healing, bool optional) {
   Peers& peers = transport_->peers();
   Weights weights;
   for (const int member : members_) weights.push_back(peers.member(member).weight);
-  Agreement agreement{generation_, members_, {place_of(transport_->rank(), members_), std::move(weights)}};
-  Consensus& consensus = agreement.consensus;
-  if (pattern::are_many(int(members_.size()))) {
-    agreement.gossip.emplace(consensus.rank(), int(members_.size()));
-  } else {
-    for (const int place : others()) {
-      mailbox_.listen_to(members_[size_t(place)]);
-      mailbox_.send(members_[size_t(place)], generation_, Kind::came, "");
-    }
-  }
-  consensus.begin();
-  post(agreement);
-  decide(agreement, deadline, healing, optional);
+  Election election(*this, {place_of(transport_->rank(), members_), std::move(weights), healing});
+  const Consensus& consensus = election.agreement.consensus();
+  election.agreement.begin(election);
+  decide(election, deadline, optional);
   if (peers.is_excluded()) give_up(consensus);
-  post(agreement);
+  election.agreement.post(election);
   if (!consensus.members()->contains(consensus.rank())) give_up(consensus);
   has_strays_ = false;
   for (int place = 0; place < int(members_.size()); ++place) {
@@ -243,8 +163,8 @@ void Membership::agree(Deadline deadline, double healing, bool optional) {
     has_strays_ = true;
   }
   members_.clear();
-  for (const int place : *consensus.members()) members_.push_back(agreement.members[size_t(place)]);
-  last_ = std::move(agreement);
+  for (const int place : *consensus.members()) members_.push_back(election.members[size_t(place)]);
+  last_.emplace(std::move(election));
   gathered_.clear();
   ++generation_;
 }
@@ -252,7 +172,8 @@ void Membership::agree(Deadline deadline, double healing, bool optional) {
 // Among many members by dissemination: before each round a rank has the bytes of itself and of those just below it.
 std::vector<std::string> Membership::allgather(const std::string& mine, Deadline deadline) {
   const int size = int(members_.size()), self = place_of(transport_->rank(), members_);
-  const Deadline last = Deadline::after(deadline.left() + kLast);  // The agreement may have waited until the deadline.
+  // The agreement may have waited until the deadline.
+  const Deadline last = Deadline::after(deadline.left() + timers::kOvertime);
   std::vector<std::string> all(members_.size());
   all[size_t(self)] = mine;
   if (!pattern::are_many(size)) {
@@ -284,7 +205,7 @@ std::map<int, std::string> Membership::exchange(const Ranks& to, const std::stri
   const auto is_open = [&](int place) {
     return (from.contains(place) && gathered_[place].empty()) || !mailbox_.has_sent(members_[size_t(place)]);
   };
-  const double look = seconds_between_looks(members_);
+  const double look = last_ ? last_->agreement.poll_interval() : timers::kPoll;
   for (double looked = Deadline::now();;) {
     const auto awaited = std::ranges::find_if(partners, is_open);
     if (awaited == partners.end()) break;

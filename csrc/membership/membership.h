@@ -9,10 +9,8 @@
 #include <vector>
 
 #include "core/deadline.h"
-#include "membership/consensus.h"
-#include "membership/gossip.h"
+#include "membership/agreement.h"
 #include "membership/mailbox.h"
-#include "membership/waiting.h"
 
 namespace pycoll::elastic {
 
@@ -45,24 +43,27 @@ class Membership {
 
  private:
   using Kind = Letter::Kind;
-  // Of one generation. Ranks are counted by their places among the members.
-  struct Agreement {
+  // The agreement of one generation, connected to the transport.
+  struct Election final : Agreement::Network {
+    Election(Membership& owner, Agreement begun)
+        : owner(owner), generation(owner.generation_), members(owner.members_), agreement(std::move(begun)) {}
+    void send(int to, Kind kind, std::string bytes) override {
+      owner.mailbox_.send(members[size_t(to)], generation, kind, std::move(bytes));
+    }
+    void listen_to(int place) override { owner.mailbox_.listen_to(members[size_t(place)]); }
+    bool has_sent(int to) override { return owner.mailbox_.has_sent(members[size_t(to)]); }
+    Sight look_at(int place) override;
+
+    Membership& owner;
     uint32_t generation;
     std::vector<int> members;
-    Consensus consensus;
-    std::optional<Gossip> gossip{};  // among many members; few write to each other directly
-    int turn = -1;                   // the neighbour that has got the last packet
-    double hearsay = 0;              // when it first heard that somebody is silent
+    Agreement agreement;
   };
 
   int place_of(int rank, const std::vector<int>& members) const;
   std::optional<Letter> next(double seconds);
-  bool post(Agreement& agreement);
-  void hear(Agreement& agreement, int from, const Letter& letter);
   void hear_late(const Letter& letter);
-  Ranks worth_a_look(Agreement& agreement, double now) const;
-  std::vector<Sight> look_around(const Ranks& places, const Waiting& waiting) const;
-  void decide(Agreement& agreement, Deadline deadline, double healing, bool optional);
+  void decide(Election& election, Deadline deadline, bool optional);
   Ranks others() const;
   std::map<int, std::string> exchange(const Ranks& to, const std::string& bytes, const Ranks& from, Deadline deadline);
   bool has_absent_left(const Waiting& waiting) const;
@@ -75,7 +76,7 @@ class Membership {
   uint32_t generation_ = 0;
   std::vector<int> members_;
   // How these were agreed on, for members that have not heard of it.
-  std::optional<Agreement> last_;
+  std::optional<Election> last_;
   std::deque<Letter> early_;                         // about what this rank has not come to
   std::map<int, std::deque<std::string>> gathered_;  // of each member, what was not asked for yet
   uint64_t dropped_ = 0;

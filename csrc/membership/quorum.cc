@@ -2,6 +2,8 @@
 
 #include <numeric>
 
+#include "liveness/majority.h"
+
 namespace pycoll::elastic {
 namespace {
 
@@ -99,7 +101,7 @@ Ranks find_quorum(const Losses& losses, const Weights& weights, std::optional<in
     if (search.find_worst(ranks) >= 0) {
       const int64_t total = std::accumulate(weights.begin(), weights.end(), int64_t(0));
       const auto best = search.find_best(member ? ranks.without(search.silent_to(*member)) : ranks, (total + 1) / 2);
-      if (!best || (2 * search.weigh(*best) == total && !best->contains(0))) return {};
+      if (!best || !liveness::Votes{search.weigh(*best), total, best->contains(0)}.is_majority()) return {};
       ranks = *best;
     }
   }

@@ -6,11 +6,18 @@ namespace pycoll::elastic {
 
 // The first deadline counts for all who hear of it. Else the rank whose deadline it was would be the only one to miss
 // the late rank, and might be left out in its place.
+RankBits Waiting::too_late(const Consensus& consensus, const std::vector<Sight>& sights) const {
+  RankBits late(int(sights.size()));
+  for (int rank = 0; expired_ && rank < int(sights.size()); ++rank) late.insert(rank);
+  for (const auto& [rank, report] : consensus.losses().reports)
+    if (report.overdue && !sights[size_t(rank)].silent) late |= report.silent;
+  return late.without(came_);
+}
+
 void Waiting::report(Consensus& consensus, const std::vector<Sight>& sights) const {
   const int size = int(sights.size());
-  RankBits too_late(size), silent(size);
-  for (const auto& [rank, report] : consensus.losses().reports)
-    if (report.overdue && !sights[size_t(rank)].silent) too_late |= report.silent;
+  const RankBits late = too_late(consensus, sights);
+  RankBits silent(size);
   Ranks dead;
   bool overdue = false;
   for (int rank = 0; rank < size; ++rank) {
@@ -20,9 +27,8 @@ void Waiting::report(Consensus& consensus, const std::vector<Sight>& sights) con
       dead.insert(rank);
       continue;
     }
-    const bool absent = !came_.contains(rank);
-    if (sight.silent || (absent && (expired_ || too_late.contains(rank)))) silent.insert(rank);
-    overdue |= absent && expired_;
+    if (sight.silent || late.contains(rank)) silent.insert(rank);
+    overdue |= late.contains(rank) && expired_;
   }
   consensus.find(std::move(dead), {0, std::move(silent), overdue});
 }
@@ -36,14 +42,15 @@ void Waiting::look(Consensus& consensus, const std::vector<Sight>& sights, doubl
   };
   note(cut_off_since_, consensus.is_cut_off());
   note(back_since_, consensus.is_holding());
-  if (back_since_ && (expired_ || now - *back_since_ >= std::clamp(healing_, kHasty, kHold))) {
+  if (back_since_ && (expired_ || now - *back_since_ >= std::clamp(healing_, liveness::timers::kShortestHealing,
+                                                                   liveness::timers::kHealing))) {
     back_since_.reset();
     consensus.release();
   }
 }
 
 bool Waiting::gives_up(const Consensus& consensus, const std::vector<Sight>& sights, double now) const {
-  if (!cut_off_since_ || now - *cut_off_since_ < kCutOff) return false;
+  if (!cut_off_since_ || now - *cut_off_since_ < liveness::timers::kNoQuorum) return false;
   if (expired_) return true;
   Losses lasting{consensus.losses().dead, {}};
   for (const auto& [rank, report] : consensus.losses().reports)

@@ -5,23 +5,16 @@
 #include <optional>
 #include <vector>
 
+#include "liveness/health.h"
+#include "liveness/timers.h"
 #include "membership/consensus.h"
 
 namespace pycoll::elastic {
 
-// What the transport says of a rank.
-struct Sight {
-  bool dead = false;
-  bool silent = false;
-  double silence = 0;  // for how long
-};
+using liveness::Sight;
 
 class Waiting {
  public:
-  static constexpr double kCutOff = 1;    // in which a rank without a quorum may hear that others have ended
-  static constexpr double kHold = 2.5;    // in which the rest of a network heals, once a quorum is back
-  static constexpr double kHasty = 0.25;  // the same at least, where little healing is waited for
-
   // healing: how long a silence may last before it is taken to be for good.
   Waiting(int size, double healing) : healing_(healing), came_(size) {}
 
@@ -32,6 +25,8 @@ class Waiting {
   void expire() { expired_ = true; }
   bool has_expired() const { return expired_; }
 
+  // Those who have not come, although this rank's deadline or another's has passed.
+  RankBits too_late(const Consensus& consensus, const std::vector<Sight>& sights) const;
   // Tells the consensus what is seen of each rank. To be called every few milliseconds.
   void look(Consensus& consensus, const std::vector<Sight>& sights, double now);
   // After look(), with the same arguments: true if this rank has no quorum, and waiting will not bring one.

@@ -5,11 +5,12 @@
 #include <cstdint>
 #include <map>
 #include <mutex>
-#include <set>
 #include <string>
 #include <vector>
 
+#include "core/deadline.h"
 #include "core/failure.h"
+#include "liveness/detector.h"
 #include "trace/silences.h"
 #include "transport/process.h"
 
@@ -19,14 +20,14 @@ class RemotePeers;
 
 // What one process tells another about a group. See docs/wire.md.
 struct Note {
-  enum class Kind : uint32_t { question, answer, failure, abandoned, excluded };
+  enum class Kind : uint32_t { question, answer, failure, excluded = 4 };
   // Said to a rank that was given up in place of 1: the sender may have gone on in another group, so it is not dead.
   static constexpr uint32_t kWentOn = 2;
 
   Kind kind;
   uint32_t inbox;     // the group, as the receiver numbers it
   uint32_t reply_to;  // of a question: the group, as the sender numbers it
-  int32_t member;     // the rank in the group that is asked, or answers, or has abandoned its receives
+  int32_t member;     // the rank in the group that is asked, or answers
   uint32_t left;      // of an answer: 1 or kWentOn if it takes part in the group no more
   uint32_t started;   // of an answer: how many collective operations it has begun
   char status[256];   // of an answer: what it last called
@@ -40,34 +41,22 @@ struct LinkAddress {
   uint32_t inbox;  // its own number for the group
 };
 
-// Seconds that a rank of another host may give no sign of life.
-struct Silence {
-  double suspicion;  // before that is reported
-  double patience;   // before it is lost, unless a group says otherwise
-};
-
 // Each process receives a group's messages under a number of its own, the group's inbox.
 class Link {
  public:
   using Life = pycoll::Life;
 
-  explicit Link(Silence limits) : limits_(limits) {}
+  Link(int rank, int size, liveness::Timeouts timeouts)
+      : detector_(rank, size, timeouts), size_(size), rank_(rank), timeouts_(timeouts) {}
   Link(const Link&) = delete;
   Link& operator=(const Link&) = delete;
   virtual ~Link();
 
-  virtual int rank() const = 0;
-  virtual int size() const = 0;
-  const Silence& limits() const { return limits_; }
+  int rank() const { return rank_; }
+  int size() const { return size_; }
+  const liveness::Timeouts& timeouts() const { return timeouts_; }
   // Whether a rank's end, and its leaving, are known here as soon as they happen; else ranks have to ask.
   virtual bool hears_at_once() const { return false; }
-
-  // Whether ranks have connections only with a few neighbours, and with those that they tell something or look at.
-  virtual bool is_sparse() const { return false; }
-  // False of a rank of such a link that this one has had nothing to do with, or that was gone before it had.
-  virtual bool has_met(int) { return true; }
-  // True if no rank is known to be gone or is suspected. False may also mean that it is not quickly told.
-  virtual bool is_calm() const { return false; }
 
   virtual uint32_t new_inbox();
   // Who hears what is told to the inbox; null: nobody any more.
@@ -80,50 +69,71 @@ class Link {
   virtual void flush() = 0;
   // What is known of the rank. One on another host is asked the question, now and then. silent: it is suspected.
   virtual Life look_at(int rank, const Note& question) = 0;
-  // Seconds for which a rank that is suspected has not been heard, or has not heard this one; else 0.
-  virtual double silence(int rank) = 0;
-  // Whether more than so many ranks are left in the link, and this one hears most of them.
-  virtual bool hears_majority_beyond(int) { return false; }
   // The address that was tried in vain and the likely cause, if something keeps bytes from the rank; else "".
   virtual std::string trouble(int) { return ""; }
-  // Nothing waits for the rank any more, until it is in a new group with this one.
-  void give_up(int rank);
-  void take_back(int rank);
-  // A group that has failed is being closed.
-  void note_failed_group() { failed_group_ = true; }
-  // Of a rank that is gone: true if its process has ended for certain, false if it may only be cut off.
-  virtual bool has_ended(int) { return true; }
-  // Of the ranks, the place of the one whose end was known first; -1 if all live.
-  virtual int first_gone(const std::vector<int>& ranks) = 0;
   // It is alive: something has come from it.
   virtual void heard(int rank) = 0;
   // Takes what others have told, where no thread of the link's does.
   virtual void poll() = 0;
 
+  // ---- As the failure detector has them.
+  bool is_calm() const { return calm_; }
+  liveness::Health health(int rank);
+  // Of all ranks but the unmet.
+  std::vector<std::pair<int, liveness::Health>> healths();
+  bool hears_majority_beyond(int ranks);
+
+  // Nothing waits for the rank any more, until it is in a new group with this one.
+  void give_up(int rank);
+  void take_back(int rank);
+  // A group that has failed is being closed.
+  void note_failed_group() { failed_group_ = true; }
+
  protected:
-  // These want the mutex held. Gives a note to its group; true if `answer` is to be sent back.
+  // These want the mutex held. Passes an event to the failure detector, and carries out what follows.
+  template <class Event>
+  void detect(const Event& event) {
+    detector_.handle(event, Deadline::now());
+    run_actions();
+  }
+  virtual void carry_out(const liveness::Detector::Action&) {}
+  liveness::Health health_of(int rank) const { return detector_.health(rank, Deadline::now()); }
+  Life life_of(int rank) const;
+  // True at most once every timers::kQuestion.
+  bool take_turn_to_ask(int rank);
+  // Gives a note to its group; true if `answer` is to be sent back.
   bool take(const Note& note, Note& answer);
   // Those to whom the group's failure is to be passed on now.
   std::vector<LinkAddress> take_relays(uint32_t inbox);
-  bool has_given_up(int rank) const { return given_up_.contains(rank); }
+  bool has_given_up(int rank) const { return detector_.is_excluded(rank); }
   bool has_seen_failure() const { return failed_group_; }
   // Before the note goes to that rank.
   void amend(Note& note, int rank) const {
     if (note.left && has_given_up(rank)) note.left = Note::kWentOn;
   }
-  // For the log and the monitor: the rank is suspected now, or is no longer.
-  void report_silence(int rank, double seconds);
-  void report_end_of_silence(int rank, trace::Silence::State how);
 
   std::mutex mutex_;  // of what follows, and of what a link derived from this has
+  liveness::Detector detector_;
   uint32_t last_inbox_ = 0;
+  std::atomic<int> size_;
 
  private:
-  const Silence limits_;
-  std::set<int> given_up_;
-  std::atomic<bool> failed_group_{false};
-  std::map<int, int> reported_;              // the numbers in the job of those whose silence has been reported
-  std::map<uint32_t, RemotePeers*> groups_;  // null while a group is being made
+  struct Inbox {
+    RemotePeers* peers = nullptr;  // null while the group is being made
+    std::vector<Note> early{};     // what has come meanwhile
+  };
+
+  void run_actions();
+  // For the log and the monitor.
+  void report_silence(int rank);
+  void report_end_of_silence(int rank, trace::Silence::State how);
+
+  const int rank_;
+  const liveness::Timeouts timeouts_;
+  std::atomic<bool> failed_group_{false}, calm_{true};
+  std::map<int, int> reported_;  // the numbers in the job of those whose silence has been reported
+  std::map<int, double> next_question_;
+  std::map<uint32_t, Inbox> inboxes_;
 };
 
 }  // namespace pycoll

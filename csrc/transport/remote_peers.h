@@ -1,12 +1,13 @@
-// What the ranks of a group on several nodes know of each other's life: those of the same node see it, the others hear
-// it over the link, or ask. In a wide group, one of many ranks on a sparse link, nobody tells or asks all: a failure
-// passes from neighbour to neighbour, and the rest is found out by who waits for a rank.
+// Connects a group's view (liveness/group_view.h) to the link and to the node's shared memory: it exchanges the group's
+// notes, and turns the view's verdicts into errors. In a sparse group a failure passes from neighbour to neighbour.
 #pragma once
 #include <atomic>
+#include <map>
 #include <memory>
 #include <vector>
 
 #include "core/deadline.h"
+#include "liveness/group_view.h"
 #include "transport/link.h"
 #include "transport/peers.h"
 
@@ -42,12 +43,12 @@ class RemotePeers final : public Peers {
   bool is_excluded() const override { return excluded_; }
 
   const LinkAddress& address(int rank) const { return addresses_[size_t(rank)]; }
-  // The member that has this rank in the link; null if none has.
+  // The member that has this rank in the link; null if none has, or it has left.
   const Member* find_member(int link_rank) const;
   // Also if only this node knows so far.
   bool has_failed() const { return failed() || (node_ && node_->failed()); }
-  // The link has said that the rank has ended, or that it is silent for so many seconds. It may be heard again by now.
-  [[noreturn]] void lose(int rank, double silence = 0);
+  // The transport has found that the rank has ended.
+  [[noreturn]] void lose(int rank);
   // The rank lives, but a connection with it is lost.
   [[noreturn]] void disconnect(int rank, const std::string& why) {
     fail(end_of(rank, concat("is cut off: a connection with it broke (", why, ")")));
@@ -55,76 +56,65 @@ class RemotePeers final : public Peers {
   // Whether messages that a rank sent before its end may still come. Where that is not known, they get a moment.
   enum class Coming { no, yes, unknown };
   void set_coming(std::function<Coming(int)> coming) { coming_ = std::move(coming); }
-  // Whether some rank of another node has ended.
-  bool has_lost() const { return !link_.is_calm() && first_gone() >= 0; }
+  // Whether some rank of another node has ended without leaving.
+  bool has_lost() const { return !link_.is_calm() && first_lost() >= 0; }
   // Something has come from the rank.
   void heard(int rank);
-
-  // After a failure: tells the others, once, that this rank receives nothing more of what was under way.
-  void announce_abandoned();
-  bool has_abandoned(int rank) const;
   bool has_died(int rank) { return link_.look_at(address(rank).rank, question_to(rank)) == Life::gone; }
 
   // For the link, on any thread: what a peer tells, and what one that asks is told.
   void hear(const Note& note);
   void answer(Note& note) const;
-  // Of a wide group, and only at the first call: the neighbours to which this rank passes a failure on.
+  // Of a sparse group, and only at the first call: the neighbours to which this rank passes a failure on.
   std::vector<LinkAddress> take_relays();
 
  private:
-  // What a rank on another host said of itself.
-  struct Word {
-    bool left = false, went_on = false, abandoned = false, asked_to_confirm = false;
-    Deadline::Clock::time_point since;  // it has left, or something has last come from it
-    std::string status;
-    std::optional<uint32_t> started;  // null until it answers
-  };
+  using View = liveness::GroupView;
 
   bool on_this_node(int rank) const { return node_rank_[size_t(rank)] >= 0; }
+  liveness::Health health(int rank) const { return link_.health(address(rank).rank); }
   // Whether this rank tells or asks that one what it tells or asks all.
-  bool is_in_touch(int rank) const { return !wide_ || link_.has_met(address(rank).rank); }
+  bool is_in_touch(int rank) const { return links_ != View::Links::sparse || health(rank).is_in_touch(); }
+  int member_at(int link_rank) const {
+    return size_t(link_rank) < member_at_.size() ? member_at_[size_t(link_rank)] : -1;
+  }
+  std::vector<int> find_node_ranks() const;
+  View make_view() const;
   std::vector<int> node_ranks(const std::vector<int>& ranks) const;
-  void check_node(const std::vector<int>& awaited, const std::function<bool()>& ready);
-  bool ask_witness_or_excuse(int rank);
-  // Whether `rank` tells `other` in any case that it leaves.
-  bool is_witness_of(int rank, int other) const;
-  bool is_coming(int rank);
-  bool awaits_leave(int rank);
-  bool is_past_patience(double silence);
-  bool has_quorum();
-  void look_at(int rank, const std::function<bool()>& ready, bool needed = true);
-  void look_at_others(bool names_peers, const std::function<bool()>& ready);
   bool has_left(int rank) const override;
-  int departed(const std::vector<int>& awaited);
-  int first_gone() const;
+  liveness::Sight sight(int rank, const liveness::Health& health) const;
+  bool needs_farewell(int rank);
   Note question_to(int rank) const;
   void tell_others(Note& note);
   void ask_all();
+
+  // remote_waits.cc
+  void check_node(const std::vector<int>& awaited, const std::function<bool()>& ready);
+  bool is_coming(int rank);
+  bool is_alone();
+  std::vector<View::Observation> observe_all() const;
+  std::vector<View::Observation> observe(const std::vector<int>& awaited);
+  void carry_out(const View::Action& action, const std::function<bool()>& ready);
+  int first_lost() const;
+  void raise_announced_failure();
+  [[noreturn]] void lose_silent(int rank, double seconds);
   bool is_behind(int rank) const;
   std::vector<int> behind();
 
   Link& link_;
   const std::vector<LinkAddress> addresses_;
   const std::shared_ptr<Peers> node_;
-  const bool wide_;
-  std::vector<int> node_rank_;  // of each rank; -1: it is on another node
-  int next_ = 0;                // to be looked at, where any rank is waited for
+  const View::Links links_;
+  const std::vector<int> node_rank_;  // of each rank; -1: it is on another node
+  std::vector<int> member_at_;        // of each rank of the link; -1: it is no member
+  int next_ = 0;                      // to be looked at, where any rank is waited for
   std::function<Coming(int)> coming_ = [](int) { return Coming::unknown; };
   Signature agreed_;         // of the last operation that all have begun
   uint32_t operations_ = 0;  // that all have begun
-  // Of a collective that a rank has died in: when the others are asked whether they have begun it, and whether they
-  // were.
-  struct Outcome {
-    uint32_t operation;
-    Deadline due;
-    bool asked = false;
-  };
-  std::optional<Outcome> outcome_;
-  std::atomic<double> patience_;
-  std::atomic<bool> needs_quorum_{false}, excluded_{false}, relayed_{false};
-  double without_quorum_ = 0;  // when this rank last heard too few to go on
-  mutable std::mutex mutex_;   // of words_
-  std::vector<Word> words_;
+  std::atomic<bool> excluded_{false}, relayed_{false};
+  mutable std::mutex mutex_;  // It guards what follows. The link holds its own mutex first, so is not called under it.
+  View view_;
+  std::map<int, std::string> statuses_;
 };
 
 }  // namespace pycoll

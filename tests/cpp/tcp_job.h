@@ -49,7 +49,8 @@ struct Job {
       : links(size_t(ranks)) {
     std::vector<tcp::Place> places;
     for (int rank = 0; rank < ranks; ++rank) {
-      links[size_t(rank)] = std::make_shared<TcpLink>(kKey, rank, ranks, Silence{silence, silence}, kLoopback);
+      links[size_t(rank)] =
+          std::make_shared<TcpLink>(kKey, rank, ranks, liveness::Timeouts{silence, silence}, kLoopback);
       places.push_back({"here", {"127.0.0.1"}, links[size_t(rank)]->port()});
       if (move) move(places.back(), rank);
     }

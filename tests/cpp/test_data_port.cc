@@ -200,7 +200,7 @@ TEST("the port refuses another key and a replayed hello, and admits one that was
 
 TEST("a caller takes no answer that is reflected, made with another key, or replayed") {
   Socket listener = Socket::listen("127.0.0.1");
-  TcpLink link(kKey, 1, 2, Silence{60, 60}, kLoopback);
+  TcpLink link(kKey, 1, 2, liveness::Timeouts{60, 60}, kLoopback);
   threads::run(2, [&](int thread) {
     const tcp::Place place{"here", kLoopback, listener.own_address().port()};
     if (thread == 0) return tcp_job::join(link, {place, place});
@@ -241,7 +241,7 @@ TEST("replayed and forged heartbeats do not keep a silent rank alive") {
   CHECK(eventually([&] {
     ++renumbered.serial;
     for (const Hello& hello : {older, newer, renumbered, forger.sign(alive, 0), callee.data()}) send(hello);
-    return callee.link.silence(1) > 0;
+    return callee.link.health(1).is_silent();
   }));
 }
 
@@ -272,7 +272,7 @@ TEST(
 
 TEST("a link listens at one port of each of its addresses") {
   const std::vector<std::string> hosts{"127.0.0.2", "127.0.0.3"};
-  TcpLink link(kKey, 0, 2, Silence{60, 60}, hosts);
+  TcpLink link(kKey, 0, 2, liveness::Timeouts{60, 60}, hosts);
   for (const std::string& host : hosts) {
     const uint64_t before = link.refused();
     Socket socket = Socket::connect({host, link.port()});

@@ -236,7 +236,8 @@ class World {
   void act(int from) {
     Rank& rank = change(from);
     if (!decision(from)) rank.waiting.look(rank.consensus, rank.sights, 0);
-    for (auto& [to, message] : rank.consensus.take_outgoing()) send(from, to, std::move(message));
+    for (const auto& each : rank.consensus.take_multicasts())
+      each.to.each([&](int to) { send(from, to, each.message); });
     std::string bytes;
     put(bytes, rank.waiting.has_expired());
     for (const elastic::Sight& sight : rank.sights) put(bytes, sight.dead), put(bytes, sight.silent && !decision(from));

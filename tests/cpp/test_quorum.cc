@@ -65,9 +65,9 @@ struct Watcher {
     return waiting.gives_up(consensus, sights, now);
   }
   bool asks(double now) {
-    consensus.take_outgoing();
+    consensus.take_multicasts();
     waiting.look(consensus, sights, now);
-    for (const auto& [to, message] : consensus.take_outgoing())
+    for (const auto& [to, message] : consensus.take_multicasts())
       if (message.kind == Message::Kind::ask) return true;
     return false;
   }
@@ -158,8 +158,8 @@ TEST("without healing the verdict is quick, but a late survivor is waited for") 
   expired.waiting.expire();
   rank.sights[2] = silent_for(1);
   for (Watcher* each : {&rank, &expired})
-    CHECK(!each->gives_up(100) && !each->gives_up(100 + Waiting::kCutOff / 2) &&
-          each->gives_up(100 + Waiting::kCutOff));
+    CHECK(!each->gives_up(100) && !each->gives_up(100 + pycoll::liveness::timers::kNoQuorum / 2) &&
+          each->gives_up(100 + pycoll::liveness::timers::kNoQuorum));
 }
 
 TEST("the first quorum after an outage waits a moment for the rest") {
@@ -169,11 +169,12 @@ TEST("the first quorum after an outage waits a moment for the rest") {
   rank.sights[1] = silent_for(3);
   CHECK(!rank.asks(1));
   rank.sights[1] = {};
-  CHECK(!rank.asks(10) && !rank.asks(10 + Waiting::kHold / 2));
+  CHECK(!rank.asks(10) && !rank.asks(10 + pycoll::liveness::timers::kHealing / 2));
   Watcher healed = rank, ended = rank;
   healed.sights[2] = {}, ended.sights[2] = {.dead = true};
-  CHECK(healed.asks(10 + Waiting::kHold / 2) && ended.asks(10 + Waiting::kHold / 2));
-  CHECK(rank.asks(10 + Waiting::kHold));
+  CHECK(healed.asks(10 + pycoll::liveness::timers::kHealing / 2) &&
+        ended.asks(10 + pycoll::liveness::timers::kHealing / 2));
+  CHECK(rank.asks(10 + pycoll::liveness::timers::kHealing));
 }
 
 TEST("a decision of the dead does not undo what the rest have accepted since") {

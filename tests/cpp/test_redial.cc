@@ -337,7 +337,7 @@ TEST("all that a rank has sent arrives after it has left and its link has ended"
     all.pop_back();
     job.links[1]->linger(false);
     job.links.pop_back();
-    CHECK(eventually([&] { return job.links[0]->has_ended(1); }));
+    CHECK(eventually([&] { return job.links[0]->health(1).has_ended(); }));
     all[0]->wait(all[0]->post_recv(1, received, Traffic::p2p), deadline);
     CHECK(received == sent, bytes);
     std::string sentence;
@@ -395,21 +395,4 @@ TEST("a rank that was left out is told, and does not take the others for dead wh
   CHECK(eventually([&] { return second[1]->peers().life(0) != Life::alive; }));
   CHECK(first[1]->peers().is_excluded() && !second[1]->peers().is_excluded() && !first[0]->peers().is_excluded());
   CHECK(second[1]->peers().life(0) == Life::silent);
-}
-
-TEST("a way that is cut in one direction is silent at both ends, until it is whole again") {
-  tcp::Heartbeat deaf(0.25), unheard(0.25);
-  double now = 0;
-  const auto beat = [&](double seconds, bool whole) {
-    for (const double end = now + seconds; now < end; now += 0.03) {
-      if (whole) deaf.heard(now, unheard.unheard(now));
-      unheard.heard(now, deaf.unheard(now));
-    }
-  };
-  beat(1, true);
-  CHECK(!deaf.is_silent(now) && !unheard.is_silent(now));
-  beat(0.4, false);
-  CHECK(deaf.is_silent(now) && unheard.is_silent(now));
-  beat(0.1, true);
-  CHECK(!deaf.is_silent(now) && !unheard.is_silent(now));
 }

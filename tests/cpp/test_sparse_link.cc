@@ -63,7 +63,7 @@ TEST("ranks meet their neighbours at the start, and others when they have someth
   const auto met_by_first = [&] {
     std::vector<int> met;
     for (int rank = 1; rank < kRanks; ++rank)
-      if (job.links[0]->has_met(rank)) met.push_back(rank);
+      if (job.links[0]->health(rank).is_in_touch()) met.push_back(rank);
     return met;
   };
   CHECK(met_by_first() == std::vector<int>({1, 2, 4, 8, 12, 16, 18, 19}));
@@ -107,7 +107,7 @@ TEST("the end of a rank that was never met is found out, and all hear of it") {
   CHECK(lost_while_waiting(*all[0], kFar) == kFar);
   for (const auto& each : all)
     if (each) CHECK(eventually([&] { return each->peers().failed(); }) && each->peers().failure()->rank == kFar);
-  CHECK(!job.links[0]->has_met(kFar + 2));
+  CHECK(!job.links[0]->health(kFar + 2).is_in_touch());
 }
 
 TEST("a wait for any rank ends at the death of one that it has never reached") {
@@ -147,7 +147,7 @@ TEST("survivors agree and gather without meeting all, also where a long run of r
       const auto gathered = own.allgather(std::string(size_t(place), 'x'), Deadline::after(60));
       for (size_t i = 0; i < left.size(); ++i) PYCOLL_CHECK_AS(Error, gathered[i].size() == i, "part ", i, " is wrong");
     });
-    if (run == 1) CHECK(!job.links[20]->has_met(30));
+    if (run == 1) CHECK(!job.links[20]->health(30).is_in_touch());
   }
 }
 

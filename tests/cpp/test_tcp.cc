@@ -100,7 +100,7 @@ double seconds_until_known(int signal, double silence, const char* words) {
   Shared& shared = *new (memory) Shared{};
   const auto now = [] { return int64_t(Clock::now().time_since_epoch().count()); };
   const auto be = [&](int rank) {
-    const auto link = std::make_shared<TcpLink>(kKey, rank, kRanks, Silence{silence, silence}, kLoopback);
+    const auto link = std::make_shared<TcpLink>(kKey, rank, kRanks, liveness::Timeouts{silence, silence}, kLoopback);
     const uint32_t inbox = link->new_inbox();  // others may send there as soon as they are joined
     shared.ports[size_t(rank)] = link->port();
     std::vector<tcp::Place> places;
@@ -230,5 +230,5 @@ TEST("strangers") {
     std::this_thread::sleep_for(std::chrono::milliseconds(1));
   CHECK(job.links[1]->refused() - before >= uint64_t(wanted), job.links[1]->refused() - before, " of ", wanted,
         " refused");
-  CHECK(job.links[0]->first_gone({1}) == -1 && job.links[1]->first_gone({0}) == -1);
+  CHECK(!job.links[0]->health(1).is_lost() && !job.links[1]->health(0).is_lost());
 }

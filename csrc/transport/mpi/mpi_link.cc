@@ -21,10 +21,17 @@
 namespace pycoll {
 namespace {
 
-constexpr int kNoteTag = 0;         // the last barrier has 1, and inboxes those that follow
-constexpr double kRest = 0.02;      // seconds between two looks of the thread
-constexpr double kAsk = 0.5;        // between two questions
-constexpr double kLastWords = 0.5;  // that notes get to be sent
+constexpr int kNoteTag = 0;     // the last barrier has 1, and inboxes those that follow
+constexpr double kRest = 0.02;  // seconds between two looks of the thread
+
+using liveness::Detector;
+
+// MPI_Comm_rank or MPI_Comm_size.
+int number_of(MPI_Comm comm, int (*query)(MPI_Comm, int*)) {
+  int number = 0;
+  check_mpi(query(comm, &number), "mpi");
+  return number;
+}
 
 // MPI_Finalize calls it first, whoever has called that.
 int before_finalize(MPI_Comm, int, void* link, void*) {
@@ -47,12 +54,11 @@ void check_mpi(int code, const char* call) {
       concat(std::string(call).substr(0, std::string(call).find('(')), ": ", std::string(text, size_t(length))));
 }
 
-MpiLink::MpiLink(MPI_Comm comm, Silence limits) : Link(limits), comm_(comm) {
+MpiLink::MpiLink(MPI_Comm comm, liveness::Timeouts timeouts)
+    : Link(number_of(comm, MPI_Comm_rank), number_of(comm, MPI_Comm_size), timeouts), comm_(comm) {
   PYCOLL_MPI(MPI_Comm_set_errhandler(comm_, MPI_ERRORS_RETURN));
-  int size = 0, there = 0, key = 0;
-  PYCOLL_MPI(MPI_Comm_rank(comm_, &rank_));
-  PYCOLL_MPI(MPI_Comm_size(comm_, &size));
-  others_ = std::vector<Other>(size_t(size));
+  int there = 0, key = 0;
+  others_ = std::vector<Other>(size_t(size()));
   void* most_tags = nullptr;
   PYCOLL_MPI(MPI_Comm_get_attr(MPI_COMM_WORLD, MPI_TAG_UB, &most_tags, &there));
   if (there) tags_ = MpiTags(*static_cast<int*>(most_tags));
@@ -69,7 +75,7 @@ uint32_t MpiLink::new_inbox() {
     const bool full = tags_.is_full();
     lock.unlock();
     serve(inbox, nullptr);
-    PYCOLL_CHECK_AS(TransportError, !full, "mpi: rank ", rank_, " has ", tags_.slots(),
+    PYCOLL_CHECK_AS(TransportError, !full, "mpi: rank ", rank(), " has ", tags_.slots(),
                     " communicators, and no tags for another; close and delete those that it no longer needs");
   }
 }
@@ -84,7 +90,7 @@ void MpiLink::introduce(int rank, ProcessId process) {
   {
     const std::lock_guard lock(mutex_);
     Other& other = others_[size_t(rank)];
-    if (rank == rank_ || other.introduced) return;
+    if (rank == this->rank() || other.introduced) return;
     other.introduced = true;
     constexpr int kMostPidfds = 16;  // so that a rank's descriptors do not grow with its node
     const bool has_pidfd = process.pid && pidfds_++ < kMostPidfds;
@@ -99,14 +105,11 @@ void MpiLink::introduce(int rank, ProcessId process) {
 void MpiLink::listen() {
   if (listening_.exchange(true)) return;
   const auto answer_all = [this] {
-    auto before = Deadline::Clock::now();
-    while (!stopping_) {
+    for (double pause = kRest; !stopping_; rest(pause)) {
       poll();
-      rest(kRest);
-      const auto now = Deadline::Clock::now();
       const std::lock_guard lock(mutex_);
-      lived_ += std::min(Deadline::Seconds(now - before).count(), 5 * kRest);
-      before = now;
+      detect(liveness::Tick{});
+      pause = std::min(kRest, detector_.next_deadline() - Deadline::now());
     }
     listening_ = false;
   };
@@ -114,7 +117,7 @@ void MpiLink::listen() {
     std::thread(answer_all).detach();  // which a fork of the process can destroy
   } catch (const std::system_error& refused) {
     throw TransportError(
-        concat("mpi: rank ", rank_, " could not start the thread that answers other hosts: ", refused.what()));
+        concat("mpi: rank ", rank(), " could not start the thread that answers other hosts: ", refused.what()));
   }
 }
 
@@ -124,7 +127,7 @@ void MpiLink::tell(int rank, const Note& note) {
 }
 
 void MpiLink::flush() {
-  const Deadline deadline = Deadline::after(kLastWords);
+  const Deadline deadline = Deadline::after(liveness::timers::kFlush);
   for (bool empty = false; !empty && !deadline.passed(); sched_yield()) {
     const std::lock_guard lock(mutex_);
     listen_for_notes();
@@ -161,7 +164,7 @@ void MpiLink::listen_for_notes() {
     Note note;
     if (MPI_Improbe(MPI_ANY_SOURCE, kNoteTag, comm_, &there, &message, &status) != MPI_SUCCESS || !there) return;
     if (MPI_Mrecv(&note, int(sizeof note), MPI_BYTE, &message, &status) != MPI_SUCCESS) return;
-    note_answer(status.MPI_SOURCE);
+    detect(Detector::Reply{status.MPI_SOURCE});
     if (Note answer; take(note, answer) && !silent_) send(status.MPI_SOURCE, answer);
   }
 }
@@ -181,7 +184,7 @@ void MpiLink::take_deaths() {
   for (int i = 0; i < count; ++i) {
     int rank = MPI_UNDEFINED;
     MPI_Group_translate_ranks(dead, 1, &i, all, &rank);
-    if (rank >= 0 && !others_[size_t(rank)].gone) others_[size_t(rank)].gone = ++deaths_;
+    if (rank >= 0) detect(Detector::Removed{rank, liveness::PeerState::dead});
   }
   MPI_Group_free(&dead);
   MPI_Group_free(&all);
@@ -192,56 +195,26 @@ MpiLink::Life MpiLink::look_at(int rank, const Note& question) {
   const std::lock_guard lock(mutex_);
   listen_for_notes();
   Other& other = others_[size_t(rank)];
-  if (other.gone) return Life::gone;
+  if (health_of(rank).is_lost()) return Life::gone;
   if (!other.remote) return other.process.end() ? Life::gone : other.process.stopped() ? Life::stopped : Life::alive;
   if (ended_ || silent_) return Life::alive;
-  if (const double seconds = silence_of(other); seconds > 0) {
-    report_silence(rank, seconds);
-    return Life::silent;
-  }
-  if (other.last_asked < 0 || lived_ - other.last_asked >= kAsk) {
-    other.last_asked = lived_;
-    if (other.asked < 0) other.asked = lived_;
+  // The question serves as the heartbeat. MPI loses no message, so the detector's own retries are not sent.
+  if (life_of(rank) == Life::alive && take_turn_to_ask(rank)) {
     send(rank, question);
+    detect(Detector::Asked{rank});
   }
-  return Life::alive;
-}
-
-int MpiLink::first_gone(const std::vector<int>& ranks) {
-  const std::lock_guard lock(mutex_);
-  int first = -1, least = deaths_ + 1;
-  for (size_t i = 0; i < ranks.size(); ++i) {
-    const int gone = others_[size_t(ranks[i])].gone;
-    if (gone == 0 || gone >= least) continue;
-    first = int(i);
-    least = gone;
-  }
-  return first;
+  return life_of(rank);
 }
 
 void MpiLink::heard(int rank) {
   const std::lock_guard lock(mutex_);
-  note_answer(rank);
-}
-
-void MpiLink::note_answer(int rank) {
-  others_[size_t(rank)].asked = -1;
-  report_end_of_silence(rank, trace::Silence::State::heard);
-}
-
-double MpiLink::silence_of(const Other& other) const {
-  return other.asked >= 0 && lived_ - other.asked > limits().suspicion ? lived_ - other.asked : 0;
-}
-
-double MpiLink::silence(int rank) {
-  const std::lock_guard lock(mutex_);
-  return silence_of(others_[size_t(rank)]);
+  detect(Detector::Reply{rank});
 }
 
 // After a failure, ranks may have ended without a word.
 bool MpiLink::is_past_patience(int rank) {
   const std::lock_guard lock(mutex_);
-  return has_seen_failure() || silence_of(others_[size_t(rank)]) >= limits().patience;
+  return has_seen_failure() || health_of(rank).silence >= timeouts().failure;
 }
 
 std::string MpiLink::end() {
@@ -253,7 +226,7 @@ std::string MpiLink::end() {
       silent_ = true;
     }
     flush();
-    last_barrier(*this, kLastWords);
+    last_barrier(*this, liveness::timers::kFlush);
   }
   stop();
   return obstacle_;
@@ -261,7 +234,7 @@ std::string MpiLink::end() {
 
 void MpiLink::stop() {
   stopping_ = true;
-  const Deadline deadline = Deadline::after(kLastWords);
+  const Deadline deadline = Deadline::after(liveness::timers::kFlush);
   while (listening_ && !deadline.passed()) rest(kRest / 10);
   flush();
   const std::lock_guard lock(mutex_);

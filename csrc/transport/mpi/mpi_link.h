@@ -24,7 +24,7 @@ class MpiLink final : public Link {
  public:
   // `comm` becomes the link's own. Ranks of other hosts are silent while they leave a question without an answer.
   // A link lives as long as its process.
-  MpiLink(MPI_Comm comm, Silence limits);
+  MpiLink(MPI_Comm comm, liveness::Timeouts timeouts);
 
   MPI_Comm comm() const { return comm_; }
   // To be held during each call of MPI's: Open MPI 5.0 crashes in a send while another thread finds out that the
@@ -32,8 +32,6 @@ class MpiLink final : public Link {
   std::mutex& mutex() { return mutex_; }
   MpiBuffers& buffers() { return buffers_; }
   MpiTags& tags() { return tags_; }
-  int rank() const override { return rank_; }
-  int size() const override { return int(others_.size()); }
 
   uint32_t new_inbox() override;
   // Frees its tags for a later group.
@@ -42,10 +40,8 @@ class MpiLink final : public Link {
   void tell(int rank, const Note& note) override;
   void flush() override;
   Life look_at(int rank, const Note& question) override;
-  double silence(int rank) override;
   // Whether the end of the job is to wait no longer for a rank that is silent.
   bool is_past_patience(int rank);
-  int first_gone(const std::vector<int>& ranks) override;
   void heard(int rank) override;
   // Without other hosts nobody else takes notes.
   void poll() override;
@@ -60,17 +56,12 @@ class MpiLink final : public Link {
   struct Other {
     Process process;  // if it is on this host
     bool introduced = false, remote = false;
-    int gone = 0;       // its place among those that MPI has lost, from 1; 0: it lives
-    double asked = -1;  // when the oldest question without an answer was sent
-    double last_asked = -1;
   };
   struct Outgoing {
     Note note;
     MPI_Request request;
   };
 
-  double silence_of(const Other& other) const;
-  void note_answer(int rank);
   void listen();
   void listen_for_notes();
   void take_deaths();
@@ -78,13 +69,10 @@ class MpiLink final : public Link {
 
   const Birth birth_;
   const MPI_Comm comm_;
-  int rank_ = 0;
   MpiTags tags_;
   MpiBuffers buffers_;
   std::vector<Other> others_;
   std::list<Outgoing> outgoing_;
-  int deaths_ = 0;
-  double lived_ = 0;  // seconds, without those in which this process was stopped
   bool silent_ = false, ended_ = false;
   std::string obstacle_;
   int pidfds_ = 0;  // that were asked for

@@ -240,7 +240,7 @@ void TcpTransport::look_around(const std::function<bool()>& ready, int peer, Dea
 RemotePeers::Coming TcpTransport::coming(int peer) {
   take_visits();
   const bool open = channel(peer, Traffic::collective).incoming.open() || channel(peer, Traffic::p2p).incoming.open();
-  return open ? RemotePeers::Coming::yes : RemotePeers::Coming::no;
+  return open && link_->may_deliver(peers_.address(peer).rank) ? RemotePeers::Coming::yes : RemotePeers::Coming::no;
 }
 
 bool TcpTransport::wait(double seconds) {

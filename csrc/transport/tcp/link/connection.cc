@@ -5,12 +5,9 @@
 #include <utility>
 #include <vector>
 
+#include "liveness/timers.h"
+
 namespace pycoll::tcp {
-namespace {
-
-constexpr double kLastBytes = 5;  // seconds between two packets from the system of a process that has ended
-
-}  // namespace
 
 // ---- For its user
 
@@ -253,14 +250,16 @@ uint32_t Connection::advance(bool ending) {
          (state_ == State::replaying ? uint32_t(EPOLLOUT) : 0);
 }
 
-int Connection::look(double now) {
+Connection::Sample Connection::look(double now) {
   const std::lock_guard lock(mutex_);
-  if (std::exchange(received_at_look_, received_) != received_ || !orphaned_ || moved_ == 0) moved_ = now;
-  if (now - moved_ > kLastBytes) end();
+  const bool has_received = std::exchange(received_at_look_, received_) != received_;
+  if (has_received || !orphaned_ || moved_ == 0) moved_ = now;
+  if (now - moved_ > liveness::timers::kLastBytes) end();
   const bool idle = std::exchange(looked_, written_) == written_;
   if (is_writable() && acknowledged_ < written_) acknowledge();
   if (idle) sent_.shrink();
-  return acknowledged_ < sent_.end() ? socket_.retransmissions() : 0;
+  const auto [retransmits, probes] = acknowledged_ < sent_.end() ? socket_.unanswered_attempts() : std::pair(0, 0);
+  return {retransmits, probes, std::exchange(acknowledged_at_look_, acknowledged_) != acknowledged_ || has_received};
 }
 
 void Connection::finish(uint64_t total) {

@@ -94,8 +94,12 @@ class Connection {
   void attach(Socket socket);
   // Does what can be done without waiting. ending: the socket may have broken. Returns the events to call it at.
   uint32_t advance(bool ending);
-  // Forgets what has arrived. Returns how often the system has sent the oldest of the rest again in vain.
-  int look(double now);
+  // Forgets what has arrived. Returns how the rest is doing.
+  struct Sample {
+    int retransmits, probes;
+    bool has_progressed;
+  };
+  Sample look(double now);
   // The other end reads no more, and has written so much. All of that is taken from the socket, whether the user reads
   // or not, and then the stream ends.
   void finish(uint64_t total);
@@ -138,7 +142,7 @@ class Connection {
   // Offsets in the stream: given to this socket, known to have arrived, at the last question to the system, and at the
   // last look().
   uint64_t written_ = 0, acknowledged_ = 0, asked_ = 0, looked_ = 0;
-  uint64_t received_ = 0, received_at_look_ = 0;
+  uint64_t received_ = 0, received_at_look_ = 0, acknowledged_at_look_ = 0;
   double moved_ = 0;  // when a look last found that it was not orphaned, or had received more
   std::optional<uint64_t> incoming_total_;
   Preamble preamble_{};

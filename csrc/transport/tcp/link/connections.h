@@ -1,14 +1,14 @@
-// All connections of a link, and how they get their sockets: either end dials, at first and after every break, and an
-// end that does not get through asks the other to call. The link's mutex guards it. See docs/wire.md.
+// All connections of a link. It tells liveness::Reconnect what their sockets do, and dials when that says so. The
+// link's mutex guards it. See docs/wire.md.
 #pragma once
 #include <functional>
 #include <map>
 #include <memory>
 #include <optional>
-#include <set>
 #include <unordered_map>
 #include <vector>
 
+#include "liveness/reconnect.h"
 #include "transport/tcp/link/connection.h"
 #include "transport/tcp/link/note_stream.h"
 #include "transport/tcp/link/routes.h"
@@ -18,17 +18,21 @@ namespace pycoll::tcp {
 
 class Connections {
  public:
+  using Dialer = liveness::Reconnect::Dialer;
+
   // What the link does for them.
   struct Owner {
     virtual void send(int rank, const Word& word) = 0;
     // The rank has opened a connection for data. Dropping it closes it.
     virtual void welcome(int rank, const Description& description, SharedConnection connection) = 0;
-    // The connection for notes has done something, or a call for it has failed.
+    // The connection for notes has done something.
     virtual void attend(int rank) = 0;
-    virtual void note_failure(int rank, const Dial& dial) = 0;
+    virtual void note(const liveness::Detector::SocketChanged& event) = 0;
+    virtual void note(const liveness::Detector::DialFailed& event) = 0;
+    // The rank has made this one its neighbour.
+    virtual void monitor(int rank) = 0;
     // Calls for notes have not got through so far, and the rank may not know of them.
     virtual void invite(int rank) = 0;
-    virtual bool is_suspected(int rank) const = 0;
     // Whether the rank has all notes that were sent to it.
     virtual bool is_flushed(int rank) const = 0;
     // Whether this process has no descriptor left for a connection that it needs.
@@ -45,13 +49,22 @@ class Connections {
 
   // Wakes the link's thread, which is to call advance() then.
   Signal& signal() { return releases_->signal; }
+  // The link's thread says until when it sleeps, so that other threads wake it only for an earlier deadline.
+  void sleep_until(double time) { wakes_at_ = time; }
+  void wake_by(double time) {
+    if (time < std::exchange(wakes_at_, std::min(wakes_at_, time))) signal().notify();
+  }
   // The connection for notes with a rank that has none yet. All else that names a rank wants this done before.
-  // lasting: both ends make it at the start, and it is never parked. called: the rank is dialling already.
-  SharedConnection contact(int rank, bool lasting, bool called);
+  SharedConnection contact(int rank, Dialer first);
+  // A neighbour's connections are never parked.
+  void make_neighbour(int rank);
+  void add_sentinel(int rank);
+  bool awaits_sentinel(int rank) const;
+  void set_suspected(int rank, bool suspected);
   Routes& routes(int rank) { return peers_[rank].routes; }
   // Seconds that a packet takes to the rank and back, as last measured.
   double round_trip(int rank);
-  // Begins to dial the connections for notes. Places are in rank order.
+  // Nothing is dialled without a place. Places are in rank order, and those that are known already stay.
   void connect(std::vector<Place> places, const std::vector<std::string>& interfaces);
   // A new connection for data, which is ready once the rank has taken it.
   SharedConnection open(int rank, const Description& description);
@@ -76,8 +89,8 @@ class Connections {
   // When the rank's connections were parked; 0 if they are not.
   double parked_at(int rank) const { return peers_.at(rank).parked_at; }
 
-  // For how long the connection for notes has needed a new socket.
-  double seconds_down(int rank) const;
+  // Whether a connection for data with the rank has a socket.
+  bool has_data_socket(int rank) const;
   // Whether all has arrived that was written to connections with the rank that are released.
   bool has_delivered(int rank);
   // Bytes that the connections for data that are still there have carried, both ways.
@@ -86,28 +99,24 @@ class Connections {
   std::string trouble(int rank);
 
  private:
-  using Key = uint64_t;  // the rank, and below it the connection's number
+  using Key = liveness::ConnectionId;
+  using Reconnect = liveness::Reconnect;
   struct Entry {
     std::shared_ptr<Connection> connection;
     Description description{};
-    std::optional<Dial> dial{};
-    bool wants = false;                         // a new socket
-    bool asked = false;                         // The other end has been asked to call.
     bool closed = false, heard_closed = false;  // by a word from here, and from there
-    double since = 0, due = 0;                  // when it began to want a socket; when the next attempt is made
-    double attached = 0;
-    size_t attempts = 0;
-    uint64_t serial = 0;  // of the last hello that it has taken
-    uint32_t events = 0;  // that the epoll has for its socket
+    bool is_direct = true;                      // None of its sockets has shown a proxy.
+    liveness::SocketStatus status{};            // as the owner has last been told
+    uint64_t serial = 0;                        // of the last hello that it has taken
+    uint32_t events = 0;                        // that the epoll has for its socket
   };
   struct Peer {
     Routes routes;
+    Reconnect::Path path;
     Serials opened;  // The rank's connections, so that a late hello does not revive one.
     uint32_t last_number = 0;
-    bool orphaned = false, lasting = false;
-    double parked_at = 0, invited_at = 0;
-    double round_trip = 0;
-    std::string black_hole;  // The address whose large packets do not arrive, if there is one.
+    bool orphaned = false;
+    double parked_at = 0;
   };
   // Users release connections on any thread, with any lock held, and perhaps after the link has ended.
   struct Releases {
@@ -123,26 +132,30 @@ class Connections {
     }
   };
 
-  static Key key_of(int rank, uint32_t number) { return Key(rank) << 32 | number; }
-  static int rank_of(Key key) { return int(key >> 32); }
-  static bool is_data(Key key) { return uint32_t(key) != 0; }
-  Peer& peer_of(Key key) { return peers_[rank_of(key)]; }
-  const std::shared_ptr<Connection>& notes(int rank) { return entries_.at(key_of(rank, 0)).connection; }
-  bool is_own(Key key) const { return (uint32_t(key) % 2 == 1) == (rank_ > rank_of(key)); }
+  static uint64_t name_of(Key key) { return kName | uint64_t(key.rank) << 32 | key.number; }
+  const std::shared_ptr<Connection>& notes(int rank) { return entries_.at({rank}).connection; }
+  bool is_own(Key key) const { return (key.number % 2 == 1) == (rank_ > key.rank); }
   std::vector<Key> keys_of(int rank) const;
 
-  SharedConnection add(Key key, const Description& description);
+  SharedConnection add(Key key, const Description& description, Dialer first);
   Entry* find_or_welcome(Key key, const Description& description);
-  void want(Key key, Entry& entry, double delay);
-  void unwant(Key key, Entry& entry);
   void tend(Key key, bool ending);
-  void dial(Key key, Entry& entry);
+  void report_status(Key key, Entry& entry);
+
+  // dialing.cc
+  template <class Event>
+  void decide(const Event& event) {
+    reconnect_.handle(event, Deadline::now());
+    run_actions();
+  }
+  void run_actions();
+  void update_path(int rank);
+  void dial(const Reconnect::Action& action);
   void advance_dial(Key key, Entry& entry);
-  void attach(Key key, Entry& entry, Socket socket);
-  void look(Key key, Entry& entry, double now);
+  void attach(Key key, Entry& entry, Socket socket, Dialer dialer);
 
   // parking.cc
-  bool is_idle(int rank, double now);
+  bool is_idle(int rank);
   void park(int rank);
   void note_descriptor(int fd);
 
@@ -154,10 +167,11 @@ class Connections {
   std::vector<std::string> interfaces_;
   std::unordered_map<int, Peer> peers_;
   std::map<Key, Entry> entries_;
-  std::set<Key> wanting_;
+  std::map<Key, Dial> dials_;
+  Reconnect reconnect_;
   const std::shared_ptr<Releases> releases_ = std::make_shared<Releases>();
   size_t slack_ = 0;
-  double next_look_ = 0, next_parking_ = 0;
+  double next_look_ = 0, next_parking_ = 0, wakes_at_ = 0;
   bool is_short_ = false;  // of descriptors
 };
 

@@ -1,7 +1,5 @@
 #include "transport/tcp/link/datagrams.h"
 
-#include <cerrno>
-
 namespace pycoll::tcp {
 
 Datagrams::Datagrams(const std::vector<std::string>& hosts, uint16_t port) {
@@ -21,12 +19,9 @@ std::optional<Hello> Datagrams::next(size_t socket) {
 void Datagrams::send(const Address& to, const Hello& hello) {
   Sender& sender = sending_.try_emplace(hello.to, Sender{to}).first->second;
   if (!sender.socket || sender.to != to) sender = {to, Socket::datagrams_to(to)};
-  if (sender.socket) ::send(sender.socket.fd(), &hello, sizeof hello, MSG_DONTWAIT | MSG_NOSIGNAL);
-}
-
-bool Datagrams::was_refused(int rank) {
-  const auto sender = sending_.find(rank);
-  return sender != sending_.end() && sender->second.socket.error() == ECONNREFUSED;
+  // The first attempt may only collect the ICMP error of an earlier datagram.
+  for (int attempt = 0; sender.socket && attempt < 2; ++attempt)
+    if (::send(sender.socket.fd(), &hello, sizeof hello, MSG_DONTWAIT | MSG_NOSIGNAL) >= 0) break;
 }
 
 }  // namespace pycoll::tcp

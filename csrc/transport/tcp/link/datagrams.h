@@ -22,8 +22,6 @@ class Datagrams {
   std::optional<Hello> next(size_t socket);
   // to: the address of rank hello.to.
   void send(const Address& to, const Hello& hello);
-  // Whether the rank's machine has answered one with the news that nobody listens, since this was last asked.
-  bool was_refused(int rank);
   // Frees the descriptor that sending to the rank takes.
   void forget(int rank) { sending_.erase(rank); }
 

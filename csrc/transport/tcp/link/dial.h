@@ -3,6 +3,7 @@
 #pragma once
 #include <string>
 
+#include "liveness/sockets.h"
 #include "transport/tcp/socket/authenticator.h"
 #include "transport/tcp/socket/socket.h"
 
@@ -16,8 +17,7 @@ struct Route {
 class Dial {
  public:
   enum class Step { connecting, securing, connected, greeted, answered, failed };
-  // Of one that has failed. dropped: somebody took the call and ended it. stranger: the answer was not the rank's.
-  enum class Why { refused, unanswered, mute, dropped, stranger, starved, other };
+  using Why = liveness::DialError;
 
   // seconds: for the connection to be made, and twice that for TLS and for the answer. Nothing here waits.
   // prefix: bytes that go first, in clear.
@@ -30,6 +30,8 @@ class Dial {
   double until() const { return until_; }
   double greeted() const { return until_ - 2 * seconds_; }
   Why why() const { return why_; }
+  // Once it is answered: whether the peer has seen this socket's own port, and not that of a proxy.
+  bool is_direct() const { return answer_.detail == hello_.detail; }
   // The address, what happened there, and the likely cause.
   std::string trouble() const;
 

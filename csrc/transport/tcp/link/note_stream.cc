@@ -11,11 +11,16 @@ void append(std::vector<std::byte>& to, const void* from, size_t bytes) {
 }  // namespace
 
 void NoteStream::send(const Word& word, const Note* note) {
+  queue(word, note);
+  write();
+}
+
+void NoteStream::queue(const Word& word, const Note* note) {
   append(out_, &word, sizeof word);
   if (note) append(out_, note, sizeof *note);
-  const bool is_awaited = word.kind != Word::Kind::heartbeat && word.kind != Word::Kind::park;
+  const bool is_awaited =
+      word.kind != Word::Kind::heartbeat && word.kind != Word::Kind::park && word.kind != Word::Kind::ended;
   heartbeat_bytes_ = is_awaited ? 0 : heartbeat_bytes_ + sizeof word;
-  write();
 }
 
 // An error is seen by who reads.

@@ -11,9 +11,9 @@ namespace pycoll::tcp {
 // What a note follows, or stands alone.
 struct Word {
   enum class Kind : uint32_t {
-    heartbeat,  // number: as Hello::unheard; value: as Hello::asks
+    heartbeat,  // number: as Hello::detail; value: as Hello::asks
     note,
-    suspect,  // number: a rank that the sender does not hear
+    goodbye,  // The sender closes the link. value: 1 if it has excluded the receiver
     call,     // number: a connection that the receiver is to dial; value: its Description
     close,    // number: a connection that the sender has closed; value: the bytes that it has sent there, or kLost
     key,      // value: the next part of the key that signs the sender's datagrams; only under TLS
@@ -40,10 +40,12 @@ class NoteStream {
 
   // Sends at once what the system takes, and the rest when write() is called.
   void send(const Word& word, const Note* note = nullptr);
+  // Sends nothing before write() is called.
+  void queue(const Word& word, const Note* note = nullptr);
   void write();
   // Bytes that the other's system does not have yet.
   size_t backlog() const { return out_.size() + connection_->unanswered(); }
-  // Whether it has all but heartbeats, of which one is nearly always unacknowledged, and a word that parks it.
+  // Whether it has all but heartbeats, of which one is nearly always unacknowledged, gossip, and a word that parks it.
   bool flushed() const { return backlog() <= heartbeat_bytes_; }
 
   // Calls take(word, note) for all that has come; false at the end, and after what nobody sends who knows better.

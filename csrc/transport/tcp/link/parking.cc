@@ -12,8 +12,6 @@ namespace {
 
 constexpr double kShareOfDescriptors = 0.75;  // The rest is for the program, and for callers that come all at once.
 constexpr size_t kParkedAtOnce = 16;          // ranks
-constexpr double kBetweenParkings = 0.005;    // seconds
-constexpr double kLeastUse = 0.02;            // seconds, and a few round trips, for which a new socket is kept
 
 }  // namespace
 
@@ -23,29 +21,19 @@ void Connections::note_descriptor(int fd) {
   is_short_ = getrlimit(RLIMIT_NOFILE, &limit) == 0 && fd > kShareOfDescriptors * double(limit.rlim_cur);
 }
 
-bool Connections::is_idle(int rank, double now) {
-  const auto is_at_rest = [&](Key key) {
-    const Entry& entry = entries_.at(key);
-    return entry.connection->state() == Connection::State::open && !entry.wants &&
-           now - entry.attached > kLeastUse + 4 * peers_[rank].round_trip &&
-           (is_data(key) ? entry.connection->unanswered() == 0 : owner_.is_flushed(rank));
-  };
-  return std::ranges::all_of(keys_of(rank), is_at_rest);
+bool Connections::is_idle(int rank) {
+  return std::ranges::all_of(keys_of(rank), [&](Key key) {
+    return key.is_control() ? owner_.is_flushed(rank) : entries_.at(key).connection->unanswered() == 0;
+  });
 }
 
-// Those that have had their sockets longest go first.
 void Connections::park_some() {
   const double now = Deadline::now();
   if (now < next_parking_) return;
-  next_parking_ = now + kBetweenParkings;
-  std::vector<std::pair<double, int>> candidates;
-  for (const auto& [rank, peer] : peers_)
-    if (!peer.lasting && !peer.orphaned && !peer.parked_at && !owner_.is_suspected(rank))
-      candidates.emplace_back(entries_.at(key_of(rank, 0)).attached, rank);
-  std::ranges::sort(candidates);
+  next_parking_ = now + liveness::timers::kParking;
   size_t parked = 0;
-  for (const auto& [attached, rank] : candidates) {
-    if (!is_idle(rank, now)) continue;
+  for (const int rank : reconnect_.parkable(now)) {
+    if (!is_idle(rank)) continue;
     owner_.send(rank, {Word::Kind::park});
     notes(rank)->excuse_unanswered();
     park(rank);
@@ -60,7 +48,7 @@ void Connections::park(int rank) {
   for (const Key key : keys_of(rank)) {
     Entry& entry = entries_.at(key);
     entry.connection->park([key, releases = releases_] { releases->add(key); });
-    unwant(key, entry);
+    decide(Reconnect::PhaseChanged{key, Reconnect::Phase::unused});
     releases_->add(key);  // It may have lost bytes with its socket already.
   }
 }

@@ -12,7 +12,7 @@ namespace pycoll::tcp {
 // Where a rank can be reached.
 struct Place {
   std::string name;                // of its host, for people
-  std::vector<std::string> hosts;  // addresses, the most promising first
+  std::vector<std::string> hosts;  // addresses, the most promising first; none: the rank is no member any more
   uint16_t port = 0;
   std::vector<std::string> rails{};    // addresses that data go to at the same time; none: to the one that was reached
   std::vector<std::string> unbound{};  // addresses of its machine at which it does not listen
@@ -36,9 +36,7 @@ class Routes {
   Route route(size_t attempt, std::optional<size_t> stream) const;
   // Where the rank most likely is.
   const Address& best() const { return addresses_.front(); }
-  // Whether the rank has proven itself at best().
-  bool is_verified() const { return verified_.has_value(); }
-  // The same, or nothing speaks against it: the rank has announced the address, or has called from one of its own.
+  // Whether the rank has proven itself at best(), has announced that address, or has called from one of its own.
   bool is_trusted() const;
   // Whether the rank had to call because this one's calls did not get through.
   bool is_undialable() const { return undialable_ && !verified_; }

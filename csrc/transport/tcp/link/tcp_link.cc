@@ -6,17 +6,13 @@
 
 #include "core/interrupt.h"
 #include "core/log.h"
-#include "pattern/dissemination.h"
-#include "pattern/many_ranks.h"
+#include "liveness/overlay.h"
 
 namespace pycoll {
 namespace {
 
-constexpr double kAsk = 0.5;        // seconds between two questions
-constexpr double kLeaveParked = 5;  // seconds for which a look at a rank does not bring its sockets back
-constexpr double kLastWords = 0.5;  // that notes get to arrive after a failure
-constexpr double kLastNotes = 10;   // that they get at the end
-constexpr double kLastData = 60;    // that data get at least, as long as their receiver is heard
+namespace timers = liveness::timers;
+
 constexpr size_t kKeptLinks = 8, kKeptPorts = 64;
 constexpr size_t kMostNamed = 4;    // ranks that cannot be reached
 constexpr double kUnexplained = 2;  // seconds that the end of a link may take before the log says why
@@ -31,6 +27,11 @@ struct Retired {
 Retired& retired() {
   static Retired& all = *new Retired;
   return all;
+}
+
+// Whether what is sent to the rank may still arrive.
+bool is_reachable(const liveness::Health& health) {
+  return health.state > liveness::PeerState::joining && !health.is_lost();
 }
 
 // The port that is free at the first address may be taken at another.
@@ -54,29 +55,15 @@ std::vector<tcp::Socket> listen_at_one_port(const std::vector<std::string>& host
 
 }  // namespace
 
-TcpLink::TcpLink(const tcp::Key& key, int rank, int size, Silence silence, const std::vector<std::string>& hosts,
-                 std::shared_ptr<const tcp::TlsContext> tls)
-    : Link(silence),
-      rank_(rank),
+TcpLink::TcpLink(const tcp::Key& key, int rank, int size, liveness::Timeouts timeouts,
+                 const std::vector<std::string>& hosts, std::shared_ptr<const tcp::TlsContext> tls)
+    : Link(rank, size, timeouts),
       listeners_(listen_at_one_port(hosts, rank)),
       port_(listeners_.front().own_address().port()),
       datagrams_(hosts, port_),
       authenticator_(key, rank, size, std::move(tls)),
       connections_(*this, authenticator_, epoll_),
-      others_(size_t(size)),
-      sparse_(size > pattern::kFewRanks && !is_secure()) {
-  // Few watch each other, and no set of ranks is watched by its own members only.
-  const pattern::Dissemination graph{rank, size};
-  for (int round = 0; round < graph.rounds(); ++round)
-    for (const int other : {graph.above(round), graph.below(round)}) others_[size_t(other)].watched = true;
-  for (int other = 0; other < size; ++other) {
-    if (other == rank || (sparse_ && !others_[size_t(other)].watched)) continue;
-    others_[size_t(other)].lasting = true;
-    lasting_.push_back(other);
-    contact(other);
-    for (uint32_t i = 0; is_secure() && i < tcp::Authenticator::kKeyWords; ++i)
-      send(other, tcp::Word{tcp::Word::Kind::key, 0, authenticator_.key_word(other, i)});
-  }
+      pids_(size_t(size)) {
   for (size_t i = 0; i < listeners_.size(); ++i) watch(listeners_[i].fd(), kListener + i);
   watch(connections_.signal().fd(), kWake);
   for (size_t i = 0; i < datagrams_.sockets().size(); ++i) watch(datagrams_.sockets()[i].fd(), kDatagrams + i);
@@ -94,6 +81,7 @@ TcpLink::~TcpLink() {
   connections_.signal().notify();
   thread_.join();
   listeners_.clear();
+  for (const auto& [rank, notes] : notes_) say_goodbye(rank);
 }
 
 // A rank that was silent may come back long after the others have gone over to another link. It is told then that they
@@ -108,12 +96,12 @@ void TcpLink::retire(std::unique_ptr<TcpLink> link) {
   if (!link->has_strays()) return;
   {
     const std::lock_guard lock(link->mutex_);
-    link->retired_ = true;
-    for (int rank = 0; rank < link->size(); ++rank)
-      if (rank != link->rank_ && !link->has_given_up(rank) && !link->others_[size_t(rank)].gone) {
-        link->connections_.drop(rank);
-        link->lose(rank, true);
-      }
+    for (int rank = 0; rank < link->size(); ++rank) {
+      if (rank == link->rank() || link->has_given_up(rank)) continue;
+      if (link->notes_.contains(rank)) link->say_goodbye(rank);
+      link->connections_.drop(rank);
+      link->detect(Detector::Removed{rank, liveness::PeerState::detached});
+    }
   }
   all.links.push_back(std::move(link));
   if (all.links.size() <= kKeptLinks) return;
@@ -126,9 +114,9 @@ void TcpLink::retire(std::unique_ptr<TcpLink> link) {
 
 bool TcpLink::has_strays() {
   const std::lock_guard lock(mutex_);
-  for (const int rank : met_)
-    if (const Other& other = others_[size_t(rank)];
-        has_given_up(rank) && !other.ended && (other.gone || !other.notes.flushed()))
+  for (const auto& [rank, notes] : notes_)
+    if (const liveness::Health health = health_of(rank);
+        has_given_up(rank) && !health.has_ended() && (health.is_final() || !notes.flushed()))
       return true;
   return false;
 }
@@ -138,56 +126,83 @@ void TcpLink::watch(int fd, uint64_t name) {
 }
 
 // All ranks have listened since the start, so one that is met later is owed an answer from the first moment.
-TcpLink::Other& TcpLink::contact(int rank, bool called) {
-  Other& other = others_[size_t(rank)];
-  if (other.notes) return other;
-  other.notes = tcp::NoteStream(connections_.contact(rank, other.lasting, called));
-  other.joined = !other.lasting;
-  other.heartbeat = tcp::Heartbeat(limits().suspicion, Deadline::now());
-  met_.push_back(rank);
-  return other;
+tcp::NoteStream& TcpLink::contact(int rank, Dialer first) {
+  tcp::NoteStream& notes = notes_[rank];
+  if (notes) return notes;
+  const bool is_over = detector_.has_proof_of_end(rank) || health_of(rank).is_final();
+  notes = tcp::NoteStream(connections_.contact(rank, is_over ? Dialer::peer : first));
+  for (uint32_t i = 0; is_secure() && i < tcp::Authenticator::kKeyWords; ++i)
+    notes.queue({tcp::Word::Kind::key, 0, authenticator_.key_word(rank, i)});
+  if (is_over) connections_.orphan(rank);
+  detect(Detector::Contacted{rank});
+  return notes;
 }
 
-bool TcpLink::has_met(int rank) {
+// ---- At the start, and when ranks join
+
+void TcpLink::grow(int size) {
   const std::lock_guard lock(mutex_);
-  const Other& other = others_[size_t(rank)];
-  return other.lasting || (other.notes && (other.reached || !other.gone));
+  if (size <= size_) return;
+  authenticator_.grow(size);
+  detector_.grow(size);
+  pids_.resize(size_t(size));
+  // They count only once they have a place, since their join may fail before.
+  for (int peer = size_.exchange(size); peer < size; ++peer) detect(Detector::Excluded{peer});
 }
 
-// ---- At the start
-
-void TcpLink::connect(std::vector<tcp::Place> places, const std::vector<std::string>& interfaces) {
-  PYCOLL_CHECK(int(places.size()) == size(), "tcp: rank ", rank_, " got ", places.size(), " places, wanted ", size());
-  for (const tcp::Place& place : places) {  // The thread could not raise what is wrong with an address.
-    PYCOLL_CHECK(!place.hosts.empty(), "tcp: rank ", rank_, " got no address of host ", place.name, ", wanted one");
+// The higher rank dials first, so that usually one socket is made for a pair.
+void TcpLink::connect(std::vector<tcp::Place> places, const std::vector<std::string>& interfaces, int first_new) {
+  PYCOLL_CHECK(int(places.size()) == size(), "tcp: rank ", rank(), " got ", places.size(), " places, wanted ", size());
+  std::vector<int> present;
+  for (int peer = 0; peer < size(); ++peer) {  // The thread could not raise what is wrong with an address.
+    const tcp::Place& place = places[size_t(peer)];
+    PYCOLL_CHECK(!place.hosts.empty() || peer < first_new, "tcp: rank ", rank(), " got no address of host ", place.name,
+                 ", wanted one");
     for (const auto* hosts : {&place.hosts, &place.rails})
       for (const std::string& host : *hosts) tcp::Address(host, place.port);
+    if (!place.hosts.empty()) present.push_back(peer);
   }
   const std::lock_guard lock(mutex_);
+  for (int peer = 0; first_new > 0 && peer < size(); ++peer)
+    if (std::max(peer, rank()) >= first_new) detect(Detector::Excluded{peer, places[size_t(peer)].hosts.empty()});
   connections_.connect(std::move(places), interfaces);
+  for (const int peer : liveness::new_neighbours(rank(), present, first_new, is_secure() ? size() : pattern::kFewRanks))
+    monitor({peer, true}, peer < rank() ? Dialer::self : Dialer::peer);
 }
 
+// A job can start without its sentinels, so they get only a moment.
 std::vector<std::pair<int, std::string>> TcpLink::await_joined(double seconds) {
+  const auto is_joining = [this](int rank) {
+    return health_of(rank).state == liveness::PeerState::joining && !has_given_up(rank);
+  };
+  const auto lacks_sentinel = [this](int rank) {
+    return health_of(rank).state == liveness::PeerState::alive && connections_.awaits_sentinel(rank);
+  };
   std::unique_lock lock(mutex_);
-  int joined = joined_;
-  for (Deadline deadline = Deadline::after(seconds); joined_ < int(lasting_.size()) && !deadline.passed();) {
-    changed_.wait_for(lock, std::chrono::milliseconds(20));
-    if (std::exchange(joined, joined_) != joined_) deadline = Deadline::after(seconds);
-    lock.unlock();
-    poll_interrupt();
-    lock.lock();
-  }
+  const auto await_none = [&](const auto& is_missing, double timeout) {
+    ptrdiff_t before = 0;
+    for (Deadline deadline = Deadline::after(timeout); !deadline.passed();) {
+      const ptrdiff_t missing = std::ranges::count_if(detector_.neighbours(), is_missing);
+      if (missing == 0) return;
+      if (std::exchange(before, missing) != missing) deadline = Deadline::after(timeout);
+      changed_.wait_for(lock, std::chrono::milliseconds(20));
+      lock.unlock();
+      poll_interrupt();
+      lock.lock();
+    }
+  };
+  await_none(is_joining, seconds);
+  await_none(lacks_sentinel, std::min(seconds, timers::kFirstDial));
   std::vector<std::pair<int, std::string>> missing;
-  for (const int rank : lasting_)
-    if (!others_[size_t(rank)].joined && missing.size() < kMostNamed)
-      missing.emplace_back(rank, connections_.trouble(rank));
+  for (const int rank : detector_.neighbours())
+    if (is_joining(rank) && missing.size() < kMostNamed) missing.emplace_back(rank, connections_.trouble(rank));
   return missing;
 }
 
 void TcpLink::introduce(int rank, ProcessId process) {
   const std::lock_guard lock(mutex_);
-  here_ += (process.pid != 0) - std::exchange(others_[size_t(rank)].here, process.pid != 0);
-  if (process.pid != 0 && is_suspected(rank)) set_silence(rank, 0);
+  pids_.at(size_t(rank)) = process.pid;
+  if (process.pid != 0) detect(Detector::Local{rank});
 }
 
 uint32_t TcpLink::new_inbox() {
@@ -200,7 +215,8 @@ uint32_t TcpLink::new_inbox() {
 double TcpLink::round_trip() {
   const std::lock_guard lock(mutex_);
   double longest = 0;
-  for (const int rank : lasting_) longest = std::max(longest, connections_.round_trip(rank));
+  for (const int rank : detector_.neighbours())
+    if (!health_of(rank).is_final() && !has_given_up(rank)) longest = std::max(longest, connections_.round_trip(rank));
   return longest;
 }
 
@@ -215,16 +231,17 @@ std::vector<std::string> TcpLink::certificates() {
   const std::lock_guard lock(mutex_);
   std::vector<std::string> all;
   for (int rank = 0; rank < size(); ++rank)
-    all.push_back(others_[size_t(rank)].gone ? "" : authenticator_.certificate(rank));
+    all.push_back(health_of(rank).is_final() ? "" : authenticator_.certificate(rank));
   return all;
 }
 
 void TcpLink::expel(int rank) {
-  PYCOLL_CHECK(rank >= 0 && rank < size() && rank != rank_, "expel: rank ", rank_, " got rank ", rank,
+  PYCOLL_CHECK(rank >= 0 && rank < size() && rank != this->rank(), "expel: rank ", this->rank(), " got rank ", rank,
                ", wanted another of ", size());
   const std::lock_guard lock(mutex_);
+  if (notes_.contains(rank)) send(rank, tcp::Word{tcp::Word::Kind::goodbye, 0, true});
   connections_.drop(rank);
-  if (!others_[size_t(rank)].gone) lose(rank, true);
+  detect(Detector::Removed{rank, liveness::PeerState::dead});
 }
 
 void TcpLink::renew() {
@@ -268,24 +285,27 @@ void TcpLink::tell(int rank, const Note& note) {
 
 void TcpLink::flush() {
   const auto flushed = [this] {
-    for (const int rank : met_) {
-      const Other& other = others_[size_t(rank)];
-      if (other.joined && !other.gone && !other.refusing && !is_suspected(rank) && !other.notes.flushed()) return false;
-    }
+    for (const auto& [rank, notes] : notes_)
+      if (const liveness::Health health = health_of(rank);
+          is_reachable(health) && !health.is_silent() && !health.refused && !notes.flushed())
+        return false;
     return true;
   };
   std::unique_lock lock(mutex_);
-  for (const Deadline deadline = Deadline::after(kLastWords); !flushed() && !deadline.passed();)
+  for (const Deadline deadline = Deadline::after(timers::kFlush); !flushed() && !deadline.passed();)
     changed_.wait_for(lock, std::chrono::milliseconds(1));
 }
 
 void TcpLink::linger(bool interruptible) {
-  const Deadline for_notes = Deadline::after(kLastNotes),
-                 for_data = Deadline::after(std::max(limits().patience, kLastData));
+  const Deadline for_notes = Deadline::after(timers::kLingerNotes),
+                 for_data = Deadline::after(std::max(timeouts().failure, timers::kLingerData));
   const auto is_done = [&](int rank) {
-    const Other& other = others_[size_t(rank)];
-    if (!other.joined || other.gone || has_given_up(rank) || other.silence >= limits().patience) return true;
-    return (for_notes.passed() || other.refusing || other.notes.flushed()) && connections_.has_delivered(rank);
+    const liveness::Health health = health_of(rank);
+    if (!is_reachable(health) || has_given_up(rank) || health.silence >= timeouts().failure) return true;
+    // A rank that is no neighbour may have finished unnoticed.
+    const bool wants_notes =
+        !for_notes.passed() && (!health.refused || (health.reached && detector_.is_neighbour(rank)));
+    return (!wants_notes || is_flushed(rank)) && connections_.has_delivered(rank);
   };
   std::unique_lock lock(mutex_);
   if (!lingers_.exchange(false)) return;
@@ -297,7 +317,7 @@ void TcpLink::linger(bool interruptible) {
       const bool explains = interruptible && unexplained.passed() && !std::exchange(explained, true);
       lock.unlock();
       if (explains)
-        log_warning(concat("rank ", rank_, " delays its exit because rank ", rank,
+        log_warning(concat("rank ", this->rank(), " delays its exit because rank ", rank,
                            " has not yet received all data sent to it; it gives up after ", std::ceil(for_data.left()),
                            " s, or at Ctrl-C"));
       if (interruptible) poll_interrupt();
@@ -310,58 +330,24 @@ void TcpLink::linger(bool interruptible) {
 
 Link::Life TcpLink::look_at(int rank, const Note& question) {
   const std::lock_guard lock(mutex_);
-  Other& other = others_[size_t(rank)];
-  if (other.gone) return Life::gone;
   contact(rank);
-  if (const double parked = connections_.parked_at(rank); parked && !is_suspected(rank)) {
-    if (Deadline::now() - parked < kLeaveParked) return Life::alive;
+  if (const double parked = connections_.parked_at(rank); parked && life_of(rank) == Life::alive) {
+    if (Deadline::now() - parked < timers::kLeastParked) return Life::alive;
     connections_.unpark(rank);
   }
-  probe(rank);
-  if (is_suspected(rank)) return Life::silent;
-  if (const double time = Deadline::now(); time - other.asked > kAsk) {
-    other.asked = time;
-    send(rank, question);
-  }
-  return Life::alive;
+  detect(Detector::Awaited{rank});
+  if (life_of(rank) == Life::alive && take_turn_to_ask(rank)) send(rank, question);
+  return life_of(rank);
 }
 
-double TcpLink::silence(int rank) {
+bool TcpLink::may_deliver(int rank) {
   const std::lock_guard lock(mutex_);
-  return others_[size_t(rank)].silence;
-}
-
-bool TcpLink::hears_majority_beyond(int ranks) {
-  const std::lock_guard lock(mutex_);
-  int members = 0, lead = 0;  // in halves of a rank; the first one breaks a tie
-  for (int rank = 0; rank < size(); ++rank) {
-    if (others_[size_t(rank)].gone || has_given_up(rank)) continue;
-    const int weight = members++ ? 2 : 3;
-    if (rank != rank_ && !others_[size_t(rank)].lasting) continue;  // The neighbours stand for all.
-    if (rank != rank_) probe(rank);
-    lead += is_suspected(rank) ? -weight : weight;
-  }
-  return members > ranks && lead > 0;
-}
-
-bool TcpLink::has_ended(int rank) {
-  const std::lock_guard lock(mutex_);
-  return others_[size_t(rank)].ended;
+  return health_of(rank).state != liveness::PeerState::unreachable || connections_.has_data_socket(rank);
 }
 
 std::string TcpLink::trouble(int rank) {
   const std::lock_guard lock(mutex_);
-  return others_[size_t(rank)].notes ? connections_.trouble(rank) : "";
-}
-
-int TcpLink::first_gone(const std::vector<int>& ranks) {
-  const std::lock_guard lock(mutex_);
-  int first = -1;
-  for (size_t i = 0; i < ranks.size(); ++i) {
-    const int gone = others_[size_t(ranks[i])].gone;
-    if (gone && (first < 0 || gone < others_[size_t(ranks[size_t(first)])].gone)) first = int(i);
-  }
-  return first;
+  return notes_.contains(rank) ? connections_.trouble(rank) : "";
 }
 
 }  // namespace pycoll

@@ -1,8 +1,7 @@
 // A link made of connections for notes, and the port to which all sockets of a process come. A thread keeps all
-// connections going, hears what others tell, gives signs of life, and notices who gives none.
+// connections going, hears what others tell, and drives the failure detector.
 //
-// Of few ranks all pairs have such a connection, and so they have with TLS, where each checks the other's certificate.
-// Else the link is sparse: only ranks that watch each other have one from the start, and others when they need it.
+// Neighbours (liveness/overlay.h) have such a connection from the start, and other ranks when they need it.
 #pragma once
 #include <atomic>
 #include <condition_variable>
@@ -18,7 +17,6 @@
 #include "transport/link.h"
 #include "transport/tcp/link/connections.h"
 #include "transport/tcp/link/datagrams.h"
-#include "transport/tcp/link/heartbeat.h"
 #include "transport/tcp/link/note_stream.h"
 #include "transport/tcp/link/visitors.h"
 #include "transport/tcp/link/visits.h"
@@ -36,7 +34,7 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
 
   // Listens from now on, at one port of each of the addresses in `hosts`; "" stands for all of the machine.
   // tls: for all its sockets; null: they are in clear.
-  TcpLink(const tcp::Key& key, int rank, int size, Silence silence, const std::vector<std::string>& hosts,
+  TcpLink(const tcp::Key& key, int rank, int size, liveness::Timeouts timeouts, const std::vector<std::string>& hosts,
           std::shared_ptr<const tcp::TlsContext> tls = nullptr);
   // Not to be called in a fork, which does not have the thread.
   ~TcpLink() override;
@@ -44,30 +42,24 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
   static void retire(std::unique_ptr<TcpLink> link);
 
   uint16_t port() const { return port_; }
-  // Begins to join all ranks, or the neighbours if it is sparse. Places are in rank order. Collective. interfaces: by
-  // which this rank's data leave, all at the same time; none: by the route.
-  void connect(std::vector<tcp::Place> places, const std::vector<std::string>& interfaces = {});
+  // Makes room for ranks that join, before they call. Numbers are never used again.
+  void grow(int size);
+  // Begins to connect to the neighbours among the ranks from `first_new` on, or to all if this is one of them. Places
+  // are in rank order. Collective. interfaces: by which this rank's data leave, all at the same time; none: by the
+  // route.
+  void connect(std::vector<tcp::Place> places, const std::vector<std::string>& interfaces = {}, int first_new = 0);
   // Waits until all are joined, or no further one has been for so many seconds. Returns the first ranks that are not,
   // each with what was tried and the likely cause.
   std::vector<std::pair<int, std::string>> await_joined(double seconds);
   // A caller whom a shared port has passed on. The descriptor is the link's from now on.
   void adopt(int fd);
 
-  int rank() const override { return rank_; }
-  int size() const override { return int(others_.size()); }
   bool hears_at_once() const override { return true; }
-  bool is_sparse() const override { return sparse_; }
-  bool has_met(int rank) override;
-  bool is_calm() const override { return calm_; }
   uint32_t new_inbox() override;
   void introduce(int rank, ProcessId process) override;
   void tell(int rank, const Note& note) override;
   void flush() override;
   Life look_at(int rank, const Note& question) override;
-  double silence(int rank) override;
-  bool hears_majority_beyond(int ranks) override;
-  bool has_ended(int rank) override;
-  int first_gone(const std::vector<int>& ranks) override;
   std::string trouble(int rank) override;
   void heard(int) override {}
   void poll() override {}
@@ -89,6 +81,8 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
   tcp::SharedConnection open(int rank, const tcp::Description& description);
   // How many ways data may take to the rank at the same time.
   size_t rails(int rank);
+  // False if the rank is unreachable, and no socket is left that could bring its last data.
+  bool may_deliver(int rank);
 
   bool is_secure() const { return authenticator_.tls(); }
   // The latest certificate of each rank; "" for this one, and for those that are gone.
@@ -109,31 +103,8 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
   bool in_fork() const { return birth_.in_fork(); }
 
  private:
-  // What is known while the socket for notes has broken and no new one is there.
-  struct Break {
-    double since;          // or since the rank was last heard, if that was later
-    double probed = 0;     // when it was last asked for a sign of life
-    bool refused = false;  // Nobody listens at its port.
-    // When the first and the last of an unbroken run of calls were dropped, as by a listener that does not know this
-    // link; 0 if the latest call was not.
-    double first_drop = 0, last_drop = 0;
-  };
-  struct Other {
-    tcp::NoteStream notes;  // none until contact()
-    bool joined = false, sends_datagrams = false;
-    bool lasting = false;     // Its connection is made at the start.
-    bool reached = false;     // Its connection has had a socket.
-    bool refusing = false;    // It has none, without a break, and a call was refused.
-    bool here = false;        // on this node, where others see whether it lives
-    bool watched = false;     // gives this rank signs of life, and gets some
-    double probed_until = 0;  // It is asked for signs of life until then, though it is not watched.
-    tcp::Heartbeat heartbeat;
-    double silence = 0;  // at the last beat, if it is suspected; else 0
-    std::optional<Break> broken;
-    int gone = 0;        // its place among those that are lost for good, from 1; 0: it lives
-    bool ended = false;  // of one that is gone: its machine has said so
-    double asked = -1;   // when it was last asked
-  };
+  using Detector = liveness::Detector;
+  using Dialer = tcp::Connections::Dialer;
 
   // What epoll calls what the thread waits for, beside the connections. The lower half tells several of a kind apart.
   static constexpr uint64_t kListener = 1ull << 32, kWake = 2ull << 32, kDatagrams = 3ull << 32, kVisitor = 4ull << 32;
@@ -141,14 +112,14 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
   void send(int rank, const tcp::Word& word) override;
   void welcome(int rank, const tcp::Description& description, tcp::SharedConnection connection) override;
   void attend(int rank) override;
-  void note_failure(int rank, const tcp::Dial& dial) override;
-  bool is_suspected(int rank) const override { return others_[size_t(rank)].silence > 0; }
-  bool is_flushed(int rank) const override { return others_[size_t(rank)].notes.flushed(); }
+  void note(const Detector::SocketChanged& event) override;
+  void note(const Detector::DialFailed& event) override { detect(event); }
+  void monitor(int rank) override { monitor({rank}, Dialer::self); }
+  bool is_flushed(int rank) const override { return notes_.at(rank).flushed(); }
   void invite(int rank) override;
   void set_starved(bool starved) override;
 
-  // called: the rank is dialling this one.
-  Other& contact(int rank, bool called = false);
+  tcp::NoteStream& contact(int rank, Dialer first = Dialer::self);
 
   // tcp_link_thread.cc
   void run();
@@ -158,29 +129,24 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
   void greet(int fd);
   void admit_or_refuse(tcp::Visitor visitor);
   void note_refusal(const tcp::Visitor& visitor);
-  void set_broken(int rank, bool broken);
   void hear(int rank, const tcp::Word& word, const Note& note);
   void send(int rank, Note note);
   void relay_failure(const Note& heard);
-  void pass_on(const tcp::Word& word);
   void watch(int fd, uint64_t name);
   void notify_groups();
 
   // tcp_link_liveness.cc
   void hear_datagrams(size_t socket);
-  void note_life(int rank);
-  void hear_heartbeat(int rank, uint32_t unheard, bool asks);
-  void send_heartbeat(int rank, bool asks);
-  void probe(int rank);
-  void beat(double now);
-  void set_silence(int rank, double seconds);
-  void judge_break(int rank, double now);
-  void lose(int rank, bool ended);
+  void hear_heartbeat(int rank, Detector::Via via, bool is_ping, uint32_t milliseconds);
+  void send_heartbeat(const Detector::Action& action);
+  void carry_out(const Detector::Action& action) override;
+  void monitor(const Detector::Monitored& event, Dialer first);
+  void pass_on(const tcp::Word& word);
+  void say_goodbye(int rank);
 
   bool has_strays();
 
   const Birth birth_;
-  const int rank_;
   std::vector<tcp::Socket> listeners_;
   const uint16_t port_;
   tcp::Datagrams datagrams_;
@@ -188,18 +154,16 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
   // Of what follows, too, Link::mutex_.
   tcp::Authenticator authenticator_;
   tcp::Connections connections_;
-  std::vector<Other> others_;
-  const bool sparse_;
-  std::vector<int> met_, lasting_;  // ranks that have a connection for notes, and that have had it from the start
+  std::unordered_map<int, tcp::NoteStream> notes_;  // of the ranks that were contacted
+  std::vector<int> pids_;                           // of the ranks of this host, else 0
   tcp::Visitors visitors_;
   std::vector<Refusal> refusals_;
   std::map<uint32_t, std::shared_ptr<tcp::Visits>> visits_;
   std::condition_variable changed_;  // A rank has joined, or has sent a word.
-  int joined_ = 0, ends_ = 0, breaks_ = 0, suspects_ = 0, here_ = 0;
-  bool retired_ = false;
-  double next_beat_ = 0, next_judgement_ = 0, last_break_ = 0, starving_since_ = 0;
+  double starving_since_ = 0;
+  bool accept_failed_ = false;  // Only the thread uses it.
   std::atomic<uint64_t> refused_{0};
-  std::atomic<bool> starved_{false}, stopping_{false}, lingers_{true}, calm_{true};
+  std::atomic<bool> starved_{false}, stopping_{false}, lingers_{true};
   std::thread thread_;  // last: what it uses is there
 };
 

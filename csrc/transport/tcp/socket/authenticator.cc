@@ -5,12 +5,18 @@
 namespace pycoll::tcp {
 
 Authenticator::Authenticator(const Key& key, int rank, int size, std::shared_ptr<const TlsContext> tls)
-    : key_(key), hmac_(key), tls_(std::move(tls)), rank_(rank), pairs_(size_t(size)) {
+    : key_(key), hmac_(key), tls_(std::move(tls)), rank_(rank) {
+  grow(size);
+}
+
+void Authenticator::grow(int size) {
+  const size_t before = pairs_.size();
+  pairs_.resize(size_t(size));
   if (!tls_) return;
-  for (Pair& pair : pairs_)
+  for (Pair& pair : std::span(pairs_).subspan(before))
     PYCOLL_CHECK_AS(TransportError,
                     openssl::library().RAND_bytes(reinterpret_cast<openssl::Octet*>(&pair.own_key), sizeof(Key)) == 1,
-                    "secure: rank ", rank, " got no random bytes: ", openssl::take_error());
+                    "secure: rank ", rank_, " got no random bytes: ", openssl::take_error());
 }
 
 Hello Authenticator::sign(Hello hello, int to) {
@@ -31,12 +37,13 @@ bool Authenticator::accept(const Hello& hello) {
   return true;
 }
 
-Hello Authenticator::answer(const Hello& hello) const {
+Hello Authenticator::answer(const Hello& hello, uint16_t source_port) const {
   Hello answer;
   answer.purpose = Hello::Purpose::answer;
   answer.from = rank_;
   answer.to = hello.from;
   answer.serial = hello.serial;
+  answer.detail = source_port;
   answer.proof = proof_of(answer);
   return answer;
 }

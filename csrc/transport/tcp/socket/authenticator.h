@@ -4,7 +4,6 @@
 // With TLS the link's key only tells links apart, since a rank that is expelled has it too. A rank is then known by the
 // subject of its first certificate, and signs its heartbeats with a key that only their receiver gets.
 #pragma once
-#include <atomic>
 #include <memory>
 #include <vector>
 
@@ -25,16 +24,19 @@ class Authenticator {
 
   Authenticator(const Key& key, int rank, int size, std::shared_ptr<const TlsContext> tls = nullptr);
 
+  // Makes room for ranks that join.
+  void grow(int size);
+
   int rank() const { return rank_; }
   // Null for a link in clear.
   const TlsContext* tls() const { return tls_.get(); }
-  // The hello with this rank as its sender, the next serial number, and the proof. Any thread may call it.
+  // The hello with this rank as its sender, the next serial number, and the proof.
   Hello sign(Hello hello, int to);
-  // Whether a rank has signed it for this one, and it is new. One thread at a time may call it.
+  // Whether a rank has signed it for this one, and it is new.
   bool accept(const Hello& hello);
 
   // What proves to the sender of a hello that it has reached this rank.
-  Hello answer(const Hello& hello) const;
+  Hello answer(const Hello& hello, uint16_t source_port = 0) const;
   bool is_answer(const Hello& answer, const Hello& hello) const;
 
   // Whether the other end of the socket may be that rank, by its certificate.
@@ -51,7 +53,7 @@ class Authenticator {
   using KeyWords = std::array<uint64_t, kKeyWords>;
   // Heartbeats are counted apart, since each one that is lost would leave a gap among the connections.
   struct Pair {
-    std::atomic<uint64_t> connections_signed{0}, heartbeats_signed{0};
+    uint64_t connections_signed = 0, heartbeats_signed = 0;
     Serials connections_seen;
     uint64_t last_heartbeat = 0;
     PeerCertificate known;

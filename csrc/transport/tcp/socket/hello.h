@@ -28,7 +28,7 @@ static_assert(sizeof(Description) == 8);
 
 struct Hello {
   static constexpr uint32_t kMagic = 0x50434f54;  // "TOCP"
-  static constexpr uint16_t kVersion = 4;
+  static constexpr uint16_t kVersion = 5;
   enum class Purpose : uint8_t {
     connect,  // This socket is to carry the connection `number`.
     alive,    // a datagram, and all that there is to say
@@ -38,11 +38,12 @@ struct Hello {
   uint32_t magic = kMagic;
   uint16_t version = kVersion;
   Purpose purpose = Purpose::connect;
-  uint8_t asks = 0;          // of a heartbeat: 1 if it wants one back at once
+  uint8_t asks = 0;          // of a heartbeat: 1 for a ping, 0 for the reply
   uint64_t serial = 0;       // counts the sockets, or the heartbeats, from one rank to another
   int32_t from = 0, to = 0;  // ranks of the link
-  uint32_t number = 0;       // 0 for notes; odd for data of the higher rank, even for those of the lower
-  uint32_t unheard = 0;      // of a heartbeat: milliseconds since its sender last heard its receiver
+  uint32_t number = 0;       // as in ConnectionId; odd for data of the higher rank, even for those of the lower
+  // Of a ping: milliseconds since the first unanswered one. Of a socket: the caller's port, as the sender sees it.
+  uint32_t detail = 0;
   Description description{};
   Digest proof{};  // HMAC of all that stands before it, under the link's key
 

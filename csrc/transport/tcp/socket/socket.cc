@@ -170,8 +170,9 @@ size_t Socket::segment_bytes() const {
   return info(fd()).tcpi_snd_mss;
 }
 
-int Socket::retransmissions() const {
-  return info(fd()).tcpi_retransmits;
+std::pair<int, int> Socket::unanswered_attempts() const {
+  const tcp_info now = info(fd());
+  return {now.tcpi_retransmits, now.tcpi_probes};
 }
 
 double Socket::round_trip() const {

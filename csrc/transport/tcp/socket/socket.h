@@ -75,8 +75,8 @@ class Socket {
   bool is_local() const;
   // Bytes that fill a packet.
   size_t segment_bytes() const;
-  // How often the oldest packet that has not arrived was sent again after a timeout.
-  int retransmissions() const;
+  // How many retransmissions, and how many zero-window probes, have had no answer.
+  std::pair<int, int> unanswered_attempts() const;
   // Seconds that a packet takes there and back, as measured so far.
   double round_trip() const;
   // Seconds after which an answer is late, as the system would judge if it could send again at any moment.

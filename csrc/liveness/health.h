@@ -1,0 +1,44 @@
+// What the failure detector says of a peer. docs/failure-detection.md has the state diagram.
+#pragma once
+#include <cstdint>
+
+namespace pycoll::liveness {
+
+enum class PeerState : uint8_t {
+  unmet,    // This rank has had no need of it.
+  joining,  // It is a neighbour that has not connected yet, and may still be starting.
+  alive,
+  reconnecting,  // Its control connection needs a socket.
+  suspected,     // It does not answer heartbeats.
+  unreachable,   // It does not answer, and its socket was closed. It is probably dead, but that is not proven.
+  // The remaining states are final.
+  detached,  // It will never answer again, but may have continued in another group.
+  left,      // It has said that it closes the link.
+  dead       // Its host has shown that its process has ended.
+};
+
+struct Health {
+  PeerState state = PeerState::unmet;
+  bool reached = false;  // It has been connected at some time.
+  bool refused = false;  // It is not connected, and the last dial was turned away.
+  int lost_as = 0;       // Lost peers are numbered from 1, since the first is the likely cause of the others.
+  double silence = 0;    // For so long a peer that is suspected or unreachable has not answered.
+
+  bool is_silent() const { return state == PeerState::suspected || state == PeerState::unreachable; }
+  // A wait for it need not run into its timeout.
+  bool is_lost() const { return state >= PeerState::unreachable; }
+  bool is_final() const { return state >= PeerState::detached; }
+  // It is in no other group, so a minority may continue without it.
+  bool has_ended() const { return state >= PeerState::left; }
+  // It could tell this rank that it has finished, or still can.
+  bool is_in_touch() const { return reached || (state != PeerState::unmet && !is_final()); }
+};
+
+// What a group tells the consensus of a member.
+struct Sight {
+  bool dead = false;
+  bool silent = false;
+  double silence = 0;  // for how long
+};
+
+}  // namespace pycoll::liveness

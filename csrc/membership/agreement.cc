@@ -1,0 +1,93 @@
+#include "membership/agreement.h"
+
+#include <algorithm>
+
+#include "membership/coding.h"
+#include "membership/neighbours.h"
+
+namespace pycoll::elastic {
+
+Agreement::Agreement(int rank, Weights weights, double healing, int few)
+    : consensus_(rank, weights), waiting_(int(weights.size()), healing), sights_(weights.size()) {
+  if (size() > few) gossip_.emplace(rank, size());
+}
+
+void Agreement::begin(Network& network) {
+  for (int rank = 0; !gossip_ && rank < size(); ++rank) {
+    if (rank == consensus_.rank()) continue;
+    network.listen_to(rank);
+    network.send(rank, LetterKind::came, "");
+  }
+  consensus_.begin();
+  post(network);
+}
+
+void Agreement::hear(Network& network, int from, LetterKind kind, const std::string& bytes, double now) {
+  waiting_.note_arrival(from);
+  // An answer that still called the sender silent would make a rank that has just woken up go on without this one.
+  if (Sight& sight = sights_[size_t(from)]; sight.silent && !consensus_.members())
+    if (const Sight fresh = network.look_at(from); !fresh.silent && !fresh.dead) {
+      sight = {};
+      report(now);
+    }
+  if (kind == LetterKind::consensus) consensus_.hear(from, decode(bytes, size()));
+  if (kind != LetterKind::gossip || !gossip_) return;
+  gossip_->hear(from, bytes, consensus_);
+  waiting_.note_arrivals(gossip_->came());
+}
+
+// Before the decision it sends one packet, to the neighbours in turn, so that the next one has the news of the meantime
+// too. Packets are not piled up for a neighbour that does not take them.
+bool Agreement::post(Network& network) {
+  if (!gossip_) {
+    for (const Multicast& each : consensus_.take_multicasts())
+      each.to.each([&, bytes = encode(each.message)](int to) { network.send(to, LetterKind::consensus, bytes); });
+    return false;
+  }
+  gossip_->collect(consensus_);
+  const Neighbours neighbours(consensus_.rank(), size(), consensus_.losses());
+  for (const int rank : neighbours.below) network.listen_to(rank);
+  for (size_t i = 0; i < neighbours.above.size(); ++i) {
+    const auto next = neighbours.above.upper_bound(turn_);
+    turn_ = next == neighbours.above.end() ? *neighbours.above.begin() : *next;
+    if (consensus_.losses().dead.contains(turn_) || !gossip_->has_news_for(turn_)) continue;
+    if (!consensus_.members() && !network.has_sent(turn_)) continue;
+    network.send(turn_, LetterKind::gossip, gossip_->packet_for(turn_));
+    if (!consensus_.members()) return true;
+  }
+  return false;
+}
+
+void Agreement::look(Network& network, double now) {
+  const RankBits ranks = worth_a_look(now);
+  std::ranges::fill(sights_, Sight{});
+  ranks.each([&](int rank) {
+    if (rank != consensus_.rank()) sights_[size_t(rank)] = network.look_at(rank);
+  });
+}
+
+// A look at a rank may take a connection. Every rank is some other's neighbour, and the gossip tells the rest. Ranks
+// that have missed the deadline are reported in any case, so only their neighbours look at them.
+RankBits Agreement::worth_a_look(double now) {
+  RankBits ranks(size());
+  if (!gossip_) {
+    for (int rank = 0; rank < size(); ++rank) ranks.insert(rank);
+    return ranks;
+  }
+  const Neighbours neighbours(consensus_.rank(), size(), consensus_.losses());
+  hearsay_ = neighbours.reported.empty() ? liveness::kNever : std::min(hearsay_, now);
+  for (const int rank : neighbours.ahead) ranks.insert(rank);
+  neighbours.reported.each([&](int rank) {
+    if (now - hearsay_ > liveness::timers::kHearsay || sights_[size_t(rank)].silent) ranks.insert(rank);
+  });
+  ranks = ranks.without(waiting_.too_late(consensus_, sights_));
+  for (const Ranks* some : {&neighbours.above, &neighbours.below})
+    for (const int rank : *some) ranks.insert(rank);
+  return ranks;
+}
+
+double Agreement::poll_interval() const {
+  return std::max(liveness::timers::kPoll, liveness::timers::kPollPerMember * size());
+}
+
+}  // namespace pycoll::elastic

@@ -1,0 +1,62 @@
+// One rank's part in choosing the next generation: consensus, gossip and timeouts together. Nothing here reads a clock
+// or communicates. Ranks are numbered by their places among the current members.
+#pragma once
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "membership/consensus.h"
+#include "membership/gossip.h"
+#include "membership/waiting.h"
+#include "pattern/many_ranks.h"
+
+namespace pycoll::elastic {
+
+// See docs/wire.md.
+enum class LetterKind : uint32_t { came, consensus, gathered, gossip };
+
+class Agreement {
+ public:
+  // The transport, or a simulator.
+  struct Network {
+    virtual void send(int to, LetterKind kind, std::string bytes) = 0;
+    virtual void listen_to(int rank) = 0;
+    // Whether all earlier letters to the rank have left.
+    virtual bool has_sent(int to) = 0;
+    // Asks the failure detector, which may have to connect to the rank for it.
+    virtual Sight look_at(int rank) = 0;
+
+   protected:
+    ~Network() = default;
+  };
+
+  // healing: as Waiting's. More than `few` members gossip, and others write to each other directly.
+  Agreement(int rank, Weights weights, double healing, int few = pattern::kFewRanks);
+
+  void begin(Network& network);
+  void hear(Network& network, int from, LetterKind kind, const std::string& bytes, double now);
+  // These two are to be called every poll_interval(), once all letters that have arrived were heard.
+  void look(Network& network, double now);
+  void report(double now) { waiting_.look(consensus_, sights_, now); }
+  // Sends what there is to say. True if more may follow after a pause, in which news accumulates.
+  bool post(Network& network);
+  void expire() { waiting_.expire(); }
+
+  double poll_interval() const;
+  bool gives_up(double now) const { return waiting_.gives_up(consensus_, sights_, now); }
+  const Consensus& consensus() const { return consensus_; }
+  const Waiting& waiting() const { return waiting_; }
+
+ private:
+  int size() const { return int(sights_.size()); }
+  RankBits worth_a_look(double now);
+
+  Consensus consensus_;
+  Waiting waiting_;
+  std::optional<Gossip> gossip_;
+  std::vector<Sight> sights_;
+  int turn_ = -1;                      // the neighbour that has got the last packet
+  double hearsay_ = liveness::kNever;  // when this rank first heard that somebody is suspected
+};
+
+}  // namespace pycoll::elastic

@@ -1,0 +1,111 @@
+// How connections get their sockets: by dialing, or by admitting a caller.
+#include <bit>
+
+#include "transport/tcp/link/connections.h"
+
+namespace pycoll::tcp {
+
+void Connections::update_path(int rank) {
+  Peer& peer = peers_[rank];
+  if (!peer.routes.has_place() && size_t(rank) < places_.size())
+    peer.routes.set_place(places_[size_t(rank)], interfaces_);
+  peer.path.rank = rank;
+  peer.path.addresses = peer.routes.round();
+  peer.path.is_undialable = peer.routes.is_undialable();
+  decide(peer.path);
+}
+
+// A dial is only started here. Its outcome comes as an event of its own, so no connection changes under a caller.
+void Connections::run_actions() {
+  using Kind = Reconnect::Action::Kind;
+  for (const Reconnect::Action& action : reconnect_.take_actions()) {
+    const Key key = action.id;
+    switch (action.kind) {
+      case Kind::dial: dial(action); break;
+      case Kind::cancel_dial:
+        if (auto dial = dials_.extract(key)) dial.mapped().socket().reset();
+        break;
+      case Kind::request_dial:
+        owner_.send(key.rank, {Word::Kind::call, key.number, std::bit_cast<uint64_t>(entries_.at(key).description)});
+        break;
+      case Kind::invite: owner_.invite(key.rank); break;
+    }
+  }
+  wake_by(reconnect_.next_deadline());
+}
+
+void Connections::dial(const Reconnect::Action& action) {
+  const Key key = action.id;
+  const Routes& routes = peers_[key.rank].routes;
+  const auto stream = key.is_data() ? std::optional<size_t>(entries_.at(key).description.stream) : std::nullopt;
+  const Route route = routes.route(action.attempt, stream);
+  Dial& dial = dials_.try_emplace(key, route, action.timeout, key.rank, routes.place().prefix).first->second;
+  if (!dial.socket()) return releases_->add(key);
+  note_descriptor(dial.socket().fd());
+  epoll_.set(dial.socket().fd(), EPOLLIN | EPOLLOUT | EPOLLRDHUP | EPOLLET, name_of(key));
+}
+
+void Connections::advance_dial(Key key, Entry& entry) {
+  const auto found = dials_.find(key);
+  if (found == dials_.end()) return;
+  if (Dial& dial = found->second; dial.advance(authenticator_) == Dial::Step::connected) {
+    entry.connection->suspend();
+    Hello hello;
+    hello.number = key.number;
+    hello.detail = dial.socket().own_address().port();
+    hello.description = entry.description;
+    dial.greet(authenticator_.sign(hello, key.rank));
+  }
+  if (found->second.step() < Dial::Step::answered) return;
+  auto finished = dials_.extract(found);
+  Dial& dial = finished.mapped();
+  Routes& routes = peers_[key.rank].routes;
+  if (dial.step() == Dial::Step::answered) {
+    routes.note_answer(dial.route());
+    entry.is_direct &= dial.is_direct();
+    attach(key, entry, std::move(dial.socket()), Dialer::self);
+    return owner_.set_starved(false);
+  }
+  routes.note_failure(dial);
+  entry.connection->reset_if_suspended();
+  decide(Reconnect::DialFailed{key, dial.why()});
+  if (dial.why() == Dial::Why::starved && entry.description.stream == 0 && !key.is_sentinel()) owner_.set_starved(true);
+  if (key.is_control() && dial.route().to == routes.best())
+    owner_.note(liveness::Detector::DialFailed{key.rank, dial.why(), routes.is_trusted()});
+}
+
+bool Connections::admit(const Hello& hello, Socket socket) {
+  const Key key{hello.from, hello.number};
+  Entry* const entry = peers_[key.rank].orphaned ? nullptr : find_or_welcome(key, hello.description);
+  if (!entry || hello.serial < entry->serial || entry->connection->state() == Connection::State::ended) return false;
+  if (const auto own = dials_.find(key); own != dials_.end() && own->second.step() == Dial::Step::greeted &&
+                                         reconnect_.prefers_own_dial(key.rank, Deadline::now() - own->second.greeted()))
+    return true;
+  try {
+    const Address source = socket.peer_address();
+    Hello answer = authenticator_.answer(hello, source.port());
+    const iovec from[] = {{&answer, sizeof answer}};
+    routes(key.rank).note_caller(source, reconnect_.has_dialed_in_vain(key, Deadline::now()));
+    if (socket.write(from) != sizeof answer) return true;
+    entry->is_direct &= source.port() == hello.detail;
+  } catch (const Socket::Broken&) {  // The caller has given this attempt up.
+    return true;
+  }
+  entry->serial = hello.serial;
+  attach(key, *entry, std::move(socket), Dialer::peer);
+  tend(key, false);
+  return true;
+}
+
+void Connections::attach(Key key, Entry& entry, Socket socket, Dialer dialer) {
+  unpark(key.rank);
+  note_descriptor(socket.fd());
+  entry.events = 0;
+  authenticator_.remember(key.rank, socket);
+  entry.connection->attach(std::move(socket));
+  decide(Reconnect::Attached{key, dialer});
+  if (key.is_control()) round_trip(key.rank);
+  update_path(key.rank);
+}
+
+}  // namespace pycoll::tcp
