@@ -60,7 +60,7 @@ size_t MpiQueue::advance(const Transfer* wanted) {
 }
 
 void MpiQueue::start_pieces() {
-  if (!has_backlog() || (!is_receiving() && !link_.tags().claim({peer_, inbox_}))) return;
+  if (!has_backlog() || (!is_receiving() && !link_.tags().begin_send({peer_, inbox_}))) return;
   if (needs_marker_ && !(is_receiving() ? skip_to_marker() : send_marker())) return;
   needs_marker_ = false;
   while (has_backlog() && staged_ < (link_.buffers().is_scarce() ? kPiece : kWindow)) start_piece(*transfers_[next_]);

@@ -34,7 +34,7 @@ class MpiTags {
 
   // To be called before each send. False once this process has sent to a later inbox in that slot: the receiver has
   // closed the group, and would take the message for one of the later group.
-  bool claim(const LinkAddress& receiver) {
+  bool begin_send(const LinkAddress& receiver) {
     if (newest_.empty() && !is_reused(receiver.inbox)) return true;
     std::vector<uint32_t>& newest = newest_[receiver.rank];
     const size_t slot = slot_of(receiver.inbox);
