@@ -20,7 +20,7 @@ from .shared_port import shortcut
 from .sockets import call_local, is_loopback, key_socket_of, user_of
 
 _AT_ONCE = 8  # addresses
-_ROUND = 2.5  # seconds after which a connection that is not made yet is tried anew
+_ROUND = 2.0  # seconds after which a connection that is not made yet is tried anew; TCP repeats its SYN after one
 _TURN = 10.0  # seconds after which an address that is silent makes room for another
 _PAUSE = 0.02  # seconds between two attempts, for each address that refuses
 _CALLS, _LONGEST = 1000, 2.0  # attempts a second by all ranks of a large job together; seconds between two of one rank

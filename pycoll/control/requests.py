@@ -19,6 +19,7 @@ class Request(NamedTuple):
 
 
 _WATCH, _FETCH, _ANY = ("watch", "join"), ("fetch",), ("watch", "join", "evict")
+_PROBE = Request("the id of the client's host", 64, "the id of the server's host", ("join", "fetch"))
 
 #: By service, and by name.
 REQUESTS = {
@@ -39,11 +40,19 @@ REQUESTS = {
         "knock": Request(
             "the joining rank's name", 64, "JSON: an invitation at `grow()`; until then, any reason for backoff"
         ),
+        "reach": Request(
+            "JSON: the joining rank's addresses, and the hosts that it reaches",
+            256 << 10,
+            "`peers ` and JSON: the hosts to probe, whenever they change",
+            ("join", "fetch"),
+        ),
+        "probe": _PROBE,
         "directions": Request("", 0, "a redirect"),
         "ask": Request("", 0, "JSON: the addresses of the members' state services", _FETCH),
         "watch": Request("", 0, "empty, at the next `grow()`", ("join", "fetch")),
         "job": Request("", 0, "JSON: the job and its ranks' monitors", _ANY),
     },
+    "probe": {"probe": _PROBE},
     "state": {
         "outline": Request("", 0, "JSON: the state's parts and tensors; then each part without its tensors", _FETCH),
         "common": Request("a number", 20, "that piece of the replicated tensors", _FETCH),

@@ -4,6 +4,7 @@ job's first ranks they are."""
 from __future__ import annotations
 
 import json
+import socket
 import sys
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
@@ -13,6 +14,7 @@ from ..environment.job import Job
 from ..environment.ports import PortSettings
 from ..key import Key
 from . import former_members
+from .prober import own_host
 from .redirect_server import RedirectServer
 
 _MOST = 32  # addresses in directions
@@ -23,6 +25,9 @@ class _Card(NamedTuple):
     rank: int | None  # that it was started as; None if it has no rendezvous address
     program: str
     rendezvous: tuple[str, int, int] | None  # host, port, and the number of first ranks
+    host: str = ""  # own_host()
+    hostname: str = ""
+    routes: Sequence[str] = ()  # all numeric addresses of its join server
 
 
 def _host_of(address: str) -> str:
@@ -30,12 +35,17 @@ def _host_of(address: str) -> str:
 
 
 class Directory:
-    """Of the member whose join server is at `address`. job: what it was started as, if ranks met at rank 0."""
+    """Of the member whose join server is at `address`. job: what it was started as, if ranks met at rank 0.
 
-    def __init__(self, address: str, job: Job | None, key: Key, ports: PortSettings | None = None) -> None:
-        self._own = _Card(
-            address, job.rank if job else None, program(), (job.host, job.port, job.size) if job else None
-        )
+    routes: all numeric addresses of that server.
+    """
+
+    def __init__(
+        self, address: str, job: Job | None, key: Key, ports: PortSettings | None = None, routes: Sequence[str] = ()
+    ) -> None:
+        self.host = own_host()
+        rank, rendezvous = (job.rank, (job.host, job.port, job.size)) if job else (None, None)
+        self._own = _Card(address, rank, program(), rendezvous, self.host, socket.gethostname(), routes)
         self._job, self._key, self._ports = job, key, ports
         self._remembered: list[str] = []
         self._cards: dict[int, _Card] = {}  # by member number; replaced, never changed
@@ -50,7 +60,7 @@ class Directory:
     def learn(self, cards: Mapping[int, bytes]) -> None:
         """cards: of all members, by their numbers."""
         parsed = json.loads(b"[%b]" % b",".join(cards.values()))
-        self._cards = dict(zip(cards, map(_Card._make, parsed), strict=True))
+        self._cards = {member: _Card(*card) for member, card in zip(cards, parsed, strict=True)}
         for card in self._cards.values():
             if card.rendezvous and not self._own.rendezvous:
                 self._own = self._own._replace(rendezvous=card.rendezvous)
@@ -67,6 +77,16 @@ class Directory:
     def others(self) -> list[str]:
         """The addresses of the other members' join servers."""
         return [card.address for card in self._cards.values() if card.address != self._own.address]
+
+    def hosts(self) -> dict[str, tuple[str, Sequence[str]]]:
+        """The name and the routes of each host's first member. Before the first grow(), only this member is known."""
+        first = {card.host: (member, card) for member, card in reversed(self._cards.items())}
+        hosts = {host: (f"rank {n} on host {card.hostname}", card.routes) for host, (n, card) in first.items()}
+        return hosts or {self.host: (f"host {self._own.hostname}", self._own.routes)}
+
+    def is_first_on_host(self) -> bool:
+        first = next((card for card in self._cards.values() if card.host == self.host), self._own)
+        return first.address == self._own.address
 
     def update(self, members: Sequence[int]) -> None:
         """These are the members now. While a first rank is missing, the rendezvous address leads to them."""

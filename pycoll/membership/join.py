@@ -24,6 +24,7 @@ from .communicator import Communicator
 from .confirmation import LOSSES, confirm
 from .join_client import knock
 from .join_server import Invitation, JoinServer
+from .reachability import Status, connected
 
 _MEETING_SECONDS = 5.0  # Invited newcomers have this long for each step of making the group.
 _MEETING_RANKS = 128  # More get more time, in proportion: all of them call one member.
@@ -35,15 +36,16 @@ def admit(comm: Communicator, join_server: JoinServer, generation: int, first_nu
 
     generation: of that group. first_number: the member number of the first newcomer.
     """
-    here = np.array([join_server.waiting, join_server.directory.knows(comm.members)])
+    here = np.array([join_server.has_newcomers, join_server.directory.knows(comm.members)])
     waiting, knows = comm.allgather(here).reshape(-1, 2).T.tolist()
     if not all(knows):
         _share_addresses(comm, join_server)
     if not any(waiting):
+        join_server.reachability.share(())
+    candidates, chosen = _select(comm, join_server) if any(waiting) else ([], [])
+    if not chosen:
         confirm(comm)
         return None
-    candidates = _gather_candidates(comm, join_server)
-    chosen = choose([candidate for _, candidate in candidates])
     contact, first = candidates[chosen[0]]
     # The newcomer has reached its contact. If they failed to meet there, not all members may be able to.
     root = contact if first.failures % 2 == 0 else (contact + 1 + first.failures // 2) % comm.size
@@ -78,10 +80,36 @@ def admit(comm: Communicator, join_server: JoinServer, generation: int, first_nu
     return grown
 
 
-def _gather_candidates(comm: Communicator, join_server: JoinServer) -> list[tuple[int, Candidate]]:
-    """All who may be invited, each with the rank at which it waits. Collective."""
-    lists = allgather_bytes(comm, json.dumps(join_server.candidates()).encode())
-    return [(rank, Candidate(*each)) for rank, packed in enumerate(lists) for each in json.loads(packed)]
+def _select(comm: Communicator, join_server: JoinServer) -> tuple[list[tuple[int, Candidate]], list[int]]:
+    """All who wait, each with the rank at which it does, and the indices of those to invite. Collective."""
+    reachability = join_server.reachability
+    candidates, statuses, may_wait = _gather_candidates(comm, join_server)
+    ready = [i for i in range(len(candidates)) if statuses[i].is_ready]
+    if may_wait and len(connected(ready, statuses)) < len(candidates):
+        reachability.share(statuses)
+        reachability.await_probes()
+        candidates, statuses, _ = _gather_candidates(comm, join_server)
+        ready = [i for i in range(len(candidates)) if statuses[i].is_ready]
+    chosen = connected((ready[i] for i in choose([candidates[i][1] for i in ready])), statuses) if ready else []
+    reachability.share([status for i, status in enumerate(statuses) if i not in chosen])
+    return candidates, chosen
+
+
+def _gather_candidates(
+    comm: Communicator, join_server: JoinServer
+) -> tuple[list[tuple[int, Candidate]], list[Status], bool]:
+    """All who wait; their statuses, followed by other newcomers'; and whether to wait for probes. Collective."""
+    own = [join_server.candidates(), join_server.statuses(), join_server.reachability.may_wait]
+    gathered = allgather_bytes(comm, json.dumps(own).encode() if join_server.has_newcomers else b"")
+    candidates, statuses, others, may_wait = [], [], [], False
+    for rank, packed in enumerate(gathered):
+        if packed:
+            waiting, known, is_patient = json.loads(packed)
+            candidates += [(rank, Candidate(*each)) for each in waiting]
+            statuses += known[: len(waiting)]
+            others += known[len(waiting) :]
+            may_wait |= is_patient
+    return candidates, [Status(*each) for each in statuses + others], may_wait
 
 
 def enter(settings: Settings, kind: Any, wait: bool) -> Any:

@@ -22,10 +22,15 @@ from ..errors import Error, InvalidArgument, Timeout, TransportError
 from ..key import Key, split_address
 from ..logger import log
 from .join_server import ASK_FIRST, PAUSED, Invitation
+from .prober import UNACKNOWLEDGED, limit_retransmission
+from .reachability import PEERS
+from .reachability_client import ReachabilityClient
 
 _SENDING = 5.0  # seconds for a few bytes
 _PAUSE = 0.1  # seconds between two attempts
 _SILENCE = 1.0  # seconds of a member, after which others are tried
+_POLL = 0.05  # seconds between two looks at the probes
+_WARNING = 5.0  # seconds of waiting after which unreachable members are logged
 _ROUNDS = 3  # of grow() that others may have had without an answer from this member
 
 
@@ -61,6 +66,8 @@ def knock(
             why = str(error)
         time.sleep(_PAUSE)
     why = client.pause or (f"{why}; the last join attempt failed: {failure}" if failure else why)
+    if client.trouble:
+        why = client.trouble if why == "no response" else f"{client.trouble}; {why}"
     raise Timeout(f"init: could not join the job at {places} within {settings.timeout:g} s: {why}")
 
 
@@ -79,6 +86,8 @@ class _JoinClient:
         self._until = time.monotonic() + settings.timeout
         self._active: Connection | None = None  # to a member that went on while another one was silent
         self.pause = ""  # what the members have said of their back-off
+        self.trouble = ""  # whom the last attempt could not reach
+        self._settings, self._began, self._has_warned = settings, time.monotonic(), False
 
     @property
     def seconds_left(self) -> float:
@@ -88,18 +97,15 @@ class _JoinClient:
         member, self._active = self._active or self._call(), None
         with closing(member):
             self._key.adopt(Key("", "open") if member.key.kind == "unknown" else member.key)
-            if learn:
-                member.request("ask", b"", _SENDING)
-                answer, since = self._answer(member), time.monotonic()
+            with closing(ReachabilityClient(member, self._settings, self._began)) as probes:
                 try:
-                    learn(json.loads(answer))
+                    if learn:
+                        self._learn(member, probes, learn)
+                    with suppress(BrokenPipeError, ConnectionResetError):  # A refusal may still be there to read.
+                        member.request("knock", _own_name(), _SENDING)
+                    answer = self._answer(member, probes)
                 finally:
-                    self._until += time.monotonic() - since
-            member.request("knock", _own_name(), _SENDING)
-            while (answer := self._answer(member)).startswith(PAUSED):
-                if sentence := answer.removeprefix(PAUSED).decode():
-                    self.pause = sentence
-                    log.warning("init: %s", sentence)
+                    self.trouble = probes.trouble()
         if answer == ASK_FIRST:
             raise InvalidArgument(
                 "init: the job admits joining ranks through a pycoll.Handover; got wait=True, wanted wait=False in "
@@ -107,13 +113,51 @@ class _JoinClient:
             )
         return Invitation(**json.loads(answer))
 
+    def _learn(self, member: Connection, probes: ReachabilityClient, learn: Callable[[Any], object]) -> None:
+        """Members copy their state for a newcomer that asks, so it first has to reach them all."""
+        self._take_notice(self._receive(member), probes)
+        heard = time.monotonic()
+        while probes.trouble():
+            if time.monotonic() < heard + _SILENCE and self.seconds_left > 0:
+                try:
+                    notice = member.receive(_POLL)
+                except TimeoutError:
+                    continue
+            else:
+                notice = self._receive(member)
+            self._take_notice(notice, probes)
+            heard = time.monotonic()
+        member.request("ask", b"", _SENDING)
+        answer, since = self._answer(member, probes), time.monotonic()
+        limit_retransmission(member, 0)  # The transfer may congest the link, and a new connection would repeat it.
+        try:
+            learn(json.loads(answer))
+        finally:
+            self._until += time.monotonic() - since
+        limit_retransmission(member, UNACKNOWLEDGED)
+
+    def _answer(self, member: Connection, probes: ReachabilityClient) -> bytes:
+        while (message := self._receive(member)).startswith((PAUSED, PEERS)):
+            self._take_notice(message, probes)
+        return message
+
+    def _take_notice(self, notice: bytes, probes: ReachabilityClient) -> None:
+        if notice.startswith(PEERS):
+            probes.follow(notice.removeprefix(PEERS))
+        elif sentence := notice.removeprefix(PAUSED).decode():
+            self.pause = sentence
+            log.warning("init: %s", sentence)
+        elif not self._has_warned and time.monotonic() > self._began + _WARNING and (trouble := probes.trouble()):
+            self._has_warned = True
+            log.warning("init: waiting to join, because %s", trouble)
+
     def _call(self) -> Connection:
         try:
             return dial(self._addresses, self._known, self.seconds_left, once=self._directed)
         except (ConnectionRefusedError, ConnectionResetError) as error:
             raise JobEnded(f"init: the job to be joined has ended: {error}") from None
 
-    def _answer(self, member: Connection) -> bytes:
+    def _receive(self, member: Connection) -> bytes:
         """A member's step may take any time, so it counts as lost only when others have taken several."""
         rounds = 0
         while True:

@@ -1,6 +1,6 @@
 """Where processes wait that want to join a job which is under way, and what they are told.
 
-They knock, and get an Invitation once the members have agreed to let them in. Before that they may ask where the
+They knock, and get an Invitation once they reach all members (reachability.py). Before that they may ask where the
 members serve their state, and take their time to fetch it. join_client.py is their side.
 """
 
@@ -25,9 +25,12 @@ from ..control.sockets import LOOPBACK, bind, free_port
 from ..environment.settings import Settings
 from .backoff import Backoff, Candidate
 from .directory import Directory
+from .prober import answer_probe
+from .reachability import Status
+from .reachability_server import ReachabilityServer
 
 ASK_FIRST = b"ask first"  # in place of an invitation
-PAUSED = b"paused "  # before an invitation; a sentence follows the first time
+PAUSED = b"paused "  # before an invitation; a sentence follows at the start of a backoff
 _REASSURANCE = 0.5  # seconds between two of those
 _NAMES = 1024  # of join listeners behind one shared port
 
@@ -59,7 +62,10 @@ class JoinServer:
         self.port, bound = self._bind(settings.join_port)
         self._listener = Listener(bound, "join", self.key, self._take, shares_key=True)
         # Only the address without the key may cross the network.
-        self.directory = Directory(self.address_of(self._listener), settings.job, self.key, settings.ports)
+        self.directory = Directory(
+            self.address_of(self._listener), settings.job, self.key, settings.ports, self._routes()
+        )
+        self.reachability = ReachabilityServer(self.directory, self.key)
         self.address = f"{self.key.secret}@" * (self.key.kind == "drawn") + self.address_of(self._listener)
         self.teaches = False  # who knocks without having asked is refused
         self.backoff = Backoff()
@@ -67,6 +73,7 @@ class JoinServer:
         self._learning: list[Connection] = []
         self._knocked: dict[Connection, tuple[str, float]] = {}  # with their names, and when they did
         self._waiting: list[Connection] = []  # those of them who need not pause
+        self._probing: list[Connection] = []  # the other newcomers
         self._reassured = 0.0
 
     def _bind(self, former: int) -> tuple[int, socket.socket | Inner]:
@@ -82,11 +89,20 @@ class JoinServer:
             bound = bind(self.bound)
         return bound.getsockname()[1], bound
 
+    def _routes(self) -> list[str]:
+        if self._shared:
+            return [f"{host}:{self._shared.port}/{self._listener.inner}" for host in self._shared.hosts]
+        return [f"{host}:{self.port}" for host in ([self.bound] if self.bound else _core.own_hosts(""))]
+
     def _take(self, caller: Connection, request: str, body: bytes) -> None:
         if request == "directions":
             reply(caller, self.directory.directions().pack())
         elif request == "job":
             reply(caller, describe_job())
+        elif request == "probe":
+            answer_probe(caller, self.directory.host)
+        elif request == "reach":
+            self.reachability.hear(caller, body)
         else:
             self._requests.put((caller, request, body))
 
@@ -112,6 +128,20 @@ class JoinServer:
         """How many, at the last look(), wait to be let in."""
         return len(self._waiting)
 
+    @property
+    def has_newcomers(self) -> bool:
+        """Whether grow() has work, as of the last look(): somebody waits, or may need members to dial it."""
+        return bool(self._waiting or self._probing)
+
+    @property
+    def needs_grow(self) -> bool:
+        """As has_newcomers, but without those that fetch the state, whose probes are under way already."""
+        return bool(self._waiting) or any(each not in self._asking + self._learning for each in self._probing)
+
+    def statuses(self) -> list[Status]:
+        """Of the candidates(), and then of the other newcomers."""
+        return self.reachability.statuses(self._waiting + self._probing)
+
     def candidates(self) -> list[Candidate]:
         """Those that `waiting` counts."""
         knocks = [self._knocked[caller] for caller in self._waiting]
@@ -126,30 +156,36 @@ class JoinServer:
             elif request == "ask":
                 self._asking.append(caller)
             elif self.teaches and caller not in self._learning:
-                reply(caller, ASK_FIRST)
+                self.reachability.send(caller, ASK_FIRST)
             else:
                 self._hear_knock(caller, body.decode(errors="replace"))
         for callers in (self._asking, self._learning):
             callers[:] = [caller for caller in callers if caller.may_wait("ask") and caller not in self._knocked]
         self._knocked = {caller: knock for caller, knock in self._knocked.items() if caller.may_wait("knock")}
         now = time.monotonic()
-        self._waiting = [caller for caller, (name, _) in self._knocked.items() if self.backoff.of(name).until <= now]
+        self._waiting = [caller for caller in self._knocked if not self._must_pause(caller, now)]
+        self._probing = self.reachability.callers(but=self._waiting)
         if now > self._reassured + _REASSURANCE:  # Else they would take this member for one that is stopped.
             self._reassured = now
-            for caller in self._knocked.keys() - self._waiting:
-                reply(caller, PAUSED)
+            for caller in self._waiting + self._probing:
+                self.reachability.send(caller, PAUSED)
+
+    def _must_pause(self, caller: Connection, now: float) -> bool:
+        """An outage explains a first failure, and the probes tell when it is over."""
+        failure = self.backoff.of(self._knocked[caller][0])
+        return now < failure.until and not (failure.times == 1 and self.reachability.was_cut_off(caller))
 
     def _hear_knock(self, caller: Connection, name: str) -> None:
         self._knocked[caller] = name, time.monotonic()
         failure = self.backoff.of(name)
         if (pause := failure.until - time.monotonic()) > 0:
             sentence = f"join backoff of {pause:.1f} s, because the last attempt by this program on this host"
-            reply(caller, PAUSED + f"{sentence} failed: {failure.why}".encode())
+            self.reachability.send(caller, PAUSED + f"{sentence} failed: {failure.why}".encode())
 
     def tell(self, answer: Any) -> None:
         """Something that JSON can say to all who were asking at look()."""
         for caller in self._asking:
-            reply(caller, json.dumps(answer).encode())
+            self.reachability.send(caller, json.dumps(answer).encode())
         self._learning += self._asking
         self._asking = []
 
@@ -162,10 +198,11 @@ class JoinServer:
         for caller, invitation in zip(self._waiting, invitations, strict=True):
             if invitation:
                 caller.record("invitation", member=invitation.numbers[invitation.rank])
-                reply(caller, json.dumps(asdict(invitation)).encode())
+                self.reachability.send(caller, json.dumps(asdict(invitation)).encode())
                 del self._knocked[caller]
         self._waiting = []
 
     def close(self) -> None:
         self._listener.close()
+        self.reachability.close()
         self.directory.close()

@@ -171,7 +171,8 @@ class Handover:
             step, refusal = -1, wrong
         self._lineage.open_join_server().teaches = True
         join_server = self._lineage.poll_join_server()
-        waiting = join_server.waiting or not join_server.directory.knows(self._comm.members)  # comm.grow() sees to both
+        # comm.grow() sees to both.
+        waiting = join_server.needs_grow or not join_server.directory.knows(self._comm.members)
         # 32 bytes, which travel in one cache line.
         here = np.array([step, -step, join_server.asking, 2 * bool(waiting) + bool(join_server.learning)])
         recovery = recovery_of(self._comm)

@@ -1,0 +1,181 @@
+"""Finds out, on a thread of its own, which hosts this process can dial: one connection a host, with heartbeats."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import selectors
+import socket
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from .. import _core
+from ..bootstrap.tcp_link import network_namespace
+from ..control.connection import Connection, Refused
+from ..control.dial import Call
+from ..control.server import reply
+from ..errors import Error
+from ..key import Key
+from ..threads import start_thread
+
+INTERVAL = 0.25  # seconds between two heartbeats, or two attempts at one address; large jobs use a multiple
+MISSED = 3  # intervals of silence after which a host no longer counts as reached
+UNACKNOWLEDGED = 2.0  # seconds after which a connection is replaced, since TCP's backoff would outlast an outage
+_KEEPALIVE = 30  # seconds
+_AT_ONCE = 64  # connections that are being made
+_HANDSHAKE = 10.0  # seconds for one of them; also the backoff after a refused key or certificate
+
+
+def own_host() -> str:
+    """An id that is equal for processes that share a network stack."""
+    facts = network_namespace()
+    with suppress(Error):
+        facts = facts or repr((socket.gethostname(), _core.own_hosts("")))
+    return hashlib.sha256(facts.encode()).hexdigest()[:12]
+
+
+def limit_retransmission(connection: Connection, seconds: float) -> None:
+    """The connection fails when the other kernel acknowledges nothing for so long; 0 is the system's limit."""
+    with suppress(OSError):
+        connection.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * seconds))
+
+
+def answer_probe(caller: Connection, host: str) -> None:
+    """A prober that gives up in an outage cannot say so. TCP keepalive then frees the descriptor."""
+    with suppress(OSError):
+        caller.socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        caller.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE)
+    reply(caller, host.encode())
+
+
+_Target = tuple[str, tuple[str, ...]]  # the id of a host, and the addresses of one process there
+
+
+@dataclass
+class _Route:
+    """One address of a target. due: when the next attempt or heartbeat is, or the handshake's deadline."""
+
+    target: _Target
+    address: str
+    call: Call | None = None
+    is_authenticated: bool = False
+    due: float = 0.0
+
+
+class Prober:
+    """on_turn: is called on the thread after each event, and at least once an interval. Raises TransportError."""
+
+    def __init__(self, key: Key, on_turn: Callable[[Prober], object] | None = None) -> None:
+        self._key, self._on_turn, self._own = key, on_turn, own_host()
+        self.interval = INTERVAL
+        self.answered: dict[str, float] = {}  # when each host last did
+        self.errors: dict[str, str] = {}  # the last one of each address
+        self._targets: Sequence[tuple[_Target, str]] = ()
+        self._routes: dict[tuple[_Target, str], _Route] = {}
+        self._working: dict[_Target, _Route] = {}
+        self._selector = selectors.DefaultSelector()
+        self._waker, self._woken = socket.socketpair()
+        self._selector.register(self._woken, selectors.EVENT_READ)
+        self.closed = False
+        start_thread("pycoll probe", self._run)
+
+    def probe(self, hosts: Sequence[tuple[str, Sequence[str]]], interval: float) -> None:
+        """Replaces the targets. hosts: the id that must answer, and numeric addresses, the most promising first."""
+        ranked = sorted((i, (host, tuple(ways)), address) for host, ways in hosts for i, address in enumerate(ways))
+        targets, self.interval = [(target, address) for _, target, address in ranked], interval
+        if targets != self._targets:
+            self._targets = targets
+            self.wake()
+
+    def wake(self) -> None:
+        with suppress(OSError):
+            self._waker.send(b"!", socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+
+    def close(self) -> None:
+        self.closed = True
+        self._waker.close()
+
+    def _run(self) -> None:
+        with self._selector, self._woken:
+            while not self.closed:
+                due = self._run_timers()
+                if self._on_turn:
+                    self._on_turn(self)
+                for ready, _ in self._selector.select(min(due - time.monotonic(), self.interval)):
+                    if ready.data:
+                        self._attempt(self._receive, ready.data)
+                    else:
+                        self._woken.recv(1024)
+                        self._follow_targets()
+            for route in self._routes.values():
+                self._hang_up(route)
+
+    def _follow_targets(self) -> None:
+        old = self._routes
+        self._routes = {target: old.pop(target, _Route(*target)) for target in self._targets}
+        for route in old.values():
+            self._hang_up(route)
+
+    def _run_timers(self) -> float:
+        """Returns when the next is due. Routes that have waited longest go first, so silent ones starve no other."""
+        now, routes = time.monotonic(), self._routes.values()
+        room = _AT_ONCE - sum(bool(route.call) and not route.is_authenticated for route in routes)
+        for route in sorted(routes, key=lambda route: route.due):
+            if self._working.get(route.target, route) is not route:
+                self._hang_up(route)
+            elif route.due <= now and route.call:
+                self._attempt(self._send_heartbeat, route)
+            elif route.due <= now and room > 0:
+                room -= 1
+                self._attempt(self._dial, route)
+        return min((route.due for route in routes if route.due > now), default=math.inf)
+
+    def _attempt(self, step: Callable[[_Route], None], route: _Route) -> None:
+        try:
+            step(route)
+        except (OSError, ValueError, OverflowError) as error:
+            self.errors[route.address] = getattr(error, "strerror", None) or str(error)
+            pause = _HANDSHAKE if isinstance(error, Refused) else self.interval
+            began = route.call.connection.opened if route.call else time.monotonic()
+            route.due = max(began + pause, time.monotonic())
+            self._hang_up(route)
+
+    def _dial(self, route: _Route) -> None:
+        address, _, inner = route.address.partition("/")
+        host, _, port = address.rpartition(":")
+        family, *_, place = socket.getaddrinfo(host.encode(), int(port), flags=socket.AI_NUMERICHOST)[0]
+        route.call, route.due = Call(family, place, self._key, inner=inner), time.monotonic() + UNACKNOWLEDGED
+        self._selector.register(route.call.connection.socket, route.call.events, route)
+        limit_retransmission(route.call.connection, UNACKNOWLEDGED)
+
+    def _send_heartbeat(self, route: _Route) -> None:
+        if not (route.call and route.is_authenticated):
+            raise TimeoutError("no response")
+        route.call.connection.request("probe", self._own.encode(), INTERVAL)
+        route.due = (time.monotonic() // self.interval + 1) * self.interval  # All routes share one wake-up.
+
+    def _receive(self, route: _Route) -> None:
+        if route.call is None:
+            return
+        if not route.is_authenticated:
+            route.is_authenticated = route.call.advance(self._selector)
+            route.due = 0.0 if route.is_authenticated else time.monotonic() + _HANDSHAKE
+            return
+        route.call.connection.fill()
+        while (answer := route.call.connection.message()) is not None:
+            if answer.decode() != route.target[0]:  # Hosts may share a private address, such as Docker's bridge.
+                raise Refused("another host has this address")
+            self.answered[route.target[0]] = time.monotonic()
+            self.errors.pop(route.address, None)
+            self._working.setdefault(route.target, route)
+
+    def _hang_up(self, route: _Route) -> None:
+        if self._working.get(route.target) is route:
+            del self._working[route.target]
+        if route.call:
+            with suppress(KeyError):
+                self._selector.unregister(route.call.connection.socket)
+            route.call.connection.close()
+        route.call, route.is_authenticated = None, False

@@ -1,0 +1,65 @@
+"""What newcomers and members tell each other about who reaches whom, and who can be admitted together.
+
+Two hosts reach each other if either can dial the other, as for the TCP transport. Hosts are named by own_host().
+reachability_client.py is a newcomer's side, and reachability_server.py a member's.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+PEERS = b"peers "  # begins a message with Peers
+
+
+class Peers(NamedTuple):
+    """Whom a newcomer has to probe, by host. members: a name for messages, and addresses. interval: of heartbeats."""
+
+    members: dict[str, tuple[str, Sequence[str]]]
+    newcomers: dict[str, Sequence[str]]
+    interval: float
+
+
+class Report(NamedTuple):
+    """A newcomer's heartbeat to the member that it waits at."""
+
+    host: str
+    addresses: Sequence[str]  # where it takes probes
+    dialed: Sequence[str]  # hosts that answer its probes, and its own
+    heard: Sequence[str]  # hosts whose probes arrive
+    was_cut_off: bool  # since its last meeting
+
+    @classmethod
+    def parse(cls, body: bytes) -> Report:
+        """Raises ValueError, so that a malformed report ends its connection and not the members' grow()."""
+        match json.loads(body):
+            case [str(host), list(addresses), list(dialed), list(heard), bool(was_cut_off)]:
+                if all(isinstance(each, str) for each in addresses + dialed + heard):
+                    return cls(host, addresses, dialed, heard, was_cut_off)
+        raise ValueError("it sent a malformed reachability report")
+
+
+class Status(NamedTuple):
+    """What all members learn of a newcomer in grow()."""
+
+    host: str = ""
+    addresses: Sequence[str] = ()
+    is_ready: bool = False  # It reaches all members.
+    undialed: Sequence[str] = ()  # members' hosts that have to dial it
+    others: Sequence[str] = ()  # the other hosts that it reaches
+    has_new_host: bool = False  # No member is there.
+
+
+def connected(indices: Iterable[int], statuses: Sequence[Status]) -> list[int]:
+    """Those of these ready newcomers that all reach each other. Of two that do not, the first is kept."""
+    pairs = {frozenset((status.host, other)) for status in statuses for other in status.others}
+    kept: list[int] = []
+    hosts: set[str] = set()
+    for index in indices:
+        if statuses[index].has_new_host and (host := statuses[index].host) not in hosts:
+            if any(frozenset((host, other)) not in pairs for other in hosts):
+                continue
+            hosts.add(host)
+        kept.append(index)
+    return kept

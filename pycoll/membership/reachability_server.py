@@ -1,0 +1,146 @@
+"""A member tells its newcomers whom to probe, keeps their reports, and dials newcomers that cannot dial its host."""
+
+from __future__ import annotations
+
+import json
+import math
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from ..control.connection import Connection
+from ..control.server import reply
+from ..errors import TransportError
+from ..key import Key
+from .directory import Directory
+from .prober import INTERVAL, MISSED, Prober, limit_retransmission
+from .reachability import PEERS, Peers, Report, Status
+
+_PER_INTERVAL = 32  # hosts or newcomers for which the interval grows by one step, to bound the heartbeats a second
+_GONE = 30.0  # seconds of silence after which a newcomer is dropped, or no longer dialed
+# A grow() that comes _RARE seconds after the last one waits _GRACE for probes, since the next may be far off.
+# It does so once in _GRACE_PERIOD at most.
+_RARE, _GRACE, _GRACE_PERIOD = 0.5, 0.1, 5.0
+
+
+@dataclass
+class _Newcomer:
+    report: Report
+    reported: float = 0.0
+    sent: Peers | None = None
+
+
+class ReachabilityServer:
+    """hear() runs on the control server's thread, and all else in the member's grow()."""
+
+    def __init__(self, directory: Directory, key: Key) -> None:
+        self._directory, self._key = directory, key
+        self._changed = threading.Condition()
+        self._newcomers: dict[Connection, _Newcomer] = {}
+        self._all: Sequence[Status] = ()  # the newcomers at all members, as of the last grow()
+        self._peers = Peers({}, {}, INTERVAL)
+        self._prober: Prober | None = None
+        self._shared = self._waited = -math.inf
+
+    def send(self, caller: Connection, payload: bytes) -> None:
+        """As reply(). Two threads write to a newcomer, and messages must leave in the order of their signatures."""
+        with self._changed:
+            reply(caller, payload)
+
+    def hear(self, caller: Connection, body: bytes) -> None:
+        report = Report.parse(body)
+        with self._changed:
+            if caller not in self._newcomers:
+                limit_retransmission(caller, _GONE)
+                self._newcomers[caller] = _Newcomer(report)
+                self._update_peers()
+            self._newcomers[caller].report, self._newcomers[caller].reported = report, time.monotonic()
+            self._tell(caller)
+            self._changed.notify()
+
+    def callers(self, but: Sequence[Connection]) -> list[Connection]:
+        """The newcomers that are still there."""
+        if not self._newcomers:
+            return []
+        with self._changed:
+            self._update_peers()
+            return [caller for caller in self._newcomers.keys() - but if caller.may_wait("reach")]
+
+    def was_cut_off(self, caller: Connection) -> bool:
+        newcomer = self._newcomers.get(caller)
+        return bool(newcomer and newcomer.report.was_cut_off)
+
+    def statuses(self, callers: Sequence[Connection]) -> list[Status]:
+        """Reports are held against the present members, who may have changed since the probes."""
+        with self._changed:
+            if callers:
+                self._update_peers()
+            return [self._status(self._newcomers[each]) if each in self._newcomers else Status() for each in callers]
+
+    @property
+    def may_wait(self) -> bool:
+        """Whether this grow() may call await_probes(). It is read before share()."""
+        now = time.monotonic()
+        return now > self._shared + _RARE and now > self._waited + _GRACE_PERIOD
+
+    def share(self, statuses: Sequence[Status]) -> None:
+        """Starts the probes that these newcomers, who wait at any member, still need. It ends all others."""
+        self._all, self._shared = statuses, time.monotonic()
+        if statuses:
+            with self._changed:
+                self._update_peers()
+                for caller in self._newcomers:
+                    self._tell(caller)
+        targets = [(each.host, each.addresses) for each in statuses if self._directory.host in each.undialed]
+        if not (targets and self._directory.is_first_on_host()):
+            self.close()
+            return
+        with suppress(OSError, TransportError):  # A lack of threads or descriptors must not fail the members' grow().
+            if self._prober is None or self._prober.closed:
+                self._prober = Prober(self._key, self._end_if_unused)
+            self._prober.probe(targets, self._peers.interval)
+
+    def await_probes(self) -> None:
+        """Waits briefly until the newcomers at this member reach all members and each other."""
+
+        def is_done() -> bool:
+            statuses, hosts = map(self._status, self._newcomers.values()), self._peers.newcomers.keys()
+            return all(each.is_ready and hosts <= set(each.others) for each in statuses)
+
+        self._waited = time.monotonic()
+        with self._changed:
+            self._changed.wait_for(is_done, _GRACE)
+
+    def close(self) -> None:
+        """Stops dialing newcomers."""
+        if self._prober:
+            self._prober.close()
+            self._prober = None
+
+    def _end_if_unused(self, prober: Prober) -> None:
+        """There may be no further grow() to say that the newcomers have gone."""
+        if time.monotonic() > max([self._shared, *prober.answered.values()]) + _GONE + prober.interval:
+            prober.close()
+
+    def _status(self, newcomer: _Newcomer) -> Status:
+        report, members = newcomer.report, self._peers.members.keys()
+        is_fresh = time.monotonic() < newcomer.reported + MISSED * self._peers.interval
+        reached = {*report.dialed, *report.heard} if is_fresh else set()
+        undialed, others = [*members - report.dialed], [*reached - members]
+        return Status(report.host, report.addresses, members <= reached, undialed, others, report.host not in members)
+
+    def _update_peers(self) -> None:
+        self._newcomers = {caller: each for caller, each in self._newcomers.items() if not caller.closed}
+        members = self._directory.hosts()
+        known: list[Status | Report] = [*self._all, *(each.report for each in self._newcomers.values())]
+        others = {each.host: each.addresses for each in known if each.addresses and each.host not in members}
+        load = max(len(members) + len(others), len(self._all), len(self._newcomers))
+        if (peers := Peers(members, others, INTERVAL * math.ceil(load / _PER_INTERVAL))) != self._peers:
+            self._peers = peers
+
+    def _tell(self, caller: Connection) -> None:
+        if self._newcomers[caller].sent is not self._peers:
+            self._newcomers[caller].sent = self._peers
+            reply(caller, PEERS + json.dumps(self._peers).encode())
