@@ -7,10 +7,12 @@ import importlib
 import itertools
 import multiprocessing
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from datetime import datetime
 from functools import partial
 from typing import Any, NamedTuple
+
+from support.namespaces import firewall
 
 from pycoll.environment.job_key import is_secure
 
@@ -20,6 +22,7 @@ from .kinds import KINDS
 from .network import injection as network
 from .network import job
 from .network.kinds import KINDS as NETWORK_KINDS
+from .network.kinds import NEED_NFT
 from .report import table
 from .verdict import SOON, Verdict
 
@@ -42,31 +45,49 @@ FAMILIES["network"] = Family(NETWORK_KINDS, network.NetworkInjection.draw, netwo
 def main() -> int:
     args = parse()
     verdicts = []
-    if is_secure():  # Else each of a thousand forks would import cryptography.
+    if is_secure() or "network" in args.transport:  # Else each of a thousand forks would import cryptography.
         importlib.import_module("pycoll.control.secure_connection")
         importlib.import_module("pycoll.security.rank_guard")
     for transport in args.transport:
         if why := refusal(transport):
             print(f"faults: --transport {transport} is skipped: {why}", file=sys.stderr)
-        elif args.only and args.only not in FAMILIES[transport].kinds:
-            print(f"faults: --transport {transport} is skipped: it has no kind {args.only}", file=sys.stderr)
+        elif args.only and set(args.only).isdisjoint(FAMILIES[transport].kinds):
+            print(
+                f"faults: --transport {transport} is skipped: it has no kind {' or '.join(args.only)}", file=sys.stderr
+            )
         else:
             verdicts += run(transport, args)
     return not verdicts or any(verdict.kind for verdict in verdicts)
 
 
 def run(transport: str, args: argparse.Namespace) -> list[Verdict]:
-    family, verdicts = FAMILIES[transport], []
-    with multiprocessing.get_context("fork").Pool(args.jobs or family.jobs, adopt_orphans) as pool:
-        for verdict in pool.imap(partial(family.inject, args.within or family.within), chosen(family, args)):
-            verdicts.append(verdict)
+    family = FAMILIES[transport]
+    injections = chosen(family, args)
+    if (rejecting := [each for each in injections if each.name in NEED_NFT]) and (why := firewall.missing()):
+        print(f"faults: {len(rejecting)} faults of the kinds rst-* and icmp-* are skipped: {why}", file=sys.stderr)
+        injections = [each for each in injections if each not in rejecting]
+    jobs, inject_one = args.jobs or family.jobs, partial(family.inject, args.within or family.within)
+    # Large jobs run apart and fewer at a time, because jobs that are starved of CPU time look stalled.
+    large = [each for each in injections if transport == "network" and len(each.layout.places) > network.SMALL]
+    verdicts = [
+        *in_parallel(transport, inject_one, [each for each in injections if each not in large], jobs),
+        *in_parallel(transport, inject_one, large, max(jobs // 6, 1)),
+    ]
+    print(table(verdicts), flush=True)
+    return verdicts
+
+
+def in_parallel(
+    transport: str, inject_one: Callable[[Any], Verdict], injections: list[Any], jobs: int
+) -> Iterator[Verdict]:
+    with multiprocessing.get_context("fork").Pool(jobs, adopt_orphans) as pool:
+        for verdict in pool.imap(inject_one, injections):
             if verdict.kind:
                 how = f"--transport {transport} --replay {verdict.injection}"
                 print(f"{verdict.kind}: {how}: {verdict.text}\n", flush=True)
+            yield verdict
         pool.close()
         pool.join()  # Workers remove their hosts as they end.
-    print(table(verdicts), flush=True)
-    return verdicts
 
 
 def chosen(family: Family, args: argparse.Namespace) -> list[Any]:
@@ -74,7 +95,7 @@ def chosen(family: Family, args: argparse.Namespace) -> list[Any]:
         seed, _, index = args.replay.partition(":")
         return [family.draw(int(seed), int(index))]
     everything = (family.draw(args.seed, index) for index in itertools.count())
-    wanted = (injection for injection in everything if args.only in (None, injection.name))
+    wanted = (injection for injection in everything if not args.only or injection.name in args.only)
     return list(itertools.islice(wanted, args.count or family.count))
 
 
@@ -83,19 +104,19 @@ def parse() -> argparse.Namespace:
     add = parser.add_argument
     add("--seed", type=int, default=int(datetime.now().strftime("%m%d%H%M")), help="same seed, same faults (the time)")
     add("--count", type=int, help="faults (1000; network: 200)")
-    kinds = f"one kind: {', '.join(KINDS)}; network: {', '.join(NETWORK_KINDS)}"
-    add("--only", choices=[*KINDS, *NETWORK_KINDS], metavar="KIND", help=kinds)
+    kinds = f"only these kinds: {', '.join(KINDS)}; network: {', '.join(NETWORK_KINDS)}"
+    add("--only", choices=[*KINDS, *NETWORK_KINDS], nargs="+", metavar="KIND", help=kinds)
     add("--replay", metavar="SEED:INDEX", help="exactly one fault once more")
     add(
         "--transport",
         choices=FAMILIES,
         nargs="+",
         default=["shm"],
-        help="shm, tcp: a start takes milliseconds; mpi, hosts: seconds; network: cuts between hosts, in jobs that go "
-        "on after losses; the last two need root (shm)",
+        help="shm, tcp: a start takes milliseconds; mpi, hosts: seconds; network: cuts and firewalls between "
+        "hosts; the last two need root (shm)",
     )
     add("--within", type=float, help=f"seconds in which all must notice a fault ({SOON:g}; network: {job.SOON:g})")
-    add("--jobs", type=int, help="faults at a time (2; network: 12)")
+    add("--jobs", type=int, help="faults at a time (2; network: 12, and a sixth as many of its large jobs)")
     return parser.parse_args()
 
 

@@ -6,12 +6,13 @@ from typing import NoReturn
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "tools" / "hosts"))
 
+import firewall
 import forks
 from hosts import LAUNCHER, Hosts, missing
 
 from pycoll.comm import world
 
-__all__ = ["LAUNCHER", "Forks", "Hosts", "missing"]
+__all__ = ["LAUNCHER", "Forks", "Hosts", "firewall", "missing"]
 
 
 class Forks(forks.Forks):

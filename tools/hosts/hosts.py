@@ -97,7 +97,7 @@ class Hosts:
 
     def cut(self, ways: Iterable[tuple[int, int]]) -> AbstractContextManager[None]:
         """Meanwhile nothing gets from source to target on these ways, and nobody is told. [(0, 1)] cuts one way."""
-        return self._dropping([(target, packets.sent_by(self.address(source))) for source, target in ways])
+        return self.dropping([(target, packets.sent_by(self.address(source))) for source, target in ways])
 
     def cut_off(self, some: Sequence[int]) -> AbstractContextManager[None]:
         """Meanwhile nothing gets from these hosts to the others, or back."""
@@ -106,25 +106,25 @@ class Hosts:
 
     def firewalled(self, some: Sequence[int]) -> AbstractContextManager[None]:
         """Meanwhile these hosts can dial, but cannot be dialled, and get no UDP."""
-        return self._dropping([(host, test) for host in some for test in (packets.SYN, packets.UDP)])
+        return self.dropping([(host, test) for host in some for test in (packets.SYN, packets.UDP)])
 
     def closed(self, host: int, but: int) -> AbstractContextManager[None]:
         """As firewalled(), but one port of the host can be dialled."""
-        return self._dropping([(host, packets.SYN + packets.not_to_port(but)), (host, packets.UDP)])
+        return self.dropping([(host, packets.SYN + packets.not_to_port(but)), (host, packets.UDP)])
 
     def without_udp(self) -> AbstractContextManager[None]:
-        return self._dropping([(host, packets.UDP) for host in range(self.count)])
+        return self.dropping([(host, packets.UDP) for host in range(self.count)])
 
     def black_hole(self, mtu: int = 1400) -> AbstractContextManager[None]:
         """Meanwhile longer packets vanish between all hosts, and nobody is told."""
-        return self._dropping([(host, packets.longer_than(mtu)) for host in range(self.count)])
+        return self.dropping([(host, packets.longer_than(mtu)) for host in range(self.count)])
 
     @contextmanager
     def lossy(self, share: float, device: str = "eth0") -> Iterator[None]:
         """Meanwhile each host loses this share of the packets that come to it, at random. device may be "lo"."""
         for name in self.names:  # Otherwise dozens of segments travel, and are lost, as one packet.
             _batch("ip", name, [f"link set {device} gso_max_segs 1"])
-        with self._dropping([(host, packets.drawn(share)) for host in range(self.count)], device):
+        with self.dropping([(host, packets.drawn(share)) for host in range(self.count)], device):
             yield
         for name in self.names:
             _batch("ip", name, [f"link set {device} gso_max_segs 65535"])
@@ -145,7 +145,7 @@ class Hosts:
         _batch("tc", self.names[host], [f"qdisc replace dev lo root tbf rate {rate} burst 1600 latency 5s"])
 
     @contextmanager
-    def _dropping(self, rules: Sequence[tuple[int, packets.Test]], device: str = "eth0") -> Iterator[None]:
+    def dropping(self, rules: Sequence[tuple[int, packets.Test]], device: str = "eth0") -> Iterator[None]:
         """Packets are dropped where they arrive, since a sender would learn of a drop on its own host."""
         place = f"dev {device} ingress protocol ip prio {next(self._filters)}"
         targets = sorted({host for host, _ in rules})

@@ -38,6 +38,10 @@ def not_to_port(port: int) -> Test:
     return [Step(_HALF, _PORT, _EQUAL, port, False)]
 
 
+def tcp_ports(source: int, target: int) -> Test:
+    return [Step(_WORD, _PORT - 2, _EQUAL, source << 16 | target), Step(_BYTE, _PROTOCOL, _EQUAL, 6)]
+
+
 def longer_than(mtu: int) -> Test:
     return [Step(_LENGTH, 0, _GREATER, mtu + _ETHERNET)]
 

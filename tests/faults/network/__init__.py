@@ -1,4 +1,4 @@
-"""Faults in jobs that go on after losses, on hosts that are network namespaces.
+"""Faults in default and fault-tolerant jobs, on hosts that are network namespaces.
 
     cd tests && python -m faults --transport network --seed 1 --count 200
 

@@ -14,19 +14,20 @@ import signal
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, Literal
 
-from support.namespaces import Hosts
+from support.namespaces import Hosts, firewall
 
 from pycoll.comm import world
 
 from ..events import events_of, note
 from ..workload import WrongResult
+from .messages import Messages, Stage
 from .process import MOST, Process
 from .quorum import Damage, quorums
 
@@ -34,6 +35,10 @@ PATIENCE = 2.5  # seconds of silence after which a majority goes on by default
 PAUSE = 0.2  # seconds between two steps, in which other jobs have the cores
 SOON = 5.0  # seconds in which a removed rank must be told, once the network is whole
 STALL, TIMEOUT = 3, 12  # As multiples of that: the longest wait for a quorum's next steps, and pycoll's timeout.
+FULL_MESH = 16  # ranks; in a larger job, most pairs connect only for their first message
+SECRET = "only-for-tests-5c1e97b04fa3d862e7b1"
+_PROOF = 1.0  # seconds after a kill in which a network fault may destroy the proof of the death
+_LARGE = 4 << 20  # elements of a message that closes the receiver's window
 _ports = itertools.cycle(range(20000, 30000))  # The last job's connections may linger on the same hosts.
 _DEATH_SIGNAL = 1  # PR_SET_PDEATHSIG
 
@@ -49,6 +54,8 @@ class Layout:
     places: Sequence[int]  # the host of each rank
     count: int = 100  # elements of a sum
     heartbeat: float | None = None
+    secure: bool = False
+    on_failure: Literal["raise", "continue"] = "continue"
 
     @property
     def hosts(self) -> int:
@@ -68,6 +75,10 @@ class Job:
         self.events: list[Event] = []
         self.diary: list[tuple[float, str]] = []  # what was done, and what processes printed
         self.late_until = memoryview(mmap.mmap(-1, 8 * MOST)).cast("d")  # shared with the processes
+        self.messages = Messages(len(self.places))
+        self.policy: firewall.Policy = "drop"  # of the following cuts
+        self._killed_at: dict[int, float] = {}
+        self._disturbed = False  # whether any connection may have been broken
         self._hurried = mmap.mmap(-1, 1)
         self._pids: list[int] = []
         self._unread = b""
@@ -76,6 +87,7 @@ class Job:
         with ExitStack() as stack:
             self._folder = stack.enter_context(TemporaryDirectory(prefix="pycoll-test-"))
             self._cuts = stack.enter_context(ExitStack())
+            self._permanent = stack.enter_context(ExitStack())  # Faults that heal() leaves in place.
             self._reading, self._writing = os.pipe()
             stack.callback(self._end)
             address = f"{self.hosts.address(self.places[0])}:{next(_ports)}"
@@ -91,23 +103,70 @@ class Job:
 
     def kill(self, process: int) -> None:
         os.kill(self._pids[process], signal.SIGKILL)
-        self._change(f"kill {process}", dead=self.damage.dead | {process}, stopped=self.damage.stopped - {process})
+        self._killed_at[process] = time.monotonic()
+        damage = self.damage
+        # Without a full mesh, all ranks that monitor this one may be dead too.
+        unmonitored = len(self.places) > FULL_MESH
+        self._change(
+            f"kill {process}",
+            dead=damage.dead | {process},
+            stopped=damage.stopped - {process},
+            fin_lost=damage.fin_lost | {process} if self._disturbed or unmonitored else damage.fin_lost,
+            died_stopped=damage.died_stopped | (damage.stopped & {process}),
+        )
 
     def stop(self, process: int) -> None:
         os.kill(self._pids[process], signal.SIGSTOP)
         self._change(f"stop {process}", stopped=self.damage.stopped | {process})
 
     def cut(self, ways: Iterable[tuple[int, int]]) -> None:
-        """Drops what the first host of each pair sends to the second."""
+        """Blocks what the first host of each pair sends to the second. A rejection proves no more than a drop."""
         if new := sorted(set(ways) - self.damage.cuts):
-            self._record(f"cut {new}")
+            self._disturb()
+            self._record(f"cut {new} ({self.policy})")
             since = time.monotonic()
-            self._cuts.enter_context(self.hosts.cut(new))
+            self._cuts.enter_context(firewall.block(self.hosts, new, self.policy))
             self._change("the cut is complete", since=since, cuts=self.damage.cuts.union(new))
 
     def reset(self, host: int) -> None:
+        self._disturb()
         self._record(f"reset {self.hosts.reset(host)} connections of host {host}")
         self._hurried[0] = 0
+
+    def forget(self, host: int, policy: Literal["drop", "reset"]) -> None:
+        """New connections and UDP still pass, so no rank may be lost."""
+        self._disturb()
+        self._permanent.enter_context(firewall.forget(self.hosts, host, policy))
+        self._record(f"forget the connections of host {host} ({policy})")
+        self._hurried[0] = 0
+
+    def block_udp(self) -> None:
+        """TCP still passes, so no rank may be lost."""
+        self._hurried[0] = 0
+        self._permanent.enter_context(self.hosts.without_udp())
+        self._record("block UDP")
+
+    def hold_messages(self, targets: Mapping[int, int], count: int = 100) -> None:
+        """Returns when each of these ranks is about to send to its target. All wait for release_messages()."""
+        self._hurried[0] = 0
+        self.messages.plan(targets, count)
+        self._expect(lambda: len(self.noted("ready")) == len(self.places), "the ranks, before their messages,")
+
+    def close_window(self, source: int, target: int) -> None:
+        """Returns when the source has filled the window of the target, which waits for release_messages()."""
+        self.hold_messages({source: target}, _LARGE)
+        self.messages.advance(Stage.SENDING)
+        deadline = time.monotonic() + STALL * self.soon
+        while time.monotonic() < deadline:
+            self.wait(2 * PAUSE)
+            if firewall.sends_window_probes(self.hosts, self.places[source]):
+                self._record(f"the window from {source} to {target} is closed")
+                return
+        raise Stuck(f"the window from {source} to {target} did not close")
+
+    def release_messages(self) -> None:
+        self.messages.advance(Stage.RECEIVING)
+        self._record("release the messages")
 
     def delay(self, process: int, seconds: float) -> None:
         """Keeps a healthy process from its next step, as an evaluation does."""
@@ -158,6 +217,8 @@ class Job:
         A fault may interrupt a change of members that is decided, but that no process has reported. So there must be a
         quorum of each generation that can have been decided, too.
         """
+        if self.layout.on_failure == "raise":
+            return damage.whole
         reports = [event for event in self.noted("members") if event["at"] < self._end_of(damage)]
         if not reports:
             return True
@@ -210,14 +271,22 @@ class Job:
         return stepped()
 
     def all_go_on(self) -> None:
-        """Waits for a new sum of all processes that live, which each of them has."""
+        """Waits for a new sum of all processes that live, which each of them has.
+
+        A minority need not make one if it may lack proof that the others are dead.
+        """
         since = time.monotonic()
 
         def summed() -> bool:
             sums = [event for event in self.noted("sum", since) if [part[0] for part in event["parts"]] == self.living]
             return {event["rank"] for event in sums} >= set(self.living)
 
-        self._expect(summed, f"processes {self.living} together, on a whole network,", newcomers=True)
+        def excused() -> bool:
+            return bool(self.damage.fin_lost | self.damage.died_stopped) and not self.has_quorum(self.damage)
+
+        who = f"processes {self.living} together, on a whole network,"
+        self._expect(lambda: summed() or excused(), who, newcomers=True)
+        self.until(summed, self.layout.patience + 1)  # Whatever an excused minority does is still judged.
 
     def said(self, pattern: str, since: float) -> list[tuple[float, re.Match[str]]]:
         """When processes printed such lines."""
@@ -271,6 +340,11 @@ class Job:
     def _record(self, text: str) -> None:
         self.diary.append((time.monotonic(), text))
 
+    def _disturb(self) -> None:
+        self._disturbed = True
+        recent = {process for process, at in self._killed_at.items() if time.monotonic() < at + _PROOF}
+        self.history[-1] = replace(self.damage, fin_lost=self.damage.fin_lost | recent)
+
     def _change(self, text: str, **damage: Any) -> None:
         self._hurried[0] = 0
         self.history.append(replace(self.damage, **{"since": time.monotonic(), **damage}))
@@ -297,9 +371,12 @@ class Job:
             self.hosts.enter(self.places[index])
             for name in ("PYCOLL_HEARTBEAT", "PYCOLL_SILENCE"):
                 os.environ.pop(name, None)
-            settings = {"HEARTBEAT": self.layout.heartbeat, "JOIN": join, "FLIGHT_DIR": self._folder, "SECRET": "test"}
+            settings = {"HEARTBEAT": self.layout.heartbeat, "JOIN": join, "FLIGHT_DIR": self._folder, "SECRET": SECRET}
+            settings["SECURE"] = int(self.layout.secure)
             os.environ.update({f"PYCOLL_{name}": str(value) for name, value in settings.items() if value})
-            Process(index, self.layout.count, lambda: self._pause(index)).run(TIMEOUT * self.soon, **where)
+            process = Process(index, self.layout.count, lambda: self._pause(index), self.messages)
+            run = process.run_default if self.layout.on_failure == "raise" else process.run_continuing
+            run(TIMEOUT * self.soon, **where)
         except BaseException as error:
             text = f"{type(error).__name__}: {error}"[:1000]
             traceback.print_exc()

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Collection
+from functools import partial
 from itertools import permutations
+from typing import Literal
 
-from .job import PAUSE, Job
+from support.namespaces import firewall
+
+from .job import FULL_MESH, PAUSE, Job
 
 Fault = Callable[[Job, random.Random], None]
 
@@ -70,6 +74,10 @@ def reset(job: Job, draw: random.Random) -> None:
         job.wait(draw.uniform(0, 0.1))
 
 
+def forget(policy: Literal["drop", "reset"], job: Job, draw: random.Random) -> None:
+    job.forget(draw.randrange(job.layout.hosts), policy)
+
+
 SILENCES = (stop, isolate, deafen, mute, cut_pairs, halve, cut_all)
 
 
@@ -122,8 +130,68 @@ def before_newcomer(job: Job, draw: random.Random) -> None:
     job.wait(0.5)
 
 
-KINDS: dict[str, Fault] = {
-    "kill": kill,
+def kill_stopped(job: Job, draw: random.Random) -> None:
+    """Before or after the others have removed it."""
+    process = draw.choice(job.living)
+    job.stop(process)
+    job.wait(draw.uniform(0, 1.5 * job.layout.patience))
+    job.kill(process)
+
+
+def kill_majority(job: Job, draw: random.Random) -> None:
+    """The survivors can continue only with proof of every death."""
+    for process in draw.sample(job.living, len(job.living) // 2 + 1):
+        job.kill(process)
+
+
+def kill_disconnected(job: Job, draw: random.Random) -> None:
+    """The FIN of the killed process may reach nobody."""
+    draw.choice((isolate, reset, partial(forget, "drop")))(job, draw)
+    job.wait(draw.choice((0.01, 1)) * draw.random())
+    kill(job, draw)
+
+
+def forget_closed_window(policy: Literal["drop", "reset"], job: Job, draw: random.Random) -> None:
+    """The sender has nothing to retransmit, so only its window probes go unanswered."""
+    hosts = _hosts(job, draw)[:2]
+    job.close_window(job.places.index(hosts[0]), job.places.index(hosts[1]))
+    job.forget(draw.choice(hosts), policy)
+    job.wait(draw.random())
+    job.release_messages()
+
+
+def without_udp(job: Job, draw: random.Random) -> None:
+    """For longer than the patience, and then perhaps another fault."""
+    job.block_udp()
+    job.wait(job.layout.patience + 0.5)
+    if draw.random() < 0.7:
+        (any_fault if job.layout.on_failure == "continue" else draw.choice((reset, *SILENCES)))(job, draw)
+
+
+def in_membership_change(job: Job, draw: random.Random) -> None:
+    draw.choice((with_late_survivor, in_recovery, in_grow, in_rejoin, before_newcomer))(job, draw)
+
+
+def any_host(job: Job, draw: random.Random) -> None:
+    draw.choice((isolate, isolate, isolate, deafen, mute, cut_all))(job, draw)
+
+
+def rejecting(policy: firewall.Policy, fault: Fault, job: Job, draw: random.Random) -> None:
+    job.policy = policy
+    fault(job, draw)
+
+
+def before_messages(fault: Fault, job: Job, draw: random.Random) -> None:
+    """Each rank sends at a distance that is no power of two, so in a large job it has to connect during the fault."""
+    size = len(job.places)
+    unconnected = [each for each in range(1, size) if each.bit_count() > 1 and (size - each).bit_count() > 1]
+    distance = draw.choice(unconnected or [1])
+    job.hold_messages({rank: (rank + distance) % size for rank in range(size)})
+    fault(job, draw)
+    job.release_messages()
+
+
+_OUTAGES: dict[str, Fault] = {
     "stop": stop,
     "isolated-host": isolate,
     "deaf-host": deafen,
@@ -132,19 +200,47 @@ KINDS: dict[str, Fault] = {
     "halves": halve,
     "outage": cut_all,
     "reset": reset,
+    "no-udp": without_udp,
+    "forgotten": partial(forget, "drop"),
+    "rst-forgotten": partial(forget, "reset"),
+    "rst-host": partial(rejecting, "reset", any_host),
+    "rst-halves": partial(rejecting, "reset", halve),
+    "rst-pairs": partial(rejecting, "reset", cut_pairs),
+    "icmp-host": partial(rejecting, "icmp", any_host),
+    "icmp-halves": partial(rejecting, "icmp", halve),
+    "icmp-pairs": partial(rejecting, "icmp", cut_pairs),
+}
+# A default job must survive these too.
+HEALING: dict[str, Fault] = {
+    **_OUTAGES,
+    "closed-window": partial(forget_closed_window, "drop"),
+    "rst-closed-window": partial(forget_closed_window, "reset"),
+}
+KINDS: dict[str, Fault] = {
+    **HEALING,
+    "kill": kill,
+    "kill-stopped": kill_stopped,
+    "kill-majority": kill_majority,
+    "kill-disconnected": kill_disconnected,
     "late-survivor": with_late_survivor,
     "in-recovery": in_recovery,
     "in-grow": in_grow,
     "in-rejoin": in_rejoin,
     "before-newcomer": before_newcomer,
+    "rst-membership": partial(rejecting, "reset", in_membership_change),
+    "icmp-membership": partial(rejecting, "icmp", in_membership_change),
 }
+NEED_NFT = [name for name in KINDS if name.startswith(("rst-", "icmp-"))]
 
 
-def happen(fault: Fault, job: Job, draw: random.Random) -> None:
+def happen(name: str, job: Job, draw: random.Random) -> None:
     """The fault at any moment of a step, and its end: early, after the quorum has gone on, or never."""
     healing = draw.choice(("early", "late", "late", "never"))
     share = draw.random()
-    if draw.random() < 0.7:
+    fault = KINDS[name]
+    if job.layout.on_failure == "raise" and name in _OUTAGES and (len(job.places) > FULL_MESH or draw.random() < 0.5):
+        fault = partial(before_messages, fault)
+    elif draw.random() < 0.7:
         job.hurry()
         job.wait(draw.uniform(0, 0.02))
     else:

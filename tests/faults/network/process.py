@@ -1,4 +1,4 @@
-"""A process of a job that goes on: it admits newcomers and sums at every step, and rejoins when it was removed."""
+"""A process that sums at every step. In a fault-tolerant job it also admits newcomers, and rejoins when removed."""
 
 from __future__ import annotations
 
@@ -13,19 +13,27 @@ from pycoll.membership import join
 
 from ..events import note
 from ..workload import WrongResult, numbers, want
+from .messages import Messages, Stage
 
-MOST = 8  # processes of a job, newcomers included
+MOST = 26  # processes of a job, newcomers included
 
 
 class Process:
     """index: among all processes of the job. pause: returns the seconds until its next step."""
 
-    def __init__(self, index: int, count: int, pause: Callable[[], float]) -> None:
+    def __init__(self, index: int, count: int, pause: Callable[[], float], messages: Messages) -> None:
         self.index, self.count, self.pause = index, count, pause
+        self.messages, self.messages_due = messages, False
         self.calls = 0
         self.step, self.fresh = 0, True  # The job's step is known from the first sum after joining.
 
-    def run(self, timeout: float, **where: Any) -> NoReturn:
+    def run_default(self, timeout: float, **where: Any) -> NoReturn:
+        """Works with on_failure="raise" until it is killed, or raises. where: as for init()."""
+        self.comm: Any = pycoll.init(timeout, **where)
+        while True:
+            self._step(timeout)
+
+    def run_continuing(self, timeout: float, **where: Any) -> NoReturn:
         """Works until it is killed, or raises. where: as for init(); nothing for a newcomer."""
         self._note_recoveries()
         self._print_failed_joins()
@@ -35,8 +43,7 @@ class Process:
         self._note_members()
         while True:
             try:
-                self._sum()  # A newcomer comes out of the others' grow(), so this is its first call.
-                time.sleep(self.pause())
+                self._step(timeout)  # A newcomer comes out of the others' grow(), so a sum is its first call.
                 note(self.index, "grows")
                 self.comm.grow()
             except pycoll.PartitionLost as error:
@@ -44,6 +51,12 @@ class Process:
                 note(self.index, "asks")
                 self.fresh = True
                 self.comm.rejoin()
+
+    def _step(self, timeout: float) -> None:
+        self._sum()
+        if self.messages_due:
+            self.messages.exchange(self.comm, timeout)
+        time.sleep(self.pause())
 
     def _note_members(self) -> None:
         comm = self.comm
@@ -78,12 +91,15 @@ class Process:
         """Each process fills a row of its own in front of the numbers, so a sum says whose numbers it must hold."""
         comm, before = self.comm, self.comm.members
         self.calls += 1
-        rows = np.zeros((MOST, 4), np.float32)
-        rows[self.index] = self.calls, before[comm.rank], self.step, self.fresh
+        rows = np.zeros((MOST, 5), np.float32)
+        rows[self.index] = self.calls, before[comm.rank], self.step, self.fresh, self.messages.stage == Stage.PLANNED
         x = np.concatenate([rows.ravel(), numbers(self.index + self.calls, self.count)])
         if self.calls % 2:
             comm.allreduce(x)
             least, most = comm.members, before  # A sum that stands includes the ranks that were lost at its end.
+        elif isinstance(comm, pycoll.Communicator):
+            comm.allreduce(x, wait=False).wait()
+            least = most = before
         else:
             least = most = comm.allreduce(x, wait=False).members
         got = x[: rows.size].reshape(rows.shape)
@@ -98,4 +114,5 @@ class Process:
         if len(steps) > 1:
             raise WrongResult(f"a sum mixes the steps {sorted(steps)}")
         self.step, self.fresh = max(steps or {row[2] for row in parts.values()}) + 1, False
+        self.messages_due = any(row[4] for row in parts.values())  # So all ranks exchange after the same sum.
         note(self.index, "sum", step=self.step, parts=[[index, row[0]] for index, row in parts.items()])

@@ -1,8 +1,8 @@
-"""Which ranks must continue, by docs/failure-detection.md. It tries every subset, and shares no code with pycoll."""
+"""Which ranks must continue, by docs/failure-detection.md. It shares no code with pycoll."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import combinations, permutations
 
@@ -14,7 +14,9 @@ class Damage:
     since: float
     dead: frozenset[int] = frozenset()
     stopped: frozenset[int] = frozenset()
-    cuts: frozenset[tuple[int, int]] = frozenset()  # What the first host sends to the second is dropped.
+    cuts: frozenset[tuple[int, int]] = frozenset()  # What the first host sends to the second is blocked.
+    fin_lost: frozenset[int] = frozenset()  # Only a rank on the same host is sure to have proof of these deaths.
+    died_stopped: frozenset[int] = frozenset()  # These may count as unresponsive even on their own host.
 
     @property
     def whole(self) -> bool:
@@ -26,20 +28,25 @@ def quorums(members: Sequence[int], places: Sequence[int], damage: Damage) -> li
     """The sets of members that may go on, and to which none can be added.
 
     members: processes, in the order of their ranks. places: the host of each process.
+    Ranks of one host always reach each other, so it is enough to try every subset of hosts.
     """
 
-    def connected(some: Sequence[int]) -> bool:
-        return not any((places[one], places[other]) in damage.cuts for one, other in permutations(some, 2))
+    def connected(hosts: Iterable[int]) -> bool:
+        return damage.cuts.isdisjoint(permutations(hosts, 2))
 
-    def enough(some: Sequence[int]) -> bool:
-        # Only a host that can be reached tells that a process is dead.
-        others_dead = all(each in damage.dead and connected([*some, each]) for each in members if each not in some)
-        return 2 * len(some) + (members[0] in some) > len(members) or others_dead
+    def proven_dead(process: int, hosts: Sequence[int]) -> bool:
+        if process not in damage.dead - damage.died_stopped:
+            return False
+        return places[process] in hosts or (process not in damage.fin_lost and connected([*hosts, places[process]]))
 
     running = [each for each in members if each not in damage.dead | damage.stopped]
+    occupied = sorted({places[each] for each in running})
     found: list[list[int]] = []
-    for size in range(len(running), 0, -1):
-        for some in combinations(running, size):
-            if connected(some) and enough(some) and not any(set(some) < set(larger) for larger in found):
-                found.append(list(some))
+    for count in range(len(occupied), 0, -1):
+        for hosts in filter(connected, combinations(occupied, count)):
+            some = [each for each in running if places[each] in hosts]
+            majority = 2 * len(some) + (members[0] in some) > len(members)
+            others_dead = all(proven_dead(each, hosts) for each in members if each not in some)
+            if (majority or others_dead) and not any(set(some) < set(larger) for larger in found):
+                found.append(some)
     return found

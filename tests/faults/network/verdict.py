@@ -44,7 +44,7 @@ def complaints(job: Job, stuck: str) -> Iterator[tuple[str, str]]:
                 both = [f"{each[value]} on process {each['rank']}" for each in (other, event)]
                 yield "split brain", f"{key} {event[key]} has the {value} {' and '.join(both)}"
     for event in job.noted("ended"):
-        yield "ended", f"process {event['rank']} ended with {event['text']}"
+        yield "needless end", f"process {event['rank']} ended with {event['text']}"
     if job.may_end:
         return
     for event in job.noted("removed"):
@@ -93,7 +93,7 @@ def timeline(job: Job) -> str:
     """What was done and what came of it, with seconds since the start. Of the sums, each process's last one."""
     last = {event["rank"]: event for event in job.noted("sum")}
     lines = list(job.diary)
-    for event in [*(each for each in job.events if each["event"] not in ("sum", "grows")), *last.values()]:
+    for event in [*(each for each in job.events if each["event"] not in ("sum", "grows", "ready")), *last.values()]:
         facts = [
             f"{name} {event[name]}" for name in ("generation", "member", "members", "step", "text") if name in event
         ]
