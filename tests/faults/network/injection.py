@@ -43,7 +43,7 @@ class NetworkInjection:
         draw.shuffle(places)
         count = draw.choice((100, 100, 3000, 60_000 if size <= SMALL else 3000))
         heartbeat = 1.0 if on_failure == "continue" and draw.random() < 0.15 else None
-        secure = draw.random() < 0.3 or is_secure()
+        secure = draw.random() < 0.2 or is_secure()  # A secure job takes several times the CPU time.
         return cls(seed, index, name, Layout(places, count, heartbeat, secure, on_failure))
 
     def __str__(self) -> str:
