@@ -5,11 +5,15 @@
 
 A prediction follows rank 0 alone, and takes it that all ranks do the same. SimGrid matches every send with its receive,
 and shares the links among the flows by its own model. The exit code is 1 if the two differ by more than 5 %.
+
+The prediction does not hold where the order of concurrent messages matters: it sends them in turn, whereas SimGrid lets
+them finish together. Two cases show that, and there SimGrid must be slower by the time that sharing_delay() derives.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -31,6 +35,7 @@ LINK = Link(50e-6, 1.25e9, 1.25e9)  # of a node
 INSIDE, ADD = 2e-10, 2e-10  # seconds a byte of a message inside a node, and to add a float32
 KERNELS = Speed(encode=6e-10, decode=2e-10, add=3e-10, select=1e-9)
 MIB = 1 << 18  # float32
+WINDOW = 16  # messages that pairwise keeps in flight
 
 
 class Case(NamedTuple):
@@ -45,6 +50,9 @@ class Case(NamedTuple):
         return groups.of_nodes(self.ranks, self.per_node, LINK, INSIDE)
 
 
+SHORT_RING = Case(32, MIB, algo="ring")  # Each step sends two segments, which take less than a latency.
+
+
 def cases(ranks: int) -> list[Case]:
     """Ring and pairwise send messages by the square of the ranks, so they have fewer."""
     uneven, few = ranks - ranks // 43 - 1, max(4, ranks // 16)
@@ -57,7 +65,20 @@ def cases(ranks: int) -> list[Case]:
         Case(uneven, MIB, algo="halving"),
         Case(few, 25 * MIB, algo="ring"),
         Case(few, MIB, algo="pairwise"),
+        SHORT_RING,
     ]
+
+
+def sharing_delay(case: Case) -> float:
+    """The seconds that a case loses, beyond the prediction, if concurrent messages finish together."""
+    if case.algo == "pairwise":
+        # The window empties all at once, so the link idles for a latency at each refill, in both phases.
+        return 2 * (math.ceil((case.ranks - 1) / WINDOW) - 1) * LINK.latency
+    if case == SHORT_RING:
+        # The first segment of a step arrives with the second, so each step takes one segment longer.
+        segment_bytes = 4 * case.count / case.ranks / 2
+        return 2 * (case.ranks - 1) * segment_bytes / LINK.bandwidth
+    return 0
 
 
 def predicted(case: Case, group: Group) -> cost.Cost:
@@ -127,6 +148,10 @@ def main() -> None:
                 {**case._asdict(), "algorithm": ours.algorithm, "predicted": ours.seconds, "simgrid": theirs}
             )
             what = f"{group.nodes} x {group.per_node} ranks, {4 * case.count} B, codec {case.codec}, {ours.algorithm}"
+            if delay := sharing_delay(case):
+                print(f"known  {what}: the prediction is off by {error:.1f} % if concurrent messages finish together")
+                what += f", plus {1e3 * delay:.3g} ms for that"
+                error = 100 * ((ours.seconds + delay) / theirs["seconds"] - 1)
             targets.check(f"{what}: per cent beyond SimGrid's {1e3 * theirs['seconds']:.4g} ms", error, -5, 5)
     if args.json:
         settings = {"link": vars(LINK), "inside": INSIDE, "add": ADD, "kernels": vars(KERNELS)}
