@@ -1,8 +1,8 @@
 """Which of the processes that come to rank 0 are ranks of its job, and not of another one with the same address.
 
 A launcher's job id decides. Without one, a process is *sure* to belong if it runs what rank 0 runs, and else *unsure*.
-Unsure ones count only if no sign of a second job appears within a few seconds, or if their command lines are numbered
-by rank in a way that two jobs cannot explain. See docs/networks.md.
+Unsure ones count only if no sign of a second job appears within a few seconds, if their command lines are numbered
+by rank in a way that two jobs cannot explain, or if they were launched together. See docs/networks.md.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from ..control.requests import REQUESTS
 from ..environment.job import Job
 from ..errors import TransportError
 from ..logger import log
-from . import command_line
+from . import command_line, process_tree
 
 DOUBT = 3.0  # seconds in which a second job may show itself, or end
 _ADVICE = "give each job its own port, or its own PYCOLL_JOB_ID"
@@ -40,6 +40,8 @@ class Identity(NamedTuple):
     folder: str
     as_first: Sequence[str] = ()
     has_rank_argument: bool = False
+    pid_namespace: str = ""
+    pid: int = 0
 
     @staticmethod
     def own(job: Job) -> Identity:
@@ -53,6 +55,8 @@ class Identity(NamedTuple):
             _fingerprint(folder),
             [_fingerprint(each) for each in command_line.as_first(command, job.rank)],
             command_line.tells_rank(job.rank),
+            _fingerprint(process_tree.pid_namespace()),
+            os.getpid(),
         )
 
     def pack(self) -> bytes:
@@ -140,7 +144,7 @@ class Applicants:
             raise TransportError(f"init: {self._contest}: {self._advice()}")
         if self._contest or len(self._sure) + len(self._unsure) < self._job.size - 1:
             return False
-        if self._are_numbered():
+        if self._are_numbered() or self._have_one_launcher():
             return True
         if not settled:
             return False
@@ -158,6 +162,11 @@ class Applicants:
         if len(numbered) < len(unsure):
             return False
         return len({each.command for each in numbered}) > 1 or all(each.has_rank_argument for each in numbered)
+
+    def _have_one_launcher(self) -> bool:
+        here = self._own.host, self._own.pid_namespace
+        pids = {each.pid for each in (self._own, *self.waiting.values()) if (each.host, each.pid_namespace) == here}
+        return len(pids) == self._job.size and process_tree.have_one_launcher(pids)
 
     def _has_job(self, identity: Identity) -> bool:
         return any(identity.matches(first) for first in (self._own, *self._rivals))

@@ -6,12 +6,15 @@ import gc
 import itertools
 import os
 import resource
+import signal
 import subprocess
 import sys
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from support.launch import run_forked
@@ -19,7 +22,7 @@ from support.survivors import well
 from support.waiting import until
 
 import pycoll
-from pycoll.bootstrap import command_line, tcp_rendezvous
+from pycoll.bootstrap import command_line, process_tree, tcp_rendezvous
 from pycoll.bootstrap.applicants import Applicants, Identity
 from pycoll.bootstrap.tcp_rendezvous import TcpRendezvous
 from pycoll.control.sockets import free_port
@@ -148,6 +151,39 @@ if "fork" in sys.argv and os.fork(): sys.exit(os.wait()[1])
 print(runpy.run_path({command_line.__file__!r})["tells_rank"](1))"""
     done = subprocess.run([sys.executable, "-Sc", program, *words.split()], env=env, capture_output=True, text=True)
     assert done.stdout == f"{tells}\n", done
+
+
+def test_different_programs_of_one_launcher_do_not_wait() -> None:
+    program = f"""import sys, pycoll
+from pycoll.bootstrap import tcp_rendezvous
+tcp_rendezvous.DOUBT = 30
+pycoll.init(60, rank=int(sys.argv[1] == "worker"), size=2, address="127.0.0.1:{free_port()}").barrier()
+print("ready")"""
+    # With an option such as -s, the fork server leaves the ranks to their own parent.
+    script = '"$0" -sc "$1" server & timeout 90 "$0" -sc "$1" worker & wait'
+    env = os.environ | {"PYCOLL_LOG": "info"}
+    done = subprocess.run(
+        ["sh", "-c", script, sys.executable, program], env=env, capture_output=True, text=True, timeout=90
+    )
+    assert done.stdout.count("ready") == 2 and "PYCOLL_JOB_ID" not in done.stderr, done
+
+
+@pytest.mark.parametrize(("children", "waits", "accepted"), [(2, True, True), (3, True, False), (2, False, False)])
+def test_a_launcher_that_may_have_a_second_job_proves_nothing(
+    children: int, waits: bool, accepted: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    program = f"""import os, time
+print(*(os.spawnlp(os.P_NOWAIT, "sleep", "sleep", "60") for _ in range({children})), flush=True)
+{"os.wait()" if waits else "time.sleep(60)"}"""
+    with subprocess.Popen([sys.executable, "-Sc", program], stdout=-1, start_new_session=True) as launcher:
+        try:
+            pids = [int(pid) for pid in launcher.stdout.readline().split()]
+            until(lambda: ") S " in Path(f"/proc/{launcher.pid}/stat").read_text())
+            monkeypatch.setattr(process_tree, "os", SimpleNamespace(getpid=lambda: pids[0]))
+            until(lambda: Path(f"/proc/{launcher.pid}/wchan").read_text() != "0")
+            assert process_tree.have_one_launcher(set(pids[:2])) == accepted
+        finally:
+            os.killpg(launcher.pid, signal.SIGKILL)
 
 
 def test_a_rank_on_the_command_line_is_no_difference(monkeypatch: pytest.MonkeyPatch) -> None:
