@@ -12,6 +12,8 @@
 #include <optional>
 #include <sstream>
 #include <utility>
+
+#include "transport/cgroup.h"
 #include "transport/pidfd.h"
 
 namespace pycoll {
@@ -137,7 +139,7 @@ double Process::seconds_stopped() const {
   static auto& stops = *new std::map<int, Stop>;  // by pid; threads may look while the process ends
   static std::atomic<bool> any;
   const auto stat = id_.pid ? stat_of(id_.pid) : std::nullopt;
-  const bool stopped = stat && stat->state == 'T';
+  const bool stopped = stat && (stat->state == 'T' || (stat->state != 't' && is_frozen(id_.pid)));
   if (!stopped && !any) return -1;
   const std::lock_guard lock(mutex);
   const auto now = std::chrono::steady_clock::now();
@@ -153,7 +155,7 @@ double Process::seconds_stopped() const {
 bool Process::stopped() const {
   if (id_.pid == 0) return false;
   const auto stat = stat_of(id_.pid);
-  return stat && (stat->state == 'T' || stat->state == 't');
+  return stat && (stat->state == 'T' || stat->state == 't' || is_frozen(id_.pid));
 }
 
 }  // namespace pycoll

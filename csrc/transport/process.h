@@ -31,8 +31,8 @@ class Process {
 
   // How it came to its end, reaped or not; null while it runs.
   const char* end();
-  bool stopped() const;  // SIGSTOP, a debugger
-  // For how long it has been stopped by SIGSTOP, and not by a debugger; below 0 if it is not. All groups of the calling
+  bool stopped() const;  // SIGSTOP, a cgroup freezer, a debugger
+  // For how long it has been stopped or frozen, but not by a debugger; below 0 if it is not. All groups of the calling
   // process count together, so that each does not wait anew. If none has looked for a while, perhaps because the caller
   // was stopped itself, they begin anew.
   double seconds_stopped() const;

@@ -10,6 +10,8 @@
 #include <ctime>
 #include <utility>
 
+#include "transport/cgroup.h"
+
 namespace pycoll {
 namespace {
 
@@ -28,7 +30,10 @@ constexpr int kYields = 1000;
 // in place of yielding.
 constexpr double kSlowYield = 0.001, kSleeps = 0.1;
 constexpr int kSlowScore = 3, kScoreLimit = 15;
-constexpr const char* kStopped = "is stopped (SIGSTOP)";
+
+const char* how_stopped(const Member& member) {
+  return is_frozen(member.process.pid) ? "is stopped (frozen by its cgroup)" : "is stopped (SIGSTOP)";
+}
 
 // What lies where: the first failure, then of each rank its status and its two sleepers. Of many ranks there follow
 // the counts of the cores and the table of processes.
@@ -163,7 +168,7 @@ bool ControlBlock::yield_until(const std::function<bool()>& ready, double second
 void ControlBlock::wait_long(const std::function<bool()>& ready, const std::function<std::vector<int>()>& awaited,
                              Deadline deadline, bool shares) {
   const double look = patience_.load(std::memory_order_relaxed) < 0 ? kLook : kLookForLosses;
-  if (shares && !sharers_ && !in_background() && yield_until(ready, look)) return;
+  if (shares && !sharers_ && !in_background() && yield_until(ready, throttled_ ? kBackgroundSpin : look)) return;
   const double seldom = std::clamp(sharers_ * kLookOfSharer, look, kLongestLook);
   // Ranks that began to wait together look one after the other, and the first to find a death wakes all.
   for (double rest = look + (seldom - look) * rank() / size(); !ready(); rest = seldom) {
@@ -199,7 +204,8 @@ void ControlBlock::check(const std::vector<int>& awaited, const std::function<bo
   for (int peer = 0; peer < size(); ++peer) {
     if (peer == rank()) continue;
     const char* how = has_left(peer) ? kLeft : end_of_process(peer);
-    if (!how && (!table_ || table_->stopped(peer)) && holds_up(peer, awaited) && is_past_patience(peer)) how = kStopped;
+    if (!how && (!table_ || table_->stopped(peer)) && holds_up(peer, awaited) && is_past_patience(peer))
+      how = how_stopped(member(peer));
     if (how && holds_up(peer, awaited) && !ready()) {
       if (const auto known = failure()) known->raise();
       fail(end_of(peer, how));
@@ -213,7 +219,7 @@ void ControlBlock::check_deaths(const std::function<bool()>& ready) {
   for (int peer = 0; peer < size(); ++peer) {
     if (peer == rank() || has_left(peer)) continue;
     const char* how = end_of_process(peer);
-    if (!how && is_past_patience(peer)) how = kStopped;
+    if (!how && is_past_patience(peer)) how = how_stopped(member(peer));
     if (!how || has_left(peer) || ready()) continue;  // it may have left just before its process ended
     if (const auto known = failure()) known->raise();
     fail(end_of(peer, how));
@@ -261,7 +267,9 @@ void ControlBlock::expire(const std::vector<int>& awaited) {
   // The rank waited for may itself wait for one that is stopped.
   for (int peer = 0; peer < size(); ++peer)
     if (holds_up(peer, awaited) && stopped(peer))
-      fail(end_of(peer, "is stopped (SIGSTOP or a debugger) and the timeout expired"));
+      fail(end_of(peer, is_frozen(member(peer).process.pid)
+                            ? "is stopped (frozen by its cgroup) and the timeout expired"
+                            : "is stopped (SIGSTOP or a debugger) and the timeout expired"));
   Peers::expire(awaited);
 }
 

@@ -74,6 +74,9 @@ class ControlBlock final : public Peers, public Wakeup {
   void notify() override;
   void shorten_sleep() override { sleeps_briefly_ = true; }
 
+  // For ranks that exceed a CPU quota. Their cores may be idle, so a yield returns at once and uses up the quota.
+  void set_throttled() { throttled_ = true; }
+
   // Whether heavy fences reach this process, and what all found: true if they reach all members. Many ranks do without
   // them, since each one interrupts all cores.
   bool reached() const { return reached_; }
@@ -160,6 +163,7 @@ class ControlBlock final : public Peers, public Wakeup {
   int32_t core_ = 0;
   int yield_score_ = 0;
   bool sleeps_briefly_ = false;
+  bool throttled_ = false;
   double sleeps_until_ = 0;           // in place of yielding
   std::atomic<double> patience_{-1};  // with who is stopped, in seconds; below 0: until the deadline
   PeerStatus* const status_;

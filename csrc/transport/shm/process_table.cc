@@ -4,6 +4,7 @@
 #include <cmath>
 
 #include "core/deadline.h"
+#include "transport/cgroup.h"
 
 namespace pycoll::shm {
 namespace {
@@ -51,7 +52,10 @@ void ProcessTable::inspect(int rank) {
   ProcessState before = entry.state;
   if (id.pid == 0 || has_ended(before)) return;
   const double now = Deadline::now(), gap = now - entry.inspected.exchange(now);
-  const ProcessState state = state_of(id, entry.stack);
+  ProcessState state = state_of(id, entry.stack);
+  // Only the first rank to inspect a running process in each interval reads its freezer.
+  const bool is_due = before == ProcessState::stopped || std::abs(gap) > std::fmod(now, kFreezerInterval);
+  if (state == ProcessState::running && is_due && is_frozen(id.pid)) state = ProcessState::stopped;
   const bool stays = before == ProcessState::stopped && state == before && std::abs(gap) <= kLongestGap;
   entry.seconds_stopped = stays ? entry.seconds_stopped + gap : 0;
   // Another rank may have seen the end meanwhile, which is final.
