@@ -4,6 +4,7 @@
 
 #include "bind/bind.h"
 #include "core/fork.h"
+#include "transport/cgroup.h"
 #include "transport/shm/segment.h"
 #include "transport/shm/shm.h"
 
@@ -57,6 +58,7 @@ void bind_transport(py::module_& m) {
       .def_static("open", &Segment::open, py::arg("pid"), py::arg("fd"), py::arg("bytes"))
       .def_static("local", &Segment::local, py::arg("bytes"))
       .def("close_fd", &Segment::close_fd)
+      .def_static("access_key", &Segment::access_key)
       .def("detach", &Segment::detach, py::arg("offset"), py::arg("bytes"))
       .def("all_marked", &all_marked, py::arg("first"), py::arg("count"))
       .def_property_readonly("fd", &Segment::fd)
@@ -72,6 +74,7 @@ void bind_transport(py::module_& m) {
       .def(py::init(&member), py::arg("world_rank"), py::arg("host"), py::arg("pid") = 0, py::arg("started") = 0,
            py::arg("weight") = 1);
 
+  m.def("cgroup_directories", &cgroup_directories, py::arg("controller"));
   m.def("process_id", [] {
     const ProcessId self = own_process();
     return py::make_tuple(self.pid, self.started);
@@ -86,6 +89,7 @@ void bind_transport(py::module_& m) {
       .def(py::init<std::shared_ptr<Segment>, int, std::vector<Member>, int>(), py::arg("segment"), py::arg("rank"),
            py::arg("members"), py::arg("cores"))
       .def_static("segment_bytes", &ShmTransport::segment_bytes, py::arg("size"))
+      .def("set_throttled", &ShmTransport::set_throttled)
       .def("leave", [](ShmTransport& self) { self.peers().leave(); });
 }
 

@@ -13,6 +13,8 @@ from operator import or_
 from typing import Any, NamedTuple
 
 from .. import _core
+from ..environment.cgroup import cpu_quotas, granted_cpus
+from ..environment.job_key import warn_of_short_secret
 from ..environment.settings import Settings
 from ..errors import Error, InvalidArgument, MismatchError, TransportError
 from ..key import Key, draw
@@ -55,7 +57,7 @@ def describe_job() -> bytes:
 
 
 def node_key() -> str:
-    """Equal for processes that can share memory: one kernel, one PID and one IPC namespace, one host name.
+    """Equal for processes with one kernel, PID and IPC namespace and host name, which sharing memory requires.
 
     Where /proc, or part of it, is hidden or not mounted, less is compared, and opening each other's memory tells.
     """
@@ -86,6 +88,8 @@ def make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None = No
 def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None) -> Group:
     if settings.warning and rendezvous.rank == 0:
         log.warning("%s", settings.warning)
+    if settings.key.kind == "given" and rendezvous.world_rank(rendezvous.rank) == 0:
+        warn_of_short_secret(settings.key.secret)
     guard, checked = settings.key.guard, None
     if guard and rendezvous.size > 1 and not rendezvous.proves_key:
         rendezvous = checked = CheckedRendezvous(rendezvous)
@@ -96,7 +100,7 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None) ->
     roster = Roster(peers, facts[0]["first_group"], link, secure=bool(guard))
     transport, neighbours = roster.transport(settings.transport), roster.neighbours(rendezvous.rank)
     if not guard and (settings.key.kind == "unknown" or not rendezvous.proves_key):
-        _agree_on_key(settings, facts, len(neighbours) == len(peers))
+        _agree_on_key(settings, facts, len({fact["node"] for fact in facts}) == 1)
     if watching:
         cards = {
             number: (process.monitor[0], fact["hosts"], *process.monitor[1:], fact["clock"])
@@ -142,6 +146,9 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
     try:
         addresses, round_trips, core_masks, names = zip(*shared.offer(note), strict=True)
         cores = reduce(or_, (int(mask, 16) for mask in {core_masks[other] for other in neighbours})).bit_count()
+        granted = granted_cpus(roster.peers[other].quotas for other in neighbours)
+        if is_throttled := granted < min(cores, len(neighbours)):
+            cores = max(1, int(granted))
 
         def on_node(segment: Any) -> Any:
             """When it is dropped, the others see this rank leave."""
@@ -152,10 +159,13 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
         if link and address:
             link.drop_inbox(address[1])
         raise
+    if is_throttled:
+        memory.set_throttled()
     if link and transport == "mpi":
         world = link.transport(rank, members, addresses, memory, all(peer.mpi_devices for peer in roster.peers))
     elif link:
-        world = link.transport(rank, members, addresses, memory, len(neighbours) > cores, max(round_trips))
+        is_crowded = is_throttled or len(neighbours) > cores
+        world = link.transport(rank, members, addresses, memory, is_crowded, max(round_trips))
     log.debug(
         "is rank %d of %d, rendezvous by %s, as pid %d on cores %s; shares %d bytes with ranks %s",
         *(rank, rendezvous.size, type(rendezvous).__name__, os.getpid(), own_cores, nbytes, neighbours),
@@ -183,6 +193,9 @@ def _gather_facts(
     common = {
         "host": socket.gethostname(),
         "node": node,
+        # With no other transport to fall back on, access in one direction may be enough.
+        "access": "" if settings.transport == "shm" else _core.Segment.access_key(),
+        "quotas": cpu_quotas(),
         "network": network_namespace(),
         "weight": settings.weight,
         "settings": [settings.transport, settings.algo],
@@ -217,7 +230,8 @@ def _agree_on_key(settings: Settings, facts: list[dict[str, Any]], on_one_node: 
 
 def _peer(number: int, fact: dict[str, Any], process: _Process) -> Peer:
     member = _core.Member(number, fact["host"], process.pid, process.started, fact["weight"])
-    return Peer(member, fact["host"], fact["node"], process.mpi_rank, fact["devices"])
+    node = f"{fact['node']} {fact['access']}"
+    return Peer(member, fact["host"], node, process.mpi_rank, fact["devices"], fact["quotas"])
 
 
 def _want_same_authority(authorities: list[str]) -> None:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
+from ..environment.cgroup import Quotas
 from ..errors import TransportError
 
 
@@ -18,6 +19,7 @@ class Peer(NamedTuple):
     node: str  # equal for ranks that can share memory
     mpi_rank: int | None  # in the roster's link
     mpi_devices: bool  # its MPI takes device memory
+    quotas: Quotas = ()
 
 
 @dataclass(frozen=True)

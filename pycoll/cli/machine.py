@@ -7,6 +7,8 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
+from ..environment import cgroup
+
 
 def ranks_from(least: int) -> Callable[[str], int]:
     """For argparse: a number of ranks, at least so many."""
@@ -38,14 +40,12 @@ def cores() -> list[set[int]]:
 
 def quota() -> float | None:
     """How many CPUs' worth of time the control group grants, or None for no limit."""
-    limit, _, period = read_if_there("/sys/fs/cgroup/cpu.max").partition(" ")
-    return int(limit) / int(period) if limit.isdigit() else None
+    return min((cpus for _, cpus in cgroup.cpu_quotas()), default=None)
 
 
 def memory_limit() -> int | None:
     """Bytes that the control group grants, or None for no limit."""
-    limit = read_if_there("/sys/fs/cgroup/memory.max")
-    return int(limit) if limit.isdigit() else None  # or "max"
+    return min((limit for limit, _ in cgroup.memory_limits()), default=None)
 
 
 def meminfo(name: str) -> int:

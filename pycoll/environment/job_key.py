@@ -2,11 +2,32 @@
 
 from __future__ import annotations
 
+import functools
 import os
 
 from ..errors import InvalidArgument
 from ..key import Key, split_address
+from ..logger import log
 from . import variables
+
+GENERATE_SECRET = "export PYCOLL_SECRET=$(openssl rand -hex 16)"
+_SHORTEST_SECRET = 16  # characters
+
+
+def is_short(secret: str) -> bool:
+    return 0 < len(secret) < _SHORTEST_SECRET
+
+
+@functools.cache
+def warn_of_short_secret(secret: str) -> None:
+    """Warns once. A handshake or a certificate is enough to test guesses offline."""
+    if is_short(secret):
+        log.warning(
+            "PYCOLL_SECRET is too short (under %d characters), and whoever guesses it can join the job and run code "
+            "in it; generate one for all ranks with `%s`",
+            _SHORTEST_SECRET,
+            GENERATE_SECRET,
+        )
 
 
 def is_secure() -> bool:

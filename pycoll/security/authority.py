@@ -53,7 +53,11 @@ class Authority:
 
     @staticmethod
     def of_secret(secret: str) -> Authority:
-        """All who have the secret get the same key. Scrypt makes each guess at it cost tens of milliseconds."""
+        """All who have the secret get the same key.
+
+        Stored certificates and audit logs depend on this salt and cost. Both are too weak to protect a password, so
+        the secret must be random.
+        """
         seed = Scrypt(b"pycoll authority", 32, n=1 << 14, r=8, p=1).derive(os.fsencode(secret))
         return Authority.of_key(ed25519.Ed25519PrivateKey.from_private_bytes(seed), None)
 

@@ -1,5 +1,6 @@
 """Secure jobs start under every launcher, and ranks that disagree get one sentence."""
 
+import logging
 import os
 import subprocess
 import sys
@@ -141,6 +142,25 @@ def test_a_wrong_setting_never_gives_a_job_in_clear(tmp_path, monkeypatch, setti
         monkeypatch.setenv(f"PYCOLL_{name}", str(value))
     with pytest.raises(pycoll.InvalidArgument, match=sentence):
         Settings.from_environment()
+
+
+@pytest.mark.parametrize(("secure", "secret"), [(0, "hunter2"), (1, "hunter2"), (0, "0123456789abcdef")])
+def test_a_short_secret_warns_once(secure, secret):
+    def body(_):
+        logging.getLogger("pycoll").addHandler(logging.StreamHandler(sys.stderr))
+        for _ in range(2):
+            with pycoll.init() as comm:
+                comm.barrier()
+
+    well(ended := ends([{"SECURE": secure, "SECRET": secret}] * 2, body))
+    said = "".join(end.stderr for end in ended)
+    assert said.count("openssl rand -hex 16") == (secret == "hunter2") and secret not in said
+
+
+def test_signing_with_a_short_secret_warns(tmp_path, monkeypatch, caplog):
+    monkeypatch.setenv("PYCOLL_SECRET", "of a party")
+    keys("issue", tmp_path, "--party", "alice", "--role", "member")
+    assert caplog.text.count("openssl rand -hex 16") == 1
 
 
 def test_doctor_says_whether_a_job_would_be_in_clear(tmp_path, monkeypatch):

@@ -1,9 +1,12 @@
 #include "transport/shm/segment.h"
 
 #include <fcntl.h>
+#include <linux/capability.h>
 #include <sys/mman.h>
+#include <sys/prctl.h>
 #include <sys/resource.h>
 #include <sys/stat.h>
+#include <sys/syscall.h>
 #include <unistd.h>
 
 #include <cerrno>
@@ -80,7 +83,8 @@ std::shared_ptr<Segment> Segment::open(int pid, int fd, size_t bytes) {
   if (mine < 0) mine = copy_descriptor(pid, fd);
   PYCOLL_CHECK_AS(
       TransportError, mine >= 0, "shared memory: opening ", path, " of a peer failed: ", std::strerror(reason),
-      " (ranks of one node must run as one user and in one PID namespace; PYCOLL_TRANSPORT=mpi avoids this)");
+      " (ranks that share memory must be dumpable, run as one user, and be allowed to read each other's /proc; "
+      "leave the transport at auto, and change credentials before init)");
   struct stat facts;
   if (fstat(mine, &facts) != 0 || size_t(facts.st_size) != bytes) {
     close(mine);
@@ -88,6 +92,27 @@ std::shared_ptr<Segment> Segment::open(int pid, int fd, size_t bytes) {
         concat("shared memory: ", path, " is not the segment of ", bytes, " bytes that was announced"));
   }
   return map(mine, bytes);
+}
+
+// Opening /proc/PID/fd takes ptrace read access: CAP_SYS_PTRACE, or else a dumpable target with the caller's user,
+// group and user namespace, and with no capability that the caller lacks.
+std::string Segment::access_key() {
+  struct stat user_namespace{};
+  stat("/proc/self/ns/user", &user_namespace);
+  __user_cap_header_struct header{_LINUX_CAPABILITY_VERSION_3, 0};
+  __user_cap_data_struct caps[2]{};
+  syscall(SYS_capget, &header, caps);
+  const std::string user = concat(user_namespace.st_ino, ":", geteuid());
+  if (caps[0].effective & (1u << CAP_SYS_PTRACE)) return user;
+  uid_t uid[3]{};
+  gid_t gid[3]{};
+  getresuid(&uid[0], &uid[1], &uid[2]);
+  getresgid(&gid[0], &gid[1], &gid[2]);
+  const bool ids_agree = uid[0] == uid[1] && uid[1] == uid[2] && gid[0] == gid[1] && gid[1] == gid[2];
+  const bool caps_agree = caps[0].effective == caps[0].permitted && caps[1].effective == caps[1].permitted;
+  const int dumpable = prctl(PR_GET_DUMPABLE);  // A sandbox may refuse the call, which says nothing about access.
+  if (!ids_agree || !caps_agree || (dumpable >= 0 && dumpable != 1)) return concat("pid:", getpid());
+  return concat(user, ":", gid[0], ":", caps[0].permitted, ":", caps[1].permitted);
 }
 
 std::shared_ptr<Segment> Segment::local(size_t bytes) {

@@ -13,6 +13,8 @@ class Segment {
   static std::shared_ptr<Segment> create(size_t bytes);
   // The segment that process `pid` of this node created and still holds open as descriptor `fd`.
   static std::shared_ptr<Segment> open(int pid, int fd, size_t bytes);
+  // Equal for processes of one host whose credentials let each open the other's segments.
+  static std::string access_key();
   // Ordinary memory of this process, for ranks that are its threads.
   static std::shared_ptr<Segment> local(size_t bytes);
   ~Segment();

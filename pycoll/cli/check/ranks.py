@@ -10,6 +10,7 @@ import numpy as np
 
 from ...elastic.slowness.odd_links import below
 from ...elastic.slowness.outliers import usual_speed
+from ...environment.cgroup import memory_limits
 from .. import machine
 
 SIDE, MATRICES = 64, 32  # BLAS multiplies matrices as small as these on one thread, as ranks do that share a machine
@@ -65,9 +66,7 @@ def most_often(work: Callable[[], object], seconds: float) -> tuple[float, float
 
 
 def free_memory() -> float:
-    free, limit = machine.meminfo("MemAvailable"), machine.memory_limit()
-    used = machine.read_if_there("/sys/fs/cgroup/memory.current")
-    return float(min(free, limit - int(used)) if limit and used.isdigit() else free)
+    return float(min([machine.meminfo("MemAvailable"), *(limit - used for limit, used in memory_limits())]))
 
 
 def are_even(figures: Sequence[Figures]) -> bool:

@@ -5,12 +5,11 @@ from __future__ import annotations
 import os
 
 from ...environment import variables
-from ...environment.job_key import is_secure
+from ...environment.job_key import GENERATE_SECRET, is_secure, is_short
 from ...errors import Error
 from .check import Check, as_root, fail, ok, warn
 
 _NAME = "encryption"
-_SHORT = 16  # characters of a secret
 
 
 def encryption(*, between_hosts: bool) -> Check:
@@ -20,6 +19,8 @@ def encryption(*, between_hosts: bool) -> Check:
     except Error as error:
         fix = as_root("apt-get install libssl3") if "libssl" in str(error) else "pycoll keys --help"
         return fail(_NAME, str(error).partition(": ")[2], fix)
+    if is_short(os.environ.get("PYCOLL_SECRET", "")):
+        return warn(_NAME, "traffic between hosts is plaintext, and PYCOLL_SECRET is too short", GENERATE_SECRET)
     if between_hosts:
         return warn(_NAME, "traffic between these hosts would be plaintext", "pycoll run --secure ...")
     return ok(_NAME, "off: traffic between hosts is plaintext unless you use --secure or PYCOLL_SECURE=1")
@@ -37,7 +38,6 @@ def _of_secure_job() -> Check:
         return ok(_NAME, f"{found}, as {guard.identity}")
     if not (secret := os.environ.get("PYCOLL_SECRET")):
         return ok(_NAME, f"{found}, with a key that `pycoll run` generates; other launchers need PYCOLL_SECRET")
-    if len(secret) < _SHORT:
-        fix = "export PYCOLL_SECRET=$(openssl rand -hex 16)"
-        return warn(_NAME, f"{found}, with a secret of {len(secret)} characters, which is too short", fix)
+    if is_short(secret):
+        return warn(_NAME, f"{found}, with a secret of {len(secret)} characters, which is too short", GENERATE_SECRET)
     return ok(_NAME, f"{found}, with PYCOLL_SECRET")

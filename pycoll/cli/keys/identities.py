@@ -10,6 +10,7 @@ from typing import Any
 
 from cryptography.x509.oid import NameOID
 
+from ...environment.job_key import warn_of_short_secret
 from ...logger import counted
 from ...security import certificates
 from ...security.authority import Authority, new_key, signing_request
@@ -145,6 +146,7 @@ def _authority(folder: Path | None) -> tuple[AuthorityFolder | None, Authority]:
         kept = AuthorityFolder(folder)
         return kept, kept.authority
     if secret := os.environ.get("PYCOLL_SECRET"):
+        warn_of_short_secret(secret)
         return None, Authority.of_secret(secret)
     raise CommandError("there is no CA to sign with; wanted --ca FOLDER, or PYCOLL_SECRET")
 
