@@ -28,7 +28,7 @@ PYTEST = $(1)/bin/pytest tests -n 3 --dist loadfile --no-loadscope-reorder
 OPENMPI := .venv/.stamps
 MPICH := .venv-mpich/.stamps
 
-.PHONY: help demo check test slow-test campaigns cpp-test arm-test stand-in mutations py-test mpich-test tcp-test faults model-check simgrid wheel-test wheels site torch-suite differential apps-test bench bench-apps bench-peers bench-codec bench-accuracy bench-language bench-hosts bench-federated bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
+.PHONY: help demo check test slow-test campaigns cpp-test arm-test stand-in mutations py-test mpich-test tcp-test faults simulate model-check simgrid wheel-test wheels site torch-suite differential apps-test bench bench-apps bench-peers bench-codec bench-accuracy bench-language bench-hosts bench-federated bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -241,6 +241,13 @@ gpu-package: ## the same for a machine without a network: out/pycoll-gpu.tar.xz;
 	test -x .venv-$*/bin/python || "$(PYTHON)" -m venv .venv-$*
 	$(call INSTALL,.venv-$*) -r $<
 	mkdir -p $(@D) && touch $@
+
+SIMULATE ?=
+simulate: build/core ## failure detection on a virtual clock: 10,000 seeds, 1,024 ranks, planted mistakes; or SIMULATE="--help"
+	$(CMAKE) --build build/cpp -j $(JOBS) --target simulate
+	build/cpp/tests/cpp/simulate $(SIMULATE)
+	$(if $(SIMULATE),,build/cpp/tests/cpp/simulate --seeds 1 --ranks 1024)
+	$(if $(SIMULATE),,.venv/bin/python tests/cpp/simulation/mutations.py)
 
 model-check: ## how ranks agree on who goes on, by Spin
 	tools/model_check.sh

@@ -31,7 +31,7 @@ endfunction()
 # `make tsan` runs the first of these, and `make arm-test` the second.
 pycoll_tests(thread_tests "collectives|choices|device_collectives|meeting_order|messages|tcp|trace")
 pycoll_tests(kernel_tests "reduce|quantize|topk|tiles|codec|sparse_codecs|same_bytes")
-pycoll_tests(network_tests "data_port|far_tcp|fuzz_frames|membership|quorum|redial|sparse_link|tcp_flows")
+pycoll_tests(network_tests "data_port|far_tcp|fuzz_frames|liveness|membership|quorum|redial|sparse_link|tcp_flows")
 pycoll_tests(device_tests "device|device_(codecs|entries|reduce|sparse|wires)|meeting")
 pycoll_tests(other_tests "[a-z0-9_]+")
 target_link_libraries(other_tests PRIVATE pycoll_records)
@@ -52,6 +52,14 @@ target_sources(device_tests PRIVATE ${PROJECT_SOURCE_DIR}/csrc/codec/codec_cuda.
 # A fake stack for each fiber takes seven times as long.
 set_tests_properties(test_device test_meeting test_device_codecs test_device_entries test_device_reduce test_device_sparse test_device_wires PROPERTIES
   ENVIRONMENT ASAN_OPTIONS=detect_stack_use_after_return=0)
+
+# The simulator drives the library's own state machines. `make simulate` runs more seeds.
+file(GLOB simulation_sources CONFIGURE_DEPENDS simulation/*.cc)
+add_executable(simulate ${simulation_sources})
+target_link_libraries(simulate PRIVATE pycoll pycoll_flags)
+pycoll_compile_together(simulate 0)
+add_test(NAME simulate COMMAND simulate --seeds 500 --threads 1)
+set_tests_properties(simulate PROPERTIES TIMEOUT 900)
 
 # What algorithms send, as JSON: tools/draw_algorithms.py draws it.
 if(NOT PYCOLL_SANITIZE)

@@ -126,6 +126,20 @@ TEST("a wait for any rank goes on after one has finished that it has never reach
   CHECK(!all[0]->peers().failed());
 }
 
+TEST("a farewell counts although it comes before its receiver has made the group") {
+  Job job(2);
+  const auto earlier = job.transports();
+  const std::vector<LinkAddress> addresses{{0, job.links[0]->new_inbox()}, {1, job.links[1]->new_inbox()}};
+  const auto make = [&](int rank) {
+    return std::make_shared<TcpTransport>(job.links[size_t(rank)], rank, threads::members(0, 2), addresses, nullptr,
+                                          true);
+  };
+  make(1)->peers().leave();
+  earlier[1]->peers().leave();  // Notes arrive in order.
+  CHECK(eventually([&] { return earlier[0]->peers().has_left(1); }));
+  CHECK(make(0)->peers().has_left(1));
+}
+
 TEST("survivors agree and gather without meeting all, also where a long run of ranks is lost") {
   const DescriptorLimit limit(8192);
   constexpr int kMany = 36;

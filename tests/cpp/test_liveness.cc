@@ -1,0 +1,124 @@
+// Single transitions of the state machines. simulation/ runs them together.
+#include <numeric>
+
+#include "check.h"
+#include "liveness/detector.h"
+#include "liveness/overlay.h"
+#include "liveness/reconnect.h"
+#include "membership/agreement.h"
+
+using namespace pycoll;
+using namespace pycoll::liveness;
+
+namespace {
+
+// The detector of rank 0, whose neighbours are ranks 1 and 2.
+struct Watcher {
+  Watcher() {
+    for (const int rank : {1, 2}) {
+      handle(Detector::Monitored{rank, true});
+      handle(Detector::SocketChanged{{rank}, SocketStatus::open});
+    }
+  }
+  void handle(const auto& event) { detector.handle(event, now); }
+  void pass(double seconds) {
+    const double end = now + seconds;
+    while ((now = std::min(end, detector.next_deadline())) < end) handle(Tick{});
+  }
+  void break_and_refuse(SocketStatus sentinel) {
+    handle(Detector::SocketChanged{{1}, SocketStatus::reset});
+    handle(Detector::SocketChanged{{1, ConnectionId::kSentinel}, sentinel});
+    handle(Detector::DialFailed{1, DialError::refused, true});
+  }
+  PeerState state(int rank = 1) const { return detector.health(rank, now).state; }
+
+  Detector detector{0, 5, {0.25, 300}};
+  double now = 0;
+};
+
+}  // namespace
+
+TEST("what a firewall or a proxy does is undone by a reply, however late") {
+  for (const SocketStatus status : {SocketStatus::reset, SocketStatus::proxy_closed}) {
+    Watcher watcher;
+    watcher.break_and_refuse(status);
+    watcher.pass(1000);
+    CHECK(watcher.state() == (status == SocketStatus::reset ? PeerState::suspected : PeerState::unreachable));
+    watcher.handle(Detector::Reply{1, Detector::Via::udp});
+    CHECK(watcher.state() != PeerState::alive && watcher.state() != PeerState::reconnecting);
+    watcher.handle(Detector::SocketChanged{{1}, SocketStatus::open});
+    watcher.handle(Detector::Reply{1});
+    CHECK(watcher.state() == PeerState::alive);
+  }
+}
+
+TEST("a FIN and a refusal prove a death, unless the peer may have finished without this rank") {
+  for (const double outage : {0.0, timers::kFaultTolerant}) {
+    Watcher watcher;
+    watcher.pass(outage);
+    watcher.break_and_refuse(SocketStatus::closed);
+    CHECK(watcher.state() == (outage > 0 ? PeerState::detached : PeerState::dead));
+    CHECK(watcher.detector.has_proof_of_end(1) == (outage == 0));
+  }
+}
+
+TEST("a reported death waits for the peer's last notes, and is kept for an unmet peer") {
+  Watcher watcher;
+  for (const int rank : {1, 3}) watcher.handle(Detector::EndReported{rank});
+  CHECK(watcher.state() == PeerState::alive && watcher.detector.is_calm());
+  watcher.handle(Detector::SocketChanged{{1}, SocketStatus::reset});
+  watcher.handle(Detector::Awaited{3});
+  CHECK(watcher.state() == PeerState::dead && watcher.state(3) == PeerState::dead);
+}
+
+TEST("the time in which a process is paused does not count against its peers") {
+  Watcher watcher;
+  watcher.handle(Detector::Awaited{1});
+  watcher.now += 100;
+  watcher.handle(Tick{});
+  CHECK(watcher.state() == PeerState::alive);
+  watcher.pass(0.3);
+  CHECK(watcher.state() == PeerState::suspected);
+}
+
+TEST("refused dials do not lengthen the timeout of the next") {
+  Reconnect reconnect(1);
+  reconnect.handle(Reconnect::Path{0, 1, 0, true}, 0);
+  reconnect.handle(Reconnect::Created{{0}, Reconnect::Dialer::self}, 0);
+  for (int second = 0; second < 10; ++second) {
+    CHECK(reconnect.take_actions().at(0).timeout == timers::kFirstDial);
+    reconnect.handle(Reconnect::DialFailed{{0}, second < 9 ? DialError::refused : DialError::unanswered}, second);
+    reconnect.handle(Tick{}, second + 1);
+  }
+  CHECK(reconnect.take_actions().at(0).timeout == 2 * timers::kFirstDial);
+}
+
+TEST("a job that grows rank by rank keeps few neighbours for each") {
+  std::vector<int> present{0};
+  std::vector<size_t> counts(256);
+  for (int joining = 1; joining < 256; ++joining) {
+    present.push_back(joining);
+    std::vector<int> choosing;
+    for (int rank = 0; rank < joining; ++rank)
+      if (!new_neighbours(rank, present, joining).empty()) choosing.push_back(rank), ++counts[size_t(rank)];
+    CHECK(new_neighbours(joining, present, joining) == choosing && !choosing.empty());
+    counts[size_t(joining)] = choosing.size();
+  }
+  CHECK(std::ranges::max(counts) <= pattern::kFewRanks + 8);
+}
+
+TEST("after its deadline, a rank does not connect to all that are late") {
+  struct : elastic::Agreement::Network {
+    void send(int to, elastic::LetterKind, std::string) override { contacted.insert(to); }
+    void listen_to(int) override {}
+    bool has_sent(int) override { return true; }
+    Sight look_at(int rank) override { return contacted.insert(rank), Sight{}; }
+    std::set<int> contacted;
+  } network;
+  elastic::Agreement agreement(5, elastic::Weights(256, 1), 0);
+  agreement.begin(network);
+  agreement.expire();
+  for (int second = 0; second < 5; ++second)
+    agreement.look(network, second), agreement.report(second), agreement.post(network);
+  CHECK(agreement.gives_up(4) && network.contacted.size() == 15, network.contacted.size());
+}
