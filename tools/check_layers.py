@@ -60,9 +60,9 @@ def complaint(name: str, header: str, quoted: bool) -> str | None:
     for headers, allowed in FOREIGN:
         if headers.match(header) and not allowed.search(name):
             return f"only {allowed.pattern} may include it" if allowed.pattern != "(?!)" else "nothing may include it"
-    if PURE.match(name) and IMPURE.fullmatch(header):
-        if not (PURE.match(header) or header.startswith("pattern/") or header == "core/error.h"):
-            return "state machines may use no clocks, sockets, threads or mutexes"
+    is_pure = PURE.match(header) or header.startswith(("pattern/", "core/error.h")) or not IMPURE.fullmatch(header)
+    if PURE.match(name) and not is_pure:
+        return "state machines may use no clocks, sockets, threads or mutexes"
     if not quoted:
         return None
     layer, other = name.split("/")[0], header.split("/")[0]

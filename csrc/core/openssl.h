@@ -28,6 +28,7 @@ using Octet = unsigned char;
   X(int, OPENSSL_init_ssl, (uint64_t, const void*))                                                  \
   X(const char*, OpenSSL_version, (int))                                                             \
   X(unsigned long, ERR_peek_error, ())                                                               \
+  X(unsigned long, ERR_peek_last_error, ())                                                          \
   X(void, ERR_clear_error, ())                                                                       \
   X(const char*, ERR_reason_error_string, (unsigned long))                                           \
   X(int, RAND_bytes, (Octet*, int))                                                                  \

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
+import socket
 import subprocess
 import sys
+import termios
 from pathlib import Path
 
 from .. import machine
@@ -121,5 +124,16 @@ def network() -> list[Check]:
     return checks or [ok("network", "loopback only: all ranks must run on this machine")]
 
 
+def send_queue() -> list[Check]:
+    """A warning where the kernel does not say how much of a socket's data is unacknowledged."""
+    with socket.socket() as probe:
+        try:
+            fcntl.ioctl(probe, termios.TIOCOUTQ, bytes(4))
+        except OSError:
+            found = "the kernel has no SIOCOUTQ, as under gVisor; each connection keeps a copy of its last 12 MiB"
+            return [warn("TCP", found, "docker run --runtime runc ...")]
+    return []
+
+
 def everything(ranks: int) -> list[Check]:
-    return [shared_memory(), *huge_pages(), cores(ranks), *network()]
+    return [shared_memory(), *huge_pages(), cores(ranks), *network(), *send_queue()]

@@ -11,16 +11,20 @@ namespace {
 
 using State = Connection::State;
 
-// Bytes that a proxy may have acknowledged and not passed on: by Linux's defaults, two socket buffers hold 10 MiB.
-constexpr size_t kProxySlack = 12 << 20, kNotesSlack = 32 << 10;
+// Bytes that a proxy may have acknowledged and not passed on: by Linux's defaults, two socket buffers hold 10 MiB. As
+// much is kept where the kernel does not say what was acknowledged.
+constexpr size_t kProxySlack = 12 << 20, kNotesSlack = 32 << 10, kBlindNotesSlack = 1 << 20;
 
 }  // namespace
 
 Connections::Connections(Owner& owner, Authenticator& authenticator, Epoll& epoll)
-    : owner_(owner), authenticator_(authenticator), epoll_(epoll), rank_(authenticator.rank()), reconnect_(rank_) {}
+    : owner_(owner), authenticator_(authenticator), epoll_(epoll), rank_(authenticator.rank()), reconnect_(rank_) {
+  if (authenticator.tls()) handshakes_.emplace(*authenticator.tls(), signal());
+  if (!sees_acknowledgements_) slack_ = kProxySlack;
+}
 
 SharedConnection Connections::contact(int rank, Dialer first) {
-  entries_[{rank}] = {std::make_shared<Connection>(kNotesSlack)};
+  entries_[{rank}] = {std::make_shared<Connection>(sees_acknowledgements_ ? kNotesSlack : kBlindNotesSlack)};
   update_path(rank);
   decide(Reconnect::Created{{rank}, first});
   return notes(rank);
@@ -219,8 +223,9 @@ void Connections::renew() {
 
 bool Connections::has_delivered(int rank) {
   return std::ranges::all_of(keys_of(rank), [this](Key key) {
-    Connection& connection = *entries_.at(key).connection;
-    return !connection.total() || connection.unanswered() == 0;
+    const Entry& entry = entries_.at(key);
+    if (entry.connection->total().value_or(0) == 0) return true;
+    return sees_acknowledgements_ ? entry.connection->unanswered() == 0 : entry.heard_closed;
   });
 }
 

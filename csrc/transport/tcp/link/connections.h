@@ -49,6 +49,8 @@ class Connections {
 
   // Wakes the link's thread, which is to call advance() then.
   Signal& signal() { return releases_->signal; }
+  // Null for a plaintext link.
+  Handshakes* handshakes() { return handshakes_ ? &*handshakes_ : nullptr; }
   // The link's thread says until when it sleeps, so that other threads wake it only for an earlier deadline.
   void sleep_until(double time) { wakes_at_ = time; }
   void wake_by(double time) {
@@ -163,6 +165,7 @@ class Connections {
   Authenticator& authenticator_;
   Epoll& epoll_;
   const int rank_;
+  const bool sees_acknowledgements_ = Socket::reports_send_queue();
   std::vector<Place> places_;
   std::vector<std::string> interfaces_;
   std::unordered_map<int, Peer> peers_;
@@ -170,6 +173,7 @@ class Connections {
   std::map<Key, Dial> dials_;
   Reconnect reconnect_;
   const std::shared_ptr<Releases> releases_ = std::make_shared<Releases>();
+  std::optional<Handshakes> handshakes_;
   size_t slack_ = 0;
   double next_look_ = 0, next_parking_ = 0, wakes_at_ = 0;
   bool is_short_ = false;  // of descriptors

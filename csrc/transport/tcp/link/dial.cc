@@ -21,25 +21,25 @@ Dial::Dial(Route route, double seconds, int rank, std::string prefix)
   }
 }
 
-Dial::Step Dial::advance(const Authenticator& authenticator) {
+Dial::Step Dial::advance(const Authenticator& authenticator, Handshakes* handshakes, uint64_t name) {
   if (step_ == Step::connecting) {
     if (const int error = socket_.error())
       fail(error);
     else if (socket_.is_connected())
       step_ = Step::connected;
-    if (step_ == Step::connected && authenticator.tls()) secure(*authenticator.tls());
+    if (step_ == Step::connected && handshakes) secure(*handshakes, name);
   }
-  if (step_ == Step::securing) shake_hands(authenticator);
+  if (step_ == Step::securing && handshake_->is_over) shake_hands(authenticator);
   if (step_ == Step::greeted) read_answer(authenticator);
   if (step_ == Step::connecting && Deadline::now() > until_) fail(Why::unanswered);
   if ((step_ == Step::securing || step_ == Step::greeted) && Deadline::now() > until_) fail(Why::mute);
   return step_;
 }
 
-void Dial::secure(const TlsContext& context) {
+void Dial::secure(Handshakes& handshakes, uint64_t name) {
   step_ = Step::securing;
   until_ = Deadline::now() + 2 * seconds_;
-  if (prefix_.empty() || send(nullptr, 0)) socket_.secure(context, Tls::Side::caller);
+  if (prefix_.empty() || send(nullptr, 0)) handshake_ = handshakes.start(socket_, Tls::Side::caller, name);
 }
 
 void Dial::shake_hands(const Authenticator& authenticator) {
@@ -88,7 +88,7 @@ void Dial::read_answer(const Authenticator& authenticator) {
 void Dial::fail(Why why) {
   step_ = Step::failed;
   why_ = why;
-  if (socket_.tls()) refusal_ = socket_.tls()->failure().sentence;
+  if (handshake_ && handshake_->is_over) refusal_ = socket_.tls()->failure().sentence;
   socket_.reset();
 }
 

@@ -4,6 +4,7 @@
 #include <string>
 
 #include "liveness/sockets.h"
+#include "transport/tcp/link/handshakes.h"
 #include "transport/tcp/socket/authenticator.h"
 #include "transport/tcp/socket/socket.h"
 
@@ -31,16 +32,16 @@ class Dial {
   double greeted() const { return until_ - 2 * seconds_; }
   Why why() const { return why_; }
   // Once it is answered: whether the peer has seen this socket's own port, and not that of a proxy.
-  bool is_direct() const { return answer_.detail == hello_.detail; }
+  bool is_direct() const { return answer_.detail != 0; }
   // The address, what happened there, and the likely cause.
   std::string trouble() const;
 
-  // It stays at `connected` until greet().
-  Step advance(const Authenticator& authenticator);
+  // It stays at `connected` until greet(). handshakes: null for a plaintext link. name: for its handshake.
+  Step advance(const Authenticator& authenticator, Handshakes* handshakes, uint64_t name);
   void greet(const Hello& hello);
 
  private:
-  void secure(const TlsContext& context);
+  void secure(Handshakes& handshakes, uint64_t name);
   void shake_hands(const Authenticator& authenticator);
   bool send(const void* data, size_t bytes);
   void read_answer(const Authenticator& authenticator);
@@ -52,6 +53,7 @@ class Dial {
   int rank_;
   std::string prefix_;
   Socket socket_;
+  std::shared_ptr<Handshake> handshake_;
   Step step_ = Step::connecting;
   Why why_ = Why::other;
   int error_ = 0;

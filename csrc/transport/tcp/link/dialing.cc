@@ -48,7 +48,7 @@ void Connections::dial(const Reconnect::Action& action) {
 void Connections::advance_dial(Key key, Entry& entry) {
   const auto found = dials_.find(key);
   if (found == dials_.end()) return;
-  if (Dial& dial = found->second; dial.advance(authenticator_) == Dial::Step::connected) {
+  if (Dial& dial = found->second; dial.advance(authenticator_, handshakes(), name_of(key)) == Dial::Step::connected) {
     entry.connection->suspend();
     Hello hello;
     hello.number = key.number;
@@ -83,11 +83,11 @@ bool Connections::admit(const Hello& hello, Socket socket) {
     return true;
   try {
     const Address source = socket.peer_address();
-    Hello answer = authenticator_.answer(hello, source.port());
+    Hello answer = authenticator_.answer(hello, source.port() == hello.detail);
     const iovec from[] = {{&answer, sizeof answer}};
     routes(key.rank).note_caller(source, reconnect_.has_dialed_in_vain(key, Deadline::now()));
     if (socket.write(from) != sizeof answer) return true;
-    entry->is_direct &= source.port() == hello.detail;
+    entry->is_direct &= answer.detail != 0;
   } catch (const Socket::Broken&) {  // The caller has given this attempt up.
     return true;
   }

@@ -13,16 +13,16 @@ struct Word {
   enum class Kind : uint32_t {
     heartbeat,  // number: as Hello::detail; value: as Hello::asks
     note,
-    goodbye,  // The sender closes the link. value: 1 if it has excluded the receiver
-    call,     // number: a connection that the receiver is to dial; value: its Description
-    close,    // number: a connection that the sender has closed; value: the bytes that it has sent there, or kLost
-    key,      // value: the next part of the key that signs the sender's datagrams; only under TLS
-    park,     // The sender is short of descriptors, and ends its sockets with the receiver.
+    call = 3,  // number: a connection that the receiver is to dial; value: its Description
+    close,     // number: a connection that the sender has closed; value: the bytes that it has sent there, or kLost
+    key,       // value: the next part of the key that signs the sender's datagrams; only under TLS
+    park,      // The sender is short of descriptors, and ends its sockets with the receiver.
     // These two pass from neighbour to neighbour. number: the rank that they are for.
     invite,  // value: a rank that it is to dial
-    ended    // value: a rank that has ended for certain
+    ended,   // value: a rank that has ended for certain
+    goodbye  // The sender closes the link. value: 1 if it has excluded the receiver
   };
-  static constexpr Kind kLastKind = Kind::ended;
+  static constexpr Kind kLastKind = Kind::goodbye;
   static constexpr uint64_t kLost = ~0ull;
 
   Kind kind;

@@ -28,6 +28,8 @@ void TcpLink::run() {
     std::unique_lock lock(mutex_);
     connections_.sleep_until(0);
     for (int i = 0; i < count; ++i) handle(events[i]);
+    if (tcp::Handshakes* const handshakes = connections_.handshakes())
+      for (const uint64_t name : handshakes->take_finished()) handle({EPOLLIN, {.u64 = name}});
     while (visitors_.oldest_must_leave()) admit_or_refuse(visitors_.take_oldest());
     detect(liveness::Tick{});
     next = connections_.advance(Deadline::now());
@@ -70,9 +72,9 @@ void TcpLink::adopt(int fd) {
 
 void TcpLink::take_visitor(tcp::Socket socket) {
   const int fd = socket.fd();
-  if (is_secure()) socket.secure(*authenticator_.tls(), tcp::Tls::Side::callee);
-  watch(fd, kVisitor + uint64_t(fd));
-  visitors_.add(std::move(socket));
+  // Edge-triggered with TLS, because the bytes of the handshake are another thread's to read.
+  epoll_.set(fd, EPOLLIN | EPOLLRDHUP | (is_secure() ? uint32_t(EPOLLET) : 0), kVisitor + uint64_t(fd));
+  visitors_.add(std::move(socket), connections_.handshakes(), kVisitor + uint64_t(fd));
   greet(fd);
   if (visitors_.oldest_must_leave()) admit_or_refuse(visitors_.take_oldest());
 }
@@ -87,7 +89,7 @@ void TcpLink::admit_or_refuse(tcp::Visitor visitor) {
                       authenticator_.may_be(visitor.hello.from, visitor.socket) && authenticator_.accept(visitor.hello);
   if (proven) {
     contact(visitor.hello.from, Dialer::peer);
-  } else if (is_secure()) {
+  } else if (is_secure() && !visitor.is_securing()) {
     note_refusal(visitor);
   }
   if (!proven || !connections_.admit(visitor.hello, std::move(visitor.socket))) refuse();
@@ -144,7 +146,9 @@ void TcpLink::hear(int rank, const tcp::Word& word, const Note& note) {
       if (note.failure.kind) relay_failure(note);
       if (const auto group = visits_.find(note.inbox); group != visits_.end()) group->second->notify();
       return;
-    default: return connections_.hear(rank, word);
+    case Kind::call:
+    case Kind::close:
+    case Kind::park: return connections_.hear(rank, word);
   }
 }
 

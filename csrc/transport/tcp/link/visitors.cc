@@ -23,7 +23,7 @@ size_t most_visitors() {
 bool read_hello(Visitor& visitor) {
   const iovec to[] = {{reinterpret_cast<std::byte*>(&visitor.hello) + visitor.got, sizeof visitor.hello - visitor.got}};
   try {
-    if (!visitor.socket.shake_hands()) return false;
+    if (visitor.is_securing() || !visitor.socket.shake_hands()) return false;
     const std::optional<size_t> got = visitor.socket.read(to);
     visitor.got += got.value_or(0);
     return got == 0u || visitor.has_greeted();
@@ -40,13 +40,14 @@ Visitors::~Visitors() {
   visitors_of_process -= all_.size();
 }
 
-void Visitors::add(Socket socket) {
+void Visitors::add(Socket socket, Handshakes* handshakes, uint64_t name) {
   std::string address;
   try {
-    if (socket.tls()) address = socket.peer_address().host();
+    if (handshakes) address = socket.peer_address().host();
   } catch (const Socket::Broken&) {
   }
-  all_.push_back({std::move(socket), address});
+  const auto handshake = handshakes ? handshakes->start(socket, Tls::Side::callee, name) : nullptr;
+  all_.push_back({std::move(socket), address, handshake});
   ++visitors_of_process;
 }
 

@@ -37,13 +37,13 @@ bool Authenticator::accept(const Hello& hello) {
   return true;
 }
 
-Hello Authenticator::answer(const Hello& hello, uint16_t source_port) const {
+Hello Authenticator::answer(const Hello& hello, uint32_t detail) const {
   Hello answer;
   answer.purpose = Hello::Purpose::answer;
   answer.from = rank_;
   answer.to = hello.from;
   answer.serial = hello.serial;
-  answer.detail = source_port;
+  answer.detail = detail;
   answer.proof = proof_of(answer);
   return answer;
 }

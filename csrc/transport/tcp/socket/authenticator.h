@@ -36,7 +36,7 @@ class Authenticator {
   bool accept(const Hello& hello);
 
   // What proves to the sender of a hello that it has reached this rank.
-  Hello answer(const Hello& hello, uint16_t source_port = 0) const;
+  Hello answer(const Hello& hello, uint32_t detail = 0) const;
   bool is_answer(const Hello& answer, const Hello& hello) const;
 
   // Whether the other end of the socket may be that rank, by its certificate.

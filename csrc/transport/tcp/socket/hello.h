@@ -28,7 +28,7 @@ static_assert(sizeof(Description) == 8);
 
 struct Hello {
   static constexpr uint32_t kMagic = 0x50434f54;  // "TOCP"
-  static constexpr uint16_t kVersion = 5;
+  static constexpr uint16_t kVersion = 4;
   enum class Purpose : uint8_t {
     connect,  // This socket is to carry the connection `number`.
     alive,    // a datagram, and all that there is to say
@@ -42,7 +42,8 @@ struct Hello {
   uint64_t serial = 0;       // counts the sockets, or the heartbeats, from one rank to another
   int32_t from = 0, to = 0;  // ranks of the link
   uint32_t number = 0;       // as in ConnectionId; odd for data of the higher rank, even for those of the lower
-  // Of a ping: milliseconds since the first unanswered one. Of a socket: the caller's port, as the sender sees it.
+  // Of a ping: milliseconds since the first unanswered one. Of a caller: its source port. Of the answer: 1 if the
+  // callee has seen that port.
   uint32_t detail = 0;
   Description description{};
   Digest proof{};  // HMAC of all that stands before it, under the link's key

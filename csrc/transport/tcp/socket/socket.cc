@@ -190,6 +190,12 @@ size_t Socket::unanswered() const {
   return ioctl(fd(), SIOCOUTQ, &bytes) == 0 ? size_t(bytes) : 0;
 }
 
+bool Socket::reports_send_queue() {
+  const Socket socket(::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0));
+  int bytes = 0;
+  return ioctl(socket.fd(), SIOCOUTQ, &bytes) == 0;
+}
+
 void Socket::acknowledge() {
   set(fd(), IPPROTO_TCP, TCP_QUICKACK, 1);
 }

@@ -83,6 +83,8 @@ class Socket {
   double patience() const;
   // Bytes written that have not arrived, as far as this side knows.
   size_t unanswered() const;
+  // False on kernels without SIOCOUTQ, such as gVisor's, where unanswered() is always 0.
+  static bool reports_send_queue();
   // Acknowledges what has come now, where the system would wait up to 40 ms for data to send that with.
   void acknowledge();
   // The opposite, until nothing has come for that long: only every second short message is acknowledged.

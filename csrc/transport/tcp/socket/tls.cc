@@ -234,7 +234,8 @@ size_t Tls::unanswered() {
 // The shutdown makes the socket look ended to all who watch it, so that it is replaced.
 void Tls::fail() {
   constexpr char kAlertRecord = 21, kHandshakeRecord = 22;
-  const unsigned long reason = ssl_.ERR_peek_error() & kReasonBits;
+  // Only a handshake clears the thread's error queue first. Later, older errors may be another library's.
+  const unsigned long reason = (shaken_ ? ssl_.ERR_peek_last_error() : ssl_.ERR_peek_error()) & kReasonBits;
   if (first_byte_ != kHandshakeRecord && first_byte_ != kAlertRecord)
     failure_ = {"clear", "it does not speak TLS; PYCOLL_SECURE must be the same on all ranks"};
   else if (const long result = ssl_.SSL_get_verify_result(session_))

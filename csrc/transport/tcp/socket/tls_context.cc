@@ -70,6 +70,7 @@ void TlsContext::load(const Credentials& credentials) {
   const openssl::Library& ssl = openssl::library();
   const openssl::Use use;
   if (!use) return;
+  ssl.ERR_clear_error();
   const std::shared_ptr<openssl::Context> made(ssl.SSL_CTX_new(ssl.TLS_method()), [](openssl::Context* last) {
     if (const openssl::Use freeing; freeing) openssl::library().SSL_CTX_free(last);
   });
