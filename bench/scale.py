@@ -2,6 +2,7 @@
 
     python bench/scale.py --json out/scale.json
     python bench/scale.py pycoll-tcp:64,256 gloo:64
+    python bench/scale.py pycoll-secure:256  # counts connections, and admits the last rank later
 
 Each rank is a process with NumPy. pycoll's may have 1,024 descriptors, soft and hard. docs/scale.md has the method.
 The exit code is 1 if a target is missed or a run of pycoll fails.
@@ -15,6 +16,7 @@ import importlib.metadata
 import json
 import os
 import resource
+import secrets
 import signal
 import statistics
 import sys
@@ -34,6 +36,7 @@ from ranks.scale_rank import Row
 RUNS = [
     "pycoll-tcp:64,128,256,1024",
     "pycoll-shm:64,128,256,384",
+    "pycoll-secure:256",
     "openmpi-tcp:128,256",
     "openmpi-shm:128,256",
     "gloo:128,256",
@@ -44,6 +47,8 @@ MPI_OPTIONS = {
     "openmpi-shm": ["--mca", "btl", "self,sm"],
 }
 DESCRIPTORS = 1024
+SECURE = "pycoll-secure"
+PER_DOUBLING = 8  # connections of a rank, as in docs/networks.md
 
 
 def main() -> None:
@@ -53,7 +58,9 @@ def main() -> None:
     args = parser.parse_args()
     plan = [(name, sizes.split(",")) for name, _, sizes in (each.partition(":") for each in args.runs)]
     for name, sizes in plan:
-        if name not in {*PEERS, *MPI_OPTIONS, "gloo"} or not all(size.isdigit() and int(size) > 2 for size in sizes):
+        if name not in {*PEERS, *MPI_OPTIONS, "gloo", SECURE} or not all(
+            size.isdigit() and int(size) > 2 for size in sizes
+        ):
             parser.error(f"got {name}:{','.join(sizes)}, wanted runs of three ranks or more, like {' '.join(RUNS)}")
     results = []
     for name, sizes in sorted(plan, key=lambda each: each[0] == "gloo"):  # Only its ranks are to be forked with torch.
@@ -92,6 +99,9 @@ def run(name: str, size: int, seconds: float) -> Row:
         return {
             "error": f"{len(rows)} ranks finished within {seconds:g} s, and {sum(map(bool, codes))} processes failed"
         }
+    if name == SECURE:
+        members = [row for row in rows if "admission" in row]
+        return {f"most {key}": max(row.get(key, 0) for row in rows) for key in members[0]}
     result = {"start": max(row.pop("started") for row in rows) - begin}
     result |= {key: float(statistics.median(row[key] for row in rows)) for key in rows[0]}
     most = [key for key in ("descriptors", "init processor", "processor", "recovery") if key in result]
@@ -104,15 +114,21 @@ def start(name: str, size: int, folder: Path) -> list[int]:
         command = [Path(sys.executable).with_name("mpirun"), *OPEN_MPI_OPTIONS, "--mca", "pml", "ob1"]
         command += [*MPI_OPTIONS[name], "-n", str(size), sys.executable, scale_rank.__file__, folder]
         return [os.posix_spawn(command[0], command, os.environ | AS_ROOT | ONE_THREAD)]
-    port = free_port()
+    port, secret = free_port(), secrets.token_hex(16)
     importlib.import_module("torch.distributed" if name == "gloo" else "pycoll")
+    if name == SECURE:
+        for module in ("security.rank_guard", "control.secure_connection", "membership.join"):
+            importlib.import_module(f"pycoll.{module}")
 
     def be(rank: int) -> Row:
         if name == "gloo":
             os.environ["GLOO_SOCKET_IFNAME"] = "lo"
             return scale_rank.be_gloo(rank, size, port)
-        os.environ["PYCOLL_TRANSPORT"] = name.removeprefix("pycoll-")
         resource.setrlimit(resource.RLIMIT_NOFILE, (DESCRIPTORS, DESCRIPTORS))
+        if name == SECURE:
+            os.environ.update(PYCOLL_TRANSPORT="tcp", PYCOLL_SECURE="1", PYCOLL_SECRET=secret)
+            return scale_rank.be_secure(rank, size, port, folder / "address")
+        os.environ["PYCOLL_TRANSPORT"] = name.removeprefix("pycoll-")
         return scale_rank.be_pycoll(rank, size, port)
 
     return [fork(functools.partial(scale_rank.report, folder, functools.partial(be, rank))) for rank in range(size)]
@@ -148,6 +164,8 @@ def check(results: list[Row]) -> Targets:
     found = {(row["library"], row["ranks"]): row for row in results if "error" not in row}
     for row in results:
         name, size = row["library"], row["ranks"]
+        if name == SECURE:
+            check_secure(targets, row)
         if name not in PEERS:
             continue
         targets.want(f"{name}, {size} ranks: sums are right, also after a loss", "error" not in row)
@@ -163,6 +181,14 @@ def check(results: list[Row]) -> Targets:
         for what, most in (("descriptors", 2), ("private MiB", 2), ("init processor", 4)):
             targets.check(f"from 64 to 1,024 ranks, {what}: times as much", many[what] / few[what], most=most)
     return targets
+
+
+def check_secure(targets: Targets, row: Row) -> None:
+    title, bound = f"{SECURE}, {row['ranks']} ranks", PER_DOUBLING * (row["ranks"] - 1).bit_length()
+    targets.want(f"{title}: sums are right, also after an admission", "error" not in row)
+    if "error" not in row:
+        for what, most in (("connections", bound), ("connections after", bound), ("neighbours reconnected", 0)):
+            targets.check(f"{title}: {what}, most of any rank", row[f"most {what}"], most=most)
 
 
 if __name__ == "__main__":

@@ -6,10 +6,13 @@ import fcntl
 import json
 import os
 import signal
+import socket
+import stat
 import statistics
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -92,6 +95,59 @@ def be_pycoll(rank: int, size: int, port: int) -> Row:
     comm.barrier()
     comm.close()
     return row | {"processor": time.process_time() - before}
+
+
+def connections(ports: list[int]) -> set[tuple[int, int]]:
+    """The local and remote port of this process's TCP connections that have one of these at either end."""
+    found = set()
+    for fd in (int(path.name) for path in Path("/proc/self/fd").iterdir()):
+        with suppress(OSError):  # It may be closed by now, or not be connected.
+            if stat.S_ISSOCK(os.fstat(fd).st_mode):
+                with socket.socket(fileno=os.dup(fd)) as own:
+                    if own.family != socket.AF_UNIX and own.type == socket.SOCK_STREAM:
+                        found.add((own.getsockname()[1], own.getpeername()[1]))
+    return {ends for ends in found if ends[0] in ports or ends[1] in ports}
+
+
+def be_secure(rank: int, size: int, port: int, address: Path) -> Row:
+    """The last rank joins the others, at the address that they write into the file."""
+    import pycoll
+
+    def sum_and_look() -> set[tuple[int, int]]:
+        want(bool((comm.allreduce(np.ones(1 << 14)) == comm.size).all()), "a sum is wrong")
+        found = connections(comm.allgather(np.array([comm._roster.tcp_link.port])).tolist())
+        comm.barrier()
+        return found
+
+    row: Row = {}
+    begin, neighbours, before = time.monotonic(), [], set()
+    if rank == size - 1:
+        while not address.exists():
+            want(time.monotonic() < begin + 2 * TIMEOUT, "the members did not start")
+            time.sleep(0.1)
+        os.environ["PYCOLL_JOIN"] = address.read_text()
+        comm = pycoll.init(timeout=TIMEOUT)
+    else:
+        comm = pycoll.init(rank=rank, size=size - 1, address=f"127.0.0.1:{port}", timeout=TIMEOUT)
+        row["init"] = time.monotonic() - begin
+        neighbours, before = comm._roster.tcp_link.neighbours(), sum_and_look()
+        comm = comm.grow()
+        if rank == 0:
+            address.with_suffix(".new").write_text(comm.join_address)
+            address.with_suffix(".new").replace(address)
+        begin = time.monotonic()
+        while comm.size < size:
+            want(time.monotonic() < begin + TIMEOUT, "the last rank was not admitted")
+            time.sleep(0.1)
+            comm = comm.grow()
+        row |= {"admission": time.monotonic() - begin, "connections": len(before)}
+    time.sleep(1)  # The old group's data connections close meanwhile, so those that remain are control connections.
+    after = sum_and_look()
+    kept = comm.allgather_object(before & after)
+    reconnected = sum(kept[comm.rank].isdisjoint(ends[::-1] for ends in kept[other]) for other in neighbours)
+    comm.barrier()
+    comm.close()
+    return row | {"connections after": len(after), "neighbours reconnected": reconnected}
 
 
 def be_gloo(rank: int, size: int, port: int) -> Row:

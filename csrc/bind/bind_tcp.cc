@@ -39,11 +39,12 @@ std::shared_ptr<TcpLink> make_link(const std::string& key, int rank, int size, s
 
 using PlaceTuple = std::tuple<std::string, Hosts, uint16_t, Hosts, Hosts, std::string>;
 
-void connect(TcpLink& link, const std::vector<PlaceTuple>& given, const std::vector<std::string>& interfaces) {
+void connect(TcpLink& link, const std::vector<PlaceTuple>& given, const std::vector<std::string>& interfaces,
+             int first_new) {
   std::vector<tcp::Place> places;
   for (const auto& [name, hosts, port, rails, unbound, prefix] : given)
     places.push_back({name, hosts, port, rails, unbound, prefix});
-  link.connect(places, interfaces);
+  link.connect(places, interfaces, first_new);
 }
 
 std::shared_ptr<Transport> transport(const std::shared_ptr<TcpLink>& link, int rank, std::vector<Member> members,
@@ -57,6 +58,21 @@ std::shared_ptr<Transport> transport(const std::shared_ptr<TcpLink>& link, int r
 
 std::vector<py::bytes> certificates_of(TcpLink& link) {
   const std::vector<std::string> all = link.certificates();
+  return {all.begin(), all.end()};
+}
+
+void pin(TcpLink& link, const std::map<int, std::pair<std::string, std::string>>& given) {
+  std::map<int, tcp::PeerCertificate> announced;
+  for (const auto& [rank, each] : given) announced[rank] = {each.first, each.second};
+  link.pin(announced);
+}
+
+// The guard's daemon thread does not wait, and keeps the GIL, which it could not take back while Python exits.
+std::vector<std::pair<int, py::bytes>> messages_of(TcpLink& link, double seconds) {
+  std::optional<py::gil_scoped_release> unlocked;
+  if (seconds > 0) unlocked.emplace();
+  const auto all = link.take_messages(seconds);
+  unlocked.reset();
   return {all.begin(), all.end()};
 }
 
@@ -90,10 +106,20 @@ void bind_tcp(py::module_& m) {
       .def_property_readonly("carried", &TcpLink::carried, "A number that changes while data move.")
       .def_property("lingers", &TcpLink::lingers, &TcpLink::set_lingers,
                     "Whether its end waits until what it has sent has arrived.")
-      .def("connect", &connect, py::arg("places"), py::arg("interfaces"))
+      .def("connect", &connect, py::arg("places"), py::arg("interfaces"), py::arg("first_new") = 0)
+      .def("grow", &TcpLink::grow, py::arg("size"))
+      .def("is_covered_by", &TcpLink::is_covered_by, py::arg("ranks"))
+      .def("neighbours", &TcpLink::neighbours)
+      .def("dismiss", &TcpLink::dismiss, py::arg("rank"))
+      .def("give_up", &TcpLink::give_up, py::arg("rank"))
+      .def("take_back", &TcpLink::take_back, py::arg("rank"))
       .def("await_joined", &TcpLink::await_joined, py::arg("seconds"), unlocked)
       .def("adopt", &TcpLink::adopt, py::arg("fd"))
       .def("certificates", &certificates_of)
+      .def("certificate_changes", &TcpLink::certificate_changes)
+      .def("pin", &pin, py::arg("announced"))
+      .def("send_message", &TcpLink::send_message, py::arg("rank"), py::arg("message"))
+      .def("take_messages", &messages_of, py::arg("seconds"))
       .def("expel", &TcpLink::expel, py::arg("rank"))
       .def("renew", &TcpLink::renew)
       .def("take_refusals", &refusals_of)

@@ -21,10 +21,11 @@ from ..key import Key, draw
 from ..logger import counted, log
 from ..trace.journal import journal
 from ..trace.observer import observer
+from .link_extension import Extension
 from .rendezvous import CheckedRendezvous, Rendezvous, allgather_records
 from .roster import Peer, Roster
 from .segment import SharedSegment
-from .tcp_link import boot_id, join, known_links, network_namespace
+from .tcp_link import Processes, boot_id, join, known_links, network_namespace
 
 
 @dataclass(frozen=True)
@@ -73,19 +74,21 @@ def _if_shown(read: Callable[[], object]) -> str:
         return "hidden"
 
 
-def make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None = None) -> Group:
+def make_group(
+    rendezvous: Rendezvous, settings: Settings, link: Any | None = None, extension: Extension | None = None
+) -> Group:
     """The group of processes that do not know each other yet. Collective over the rendezvous.
 
-    link: the _mpi.Link that has all these ranks, if MPI started them.
+    link: the _mpi.Link that has all these ranks, if MPI started them. extension: of an admission.
 
     Raises on every rank: InvalidArgument if settings are wrong on one, MismatchError if they differ, TransportError if
     any rank could not do its part.
     """
     with rendezvous.series():
-        return _make_group(rendezvous, settings, link)
+        return _make_group(rendezvous, settings, link, extension)
 
 
-def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None) -> Group:
+def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, extension: Extension | None) -> Group:
     if settings.warning and rendezvous.rank == 0:
         log.warning("%s", settings.warning)
     if settings.key.kind == "given" and rendezvous.world_rank(rendezvous.rank) == 0:
@@ -115,7 +118,8 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None) ->
     if transport == "tcp":
         known, spaces = [process.tcp_links for process in processes], [fact["network"] for fact in facts]
         pids = {rank: processes[rank].pid for rank in neighbours}
-        roster = replace(roster, tcp_link=join(rendezvous, settings, known, facts[0]["job"], spaces, pids))
+        tcp_link = join(rendezvous, settings, Processes(known, spaces, pids), facts[0]["job"], extension)
+        roster = replace(roster, tcp_link=tcp_link)
     if guard and rendezvous.rank == neighbours[0] and not settings.tentative:
         guard.record(
             "start", ranks=rendezvous.size, nodes=len(roster.nodes()), parties=guard.parties_in(roster.tcp_link)

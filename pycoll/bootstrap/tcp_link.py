@@ -9,7 +9,8 @@ import os
 import resource
 import socket
 import weakref
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 from .. import _core, errors
 from ..control.shared_port import share
@@ -19,6 +20,7 @@ from ..environment.settings import Settings
 from ..key import Key
 from ..logger import log
 from ..threads import THREAD_LIMITS
+from .link_extension import Extension, Layout
 from .rendezvous import FEW, Rendezvous, allgather_records
 
 _LOOPBACK = "127.0.0.1"
@@ -27,84 +29,142 @@ _CROWD = 128  # ranks above which a round is longer in proportion, since they ma
 _DESCRIPTORS, _SPARE = 4, 256  # for each rank that this one may talk to; and for strangers and the program
 _PER_DOUBLING = 8  # of the ranks: descriptors for the neighbours at that distance, for control and for one group's data
 
-#: Those of this process, by their jobs. Groups that are made without a parent find theirs here.
+
+class Processes(NamedTuple):
+    """What the ranks of a new group have said of themselves."""
+
+    known: list[dict[str, int]]  # every rank's known_links()
+    spaces: list[str]  # every rank's network_namespace()
+    pids: dict[int, int]  # of the ranks of this node
+
+
+class _Endpoint(NamedTuple):
+    """This process's end of a link."""
+
+    layout: Layout  # with which it entered the link
+    setup: tuple[object, ...]
+    sites: list[Any]  # Its addresses for ranks that are far, and for those that are near.
+    doors: list[Any]  # Its port and prefix for each of the two.
+
+
+#: Those of this process, by name. Groups that are made without a parent find theirs here.
 _links: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+_endpoints: weakref.WeakKeyDictionary[Any, _Endpoint] = weakref.WeakKeyDictionary()
 
 
 def known_links(key: Key) -> dict[str, int]:
-    """This process's rank in each link that it has, by the link's job. In a secure job, only in those of its guard."""
-    return {job: link.rank for job, link in _links.items() if not key.guard or key.guard.has_link(link)}
+    """This process's rank in each link that it has, by the link's name. In a secure job, only in those of its guard."""
+    return {name: link.rank for name, link in _links.items() if not key.guard or key.guard.has_link(link)}
 
 
 def join(
-    rendezvous: Rendezvous,
-    settings: Settings,
-    known: list[dict[str, int]],
-    job: str,
-    spaces: list[str],
-    pids: dict[int, int],
+    rendezvous: Rendezvous, settings: Settings, processes: Processes, job: str, extension: Extension | None = None
 ) -> Any:
     """A link that has the ranks of a group. Collective.
 
-    known: every rank's known_links(). job: 32 hexadecimal digits, the same on all ranks, for a new link where they have
-    none in common. spaces: every rank's network_namespace(). pids: of the ranks of this node.
+    job: 32 hexadecimal digits, the same on all ranks, which name the link where they have none in common.
+    extension: given on all ranks of an admission.
     """
+    known, spaces, pids = processes
     common = next((each for each in known[0] if all(each in links for links in known)), None)
     if common and common in known_links(settings.key):
         link = _links[common]
         for rank, pid in pids.items():
             link.introduce(known[rank][common], pid)
         return link
-    own = spaces[rendezvous.rank]
-    near = [bool(own) and space == own for space in spaces]
-    return _make_link(rendezvous, settings, job, near, pids)
+    space = spaces[rendezvous.rank]
+    all_near = bool(space) and len(set(spaces)) == 1
+    if extension:
+        own = extension.link and _endpoints[extension.link]
+        offered = own.layout if own and own.setup == _setup(settings, space) else None
+        if layout := extension.agree(rendezvous, offered, all_near):
+            extension.name = job
+            return _connect(rendezvous, settings, processes, layout, extension.link)
+    link = _links[job] = _connect(rendezvous, settings, processes, Layout(job, all_near, range(rendezvous.size)))
+    return link
 
 
-def _make_link(rendezvous: Rendezvous, settings: Settings, job: str, near: list[bool], pids: dict[int, int]) -> Any:
-    """Collective; what is wrong on one rank, such as an interface that it does not have, all raise.
+def keep(link: Any | None, extension: Extension) -> None:
+    """An admission has succeeded. An extended link gets a new name, since former members do not know the newcomers."""
+    if link:
+        link.lingers = True
+    if extension.name:
+        for name in [name for name, each in _links.items() if each is link]:
+            del _links[name]
+        _links[extension.name] = link
 
-    near: whether each rank has this one's loopback interface.
+
+def _setup(settings: Settings, space: str) -> tuple[object, ...]:
+    """What a link is made with and cannot change later, although a running job can."""
+    return space, settings.key.guard or settings.key.secret, limits_of(settings, "tcp")
+
+
+def _key(settings: Settings, job: str) -> bytes:
+    """In a secure job, nothing that follows from the secret goes into a store."""
+    secret = b"" if settings.key.guard else os.fsencode(settings.key.secret)
+    return hmac.digest(secret, b"pycoll link " + bytes.fromhex(job), "sha256")
+
+
+def _listen(settings: Settings, layout: Layout, rank: int, space: str) -> Any:
+    """A link in which this process has that rank, and no connection yet."""
+    hosts, rails, bound = _addresses(settings)  # which also checks the names where they are not needed
+    if layout.is_local or settings.ports:
+        hosts, rails, bound = [_LOOPBACK], [], [_LOOPBACK]
+    tls = settings.key.guard.context if settings.key.guard else None
+    link = _core.TcpLink(_key(settings, layout.job), rank, layout.size, limits_of(settings, "tcp"), bound or [""], tls)
+    link.lingers = not settings.tentative
+    unbound = [host for host in _core.own_hosts("") if host not in bound] if bound else []
+    sites, doors = [[socket.gethostname(), hosts, rails, unbound]] * 2, [link.port, "", link.port, ""]
+    if shared := None if layout.is_local else share(settings.ports, link.adopt):
+        sites[0], doors[:2] = [socket.gethostname(), shared.hosts, [], []], [shared.port, shared.prefix.decode()]
+    _endpoints[link] = _Endpoint(layout, _setup(settings, space), sites, doors)
+    return link
+
+
+def _gather_places(
+    rendezvous: Rendezvous, settings: Settings, spaces: list[str], layout: Layout, link: Any
+) -> tuple[Any, list[Any]]:
+    """Grows the link, or makes one if it is None. Returns it, and the places of its ranks. Collective.
+
+    What is wrong on one rank, such as an interface that it does not have, all raise.
     """
-    guard = settings.key.guard  # With one, nothing that follows from the secret goes into a store.
-    key = hmac.digest(
-        b"" if guard else os.fsencode(settings.key.secret), b"pycoll link " + bytes.fromhex(job), "sha256"
-    )
-    local = all(near)
-    link: Any = None
-    # The rank's place for those that are far, and for those that are near; its ports and prefixes are apart from that.
-    sites: list[Any] = []
-    doors: list[Any] = []
-    wrong = ["", ""]
+    space, wrong = spaces[rendezvous.rank], ["", ""]
     try:
         if rendezvous.size > FEW:
-            _want_descriptors(rendezvous.size, is_secure=bool(guard))
-        hosts, rails, bound = _addresses(settings)  # which also checks the names where they are not needed
-        if local or settings.ports:
-            hosts, rails, bound = [_LOOPBACK], [], [_LOOPBACK]
-        tls = guard.context if guard else None
-        link = _core.TcpLink(key, rendezvous.rank, rendezvous.size, limits_of(settings, "tcp"), bound or [""], tls)
-        link.lingers = not settings.tentative
-        unbound = [host for host in _core.own_hosts("") if host not in bound] if bound else []
-        sites, doors = [[socket.gethostname(), hosts, rails, unbound]] * 2, [link.port, "", link.port, ""]
-        if shared := None if local else share(settings.ports, link.adopt):
-            sites[0], doors[:2] = [socket.gethostname(), shared.hosts, [], []], [shared.port, shared.prefix.decode()]
+            _want_descriptors(rendezvous.size)
+        link = link or _listen(settings, layout, layout.ranks[rendezvous.rank], space)
+        link.grow(layout.size)  # No newcomer dials before all members have used its number up.
     except errors.Error as error:
         wrong = [type(error).__name__, str(error) + f"; {THREAD_LIMITS}" * ("start the thread" in str(error))]
-    check = hmac.digest(key, b"pycoll key check", "sha256")[:8].hex()
+    sites, doors = (_endpoints[link].sites, _endpoints[link].doors) if link else ([], [])
+    check = hmac.digest(_key(settings, layout.job), b"pycoll key check", "sha256")[:8].hex()
     facts, all_doors = allgather_records(rendezvous, {"check": check, "wrong": wrong, "sites": sites}, doors)
     _want_all_well(facts)
-    places = []
-    for fact, doors, is_near in zip(facts, all_doors, near, strict=True):
+    places: list[Any] = [("", [], 0, [], [], "")] * layout.size  # Former members have none.
+    for rank, fact, doors, other in zip(layout.ranks, facts, all_doors, spaces, strict=True):
+        is_near = bool(space) and other == space
         name, hosts, rails, unbound = fact["sites"][is_near]
-        places.append((name, hosts, doors[2 * is_near], rails, unbound, doors[2 * is_near + 1]))
-    for rank, pid in pids.items():  # From the start, since heartbeats among a node's many ranks would hold it up.
-        link.introduce(rank, pid)
-    link.connect(places, () if local or settings.ports else settings.interfaces)
-    _await_joined(link, rendezvous, [place[0] for place in places], settings.timeout)
+        places[rank] = name, hosts, doors[2 * is_near], rails, unbound, doors[2 * is_near + 1]
+    return link, places
+
+
+def _connect(rendezvous: Rendezvous, settings: Settings, processes: Processes, layout: Layout, link: Any = None) -> Any:
+    """Returns the link, connected to its new neighbours. Collective. link: a member's, which is to be extended."""
+    link, places = _gather_places(rendezvous, settings, processes.spaces, layout, link)
+    if guard := settings.key.guard:
+        from .link_certificates import pin_announced, pin_relayed  # Only a secure job needs `cryptography`.
+
+        certificate = guard.certificate
+        if rendezvous.proves_key:
+            pin_announced(link, guard, rendezvous, layout.ranks, rendezvous.allgather(certificate))
+    for rank, pid in processes.pids.items():  # First, since heartbeats among a node's many ranks would hold it up.
+        link.introduce(layout.ranks[rank], pid)
+    link.connect(places, () if layout.is_local or settings.ports else settings.interfaces, layout.first_new)
+    _await_joined(link, rendezvous, layout.ranks, [places[rank][0] for rank in layout.ranks], settings.timeout)
     if guard:
-        _want_members(guard.denials_in(link), rendezvous)
-        guard.add_link(link)
-    _links[job] = link
+        if not rendezvous.proves_key:
+            pin_relayed(link, guard, rendezvous, certificate, settings.timeout)
+        guard.add_link(link, certificate)
     return link
 
 
@@ -113,27 +173,27 @@ def make_room(size: int) -> None:
     allow_descriptors(_DESCRIPTORS * size + _SPARE)
 
 
-def _want_descriptors(size: int, is_secure: bool) -> None:
+def _want_descriptors(size: int) -> None:
     """Raises TransportError if the hard limit is too low for the connections that a rank cannot do without."""
     make_room(size)
-    if lacking := allow_descriptors(_PER_DOUBLING * (size - 1).bit_length() + size * is_secure):
+    if lacking := allow_descriptors(_PER_DOUBLING * (size - 1).bit_length()):
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-        job = "a secure job" if is_secure else "a job"
         raise errors.TransportError(
-            f"init: {job} of {size} ranks needs {most + lacking} file descriptors per rank, and host "
+            f"init: a job of {size} ranks needs {most + lacking} file descriptors per rank, and host "
             f"{socket.gethostname()} allows {most}; wanted a higher `ulimit -Hn`"
         )
 
 
-def _await_joined(link: Any, rendezvous: Rendezvous, hosts: list[str], timeout: float) -> None:
+def _await_joined(link: Any, rendezvous: Rendezvous, ranks: Sequence[int], hosts: list[str], timeout: float) -> None:
     """Collective; raises TransportError on all ranks if two cannot reach each other, whichever of them dials.
 
     Between two rounds the ranks meet. That takes as long as an outage does, and shows that all are running, so what is
-    left after a few rounds is a fault of the network's set-up.
+    left after a few rounds is a fault of the network's set-up. ranks: in the link, of those of the rendezvous.
     """
     sentence = ""
     for attempt in range(_ROUNDS):
         missing = link.await_joined(min(_ROUND * max(1, rendezvous.size / _CROWD), timeout / (_ROUNDS + 1)))
+        missing = [(ranks.index(rank), trouble) for rank, trouble in missing if rank in ranks]
         said = rendezvous.allgather(json.dumps(missing).encode() if missing else b"")
         troubles = {rank: dict(json.loads(each)) for rank, each in enumerate(said) if each}
         pairs = [(rank, other) for rank, found in troubles.items() for other in found]
@@ -149,14 +209,6 @@ def _await_joined(link: Any, rendezvous: Rendezvous, hosts: list[str], timeout: 
         if attempt == 0 and rendezvous.rank == pair[0]:
             log.warning("%s; retrying", sentence)
     raise errors.TransportError(sentence)
-
-
-def _want_members(denials: dict[int, Any], rendezvous: Rendezvous) -> None:
-    """Collective; raises TransportError on all ranks if one does not accept another's certificate."""
-    mine = next((f"rank {rendezvous.world_rank(rank)}: {denial.sentence}" for rank, denial in denials.items()), "")
-    for rank, refused in enumerate(rendezvous.allgather(mine.encode())):
-        if refused or (mine and rank == rendezvous.rank):
-            raise errors.TransportError(f"init: rank {rendezvous.world_rank(rank)} refuses {refused.decode() or mine}")
 
 
 def _want_all_well(facts: list[dict[str, Any]]) -> None:

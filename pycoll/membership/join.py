@@ -11,7 +11,9 @@ from typing import Any
 
 import numpy as np
 
+from ..bootstrap import tcp_link
 from ..bootstrap.group import make_group
+from ..bootstrap.link_extension import Extension
 from ..bootstrap.rendezvous import AloneRendezvous, allgather_bytes
 from ..bootstrap.tcp_rendezvous import TcpRendezvous
 from ..environment.job import job_at
@@ -55,8 +57,9 @@ def admit(comm: Communicator, join_server: JoinServer, generation: int, first_nu
     invitations = {index: replace(own, rank=rank) for rank, index in enumerate(chosen, comm.size)}
     join_server.invite([invitations.get(i) for i, (member, _) in enumerate(candidates) if member == comm.rank])
     grown, why, all_there, begin = None, "", False, time.monotonic()
+    extension = Extension(comm._roster.tcp_link)
     try:
-        grown = meet(own, replace(comm._settings, timeout=comm.timeout), type(comm))
+        grown = meet(own, replace(comm._settings, timeout=comm.timeout), type(comm), extension)
     except Error as error:
         why = f"{type(error).__name__}: {error}"
         log.debug("grow: the join failed on this rank: %s", why)
@@ -67,13 +70,15 @@ def admit(comm: Communicator, join_server: JoinServer, generation: int, first_nu
     finally:
         if grown is not None and not all_there:
             grown.close()
+        if not all_there:
+            extension.abandon()
     names = [candidates[index][1].name for index in chosen]
     if grown is None or not all_there:
         if comm.rank == 0:  # The members usually see the same cause, so only one of them reports it.
             log.warning("grow: %s failed to join: %s", counted(len(chosen), "rank"), whys[0])
         join_server.backoff.note_failure(names, time.monotonic() - begin, "; ".join([*dict.fromkeys(whys)][:_REASONS]))
         return None
-    _keep(grown)
+    tcp_link.keep(grown._roster.tcp_link, extension)
     join_server.backoff.note_success(names)
     with suppress(*LOSSES):  # The group's next operation raises the loss.
         _share_addresses(grown, join_server)  # Newcomers wait there for this decision.
@@ -125,13 +130,13 @@ def join(settings: Settings, kind: Any, learn: Callable[[Any], object] | None = 
     """The communicator, of class `kind`, of a job that is under way, once its members let this process in."""
     until, failure = time.monotonic() + settings.timeout, ""
     while True:
+        grown, extension = None, Extension()  # The link of a failed attempt closes before the next one begins.
         invitation = knock(settings.join, replace(settings, timeout=max(until - time.monotonic(), 0)), learn, failure)
         set_rank(invitation.numbers[invitation.rank])
-        grown = None
         try:
-            grown = meet(invitation, replace(settings, directed=False), kind)
+            grown = meet(invitation, replace(settings, directed=False), kind, extension)
             _share_addresses(grown, grown._lineage.open_join_server())  # Members come only if they go on in this group.
-            _keep(grown)
+            tcp_link.keep(grown._roster.tcp_link, extension)
             note_member(invitation.numbers[invitation.rank])
             return grown
         except (*LOSSES, TransportError) as error:  # A member was lost just then; the others admit newcomers again.
@@ -141,7 +146,7 @@ def join(settings: Settings, kind: Any, learn: Callable[[Any], object] | None = 
                 grown.close()
 
 
-def meet(invitation: Invitation, settings: Settings, kind: Any) -> Any:
+def meet(invitation: Invitation, settings: Settings, kind: Any, extension: Extension) -> Any:
     """The communicator of all who have the same invitation, but for its rank. Collective over them."""
     address, _, inner = invitation.address.partition("/")
     job = job_at(invitation.rank, invitation.size, address)
@@ -150,17 +155,11 @@ def meet(invitation: Invitation, settings: Settings, kind: Any) -> Any:
     brief = replace(settings, timeout=min(settings.timeout, seconds), later_timeout=settings.timeout)
     with closing(_Meeting(job, brief.timeout, settings.key, settings.ports)) as rendezvous:
         rendezvous.numbers = invitation.numbers
-        grown = kind(make_group(rendezvous, replace(brief, tentative=True)))
+        grown = kind(make_group(rendezvous, replace(brief, tentative=True), extension=extension))
     grown.timeout = settings.timeout
     grown._settings = replace(grown._settings, timeout=settings.timeout, tentative=False)
     grown._lineage.set_generation(invitation.generation)
     return grown
-
-
-def _keep(grown: Communicator) -> None:
-    """All go on in this group. One that is given up must not hold up its ranks for those that it cannot reach."""
-    if link := grown._roster.tcp_link:
-        link.lingers = True
 
 
 def _share_addresses(comm: Communicator, join_server: JoinServer) -> None:

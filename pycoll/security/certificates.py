@@ -50,6 +50,15 @@ def identity_in(der: bytes) -> Identity:
     return identity_of(x509.load_der_x509_certificate(der))
 
 
+@functools.lru_cache(4096)
+def subject_in(der: bytes) -> bytes:
+    """In DER. Raises ValueError for what is no certificate."""
+    try:
+        return x509.load_der_x509_certificate(der).subject.public_bytes()
+    except x509.InvalidVersion as error:
+        raise ValueError(str(error)) from None
+
+
 def identity_of(certificate: Any) -> Identity:
     party, role = (attribute(certificate, oid) for oid in (NameOID.COMMON_NAME, NameOID.ORGANIZATIONAL_UNIT_NAME))
     return Identity(party, role if role in ROLES else "", certificate.serial_number)

@@ -8,7 +8,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -21,6 +21,7 @@ from .authority import Authority, number_of
 from .certificates import DER, Identity, fingerprint, identity_in, identity_of, moment, now
 from .credentials import HOLDER, Credentials
 from .policy import Policy
+from .renewals import Renewals
 
 _VERBS = {"join": "be a member", "fetch": "fetch state", "watch": "watch", "evict": "evict", "train": "train"}
 _LAST_SHARE = 0.1  # of a certificate's life, in which the log asks for a new one
@@ -31,6 +32,12 @@ class Denial(NamedTuple):
 
     reason: str
     sentence: str
+
+
+@dataclass
+class _LinkState:
+    renewals: Renewals
+    reviewed: object = None  # All that the last review of its certificates depended on.
 
 
 def openssl_version() -> str:
@@ -52,7 +59,7 @@ class Guard:
         #: Passes a new revocation list, in DER, on to other ranks.
         self.spread: Callable[[bytes], object] = lambda _: None
         self._issuer, self._lock = issuer, threading.RLock()
-        self._links: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._links: weakref.WeakKeyDictionary[Any, _LinkState] = weakref.WeakKeyDictionary()
         self._offered: queue.SimpleQueue[Any] = queue.SimpleQueue()  # revocation lists
         self._warned_of: Any = None  # a certificate, and whether it had expired by then
         self._has_left = False
@@ -60,6 +67,10 @@ class Guard:
     @property
     def identity(self) -> Identity:
         return identity_of(self.credentials.certificate)
+
+    @property
+    def certificate(self) -> bytes:
+        return self.credentials.certificate.public_bytes(DER)
 
     @property
     def authority(self) -> str:
@@ -148,10 +159,10 @@ class Guard:
 
     # ---- Members
 
-    def add_link(self, link: Any) -> None:
-        """A _core.TcpLink with this context, whose ranks are reviewed from now on."""
+    def add_link(self, link: Any, announced: bytes) -> None:
+        """A _core.TcpLink with this context, whose ranks are reviewed from now on. announced: as in Renewals."""
         with self._lock:
-            self._links.add(link)
+            self._links.setdefault(link, _LinkState(Renewals(announced)))
 
     def has_link(self, link: Any) -> bool:
         return link in self._links
@@ -159,10 +170,6 @@ class Guard:
     def parties_in(self, link: Any | None) -> list[str]:
         """With this process's own."""
         return sorted({self.identity.party, *(who.party for who in (_identities_in(link) if link else {}).values())})
-
-    def denials_in(self, link: Any) -> dict[int, Denial]:
-        """By the link's ranks."""
-        return {rank: denial for rank, who in _identities_in(link).items() if (denial := self.denial(who, ["join"]))}
 
     def review(self) -> None:
         """To be called a few times a second."""
@@ -179,14 +186,19 @@ class Guard:
             if (exclusion := self.exclusion()) and not self._has_left:
                 self.leave(exclusion)
             self._has_left = bool(exclusion)
-            for link in self._links:
-                self._review_link(link)
+            for link, state in self._links.items():
+                self._review_link(link, state)
 
-    def _review_link(self, link: Any) -> None:
-        for rank, denial in self.denials_in(link).items():
-            link.expel(rank)
-            log.warning("secure: disconnecting a rank: %s", denial.sentence)
-            self.record("expulsion", reason=denial.reason, why=denial.sentence)
+    def _review_link(self, link: Any, state: _LinkState) -> None:
+        state.renewals.exchange(link, self.certificate)
+        inputs = link.certificate_changes(), self.credentials, self.policy, self.evicted
+        if inputs != state.reviewed:
+            for rank, who in _identities_in(link).items():
+                if denial := self.denial(who, ["join"]):
+                    link.expel(rank)
+                    log.warning("secure: disconnecting a rank: %s", denial.sentence)
+                    self.record("expulsion", reason=denial.reason, why=denial.sentence)
+            state.reviewed = inputs
         for address, reason, sentence, certificate in link.take_refusals():
             self.record_refusal("data", address, Denial(reason, sentence), certificate)
 

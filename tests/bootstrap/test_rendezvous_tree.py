@@ -179,9 +179,9 @@ def test_long_lists_of_ranks_are_runs() -> None:
 def test_a_secure_job_meets_behind_one_port_and_all_hear_of_a_limit_that_is_too_low() -> None:
     def body(rank: int) -> None:
         if rank == 9:
-            few = len(os.listdir("/proc/self/fd")) + 50
+            few = len(os.listdir("/proc/self/fd")) + 40
             resource.setrlimit(resource.RLIMIT_NOFILE, (few, few))
-        with pytest.raises(pycoll.TransportError, match=r"secure job of 17 ranks needs \d+ .*-Hn` \(on rank 9\)$"):
+        with pytest.raises(pycoll.TransportError, match=r"a job of 17 ranks needs \d+ .*-Hn` \(on rank 9\)$"):
             pycoll.init()
 
     well(ends([{"SECURE": 1, "SECRET": SECRET, "PORT": free_port()}] * 17, body))

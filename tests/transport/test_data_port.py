@@ -23,6 +23,7 @@ from pycoll import _core
 from pycoll.bootstrap.group import make_group
 from pycoll.environment.settings import Settings
 from pycoll.key import Key
+from pycoll.security.certificates import subject_in
 from pycoll.security.rank_guard import Sources, guard_of_caller
 
 KEY = bytes(range(32))
@@ -153,10 +154,15 @@ def test_a_job_goes_on_under_a_flood():
     assert [(outcome.code, outcome.output) for outcome in outcomes] == [(0, "")] * 2
 
 
-def test_with_tls_the_links_key_makes_nobody_another_partys_rank(tmp_path):
+@pytest.mark.parametrize("is_pinned", [False, True])
+def test_with_tls_the_links_key_makes_nobody_another_partys_rank(tmp_path, is_pinned):
     parties(tmp_path, alice="member", bob="member", carol="member")
     guard = guard_of_caller("test", Sources(folder=tmp_path / "alice"))
     link = _core.TcpLink(KEY, 0, 3, (30, 30), ["127.0.0.1"], guard.context)
+
+    if is_pinned:
+        certificate = guard_of_caller("test", Sources(folder=tmp_path / "bob")).certificate
+        link.pin({1: (certificate, subject_in(certificate))})
 
     def answer_to(party, serial):
         context = ssl.create_default_context(cafile=tmp_path / "ca/ca.pem")
@@ -166,7 +172,7 @@ def test_with_tls_the_links_key_makes_nobody_another_partys_rank(tmp_path):
             connection.sendall(hello(NOTES, serial))
             return connection.recv(72)
 
-    assert answer_to("bob", 1) == hello(ANSWER, 1, sender=0, receiver=1)
+    assert is_pinned or answer_to("bob", 1) == hello(ANSWER, 1, sender=0, receiver=1)
     assert answer_to("carol", 2) == b"" and [each[1] for each in link.take_refusals()] == ["no rank"]
     assert answer_to("bob", 2) == hello(ANSWER, 2, sender=0, receiver=1)
     with socket.socket(type=socket.SOCK_DGRAM) as sender:

@@ -35,7 +35,6 @@ def packets_sent():
     return total
 
 
-@pytest.mark.skipif(bool(os.environ.get("PYCOLL_SECURE")), reason="all ranks of a secure job are connected")
 @pytest.mark.slow
 def test_a_rank_of_64_holds_and_sends_by_the_logarithm():
     """Each of 6 distances has two neighbours. A descriptor or a message for each of 63 peers would not fit."""

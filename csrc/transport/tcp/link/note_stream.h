@@ -20,9 +20,11 @@ struct Word {
     // These two pass from neighbour to neighbour. number: the rank that they are for.
     invite,  // value: a rank that it is to dial
     ended,   // value: a rank that has ended for certain
-    goodbye  // The sender closes the link. value: 1 if it has excluded the receiver
+    // These are not relayed.
+    goodbye,  // The sender closes the link. value: 1 if it has excluded the receiver
+    message   // value: the next 8 bytes of a message about certificates; number: the bytes left, including these
   };
-  static constexpr Kind kLastKind = Kind::goodbye;
+  static constexpr Kind kLastKind = Kind::message;
   static constexpr uint64_t kLost = ~0ull;
 
   Kind kind;

@@ -1,6 +1,7 @@
 #include "transport/tcp/link/tcp_link.h"
 
 #include <algorithm>
+#include <cstring>
 #include <deque>
 #include <system_error>
 
@@ -17,6 +18,7 @@ constexpr size_t kKeptLinks = 8, kKeptPorts = 64;
 constexpr size_t kMostNamed = 4;    // ranks that cannot be reached
 constexpr double kUnexplained = 2;  // seconds that the end of a link may take before the log says why
 constexpr int kPortAttempts = 32;
+constexpr size_t kKeptAdmissions = 8, kMostMessageBytes = 64 << 20;
 
 // What stays for ranks that were given up. Never destroyed: links may end while the process does.
 struct Retired {
@@ -96,12 +98,8 @@ void TcpLink::retire(std::unique_ptr<TcpLink> link) {
   if (!link->has_strays()) return;
   {
     const std::lock_guard lock(link->mutex_);
-    for (int rank = 0; rank < link->size(); ++rank) {
-      if (rank == link->rank() || link->has_given_up(rank)) continue;
-      if (link->notes_.contains(rank)) link->say_goodbye(rank);
-      link->connections_.drop(rank);
-      link->detect(Detector::Removed{rank, liveness::PeerState::detached});
-    }
+    for (int rank = 0; rank < link->size(); ++rank)
+      if (rank != link->rank() && !link->has_given_up(rank)) link->detach(rank);
   }
   all.links.push_back(std::move(link));
   if (all.links.size() <= kKeptLinks) return;
@@ -119,6 +117,27 @@ bool TcpLink::has_strays() {
         has_given_up(rank) && !health.has_ended() && (health.is_final() || !notes.flushed()))
       return true;
   return false;
+}
+
+void TcpLink::detach(int rank) {
+  if (notes_.contains(rank)) say_goodbye(rank);
+  connections_.drop(rank);
+  detect(Detector::Removed{rank, liveness::PeerState::detached});
+}
+
+// A rank that was given up is still dialed, so that it learns of its exclusion. That ends after some admissions, unless
+// another group uses the rank. It then finds the port open and gets no answer, so it cannot count this rank as dead.
+void TcpLink::limit_strays() {
+  std::vector<int> fresh;
+  for (const auto& [rank, notes] : notes_)
+    if (has_given_up(rank) && !health_of(rank).is_final()) fresh.push_back(rank);
+  for (std::vector<int>& earlier : strays_) std::erase_if(earlier, [&](int rank) { return !std::erase(fresh, rank); });
+  strays_.push_back(std::move(fresh));
+  std::erase(strays_, std::vector<int>());
+  if (strays_.size() <= kKeptAdmissions) return;
+  for (const int rank : strays_.front())
+    if (health_of(rank).is_silent() || !connections_.has_data_socket(rank)) detach(rank);
+  strays_.pop_front();
 }
 
 void TcpLink::watch(int fd, uint64_t name) {
@@ -143,11 +162,42 @@ tcp::NoteStream& TcpLink::contact(int rank, Dialer first) {
 void TcpLink::grow(int size) {
   const std::lock_guard lock(mutex_);
   if (size <= size_) return;
+  limit_strays();
   authenticator_.grow(size);
   detector_.grow(size);
   pids_.resize(size_t(size));
   // They count only once they have a place, since their join may fail before.
   for (int peer = size_.exchange(size); peer < size; ++peer) detect(Detector::Excluded{peer});
+}
+
+bool TcpLink::remains(int rank) const {
+  return !has_given_up(rank) && !detector_.has_proof_of_end(rank) && !health_of(rank).has_ended();
+}
+
+// Nobody reports the end of a rank to the ranks of its own host, so the process table is read here.
+bool TcpLink::is_covered_by(const std::set<int>& ranks) {
+  const std::lock_guard lock(mutex_);
+  for (int peer = 0; peer < size(); ++peer) {
+    if (ranks.contains(peer) || !remains(peer)) continue;
+    if (pids_[size_t(peer)]) carry_out({Detector::Action::Kind::check_process, peer});
+    if (remains(peer)) return false;
+  }
+  return true;
+}
+
+std::vector<int> TcpLink::neighbours() {
+  const std::lock_guard lock(mutex_);
+  std::vector<int> ranks = detector_.neighbours();
+  std::erase_if(ranks, [this](int rank) { return !remains(rank); });
+  return ranks;
+}
+
+void TcpLink::dismiss(int rank) {
+  PYCOLL_CHECK(rank >= 0 && rank < size() && rank != this->rank(), "dismiss: rank ", this->rank(), " got rank ", rank,
+               ", wanted another of ", size());
+  give_up(rank);
+  const std::lock_guard lock(mutex_);
+  if (notes_.contains(rank)) detach(rank);
 }
 
 // The higher rank dials first, so that usually one socket is made for a pair.
@@ -166,7 +216,7 @@ void TcpLink::connect(std::vector<tcp::Place> places, const std::vector<std::str
   for (int peer = 0; first_new > 0 && peer < size(); ++peer)
     if (std::max(peer, rank()) >= first_new) detect(Detector::Excluded{peer, places[size_t(peer)].hosts.empty()});
   connections_.connect(std::move(places), interfaces);
-  for (const int peer : liveness::new_neighbours(rank(), present, first_new, is_secure() ? size() : pattern::kFewRanks))
+  for (const int peer : liveness::new_neighbours(rank(), present, first_new))
     monitor({peer, true}, peer < rank() ? Dialer::self : Dialer::peer);
 }
 
@@ -230,9 +280,50 @@ uint64_t TcpLink::carried() {
 std::vector<std::string> TcpLink::certificates() {
   const std::lock_guard lock(mutex_);
   std::vector<std::string> all;
-  for (int rank = 0; rank < size(); ++rank)
-    all.push_back(health_of(rank).is_final() ? "" : authenticator_.certificate(rank));
+  for (int rank = 0; rank < size(); ++rank) {
+    const bool is_gone = health_of(rank).is_final() || (detector_.has_proof_of_end(rank) && !notes_.contains(rank));
+    all.push_back(is_gone ? "" : authenticator_.certificate(rank));
+  }
   return all;
+}
+
+uint64_t TcpLink::certificate_changes() {
+  const std::lock_guard lock(mutex_);
+  return authenticator_.certificate_changes();
+}
+
+void TcpLink::pin(const std::map<int, tcp::PeerCertificate>& announced) {
+  const std::lock_guard lock(mutex_);
+  authenticator_.require_pins();
+  for (const auto& [rank, certificate] : announced) authenticator_.pin(rank, certificate);
+}
+
+void TcpLink::send_message(int rank, const std::string& message) {
+  const std::lock_guard lock(mutex_);
+  tcp::NoteStream& notes = notes_.at(rank);
+  for (size_t at = 0; at < message.size(); at += sizeof(tcp::Word::value)) {
+    tcp::Word word{tcp::Word::Kind::message, uint32_t(message.size() - at)};
+    std::memcpy(&word.value, message.data() + at, std::min<size_t>(word.number, sizeof word.value));
+    notes.queue(word);
+  }
+  notes.write();
+}
+
+void TcpLink::hear_message(int rank, const tcp::Word& word) {
+  if (!is_secure()) return;
+  std::string& message = partial_messages_[rank];
+  if (message.size() < kMostMessageBytes)
+    message.append(reinterpret_cast<const char*>(&word.value), std::min<size_t>(word.number, sizeof word.value));
+  if (word.number > sizeof word.value) return;
+  messages_.emplace_back(rank, std::move(message));
+  partial_messages_.erase(rank);
+}
+
+std::vector<std::pair<int, std::string>> TcpLink::take_messages(double seconds) {
+  std::unique_lock lock(mutex_);
+  if (seconds > 0)
+    changed_.wait_for(lock, std::chrono::duration<double>(seconds), [this] { return !messages_.empty(); });
+  return std::exchange(messages_, {});
 }
 
 void TcpLink::expel(int rank) {
@@ -247,6 +338,7 @@ void TcpLink::expel(int rank) {
 void TcpLink::renew() {
   const std::lock_guard lock(mutex_);
   connections_.renew();
+  for (const auto& [rank, notes] : notes_) connections_.unpark(rank);
 }
 
 std::vector<TcpLink::Refusal> TcpLink::take_refusals() {

@@ -5,9 +5,11 @@
 #pragma once
 #include <atomic>
 #include <condition_variable>
+#include <deque>
 #include <map>
 #include <memory>
 #include <optional>
+#include <set>
 #include <string>
 #include <thread>
 #include <vector>
@@ -44,6 +46,12 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
   uint16_t port() const { return port_; }
   // Makes room for ranks that join, before they call. Numbers are never used again.
   void grow(int size);
+  // Whether all other ranks have ended or been given up.
+  bool is_covered_by(const std::set<int>& ranks);
+  // Without those that have ended or been given up.
+  std::vector<int> neighbours();
+  // Gives the rank up for good, and closes its connections.
+  void dismiss(int rank);
   // Begins to connect to the neighbours among the ranks from `first_new` on, or to all if this is one of them. Places
   // are in rank order. Collective. interfaces: by which this rank's data leave, all at the same time; none: by the
   // route.
@@ -87,9 +95,17 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
   bool is_secure() const { return authenticator_.tls(); }
   // The latest certificate of each rank; "" for this one, and for those that are gone.
   std::vector<std::string> certificates();
+  // It changes whenever certificates() has a new one.
+  uint64_t certificate_changes();
+  // The certificates that ranks have announced. From the first call on, a rank without one is refused.
+  void pin(const std::map<int, tcp::PeerCertificate>& announced);
+  // Messages about certificates, over the control connections. They are not empty.
+  void send_message(int rank, const std::string& message);
+  // Those that have come, with their senders. It waits so many seconds for the first.
+  std::vector<std::pair<int, std::string>> take_messages(double seconds);
   // The rank counts as dead from now on: its connections are cut, and it gets no other.
   void expel(int rank);
-  // Shows all ranks the certificate that the context has now.
+  // Shows the connected ranks the certificate that the context has now.
   void renew();
   // Those since the last call, or the first few of them.
   std::vector<Refusal> take_refusals();
@@ -145,6 +161,10 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
   void say_goodbye(int rank);
 
   bool has_strays();
+  bool remains(int rank) const;
+  void detach(int rank);
+  void limit_strays();
+  void hear_message(int rank, const tcp::Word& word);
 
   const Birth birth_;
   std::vector<tcp::Socket> listeners_;
@@ -158,6 +178,9 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
   std::vector<int> pids_;                           // of the ranks of this host, else 0
   tcp::Visitors visitors_;
   std::vector<Refusal> refusals_;
+  std::map<int, std::string> partial_messages_;
+  std::vector<std::pair<int, std::string>> messages_;
+  std::deque<std::vector<int>> strays_;  // Each entry has the ranks that were given up between two admissions.
   std::map<uint32_t, std::shared_ptr<tcp::Visits>> visits_;
   std::condition_variable changed_;  // A rank has joined, or has sent a word.
   double starving_since_ = 0;

@@ -141,6 +141,7 @@ void TcpLink::hear(int rank, const tcp::Word& word, const Note& note) {
       if (word.number < uint32_t(size()) && word.value < uint64_t(size())) pass_on(word);
       return;
     case Kind::key: return authenticator_.learn_key_word(rank, word.value);
+    case Kind::message: return hear_message(rank, word);
     case Kind::note:
       if (Note answer; take(note, answer)) send(rank, answer);
       if (note.failure.kind) relay_failure(note);

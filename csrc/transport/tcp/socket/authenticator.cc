@@ -57,11 +57,23 @@ bool Authenticator::may_be(int rank, const Socket& socket) const {
   if (!tls_) return true;
   if (rank < 0 || rank >= int(pairs_.size())) return false;
   const std::string& known = pairs_[size_t(rank)].known.subject;
-  return known.empty() || known == socket.tls()->peer().subject;
+  return known.empty() ? !requires_pins_ : known == socket.tls()->peer().subject;
 }
 
 void Authenticator::remember(int rank, const Socket& socket) {
-  if (tls_) pairs_[size_t(rank)].known = socket.tls()->peer();
+  if (!tls_) return;
+  Pair& pair = pairs_[size_t(rank)];
+  certificate_changes_ += pair.known.certificate != socket.tls()->peer().certificate;
+  pair.known = socket.tls()->peer();
+  pair.has_connected = true;
+}
+
+void Authenticator::pin(int rank, const PeerCertificate& announced) {
+  Pair& pair = pairs_.at(size_t(rank));
+  if (rank == rank_ || pair.has_connected) return;
+  if (!pair.known.subject.empty() && pair.known.subject != announced.subject) return;
+  pair.known = announced;
+  ++certificate_changes_;
 }
 
 void Authenticator::learn_key_word(int from, uint64_t word) {

@@ -2,7 +2,7 @@
 // receiver and a serial number, so a copy is worth nothing anywhere, and no round trip is needed. See docs/wire.md.
 //
 // With TLS the link's key only tells links apart, since a rank that is expelled has it too. A rank is then known by the
-// subject of its first certificate, and signs its heartbeats with a key that only their receiver gets.
+// subject that is pinned for it, and signs its heartbeats with a key that only their receiver gets.
 #pragma once
 #include <memory>
 #include <vector>
@@ -43,7 +43,12 @@ class Authenticator {
   bool may_be(int rank, const Socket& socket) const;
   // It has proven to be that rank.
   void remember(int rank, const Socket& socket);
-  // The latest that the rank has shown, or "".
+  // Sets the certificate of a rank that has not connected yet. A rank's subject never changes.
+  void pin(int rank, const PeerCertificate& announced);
+  // From now on, a rank without a subject is refused. Before, its first connection sets the subject.
+  void require_pins() { requires_pins_ = true; }
+  uint64_t certificate_changes() const { return certificate_changes_; }
+  // The latest that the rank has shown, else the one that is pinned, or "".
   const std::string& certificate(int rank) const { return pairs_[size_t(rank)].known.certificate; }
   // Of the key that signs the heartbeats to a rank, and from it.
   uint64_t key_word(int to, uint32_t index) const { return pairs_[size_t(to)].own_key[index]; }
@@ -57,6 +62,7 @@ class Authenticator {
     Serials connections_seen;
     uint64_t last_heartbeat = 0;
     PeerCertificate known;
+    bool has_connected = false;
     KeyWords own_key{}, other_key{};
     uint32_t learned = 0;  // words of the other's key
   };
@@ -69,6 +75,8 @@ class Authenticator {
   const std::shared_ptr<const TlsContext> tls_;
   const int rank_;
   std::vector<Pair> pairs_;  // by the other rank
+  bool requires_pins_ = false;
+  uint64_t certificate_changes_ = 0;
 };
 
 }  // namespace pycoll::tcp
