@@ -22,7 +22,7 @@ class Renewals:
     def __init__(self, announced: bytes) -> None:
         self._announced, self._count = announced, 0
         self._latest: dict[int, _Renewal] = {}  # by rank
-        self._told: dict[int, int] = {}  # by neighbour: the count at the last message to it
+        self._sent: dict[int, int] = {}  # by neighbour: the count at the last message to it
 
     def exchange(self, link: Any, own: bytes) -> None:
         """Pins what the neighbours have sent, and sends each what is new to it. own: the current certificate."""
@@ -33,9 +33,9 @@ class Renewals:
             with suppress(ValueError, TypeError, LookupError):  # A malformed message must not delay an expulsion.
                 self._take(link, message)
         for neighbour in link.neighbours() if self._latest else ():
-            if (told := self._told.get(neighbour, 0)) < self._count:
-                self._told[neighbour] = self._count
-                link.send_message(neighbour, self._since(told))
+            if (sent := self._sent.get(neighbour, 0)) < self._count:
+                self._sent[neighbour] = self._count
+                link.send_message(neighbour, self._since(sent))
 
     def _add(self, rank: int, version: int, certificate: bytes) -> None:
         self._latest[rank] = _Renewal(version, certificate, self._count)
