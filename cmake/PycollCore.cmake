@@ -33,14 +33,15 @@ endif()
 pycoll_part(pycoll_avx2 "kernels/cpu/.*_avx2" ${avx2})
 pycoll_part(pycoll_avx512 "kernels/cpu/.*_avx512" ${avx512})
 # Meeting, parting, failing and predicting.
-string(JOIN "|" seldom_files membership/ predict/ comm/mismatch "device/(descriptors|nccl_library|node_memory)"
-       "transport/(process|recorder)" "transport/tcp/[a-z]+/(address|dial\\.|handshakes|tls_context|visitors)")
+string(JOIN "|" seldom_files predict/ comm/mismatch "device/(descriptors|nccl_library|node_memory)"
+       "transport/(process|recorder)" "transport/tcp/[a-z]+/(address|dial\\.|handshakes|tcp_link_certificates|tcp_link_ranks|tls_context|visitors)")
 pycoll_part(pycoll_seldom "${seldom_files}" ${seldom})
 pycoll_part(pycoll_elements "core/|kernels/|codec/")
-pycoll_part(pycoll_transports "transport/|trace/|liveness/" ${often})
+pycoll_part(pycoll_transports "transport/|trace/" ${often})
+pycoll_part(pycoll_membership "liveness/|membership/" ${often})
 pycoll_part(pycoll_calls ".*" ${often})
 add_library(pycoll SHARED $<TARGET_OBJECTS:pycoll_elements> $<TARGET_OBJECTS:pycoll_transports>
-                          $<TARGET_OBJECTS:pycoll_calls> $<TARGET_OBJECTS:pycoll_seldom>
+                          $<TARGET_OBJECTS:pycoll_calls> $<TARGET_OBJECTS:pycoll_membership> $<TARGET_OBJECTS:pycoll_seldom>
                           $<TARGET_OBJECTS:pycoll_avx2> $<TARGET_OBJECTS:pycoll_avx512>)
 target_include_directories(pycoll PUBLIC csrc)
 target_link_libraries(pycoll PRIVATE pycoll_flags ${CMAKE_DL_LIBS} PUBLIC Threads::Threads)

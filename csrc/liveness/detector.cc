@@ -24,11 +24,11 @@ void Detector::handle(const Local& event, double now) {
 }
 
 void Detector::handle(const Contacted& event, double now) {
-  meet(event.rank, now);
+  contact(event.rank, now);
 }
 
 void Detector::handle(const Monitored& event, double now) {
-  Peer& peer = meet(event.rank, now);
+  Peer& peer = contact(event.rank, now);
   if (std::exchange(peer.is_neighbour, true)) return;
   neighbours_.push_back(event.rank);
   if (event.is_starting && !peer.health.reached) enter(event.rank, PeerState::joining, now);
@@ -38,10 +38,10 @@ void Detector::handle(const Monitored& event, double now) {
 
 void Detector::handle(const Excluded& event, double now) {
   if (std::exchange(at(event.rank).is_excluded, event.is_excluded) != event.is_excluded)
-    schedule(ring_due_, now + timers::kHeartbeat);
+    schedule(repair_due_, now + timers::kHeartbeat);
 }
 
-Detector::Peer& Detector::meet(int rank, double now) {
+Detector::Peer& Detector::contact(int rank, double now) {
   Peer& peer = at(rank);
   if (peer.health.state != PeerState::unmet) return peer;
   met_.push_back(rank);
@@ -54,17 +54,17 @@ Detector::Peer& Detector::meet(int rank, double now) {
 // ---- Heartbeats. Only a reply shows that both directions work, so both ends notice a one-way cut.
 
 void Detector::handle(const Awaited& event, double now) {
-  if (now - meet(event.rank, now).replied >= busy_interval_) handle(Asked{event.rank}, now);
+  if (now - contact(event.rank, now).replied >= busy_interval_) handle(Asked{event.rank}, now);
 }
 
 void Detector::handle(const Asked& event, double now) {
-  if (meet(event.rank, now).unanswered_since != kNever) return;
+  if (contact(event.rank, now).unanswered_since != kNever) return;
   ping(event.rank, now);
   update(event.rank, now);
 }
 
 void Detector::handle(const Ping& event, double now) {
-  Peer& peer = meet(event.rank, now);
+  Peer& peer = contact(event.rank, now);
   if (peer.health.is_final()) return;
   if (event.via == Via::udp || peer.control != SocketStatus::parked)
     actions_.push_back({Action::Kind::reply, event.rank, event.via});
@@ -122,7 +122,7 @@ double Detector::next_ping(const Peer& peer) const {
 
 void Detector::handle(const SocketChanged& event, double now) {
   const int rank = event.id.rank;
-  Peer& peer = meet(rank, now);
+  Peer& peer = contact(rank, now);
   const SocketStatus before = std::exchange(event.id.is_control() ? peer.control : peer.sentinel, event.status);
   if (before == event.status) return;
   if (event.round_trip > 0) peer.round_trip = event.round_trip;
@@ -169,7 +169,7 @@ void Detector::handle(const Goodbye& event, double now) {
 }
 
 void Detector::handle(const Removed& event, double now) {
-  meet(event.rank, now);
+  contact(event.rank, now);
   enter(event.rank, event.state, now);
 }
 
@@ -178,8 +178,8 @@ void Detector::handle(const Removed& event, double now) {
 void Detector::handle(Tick, double now) {
   if (now < deadline_) return;
   if (now >= gossip_due_) gossip(now);
-  if (now >= ring_due_) close_ring();
-  deadline_ = std::min(gossip_due_, ring_due_);
+  if (now >= repair_due_) repair_overlay();
+  deadline_ = std::min(gossip_due_, repair_due_);
   for (const int rank : met_) {
     Peer& peer = at(rank);
     if (now >= peer.due) {
@@ -237,7 +237,7 @@ void Detector::enter(int rank, PeerState state, double now) {
   if (was_troubled || is_troubled) actions_.push_back({Action::Kind::changed, rank});
   if (!health.is_final()) return;
   at(rank).due = kNever;
-  schedule(ring_due_, now + timers::kHeartbeat);
+  schedule(repair_due_, now + timers::kHeartbeat);
 }
 
 void Detector::schedule(double& timer, double time) {
@@ -263,17 +263,18 @@ void Detector::gossip(double now) {
     Peer& peer = at(rank);
     if (peer.health.is_final() || peer.has_proof || peer.is_excluded) continue;
     Action report{Action::Kind::report_ends, rank};
-    for (; peer.told < ended_.size(); ++peer.told)
-      if (!(peer.is_local && at(ended_[peer.told]).is_local)) report.ended.push_back(ended_[peer.told]);
+    for (; peer.reported_ends < ended_.size(); ++peer.reported_ends)
+      if (!(peer.is_local && at(ended_[peer.reported_ends]).is_local))
+        report.ended.push_back(ended_[peer.reported_ends]);
     if (!report.ended.empty()) actions_.push_back(std::move(report));
   }
 }
 
 // The nearest remaining rank on each side becomes a neighbour, so that the overlay stays connected.
-void Detector::close_ring() {
-  ring_due_ = kNever;
-  for (const int step : {1, size() - 1})
-    for (int rank = (rank_ + step) % size(); rank != rank_; rank = (rank + step) % size()) {
+void Detector::repair_overlay() {
+  repair_due_ = kNever;
+  for (const int step : {1, -1})
+    for (int rank = rank_ + step; rank >= 0 && rank < size(); rank += step) {
       const Peer& peer = at(rank);
       if (peer.health.is_final() || peer.has_proof || peer.is_excluded) continue;
       if (!peer.is_neighbour) actions_.push_back({Action::Kind::monitor, rank});

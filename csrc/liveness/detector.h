@@ -139,7 +139,7 @@ class Detector {
     Health health;
     SocketStatus control = SocketStatus::none, sentinel = SocketStatus::none;
     bool is_local = false, is_neighbour = false, is_excluded = false, has_proof = false;
-    uint32_t told = 0;                 // It knows so many of ended_.
+    uint32_t reported_ends = 0;        // It knows so many of ended_.
     double unanswered_since = kNever;  // the time of the oldest ping without a reply
     double pinged = -kNever, pinged_by_tcp = -kNever, replied = -kNever;
     double next_heartbeat = 0, disconnected = 0;
@@ -151,7 +151,7 @@ class Detector {
 
   const Peer& at(int rank) const { return peers_[size_t(rank)]; }
   Peer& at(int rank) { return peers_[size_t(rank)]; }
-  Peer& meet(int rank, double now);
+  Peer& contact(int rank, double now);
   void ping(int rank, double now);
   void update(int rank, double now);
   PeerState judge(const Peer& peer, double now) const;
@@ -162,7 +162,7 @@ class Detector {
   void note_proof(int rank, double now);
   void schedule(double& timer, double time);
   void gossip(double now);
-  void close_ring();
+  void repair_overlay();
 
   const int rank_;
   const Timeouts timeouts_;
@@ -171,7 +171,7 @@ class Detector {
   std::vector<Peer> peers_;
   std::vector<int> met_, neighbours_, ended_;
   int troubled_ = 0, lost_ = 0;
-  double deadline_ = kNever, gossip_due_ = kNever, ring_due_ = kNever;
+  double deadline_ = kNever, gossip_due_ = kNever, repair_due_ = kNever;
   double gossiped_ = -kNever, gossip_backoff_ = timers::kFirstGossip;
   std::vector<Action> actions_;
 };

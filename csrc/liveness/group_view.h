@@ -22,7 +22,7 @@ class GroupView {
   };
   enum class Links : uint8_t {
     polled,  // Members learn of each other only by asking, as over MPI.
-    full,    // Farewells and deaths are announced to all members.
+    full,    // Departures and deaths are announced to all members.
     sparse
   };
   // went_on: it has also excluded this rank, and may continue in another group.

@@ -44,6 +44,7 @@ inline constexpr double kFirstDial = 1;      // The timeout of a dial doubles fr
 inline constexpr double kLongestDial = 16;   // ...to here, since the queue of a slow link can hold seconds.
 inline constexpr double kFirstBackoff = 0.001, kLongestBackoff = 0.25;  // They separate failed dials.
 inline constexpr double kSample = 0.25;                                 // Sockets are checked for stalls so often.
+inline constexpr int kSamplingRanks = 32;      // A host with more ranks samples less often, or would do little else.
 inline constexpr int kStalledRetransmits = 3;  // The kernel then backs off for seconds, and a new socket is faster.
 inline constexpr double kStalledProbe = 1.5;   // Linux answers a zero-window probe at most every 0.5 s.
 inline constexpr double kParking = 0.005;      // A rank that is short of descriptors parks connections so often.
@@ -53,21 +54,22 @@ inline constexpr double kStarved = 5;          // Parking has this long to free 
 
 // ---- Groups
 inline constexpr double kQuestion = 0.5;       // A waiting rank asks its peer for its status so often.
-inline constexpr double kLastMessages = 0.2;   // Over MPI, data can arrive this long after its sender's farewell.
+inline constexpr double kLastMessages = 0.2;   // Over MPI, data can arrive this long after its sender's leave notice.
 inline constexpr double kAnswers = 0.3;        // After a timeout, peers have this long to say how far they are.
 inline constexpr double kOutcome = 0.25;       // A collective has this long to complete without a rank that has died.
 inline constexpr double kPause = 1;            // A shorter outage, as from a fork, is not blamed for a timeout.
 inline constexpr double kFaultTolerant = 2.5;  // A fault-tolerant job's default failure timeout (patience.py).
 
 // ---- Consensus
-inline constexpr double kPoll = 0.02;             // The failure detector is polled so often...
-inline constexpr double kPollPerMember = 500e-6;  // ...or less often among many members, where polls cost more.
-inline constexpr double kBatchPerMember = 4e-6;   // Gossip is collected for this long before it is forwarded.
-inline constexpr double kHearsay = 1;             // If no decision has come, a rank probes those that others suspect.
-inline constexpr double kNoQuorum = 1;            // A rank without a quorum may still learn that the others are dead.
-inline constexpr double kHealing = 2.5;           // Once a quorum is back, the remaining links have this long...
-inline constexpr double kShortestHealing = 0.25;  // ...or this long, if the job does not wait for the network.
-inline constexpr double kOvertime = 5;            // Consensus may take this long beyond its deadline.
+inline constexpr double kPoll = 0.02;              // The failure detector is polled so often...
+inline constexpr double kPollPerMember = 500e-6;   // ...or less often among many members, where polls cost more.
+inline constexpr double kBatchPerMember = 4e-6;    // Gossip is collected for this long before it is forwarded.
+inline constexpr double kBatchPerSharer = 200e-6;  // So it is for each rank that shares a core, until all had a turn.
+inline constexpr double kHearsay = 1;              // If no decision has come, a rank probes those that others suspect.
+inline constexpr double kNoQuorum = 1;             // A rank without a quorum may still learn that the others are dead.
+inline constexpr double kHealing = 2.5;            // Once a quorum is back, the remaining links have this long...
+inline constexpr double kShortestHealing = 0.25;   // ...or this long, if the job does not wait for the network.
+inline constexpr double kOvertime = 5;             // Consensus may take this long beyond its deadline.
 
 // ---- Shutdown
 inline constexpr double kFlush = 0.5;       // Notes of a failure get this long, since the process may end at once.

@@ -10,8 +10,18 @@
 #include "pattern/many_ranks.h"
 
 namespace pycoll::elastic {
+namespace {
 
 namespace timers = liveness::timers;
+
+// The ranks of this host for each of its cores.
+double sharers(const Peers& peers) {
+  double here = 0;
+  for (int rank = 0; rank < peers.size(); ++rank) here += peers.member(rank).host == peers.member(peers.rank()).host;
+  return here / std::max(1u, std::thread::hardware_concurrency());
+}
+
+}  // namespace
 
 Membership::Membership(std::shared_ptr<Transport> transport)
     : transport_(transport), mailbox_(std::move(transport)), members_(size_t(transport_->size())) {
@@ -114,6 +124,8 @@ void Membership::decide(Election& election, Deadline deadline, bool optional) {
   const Waiting& waiting = agreement.waiting();
   const double look = agreement.poll_interval();
   const Deadline last = Deadline::after(deadline.left() + timers::kOvertime);
+  const double pause = std::max(timers::kBatchPerMember * double(members_.size()),
+                                timers::kBatchPerSharer * sharers(transport_->peers()));
   double looked = 0;
   bool quiet = false;  // all that has come was read: who has ended may have said more before
   while (!consensus.members()) {
@@ -135,7 +147,7 @@ void Membership::decide(Election& election, Deadline deadline, bool optional) {
                       " timed out waiting for consensus on the new membership");
     }
     if (quiet && agreement.post(election)) {
-      rest(timers::kBatchPerMember * double(members_.size()));
+      rest(pause);
       quiet = false;
     }
     const std::optional<Letter> letter = next(quiet ? look : 0);

@@ -111,8 +111,8 @@ bool Link::take(const Note& note, Note& answer) {
   answer.kind = Note::Kind::answer;
   answer.inbox = note.reply_to;
   answer.member = note.member;
-  const auto is_farewell = [&](const Note& early) { return early.left && early.member == note.member; };
-  answer.left = !inbox || std::ranges::any_of(inbox->early, is_farewell);
+  const auto says_left = [&](const Note& early) { return early.left && early.member == note.member; };
+  answer.left = !inbox || std::ranges::any_of(inbox->early, says_left);
   if (inbox && inbox->peers) inbox->peers->answer(answer);
   return true;
 }

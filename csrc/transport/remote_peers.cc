@@ -136,12 +136,12 @@ void RemotePeers::leave() {
   answer(note);
   for (int peer = 0; peer < size(); ++peer) {
     note.inbox = address(peer).inbox;
-    if (peer != rank() && needs_farewell(peer)) link_.tell(address(peer).rank, note);
+    if (peer != rank() && awaits_leave(peer)) link_.tell(address(peer).rank, note);
   }
 }
 
 // Over a polled link, ranks of other nodes ask for it.
-bool RemotePeers::needs_farewell(int rank) {
+bool RemotePeers::awaits_leave(int rank) {
   if (links_ != View::Links::polled) return is_in_touch(rank) || view_.is_witness_of(this->rank(), rank);
   return !has_failed() && on_this_node(rank) && node_->life(node_rank_[size_t(rank)]) != Life::gone;
 }

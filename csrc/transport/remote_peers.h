@@ -83,7 +83,7 @@ class RemotePeers final : public Peers {
   std::vector<int> node_ranks(const std::vector<int>& ranks) const;
   bool has_left(int rank) const override;
   liveness::Sight sight(int rank, const liveness::Health& health) const;
-  bool needs_farewell(int rank);
+  bool awaits_leave(int rank);
   Note question_to(int rank) const;
   void tell_others(Note& note);
   void ask_all();

@@ -52,7 +52,7 @@ std::vector<RemotePeers::View::Observation> RemotePeers::observe_all() const {
   return all;
 }
 
-// A rank that is still there counts as sending, because its farewell may come before the view is asked.
+// A rank that is still there counts as sending, because its leave notice may come before the view is asked.
 std::vector<RemotePeers::View::Observation> RemotePeers::observe(const std::vector<int>& awaited) {
   for (const int peer : awaited)
     if (peer != rank() && !on_this_node(peer)) link_.look_at(address(peer).rank, question_to(peer));

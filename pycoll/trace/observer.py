@@ -41,6 +41,7 @@ from .silences import SilenceLog, latest_silences, still_silent
 _LOOK_EVENTS = 512  # of a communicator, at most, for who looks on
 _DRAIN = 0.05  # seconds between two
 _AFTER_FAILURE = 0.3  # seconds until the record is written: survivors have better things to do first
+_PER_RANK, _LATEST = 0.03, 30.0  # A large job gets more seconds for each rank, since it takes longer to recover.
 _BETWEEN_RECORDS = 5.0  # seconds, for programs that fail and go on all the time
 _ANSWER = 0.3  # seconds that a rank gets to write its record
 _SPREADING = 1.0  # seconds that ranks get to take a revocation list
@@ -48,7 +49,6 @@ _SPREADING_AGAIN = 1800.0  # seconds for which those that have not are told agai
 _LAST_RECORD = 10.0  # seconds that a process waits at exit for a record that is being written
 _ASKED = 32  # ranks that a failing one asks for theirs
 _ASKED_BY_ALL = 2  # in their place, in a larger job whose ranks all fail
-_RECORDS = 200  # a second, that the ranks of a large job write together at most while they may yet survive a failure
 _TIMEKEEPERS = 2  # ranks of a large job that compare each clock with the reference
 _SAMPLES = 200  # a second, at most, when they all want one at once
 _SIGNAL, _SILENCE = b"s", b"q"  # csrc/trace/alarm.h
@@ -255,14 +255,16 @@ class Observer:
         with suppress(OSError):  # the program has closed all its descriptors
             while True:
                 reasons = b""
+                until_due = max(due - time.monotonic(), 0) if due < float("inf") else None
                 with suppress(queue.Empty):
-                    reasons = self._reasons.get(timeout=_DRAIN if self._journal.drains or due < float("inf") else None)
+                    reasons = self._reasons.get(timeout=_DRAIN if self._journal.drains else until_due)
                 now = time.monotonic()
                 if _SIGNAL in reasons and (file := self._record(again=True)):
                     log.info("SIGUSR1: the flight record is in %s", file)  # MPICH sends it whenever a rank ends early
                     self._ask_for_records()
                 if reasons and self._has_news():
-                    due = min(due, max(now + max(_AFTER_FAILURE, len(self._peers) / _RECORDS), earliest))
+                    delay = min(_AFTER_FAILURE + _PER_RANK * max(len(self._peers) - _ASKED, 0), _LATEST)
+                    due = min(due, max(now + delay, earliest))
                 if now >= due:
                     due, earliest = float("inf"), now + _BETWEEN_RECORDS
                     self.record_failure()

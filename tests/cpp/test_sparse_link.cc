@@ -126,7 +126,7 @@ TEST("a wait for any rank goes on after one has finished that it has never reach
   CHECK(!all[0]->peers().failed());
 }
 
-TEST("a farewell counts although it comes before its receiver has made the group") {
+TEST("a leave notice counts although it comes before its receiver has made the group") {
   Job job(2);
   const auto earlier = job.transports();
   const std::vector<LinkAddress> addresses{{0, job.links[0]->new_inbox()}, {1, job.links[1]->new_inbox()}};

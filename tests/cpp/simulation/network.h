@@ -25,7 +25,7 @@ struct Message {
     // Of the program. A bulk message fills the receiver's window.
     failure,
     excluded,
-    farewell,
+    left,
     question,
     status,
     data,

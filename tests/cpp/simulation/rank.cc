@@ -135,7 +135,7 @@ void Rank::on_message(int from, const Message& message) {
   switch (message.kind) {
     case Kind::excluded:
     case Kind::failure: return fail(group);
-    case Kind::farewell: return group.view.handle(GroupView::Answered{place, GroupView::Departure(message.b)}, now);
+    case Kind::left: return group.view.handle(GroupView::Answered{place, GroupView::Departure(message.b)}, now);
     case Kind::question:
       if (group.has_failed) return link_.send(from, Link::Traffic::control, {Kind::failure, message.a});
       return link_.send(from, Link::Traffic::control,
@@ -150,7 +150,7 @@ void Rank::exit(const char* why) {
     if (health(peer).is_silent()) link_.give_up(peer);
     for (const Group& group : groups_)
       link_.send(peer, Link::Traffic::control,
-                 {Message::Kind::farewell, group.generation, 1 + link_.detector().is_excluded(peer)});
+                 {Message::Kind::left, group.generation, 1 + link_.detector().is_excluded(peer)});
   }
   link_.say_goodbye();
   world_.network.exit(rank_);

@@ -139,7 +139,8 @@ double Connections::advance(double now) {
   }
   if (now >= next_look_) {
     // On the heartbeats' grid, one wakeup serves both.
-    next_look_ = (std::floor(now / liveness::timers::kSample) + 1) * liveness::timers::kSample;
+    const double interval = liveness::timers::kSample * std::max(1, local_ranks_ / liveness::timers::kSamplingRanks);
+    next_look_ = (std::floor(now / interval) + 1) * interval;
     for (auto& [key, entry] : entries_) {
       const auto [retransmits, probes, has_progressed] = entry.connection->look(now);
       const bool needed_socket = reconnect_.needs_socket(key);

@@ -49,6 +49,7 @@ class Connections {
 
   // Wakes the link's thread, which is to call advance() then.
   Signal& signal() { return releases_->signal; }
+  void count_local_rank() { ++local_ranks_; }
   // Null for a plaintext link.
   Handshakes* handshakes() { return handshakes_ ? &*handshakes_ : nullptr; }
   // The link's thread says until when it sleeps, so that other threads wake it only for an earlier deadline.
@@ -174,6 +175,7 @@ class Connections {
   Reconnect reconnect_;
   const std::shared_ptr<Releases> releases_ = std::make_shared<Releases>();
   std::optional<Handshakes> handshakes_;
+  int local_ranks_ = 0;
   size_t slack_ = 0;
   double next_look_ = 0, next_parking_ = 0, wakes_at_ = 0;
   bool is_short_ = false;  // of descriptors

@@ -41,6 +41,7 @@ void Connections::dial(const Reconnect::Action& action) {
   const Route route = routes.route(action.attempt, stream);
   Dial& dial = dials_.try_emplace(key, route, action.timeout, key.rank, routes.place().prefix).first->second;
   if (!dial.socket()) return releases_->add(key);
+  wake_by(dial.until());
   note_descriptor(dial.socket().fd());
   epoll_.set(dial.socket().fd(), EPOLLIN | EPOLLOUT | EPOLLRDHUP | EPOLLET, name_of(key));
 }
