@@ -15,6 +15,7 @@ class ChangingMembers(_core.Communicator):
     """shrink, grow and rejoin. The Lineage does their work."""
 
     _lineage: Any  # A Lineage. Its methods take a whole communicator, of which this class is a part.
+    _traced: Any
     _successor: Any = None  # The lineage's current communicator, once this one is replaced.
 
     @property
@@ -25,7 +26,7 @@ class ChangingMembers(_core.Communicator):
     @property
     def members(self) -> list[int]:
         """Each rank's member number in the job, as used in messages. Newcomers get numbers never used before."""
-        return [self.world_rank(rank) for rank in range(self.size)]
+        return list(self._traced.members)
 
     @property
     def dropped_messages(self) -> int:
