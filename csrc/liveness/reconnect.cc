@@ -12,7 +12,7 @@ void Reconnect::handle(const Path& event, double now) {
 
 void Reconnect::handle(const Created& event, double now) {
   Entry& entry = peers_[event.id.rank].entries[event.id.number];
-  require(entry, Need::down, now, event.first == Dialer::self ? 0 : 2 * timers::kHeadStart);
+  require(entry, Need::down, now, event.first == Dialer::self ? 0 : 2 * head_start_);
   advance(event.id.rank, now);
 }
 
@@ -141,7 +141,7 @@ double Reconnect::advance(ConnectionId id, Peer& peer, Entry& entry, double now)
   }
   if (entry.due == kNever) {
     entry.since = now;
-    entry.due = now + (id.is_sentinel() && peer.dialer == Dialer::peer ? 2 * timers::kHeadStart : 0);
+    entry.due = now + (id.is_sentinel() && peer.dialer == Dialer::peer ? 2 * head_start_ : 0);
     entry.attempts = entry.timeouts = 0;
   }
   const double next = ask_to_dial_back(id, peer, entry, now);
@@ -156,7 +156,7 @@ double Reconnect::advance(ConnectionId id, Peer& peer, Entry& entry, double now)
 
 // A firewall may pass dials in one direction only. Neighbours dial their control connections unasked.
 double Reconnect::ask_to_dial_back(ConnectionId id, Peer& peer, Entry& entry, double now) {
-  const double overdue = entry.since + timers::kHeadStart + peer.round_trips();
+  const double overdue = entry.since + head_start_ + peer.round_trips();
   if (!id.is_control()) {
     if (entry.is_requested) return kNever;
     if (now < overdue && !(peer.path.is_undialable && now >= entry.due)) return overdue;
@@ -174,14 +174,14 @@ double Reconnect::ask_to_dial_back(ConnectionId id, Peer& peer, Entry& entry, do
 
 // If both ends dial at once, the higher rank wins, unless its dial seems to have reached somebody else.
 bool Reconnect::prefers_own_dial(int rank, double seconds) const {
-  return rank_ > rank && seconds < timers::kHeadStart + peers_.at(rank).round_trips();
+  return rank_ > rank && seconds < head_start_ + peers_.at(rank).round_trips();
 }
 
 // After a break of the control connection, an outage is the likelier reason.
 bool Reconnect::has_dialed_in_vain(ConnectionId id, double now) const {
   const Entry& entry = at(id);
   return (id.is_data() || entry.attached == -kNever) && entry.need != Need::none && entry.attempts > 0 &&
-         entry.due != kNever && now - entry.since > timers::kHeadStart;
+         entry.due != kNever && now - entry.since > head_start_;
 }
 
 std::vector<int> Reconnect::parkable(double now) const {

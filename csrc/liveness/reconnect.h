@@ -74,7 +74,7 @@ class Reconnect {
     double timeout = 0;
   };
 
-  explicit Reconnect(int rank) : rank_(rank) {}
+  explicit Reconnect(int rank, double head_start = timers::kHeadStart) : rank_(rank), head_start_(head_start) {}
 
   void handle(const Path& event, double now);
   void handle(const Created& event, double now);
@@ -129,6 +129,7 @@ class Reconnect {
   double ask_to_dial_back(ConnectionId id, Peer& peer, Entry& entry, double now);
 
   const int rank_;
+  const double head_start_;
   std::map<int, Peer> peers_;
   double deadline_ = kNever;
   std::vector<Action> actions_;

@@ -1,5 +1,6 @@
 // The intervals of failure detection, reconnection and recovery, in seconds. The two that users set are in Timeouts.
 #pragma once
+#include <algorithm>
 #include <limits>
 
 namespace pycoll::liveness {
@@ -51,6 +52,12 @@ inline constexpr double kParking = 0.005;      // A rank that is short of descri
 inline constexpr double kLeastUse = 0.02;      // A new socket is not parked before it could be used.
 inline constexpr double kLeastParked = 5;      // A mere wait for a peer unparks its connections only after this.
 inline constexpr double kStarved = 5;          // Parking has this long to free a descriptor before waits fail.
+
+// The TLS handshakes of a large job may queue for a few cores, where timeouts and second dials would only lengthen the
+// queue. Their timeouts and the head start are multiplied by this.
+constexpr double handshake_factor(int ranks) {
+  return std::clamp(ranks / 16.0, 1.0, 12.0);
+}
 
 // ---- Groups
 inline constexpr double kQuestion = 0.5;       // A waiting rank asks its peer for its status so often.

@@ -198,6 +198,7 @@ std::vector<LinkAddress> RemotePeers::take_relays() {
 }
 
 void RemotePeers::tell_others(Note& note) {
+  if (node_ && node_->size() == size()) return;  // All hear it from the node.
   for (const LinkAddress& next : take_relays()) {
     note.inbox = next.inbox;
     link_.tell(next.rank, note);

@@ -12,6 +12,7 @@ namespace {
 // Seconds from one process's turn to the next one's: inspections then take a few percent of one core of the node.
 constexpr double kTurnSeconds = 0.0005;
 constexpr double kLongestSweep = 1, kFreshSeconds = 0.04;
+constexpr double kSweepsPerFreezer = 4;  // Reading a freezer costs several inspections.
 // If nobody has inspected a stopped process for so long, perhaps because all were stopped, its time begins anew.
 constexpr double kLongestGap = 1.2;
 
@@ -54,7 +55,8 @@ void ProcessTable::inspect(int rank) {
   const double now = Deadline::now(), gap = now - entry.inspected.exchange(now);
   ProcessState state = state_of(id, entry.stack);
   // Only the first rank to inspect a running process in each interval reads its freezer.
-  const bool is_due = before == ProcessState::stopped || std::abs(gap) > std::fmod(now, kFreezerInterval);
+  const double interval = std::max(kFreezerInterval, kSweepsPerFreezer * turn_seconds_ * peers_.size());
+  const bool is_due = before == ProcessState::stopped || std::abs(gap) > std::fmod(now, interval);
   if (state == ProcessState::running && is_due && is_frozen(id.pid)) state = ProcessState::stopped;
   const bool stays = before == ProcessState::stopped && state == before && std::abs(gap) <= kLongestGap;
   entry.seconds_stopped = stays ? entry.seconds_stopped + gap : 0;

@@ -18,7 +18,11 @@ constexpr size_t kProxySlack = 12 << 20, kNotesSlack = 32 << 10, kBlindNotesSlac
 }  // namespace
 
 Connections::Connections(Owner& owner, Authenticator& authenticator, Epoll& epoll)
-    : owner_(owner), authenticator_(authenticator), epoll_(epoll), rank_(authenticator.rank()), reconnect_(rank_) {
+    : owner_(owner),
+      authenticator_(authenticator),
+      epoll_(epoll),
+      rank_(authenticator.rank()),
+      reconnect_(rank_, liveness::timers::kHeadStart * handshake_factor()) {
   if (authenticator.tls()) handshakes_.emplace(*authenticator.tls(), signal());
   if (!sees_acknowledgements_) slack_ = kProxySlack;
 }

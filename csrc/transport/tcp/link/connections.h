@@ -50,6 +50,9 @@ class Connections {
   // Wakes the link's thread, which is to call advance() then.
   Signal& signal() { return releases_->signal; }
   void count_local_rank() { ++local_ranks_; }
+  double handshake_factor() const {
+    return authenticator_.tls() ? liveness::timers::handshake_factor(authenticator_.size()) : 1;
+  }
   // Null for a plaintext link.
   Handshakes* handshakes() { return handshakes_ ? &*handshakes_ : nullptr; }
   // The link's thread says until when it sleeps, so that other threads wake it only for an earlier deadline.

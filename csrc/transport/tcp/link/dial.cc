@@ -5,6 +5,7 @@
 
 #include "core/deadline.h"
 #include "core/error.h"
+#include "liveness/timers.h"
 
 namespace pycoll::tcp {
 
@@ -27,7 +28,10 @@ Dial::Step Dial::advance(const Authenticator& authenticator, Handshakes* handsha
       fail(error);
     else if (socket_.is_connected())
       step_ = Step::connected;
-    if (step_ == Step::connected && handshakes) secure(*handshakes, name);
+    if (step_ == Step::connected && handshakes) {
+      seconds_ *= liveness::timers::handshake_factor(authenticator.size());
+      secure(*handshakes, name);
+    }
   }
   if (step_ == Step::securing && handshake_->is_over) shake_hands(authenticator);
   if (step_ == Step::greeted) read_answer(authenticator);

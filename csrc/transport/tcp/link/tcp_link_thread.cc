@@ -74,7 +74,8 @@ void TcpLink::take_visitor(tcp::Socket socket) {
   const int fd = socket.fd();
   // Edge-triggered with TLS, because the bytes of the handshake are another thread's to read.
   epoll_.set(fd, EPOLLIN | EPOLLRDHUP | (is_secure() ? uint32_t(EPOLLET) : 0), kVisitor + uint64_t(fd));
-  visitors_.add(std::move(socket), connections_.handshakes(), kVisitor + uint64_t(fd));
+  visitors_.add(std::move(socket), tcp::Visitor::kGreeting * connections_.handshake_factor(), connections_.handshakes(),
+                kVisitor + uint64_t(fd));
   greet(fd);
   if (visitors_.oldest_must_leave()) admit_or_refuse(visitors_.take_oldest());
 }

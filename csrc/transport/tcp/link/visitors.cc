@@ -40,14 +40,14 @@ Visitors::~Visitors() {
   visitors_of_process -= all_.size();
 }
 
-void Visitors::add(Socket socket, Handshakes* handshakes, uint64_t name) {
+void Visitors::add(Socket socket, double seconds, Handshakes* handshakes, uint64_t name) {
   std::string address;
   try {
     if (handshakes) address = socket.peer_address().host();
   } catch (const Socket::Broken&) {
   }
   const auto handshake = handshakes ? handshakes->start(socket, Tls::Side::callee, name) : nullptr;
-  all_.push_back({std::move(socket), address, handshake});
+  all_.push_back({std::move(socket), address, handshake, Deadline::after(seconds)});
   ++visitors_of_process;
 }
 

@@ -17,7 +17,7 @@ struct Visitor {
   Socket socket;
   std::string address;  // Only of one that speaks TLS. Once it has reset the socket, the system no longer tells.
   std::shared_ptr<Handshake> handshake;
-  Deadline until = Deadline::after(kGreeting);
+  Deadline until;
   Hello hello{};
   size_t got = 0;  // bytes of the greeting
   bool is_securing() const { return handshake && !handshake->is_over; }
@@ -31,7 +31,7 @@ class Visitors {
   Visitors(const Visitors&) = delete;
   Visitors& operator=(const Visitors&) = delete;
 
-  void add(Socket socket, Handshakes* handshakes, uint64_t name);
+  void add(Socket socket, double seconds, Handshakes* handshakes, uint64_t name);
   bool empty() const { return all_.empty(); }
   std::vector<int> sockets() const;
   // Of one that can be read, by its socket's number: the visitor, once it has greeted or gone.

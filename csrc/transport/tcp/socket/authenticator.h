@@ -28,6 +28,7 @@ class Authenticator {
   void grow(int size);
 
   int rank() const { return rank_; }
+  int size() const { return int(pairs_.size()); }
   // Null for a link in clear.
   const TlsContext* tls() const { return tls_.get(); }
   // The hello with this rank as its sender, the next serial number, and the proof.
