@@ -12,6 +12,7 @@ void Reconnect::handle(const Path& event, double now) {
 
 void Reconnect::handle(const Created& event, double now) {
   Entry& entry = peers_[event.id.rank].entries[event.id.number];
+  entry.first = event.first;
   require(entry, Need::down, now, event.first == Dialer::self ? 0 : 2 * head_start_);
   advance(event.id.rank, now);
 }
@@ -144,6 +145,11 @@ double Reconnect::advance(ConnectionId id, Peer& peer, Entry& entry, double now)
     entry.due = now + (id.is_sentinel() && peer.dialer == Dialer::peer ? 2 * head_start_ : 0);
     entry.attempts = entry.timeouts = 0;
   }
+  // A second dial for the same connection would double the handshakes.
+  const bool awaits_peer = entry.first == Dialer::peer && entry.attached == -kNever && id.is_control();
+  if (is_congested_ && (entry.is_dialing || awaits_peer) && !peer.path.is_undialable &&
+      now < entry.since + timers::kLongestDial)
+    return now + head_start_;
   const double next = ask_to_dial_back(id, peer, entry, now);
   if (entry.is_dialing) return next;
   if (now < entry.due) return std::min(next, entry.due);

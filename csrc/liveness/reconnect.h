@@ -57,6 +57,10 @@ class Reconnect {
     int retransmits, probes;
     bool has_progressed;
   };
+  // TLS handshakes of a large job are under way here. A slow dial is then more likely queued than blocked.
+  struct Congested {
+    bool is_congested;
+  };
   struct Destroyed {
     ConnectionId id;
   };
@@ -83,6 +87,7 @@ class Reconnect {
   void handle(const DialFailed& event, double now);
   void handle(const DialRequested& event, double now);
   void handle(const Sampled& event, double now);
+  void handle(const Congested& event, double) { is_congested_ = event.is_congested; }
   void handle(const Destroyed& event, double now);
   void handle(Tick, double now);
   double next_deadline() const { return deadline_; }
@@ -103,6 +108,7 @@ class Reconnect {
   struct Entry {
     Phase phase = Phase::down;
     Need need = Need::none;
+    Dialer first = Dialer::self;
     bool is_dialing = false, is_requested = false;  // The latter: one end has asked the other to dial.
     size_t attempts = 0, timeouts = 0;              // Only the latter make the next dial wait longer.
     double since = 0, due = 0;                      // when the need arose, and when the next dial may begin
@@ -131,6 +137,7 @@ class Reconnect {
   const int rank_;
   const double head_start_;
   std::map<int, Peer> peers_;
+  bool is_congested_ = false;
   double deadline_ = kNever;
   std::vector<Action> actions_;
 };

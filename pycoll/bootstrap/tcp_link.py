@@ -26,6 +26,7 @@ from .rendezvous import FEW, Rendezvous, allgather_records
 _LOOPBACK = "127.0.0.1"
 _ROUNDS, _ROUND = 3, 4.0  # in which a pair of ranks gets no connection before init() gives up, and the seconds of each
 _CROWD = 128  # ranks above which a round is longer in proportion, since they may share a few cores
+_SECURE_CROWD = 32  # It is lower with TLS, whose handshakes take milliseconds of CPU time.
 _DESCRIPTORS, _SPARE = 4, 256  # for each rank that this one may talk to; and for strangers and the program
 _PER_DOUBLING = 8  # of the ranks: descriptors for the neighbours at that distance, for control and for one group's data
 
@@ -160,7 +161,7 @@ def _connect(rendezvous: Rendezvous, settings: Settings, processes: Processes, l
     for rank, pid in processes.pids.items():  # First, since heartbeats among a node's many ranks would hold it up.
         link.introduce(layout.ranks[rank], pid)
     link.connect(places, () if layout.is_local or settings.ports else settings.interfaces, layout.first_new)
-    _await_joined(link, rendezvous, layout.ranks, [places[rank][0] for rank in layout.ranks], settings.timeout)
+    _await_joined(link, rendezvous, layout.ranks, [places[rank][0] for rank in layout.ranks], settings)
     if guard:
         if not rendezvous.proves_key:
             pin_relayed(link, guard, rendezvous, certificate, settings.timeout)
@@ -184,15 +185,17 @@ def _want_descriptors(size: int) -> None:
         )
 
 
-def _await_joined(link: Any, rendezvous: Rendezvous, ranks: Sequence[int], hosts: list[str], timeout: float) -> None:
+def _await_joined(
+    link: Any, rendezvous: Rendezvous, ranks: Sequence[int], hosts: list[str], settings: Settings
+) -> None:
     """Collective; raises TransportError on all ranks if two cannot reach each other, whichever of them dials.
 
     Between two rounds the ranks meet. That takes as long as an outage does, and shows that all are running, so what is
     left after a few rounds is a fault of the network's set-up. ranks: in the link, of those of the rendezvous.
     """
-    sentence = ""
+    sentence, crowd = "", _SECURE_CROWD if settings.key.guard else _CROWD
     for attempt in range(_ROUNDS):
-        missing = link.await_joined(min(_ROUND * max(1, rendezvous.size / _CROWD), timeout / (_ROUNDS + 1)))
+        missing = link.await_joined(min(_ROUND * max(1, rendezvous.size / crowd), settings.timeout / (_ROUNDS + 1)))
         missing = [(ranks.index(rank), trouble) for rank, trouble in missing if rank in ranks]
         said = rendezvous.allgather(json.dumps(missing).encode() if missing else b"")
         troubles = {rank: dict(json.loads(each)) for rank, each in enumerate(said) if each}

@@ -93,6 +93,17 @@ TEST("refused dials do not lengthen the timeout of the next") {
   CHECK(reconnect.take_actions().at(0).timeout == 2 * timers::kFirstDial);
 }
 
+TEST("queued handshakes postpone a second dial, but not for ever") {
+  Reconnect reconnect(0);
+  reconnect.handle(Reconnect::Path{1, 1, 0, true}, 0);
+  reconnect.handle(Reconnect::Created{{1}, Reconnect::Dialer::peer}, 0);
+  reconnect.handle(Reconnect::Congested{true}, 0);
+  reconnect.handle(Tick{}, timers::kLongestDial / 2);
+  CHECK(reconnect.take_actions().empty());
+  reconnect.handle(Tick{}, timers::kLongestDial);
+  CHECK(reconnect.take_actions().size() == 1);
+}
+
 TEST("a job that grows rank by rank keeps few neighbours for each") {
   std::vector<int> present{0};
   std::vector<size_t> counts(256);

@@ -134,7 +134,7 @@ void Connections::handle(uint64_t name, uint32_t events) {
   tend({int((name & ~kName) >> 32), uint32_t(name)}, events & (EPOLLRDHUP | EPOLLHUP | EPOLLERR));
 }
 
-double Connections::advance(double now) {
+double Connections::advance(double now, bool has_visitors) {
   if (is_short_ && now >= next_parking_) park_some();
   std::vector<Key> due;
   {
@@ -157,6 +157,8 @@ double Connections::advance(double now) {
   for (const auto& [key, dial] : dials_)
     if (dial.until() <= now) due.push_back(key);
   for (const Key key : due) tend(key, false);
+  const auto is_connected = [](const auto& each) { return each.second.step() != Dial::Step::connecting; };
+  if (handshake_factor() > 1) decide(Reconnect::Congested{has_visitors || std::ranges::any_of(dials_, is_connected)});
   decide(liveness::Tick{});
   double next = std::min({next_look_, reconnect_.next_deadline(), is_short_ ? next_parking_ : next_look_});
   for (const auto& [key, dial] : dials_) next = std::min(next, dial.until());

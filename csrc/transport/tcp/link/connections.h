@@ -81,7 +81,8 @@ class Connections {
   void hear(int rank, const Word& word);
   void handle(uint64_t name, uint32_t events);
   // Does what is due. Returns when to call it again at the latest.
-  double advance(double now);
+  // has_visitors: callers are waiting to be admitted.
+  double advance(double now, bool has_visitors);
   // Nothing is dialled or admitted for the rank any more. Its data still come, to the end of their sockets.
   void orphan(int rank);
   // Ends all connections with the rank at once.

@@ -32,7 +32,7 @@ void TcpLink::run() {
       for (const uint64_t name : handshakes->take_finished()) handle({EPOLLIN, {.u64 = name}});
     while (visitors_.oldest_must_leave()) admit_or_refuse(visitors_.take_oldest());
     detect(liveness::Tick{});
-    next = connections_.advance(Deadline::now());
+    next = connections_.advance(Deadline::now(), !visitors_.empty());
     next = std::min(next, detector_.next_deadline());
     connections_.sleep_until(next);
     lock.unlock();
