@@ -32,6 +32,7 @@ void Agreement::hear(Network& network, int from, LetterKind kind, const std::str
     }
   if (kind == LetterKind::consensus) consensus_.hear(from, decode(bytes, size()));
   if (kind != LetterKind::gossip || !gossip_) return;
+  senders_.insert(from);
   gossip_->hear(from, bytes, consensus_);
   waiting_.note_arrivals(gossip_->came());
 }
@@ -45,7 +46,8 @@ bool Agreement::post(Network& network) {
     return false;
   }
   gossip_->collect(consensus_);
-  const Neighbours neighbours(consensus_.rank(), size(), consensus_.losses());
+  Neighbours neighbours(consensus_.rank(), size(), consensus_.losses());
+  neighbours.above.insert(detours_.begin(), detours_.end());
   for (const int rank : neighbours.below) network.listen_to(rank);
   for (size_t i = 0; i < neighbours.above.size(); ++i) {
     const auto next = neighbours.above.upper_bound(turn_);
@@ -59,11 +61,30 @@ bool Agreement::post(Network& network) {
 }
 
 void Agreement::look(Network& network, double now) {
+  if (gossip_) find_detours(network, now);
   const RankBits ranks = worth_a_look(now);
   std::ranges::fill(sights_, Sight{});
   ranks.each([&](int rank) {
     if (rank != consensus_.rank()) sights_[size_t(rank)] = network.look_at(rank);
   });
+}
+
+// Cut links can disconnect the neighbours of a quorum whose ranks all reach each other. If no decision comes soon, a
+// rank therefore also gossips with the next rank that it hears, with the next survivor, and with all who write to it.
+// Connected ranks then know the same losses, and so form one ring of the same survivors.
+void Agreement::find_detours(Network& network, double now) {
+  const Losses& losses = consensus_.losses();
+  if (!losses.reports.empty()) first_report_ = std::min(first_report_, now);
+  if (now - first_report_ <= liveness::timers::kHearsay) return;
+  const int self = consensus_.rank();
+  for (int rank = 0; detours_.empty() && rank < size(); ++rank) network.listen_to(rank);
+  detours_ = senders_;
+  const auto add_next = [&](const auto& is_fit) {
+    for (int rank = (self + 1) % size(); rank != self; rank = (rank + 1) % size())
+      if (is_fit(rank)) return void(detours_.insert(rank));
+  };
+  add_next([&](int rank) { return !losses.dead.contains(rank) && !losses.misses(self, rank); });
+  add_next([&](int rank) { return consensus_.survivors().contains(rank); });
 }
 
 // A look at a rank may take a connection. Every rank is some other's neighbour, and the gossip tells the rest. Ranks
@@ -81,7 +102,7 @@ RankBits Agreement::worth_a_look(double now) {
     if (now - hearsay_ > liveness::timers::kHearsay || sights_[size_t(rank)].silent) ranks.insert(rank);
   });
   ranks = ranks.without(waiting_.too_late(consensus_, sights_));
-  for (const Ranks* some : {&neighbours.above, &neighbours.below})
+  for (const Ranks* some : {&neighbours.above, &neighbours.below, &std::as_const(detours_)})
     for (const int rank : *some) ranks.insert(rank);
   return ranks;
 }

@@ -50,11 +50,14 @@ class Agreement {
  private:
   int size() const { return int(sights_.size()); }
   RankBits worth_a_look(double now);
+  void find_detours(Network& network, double now);
 
   Consensus consensus_;
   Waiting waiting_;
   std::optional<Gossip> gossip_;
   std::vector<Sight> sights_;
+  Ranks senders_, detours_;  // who has sent gossip, and who gets it besides the neighbours
+  double first_report_ = liveness::kNever;
   int turn_ = -1;                      // the neighbour that has got the last packet
   double hearsay_ = liveness::kNever;  // when this rank first heard that somebody is suspected
 };

@@ -57,6 +57,8 @@ class Consensus {
   // Those who go on, once that is known; this rank may not be among them.
   const std::optional<Ranks>& members() const { return members_; }
   const Losses& losses() const { return losses_; }
+  // The quorum that follows from the losses; empty if there is none.
+  const Ranks& survivors() const { return survivors_; }
   // As far as is known, no quorum has this rank in it.
   bool is_cut_off() const { return !members_ && cut_off_; }
   // This rank was cut off and is not any more, but some are still silent. They may be about to come back too, so it
@@ -85,7 +87,7 @@ class Consensus {
   int rank_, size_;
   Weights weights_;
   Losses losses_;
-  Ranks survivors_;  // the quorum that follows from the losses, if there is one
+  Ranks survivors_;
   bool cut_off_ = false, held_ = false;
   bool has_news_ = false;  // for all others
   std::optional<Ranks> members_;

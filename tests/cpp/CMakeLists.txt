@@ -60,6 +60,10 @@ target_link_libraries(simulate PRIVATE pycoll pycoll_flags)
 pycoll_compile_together(simulate 0)
 add_test(NAME simulate COMMAND simulate --seeds 500 --threads 1)
 set_tests_properties(simulate PROPERTIES TIMEOUT 900)
+# These seeds have rare cases: a half-open socket behind a NAT, and quorums whose gossip neighbours are disconnected.
+foreach(seed 4857 52002 58123)
+  add_test(NAME simulate_${seed} COMMAND simulate --replay ${seed})
+endforeach()
 
 # What algorithms send, as JSON: tools/draw_algorithms.py draws it.
 if(NOT PYCOLL_SANITIZE)

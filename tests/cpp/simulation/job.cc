@@ -134,12 +134,14 @@ bool Job::has_majority() const {
   const bool is_cut = lasting != scenario_.faults.end() && lasting->kind == Fault::Kind::cut;
   for (const auto side : {&Fault::from, &Fault::to}) {
     int64_t lead = 0;
+    bool knows = false;  // Ranks that were cut off before the decision cannot know that they are its majority.
     for (const int rank : members) {
       const bool is_in =
           ranks_[size_t(rank)].is_running() && !(is_cut && ((*lasting).*side)[size_t(scenario_.layout.host_of(rank))]);
+      knows |= is_in && ranks_[size_t(rank)].generation() == latest.generation();
       lead += (2 * scenario_.weights[size_t(rank)] + (rank == members.front())) * (is_in ? 1 : -1);
     }
-    if (lead > 0) return true;
+    if (lead > 0 && knows) return true;
   }
   return false;
 }

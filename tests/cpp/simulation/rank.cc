@@ -203,7 +203,10 @@ void Rank::check_wait(int awaited) {
     link_.send(rank, Link::Traffic::control, {Message::Kind::question, group.generation});
   };
   due_ = now + kCheck;
-  if (!link_.look_at(peer).is_silent() && world_.random.chance(kCheck / liveness::timers::kQuestion)) ask(peer);
+  const auto look_at = [&](int rank) {
+    if (!link_.look_at(rank).is_silent() && world_.random.chance(kCheck / liveness::timers::kQuestion)) ask(rank);
+  };
+  look_at(peer);
   if (world_.scenario.layout.is_near(peer, rank_) && !world_.network.is_alive(peer)) return fail(group);
   std::vector<GroupView::Observation> observations;
   GroupView::Collective collective{uint32_t(group.step + 1), false, false};
@@ -220,7 +223,7 @@ void Rank::check_wait(int awaited) {
       world_.clock.log("rank ", rank_, " blames rank ", group.members[size_t(action.member)]);
       return fail(group);
     }
-    if (action.kind == Kind::probe) link_.look_at(group.members[size_t(action.member)]);
+    if (action.kind == Kind::probe) look_at(group.members[size_t(action.member)]);
     for (size_t i = 0; action.kind == Kind::ask_all && i < observations.size(); ++i) {
       group.view.forget_started(observations[i].member);
       ask(group.members[size_t(observations[i].member)]);
