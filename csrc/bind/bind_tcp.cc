@@ -18,6 +18,8 @@ void linger_in_destructor(TcpLink& link) {
     link.linger(true);
   } catch (const Interrupted&) {
     PyErr_WriteUnraisable(nullptr);
+  } catch (py::error_already_set& error) {  // The handler ran while the wait was being logged.
+    error.discard_as_unraisable("the end of a link");
   }
 }
 

@@ -62,7 +62,10 @@ bool Agreement::post(Network& network) {
 
 void Agreement::look(Network& network, double now) {
   if (gossip_) find_detours(network, now);
-  const RankBits ranks = worth_a_look(now);
+  RankBits ranks = worth_a_look(now);
+  // The cut that has failed the group may lie between two ranks that are no neighbours.
+  if (gossip_)
+    for (const int rank : network.suspects()) ranks.insert(rank);
   std::ranges::fill(sights_, Sight{});
   ranks.each([&](int rank) {
     if (rank != consensus_.rank()) sights_[size_t(rank)] = network.look_at(rank);

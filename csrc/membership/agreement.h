@@ -25,6 +25,8 @@ class Agreement {
     virtual bool has_sent(int to) = 0;
     // Asks the failure detector, which may have to connect to the rank for it.
     virtual Sight look_at(int rank) = 0;
+    // Those that the failure detector already suspects or has lost.
+    virtual std::vector<int> suspects() = 0;
 
    protected:
     ~Network() = default;

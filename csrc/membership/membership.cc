@@ -87,6 +87,13 @@ Sight Membership::Election::look_at(int place) {
   return {life == Life::gone, silent, silent ? peers.silence(rank) : 0};
 }
 
+std::vector<int> Membership::Election::suspects() {
+  std::vector<int> places;
+  for (const int rank : owner.transport_->peers().suspects())
+    if (const int place = owner.place_of(rank, members); place >= 0) places.push_back(place);
+  return places;
+}
+
 void Membership::give_up(const Consensus& consensus) const {
   const int self = place_of(transport_->rank(), members_);
   const Losses& losses = consensus.losses();

@@ -53,6 +53,7 @@ class Membership {
     void listen_to(int place) override { owner.mailbox_.listen_to(members[size_t(place)]); }
     bool has_sent(int to) override { return owner.mailbox_.has_sent(members[size_t(to)]); }
     Sight look_at(int place) override;
+    std::vector<int> suspects() override;
 
     Membership& owner;
     uint32_t generation;

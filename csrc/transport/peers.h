@@ -138,6 +138,8 @@ class Peers {
   virtual Life life(int rank) { return has_left(rank) ? Life::gone : Life::alive; }
   // Seconds for which a rank has been silent or stopped; 0 if it is not, infinite if it will never be heard again.
   virtual double silence(int) { return 0; }
+  // The ranks of other nodes that are suspected or lost, as far as that is known without asking.
+  virtual std::vector<int> suspects() const { return {}; }
   // The others have agreed to go on without the rank. It is told as soon as it can be reached, whatever this one does
   // by then. Where messages always arrive, those of the agreement do that.
   virtual void exclude(int) {}

@@ -105,6 +105,13 @@ double RemotePeers::silence(int rank) {
   return on_this_node(rank) && seconds == 0 ? node_->silence(node_rank_[size_t(rank)]) : seconds;
 }
 
+std::vector<int> RemotePeers::suspects() const {
+  std::vector<int> ranks;
+  for (const View::Observation& seen : observe_all())
+    if (seen.health.state >= liveness::PeerState::suspected && !on_this_node(seen.member)) ranks.push_back(seen.member);
+  return ranks;
+}
+
 void RemotePeers::set_patience(const Patience& patience) {
   const std::lock_guard lock(mutex_);
   view_.handle(View::TimeoutChanged{patience.silent, patience.needs_quorum}, Deadline::now());

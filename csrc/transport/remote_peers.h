@@ -38,6 +38,7 @@ class RemotePeers final : public Peers {
   }
   Life life(int rank) override;
   double silence(int rank) override;
+  std::vector<int> suspects() const override;
   void set_patience(const Patience& patience) override;
   void exclude(int rank) override;
   bool is_excluded() const override { return excluded_; }

@@ -124,6 +124,7 @@ TEST("after its deadline, a rank does not connect to all that are late") {
     void listen_to(int) override {}
     bool has_sent(int) override { return true; }
     Sight look_at(int rank) override { return contacted.insert(rank), Sight{}; }
+    std::vector<int> suspects() override { return {}; }
     std::set<int> contacted;
   } network;
   elastic::Agreement agreement(5, elastic::Weights(256, 1), 0);

@@ -134,7 +134,7 @@ class _Rank:
         self._prefix = b""
         self._comm: Any = None
         connect = _core.TcpLink.connect
-        _core.TcpLink.connect = lambda link, places, interfaces: connect(link, self._detoured(places), interfaces)
+        _core.TcpLink.connect = lambda link, places, *rest: connect(link, self._detoured(places), *rest)
 
     def _detoured(self, places: list[Any]) -> list[Any]:
         for front in self._fronts:

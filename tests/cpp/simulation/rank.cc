@@ -52,6 +52,15 @@ liveness::Sight Rank::Group::look_at(int place) {
   return owner.groups_.front().view.sight(rank, owner.link_.look_at(rank));
 }
 
+std::vector<int> Rank::Group::suspects() {
+  std::vector<int> places;
+  for (const int rank : owner.link_.detector().met())
+    if (owner.health(rank).state >= liveness::PeerState::suspected && place_of(rank) >= 0 &&
+        !owner.world_.scenario.layout.is_near(rank, owner.rank_))
+      places.push_back(place_of(rank));
+  return places;
+}
+
 Rank::Rank(const World& world, int rank)
     : world_(world),
       rank_(rank),

@@ -58,6 +58,7 @@ class Rank final : Clock::Target, Network::Process, Link::Owner {
     void listen_to(int place) override;
     bool has_sent(int to) override { return owner.link_.has_sent(members[size_t(to)], Link::Traffic::membership); }
     liveness::Sight look_at(int place) override;
+    std::vector<int> suspects() override;
 
     Rank& owner;
     const int generation;
