@@ -76,6 +76,7 @@ OPENS_SOCKETS = (
     "bootstrap/store_rendezvous.py",  # torch's store.
     "torch/rendezvous.py",
     "cli/doctor/hosts_rank.py",  # A probe of addresses.
+    "cli/doctor/check_machine.py",  # A probe of the kernel, which connects to nothing.
 )
 
 PICKLE_NAMES = re.compile(r"(_?pickle|cloudpickle|dill)\.(_?loads?|_?Unpickler)|torch\.load|shelve\.open")

@@ -61,6 +61,9 @@ void Reconnect::handle(const DialFailed& event, double now) {
   entry.timeouts += !peers_.at(event.id.rank).path.is_suspected &&
                     (event.error == DialError::unanswered || event.error == DialError::mute);
   entry.due = now + std::min(timers::kFirstBackoff * std::exp2(rounds), timers::kLongestBackoff);
+  // A dial that is accepted and then turned away can cost both ends a TLS handshake.
+  if (event.error == DialError::dropped && entry.attempts > timers::kAttempts)
+    entry.due += std::min((now - entry.since) / timers::kAttempts, timers::kLongestDial / 4);
   advance(event.id.rank, now);
 }
 

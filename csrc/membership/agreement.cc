@@ -47,6 +47,8 @@ bool Agreement::post(Network& network) {
   }
   gossip_->collect(consensus_);
   Neighbours neighbours(consensus_.rank(), size(), consensus_.losses());
+  // Where links are cut, a decision may find no way but the one by which the votes came.
+  if (consensus_.members() && !consensus_.losses().reports.empty()) detours_.insert(senders_.begin(), senders_.end());
   neighbours.above.insert(detours_.begin(), detours_.end());
   for (const int rank : neighbours.below) network.listen_to(rank);
   for (size_t i = 0; i < neighbours.above.size(); ++i) {

@@ -201,7 +201,9 @@ std::vector<std::string> Membership::allgather(const std::string& mine, Deadline
   }
   const pattern::Dissemination graph{self, size};
   const auto below = [&](int distance) -> std::string& { return all[size_t((self + size - distance) % size)]; };
-  for (int round = 0; round < graph.rounds(); ++round) mailbox_.listen_to(members_[size_t(graph.below(round))]);
+  // Gossip may have flowed backwards too, and its sender waits until it is received.
+  for (int round = 0; round < graph.rounds(); ++round)
+    for (const int place : {graph.below(round), graph.above(round)}) mailbox_.listen_to(members_[size_t(place)]);
   for (int round = 0; round < graph.rounds(); ++round) {
     Writer writer;
     for (int i = 0; i < graph.blocks(round); ++i) writer.put(below(i));
