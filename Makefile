@@ -246,7 +246,7 @@ SIMULATE ?=
 simulate: build/core ## failure detection on a virtual clock: 10,000 seeds, 1,024 ranks, planted mistakes; or SIMULATE="--help"
 	$(CMAKE) --build build/cpp -j $(JOBS) --target simulate
 	build/cpp/tests/cpp/simulate $(SIMULATE)
-	$(if $(SIMULATE),,build/cpp/tests/cpp/simulate --seeds 1 --ranks 1024)
+	$(if $(SIMULATE),,build/cpp/tests/cpp/simulate --first 3 --seeds 1 --ranks 1024)
 	$(if $(SIMULATE),,.venv/bin/python tests/cpp/simulation/mutations.py)
 
 model-check: ## how ranks agree on who goes on, by Spin

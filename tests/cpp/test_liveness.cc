@@ -71,6 +71,16 @@ TEST("a reported death waits for the peer's last notes, and is kept for an unmet
   CHECK(watcher.state() == PeerState::dead && watcher.state(3) == PeerState::dead);
 }
 
+TEST("a proven death is gossiped to the neighbours, but not to one that was excluded") {
+  Watcher watcher;
+  watcher.handle(Detector::Excluded{2});
+  watcher.handle(Detector::EndReported{3});
+  watcher.handle(Tick{});
+  auto reports = watcher.detector.take_actions();
+  std::erase_if(reports, [](const auto& action) { return action.kind != Detector::Action::Kind::report_ends; });
+  CHECK(reports.size() == 1 && reports[0].rank == 1 && reports[0].ended == std::vector{3});
+}
+
 TEST("the time in which a process is paused does not count against its peers") {
   Watcher watcher;
   watcher.handle(Detector::Awaited{1});

@@ -51,7 +51,7 @@ MISTAKES = [
         {"split brain"},
     ),
     Mistake("the sentinel is ignored", DETECTOR, {PROOF: "peer.control == SocketStatus::closed"}, {"late detection"}),
-    Mistake("deaths are not gossiped", DETECTOR, {"ended_.push_back(rank);": ""}, {"late detection"}),
+    Mistake("reported deaths are ignored", DETECTOR, {"event.rank == rank_ ||": "true ||"}, {"late detection"}),
     Mistake(
         "a suspected peer gets no pings by TCP",
         DETECTOR,
@@ -70,7 +70,12 @@ MISTAKES = [
         {"seen.health.silence >= timeout() &&": ""},
         {"needless end"},
     ),
-    Mistake("either half is a quorum", "membership/quorum.cc", {"best->contains(0)": "true"}, {"split brain"}),
+    Mistake(
+        "an unreachable rank counts as dead",
+        "liveness/group_view.cc",
+        {"|| health.has_ended()": "|| health.is_lost()"},
+        {"split brain"},
+    ),
 ]
 
 
