@@ -149,6 +149,7 @@ class _Rank:
             tcp_link.forget_links()
             self._comm = pycoll.Communicator(make_group(self._pair, Settings.from_environment(30, "tcp")))
             self._comm.timeout, self._comm._roster.tcp_link.lingers = _STALL, False
+            self._pair.allgather(None)  # The fault must not strike a rank that is still making the group.
         self._relay.arm(kind)
         ends, is_armed = {"retried"}, True
         while is_armed and ends == {"retried"}:

@@ -135,7 +135,7 @@ def test_on_demand(tmp_path):
 
     def body(comm):
         for step in range(20):
-            if step == 3:
+            if step == 19:  # The most recent straggler is named, and a busy machine can make a later one.
                 calling.set(comm.rank)
                 if comm.rank == 1:
                     calling.wait(0, 2)
@@ -147,8 +147,8 @@ def test_on_demand(tmp_path):
     assert command("explain", tmp_path).stdout.startswith("found no straggler or mismatched call")
     assert pycoll.loopback.run(3, body) == [tmp_path / f"rank_{rank}" for rank in range(3)]
     verdict = verdict_of(tmp_path)
-    assert (verdict["ranks"], verdict["operation"]) == ([1], "allreduce f64[4] sum (operation 4)"), verdict
-    assert command("explain", "--last", 2, tmp_path).stdout.count("(operation 20)") == 3
+    assert (verdict["ranks"], verdict["operation"]) == ([1], "allreduce f64[4] sum (operation 20)"), verdict
+    assert command("explain", "--last", 2, tmp_path).stdout.count("(operation 19)") == 3
 
 
 def test_nothing_in_a_record_is_run(tmp_path):
