@@ -26,7 +26,7 @@ void GroupView::handle(const Answered& event, double now) {
 
 void GroupView::handle(const Waiting& wait, double now) {
   const auto is_silent = [this](const Observation& seen) { return seen.health.is_silent() && !has_left(seen.member); };
-  if (timeout_.needs_quorum && std::ranges::any_of(wait.observations, is_silent) && !has_quorum(wait))
+  if (timeout_.needs_quorum && std::ranges::any_of(wait.observations, is_silent) && !has_quorum(wait, now))
     without_quorum_ = now;
   if (wait.collective && links_ != Links::polled) check_collective(wait, now);
   for (const int member : wait.awaited)
@@ -39,18 +39,28 @@ GroupView::Observation GroupView::find(const Waiting& wait, int member) {
   return found != wait.observations.end() && found->member == member ? *found : Observation{member, {}};
 }
 
-// In a sparse group, the members that this rank is in touch with stand for all. A wrong guess only starts the consensus
-// sooner or later, and that counts exactly.
-bool GroupView::has_quorum(const Waiting& wait) {
+// In a sparse group, the members that this rank is in touch with are a sample of all. A false majority only starts the
+// consensus, which counts exactly. But every rank's sample may miss a narrow majority, so a close one keeps growing.
+bool GroupView::has_quorum(const Waiting& wait, double now) {
   Votes votes;
+  int unmet = -1;  // the next above this rank, so that not all dial the same one
   for (int member = 0; member < size(); ++member) {
     const Health health = find(wait, member).health;
-    if (has_left(member) || (links_ == Links::sparse && member != rank_ && !health.is_in_touch())) continue;
+    if (has_left(member)) continue;
+    if (links_ == Links::sparse && member != rank_ && !health.is_in_touch()) {
+      if (!health.is_final() && (unmet < 0 || (unmet < rank_ && member > rank_))) unmet = member;
+      continue;
+    }
     const bool is_heard = health.state < PeerState::suspected;
     if (is_heard && !at(member).is_local) actions_.push_back({Action::Kind::probe, member});
     votes.count(at(member).weight, is_heard || at(member).is_local);
   }
-  return votes.is_majority() || wait.hears_job_majority;
+  if (votes.is_majority() || wait.hears_job_majority) return true;
+  if (unmet >= 0 && 4 * votes.own >= votes.total && now - sampled_ >= timers::kWidenSample) {
+    sampled_ = now;
+    actions_.push_back({Action::Kind::probe, unmet});
+  }
+  return false;
 }
 
 // After an outage, members come back one by one, so the timeout restarts when the quorum does.

@@ -123,7 +123,7 @@ class GroupView {
   const Record& at(int member) const { return members_[size_t(member)]; }
   Record& at(int member) { return members_[size_t(member)]; }
   static Observation find(const Waiting& wait, int member);
-  bool has_quorum(const Waiting& wait);
+  bool has_quorum(const Waiting& wait, double now);
   void check_silence(const Observation& seen, double now);
   void check_awaited(const Waiting& wait, int member, double now);
   void check_collective(const Waiting& wait, double now);
@@ -136,6 +136,7 @@ class GroupView {
   int departed_ = 0;
   TimeoutChanged timeout_;
   double without_quorum_ = -kNever;  // when this rank last heard too few to continue
+  double sampled_ = -kNever;         // when it last added a member to its sample
   std::optional<Outcome> outcome_;
   std::vector<Action> actions_;
 };

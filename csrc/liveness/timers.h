@@ -61,6 +61,7 @@ constexpr double handshake_factor(int ranks) {
 
 // ---- Groups
 inline constexpr double kQuestion = 0.5;       // A waiting rank asks its peer for its status so often.
+inline constexpr double kWidenSample = 1;      // A rank that narrowly lacks a quorum probes one more member so often.
 inline constexpr double kLastMessages = 0.2;   // Over MPI, data can arrive this long after its sender's leave notice.
 inline constexpr double kAnswers = 0.3;        // After a timeout, peers have this long to say how far they are.
 inline constexpr double kOutcome = 0.25;       // A collective has this long to complete without a rank that has died.

@@ -60,9 +60,9 @@ target_link_libraries(simulate PRIVATE pycoll pycoll_flags)
 pycoll_compile_together(simulate 0)
 add_test(NAME simulate COMMAND simulate --seeds 500 --threads 1)
 set_tests_properties(simulate PROPERTIES TIMEOUT 900)
-# These seeds have rare cases: quorums whose gossip neighbours are disconnected, and a cut between two ranks that are
-# no neighbours.
-foreach(seed 52002 459045 128991)
+# These seeds have rare cases: quorums whose gossip neighbours are disconnected, a cut between two ranks that are
+# no neighbours, and a majority that is no majority of any rank's neighbours.
+foreach(seed 52002 459045 128991 223687)
   add_test(NAME simulate_${seed} COMMAND simulate --replay ${seed})
 endforeach()
 
