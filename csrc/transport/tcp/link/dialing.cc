@@ -79,14 +79,19 @@ bool Connections::admit(const Hello& hello, Socket socket) {
   const Key key{hello.from, hello.number};
   Entry* const entry = peers_[key.rank].orphaned ? nullptr : find_or_welcome(key, hello.description);
   if (!entry || hello.serial < entry->serial || entry->connection->state() == Connection::State::ended) return false;
-  if (const auto own = dials_.find(key); own != dials_.end() && own->second.step() == Dial::Step::greeted &&
-                                         reconnect_.prefers_own_dial(key.rank, Deadline::now() - own->second.greeted()))
+  Dial* const own = dials_.contains(key) ? &dials_.at(key) : nullptr;
+  // After a TLS handshake, the own dial has reached the right rank however slowly that answers.
+  if (own && own->step() == Dial::Step::greeted &&
+      reconnect_.prefers_own_dial(key.rank, socket.tls() ? 0 : Deadline::now() - own->greeted()))
     return true;
   try {
     const Address source = socket.peer_address();
     Hello answer = authenticator_.answer(hello, source.port() == hello.detail);
     const iovec from[] = {{&answer, sizeof answer}};
-    routes(key.rank).note_caller(source, reconnect_.has_dialed_in_vain(key, Deadline::now()));
+    // If the caller's host has accepted this rank's dial, the caller was only slow and is not behind a firewall.
+    const bool got_through =
+        own && own->route().to.host() == source.host() && own->socket() && own->socket().is_connected();
+    routes(key.rank).note_caller(source, !got_through && reconnect_.has_dialed_in_vain(key, Deadline::now()));
     if (socket.write(from) != sizeof answer) return true;
     entry->is_direct &= answer.detail != 0;
   } catch (const Socket::Broken&) {  // The caller has given this attempt up.
