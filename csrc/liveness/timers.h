@@ -75,6 +75,7 @@ inline constexpr double kBatchPerMember = 4e-6;    // Gossip is collected for th
 inline constexpr double kBatchPerSharer = 200e-6;  // So it is for each rank that shares a core, until all had a turn.
 inline constexpr double kHearsay = 1;              // If no decision has come, a rank probes those that others suspect.
 inline constexpr double kNoQuorum = 1;             // A rank without a quorum may still learn that the others are dead.
+inline constexpr double kStaleReport = 0.5;        // A rank has this long to withdraw a report that would exclude it.
 inline constexpr double kHealing = 2.5;            // Once a quorum is back, the remaining links have this long...
 inline constexpr double kShortestHealing = 0.25;   // ...or this long, if the job does not wait for the network.
 inline constexpr double kOvertime = 5;             // Consensus may take this long beyond its deadline.

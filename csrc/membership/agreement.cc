@@ -9,6 +9,7 @@ namespace pycoll::elastic {
 
 Agreement::Agreement(int rank, Weights weights, double healing, int few)
     : consensus_(rank, weights), waiting_(int(weights.size()), healing), sights_(weights.size()) {
+  consensus_.defer_contested(true);
   if (size() > few) gossip_.emplace(rank, size());
 }
 

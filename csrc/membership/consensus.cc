@@ -31,6 +31,16 @@ void Consensus::release() {
   consider();
 }
 
+bool Consensus::is_contested() const {
+  return !survivors_.empty() && std::ranges::any_of(losses_.reports, [this](const auto& report) {
+    return !survivors_.contains(report.first) && !losses_.dead.contains(report.first);
+  });
+}
+
+void Consensus::defer_contested(bool defers) {
+  if (std::exchange(defers_, defers) && !defers) consider();
+}
+
 // News is told to all, with the decision if there is one: who has decided may have died before others heard of it.
 // Losses are not piled up for a silent rank. It gets them with the news that it is heard again.
 std::vector<Multicast> Consensus::take_multicasts() {
@@ -52,7 +62,7 @@ bool Consensus::proposes(int rank) const {
 // Proposes if that is this rank's to do, anew if the survivors are not those any more who were asked.
 void Consensus::consider() {
   if (members_) return;
-  if (!proposes(rank_) || held_) {
+  if (!proposes(rank_) || held_ || (defers_ && is_contested())) {
     phase_ = Phase::idle;
     return;
   }

@@ -65,11 +65,16 @@ class Consensus {
   // proposes nothing until release().
   bool is_holding() const { return !members_ && !cut_off_ && held_; }
   void release();
+  // A live rank would be excluded although its own report has arrived. Either only some links are cut, or a partition
+  // is healing and the report is stale.
+  bool is_contested() const;
+  // While this is on, a contested quorum is not proposed.
+  void defer_contested(bool defers);
 
   // All that decides what it will do.
   auto state() const {
     return std::tie(losses_, members_, promised_, accepted_, accepted_members_, phase_, ballot_, group_, replies_,
-                    found_, proposal_, held_);
+                    found_, proposal_, held_, defers_);
   }
 
  private:
@@ -88,7 +93,7 @@ class Consensus {
   Weights weights_;
   Losses losses_;
   Ranks survivors_;
-  bool cut_off_ = false, held_ = false;
+  bool cut_off_ = false, held_ = false, defers_ = false;
   bool has_news_ = false;  // for all others
   std::optional<Ranks> members_;
   // As one who is asked.

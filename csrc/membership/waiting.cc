@@ -41,6 +41,8 @@ void Waiting::look(Consensus& consensus, const std::vector<Sight>& sights, doubl
     since = holds ? std::optional(since.value_or(now)) : std::nullopt;
   };
   note(cut_off_since_, consensus.is_cut_off());
+  if (consensus.is_contested()) contested_since_ = std::min(contested_since_, now);
+  if (expired_ || now - contested_since_ >= liveness::timers::kStaleReport) consensus.defer_contested(false);
   note(back_since_, consensus.is_holding());
   if (back_since_ && (expired_ || now - *back_since_ >= std::clamp(healing_, liveness::timers::kShortestHealing,
                                                                    liveness::timers::kHealing))) {

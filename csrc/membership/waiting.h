@@ -43,6 +43,7 @@ class Waiting {
   double healing_;
   RankBits came_;
   bool expired_ = false;
+  double contested_since_ = liveness::kNever;
   std::optional<double> cut_off_since_;
   std::optional<double> back_since_;  // when a quorum came back
   std::map<int, Seen> seen_;          // of each report

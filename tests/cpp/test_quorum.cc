@@ -162,6 +162,17 @@ TEST("without healing the verdict is quick, but a late survivor is waited for") 
           each->gives_up(100 + pycoll::liveness::timers::kNoQuorum));
 }
 
+TEST("a rank gets a moment to withdraw a report that would exclude it") {
+  Watcher rank(0, 4, 60);
+  rank.consensus.defer_contested(true);
+  Watcher uncontested = rank;
+  uncontested.sights[2] = silent_for(3);
+  CHECK(uncontested.asks(0));
+  rank.consensus.hear(2, {{}, {}, {}, {}, losses_of(4, [](int one, int other) { return one == 2 && other % 2; })});
+  CHECK(!rank.asks(0) && !rank.asks(pycoll::liveness::timers::kStaleReport / 2));
+  CHECK(rank.asks(pycoll::liveness::timers::kStaleReport));
+}
+
 TEST("the first quorum after an outage waits a moment for the rest") {
   Watcher rank(0, 3, 60);
   rank.sights[2] = silent_for(3);
