@@ -54,7 +54,7 @@ class Mpi:
     def variables(self, setting: Setting) -> dict[str, str]:
         """Where it does not run with its defaults."""
         chosen = OVERSUBSCRIBED[self.name] if setting.ranks > len(cores()) else {}
-        return chosen | (OVER_TCP if setting.transport == "tcp" else {})
+        return chosen | (OVER_TCP if setting.transport != "shm" else {})
 
 
 @dataclass(frozen=True)

@@ -41,6 +41,7 @@ class Setting:
     largest: int
     busy: bool = False
     peers: tuple[str, ...] = tuple(PEERS)
+    worst_of: tuple[str, ...] = CALLS  # the calls that `worst` applies to
 
 
 SETTINGS = {
@@ -48,6 +49,16 @@ SETTINGS = {
     "shm4": Setting("shared memory, 4 ranks on 2 cores", 4, "shm", 1.5, 0.9, 16 * MIB),
     "busy": Setting("shared memory, 2 ranks beside a busy process", 2, "shm", 1.5, 0.9, 16 * MIB, busy=True),
     "tcp": Setting("TCP on loopback, 2 ranks", 2, "tcp", 1.25, 0.95, 64 * MIB, peers=("openmpi", "gloo")),
+    "mpi": Setting(
+        "Open MPI over TCP on loopback, 2 ranks",
+        2,
+        "mpi",
+        1.15,
+        0.9,
+        16 * MIB,
+        peers=("openmpi",),
+        worst_of=("allreduce",),
+    ),
 }
 
 

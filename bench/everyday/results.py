@@ -70,7 +70,7 @@ class Comparison:
             if values := {r: r.value for r in self.ratios if r.arrays == arrays and r.value is not None}:
                 mean, worst = statistics.geometric_mean(values.values()), min(values, key=values.__getitem__)
                 target = SETTINGS[self.setting]
-                below = sum(value < target.worst for value in values.values())
+                below = sum(value < target.worst for r, value in values.items() if r.call in target.worst_of)
                 scores.append(Score(arrays, len(values), mean, worst, below, mean >= target.mean and not below))
         return scores
 
