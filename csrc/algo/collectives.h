@@ -73,7 +73,7 @@ void pairwise_allgather(Net& net, Buffer x, const Layout& layout);
 void pairwise_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction, Scratch& scratch);
 // What pairwise_reduce_scatter and pairwise_allreduce send first; and of a rank's chunk, pairwise_allgather.
 void plan_pairwise(const Net& net, ConstBuffer in, const Layout& layout, HeadStart& head_start);
-ConstBuffer first_segment_shown(ConstBuffer own);
+ConstBuffer first_segment_shown(const Net& net, ConstBuffer own);
 void pairwise_alltoall(Net& net, ConstBuffer in, const Layout& sent, Buffer out, const Layout& received);
 void pairwise_gather(Net& net, ConstBuffer in, Buffer out, int root, const Layout& layout);   // out: root only
 void pairwise_scatter(Net& net, ConstBuffer in, Buffer out, int root, const Layout& layout);  // in: root only

@@ -9,7 +9,7 @@
 //   alltoall          ceil((P-1)/W) rounds           all that is for others
 //   gather, scatter   ceil((P-1)/W) rounds at most   gather: c_r, but for the root; scatter: S - c_r by the root
 //   k = ceil(largest chunk / s), s = 2 MiB / (P-1) but in [4 KiB, 256 KiB]; m = ceil(largest chunk / 256 KiB). Uneven
-//   or empty chunks: these rounds at most.
+//   or empty chunks: these rounds at most. A transport may ask for segments above 256 KiB.
 #include <algorithm>
 
 #include "algo/collectives.h"
@@ -24,8 +24,13 @@ constexpr size_t kScratch = 4 << 20;  // for two segments of every one of many p
 constexpr size_t kSegmentLeast = 4 << 10, kSegmentMost = 256 << 10;
 constexpr size_t kPeersAtOnce = 16;
 
-size_t segment_bytes(size_t peers) {
-  return std::clamp(kScratch / 2 / peers, kSegmentLeast, kSegmentMost);
+// A transport whose messages are expensive asks for longer segments. Fewer of them are then in flight.
+size_t longest_segment(const Net& net) {
+  return std::max(kSegmentMost, net.of_host().pipeline().bytes);
+}
+
+size_t segment_bytes(const Net& net) {
+  return std::clamp(kScratch / 2 / size_t(net.size() - 1), kSegmentLeast, longest_segment(net));
 }
 
 size_t window_of(const Net& net) {
@@ -34,7 +39,7 @@ size_t window_of(const Net& net) {
 
 // Exchanges of long messages in flight.
 size_t depth_of(const Net& net) {
-  return std::max(kPeersAtOnce, net.pipeline().depth);
+  return std::max({window_of(net), kPeersAtOnce * kSegmentMost / longest_segment(net), net.pipeline().depth});
 }
 
 // Sends a segment of this rank's chunk to all others, and receives theirs.
@@ -52,8 +57,8 @@ void show_segment(Net& net, Window& window, Buffer x, const Layout& layout, size
 struct SegmentCut {
   size_t segments, count;
 };
-SegmentCut segment_cut_of(const Layout& layout, DType dtype, size_t peers) {
-  const size_t largest = largest_of(layout), most = segment_bytes(peers) / size_of(dtype);
+SegmentCut segment_cut_of(const Net& net, const Layout& layout, DType dtype) {
+  const size_t largest = largest_of(layout), most = segment_bytes(net) / size_of(dtype);
   const size_t segments = (largest + most - 1) / most;
   return {segments, segments ? (largest + segments - 1) / segments : 0};
 }
@@ -68,7 +73,7 @@ void reduce_segments(Net& net, ConstBuffer in, Buffer out, const Layout& layout,
   const Range own = layout[size_t(rank)];
   if (size == 1) return alone(in, out, reduction);
   const size_t peers = size_t(size - 1);
-  const auto [segments, count] = segment_cut_of(layout, in.dtype, peers);
+  const auto [segments, count] = segment_cut_of(net, layout, in.dtype);
   if (segments == 0) return;
   // A segment's slots are used again once the window is past it: that many segments are under way, or being summed.
   const size_t depth = depth_of(net), slots = std::min(segments, 1 + (depth - 1 + peers - 1) / peers);
@@ -113,7 +118,7 @@ void pairwise_reduce_scatter(Net& net, ConstBuffer in, Buffer out, const Layout&
 }
 
 void pairwise_allgather(Net& net, Buffer x, const Layout& layout) {
-  const size_t count = kSegmentMost / size_of(x.dtype);
+  const size_t count = longest_segment(net) / size_of(x.dtype);
   Window window(net, depth_of(net));
   for (size_t segment = 0; segment * count < largest_of(layout); ++segment)
     show_segment(net, window, x, layout, segment, count);
@@ -130,14 +135,14 @@ void pairwise_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reductio
   window.finish_all();
 }
 
-ConstBuffer first_segment_shown(ConstBuffer own) {
-  return own[segment_of({0, own.count}, 0, kSegmentMost / size_of(own.dtype))];
+ConstBuffer first_segment_shown(const Net& net, ConstBuffer own) {
+  return own[segment_of({0, own.count}, 0, longest_segment(net) / size_of(own.dtype))];
 }
 
 void plan_pairwise(const Net& net, ConstBuffer in, const Layout& layout, HeadStart& head_start) {
   const pattern::Rotation rotation{net.rank(), net.size()};
   const size_t peers = size_t(net.size() - 1);
-  const SegmentCut cut = segment_cut_of(layout, in.dtype, peers);
+  const SegmentCut cut = segment_cut_of(net, layout, in.dtype);
   for (size_t i = 0; i < std::min(depth_of(net), cut.segments * peers); ++i) {
     const int to = rotation.to(1 + int(i % peers));
     head_start.plan(to, in[segment_of(layout[size_t(to)], i / peers, cut.count)].span());

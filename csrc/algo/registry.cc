@@ -94,7 +94,7 @@ void first_even_chunks(On o, HeadStart& first) {
   if (!o.uneven) first_chunks(o, first);
 }
 void first_segment(On o, HeadStart& first) {
-  first_to_others(o, first, [&](int) { return first_segment_shown(o.in); });
+  first_to_others(o, first, [&](int) { return first_segment_shown(o.net, o.in); });
 }
 void first_to_root(On o, HeadStart& first) {
   if (o.net.rank() != o.root && o.in.bytes() <= kMostSentFirst) first.plan(o.root, o.in.span());

@@ -20,6 +20,7 @@
 #include "core/interrupt.h"
 #include "transport/mpi/mpi.h"
 #include "transport/mpi/mpi_link.h"
+#include "transport/mpi/mpi_probe.h"
 #include "transport/mpi/mpi_request.h"
 
 namespace py = pybind11;
@@ -99,6 +100,13 @@ MpiLink* make_link(uintptr_t handle, double seconds, std::pair<double, double> s
   const MPI_Comm copy = *made;
   delete made;
   return new MpiLink(copy, {silence.first, silence.second});
+}
+
+// Collective over the link.
+void probe(MpiLink& link, double seconds) {
+  if (link.is_fast.has_value()) return;
+  link.is_fast =
+      probe_is_fast(link.comm(), [=](MPI_Request request) { complete(request, "the bandwidth probe", seconds); });
 }
 
 // True if all ranks of the communicator are ranks of the link.
@@ -209,11 +217,13 @@ bool claims_devices() {
 
 std::shared_ptr<Transport> transport(MpiLink& link, int rank, std::vector<Member> members,
                                      const std::vector<std::pair<int, uint32_t>>& addresses,
-                                     const std::shared_ptr<Transport>& node, bool devices) {
+                                     const std::shared_ptr<Transport>& node, bool devices, bool is_fast,
+                                     bool zero_copy) {
   std::vector<LinkAddress> all;
   for (const auto& [where, inbox] : addresses) all.push_back({where, inbox});
   const auto made = std::make_shared<MpiTransport>(link, rank, std::move(members), std::move(all),
-                                                   std::shared_ptr<Peers>(node, &node->peers()));
+                                                   std::shared_ptr<Peers>(node, &node->peers()),
+                                                   MpiTransport::Mode{is_fast, zero_copy});
   if (devices) made->state = DeviceMemory::State::claimed;
   return made;
 }
@@ -243,6 +253,8 @@ PYBIND11_MODULE(PYCOLL_MODULE, m) {
       .def_property_readonly("size", &MpiLink::size)
       .def_property_readonly("claims_devices", [](const MpiLink&) { return claims_devices(); })
       .def_property_readonly("survives_deaths", [](const MpiLink&) { return survives_deaths(); })
+      .def_readwrite("is_fast", &MpiLink::is_fast)
+      .def("probe", &probe, py::arg("seconds"))
       .def("covers", &covers, py::arg("handle"))
       .def("new_inbox", &MpiLink::new_inbox)
       .def("drop_inbox", &MpiLink::drop_inbox, py::arg("inbox"))
@@ -250,7 +262,7 @@ PYBIND11_MODULE(PYCOLL_MODULE, m) {
           "introduce", [](MpiLink& link, int rank, int pid, uint64_t started) { link.introduce(rank, {pid, started}); },
           py::arg("rank"), py::arg("pid"), py::arg("started"), unlocked)
       .def("transport", &transport, py::arg("rank"), py::arg("members"), py::arg("addresses"), py::arg("node"),
-           py::arg("devices"))
+           py::arg("devices"), py::arg("is_fast"), py::arg("zero_copy"))
       .def("end", &MpiLink::end, unlocked)
       .def("stop", &MpiLink::stop, unlocked);
 }

@@ -115,6 +115,8 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
         for peer, process in zip(peers, processes, strict=True):
             is_here = peer.node == peers[rendezvous.rank].node
             link.introduce(process.mpi_rank, process.pid if is_here else 0, process.started)
+        if transport == "mpi" and rendezvous.size == link.size:
+            link.probe(settings.timeout)
     if transport == "tcp":
         known, spaces = [process.tcp_links for process in processes], [fact["network"] for fact in facts]
         pids = {rank: processes[rank].pid for rank in neighbours}
@@ -145,10 +147,10 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
     with shared.collecting_errors():
         address = link and (link.rank, link.new_inbox())
     own_cores = sorted(os.sched_getaffinity(0))
-    round_trip = round(link.round_trip, 6) if link and transport == "tcp" else 0
-    note = [address, round_trip, f"{sum(1 << core for core in own_cores):x}", "" if rank else secrets.token_hex(4)]
+    measured = link and (round(link.round_trip, 6) if transport == "tcp" else link.is_fast)
+    note = [address, measured, f"{sum(1 << core for core in own_cores):x}", "" if rank else secrets.token_hex(4)]
     try:
-        addresses, round_trips, core_masks, names = zip(*shared.offer(note), strict=True)
+        addresses, measurements, core_masks, names = zip(*shared.offer(note), strict=True)
         cores = reduce(or_, (int(mask, 16) for mask in {core_masks[other] for other in neighbours})).bit_count()
         granted = granted_cpus(roster.peers[other].quotas for other in neighbours)
         if is_throttled := granted < min(cores, len(neighbours)):
@@ -166,10 +168,13 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
     if is_throttled:
         memory.set_throttled()
     if link and transport == "mpi":
-        world = link.transport(rank, members, addresses, memory, all(peer.mpi_devices for peer in roster.peers))
+        takes_devices = all(peer.mpi_devices for peer in roster.peers)
+        world = link.transport(
+            rank, members, addresses, memory, takes_devices, all(measurements), settings.mpi_zero_copy
+        )
     elif link:
         is_crowded = is_throttled or len(neighbours) > cores
-        world = link.transport(rank, members, addresses, memory, is_crowded, max(round_trips))
+        world = link.transport(rank, members, addresses, memory, is_crowded, max(measurements))
     log.debug(
         "is rank %d of %d, rendezvous by %s, as pid %d on cores %s; shares %d bytes with ranks %s",
         *(rank, rendezvous.size, type(rendezvous).__name__, os.getpid(), own_cores, nbytes, neighbours),

@@ -43,6 +43,7 @@ NAMES = (
     "PYCOLL_LOG",
     "PYCOLL_LOG_FORMAT",
     "PYCOLL_METRICS",
+    "PYCOLL_MPI_ZERO_COPY",
     "PYCOLL_NCCL",  # read by csrc/device/nccl_library.cc
     "PYCOLL_POLICY",
     "PYCOLL_PORT",
@@ -112,6 +113,7 @@ class Settings:
     trace: TraceSettings = field(default_factory=TraceSettings)
     expects_losses: bool = False
     later_timeout: float = 0
+    mpi_zero_copy: bool = False
     tentative: bool = False
     job: Job | None = None
     join_port: int = 0
@@ -165,6 +167,7 @@ class Settings:
             algo=_algo(),
             rules=rules,
             warning=warning,
+            mpi_zero_copy=bool(variables.flag("PYCOLL_MPI_ZERO_COPY")),
             cuda_mpi=variables.flag("PYCOLL_CUDA_MPI"),
             interface=interface,
             key=key,

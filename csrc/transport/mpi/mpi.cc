@@ -15,7 +15,11 @@
 namespace pycoll {
 namespace {
 
-constexpr size_t kDepth = 16;
+// Eager pieces keep a slow link full. On a fast one the processors are the limit: five eager pieces cost as much as
+// a long one with its handshake, and a small window stays in the caches.
+constexpr Pipeline kSlowPipeline{MpiQueue::kEagerPiece, 16}, kFastPipeline{MpiQueue::kLongPiece, 2};
+constexpr MpiQueue::Limits kSlowLimits{4 << 20, 4 << 20}, kFastLimits{5 * MpiQueue::kEagerPiece, 2 << 20};
+
 constexpr int kSpins = 2000;    // tests before the first look around
 constexpr int kHot = 4;         // tests before the first yield: what delivers the message may need this core
 constexpr double kLook = 0.02;  // seconds between two
@@ -35,7 +39,7 @@ bool peer_lost(int code) {
 }
 
 constexpr double kDying = 1.5;   // seconds that a peer gets to be seen dying, after an error of MPI's
-constexpr double kMoment = 0.3;  // seconds that abandoned requests on device memory get
+constexpr double kMoment = 0.3;  // seconds that abandoned requests get if they are not staged
 
 bool is_finalized() {
   int finalized = 0;
@@ -46,9 +50,10 @@ bool is_finalized() {
 }  // namespace
 
 MpiTransport::MpiTransport(MpiLink& link, int rank, std::vector<Member> members, std::vector<LinkAddress> addresses,
-                           std::shared_ptr<Peers> node)
+                           std::shared_ptr<Peers> node, Mode mode)
     : Transport(rank, int(members.size())),
       link_(link),
+      mode_(mode),
       peers_(link, rank, std::move(members), std::move(addresses), std::move(node)),
       queues_(2 * size_t(kAllTraffics) * size_t(size())) {}
 
@@ -60,26 +65,28 @@ MpiTransport::~MpiTransport() {
   link_.drop_inbox(peers_.address(rank()).inbox);
 }
 
-// Deep enough to keep a link of 10 Gbit/s busy for most of a millisecond.
 Pipeline MpiTransport::pipeline() const {
-  return {MpiQueue::kEagerPiece, kDepth};
+  return mode_.is_fast ? kFastPipeline : kSlowPipeline;
 }
 
 MpiQueue& MpiTransport::queue_of(int peer, Traffic traffic, Direction direction) {
   auto& queue = queues_[index_of(peer, traffic, direction)];
   if (!queue) {
     const uint32_t inbox = peers_.address(direction == Direction::send ? peer : rank()).inbox;
-    queue = std::make_unique<MpiQueue>(link_, peers_.address(peer).rank, inbox, traffic, direction);
+    // Whether a user's send waits for its receive must not depend on a measurement.
+    const auto limits = mode_.is_fast && traffic == Traffic::collective ? kFastLimits : kSlowLimits;
+    queue = std::make_unique<MpiQueue>(link_, peers_.address(peer).rank, inbox, traffic, direction, limits);
   }
   return *queue;
 }
 
-bool MpiTransport::is_on_device(Bytes memory, Traffic traffic) const {
+bool MpiTransport::skips_staging(Bytes memory, Traffic traffic) const {
+  if (mode_.zero_copy && traffic != Traffic::membership && memory.size() > MpiQueue::kEagerPiece) return true;
   if (traffic != Traffic::collective) return traffic == kTrialTraffic;
   return state == State::taken && !memory.empty() && !device_runtime().owner(memory.data()).is_host();
 }
 
-Transport::Ticket MpiTransport::post(int peer, Bytes memory, Traffic traffic, Direction direction) {
+Transport::Ticket MpiTransport::post(int peer, Bytes memory, Traffic traffic, Direction direction, bool is_header) {
   if (free_.empty()) {
     free_.push_back(transfers_.size());
     transfers_.emplace_back();
@@ -87,14 +94,19 @@ Transport::Ticket MpiTransport::post(int peer, Bytes memory, Traffic traffic, Di
   const Ticket ticket = free_.back();
   free_.pop_back();
   MpiQueue& queue = queue_of(peer, traffic, direction);
-  transfers_[ticket] = {&queue, memory, is_on_device(memory, traffic), peer};
+  transfers_[ticket] = {&queue, memory, skips_staging(memory, traffic), peer, is_header};
   queue.post(transfers_[ticket]);
-  if (queue.has_backlog() && std::ranges::find(backlog_, &queue) == backlog_.end()) backlog_.push_back(&queue);
+  if (!is_header && queue.has_backlog() && std::ranges::find(backlog_, &queue) == backlog_.end())
+    backlog_.push_back(&queue);
   return ticket;
 }
 
 Transport::Ticket MpiTransport::post_send(int peer, ConstBytes bytes, Traffic traffic) {
   return post(peer, {const_cast<std::byte*>(bytes.data()), bytes.size()}, traffic, Direction::send);
+}
+
+Transport::Ticket MpiTransport::post_header(int peer, ConstBytes bytes, Traffic traffic) {
+  return post(peer, {const_cast<std::byte*>(bytes.data()), bytes.size()}, traffic, Direction::send, true);
 }
 
 Transport::Ticket MpiTransport::post_recv(int peer, Bytes bytes, Traffic traffic) {
@@ -163,7 +175,7 @@ void MpiTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
 void MpiTransport::abandon() {
   if (birth_.in_fork() || is_finalized()) return;
   const Deadline deadline = Deadline::after(kMoment);
-  // Receives come first, since a send from device memory may use up the time.
+  // Receives come first, since a send that is not staged may use up the time.
   for (const Direction direction : {Direction::receive, Direction::send})
     for (const Traffic traffic : {Traffic::collective, Traffic::p2p, kTrialTraffic})
       for (int peer = 0; peer < size(); ++peer)

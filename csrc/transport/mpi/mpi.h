@@ -16,16 +16,22 @@ namespace pycoll {
 
 class MpiTransport final : public Transport, public DeviceMemory {
  public:
+  struct Mode {
+    bool is_fast;    // The processors limit the network. All members must agree on this.
+    bool zero_copy;  // MPI gets long arrays themselves, and may still access them after a failure.
+  };
+
   // Member i, in rank order, has addresses[i] of the link. `node`: what the ranks of this node know of each other, or
   // null.
   MpiTransport(MpiLink& link, int rank, std::vector<Member> members, std::vector<LinkAddress> addresses,
-               std::shared_ptr<Peers> node);
+               std::shared_ptr<Peers> node, Mode mode);
   ~MpiTransport() override;
 
   std::string name() const override { return "mpi"; }
   bool takes(Device device) const override { return device.is_host() || state == State::taken; }
   Pipeline pipeline() const override;
   Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override;
+  Ticket post_header(int peer, ConstBytes bytes, Traffic traffic) override;
   Ticket post_recv(int peer, Bytes bytes, Traffic traffic) override;
   void wait(Ticket ticket, Deadline deadline) override;
   void wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) override;
@@ -41,14 +47,15 @@ class MpiTransport final : public Transport, public DeviceMemory {
     return 2 * (size_t(peer) * kAllTraffics + size_t(traffic)) + size_t(direction);
   }
   MpiQueue& queue_of(int peer, Traffic traffic, Direction direction);
-  bool is_on_device(Bytes memory, Traffic traffic) const;
-  Ticket post(int peer, Bytes memory, Traffic traffic, Direction direction);
+  bool skips_staging(Bytes memory, Traffic traffic) const;
+  Ticket post(int peer, Bytes memory, Traffic traffic, Direction direction, bool is_header = false);
   void advance_backlog(const MpiQueue& awaited);
   bool complete(Transfer& transfer);
   [[noreturn]] void fail(int peer, int code, const char* what);
 
   const Birth birth_;
   MpiLink& link_;
+  const Mode mode_;
   RemotePeers peers_;
   std::vector<std::unique_ptr<MpiQueue>> queues_;  // made on first use
   std::deque<MpiQueue*> backlog_;

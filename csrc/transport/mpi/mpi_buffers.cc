@@ -15,10 +15,10 @@ size_t capacity_for(size_t bytes) {
 }  // namespace
 
 // The buffer that was used last is the likeliest to be in the cache.
-MpiPiece MpiBuffers::take(size_t bytes) {
-  const size_t capacity = capacity_for(bytes);
+MpiPiece MpiBuffers::take(size_t bytes, size_t spare) {
+  const size_t capacity = capacity_for(bytes + spare);
   auto& stack = free_[size_t(std::countr_zero(capacity))];
-  MpiPiece piece{nullptr, bytes};
+  MpiPiece piece{.buffer = nullptr, .bytes = bytes, .capacity = capacity};
   if (stack.empty()) {
     piece.buffer = std::make_unique_for_overwrite<std::byte[]>(capacity);
   } else {
@@ -37,7 +37,7 @@ void MpiBuffers::give_back(MpiPiece piece) {
 
 void MpiBuffers::recycle(MpiPiece piece) {
   if (!piece.buffer) return;
-  const size_t capacity = capacity_for(piece.bytes);
+  const size_t capacity = piece.capacity;
   // The largest buffers go first, so that one long transfer does not leave short messages without any.
   for (size_t order = free_.size() - 1; kept_ > kBudget; --order)
     for (auto& stack = free_[order]; !stack.empty() && kept_ > kBudget; stack.pop_back()) kept_ -= size_t(1) << order;

@@ -1,4 +1,4 @@
-// Staging buffers, the only host memory that MPI gets for a group's messages. MPI cannot cancel a send or a matched
+// Staging buffers, which MPI gets in place of the arrays of a group's messages. MPI cannot cancel a send or a matched
 // receive, and a freed request still runs, so an abandoned request keeps its buffer here until MPI completes it.
 #pragma once
 #include <mpi.h>
@@ -13,15 +13,18 @@ namespace pycoll {
 
 // One MPI message.
 struct MpiPiece {
-  std::unique_ptr<std::byte[]> buffer;  // null where MPI accesses device memory in place
+  std::unique_ptr<std::byte[]> buffer;  // null where MPI accesses the memory in place
   size_t bytes = 0;
   MPI_Request request = MPI_REQUEST_NULL;
+  size_t header = 0;    // bytes before the piece, of the header that it travels with
+  size_t capacity = 0;  // of the buffer
 };
 
 // Every call needs the link's mutex.
 class MpiBuffers {
  public:
-  MpiPiece take(size_t bytes);
+  // `spare` bytes follow, which do not count as used since most are never written.
+  MpiPiece take(size_t bytes, size_t spare = 0);
   // The piece's request has completed.
   void give_back(MpiPiece piece);
   // Nobody waits for the request any more. Without a request the piece has failed, and its buffer is never reused:

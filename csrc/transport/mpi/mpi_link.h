@@ -4,6 +4,7 @@
 
 #include <atomic>
 #include <list>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -32,6 +33,9 @@ class MpiLink final : public Link {
   std::mutex& mutex() { return mutex_; }
   MpiBuffers& buffers() { return buffers_; }
   MpiTags& tags() { return tags_; }
+
+  // What probe_is_fast() has found, once a group of all ranks has needed it.
+  std::optional<bool> is_fast;
 
   uint32_t new_inbox() override;
   // Frees its tags for a later group.

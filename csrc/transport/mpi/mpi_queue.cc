@@ -3,6 +3,7 @@
 #include <sched.h>
 
 #include <cstring>
+#include <utility>
 
 #include "core/copy.h"
 #include "transport/mpi/mpi_request.h"
@@ -10,10 +11,7 @@
 namespace pycoll {
 namespace {
 
-constexpr size_t kEagerMost = 4 << 20;  // bytes of a transfer that travels in eager pieces
-constexpr size_t kPiece = 1 << 20;      // of longer ones
-// Bytes that a queue stages. While buffers are scarce it still gets kPiece, so queues never wait for each other.
-constexpr size_t kWindow = 4 << 20;
+constexpr size_t kLongestHeader = 64;
 // From here on a transfer does not stay in the caches, and is written past them.
 constexpr size_t kUncached = 8 << 20;
 
@@ -27,26 +25,29 @@ Marker marker_of(uint32_t inbox) {
   return marker;
 }
 
-size_t next_piece_bytes(const MpiQueue::Transfer& transfer) {
-  const size_t all = transfer.memory.size();
-  const size_t bytes = std::min(all <= kEagerMost ? MpiQueue::kEagerPiece : kPiece, all - transfer.started);
-  return bytes == sizeof(Marker) ? bytes - 1 : bytes;
+bool may_be_header(const MpiQueue::Transfer& transfer) {
+  return !transfer.in_place && transfer.memory.size() > sizeof(Marker) && transfer.memory.size() <= kLongestHeader;
+}
+
+size_t carried_bytes(const MpiQueue::Transfer& transfer) {
+  return std::min(transfer.memory.size(), MpiQueue::kEagerPiece);
 }
 
 }  // namespace
 
-MpiQueue::MpiQueue(MpiLink& link, int peer, uint32_t inbox, Traffic traffic, Direction direction)
+MpiQueue::MpiQueue(MpiLink& link, int peer, uint32_t inbox, Traffic traffic, Direction direction, Limits limits)
     : link_(link),
       peer_(peer),
       tag_(link.tags().tag(inbox, traffic)),
       inbox_(inbox),
       direction_(direction),
+      limits_(limits),
       needs_marker_(link.tags().is_reused(inbox)) {}
 
 void MpiQueue::post(Transfer& transfer) {
   const std::lock_guard lock(link_.mutex());
   transfers_.push_back(&transfer);
-  start_pieces();
+  if (!transfer.is_header) start_pieces();
 }
 
 // One window at most, since the link's thread needs the mutex to answer other hosts.
@@ -63,26 +64,55 @@ void MpiQueue::start_pieces() {
   if (!has_backlog() || (!is_receiving() && !link_.tags().begin_send({peer_, inbox_}))) return;
   if (needs_marker_ && !(is_receiving() ? skip_to_marker() : send_marker())) return;
   needs_marker_ = false;
-  while (has_backlog() && staged_ < (link_.buffers().is_scarce() ? kPiece : kWindow)) start_piece(*transfers_[next_]);
+  if (carried_.buffer) deliver_carried();
+  while (has_backlog() && !awaits_header_ && staged_ < (link_.buffers().is_scarce() ? kLongPiece : limits_.window))
+    is_receiving() ? receive_piece() : send_piece();
 }
 
-void MpiQueue::start_piece(Transfer& transfer) {
-  const size_t bytes = next_piece_bytes(transfer);
-  MpiPiece& piece = pieces_.emplace_back(transfer.on_device ? MpiPiece{nullptr, bytes} : link_.buffers().take(bytes));
-  std::byte* data = transfer.memory.data() + transfer.started;
-  if (piece.buffer) {
-    if (bytes && !is_receiving()) copy_into(piece.buffer.get(), data, bytes, Stores::ordinary);
-    data = piece.buffer.get();
-    staged_ += bytes;
-  }
-  error_ = is_receiving() ? MPI_Irecv(data, int(bytes), MPI_BYTE, peer_, tag_, link_.comm(), &piece.request)
-                          : start_send(data, int(bytes), peer_, tag_, link_.comm(), &piece.request);
-  if (error_ != MPI_SUCCESS) {
-    link_.buffers().abandon({std::move(piece.buffer), bytes});
-    return pieces_.pop_back();
-  }
+size_t MpiQueue::next_piece_bytes(const Transfer& transfer) const {
+  const size_t all = transfer.memory.size();
+  const size_t bytes = std::min(all <= limits_.eager ? kEagerPiece : kLongPiece, all - transfer.started);
+  return bytes == sizeof(Marker) ? bytes - 1 : bytes;
+}
+
+// Marks the next bytes of the backlog as started.
+Bytes MpiQueue::claim(size_t bytes) {
+  Transfer& transfer = *transfers_[next_];
   transfer.started += bytes;
   if (transfer.started == transfer.memory.size()) ++next_;
+  return transfer.memory.subspan(transfer.started - bytes, bytes);
+}
+
+void MpiQueue::send_piece() {
+  const Transfer& first = *transfers_[next_];
+  const bool carries = first.is_header && may_be_header(first) && next_ + 1 < transfers_.size() &&
+                       !transfers_[next_ + 1]->memory.empty();
+  const Bytes header = carries ? claim(first.memory.size()) : Bytes();
+  const Bytes part = claim(carries ? carried_bytes(*transfers_[next_]) : next_piece_bytes(first));
+  MpiPiece piece = first.in_place ? MpiPiece{nullptr, part.size()} : link_.buffers().take(part.size(), header.size());
+  piece.header = header.size();
+  std::byte* const data = piece.buffer ? piece.buffer.get() : part.data();
+  std::ranges::copy(header, data);
+  if (piece.buffer) copy_into(data + piece.header, part.data(), part.size(), Stores::ordinary);
+  error_ = start_send(data, int(piece.header + piece.bytes), peer_, tag_, link_.comm(), &piece.request);
+  keep_if_started(std::move(piece));
+}
+
+void MpiQueue::receive_piece() {
+  const Transfer& transfer = *transfers_[next_];
+  const Bytes part = claim(next_piece_bytes(transfer));
+  const size_t spare = may_be_header(transfer) ? kEagerPiece : 0;
+  MpiPiece piece = transfer.in_place ? MpiPiece{nullptr, part.size()} : link_.buffers().take(part.size(), spare);
+  std::byte* const data = piece.buffer ? piece.buffer.get() : part.data();
+  error_ = MPI_Irecv(data, int(piece.bytes + spare), MPI_BYTE, peer_, tag_, link_.comm(), &piece.request);
+  awaits_header_ = spare > 0;
+  keep_if_started(std::move(piece));
+}
+
+void MpiQueue::keep_if_started(MpiPiece piece) {
+  if (error_ != MPI_SUCCESS) return link_.buffers().abandon({std::move(piece.buffer), piece.bytes});
+  if (piece.buffer) staged_ += piece.bytes;
+  pieces_.push_back(std::move(piece));
 }
 
 bool MpiQueue::finish_piece() {
@@ -92,32 +122,52 @@ bool MpiQueue::finish_piece() {
   int code = poll_request(&piece.request, &done, &status);
   if (code == MPI_SUCCESS && !done) return false;
   if (code == MPI_SUCCESS && is_receiving()) code = MPI_Get_count(&status, MPI_BYTE, &count);
-  missing_ = piece.bytes - size_t(count);
+  missing_ = piece.bytes - std::min(piece.bytes, size_t(count));
   if (code != MPI_SUCCESS || missing_) {
     error_ = missing_ ? MPI_ERR_COUNT : code;
     abandon_pieces(Deadline::after(0));
     return false;
   }
-  Transfer& transfer = *transfers_.front();
-  if (piece.buffer && piece.bytes) {
-    const Stores stores = transfer.memory.size() >= kUncached ? Stores::streaming : Stores::ordinary;
-    if (is_receiving()) copy_into(transfer.memory.data() + transfer.finished, piece.buffer.get(), piece.bytes, stores);
-    staged_ -= piece.bytes;
-  }
-  transfer.finished += piece.bytes;
-  link_.buffers().give_back(std::move(piece));
+  if (piece.header) deliver(nullptr, piece.header);
+  deliver(is_receiving() ? piece.buffer.get() : nullptr, piece.bytes);
+  if (piece.buffer) staged_ -= piece.bytes;
+  carried_size_ = size_t(count) - piece.bytes;
+  if (carried_size_)
+    carried_ = std::move(piece);
+  else
+    link_.buffers().give_back(std::move(piece));
   pieces_.pop_front();
-  if (transfer.finished == transfer.memory.size()) {
-    transfer.complete = true;
-    transfers_.pop_front();
-    --next_;
-  }
+  awaits_header_ &= !pieces_.empty();
   return true;
+}
+
+// Finishes the next bytes of the oldest transfer. They are copied from `data`, unless that is null.
+void MpiQueue::deliver(const std::byte* data, size_t bytes) {
+  Transfer& transfer = *transfers_.front();
+  const Stores stores = transfer.memory.size() >= kUncached ? Stores::streaming : Stores::ordinary;
+  if (data) copy_into(transfer.memory.data() + transfer.finished, data, bytes, stores);
+  transfer.finished += bytes;
+  if (transfer.finished < transfer.memory.size()) return;
+  transfer.complete = true;
+  transfers_.pop_front();
+  --next_;
+}
+
+void MpiQueue::deliver_carried() {
+  const size_t wanted = carried_bytes(*transfers_.front());
+  if (wanted == carried_size_) {
+    deliver(carried_.buffer.get() + carried_.bytes, claim(wanted).size());
+  } else {
+    missing_ = wanted - std::min(wanted, carried_size_);
+    error_ = missing_ ? MPI_ERR_COUNT : MPI_ERR_TRUNCATE;
+  }
+  link_.buffers().give_back(std::exchange(carried_, {}));
 }
 
 void MpiQueue::abandon(Deadline deadline) {
   const std::lock_guard lock(link_.mutex());
   if (!pieces_.empty()) abandon_pieces(deadline);
+  link_.buffers().give_back(std::exchange(carried_, {}));
   transfers_.clear();
   next_ = 0;
 }
@@ -132,6 +182,7 @@ void MpiQueue::abandon_pieces(Deadline deadline) {
   }
   pieces_.clear();
   staged_ = 0;
+  awaits_header_ = false;
   link_.buffers().collect();
 }
 

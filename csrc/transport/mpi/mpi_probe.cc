@@ -1,0 +1,83 @@
+#include "transport/mpi/mpi_probe.h"
+
+#include <algorithm>
+#include <vector>
+
+#include "core/deadline.h"
+#include "transport/mpi/mpi_queue.h"
+
+namespace pycoll {
+namespace {
+
+constexpr int kProbeTag = 2;
+constexpr int kProbeTurns = 9;
+constexpr size_t kShortProbe = 16 << 10;  // bytes
+// A network that takes more seconds than these for a short or a long probe is slow, and is spared the rest.
+constexpr double kSlowShortProbe = 2e-3, kSlowLongProbe = 6e-3;
+constexpr double kLeastGain = 1.08;  // Where the link is the limit, both kinds of pieces take the same time.
+
+class Probe {
+ public:
+  Probe(MPI_Comm comm, const std::function<void(MPI_Request)>& wait) : comm_(comm), wait_(wait) {
+    int rank = 0, size = 0;
+    PYCOLL_MPI(MPI_Comm_rank(comm, &rank));
+    PYCOLL_MPI(MPI_Comm_size(comm, &size));
+    // Ranks are placed in blocks or round-robin, and an odd distance of half the job usually leaves the node with both.
+    const int distance = (size / 2) | 1;
+    to_ = (rank + distance) % size;
+    from_ = (rank + size - distance) % size;
+  }
+
+  bool is_fast() {
+    if (is_slower(kShortProbe, kSlowShortProbe) || is_slower(kLong, kSlowLongProbe)) return false;
+    int wins = 0;
+    for (int turn = 0; turn < kProbeTurns; ++turn) {
+      const double eager = exchange(kLong, MpiQueue::kEagerPiece);
+      wins += eager > kLeastGain * exchange(kLong, kLong);
+    }
+    return 2 * wins > kProbeTurns;
+  }
+
+ private:
+  static constexpr size_t kLong = MpiQueue::kLongPiece;
+
+  // The first attempts also connect and map memory.
+  bool is_slower(size_t bytes, double seconds) {
+    for (int attempt = 0; attempt < 3; ++attempt)
+      if (exchange(bytes, bytes) <= seconds) return false;
+    return true;
+  }
+
+  // Returns the seconds of the slowest rank.
+  double exchange(size_t bytes, size_t piece) {
+    const double start = Deadline::now();
+    std::vector<MPI_Request> requests;
+    for (size_t at = 0; at < bytes; at += piece) {
+      const int count = int(std::min(piece, bytes - at));
+      PYCOLL_MPI(MPI_Irecv(&in_[at], count, MPI_BYTE, from_, kProbeTag, comm_, &requests.emplace_back()));
+      PYCOLL_MPI(MPI_Isend(&out_[at], count, MPI_BYTE, to_, kProbeTag, comm_, &requests.emplace_back()));
+    }
+    for (const MPI_Request request : requests) wait_(request);
+    seconds_ = Deadline::now() - start;
+    PYCOLL_MPI(MPI_Iallreduce(MPI_IN_PLACE, &seconds_, 1, MPI_DOUBLE, MPI_MAX, comm_, &requests[0]));
+    wait_(requests[0]);
+    return seconds_;
+  }
+
+  const MPI_Comm comm_;
+  const std::function<void(MPI_Request)>& wait_;
+  int to_, from_;
+  std::vector<std::byte> out_ = std::vector<std::byte>(kLong), in_ = out_;
+  double seconds_ = 0;
+};
+
+}  // namespace
+
+bool probe_is_fast(MPI_Comm comm, const std::function<void(MPI_Request)>& wait) {
+  auto* const probe = new Probe(comm, wait);  // It stays if a wait throws, because MPI may still write to it.
+  const bool is_fast = probe->is_fast();
+  delete probe;
+  return is_fast;
+}
+
+}  // namespace pycoll

@@ -1,0 +1,44 @@
+"""Sends every length at which the MPI transport cuts messages differently, as on a slow and on a fast network."""
+
+import numpy as np
+import pytest
+
+import pycoll
+from pycoll.environment import launcher
+
+EAGER, LONG = 60 << 10, 1 << 20
+LENGTHS = [0, 1, 7, 8, 29, 64, 65, EAGER, EAGER + 7, EAGER + 64, 5 * EAGER + 1, EAGER + LONG + 7, 4 * LONG + 1]
+
+
+def data_of(rank, length):
+    return np.random.default_rng([rank, length]).integers(256, size=length, dtype=np.uint8)
+
+
+def check_lengths(comm):
+    rank, size = comm.rank, comm.size
+    before, after = (rank - 1) % size, (rank + 1) % size
+    sends = [comm.send(data_of(rank, length), after, wait=False) for length in LENGTHS]
+    for length in LENGTHS:
+        everyone = np.stack([data_of(each, length) for each in range(size)])
+        got = np.empty(length, np.uint8)
+        comm.recv(got, before)
+        assert np.array_equal(got, everyone[before]), length
+        assert np.array_equal(comm.allgather(everyone[rank]).ravel(), everyone.ravel()), length
+        assert np.array_equal(comm.allreduce(everyone[rank].copy()), everyone.sum(0, np.uint8)), length
+        # The data that ranks have sent ahead must be dropped.
+        with pytest.raises(pycoll.MismatchError):
+            comm.allreduce(np.zeros(length + rank, np.uint8))
+    for send in sends:
+        send.wait()
+
+
+world = pycoll.init(transport="mpi")
+assert world.allgather_object(launcher._link.is_fast) in ([True] * world.size, [False] * world.size)
+sums = []
+for is_fast in (False, True):
+    launcher._link.is_fast = is_fast
+    with world.dup() as comm:
+        check_lengths(comm)
+        floats = np.random.default_rng(comm.rank).random(2_000_001, np.float32)
+        sums.append([comm.allreduce(floats.copy(), algo=algo) for algo in (None, "ring", "pairwise", "tree")])
+assert np.array_equal(*sums)
