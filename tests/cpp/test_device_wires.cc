@@ -1,5 +1,6 @@
 // codec_cuda.h and the host side of the CUDA kernels, with fibers in place of a device: the wires of the CPU's codecs,
 // and the CPU's words about wires that are broken.
+#include <bit>
 #include <cstddef>
 #include <cstring>
 #include <memory>
@@ -14,6 +15,8 @@
 #include "codec/topk.h"
 #include "device.h"
 #include "kernels/checksum.h"
+#include "kernels/device/tiles_cuda.h"
+#include "kernels/reduce.h"
 
 using namespace pycoll;
 using namespace device_test;
@@ -93,6 +96,44 @@ TEST("device: tiles of every width and of numbers that are not ordinary") {
       codec::decode_into(wanted_out, wanted, "");
       codec::cuda::decode_into(out, got, stream(2));
       CHECK(same(out, wanted_out), what);
+    }
+  }
+}
+
+TEST("device: a tile's threshold is found among magnitudes that share their leading bits") {
+  const auto codec = codec::Tiled::top_k({0.06}, 4096, 2);
+  // These take one, two and three histograms, and all have ties.
+  for (const uint32_t step : {1u << 16, 1u << 8, 1u, 0u}) {
+    std::vector<float> in(4096);
+    for (uint32_t i = 0; i < in.size(); ++i) in[i] = std::bit_cast<float>(0x3f800000 + i * 389 % 1024 * step);
+    std::vector<std::byte> wanted(codec->most_bytes(in.size())), got(wanted.size(), kUntouched);
+    codec->encode(in, nullptr, {}, wanted);
+    codec::cuda::encode(*codec, in, nullptr, {}, got, stream(1));
+    CHECK(same(got, wanted), step);
+  }
+}
+
+TEST("device: the sum of tile payloads has the bits of adding them in rank order") {
+  const size_t count = 4096 + 301;
+  // Only two records of the second tiling fit into shared memory together.
+  for (const kernels::Tiling tiling : {kernels::Tiling{4096, 246, 2}, {4096, 1500, 32}, {2048, 99, 4}, {64, 0, 2}}) {
+    for (const auto& [data, divisor] : {std::pair{Data::normal, 3}, {Data::special, 1}}) {
+      if (kQuick && data != Data::normal) continue;
+      const kernels::TileLayout layout(tiling, count);
+      std::vector<float> wanted(count), got(count, 7);
+      std::vector<std::vector<std::byte>> memory(5);
+      std::vector<const std::byte*> payloads;
+      for (size_t rank = 0; rank < memory.size(); ++rank) {
+        const size_t misalignment = rank * (tiling.entries ? 5 : 4);
+        memory[rank].resize(misalignment + layout.bytes());
+        std::byte* const payload = memory[rank].data() + misalignment;
+        kernels::encode_tiles(layout, make(data, count, rank).data(), nullptr, payload);
+        kernels::decode_tiles(kernels::Store::add, layout, wanted.data(), payload);
+        payloads.push_back(payload);
+      }
+      kernels::divide({reinterpret_cast<std::byte*>(wanted.data()), count, DType::f32}, divisor);
+      kernels::cuda::sum_tiles(layout, got.data(), payloads, divisor, stream(1));
+      CHECK(same(got, wanted), tiling.entries, " entries of data ", int(data));
     }
   }
 }

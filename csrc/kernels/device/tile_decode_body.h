@@ -1,109 +1,138 @@
-// Checking and decoding of tiles.h on a device. Decoders of collectives do not wait for the check, so whatever a
-// payload says, they stay within it and within their array.
+// Checking, decoding and summing of tiles.h on a device. Decoders of collectives do not wait for the check, so whatever
+// a payload says, they stay within it and within their array.
 #pragma once
+#include "kernels/device/quantize_cuda.h"
 #include "kernels/device/share.h"
 #include "kernels/device/sinks.h"
-#include "kernels/device/tile_values.h"
-#include "kernels/quantize.h"
+#include "kernels/device/tile_records.h"
 
 namespace pycoll::kernels::device {
 namespace {
 
-struct Records {
+// On a fault that check_tiles() looks for, `verdict` becomes `source` + 1 if it was 0.
+struct CheckTiles {
   TileLayout layout;
   const std::byte* payload;
-
-  PYCOLL_DEVICE TileRecord record(uint64_t t) const { return t < layout.whole_tiles ? layout.whole : layout.last; }
-  PYCOLL_DEVICE const std::byte* bits(uint64_t t) const { return payload + t * layout.whole.bytes; }
-};
-
-PYCOLL_DEVICE uint32_t low_bits_of(const TileRecord& record, const std::byte* bits, uint32_t entry) {
-  uint32_t low = 0;
-  for (uint32_t bit = 0; bit < record.low_bits; ++bit)
-    low |= record_bits(bits, record.lows + bit * record.entries + entry, 1) << bit;
-  return low;
-}
-
-// Calls body(entry, mark) for each of this thread's marks that is set, after a sync() of the block.
-template <class C, class Body>
-PYCOLL_DEVICE void for_marks(C& on, const TileRecord& record, const std::byte* bits, const Body& body) {
-  const uint32_t first = on.thread() * kOwned, left = first < record.mark_bits ? record.mark_bits - first : 0;
-  const uint32_t marks = left ? record_bits(bits, record.marks + first, left < kOwned ? left : kOwned) : 0;
-  uint32_t own = 0;
-  for (uint32_t rest = marks; rest; rest &= rest - 1) ++own;
-  uint32_t entry = scan_block(on, own) - own;
-  for (uint32_t m = 0; marks >> m; ++m)
-    if (marks >> m & 1) body(entry++, first + m);
-}
-
-PYCOLL_DEVICE uint32_t position_of(const TileRecord& record, const std::byte* bits, uint32_t entry, uint32_t mark) {
-  return record.low_bits ? (mark - entry) << record.low_bits | low_bits_of(record, bits, entry) : mark;
-}
-
-// Counts the faults that check_tiles() looks for.
-struct CheckTiles {
-  Records from;
-  uint32_t* faults;
-
-  template <class C>
-  PYCOLL_DEVICE void operator()(C& on) const {
-    const TileLayout& layout = from.layout;
-    share(on, layout.whole.values ? layout.tiles() : 0, [&](uint64_t t) {
-      if (!is_record_start(record_bits(from.bits(t), 0, 32), layout.whole.width)) on.add(faults, 1);
-    });
-    for (uint64_t t = on.block(); layout.whole.mark_bits && t < layout.tiles(); t += on.blocks()) {
-      const TileRecord record = from.record(t);
-      const std::byte* const bits = from.bits(t);
-      for_marks(on, record, bits, [&](uint32_t entry, uint32_t mark) {
-        bool right = entry < record.entries && position_of(record, bits, entry, mark) < record.length;
-        // Only entries whose marks are neighbours have the same high bits.
-        if (right && record.low_bits && mark > 0 && record_bits(bits, record.marks + mark - 1, 1))
-          right = low_bits_of(record, bits, entry - 1) < low_bits_of(record, bits, entry);
-        if (!right) on.add(faults, 1);
-      });
-    }
-  }
-};
-
-// After CheckTiles: where it found faults, `verdict` becomes `source` + 1 if it was 0.
-struct NoteFaults {
-  const uint32_t* faults;
   uint32_t* verdict;
   uint32_t source;
 
   template <class C>
   PYCOLL_DEVICE void operator()(C& on) const {
-    if (on.thread() == 0 && *faults && *verdict == 0) *verdict = source + 1;
+    bool wrong = false;
+    if (layout.whole.mark_bits == 0) {
+      share(on, layout.tiles(),
+            [&](uint64_t t) { wrong |= !is_record_start(int2_record(layout, payload, t).words[0], 2); });
+    } else {
+      const uint64_t t = on.block();
+      const TileRecord record = record_at(layout, t);
+      const RecordBits bits = stage_record(on, layout, payload, t);
+      if (on.thread() == 0 && record.values) wrong |= !is_record_start(bits.field(0, 32), record.width);
+      for_marks(on, record, bits, [&](uint32_t entry, uint32_t mark) {
+        const uint32_t position = position_of(record, bits, entry, mark);
+        wrong |= position >= record.length;
+        // Only entries whose marks are neighbours have the same high bits.
+        if (record.low_bits && mark > 0 && bits.bit(record.marks + mark - 1))
+          wrong |= position_of(record, bits, entry - 1, mark - 1) >= position;
+      });
+    }
+    // All writers store the same word. It may be host memory, where not every device has atomics.
+    if (wrong && *verdict == 0) *verdict = source + 1;
   }
 };
 
+// A block takes a tile. The barrier of stage_record orders the zeros before the entries.
 struct DecodeTiles {
-  Records from;
+  TileLayout layout;
+  const std::byte* payload;
   float* out;
   Store store;
 
-  PYCOLL_DEVICE void take(uint64_t i, float x) const {
-    store == Store::into ? Into::take(out[i], x) : Add::take(out[i], x);
+  template <class C>
+  PYCOLL_DEVICE void operator()(C& on) const {
+    const uint64_t t = on.block();
+    const TileRecord record = record_at(layout, t);
+    const Floats tile{out + t * layout.whole.length, record.length};
+    const Packs<float> zeros = {};
+    if (store == Store::into) tile.store(first_element(on, 0), zeros);
+    for_record_entries(on, record, stage_record(on, layout, payload, t), [&](uint32_t position, float x) {
+      store == Store::into ? Into::take(tile.data[position], x) : Add::take(tile.data[position], x);
+    });
   }
+};
+
+// A block takes kTile elements.
+struct DecodeInt2 {
+  TileLayout layout;
+  const std::byte* payload;
+  float* out;
+  Store store;
 
   template <class C>
   PYCOLL_DEVICE void operator()(C& on) const {
-    const TileLayout& layout = from.layout;
-    const uint32_t tile = layout.whole.length;
-    if (layout.whole.mark_bits == 0) {
-      share(on, layout.entries(),
-            [&](uint64_t i) { take(i, entry_value(from.record(i / tile), from.bits(i / tile), uint32_t(i % tile))); });
-      return;
+    const Floats all{out, elements_of(layout)};
+    const uint64_t first = first_element(on, on.block());
+    Packs<float> x = {};
+    if (store == Store::add) all.load(first, x);
+    read_int2(layout, payload, first, x,
+              [&](float& to, float value) { store == Store::into ? Into::take(to, value) : Add::take(to, value); });
+    all.store(first, x);
+  }
+};
+
+struct TileSums {
+  float at[kMostTile];
+};
+
+// Computes out = (0 + payload[0] + payload[1] + ...) / divisor, and writes each element once.
+struct SumTiles {
+  TileLayout layout;
+  const std::byte* payload[cuda::kMostPeers];
+  uint32_t peers;
+  int32_t divisor;
+  float* out;
+
+  template <class C>
+  PYCOLL_DEVICE PYCOLL_IN_PLACE void operator()(C& on) const {
+    const uint64_t count = elements_of(layout), step = layout.whole.mark_bits ? layout.whole.length : kTile;
+    const uint64_t t = on.block();
+    Packs<float> sum = {};
+    if (layout.whole.mark_bits) {
+      sum_entries(on, t, sum);
+    } else {
+      PYCOLL_NO_UNROLL
+      for (uint32_t p = 0; p < peers; ++p)
+        read_int2(layout, payload[p], first_element(on, t), sum, [](float& to, float x) { to += x; });
     }
-    for (uint64_t t = on.block(); t < layout.tiles(); t += on.blocks()) {
-      const TileRecord record = from.record(t);
-      const std::byte* const bits = from.bits(t);
-      for (uint32_t i = on.thread(); store == Store::into && i < record.length; i += kThreads) out[t * tile + i] = 0;
-      for_marks(on, record, bits, [&](uint32_t entry, uint32_t mark) {
-        const uint32_t position = entry < record.entries ? position_of(record, bits, entry, mark) : record.length;
-        if (position < record.length) take(t * tile + position, entry_value(record, bits, entry));
-      });
+    if (divisor != 1) for_held(on, sum, [&](float& x, uint32_t) { x = divide(x, divisor); });
+    for_held(on, sum, [](float& x, uint32_t) { x = canonical(x); });
+    const uint64_t left = count - t * step;
+    Floats{out + t * step, left < step ? left : step}.store(first_element(on, 0), sum);
+  }
+
+  // The records of as many peers as fit are fetched together, so that their latencies overlap.
+  template <class C>
+  PYCOLL_DEVICE PYCOLL_IN_PLACE void sum_entries(C& on, uint64_t t, Packs<float>& sum) const {
+    TileSums& sums = on.template shared<TileSums>();
+    uint32_t* const staged = on.template shared<StagedRecords>().words;
+    const TileRecord record = record_at(layout, t);
+    const uint32_t vectors = vectors_of(record), fit = StagedRecords::kVectors / vectors;
+    for_held(on, sum, [&](float, uint32_t i) { sums.at[i] = 0; });
+    for (uint32_t first = 0; first < peers; first += fit) {
+      const uint32_t batch = peers - first < fit ? peers - first : fit;
+      PYCOLL_NO_UNROLL
+      for (uint32_t v = on.thread(); v < batch * vectors; v += kThreads) {
+        const uint32_t p = v / vectors;
+        RecordSource(layout, payload[first + p], t).copy(v % vectors, staged + p * vectors * kPack);
+      }
+      on.sync();
+      PYCOLL_NO_UNROLL
+      for (uint32_t p = 0; p < batch; ++p) {
+        const RecordBits bits = RecordSource(layout, payload[first + p], t).bits_in(staged + p * vectors * kPack);
+        for_record_entries(on, record, bits, [&](uint32_t position, float x) { sums.at[position] += x; });
+        on.sync();  // This keeps the additions in rank order.
+      }
     }
+    for_held(on, sum, [&](float& x, uint32_t i) { x = sums.at[i]; });
   }
 };
 

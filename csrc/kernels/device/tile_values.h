@@ -2,27 +2,36 @@
 #pragma once
 #include <cstddef>
 
-#include "kernels/device/context.h"
+#include "kernels/device/pack.h"
 #include "kernels/tile_layout.h"
 #include "kernels/two_bits.h"
 
 namespace pycoll::kernels::device {
 namespace {
 
-inline constexpr uint32_t kOwned = kMostTile / kThreads;  // consecutive elements, or marks, that a thread has
+static_assert(kMostTile == kTile, "a block holds the longest tile in its registers");
+
+PYCOLL_DEVICE TileRecord record_at(const TileLayout& layout, uint64_t t) {
+  return t < layout.whole_tiles ? layout.whole : layout.last;
+}
+
+PYCOLL_ANYWHERE constexpr uint64_t elements_of(const TileLayout& layout) {
+  return layout.whole_tiles * layout.whole.length + layout.last.length;
+}
+
+// Calls body(value, index among the block's kTile elements) for each element that this thread holds.
+template <class C, class Held, class Body>
+PYCOLL_DEVICE void for_held(C& on, Held& x, const Body& body) {
+  const auto first = uint32_t(first_element(on, 0));
+  PYCOLL_UNROLL
+  for (uint32_t i = 0; i < kRows * kPack; ++i) body(x[i / kPack][i % kPack], first + i / kPack * kRow + i % kPack);
+}
 
 PYCOLL_DEVICE uint32_t magnitude_bits(float x) {
   return as<uint32_t>(x) & 0x7fffffffu;
 }
 PYCOLL_DEVICE float finite_or_zero(float x) {
   return magnitude_bits(x) < 0x7f800000 ? x : 0;
-}
-
-// Up to 32 bits of a record, which lie within 4 of its bytes.
-PYCOLL_DEVICE uint32_t record_bits(const std::byte* record, uint32_t first, uint32_t bits) {
-  uint32_t word = 0;
-  for (uint32_t b = 0; 8 * b < first % 8 + bits; ++b) word |= uint32_t(record[first / 8 + b]) << (8 * b);
-  return bits < 32 ? word >> first % 8 & ((1u << bits) - 1) : word;
 }
 
 // The sum of term(i) over [0, count) in the order of quantize.h, in all lanes of a warp.
@@ -84,14 +93,6 @@ PYCOLL_DEVICE ValueCoder coder_of_entries(C& on, uint32_t width, uint32_t count,
   if (most == 0 || most >= 0x7f800000) return {width, most ? 0x7fc00000u : 0, 0};
   const float scale = as<float>(most < 0x7f7ffffe ? most : 0x7f7ffffe) / (width == 8 ? 127.0f : 7.0f);
   return {width, as<uint32_t>(scale > 0x1p-126f ? scale : 0x1p-126f), 0};
-}
-
-// The value of a record's entry i.
-PYCOLL_DEVICE float entry_value(const TileRecord& record, const std::byte* bits, uint32_t i) {
-  const ValueCoder coder{record.width, record.values ? record_bits(bits, 0, 32) : 0, 0};
-  if (record.width > 2) return coder.value(record_bits(bits, record.values + i * record.width, record.width));
-  const uint32_t sign = record.values + i;
-  return coder.value(record_bits(bits, sign, 1) | record_bits(bits, sign + record.entries, 1) << 1);
 }
 
 }  // namespace

@@ -4,6 +4,8 @@
 // Not yet run on a GPU: compiled only. Its speed is unmeasured.
 #include <cuda_runtime_api.h>
 
+#include <algorithm>
+
 #include "core/error.h"
 #include "kernels/device/checksum_body.h"
 #include "kernels/device/cuda_context.h"
@@ -16,24 +18,15 @@ namespace {
 
 using device::Machine;
 
-// A block for each tile with positions, else as many as `threads` need.
-uint64_t blocks_of(const Machine& machine, const TileLayout& layout, uint64_t threads) {
-  return layout.whole.mark_bits ? device::blocks_for_tiles(layout.tiles()) : device::blocks_for(machine, threads);
+// A block takes a tile with positions, or kTile elements without.
+uint64_t blocks_of(const TileLayout& layout) {
+  return layout.whole.mark_bits ? layout.tiles() : (device::elements_of(layout) + device::kTile - 1) / device::kTile;
 }
 
-// The faults of a payload, counted in device memory.
-class Faults {
- public:
-  Faults(const TileLayout& layout, const std::byte* payload, Stream stream) : memory_(sizeof(uint32_t), stream) {
-    Machine machine(stream);
-    machine.zero(memory_.data(), sizeof(uint32_t));
-    machine.run(blocks_of(machine, layout, layout.tiles()), device::CheckTiles{{layout, payload}, count()});
-  }
-  uint32_t* count() const { return reinterpret_cast<uint32_t*>(memory_.data()); }
-
- private:
-  const Temporary memory_;
-};
+void check_alignment(const TileLayout& layout, const std::byte* payload) {
+  PYCOLL_CHECK(layout.whole.mark_bits || reinterpret_cast<uintptr_t>(payload) % 4 == 0,
+               "cuda: got a payload that is not aligned to 4 bytes");
+}
 
 }  // namespace
 
@@ -41,7 +34,7 @@ void encode_tiles(const TileLayout& layout, const DenseWire& to, const float* in
   PYCOLL_CHECK(reinterpret_cast<uintptr_t>(to.wire) % 4 == 0, "cuda: got a wire that is not aligned to 4 bytes");
   std::byte* const payload = to.wire + sizeof(Header);
   Machine machine(stream);
-  const uint64_t blocks = blocks_of(machine, layout, layout.tiles() * device::kWarp);
+  const uint64_t blocks = blocks_of(layout);
   if (layout.whole.mark_bits) {
     machine.run(blocks, device::EncodeTiles{layout, {in, residual}, payload});
   } else {
@@ -51,19 +44,38 @@ void encode_tiles(const TileLayout& layout, const DenseWire& to, const float* in
 }
 
 bool has_faulty_tile(const TileLayout& layout, const std::byte* payload, Stream stream) {
-  uint32_t faults;
-  read(&faults, Faults(layout, payload, stream).count(), sizeof faults, stream);
-  return faults > 0;
+  uint32_t verdict;
+  const Temporary memory(sizeof verdict, stream);
+  Machine(stream).zero(memory.data(), sizeof verdict);
+  check_tiles(layout, payload, {reinterpret_cast<uint32_t*>(memory.data()), 0}, stream);
+  read(&verdict, memory.data(), sizeof verdict, stream);
+  return verdict != 0;
 }
 
 void check_tiles(const TileLayout& layout, const std::byte* payload, Verdict verdict, Stream stream) {
-  const Faults faults(layout, payload, stream);
-  Machine(stream).run(1, device::NoteFaults{faults.count(), verdict.at, verdict.source});
+  check_alignment(layout, payload);
+  Machine machine(stream);
+  machine.run(layout.whole.mark_bits ? layout.tiles() : device::blocks_for(machine, layout.tiles()),
+              device::CheckTiles{layout, payload, verdict.at, verdict.source});
 }
 
 void decode_tiles(Store store, const TileLayout& layout, float* out, const std::byte* payload, Stream stream) {
-  Machine machine(stream);
-  machine.run(blocks_of(machine, layout, layout.entries()), device::DecodeTiles{{layout, payload}, out, store});
+  check_alignment(layout, payload);
+  if (layout.whole.mark_bits) {
+    Machine(stream).run(blocks_of(layout), device::DecodeTiles{layout, payload, out, store});
+  } else {
+    Machine(stream).run(blocks_of(layout), device::DecodeInt2{layout, payload, out, store});
+  }
+}
+
+void sum_tiles(const TileLayout& layout, float* out, std::span<const std::byte* const> payloads, int divisor,
+               Stream stream) {
+  PYCOLL_CHECK(!payloads.empty() && payloads.size() <= kMostPeers, "cuda: got ", payloads.size(),
+               " payloads to add, wanted 1 to ", kMostPeers);
+  for (const std::byte* const payload : payloads) check_alignment(layout, payload);
+  device::SumTiles sum{layout, {}, uint32_t(payloads.size()), divisor, out};
+  std::copy(payloads.begin(), payloads.end(), sum.payload);
+  Machine(stream).run(blocks_of(layout), sum);
 }
 
 }  // namespace pycoll::kernels::cuda

@@ -14,4 +14,11 @@ void check_tiles(const TileLayout& layout, const std::byte* payload, Verdict ver
 
 void decode_tiles(Store store, const TileLayout& layout, float* out, const std::byte* payload, Stream stream);
 
+// Sets `out` to the sum of 1 to kMostPeers payloads over a positive `divisor`, as if each were added to zeros by
+// decode_tiles() in the order given. It is one launch, which neither allocates nor waits. Payloads have no header, may
+// be memory of peers, and may start at any record of a longer payload. They are not checked: a faulty one gives wrong
+// numbers, but no access out of bounds.
+void sum_tiles(const TileLayout& layout, float* out, std::span<const std::byte* const> payloads, int divisor,
+               Stream stream);
+
 }  // namespace pycoll::kernels::cuda
