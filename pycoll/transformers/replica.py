@@ -17,7 +17,7 @@ from ..comm import Communicator, init
 from ..errors import InvalidArgument
 from ..optim.broadcast import broadcast_tensors
 from ..optim.data_parallel import DataParallelOptimizer
-from ..optim.local.optimizer import LocalOptimizer
+from ..optim.local.optimizer import LocalOptimizer, wait_for_fragments
 from ..optim.wrapper import OptimizerWrapper
 from ..torch.group import make_group
 
@@ -72,9 +72,18 @@ class Replica:
         self._broadcast_buffers()
         return optimizer
 
+    def order_launches(self) -> None:
+        """Precedes a collective of the Trainer's own. pycoll's launch order does not cover other libraries, so ranks
+        could otherwise launch NCCL's kernel and a delayed fragment's in opposite orders, and deadlock."""
+        on_gpus = self._diverges and self.args.world_size > 1 and self.args.device.type == "cuda"
+        if on_gpus and "cuda:pycoll" not in dist.get_backend_config():
+            assert isinstance(self.optimizer, LocalOptimizer)
+            wait_for_fragments(self.optimizer)
+
     def meet(self, progress: Any) -> None:
         """Before an evaluation or a checkpoint. After the last step it ends the round, so that these are of the final
         model. Collective. progress: the Trainer's state."""
+        self.order_launches()
         self._broadcast_buffers()
         if self._diverges and progress.global_step >= progress.max_steps:
             # A run that resumes with more steps goes on within the round, as one that had them from the start.

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 import torch
 import transformers
+from accelerate.data_loader import DataLoaderDispatcher
 
 from ..errors import Error, InvalidArgument
 from ..optim.distributed import DistributedOptimizer
@@ -23,6 +24,8 @@ AnyTrainer = TypeVar("AnyTrainer")
 _PRIVATE_METHODS = (
     "_finalize_training",
     "_load_optimizer_and_scheduler",
+    "_maybe_log_save_evaluate",
+    "_run_epoch",
     "_save_checkpoint",
     "_save_optimizer_and_scheduler",
 )
@@ -132,6 +135,18 @@ class _Overrides(transformers.Trainer):
     def save_model(self, *args: Any, **kwargs: Any) -> Any:
         with self._pycoll.common_model():  # Not collective: a callback may save on one rank.
             return super().save_model(*args, **kwargs)
+
+    def _run_epoch(self, *args: Any, **kwargs: Any) -> Any:
+        self._pycoll.order_launches()  # The data loader may broadcast its random state.
+        return super()._run_epoch(*args, **kwargs)
+
+    def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        # This follows every step. Between machines the wait ends a fragment's overlap, so it is made only if a
+        # collective comes before the next step's end.
+        dispatches = isinstance(self.callback_handler.train_dataloader, DataLoaderDispatcher)
+        if self.control.should_log or dispatches or self.args.include_num_input_tokens_seen != "no":
+            self._pycoll.order_launches()
+        return super()._maybe_log_save_evaluate(*args, **kwargs)
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> Any:
         self._pycoll.meet(self.state)

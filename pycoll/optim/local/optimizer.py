@@ -107,8 +107,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
         Unlike synchronize(), it sends nothing and does not change the course of training. It waits for fragments in
         flight, and keeps a copy of this rank's own parameters meanwhile.
         """
-        for fragment in self._fragments:
-            fragment.wait()
+        wait_for_fragments(self)
         with ExitStack() as stack:
             for fragment in self._fragments:
                 stack.enter_context(fragment.shown())
@@ -119,8 +118,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
         ranks = self._comm
         if not isinstance(ranks, ContinuingCommunicator):
             return super().move(comm)  # which refuses
-        for fragment in self._fragments:
-            fragment.wait()
+        wait_for_fragments(self)
         self._options.wait()
         recovery_of(ranks).follow(lineage_of(ranks).move(comm))
         return None
@@ -193,3 +191,9 @@ class LocalOptimizer(ModelAveragingOptimizer):
         """This rank's statistics for the pseudo-gradient communicator, including wire bytes (see ``comm.stats``).
         ``"fragments"`` lists each fragment's ``elements``, ``rounds`` and ``residual_norm``."""
         return {**super().stats(), "fragments": [fragment.stats() for fragment in self._fragments]}
+
+
+def wait_for_fragments(optimizer: LocalOptimizer) -> None:
+    """Waits for the all-reduces in flight. Their results are still merged at the usual step."""
+    for fragment in optimizer._fragments:
+        fragment.wait()
