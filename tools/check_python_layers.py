@@ -79,9 +79,12 @@ OPENS_SOCKETS = (
     "cli/doctor/check_machine.py",  # A probe of the kernel, which connects to nothing.
 )
 
-PICKLE_NAMES = re.compile(r"(_?pickle|cloudpickle|dill)\.(_?loads?|_?Unpickler)|torch\.load|shelve\.open")
+PICKLE_NAMES = re.compile(
+    r"(_?pickle|cloudpickle|dill)\.(_?loads?|_?Unpickler)|torch\.load|shelve\.open|(.*\.)?(unpickle|DeviceUnpickler)"
+)
 LOADS_PICKLES = (
     "messages/pickling.py",
+    "messages/unpickling.py",
     "elastic/state_tree.py",
     "elastic/handover/state_fetch.py",
     "cli/run/function.py",

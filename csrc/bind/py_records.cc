@@ -70,6 +70,13 @@ py::object pickle(const char* function) {
   return pickle->attr(function);
 }
 
+// Only a pickle that names torch can hold CUDA tensors, and needs the slower loader that moves them to this device.
+py::object unpickle(std::string_view pickled) {
+  const py::bytes bytes(pickled.data(), pickled.size());
+  if (pickled.find("torch.") == pickled.npos) return pickle("loads")(bytes);
+  return py::module_::import("pycoll.messages.unpickling").attr("unpickle")(bytes);
+}
+
 }  // namespace
 
 Key key_from(py::handle object, std::string& room) {
@@ -173,7 +180,7 @@ py::object value_to(std::string_view value) {
     case 'f': return py::float_(records::take_number(value).value);
     case 's': return text_to(rest);
     case 'b': return py::bytes(rest.data(), rest.size());
-    case 'p': return pickle("loads")(py::bytes(rest.data(), rest.size()));
+    case 'p': return unpickle(rest);
     case 'd': {
       std::vector<uint64_t> ids;
       records::IdSet::take(value, ids);

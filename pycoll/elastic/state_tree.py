@@ -11,6 +11,7 @@ import torch
 
 from ..device_arrays import lacks_storage
 from ..errors import InvalidArgument
+from ..messages.unpickling import DeviceUnpickler
 
 #: Makes the tensor of a name; strides are in elements.
 TensorOf = Callable[[str, tuple[int, ...]], torch.Tensor]
@@ -65,7 +66,7 @@ class _Pickler(pickle.Pickler):
         return name, torch.empty_like(thing, device="meta").stride()
 
 
-class _Unpickler(pickle.Unpickler):
+class _Unpickler(DeviceUnpickler):
     def __init__(self, stream: io.BytesIO, tensor_of: TensorOf) -> None:
         super().__init__(stream)
         self._tensor_of = tensor_of

@@ -16,6 +16,7 @@ from .pickling import dumps, loads
 class ObjectCollectives(_core.Communicator):
     """Collectives on picklable objects. The data of arrays and tensors inside them is sent without pickling.
 
+    CUDA tensors arrive on the receiver's current device, or on the CPU if it has no GPU.
     If a rank's object cannot be pickled, that rank raises pickle's exception and the others raise InvalidArgument.
     timeout: seconds that each underlying operation may take; None: the communicator's.
     """

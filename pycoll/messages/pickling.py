@@ -9,17 +9,19 @@ from typing import Any
 
 import numpy as np
 
+from .unpickling import unpickle
+
 _ALIGNED = 64  # bytes: where an array in a message begins, and a multiple of which messages are long
 
 
 def dumps(content: Any) -> np.ndarray:
     """The object as uint8[bytes]; later changes of it do not matter. Raises what pickle raises for it.
 
-    The message is a table (int64: the number of arrays, the bytes of the pickle, the bytes of each array), the pickle,
-    and the arrays.
+    The message is a table (int64: the number of arrays, the bytes of the pickle, whether the pickle has tensors, the
+    bytes of each array), the pickle, and the arrays.
     """
-    pickled, arrays = _pickled(content)
-    table = np.array([len(arrays), len(pickled), *(array.nbytes for array in arrays)], np.int64)
+    pickled, has_tensors, arrays = _pickled(content)
+    table = np.array([len(arrays), len(pickled), has_tensors, *(array.nbytes for array in arrays)], np.int64)
     begins, end = _layout(table)
     message = np.empty(end, np.uint8)
     parts = [table.view(np.uint8), np.frombuffer(pickled, np.uint8), *arrays]
@@ -29,21 +31,23 @@ def dumps(content: Any) -> np.ndarray:
 
 
 def loads(message: np.ndarray) -> Any:
-    """The object that dumps() made the message of. Arrays in it lie in the message's memory.
+    """The object that dumps() made the message of. Its arrays lie in the message, its CUDA tensors on this device.
 
     Raises what unpickling raises. Messages are of ranks of our own program: pickle runs what it is sent.
     """
     count = int(message[:8].view(np.int64)[0])
-    table = message[: 8 * (2 + count)].view(np.int64)
+    table = message[: 8 * (3 + count)].view(np.int64)
     begins, _ = _layout(table)
-    arrays = [message[begin : begin + nbytes] for begin, nbytes in zip(begins, table[2:].tolist(), strict=True)]
-    return pickle.loads(message[table.nbytes : table.nbytes + int(table[1])].data, buffers=arrays)
+    arrays = [message[begin : begin + nbytes] for begin, nbytes in zip(begins, table[3:].tolist(), strict=True)]
+    pickled = message[table.nbytes : table.nbytes + int(table[1])].data
+    # pickle.loads is faster, because it neither copies the pickle nor calls back into Python.
+    return unpickle(pickled, arrays) if table[2] else pickle.loads(pickled, buffers=arrays)
 
 
 def _layout(table: np.ndarray) -> tuple[list[int], int]:
     """Where each array of a message begins, and where the message ends."""
     end, begins = _aligned(table.nbytes + int(table[1])), []
-    for nbytes in table[2:].tolist():
+    for nbytes in table[3:].tolist():
         begins.append(end)
         end = _aligned(end + nbytes)
     return begins, end
@@ -53,24 +57,29 @@ def _aligned(offset: int) -> int:
     return -(-offset // _ALIGNED) * _ALIGNED
 
 
-def _pickled(content: Any) -> tuple[bytes, list[np.ndarray]]:
-    """The object's pickle, and beside it the memory of the arrays in it."""
+def _pickled(content: Any) -> tuple[bytes, bool, list[np.ndarray]]:
+    """The object's pickle, whether torch has pickled tensors into it, and the memory of the object's arrays."""
     buffers: list[pickle.PickleBuffer] = []
     if "torch" in sys.modules:
         stream = io.BytesIO()
-        _Pickler(stream, protocol=5, buffer_callback=buffers.append).dump(content)
-        pickled = stream.getvalue()
+        pickler = _Pickler(stream, protocol=5, buffer_callback=buffers.append)
+        pickler.dump(content)
+        pickled, has_tensors = stream.getvalue(), pickler.has_tensors
     else:
-        pickled = pickle.dumps(content, protocol=5, buffer_callback=buffers.append)
-    return pickled, [np.frombuffer(buffer.raw(), np.uint8) for buffer in buffers]
+        pickled, has_tensors = pickle.dumps(content, protocol=5, buffer_callback=buffers.append), False
+    return pickled, has_tensors, [np.frombuffer(buffer.raw(), np.uint8) for buffer in buffers]
 
 
 class _Pickler(pickle.Pickler):
     """One that keeps the memory of torch's tensors apart as well, where they are dense and on the CPU."""
 
+    has_tensors = False
+
     def reducer_override(self, obj: Any) -> Any:
         torch = sys.modules["torch"]
         if type(obj) is not torch.Tensor or obj.device.type != "cpu" or obj.layout != torch.strided:
+            if type(obj) in (torch.TypedStorage, torch.UntypedStorage, torch.device):  # These record a tensor's device.
+                self.has_tensors = True
             return NotImplemented
         if obj.requires_grad or obj.is_conj() or obj.is_neg() or obj.is_quantized or not obj.numel():
             return NotImplemented

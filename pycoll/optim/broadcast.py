@@ -26,8 +26,8 @@ def broadcast_tensors(comm: Communicator, tensors: Iterable[torch.Tensor], root:
 
 
 def on_host(state: Any) -> Any:
-    """A state with its tensors on the CPU: as it is, a tensor arrives on the device whose number it left, which another
-    rank may lack. Optimizers bring what they load to their parameters' device."""
+    """A state with its tensors on the CPU, so that it takes no memory on the receiver's current device. Optimizers
+    bring what they load to their parameters' device."""
     if isinstance(state, torch.Tensor):
         return state.cpu()
     if isinstance(state, dict):

@@ -126,6 +126,7 @@ def test_the_package_keeps_its_rules():
         ({"pool/pool.py": "import pickle\npickle.loads(data)"}, "load pickles"),
         ({"pool/pool.py": "from pickle import loads\nmap(loads, data)"}, "load pickles"),
         ({"pool/pool.py": "import pickle\nclass Reader(pickle.Unpickler): ..."}, "load pickles"),
+        ({"pool/pool.py": "from ..messages.unpickling import unpickle\nunpickle(data)"}, "load pickles"),
         ({"optim/checkpoint.py": "import torch\ntorch.load(path)"}, "load pickles"),
         ({"data/shards.py": "import numpy as np\nnp.load(path, allow_pickle=True)"}, "load pickles"),
         ({"optim/wrapper.py": "sys._getframe(1).f_locals"}, "only torch_internals/"),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import codecs
 import os
-import pickle
 import subprocess
 import sys
 import tempfile
@@ -19,6 +18,7 @@ from ...arguments import check_number, check_whole
 from ...comm import init
 from ...errors import Error, InvalidArgument
 from ...messages.agreement import describe
+from ...messages.unpickling import unpickle
 from . import history
 from .summary import causes_first, summary
 from .supervise import die_with_parent
@@ -61,7 +61,7 @@ def launch(function: Callable[..., T], n: int, *arguments: Any, timeout: float |
         results = [folder / f"result.{rank}" for rank in range(n)]
         if not all(file.exists() for file in results):
             raise _cause(folder)
-        return [pickle.loads(file.read_bytes()) for file in results]
+        return [unpickle(file.read_bytes()) for file in results]
 
 
 def _run(options: list[str]) -> None:
@@ -92,7 +92,7 @@ def _cause(folder: Path) -> BaseException:
     ends = {rank: ends[rank] for rank in failed or ends if not (folder / f"result.{rank}").exists()}
     whole = Error(f"launch: {'; '.join(summary(ends)) or 'the ranks could not be started'}")
     try:
-        first = pickle.loads((folder / f"raised.{causes_first(ends)[0]}").read_bytes())
+        first = unpickle((folder / f"raised.{causes_first(ends)[0]}").read_bytes())
     except Exception:  # it has raised nothing, or nothing that can be made again
         return whole
     first.__cause__ = whole
@@ -102,7 +102,7 @@ def _cause(folder: Path) -> BaseException:
 def _be_rank(folder: Path) -> None:
     rank = os.environ["RANK"]
     try:
-        function, arguments = pickle.loads((folder / "task").read_bytes())
+        function, arguments = unpickle((folder / "task").read_bytes())
         (folder / f"draft.{rank}").write_bytes(cloudpickle.dumps(function(init(), *arguments)))
         (folder / f"draft.{rank}").rename(folder / f"result.{rank}")
     except Exception as error:

@@ -4,7 +4,6 @@ they have taken since."""
 from __future__ import annotations
 
 import json
-import pickle
 import socket
 import threading
 import time
@@ -19,6 +18,7 @@ import torch
 from ...control.connection import Connection
 from ...control.dial import dial
 from ...key import Key
+from ...messages.unpickling import unpickle
 from ...threads import start_thread
 from ..state_tree import parameters_of
 from .pieces import BYTES, Pieces
@@ -86,7 +86,7 @@ class StateFetch:
                 connection.receive_into(packed.data, _STEP_SILENCE)
                 unpack(packed, part)
         if taken and gradients is not None:
-            take_step(optimizer, pickle.loads(options), gradients)
+            take_step(optimizer, unpickle(options), gradients)
         return taken
 
     def close(self) -> None:
