@@ -50,6 +50,9 @@ concept Context = requires(C& on, uint32_t* word, uint64_t* wide, uint32_t value
   // Words that devices and hosts pass to each other: who observes one has seen all that was seen by who signalled it.
   on.signal(wide, uint64_t{});
   { on.observe(wide) } -> std::same_as<uint64_t>;
+  // The same among the blocks of one device, which needs no system-wide fence.
+  on.release(wide, uint64_t{});
+  { on.acquire(wide) } -> std::same_as<uint64_t>;
   // Called while waiting for another block: lets it run.
   on.relax();
   { on.nanoseconds() } -> std::same_as<uint64_t>;  // of a clock that goes on, from any start

@@ -46,6 +46,14 @@ class CudaThread {
     asm volatile("ld.acquire.sys.u64 %0, [%1];" : "=l"(value) : "l"(at) : "memory");
     return value;
   }
+  __device__ void release(uint64_t* at, uint64_t value) {
+    asm volatile("st.release.gpu.u64 [%0], %1;" ::"l"(at), "l"(value) : "memory");
+  }
+  __device__ uint64_t acquire(const uint64_t* at) {
+    uint64_t value;
+    asm volatile("ld.acquire.gpu.u64 %0, [%1];" : "=l"(value) : "l"(at) : "memory");
+    return value;
+  }
   __device__ void relax() { __nanosleep(32); }
   __device__ uint64_t nanoseconds() {
     uint64_t now;

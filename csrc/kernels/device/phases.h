@@ -51,7 +51,7 @@ class Phases {
       Part<C> part(on_, ticket_ - begin_, parts);
       body(part);
       on_.sync();  // passes to the first thread what the whole block wrote
-      if (on_.thread() == 0 && on_.count(&counters_->done) == end - 1) on_.signal(&counters_->complete, end);
+      if (on_.thread() == 0 && on_.count(&counters_->done) == end - 1) on_.release(&counters_->complete, end);
     }
     begin_ = end;
   }
@@ -61,7 +61,7 @@ class Phases {
     if (begin_ == 0) return;
     if (on_.thread() == 0) {
       while (on_.load(&counters_->complete) < begin_) on_.relax();
-      on_.observe(&counters_->complete);  // only once, as it costs more than load()
+      on_.acquire(&counters_->complete);  // only once, as it costs more than load()
     }
     on_.sync();
   }

@@ -158,6 +158,8 @@ class Thread {
   }
   void signal(uint64_t* at, uint64_t value) { store(at, value); }
   uint64_t observe(const uint64_t* at) { return load(at); }
+  void release(uint64_t* at, uint64_t value) { store(at, value); }
+  uint64_t acquire(const uint64_t* at) { return load(at); }
   uint32_t count(uint32_t* at) { return add(at, 1); }
   uint64_t nanoseconds() { return uint64_t(std::chrono::steady_clock::now().time_since_epoch().count()); }
   void relax(Site site = Site::current()) { grid_.relax(fiber_, site); }
