@@ -111,7 +111,7 @@ void Communicator::finish() {
   // Only a group that replaces Gloo moves bytes, and Gloo does not wait for posted receives.
   p2p_.begin_closing(moves_bytes_ ? PointToPoint::Cancel::soon : PointToPoint::Cancel::when_source_closes);
   if (!engine_->stop(timeout_)) return;
-  devices_.finish(Deadline::after(timeout_));
+  devices_.close(Deadline::after(timeout_));
   world_->abandon();  // first, since whoever learns that a send has ended may change its array
   p2p_.fail(std::make_exception_ptr(Error("the communicator was closed before this operation was done")));
   trace_->closed = true;

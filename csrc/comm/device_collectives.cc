@@ -80,6 +80,18 @@ bool DeviceCollectives::finish(Deadline deadline) {
   return true;
 }
 
+void DeviceCollectives::close(Deadline deadline) {
+  if (!finish(deadline)) return;
+  try {
+    const OnStream on(&stream_);
+    const RelaxedCapture relaxed;
+    runner_.trim(0);
+    if (finish(deadline)) device_runtime().trim_pool();
+  } catch (const DeviceError&) {
+    // A communicator must close even if its device has failed.
+  }
+}
+
 void DeviceCollectives::abandon() {
   memories_->abort();  // first, since any CUDA call may block until the kernels have given up
   std::optional<OnStream> on;

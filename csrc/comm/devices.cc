@@ -44,8 +44,8 @@ void Devices::release_region(uint32_t id) {
   }
 }
 
-void Devices::finish(Deadline deadline) {
-  for (const auto& [number, device] : all_) device->finish(deadline);
+void Devices::close(Deadline deadline) {
+  for (const auto& [number, device] : all_) device->close(deadline);
 }
 
 void Devices::abandon() {

@@ -20,8 +20,8 @@ class Devices {
   void run(Call& call, Deadline deadline);
   // Returns when the devices no longer use it.
   void release_region(uint32_t id);
-  // Waits until all are done with their operations, each until the deadline.
-  void finish(Deadline deadline);
+  // Waits until all are done with their operations, each until the deadline, and frees their scratch memory.
+  void close(Deadline deadline);
   void abandon();
   // Raises Timeout if a kernel of some rank has given up by itself.
   void look() { memories_->look(); }

@@ -151,8 +151,12 @@ void CollectiveRunner::prepare_and_run(Call& call, Deadline deadline) {
   const algo::CodecSpan span(trace::Phase::decode, call.compression.codec.get());
   if (plan_->widen && inner.out.count) kernels::narrow_into(call.out, reinterpret_cast<const float*>(inner.out.data));
   if (packed && (call.kind != Kind::reduce || rank() == call.root)) unpack(call.pieces_out, call.in);
-  for (Scratch* scratch : {&pack_, &wide_in_, &wide_out_}) scratch->trim(kScratchKept);
-  dispatcher_.trim(kScratchKept);
+  trim(kScratchKept);
+}
+
+void CollectiveRunner::trim(size_t keep) {
+  for (Scratch* scratch : {&pack_, &wide_in_, &wide_out_}) scratch->trim(keep);
+  dispatcher_.trim(keep);
 }
 
 // Ranks that share no memory compare what they mean to do, and show short inputs.

@@ -32,6 +32,8 @@ class CollectiveRunner {
   bool repeats(const Call& call) const { return plans_[size_t(call.kind)].fits(call); }
   const Planning& planning() const { return planning_; }
 
+  // Releases each scratch buffer that is larger than `keep` bytes.
+  void trim(size_t keep);
   // After a failure: this rank's device waits for nobody any more.
   void abandon() { dispatcher_.abandon(); }
   // After run() has failed on the host. A slow or stopped peer may still be in the operation, with its arrays mapped.

@@ -49,6 +49,8 @@ class DeviceRuntime {
   // For what is enqueued on the stream between the two calls. Aligned to 256 bytes.
   virtual std::byte* allocate(size_t bytes, Stream stream) = 0;
   virtual void release(std::byte* memory, Stream stream) noexcept = 0;
+  // Returns released memory of the calling thread's device to the driver. Wait for the releasing stream first.
+  virtual void trim_pool() = 0;
   // Whether other processes could open the memory by a handle. That of pools they cannot, and so many an MPI fails on
   // it.
   virtual bool is_shareable(const std::byte* memory) = 0;

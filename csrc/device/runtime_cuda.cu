@@ -113,6 +113,7 @@ class CudaRuntime final : public DeviceRuntime {
   void release(std::byte* memory, Stream stream) noexcept override {
     if (!shareable_.give_back(memory, stream)) kernels::cuda::release(memory, stream);
   }
+  void trim_pool() override { kernels::cuda::trim_pool(); }
   bool is_shareable(const std::byte* memory) override {
     using GetAttribute = int (*)(void* value, int attribute, unsigned long long address);
     static const auto get = reinterpret_cast<GetAttribute>(kernels::cuda::driver_function("cuPointerGetAttribute"));

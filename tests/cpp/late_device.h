@@ -34,6 +34,7 @@ class LateDevice : public DeviceRuntime {
   uint32_t multiprocessors(Device) override { return 132; }
   bool has_mps(Device) override { return false; }
   void load_kernels() override {}
+  void trim_pool() override {}
 
   Stream create_stream() override {
     const std::lock_guard lock(mutex_);

@@ -1,5 +1,6 @@
 """A driver whose calls block, or all fail, neither hides a death nor ends the process."""
 
+import ctypes
 import gc
 import os
 import signal
@@ -66,6 +67,23 @@ def test_a_death_ends_a_call_that_a_full_queue_has_blocked(algo, launches, calls
         returned.set(0)
         assert failure.value.rank == 1
         x.get()  # The stream goes on.
+
+    succeed(body)
+
+
+def test_close_returns_scratch_memory_to_the_driver():
+    def free_bytes():
+        return runtime.get("cudaMemGetInfo", ctypes.c_size_t, ctypes.byref(ctypes.c_size_t()))
+
+    def body(comm):
+        x = begin(comm)
+        y = DeviceArray(np.ones(20_000, np.float16), comm.rank, x.stream)
+        before = free_bytes()
+        comm.allreduce(y, codec=pycoll.Int8())
+        y.get()
+        assert free_bytes() < before
+        comm.close()
+        assert free_bytes() >= before
 
     succeed(body)
 

@@ -178,4 +178,8 @@ void release(std::byte* memory, Stream stream) noexcept {
   cudaFreeAsync(memory, static_cast<cudaStream_t>(stream));
 }
 
+void trim_pool() {
+  PYCOLL_CUDA(cudaMemPoolTrimTo(pool(), 0));
+}
+
 }  // namespace pycoll::kernels::cuda

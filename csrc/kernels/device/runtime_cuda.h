@@ -32,6 +32,8 @@ void read(void* to, const void* from, size_t bytes, Stream stream);
 // released is kept for the next call.
 std::byte* allocate(size_t bytes, Stream stream);
 void release(std::byte* memory, Stream stream) noexcept;
+// Returns the current device's kept memory to the driver, as far as the host has seen its release complete.
+void trim_pool();
 
 // The same while this lives.
 class Temporary {
