@@ -42,7 +42,7 @@ def both(count: int) -> tuple[Panel, Panel]:
 
 
 # One segment of an odd count, and three segments of either half, of 64 KiB each.
-TREES = (Panel(8, 4097, ", one segment a tree"), Panel(6, 3 * 2 * 16384, ", three segments a tree"))
+TREES = (Panel(8, 4097, ", one segment a tree"), Panel(6, 3 * 2 * 15360, ", three segments a tree"))
 DRAWINGS = {
     "ring": Drawing("Ring allreduce", both(48)),
     "circulant": Drawing("Circulant allreduce", both(48)),

@@ -2,7 +2,7 @@
 // Sanders, Speck and Träff 2009, "Two-tree algorithms for full bandwidth broadcast, reduction and scan".
 //
 // Cost of P ranks, S bytes, halves h_t of trees t = 0, 1 (Partition{count, 2}; all in tree 0 if S < 8 KiB, or if P = 2
-// and there is a root), n_t = ceil(h_t / 64 KiB) segments, d = floor(log2 P), e = floor(log2(P-1)):
+// and there is a root), n_t = ceil(h_t / 60 KiB) segments, d = floor(log2 P), e = floor(log2(P-1)):
 //   allreduce  max(2d + n_0 - 1, n_0 + n_1) rounds   for tree t, h_t to the parent and to each child
 //   reduce     e + n_0 rounds; S / 256 KiB if P = 2  S by all but the root
 //   broadcast  e + n_0 rounds; 1 if P = 2            for tree t, h_t to each child
@@ -23,7 +23,9 @@ namespace {
 using pattern::none;
 using pattern::Place;
 
-constexpr size_t kSegment = 64 << 10;
+// With its headers a segment fits one 64 KiB packet of segmentation offload. Segments of a full 64 KiB took up to six
+// times as long under BBR. Shorter ones cost more processor time, and longer ones fill the pipeline more slowly.
+constexpr size_t kSegment = 60 << 10;
 // Two ranks pass nothing on, so small segments would save no time and cost a system call each.
 constexpr size_t kPairSegment = 256 << 10;
 constexpr size_t kHalve = 8 << 10;  // below, two messages of half the size take longer than one

@@ -158,7 +158,7 @@ struct Halves {
   Halves(size_t count, bool one_tree) : bytes{4 * ((count + 1) / 2), 4 * (count / 2)} {
     if (one_tree || 4 * count < 8 * KiB) bytes[0] = 4 * count, bytes[1] = 0;
   }
-  int segments(int tree) const { return int(ceil_div(bytes[tree], 64 * KiB)); }
+  int segments(int tree) const { return int(ceil_div(bytes[tree], 60 * KiB)); }
 };
 
 TEST("rounds: double tree allreduce") {
