@@ -21,6 +21,29 @@ constexpr size_t kSmallOfTwo = 256 << 10;
 constexpr size_t kSteady = 2 << 20;
 // Of many ranks, a chunk from here on fills a link for much longer than a message takes to start.
 constexpr size_t kLongChunk = 256 << 10;
+// In pairwise all ranks send to each one at once. More bytes than this can overflow a switch's queue.
+constexpr size_t kMostIncast = 256 << 10;
+// The tree's pipeline takes 2 log P steps to fill, so it needs chunks of this size.
+constexpr size_t kTreeChunk = 32 << 10;
+// The tree advances by one segment per latency, which fills a link only below this round trip, in seconds.
+constexpr double kTreeRoundTrip = 300e-6;
+
+// Where bench/algorithms.py found a better allreduce than the general rules give, with one rank per node. Otherwise
+// automatic. On shorter arrays the tree wins only if hosts share processors, so that is left to a tuned table.
+Algo allreduce_between_hosts(const Question& q) {
+  if (q.ranks <= kMostOpening) {
+    // The first of pairwise's two rounds travels while the calls are compared.
+    const bool is_medium = q.bytes * size_t(q.ranks - 1) > kOneShotRead && q.bytes <= kMostIncast;
+    return q.ranks > 4 && is_medium ? Algo::pairwise : Algo::automatic;
+  }
+  if (q.bytes * (is_half(q.dtype) ? 2 : 1) <= kMostSummed) return Algo::doubling;
+  // The tree would carry 16-bit floats as float32 in both directions.
+  if (q.ranks < kFewRanks || is_half(q.dtype) || q.round_trip >= kTreeRoundTrip) return Algo::automatic;
+  const size_t chunk = q.bytes / size_t(q.ranks);
+  if (chunk >= (are_many(q.ranks) ? kLongChunk : kLongChunk / 2)) return Algo::ring;
+  // The ring's messages would be short here, and circulant sends half of the array in one burst.
+  return q.bytes > kMiddle / 2 && chunk >= kTreeChunk ? Algo::tree : Algo::circulant;
+}
 
 // Pairwise has P - 1 partners, so it is left for the long chunks of an alltoall.
 Algo for_many_ranks(const Question& q) {
@@ -44,6 +67,8 @@ Algo for_many_ranks(const Question& q) {
 
 Algo by_default(const Question& q) {
   if (q.medium == Medium::shared) return Algo::direct;
+  if (q.kind == Kind::allreduce && q.nodes == q.ranks)
+    if (const Algo algo = allreduce_between_hosts(q); algo != Algo::automatic) return algo;
   if (pattern::are_many(q.ranks)) return for_many_ranks(q);
   if (q.round_trip >= kLongWay && q.nodes == q.ranks && find_algorithm(q.kind, Algo::pairwise)) {
     const bool steady = q.ranks > 2 && q.bytes >= kSteady * size_t(q.ranks) && !is_half(q.dtype);

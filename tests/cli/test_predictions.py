@@ -187,6 +187,27 @@ def test_a_short_tree_takes_a_latency_for_each_level(ranks):
     assert cost.dense(1, group, 0.0, algo="tree").seconds == pytest.approx(3e-4 * math.log2(ranks), rel=0.01)
 
 
+@pytest.mark.parametrize(
+    ("ranks", "kib", "latency", "of_floats", "of_halves"),
+    [
+        (8, 64, 1e-5, "pairwise", "pairwise"),
+        (12, 16, 1e-2, "doubling", "pairwise"),
+        (16, 512, 1e-5, "circulant", "pairwise"),
+        (16, 1024, 1e-5, "tree", "pairwise"),
+        (16, 2048, 1e-5, "ring", "pairwise"),
+        (32, 4096, 1e-5, "tree", "circulant"),
+        (32, 4096, 5e-4, "circulant", "circulant"),
+        (128, 2048, 1e-5, "circulant", "circulant"),
+        (128, 8192, 1e-5, "tree", "circulant"),
+    ],
+)
+def test_the_default_between_hosts_costs_what_its_algorithm_does(ranks, kib, latency, of_floats, of_halves):
+    group = Group(Link(latency, 1e9, 1e9), ranks)
+    for itemsize, algo in ((4, of_floats), (2, of_halves)):
+        count = kib * 1024 // itemsize
+        assert cost.dense(count, group, 1e-10, itemsize) == cost.dense(count, group, 1e-10, itemsize, algo)
+
+
 def test_the_check_by_simgrid_says_what_to_install(tmp_path):
     script = Path(__file__).parents[2] / "bench" / "predictions_simgrid.py"
     line = [sys.executable, str(script), "--python", str(tmp_path / "python")]

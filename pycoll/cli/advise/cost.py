@@ -165,6 +165,13 @@ def algorithms(group: Group) -> list[str]:
     return [] if group.memory or group.ranks == 1 else [a for a in _core.algorithms("allreduce") if a not in left_out]
 
 
+def is_replayed(count: int, group: Group) -> bool:
+    """Whether the default allreduce of so many float32 is predicted by simulating all ranks."""
+    if group.memory or group.ranks == 1 or count == 0:
+        return False
+    return schedule_of(Call(math.ceil(count / math.ceil(count / MOST_RECORDED))), group).algo in REPLAYED
+
+
 def dense(count: int, group: Group, add: float, itemsize: int = 4, algo: str | None = None) -> Cost:
     """Allreduce of `count` elements as they are: float32, or bf16 of 2 bytes. add: seconds to add one."""
     if group.ranks == 1 or count == 0:
@@ -199,8 +206,9 @@ def total(buckets: Iterable[Bucket], cost: Callable[[Bucket], Cost]) -> Cost:
 def _timed(call: Call, group: Group, speed: Speed, add: float) -> Cost:
     calls = math.ceil(call.elements / MOST_RECORDED)
     call = call._replace(elements=math.ceil(call.elements / calls))
-    if call.algo in REPLAYED:
-        return replayed(call, group, speed, add) * calls
+    # The replay names the algorithm, because the smaller jobs that it simulates may have another default.
+    if (algo := call.algo or schedule_of(call, group).algo) in REPLAYED:
+        return replayed(call._replace(algo=algo), group, speed, add) * calls
     schedule = schedule_of(call, group)
     return replace(_cost(schedule.timing, group, speed, add), algorithm=schedule.algo) * calls
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from ...codec import Cast, Codec, Fp8, Int8, SharedScale, TopK
 from ..table import table
-from .cost import Bucket, Cost, Group, Speed, compressed, crossing, dense, exposed, total
+from .cost import Bucket, Cost, Group, Speed, compressed, crossing, dense, exposed, is_replayed, total
 from .evidence import LANGUAGE_MODEL, TOLERANCE, Benchmark, Result, keeps_quality
 
 DENSE, HALVES = "dense fp32", "dense bf16"
@@ -85,8 +85,9 @@ def dense_bytes(buckets: Sequence[Bucket], group: Group) -> float:
 
 
 def best_dense(buckets: Sequence[Bucket], group: Group, add: float) -> float:
-    """Seconds of the faster one."""
-    fp32 = total(buckets, lambda b: dense(b.count, group, add))
+    """Seconds of the faster one, for a search."""
+    # A replay of the tree is too slow for each step. Circulant has as many bytes and levels.
+    fp32 = total(buckets, lambda b: dense(b.count, group, add, 4, "circulant" if is_replayed(b.count, group) else None))
     return min(fp32.seconds, total(buckets, lambda b: dense(b.count, group, add, 2)).seconds)
 
 

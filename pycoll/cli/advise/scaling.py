@@ -15,6 +15,7 @@ from .cost import Bucket, Group, Speed
 from .evidence import Benchmark, Result
 from .report import DENSE, Row, duration
 
+TREE = "the model ranks tree lower than measurements on emulated hosts do: check with `pycoll tune`"
 PAIRWISE = "pairwise needs a connection to every rank; connection setup and CPU time per message are not modelled"
 
 
@@ -100,7 +101,7 @@ def notes(found: Prediction) -> list[str]:
     said = [f"{codec} does not run: {why}" for codec, why in found.refused.items()]
     if seconds < found.rows[0].seconds:
         said.append(f'{DENSE} is predicted to take {duration(seconds)} with algo="{name}"')
-        said += [PAIRWISE] * (name == "pairwise")
+        said += [PAIRWISE] * (name == "pairwise") + [TREE] * (found.rows[0].algorithm == "tree")
     return said
 
 
@@ -140,6 +141,8 @@ def show(training: Training, predictions: Sequence[Prediction], origin: str, ass
     print()
     if any(name == "pairwise" != each.rows[0].algorithm for (name, _), each in zip(fastest, predictions, strict=True)):
         print(PAIRWISE)
+    if any(name != each.rows[0].algorithm == "tree" for (name, _), each in zip(fastest, predictions, strict=True)):
+        print(TREE)
     for name in training.codecs:
         if why := next((each.refused[name] for each in predictions if name in each.refused), None):
             print(f"{name} does not run where there is a dash: {why}")
