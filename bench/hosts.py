@@ -38,12 +38,11 @@ from typing import Any
 
 from harness.command import fail, parser_with_json
 from harness.document import save, settings_of
-from harness.hosts import Hosts, output_of, require_hosts, run_on_each
+from harness.hosts import Hosts, bits, output_of, require_hosts, run_on_each
 from harness.launch import rank_command
 
 from pycoll.cli.bench.options import parse_sizes
 
-UNITS = {"gbit": 1e9, "mbit": 1e6, "kbit": 1e3}
 SECONDS = {"ms": 1e-3, "us": 1e-6}
 PACKET = 1448 * 8  # bits of payload
 CALLS = 8  # that hosts_rank.py makes at least, of each size by each contestant
@@ -163,11 +162,6 @@ def plain_tcp(hosts: Hosts, args: argparse.Namespace) -> tuple[float, float]:
     commands = [rank_command("hosts_socket.py", host, nbytes, *hosts.names) for host in range(hosts.count)]
     found = json.loads(output_of("plain TCP", run_on_each(hosts, commands, 120)))
     return round(nbytes * 8 / statistics.median(found["us"]) / 1e3, 3), found["round_us"]
-
-
-def bits(rate: str) -> float:
-    """ "10gbit" -> 1e10, "none" -> infinity."""
-    return inf if rate == "none" else float(rate[:-4]) * UNITS[rate[-4:]]
 
 
 def vendor(prefix: Path) -> str:

@@ -7,6 +7,7 @@ import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
+from math import inf
 from pathlib import Path
 from typing import IO
 
@@ -20,6 +21,7 @@ from .command import exit_on_sigterm, fail
 from .launch import PYCOLL, rank_variables
 from .processes import ProcessTree
 
+UNITS = {"gbit": 1e9, "mbit": 1e6, "kbit": 1e3}
 PORT = 29500  # It is always free, because each host has its own network stack.
 
 
@@ -28,6 +30,11 @@ def require_hosts() -> None:
     if why := missing():
         fail(why)
     exit_on_sigterm()
+
+
+def bits(rate: str) -> float:
+    """ "10gbit" -> 1e10, "none" -> infinity."""
+    return inf if rate == "none" else float(rate[:-4]) * UNITS[rate[-4:]]
 
 
 def as_ranks(hosts: Hosts, commands: Sequence[Sequence[str]]) -> list[list[str]]:
