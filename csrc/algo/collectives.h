@@ -127,9 +127,6 @@ void dense_allreduce(Net& net, Algo algo, ConstBuffer in, Buffer out, Reduction 
 
 // dissemination.cc
 void dissemination_barrier(Net& net);
-// True on every rank if all ranks' bytes are equal, false on every rank if not. At most 64 bytes, the same number on
-// all.
-bool dissemination_equal(Net& net, ConstBytes mine);
 // Each rank's `bytes` bytes, at x + rank * bytes, reach all: ceil(log2 P) rounds, any P.
 void dissemination_allgather(Net& net, Bytes x, size_t bytes, Scratch& scratch);
 

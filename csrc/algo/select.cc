@@ -152,7 +152,7 @@ bool is_one_shot(const Question& q) {
 }
 
 bool opens_by_doubling(const Question& q) {
-  return are_many(q.ranks) && q.medium == Medium::messages && !q.on_device;
+  return q.ranks > kMostOpening && q.medium == Medium::messages && !q.on_device;
 }
 
 Algo on_one_level(Kind kind, Algo asked) {

@@ -169,11 +169,10 @@ void CollectiveRunner::open(const Call& inner, const Call& call, Deadline deadli
   if (!plan_->eager && !plan_->encoded && size() <= algo::kMostOpening)
     dispatcher_.plan_head_start(net, inner, *plan_->algorithm, head_start_);
   const bool sums = plan_->in_opening && call.kind == Kind::allreduce;
-  const bool agreed =
-      algo::are_many(size()) ? algo::open_by_doubling(net, plan_->signature, sums ? inner.in : ConstBuffer{},
-                                                      sums ? inner.out : Buffer{}, reduction_of(inner, size()), shown_)
-      : size() > algo::kMostOpening ? algo::dissemination_equal(net, std::as_bytes(std::span(&plan_->signature, 1)))
-                                    : algo::open_operation(net, plan_->signature, shown, head_start_, inputs_, shown_);
+  const bool agreed = size() > algo::kMostOpening
+                          ? algo::open_by_doubling(net, plan_->signature, sums ? inner.in : ConstBuffer{},
+                                                   sums ? inner.out : Buffer{}, reduction_of(inner, size()), shown_)
+                          : algo::open_operation(net, plan_->signature, shown, head_start_, inputs_, shown_);
   net.all_came();
   if (!agreed) report_mismatch(net, call, plan_->signature);
   world_.peers().agree(plan_->signature);

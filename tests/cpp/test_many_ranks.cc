@@ -69,10 +69,12 @@ TEST("many ranks: dense operations take few messages, to ranks a power of two aw
 }
 
 TEST("many ranks: a barrier and a short sum take one message a round") {
-  Group group(64);
-  for (const Kind kind : {Kind::barrier, Kind::allreduce}) {
-    run_job(group, {kind, Algo::automatic, DType::f64, ReduceOp::sum, 2, false, false});
-    for (const Sent& sent : group.take()) CHECK(sent.messages == 6, name_of(kind), ": ", sent.messages);
+  for (const size_t rounds : {4, 6}) {
+    Group group(1 << rounds);
+    for (const Kind kind : {Kind::barrier, Kind::allreduce}) {
+      run_job(group, {kind, Algo::automatic, DType::f64, ReduceOp::sum, 2, false, false});
+      for (const Sent& sent : group.take()) CHECK(sent.messages == rounds, name_of(kind), ": ", sent.messages);
+    }
   }
 }
 

@@ -1,7 +1,7 @@
 // Which algorithm a call gets, what it sends, and the bits of its result, as digests over grids of calls.
 //
-// The digests are those of release 479b7b6. SHOW_CHOICES=1 prints a line for each call, so that two builds can be
-// compared with diff.
+// The bits are those of release 479b7b6. Tuning changes plans and messages: SHOW_CHOICES=1 prints a line for each call,
+// so that two builds can be compared with diff.
 #include "algo/local.h"
 #include "check.h"
 #include "codec/blocks.h"
@@ -30,17 +30,17 @@ using enum Algo;
 const Collective kCollectives[] = {
     {Kind::allreduce,
      {ring, tree, doubling, halving, circulant, pairwise, hierarchical},
-     0xe0e48ff0e022f32b,
-     0x7259292931d223fb,
+     0x680cc4b3928a6eb3,
+     0xd1958125ea857246,
      0x21d55bb949dbb6f9},
-    {Kind::reduce_scatter, {ring, circulant, pairwise}, 0xabd4ca3e7b27e1c7, 0x82b3da089e2be5ff, 0xcc95e4de6f7e0bdc},
-    {Kind::allgather, {ring, circulant, pairwise}, 0x7b01670c495e9a67, 0x8421bfa0cd10eeaf, 0xdd846ff17e445bbf},
-    {Kind::broadcast, {tree}, 0x6a5163fa08c68b83, 0x2a1f3466aafb2d28, 0x59ef1c4df62bdd27},
-    {Kind::reduce, {tree}, 0x75bb93bf0c84a563, 0x19ad51fa8a02073b, 0x5178c6ac008a50a5},
-    {Kind::gather, {tree, pairwise}, 0xe013342fd4831fe7, 0xae2f09d66eaaece9, 0x86197e97a6823629},
-    {Kind::scatter, {tree, pairwise}, 0x5737b0feb1422ea3, 0x02ad1b4be3f6b148, 0x3da3924b9a72856e},
-    {Kind::alltoall, {pairwise}, 0x37b0f7ec4ce2c603, 0xa5b4831da0f556dc, 0x1654dcd544e3b843},
-    {Kind::barrier, {dissemination}, 0x498e92147ba5f4c3, 0x76f51069ca5f1d6b, 0xee314e07fcc7dda3},
+    {Kind::reduce_scatter, {ring, circulant, pairwise}, 0xabd4ca3e7b27e1c7, 0xc5542c9d1299cc47, 0xcc95e4de6f7e0bdc},
+    {Kind::allgather, {ring, circulant, pairwise}, 0x7b01670c495e9a67, 0x43e8e024d56a0e54, 0xdd846ff17e445bbf},
+    {Kind::broadcast, {tree}, 0x6a5163fa08c68b83, 0xbbe43b86e4beed40, 0x59ef1c4df62bdd27},
+    {Kind::reduce, {tree}, 0x75bb93bf0c84a563, 0xc98435a0b011913b, 0x5178c6ac008a50a5},
+    {Kind::gather, {tree, pairwise}, 0xe013342fd4831fe7, 0x361d51fbe2eb122c, 0x86197e97a6823629},
+    {Kind::scatter, {tree, pairwise}, 0x5737b0feb1422ea3, 0x7a702a096e7fea19, 0x3da3924b9a72856e},
+    {Kind::alltoall, {pairwise}, 0x37b0f7ec4ce2c603, 0xa6c4e1d21bca952c, 0x1654dcd544e3b843},
+    {Kind::barrier, {dissemination}, 0xfd57b17682484403, 0x47070056669cc6db, 0xee314e07fcc7dda3},
 };
 
 bool has_chunks(Kind kind) {
@@ -202,7 +202,7 @@ const threads::Shape kShapes[] = {{3}, {3, {1, 1, 1}}, {4, {2, 2}}, {17, {9, 8}}
 
 }  // namespace
 
-TEST("selection: plans are those of the release") {
+TEST("selection: plans are the recorded ones") {
   compare(&Collective::plans, [](const Collective& collective, Digest& digest) {
     for (const int ranks : {1, 2, 3, 8, 9, 16, 17, 64}) {
       const std::vector<Planning> plannings = plannings_of(collective, ranks);
@@ -221,7 +221,7 @@ TEST("selection: plans are those of the release") {
   });
 }
 
-TEST("selection: messages are those of the release") {
+TEST("selection: messages are the recorded ones") {
   compare(&Collective::messages, [](const Collective& collective, Digest& digest) {
     for_recorded_calls(collective, [&](Call call, const Planning& planning, const std::vector<int>& node_of) {
       note(digest, call, planning.size, planning.nodes, messages_of(call, planning, node_of));
