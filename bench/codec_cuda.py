@@ -25,7 +25,6 @@ from harness.command import parser_with_json
 from harness.document import write
 
 BLOCK = 256
-PEERS = 8
 RATIO = 0.01
 FLUSH_BYTES = 512 << 20  # more than any L2
 
@@ -76,29 +75,22 @@ class Bench:
         yield Case("copy", 8, 8, lambda: out.copy_(self.x))
         for name, codec in codecs().items():
             core = codec.core
-            wires = [
-                torch.empty(core.most_bytes(count), dtype=torch.uint8, device="cuda")
-                for _ in range(PEERS + 1 if name == "int8" else 1)
-            ]
-            for wire in wires:
-                cuda.encode(core, self.x, wire)
+            wire = torch.empty(core.most_bytes(count), dtype=torch.uint8, device="cuda")
+            cuda.encode(core, self.x, wire)
             payload = core.most_bytes(count) / count
             sparse = name.startswith(("near top-k", "random k"))
             reads = RATIO if name == "random k" else 1  # elements that must be looked at
             adds = RATIO if sparse or name == "tiles" else 1
             # Entries on their way to a sparse payload, which is read again for its checksum.
             detour = (16 if name == "random k" else 32) * RATIO + payload if sparse else 0
-            encode, needed = partial(cuda.encode, core, self.x, wires[0]), 4 * reads + payload
+            encode, needed = partial(cuda.encode, core, self.x, wire), 4 * reads + payload
             yield Case(f"{name} encode", needed, needed + detour, encode)
             fed = partial(encode, residual=self.residual)
             yield Case(f"{name} encode, residual", 12 + payload, 12 + payload + detour, fed)
             # Decoders read a payload twice: nothing is written before its checksum is right.
-            into, add = (partial(decode, out, wires[0]) for decode in (cuda.decode_into, cuda.decode_add))
+            into, add = (partial(decode, out, wire) for decode in (cuda.decode_into, cuda.decode_add))
             yield Case(f"{name} decode", 4 + payload, 4 + 2 * payload, into)
             yield Case(f"{name} decode, add", 8 * adds + payload, 8 * adds + 2 * payload, add)
-            if name == "int8":
-                total = partial(cuda.sum, core, wires[1:], wires[0], count)
-                yield Case(f"{name} sum of {PEERS}", (PEERS + 1) * payload, (PEERS + 1) * payload, total)
         k = int(count * RATIO)
         index = torch.empty(k, dtype=torch.int32, device="cuda")
         value = torch.empty(k, device="cuda")

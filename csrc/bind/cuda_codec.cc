@@ -70,20 +70,6 @@ size_t check(Object from, uintptr_t stream) {
   return cuda::check({wire.data, wire.count}, stream_at(stream));
 }
 
-size_t sum(const Codec& codec, const py::list& from, Object to, size_t count, uintptr_t stream) {
-  const CudaArray out(to, "wire", "|u1", Access::write);
-  std::vector<ConstBytes> wires;
-  for (const auto each : from) {
-    const CudaArray wire(each, "wires", "|u1", Access::read);
-    device_of({&out, &wire});
-    wires.emplace_back(wire.data, wire.count);
-  }
-  const Device device = device_of({&out});
-  const py::gil_scoped_release unlocked;
-  const OnDevice on(device);
-  return cuda::sum(codec, wires, count, {out.data, out.count}, stream_at(stream));
-}
-
 size_t select_topk(Object in, size_t k, Object indices, Object values, Object keep, Object residual, uintptr_t stream) {
   const CudaArray x(in, "x", "<f4", Access::read), index(indices, "index", "<i4", Access::write),
       value(values, "value", "<f4", Access::write), kept(keep, "kept", "<i4", Access::write);
@@ -134,9 +120,6 @@ void bind_cuda_codec(py::module_& module) {
       "check", &check, py::arg("wire"), py::arg("stream") = 0,
       "The number of elements that a wire holds. Raises TransportError if it is not as an encoder wrote it. Waits "
       "for the stream.");
-  module.def("sum", &sum, py::arg("codec"), py::arg("wires"), py::arg("wire"), py::arg("count"), py::arg("stream") = 0,
-             "wire = the sum of up to 64 wires of `count` elements, added in float32 in the order given, quantized "
-             "once; their headers are not read. codec: the one that made them. Returns the bytes of the wire.");
   module.def(
       "select_topk", &select_topk, py::arg("x"), py::arg("k"), py::arg("index"), py::arg("value"), py::arg("kept"),
       py::arg("residual") = py::none(), py::arg("stream") = 0,

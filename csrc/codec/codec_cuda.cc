@@ -215,18 +215,4 @@ void decode(const Codec& codec, Store store, std::span<float> to, ConstBytes wir
   device::decode_tiles(store, tiled->layout(to.size()), to.data(), payload.data(), stream);
 }
 
-size_t sum(const Codec& codec, std::span<const ConstBytes> wires, size_t count, Bytes wire, Stream stream) {
-  const auto* dense = dynamic_cast<const Dense*>(&codec);
-  PYCOLL_CHECK(dense && has_blocks(dense->parameters().format), "sum: ", codec.describe(), " has no blocks");
-  const auto checked = [&](auto of) {
-    PYCOLL_CHECK(of.size() >= codec.most_bytes(count), "sum: got a wire of ", of.size(), " bytes, wanted ",
-                 codec.most_bytes(count), " for ", count, " elements");
-    return of;
-  };
-  std::vector<const std::byte*> payloads;
-  for (const ConstBytes each : wires) payloads.push_back(checked(each).data() + sizeof(WireHeader));
-  device::requantize(quantizer_of(dense->parameters()), wire_of(*dense, count, checked(wire)), payloads, stream);
-  return codec.most_bytes(count);
-}
-
 }  // namespace pycoll::codec::cuda

@@ -34,8 +34,4 @@ void decode_add(std::span<float> acc, ConstBytes wire, Stream stream);
 void decode(const Codec& codec, kernels::Store store, std::span<float> to, ConstBytes wire,
             kernels::cuda::Verdict verdict, Stream stream);
 
-// wire = the sum of up to kernels::cuda::kMostPeers wires of `count` elements that this codec, one with blocks, wrote;
-// added in float32 in the order given, quantized once. Unchecked. Returns the bytes of the wire.
-size_t sum(const Codec& codec, std::span<const ConstBytes> wires, size_t count, Bytes wire, Stream stream);
-
 }  // namespace pycoll::codec::cuda

@@ -101,36 +101,6 @@ TEST("device: arrays at odd addresses") {
   CHECK(same(got, wanted), "");
 }
 
-TEST("device: the sum of peers' payloads, quantized once") {
-  for (int g = 0; g < kGrids; ++g) {
-    for (uint32_t peers : {1u, 2u, 7u}) {
-      for (const Data data : {Data::normal, Data::special, Data::zeros}) {
-        const uint32_t block = peers == 2 ? 1024 : 128;
-        const size_t count = 4096 + 131;
-        const Quantizer how{.grid = Grid(g), .block = block};
-        std::vector<std::vector<std::byte>> payloads;
-        std::vector<float> sum(count);
-        for (uint32_t p = 0; p < peers; ++p) {
-          payloads.push_back(room(how.grid, block, count));
-          const auto in = make(p == 1 ? data : Data::normal, count, p);
-          quantize(how, in.data(), nullptr, count, payloads[p].data());
-          (p ? dequantize_add : dequantize_into)(how.grid, block, sum.data(), payloads[p].data(), count);
-        }
-        auto wanted = room(how.grid, block, count), got = wanted;
-        quantize(how, sum.data(), nullptr, count, wanted.data());
-        device::with_rounding(how, [&](auto grid, auto rounding) {
-          device::Peers<grid()> from{.payload = {}, .peers = peers, .count = count, .log_block = log_of(block)};
-          for (uint32_t p = 0; p < peers; ++p) from.payload[p] = payloads[p].data();
-          using Kernel = device::Quantize<grid(), rounding(), device::Peers<grid()>>;
-          const Kernel reduce{how, from, {got.data(), count, log_of(block)}};
-          Machine{peers}.run(reduce.blocks(), reduce);
-        });
-        CHECK(same(got, wanted), "grid ", g, " peers ", peers, " data ", int(data));
-      }
-    }
-  }
-}
-
 // --- Wires whose header the host knows.
 
 kernels::Header words_of(ConstBytes wire) {

@@ -218,23 +218,6 @@ TEST("device: with any bit of a record changed, tiles are decoded or refused as 
   }
 }
 
-TEST("device: the sum of wires") {
-  const size_t count = 5000;
-  const auto codec = codec::make({.format = ValueFormat::int4, .block = 32});
-  std::vector<std::vector<std::byte>> wires(3, std::vector<std::byte>(codec->most_bytes(count)));
-  std::vector<ConstBytes> parts;
-  std::vector<float> sum(count);
-  for (uint32_t peer = 0; peer < 3; ++peer) {
-    codec->encode(make(Data::normal, count, peer), nullptr, {}, wires[peer]);
-    (peer ? codec::decode_add : codec::decode_into)(sum, wires[peer], "");
-    parts.push_back(wires[peer]);
-  }
-  std::vector<std::byte> wanted(codec->most_bytes(count)), got = wanted;
-  codec->encode(sum, nullptr, {}, wanted);
-  CHECK(codec::cuda::sum(*codec, parts, count, got, stream(2)) == wanted.size(), "");
-  CHECK(same(got, wanted), "");
-}
-
 TEST("device: what has no kernels is refused") {
   const codec::SharedScale shared(16, 256);
   std::vector<float> x(10);

@@ -78,7 +78,6 @@ def torch():
         lambda x: _cuda.decode_add(x, wire_of()),
         lambda x: _cuda.header(wire_of()),
         lambda x: _cuda.check(wire_of()),
-        lambda x: _cuda.sum(Int4().core, [wire_of(), wire_of()], wire_of(), 100),
         lambda x: _cuda.select_topk(x, 3, Pretended(3, "<i4"), Pretended(3), Pretended(2, "<i4")),
         lambda x: encode(x, TopK(0.1), wire=wire_of()),
         lambda x: decode(wire_of(), x),
@@ -252,16 +251,6 @@ def test_what_requires_grad_is_only_read(torch):
     with pytest.raises(InvalidArgument, match="requires grad"):
         encode(x, Int8(), residual=torch.zeros(9, device="cuda", requires_grad=True))
     assert len(encode(x.requires_grad_(), Int8(), wire=wire)) == most_bytes(Int8(), 9)
-
-
-@needs_device
-def test_the_sum_of_wires():
-    xs = [normal(5000, seed) for seed in range(3)]
-    wires = [encoded(to_device(x), Int8()) for x in xs]
-    total = sum(decode(encode(x, Int8())) for x in xs)
-    wire = to_device(np.zeros(len(wires[0]), np.uint8))
-    assert _cuda.sum(Int8().core, wires, wire, 5000) == len(wire)
-    assert same_bits(wire, encode(total, Int8()))
 
 
 @needs_device

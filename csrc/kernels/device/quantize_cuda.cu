@@ -82,21 +82,6 @@ void dequantize(Store store, float* out, const Quantized& from, Stream stream) {
   store == Store::into ? dequantize<device::Into>(out, from, stream) : dequantize<device::Add>(out, from, stream);
 }
 
-void requantize(const Quantizer& how, const DenseWire& to, std::span<const std::byte* const> payloads, Stream stream) {
-  static_assert(kMostPeers == device::kMostPeers);
-  PYCOLL_CHECK(!payloads.empty() && payloads.size() <= kMostPeers, "cuda: got ", payloads.size(),
-               " payloads to add, wanted 1 to ", kMostPeers);
-  const auto payload = payload_at(to.wire + sizeof(Header), to.count, how.block);
-  for (const std::byte* const from : payloads) payload_at(from, to.count, how.block);
-  const device::Front front = front_of(to, stream);
-  device::with_rounding(how, [&](auto grid, auto rounding) {
-    using Peers = device::Peers<grid()>;
-    Peers from{.payload = {}, .peers = uint32_t(payloads.size()), .count = to.count, .log_block = payload.log_block};
-    std::copy(payloads.begin(), payloads.end(), from.payload);
-    run(device::Quantize<grid(), rounding(), Peers>{how, from, payload, front}, stream);
-  });
-}
-
 void narrow(ValueFormat format, const DenseWire& to, const float* in, float* residual, Stream stream) {
   const Plain payload{format, to.wire + sizeof(Header), to.count};
   const device::Front front = front_of(to, stream);

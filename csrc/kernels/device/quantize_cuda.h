@@ -31,10 +31,6 @@ void quantize(const Quantizer& how, const DenseWire& to, const float* in, float*
 // The same without blocks, in f32, f16 or bf16.
 void narrow(ValueFormat format, const DenseWire& to, const float* in, float* residual, Stream stream);
 
-// The quantized sum of 1 to kMostPeers payloads of the same grid and block, decoded and added in fp32 in the order
-// given. As if each were dequantized, the first into an array and the others added to it, and that quantized.
-void requantize(const Quantizer& how, const DenseWire& to, std::span<const std::byte* const> payloads, Stream stream);
-
 // A payload of blocks of a grid.
 struct Quantized {
   Grid grid;

@@ -1,4 +1,4 @@
-// What payloads are made of: dense arrays, sums of peers' payloads, and entries of a sparse array.
+// What payloads are made of: dense arrays, and entries of a sparse array.
 //
 // A source has load(), this thread's packs from `first` on, 0 behind the end; feeds(), whether it wants to know what
 // the payload does not carry of them; and lose(), which is told. Those that can be coded by signs load columns as well:
@@ -9,8 +9,6 @@
 
 namespace pycoll::kernels::device {
 namespace {
-
-inline constexpr uint32_t kMostPeers = 64;
 
 // Elements of a warp's span that a lane has where neighbouring lanes have neighbouring elements.
 inline constexpr uint32_t kColumn = kSpan / kWarp;
@@ -43,54 +41,6 @@ struct Array {
   PYCOLL_DEVICE void lose(uint64_t i, float lost) const {
     if (i < in.count) residual.data[i] = lost;
   }
-};
-
-// The sum of payloads of the same grid and block, from the first on. The next one's codes are under way while these are
-// added.
-template <Grid grid>
-struct Peers {
-  using Codes = CodesOf<grid>;
-  const std::byte* payload[kMostPeers];
-  uint32_t peers;
-  uint64_t count;
-  uint32_t log_block;
-
-  PYCOLL_DEVICE void load(uint64_t first, Packs<float>& x) const {
-    PYCOLL_UNROLL
-    for (uint32_t i = 0; i < kRows * kPack; ++i) x[i / kPack][i % kPack] = -0.0f;  // the zero that changes no sum
-    ScaledCodes next = load_codes<Codes::width>(of(0), first);
-    for (uint32_t p = 0; p < peers; ++p) {
-      const ScaledCodes now = next;
-      if (p + 1 < peers) next = load_codes<Codes::width>(of(p + 1), first);
-      PYCOLL_UNROLL
-      for (uint32_t r = 0; r < kRows; ++r) {
-        float value[kPack];
-        decode<Codes>(now.codes[r], now.scale[r], value);
-        PYCOLL_UNROLL
-        for (uint32_t c = 0; c < kPack; ++c) x[r][c] += value[c];
-      }
-    }
-    const uint32_t left = within_reach(first, count);
-    PYCOLL_UNROLL
-    for (uint32_t i = 0; i < kRows * kPack && left < kReach; ++i)
-      if (i / kPack * kRow + i % kPack >= left) x[i / kPack][i % kPack] = 0;
-  }
-  PYCOLL_DEVICE bool feeds() const { return false; }
-  PYCOLL_DEVICE void lose(uint64_t, const Packs<float>&) const {}
-
-  PYCOLL_DEVICE void load_column(uint64_t i, float (&x)[kColumn]) const {
-    PYCOLL_UNROLL
-    for (uint32_t r = 0; r < kColumn; ++r) x[r] = i + r * kWarp < count ? -0.0f : 0;
-    for (uint32_t p = 0; p < peers; ++p) {
-      PYCOLL_UNROLL
-      for (uint32_t r = 0; r < kColumn; ++r)
-        if (const uint64_t at = i + r * kWarp; at < count) x[r] += decode_one<grid>(of(p), at);
-    }
-  }
-  PYCOLL_DEVICE void lose(uint64_t, float) const {}
-
- private:
-  PYCOLL_DEVICE Payload of(uint32_t peer) const { return {const_cast<std::byte*>(payload[peer]), count, log_block}; }
 };
 
 // The values of entries. `residual` may be null; it is 0 where they were.
