@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
+
+import numpy as np
+
+import pycoll
 from pycoll.cli.bench.collectives import ALLGATHER, ALLREDUCE, ALLTOALL, BROADCAST, REDUCE_SCATTER
 
 from .figures import Figure
@@ -36,6 +41,23 @@ def allreduces(ranks: Ranks) -> None:
     ranks.say(figure)
 
 
+def compressed(ranks: Ranks) -> None:
+    """Checks each codec's allreduce against the CPU's bits, and times it beside the dense one."""
+    codecs = {"int8": pycoll.Int8(), "top-k 1 %": pycoll.TopK(0.01), "tiles 3 %": pycoll.TileTopK(0.03)}
+    for bytes in sorted({size(1 << 20), size(OTHERS)}):  # Only the first size's payloads fit the inboxes.
+        host = np.random.default_rng(ranks.comm.rank).standard_normal(bytes // 4, np.float32)
+        x, out = (ranks.empty(len(host), reachable=False) for _ in range(2))
+        x.set(host)
+        dense = partial(ranks.comm.allreduce, x, "avg", out=out)
+        for name, codec in codecs.items():
+            wanted = ranks.comm.allreduce(host.copy(), "avg", codec=codec)
+            dense(codec=codec)
+            ranks.refuse(int((out.get() != wanted).sum()), f"allreduce with {name}")
+        dense_us, *times = ranks.microseconds(dense, *(partial(dense, codec=codec) for codec in codecs.values()))
+        for name, us in zip(codecs, times, strict=True):
+            ranks.say(Figure(f"allreduce, {in_words(bytes)}, {name}", us, "µs", dense_us / us, "the dense speed"))
+
+
 def main() -> None:
     ranks = Ranks()
     allreduces(ranks)
@@ -46,6 +68,7 @@ def main() -> None:
     for collective in (REDUCE_SCATTER, ALLGATHER, BROADCAST, ALLTOALL):
         us = ranks.microseconds(ranks.contestant(collective, size(OTHERS) // 4))[0]
         ranks.say(Figure(f"{collective.name}, {in_words(size(OTHERS))}", us, "µs"))
+    compressed(ranks)
     ranks.comm.close()
 
 

@@ -7,6 +7,7 @@
 
 #include "algo/collectives.h"
 #include "core/partition.h"
+#include "kernels/balance_rule.h"
 
 namespace pycoll::algo {
 
@@ -21,10 +22,7 @@ class Balance {
   std::vector<size_t> bounds() {
     const size_t ranks = size_t(net_.size());
     cuts_.assign(ranks - 1, {0, count_, 0});
-    // Counters of about a twentieth of the bytes of the entries.
-    constexpr size_t kLater = 256;
-    const size_t first = std::clamp<size_t>(entries_ / 16, 64, 4096);
-    for (size_t bins = first; refine(bins); bins = kLater) {
+    for (size_t bins = kernels::first_balance_bins(entries_); refine(bins); bins = kernels::kLaterBalanceBins) {
     }
     std::vector<size_t> bounds = {0};
     for (const Cut& cut : cuts_) bounds.push_back(cut.begin);
@@ -66,8 +64,7 @@ class Balance {
       while (b + 1 < bins && cut.below + own[b] <= wanted) cut.below += own[b++];
       const Range range = bin(cut, b, bins);
       cut = {range.begin, range.end(), cut.below};
-      // An eighth of a rank's share more or less is balanced enough.
-      open |= range.count > 1 && own[b] > total_ / size_t(net_.size()) / 8;
+      open |= kernels::is_unbalanced(range.count, own[b], total_ / size_t(net_.size()));
     }
     return open;
   }

@@ -24,7 +24,7 @@ struct Compression {
   Buffer residual;            // f32, where the arrays are; without data: no error feedback
   codec::Payloads& payloads;
   uint64_t step;  // of random numbers
-  Algo algo;      // by which payloads travel: for_payloads()
+  Algo algo;      // by which payloads travel: for_payloads(), or direct between the GPUs of a node
   Algo asked;     // by the call, for further dense steps; automatic: by size
   int divisor;    // 1, or the number of ranks for an average
   Scratch& sums;  // of the sums; the dense allreduces inside use another one
@@ -60,6 +60,7 @@ class OneShot {
 // two_shot.cc: codecs whose bytes follow from the count.
 void two_shot_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch);
 // tiles.cc: keeps every rank's entries.
+Layout layout_of_tiles(size_t count, size_t tile, size_t ranks);
 bool tiles_take_one_shot(const codec::Codec& codec, int ranks);
 void tiles_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch);
 // sparse.cc. The first gives a rank's selection, without zeros, and reports on it; `scratch` is the host's.

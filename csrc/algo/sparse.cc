@@ -20,6 +20,7 @@
 #include "algo/stopwatch.h"
 #include "codec/sparse.h"
 #include "core/device_stream.h"
+#include "kernels/element.h"
 
 namespace pycoll::algo {
 namespace {
@@ -131,7 +132,10 @@ class Sparse {
         codec::decode_add(sum_, landed[peer], from(int(peer)));
         continue;
       }
-      for (size_t i = mine.begin; i < mine.end(); ++i) sum_[index_[i] - bounds_[peer]] += value_[i];
+      for (size_t i = mine.begin; i < mine.end(); ++i) {
+        float& sum = sum_[index_[i] - bounds_[peer]];
+        sum = kernels::canonical(sum + value_[i]);
+      }
     }
     report().decode += clock_.lap(trace::Phase::decode);
   }

@@ -10,15 +10,6 @@
 namespace pycoll::algo {
 namespace {
 
-Layout layout_of_tiles(size_t count, size_t tile, size_t ranks) {
-  Layout layout = layout_of(Partition{(count + tile - 1) / tile, ranks});
-  for (Range& chunk : layout) {
-    const size_t begin = std::min(count, chunk.begin * tile);
-    chunk = {begin, std::min(count, chunk.end() * tile) - begin};
-  }
-  return layout;
-}
-
 void through_owners(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
   const codec::Codec& codec = how.codec;
   codec::Report& report = how.feedback.report;
@@ -55,6 +46,15 @@ void through_owners(Net& net, ConstBuffer in, Buffer out, const Compression& how
 }
 
 }  // namespace
+
+Layout layout_of_tiles(size_t count, size_t tile, size_t ranks) {
+  Layout layout = layout_of(Partition{(count + tile - 1) / tile, ranks});
+  for (Range& chunk : layout) {
+    const size_t begin = std::min(count, chunk.begin * tile);
+    chunk = {begin, std::min(count, chunk.end() * tile) - begin};
+  }
+  return layout;
+}
 
 bool tiles_take_one_shot(const codec::Codec& codec, int ranks) {
   const codec::Properties properties = codec.properties();

@@ -8,6 +8,7 @@
 
 #include "bind/cuda_codec.h"
 #include "bind/errors.h"
+#include "codec/chunk_codecs_cuda.h"
 #include "codec/device_codec_cuda.h"
 #include "core/device_stream.h"
 #include "core/error.h"
@@ -59,6 +60,7 @@ PYBIND11_MODULE(_cuda, module) {
       "on `stream` (a cudaStream_t, 0 is the default) and returns; those that wait say so.";
   bind::translate_errors();
   set_device_runtime(&cuda_runtime());
+  codec::set_chunk_codecs(&codec::cuda_chunk_codecs());
   codec::set_device_codecs(&codec::cuda_codecs());
   module.attr("RUNTIME_VERSION") = kernels::cuda::runtime_version();
   module.def("device_count", &kernels::cuda::device_count,

@@ -5,6 +5,7 @@
 
 #include "algo/select.h"
 #include "comm/nccl_collectives.h"
+#include "comm/peer_compressed.h"
 #include "device/cuda_aware.h"
 
 namespace pycoll {
@@ -26,6 +27,7 @@ Dispatcher::Dispatcher(Transport& world, Transport* node, std::vector<int> node_
       nodes_(*std::max_element(node_of_.begin(), node_of_.end()) + 1),
       scratch_(stream),
       sums_(stream),
+      workspace_(stream),
       residual_(stream),
       nccl_(stream ? std::make_unique<NcclCollectives>(world.of_host(), (node ? node : &world)->peers(), *stream)
                    : nullptr) {
@@ -41,6 +43,7 @@ void Dispatcher::abandon() {
 void Dispatcher::trim(size_t keep) {
   scratch_.trim(keep);
   sums_.trim(keep);
+  workspace_.trim(keep);
   residual_.trim(keep);
 }
 
@@ -72,6 +75,18 @@ void Dispatcher::run(const Call& call, const algo::Algorithm& algorithm, Deadlin
     operands.levels = &levels;
     enter();
   });
+}
+
+void Dispatcher::run_on_peers(const Call& call, DeviceBounce& node, Deadline deadline) {
+  Net net(world_, deadline);
+  const uint64_t before = world_.of_host().wire_bytes();
+  const algo::Compression how = compression_of(call, Algo::direct);
+  pycoll::run_on_peers(call.kind, operands_of(net, call), how, node, workspace_);
+  residual_.end();
+  how.feedback.report.wire_bytes = world_.of_host().wire_bytes() - before;
+  // No stream orders the caller's next access to a residual in host memory.
+  if (const Buffer kept = how.feedback.residual; kept.data && kept.device.is_host())
+    OnStream::current().synchronize(deadline, name_of(call.kind));
 }
 
 bool Dispatcher::run_by_nccl(const Call& call, Deadline deadline) {

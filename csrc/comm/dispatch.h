@@ -13,6 +13,7 @@
 
 namespace pycoll {
 
+class DeviceBounce;
 class NcclCollectives;
 
 inline algo::Reduction reduction_of(const Call& call, int size) {
@@ -31,6 +32,8 @@ class Dispatcher {
   void plan_head_start(Net& net, const Call& call, const algo::Algorithm& algorithm, HeadStart& head_start);
   // head_start: what of it has been sent already.
   void run(const Call& call, const algo::Algorithm& algorithm, Deadline deadline, HeadStart& head_start);
+  // A call with a codec that has a path in peer_compressed.h.
+  void run_on_peers(const Call& call, DeviceBounce& node, Deadline deadline);
   // False on all ranks if NCCL cannot be used. The call has not run then.
   bool run_by_nccl(const Call& call, Deadline deadline);
   // What this rank shows all others of a call with a codec; decode() comes next, with what all have shown, or the call
@@ -62,7 +65,7 @@ class Dispatcher {
   // Found by the first operation on two levels: the ranks of this node, and of this rank's rail if it is on one.
   std::vector<int> neighbours_, rail_;
   int rails_ = 0;
-  Scratch scratch_, sums_;
+  Scratch scratch_, sums_, workspace_;
   WorkingResidual residual_;
   codec::Payloads payloads_;
   codec::Feedback unwanted_;  // of calls whose user wants none

@@ -30,6 +30,7 @@ struct Plan {
   Signature signature;
   const algo::Algorithm* algorithm = nullptr;
   bool encoded = false;                // numbers travel as a codec has them; such a plan fits no second call
+  bool on_peers = false;               // its payloads go from GPU to GPU
   bool premul = false, widen = false;  // the input is scaled, or halves are summed as f32, in scratch memory
   bool eager = false;                  // each rank shows all others its whole input when it comes ...
   bool in_arrival = false;             // ... which is so short that it lies beside the signature

@@ -11,6 +11,7 @@
 #include "comm/mismatch.h"
 #include "comm/one_kernel.h"
 #include "comm/pack.h"
+#include "comm/peer_compressed.h"
 #include "kernels/reduce.h"
 
 namespace pycoll {
@@ -130,12 +131,15 @@ void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
 }
 
 void CollectiveRunner::prepare_and_run(Call& call, Deadline deadline) {
+  const PeerPath path = devices_ && plan_->encoded ? peer_path(call, size()) : PeerPath::none;
+  if (path == PeerPath::fused && !plan_->premul) plan_->widen = false;
   const bool prepared = plan_->widen || plan_->premul, packed = !call.pieces_in.empty();
   Call inner = prepared ? prepare(call, plan_->widen) : call;
   if (sharing_) {
     Plan plan = plan_of(inner, planning_);
     plan.signature = plan_->signature;
     plan.algorithm = plan_->algorithm;
+    plan.on_peers = path != PeerPath::none;
     // A tuned table may make the widened array eager although it names another algorithm for the halves.
     if (call.trace && plan.eager && plan.algo() != Algo::nccl) call.trace->set_algorithm(Algo::direct);
     run_sharing(inner, call, plan, deadline);
@@ -256,12 +260,12 @@ void CollectiveRunner::run_sharing(const Call& inner, const Call& call, const Pl
       all_bounce &= !places[size_t(peer)].in_region;
     }
   }
-  // With a codec devices only exchange messages, and the host waits for its own: it could not tell that a peer's will
-  // never come. NCCL has memory of its own.
-  if (devices_ && !plan.encoded && plan.algo() != Algo::nccl) {
+  // Payloads that travel as messages need no peer memory, and NCCL has its own.
+  if (devices_ && (!plan.encoded || plan.on_peers) && plan.algo() != Algo::nccl) {
     std::vector<Device> devices;
     for (const Place& place : places) devices.push_back(place.device);
     devices_->begin(devices, std::ranges::any_of(places, &Place::captured), deadline);
+    if (plan.on_peers) return dispatcher_.run_on_peers(inner, *devices_, deadline);
     if (plan.eager) world_.account(eager_bytes(inner, rank(), size()));
     if (plan.eager) return one_shot(inner, *devices_, deadline);
   }

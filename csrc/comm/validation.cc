@@ -45,7 +45,7 @@ void Communicator::check_capture(const Call& call) const {
   };
   if (point_to_point(call.kind)) refuse("messages go by way of the host");
   if (on_host_.planning().medium != algo::Medium::shared) refuse(concat(world_->name(), " needs the host"));
-  if (call.compression.codec) refuse("the host has a part in a codec's exchange");
+  if (call.compression.codec) refuse("a codec needs memory that a graph does not keep");
   if (call.op == ReduceOp::premul_sum) refuse("premul_sum needs memory that a graph does not keep");
   if (!call.pieces_in.empty()) refuse("several arrays need memory that a graph does not keep: wanted one");
   if (call.algo != Algo::automatic && call.algo != Algo::direct)

@@ -82,15 +82,19 @@ void DeviceBounce::run(const DeviceExchange& exchange, Deadline deadline,
   host_barrier(deadline);
 }
 
+void DeviceBounce::account(const DeviceRouting& routing) {
+  for (int peer = 0; peer < node_.size(); ++peer) {
+    const bool gets_result = routing.sources && (routing.receivers >> peer & 1);
+    if (peer != rank()) node_.account(routing.sent[peer].bytes + (gets_result ? routing.reduced : 0));
+  }
+}
+
 void DeviceBounce::run(const DeviceRouting& routing, Deadline deadline) {
   const size_t ranks = size_t(node_.size());
   DevicePipeline pipeline{.meeting = memory_->meeting(deadline), .routing = routing, .meets = !hosts_wait_};
   pipeline.slot = DevicePipeline::kRegionBytes / ranks / DevicePipeline::kTileBytes * DevicePipeline::kTileBytes;
-  for (int peer = 0; peer < node_.size(); ++peer) {
-    pipeline.inboxes[peer] = memory_->inbox(peer);
-    const bool gets_result = routing.sources && (routing.receivers >> peer & 1);
-    if (peer != rank()) node_.account(routing.sent[peer].bytes + (gets_result ? routing.reduced : 0));
-  }
+  for (int peer = 0; peer < node_.size(); ++peer) pipeline.inboxes[peer] = inbox(peer);
+  account(routing);
   const uint32_t steps = pipeline.steps();
   const auto launch = [&] { device_runtime().run_pipeline(pipeline, stream_.handle()); };
   pipeline.end_step = steps;

@@ -39,6 +39,12 @@ class DeviceBounce final : public SharedDevices {
   void run(const DeviceExchange& exchange, Deadline deadline, const std::function<void(const DeviceExchange&)>& launch);
   void run(const DeviceRouting& routing, Deadline deadline) override;
 
+  // For kernels that use the inboxes themselves, which they cannot while the hosts run the barriers.
+  bool hosts_wait() const { return hosts_wait_; }
+  std::byte* inbox(int rank) const { return memory_->inbox(rank); }
+  // Counts the bytes that the routing sends to peers.
+  void account(const DeviceRouting& routing);
+
   // At the end of an operation: until the stream has come here, somebody looks whether its peers are still there. After
   // one that was captured into a graph, from now on: nobody knows when the graph is launched.
   void watch(Deadline deadline, bool captured) {

@@ -10,6 +10,8 @@ from support.launch import Start, over_ranks, run_ranks
 
 pytestmark = [pytest.mark.gpu, pytest.mark.skipif(bool(why_none()), reason=why_none())]
 
+LAUNCHES = ("device_launches.an_allreduce_is_one_kernel", "device_launches.codecs_only_enqueue")
+
 
 @over_ranks(
     Start("shm", 2, "collectives", **on_device(seed=1)),
@@ -37,10 +39,18 @@ def test_long_arrays(start, case):
     start.check(case)
 
 
+@over_ranks(
+    Start("shm", 3, "device_compressed", **on_device(seed=15, devices=3)),
+    Start("shm", 6, "device_compressed", **on_device(seed=16, devices=6, no_peer=1)).campaign(),
+)
+def test_codecs_between_peers(start, case):
+    start.check(case)
+
+
 @pytest.mark.skipif(cuda_stand_in.has_gpu(), reason="the stand-in counts the calls")
 @over_ranks(
-    Start("shm", 2, "device_launches.an_allreduce_is_one_kernel", **on_device(devices=2)),
-    Start("shm", 8, "device_launches.an_allreduce_is_one_kernel", **on_device(devices=8)).campaign(),
+    Start("shm", 2, *LAUNCHES, **on_device(devices=2)),
+    Start("shm", 8, *LAUNCHES, **on_device(devices=8)).campaign(),
 )
 def test_calls_of_cuda(start, case):
     start.check(case)
@@ -53,6 +63,7 @@ def test_calls_of_cuda(start, case):
         2,
         "device_launches.no_kernel_waits_for_a_rank_whose_turn_it_takes",
         "device_pipeline",
+        "device_compressed.halves",
         "device_graphs",
         **on_device(seed=13, turns=cuda_stand_in.LIBRARY.parent),
     )

@@ -13,15 +13,24 @@ import pycoll
 comm = pycoll.init(timeout=3600)
 side, stream = comm.dup(), Stream()
 comm.allreduce(DeviceArray(np.ones(10), stream=stream))
-x = DeviceArray(np.ones(3000), stream=stream)
+x = DeviceArray(np.ones(3000, np.float32), stream=stream)
+
+
+def enqueue():
+    """The decoders will read payloads that were never written."""
+    codecs = (pycoll.Int8(), None, pycoll.Chain(pycoll.TopK(0.1), pycoll.Int8()), pycoll.TileTopK(0.1))
+    works = [comm.allreduce(x, codec=codec, wait=False) for codec in codecs]
+    return works[-1]
+
+
 if comm.rank == comm.size - 1:
     stream.call(lambda: time.sleep(3600))  # what is enqueued next does not begin
-    comm.allreduce(x, wait=False)
+    enqueue()
     for other in range(comm.size - 1):
         side.recv(np.empty(1), other)
     os.kill(os.getpid(), signal.SIGKILL)
 
-work = comm.allreduce(x, wait=False)
+work = enqueue()
 work.wait()  # of this rank all is enqueued
 assert not work.done()
 side.send(np.ones(1), comm.size - 1)

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import os
+import threading
 import time
 from collections import Counter
+from functools import partial
 
 import numpy as np
 from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DeviceArray, Stream
 from cuda_stand_in.graphs import Graph
 from support.cases import RANK, SIZE, Cases, comm
+from support.waiting import DEADLINE
+
+import pycoll
 
 CASES = Cases()
 case = CASES.add
@@ -33,6 +38,37 @@ def an_allreduce_is_one_kernel():
     assert all(each == counts[1] for each in counts[2:]), counts
     assert counts[1]["cudaLaunchKernel"] == 1
     assert sum(count for name, count in counts[1].items() if name not in LOCAL) <= 8, counts[1]
+
+
+@case
+def codecs_only_enqueue():
+    """The kernels of an allreduce, a reduce-scatter and an allgather are the same for any number of ranks."""
+    runtime.call("cudaSetDevice", RANK)
+    stream = Stream()
+    for codec, count, dtype, kernels in (
+        (pycoll.Int8(), 200_000, np.float32, (4, 2, 2)),
+        (pycoll.Int4(), 800, np.float16, (4, 2, 2)),
+        (pycoll.TopK(0.01), 800, np.float32, (14, 5, 5)),
+        (pycoll.TileTopK(0.03), 800, np.float32, (3, 3, 3)),
+    ):
+        x, residual = (DeviceArray(np.ones(count, each), RANK, stream) for each in (dtype, np.float32))
+        own = DeviceArray(np.ones(count // SIZE, dtype), RANK, stream)
+        whole, part = (pycoll.Feedback(residual=each) for each in (residual, residual[: count // SIZE]))
+        calls = [
+            partial(comm.allreduce, x, "avg", codec=codec, feedback=whole),
+            partial(comm.reduce_scatter, x, own, "avg", codec=codec, feedback=whole),
+            partial(comm.allgather, own, x, codec=codec, feedback=part),
+        ]
+        for call in calls:
+            call()
+        free = threading.Event()
+        stream.call(partial(free.wait, DEADLINE))
+        counts = [Counter(runtime.calls_of(call)) for call in calls]
+        assert not stream.is_done()
+        free.set()
+        stream.synchronize()
+        assert tuple(each["cudaLaunchKernel"] for each in counts) == kernels, (codec, counts)
+        assert not [name for each in counts for name in each if "Memcpy" in name or "alloc" in name.lower()], counts
 
 
 @case

@@ -1,0 +1,27 @@
+// Finds the kernels of kernels/chunk_codec.h for a codec. The module _cuda sets the implementation when it is imported.
+#pragma once
+#include <memory>
+
+#include "codec/topk.h"
+#include "core/scratch.h"
+#include "kernels/chunk_codec.h"
+
+namespace pycoll::codec {
+
+// All work goes to the calling thread's stream. `scratch` is memory of its device.
+class ChunkCodecs {
+ public:
+  virtual ~ChunkCodecs() = default;
+
+  // Null if the codec has no such kernels.
+  virtual std::unique_ptr<kernels::ChunkCodec> find(const Codec& codec, Scratch& scratch) = 0;
+  virtual std::unique_ptr<kernels::TopkChunkCodec> top_k(const TopK& codec, Scratch& scratch) = 0;
+  // `terms` has an f32 array as long as `out` for each rank, and is overwritten.
+  virtual void sum_in_order(Buffer out, Buffer terms, const kernels::SumOrder& order, int divisor) = 0;
+};
+
+// Null until it is set.
+ChunkCodecs* chunk_codecs();
+void set_chunk_codecs(ChunkCodecs* codecs);
+
+}  // namespace pycoll::codec

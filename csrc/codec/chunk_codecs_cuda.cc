@@ -1,0 +1,44 @@
+#include "codec/chunk_codecs_cuda.h"
+
+#include "codec/blocks.h"
+#include "codec/randomk.h"
+#include "codec/tiles.h"
+#include "kernels/device/chunks_cuda.h"
+
+namespace pycoll::codec {
+namespace {
+
+class CudaChunkCodecs final : public ChunkCodecs {
+ public:
+  std::unique_ptr<kernels::ChunkCodec> find(const Codec& codec, Scratch& scratch) override {
+    if (const auto* dense = dynamic_cast<const Dense*>(&codec)) {
+      const Blocks blocks = dense->parameters();
+      const kernels::Quantizer how{.block = blocks.block, .stochastic = blocks.stochastic, .seed = blocks.seed};
+      return kernels::cuda::dense_chunk_codec(blocks.format, how, current_stream());
+    }
+    if (const auto* tiled = dynamic_cast<const Tiled*>(&codec))
+      return kernels::cuda::tile_chunk_codec(tiled->tiling(), current_stream());
+    if (const auto* topk = dynamic_cast<const TopK*>(&codec)) return top_k(*topk, scratch);
+    if (const auto* random = dynamic_cast<const RandomK*>(&codec); random && random->format() == ValueFormat::f32)
+      return kernels::cuda::random_chunk_codec(random->seed(), current_stream());
+    return nullptr;
+  }
+
+  std::unique_ptr<kernels::TopkChunkCodec> top_k(const TopK& codec, Scratch& scratch) override {
+    const auto choice = codec.exact() ? kernels::Choice::exact : kernels::Choice::near;
+    return kernels::cuda::topk_chunk_codec(choice, codec.format(), scratch, current_stream());
+  }
+
+  void sum_in_order(Buffer out, Buffer terms, const kernels::SumOrder& order, int divisor) override {
+    kernels::cuda::sum_in_order(out, terms, order, divisor, current_stream());
+  }
+};
+
+}  // namespace
+
+ChunkCodecs& cuda_chunk_codecs() {
+  static auto* const codecs = new CudaChunkCodecs;  // Threads may still use it while the process exits.
+  return *codecs;
+}
+
+}  // namespace pycoll::codec

@@ -1,0 +1,46 @@
+// Runs several bodies of one type in a single launch, each with a grid of its own.
+#pragma once
+#include <algorithm>
+#include <memory>
+
+#include "kernels/chunk_codec.h"
+#include "kernels/device/phases.h"
+
+namespace pycoll::kernels::device {
+namespace {
+
+template <class Body>
+class Batch {
+ public:
+  void add(uint64_t blocks, const Body& body) {
+    std::construct_at(&slots_[size_].body, body);
+    blocks_[size_++] = uint32_t(blocks);
+  }
+  template <class Machine>
+  void launch(Machine& machine) const {
+    static_assert(sizeof(Batch) <= 4096, "what CUDA 12.0 allows the parameters of a kernel");
+    machine.run(uint64_t(size_) * *std::max_element(blocks_, blocks_ + Chunks::kMost), *this);
+  }
+
+  template <class C>
+  PYCOLL_DEVICE PYCOLL_IN_PLACE void operator()(C& on) const {
+    const uint32_t slot = on.block() % size_, block = on.block() / size_;
+    if (block >= blocks_[slot]) return;
+    Part<C> part(on, block, blocks_[slot]);
+    const Body body = slots_[slot].body;
+    body(part);
+  }
+
+ private:
+  // Bodies need no default constructor.
+  union Slot {
+    Slot() : unused{} {}
+    char unused[sizeof(Body)];
+    Body body;
+  };
+  Slot slots_[Chunks::kMost];
+  uint32_t blocks_[Chunks::kMost] = {}, size_ = 0;
+};
+
+}  // namespace
+}  // namespace pycoll::kernels::device

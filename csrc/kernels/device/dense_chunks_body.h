@@ -1,0 +1,161 @@
+// Encodes, sums and decodes the chunks of quantizers and casts: the contract of kernels/chunk_codec.h.
+#pragma once
+#include "kernels/chunk_codec.h"
+#include "kernels/device/float_array.h"
+#include "kernels/device/meeting.h"
+#include "kernels/device/quantize_body.h"
+
+namespace pycoll::kernels::device {
+namespace {
+
+// The half of an inbox that is written before barrier `number` and read after it, as in pipeline_body.h.
+PYCOLL_DEVICE uint64_t inbox_half(uint64_t number) {
+  return number % 2 * DevicePipeline::kHalfBytes;
+}
+// Only this device writes the counter, and only once all blocks of a kernel have read it.
+PYCOLL_DEVICE uint64_t last_barrier(const Chunks& chunks) {
+  return chunks.barriers ? *chunks.barriers : 0;
+}
+
+template <Grid grid, Rounding rounding>
+struct QuantizeTile {
+  template <class C>
+  PYCOLL_DEVICE static void run(C& on, const Quantizer& how, const FloatSource& from, const Payload& to,
+                                uint64_t tile) {
+    if constexpr (grid == Grid::bit) {
+      quantize_bits(on, from, to, tile);
+    } else {
+      quantize_tile<grid, rounding>(on, how, from, to, tile);
+    }
+  }
+};
+
+template <ValueFormat format>
+struct NarrowTile {
+  template <class C>
+  PYCOLL_DEVICE static void run(C& on, const Quantizer&, const FloatSource& from, const Payload& to, uint64_t tile) {
+    narrow_tile<format>(on, from, {reinterpret_cast<typename Written<format>::Stored*>(to.data), to.count}, tile);
+  }
+};
+
+// Consecutive blocks take different chunks, so that all links are busy. Only the last block waits in the barrier, so
+// the grid may be larger than the device.
+template <class Encoder>
+struct EncodeChunks {
+  Quantizer how;
+  FloatSource from;
+  Chunks to;
+  uint32_t log_block, tiles;  // tiles: of the longest chunk
+  DeviceExchange exchange;
+
+  template <class C>
+  PYCOLL_DEVICE PYCOLL_IN_PLACE void operator()(C& on) const {
+    const uint64_t barrier = last_barrier(to), half = to.barriers ? inbox_half(barrier + 1) : 0;
+    const uint32_t chunks = uint32_t(to.size);
+    for (uint32_t i = on.block(); i < chunks * tiles; i += on.blocks()) {
+      const Chunk chunk = to.of[i % chunks];
+      Quantizer of_chunk = how;
+      of_chunk.index += chunk.begin;
+      const Payload payload{chunk.payload + half, chunk.count, log_block};
+      Encoder::run(on, of_chunk, from.slice(chunk.begin, chunk.count), payload, i / chunks);
+    }
+    leave(on, exchange, {barrier, 0});
+  }
+};
+
+// Reads payloads of any format, which it chooses once a tile.
+struct PayloadReader {
+  ValueFormat format;
+  uint32_t log_block;
+
+  PYCOLL_DEVICE void load(std::byte* data, uint64_t count, uint64_t first, Packs<float>& x) const {
+    const Payload payload{data, count, log_block};
+    switch (format) {
+      case ValueFormat::int8: return dequantize<Grid::int8>(payload, first, x);
+      case ValueFormat::int4: return dequantize<Grid::int4>(payload, first, x);
+      case ValueFormat::e4m3: return dequantize<Grid::e4m3>(payload, first, x);
+      case ValueFormat::e5m2: return dequantize<Grid::e5m2>(payload, first, x);
+      case ValueFormat::bit: return dequantize<Grid::bit>(payload, first, x);
+      default: return FloatArray{data, count, format}.load(first, x);
+    }
+  }
+
+ private:
+  template <Grid grid>
+  PYCOLL_DEVICE static void dequantize(const Payload& payload, uint64_t first, Packs<float>& x) {
+    const ScaledCodes coded = load_codes<CodesOf<grid>::width>(payload, first);
+    PYCOLL_UNROLL
+    for (uint32_t r = 0; r < kRows; ++r) decode<CodesOf<grid>>(coded.codes[r], coded.scale[r], x[r]);
+  }
+};
+
+// The fused sum: a block reads one tile of every rank's payload, and keeps the sum in registers.
+struct SumChunks {
+  PayloadReader reader;
+  Chunks from;
+  FloatSource own;
+  FloatArray out;
+  int divisor;
+
+  template <class C>
+  PYCOLL_DEVICE PYCOLL_IN_PLACE void operator()(C& on) const {
+    const uint64_t first = first_element(on, on.block()), half = inbox_half(last_barrier(from));
+    Packs<float> sum = {};
+    PYCOLL_NO_UNROLL
+    for (uint32_t rank = 0; rank < from.size; ++rank) {
+      Packs<float> x;
+      std::byte* const payload = from.of[rank].payload;
+      payload ? reader.load(payload + half, out.count, first, x) : own.load(first, x);
+      PYCOLL_UNROLL
+      for (uint32_t i = 0; i < kRows * kPack; ++i) sum[i / kPack][i % kPack] += x[i / kPack][i % kPack];
+    }
+    PYCOLL_UNROLL
+    for (uint32_t i = 0; i < kRows * kPack; ++i) {
+      float& x = sum[i / kPack][i % kPack];
+      x = canonical(divisor == 1 ? x : x / float(divisor));
+    }
+    out.store(first, sum);
+    const Packs<float> zeros = {};
+    if (own.feeds()) own.lose(first, zeros);
+  }
+};
+
+// A block decodes one tile of one chunk.
+struct DecodeChunks {
+  PayloadReader reader;
+  Chunks from;
+  FloatArray out;
+
+  template <class C>
+  PYCOLL_DEVICE PYCOLL_IN_PLACE void operator()(C& on) const {
+    const Chunk chunk = from.of[on.block() % uint32_t(from.size)];
+    const uint64_t first = first_element(on, on.block() / uint32_t(from.size));
+    Packs<float> x;
+    reader.load(chunk.payload + inbox_half(last_barrier(from)), chunk.count, first, x);
+    if (reader.format != ValueFormat::f32) {  // An identity keeps the bits of a NaN.
+      PYCOLL_UNROLL
+      for (uint32_t i = 0; i < kRows * kPack; ++i) x[i / kPack][i % kPack] = canonical(x[i / kPack][i % kPack]);
+    }
+    out.slice(chunk.begin, chunk.count).store(first, x);
+  }
+};
+
+// `terms` has an array as long as `out` for each rank.
+struct SumInOrder {
+  SumOrder order;
+  float* terms;
+  Floats out;
+  int divisor;
+
+  template <class C>
+  PYCOLL_DEVICE PYCOLL_IN_PLACE void operator()(C& on) const {
+    share(on, out.count, [&](uint64_t i) PYCOLL_IN_PLACE {
+      for (uint32_t s = 0; s < order.size; ++s)
+        terms[order.steps[s].to * out.count + i] += terms[order.steps[s].from * out.count + i];
+      out.data[i] = canonical(terms[order.root * out.count + i] / float(divisor));
+    });
+  }
+};
+
+}  // namespace
+}  // namespace pycoll::kernels::device
