@@ -26,7 +26,7 @@ class Span:
 
 
 class Packing:
-    """Divides rows into an array of float32 for the codec, and one that travels as it is.
+    """Divides rows into an array of floats for the codec, and one that travels as it is.
 
     A shard that is encoded begins with a block of its own. dtypes: of each parameter in the buffer, whose own is
     `dtype`.

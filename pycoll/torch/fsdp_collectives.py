@@ -24,6 +24,7 @@ class Link:
 
     def __init__(self, comm: Communicator) -> None:
         self.comm = comm
+        self.spans_machines = comm.node_size < comm.size
         self.weights, self.gradients = SymmetricBuffers(comm), SymmetricBuffers(comm)
 
 
@@ -52,11 +53,12 @@ class AllGather:
     ) -> dist.Work | None:
         link, how, packing = self._current(), self._how, self._packing(input_tensor)
         comm: Any = link.comm
+        async_op = async_op or (output_tensor.is_cuda and self._needs_thread(link))
         if how is None or packing is None:
             link.weights.reserve(output_tensor.nbytes, output_tensor.device)
             work = comm.allgather(input_tensor, output_tensor, wait=not async_op)
             return _Gathering([work], lambda: None) if async_op else None
-        lossy, exact = _rows(packing, comm.size, link.weights, output_tensor)
+        lossy, exact = _rows(packing, link, link.weights, output_tensor)
         packing.pack(input_tensor, lossy[comm.rank], exact[comm.rank])
         step = self._passes.count
         encoding = {"codec": how.codec, "step": step, "intra_node": how.intra_node}
@@ -66,11 +68,21 @@ class AllGather:
 
         def unpack() -> None:
             packing.unpack(output_tensor.view(comm.size, -1), lossy, exact)
+            if async_op and output_tensor.is_cuda:  # FSDP may wait on another stream than the one that allocated them.
+                for tensor in (output_tensor, lossy, exact):
+                    tensor.record_stream(torch.cuda.current_stream(tensor.device))
 
         if async_op:
             return _Gathering(works, unpack)
         unpack()
         return None
+
+    def _needs_thread(self, link: Link) -> bool:
+        """FSDP expects a prefetch only to enqueue, but between machines a host thread has to move the data.
+
+        A mesh of several dimensions has other collectives, with which that thread would launch in no agreed order.
+        """
+        return link.spans_machines and all(p.sharded_param.device_mesh.ndim == 1 for p in self._group.fsdp_params)
 
     def _current(self) -> Link:
         return self._after_forward if self._after_forward and self._group.is_sharded_post_forward else self._link
@@ -129,7 +141,7 @@ class ReduceScatter:
             link.comm.reduce_scatter(input_tensor, output_tensor, **operator)
             return
         comm, rank = link.comm, link.comm.rank
-        lossy, exact = _rows(packing, comm.size, link.gradients, input_tensor)
+        lossy, exact = _rows(packing, link, link.gradients, input_tensor)
         packing.pack(input_tensor.view(comm.size, -1), lossy, exact)
         scale = self._scaling.scale_of_pass() if self._scaling else None
         if scale is not None:
@@ -153,10 +165,13 @@ class ReduceScatter:
 
 
 def _rows(
-    packing: Packing, ranks: int, buffers: SymmetricBuffers, like: torch.Tensor
+    packing: Packing, link: Link, buffers: SymmetricBuffers, like: torch.Tensor
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """The two arrays that travel, with a row for each rank. Collective."""
+    ranks = link.comm.size
     count = ranks * packing.exact_width
     buffers.reserve(count * like.dtype.itemsize, like.device)
     exact = buffers.take(count, like.dtype, like.device).view(ranks, packing.exact_width)
-    return like.new_empty((ranks, packing.lossy_width), dtype=torch.float32), exact
+    # Between the GPUs of a machine the kernels convert halves themselves. Elsewhere that would take another copy.
+    halves = like.dtype in (torch.float16, torch.bfloat16) and like.is_cuda and not link.spans_machines
+    return like.new_empty((ranks, packing.lossy_width), dtype=like.dtype if halves else torch.float32), exact

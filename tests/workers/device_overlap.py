@@ -14,9 +14,10 @@ import torch
 import torch.distributed as dist
 from cuda_stand_in import cupy_arrays
 from cuda_stand_in.arrays import DeviceArray, Event, Stream, call_on
-from cuda_stand_in.runtime import has_context
+from cuda_stand_in.runtime import calls_of, has_context
 from support.cases import RANK, SIZE, Cases
 from support.waiting import DEADLINE, until
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import pycoll.torch
@@ -98,6 +99,26 @@ def ddp_leaves_the_backward_pass_its_stream() -> None:
     overlaps(pycoll.torch.allreduce_hook, pycoll.torch.SharedBuckets(), group)
     state = pycoll.torch.state(codec=None)
     overlaps(pycoll.torch.compress_hook, state, state.communicator)
+
+
+@case
+def fsdp_only_enqueues() -> None:
+    gradients = []
+    for device, spans_machines in (("cpu", False), ("cuda", False), ("cuda", True)):
+        torch.manual_seed(0)
+        model, mesh = torch.nn.Linear(64, 32).to(device), dist.device_mesh.init_device_mesh(device, (SIZE,))
+        fully_shard(model, mesh=mesh, mp_policy=MixedPrecisionPolicy(torch.bfloat16))
+        state = pycoll.torch.compress_fsdp(model)
+        (link,) = state._links.values()
+        link.spans_machines = spans_machines
+        x = (torch.randn(3, 64) + RANK).to(device)
+        model(x).square().sum().backward()
+        # The mock computes torch's operations at the call, so a late GPU would block them too. Polls show a wait.
+        calls = calls_of(lambda model=model, x=x: model(x).square().sum().backward())
+        assert spans_machines or "cudaEventQuery" not in calls
+        gradients.append(model.weight.grad.to_local().cpu())
+        state.close()
+    assert all(torch.equal(gradients[0], each) for each in gradients)
 
 
 @case
