@@ -5,6 +5,7 @@
 
 #include "algo/local.h"
 #include "algo/pipelined.h"
+#include "algo/select.h"
 #include "codec/chunk_codecs.h"
 #include "codec/floats.h"
 #include "comm/peer_exchange.h"
@@ -138,7 +139,8 @@ bool is_summed_densely(Kind kind, const codec::Codec& codec) {
 
 PeerPath peer_path(const Call& call, int ranks) {
   // Many ranks encode partial sums again on their way, which gives other bits.
-  if (algo::are_many(ranks) || ranks > int(kernels::Chunks::kMost) || !codec::chunk_codecs()) return PeerPath::none;
+  static_assert(kernels::Chunks::kMost == algo::kFewRanks);
+  if (algo::are_many(ranks) || !codec::chunk_codecs()) return PeerPath::none;
   // A named dense algorithm sends messages, as it does without a codec.
   if (is_summed_densely(call.kind, *call.compression.codec))
     return call.algo == Algo::automatic ? PeerPath::widened : PeerPath::none;

@@ -12,6 +12,9 @@ namespace {
 template <class Body>
 class Batch {
  public:
+  // Indexed parameters take registers. Left to itself, ptxas spills some to fit one more block.
+  static constexpr uint32_t kResidentBlocks = 2;
+
   void add(uint64_t blocks, const Body& body) {
     std::construct_at(&slots_[size_].body, body);
     blocks_[size_++] = uint32_t(blocks);
@@ -27,8 +30,7 @@ class Batch {
     const uint32_t slot = on.block() % size_, block = on.block() / size_;
     if (block >= blocks_[slot]) return;
     Part<C> part(on, block, blocks_[slot]);
-    const Body body = slots_[slot].body;
-    body(part);
+    slots_[slot].body(part);
   }
 
  private:

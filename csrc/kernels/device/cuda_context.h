@@ -68,8 +68,15 @@ class CudaThread {
 };
 static_assert(Context<CudaThread>);
 
+// How many blocks of a kernel must fit on a multiprocessor. With 0, ptxas chooses.
 template <class Body>
-__global__ void __launch_bounds__(kThreads) run_body(const Body body) {
+constexpr uint32_t kResidentBlocks = 0;
+template <class Body>
+  requires(Body::kResidentBlocks > 0)
+constexpr uint32_t kResidentBlocks<Body> = Body::kResidentBlocks;
+
+template <class Body>
+__global__ void __launch_bounds__(kThreads, kResidentBlocks<Body>) run_body(const Body body) {
   CudaThread on;
   body(on);
 }
