@@ -93,6 +93,8 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         Raises TransportError if the ranks were not started by MPI.
         """
         if self._link is None:
+            if launcher.starting_mpi():
+                launcher.load_mpi()  # It raises the reason why the ranks met without MPI.
             raise TransportError("mpi: these ranks were not started by MPI, so there is no MPI communicator")
         from mpi4py import MPI
 

@@ -148,7 +148,7 @@ def _init(
 def _meet_at_rank_0(job: Job, settings: Settings, wait: bool) -> Communicator:
     """Or joins, if this rank was started again while the others went on."""
     # Only ranks of one `pycoll run` have the key that it drew.
-    job = replace(job, id="pycoll run" if settings.key.is_drawn else settings.job_id or launchers_id(job))
+    job = replace(job, id="pycoll run" if settings.key.is_drawn else settings.job_id or job.id or launchers_id(job))
     until, directions, linger = time.monotonic() + settings.timeout, None, 0.0
     if not own_file("join"):  # `pycoll run` says where to join
         settings = replace(settings, job=job)
@@ -181,7 +181,16 @@ def _make_world(settings: Settings, wait: bool) -> Communicator:
     several = job is not None and job.size > 1
     # A library that imports mpi4py does not make ranks that torchrun started into MPI's.
     if launcher.starting_mpi() or (launcher.mpi4py_initialized() and not several):
-        return _make_mpi_world(settings)
+        from ..environment.mpi_fallback import fallback_job, why_no_mpi  # Other launchers' ranks start without it.
+
+        if not (why := why_no_mpi(settings)):
+            return _make_mpi_world(settings)
+        if not launcher.torch_group():
+            job = fallback_job(why)
+            several = job.size > 1
+            if not several:  # An mpirun of one rank overrules the variables of a larger allocation.
+                warn_of_unknown()
+                return Communicator(make_group(AloneRendezvous(), settings))
     if several and launcher.has_store():
         rendezvous: Rendezvous = at_environments_store(settings.timeout)
     elif torch_group := launcher.torch_group():

@@ -71,13 +71,13 @@ def _by_torchrun(env: Mapping[str, str]) -> Job | None:
     """torchrun, `pycoll run`, torch.multiprocessing and by hand."""
     if not all(name in env for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")):
         return None
-    size, here = _number(env, "WORLD_SIZE"), _number(env, "LOCAL_WORLD_SIZE", 1)
+    size, here = number_in(env, "WORLD_SIZE"), number_in(env, "LOCAL_WORLD_SIZE", 1)
     if here > size > 1:  # some clouds count nodes there
         raise InvalidArgument(
             f"init: WORLD_SIZE is {size} and LOCAL_WORLD_SIZE {here}, so WORLD_SIZE and RANK seem to count nodes; "
             "wanted the total number of processes and this process's global rank"
         )
-    return Job(_number(env, "RANK"), size, env["MASTER_ADDR"], _number(env, "MASTER_PORT"), BY_RANK)
+    return Job(number_in(env, "RANK"), size, env["MASTER_ADDR"], number_in(env, "MASTER_PORT"), BY_RANK)
 
 
 def _by_kubeflow(env: Mapping[str, str]) -> Job | None:
@@ -89,28 +89,30 @@ def _by_kubeflow(env: Mapping[str, str]) -> Job | None:
         raise InvalidArgument(
             f"init: PET_NPROC_PER_NODE is {here}, but nothing says which of them this process is; start it by torchrun"
         )
-    port = _number(env, "PET_MASTER_PORT", PORT)
-    return Job(_number(env, "PET_NODE_RANK"), _number(env, "PET_NNODES"), env["PET_MASTER_ADDR"], port, "PET_NODE_RANK")
+    port = number_in(env, "PET_MASTER_PORT", PORT)
+    return Job(
+        number_in(env, "PET_NODE_RANK"), number_in(env, "PET_NNODES"), env["PET_MASTER_ADDR"], port, "PET_NODE_RANK"
+    )
 
 
 def _by_indexed_job(env: Mapping[str, str]) -> Job | None:
     """An Indexed Job of Kubernetes: host names end with the index, and the manifest says how many there are."""
     if "JOB_COMPLETION_INDEX" not in env or "WORLD_SIZE" not in env:
         return None
-    index = _number(env, "JOB_COMPLETION_INDEX")
+    index = number_in(env, "JOB_COMPLETION_INDEX")
     own = socket.getfqdn()
     first = env.get("MASTER_ADDR") or re.sub(rf"^([^.]*)-{index}(?=\.|$)", r"\1-0", own)
-    return Job(index, _number(env, "WORLD_SIZE"), first, _number(env, "MASTER_PORT", PORT), "JOB_COMPLETION_INDEX")
+    return Job(index, number_in(env, "WORLD_SIZE"), first, number_in(env, "MASTER_PORT", PORT), "JOB_COMPLETION_INDEX")
 
 
 def _by_slurm(env: Mapping[str, str]) -> Job | None:
     """srun, not the batch script itself."""
     if not all(name in env for name in ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_STEP_NODELIST")):
         return None
-    job, step = _number(env, "SLURM_JOB_ID", 0), _number(env, "SLURM_STEP_ID", 0)
+    job, step = number_in(env, "SLURM_JOB_ID", 0), number_in(env, "SLURM_STEP_ID", 0)
     port = 12000 + (job * 64 + step) % 20000  # below those that systems give away
     first = first_host(env["SLURM_STEP_NODELIST"])
-    return Job(_number(env, "SLURM_PROCID"), _number(env, "SLURM_STEP_NUM_TASKS"), first, port, "SLURM_PROCID")
+    return Job(number_in(env, "SLURM_PROCID"), number_in(env, "SLURM_STEP_NUM_TASKS"), first, port, "SLURM_PROCID")
 
 
 def first_host(hosts: str) -> str:
@@ -118,7 +120,7 @@ def first_host(hosts: str) -> str:
     return parse_hosts("init: SLURM_STEP_NODELIST", hosts)[0].name
 
 
-def _number(env: Mapping[str, str], name: str, default: int | None = None) -> int:
+def number_in(env: Mapping[str, str], name: str, default: int | None = None) -> int:
     if name not in env and default is not None:
         return default
     if not env[name].strip().isdecimal():

@@ -117,6 +117,12 @@ def mpi4py_initialized() -> bool:
     return "mpi4py.MPI" in sys.modules
 
 
+def mpi4py_size() -> int:
+    """Of its world, which may come from a launcher that pycoll does not know; 1 unless mpi4py's MPI is running."""
+    mpi = sys.modules.get("mpi4py.MPI")
+    return mpi.COMM_WORLD.size if mpi and mpi.Is_initialized() and not mpi.Is_finalized() else 1
+
+
 def load_mpi() -> ModuleType:
     """Our module for the MPI here, ready for use. Raises TransportError with what does not fit."""
     return load(mpi_launcher())[0]

@@ -56,16 +56,15 @@ def find_mpirun() -> str | None:
 def load(started: str | None) -> tuple[ModuleType, Library]:
     """Our module for the MPI here, and its library. started: whose launcher has started this process, if any's.
 
-    Raises TransportError with one sentence that says what does not fit.
+    Raises TransportError with one sentence that says what does not fit and, after a semicolon, the remedy.
     """
     built = built_for()
     wanted = [started] if started in PACKAGES else list(built)
     if not built or wanted[0] not in built:
-        has = "against " + " and ".join(map(" ".join, built.items())) if built else "without MPI"
-        asks = f"this process was started by {started}'s mpirun" if started else "the program asks for it"
+        name = started if started in PACKAGES else "MPI"
         raise TransportError(
-            f"pycoll was built {has}, but {asks}; start it with pycoll run, or install one of pycoll's wheels, which "
-            "are for both Open MPI and MPICH"
+            f"init: pycoll was built without {name}; install one of pycoll's wheels, or build it again with "
+            f"{name}'s mpicc in PATH"
         )
     library = _find(wanted)
     if library.vendor not in wanted:
@@ -78,7 +77,9 @@ def load(started: str | None) -> tuple[ModuleType, Library]:
         ctypes.CDLL(library.file, os.RTLD_GLOBAL)
         return importlib.import_module(f"pycoll._mpi_{PACKAGES[library.vendor]}"), library
     except ImportError as error:
-        raise TransportError(f"init: the MPI library {library.file} lacks what pycoll needs: {error}") from None
+        raise TransportError(
+            f"init: the MPI library {library.file} lacks what pycoll needs: {error}; see pycoll doctor"
+        ) from None
 
 
 def _find(vendors: list[str]) -> Library:

@@ -192,7 +192,14 @@ def make_group(
 
 
 def _link(rendezvous: StoreRendezvous, settings: Settings, name: str) -> Any:
-    """The _mpi.Link that has these ranks: the world's, but where the first group has only some of its ranks."""
+    """The _mpi.Link that has these ranks: the world's, but where the first group has only some of its ranks.
+
+    None if MPI cannot be loaded.
+    """
+    from ..environment.mpi_fallback import why_no_mpi  # Other launchers' ranks start without it.
+
+    if why_no_mpi(settings):
+        return None
     mpi = launcher.load_mpi()
     if launcher.has_world_link():
         return launcher.world_link(mpi, settings)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 from urllib.parse import urlparse
@@ -11,8 +13,12 @@ from urllib.parse import urlparse
 import torch.distributed as dist
 
 from ..bootstrap.arrivals import meet
-from ..bootstrap.rendezvous import MpiRendezvous
+from ..bootstrap.rendezvous import AloneRendezvous, MpiRendezvous, Rendezvous
+from ..bootstrap.tcp_rendezvous import TcpRendezvous
 from ..environment import launcher
+from ..environment.job import launchers_id
+from ..environment.mpi_fallback import fallback_job, why_no_mpi
+from ..environment.settings import Settings
 from ..errors import TransportError
 
 
@@ -20,12 +26,27 @@ def meet_by_mpi(url: str, timeout: timedelta = timedelta(minutes=5), **settings:
     """Collective over all that mpirun started."""
     if urlparse(url).netloc:
         raise TransportError(f"init_process_group: init_method is {url}, wanted mpi:// and nothing more")
-    mpi = launcher.load_mpi()
-    meet(lambda: launcher.initialize(mpi), timeout.total_seconds())
-    rendezvous = MpiRendezvous(mpi, mpi.world(), timeout.total_seconds())
-    hosts = [name.decode() for name in rendezvous.allgather(socket.gethostname().encode())]
-    host = hosts[0] if len(set(hosts)) > 1 else "localhost"
+    seconds = timeout.total_seconds()
+    own = Settings.from_environment(seconds)
+    if not (why := why_no_mpi(own)):
+        mpi = launcher.load_mpi()
+        meet(lambda: launcher.initialize(mpi), seconds)
+        rendezvous: Rendezvous = MpiRendezvous(mpi, mpi.world(), seconds)
+        hosts = [name.decode() for name in rendezvous.allgather(socket.gethostname().encode())]
+        store = _store(rendezvous, hosts[0] if len(set(hosts)) > 1 else "localhost", timeout)
+    elif (job := fallback_job(why)).size > 1:
+        job = replace(job, id=own.job_id or job.id or launchers_id(job))
+        with closing(TcpRendezvous(job, seconds, own.key, own.ports)) as rendezvous:
+            store = _store(rendezvous, job.host, timeout)
+    else:
+        rendezvous = AloneRendezvous()
+        store = _store(rendezvous, "localhost", timeout)
+    yield store, rendezvous.rank, rendezvous.size
+    raise RuntimeError("mpi://: ranks meet once")
+
+
+def _store(rendezvous: Rendezvous, host: str, timeout: timedelta) -> Any:
+    """Rank 0 serves it, on `host`. Collective."""
     store = dist.TCPStore(host, 0, rendezvous.size, True, timeout, False) if rendezvous.rank == 0 else None
     port = int(rendezvous.allgather(str(store.port if store else 0).encode())[0])
-    yield store or dist.TCPStore(host, port, rendezvous.size, False, timeout, False), rendezvous.rank, rendezvous.size
-    raise RuntimeError("mpi://: ranks meet once")
+    return store or dist.TCPStore(host, port, rendezvous.size, False, timeout, False)

@@ -1,16 +1,30 @@
-"""Built against one MPI and started by the other's mpiexec: one sentence says so, at once, on every rank."""
+"""Built against one MPI and started by the other's mpiexec: ranks meet without MPI, or one of them says why not."""
 
 import os
 import re
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from pycoll.control.sockets import free_port
+
 ROOT = Path(__file__).parents[2]
 ENVIRONMENTS = {"Open MPI": ROOT / ".venv", "MPICH": ROOT / ".venv-mpich"}
 FLAGS = {"Open MPI": ["--map-by", ":OVERSUBSCRIBE"], "MPICH": []}
-PROGRAM = "import pycoll; print(pycoll.init(timeout=10))"
+PROGRAM = """
+import os, numpy, pycoll
+comm = pycoll.init(timeout=30)
+os.write(1, f"{comm} has {comm.allreduce(numpy.array([int(os.environ.get('TERM_OF_SUM', 1))]))}".encode())
+"""
+TORCH = """
+import torch.distributed as dist
+dist.init_process_group("pycoll", "mpi://")
+dist.barrier()
+"""
+AS_ON_TWO_HOSTS = "import os; os.environ.update(OMPI_COMM_WORLD_LOCAL_SIZE='1', MPI_LOCALNRANKS='1')"
+MIXED = pytest.mark.parametrize(("launcher", "library"), [("Open MPI", "MPICH"), ("MPICH", "Open MPI")])
 
 missing = [
     f"{path.name} with {kind} (make {target})"
@@ -23,35 +37,53 @@ pytestmark = [
 ]
 
 
-def run(launcher, library, tmp_path, transport):
+def run(launcher, library, tmp_path, prelude="", **variables):
     """Two ranks of `library`'s Python, started by `launcher`'s mpiexec."""
-    env = {name: value for name, value in os.environ.items() if not re.match("OMPI_|PMI|PMIX|PRTE_|PYCOLL_", name)}
+    env = {
+        name: value for name, value in os.environ.items() if not re.match("OMPI_|PMI|PMIX|PRTE_|PYCOLL_|MASTER_", name)
+    }
     for prefix in ("OMPI", "PRTE"):
         env[f"{prefix}_ALLOW_RUN_AS_ROOT"] = env[f"{prefix}_ALLOW_RUN_AS_ROOT_CONFIRM"] = "1"
-    env["PYCOLL_TRANSPORT"] = transport
+    env |= variables
     command = [ENVIRONMENTS[launcher] / "bin/mpiexec", "-n", "2", *FLAGS[launcher]]
-    command += [ENVIRONMENTS[library] / "bin/python", "-c", PROGRAM]
+    command += ["sh", "-c", '"$@"; exit', "-"]  # Wrappers give the ranks different parents.
+    command += [ENVIRONMENTS[library] / "bin/python", "-c", prelude + PROGRAM]
     return subprocess.run(command, env=env, cwd=tmp_path, capture_output=True, text=True, timeout=60)
 
 
-@pytest.mark.parametrize("transport", ["auto", "shm", "mpi"])
-@pytest.mark.parametrize(("launcher", "library"), [("Open MPI", "MPICH"), ("MPICH", "Open MPI")])
-def test_the_wrong_mpiexec(launcher, library, tmp_path, transport):
-    done = run(launcher, library, tmp_path, transport)
-    assert done.returncode != 0
-    sentences = re.findall(r"^pycoll\.errors\.(\w+): (.*)$", done.stderr, re.MULTILINE)
-    assert sentences, done.stderr
-    for kind, sentence in sentences:
-        assert kind == "TransportError"
-        assert re.match(
-            rf"pycoll was built against {library} \d[\d.]*, but this process was started by {launcher}'s mpirun",
-            sentence,
-        )
-        assert "start it with pycoll run, or install one of pycoll's wheels" in sentence
+def check(done, total=2, transport="shm"):
+    assert done.returncode == 0, done.stderr
+    assert all(f"rank {rank} of 2 over {transport}> has [{total}]" in done.stdout for rank in (0, 1)), done
+
+
+@MIXED
+def test_two_jobs_of_the_other_mpiexec_at_once(launcher, library, tmp_path):
+    with ThreadPoolExecutor() as pool:
+        jobs = {term: pool.submit(run, launcher, library, tmp_path, TERM_OF_SUM=str(term)) for term in (1, 10)}
+    for term, job in jobs.items():
+        check(job.result(), 2 * term)
+
+
+@MIXED
+def test_hosts_meet_at_master_addr(launcher, library, tmp_path):
+    address = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+    done = run(launcher, library, tmp_path, AS_ON_TWO_HOSTS, PYCOLL_TRANSPORT="tcp", **address)
+    check(done, transport="tcp")
+    assert done.stderr.count("using TCP between hosts") == 1
+
+
+@MIXED
+@pytest.mark.parametrize(("transport", "remedy"), [("auto", "set MASTER_ADDR"), ("mpi", "install one of pycoll's")])
+def test_the_remedy_is_named_once(launcher, library, tmp_path, transport, remedy):
+    done = run(launcher, library, tmp_path, AS_ON_TWO_HOSTS, PYCOLL_TRANSPORT=transport)
+    assert done.returncode and "Traceback" not in done.stderr, done
+    assert done.stderr.count(f"pycoll was built without {launcher}; {remedy}") == 1, done
+
+
+def test_torch_under_the_other_mpiexec(tmp_path):
+    check(run("MPICH", "Open MPI", tmp_path, TORCH))
 
 
 @pytest.mark.parametrize("mpi", list(ENVIRONMENTS))
 def test_the_right_mpiexec(mpi, tmp_path):
-    done = run(mpi, mpi, tmp_path, "auto")
-    assert done.returncode == 0, done.stderr
-    assert all(f"<pycoll.Communicator rank {rank} of 2 over shm>" in done.stdout for rank in (0, 1))
+    check(run(mpi, mpi, tmp_path, PYCOLL_TRANSPORT="mpi"), transport="mpi")

@@ -234,7 +234,7 @@ def _peer(comm: Any, arguments: argparse.Namespace) -> Any:
     elif arguments.dtype in ("float16", "bfloat16") or arguments.op == "avg":
         impossible = f"MPI has no {'avg' if arguments.op == 'avg' else arguments.dtype}"
     elif comm.transport == "alone" or not started_by_mpi(comm):
-        impossible = "ranks were not started by MPI"
+        impossible = "ranks were not started by MPI, or pycoll could not load it"
     if arguments.peer == "none" or (arguments.peer is None and impossible):
         return None
     if impossible:

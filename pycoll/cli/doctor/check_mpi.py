@@ -89,7 +89,7 @@ def transport(mpi: Mpi) -> Check:
     """The library that pycoll would load against the mpirun that starts ranks: vendor and version."""
     name, built = "MPI transport", built_for()
     if mpi.vendor not in built:
-        return warn(name, f"pycoll was built without {mpi.vendor}, so pycoll run uses its own launcher", reinstall())
+        return warn(name, f"pycoll was built without {mpi.vendor}, so ranks use shared memory and TCP", reinstall())
     fix = "unset PYCOLL_LIBMPI" if named_mpi_library() else f"{PIP} --force-reinstall {PACKAGES[mpi.vendor]}"
     try:
         _, loaded = load(mpi.vendor)
