@@ -14,7 +14,7 @@ import torch
 
 from .._core import is_plain
 from ..device_arrays import check_storage, has_kernels
-from ..errors import InvalidArgument
+from ..errors import DeviceError, InvalidArgument
 from ..logger import log
 from ..torch_internals.modes import copy_by_subclass, handles_operators, unobserved
 
@@ -33,7 +33,11 @@ def _runs_kernels(device: int) -> bool:
         return False
     from .. import _cuda
 
-    if why := _cuda.why_no_kernels(device):
+    try:
+        why = _cuda.why_no_kernels(device)
+    except DeviceError as error:  # torch may run on a driver that is too old for pycoll's runtime, or on ROCm.
+        why = f"cannot use GPU {device} ({error})"
+    if why:
         log.warning("%s; its tensors go through host memory", why)
     return not why
 

@@ -122,6 +122,17 @@ def test_a_driver_that_is_too_old_is_told_from_none():
         runtime.configure(driver=0)
 
 
+@pytest.mark.skipif(bool(cuda_stand_in.why_not()), reason=cuda_stand_in.why_not())
+def test_the_torch_backend_uses_host_memory_if_the_driver_is_too_old(caplog):
+    staging = pytest.importorskip("pycoll.torch.staging")
+    runtime.configure(driver=11080)
+    try:
+        assert not staging._runs_kernels.__wrapped__(0)
+    finally:
+        runtime.configure(driver=0)
+    assert "driver knows only CUDA 11.8" in caplog.text
+
+
 def test_the_real_module_needs_a_driver():
     if cuda_stand_in.has_gpu():
         pytest.skip("there is a CUDA device")
