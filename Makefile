@@ -10,6 +10,9 @@ PYTHON ?= $(shell for python in python3 python3.14 python3.13 python3.12 python3
 JOBS ?= $(shell nproc 2>/dev/null || echo 2)
 WERROR ?= $(if $(CI),ON,OFF)
 PYTEST_ARGS ?=
+# Only the build reads it, and ranks would warn of an unknown setting.
+PYCOLL_CUDA ?= AUTO
+unexport PYCOLL_CUDA
 
 # cmake is taken from PyPI where the machine has none, or one too old.
 CMAKE_IS_THERE := $(shell cmake --version 2>/dev/null | awk 'NR == 1 {split($$3, v, "."); print (v[1] > 3 || v[2] >= 22) ? "yes" : ""}')
@@ -263,7 +266,7 @@ faults: $(OPENMPI)/build $(OPENMPI)/test ## a thousand faults in ranks and 200 b
 wheel-test: build/core site ## a newcomer installs a wheel in a fresh environment, and follows README and the first tutorial
 	rm -rf build/wheel
 	$(call PIP,.venv) wheel . --no-deps --no-build-isolation -w build/wheel -C build-dir=build/plain \
-	  -C cmake.define.PYCOLL_CORE="$(CURDIR)/build/cpp/libpycoll.so" $(call unoptimized,-O0)
+	  -C cmake.define.PYCOLL_CORE="$(CURDIR)/build/cpp/libpycoll.so" -C cmake.define.PYCOLL_CUDA=OFF $(call unoptimized,-O0)
 	cd tests && ../.venv/bin/python -m newcomer ../build/wheel
 
 wheels: $(OPENMPI)/wheels ## dist/: the sdist, and a tried manylinux wheel for each Python that is here; PYTHONS="..." names them
@@ -337,7 +340,7 @@ $(1)/.stamps/viewers: requirements/viewers.txt | $(1)/.stamps/setup
 $(1)/.stamps/build: $(1)/.stamps/setup build/core $$(SOURCES)
 	$$(call INSTALL,$(1)) --no-deps --no-build-isolation -C build-dir=build/$(2) -C cmake.define.PYCOLL_WERROR=$$(WERROR) $$(CUDA_WISH) \
 	  -C cmake.define.PYCOLL_CORE="$$(CURDIR)/build/cpp/libpycoll.so" \
-	  $(if $(filter mpich,$(2)),$(call unoptimized,-O1),-C cmake.define.PYCOLL_CUDA=ON) -e .
+	  $(if $(filter mpich,$(2)),$(call unoptimized,-O1)) -C cmake.define.PYCOLL_CUDA=$(if $(filter mpich,$(2)),OFF,$(PYCOLL_CUDA)) -e .
 	touch $$@
 endef
 $(eval $(call environment,.venv,openmpi))

@@ -51,11 +51,14 @@ foreach(module IN ITEMS _core _mpi_openmpi _mpi_mpich _cuda)
   endif()
 endforeach()
 
+list(JOIN PYCOLL_CUDA_CODES " " cuda_codes)
 file(WRITE "${CMAKE_CURRENT_BINARY_DIR}/_build_info.py"
 "# Written by the build: what this installation was compiled with.
 VERSION = \"${PYCOLL_VERSION}\"
 COMPILER = \"${CMAKE_CXX_COMPILER_ID} ${CMAKE_CXX_COMPILER_VERSION}\"
 MPIS = {\"openmpi\": \"${PYCOLL_MPI_VERSION_openmpi}\", \"mpich\": \"${PYCOLL_MPI_VERSION_mpich}\"}
 CUDA_COMPILER = \"${CMAKE_CUDA_COMPILER_VERSION}\"
+CUDA_CODES = \"${cuda_codes}\"
+WHY_NO_CUDA = \"${PYCOLL_NO_CUDA}\"
 ")
 install(FILES "${CMAKE_CURRENT_BINARY_DIR}/_build_info.py" DESTINATION pycoll)

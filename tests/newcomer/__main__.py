@@ -38,6 +38,8 @@ class Newcomer:
         assert "allreduce: 4 ranks, transport shm" in follow([block], self.folder, self.env)
         self.advice = self.asks_doctor()
         assert self.advice["torch"]["status"] == "warn", self.advice
+        assert self.advice["CUDA module"]["found"] == "not built: PYCOLL_CUDA was OFF", self.advice
+        assert self.advice["MPI modules"]["found"].startswith("built for Open MPI"), self.advice
 
     def trains(self) -> None:
         said = follow(blocks_of(FIRST), self.folder, self.env)

@@ -21,6 +21,7 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 WORK, DIST = ROOT / "build" / "wheels", ROOT / "dist"
 PLATFORM = f"manylinux_2_28_{toolchain.MACHINE}"
+MOST_BYTES = 20_000_000
 
 
 def run(*words: object) -> str:
@@ -42,12 +43,13 @@ def interpreters() -> Iterator[str]:
             print(f"{name}: not found")
 
 
-def build_core() -> Path:
-    """libpycoll knows no Python, so it is compiled once."""
-    run("cmake", "-S", ROOT, "-B", WORK / "core", "-G", "Ninja", "-DPYCOLL_PYTHON=OFF", "-DPYCOLL_MPI=OFF")
-    run("cmake", "--build", WORK / "core", "--target", "pycoll")
-    run("strip", "--strip-unneeded", "-o", WORK / "libpycoll.so", WORK / "core" / "libpycoll.so")
-    return WORK / "libpycoll.so"
+def build_core() -> dict[str, Path]:
+    """libpycoll and the CUDA kernels know no Python, so they are compiled once. Returns the defines that name them."""
+    folder, core = WORK / "core", WORK / "libpycoll.so"
+    run("cmake", "-S", ROOT, "-B", folder, "-G", "Ninja", "-DPYCOLL_PYTHON=OFF", "-DPYCOLL_MPI=OFF", "-DPYCOLL_CUDA=ON")
+    run("cmake", "--build", folder, "--target", "pycoll", "pycoll_cuda_kernels")
+    run("strip", "--strip-unneeded", "-o", core, folder / core.name)
+    return {"PYCOLL_CORE": core, "PYCOLL_CUDA_KERNELS": folder / "libpycoll_cuda_kernels.a"}
 
 
 def build_wheel(python: Path, folder: Path, **defines: object) -> Path:
@@ -62,6 +64,8 @@ def build_wheel(python: Path, folder: Path, **defines: object) -> Path:
     (wheel,) = (folder / "done").iterdir()
     if foreign := [name for name in zipfile.ZipFile(wheel).namelist() if ".libs/" in name and ".so" in name]:
         sys.exit(f"{wheel.name} has libraries of others: {foreign}")
+    if wheel.stat().st_size > MOST_BYTES:
+        sys.exit(f"{wheel.name} has {wheel.stat().st_size} bytes, wanted at most {MOST_BYTES}")
     return wheel
 
 
@@ -71,13 +75,13 @@ def main() -> None:
     run(sys.executable, "-m", "build", "--sdist", "--no-isolation", "--outdir", DIST, ROOT)
     begin = time.monotonic()
     core = build_core()
-    print(f"libpycoll: {time.monotonic() - begin:.0f} s", flush=True)
+    print(f"libpycoll and the CUDA kernels: {time.monotonic() - begin:.0f} s", flush=True)
     for interpreter in sys.argv[1:] or interpreters():
         with tempfile.TemporaryDirectory(prefix="pycoll-wheel-") as name:
             python = Path(name, "venv", "bin", "python")
             run(interpreter, "-m", "venv", python.parents[1])
             begin = time.monotonic()
-            wheel = build_wheel(python, Path(name), PYCOLL_CORE=core, PYCOLL_MPI_HEADERS=headers)
+            wheel = build_wheel(python, Path(name), PYCOLL_CUDA="ON", PYCOLL_MPI_HEADERS=headers, **core)
             print(f"{wheel.name}: {wheel.stat().st_size / 1e6:.1f} MB, {time.monotonic() - begin:.0f} s", flush=True)
             run(python, "-m", "pip", "install", "--no-compile", wheel)
             print(run(python, HERE / "try_installed.py"), flush=True)

@@ -1,4 +1,4 @@
-"""A compiler for manylinux_2_28 without a container, from conda-forge.
+"""Compilers for manylinux_2_28 without a container, from conda-forge.
 
 As in manylinux's own images, programs are linked to glibc 2.28 and to a libstdc++ of its time; only what that lacks of
 C++20 is linked in.
@@ -13,7 +13,12 @@ from pathlib import Path
 MACHINE = platform.machine()
 TARGET = f"{MACHINE}-conda-linux-gnu"
 SUBDIR = "linux-64" if MACHINE == "x86_64" else f"linux-{MACHINE}"
-PACKAGES = {"compiler": [f"gxx_impl_{SUBDIR}=12", f"sysroot_{SUBDIR}=2.28"], "old": ["--no-deps", "libstdcxx-ng=7"]}
+PACKAGES = {
+    "compiler": [f"gxx_impl_{SUBDIR}=12", f"sysroot_{SUBDIR}=2.28"],
+    "old": ["--no-deps", "libstdcxx-ng=7"],
+    # The machine's own nvcc is not used: sm_120 needs CUDA 12.8, and the runtime of CUDA 13 refuses drivers before 580.
+    "cuda": ["cuda-nvcc-impl=12.9", "cuda-cuobjdump=12.9"],
+}
 
 
 def environment(folder: Path) -> dict[str, str]:
@@ -23,7 +28,7 @@ def environment(folder: Path) -> dict[str, str]:
             continue
         conda = next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None)
         if not conda:
-            sys.exit("make wheels needs micromamba, mamba or conda for its compiler; with Docker, run cibuildwheel")
+            sys.exit("make wheels needs micromamba, mamba or conda for its compilers; with Docker, run cibuildwheel")
         create = [conda, "create", "--quiet", "--yes", "-c", "conda-forge", "-p", folder / name]
         subprocess.run([*create, *packages], check=True, timeout=1800)
     new = next((folder / "compiler").rglob("libstdc++.a"))
@@ -33,5 +38,8 @@ def environment(folder: Path) -> dict[str, str]:
     return {
         "CC": f"{programs}-gcc",
         "CXX": f"{programs}-g++",
+        "CUDACXX": f"{folder}/cuda/bin/nvcc",
+        "CUDAHOSTCXX": f"{programs}-g++",
+        "CUDAFLAGS": "-Xfatbin=-compress-all",  # --compress-mode=size would need the driver of CUDA 12.4.
         "LDFLAGS": f"-L{folder}/link -pthread -Wl,--exclude-libs,libstdc++.a",
     }

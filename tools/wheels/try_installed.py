@@ -1,16 +1,21 @@
-"""Tries the pycoll of a fresh environment, whose Python runs this: without an MPI, then with each that it is built for.
+"""Tries the wheel in a fresh environment, whose Python runs this: CUDA, ranks without an MPI, then with each.
 
-It installs these MPIs there, and removes them again.
+It installs these MPIs there, and removes them again. CUDACXX names the nvcc that built the wheel.
 """
 
 import os
+import re
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
-from pycoll.environment.mpi_library import PACKAGES, built_for
+from pycoll import _cuda
+from pycoll.cli.run.mpirun import AS_ROOT
+from pycoll.environment.mpi_library import PACKAGES
 
 ROOT = Path(__file__).resolve().parents[2]
+CODES = ("sm_80.cubin", "sm_90.cubin", "sm_100.cubin", "sm_120.cubin", "sm_80.ptx")
 RANK = """
 import sys, numpy, pycoll, pycoll.mapreduce
 comm = pycoll.init(timeout=30)
@@ -36,11 +41,32 @@ def ranks(launcher: str, transport: str) -> None:
     run("pycoll.cli", "run", "-n", 4, *how, sys.executable, "-c", RANK, transport)
 
 
+def check_cuda() -> None:
+    """Every source file must have code for every architecture, and the runtime must accept the drivers of CUDA 12."""
+    cuobjdump = Path(os.environ["CUDACXX"]).with_name("cuobjdump")
+    listing = subprocess.check_output([cuobjdump, "--list-elf", "--list-ptx", _cuda.__file__], text=True, timeout=60)
+    found = Counter(re.findall(r"sm_\d+\.\w+", listing))
+    if set(found) != set(CODES) or len(set(found.values())) > 1:
+        sys.exit(f"the CUDA module has {dict(found)}, wanted equally many of {', '.join(CODES)}")
+    if _cuda.RUNTIME_VERSION // 1000 != 12:
+        sys.exit(f"the CUDA module has runtime {_cuda.RUNTIME_VERSION}, wanted that of CUDA 12")
+
+
+def benchmark() -> None:
+    """The README's, by the environment's own launcher."""
+    programs = Path(sys.executable).parent
+    line = [programs / "mpiexec", "-n", "2", programs / "pycoll", "bench", "allreduce", "--sizes", "8"]
+    env = os.environ | AS_ROOT | {"PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe"}
+    subprocess.run(line, check=True, timeout=600, cwd=os.sep, env=env, stdout=subprocess.DEVNULL)
+
+
 if __name__ == "__main__":
+    check_cuda()
     ranks("auto", "shm")
     ranks("env", "tcp")
-    for vendor in built_for():
-        run("pip", "install", "--quiet", "-r", ROOT / "requirements" / f"{PACKAGES[vendor]}.txt")
+    for package in PACKAGES.values():
+        run("pip", "install", "--quiet", "-r", ROOT / "requirements" / f"{package}.txt")
         ranks("mpi", "mpi")
-        run("pip", "uninstall", "--quiet", "--yes", PACKAGES[vendor])
-    print(f"Python {sys.version.split()[0]}: shared memory, TCP,", ", ".join(built_for()) or "no MPI")
+        benchmark()
+        run("pip", "uninstall", "--quiet", "--yes", package)
+    print(f"Python {sys.version.split()[0]}: shared memory, TCP,", ", ".join([*PACKAGES, *CODES]))

@@ -16,7 +16,7 @@ from harness import ROOT
 HERE = Path(__file__).resolve().parent
 LIBRARY = ROOT / "build" / "libbelief_kernels.so"
 BODIES = cuda_stand_in.BUILT / "libbelief_bodies.so"
-CODES = ("sm_80", "sm_90", "sm_100")  # those of pycoll's wheels, which cmake/PycollCuda.cmake names
+CODES = ("sm_80", "sm_90", "sm_100", "sm_120")  # those of pycoll's wheels, which cmake/PycollCuda.cmake names
 
 
 def find_nvcc() -> str | None:

@@ -8,6 +8,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from ... import _build_info
 from ...environment.launcher import is_launched
 from ...errors import DeviceError
 from .check import Check, fail, ok, warn
@@ -24,7 +25,9 @@ def everything() -> list[Check]:
         from ... import _cuda
 
         devices = range(_cuda.device_count())
-    except ImportError:
+    except ImportError as error:
+        if _build_info.CUDA_COMPILER:
+            return [warn("CUDA", f"the CUDA module does not load: {error}", reinstall())]
         rebuild = reinstall("-C", "cmake.define.PYCOLL_CUDA=ON")
         return [warn("CUDA", f"{name}, but pycoll was built without CUDA", rebuild) if name else ok("CUDA", "no GPU")]
     except DeviceError as error:

@@ -10,6 +10,8 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from ... import _build_info
+from ...environment.mpi_library import built_for
 from ...errors import InvalidArgument
 from ...torch_versions import OLDEST, release_of
 from .. import machine
@@ -53,7 +55,7 @@ def python() -> Check:
 
 def core() -> list[Check]:
     try:
-        from ... import _build_info, _core
+        from ... import _core
     except ImportError as error:
         return [fail("pycoll", f"the compiled core does not load: {error}", reinstall())]
     built = ok("pycoll", f"{_build_info.VERSION}, built with {_build_info.COMPILER}")
@@ -61,6 +63,18 @@ def core() -> list[Check]:
         return [built, simd(_core.simd())]
     except InvalidArgument as wrong:
         return [built, fail("SIMD", str(wrong), "unset PYCOLL_SIMD")]
+
+
+def modules() -> list[Check]:
+    """What this installation contains, whatever the machine has."""
+    if _build_info.CUDA_COMPILER:
+        codes = ", ".join(_build_info.CUDA_CODES.split()).replace("compute_", "PTX of compute_")
+        cuda = f"built with nvcc {_build_info.CUDA_COMPILER} for {codes}"
+    else:
+        cuda = f"not built: {_build_info.WHY_NO_CUDA}"
+    mpis = " and ".join(map(" ".join, built_for().items()))
+    mpi = f"built for {mpis}" if mpis else "not built: mpirun's ranks use shared memory and TCP"
+    return [ok("CUDA module", cuda), ok("MPI modules", mpi)]
 
 
 def simd(used: str) -> Check:
@@ -106,4 +120,4 @@ def gpu() -> str:
 
 
 def everything() -> list[Check]:
-    return [python(), *core(), torch(), mpi4py()]
+    return [python(), *core(), *modules(), torch(), mpi4py()]

@@ -1,0 +1,36 @@
+"""What PYCOLL_CUDA makes of an nvcc that is missing, broken or too old."""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+MODULE = Path(__file__).parents[2] / "cmake" / "PycollNvcc.cmake"
+CMAKE = shutil.which("cmake", path=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+
+
+@pytest.mark.skipif(not CMAKE, reason="needs cmake")
+@pytest.mark.parametrize(
+    ("script", "reason"),
+    [
+        ("", "there is no nvcc at"),
+        ("exit 1", "is not a working nvcc"),
+        ("echo release 11.8", "is from CUDA 11.8"),
+        ("echo release 12.9", "cannot compile"),
+    ],
+)
+def test_only_auto_builds_without_a_working_nvcc(script, reason, tmp_path):
+    nvcc = tmp_path / "nvcc"
+    if script:
+        nvcc.write_text(f"#!/bin/sh\n{script}\n")
+        nvcc.chmod(0o755)
+    project = f'cmake_minimum_required(VERSION 3.22)\nproject(test NONE)\ninclude("{MODULE}")\n'
+    (tmp_path / "CMakeLists.txt").write_text(project)
+    for mode, code, words in (("AUTO", 0, "building without"), ("ON", 1, "Install a CUDA Toolkit")):
+        line = [CMAKE, "-S", tmp_path, "-B", tmp_path / "build", f"-DPYCOLL_CUDA={mode}"]
+        done = subprocess.run(line, env=os.environ | {"CUDACXX": str(nvcc)}, capture_output=True, text=True, timeout=60)
+        said = " ".join((done.stdout + done.stderr).split())
+        assert done.returncode == code and reason in said and words in said, said
