@@ -88,6 +88,8 @@ def _launcher_pid() -> int:
 def _fail(sentence: str) -> NoReturn:
     """Raises on every rank. If the program does not catch it, rank 0 alone prints it, and without a traceback."""
     error, previous, is_first = TransportError(sentence), sys.excepthook, not _rank()
+    # A library, unlike our module, may be missing on some hosts only, and MPICH's launcher would let them end silently.
+    is_first |= MPICH in built_for() and os.environ.get("MPI_LOCALRANKID") == "0"
 
     def report(kind: type[BaseException], raised: BaseException, trace: TracebackType | None) -> None:
         if raised is not error:
