@@ -3,7 +3,7 @@
 #include <optional>
 
 #include "device/cuda_aware.h"
-#include "device/pinned_pool.h"
+#include "device/segment_pool.h"
 
 namespace pycoll {
 namespace {

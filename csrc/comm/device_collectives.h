@@ -31,14 +31,14 @@ class DeviceCollectives {
 
   ZeroCopy& zero_copy() { return runner_.zero_copy(); }
   DeviceStream& stream() { return stream_; }
-  PinnedPool& pinned() { return pinned_; }
+  SegmentPool& pinned() { return pinned_; }
 
  private:
   void release_arrays();
   void limit_lead(Deadline deadline, std::string_view operation);
 
   DeviceStream stream_;
-  PinnedPool pinned_;  // for messages
+  SegmentPool pinned_;  // for messages
   const std::shared_ptr<NodeMemories> memories_;
   const std::unique_ptr<Staging> world_, node_;  // node_: null where it is world_, or there is none
   CollectiveRunner runner_;

@@ -6,7 +6,6 @@
 #include "algo/select.h"
 #include "comm/nccl_collectives.h"
 #include "comm/peer_compressed.h"
-#include "device/cuda_aware.h"
 
 namespace pycoll {
 namespace {
@@ -30,9 +29,7 @@ Dispatcher::Dispatcher(Transport& world, Transport* node, std::vector<int> node_
       workspace_(stream),
       residual_(stream),
       nccl_(stream ? std::make_unique<NcclCollectives>(world.of_host(), (node ? node : &world)->peers(), *stream)
-                   : nullptr) {
-  if (stream) prepare_device_memory(world.of_host(), *stream);
-}
+                   : nullptr) {}
 
 Dispatcher::~Dispatcher() = default;
 

@@ -51,11 +51,6 @@ class DeviceRuntime {
   virtual void release(std::byte* memory, Stream stream) noexcept = 0;
   // Returns released memory of the calling thread's device to the driver. Wait for the releasing stream first.
   virtual void trim_pool() = 0;
-  // Whether other processes could open the memory by a handle. That of pools they cannot, and so many an MPI fails on
-  // it.
-  virtual bool is_shareable(const std::byte* memory) = 0;
-  // From now on allocate() gives such memory for this stream, as far as there is room for it.
-  virtual void prefer_shareable(Stream stream) = 0;
   // Of the calling thread's device, for other processes of the machine too: by its handle they open it, and they close
   // it before it is released.
   using Handle = std::array<std::byte, 64>;

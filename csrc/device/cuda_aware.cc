@@ -38,24 +38,19 @@ bool travels(Transport& transport, Trial& trial, DeviceStream& stream, Bytes mem
 
 }  // namespace
 
-void prepare_device_memory(Transport& transport, DeviceStream& stream) {
-  const auto* const memory = dynamic_cast<DeviceMemory*>(&transport);
-  if (memory && memory->state != DeviceMemory::State::refused) device_runtime().prefer_shareable(stream.handle());
-}
-
 void try_device_memory(Transport& transport, DeviceStream& stream, Deadline deadline) {
   auto* const memory = dynamic_cast<DeviceMemory*>(&transport);
   if (!memory || memory->state != DeviceMemory::State::claimed) return;
   Net net(transport, deadline);
   Trial trial(net);
   std::byte* room = nullptr;
-  bool taken =
-      trial.is_allowed() && trial.run([&] { room = device_runtime().allocate(2 * kLongestTried, stream.handle()); });
+  bool taken = trial.is_allowed() && trial.run([&] { room = device_runtime().allocate_shared(2 * kLongestTried); });
   for (const size_t bytes : kTried) taken = taken && travels(transport, trial, stream, {room, 2 * bytes}, deadline);
   memory->state = taken ? DeviceMemory::State::taken : DeviceMemory::State::refused;
+  // After a failure, messages may still be under way in the memory.
   if (taken)
-    device_runtime().release(room, stream.handle());
-  else  // Messages may still be under way in the memory, so it stays as long as the stream.
+    memory->trial_memory = {room, [](std::byte* each) { device_runtime().release_shared(each); }};
+  else
     trial.log_failure("messages of GPUs go through host memory on their way to MPI");
 }
 

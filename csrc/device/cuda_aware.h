@@ -6,9 +6,6 @@
 
 namespace pycoll {
 
-// Before scratch memory is taken for the stream: if the transport may get to see it, it comes from no pool.
-void prepare_device_memory(Transport& transport, DeviceStream& stream);
-
 // Collective, by ranks that are in step and have nothing under way. Where it is claimed and nobody has tried yet, every
 // rank's device sends messages to the next one's, and what comes there is compared. From then on
 // transport.takes(device) tells, alike on all ranks: it is false if a message was wrong, failed or did not come. It is

@@ -5,7 +5,6 @@
 #include <bit>
 
 #include "core/device_stream.h"
-#include "device/block_cache.h"
 #include "device/virtual_memory.h"
 #include "kernels/device/copy_cuda.h"
 #include "kernels/device/pipeline_cuda.h"
@@ -80,7 +79,6 @@ class CudaRuntime final : public DeviceRuntime {
     return stream;
   }
   void destroy_stream(Stream stream) noexcept override {
-    shareable_.remove(stream);
     cudaStreamDestroy(of(stream));
   }
 
@@ -107,21 +105,12 @@ class CudaRuntime final : public DeviceRuntime {
   }
 
   std::byte* allocate(size_t bytes, Stream stream) override {
-    std::byte* const block = shareable_.take(bytes, stream);
-    return block ? block : kernels::cuda::allocate(bytes, stream);
+    return kernels::cuda::allocate(bytes, stream);
   }
   void release(std::byte* memory, Stream stream) noexcept override {
-    if (!shareable_.give_back(memory, stream)) kernels::cuda::release(memory, stream);
+    kernels::cuda::release(memory, stream);
   }
   void trim_pool() override { kernels::cuda::trim_pool(); }
-  bool is_shareable(const std::byte* memory) override {
-    using GetAttribute = int (*)(void* value, int attribute, unsigned long long address);
-    static const auto get = reinterpret_cast<GetAttribute>(kernels::cuda::driver_function("cuPointerGetAttribute"));
-    constexpr int kIpcCapable = 10;  // CU_POINTER_ATTRIBUTE_IS_LEGACY_CUDA_IPC_CAPABLE
-    uint64_t capable = 0;            // The header does not say how wide its "boolean" is.
-    return get(&capable, kIpcCapable, reinterpret_cast<uintptr_t>(memory)) == 0 && capable;
-  }
-  void prefer_shareable(Stream stream) override { shareable_.add(stream); }
   // Not of a pool: the driver shares only what cudaMalloc gave.
   std::byte* allocate_shared(size_t bytes) override {
     void* memory;
@@ -209,8 +198,6 @@ class CudaRuntime final : public DeviceRuntime {
       if (has_context({int16_t(device)})) return {int16_t(device)};
     return {};
   }
-
-  BlockCache shareable_{*this};
 };
 
 }  // namespace

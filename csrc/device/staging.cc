@@ -11,14 +11,12 @@ namespace pycoll {
 namespace {
 
 constexpr size_t kSegmentBytes = 512 << 10;
-constexpr size_t kPassedBytes = 16 << 20;  // a segment, where the transport takes the device's memory
-constexpr size_t kDepth = 8;               // segments of a message under way: a thread may get no core for milliseconds
-constexpr size_t kPinnedBytes = 128 << 20;  // above this a message has one segment under way
+constexpr size_t kPassedBytes = 4 << 20;  // a segment, where the transport takes the device's memory
+constexpr size_t kDepth = 8;              // segments of a message under way: a thread may get no core for milliseconds
+constexpr size_t kStagedBytes = 128 << 20;  // above this a message has one segment under way
 constexpr double kStagingLook = 0.02;       // seconds between two looks around
 constexpr double kAbandonWithin = 5;        // seconds that copies under way get to end after a failure
 
-// A transport that takes the device's memory gets it in long segments, once the device is done. Memory of a pool
-// still goes through pinned memory, which the peer need not know: many an MPI fails on it.
 bool passes_on(const Transport& inner, const DeviceStream& stream) {
   return inner.takes(stream.device());
 }
@@ -51,8 +49,7 @@ Transport::Ticket Staging::post_recv(int peer, Bytes bytes, Traffic traffic) {
 
 Transport::Ticket Staging::post(int peer, std::byte* data, size_t bytes, Traffic traffic, bool sending) {
   inner_.account(sending ? bytes : 0);
-  const bool in_place = bytes && passes_on(inner_, stream_) && device_runtime().is_shareable(data);
-  transfers_.emplace(++last_, Transfer{data, bytes, peer, traffic, sending, in_place});
+  transfers_.emplace(++last_, Transfer{data, bytes, peer, traffic, sending});
   if (bytes) lines_[{peer, traffic, sending}].push_back(last_);
   progress();
   return last_;
@@ -61,7 +58,7 @@ Transport::Ticket Staging::post(int peer, std::byte* data, size_t bytes, Traffic
 void Staging::progress() {
   for (auto& [key, line] : lines_) advance(line);
   while (!landed_.empty() && landed_.front().copied->reached()) {
-    pool_.give_back(landed_.front().host, landed_.front().bytes);
+    landed_.front().pool->give_back(landed_.front().memory, landed_.front().bytes);
     events_.push_back(std::move(landed_.front().copied));
     landed_.pop_front();
   }
@@ -83,18 +80,24 @@ void Staging::advance(std::deque<Ticket>& line) {
 
 // The first of a line always has one segment, so that ranks cannot wait for each other's pinned memory.
 bool Staging::has_room(const Transfer& transfer, bool first) const {
-  if (transfer.in_place || (transfer.segments.empty() && first)) return true;
-  return transfer.segments.size() < kDepth && pool_.taken() < kPinnedBytes;
+  if (transfer.segments.empty() && first) return true;
+  return transfer.segments.size() < kDepth && pinned_.taken() + on_device_.taken() < kStagedBytes;
+}
+
+Staging::Segment Staging::take_segment(size_t bytes) {
+  try {
+    if (passes_on(inner_, stream_)) return {&on_device_, on_device_.take(bytes), bytes, nullptr};
+  } catch (const DeviceError&) {  // The device is full. The peer need not know where a segment lies.
+  }
+  return {&pinned_, pinned_.take(bytes), bytes, nullptr};
 }
 
 void Staging::begin(Transfer& transfer) {
   const size_t most = passes_on(inner_, stream_) ? kPassedBytes : kSegmentBytes;
   const size_t bytes = std::min(most, transfer.bytes - transfer.begun);
-  Segment segment{transfer.in_place ? transfer.data + transfer.begun : pool_.take(bytes), bytes, nullptr};
-  if (transfer.in_place) {
-    segment.copied = mark(stream_);
-  } else if (transfer.sending) {
-    device_runtime().copy(segment.host, transfer.data + transfer.begun, bytes, to_host_.handle());
+  Segment segment = take_segment(bytes);
+  if (transfer.sending) {
+    device_runtime().copy(segment.memory, transfer.data + transfer.begun, bytes, to_host_.handle());
     segment.copied = mark(to_host_);
   }
   if (segment.copied) ++copying_;
@@ -110,7 +113,7 @@ void Staging::post_copied(Transfer& transfer) {
       events_.push_back(std::move(segment.copied));
       --copying_;
     }
-    const Bytes bytes(segment.host, segment.bytes);
+    const Bytes bytes(segment.memory, segment.bytes);
     segment.ticket = transfer.sending ? inner_.post_send(transfer.peer, bytes, transfer.traffic)
                                       : inner_.post_recv(transfer.peer, bytes, transfer.traffic);
     segment.posted = true;
@@ -122,12 +125,10 @@ void Staging::end_segments(Transfer& transfer) {
     Segment& segment = transfer.segments.front();
     if (!segment.posted || !inner_.test(segment.ticket)) return;
     const size_t bytes = segment.bytes;
-    if (transfer.in_place) {
-      // It has come from, or to, where it belongs.
-    } else if (transfer.sending) {
-      pool_.give_back(segment.host, bytes);
+    if (transfer.sending) {
+      segment.pool->give_back(segment.memory, bytes);
     } else {
-      device_runtime().copy(transfer.data + transfer.ended, segment.host, bytes, to_device_.handle());
+      device_runtime().copy(transfer.data + transfer.ended, segment.memory, bytes, to_device_.handle());
       segment.copied = mark(to_device_);
       landed_.push_back(std::move(segment));
     }
@@ -195,6 +196,9 @@ void Staging::abandon() {
       // The device has failed as well: nothing is copied any more.
     }
   }
+  for (const auto& [ticket, transfer] : transfers_)
+    for (const Segment& segment : transfer.segments)
+      if (segment.pool == &on_device_) on_device_.leak(segment.memory);
   transfers_.clear();
   lines_.clear();
   copying_ = 0;

@@ -1,6 +1,7 @@
 // Messages of a device's memory over any transport. They are cut in segments, which go device -> pinned host memory ->
 // transport -> pinned host memory -> device. Several are under way at once, so that copies in both directions and the
-// transport work at the same time.
+// transport work at the same time. A CUDA-aware MPI gets segments in device memory instead, and never the arrays
+// themselves, since it cannot cancel a transfer after a failure.
 //
 // Its memory is the device's, always. A receive is complete when its copies are enqueued and the operation's stream
 // waits for them: what is enqueued there next finds the data.
@@ -12,7 +13,7 @@
 
 #include "core/device_stream.h"
 #include "device/bounce.h"
-#include "device/pinned_pool.h"
+#include "device/segment_pool.h"
 #include "transport/transport.h"
 
 namespace pycoll {
@@ -43,7 +44,8 @@ class Staging final : public Transport {
 
  private:
   struct Segment {
-    std::byte* host;
+    SegmentPool* pool;
+    std::byte* memory;
     size_t bytes;
     std::unique_ptr<DeviceEvent> copied;  // until the copy from or to the device is done
     Ticket ticket = 0;                    // of the transport, once it is posted there
@@ -55,7 +57,6 @@ class Staging final : public Transport {
     int peer;
     Traffic traffic;
     bool sending;
-    bool in_place = false;              // the transport gets the device's memory itself
     size_t begun = 0, ended = 0;        // bytes
     std::deque<Segment> segments = {};  // begun and not ended, in order
   };
@@ -71,6 +72,7 @@ class Staging final : public Transport {
   void progress();
   void advance(std::deque<Ticket>& line);
   bool has_room(const Transfer& transfer, bool first) const;
+  Segment take_segment(size_t bytes);
   void begin(Transfer& transfer);
   void post_copied(Transfer& transfer);
   void end_segments(Transfer& transfer);
@@ -81,7 +83,7 @@ class Staging final : public Transport {
   DeviceStream& stream_;
   DeviceStream to_host_, to_device_;
   const std::unique_ptr<DeviceBounce> bounce_;
-  PinnedPool pool_;
+  SegmentPool pinned_, on_device_{SegmentPool::Memory::device};
   std::map<Ticket, Transfer> transfers_;
   std::map<Line, std::deque<Ticket>> lines_;
   std::deque<Segment> landed_;                        // received, on their way to the device

@@ -1,6 +1,7 @@
 // What a transport derives beside Transport that may send from the memory of CUDA devices and receive there.
 #pragma once
 #include <cstdint>
+#include <memory>
 
 #include "transport/transport.h"
 
@@ -17,6 +18,7 @@ class DeviceMemory {
 
   virtual ~DeviceMemory() = default;
   State state = State::refused;
+  std::shared_ptr<std::byte> trial_memory;  // It is kept, because freeing it waits for the whole device.
 };
 
 }  // namespace pycoll

@@ -16,7 +16,6 @@
 #include "core/device_runtime.h"
 #include "core/error.h"
 #include "core/partition.h"
-#include "device/block_cache.h"
 #include "kernels/reduce.h"
 
 namespace late {
@@ -44,7 +43,6 @@ class LateDevice : public DeviceRuntime {
     const std::lock_guard lock(mutex_);
     auto* const queue = static_cast<Queue*>(stream);
     while (!queue->empty()) step();
-    shareable_.remove(stream);
     streams_.erase(queue);
     delete queue;
   }
@@ -73,21 +71,18 @@ class LateDevice : public DeviceRuntime {
   }
 
   std::byte* allocate(size_t bytes, Stream stream) override {
-    if (std::byte* const block = shareable_.take(bytes, stream)) return block;
     std::byte* const memory = allocate_shared(bytes);
     const std::lock_guard lock(mutex_);
     pooled_[memory] = bytes;
     return memory;
   }
   void release(std::byte* memory, Stream stream) noexcept override {
-    if (shareable_.give_back(memory, stream)) return;
     enqueue(stream, [this, memory] {
       pooled_.erase(memory);
       std::free(memory);
     });
   }
-  void prefer_shareable(Stream stream) override { shareable_.add(stream); }
-  bool is_shareable(const std::byte* memory) override {
+  bool is_shareable(const std::byte* memory) {
     const std::lock_guard lock(mutex_);
     return !lies_in(pooled_, memory);
   }
@@ -268,7 +263,6 @@ class LateDevice : public DeviceRuntime {
   std::minstd_rand random_;
   std::set<Queue*> streams_;
   Ranges pooled_, pinned_;
-  BlockCache shareable_{*this};
 };
 
 }  // namespace late

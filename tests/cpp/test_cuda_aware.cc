@@ -1,5 +1,4 @@
-// A transport that takes a device's memory is found out by a trial, and then gets messages as they are: when the device
-// is done with them, and not before (late_device.h).
+// A transport that takes device memory is found by a self-test, and then gets staging buffers on the device.
 #include "core/log.h"
 #include "jobs.h"
 #include "late_device.h"
@@ -37,12 +36,14 @@ class Claiming final : public queues::QueueTransport, public DeviceMemory {
 
   size_t longest = 0;  // message, in bytes
   size_t staged = 0;   // messages in pinned memory
+  std::vector<const std::byte*> long_messages;
 
  private:
   void note(ConstBytes bytes) {
     auto& device = static_cast<late::LateDevice&>(device_runtime());
     PYCOLL_CHECK_AS(TransportError, device.is_shareable(bytes.data()), "cuIpcGetMemHandle failed");
     longest = std::max(longest, bytes.size());
+    if (bytes.size() > 4096) long_messages.push_back(bytes.data());
     staged += device.is_pinned(bytes.data());
   }
 
@@ -63,6 +64,7 @@ std::vector<std::shared_ptr<Claiming>> run_twice(Fault fault, Operation&& operat
     DeviceStream stream(Device{0});
     for (int turn = 0; turn < 2; ++turn) {
       all[size_t(rank)]->longest = all[size_t(rank)]->staged = 0;
+      all[size_t(rank)]->long_messages.clear();
       operation(comm, stream);
     }
   });
@@ -84,20 +86,22 @@ TEST("messages of a device's memory go to a transport that takes them") {
   }
 }
 
-TEST("so do those of scratch memory, which is of no pool") {
+TEST("so do those of scratch memory") {
   late::LateDevice device(7);
   for (const DType dtype : {DType::f32, DType::f16})  // halves are widened there
     for (const auto& transport : run_job_twice(Fault::none, Kind::allreduce, dtype))
       CHECK(transport->state == DeviceMemory::State::taken && transport->staged == 0);
 }
 
-TEST("arrays of a pool go through the host, whatever their peers' are") {
+TEST("the transport never gets an array itself, which it could not give back after a failure") {
   late::LateDevice device(8);
+  const std::byte* arrays[kRanks] = {};
   const auto sum = [&](Communicator& comm, DeviceStream& stream) {
     constexpr size_t kBytes = kCount * sizeof(int32_t);
     std::vector<int32_t> ordinary(kCount);
     Scratch pooled(&stream);
     std::byte* const memory = comm.rank() == 1 ? pooled.get(kBytes).data() : reinterpret_cast<std::byte*>(&ordinary[0]);
+    arrays[comm.rank()] = memory;
     device.fill(memory, std::byte{1}, kBytes, stream.handle());
     Call call;
     call.kind = Kind::allreduce;
@@ -110,7 +114,11 @@ TEST("arrays of a pool go through the host, whatever their peers' are") {
     stream.synchronize(Deadline::after(60), "allreduce");
     CHECK(size_t(std::count(memory, memory + kBytes, std::byte{kRanks})) == kBytes);
   };
-  for (const auto& transport : run_twice(Fault::none, sum)) CHECK((transport->staged > 0) == (transport->rank() == 1));
+  for (const auto& transport : run_twice(Fault::none, sum)) {
+    CHECK(transport->staged == 0 && !transport->long_messages.empty());
+    for (const std::byte* const message : transport->long_messages)
+      CHECK(uintptr_t(message) - uintptr_t(arrays[transport->rank()]) >= kCount * sizeof(int32_t));
+  }
 }
 
 TEST("all go through the host, with one warning, where the transport does not keep its word") {

@@ -120,14 +120,6 @@ CUresult free_addresses(CUdeviceptr, size_t) {
   return CUDA_SUCCESS;  // unmap() has given them back
 }
 
-// Only whether cudaIpcGetMemHandle takes the memory.
-CUresult pointer_attribute(void* value, CUpointer_attribute attribute, CUdeviceptr at) {
-  const auto allocation = runtime().memory.find(reinterpret_cast<void*>(at));
-  if (attribute != CU_POINTER_ATTRIBUTE_IS_LEGACY_CUDA_IPC_CAPABLE || !allocation) return CUDA_ERROR_INVALID_VALUE;
-  *static_cast<bool*>(value) = !allocation->pool && !allocation->imported;
-  return CUDA_SUCCESS;
-}
-
 }  // namespace
 
 void* virtual_memory_function(const char* name) {
@@ -142,7 +134,6 @@ void* virtual_memory_function(const char* name) {
       {"cuMemMap", reinterpret_cast<void*>(map)},
       {"cuMemUnmap", reinterpret_cast<void*>(unmap)},
       {"cuMemSetAccess", reinterpret_cast<void*>(allow)},
-      {"cuPointerGetAttribute", reinterpret_cast<void*>(pointer_attribute)},
   };
   for (const auto& [known, function] : all)
     if (!std::strcmp(name, known)) return function;

@@ -1,0 +1,35 @@
+// Memory for segments on their way. It is reused, since pinning or allocating a page takes longer than copying it.
+#pragma once
+#include <map>
+#include <vector>
+
+#include "core/bytes.h"
+
+namespace pycoll {
+
+class SegmentPool {
+ public:
+  // Device memory comes from cudaMalloc, since many MPIs fail on that of CUDA's pools.
+  enum class Memory { pinned, device };
+
+  explicit SegmentPool(Memory kind = Memory::pinned) : kind_(kind) {}
+  ~SegmentPool();
+  SegmentPool(const SegmentPool&) = delete;
+  SegmentPool& operator=(const SegmentPool&) = delete;
+
+  // Memory for `bytes` bytes until it is given back.
+  std::byte* take(size_t bytes);
+  void give_back(std::byte* memory, size_t bytes);
+  // The memory is never reused or freed, because somebody else may still access it.
+  void leak(std::byte* memory) { std::erase(all_, memory); }
+  // Bytes that are taken now.
+  size_t taken() const { return taken_; }
+
+ private:
+  const Memory kind_;
+  std::vector<std::byte*> all_;
+  std::map<size_t, std::vector<std::byte*>> free_;  // by their bytes
+  size_t taken_ = 0;
+};
+
+}  // namespace pycoll
