@@ -70,7 +70,7 @@ class LateDevice : public DeviceRuntime {
     return count->reached >= count->recorded;
   }
 
-  std::byte* allocate(size_t bytes, Stream stream) override {
+  std::byte* allocate(size_t bytes, Stream) override {
     std::byte* const memory = allocate_shared(bytes);
     const std::lock_guard lock(mutex_);
     pooled_[memory] = bytes;
