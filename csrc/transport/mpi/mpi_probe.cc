@@ -30,21 +30,25 @@ class Probe {
 
   bool is_fast() {
     if (is_slower(kShortProbe, kSlowShortProbe) || is_slower(kLong, kSlowLongProbe)) return false;
-    int wins = 0;
+    // Noise only adds time, so the best turns are compared.
+    double eager = liveness::kNever, whole = eager;
     for (int turn = 0; turn < kProbeTurns; ++turn) {
-      const double eager = exchange(kLong, MpiQueue::kEagerPiece);
-      wins += eager > kLeastGain * exchange(kLong, kLong);
+      eager = std::min(eager, exchange(kLong, MpiQueue::kEagerPiece));
+      whole = std::min(whole, exchange(kLong, kLong));
     }
-    return 2 * wins > kProbeTurns;
+    return eager > kLeastGain * whole;
   }
 
  private:
   static constexpr size_t kLong = MpiQueue::kLongPiece;
 
-  // The first attempts also connect and map memory.
+  // The first attempts also connect, map memory and open the congestion window. A very slow one is not repeated often.
   bool is_slower(size_t bytes, double seconds) {
-    for (int attempt = 0; attempt < 3; ++attempt)
-      if (exchange(bytes, bytes) <= seconds) return false;
+    for (int attempt = 0; attempt < kProbeTurns; ++attempt) {
+      const double took = exchange(bytes, bytes);
+      if (took <= seconds) return false;
+      if (attempt > 0 && took > 10 * seconds) break;
+    }
     return true;
   }
 
