@@ -78,9 +78,7 @@ class CudaRuntime final : public DeviceRuntime {
     PYCOLL_CUDA(cudaStreamCreateWithPriority(&stream, cudaStreamNonBlocking, greatest));
     return stream;
   }
-  void destroy_stream(Stream stream) noexcept override {
-    cudaStreamDestroy(of(stream));
-  }
+  void destroy_stream(Stream stream) noexcept override { cudaStreamDestroy(of(stream)); }
 
   Event create_event() override {
     cudaEvent_t event;
@@ -104,12 +102,8 @@ class CudaRuntime final : public DeviceRuntime {
     return true;
   }
 
-  std::byte* allocate(size_t bytes, Stream stream) override {
-    return kernels::cuda::allocate(bytes, stream);
-  }
-  void release(std::byte* memory, Stream stream) noexcept override {
-    kernels::cuda::release(memory, stream);
-  }
+  std::byte* allocate(size_t bytes, Stream stream) override { return kernels::cuda::allocate(bytes, stream); }
+  void release(std::byte* memory, Stream stream) noexcept override { kernels::cuda::release(memory, stream); }
   void trim_pool() override { kernels::cuda::trim_pool(); }
   // Not of a pool: the driver shares only what cudaMalloc gave.
   std::byte* allocate_shared(size_t bytes) override {

@@ -76,7 +76,7 @@ size_t MpiQueue::next_piece_bytes(const Transfer& transfer) const {
 }
 
 // Marks the next bytes of the backlog as started.
-Bytes MpiQueue::claim(size_t bytes) {
+Bytes MpiQueue::begin_part(size_t bytes) {
   Transfer& transfer = *transfers_[next_];
   transfer.started += bytes;
   if (transfer.started == transfer.memory.size()) ++next_;
@@ -87,8 +87,8 @@ void MpiQueue::send_piece() {
   const Transfer& first = *transfers_[next_];
   const bool carries = first.is_header && may_be_header(first) && next_ + 1 < transfers_.size() &&
                        !transfers_[next_ + 1]->memory.empty();
-  const Bytes header = carries ? claim(first.memory.size()) : Bytes();
-  const Bytes part = claim(carries ? carried_bytes(*transfers_[next_]) : next_piece_bytes(first));
+  const Bytes header = carries ? begin_part(first.memory.size()) : Bytes();
+  const Bytes part = begin_part(carries ? carried_bytes(*transfers_[next_]) : next_piece_bytes(first));
   MpiPiece piece = first.in_place ? MpiPiece{nullptr, part.size()} : link_.buffers().take(part.size(), header.size());
   piece.header = header.size();
   std::byte* const data = piece.buffer ? piece.buffer.get() : part.data();
@@ -100,7 +100,7 @@ void MpiQueue::send_piece() {
 
 void MpiQueue::receive_piece() {
   const Transfer& transfer = *transfers_[next_];
-  const Bytes part = claim(next_piece_bytes(transfer));
+  const Bytes part = begin_part(next_piece_bytes(transfer));
   const size_t spare = may_be_header(transfer) ? kEagerPiece : 0;
   MpiPiece piece = transfer.in_place ? MpiPiece{nullptr, part.size()} : link_.buffers().take(part.size(), spare);
   std::byte* const data = piece.buffer ? piece.buffer.get() : part.data();
@@ -156,7 +156,7 @@ void MpiQueue::deliver(const std::byte* data, size_t bytes) {
 void MpiQueue::deliver_carried() {
   const size_t wanted = carried_bytes(*transfers_.front());
   if (wanted == carried_size_) {
-    deliver(carried_.buffer.get() + carried_.bytes, claim(wanted).size());
+    deliver(carried_.buffer.get() + carried_.bytes, begin_part(wanted).size());
   } else {
     missing_ = wanted - std::min(wanted, carried_size_);
     error_ = missing_ ? MPI_ERR_COUNT : MPI_ERR_TRUNCATE;

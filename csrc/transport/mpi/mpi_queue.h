@@ -59,7 +59,7 @@ class MpiQueue {
   // These need the link's mutex.
   void start_pieces();
   size_t next_piece_bytes(const Transfer& transfer) const;
-  Bytes claim(size_t bytes);
+  Bytes begin_part(size_t bytes);
   void send_piece();
   void receive_piece();
   void keep_if_started(MpiPiece piece);
