@@ -21,6 +21,7 @@ class Claiming final : public queues::QueueTransport, public DeviceMemory {
   bool takes(Device device) const override { return device.is_host() || state == State::taken; }
   Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override {
     note(bytes);
+    if (traffic == kTrialTraffic) tried = const_cast<std::byte*>(bytes.data());
     if (fault_ == Fault::none || state != State::claimed || bytes.size() < (1 << 20))
       return QueueTransport::post_send(peer, bytes, traffic);
     if (fault_ == Fault::drops) return 0;
@@ -37,6 +38,7 @@ class Claiming final : public queues::QueueTransport, public DeviceMemory {
   size_t longest = 0;  // message, in bytes
   size_t staged = 0;   // messages in pinned memory
   std::vector<const std::byte*> long_messages;
+  std::byte* tried = nullptr;  // the memory of the self-test
 
  private:
   void note(ConstBytes bytes) {
@@ -127,8 +129,11 @@ TEST("all go through the host, with one warning, where the transport does not ke
   late::LateDevice device(6);
   for (const Fault fault : {Fault::changes, Fault::drops, Fault::raises}) {
     warnings = 0;
-    for (const auto& transport : run_job_twice(fault, Kind::allreduce))
+    for (const auto& transport : run_job_twice(fault, Kind::allreduce)) {
       CHECK(transport->state == DeviceMemory::State::refused && transport->staged > 0);
+      // A failed self-test never frees its memory, since messages may still be in transit.
+      device.release_shared(transport->tried);
+    }
     CHECK(warnings == 1);
   }
   set_log_hook(nullptr);

@@ -383,8 +383,14 @@ TEST("ranks whose proxy ends their sockets and drops their calls do not take eac
   });
   for (Proxy& proxy : proxies) proxy.break_every(1);
   const auto all = job.transports();
-  CHECK(eventually([&] { return all[0]->peers().life(1) != Life::alive && all[1]->peers().life(0) != Life::alive; }));
-  CHECK(all[0]->peers().life(1) == Life::silent && all[1]->peers().life(0) == Life::silent);
+  // A redial can withdraw the verdict, so the check looks at the values that ended the wait.
+  Life of_first = Life::alive, of_second = Life::alive;
+  CHECK(eventually([&] {
+    of_second = all[0]->peers().life(1);
+    of_first = all[1]->peers().life(0);
+    return of_first != Life::alive && of_second != Life::alive;
+  }));
+  CHECK(of_first == Life::silent && of_second == Life::silent, int(of_first), " and ", int(of_second));
 }
 
 TEST("a rank that was left out is told, and does not take the others for dead when they leave") {
