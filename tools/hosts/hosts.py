@@ -177,6 +177,8 @@ class Hosts:
 
     def slow_way(self, source: int, target: int, rate: str) -> None:
         """From now on only what one host sends to another has this rate. For near hosts with one interface."""
+        # After a pause, HTB sends one packet ahead of its rate. With GSO, that packet could be most of a transfer.
+        _batch("ip", self.names[source], ["link set eth0 gso_max_segs 1"])
         for shape in (
             "qdisc del dev eth0 root",
             "qdisc add dev eth0 root handle 1: htb default 1 r2q 1000",
