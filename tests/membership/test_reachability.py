@@ -11,13 +11,13 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from support.namespaces import Forks, Hosts, missing
-from support.waiting import DEADLINE, Flags, until
+from support.waiting import DEADLINE, NEVER, Flags, until
 
 import pycoll
 from pycoll.control.dial import dial
 from pycoll.environment.settings import Settings
 from pycoll.key import Key
-from pycoll.membership import join, reachability_server
+from pycoll.membership import backoff, join, reachability_server
 from pycoll.membership.join_server import JoinServer
 from pycoll.membership.prober import Prober
 from pycoll.membership.reachability import Report, Status, connected
@@ -75,6 +75,46 @@ def test_nobody_is_invited_across_a_cut(cut, firewalled, variables, tmp_path) ->
             outage.close()
             results = ranks.wait(DEADLINE)
     assert [result.returncode for result in results] == [0] * 4, [result.stderr for result in results]
+
+
+@pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
+def test_a_newcomer_retries_a_join_that_the_members_abandoned_during_an_outage(tmp_path) -> None:
+    flags, address, original = Flags(), tmp_path / "address", join.meet
+    cut, abandoned = 3, 4
+
+    def body(rank: int) -> None:
+        def fail_once(*arguments):
+            grown, join.meet = original(*arguments), original
+            flags.set(rank)
+            flags.wait(cut)
+            if rank < 2:
+                grown.close()
+                raise pycoll.TransportError("another member was lost")
+            return grown
+
+        os.environ.update(WORLD_SIZE="2", PYCOLL_SECRET=KEY.secret)
+        join.meet, join._MEETING_SECONDS = fail_once, DEADLINE
+        backoff._SHORTEST = 0
+        if rank == 2:
+            os.environ["PYCOLL_JOIN"] = until(lambda: address.exists() and address.read_text())
+        comm = pycoll.init(NEVER)
+        if rank == 0:
+            address.write_text(comm.join_address)
+        while comm.size < 3:
+            comm = comm.grow()
+            if flags.is_set(cut):
+                flags.set(abandoned + rank)
+            time.sleep(0.02)
+        assert comm.allreduce(np.ones(1)) == 3
+        comm.close()
+
+    with Hosts(3) as hosts, Forks(hosts, range(3), body) as ranks:
+        flags.wait(0, 1, 2)
+        with hosts.cut_off([2]):
+            flags.set(cut)
+            flags.wait(abandoned, abandoned + 1)
+        results = ranks.wait(DEADLINE)
+    assert [result.returncode for result in results] == [0] * 3, [result.stderr for result in results]
 
 
 def test_a_report_counts_while_it_is_fresh_and_covers_the_present_members(monkeypatch) -> None:

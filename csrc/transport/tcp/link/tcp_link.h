@@ -50,7 +50,7 @@ class TcpLink final : public Link, private tcp::Connections::Owner {
   bool is_covered_by(const std::set<int>& ranks);
   // Without those that have ended or been given up.
   std::vector<int> neighbours();
-  // Gives the rank up for good, and closes its connections.
+  // Gives up a newcomer whose join has failed.
   void dismiss(int rank);
   // Begins to connect to the neighbours among the ranks from `first_new` on, or to all if this is one of them. Places
   // are in rank order. Collective. interfaces: by which this rank's data leave, all at the same time; none: by the

@@ -51,7 +51,8 @@ void TcpLink::dismiss(int rank) {
                ", wanted another of ", size());
   give_up(rank);
   const std::lock_guard lock(mutex_);
-  if (notes_.contains(rank)) detach(rank);
+  // A newcomer that has connected may be waiting for this rank, and an outage would swallow the goodbye.
+  if (notes_.contains(rank) && !health_of(rank).reached) detach(rank);
 }
 
 // The higher rank dials first, so that usually one socket is made for a pair.
