@@ -37,6 +37,11 @@ def bits(rate: str) -> float:
     return inf if rate == "none" else float(rate[:-4]) * UNITS[rate[-4:]]
 
 
+def bytes_sent() -> int:
+    """Bytes that the interface of this process's host has sent, with headers, acknowledgements and heartbeats."""
+    return int(Path("/proc/self/net/dev").read_text().partition("eth0:")[2].split()[8])
+
+
 def as_ranks(hosts: Hosts, commands: Sequence[Sequence[str]]) -> list[list[str]]:
     """The commands with torchrun's variables, as the ranks of one job whose rendezvous is on the first host."""
     ranks = []

@@ -6,7 +6,6 @@ import dataclasses
 import json
 import zlib
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -14,14 +13,13 @@ from gpt.methods import Method, learner_of
 from gpt.text import Text
 from gpt.training import Task, train
 from harness import machine
-from harness.hosts import Forks, Hosts, failure_of
+from harness.hosts import Forks, Hosts, bytes_sent, failure_of
 
 import pycoll
 
 from . import peers
 
 LINKS = {"unlimited": ("none", ""), "slow": ("10mbit", "25ms")}  # a host's rate, and the delay of one way
-SENT = Path("/proc/self/net/dev")
 
 Result = dict[str, Any]
 
@@ -69,7 +67,7 @@ def _rank(run: Run, text: Text, task: Task) -> None:
         learner = peers.peer_of(method, model, run.lr, task)
     else:
         learner = learner_of(comm, method, model, run.lr)
-    curve = train(comm, learner, text, task, run.seed, run.stop, _carried)
+    curve = train(comm, learner, text, task, run.seed, run.stop, bytes_sent)
     with learner.common_model():
         whole = [getattr(parameter, "full_tensor", parameter.detach)() for parameter in model.parameters()]
         weights = zlib.crc32(b"".join(tensor.detach().float().numpy().tobytes() for tensor in whole))
@@ -77,9 +75,3 @@ def _rank(run: Run, text: Text, task: Task) -> None:
     comm.barrier()
     learner.close()
     comm.close()
-
-
-def _carried() -> int:
-    """Bytes that this host's interface has sent, with headers, acknowledgements and heartbeats."""
-    (line,) = [line for line in SENT.read_text().splitlines() if line.lstrip().startswith("eth0:")]
-    return int(line.partition(":")[2].split()[8])

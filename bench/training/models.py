@@ -1,0 +1,93 @@
+"""The models of the training suite. Each returns logits, with the classes in the last dimension."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+from gpt.model import GPT
+from torch import nn
+
+from .data import DISTILGPT2, MINILM, WORDS
+
+
+class WordModel(nn.Module):
+    """A small transformer whose tied embedding table is most of its parameters."""
+
+    def __init__(self, vocabulary: int = WORDS, width: int = 64, context: int = 32) -> None:
+        super().__init__()
+        self.table = nn.Parameter(0.02 * torch.randn(vocabulary, width))
+        self.positions = nn.Parameter(0.02 * torch.randn(context, width))
+        self.blocks = nn.ModuleList(
+            nn.TransformerEncoderLayer(width, 2, 4 * width, 0.0, "gelu", batch_first=True, norm_first=True)
+            for _ in range(2)
+        )
+        for parameter in self.blocks.parameters():
+            if parameter.dim() > 1:
+                nn.init.normal_(parameter, std=0.02)
+        self.norm, self.mask = nn.LayerNorm(width), nn.Transformer.generate_square_subsequent_mask(context)
+
+    def forward(self, tokens: torch.Tensor) -> torch.Tensor:
+        x = nn.functional.embedding(tokens, self.table) + self.positions
+        for block in self.blocks:
+            x = block(x, self.mask, is_causal=True)
+        return self.norm(x) @ self.table.T
+
+
+class ByteModel(GPT):
+    """The GPT of the language model example."""
+
+    def __init__(self) -> None:
+        super().__init__(width=64, layers=2, context=64)
+
+    def forward(self, rows: torch.Tensor) -> torch.Tensor:
+        return self.head(self.norm(self.blocks(self.tokens(rows) + self.places.weight)))
+
+
+class TopicClassifier(nn.Module):
+    """Pretrained MiniLM with a new head on the mean of its states."""
+
+    def __init__(self, lora: bool = False) -> None:
+        import peft
+        from transformers import AutoModel
+
+        super().__init__()
+        self.head, body = nn.Linear(384, 26), AutoModel.from_pretrained(MINILM, add_pooling_layer=False)
+        self.body = peft.get_peft_model(body, peft.LoraConfig(r=8, lora_alpha=16)) if lora else body
+
+    def forward(self, tokens: torch.Tensor) -> torch.Tensor:
+        mask = tokens != 0
+        states = self.body(input_ids=tokens, attention_mask=mask).last_hidden_state
+        return self.head((states * mask[..., None]).sum(1) / mask.sum(1, keepdim=True))
+
+
+class PretrainedGPT2(nn.Module):
+    """Only its last two blocks train, which keeps a run short on a CPU."""
+
+    def __init__(self) -> None:
+        from transformers import AutoModelForCausalLM
+
+        super().__init__()
+        self.body = AutoModelForCausalLM.from_pretrained(DISTILGPT2).requires_grad_(False)
+        self.body.transformer.h[-2:].requires_grad_(True)
+
+    def forward(self, tokens: torch.Tensor) -> torch.Tensor:
+        return self.body(tokens, use_cache=False).logits
+
+
+class RowLSTM(nn.Module):
+    """Reads an image two rows at a time."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.lstm, self.head = nn.LSTM(56, 96, batch_first=True), nn.Linear(96, 10)
+
+    def forward(self, images: torch.Tensor) -> torch.Tensor:
+        return self.head(self.lstm(images.view(-1, 14, 56))[0][:, -1])
+
+
+def cnn(norm: Callable[[int], nn.Module]) -> nn.Module:
+    layers: list[nn.Module] = []
+    for before, after in (1, 16), (16, 32), (32, 64):
+        layers += [nn.Conv2d(before, after, 3, 2, 1, bias=False), norm(after), nn.ReLU()]
+    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(1024, 10))

@@ -1,0 +1,69 @@
+"""One run of the training suite, with each rank on an emulated host."""
+
+from __future__ import annotations
+
+import json
+import zlib
+from typing import Any
+
+import torch
+from gpt.methods import LOCAL, Method
+from harness.hosts import Forks, Hosts, bytes_sent, output_of
+
+import pycoll
+
+from .tasks import Task, loss_of
+
+DENSE, ALONE, LOCAL_SGD = "dense", "alone", "local"
+
+
+def measure(task: Task, method: str, seed: int, timeout: float) -> dict[str, Any]:
+    """Returns the loss, the accuracy and the bytes that a host sent. Exits if a rank fails."""
+    # The ranks are forks, so they share the data, the first weights and what the first optimizer imports.
+    task.data()
+    torch.optim.SGD([torch.zeros(1)])
+    torch.manual_seed(seed)
+    model, ranks = task.model(), 1 if method == ALONE else task.ranks
+    with Hosts(ranks) as hosts, Forks(hosts, range(ranks), lambda _: _rank(task, model, method, seed)) as forks:
+        return json.loads(output_of(method, forks.wait(timeout)).splitlines()[-1])
+
+
+def _wrap(optimizer: torch.optim.Optimizer, method: str, comm: pycoll.Communicator) -> Any:
+    if method in (DENSE, ALONE):
+        return pycoll.DistributedOptimizer(optimizer, comm=comm)
+    if method == LOCAL_SGD:
+        # This sends about as many bytes as SparseLoCo's defaults.
+        return pycoll.LocalSGD(optimizer, comm=comm, sync_every=128 // comm.size, codec="int4")
+    parsed = Method.parse(method)
+    return LOCAL[parsed.name](optimizer, comm=comm, **parsed.options)
+
+
+def _rank(task: Task, model: torch.nn.Module, method: str, seed: int) -> None:
+    comm, train = pycoll.init(), task.data().train
+    batches = task.batches(comm.rank, seed)
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    optimizer = _wrap(task.optimizer(trained, task.lr), method, comm)
+    model.train()
+    comm.barrier()
+    before = bytes_sent(), optimizer.stats()["wire_bytes"]
+    for step, rows in enumerate(batches):
+        optimizer.param_groups[0]["lr"] = task.lr_at(step)
+        optimizer.zero_grad()
+        loss_of(model(train.x[rows]), train.y[rows]).backward()
+        if task.clips:
+            optimizer.clip_grad_norm_(1.0)
+        optimizer.step()
+    if method not in (DENSE, ALONE):
+        optimizer.synchronize()
+    comm.barrier()
+    sent = bytes_sent() - before[0], optimizer.stats()["wire_bytes"] - before[1]
+    digest = zlib.crc32(torch.nn.utils.parameters_to_vector(trained).detach().numpy().tobytes())
+    totals, payloads, digests = zip(*comm.allgather_object((*sent, digest)), strict=True)
+    if len(set(digests)) > 1:
+        raise RuntimeError("the ranks ended with different weights")
+    if comm.rank == 0:
+        traffic = {"bytes": sum(totals) // comm.size, "payload_bytes": sum(payloads) // comm.size}
+        print(json.dumps(task.evaluate(model) | traffic))
+    comm.barrier()
+    optimizer.close()
+    comm.close()

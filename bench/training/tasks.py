@@ -1,0 +1,81 @@
+"""The tasks of the training suite."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
+
+import torch
+from torch import nn
+
+from . import data, models
+
+
+@dataclass(frozen=True)
+class Task:
+    """batch: examples per rank and step. classifies: the task is judged by accuracy instead of loss."""
+
+    data: Callable[[], data.Data]
+    model: Callable[[], nn.Module]
+    optimizer: Callable[..., torch.optim.Optimizer]
+    lr: float
+    ranks: int
+    steps: int
+    batch: int
+    classifies: bool = False
+    iid: bool = True
+    clips: bool = True
+    final_lr_fraction: float = 0.0
+
+    def lr_at(self, step: int) -> float:
+        """A warm-up over 5 % of the steps, and cosine decay."""
+        cosine = 0.5 + 0.5 * math.cos(math.pi * step / self.steps)
+        return self.lr * min(1, 20 * (step + 1) / self.steps) * (cosine + self.final_lr_fraction * (1 - cosine))
+
+    def batches(self, rank: int, seed: int) -> tuple[torch.Tensor, ...]:
+        """The indices of each step's examples. torch's generator must be in the same state on all ranks."""
+        count = len(self.data().train.x)
+        share = (torch.randperm(count) if self.iid else torch.arange(count)).chunk(self.ranks)[rank]
+        torch.manual_seed(100 * seed + rank)
+        epochs = [share[torch.randperm(len(share))] for _ in range(self.steps * self.batch // len(share) + 1)]
+        return torch.cat(epochs).split(self.batch)[: self.steps]
+
+    @torch.no_grad()
+    def evaluate(self, model: nn.Module) -> dict[str, float]:
+        """The held-out loss, and the accuracy in per cent."""
+        test, loss, correct = self.data().test, 0.0, 0
+        model.eval()
+        for x, y in zip(test.x.split(4 * self.batch), test.y.split(4 * self.batch), strict=True):
+            logits = model(x)
+            loss += float(loss_of(logits, y)) * y.numel()
+            correct += int((logits.argmax(-1) == y).sum())
+        return {"loss": loss / test.y.numel(), "accuracy": 100 * correct / test.y.numel()}
+
+
+def loss_of(logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+    return nn.functional.cross_entropy(logits.flatten(0, -2), labels.flatten())
+
+
+_ADAMW = partial(torch.optim.AdamW, fused=True)
+_PRETRAINING = partial(_ADAMW, betas=(0.9, 0.95))
+_SGD = partial(torch.optim.SGD, momentum=0.9, weight_decay=5e-4, fused=True)
+
+_WORDS = Task(data.words, models.WordModel, _PRETRAINING, 4e-3, ranks=4, steps=800, batch=4)
+_MINILM = Task(data.topics, models.TopicClassifier, _ADAMW, 5e-5, ranks=2, steps=128, batch=8, classifies=True)
+_CNN = Task(data.clothes, partial(models.cnn, nn.BatchNorm2d), _SGD, 0.05, 4, 800, 16, classifies=True, clips=False)
+_DECAYING = partial(_PRETRAINING, weight_decay=0.1)
+
+TASKS = {
+    "gpt": Task(data.documentation, models.ByteModel, _DECAYING, 4e-3, 4, 2000, 4, final_lr_fraction=0.1),
+    "words": _WORDS,
+    "words-non-iid": replace(_WORDS, iid=False),
+    "minilm": _MINILM,
+    "minilm-lora": replace(_MINILM, model=partial(models.TopicClassifier, lora=True), lr=1e-3),
+    "cnn": _CNN,
+    "cnn-non-iid": replace(_CNN, model=partial(models.cnn, partial(nn.GroupNorm, 4)), iid=False),
+    # These two test whether the recipe generalizes, so never tune on them.
+    "distilgpt2": Task(data.verbs, models.PretrainedGPT2, _ADAMW, 1e-4, ranks=2, steps=80, batch=1),
+    "lstm": Task(data.clothes, models.RowLSTM, _ADAMW, 3e-3, ranks=4, steps=800, batch=16, classifies=True),
+}
