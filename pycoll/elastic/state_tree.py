@@ -12,6 +12,7 @@ import torch
 from ..device_arrays import lacks_storage
 from ..errors import InvalidArgument
 from ..messages.unpickling import DeviceUnpickler
+from ..optim.local.shards import is_dtensor
 
 #: Makes the tensor of a name; strides are in elements.
 TensorOf = Callable[[str, tuple[int, ...]], torch.Tensor]
@@ -31,11 +32,6 @@ def take_apart(state: Any) -> tuple[bytes, dict[str, torch.Tensor]]:
 def rebuild(pickled: bytes, tensor_of: TensorOf) -> Any:
     """The state that take_apart() was given, with tensors that tensor_of makes."""
     return _Unpickler(io.BytesIO(pickled), tensor_of).load()
-
-
-def is_dtensor(thing: Any) -> bool:
-    """Asks without importing torch.distributed.tensor."""
-    return isinstance(thing, torch.Tensor) and hasattr(thing, "device_mesh")
 
 
 def _is_plain(thing: Any) -> bool:

@@ -22,7 +22,8 @@ from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION, Entries
 from ..optim.buckets import Named
 from ..optim.checkpoint import state_of
-from ..optim.local.model_averaging import Flat, ModelAveragingOptimizer
+from ..optim.local.flat import Flat
+from ..optim.local.model_averaging import ModelAveragingOptimizer
 from ..optim.option_watch import OptionWatch
 from .mixing import Gossip
 from .topology import Exponential, Topology
@@ -93,6 +94,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
             self._recovery = Recovery(self._comm, on_members)
         self._resume = 0  # step before which there are no exchanges any more: others are ahead
         self._flat = Flat(self._trained, "cpu")  # from where it is sent
+        self._frozen = set(range(len(self._trained)))  # These were frozen in all steps since the last exchange.
         self._options = OptionWatch("GossipOptimizer", self._comm, optimizer)
         self._how: dict[str, Any] = {"codec": codec, "gamma": gamma, "push_sum": push_sum}
         try:
@@ -103,6 +105,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
 
     def _communicate(self) -> None:
         self._steps += 1
+        self._frozen = {i for i in self._frozen if _is_frozen(self._trained[i])}
         if self._steps % self._sync_every == 0:
             self._repeat(self._mix, self._steps, confirmed=self._in_step)
 
@@ -114,7 +117,8 @@ class GossipOptimizer(ModelAveragingOptimizer):
             if self.gossip.under_way:
                 self.gossip.finish(x)
             self.gossip.start(x)
-        self._flat.write(x)
+        self._flat.write(x, self._frozen)
+        self._frozen = set(range(len(self._trained)))
         if self.gossip.step % _EXCHANGES == 0:
             self._options.post(self.own_options)  # until the next time, so that no step waits for all ranks
 
@@ -183,11 +187,14 @@ class GossipOptimizer(ModelAveragingOptimizer):
         """The wrapped optimizer's state, and under the key ``"pycoll"`` that of the exchanges. Both differ from rank to
         rank, as parameters do, so each rank saves its own."""
         own = {"version": VERSION, "steps": self._steps, "gossip": self.gossip.state_dict()}
-        return {**self.optimizer.state_dict(), "pycoll": own}
+        return self._state_with(own)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Loads a full_state_dict(), or a state_dict() saved by this rank with the same number of ranks. Load each
         rank's parameters yourself. Raises InvalidArgument for the state of another rank or of a plain optimizer."""
+        self._restore(state_dict, self._load)
+
+    def _load(self, state_dict: dict[str, Any]) -> None:
         state_dict = state_of(state_dict, self._comm.rank)
         saved = Entries("GossipOptimizer", state_dict, self._comm.rank)
         if "pycoll" in state_dict:
@@ -213,6 +220,10 @@ class GossipOptimizer(ModelAveragingOptimizer):
         """Closes the communicators; the wrapped optimizer stays usable."""
         self.gossip.close()
         super().close()
+
+
+def _is_frozen(parameter: torch.Tensor) -> bool:
+    return not parameter.requires_grad and (parameter.grad is None or not parameter.grad.any())
 
 
 def _fitting(topology: Topology, size: int) -> Topology:

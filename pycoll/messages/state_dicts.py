@@ -12,7 +12,7 @@ import numpy as np
 from ..errors import InvalidArgument
 from ..formats import check_version, damaged
 
-VERSION = 3  # layouts 1 and 2 have no number
+VERSION = 4  # layouts 1 and 2 have no number
 
 
 class StoredArray(np.ndarray):
@@ -72,6 +72,12 @@ class Entries:
         if not isinstance(got, (list, tuple)) or not all(_is_whole(each) and 0 <= each < below for each in got):
             raise self.wrong(key, f"a list of whole numbers from 0 to {below - 1}")
         return [int(each) for each in got]
+
+    def flag(self, key: Any) -> bool:
+        """True or False."""
+        if (got := self.get(key)) not in (False, True):
+            raise self.wrong(key, "True or False")
+        return bool(got)
 
     def positive(self, key: Any) -> float:
         """A finite number above 0."""

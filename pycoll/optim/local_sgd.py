@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 import torch
 
@@ -14,6 +14,9 @@ from .buckets import Named
 from .local.fragment import OuterOptimizer
 from .local.optimizer import LocalOptimizer
 from .local.rounds import Rounds
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
 
 
 class DiLoCo(LocalOptimizer):
@@ -34,7 +37,8 @@ class DiLoCo(LocalOptimizer):
     Args:
         optimizer: the inner optimizer. Its parameters are real-valued, and all on the CPU or on one CUDA device.
         named_parameters: ``model.named_parameters()``, for the names in messages.
-        comm: the communicator, by default ``pycoll.init()``. Pseudo-gradients are sent on a duplicate of it.
+        comm: a communicator or a DeviceMesh, by default ``pycoll.init()``. Pseudo-gradients are sent on a duplicate of
+            it. Parameters of ``fully_shard`` are averaged over its ranks that hold the same shard (docs/sites.md).
         sync_every: steps between synchronizations of a parameter.
         outer_optimizer: creates the outer optimizer from a list of parameters; the same on all ranks. By default SGD
             with a learning rate of 0.7 and Nesterov momentum of 0.9.
@@ -61,7 +65,7 @@ class DiLoCo(LocalOptimizer):
         self,
         optimizer: torch.optim.Optimizer,
         named_parameters: Iterable[Named] | None = None,
-        comm: Communicator | None = None,
+        comm: Communicator | DeviceMesh | None = None,
         *,
         sync_every: int = 100,
         outer_optimizer: OuterOptimizer | None = None,
@@ -91,7 +95,7 @@ class LocalSGD(LocalOptimizer):
         self,
         optimizer: torch.optim.Optimizer,
         named_parameters: Iterable[Named] | None = None,
-        comm: Communicator | None = None,
+        comm: Communicator | DeviceMesh | None = None,
         *,
         sync_every: int = 10,
         codec: Codec | str | None = None,
@@ -135,7 +139,7 @@ class SparseLoCo(LocalOptimizer):
         self,
         optimizer: torch.optim.Optimizer,
         named_parameters: Iterable[Named] | None = None,
-        comm: Communicator | None = None,
+        comm: Communicator | DeviceMesh | None = None,
         *,
         sync_every: int = 8,
         outer_optimizer: OuterOptimizer | None = None,

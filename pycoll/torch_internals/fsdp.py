@@ -23,15 +23,28 @@ def has_own_all_gather(parameter: Any) -> bool:
 
 def sharded_shapes() -> list[Any]:
     """The original shape of each parameter that fully_shard has replaced in this process."""
+    return [shape for _, _, shape in _sharded_parameters()]
+
+
+def modules_of(parameters: list[Any]) -> list[Any]:
+    """The modules whose fully_shard has made any of these parameters."""
+    wanted = set(map(id, parameters))
+    return list(dict.fromkeys(module for module, parameter, _ in _sharded_parameters() if id(parameter) in wanted))
+
+
+def _sharded_parameters() -> list[tuple[Any, Any, Any]]:
+    """The module, the DTensor and the original shape of each."""
     if "torch.distributed.fsdp._fully_shard" not in sys.modules:
         return []
     try:
-        modules = [ref() for ref in sys.modules["torch.distributed._composable_state"]._module_state_mapping.keyrefs()]
-        states = [module._get_fsdp_state() for module in modules if hasattr(type(module), "_get_fsdp_state")]
-        groups = {group for state in states for group in _groups_of(state) if group is not None}
-        return [parameter._orig_size for group in groups for parameter in group.fsdp_params]
+        known = [ref() for ref in sys.modules["torch.distributed._composable_state"]._module_state_mapping.keyrefs()]
+        modules = [module for module in known if hasattr(type(module), "_get_fsdp_state")]
+        groups = {group: module for module in modules for group in _groups_of(module._get_fsdp_state()) if group}
+        return [(module, p.sharded_param, p._orig_size) for group, module in groups.items() for p in group.fsdp_params]
     except (AttributeError, KeyError):
-        warn_unsupported("detect fully_shard", "optimizers will not warn if it replaces their parameters")
+        warn_unsupported(
+            "detect fully_shard", "optimizers will neither warn if it replaces their parameters, nor reshard modules"
+        )
         return []
 
 

@@ -50,11 +50,11 @@ def test_a_newer_or_damaged_state_is_refused_and_changes_nothing(kind):
     def run(comm):
         source, optimizer = trained(kind, comm), trained(kind, comm, 0)
         state, before = by_file(source.state_dict()), str(optimizer.state_dict())
-        assert ours(state)["version"] == 3
+        assert ours(state)["version"] == 4
         newer = deepcopy(state)
-        ours(newer)["version"] = 4
+        ours(newer)["version"] = 5
         for form in (newer, [newer]):
-            with pytest.raises(pycoll.InvalidArgument, match="has version 4 and this release reads up to version 3"):
+            with pytest.raises(pycoll.InvalidArgument, match="has version 5 and this release reads up to version 4"):
                 optimizer.load_state_dict(form)
         damaged = [None, [], [3], {}]
         for way in [lambda s: s, ours] + [lambda s: ours(s)["fragments"][0]] * (kind == "diloco"):
@@ -77,9 +77,9 @@ def test_the_version_of_a_full_state_is_read(kind):
     def run(comm):
         optimizer = trained(kind, comm)
         full = by_file(optimizer.full_state_dict())
-        assert full["pycoll"]["version"] == full["pycoll_ranks"][0]["pycoll"]["version"] == 3
-        with pytest.raises(pycoll.InvalidArgument, match="has version 4"):
-            optimizer.load_state_dict({**full, "pycoll": {"version": 4}})
+        assert full["pycoll"]["version"] == full["pycoll_ranks"][0]["pycoll"]["version"] == 4
+        with pytest.raises(pycoll.InvalidArgument, match="has version 5"):
+            optimizer.load_state_dict({**full, "pycoll": {"version": 5}})
 
     loopback.run(1, run)
 
@@ -159,8 +159,8 @@ def test_the_hook_checks_its_state(tmp_path):
         hook = training.keeper
         state = by_file(hook.state_dict())
         residual = state["residuals"]["weight"]
-        assert state["version"] == 3 and residual.any()
-        for wrong, words in [({"version": 4}, "has version 4"), ({"residuals": None}, "'residuals' is None")]:
+        assert state["version"] == 4 and residual.any()
+        for wrong, words in [({"version": 5}, "has version 5"), ({"residuals": None}, "'residuals' is None")]:
             with pytest.raises(pycoll.InvalidArgument, match=words):
                 hook.load_state_dict(state | wrong)
         with pytest.warns(RuntimeWarning, match="residuals of 'other', which match no parameter"):

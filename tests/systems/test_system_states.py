@@ -67,7 +67,7 @@ def test_a_state_loads_or_is_refused_in_a_sentence(name: str) -> None:
     state = reloaded(thing.state_dict())
     thing.load_state_dict(state)
     own = state.get("pycoll", state)
-    wrongs = [({**own, "version": 4}, "has version 4"), ([], "wanted a dict")]
+    wrongs = [({**own, "version": 5}, "has version 5"), ([], "wanted a dict")]
     wrongs += [({**own, key: "x"}, "") for key in own]
     for wrong, cause in wrongs:
         with pytest.raises(pycoll.InvalidArgument, match=cause or "."):

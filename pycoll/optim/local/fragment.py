@@ -17,7 +17,8 @@ from ..compression import Compression
 from ..feedback.layout import FlatLayout
 from ..feedback.store import FeedbackStore
 from ..orthogonal import orthogonalize_
-from .model_averaging import Flat
+from .flat import Flat
+from .resets import Resets
 from .rounds import Rounds
 
 #: Makes the outer optimizer of a list of parameters.
@@ -42,6 +43,7 @@ class Fragment:
         view = FeedbackStore(compression).view(FlatLayout.without_gaps([self.shared]))
         self._compressed = CompressedMean(compression, view) if compression else None
         self.residual = view.residual
+        self.resets = Resets(self._flat, self.shared, self._outer_optimizer, self.residual, rounds.sync_every)
         self._mean: torch.Tensor | None = None  # of pseudo-gradients, once the work is done
         self._launched: torch.Tensor | None = None  # this rank's parameters when they left, if it keeps its progress
         self._work: Any = None
@@ -66,9 +68,9 @@ class Fragment:
     @torch.no_grad()
     def launch(self, alpha: float | None) -> None:
         """Starts to average how far the ranks went since they agreed last. alpha: that merge() will get."""
-        own = self._flat.read()
-        self._launched = own.clone() if alpha is None else None
-        self._mean = torch.sub(self.shared, own, out=own)
+        self.resets.on_launch()
+        self._launched = self._flat.read() if alpha is None else None
+        self._mean = self._flat.subtracted_from(self.shared)
         if self._compressed:
             if self.residual is not None and self._how.decay < 1:
                 self.residual.mul_(self._how.decay)
@@ -85,31 +87,33 @@ class Fragment:
         """
         self.wait()
         assert self._mean is not None
+        held = self.resets.on_arrival(self._mean)
         if self._how.orthogonal_gain is not None:
             orthogonalize_(self._mean, self._flat.shapes, self._how.orthogonal_gain)
         self.shared.grad, self._mean = self._mean, None
         self._outer_optimizer.step()
         self.shared.grad = None
+        self.resets.take_own(self.resets.pinned)  # The outer optimizer may have weight decay.
         launched, self._launched = self._launched, None
         self.differs = alpha != 0
         if alpha:
             own = self._flat.read()
-            self._flat.write(torch.lerp(self.shared, own, alpha, out=own))
+            self._flat.write(torch.lerp(self.shared, own, alpha, out=own), held)
         elif alpha is None and launched is not None:
-            self._flat.write(self._flat.read().sub_(launched).add_(self.shared))
+            self._flat.write(self._flat.read().sub_(launched).add_(self.shared), held)
         else:
             self.show()
 
     @torch.no_grad()
     def show(self) -> None:
         """Takes the common parameters as they are."""
-        self._flat.write(self.shared)
+        self._flat.write(self.shared, self.resets.pinned)
 
     @contextmanager
     def shown(self) -> Iterator[None]:
-        """Takes the common parameters for a while."""
-        own = self._flat.read()
-        self.show()
+        """Takes the common parameters for a while. Those that the script has just replaced stay."""
+        own, resets = self._flat.read(), self.resets
+        self._flat.write(self.shared, resets.pinned | resets.watch.replaced(resets.pinned))
         try:
             yield
         finally:
@@ -127,16 +131,18 @@ class Fragment:
             "outer_optimizer": self._outer_optimizer.state_dict(),
             "rounds": self._rounds,
             "differs": self.differs,
+            "resets": self.resets.state_dict(),
         }
 
-    def check(self, saved: Entries) -> None:
+    def check(self, saved: Entries, version: int) -> None:
         """Raises InvalidArgument for a damaged state_dict()."""
         for key in ("mean", "residual", *({"launched"} & saved.state.keys())):
             if (got := saved.get(key)) is not None and not (torch.is_tensor(got) and got.shape == self.shared.shape):
                 raise saved.wrong(key, f"None or a flat tensor of {self._flat.count} elements")
         saved.whole("rounds")
-        if saved.get("differs") not in (False, True):
-            raise saved.wrong("differs", "True or False")
+        saved.flag("differs")
+        if version >= 4:
+            self.resets.check(saved.part("resets"))
         got = check_torch_state(saved.part(_outer_optimizer_key(saved.state)))
         if got != (wanted := [len(group["params"]) for group in self._outer_optimizer.param_groups]):
             raise saved.damaged(f"its outer optimizer has groups of {got} parameters, wanted {wanted}")
@@ -152,6 +158,7 @@ class Fragment:
         )
         self._outer_optimizer.load_state_dict(state[_outer_optimizer_key(state)])
         self._rounds, self.differs = state["rounds"], state["differs"]
+        self.resets.load_state_dict(state.get("resets"), in_flight=self.under_way)
         if self.residual is not None:
             self.residual.zero_() if residual is None else self.residual.copy_(residual)
 

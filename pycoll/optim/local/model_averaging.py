@@ -2,56 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
 
 from ...codec import Codec
 from ...comm import Communicator
+from ...device_arrays import lacks_storage
 from ...errors import InvalidArgument
+from ...torch_internals.checkpoint_callers import is_in_set_state_dict, is_initializing_state
+from ...torch_internals.fsdp import modules_of
 from ..broadcast import broadcast_state_dict, broadcast_tensors, group_facts, note_first_broadcast, training_stats
 from ..buckets import Named
 from ..checkpoint import entries_of, gather_states
 from ..parameters import check_named, check_parameters, describe
 from ..skipped_steps import unscale
 from ..wrapper import OptimizerWrapper
-
-
-class Flat:
-    """Parameters side by side in one array, and back. Its memory is not theirs: numbers are copied, and converted.
-
-    device: of the array; none: the parameters'.
-    """
-
-    def __init__(self, parameters: Sequence[torch.Tensor], device: str | None = None) -> None:
-        self._parameters = parameters
-        self.device = torch.device(device) if device else parameters[0].device if parameters else torch.device("cpu")
-        self.shapes = [p.shape for p in parameters]
-        self.count = sum(p.numel() for p in parameters)
-        double = any(p.dtype == torch.float64 for p in parameters)
-        self.dtype = torch.float64 if double else torch.float32
-
-    def read(self) -> torch.Tensor:
-        """A new array of the parameters as they are."""
-        values = torch.empty(self.count, dtype=self.dtype, device=self.device)
-        for part, parameter in zip(self._split(values), self._parameters, strict=True):
-            part.copy_(parameter.detach())
-        return values
-
-    def write(self, values: torch.Tensor) -> None:
-        """Overwrites the parameters."""
-        for part, parameter in zip(self._split(values), self._parameters, strict=True):
-            parameter.detach().copy_(part)
-
-    def _split(self, values: torch.Tensor) -> list[torch.Tensor]:
-        parts = values.split([shape.numel() for shape in self.shapes])
-        return [part.view(shape) for part, shape in zip(parts, self.shapes, strict=True)]
+from .shards import clip_sharded_, is_dtensor, local, move_state_to_own_mesh, position, same_shards, sharding
+from .torch_checkpoint import pack, unpack
 
 
 class ModelAveragingOptimizer(OptimizerWrapper):
     """Wraps an optimizer of each rank's own model. Construction is collective: ranks compare their models, and take
     parameters (those that only named_parameters has, too) and optimizer state of rank 0."""
+
+    _takes_shards = False
 
     def _take(
         self, optimizer: torch.optim.Optimizer, named_parameters: Iterable[Named] | None, codec: Codec | None
@@ -64,6 +40,8 @@ class ModelAveragingOptimizer(OptimizerWrapper):
         if isinstance(optimizer, OptimizerWrapper):
             raise InvalidArgument(f"optimizer is a {type(optimizer).__name__}, which {who} cannot wrap")
         self.optimizer = optimizer
+        self._sharded_modules = modules_of(self._parameters()) if any(map(is_dtensor, self._parameters())) else []
+        self._reshard()
         others = check_named(named_parameters)
         given = {id(parameter): name for name, parameter in others}
         named = [
@@ -71,27 +49,53 @@ class ModelAveragingOptimizer(OptimizerWrapper):
             for g, group in enumerate(optimizer.param_groups)
             for i, parameter in enumerate(group["params"])
         ]
-        check_parameters(named, {})
+        check_parameters([(name, local(p) if self._takes_shards and is_dtensor(p) else p) for name, p in named], {})
         own = {id(parameter) for _, parameter in named}
         self._outside = [parameter for _, parameter in others if id(parameter) not in own]
+        if self._sharded_modules:  # A list that was made after an evaluation has unsharded copies, which are freed now.
+            self._outside = [parameter for parameter in self._outside if not lacks_storage(local(parameter))]
+        self._position = position(self._parameters() + self._outside)
+        self._names = given | {id(parameter): name for name, parameter in named}
         for name, parameter in named:
             if parameter.is_complex():
                 raise InvalidArgument(f"parameter '{name}' is {parameter.dtype}; wanted real numbers")
             if codec is not None and parameter.requires_grad and parameter.dtype == torch.float64:
                 raise InvalidArgument(f"{who}: parameter '{name}' is float64; {codec!r} needs a 16- or 32-bit float")
         self._trained = [parameter for _, parameter in named if parameter.requires_grad]
-        models = {f"parameter {i}": f"'{name}' {describe(parameter)}" for i, (name, parameter) in enumerate(named)}
+        self._shapes = {id(parameter): parameter.shape for parameter in self._trained}
+        models = {f"parameter {i}": f"'{name}' {describe(p)}{sharding(p)}" for i, (name, p) in enumerate(named)}
         groups = group_facts(optimizer, {id(parameter): name for name, parameter in named})
         return {"the optimizer": type(optimizer).__name__, **models, **dict(groups)}
 
     def __init__(self, comm: Communicator) -> None:
         # Optimizer.__init__ is not called: groups, state and hooks live in the wrapped optimizer alone.
-        self._comm = comm.dup()
+        self._comm = same_shards(type(self).__name__, comm, self._position)
         if comm.size > 1:
-            own = [p for group in self.param_groups for p in group["params"]]
-            broadcast_tensors(self._comm, own + self._outside, 0)
+            broadcast_tensors(self._comm, map(local, self._parameters() + self._outside), 0)
             broadcast_state_dict(self._comm, self.optimizer, 0)
+            move_state_to_own_mesh(self.optimizer)
         note_first_broadcast(self._comm)
+
+    def _parameters(self) -> list[torch.Tensor]:
+        return [parameter for group in self.param_groups for parameter in group["params"]]
+
+    def _reshard(self) -> None:
+        """After an evaluation FSDP2 keeps the root's gathered parameters, and would not see a change of the shards."""
+        for module in self._sharded_modules:
+            module.reshard()
+
+    def _check_parameters(self) -> None:
+        """Raises InvalidArgument if the wrapped optimizer trains what ranks do not exchange."""
+        for parameter in self._parameters():
+            shape = self._shapes.get(id(parameter))
+            if shape is None and parameter.requires_grad and parameter.grad is not None and self._comm.size > 1:
+                cause = "was frozen or not in the optimizer at construction, so ranks would not average it"
+            elif shape is not None and shape != parameter.shape:
+                cause = f"has changed its shape from {list(shape)} to {list(parameter.shape)}"
+            else:
+                continue
+            who, name = type(self).__name__, self._names.get(id(parameter), describe(parameter))
+            raise InvalidArgument(f"{who}: parameter '{name}' {cause}; close() the {who} and build another")
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.optimizer!r}, ranks={self._comm.size})"
@@ -109,6 +113,18 @@ class ModelAveragingOptimizer(OptimizerWrapper):
             f"add_param_group: a {type(self).__name__} cannot take more parameters; close() it and build another"
         )
 
+    def clip_grad_norm_(
+        self, max_norm: float, norm_type: float = 2.0, error_if_nonfinite: bool = False
+    ) -> torch.Tensor:
+        """Like `torch.nn.utils.clip_grad_norm_`, on this rank's own gradients, or on its site's if they are sharded.
+
+        Returns:
+            The norm before clipping: a scalar tensor.
+        """
+        if self._position:
+            return clip_sharded_(self._parameters(), max_norm, norm_type, error_if_nonfinite)
+        return super().clip_grad_norm_(max_norm, norm_type, error_if_nonfinite)
+
     _step_supports_amp_scaling = True
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
@@ -117,15 +133,40 @@ class ModelAveragingOptimizer(OptimizerWrapper):
         Returns what the wrapped optimizer returns. A rank whose GradScaler has found an infinity leaves out the local
         step, which counts all the same.
         """
+        if is_initializing_state():
+            return self.optimizer.step()
+        self._check_parameters()
+        self._before_step(closure)
         result = None
         if unscale(self):
             result = self.optimizer.step() if closure is None else self.optimizer.step(closure)
+        if closure is not None:  # It has only now made the gradients.
+            self._check_parameters()
         self._communicate()
         return result
+
+    def _before_step(self, closure: Callable[[], Any] | None) -> None:
+        """Sees the parameters as the script has left them."""
 
     def _communicate(self) -> None:
         """What ranks do together after a step."""
         raise NotImplementedError
+
+    def _state_with(self, own: dict[str, Any]) -> dict[str, Any]:
+        """The wrapped optimizer's state, with `own` under the key "pycoll"."""
+        return pack(self.optimizer.state_dict(), own, self._trained, self._comm)
+
+    def _restore(self, state_dict: Any, load: Callable[[Any], None]) -> bool:
+        """Calls `load` with the state. Returns whether it has also restored this rank's parameters, as it does from
+        torch.distributed.checkpoint."""
+        state, values = unpack(state_dict, self._trained, self._comm)
+        load(state)
+        move_state_to_own_mesh(self.optimizer)
+        if values:
+            self._reshard()
+            for parameter, value in zip(self._trained, values, strict=True):
+                local(parameter).copy_(value)
+        return bool(values)
 
     def _own(self, state_dict: dict[str, Any], part: str) -> dict[str, Any]:
         """What state_dict() saved besides the wrapped optimizer's. Raises InvalidArgument where that is not there."""
@@ -134,6 +175,8 @@ class ModelAveragingOptimizer(OptimizerWrapper):
             entries_of(state_dict, self._comm.rank).part("pycoll").versioned()
         if own is None or part not in own:
             came = "one without 'pycoll' in it" if own is None else f"one whose 'pycoll' has {', '.join(map(str, own))}"
+            if own is None and is_in_set_state_dict():
+                came += "; the option flatten_optimizer_state_dict drops that entry"
             raise InvalidArgument(
                 f"load_state_dict: rank {self._comm.rank} wanted a state of a {type(self).__name__}, got {came}"
             )

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
@@ -21,62 +21,100 @@ from ...trace.journal import journal
 from ..buckets import Named
 from ..checkpoint import check_rank, check_residuals, check_torch_state, dicts_in, entries_of, states_of, warn_of_loss
 from ..feedback.saved import inherited
-from ..option_watch import OptionWatch
 from .fragment import Fragment, OuterOptimizer, deal
 from .model_averaging import ModelAveragingOptimizer
+from .round_watch import RoundWatch
 from .rounds import Rounds
+from .shards import by_replication, communicator_of, is_mesh
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
 
 
 class LocalOptimizer(ModelAveragingOptimizer):
     """Each rank takes `sync_every` local steps, then an outer optimizer applies the mean parameter change."""
 
+    _takes_shards = True
+
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,
         named_parameters: Iterable[Named] | None,
-        comm: Communicator | None,
+        comm: Communicator | DeviceMesh | None,
         rounds: Rounds,
         outer_optimizer: OuterOptimizer,
         on_failure: str,
         on_members: Callable[[list[int]], object] | None,
     ) -> None:
-        who, comm = type(self).__name__, init() if comm is None else comm
-        with agreement(comm, who) as facts:
-            rounds = replace(rounds, codec=named(rounds.codec))
-            facts.update(rounds.facts(who))
-            facts["on_failure"] = check_name(who, "on_failure", on_failure, ("raise", "continue"))
-            facts.update(self._take(optimizer, named_parameters, rounds.codec))
-        super().__init__(comm)
+        who = type(self).__name__
+        with ExitStack() as stack:
+            if is_mesh(comm):
+                comm = stack.enter_context(closing(communicator_of(comm)))
+            ranks = init() if comm is None else cast("Communicator", comm)
+            with agreement(ranks, who) as facts:
+                rounds = replace(rounds, codec=named(rounds.codec))
+                facts.update(rounds.facts(who))
+                facts["on_failure"] = check_name(who, "on_failure", on_failure, ("raise", "continue"))
+                facts.update(self._take(optimizer, named_parameters, rounds.codec))
+                if self._position and on_failure == "continue":
+                    raise InvalidArgument(
+                        f'{who}: on_failure is "continue", wanted "raise" for DTensors, whose mesh cannot lose ranks'
+                    )
+            super().__init__(ranks)
         if on_failure == "continue":
             self._comm = cast("Communicator", ContinuingCommunicator(self._comm, on_members))
             self.goes_on = True
         self._rounds, self._steps = rounds, 0
-        self._options = OptionWatch(who, self._comm, optimizer)
+        self._restored_parameters = False
         try:
             with agreement(self._comm, who) as facts:
                 parts = deal(self._trained, rounds.fragments)
-                self._fragments = [Fragment(self._comm, part, outer_optimizer, rounds) for part in parts]
+                groups = [(i, group) for i, part in enumerate(parts) for group in by_replication(part)]
+                self._first_launches = [rounds.sync_every * (i + 1) // len(parts) for i, _ in groups]
+                self._fragments = [Fragment(self._comm, group, outer_optimizer, rounds) for _, group in groups]
                 facts.update(fact for fragment in self._fragments for fact in fragment.facts())
         except Exception:
             self._comm.close()
             raise
+        self._resets = [fragment.resets for fragment in self._fragments]
+        self._options = RoundWatch(who, self._comm, optimizer, self._resets)
         journal().systems.add(self)
+
+    def _before_step(self, closure: Callable[[], Any] | None) -> None:
+        if self._restored_parameters and any(resets.watch.is_not_as_saved() for resets in self._resets):
+            cause = "continues without its own saved parameters, which were overwritten after the optimizer was loaded"
+            advice = "torch.distributed.checkpoint keeps one model for all ranks, so load the model first"
+            warn_of_loss(type(self).__name__, self._comm.rank, f"{cause}; {advice}")
+        self._restored_parameters = False
+        is_idle = closure is None and all(parameter.grad is None for parameter in self._trained)
+        for resets in self._resets:
+            resets.follow_edits(is_step=True, is_idle=is_idle)
 
     def _communicate(self) -> None:
         self._steps += 1
+        for resets in self._resets:
+            resets.follow_freezes(is_step=True)
         every, delay = self._rounds.sync_every, self._rounds.delay
         # Without a delay, ranks would wait for the comparison's way there before their pseudo-gradients could leave.
         if (self._steps + (0 if delay else every // 2)) % every == 0:
             self._options.post(self.own_options)
-        for i, fragment in enumerate(self._fragments):
+        if self._steps % every == delay:
+            self._reconcile()
+        for fragment, first in zip(self._fragments, self._first_launches, strict=True):
             fragment.differs = True
-            since = self._steps - every * (i + 1) // len(self._fragments)  # steps since its first launch
+            since = self._steps - first
             if since >= 0 and since % every == 0:
                 fragment.launch(self._rounds.kept)
             if since >= delay and (since - delay) % every == 0:
                 fragment.merge(self._rounds.kept)
-        if self._steps % every == delay:
-            self._options.wait()
+            fragment.resets.watch.record()
+
+    def _reconcile(self) -> None:
+        """Ends the comparison of options, and carries out the resets that it has announced. Collective."""
+        self._options.wait()
+        for resets in self._resets:
+            if resets.is_due:
+                resets.reconcile(self._comm)
 
     def synchronize(self) -> None:
         """Synchronizes all parameters and waits. All ranks then have the same model, and a round begins. Collective.
@@ -86,6 +124,13 @@ class LocalOptimizer(ModelAveragingOptimizer):
         those points: after every `sync_every` steps (without fragments, delay and alpha), or after another
         synchronize().
         """
+        self._check_parameters()
+        self._reshard()
+        for resets in self._resets:
+            resets.follow_edits(is_step=False)
+            resets.follow_freezes(is_step=False)
+        self._options.post(self.own_options)
+        self._reconcile()
         for fragment in self._fragments:
             if fragment.under_way:
                 fragment.merge(self._rounds.kept)
@@ -96,9 +141,8 @@ class LocalOptimizer(ModelAveragingOptimizer):
             fragment.merge(0.0)
         for fragment in self._fragments:
             fragment.show()
+            fragment.resets.watch.record()
         self._steps = 0
-        self._options.post(self.own_options)
-        self._options.wait()
 
     @contextmanager
     def global_parameters(self) -> Iterator[None]:
@@ -108,7 +152,9 @@ class LocalOptimizer(ModelAveragingOptimizer):
         flight, and keeps a copy of this rank's own parameters meanwhile.
         """
         wait_for_fragments(self)
+        self._reshard()
         with ExitStack() as stack:
+            stack.callback(self._reshard)
             for fragment in self._fragments:
                 stack.enter_context(fragment.shown())
             yield
@@ -138,18 +184,20 @@ class LocalOptimizer(ModelAveragingOptimizer):
         """Returns the wrapped optimizer's state and, under the key ``"pycoll"``, the global parameters, the outer
         optimizers' state and the residuals. It differs between ranks, so each rank saves its own. Waits for fragments
         in flight, which resume from that point after loading."""
+        self._options.receive_flags()
         own = {"version": VERSION, "rank": self._comm.rank, "ranks": self._comm.size, "steps": self._steps}
-        return {
-            **self.optimizer.state_dict(),
-            "pycoll": {**own, "fragments": [fragment.state_dict() for fragment in self._fragments]},
-        }
+        shard = {"shard": self._position} if self._position else {}
+        return self._state_with({**own, **shard, "fragments": [fragment.state_dict() for fragment in self._fragments]})
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Loads a state_dict(), a list of all ranks' or a full_state_dict(); load the model parameters yourself. The
         last two may come from a different number of ranks: the mean of the residuals over ranks stays as it was. Raises
         InvalidArgument if the fragments differ, or if the state is damaged, newer, or from a plain optimizer."""
+        self._restored_parameters = self._restore(state_dict, self._load)
+
+    def _load(self, state_dict: dict[str, Any]) -> None:
         who, rank, ranks = type(self).__name__, self._comm.rank, self._comm.size
-        states = states_of(state_dict)
+        states = self._of_own_shard(states_of(state_dict))
         parts = [self._checked(state) for state in states]
         for part in parts:
             by_number = enumerate(fragment["residual"] for fragment in part["fragments"])
@@ -162,12 +210,20 @@ class LocalOptimizer(ModelAveragingOptimizer):
         own = parts[rank % len(parts)]
         self.optimizer.load_state_dict(states[rank % len(states)])
         self._steps = own["steps"]
+        self._options.receive_flags()  # Otherwise they would be taken for those of the loaded round.
         for i, (fragment, saved) in enumerate(zip(self._fragments, own["fragments"], strict=True)):
             fragment.load_state_dict(saved, residuals.get(str(i)))
 
+    def _of_own_shard(self, states: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """The states of ranks that held what this one holds. Raises InvalidArgument if there is none."""
+        shards = [self._own(state, "fragments").get("shard", "") for state in states]
+        if self._position not in shards:
+            got, wanted = (f"shard {each}" if each else "whole parameters" for each in (shards[0], self._position))
+            raise InvalidArgument(f"{type(self).__name__}: the state is of {got}, wanted {wanted}")
+        return [state for state, shard in zip(states, shards, strict=True) if shard == self._position]
+
     def _checked(self, state: dict[str, Any]) -> dict[str, Any]:
         """A copy of our part of one rank's state. Raises InvalidArgument unless all of the state can be loaded."""
-        self._own(state, "fragments")
         whole = entries_of(state, self._comm.rank)
         check_torch_state(whole)
         own = whole.part("pycoll")
@@ -184,7 +240,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
                 f"{type(self).__name__}: the state has fragments of {counts} elements, wanted {wanted}"
             )
         for fragment, saved in zip(self._fragments, fragments, strict=True):
-            fragment.check(saved)
+            fragment.check(saved, own.state.get("version", 1))
         return dict(own.state)
 
     def stats(self) -> dict[str, Any]:

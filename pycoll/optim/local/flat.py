@@ -1,0 +1,54 @@
+"""Parameters side by side in one array."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+import torch
+
+from .shards import local
+
+
+class Flat:
+    """Copies this rank's elements of parameters into one array, and back.
+
+    device: of the array; by default the parameters'.
+    """
+
+    def __init__(self, parameters: Sequence[torch.Tensor], device: str | None = None) -> None:
+        self.parameters = parameters
+        self.device = torch.device(device) if device else parameters[0].device if parameters else torch.device("cpu")
+        self.global_shapes = [p.shape for p in parameters]
+        self.shapes = [tensor.shape for tensor in self.tensors()]  # They are those of the shards.
+        self.count = sum(shape.numel() for shape in self.shapes)
+        double = any(p.dtype == torch.float64 for p in parameters)
+        self.dtype = torch.float64 if double else torch.float32
+
+    def tensors(self) -> list[torch.Tensor]:
+        """The parameters' present memory, which a cast or an assignment to `data` replaces."""
+        return [local(parameter) for parameter in self.parameters]
+
+    def read(self) -> torch.Tensor:
+        """A new array of the parameters as they are."""
+        values = torch.empty(self.count, dtype=self.dtype, device=self.device)
+        for part, tensor in zip(self.split(values), self.tensors(), strict=True):
+            part.copy_(tensor)
+        return values
+
+    def subtracted_from(self, start: torch.Tensor) -> torch.Tensor:
+        """A new array of `start` minus the parameters. It is zero after write(start), also where that has rounded."""
+        values = self.read()
+        for part, first, parameter in zip(self.split(values), self.split(start), self.parameters, strict=True):
+            torch.sub(first.to(parameter.dtype), part, out=part)
+        return values
+
+    def write(self, values: torch.Tensor, skip: Collection[int] = ()) -> None:
+        """Overwrites the parameters, except for those whose index is in `skip`."""
+        for i, (part, tensor) in enumerate(zip(self.split(values), self.tensors(), strict=True)):
+            if i not in skip:
+                tensor.copy_(part)
+
+    def split(self, values: torch.Tensor) -> list[torch.Tensor]:
+        """A view of an array for each parameter."""
+        parts = values.detach().split([shape.numel() for shape in self.shapes])
+        return [part.view(shape) for part, shape in zip(parts, self.shapes, strict=True)]

@@ -1,0 +1,171 @@
+"""Restarts a parameter's synchronization from the value that the script has given it, or has frozen it at.
+
+A rank resets its own global parameters at once, so that its next pseudo-gradient is progress alone. It tells the others
+in the round's comparison of options. Only then do ranks compare hashes, and average the parameters that differ.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection
+from typing import Any
+
+import torch
+
+from ...comm import Communicator
+from ...logger import log
+from ...messages.state_dicts import Entries
+from .edits import EditWatch
+from .flat import Flat
+
+_SETS = ("replaced", "changed", "deferred", "frozen", "pinned", "stale")
+_OFTEN = 5  # So many uncompressed averages cause a warning.
+
+
+class Resets:
+    """The resets of one fragment, whose parameters are named by their index in `flat`.
+
+    shared: the global parameters. outer_optimizer: theirs.
+    """
+
+    def __init__(
+        self,
+        flat: Flat,
+        shared: torch.Tensor,
+        outer_optimizer: torch.optim.Optimizer,
+        residual: torch.Tensor | None,
+        round_length: int,
+    ) -> None:
+        self._flat, self._shared, self._outer_optimizer, self._residual = flat, shared, outer_optimizer, residual
+        self.watch = EditWatch(flat, shared, round_length)
+        self.replaced: set[int] = set()  # These got new values since the last reconcile().
+        self.changed: set[int] = set()  # These were replaced, frozen or unfrozen since then.
+        self.deferred: set[int] = set()  # These were replaced before steps without a gradient.
+        self.frozen: set[int] = set()
+        self.pinned: set[int] = set()  # These are frozen, and no other rank is known to train them.
+        self.stale: set[int] = set()  # These were reset after their pseudo-gradient had left.
+        self.is_due = False  # Some rank has announced a change.
+        self._in_flight, self._averages = False, 0
+
+    def follow_edits(self, *, is_step: bool, is_idle: bool = False) -> None:
+        """Resets what was replaced. is_idle: the step has no gradients.
+
+        A script that edits parameters before every such step trains them by itself, so its edits are progress.
+        """
+        self.deferred |= self.watch.accept(self.pinned, is_step=is_step)
+        if self.deferred and not (is_idle and self.watch.was_edited):
+            self._reset(self.deferred)
+            self.replaced |= self.deferred
+            self.deferred = set()
+
+    def follow_freezes(self, *, is_step: bool) -> None:
+        """Pins what was frozen, and releases what was unfrozen."""
+        frozen = self.watch.frozen(is_step=is_step)
+        if frozen != self.frozen:
+            self._reset(frozen - self.frozen)
+            self.changed |= frozen ^ self.frozen
+            self.pinned = (self.pinned & frozen) | (frozen - self.frozen)
+            self.frozen = frozen
+
+    def on_launch(self) -> None:
+        """From now on the all-reduce owns the residual."""
+        self._in_flight, self.deferred = True, set()
+
+    def on_arrival(self, mean: torch.Tensor) -> set[int]:
+        """Returns the parameters that this mean pseudo-gradient must not move, and clears their parts of it."""
+        held = self.pinned | self.stale
+        self._in_flight, self.stale = False, set()
+        self._zero([mean, self._residual], held)
+        return held
+
+    def take_own(self, which: Collection[int]) -> None:
+        """Sets the global values of some parameters to this rank's."""
+        if which:
+            shared, own = self._flat.split(self._shared), self._flat.tensors()
+            for i in which:
+                shared[i].copy_(own[i])
+
+    def reconcile(self, comm: Communicator) -> None:
+        """Makes the global parameters equal again. Collective.
+
+        A parameter gets the mean over the ranks that have replaced it, or over all ranks if none has.
+        """
+        every = comm.allgather_object((sorted(self.changed), sorted(self.replaced), sorted(self.frozen)))
+        changed, replaced, frozen = ([set(each) for each in column] for column in zip(*every, strict=True))
+        which, self.pinned = sorted(set.union(*changed)), set.intersection(*frozen)
+        parts = [self._flat.split(array) for array in (self._shared, *self._outer_state())]
+        hashes = comm.allgather_object([(i in self.stale, [_hash(each[i]) for each in parts]) for i in which])
+        unequal = [i for n, i in enumerate(which) if any(each[n] != hashes[0][n] for each in hashes)]
+        if unequal:
+            self._average(comm, unequal, set.union(*replaced) - self.replaced)
+        self.changed, self.replaced, self.is_due = set(), set(), False
+
+    def _average(self, comm: Communicator, which: list[int], foreign: set[int]) -> None:
+        """foreign: what only other ranks have replaced."""
+        shared, own = self._flat.split(self._shared), self._flat.tensors()
+        # The weights travel with the values, so that the mean is right even if a rank is lost meanwhile.
+        weights = self._shared.new_tensor([i not in foreign for i in which])
+        sums = torch.cat([*(shared[i].flatten() for i in which), weights])
+        *parts, weights = sums.split([*(shared[i].numel() for i in which), len(which)])
+        for i, part in zip(which, parts, strict=True):
+            if i in foreign:
+                part.zero_()
+        comm.allreduce(sums)
+        for i, part, weight in zip(which, parts, weights.tolist(), strict=True):
+            if weight:
+                mean = part.div_(weight).view(shared[i].shape)
+                if i in foreign or i in self.pinned:
+                    own[i].copy_(mean)
+                else:  # The rank keeps its progress since the reset.
+                    own[i].sub_(shared[i].to(own[i])).add_(mean.to(own[i]))
+                shared[i].copy_(mean)
+        self._forget(which)
+        self._averages += 1
+        if self._averages == _OFTEN and comm.rank == 0:
+            log.warning(
+                "parameters were replaced or frozen in %d rounds, and each time averaged without the codec and the "
+                "outer optimizer (see docs/local-sgd.md)",
+                _OFTEN,
+            )
+
+    def _reset(self, which: set[int]) -> None:
+        self.take_own(which)
+        self._forget(which)
+        self.changed |= which
+
+    def _forget(self, which: Collection[int]) -> None:
+        """Drops what the former values would still cause: outer momentum, residuals and a mean in flight."""
+        self._zero([*self._outer_state(), None if self._in_flight else self._residual], which)
+        if self._in_flight:
+            self.stale.update(which)
+
+    def _outer_state(self) -> list[torch.Tensor]:
+        state = self._outer_optimizer.state.get(self._shared, {})
+        return [each for each in state.values() if torch.is_tensor(each) and each.shape == self._shared.shape]
+
+    def _zero(self, arrays: list[torch.Tensor | None], which: Collection[int]) -> None:
+        for parts in (self._flat.split(array) for array in arrays if which and array is not None):
+            for i in which:
+                parts[i].zero_()
+
+    def state_dict(self) -> dict[str, Any]:
+        """This rank's state."""
+        return {**{key: sorted(getattr(self, key)) for key in _SETS}, "is_due": self.is_due, **self.watch.state_dict()}
+
+    def check(self, saved: Entries) -> None:
+        """Raises InvalidArgument for a damaged state_dict()."""
+        for key in _SETS:
+            saved.wholes(key, len(self._flat.parameters))
+        saved.flag("is_due")
+        self.watch.check(saved)
+
+    def load_state_dict(self, state: dict[str, Any] | None, *, in_flight: bool) -> None:
+        """state: None for layouts before 4."""
+        for key in _SETS:
+            setattr(self, key, set(state[key] if state else ()))
+        self.is_due, self._in_flight = bool(state and state["is_due"]), in_flight
+        self.watch.load_state_dict(state)
+
+
+def _hash(tensor: torch.Tensor) -> bytes:
+    return hashlib.sha256(tensor.flatten().cpu().numpy().data).digest()[:8]

@@ -1,0 +1,103 @@
+"""Parameters that are DTensors: they are sharded inside a site, and each shard is averaged between sites."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from ...comm import Communicator, init
+from ...errors import InvalidArgument
+
+
+def is_dtensor(thing: Any) -> bool:
+    """Asks without importing torch.distributed.tensor."""
+    return isinstance(thing, torch.Tensor) and hasattr(thing, "device_mesh")
+
+
+def is_mesh(thing: Any) -> bool:
+    """Asks without importing DeviceMesh, which older versions of torch lack."""
+    return isinstance(thing, getattr(sys.modules.get("torch.distributed.device_mesh"), "DeviceMesh", ()))
+
+
+def local(tensor: Any) -> torch.Tensor:
+    """This rank's elements, in the tensor's own memory."""
+    return getattr(tensor, "_local_tensor", tensor).detach()
+
+
+def sharding(tensor: Any) -> str:
+    """How a tensor is divided, which is the same on all ranks. It is empty for a plain tensor."""
+    return f" as {list(tensor.placements)} on a mesh of {list(tensor.device_mesh.shape)}" if is_dtensor(tensor) else ""
+
+
+def position(parameters: Iterable[Any]) -> str:
+    """This rank's coordinates in the parameters' meshes. Ranks with equal positions hold the same shards."""
+    meshes = dict.fromkeys(parameter.device_mesh for parameter in parameters if is_dtensor(parameter))
+    return ", ".join(f"{list(mesh.get_coordinate() or ())} of {list(mesh.shape)}" for mesh in meshes)
+
+
+def communicator_of(mesh: Any) -> Communicator:
+    """A new communicator of a DeviceMesh's ranks. Collective over the job, in which each rank passes its own mesh."""
+    ranks = mesh.mesh.flatten().tolist()
+    is_member = dist.get_rank() in ranks
+    comm = init().split(min(ranks), ranks.index(dist.get_rank())) if is_member else init().split(None)
+    if comm is None:
+        raise InvalidArgument(f"comm is a DeviceMesh of ranks {ranks}, wanted one that has rank {dist.get_rank()}")
+    return comm
+
+
+def same_shards(who: str, comm: Communicator, own: str) -> Communicator:
+    """A new communicator of those ranks of `comm` whose position() is `own`. Collective."""
+    if not own or comm.size == 1:
+        return comm.dup()
+    positions = comm.allgather_object(own)
+    counts = set(Counter(positions).values())
+    if len(counts) > 1 or counts == {1}:
+        raise InvalidArgument(
+            f"{who}: ranks {comm.members} hold the shards {'; '.join(positions)}, wanted each shard once in each of "
+            'several sites; call fully_shard(model, mesh=mesh["shard"]) with the ranks of one site alone, and pass '
+            'mesh["site"] as comm'
+        )
+    part = comm.split(positions.index(own))
+    assert part is not None
+    return part
+
+
+def by_replication(parameters: Sequence[Any]) -> list[list[torch.Tensor]]:
+    """Groups parameters by the mesh dimensions that shard them, and omits groups whose shards are all empty.
+
+    A codec treats neighbouring elements together. Beside different shards, the copies of a replicated parameter would
+    be encoded differently, and drift apart inside a site.
+    """
+    groups: dict[object, list[torch.Tensor]] = {}
+    for parameter in parameters:
+        dims = tuple(i for i, each in enumerate(getattr(parameter, "placements", ())) if not each.is_replicate())
+        groups.setdefault((parameter.device_mesh, dims) if dims else None, []).append(parameter)
+    return [group for key, group in groups.items() if key is None or any(local(p).numel() for p in group)]
+
+
+def move_state_to_own_mesh(optimizer: torch.optim.Optimizer) -> None:
+    """Follows the loading of a state that may be another site's, whose DTensors name that site's ranks."""
+    for parameter, state in optimizer.state.items():
+        if mesh := getattr(parameter, "device_mesh", None):
+            for key, value in state.items():
+                if is_dtensor(value):
+                    layout = {"shape": value.shape, "stride": value.stride()}
+                    state[key] = value.from_local(local(value), mesh, value.placements, **layout)
+
+
+def clip_sharded_(parameters: Sequence[Any], most: float, norm_type: float, error_if_nonfinite: bool) -> torch.Tensor:
+    """Clips by the norm over the whole site. Unlike torch's function, it takes plain tensors beside DTensors."""
+    by_mesh: dict[object, list[Any]] = {}
+    for parameter in parameters:
+        by_mesh.setdefault(getattr(parameter, "device_mesh", None), []).append(parameter)
+    total_norm: Any = torch.nn.utils.get_total_norm
+    norms = [total_norm([p.grad for p in group if p.grad is not None], norm_type) for group in by_mesh.values()]
+    total = total_norm([n.full_tensor() if is_dtensor(n) else n for n in norms], norm_type, error_if_nonfinite)
+    for group in by_mesh.values():
+        torch.nn.utils.clip_grads_with_norm_(group, most, total)
+    return total
