@@ -118,7 +118,7 @@ def _fsdp() -> None:
     _require_names("distributed/_composable_state.py", "_module_state_mapping", "WeakKeyDictionary")
     _require_names(f"{folder}/_fully_shard.py", "_get_fsdp_state")
     _require_names(f"{folder}/_fsdp_state.py", "_insert_module_state", "_fsdp_param_group", "fsdp_params")
-    _require_names(f"{folder}/_fsdp_param.py", "_orig_size", "_sharded_local_tensor", "_module_info")
+    _require_names(f"{folder}/_fsdp_param.py", "_orig_size", "sharded_param", "_sharded_local_tensor", "_module_info")
     if _uses(f"{folder}/_fully_shard.py", "set_custom_reduce_scatter"):  # Otherwise compress_fsdp refuses this torch.
         variables = [code.co_varnames + code.co_cellvars for code in _code_in(f"{folder}/_fsdp_collectives.py")]
         callers = [names for names in variables if "reduce_scatter_comm" in names]
@@ -138,6 +138,12 @@ def _data_loader() -> None:
     loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(torch.ones(1)), batch_sampler=Sampler())
     iter(loader)
     _require(loader in seen, "a sampler cannot find its loader")
+
+
+def _checkpoint_callers() -> None:
+    functions = "_init_optim_state", "_get_optim_state_dict", "_load_optim_state_dict"
+    _require_names("distributed/checkpoint/state_dict.py", *functions)
+    _require_names("distributed/checkpoint/_traverse.py", "items")
 
 
 def _profiler() -> None:
@@ -270,6 +276,7 @@ PROBES: dict[str, Callable[[], None]] = {
     "FSDP2": _fsdp,
     "DataLoader": _data_loader,
     "profiler": _profiler,
+    "checkpoint callers": _checkpoint_callers,
 }
 
 

@@ -9,14 +9,14 @@ from support.launch import run_forked
 from support.survivors import well
 
 pytest.importorskip("torch")
-import torch._dynamo  # noqa: E402  It is imported once for all forked ranks.
-import torch.distributed as dist  # noqa: E402
-import torch.distributed.checkpoint as dcp  # noqa: E402
-from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict, set_state_dict  # noqa: E402
-from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard  # noqa: E402
+import torch._dynamo  # It is imported once for all forked ranks.
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict, set_state_dict
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
-import pycoll  # noqa: E402
-import pycoll.elastic.snapshot  # noqa: E402
+import pycoll
+import pycoll.elastic.snapshot
 
 STREAMING = partial(pycoll.DiLoCo, sync_every=4, fragments=2, delay=1, codec="int4")
 INPUT = torch.linspace(-1, 1, 6)

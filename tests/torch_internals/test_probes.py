@@ -65,6 +65,7 @@ def in_fork(body):
 CHANGES = {
     "registration": ("torch.distributed.Backend._plugins", {"PYCOLL": None}),
     "all_reduce": ("torch.distributed.distributed_c10d.all_reduce", nothing),
+    "checkpoint callers": renamed("_init_optim_state"),
     "stack frames": ("torch.distributed.send", lambda x, peer: c10d.isend(x, peer)),
     "timeouts": ("torch.distributed.distributed_c10d._set_pg_timeout", nothing),
     "Dynamo": ("torch._C._dynamo.eval_frame._FrameAction", None),

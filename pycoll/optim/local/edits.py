@@ -33,7 +33,7 @@ class EditWatch:
         self._dtypes = [parameter.dtype for parameter in flat.parameters]
         count = len(flat.parameters)
         self._moved = self._seen.new_zeros(count)  # These are norms over the sample: of the last step,
-        self._edits = self._seen.new_zeros(2, count)  # and of the edits before the last two steps.
+        self._edits = self._seen.new_zeros(3, count)  # and of the edits before the last three steps.
         self._frozen_steps, self._freezes = [0] * count, [0] * count
         self._has_stepped = False
         self._saved_edit: torch.Tensor | None = None  # It is set from load_state_dict() to the next step.
@@ -52,8 +52,10 @@ class EditWatch:
         now = self._sample(self._flat.tensors())
         replaced = self._classify(now, frozen)
         if is_step:
-            self._edits = torch.stack([_norms(now - self._seen), self._edits[0]])
-            self._moved.zero_()
+            edit = _norms(now - self._seen)
+            # A clamp that is left out once, as it is after synchronize(), takes back two steps the next time.
+            self._moved.masked_fill_((edit > 0) | (self._edits[0] == 0) | self._moved.isinf(), 0)
+            self._edits = torch.cat([edit[None], self._edits[:2]])
             self._has_stepped = True
         self._seen, self._saved_edit = now, None
         self._dtypes = [parameter.dtype for parameter in self._flat.parameters]
@@ -99,8 +101,8 @@ class EditWatch:
             return cast
         edit, differs = _norms(now - self._seen), now != self._seen
         # Going back to recent weights may be a small edit too, but unlike a clamp it changes every element, once.
-        is_sudden = self._is_large & (differs.sum(1) > 0.9 * _SAMPLES) & (self._edits[0] == 0)
-        habitual = torch.minimum(4 * self._edits.amin(0), _norms(self._seen) / 4)
+        is_sudden = self._is_large & (differs.sum(1) > 0.9 * _SAMPLES) & ~self._edits[:2].any(0)
+        habitual = torch.minimum(4 * self._edits.median(0).values, _norms(self._seen) / 4)
         allowed = self._moved * torch.where(is_sudden, 0.01, 1.5) + habitual + self._rounding()
         changed = set(differs.any(1).nonzero().flatten().tolist())
         return cast | (changed if (edit > allowed).any() else changed & frozen)
@@ -134,7 +136,7 @@ class EditWatch:
     def check(self, saved: Entries) -> None:
         """Raises InvalidArgument for a damaged state_dict()."""
         count = len(self._seen)
-        for key, shape in ("sample", (count, _SAMPLES)), ("norms", (4, count)):
+        for key, shape in ("sample", (count, _SAMPLES)), ("norms", (5, count)):
             if not torch.is_tensor(got := saved.get(key)) or got.shape != shape:
                 raise saved.wrong(key, f"a tensor of {list(shape)}")
         for key in "frozen_steps", "freezes":

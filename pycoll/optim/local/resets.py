@@ -43,7 +43,7 @@ class Resets:
         self.deferred: set[int] = set()  # These were replaced before steps without a gradient.
         self.frozen: set[int] = set()
         self.pinned: set[int] = set()  # These are frozen, and no other rank is known to train them.
-        self.stale: set[int] = set()  # These were reset after their pseudo-gradient had left.
+        self.stale: set[int] = set()  # For these, the mean in flight belongs to former values.
         self.is_due = False  # Some rank has announced a change.
         self._in_flight, self._averages = False, 0
 
@@ -70,6 +70,9 @@ class Resets:
     def on_launch(self) -> None:
         """From now on the all-reduce owns the residual."""
         self._in_flight, self.deferred = True, set()
+        if self.replaced:  # Other ranks may still train the former values, which must not move new ones that rest.
+            shared, own = self._flat.split(self._shared), self._flat.tensors()
+            self.stale = {i for i in self.replaced if torch.equal(own[i], shared[i].to(own[i]))}
 
     def on_arrival(self, mean: torch.Tensor) -> set[int]:
         """Returns the parameters that this mean pseudo-gradient must not move, and clears their parts of it."""
@@ -93,7 +96,7 @@ class Resets:
         every = comm.allgather_object((sorted(self.changed), sorted(self.replaced), sorted(self.frozen)))
         changed, replaced, frozen = ([set(each) for each in column] for column in zip(*every, strict=True))
         which, self.pinned = sorted(set.union(*changed)), set.intersection(*frozen)
-        parts = [self._flat.split(array) for array in (self._shared, *self._outer_state())]
+        parts = [self._flat.split(array) for array in (self._shared, *self._outer_optimizer_state())]
         hashes = comm.allgather_object([(i in self.stale, [_hash(each[i]) for each in parts]) for i in which])
         unequal = [i for n, i in enumerate(which) if any(each[n] != hashes[0][n] for each in hashes)]
         if unequal:
@@ -135,11 +138,11 @@ class Resets:
 
     def _forget(self, which: Collection[int]) -> None:
         """Drops what the former values would still cause: outer momentum, residuals and a mean in flight."""
-        self._zero([*self._outer_state(), None if self._in_flight else self._residual], which)
+        self._zero([*self._outer_optimizer_state(), None if self._in_flight else self._residual], which)
         if self._in_flight:
             self.stale.update(which)
 
-    def _outer_state(self) -> list[torch.Tensor]:
+    def _outer_optimizer_state(self) -> list[torch.Tensor]:
         state = self._outer_optimizer.state.get(self._shared, {})
         return [each for each in state.values() if torch.is_tensor(each) and each.shape == self._shared.shape]
 

@@ -75,7 +75,7 @@ def by_replication(parameters: Sequence[Any]) -> list[list[torch.Tensor]]:
     """
     groups: dict[object, list[torch.Tensor]] = {}
     for parameter in parameters:
-        dims = tuple(i for i, each in enumerate(getattr(parameter, "placements", ())) if not each.is_replicate())
+        dims = tuple(i for i, each in enumerate(getattr(parameter, "placements", ())) if hasattr(each, "dim"))
         groups.setdefault((parameter.device_mesh, dims) if dims else None, []).append(parameter)
     return [group for key, group in groups.items() if key is None or any(local(p).numel() for p in group)]
 
