@@ -25,6 +25,7 @@ from ..optim.checkpoint import state_of
 from ..optim.local.flat import Flat
 from ..optim.local.model_averaging import ModelAveragingOptimizer
 from ..optim.option_watch import OptionWatch
+from .held import Held
 from .mixing import Gossip
 from .topology import Exponential, Topology
 
@@ -94,7 +95,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
             self._recovery = Recovery(self._comm, on_members)
         self._resume = 0  # step before which there are no exchanges any more: others are ahead
         self._flat = Flat(self._trained, "cpu")  # from where it is sent
-        self._frozen = set(range(len(self._trained)))  # These were frozen in all steps since the last exchange.
+        self._held = Held(self._flat, overlap=overlap)
         self._options = OptionWatch("GossipOptimizer", self._comm, optimizer)
         self._how: dict[str, Any] = {"codec": codec, "gamma": gamma, "push_sum": push_sum}
         try:
@@ -103,22 +104,31 @@ class GossipOptimizer(ModelAveragingOptimizer):
             self._comm.close()
             raise
 
+    def _before_step(self, closure: Callable[[], Any] | None) -> None:
+        self._held.follow(is_step=True)
+
     def _communicate(self) -> None:
         self._steps += 1
-        self._frozen = {i for i in self._frozen if _is_frozen(self._trained[i])}
         if self._steps % self._sync_every == 0:
             self._repeat(self._mix, self._steps, confirmed=self._in_step)
+        self._held.record()
+
+    def _read(self) -> torch.Tensor:
+        """The parameters, with the correction of an exchange in flight."""
+        x = self._flat.read()
+        if self.gossip.under_way:
+            self.gossip.finish(x)
+            self._flat.read_into(x, self._held.replaced)
+        return x
 
     def _mix(self) -> None:
-        x = self._flat.read()
-        if not self._overlap:
-            self.gossip.mix(x)
-        else:
-            if self.gossip.under_way:
-                self.gossip.finish(x)
+        x = self._read()
+        if self._overlap:
             self.gossip.start(x)
-        self._flat.write(x, self._frozen)
-        self._frozen = set(range(len(self._trained)))
+        else:
+            self.gossip.mix(x)
+        self._flat.write(x, self._held.frozen)
+        self._held.restart()
         if self.gossip.step % _EXCHANGES == 0:
             self._options.post(self.own_options)  # until the next time, so that no step waits for all ranks
 
@@ -126,11 +136,13 @@ class GossipOptimizer(ModelAveragingOptimizer):
         """Gives all ranks the mean of their parameters. Collective; an allreduce."""
 
         def average() -> None:
-            self._flat.write(self.gossip.average(self._flat.read()))
+            self._flat.write(self.gossip.average(self._read()))
             self._options.post(self.own_options)
             self._options.wait()
 
+        self._held.follow(is_step=False)
         self._repeat(average, self._steps + 1)
+        self._held.record()
 
     def _repeat(self, work: Callable[[], Any], step: int, confirmed: bool = True) -> Any:
         """Until no rank is lost in it. step: what it belongs to; it is left out if the others have done it without
@@ -187,7 +199,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
         """The wrapped optimizer's state, and under the key ``"pycoll"`` that of the exchanges. Both differ from rank to
         rank, as parameters do, so each rank saves its own."""
         own = {"version": VERSION, "steps": self._steps, "gossip": self.gossip.state_dict()}
-        return self._state_with(own)
+        return self._state_with({**own, "resets": self._held.state_dict()})
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Loads a full_state_dict(), or a state_dict() saved by this rank with the same number of ranks. Load each
@@ -201,10 +213,13 @@ class GossipOptimizer(ModelAveragingOptimizer):
             saved.part("pycoll").versioned()
         loaded = self.gossip._checked(self._own(state_dict, "gossip")["gossip"])
         steps = saved.part("pycoll").whole("steps")
+        if state_dict["pycoll"].get("version", 1) >= 4:
+            self._held.check(saved.part("pycoll").part("resets"))
         saved.part("state")
         saved.get("param_groups")
         self.optimizer.load_state_dict(state_dict)
         self.gossip._take(loaded)
+        self._held.load_state_dict(state_dict["pycoll"].get("resets"))
         self._steps, self._resume = steps, 0
 
     def _from_snapshot(self, state: dict[str, Any], readers: object) -> dict[str, Any]:
@@ -220,10 +235,6 @@ class GossipOptimizer(ModelAveragingOptimizer):
         """Closes the communicators; the wrapped optimizer stays usable."""
         self.gossip.close()
         super().close()
-
-
-def _is_frozen(parameter: torch.Tensor) -> bool:
-    return not parameter.requires_grad and (parameter.grad is None or not parameter.grad.any())
 
 
 def _fitting(topology: Topology, size: int) -> Topology:

@@ -23,9 +23,9 @@ _SHORT_FREEZES = 3  # After so many, a parameter is taken to be trained in turns
 
 
 class EditWatch:
-    """Parameters are named by their index in `flat`. shared: the global parameters. round_length: in steps."""
+    """Parameters are named by their index in `flat`. shared: global parameters, if any. round_length: in steps."""
 
-    def __init__(self, flat: Flat, shared: torch.Tensor, round_length: int) -> None:
+    def __init__(self, flat: Flat, shared: torch.Tensor | None, round_length: int) -> None:
         self._flat, self._shared, self._round_length = flat, shared, round_length
         self._indices = [_spread(shape.numel()).to(flat.device) for shape in flat.shapes]
         self._is_large = torch.tensor([shape.numel() >= 8 for shape in flat.shapes], device="cpu")
@@ -89,12 +89,13 @@ class EditWatch:
 
     def _classify(self, now: torch.Tensor, frozen: set[int]) -> set[int]:
         cast = {i for i, parameter in enumerate(self._flat.parameters) if parameter.dtype != self._dtypes[i]}
-        if self.is_not_as_saved():
+        if self._shared is not None and self.is_not_as_saved():
             # The global model, or another rank's, is as near to the global parameters as the saved one was.
             shared = self._sample(self._flat.split(self._shared))
             if (now - shared).norm() <= 3 * (self._seen - shared).norm() + self._rounding().norm():
                 return cast
-        if not self._has_stepped:  # The global parameters are still a whole copy, so no edit is missed.
+        if self._shared is not None and not self._has_stepped:
+            # The global parameters are still a whole copy, so no edit is missed.
             pairs = zip(self._flat.tensors(), self._flat.split(self._shared), strict=True)
             return cast | {i for i, (own, shared) in enumerate(pairs) if not _is_close(own, shared.to(own))}
         if torch.equal(now, self._seen):

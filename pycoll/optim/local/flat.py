@@ -31,9 +31,14 @@ class Flat:
     def read(self) -> torch.Tensor:
         """A new array of the parameters as they are."""
         values = torch.empty(self.count, dtype=self.dtype, device=self.device)
-        for part, tensor in zip(self.split(values), self.tensors(), strict=True):
-            part.copy_(tensor)
+        self.read_into(values, range(len(self.parameters)))
         return values
+
+    def read_into(self, values: torch.Tensor, which: Collection[int]) -> None:
+        """Copies the parameters with these indices into their parts of an array."""
+        parts = self.split(values) if which else []
+        for i in which:
+            parts[i].copy_(local(self.parameters[i]))
 
     def subtracted_from(self, start: torch.Tensor) -> torch.Tensor:
         """A new array of `start` minus the parameters. It is zero after write(start), also where that has rounded."""

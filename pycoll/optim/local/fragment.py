@@ -93,7 +93,7 @@ class Fragment:
         self.shared.grad, self._mean = self._mean, None
         self._outer_optimizer.step()
         self.shared.grad = None
-        self.resets.take_own(self.resets.pinned)  # The outer optimizer may have weight decay.
+        self._flat.read_into(self.shared, self.resets.pinned)  # The outer optimizer may have weight decay.
         launched, self._launched = self._launched, None
         self.differs = alpha != 0
         if alpha:

@@ -81,13 +81,6 @@ class Resets:
         self._zero([mean, self._residual], held)
         return held
 
-    def take_own(self, which: Collection[int]) -> None:
-        """Sets the global values of some parameters to this rank's."""
-        if which:
-            shared, own = self._flat.split(self._shared), self._flat.tensors()
-            for i in which:
-                shared[i].copy_(own[i])
-
     def reconcile(self, comm: Communicator) -> None:
         """Makes the global parameters equal again. Collective.
 
@@ -132,7 +125,7 @@ class Resets:
             )
 
     def _reset(self, which: set[int]) -> None:
-        self.take_own(which)
+        self._flat.read_into(self._shared, which)
         self._forget(which)
         self.changed |= which
 

@@ -35,8 +35,8 @@ class RankState(dict[str, Any]):
             if not any(key.endswith("pycoll.steps") for key in keys_being_loaded()):
                 return [(key, self.get(key, value)) for key, value in self.packed.items()]
             self.packed = None  # Layouts before 4 were saved entry by entry.
-            for fragment in self.get("fragments", ()):
-                del fragment["resets"]
+            for part in self.get("fragments", [self]):
+                del part["resets"]
         return super().items()
 
     def __reduce_ex__(self, protocol: Any) -> Any:
