@@ -12,6 +12,7 @@ from torch.utils._pytree import tree_map_only
 from ..comm import Communicator
 from ..deprecated import level_of_program
 from ..messages.state_dicts import Entries
+from ..torch_internals.checkpoint_planners import BY_RANK
 
 State = dict[str, Any]
 _EVERY = "pycoll_ranks"  # in a full state: for each rank, the entries that are its own
@@ -27,11 +28,16 @@ def full_state(state: State, every: list[State] | None) -> State | None:
     """Of one rank's state and each rank's own entries; None without these."""
     if every is None:
         return None
+    state = {key: value for key, value in state.items() if key != BY_RANK}
     return {**state, _EVERY: every} if any(every) else state
 
 
 def states_of(saved: State | Sequence[State]) -> list[State]:
-    """A state for each rank that it has. saved: one rank's, a list of these, or a full one."""
+    """A state for each rank that it has. saved: one rank's, a list of these, a full one, or what
+    torch.distributed.checkpoint has loaded into a per_rank() one."""
+    if isinstance(saved, Mapping) and saved.get(BY_RANK) is not None:
+        by_rank = entries_of(saved).part(BY_RANK)
+        return [dict(each.state) for rank in by_rank.state for each in dicts_in(by_rank, rank)]
     if isinstance(saved, Iterable) and not isinstance(saved, (Mapping, str, bytes, Tensor)):
         return [dict(each.state) for each in dicts_in(entries_of({"states": list(saved)}), "states")]
     whole = entries_of(saved)

@@ -32,6 +32,7 @@ from ..optim.feedback.scaling import FeedbackScaling
 from ..optim.feedback.store import FeedbackStore
 from ..optim.loss_scaling import all_finite, spread_overflow_
 from ..optim.sparse_warning import warn_if_sparse
+from ..torch_internals.checkpoint_planners import per_rank
 from ..trace.journal import journal
 from .group import make_group
 from .group_mean import GroupMean, agree_by_group, average, has_gpu_backend
@@ -115,13 +116,14 @@ class HookState:
         self._connect()
         residuals, factors = self._store.save("residuals"), self._store.save_factors()
         names = {parameter: name for name, parameter in self._named}
-        return {
+        state = {
             **header(self._rank, self._ranks, self._store.step),
             "residuals": {name: residuals[p] for name, p in self._named if p in residuals},
             "factors": {names[p]: q for p, q in factors.items() if p in names},
             "buckets": [[names[p] for p in members if p in names] for members in self._layout.to_save()],
             "passes": self._layout.passes,
         }
+        return per_rank(state)
 
     def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
         """Returns the combined state_dicts of all ranks on rank `root` of the group; None on the others. Collective."""

@@ -123,6 +123,12 @@ def _fsdp() -> None:
         variables = [code.co_varnames + code.co_cellvars for code in _code_in(f"{folder}/_fsdp_collectives.py")]
         callers = [names for names in variables if "reduce_scatter_comm" in names]
         _require(callers and all("fsdp_params" in names for names in callers), "the reduce-scatter has no fsdp_params")
+        _require_names(f"{folder}/_fsdp_param_group.py", "mesh_info", "replicate_process_group")
+
+
+def _planners() -> None:
+    names = "DefaultSavePlanner", "DefaultLoadPlanner", "set_up_planner", "state_dict_metadata", "flatten_state_dict"
+    _require_names("distributed/checkpoint/default_planner.py", *names)
 
 
 def _data_loader() -> None:
@@ -274,6 +280,7 @@ PROBES: dict[str, Callable[[], None]] = {
     "GradScaler": _grad_scaler,
     "DDP": _ddp,
     "FSDP2": _fsdp,
+    "checkpoint planners": _planners,
     "DataLoader": _data_loader,
     "profiler": _profiler,
     "checkpoint callers": _checkpoint_callers,

@@ -10,6 +10,7 @@ from support.launch import run_forked
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # optimizers import it, and forked ranks would each do so again
 import torch.distributed as dist  # noqa: E402
+import torch.distributed.checkpoint as dcp  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
 import pycoll  # noqa: E402
@@ -95,7 +96,10 @@ def test_resuming_is_exact_after_any_step(codec, options, tmp_path):
             resumed = train(codec, options, range(done, STEPS), whole[done - 1])
             torch.testing.assert_close(resumed[-1][0], whole[-1][0], rtol=0, atol=0, msg=f"after {done} steps")
         again = train(codec, options, range(1, 2), whole[0])
-        resumed = train(codec, options, range(2, STEPS), again[0])
+        dcp.save({"hook": again[0][1]}, checkpoint_id=tmp_path / "checkpoint")
+        loaded = {"hook": hooked(codec, **options)[1].state_dict()}
+        dcp.load(loaded, checkpoint_id=tmp_path / "checkpoint")
+        resumed = train(codec, options, range(2, STEPS), (again[0][0], loaded["hook"]))
         torch.testing.assert_close(resumed[-1][0], whole[-1][0], rtol=0, atol=0, msg="resumed twice")
 
     in_group(tmp_path, body)

@@ -15,6 +15,7 @@ from pycoll.cli.doctor import check_patches  # noqa: E402
 from pycoll.logger import log  # noqa: E402
 from pycoll.torch_internals import (  # noqa: E402
     all_reduce,
+    checkpoint_planners,
     clipping,
     data_loader,
     ddp,
@@ -63,6 +64,7 @@ def in_fork(body):
 
 
 CHANGES = {
+    "checkpoint planners": renamed("set_up_planner"),
     "registration": ("torch.distributed.Backend._plugins", {"PYCOLL": None}),
     "all_reduce": ("torch.distributed.distributed_c10d.all_reduce", nothing),
     "checkpoint callers": renamed("_init_optim_state"),
@@ -116,6 +118,7 @@ FAILURES = {
     "profiler": (("torch.autograd.profiler.profile", type("Profile", (), {"__exit__": nothing})), end_profile),
     "backends": (None, frames.named_backends),
     "FSDP2": (None, fsdp.reduced_parameters),
+    "planners": (None, lambda: checkpoint_planners.patch_planners(object, object)),
     "DataLoader": (None, find_loader),
 }
 
