@@ -17,75 +17,102 @@ from torch.distributed import distributed_c10d as c10d
 
 from ..arguments import check_number
 from ..codec import Codec
-from ..errors import Error, InvalidArgument
+from ..comm import Communicator
+from ..errors import Error, InvalidArgument, MismatchError
 from ..messages.agreement import agreement
-from ..optim.checkpoint import entries_of, full_state, states_of
+from ..messages.state_dicts import Entries
+from ..optim.checkpoint import check_residuals, entries_of, full_state
 from ..optim.compression import Compression
 from ..optim.feedback.saved import header, inherited, read_hook_states
 from ..optim.sharding.codecs import check_keeps_weights, shard_compression
 from ..optim.sparse_warning import warn_if_sparse
+from ..torch_internals.checkpoint_planners import per_rank
 from ..trace.journal import journal
 from .fsdp_collectives import AllGather, Link, Passes, ReduceScatter
+from .fsdp_replicas import AllReduce, replicas_of, set_all_reduce
 from .fsdp_residuals import Residuals
+from .fsdp_saved_shards import shard_of, with_own_shards
 from .group import make_group
 
-_WHO = "compress_fsdp"
+_WHO, _SAME = "compress_fsdp", "same"
 
 
 @dataclass
 class _Group:
     """What is kept for one of FSDP's parameter groups."""
 
+    fsdp: Any  # torch's FSDPParamGroup
     names: dict[Any, str]  # by torch's FSDPParam
     passes: Passes
-    residuals: Residuals
+    residuals: Residuals  # of the reduce-scatter
+    shard_residuals: Residuals  # of the all-reduce between replicas
+    all_reduce: AllReduce | None = None
 
 
 class FSDPState:
     """The communicators and residuals of a model's FSDP modules. Created by :func:`compress_fsdp`."""
 
-    def __init__(self, model: torch.nn.Module, codec: Any, weight_codec: Any, timeout: float) -> None:
+    def __init__(
+        self, model: torch.nn.Module, codec: Any, weight_codec: Any, timeout: float, replica_codec: Any = _SAME
+    ) -> None:
         found = _groups_of(model)
         self._rank, self._ranks = dist.get_rank(), dist.get_world_size()
         self._timeout = check_number(_WHO, "timeout", timeout, above=0)
         self._links: dict[Any, Link] = {}  # by process group
-        links = [(self._link(group.mesh_info), self._link(group.post_forward_mesh_info)) for _, group in found]
+        self._duplicates: dict[Link, Communicator] = {}  # for the exact gradients between replicas
+        self._follows_codec = isinstance(replica_codec, str) and replica_codec == _SAME
+        links = [[self._link(each) for each in _process_groups_of(group)] for _, group in found]
         try:
-            self._how, weights = self._agree(codec, weight_codec)
+            how, weights, between = self._agree(codec, weight_codec, codec if self._follows_codec else replica_codec)
         except Error:
             self.close()
             raise
         modules = {module: name for name, module in model.named_modules()}
         self._groups: list[_Group] = []
-        for (module, group), (link, after_forward) in zip(found, links, strict=True):
-            if link is None:  # not sharded, so that FSDP calls neither collective
+        for (module, group), (link, after_forward, replicas) in zip(found, links, strict=True):
+            if link is None and replicas is None:  # FSDP calls no collective.
                 continue
             names = {parameter: _name_of(parameter, modules) for parameter in group.fsdp_params}
-            ours = _Group(names, Passes(), Residuals(self._how, names))
-            gather = AllGather(group, weights, ours.passes, link, after_forward)
-            _install(module, group, gather, ReduceScatter(group, self._how, ours.passes, link, ours.residuals))
+            residuals = Residuals(how if link else None, names), Residuals(between if replicas else None, names)
+            ours = _Group(group, names, Passes(), *residuals)
+            if link:
+                gather = AllGather(group, weights, ours.passes, link, after_forward)
+                _install(module, group, gather, ReduceScatter(group, how, ours.passes, link, ours.residuals))
+            if replicas and between:
+                if replicas not in self._duplicates:
+                    self._duplicates[replicas] = replicas.comm.dup()
+                comms = replicas.comm, self._duplicates[replicas]
+                ours.all_reduce = AllReduce(group, between, ours.passes, comms, ours.shard_residuals)
             self._groups.append(ours)
-        warn_if_sparse(_WHO, self._rank, self._how, None, model.parameters())
+        self._set_all_reduces(dense=False)
+        for each in [how] if between == how else [how, between]:
+            warn_if_sparse(_WHO, self._rank, each, None, model.parameters())
         journal().systems.add(self)
 
     def stats(self) -> dict[str, Any]:
-        """This rank's ``operations``, ``wire_bytes`` and ``failures``, of all-gathers and reduce-scatters together.
+        """This rank's ``operations``, ``wire_bytes`` and ``failures``, of all replaced collectives together.
         ``"buckets"`` has the ``residual_norm`` of each parameter group, with error feedback."""
-        counts = [link.comm.stats() for link in self._links.values()]
+        counts = [comm.stats() for comm in self._comms()]
         totals = {key: sum(each[key] for each in counts) for key in ("operations", "wire_bytes", "failures")}
-        kept = [group.residuals for group in self._groups if self._how and self._how.feedback]
-        return {**totals, "buckets": [{"residual_norm": _norm(each.store.tensors()) / each.scale} for each in kept]}
+        pairs = [(group.residuals, group.shard_residuals) for group in self._groups]
+        norms = [math.hypot(a.norm(), b.norm()) for a, b in pairs if a.store.dtypes or b.store.dtypes]
+        return {**totals, "buckets": [{"residual_norm": norm} for norm in norms]}
 
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's residuals by parameter name. They differ between ranks, so each rank saves its own."""
-        return {
-            **header(self._rank, self._ranks, max((group.passes.count for group in self._groups), default=0)),
-            "steps": {name: group.passes.count for group in self._groups for name in group.names.values()},
-            "scales": {name: group.residuals.scale for group in self._groups for name in group.names.values()},
-            "residuals": {
-                name: each for group in self._groups for name, each in group.residuals.store.save("residuals").items()
-            },
-        }
+        state = header(self._rank, self._ranks, max((group.passes.count for group in self._groups), default=0))
+        state |= {key: {} for key in ("steps", "scales", "residuals", "shards", "shard_scales", "shard_residuals")}
+        state["dense_replicas"] = self._dense_replicas
+        for group in self._groups:
+            names = group.names.values()
+            state["steps"] |= dict.fromkeys(names, group.passes.count)
+            state["scales"] |= dict.fromkeys(names, group.residuals.scale)
+            state["residuals"] |= group.residuals.store.save("residuals")
+            if shards := group.shard_residuals.store.save("residuals"):
+                state["shards"] |= {name: shard_of(parameter) for parameter, name in group.names.items()}
+                state["shard_scales"] |= dict.fromkeys(names, group.shard_residuals.scale)
+                state["shard_residuals"] |= shards
+        return per_rank(state)
 
     def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
         """Returns the combined state_dicts of all ranks on rank `root`; None on the others. Collective."""
@@ -97,32 +124,40 @@ class FSDPState:
     def load_state_dict(self, states: dict[str, Any] | Sequence[dict[str, Any]]) -> None:
         """Loads this rank's state, a full one, or the states of all former ranks, which may have been more or fewer.
         The mean of the residuals over ranks stays as it was."""
-        how = self._how
+        rank, ranks = self._rank, self._ranks
         named = {name: parameter for group in self._groups for parameter, name in group.names.items()}
-        kept = {
-            name: torch.empty(parameter._orig_size, device="meta")
-            for name, parameter in named.items()
-            if how and how.feedback and how.takes(parameter.sharded_param)
-        }
-        saved = read_hook_states(self._rank, self._ranks, kept, states, named, _WHO)
-        first = entries_of(states_of(states)[0], self._rank)
-        steps, scales = first.part("steps"), first.part("scales")
-        names = [next(iter(group.names.values())) for group in self._groups]
-        counts = [steps.whole(name) if name in steps.state else saved[0]["step"] for name in names]
-        units = [scales.positive(name) if name in scales.state else 1.0 for name in names]
-        residuals = inherited(self._rank, self._ranks, saved, "residuals")
-        for group, count, scale in zip(self._groups, counts, units, strict=True):
+        whole = {name for group in self._groups for name in group.residuals.names_with_feedback()}
+        sharded = {name for group in self._groups for name in group.shard_residuals.names_with_feedback()}
+        kept = {name: torch.empty(named[name]._orig_size, device="meta") for name in whole}
+        saved = read_hook_states(rank, ranks, kept, states, named, _WHO)
+        if not any(state["residuals"] for state in saved):  # Otherwise missing ranks have been reported.
+            check_residuals(_WHO, rank, ranks, [each | {"residuals": each.get("shard_residuals")} for each in saved])
+        first = entries_of({"shard_scales": {}, **saved[0]}, rank)
+        progress = [_progress(first, next(iter(group.names.values()))) for group in self._groups]
+        mine = [with_own_shards(each, rank, named, whole, sharded) for each in saved if each["rank"] % ranks == rank]
+        residuals, shards = (inherited(rank, ranks, mine, key) for key in ("residuals", "shard_residuals"))
+        for group, (count, scale, shard_scale) in zip(self._groups, progress, strict=True):
             group.passes.count = count
-            group.residuals.load(residuals, scale)
+            group.residuals.load(residuals, scale if saved[0]["residuals"] else shard_scale)
+            group.shard_residuals.load(shards, shard_scale)
+        # Version 3 had no codec between replicas, and a run continues as it was saved.
+        self._set_all_reduces(dense=self._follows_codec and bool(saved[0].get("dense_replicas", True)))
 
     def close(self) -> None:
         """Closes the communicators, after which the model cannot gather its parameters for a pass."""
-        for link in self._links.values():
-            link.comm.close()
+        for comm in self._comms():
+            comm.close()
 
-    def _link(self, mesh_info: Any) -> Link | None:
-        """Between the ranks that share a mesh's shards; None if one rank has them all. Collective over these."""
-        group = getattr(mesh_info, "shard_process_group", None)
+    def _comms(self) -> list[Communicator]:
+        return [*self._duplicates.values(), *(link.comm for link in self._links.values())]
+
+    def _set_all_reduces(self, *, dense: bool) -> None:
+        self._dense_replicas = dense and bool(self._duplicates)
+        for group in self._groups:
+            set_all_reduce(group.fsdp, None if dense else group.all_reduce)
+
+    def _link(self, group: Any) -> Link | None:
+        """Between the ranks of a process group; None unless there are several. Collective over these."""
         if group is None or group.size() == 1:
             return None
         if group not in self._links:
@@ -132,18 +167,33 @@ class FSDPState:
             self._links[group] = Link(made.communicator)
         return self._links[group]
 
-    def _agree(self, codec: Any, weight_codec: Any) -> tuple[Compression | None, Compression | None]:
-        """What the arguments mean, if they are the same on all ranks that exchange shards. Collective."""
+    def _agree(self, codec: Any, weight_codec: Any, replica_codec: Any) -> list[Compression | None]:
+        """What the arguments mean, if they are the same on all ranks of the mesh. Collective."""
+        given = {"codec": codec, "weight_codec": weight_codec, "replica_codec": replica_codec}
 
-        def meant() -> tuple[Compression | None, Compression | None]:
-            weights = shard_compression(_WHO, self._rank, "weight_codec", weight_codec)
-            check_keeps_weights(_WHO, self._rank, weights)
-            return shard_compression(_WHO, self._rank, "codec", codec), weights
+        def meant() -> list[Compression | None]:
+            found = [shard_compression(_WHO, self._rank, *argument) for argument in given.items()]
+            check_keeps_weights(_WHO, self._rank, found[1])
+            return found
 
+        refusal = None
         for link in self._links.values():
-            with agreement(link.comm, _WHO) as facts:
-                facts["codec"], facts["weight_codec"] = map(str, meant())
+            try:
+                with agreement(link.comm, _WHO) as facts:
+                    if refusal:  # The other replicas have to learn of it too.
+                        raise refusal
+                    facts.update(zip(given, map(str, meant()), strict=True))
+            except (InvalidArgument, MismatchError) as error:
+                refusal = error
+        if refusal:
+            raise refusal
         return meant()
+
+
+def _process_groups_of(group: Any) -> list[Any]:
+    """Of an FSDPParamGroup: over its shards, over those after the forward pass, and over its replicas; or None."""
+    meshes = group.mesh_info, group.post_forward_mesh_info
+    return [*(getattr(mesh, "shard_process_group", None) for mesh in meshes), replicas_of(group)]
 
 
 def _groups_of(model: Any) -> list[tuple[Any, Any]]:
@@ -180,8 +230,12 @@ def _name_of(parameter: Any, modules: dict[torch.nn.Module, str]) -> str:
     return ".".join(filter(None, [modules.get(place.module, ""), place.param_name]))
 
 
-def _norm(tensors: Sequence[torch.Tensor]) -> float:
-    return math.hypot(*(float(torch.linalg.vector_norm(each, dtype=torch.float32)) for each in tensors))
+def _progress(saved: Entries, name: str) -> tuple[int, float, float]:
+    """The passes of this parameter's group, and the loss scales of its two kinds of residuals."""
+    steps, scales, shard_scales = map(saved.part, ("steps", "scales", "shard_scales"))
+    count = steps.whole(name) if name in steps.state else saved.whole("step")
+    scale = scales.positive(name) if name in scales.state else 1.0
+    return count, scale, shard_scales.positive(name) if name in shard_scales.state else scale
 
 
 def compress_fsdp(
@@ -189,10 +243,11 @@ def compress_fsdp(
     codec: Codec | Compression | str | None = "int4",
     weight_codec: Codec | Compression | str | None = "int8",
     *,
+    replica_codec: Codec | Compression | str | None = _SAME,
     timeout: float = 300.0,
 ) -> FSDPState:
-    """Compresses the reduce-scatters and all-gathers of all FSDP2 modules in `model`. Call it after the last
-    ``fully_shard``, on all ranks.
+    """Compresses the reduce-scatters, all-gathers and HSDP all-reduces of all FSDP2 modules in `model`. Call it after
+    the last ``fully_shard``, on all ranks.
 
     The process groups may be of any backend: shards travel over communicators of pycoll's own. Vectors and small
     parameters travel as they are. Sharded parameters, which the optimizer steps, are never rounded.
@@ -204,6 +259,8 @@ def compress_fsdp(
             halve that, or do without. None: gradients travel as they are.
         weight_codec: for the weights that forward and backward passes compute with: Int8, Int4, Fp8, Cast or Identity,
             or a Compression of one. None: they travel as they are.
+        replica_codec: for the all-reduce of gradients between HSDP's replicas, by default the same as `codec`. Its
+            error feedback takes 4 bytes for each element of this rank's shards. None: torch's own all-reduce.
         timeout: deadline of every operation in seconds.
 
     Returns:
@@ -213,4 +270,4 @@ def compress_fsdp(
         InvalidArgument: an argument is invalid, or the model is not sharded.
         MismatchError: ranks have different codecs.
     """
-    return FSDPState(model, codec, weight_codec, timeout)
+    return FSDPState(model, codec, weight_codec, timeout, replica_codec)

@@ -131,7 +131,7 @@ class ReduceScatter:
     def __call__(
         self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: Any, op: Any, async_op: bool = False
     ) -> None:
-        packing = self._packing(reduced_parameters() or self._trained(), output_tensor)
+        packing = gradient_packing(self._group, self._how, output_tensor)
         link, how, step = self._link, self._how, self._passes.count
         self._has_input, self._passes.count = False, step + 1
         op = op if type(op) is dist.ReduceOp else dist.ReduceOp(op)
@@ -153,15 +153,14 @@ class ReduceScatter:
             comm.reduce_scatter(exact, exact[rank], **operator)
         packing.unpack(output_tensor, lossy[rank], exact[rank])
 
-    def _trained(self) -> list[Any]:
-        return [parameter for parameter in self._group.fsdp_params if parameter.sharded_param.requires_grad]
 
-    def _packing(self, parameters: Sequence[Any], row: torch.Tensor) -> Packing | None:
-        """None where nothing is to be encoded."""
-        if self._how is None:
-            return None
-        packing = Packing(self._how, parameters, [row.dtype] * len(parameters), row.dtype)
-        return packing if packing.lossy and packing.width == row.numel() else None
+def gradient_packing(group: Any, how: Compression | None, row: torch.Tensor) -> Packing | None:
+    """Of the gradients that an FSDPParamGroup is reducing; None where nothing is to be encoded."""
+    if how is None:
+        return None
+    parameters = reduced_parameters() or [p for p in group.fsdp_params if p.sharded_param.requires_grad]
+    packing = Packing(how, parameters, [row.dtype] * len(parameters), row.dtype)
+    return packing if packing.lossy and packing.width == row.numel() else None
 
 
 def _rows(

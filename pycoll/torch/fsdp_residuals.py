@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -14,22 +15,33 @@ from .fsdp_buffers import Packing, Span
 
 
 class Residuals:
-    """Arranges a store's residuals as each reduce-scatter needs them. Under a GradScaler they stay scaled.
+    """Arranges a store's residuals as each reduction needs them. Under a GradScaler they stay scaled.
 
     names: of torch's FSDPParams. They are the store's keys.
     """
 
     def __init__(self, how: Compression | None, names: Mapping[Any, str]) -> None:
         self.store = FeedbackStore(how)
-        self._names = names
+        self._how, self._names = how, names
 
     @property
     def scale(self) -> float:
         """By which the residuals are multiplied."""
         return self.store.scale or 1.0
 
+    def norm(self) -> float:
+        """The Euclidean norm, unscaled."""
+        norms = (float(torch.linalg.vector_norm(each, dtype=torch.float32)) for each in self.store.tensors())
+        return math.hypot(*norms) / self.scale
+
+    def names_with_feedback(self) -> list[str]:
+        """The parameters that get a residual."""
+        how = self._how
+        return [name for p, name in self._names.items() if how and how.feedback and how.takes(p.sharded_param)]
+
     def feedback_for(self, packing: Packing, rows: torch.Tensor, scale: float) -> Feedback | None:
-        """For the encoded rows of a reduce-scatter. scale: by which their gradients are multiplied."""
+        """For the encoded rows of a reduce-scatter, or the flat shards of an all-reduce. scale: by which their
+        gradients are multiplied."""
         store = self.store
         if "residuals" not in store.dtypes:
             return None
@@ -37,10 +49,12 @@ class Residuals:
         spans = {self._names[span.parameter]: span for span in packing.lossy}
         if store.views and list(store.views[0].layout.keys) != list(spans):
             store.retire(store.views[0])
-        view = store.views[0] if store.views else store.view(_ShardLayout(spans, rows))
+        is_flat = rows.dim() == 1
+        layout = _OwnShardLayout if is_flat else _ShardLayout
+        view = store.views[0] if store.views else store.view(layout(spans, rows))
         residual = view.arrays["residuals"]
         packing.clear_gaps(residual)
-        for span in packing.lossy:
+        for span in () if is_flat else packing.lossy:
             _clear_padding(residual[:, span.packed], span.parameter._orig_size.numel())
         return Feedback(residual=residual)
 
@@ -77,6 +91,17 @@ class _ShardLayout:
         shards = values.chunk(len(array), span.parameter.fsdp_placement.dim)
         for row, shard in zip(array[:, span.packed], shards, strict=False):  # The last ranks may have no shard.
             row[: shard.numel()] = shard.reshape(-1)
+
+
+class _OwnShardLayout(_ShardLayout):
+    """This rank's row alone. Shards are read and written with their padding."""
+
+    def read(self, array: torch.Tensor, key: str) -> torch.Tensor:
+        span = self._spans[key]
+        return array[span.packed].view(span.parameter.padded_sharded_param_size).to("cpu", copy=True)
+
+    def write(self, array: torch.Tensor, key: str, values: torch.Tensor) -> None:
+        array[self._spans[key].packed] = values.reshape(-1)
 
 
 def _clear_padding(rows: torch.Tensor, count: int) -> None:

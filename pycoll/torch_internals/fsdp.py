@@ -9,8 +9,11 @@ from . import warn_unsupported
 
 
 def reduced_parameters() -> list[Any] | None:
-    """Called by a custom reduce-scatter: the FSDPParams in its buffer, which omits those without a gradient."""
-    parameters = sys._getframe(2).f_locals.get("fsdp_params")
+    """Called in a reduction of gradients: the FSDPParams in its buffer, which omits those without a gradient."""
+    frame = sys._getframe().f_back
+    while frame is not None and "reduce_scatter_comm" not in frame.f_code.co_varnames:
+        frame = frame.f_back
+    parameters = frame.f_locals.get("fsdp_params") if frame is not None else None
     if parameters is None:
         warn_unsupported("inspect FSDP2's reduce-scatter", "layers with unused parameters are sent uncompressed")
     return parameters

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import io
 import math
+import warnings
 from functools import partial
 from typing import Any
 
@@ -15,6 +16,7 @@ from support.launch import run_forked
 torch = pytest.importorskip("torch")
 pytest.importorskip("torch._dynamo")  # optimizers import it, and forked ranks would each do so again
 import torch.distributed as dist  # noqa: E402
+import torch.distributed.checkpoint as dcp  # noqa: E402
 from torch import nn  # noqa: E402
 from torch.distributed.device_mesh import init_device_mesh  # noqa: E402
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard  # noqa: E402
@@ -24,6 +26,7 @@ import pycoll  # noqa: E402
 from pycoll.torch import compress_fsdp  # noqa: E402
 
 BF16 = MixedPrecisionPolicy(torch.bfloat16)
+VERSION_3 = ("version", "rank", "ranks", "step", "steps", "scales", "residuals")
 WORDS, WIDTH = 51, 64  # Rows do not divide evenly over ranks.
 
 
@@ -112,6 +115,7 @@ def test_replicas_and_smaller_meshes_over_gloo(tmp_path: Any) -> None:
         torch.set_num_threads(1)
         dist.init_process_group("gloo", f"file://{tmp_path}/store", rank=comm.rank, world_size=comm.size)
         assert 0 < off((), reshard_after_forward=2) < INT4
+        assert off(("f32", "f32"), shape=(2, 2), change=freeze) == 0
         assert 0 < off((), shape=(2, 2)) < INT4
         assert len(set(comm.allgather_object(Run(shape=(2, 2)).train().numpy().tobytes()))) == 1
         comm.barrier()
@@ -119,6 +123,59 @@ def test_replicas_and_smaller_meshes_over_gloo(tmp_path: Any) -> None:
 
     ranks = run_forked(4, body, timeout=120, op_timeout=60)
     assert [rank.code for rank in ranks] == [0] * 4, "\n".join(rank.output for rank in ranks)
+
+
+def test_a_codec_between_replicas(tmp_path: Any) -> None:
+    def between(codec: Any, shape: Any = (2, 2)) -> Run:
+        run = Run(None, shape=shape)
+        run.state = compress_fsdp(run.model, None, None, replica_codec=codec)
+        return run
+
+    def accumulated(run: Run) -> Any:
+        for step, uses in enumerate((True, False, True, True)):
+            run.block.uses_spare = uses
+            run.model.set_requires_all_reduce(step != 2)
+            run.loss(step).backward()
+        return {name: parameter.grad.full_tensor() for name, parameter in run.model.named_parameters()}
+
+    def sent(run: Run) -> int:
+        before = run.state.stats()["wire_bytes"]
+        run.loss(0).backward()
+        return run.state.stats()["wire_bytes"] - before
+
+    def body(group: Any) -> None:
+        warnings.simplefilter("error", RuntimeWarning)
+        assert sent(between("f32", (4, 1))) > 6 * sent(between("int4", (4, 1)))
+        with pytest.raises(pycoll.MismatchError, match="replica_codec"):
+            between("int8" if dist.get_rank() else "int4")
+
+        # On any mesh, what was averaged and what the residuals owe add up to the exact mean.
+        run, resumed, resharded = between("sign"), between("sign"), Run()
+        wanted, got = accumulated(Run(None, shape=(2, 2))), accumulated(run)
+        dcp.save({"compression": run.state}, checkpoint_id=tmp_path)
+        for each in (resumed, resharded):
+            dcp.load({"compression": each.state}, checkpoint_id=tmp_path)
+        residuals = resharded.state.state_dict()["residuals"]
+        assert len(residuals) == 4
+        for name, residual in residuals.items():
+            dist.all_reduce(residual, dist.ReduceOp.AVG)
+            torch.testing.assert_close(got[name] + residual, wanted[name])
+        assert run.train().equal(resumed.train())
+        with pytest.warns(RuntimeWarning, match="drops the saved residuals of HSDP's all-reduce"):
+            between(None).state.load_state_dict(run.state.state_dict())
+
+        old, dense = Run(shape=(2, 2)), Run(None, shape=(2, 2))
+        state = compress_fsdp(dense.model, replica_codec=None).state_dict()
+        old.state.load_state_dict({key: state[key] for key in VERSION_3} | {"version": 3})
+        old.state.load_state_dict(old.state.state_dict())
+        assert old.train(range(1)).equal(dense.train(range(1)))
+
+        closed = between("int4", (4, 1))
+        closed.state.close()
+        with pytest.raises(pycoll.Error, match="closed"):
+            closed.loss(0).backward()
+
+    torch_ranks.run(4, body, ends=(0,) * 4)
 
 
 def test_it_sends_less_than_half_of_what_bfloat16_does() -> None:
@@ -207,6 +264,8 @@ def test_it_resumes_bit_for_bit_and_on_other_ranks(tmp_path: Any) -> None:
             resumed.state.load_state_dict(torch.load(io.BytesIO(file.getvalue())))
             assert whole.train(range(2, 4)).equal(resumed.train(range(2, 4)))
         full, mean = whole.state.full_state_dict(), owed(whole)
+        state = whole.state.state_dict()
+        dcp.save({"app": [state], "old": {key: state[key] for key in VERSION_3}}, checkpoint_id=tmp_path / "dcp")
         if full:
             torch.save([full, mean], tmp_path / "full")
 
@@ -216,6 +275,12 @@ def test_it_resumes_bit_for_bit_and_on_other_ranks(tmp_path: Any) -> None:
         torch.testing.assert_close(owed(run), mean)
         assert run.train().isfinite().all()
         assert all(0 < bucket["residual_norm"] < math.inf for bucket in run.state.stats()["buckets"])
+        nested = {"app": [run.state.state_dict()]}
+        dcp.load(nested, checkpoint_id=tmp_path / "dcp")
+        run.state.load_state_dict(nested["app"][0])
+        torch.testing.assert_close(owed(run), mean)
+        with pytest.warns(RuntimeWarning, match="only one copy of 'old' for all ranks"):
+            dcp.load({"old": Run().state}, checkpoint_id=tmp_path / "dcp")
 
     torch_ranks.run(2, save)
     torch_ranks.run(3, load)

@@ -1,0 +1,82 @@
+"""HSDP's all-reduce of a parameter group's gradient shards between replicas, with a codec."""
+
+from __future__ import annotations
+
+import copy
+from typing import Any
+
+import torch
+
+from ..comm import Communicator
+from ..optim.compression import Compression
+from ..optim.loss_scaling import LossScaling, spread_overflow_
+from .fsdp_collectives import Passes, gradient_packing
+from .fsdp_residuals import Residuals
+from .reduce_op import operator_of
+
+
+def replicas_of(group: Any) -> Any:
+    """The process group of the ranks that have this rank's shards of an FSDPParamGroup; None without replication."""
+    found = getattr(group.mesh_info, "replicate_process_group", None)
+    return found.process_group if isinstance(found, AllReduce) else found
+
+
+def set_all_reduce(group: Any, all_reduce: AllReduce | None) -> None:
+    """FSDP2 has no setter for this collective, so it gets a proxy of the process group. None restores the original."""
+    if (original := replicas_of(group)) is not None:
+        group.mesh_info = copy.copy(group.mesh_info)  # Parameter groups may share one.
+        group.mesh_info.replicate_process_group = all_reduce or original
+
+
+class AllReduce:
+    """A proxy of the replicas' process group. group: torch's FSDPParamGroup.
+
+    comms: for encoded and for exact gradients, which travel at once so that the link's latency is paid once.
+    """
+
+    def __init__(
+        self,
+        group: Any,
+        how: Compression,
+        passes: Passes,
+        comms: tuple[Communicator, Communicator],
+        residuals: Residuals,
+    ) -> None:
+        self.process_group = replicas_of(group)
+        self._group, self._how, self._passes, self._comms, self._residuals = group, how, passes, comms, residuals
+        self._scaling = LossScaling()
+
+    def allreduce(self, tensors: list[torch.Tensor], options: Any) -> None:
+        """Called by dist.all_reduce. All replicas decode the same payloads, and so get the same bits."""
+        (shards,), (lossy_comm, exact_comm), how = tensors, self._comms, self._how
+        if getattr(self._group.mesh_info, "shard_mesh_size", 1) == 1:  # No reduce-scatter has counted this pass.
+            self._passes.count += 1
+        step = self._passes.count - 1
+        operator = operator_of("compress_fsdp", options.reduceOp, shards.dtype)
+        packing = gradient_packing(self._group, how, shards)
+        if packing is None:
+            exact_comm.allreduce(shards, **operator)
+            return
+        lossy, exact = shards.new_empty(packing.lossy_width, dtype=torch.float32), shards.new_empty(packing.exact_width)
+        packing.pack(shards, lossy, exact)
+        work = exact_comm.allreduce(exact, wait=False, **operator) if packing.exact else None
+        scale = self._scaling.scale_of_pass()
+        if scale is not None:
+            spread_overflow_(lossy)
+        feedback = self._residuals.feedback_for(packing, lossy, scale or 1.0)
+        encoding: dict[str, Any] = {"codec": how.codec.at(step), "step": step, "intra_node": how.intra_node}
+        lossy_comm.allreduce(lossy, feedback=feedback, **operator, **encoding)
+        if work is not None:
+            work.wait()
+        packing.unpack(shards, lossy, exact)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "process_group"), name)
+
+    # torch looks the group up in its tables to log an exception, and a failed lookup would hide that exception.
+
+    def __eq__(self, other: object) -> bool:
+        return other is self or other is self.process_group
+
+    def __hash__(self) -> int:
+        return hash(self.process_group)
