@@ -30,6 +30,7 @@ def save(folder: Path, replica: Replica, scheduler: Any) -> None:
     """Returns when all ranks have written, since Trainer deletes older checkpoints next. Collective."""
     comm, optimizer = replica.comm, replica.optimizer
     own = {"version": VERSION, "kind": type(optimizer).__name__, **replica.state_dict()}
+    own["evaluation"] = replica.evaluations.last
     whole = optimizer.full_state_dict() if isinstance(optimizer, ShardedOptimizer) else own["optimizer"]
     if isinstance(optimizer, DistributedOptimizer):  # The rest is the same on all ranks.
         own["optimizer"] = {key: value for key, value in own["optimizer"].items() if key not in _PLAIN}
@@ -65,6 +66,7 @@ def _load_own(folder: Path, replica: Replica, saved: list[Entries]) -> None:
     states: Any = [{**plain, **each.part("optimizer").state} for each in saved]
     if isinstance(optimizer, LocalOptimizer):
         replica.load_parameters(dict(saved[replica.comm.rank % len(saved)].part("parameters").state))
+        replica.evaluations.last = saved[0].wholes("evaluation", 1 << 63) if "evaluation" in saved[0].state else []
     optimizer.load_state_dict(states if len(states) > 1 else states[0])
 
 

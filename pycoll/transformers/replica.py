@@ -20,6 +20,7 @@ from ..optim.data_parallel import DataParallelOptimizer
 from ..optim.local.optimizer import LocalOptimizer, wait_for_fragments
 from ..optim.wrapper import OptimizerWrapper
 from ..torch.group import make_group
+from .evaluations import Evaluations
 
 
 class Replica:
@@ -33,6 +34,9 @@ class Replica:
         self._model: torch.nn.Module | None = None  # while it is trained
         self._diverges = False  # this rank's parameters may differ from the others'
         self._before_end: dict[str, Any] | None = None
+        self.evaluations = Evaluations()
+        # Of a schedule-free optimizer, from meet() until the next step.
+        self.evaluated_parameters: dict[str, torch.Tensor] | None = None
 
     @functools.cached_property
     def comm(self) -> Communicator:
@@ -56,6 +60,7 @@ class Replica:
         if optimizer is self._made and isinstance(optimizer, LocalOptimizer):
             optimizer = optimizer.optimizer  # Its global parameters know nothing of a model that was loaded since.
         comm = self.comm
+        _set_mode(optimizer, "train")
         if not isinstance(optimizer, OptimizerWrapper):
             if self._made is not None:
                 self._made.close()
@@ -66,6 +71,7 @@ class Replica:
                 "DistributedOptimizer, a ShardedOptimizer or a local-step optimizer such as DiLoCo"
             )
         self.optimizer, self._model = optimizer, model
+        self.evaluations = Evaluations()
         self._diverges = isinstance(optimizer, LocalOptimizer)
         if self._diverges:
             self.args.average_tokens_across_devices = False  # Ranks would wait for each other in every step.
@@ -92,6 +98,9 @@ class Replica:
                 state["pycoll"] = copy.deepcopy(state["pycoll"])  # The inner optimizer's part does not change.
                 self._before_end = {"optimizer": state, "parameters": copy.deepcopy(self._parameters())}
             self._end_round()
+        if self._diverges and _has_modes(self.optimizer.optimizer) and self.evaluated_parameters is None:
+            with self.common_model():
+                self.evaluated_parameters = self._mean_parameters()
 
     def end_training(self) -> None:
         """Gives all ranks the same model. Collective."""
@@ -102,6 +111,7 @@ class Replica:
     def leave_training(self) -> None:
         """From now on the model is taken as it is."""
         self._model, self._diverges, self._before_end = None, False, None
+        self.evaluated_parameters = None
 
     @contextmanager
     def common_model(self) -> Iterator[None]:
@@ -113,7 +123,9 @@ class Replica:
         assert isinstance(self.optimizer, LocalOptimizer)
         self._diverges = False
         try:
-            with self.optimizer.global_parameters():
+            with self.optimizer.global_parameters(), _eval_mode(self.optimizer.optimizer):
+                if self.evaluated_parameters is not None:
+                    self.load_parameters(self.evaluated_parameters)
                 yield
         finally:
             self._diverges = True
@@ -146,9 +158,39 @@ class Replica:
         if self._diverges:
             self.optimizer.synchronize()
             self._diverges = False
+            if _has_modes(self.optimizer.optimizer):
+                _set_mode(self.optimizer.optimizer, "eval")
+                self.load_parameters(self._mean_parameters())
+
+    def _mean_parameters(self) -> dict[str, torch.Tensor]:
+        """A schedule-free optimizer's eval() moves the parameters by its state, which is this rank's own."""
+        means = {name: p.clone(memory_format=torch.contiguous_format) for name, p in self._parameters().items()}
+        for dtype in dict.fromkeys(mean.dtype for mean in means.values()):
+            self.comm.allreduce([mean for mean in means.values() if mean.dtype == dtype], op="avg")
+        return means
 
     def _broadcast_buffers(self) -> None:
         """Running statistics are rank 0's, as under DistributedDataParallel. Caches, which are not saved, stay."""
         if self._model is not None and self.comm.size > 1:
             saved = self._model.state_dict(keep_vars=True)
             broadcast_tensors(self.comm, (buffer for name, buffer in self._model.named_buffers() if name in saved), 0)
+
+
+def _has_modes(optimizer: Any) -> bool:
+    """True for a schedule-free optimizer, whose eval() and train() change the parameters."""
+    return all(callable(getattr(optimizer, mode, None)) for mode in ("eval", "train"))
+
+
+def _set_mode(optimizer: Any, mode: str) -> None:
+    if _has_modes(optimizer):
+        getattr(optimizer, mode)()
+
+
+@contextmanager
+def _eval_mode(optimizer: Any) -> Iterator[None]:
+    """Trainer would call train() only in the next step, and so on other parameters than eval() has changed."""
+    _set_mode(optimizer, "eval")
+    try:
+        yield
+    finally:
+        _set_mode(optimizer, "train")

@@ -10,13 +10,14 @@ from typing import Any, TypeVar
 
 import torch
 import transformers
-from accelerate.data_loader import DataLoaderDispatcher
 
 from ..errors import Error, InvalidArgument
 from ..optim.distributed import DistributedOptimizer
+from ..optim.local.optimizer import LocalOptimizer
 from ..optim.wrapper import OptimizerWrapper
 from . import checkpoint
 from .replica import Replica
+from .step_collectives import StepCollectives, known_causes, metrics_of_this_rank
 
 AnyTrainer = TypeVar("AnyTrainer")
 
@@ -32,7 +33,11 @@ _PRIVATE_METHODS = (
 
 
 def distribute(
-    trainer: AnyTrainer, optimizer: Callable[..., OptimizerWrapper] | None = None, **options: Any
+    trainer: AnyTrainer,
+    optimizer: Callable[..., OptimizerWrapper] | None = None,
+    *,
+    local_metrics: bool = False,
+    **options: Any,
 ) -> AnyTrainer:
     """Makes a ``transformers.Trainer`` train with one of pycoll's optimizers, and returns it. All ranks call it before
     ``train()``.
@@ -47,6 +52,8 @@ def distribute(
             such as ``pycoll.DiLoCo``, or a function that returns one of them. ``train()`` calls it with the Trainer's
             optimizer, ``model.named_parameters()``, a communicator and `options`. If the Trainer was given one of
             pycoll's optimizers, pass neither this nor options.
+        local_metrics: in training steps, ``accelerator.gather_for_metrics`` repeats this rank's values instead of
+            communicating. For trainers that call it in every micro-batch only to log the results.
         options: the optimizer's, ``codec="int8"`` for example.
 
     Raises:
@@ -56,6 +63,7 @@ def distribute(
     _check(trainer, optimizer, options)
     this: Any = trainer
     this._pycoll = replica = Replica(this.args, functools.partial(optimizer or DistributedOptimizer, **options))
+    this._pycoll_local_metrics = local_metrics
     this.__class__ = type(type(this).__name__, (_Overrides, type(this)), {})
     accelerator = this.accelerator
     prepare_optimizer = accelerator.prepare_optimizer
@@ -111,15 +119,21 @@ class _Overrides(transformers.Trainer):
     """Comes before the Trainer's own class, so the methods of a subclass run inside these."""
 
     _pycoll: Replica
+    _pycoll_local_metrics: bool
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
+        self._pycoll_collectives = StepCollectives()
         try:
             return super().train(*args, **kwargs)
         finally:
             self._pycoll.leave_training()
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
-        with nullcontext() if self.accelerator.sync_gradients else self._pycoll.optimizer.no_sync():
+        self._pycoll.evaluated_parameters = None
+        with (
+            nullcontext() if self.accelerator.sync_gradients else self._pycoll.optimizer.no_sync(),
+            metrics_of_this_rank(self.accelerator) if self._pycoll_local_metrics else nullcontext(),
+        ):
             return super().training_step(*args, **kwargs)
 
     def evaluate(self, *args: Any, **kwargs: Any) -> Any:
@@ -141,12 +155,19 @@ class _Overrides(transformers.Trainer):
         return super()._run_epoch(*args, **kwargs)
 
     def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        optimizer = self._pycoll.optimizer
+        if isinstance(optimizer, LocalOptimizer):
+            if self.control.should_evaluate:
+                self._pycoll.evaluations.skip_repeated(self, optimizer)
+            if self.args.world_size > 1:
+                self._pycoll_collectives.end_step(self)
         # This follows every step. Between machines the wait ends a fragment's overlap, so it is made only if a
         # collective comes before the next step's end.
-        dispatches = isinstance(self.callback_handler.train_dataloader, DataLoaderDispatcher)
-        if self.control.should_log or dispatches or self.args.include_num_input_tokens_seen != "no":
+        if self.control.should_log or known_causes(self):
             self._pycoll.order_launches()
-        return super()._maybe_log_save_evaluate(*args, **kwargs)
+        result = super()._maybe_log_save_evaluate(*args, **kwargs)
+        self._pycoll_collectives.begin_step()
+        return result
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> Any:
         self._pycoll.meet(self.state)

@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+import warnings
 from pathlib import Path
 
 import pytest
@@ -145,6 +146,72 @@ def test_the_best_model_is_what_training_leaves_and_what_the_next_one_begins_wit
         assert trainer.evaluate()["eval_loss"] == max(losses) != losses[-1]
         trainer.train()
         assert runs.logged(trainer, "eval_loss")[0] == max(losses)
+
+    on_ranks(2, body, tmp_path)
+
+
+def test_evaluations_within_a_round_are_no_plateau(runs, tmp_path):
+    from transformers import EarlyStoppingCallback
+
+    def body(comm):
+        ours = {"optimizer": pycoll.LocalSGD, "sync_every": 3}
+        options = {"eval_strategy": "steps", "eval_steps": 1, "save_steps": 2, "load_best_model_at_end": True}
+        options |= {"lr_scheduler_type": "reduce_lr_on_plateau", "lr_scheduler_kwargs": {"patience": 0}}
+        for checkpoint in (None, str(tmp_path / "checkpoint-4")):
+            trainer = runs.trainer(tmp_path, ours, max_steps=6, **options)
+            trainer.add_callback(EarlyStoppingCallback(1))
+            with pytest.warns(UserWarning, match="are skipped; make eval_steps a multiple of sync_every"):
+                trainer.train(resume_from_checkpoint=checkpoint)
+            assert [entry["step"] for entry in trainer.state.log_history if "eval_loss" in entry] == [1, 3, 6]
+            assert set(runs.logged(trainer, "learning_rate")) == {runs.LR}
+            comm.barrier()
+        saved = trainer.state.load_from_json(tmp_path / "checkpoint-4" / "trainer_state.json")
+        assert saved.best_model_checkpoint == checkpoint
+
+    on_ranks(2, body, tmp_path)
+
+
+def test_collectives_in_every_step_are_reported_with_a_remedy(runs, tmp_path):
+    def warned(ours, gathers=False, **arguments):
+        trainer = runs.trainer(tmp_path, {"optimizer": pycoll.LocalSGD, **ours}, max_steps=3, **arguments)
+
+        def gather(*_):
+            assert trainer.accelerator.gather_for_metrics(torch.tensor(7)).tolist() == [7, 7]
+            assert trainer.accelerator.gather_for_metrics(["a"]) == ["a", "a"]
+
+        if gathers:
+            trainer.model.register_forward_hook(gather)
+        with warnings.catch_warnings(record=True) as said:
+            trainer.train()
+        return "".join(str(each.message) for each in said if "in every step" in str(each.message))
+
+    def body(comm):
+        assert "dispatch_batches" in warned({}, accelerator_config={"dispatch_batches": True})
+        assert "local_metrics=True" in warned({}, gathers=True)
+        assert not warned({"local_metrics": True}, gathers=True)
+
+    on_ranks(2, body, tmp_path)
+
+
+def test_an_optimizer_with_an_eval_mode_is_evaluated_and_saved_in_it(runs, tmp_path):
+    def trained(ours, **arguments):
+        model = runs.model(dropout=0.0)
+        given = model, runs.Extrapolating(model.parameters(), 0.1, momentum=0.9)
+        trainer = runs.trainer(tmp_path, ours, given=given, max_steps=3, max_grad_norm=0, **arguments)
+        trainer.train()
+        trainer.evaluate()
+        return trainer
+
+    def body(comm):
+        ours = {"optimizer": pycoll.LocalSGD, "sync_every": 1}  # SGD is linear, so this equals dense training.
+        often = {"eval_strategy": "steps", "eval_steps": 1}
+        watched = trained(ours, save_steps=2, **often)
+        runs.assert_same(watched, trained(ours))
+        runs.assert_same_on_all_ranks(comm, watched)
+        losses = runs.logged(watched, "eval_loss")
+        assert losses == pytest.approx(runs.logged(trained(None, **often), "eval_loss"), rel=1e-4)
+        saved = type(watched.model).from_pretrained(tmp_path / "checkpoint-2")
+        assert runs.trainer(tmp_path, None, given=(saved, None)).evaluate()["eval_loss"] == losses[1]
 
     on_ranks(2, body, tmp_path)
 

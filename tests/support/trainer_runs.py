@@ -40,6 +40,22 @@ def trainer(folder, ours, lora=False, dropout=0.1, given=None, **changes):
     return made if ours is None else pycoll.transformers.distribute(made, **ours)
 
 
+class Extrapolating(torch.optim.SGD):
+    """Like a schedule-free optimizer, it moves the parameters by its state in eval(), and back in train()."""
+
+    def eval(self):
+        self._shift(1)
+
+    def train(self):
+        self._shift(0)
+
+    def _shift(self, shift):
+        (group,) = self.param_groups
+        for parameter, state in self.state.items():
+            parameter.data.add_(state["momentum_buffer"], alpha=group.get("shift", 0) - shift)
+        group["shift"] = shift
+
+
 def logged(made, what):
     return [entry[what] for entry in made.state.log_history if what in entry]
 

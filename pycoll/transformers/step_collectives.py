@@ -1,0 +1,88 @@
+"""Collectives that a Trainer runs in every step, which make ranks wait for each other between synchronizations."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from accelerate.data_loader import DataLoaderDispatcher
+from accelerate.utils import recursively_apply
+
+from ..deprecated import level_of_program
+
+_STEPS = 3  # in a row before a warning, since the first step of an epoch may broadcast a random state
+
+
+def known_causes(trainer: Any) -> list[str]:
+    """The settings that make this Trainer communicate in every step, each with its remedy."""
+    causes = []
+    if isinstance(trainer.callback_handler.train_dataloader, DataLoaderDispatcher):
+        causes.append(
+            "rank 0 broadcasts every batch: if all ranks can read the same data, pass "
+            'TrainingArguments(accelerator_config={"dispatch_batches": False})'
+        )
+    if trainer.args.include_num_input_tokens_seen != "no":
+        causes.append('tokens are counted over ranks: pass TrainingArguments(include_num_input_tokens_seen="no")')
+    return causes
+
+
+class StepCollectives:
+    """Counts the default process group's collectives outside logging, evaluation and saving, and warns once."""
+
+    def __init__(self) -> None:
+        self._before, self._steps = _count(), 0
+
+    def begin_step(self) -> None:
+        self._before = _count()
+
+    def end_step(self, trainer: Any) -> None:
+        if self._steps == _STEPS:
+            return
+        causes = known_causes(trainer)
+        self._steps = self._steps + 1 if causes or _count() > self._before else 0
+        if self._steps == _STEPS:
+            other = (
+                "the Trainer, a callback or the model runs collectives: if they come from gather_for_metrics, as in "
+                "TRL's SFTTrainer, pass local_metrics=True to distribute"
+            )
+            warnings.warn(
+                "distribute: the ranks wait for each other in every step rather than every sync_every steps, because "
+                + "; and because ".join(causes or [other]),
+                UserWarning,
+                level_of_program(),
+            )
+
+
+@contextmanager
+def metrics_of_this_rank(accelerator: Any) -> Iterator[None]:
+    """Inside, gather_for_metrics repeats this rank's values for every rank, so that shapes and magnitudes are kept."""
+    ranks, gather = accelerator.num_processes, accelerator.gather_for_metrics
+
+    def repeat_tensor(tensor: torch.Tensor) -> torch.Tensor:
+        return torch.cat([torch.atleast_1d(tensor.detach())] * ranks)
+
+    def repeat(input_data: Any, use_gather_object: bool = False) -> Any:
+        if use_gather_object:
+            return list(input_data) * ranks
+        try:
+            return recursively_apply(repeat_tensor, input_data, error_on_other_type=True)
+        except TypeError:  # Accelerate gathers all but tensors as lists of objects.
+            return list(input_data) * ranks
+
+    accelerator.gather_for_metrics = repeat if ranks > 1 else gather
+    try:
+        yield
+    finally:
+        accelerator.gather_for_metrics = gather
+
+
+def _count() -> int:
+    world: Any = dist.group.WORLD
+    try:
+        return world._get_sequence_number_for_group()
+    except (AttributeError, RuntimeError):  # There is no process group, or its backend does not count.
+        return 0
