@@ -33,11 +33,16 @@ class Peer(Learner):
         """Nothing: Gloo's threads now and then abort while a group is taken down, so the process just ends."""
 
 
-def peer_of(method: Method, model: GPT, lr: float, task: Task) -> Learner:
+def start_process_group(backend: str) -> None:
     """Collective. The environment says which rank this is, as under torchrun."""
-    sharded = method.name.startswith("fsdp")
     os.environ.update(GLOO_SOCKET_IFNAME="eth0", MASTER_PORT=str(int(os.environ["MASTER_PORT"]) + 10_000))
-    distributed.init_process_group("pycoll" if sharded else "gloo", timeout=datetime.timedelta(minutes=5))
+    distributed.init_process_group(backend, timeout=datetime.timedelta(minutes=5))
+
+
+def peer_of(method: Method, model: GPT, lr: float, task: Task) -> Learner:
+    """Collective."""
+    sharded = method.name.startswith("fsdp")
+    start_process_group("pycoll" if sharded else "gloo")
     wrapped = _sharded(method, model) if sharded else _replicated(method, model, task)
     return Peer(wrapped, inner_optimizers(method, model, lr))
 

@@ -19,7 +19,8 @@ import pycoll
 
 from . import peers
 
-LINKS = {"unlimited": ("none", ""), "slow": ("10mbit", "25ms")}  # a host's rate, and the delay of one way
+# A host's rate, and the delay of one way.
+LINKS = {"unlimited": ("none", ""), "slow": ("10mbit", "25ms"), "sites": ("100mbit", "25ms")}
 
 Result = dict[str, Any]
 

@@ -64,6 +64,14 @@ def test_the_benchmark_runs_a_method_of_each_kind(tmp_path):
         assert run["loss"][1] < run["loss"][0] < 5.5 and run["carried"][1] > (run["sent"][1] or 0), run
 
 
+@pytest.mark.campaign
+@pytest.mark.skipif(bool(missing()), reason="needs hosts")
+def test_the_benchmark_of_sites_finds_half_of_the_state_and_the_same_bits():
+    command = [sys.executable, ROOT / "bench/sites.py", "--steps=8", "--layers=1", "--held-out=8"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=400)
+    assert len(re.findall(r"met +sparseloco: a (rank's share|resumed run)", done.stdout)) == 2, done
+
+
 def test_the_time_to_a_loss_lies_between_two_evaluations():
     curve = [10, 20, 30], [4.0, 3.0, 2.0]
     assert [seconds_to(goal, *curve) for goal in (5.0, 2.75, 2.0, 1.9)] == [10, 22.5, 30, float("inf")]

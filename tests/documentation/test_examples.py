@@ -210,6 +210,15 @@ def test_accelerate():
 
 
 @pytest.mark.slow
+def test_sites_learn_and_resume(tmp_path):
+    ways = f"--snapshots {tmp_path}/local", f"--hsdp int4 --snapshots {tmp_path}/hsdp"
+    lines = [f"sites.py --steps 9 --every 7 {way}" for way in ways for _ in range(2)]
+    found = re.findall(r"step (\d+): held-out loss (\S+)", run(*lines, n=4, launcher="torchrun")["sites"])
+    for saved, last, resumed in (found[:3], found[3:]):
+        assert last == resumed and float(last[1]) < float(saved[1]), found
+
+
+@pytest.mark.slow
 def test_the_demo_fits_one_screen(tmp_path, monkeypatch):
     pytest.importorskip("matplotlib")
     recipe = re.search(r"^demo:.*\n((?:\t.*\n)+)", (EXAMPLES.parent / "Makefile").read_text(), re.MULTILINE)[1]
