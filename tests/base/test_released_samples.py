@@ -97,6 +97,15 @@ def test_compressed_fsdp_goes_on(sample, tmp_path):
     in_processes(body)
 
 
+@each_release("hsdp.pt")
+def test_compressed_hsdp_goes_on(sample, tmp_path):
+    def body(comm):
+        workloads.start_torch_group(comm, tmp_path)
+        resume(comm, "hsdp", load(sample))
+
+    in_processes(body)
+
+
 def test_a_checkpoint_that_is_not_whole_is_found():
     saved = load(folders_with("distributed-topk.pt")[0] / "distributed-topk.pt")
     for rank in saved["ranks"]:

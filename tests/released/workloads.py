@@ -100,17 +100,19 @@ OPTIMIZERS = {
         pycoll.SparseLoCo, {"sync_every": 3, "delay": 2, "fragments": 2, "orthogonal_gain": None}
     ),
 }
-TRAININGS = (*OPTIMIZERS, "hook", "fsdp")
+TRAININGS = (*OPTIMIZERS, "hook", "fsdp", "hsdp")
 
 
 class Training:
-    """One of TRAININGS. `keeper` is what has the state. "hook" and "fsdp" need `start_torch_group` first."""
+    """One of TRAININGS. `keeper` is what has the state. The last three need `start_torch_group` first."""
 
     def __init__(self, name: str, comm: pycoll.Communicator, parameters: torch.Tensor | None = None) -> None:
         self.rank, self.model = comm.rank, Model()
         self._put(parameters)
-        if name == "fsdp":
-            self._forward = fully_shard(self.model, mesh=dist.device_mesh.init_device_mesh("cpu", (comm.size,)))
+        if name in ("fsdp", "hsdp"):
+            shape, names = ((comm.size, 1), ("site", "shard")) if name == "hsdp" else ((comm.size,), None)
+            mesh = dist.device_mesh.init_device_mesh("cpu", shape, mesh_dim_names=names)
+            self._forward = fully_shard(self.model, mesh=mesh)
             self.keeper = pycoll.torch.compress_fsdp(self.model)
             self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.05)
             return
