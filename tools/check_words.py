@@ -78,6 +78,7 @@ WORDS = [
 ]
 # Other libraries' names.
 FREE = {"view", "exchange"}  # torch.Tensor.view, X25519PrivateKey.exchange
+FREE |= {"replicate_process_group"}  # of FSDP2
 # Names of earlier releases, which stay for ever.
 RELEASED = {"pycoll/deprecated.py": {"_gate"}, "pycoll/comm/reductions.py": {"everywhere"}}
 CPP = {".h", ".cc", ".cu"}
