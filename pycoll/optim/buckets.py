@@ -35,13 +35,33 @@ class Entry:
     version: int = 0  # of the gradient when it came
     original: torch.Tensor | None = None  # the tensor that it came in, where a round may be repeated
 
+    def __post_init__(self) -> None:
+        self.place(self.view)
+
+    def place(self, view: torch.Tensor) -> None:
+        """Sets the entry's part of the bucket's memory."""
+        self.view, self._alias, self._address = view, view.detach(), view.data_ptr()
+
+    def recast(self) -> Error:
+        """The error for a parameter that no longer fits its place."""
+        return Error(
+            f"parameter '{self.name}' has changed its type or shape, or its device, since the optimizer was built; "
+            "convert the model first, or close() the optimizer and build another"
+        )
+
     def fill(self) -> bool:
         """Brings the gradient into the bucket; False (and zeros) where the parameter has none."""
+        if (
+            self.view.data_ptr() != self._address
+        ):  # Module.to() assigns to grad.data, which detaches it from the bucket.
+            self.view = self._alias.detach()
         grad = self.parameter.grad
         if grad is None:
             self.view.zero_()
             return False
         if grad is not self.view:
+            if grad.dtype != self.view.dtype or grad.shape != self.view.shape or grad.is_cuda != self.view.is_cuda:
+                raise self.recast()
             self.view.copy_(self.dense(grad.detach()))
             if grad.is_cuda and not grad.is_sparse:
                 grad.record_stream(torch.cuda.current_stream(grad.device))  # of another one, maybe; it is gone now
@@ -180,10 +200,16 @@ class Bucket(BucketBase):
 
     momentum: above 0, gradients become velocities: momentum * velocity + mean, as torch.optim.SGD has them.
     velocities: one for each parameter, with momentum.
+    watched: parameters of other buckets. Each has such an element too, which is 0 where it is frozen.
     """
 
     def __init__(
-        self, comm: Communicator, named: Sequence[Named], momentum: float = 0.0, velocities: Sequence[torch.Tensor] = ()
+        self,
+        comm: Communicator,
+        named: Sequence[Named],
+        momentum: float = 0.0,
+        velocities: Sequence[torch.Tensor] = (),
+        watched: Sequence[torch.Tensor] = (),
     ) -> None:
         super().__init__()
         dtype, device = named[0][1].dtype, named[0][1].device
@@ -192,7 +218,7 @@ class Bucket(BucketBase):
         for _, parameter in named:
             begins.append(count)
             count += math.ceil(parameter.numel() / step) * step
-        self._memory: torch.Tensor = comm.empty(count + len(named), dtype, device=device)
+        self._memory: torch.Tensor = comm.empty(count + len(named) + len(watched), dtype, device=device)
         self._memory.zero_()  # the gaps between gradients are averaged too
         self._shared = comm.node_size > 1  # other ranks have mapped the memory
         self._present = self._memory[count:]
@@ -204,6 +230,7 @@ class Bucket(BucketBase):
         self._momentum, self._velocities = momentum, velocities
         self.waiting = len(named)
         self._begins = begins
+        self.watched = watched
 
     def move(self, comm: Communicator) -> None:
         """Averages over other ranks from now on, in memory that these reach. Collective over them."""
@@ -216,9 +243,10 @@ class Bucket(BucketBase):
         else:
             return  # no other rank has reached it, or will
         self._shared = comm.node_size > 1
-        self._present = self._memory[old.numel() - len(self.entries) :]
+        self._present = self._memory[old.numel() - len(self._present) :]
         for entry, begin in zip(self.entries, self._begins, strict=True):
-            view, entry.view = entry.view, view_of(self._memory, begin, entry.parameter)
+            view = entry.view
+            entry.place(view_of(self._memory, begin, entry.parameter))
             if entry.parameter.grad is view:
                 entry.parameter.grad = entry.view
         self.note()
@@ -230,6 +258,9 @@ class Bucket(BucketBase):
             for i, entry in enumerate(self.entries):
                 if not entry.ready and not entry.fill():
                     self._present[i] = 0
+        for i, parameter in enumerate(self.watched, len(self.entries)):
+            if is_frozen(parameter):
+                self._present[i] = 0
         self._work = self._comm.allreduce(self._memory, op="avg", wait=False)
 
     def finish(self) -> None:
@@ -237,7 +268,7 @@ class Bucket(BucketBase):
         lacked = self.waiting
         super().finish()
         if lacked:
-            for entry, present in zip(self.entries, self._present.tolist(), strict=True):
+            for entry, present in zip(self.entries, self._present.tolist(), strict=False):
                 if entry.parameter.grad is None and present:
                     entry.parameter.grad = entry.view
         for entry, velocity in zip(self.entries, self._velocities, strict=False):
@@ -245,6 +276,11 @@ class Bucket(BucketBase):
                 velocity.mul_(self._momentum).add_(entry.view)
                 entry.view.copy_(velocity)
                 drop_non_finite_(velocity)
+
+    def frozen_everywhere(self) -> list[torch.Tensor]:
+        """The watched parameters that were frozen on all ranks in the round that has finished."""
+        flags = self._present[len(self.entries) :].tolist()
+        return [parameter for parameter, trained in zip(self.watched, flags, strict=True) if not trained]
 
 
 class InPlaceBucket(Bucket):
@@ -260,7 +296,7 @@ class InPlaceBucket(Bucket):
         BucketBase.__init__(self)
         self._comm, self._memory, self._present = comm, parameter.new_empty(0), torch.ones(1)
         self.entries = [Entry(name, parameter, self._memory)]
-        self.waiting = 1
+        self.waiting, self.watched = 1, ()
 
     @classmethod
     def suits(cls, named: Sequence[Named]) -> bool:
@@ -298,6 +334,11 @@ class InPlaceBucket(Bucket):
             return False
         self._memory = entry.parameter.grad = entry.dense(grad.detach()).contiguous()
         return True
+
+
+def is_frozen(parameter: torch.Tensor) -> bool:
+    """True if the parameter has no gradient, and no backward pass can give it one."""
+    return not parameter.requires_grad and parameter.grad is None
 
 
 def drop_non_finite_(memory: torch.Tensor) -> None:

@@ -11,7 +11,7 @@ import torch
 from ..comm import Communicator
 from ..logger import log
 from ..trace.codec_span import CodecSpan
-from .buckets import BucketBase, Entry, Named, drop_non_finite_
+from .buckets import Bucket, BucketBase, Entry, Named, drop_non_finite_, is_frozen
 from .compressed_mean import CompressedMean
 from .compression import Compression
 from .feedback.layout import FlatLayout
@@ -110,9 +110,15 @@ class CompressedBucket(BucketBase):
 
 
 class UsedParameters:
-    """Which parameters of compressed buckets have a gradient on some rank: asked for exactly, beside lossy codecs."""
+    """Which parameters of compressed buckets have a gradient on some rank: asked for exactly, beside lossy codecs.
 
-    def __init__(self, comm: Communicator, entries: Sequence[Entry]) -> None:
+    One that has had a gradient goes on receiving its residual, unless it is frozen on all ranks. `carriers` are dense
+    buckets that report this, which saves a message in every step.
+    """
+
+    def __init__(self, comm: Communicator, entries: Sequence[Entry], carriers: Sequence[Bucket]) -> None:
+        self._carriers = carriers
+        self._all_watched = sum(len(bucket.watched) for bucket in carriers) == len(entries)
         self._comm = comm
         self._entries = entries
         self._seen = np.zeros(len(entries), np.uint8)  # has ever had one: its residual may still be on its way
@@ -140,12 +146,12 @@ class UsedParameters:
             self._seen[i] |= entry.name in names
 
     def launch(self) -> None:
-        """Starts to ask, unless all have had one: all ranks know that, and it stays so."""
+        """Starts to ask, unless all ranks know that all have had one, and carriers report the rest."""
         if self._all_here:
             return
         for i, entry in enumerate(self._entries):
             self._seen[i] |= entry.parameter.grad is not None
-        self._here[:] = self._seen
+            self._here[i] = self._seen[i] and not is_frozen(entry.parameter)
         self._work = self._comm.allreduce(self._here, op="max", wait=False)
 
     def wait(self) -> None:
@@ -162,7 +168,10 @@ class UsedParameters:
         if self._work:
             self._work.wait()
             self._work = None
-            self._all_here = bool(self._here.all())
+            self._all_here = self._all_watched and bool(self._here.all())
+        frozen = set()
+        if any(is_frozen(entry.parameter) for entry in self._entries):  # Reading the flags would block on a GPU.
+            frozen = {parameter for bucket in self._carriers for parameter in bucket.frozen_everywhere()}
         for entry, present in zip(self._entries, self._here, strict=True):
-            if entry.parameter.grad is None and present:
+            if entry.parameter.grad is None and present and entry.parameter not in frozen:
                 entry.parameter.grad = entry.view

@@ -21,7 +21,7 @@ from .buckets import BucketBase, Named
 from .gradient_readers import watch_readers
 from .model_wrappers import advice_for_trainer
 from .option_watch import OptionWatch
-from .parameters import check_named, check_optimizer, check_parameters, describe
+from .parameters import check_named, check_none_added, check_optimizer, check_parameters, describe
 from .wrapper import OptimizerWrapper
 
 _ROUNDS = 32  # of averaging, from one comparison of options to the next
@@ -55,6 +55,7 @@ class DataParallelOptimizer(OptimizerWrapper):
         # Optimizer.__init__ is not called: groups, state and hooks live in the wrapped optimizer alone.
         self._buckets: list[BucketBase] = []
         self._frozen: list[Named] = []
+        self._known: set[int] = set()  # the ids of all parameters, frozen or not
         self._rounds = 0  # of averaging
         self._launched = 0  # buckets started in this round, always the first ones
         self._syncing = True  # False inside no_sync()
@@ -174,6 +175,8 @@ class DataParallelOptimizer(OptimizerWrapper):
                     f"parameter '{name}' has a gradient but was frozen when {type(self).__name__} was built; "
                     "close() that one and build another after unfreezing"
                 )
+        if self._buckets:
+            check_none_added(type(self).__name__, self.optimizer, self._known)
         for bucket in self._buckets:
             bucket.check_untouched()
         self._end_round()
@@ -233,6 +236,7 @@ class DataParallelOptimizer(OptimizerWrapper):
 
     def _adopt(self, named: list[Named]) -> None:
         """Takes parameters in, which are the same on all ranks: makes their buckets, hooks them up."""
+        self._known.update(id(parameter) for _, parameter in named)
         self._frozen += [entry for entry in named if not entry[1].requires_grad]
         for bucket in self._make_buckets([entry for entry in named if entry[1].requires_grad]):
             self._buckets.append(bucket)

@@ -240,9 +240,10 @@ class DistributedOptimizer(ContinuingOptimizer):
 
     def _adopt(self, named: list[Named]) -> None:
         super()._adopt(named)
-        compressed = self._compressed()
+        entries = [entry for bucket in self._compressed() for entry in bucket.entries]
+        carriers = [bucket for bucket in self._buckets if isinstance(bucket, Bucket) and bucket.watched]
         seen = self._used.seen() if self._used else []
-        self._used = UsedParameters(self._comm, [s for b in compressed for s in b.entries]) if compressed else None
+        self._used = UsedParameters(self._comm, entries, carriers) if entries else None
         if self._used:
             self._used.note(seen)
 
@@ -251,16 +252,17 @@ class DistributedOptimizer(ContinuingOptimizer):
         if self._comm.size == 1 and not how and not self.goes_on:
             return []
         buckets: list[Bucket | CompressedBucket] = []
+        momentum = how.momentum if how else 0.0
+        unwatched = [parameter for _, parameter in trained if how and how.takes(parameter)]
         for members in plan(trained, self._bucket_bytes, lambda p: (p.dtype, bool(how and how.takes(p)))):
             if how and how.takes(members[0][1]):
                 buckets.append(CompressedBucket(self._comm, members, how, self._store))
-            elif how and how.momentum:
-                velocities = [self._store.add_dense_velocity(parameter) for _, parameter in members]
-                buckets.append(Bucket(self._comm, members, how.momentum, velocities))
-            elif InPlaceBucket.suits(members) and not self.goes_on:
+            elif InPlaceBucket.suits(members) and not self.goes_on and not momentum:
                 buckets.append(InPlaceBucket(self._comm, *members[0]))
             else:
-                buckets.append(Bucket(self._comm, members))
+                velocities = [self._store.add_dense_velocity(parameter) for _, parameter in members if momentum]
+                buckets.append(Bucket(self._comm, members, momentum, velocities, unwatched))
+                unwatched = []
         return buckets
 
     def _waits_for_all(self) -> bool:
@@ -311,8 +313,15 @@ class DistributedOptimizer(ContinuingOptimizer):
             bucket.finish()
         if self._used:
             self._used.finish()
+        self._match_strides()
         if self._clips("after"):
             clip_(self._gradients(), self._compression.clip_norm, scale)  # type: ignore[union-attr]
+
+    def _match_strides(self) -> None:
+        """Fused kernels ignore strides, and a model may have become channels_last since its buckets were made."""
+        for parameter in (p for group in self.param_groups if group.get("fused") for p in group["params"]):
+            if parameter.grad is not None and parameter.grad.stride() != parameter.stride():
+                parameter.grad = torch.empty_like(parameter).copy_(parameter.grad)
 
     def _average_buckets(self) -> None:
         self._launch_rest()

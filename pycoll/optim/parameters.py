@@ -47,6 +47,17 @@ def _check_storage(name: str, parameter: torch.Tensor) -> None:
         raise InvalidArgument(f"parameter '{name}' is {why}")
 
 
+def check_none_added(who: str, optimizer: torch.optim.Optimizer, known: set[int]) -> None:
+    """Raises InvalidArgument for a gradient that the wrapper would miss. known: the ids of its parameters."""
+    for g, group in enumerate(optimizer.param_groups):
+        for parameter in group["params"]:
+            if id(parameter) not in known and parameter.grad is not None:
+                raise InvalidArgument(
+                    f"{who}: a parameter of group {g}, {describe(parameter)}, was added to the wrapped optimizer "
+                    "directly, so its gradient is not averaged; add it before wrapping"
+                )
+
+
 def check_no_momentum(optimizer: torch.optim.Optimizer) -> None:
     """Raises InvalidArgument if momentum would be counted twice."""
     for g, group in enumerate(optimizer.param_groups):

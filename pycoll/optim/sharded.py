@@ -216,6 +216,7 @@ class ShardedOptimizer(DividedOptimizer):
         check_saved(states, self._shard_state())
         carried = read_carried(self._comm, self._codecs.store, self._compressed(), states)
         self._shards.load(states, self._comm.rank)
+        self._mode = None
         carried.give(self._codecs.store, self._compressed(), self._shards.numbers())
 
     def stats(self) -> dict[str, Any]:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import torch
 
 from ..codec import Codec
+from .edits import EditWatch
 from .partition import Piece, as_rows, flat
 from .protocol import Reply
 from .shard import add_difference
@@ -20,6 +21,7 @@ class Cache:
 
     def __init__(self, pieces: Sequence[Piece], parameters: Sequence[torch.Tensor], codec: Codec | None) -> None:
         self.versions: dict[int, int] = {}
+        self.watch: EditWatch | None = None
         self._pieces, self._parameters = pieces, parameters
         encoded = [piece for piece in pieces if codec is not None and piece.compressed]
         self._held = {p.index: flat(p.of(parameters[p.parameter])).copy().reshape(p.end - p.begin, -1) for p in encoded}
@@ -36,11 +38,7 @@ class Cache:
                 add_difference(held, entry.rows, entry.wire)
                 numbers = held.copy() if entry.rows is None else held[entry.rows]
                 reply.entries[i] = type(entry)(entry.piece, entry.rows, numbers)
-
-    def exact(self, reply: Reply) -> None:
-        """Like take(), of entries that are a server's numbers and no differences."""
-        for entry in reply.entries:
-            if entry.piece in self._held:
+            elif entry.piece in self._held and entry.rows is None:
                 self._held[entry.piece][:] = entry.wire
 
     def show(self, replies: dict[int, Reply]) -> None:
@@ -58,3 +56,5 @@ class Cache:
                         rows = torch.from_numpy(entry.rows)
                         table = as_rows(target)
                         table[rows] = numbers.view(len(entry.rows), *table.shape[1:]).to(table.dtype)
+        if self.watch:
+            self.watch.note()

@@ -15,11 +15,14 @@ from ..messages.state_dicts import VERSION, Entries
 from ..optim.buckets import Named
 from ..optim.checkpoint import full_state, gather_states, states_of
 from ..optim.feedback.saved import heir_of
+from ..optim.modes import intercept_modes
 from ..optim.parameter_names import match_names
+from ..optim.parameters import check_none_added
 from ..optim.skipped_steps import unscale
 from ..optim.wrapper import OptimizerWrapper
 from ..trace.torch_hooks import note_step
 from .arguments import check_arrays, check_saved
+from .edits import EditWatch
 from .ending import Ending
 from .parameter_server import ParameterServer
 from .worker import Pending
@@ -74,6 +77,9 @@ class PSOptimizer(Ending, OptimizerWrapper):
         self._rank, self._first = comm.rank, min(settings.workers)
         # Only residuals differ from worker to worker.
         self._workers = comm.split(0 if self.is_worker else None) if settings.codec else None
+        self._known = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+        self._watch = self.server._working("PSOptimizer").watch() if self.is_worker else EditWatch([])
+        intercept_modes(optimizer, self._switch_mode)
 
     @property
     def is_worker(self) -> bool:
@@ -100,6 +106,8 @@ class PSOptimizer(Ending, OptimizerWrapper):
                     f"step: rank {self._rank} got a gradient of '{name}', wanted none: servers do not hold "
                     f"{parameter.dtype}, so it must stay frozen"
                 )
+        check_none_added("PSOptimizer", self.optimizer, self._known)
+        self._upload_edits()
         gradients = {
             name: parameter.grad for name, parameter in self.server.named_parameters if parameter.grad is not None
         }
@@ -108,15 +116,42 @@ class PSOptimizer(Ending, OptimizerWrapper):
         if self._delay:
             gradients = {name: gradient.clone() for name, gradient in gradients.items()}
         pending = self.server.push_pull(gradients, wait=False)
-        self.synchronize()  # behind the push, which says what its gradients were computed from
+        self._await_pull()  # behind the push, which says what its gradients were computed from
         self._pending = pending
         if not self._delay:
-            self.synchronize()
+            self._await_pull()
         note_step(self)
         return loss
 
     def synchronize(self) -> None:
-        """Waits for the pending pull, so that the parameters are those after the last step()."""
+        """Waits for the pending pull, so that the parameters are those after the last step(), unless the script
+        has overwritten them since."""
+        if self._pending is not None:
+            with self._watch.preserving():
+                self._await_pull()
+
+    def _upload_edits(self) -> None:
+        """Servers can tell what the script has changed only if they have not moved on since this worker's pull."""
+        if self.server.mode.averages and self._pending is None:
+            self.server._working("push_pull").upload(self._watch.written())
+        elif changed := self._changed_names():
+            raise InvalidArgument(
+                f"step: on rank {self._rank}, parameter '{changed[0]}' was changed while the servers went on updating "
+                "it; after changing weights, call optimizer.load_state_dict(optimizer.state_dict()) on all workers"
+            )
+
+    def _changed_names(self) -> list[str]:
+        return [self.server._named[i][0] for i in self._watch.changed()]
+
+    def _switch_mode(self, mode: str, switch: Callable[[], Any]) -> Any:
+        if mode == "eval" and not self.server._closed:
+            raise InvalidArgument(
+                f"eval: {type(self.optimizer).__name__}.eval() needs the state that the servers hold; use "
+                "DistributedOptimizer or ShardedOptimizer"
+            )
+        return switch()
+
+    def _await_pull(self) -> None:
         if self._pending is not None:
             pending, self._pending = self._pending, None
             pending.wait()
@@ -129,6 +164,8 @@ class PSOptimizer(Ending, OptimizerWrapper):
         """
         self.synchronize()
         state, saved = self.server.checkpoint()
+        for name in self._changed_names():  # On loading, the servers' values would replace the newer ones.
+            saved["exact"].pop(name, None)
         self.optimizer.state.clear()
         self.optimizer.state.update(state)
         return {**self.optimizer.state_dict(), "pycoll": {"version": VERSION, **saved}}

@@ -53,6 +53,7 @@ class Request:
     """What a worker asks of a server; the parts are done in this order."""
 
     options: list[dict[str, Any]] | None = None  # of the optimizer's groups
+    edits: list[tuple[Entry, str]] | None = None  # pieces that the script wrote to, and the type they were pulled in
     push: list[Entry] | None = None
     tables: list[int] = field(default_factory=list)  # parameters pushed by rows, also if none lies in a piece
     pull: list[tuple[int, np.ndarray | None]] | None = None  # pieces and rows

@@ -44,6 +44,8 @@ class Shard:
         self._held = {worker: {i: self._rows(i, None).copy() for i in encoded} for worker in workers}
         self._pulls = dict.fromkeys(self._held, -1)
         self._collected: dict[int, dict[int, torch.Tensor]] = {}
+        self._edits: dict[int, Sequence[tuple[Entry, str]]] = {}
+        self._edited: dict[int, set[int]] = {worker: set() for worker in self._held}  # pieces to be sent unencoded
 
     def _rebuild(self, optimizer: torch.optim.Optimizer, parameters: Sequence[torch.Tensor]) -> torch.optim.Optimizer:
         """The same optimizer over these pieces, its state cut as the parameters are."""
@@ -99,11 +101,32 @@ class Shard:
                 gradients[entry.piece] = torch.sparse_coo_tensor(rows, values, value.shape, check_invariants=True)
         self._collected[worker] = gradients
 
+    def edit(self, worker: int, edits: Sequence[tuple[Entry, str]]) -> None:
+        """Takes a worker's values of pieces for the next update. It must have pulled them since the last one."""
+        self._edits[worker] = edits
+
+    def _apply_edits(self) -> None:
+        """The lowest rank's edit of a piece holds. Elements that it left alone keep their float32 precision."""
+        done = set()
+        for worker, edits in sorted(self._edits.items()):
+            for entry, dtype in edits:
+                i, value = entry.piece, self.values[entry.piece]
+                pulled = torch.as_tensor(self._held[worker].get(i, value)).view(value.shape).to(getattr(torch, dtype))
+                numbers = torch.from_numpy(entry.wire).view(value.shape)
+                if i not in done and (changed := numbers != pulled).any():
+                    torch.where(changed, numbers, value, out=value)
+                    done.add(i)
+        for pieces in self._edited.values():
+            pieces.update(done)
+        self._edits.clear()
+
     def update(self) -> None:
         """One step of the optimizer with the mean of what was collected, summed in the order of ranks.
 
         A worker without a gradient for a piece counts as zero; a piece without any gradient is left alone.
         """
+        if self._edits:
+            self._apply_edits()
         count = len(self._collected)
         for i, value in self.values.items():
             gradients = [got[i] for _, got in sorted(self._collected.items()) if i in got]
@@ -132,6 +155,10 @@ class Shard:
         for i, rows in wanted:
             now = self._rows(i, rows)
             held = self._held[worker].get(i)
+            if held is not None and rows is None and i in self._edited[worker]:
+                self._edited[worker].remove(i)
+                held[:] = now
+                held = None
             if held is None or now.size == 0:
                 entries.append(Entry(i, rows, now))
                 continue

@@ -16,6 +16,7 @@ from ..optim.buckets import Named
 from .arguments import check_gradient, limits_of
 from .cache import Cache
 from .client import Client
+from .edits import EditWatch
 from .optimizer_state import cut_state, join_state, options_of
 from .partition import Piece, as_rows, flat
 from .protocol import Entry, Loaded, Reply, Request
@@ -69,6 +70,20 @@ class Worker:
         self._optimizer: torch.optim.Optimizer | None = None
         self._options = ""
         self._pushes = 0
+        self._edits: dict[int, list[tuple[Entry, str]]] = {}  # by server
+
+    def watch(self) -> EditWatch:
+        """Starts to track what pulls write to the parameters."""
+        self._cache.watch = EditWatch([parameter for _, parameter in self._named])
+        return self._cache.watch
+
+    def upload(self, written: Mapping[int, torch.dtype]) -> None:
+        """Adds the values of these parameters to the next request, a push. written: from EditWatch."""
+        self._edits = {}
+        for i, dtype in written.items():
+            for piece in self._of[i]:
+                entry = Entry(piece.index, None, flat(piece.of(self._named[i][1])).copy())
+                self._edits.setdefault(piece.server, []).append((entry, str(dtype).removeprefix("torch.")))
 
     def follow(self, optimizer: torch.optim.Optimizer) -> None:
         """From now on servers learn of changes in the options of this optimizer's groups."""
@@ -81,11 +96,13 @@ class Worker:
         pushed = None if gradients is None else self._checked(gradients)
         options = None if gradients is None else self._changed_options()
         versions = dict(self._cache.versions)
+        edits, self._edits = self._edits, {}
 
         def job() -> dict[int, Reply]:
             requests = {
                 server: Request(
                     options,
+                    edits=edits.get(server),
                     push=None if pushed is None else [],
                     tables=[i for i, gradient in pushed or [] if gradient.is_sparse],
                     pull=None if wanted is None else [],
@@ -166,6 +183,7 @@ class Worker:
         saved = {"step": -1, "residuals": {}, "exact": {}} if saved is None else saved
         residuals = {self._by_name[name]: array.numpy() for name, array in saved["residuals"].items()}
         options = [options_of(group) for group in optimizer.param_groups]
+        self._changed_options()  # Later changes are relative to these.
         requests = {server: Request(options, load=[]) for server in self._client.servers}
         for piece in self._pieces:
             name, parameter = self._named[piece.parameter]
@@ -177,7 +195,7 @@ class Worker:
             self._residuals.load({"step": saved["step"], "residuals": residuals}, self._pieces)
             replies = self._client.ask(requests)
             for reply in replies.values():
-                self._cache.exact(reply)
+                self._cache.take(reply)
             return replies
 
         with error_context(self._what("load_state_dict")):

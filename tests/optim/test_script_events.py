@@ -55,6 +55,7 @@ STALE_SERVER = {**SERVER, **dict.fromkeys(events.LOADS, "was changed")}
 NOT_IN_DDP = (*events.LAST, events.add_group, events.cast_and_back)
 NOT_IN_FSDP = (*NOT_IN_DDP, events.load_by_data_assignment, events.swap_by_data)
 NOT_IN_FSDP += (events.train_a_copy, events.save_safetensors)
+DRAINS = (events.leave_unused,)  # As documented, an unused parameter goes on receiving its residual.
 
 ALL, LINEAR, LAG = tuple(events.INNER), ("SGD",), 2 * ROUND
 ROUNDS = {"sync_every": ROUND}
@@ -62,7 +63,7 @@ STREAMING = {**ROUNDS, "fragments": 2, "delay": 1}
 CODECS = {"codec": encoded("int4"), "weight_codec": encoded("topk:0.25")}
 KINDS = {
     "distributed": Kind(DistributedOptimizer, {}, BUCKETS, ALL),
-    "distributed-codec": Kind(DistributedOptimizer, {"codec": encoded("topk:0.25")}, BUCKETS),
+    "distributed-codec": Kind(DistributedOptimizer, {"codec": encoded("topk:0.25")}, BUCKETS, skips=DRAINS),
     "sharded": Kind(ShardedOptimizer, {}, BUCKETS, ALL),
     "sharded-codecs": Kind(ShardedOptimizer, {**CODECS, "shard_gradients": True}, BUCKETS),
     "server": Kind(PSOptimizer, {}, SERVER, ALL),
@@ -105,7 +106,10 @@ def draw_scripts(kind, draw):
     for i, (inner, dtype) in enumerate([("SGD", torch.float32), ("AdamW", torch.float32), ("SGD", torch.bfloat16)]):
         first = [(0, draw.choice([each for each in events.LOADS if each in possible]))] if i == 0 else []
         yield Script(inner, dtype, first + spaced(free[i::3]))
-    yield Script("AdamW", torch.bfloat16, [(ROUND, events.leave_unused)])
+    if kind.lag:  # The rounding of a float32 copy must not count as progress.
+        yield Script("AdamW", torch.bfloat16, [(ROUND, events.leave_unused)])
+    if kind.exact == ALL:
+        yield Script("fused", torch.float32, [(0, events.change_strides), (1, events.edit_one_element)])
     yield Script("ScheduleFree", torch.float32, spaced([events.switch_modes] * 2))
     for each in last:
         yield Script("SGD", torch.float32, [(draw.randint(0, ROUND + 1), each)])
@@ -168,6 +172,39 @@ def test_events_end_as_with_the_plain_optimizer(name, seed, tmp_path):
             check(KINDS[name], script, tmp_path)
 
     torch_ranks.run(2, body)
+
+
+@pytest.mark.parametrize("bias", [False, True])
+def test_a_compressed_layer_rests_only_if_all_ranks_freeze_it(bias):
+    def body(comm):
+        model = torch.nn.Sequential(torch.nn.Linear(32, 32, bias), torch.nn.Linear(32, 32, bias))
+        optimizer = DistributedOptimizer(torch.optim.AdamW(model.parameters()), None, comm, codec=encoded("int8"))
+        for frozen_on in ([], [1], [0, 1], [0]):
+            before = model[0].requires_grad_(comm.rank not in frozen_on).weight.clone()
+            optimizer.zero_grad()
+            model(torch.ones(32)).sum().backward()
+            optimizer.step()
+            assert torch.equal(model[0].weight, before) == (frozen_on == [0, 1])
+        optimizer.close()
+
+    pycoll.loopback.run(2, body, timeout=60)
+
+
+@pytest.mark.parametrize("options", [{"delay": 1}, {"mode": "async"}], ids=str)
+def test_servers_take_refused_weights_as_the_error_advises(options):
+    def body(comm):
+        run = Run(Kind(PSOptimizer, options), comm, "SGD", torch.bfloat16, None)
+        run.train(2)
+        run.model.load_state_dict(loaded := run.other_weights())
+        with pytest.raises(pycoll.InvalidArgument, match=r"'body' was changed.*load_state_dict"):
+            run.train(1)
+        run.set_rate(0.0)
+        run.optimizer.load_state_dict(run.optimizer.state_dict())
+        run.train(2)
+        run.close()
+        assert_same(run.weights(), loaded, "the loaded weights are lost")
+
+    pycoll.loopback.run(2, body, timeout=60)
 
 
 def test_no_optimizer_wrapper_is_missing():

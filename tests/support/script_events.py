@@ -59,6 +59,7 @@ class ScheduleFree(torch.optim.Optimizer):
 INNER = {
     "SGD": lambda params: torch.optim.SGD(params, RATE, momentum=0.5, weight_decay=0.1),
     "AdamW": lambda params: torch.optim.AdamW(params, RATE, eps=1e-3, weight_decay=0.1),
+    "fused": lambda params: torch.optim.SGD(params, RATE, fused=True),
     "ScheduleFree": ScheduleFree,
 }
 
@@ -158,9 +159,9 @@ def learns(run, name):
     assert not torch.equal(run.weights()[name], before), f"'{name}' is not trained"
 
 
-def rests(run):
+def rests(run, names=SHAPES):
     run.set_rate(0.0)
-    stays(run, SHAPES)
+    stays(run, names)
     run.set_rate(RATE)
 
 
@@ -186,7 +187,7 @@ def load_by_data_assignment(run):
 
 def load_one_layer(run):
     run.model.load_state_dict({"head": run.other_weights()["head"]}, strict=False)
-    stays(run, ["head"], unused="head")
+    rests(run, ["head"])
 
 
 def load_with_assign(run):
@@ -217,6 +218,16 @@ def unfreeze(run):
 def cast(run):
     run.model.bfloat16()
     learns(run, "body")
+
+
+def change_strides(run):
+    """As Module.to(memory_format=torch.channels_last) does to convolutions."""
+    run.model._apply(lambda tensor: tensor.t().contiguous().t())
+
+
+def edit_one_element(run):
+    with torch.no_grad():
+        run.model.body[17, 5] = 9.0
 
 
 def change_rate(run):
@@ -318,4 +329,4 @@ LOADS = (load, load_by_data_copy, load_by_data_assignment, load_one_layer)
 RESUMES = (resume_by_torch_save, resume_by_dcp)
 NEUTRAL = (cast_and_back, swap_by_copy, swap_by_data, evaluate, train_a_copy, save_safetensors, *RESUMES)
 ANYWHERE = (*LOADS, *NEUTRAL, freeze_for_a_while, leave_unused, change_rate, add_group)
-LAST = (load_with_assign, unfreeze, cast, add_group_to_inner)  # Run.build() cannot repeat these.
+LAST = (load_with_assign, unfreeze, cast, add_group_to_inner)  # A resumed script would not repeat these.

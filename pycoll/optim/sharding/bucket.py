@@ -11,7 +11,6 @@ from typing import Any
 import torch
 
 from ...comm import Communicator
-from ...errors import Error
 from ..buckets import BucketBase, Entry, Named, view_of
 
 # Bytes: two vectors of AVX-512. Torch's elementwise loops take so much at once, and the rest of an array one by one,
@@ -61,6 +60,13 @@ def by_parameters(parameters: Sequence[torch.Tensor], loads: list[int], block: i
 
 def _lines(parameter: torch.Tensor, line: int) -> int:
     return max(1, -(-parameter.numel() // line))
+
+
+def _with_own_storage(view: torch.Tensor) -> torch.Tensor:
+    """The same memory in a storage that has nothing else. Of a part of a storage, torch.save would write the whole,
+    and safetensors refuses it."""
+    first = view.storage_offset() * view.itemsize
+    return view.new_empty(0).set_(view.untyped_storage()[first : first + view.nbytes], 0, view.shape, view.stride())
 
 
 @dataclass
@@ -136,7 +142,7 @@ class ShardedBucket(BucketBase):
         self._means = self._gradients[comm.rank] if keeps else torch.zeros_like(self._chunk)
         self.entries, self._homes = [], []
         for (name, parameter), begin in zip(named, self._begins, strict=True):
-            home = view_of(self._memory, begin, parameter)
+            home = _with_own_storage(view_of(self._memory, begin, parameter))
             home.copy_(parameter.detach())
             parameter.data = home
             self._homes.append(home)
@@ -184,9 +190,9 @@ class ShardedBucket(BucketBase):
     def launch(self) -> None:
         """Starts to scatter means over the ranks. Gradients that have not come are taken as they are now."""
         memory = self._buffers.take()[: self._memory.numel()]
-        for entry, begin in zip(self.entries, self._begins, strict=True):
+        for entry, begin, home in zip(self.entries, self._begins, self._homes, strict=True):
             if entry.view.untyped_storage().data_ptr() != memory.untyped_storage().data_ptr():
-                entry.view = view_of(memory, begin, entry.parameter)
+                entry.place(memory.as_strided(home.shape, home.stride(), memory.storage_offset() + begin))
             entry.present = entry.fill()
             entry.parameter.grad = None
         self._work = self._scatter(memory)
@@ -251,7 +257,7 @@ class ShardedBucket(BucketBase):
             if entry.parameter.data_ptr() == home.data_ptr():
                 continue
             if (entry.parameter.dtype, entry.parameter.shape) != (home.dtype, home.shape):
-                raise Error(f"parameter '{entry.name}' has changed its type or shape since the optimizer was built")
+                raise entry.recast()
             home.copy_(entry.parameter.detach())
             entry.parameter.data = home
 

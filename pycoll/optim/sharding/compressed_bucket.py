@@ -16,6 +16,7 @@ from ..feedback.layout import FlatLayout
 from ..feedback.scaling import FeedbackScaling
 from ..feedback.store import FeedbackStore
 from ..loss_scaling import spread_overflow_
+from ..samples import sample_indices, sample_of
 from .bucket import BounceBuffers, Layout, Piece, ShardedBucket
 from .codecs import block_of
 
@@ -51,6 +52,7 @@ class CompressedShardedBucket(ShardedBucket):
 
     All ranks hold the same parameters. What these lack of the exact ones is their owner's lag, which it adds before an
     update. So the optimizer steps exact values, and yet a change that the user makes to the model stands.
+    The lag of a parameter without a gradient waits, and that of one which was overwritten is dropped.
     """
 
     def __init__(
@@ -75,6 +77,11 @@ class CompressedShardedBucket(ShardedBucket):
         updated = [comm.rank, *self._kept_for] if self._for_weights else []
         self._lags = {rank: torch.zeros_like(self._chunks[rank], dtype=torch.float32) for rank in updated}
         self._shared: dict[int, torch.Tensor] = {}  # from an update to its gather: chunks as the other ranks hold them
+        self._waiting_lags: list[tuple[torch.Tensor, torch.Tensor]] = []  # likewise: views of lags, and their values
+        self._updated = [*self.pieces, *self.copies] if self._lags else []
+        self._sampled = [self._sample_places(piece) for piece in self._updated]
+        self._places = torch.cat([self._gaps[:0], *self._sampled])
+        self._samples: torch.Tensor | None = None  # of the memory at these places, after the last update
 
     @property
     def has_lags(self) -> bool:
@@ -83,8 +90,19 @@ class CompressedShardedBucket(ShardedBucket):
     def lags(self) -> Iterator[tuple[Piece, torch.Tensor]]:
         """This rank's pieces, each with a flat view of its lag."""
         for piece in self.pieces if self._lags else ():
-            first = piece.own.storage_offset() - self._chunk.storage_offset()
-            yield piece, self._lags[self._comm.rank][first : first + piece.end - piece.begin]
+            yield piece, self._lag_of(piece)
+
+    def _lag_of(self, piece: Piece) -> torch.Tensor:
+        first = piece.own.storage_offset() - self._chunks[piece.rank].storage_offset()
+        return self._lags[piece.rank][first : first + piece.end - piece.begin]
+
+    def _sample_places(self, piece: Piece) -> torch.Tensor:
+        first = piece.own.storage_offset() - self._memory.storage_offset()
+        return first + sample_indices(piece.own.numel(), self._memory.device)
+
+    def forget_samples(self) -> None:
+        """Loaded lags belong to the weights of the next update, whether those are loaded earlier or later."""
+        self._samples = None
 
     def stats(self) -> dict[str, Any] | None:
         """Of the last reduce-scatter; None if that has no codec."""
@@ -145,9 +163,33 @@ class CompressedShardedBucket(ShardedBucket):
 
     def begin_update(self) -> None:
         self._shared = self._shared or {rank: self._chunks[rank].clone() for rank in self._lags}
+        self._drop_stale_lags()
+        self._return_lags()  # The wrapped optimizer may have raised in the last update.
+        idle = [self._lag_of(piece) for piece in self._updated if piece.own.grad is None]
+        waiting = [(lag, lag.clone()) for lag in idle]
+        for lag in idle:
+            lag.zero_()
         self.make_exact()
+        self._waiting_lags = waiting
+
+    def _drop_stale_lags(self) -> None:
+        """A piece was overwritten if most elements moved by more than any lag, which clamping does not do."""
+        before, self._samples = self._samples, None
+        if before is None or (now := self._memory.take(self._places)).equal(before):
+            return
+        moves = (now - before).abs().split([len(places) for places in self._sampled])
+        for piece, moved in zip(self._updated, moves, strict=True):
+            lag = self._lag_of(piece)
+            if len(moved) and 2 * (moved > sample_of(lag).abs().max()).sum() > len(moved):
+                lag.zero_()
+
+    def _return_lags(self) -> None:
+        for lag, values in self._waiting_lags:
+            lag.add_(values)
+        self._waiting_lags = []
 
     def make_exact(self) -> None:
+        self._return_lags()
         for rank, lag in self._lags.items():
             self._chunks[rank].add_(lag)
             lag.zero_()
@@ -175,7 +217,8 @@ class CompressedShardedBucket(ShardedBucket):
         self._memory.add_(differences)
         for rank, lag in self._lags.items():
             lag.sub_(self._chunks[rank])
-        self._shared = {}
+        self._return_lags()
+        self._shared, self._samples = {}, self._memory.take(self._places)
         return None
 
 

@@ -20,6 +20,7 @@ from ..broadcast import on_host
 from ..buckets import Named, plan
 from ..continuing import ContinuingOptimizer
 from ..loss_scaling import all_finite
+from ..modes import intercept_modes
 from .bucket import BounceBuffers, Layout, Piece, ShardedBucket, bounce_buffers_of, by_elements, by_parameters
 from .compressed_bucket import Codecs, CompressedShardedBucket
 from .state import Shards
@@ -58,7 +59,9 @@ class DividedOptimizer(ContinuingOptimizer):
         self._whole = False  # gradients are averages on every rank, not only this rank's pieces
         self._unapplied = False  # pieces have means that they were not updated with
         self._overflowed = False  # some rank's last means, of scaled gradients, are not finite
+        self._mode: str | None = None  # "eval" or "train", whichever the wrapped optimizer is known to be in
         super().__init__(comm)
+        intercept_modes(self.optimizer, self._switch_mode)
 
     # Buckets.
 
@@ -186,6 +189,19 @@ class DividedOptimizer(ContinuingOptimizer):
         self._codecs.store.forget()
         return result
 
+    @torch.no_grad()
+    def _switch_mode(self, mode: str, switch: Callable[[], Any]) -> Any:
+        """Applies eval() or train() to the shards, which have the state. Collective if the mode changes."""
+        if not self._buckets:
+            return switch()
+        self._bring_home()
+        with self._shards.as_parameters():
+            result = switch()
+        if mode != self._mode:  # Trainers call train() before every step.
+            self._repeat_gather(self._gather, means=False)
+        self._mode = mode
+        return result
+
     def _repeat_gather(self, gather: Callable[[], None], *, means: bool) -> None:
         """A gather overwrites replicas with the values that they have. But a kernel that gives up on a lost rank leaves
         others there, in all that remains of that rank's chunk."""
@@ -235,6 +251,7 @@ class DividedOptimizer(ContinuingOptimizer):
             self._members = []  # nobody needs what a newcomer has
         self._bring_home()
         self._go_over_to(comm)
+        self._mode = None  # Newcomers do not know it, and all ranks must gather alike.
         division = self._divide()
         confirm(self._comm)  # else survivors of a loss might have parts of two divisions
         self._take_division(division)

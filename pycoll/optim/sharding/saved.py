@@ -52,6 +52,7 @@ class Carried:
         store.load("residuals", by_key(self.residuals, _names(buckets)))
         store.step = self.step
         for bucket in buckets:
+            bucket.forget_samples()
             for piece, lag in bucket.lags():
                 lag.zero_()
                 for first, saved in self.lags.get(numbers[id(piece.entry.parameter)], ()):

@@ -1,0 +1,29 @@
+"""The eval() and train() of optimizers that change the weights in them, as schedule-free ones do."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+
+#: Takes "eval" or "train", and the optimizer's own method with its arguments bound.
+Switch = Callable[[str, Callable[[], Any]], Any]
+
+
+def intercept_modes(optimizer: torch.optim.Optimizer, switch: Switch) -> None:
+    """Routes both calls through a wrapper's method, for as long as the wrapper lives.
+
+    The methods are replaced on the wrapped optimizer, since scripts call them on either object.
+    """
+    handler, owner = weakref.WeakMethod(switch), weakref.ref(optimizer)
+
+    def call(mode: str, /, *args: Any, **kwargs: Any) -> Any:
+        own = partial(getattr(type(owner()), mode), owner(), *args, **kwargs)
+        return live(mode, own) if (live := handler()) else own()
+
+    for mode in ("eval", "train"):
+        if callable(getattr(type(optimizer), mode, None)):
+            setattr(optimizer, mode, partial(call, mode))

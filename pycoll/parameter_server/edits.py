@@ -1,0 +1,49 @@
+"""Notices that a script has written to a worker's parameters, which the next pull would undo."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+import torch
+
+from ..optim.samples import sample_of
+
+
+class EditWatch:
+    """Compares parameters with a sample of what the last pull left in them. They are known by their indices."""
+
+    def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
+        self._parameters = parameters
+        self.note()
+
+    def note(self) -> None:
+        """Takes the present values for the servers'."""
+        self._samples = [sample_of(parameter) for parameter in self._parameters]
+        self._stamps = [_stamp(parameter) for parameter in self._parameters]
+
+    def changed(self) -> list[int]:
+        """The parameters that certainly have other values. A cast does not count."""
+        return [i for i in range(len(self._parameters)) if self._differs(i)]
+
+    def written(self) -> dict[int, torch.dtype]:
+        """The parameters that may have other values, each with its type at the last pull."""
+        found = (i for i, p in enumerate(self._parameters) if _stamp(p) != self._stamps[i] or self._differs(i))
+        return {i: self._samples[i].dtype for i in found}
+
+    @contextmanager
+    def preserving(self) -> Iterator[None]:
+        """Changed parameters survive a pull inside, and still count as changed."""
+        kept = [(i, self._parameters[i].detach().clone(), self._samples[i]) for i in self.changed()]
+        yield
+        for i, values, sample in kept:
+            self._parameters[i].detach().copy_(values)
+            self._samples[i] = sample
+
+    def _differs(self, index: int) -> bool:
+        now, before = sample_of(self._parameters[index]), self._samples[index]
+        return not now.equal(before) and not now.nan_to_num().equal(before.to(now.dtype).nan_to_num())
+
+
+def _stamp(parameter: torch.Tensor) -> tuple[int, int]:
+    return parameter._version, parameter.data_ptr()
