@@ -314,7 +314,10 @@ def resume_by_dcp(run):
     state = run.optimizer.state_dict()
     run.close()
     run.build(101)
-    if state.keys() == {"state", "param_groups"}:  # A plain optimizer needs tensors to load into.
+    if state.keys() == {"state", "param_groups"} or (
+        hasattr(run.optimizer, "server") and "codec" not in run.kind.options
+    ):
+        # A state that is the same on all ranks needs tensors to load into, as a plain optimizer's does.
         state["state"] = {i: {key: value * 0 for key, value in own.items()} for i, own in state["state"].items()}
         run.optimizer.load_state_dict(state)
     dcp.load({**run.stateful, model: run.model}, checkpoint_id=run.folder / "dcp")
