@@ -134,7 +134,9 @@ class PSOptimizer(Ending, OptimizerWrapper):
     def _upload_edits(self) -> None:
         """Servers can tell what the script has changed only if they have not moved on since this worker's pull."""
         if self.server.mode.averages and self._pending is None:
-            self.server._working("push_pull").upload(self._watch.written())
+            if written := self._watch.written():
+                self.server._working("push_pull").upload(written)
+                self._watch.note()  # With a delay, no pull does so before the next step.
         elif changed := self._changed_names():
             raise InvalidArgument(
                 f"step: on rank {self._rank}, parameter '{changed[0]}' was changed while the servers went on updating "

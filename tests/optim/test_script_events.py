@@ -45,7 +45,7 @@ def encoded(codec):
 
 
 # These are the only refusals that pass.
-UNKNOWN = {events.add_group_to_inner: "added|add_param_group"}
+UNKNOWN = {events.add_group_to_inner: "added|not in the optimizer"}
 BUCKETS = {**UNKNOWN, events.unfreeze: "was frozen", events.cast: "changed its type"}
 LOCAL = {**UNKNOWN, events.unfreeze: "frozen", events.add_group: "cannot take more parameters"}
 SERVER = {**UNKNOWN, events.add_group: "before wrapping", events.switch_modes: "servers hold"}
