@@ -8,6 +8,7 @@ import random
 import re
 import warnings
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from support.effort import FULL
 torch = pytest.importorskip("torch")
 pytest.importorskip("safetensors")
 pytest.importorskip("torch._dynamo")  # Optimizers import it, which each forked rank would do anew.
+pytest.importorskip("fsspec")  # So do torch's checkpoints with this.
 from support import script_events as events  # noqa: E402
 from support import torch_ranks  # noqa: E402
 from support.script_events import ROUND, Kind, Run, assert_same  # noqa: E402
@@ -55,7 +57,7 @@ STALE_SERVER = {**SERVER, **dict.fromkeys(events.LOADS, "was changed")}
 NOT_IN_DDP = (*events.LAST, events.add_group, events.cast_and_back)
 NOT_IN_FSDP = (*NOT_IN_DDP, events.load_by_data_assignment, events.swap_by_data)
 NOT_IN_FSDP += (events.train_a_copy, events.save_safetensors)
-DRAINS = (events.leave_unused,)  # As documented, an unused parameter goes on receiving its residual.
+DRAINS = (events.leave_unused,)  # An unused parameter goes on receiving its residual and outer momentum.
 
 ALL, LINEAR, LAG = tuple(events.INNER), ("SGD",), 2 * ROUND
 ROUNDS = {"sync_every": ROUND}
@@ -70,11 +72,12 @@ KINDS = {
     "server-codecs": Kind(PSOptimizer, {"codec": "int4", "pull_codec": "int8"}, SERVER, lag=ROUND),
     "server-delay": Kind(PSOptimizer, {"delay": 1}, STALE_SERVER, lag=1),
     "localsgd": Kind(LocalSGD, {"sync_every": 1}, LOCAL, LINEAR, lag=1),
-    "localsgd-codec": Kind(LocalSGD, {**ROUNDS, "codec": "int4"}, LOCAL, lag=LAG),
-    "diloco": Kind(DiLoCo, ROUNDS, LOCAL, lag=LAG),
-    "diloco-streaming": Kind(DiLoCo, STREAMING, LOCAL, lag=LAG + 1),
-    "sparseloco": Kind(SparseLoCo, ROUNDS, LOCAL, lag=LAG),
-    "sparseloco-streaming": Kind(SparseLoCo, STREAMING, LOCAL, lag=LAG + 1),
+    "localsgd-codec": Kind(LocalSGD, {**ROUNDS, "codec": "int4"}, LOCAL, lag=LAG, skips=DRAINS),
+    "diloco": Kind(DiLoCo, ROUNDS, LOCAL, lag=LAG, skips=DRAINS),
+    "diloco-streaming": Kind(DiLoCo, STREAMING, LOCAL, lag=LAG + 1, skips=DRAINS),
+    "diloco-long-steps": Kind(DiLoCo, {**ROUNDS, "outer_optimizer": partial(torch.optim.SGD, lr=3)}, LOCAL, lag=LAG),
+    "sparseloco": Kind(SparseLoCo, ROUNDS, LOCAL, lag=LAG, skips=DRAINS),
+    "sparseloco-streaming": Kind(SparseLoCo, STREAMING, LOCAL, lag=LAG + 1, skips=DRAINS),
     "gossip": Kind(GossipOptimizer, {}, LOCAL, LINEAR, lag=1),
     "gossip-overlap": Kind(GossipOptimizer, {"overlap": True}, LOCAL, lag=LAG),
     "hook": Kind(with_hook, {"codec": encoded("int4")}, skips=NOT_IN_DDP),
@@ -106,7 +109,7 @@ def draw_scripts(kind, draw):
     for i, (inner, dtype) in enumerate([("SGD", torch.float32), ("AdamW", torch.float32), ("SGD", torch.bfloat16)]):
         first = [(0, draw.choice([each for each in events.LOADS if each in possible]))] if i == 0 else []
         yield Script(inner, dtype, first + spaced(free[i::3]))
-    if kind.lag:  # The rounding of a float32 copy must not count as progress.
+    if kind.lag and events.leave_unused in possible:  # The rounding of a float32 copy must not count as progress.
         yield Script("AdamW", torch.bfloat16, [(ROUND, events.leave_unused)])
     if kind.exact == ALL:
         yield Script("fused", torch.float32, [(0, events.change_strides), (1, events.edit_one_element)])
