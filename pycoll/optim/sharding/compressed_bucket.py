@@ -173,14 +173,14 @@ class CompressedShardedBucket(ShardedBucket):
         self._waiting_lags = waiting
 
     def _drop_stale_lags(self) -> None:
-        """A piece was overwritten if most elements moved by more than any lag, which clamping does not do."""
+        """A piece was overwritten if most elements moved by more than any lag. A clamp or a shift does not count."""
         before, self._samples = self._samples, None
         if before is None or (now := self._memory.take(self._places)).equal(before):
             return
-        moves = (now - before).abs().split([len(places) for places in self._sampled])
+        moves = (now - before).split([len(places) for places in self._sampled])
         for piece, moved in zip(self._updated, moves, strict=True):
             lag = self._lag_of(piece)
-            if len(moved) and 2 * (moved > sample_of(lag).abs().max()).sum() > len(moved):
+            if len(moved) and 2 * ((moved - moved.median()).abs() > sample_of(lag).abs().max()).sum() > len(moved):
                 lag.zero_()
 
     def _return_lags(self) -> None:
