@@ -277,7 +277,7 @@ class Bucket(BucketBase):
                 entry.view.copy_(velocity)
                 drop_non_finite_(velocity)
 
-    def frozen_everywhere(self) -> list[torch.Tensor]:
+    def frozen_on_all_ranks(self) -> list[torch.Tensor]:
         """The watched parameters that were frozen on all ranks in the round that has finished."""
         flags = self._present[len(self.entries) :].tolist()
         return [parameter for parameter, trained in zip(self.watched, flags, strict=True) if not trained]

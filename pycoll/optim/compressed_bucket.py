@@ -171,7 +171,7 @@ class UsedParameters:
             self._all_here = self._all_watched and bool(self._here.all())
         frozen = set()
         if any(is_frozen(entry.parameter) for entry in self._entries):  # Reading the flags would block on a GPU.
-            frozen = {parameter for bucket in self._carriers for parameter in bucket.frozen_everywhere()}
+            frozen = {parameter for bucket in self._carriers for parameter in bucket.frozen_on_all_ranks()}
         for entry, present in zip(self._entries, self._here, strict=True):
             if entry.parameter.grad is None and present and entry.parameter not in frozen:
                 entry.parameter.grad = entry.view

@@ -11,7 +11,6 @@ from ..codec import Codec
 from ..comm import Communicator, init
 from ..membership.confirmation import confirm
 from ..messages.agreement import agreement
-from ..torch_internals.checkpoint_planners import per_rank
 from .broadcast import broadcast_state_dict
 from .buckets import Bucket, InPlaceBucket, Named, plan
 from .checkpoint import gather_states, states_of
@@ -125,7 +124,9 @@ class DistributedOptimizer(ContinuingOptimizer):
         if not self._compression:
             return state
         seen = self._used.seen() if self._used else []
-        return per_rank({**state, "pycoll": {**save_feedback(self._comm, self._store, self._names()), "seen": seen}})
+        return self._per_rank(
+            {**state, "pycoll": {**save_feedback(self._comm, self._store, self._names()), "seen": seen}}
+        )
 
     def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
         """Returns the state_dict with the residuals of all ranks, on rank `root`; None on the others. Collective."""

@@ -14,7 +14,6 @@ from ..comm import Communicator, init
 from ..errors import Error, InvalidArgument
 from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION
-from ..torch_internals.checkpoint_planners import per_rank
 from ..torch_versions import CLIPPING, check_torch
 from .broadcast import broadcast_state_dict, note_first_broadcast, on_host
 from .buckets import Named
@@ -172,7 +171,7 @@ class ShardedOptimizer(DividedOptimizer):
         An unsharded optimizer can load only a :meth:`full_state_dict`. With a codec, the key ``"pycoll"`` holds what
         this rank has not sent yet. On the same ranks, training resumes bit for bit.
         """
-        return per_rank({**self._shard_state(), **self._carried_state()})
+        return self._per_rank({**self._shard_state(), **self._carried_state()})
 
     def _carried_state(self) -> dict[str, Any]:
         if not self._codecs:

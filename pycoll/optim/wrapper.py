@@ -11,6 +11,7 @@ import torch
 
 from ..comm import Communicator
 from ..errors import InvalidArgument
+from ..torch_internals.checkpoint_planners import per_rank
 from ..torch_versions import CLIPPING, OLDEST, check_torch
 from .model_wrappers import FirstPass
 
@@ -48,6 +49,8 @@ class OptimizerWrapper(torch.optim.Optimizer):
                 check_torch(kind.__name__)
         if getattr(vars(self).get("_compression"), "clip_norm", 0):
             check_torch(CLIPPING)
+
+    _per_rank = staticmethod(per_rank)  # It marks a state_dict() that differs between ranks.
 
     own_options: Collection[str] = ()
     """Options of parameter groups that each rank may have its own of: ``optimizer.own_options = {"lr"}``, on all ranks.

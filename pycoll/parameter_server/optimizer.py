@@ -20,7 +20,6 @@ from ..optim.parameter_names import match_names
 from ..optim.parameters import check_none_added
 from ..optim.skipped_steps import unscale
 from ..optim.wrapper import OptimizerWrapper
-from ..torch_internals.checkpoint_planners import per_rank
 from ..trace.torch_hooks import note_step
 from .arguments import check_arrays, check_saved
 from .edits import EditWatch
@@ -172,7 +171,7 @@ class PSOptimizer(Ending, OptimizerWrapper):
         self.optimizer.state.clear()
         self.optimizer.state.update(state)
         own = {**self.optimizer.state_dict(), "pycoll": {"version": VERSION, **saved}}
-        return per_rank(own) if self._workers else own
+        return self._per_rank(own) if self._workers else own
 
     def full_state_dict(self) -> dict[str, Any] | None:
         """Returns the state_dict with all workers' residuals on the lowest-ranked worker; None on the others. All
