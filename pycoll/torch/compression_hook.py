@@ -26,6 +26,7 @@ from ..messages.agreement import agreement
 from ..optim.checkpoint import full_state
 from ..optim.compressed_mean import CompressedMean
 from ..optim.compression import Compression, compression_of, warn_if_idle
+from ..optim.feedback.attached import ModelFeedback
 from ..optim.feedback.layout import RowMajorLayout
 from ..optim.feedback.saved import header, inherited, read_hook_states
 from ..optim.feedback.scaling import FeedbackScaling
@@ -40,7 +41,7 @@ from .saved_buckets import BucketPlaces, SavedBuckets
 from .work import Done, Work
 
 
-class HookState:
+class HookState(ModelFeedback):
     """The settings of compress_hook, and each parameter's residual. Created by :func:`state`."""
 
     def __init__(
@@ -72,6 +73,9 @@ class HookState:
         self._named = list(named_parameters)
         self._means: dict[int, CompressedMean | GroupMean] = {}  # by the number of DDP's bucket
         self._layout = SavedBuckets([parameter for _, parameter in self._named] if named(codec) is not None else [])
+        self._has_names = bool(self._named)
+        if self._how:
+            self._attach(parameter for _, parameter in self._named)
         journal().systems.add(self)
 
     @property
@@ -183,6 +187,8 @@ class HookState:
             self._unchecked += bucket.parameters()
             if last:
                 parameters, self._unchecked = self._unchecked, None
+                if self._how.feedback and not self._named:
+                    self._attach(parameters)
                 warn_if_idle("compress_hook", self._how, parameters)
                 warn_if_sparse("compress_hook", self._rank, self._how, None, parameters)
         scaling = self._scaling

@@ -23,6 +23,7 @@ from ..messages.agreement import agreement
 from ..messages.state_dicts import Entries
 from ..optim.checkpoint import check_residuals, entries_of, full_state
 from ..optim.compression import Compression
+from ..optim.feedback.attached import ModelFeedback
 from ..optim.feedback.saved import header, inherited, read_hook_states
 from ..optim.sharding.codecs import check_keeps_weights, shard_compression
 from ..optim.sparse_warning import warn_if_sparse
@@ -49,7 +50,7 @@ class _Group:
     all_reduce: AllReduce | None = None
 
 
-class FSDPState:
+class FSDPState(ModelFeedback):
     """The communicators and residuals of a model's FSDP modules. Created by :func:`compress_fsdp`."""
 
     def __init__(
@@ -84,6 +85,9 @@ class FSDPState:
                 comms = replicas.comm, self._duplicates[replicas]
                 ours.all_reduce = AllReduce(group, between, ours.passes, comms, ours.shard_residuals)
             self._groups.append(ours)
+            group._pycoll_state = self  # The caller need not keep it.
+        if self._groups and (how or between):
+            self._attach(module for module, _ in found)
         self._set_all_reduces(dense=False)
         for each in [how] if between == how else [how, between]:
             warn_if_sparse(_WHO, self._rank, each, None, model.parameters())

@@ -6,6 +6,7 @@ import copy
 import io
 import math
 import warnings
+from contextlib import closing
 from functools import partial
 from typing import Any
 
@@ -284,6 +285,39 @@ def test_it_resumes_bit_for_bit_and_on_other_ranks(tmp_path: Any) -> None:
 
     torch_ranks.run(2, save)
     torch_ranks.run(3, load)
+
+
+def test_a_snapshot_finds_the_residuals_of_its_model(tmp_path: Any) -> None:
+    def body(group: Any) -> None:
+        def snapshot(model: Any, folder: str, step: int | None = None) -> None:
+            with closing(pycoll.Snapshot(model, directory=tmp_path / folder, comm=group.communicator)) as made:
+                made.load() if step is None else made.save(step)
+
+        def hooked(*, has_names: bool = True) -> Any:
+            net = nn.Linear(WIDTH, WIDTH)
+            model = nn.parallel.DistributedDataParallel(net)
+            state = pycoll.torch.state("int4", named_parameters=net.named_parameters() if has_names else ())
+            model.register_comm_hook(state, pycoll.torch.compress_hook)
+            model(torch.randn(2, WIDTH) + dist.get_rank()).square().sum().backward()
+            return model, state
+
+        whole, resumed = Run(), Run()
+        del whole.state, resumed.state
+        whole.train(range(1))
+        snapshot(whole.model, "fsdp", 1)
+        snapshot(resumed.model, "fsdp")
+        assert whole.train(range(1, 2)).equal(resumed.train(range(1, 2)))
+
+        (first, saved), (second, loaded), (unnamed, _) = hooked(), hooked(), hooked(has_names=False)
+        snapshot(first, "ddp", 1)
+        snapshot(second.module, "ddp")
+        assert saved.state_dict()["residuals"]["weight"].equal(loaded.state_dict()["residuals"]["weight"])
+        with pytest.warns(RuntimeWarning, match="pass named_parameters"):
+            snapshot(unnamed, "ddp", 2)
+        with pytest.warns(RuntimeWarning, match="finds no residuals"):
+            snapshot(second, "ddp")
+
+    torch_ranks.run(2, body)
 
 
 def test_wrong_arguments() -> None:

@@ -15,6 +15,7 @@ from torch.distributed.checkpoint.filesystem import FileSystem
 from ...errors import InvalidArgument
 from ...optim import DistributedOptimizer, ShardedOptimizer
 from ...optim.checkpoint import warn_of_loss
+from ...optim.feedback.attached import ModelFeedback
 from ...optim.local.optimizer import LocalOptimizer
 from ...optim.sharding.state import by_parameter
 from ...optim.sharding.state_parts import Elements, assemble
@@ -106,6 +107,8 @@ def _state_for(saved: Saved, what: str, thing: Any, rank: int, size: int) -> Any
         return means
     if isinstance(thing, torch.nn.Module):
         return renamed(saved.read(what, own), thing.state_dict())
+    if isinstance(thing, ModelFeedback):
+        return [saved.read(what, r) for r in range(rank, saved.ranks, size) or [own]]
     if not isinstance(thing, torch.optim.Optimizer):
         return saved.read(what, own)
     if isinstance(thing, ShardedOptimizer):

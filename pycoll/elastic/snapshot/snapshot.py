@@ -24,6 +24,8 @@ from ...logger import log
 from ...membership.lineage import record
 from ...messages.agreement import agreement, describe
 from ...messages.requests import announce
+from ...optim.checkpoint import warn_of_loss
+from ...optim.feedback.attached import feedback_of
 from ...security.data_keys import Encrypt, Keys
 from ...threads import start_thread
 from ..ownership import State, share_of, tell_apart
@@ -206,6 +208,12 @@ class Snapshot:
             for what in things:
                 if not saved.has(what):
                     raise InvalidArgument(f"Snapshot: {found.path} has no '{what}'")
+            for what, state in self._feedback().items():
+                if saved.has(what):
+                    things[what] = state
+                else:
+                    lack = f"finds no residuals for the model's {type(state).__name__} in {found.path}"
+                    warn_of_loss("Snapshot", self._comm.rank, f"{lack}, so they are not restored")
             # Two ranks with the same random numbers would be one: those that are new keep their own.
             if self._comm.rank >= saved.ranks:
                 del things["random"]
@@ -240,11 +248,20 @@ class Snapshot:
 
     # Inside.
 
+    def _feedback(self) -> dict[str, Any]:
+        """The models' states of compression that were not passed, under names that no keyword can have."""
+        given = self._things.values()
+        found = [state for state in feedback_of(given) if all(state is not thing for thing in given)]
+        if not all(state._has_names for state in found):
+            advice = "pass named_parameters to pycoll.torch.state"
+            warn_of_loss("Snapshot", self._comm.rank, f"omits the residuals of compress_hook; to keep them, {advice}")
+        return {f"feedback-{i}": state for i, state in enumerate(found) if state._has_names}
+
     def _copy(self, step: int, batches: int | None) -> State:
         """The state in host memory. No rank waits for another one here."""
         states = {
             what: thing.state_dict(batches) if what == "data" and batches is not None else thing.state_dict()
-            for what, thing in self._things.items()
+            for what, thing in (self._things | self._feedback()).items()
         }
         trees, common, others = tell_apart(states, self._things, self._comm.size)
         for what, tree in trees.items():
