@@ -10,8 +10,8 @@ from harness.targets import Targets
 from .runs import ALONE, DENSE, LOCAL_SGD
 from .tasks import TASKS
 
-DEFAULT, ACCURATE = "sparseloco", "sparseloco preset=accurate"
-METHODS = (DENSE, ALONE, LOCAL_SGD, DEFAULT, ACCURATE)
+DEFAULT, SHORT_ROUNDS = "sparseloco", "sparseloco sync_every=5"
+METHODS = (DENSE, ALONE, LOCAL_SGD, DEFAULT, SHORT_ROUNDS)
 
 
 class Report:
@@ -48,13 +48,13 @@ class Report:
                 if DEFAULT in methods and baseline in methods:
                     lead = self.loss(task, baseline) - self.loss(task, DEFAULT)
                     targets.check(f"{task}, defaults: lead over {baseline}, in % of the dense loss", lead, least=0)
-            if ACCURATE in methods:
-                what, tolerance = f"{task}, accurate", 1 if TASKS[task].iid else 2
-                targets.check(f"{what}: times fewer bytes", self.ratio(task, ACCURATE), least=100)
+            if SHORT_ROUNDS in methods:
+                what, tolerance = f"{task}, {SHORT_ROUNDS}", 1 if TASKS[task].iid else 2
+                targets.check(f"{what}: times fewer bytes", self.ratio(task, SHORT_ROUNDS), least=100)
                 if TASKS[task].classifies:
-                    targets.check(f"{what}: points below dense", -self.accuracy(task, ACCURATE), most=tolerance)
+                    targets.check(f"{what}: points below dense", -self.accuracy(task, SHORT_ROUNDS), most=tolerance)
                 else:
-                    targets.check(f"{what}: % above the dense loss", self.loss(task, ACCURATE), most=2 * tolerance)
+                    targets.check(f"{what}: % above the dense loss", self.loss(task, SHORT_ROUNDS), most=2 * tolerance)
 
     def _cell(self, task: str, method: str) -> str:
         if method not in self._pairs[task]:

@@ -121,16 +121,18 @@ class SparseLoCo(LocalOptimizer):
 
     Each rank takes `sync_every` local steps, and sends the largest parameter changes of each tile in 2 bits. The rest
     stays in a residual that fades, and that takes the place of DiLoCo's outer momentum (Sarfi et al., arXiv
-    2508.15706). Unlike there, the matrices of the mean are orthogonalized before the outer step, as Muon does with
-    gradients. The defaults are the best of the language-model benchmark. See DiLoCo for the other arguments, and for
-    the methods.
+    2508.15706). Unlike there, an orthogonalized copy is added to each matrix of the mean before the outer step. Keep
+    the learning rate of your dense run, and pass ``sync_every=5`` to trade bytes for a lower loss. See DiLoCo for the
+    other arguments, and for the methods.
 
     Args:
         outer_optimizer: by default SGD with a learning rate of 1 and no momentum.
         codec: ``"tiles:RATIO"``, or any other but PowerSGD. The steps of a ``pycoll.Warmup`` are rounds.
-        decay: the fraction of the residual that is left in the next round, 0 to 1.
-        orthogonal_gain: how many times as long as the mean's matrices the orthogonalized ones are, by their
-            Frobenius norms. None: the mean stays as it is, which is for an inner optimizer such as Muon.
+        decay: the fraction of the residual that is left after 16 steps (128 with SGD), or after a round if that is
+            longer or `orthogonal_gain` is None; 0 to 1.
+        orthogonal_gain: the outer step of a matrix is up to so many times as long as its mean, with Adam on up to four
+            ranks. The gain is adapted to more ranks and to SGD. None: the mean stays as it is, which is for an inner
+            optimizer such as Muon.
         alpha: by default a rank adds its own steps during the `delay` to the new global parameters, which takes one
             more copy of the fragments in flight.
     """

@@ -1,18 +1,21 @@
-"""Evens out the singular values of a pseudo-gradient's matrices.
-
-A few directions of high curvature make up most of a mean update, and overshoot if the outer step is longer. In all
-others the ranks' noise cancels, so there the mean is too short. With equal singular values one step suits both.
-"""
+"""Evens out the singular values of matrices by Newton-Schulz iterations."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Iterator, Sequence
 
 import torch
 
 # The Newton-Schulz iteration of Muon, as torch.optim.Muon has it. It takes singular values to about 0.7 to 1.2.
 _A, _B, _C, _ITERATIONS = 3.4445, -4.7750, 2.0315, 5
 _VOCABULARY, _ASPECT = 8192, 6  # The least rows of a table of tokens, and the least rows for each of its columns.
+_BLOCK_ROWS, _BLOCK_COLUMNS = 128, 8192  # The rows decide the cost per element, and the columns bound the memory.
+
+
+def is_matrix(tensor: torch.Tensor) -> bool:
+    """Whether it has several rows and several columns, with all dimensions but the first as columns."""
+    return tensor.dim() > 1 and 1 < len(tensor) < tensor.numel()
 
 
 def orthogonalize_(flat: torch.Tensor, shapes: Sequence[torch.Size], gain: float) -> None:
@@ -23,18 +26,65 @@ def orthogonalize_(flat: torch.Tensor, shapes: Sequence[torch.Size], gain: float
     """
     with torch.autocast(flat.device.type, enabled=False):
         for part, shape in zip(flat.split([shape.numel() for shape in shapes]), shapes, strict=True):
-            if len(shape) > 1 and part.numel():
-                matrix = part.view(shape[0], -1)
-                rows, columns = matrix.shape
-                if min(rows, columns) > 1 and rows < max(_VOCABULARY, _ASPECT * columns):
-                    _orthogonalize_(matrix if rows <= columns else matrix.T, gain)
+            if is_matrix(part.view(shape)) and shape[0] < max(_VOCABULARY, _ASPECT * shape[1:].numel()):
+                _orthogonalize_(_wide(part.view(shape)), gain)
+
+
+def add_orthogonalized_(matrix: torch.Tensor, gain: float, orthogonal_gain: float, batch_elements: int) -> None:
+    """Replaces each block by `gain` times itself, plus its orthogonalization at `orthogonal_gain` times its norm.
+
+    batch_elements: about so many are processed at once, in temporary memory.
+    """
+    tiny = torch.finfo(matrix.dtype).tiny
+    with torch.autocast(matrix.device.type, enabled=False):
+        for blocks in _batches(_wide(matrix), batch_elements):
+            gram = _gram(blocks / _magnitude(blocks))
+            gram /= _trace(gram).clamp_(min=tiny)
+            identity = factor = torch.eye(gram.shape[1], dtype=gram.dtype, device=gram.device)
+            # Each iteration multiplies a block from the left, so it can run on the small Gram matrix instead.
+            for _ in range(_ITERATIONS):
+                step = torch.baddbmm(gram, gram, gram, beta=_B, alpha=_C).add_(identity, alpha=_A)
+                factor, gram = step @ factor, step @ gram @ step
+            factor *= orthogonal_gain * _trace(gram).clamp_(min=tiny).rsqrt_()
+            blocks.copy_(factor.add_(identity, alpha=gain) @ blocks)
 
 
 def _orthogonalize_(wide: torch.Tensor, gain: float) -> None:
-    tiny = torch.finfo(wide.dtype).tiny
-    norm = torch.linalg.matrix_norm(wide)
-    x = wide / norm.clamp(min=tiny)
+    tiny, magnitude = torch.finfo(wide.dtype).tiny, _magnitude(wide)
+    x = wide / magnitude
+    norm = torch.linalg.matrix_norm(x)
+    x /= norm.clamp(min=tiny)
     for _ in range(_ITERATIONS):
-        gram = x @ x.T
+        gram = _gram(x)
         x = torch.addmm(x, torch.addmm(gram, gram, gram, beta=_B, alpha=_C), x, beta=_A)
-    wide.copy_(x.mul_(gain * norm / torch.linalg.matrix_norm(x).clamp(min=tiny)))
+    wide.copy_(x.mul_(gain * norm / torch.linalg.matrix_norm(x).clamp(min=tiny)).mul_(magnitude))
+
+
+def _wide(tensor: torch.Tensor) -> torch.Tensor:
+    matrix = tensor.view(len(tensor), -1)
+    return matrix if matrix.shape[0] <= matrix.shape[1] else matrix.T
+
+
+def _batches(wide: torch.Tensor, elements: int) -> Iterator[torch.Tensor]:
+    """Yields three-dimensional views that cover the matrix with blocks of about equal size."""
+    rows, columns = wide.shape
+    height = math.ceil(rows / math.ceil(rows / _BLOCK_ROWS))
+    whole = rows - rows % height
+    for strip in wide.tensor_split(math.ceil(columns / _BLOCK_COLUMNS), dim=1):
+        yield from strip[:whole].unflatten(0, (-1, height)).split(max(1, elements // (height * strip.shape[1])))
+        if whole < rows:
+            yield strip[None, whole:]
+
+
+def _magnitude(matrices: torch.Tensor) -> torch.Tensor:
+    """A power of two near each matrix's largest entry. Dividing by it is exact, and keeps squares from underflowing."""
+    largest = matrices.abs().amax((-2, -1), keepdim=True).clamp_(min=torch.finfo(matrices.dtype).tiny)
+    return largest / (2 * torch.frexp(largest).mantissa)
+
+
+def _gram(matrices: torch.Tensor) -> torch.Tensor:
+    return matrices @ matrices.mT
+
+
+def _trace(matrices: torch.Tensor) -> torch.Tensor:
+    return matrices.diagonal(dim1=1, dim2=2).sum(1)[:, None, None]

@@ -8,7 +8,7 @@ import pytest
 torch = pytest.importorskip("torch")
 import pycoll  # noqa: E402
 from pycoll import loopback  # noqa: E402
-from pycoll.optim.orthogonal import orthogonalize_  # noqa: E402
+from pycoll.optim.orthogonal import add_orthogonalized_, orthogonalize_  # noqa: E402
 
 SHAPES = [torch.Size(shape) for shape in ((40, 6), (50,), (4, 2, 3))]
 COUNT, CODEC = sum(shape.numel() for shape in SHAPES), pycoll.TileTopK(0.25, tile=64)
@@ -34,8 +34,26 @@ def flat(model):
     return torch.nn.utils.parameters_to_vector(model).detach()
 
 
-def reference(ranks, steps, decay, gain, delay):
+class Plain(torch.optim.Optimizer):
+    """Steps as SGD does, but gets the gains of Adam."""
+
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, {"lr": lr})
+
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            parameter.data -= self.defaults["lr"] * parameter.grad
+
+
+def orthogonalized(matrix):
+    result = matrix.clone(memory_format=torch.contiguous_format)
+    orthogonalize_(result.view(-1), [matrix.shape], 1.0)
+    return result
+
+
+def reference(ranks, steps, decay, gains, delay):
     """Algorithm 1 of the paper, with the outer step's two additions. Returns the ranks' parameters."""
+    of_mean, of_orthogonal, of_vectors = gains
     shared, local, residuals = torch.zeros(COUNT), torch.zeros(ranks, COUNT), torch.zeros(ranks, COUNT)
     for step in range(1, steps + 1):
         local = local - 0.125 * torch.stack([gradient(rank, step - 1) for rank in range(ranks)])
@@ -44,24 +62,41 @@ def reference(ranks, steps, decay, gain, delay):
             sent = torch.stack([torch.as_tensor(pycoll.codec.decode(pycoll.codec.encode(x, CODEC))) for x in owed])
             residuals, mean = owed - sent, sent.mean(0)
         if step >= 4 + delay and (step - delay) % 4 == 0:
-            if gain:
-                orthogonalize_(mean, SHAPES, gain)
+            for part, shape in zip(mean.split([shape.numel() for shape in SHAPES]), SHAPES, strict=True):
+                x = part.view(shape)
+                x.copy_(of_mean * x + of_orthogonal * orthogonalized(x) if x.dim() > 1 else of_vectors * x)
             shared = shared - mean
             local = shared + (local - launched)
     return local
 
 
-@pytest.mark.parametrize(("decay", "gain", "delay"), [(0.95, None, 0), (0.5, 3.0, 0), (0.5, 3.0, 2)])
-def test_it_is_the_reference(decay, gain, delay):
+@pytest.mark.parametrize(
+    ("ranks", "layout", "how", "decay", "gains"),
+    [
+        (3, 4, {"decay": 0.95, "orthogonal_gain": None}, 0.95, (1, 0, 1)),
+        (3, 4, {}, 0.5 ** (4 / 128), (0.5, 1, 1)),
+        (3, 4, {"inner": Plain, "orthogonal_gain": 2, "delay": 2}, 0.5 ** (4 / 16), (0.5, 1.5, 1.5)),
+        (9, 4, {"inner": Plain}, 0.5 ** (4 / 16), (1, 5, 1.5)),
+        (3, 3, {}, 0.5, (0, 4, 1)),
+    ],
+    ids=["as published", "SGD", "delay", "nine ranks", "older state saved again"],
+)
+def test_it_is_the_reference(ranks, layout, how, decay, gains):
     def run(comm):
-        model, optimizer = make(comm, decay=decay, orthogonal_gain=gain, delay=delay)
+        (_, first), (model, optimizer) = make(comm, **how), make(comm, **how)
+        if layout == 3:
+            state = first.state_dict()
+            state["pycoll"]["version"] = 3
+            del state["pycoll"]["fragments"][0]["outer_step"], state["pycoll"]["fragments"][0]["resets"]
+            first.load_state_dict(state)
+        optimizer.load_state_dict(first.state_dict())
         walk(comm.rank, model, optimizer, range(15))
         before = flat(model)
         optimizer.synchronize()
         return before, flat(model)
 
-    results = loopback.run(3, run, timeout=30)
-    for (before, after), wanted in zip(results, reference(3, 15, decay, gain, delay), strict=True):
+    results = loopback.run(ranks, run, timeout=60)
+    for (before, after), wanted in zip(results, reference(ranks, 15, decay, gains, how.get("delay", 0)), strict=True):
         torch.testing.assert_close(before, wanted, atol=1e-3, rtol=0)
         assert torch.equal(after, results[0][1])
 
@@ -89,7 +124,7 @@ def test_neither_a_checkpoint_nor_a_look_at_the_global_model_changes_training(ho
 
 
 @pytest.mark.parametrize("shape", [(16, 48), (48, 16), (16, 3, 4, 4)])
-@pytest.mark.parametrize("scale", [1e-12, 1.0, 1e12])
+@pytest.mark.parametrize("scale", [1e-30, 1.0, 1e30])
 def test_singular_values_are_evened_out_and_their_vectors_stay(shape, scale):
     matrix = torch.randn(shape[0], 768 // shape[0], generator=torch.Generator().manual_seed(0))
     u, _, v = torch.linalg.svd(matrix, full_matrices=False)
@@ -100,6 +135,26 @@ def test_singular_values_are_evened_out_and_their_vectors_stay(shape, scale):
     torch.testing.assert_close(values, values.diag().diag(), atol=1e-3, rtol=0)
     assert values.diag().min() > values.diag().max() / 2
     assert float(values.norm()) == pytest.approx(3 * float((matrix / scale).norm()), rel=1e-4)
+
+
+@pytest.mark.parametrize("scale", [0.0, 1e-40, 1e-23, 1.0, 1e30])
+@pytest.mark.parametrize("rank", [1, 300])
+def test_each_block_is_orthogonalized_at_any_scale(scale, rank):
+    generator = torch.Generator().manual_seed(0)
+    matrix = torch.randn(259, rank, generator=generator) @ torch.randn(rank, 300, generator=generator) / rank**0.5
+    wanted = torch.cat([0.5 * block + 3 * orthogonalized(block) for block in matrix.split(87)])
+    for result, expected in (scale * matrix, wanted), ((scale * matrix).T.contiguous(), wanted.T):
+        add_orthogonalized_(result, 0.5, 3, 1 << 20)
+        assert (result.double() - scale * expected.double()).norm() <= 0.02 * scale * expected.double().norm()
+
+
+@pytest.mark.parametrize("rows", [8191, 8192, 20001])
+def test_tables_of_any_size_are_amplified_and_their_unused_rows_stay(rows):
+    table = torch.randn(rows, 4, generator=torch.Generator().manual_seed(0))
+    table[::3] = 0
+    before = float(table.norm())
+    add_orthogonalized_(table, 1, 3, 1)
+    assert float(table.norm()) == pytest.approx(4 * before, rel=0.02) and not table[::3].any()
 
 
 def test_vectors_tables_of_tokens_and_zeros_stay_as_they_are():

@@ -16,8 +16,8 @@ from ..compressed_mean import CompressedMean
 from ..compression import Compression
 from ..feedback.layout import FlatLayout
 from ..feedback.store import FeedbackStore
-from ..orthogonal import orthogonalize_
 from .flat import Flat
+from .outer_step import OuterStep
 from .resets import Resets
 from .rounds import Rounds
 
@@ -34,8 +34,9 @@ class Fragment:
         parameters: Sequence[torch.Tensor],
         outer_optimizer: OuterOptimizer,
         rounds: Rounds,
+        outer_step: OuterStep,
     ) -> None:
-        self._comm, self._how = comm, rounds
+        self._comm, self._outer_step = comm, outer_step
         self._flat = Flat(parameters)
         self.shared = torch.nn.Parameter(self._flat.read())
         self._outer_optimizer = outer_optimizer([self.shared])
@@ -72,8 +73,8 @@ class Fragment:
         self._launched = self._flat.read() if alpha is None else None
         self._mean = self._flat.subtracted_from(self.shared)
         if self._compressed:
-            if self.residual is not None and self._how.decay < 1:
-                self.residual.mul_(self._how.decay)
+            if self.residual is not None and self._outer_step.decay < 1:
+                self.residual.mul_(self._outer_step.decay)
             self._work = self._compressed.start(self._comm, self._mean, [self._mean], self._rounds)
         else:
             self._work = self._comm.allreduce(self._mean, op="avg", wait=False)
@@ -88,8 +89,7 @@ class Fragment:
         self.wait()
         assert self._mean is not None
         held = self.resets.on_arrival(self._mean)
-        if self._how.orthogonal_gain is not None:
-            orthogonalize_(self._mean, self._flat.shapes, self._how.orthogonal_gain)
+        self._outer_step.scale_(self._mean, self._flat)
         self.shared.grad, self._mean = self._mean, None
         self._outer_optimizer.step()
         self.shared.grad = None
@@ -132,6 +132,7 @@ class Fragment:
             "rounds": self._rounds,
             "differs": self.differs,
             "resets": self.resets.state_dict(),
+            "outer_step": self._outer_step.state_dict(),
         }
 
     def check(self, saved: Entries, version: int) -> None:
@@ -143,6 +144,7 @@ class Fragment:
         saved.flag("differs")
         if version >= 4:
             self.resets.check(saved.part("resets"))
+            self._outer_step.check(saved.part("outer_step"))
         got = check_torch_state(saved.part(_outer_optimizer_key(saved.state)))
         if got != (wanted := [len(group["params"]) for group in self._outer_optimizer.param_groups]):
             raise saved.damaged(f"its outer optimizer has groups of {got} parameters, wanted {wanted}")
@@ -159,6 +161,7 @@ class Fragment:
         self._outer_optimizer.load_state_dict(state[_outer_optimizer_key(state)])
         self._rounds, self.differs = state["rounds"], state["differs"]
         self.resets.load_state_dict(state.get("resets"), in_flight=self.under_way)
+        self._outer_step.load_state_dict(state.get("outer_step"))
         if self.residual is not None:
             self.residual.zero_() if residual is None else self.residual.copy_(residual)
 
