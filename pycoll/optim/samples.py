@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import functools
+import math
 
 import torch
 
-_SIZE = 64
-_STRIDE = 2654435761  # A large prime spreads the indices over rows and columns.
+SAMPLE_SIZE = 128
 
 
 def sample_of(tensor: torch.Tensor) -> torch.Tensor:
@@ -17,5 +17,11 @@ def sample_of(tensor: torch.Tensor) -> torch.Tensor:
 
 @functools.cache
 def sample_indices(count: int, device: torch.device) -> torch.Tensor:
-    """The places of a sample among `count` elements. The caller must not change them."""
-    return torch.tensor([i * _STRIDE % count for i in range(min(count, _SIZE))], dtype=torch.int64, device=device)
+    """The places of a sample among `count` elements; none if there are none. The caller must not change them.
+
+    They cover rows and columns evenly: their stride is the golden section, and coprime to any row length.
+    """
+    stride = int(count * (math.sqrt(5) - 1) / 2)
+    while math.gcd(stride, count) != 1:
+        stride += 1
+    return torch.arange(SAMPLE_SIZE if count else 0, device=device) * stride % max(count, 1)

@@ -8,6 +8,7 @@ import pytest
 torch = pytest.importorskip("torch")
 import pycoll  # noqa: E402
 from pycoll import loopback  # noqa: E402
+from pycoll.optim.samples import sample_indices  # noqa: E402
 
 KINDS = {
     "diloco": partial(pycoll.DiLoCo, codec="sign"),
@@ -95,6 +96,20 @@ def test_a_frozen_parameter_is_averaged_once_and_trains_again(kind):
         return run.model
 
     assert equal(*loopback.run(2, body))
+
+
+@each_kind
+def test_an_edit_that_the_sample_misses_stays(kind):
+    def body(comm):
+        run = Run(comm, kind)
+        run.train(6)
+        weights = run.model[0].detach().view(-1)
+        missed = min(set(range(len(weights))) - set(sample_indices(len(weights), weights.device).tolist()))
+        weights[missed] = 8.0
+        run.train(9, scale=0)
+        assert weights[missed] == 8.0
+
+    loopback.run(2, body)
 
 
 def test_gossip_leaves_a_frozen_parameter_alone():

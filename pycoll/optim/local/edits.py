@@ -1,7 +1,8 @@
 """Detects parameters that the script has replaced or frozen between two steps.
 
 Version counters miss writes through `data`, and count a swap that was undone. So a fixed sample of each parameter is
-compared instead, whose cost does not depend on the parameter's size.
+compared instead, whose cost does not depend on the parameter's size. The counters only say where to search for an edit
+of a few rows, which the sample misses.
 
 A replacement, such as loaded weights, must not pass through the codec and the outer optimizer. An edit that belongs to
 training must: a clamp or a mask, which takes back at most the last step, and an edit of similar size after every step.
@@ -10,15 +11,16 @@ training must: a clamp or a mask, which takes back at most the last step, and an
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Any
 
 import torch
 
 from ...messages.state_dicts import Entries
+from ..samples import SAMPLE_SIZE, sample_indices
 from .flat import Flat
-from .shards import local
+from .shards import is_dtensor, local
 
-_SAMPLES = 128
 _SHORT_FREEZES = 3  # After so many, a parameter is taken to be trained in turns, as those of a GAN are.
 
 
@@ -27,9 +29,14 @@ class EditWatch:
 
     def __init__(self, flat: Flat, shared: torch.Tensor | None, round_length: int) -> None:
         self._flat, self._shared, self._round_length = flat, shared, round_length
-        self._indices = [_spread(shape.numel()).to(flat.device) for shape in flat.shapes]
+        self._is_sharded = any(map(is_dtensor, flat.parameters))
+        self._device = flat.parameters[0].device
+        self._counts = [shape.numel() for shape in flat.shapes]
         self._is_large = torch.tensor([shape.numel() >= 8 for shape in flat.shapes], device="cpu")
-        self._seen = self._sample(flat.tensors())
+        self._recorded: list[torch.Tensor] = []  # These samples stay on the device until _look() has to wait anyway.
+        self._seen = self._look()
+        self._versions = flat.versions()
+        self._written: set[int] = set()  # The counters of these changed before the last step.
         self._dtypes = [parameter.dtype for parameter in flat.parameters]
         count = len(flat.parameters)
         self._moved = self._seen.new_zeros(count)  # These are norms over the sample: of the last step,
@@ -45,33 +52,41 @@ class EditWatch:
 
     def replaced(self, frozen: set[int]) -> set[int]:
         """The parameters that were replaced since the last step. For `frozen` ones any change counts."""
-        return self._classify(self._sample(self._flat.tensors()), frozen)
+        return self._classify(self._look(), frozen) | self._with_outliers(self._written_now())
 
     def accept(self, frozen: set[int], *, is_step: bool) -> set[int]:
         """Returns replaced(), and takes the parameters as they are from now on."""
-        now = self._sample(self._flat.tensors())
-        replaced = self._classify(now, frozen)
-        if is_step:
+        now, written = self._look(), self._written_now()
+        replaced = self._classify(now, frozen) | self._with_outliers(written)
+        if is_step and torch.equal(now, self._seen) and not self._edits.any():
+            self._moved = torch.zeros_like(self._moved)
+        elif is_step:
             edit = _norms(now - self._seen)
             # A clamp that is left out once, as it is after synchronize(), takes back two steps the next time.
-            self._moved.masked_fill_((edit > 0) | (self._edits[0] == 0) | self._moved.isinf(), 0)
+            self._moved = self._moved.masked_fill((edit > 0) | (self._edits[0] == 0) | self._moved.isinf(), 0)
             self._edits = torch.cat([edit[None], self._edits[:2]])
-            self._has_stepped = True
+        if is_step:
+            self._has_stepped, self._written = True, written
         self._seen, self._saved_edit = now, None
         self._dtypes = [parameter.dtype for parameter in self._flat.parameters]
         return replaced
 
     def record(self) -> None:
         """Follows the optimizer's own writes."""
-        before, self._seen = self._seen, self._sample(self._flat.tensors())
-        self._moved += _norms(self._seen - before)
+        self._recorded.append(self._sample())
+        self._versions = self._flat.versions()
 
     def frozen(self, *, is_step: bool) -> set[int]:
         """The parameters that are frozen. In a step, this follows the inner optimizer's."""
-        frozen = set()
-        for i, parameter in enumerate(self._flat.parameters):
-            # A gradient that was left behind lets the inner optimizer go on changing the parameter.
-            rests = not parameter.requires_grad and (parameter.grad is None or self._is_unchanged(i))
+        frozen: set[int] = set()
+        idle = {i: parameter for i, parameter in enumerate(self._flat.parameters) if not parameter.requires_grad}
+        if not idle and not any(self._frozen_steps):
+            return frozen
+        # A gradient that was left behind lets the inner optimizer go on changing the parameter.
+        has_gradients = any(parameter.grad is not None for parameter in idle.values())
+        moves = (self._look() != self._seen).any(1).tolist() if has_gradients else []
+        for i in range(len(self._counts)):
+            rests = i in idle and (idle[i].grad is None or not moves[i])
             steps = self._frozen_steps[i] + 1 if rests else 0
             freezes = 0 if steps > self._round_length else self._freezes[i] + (steps == 1)
             if rests and freezes <= _SHORT_FREEZES:
@@ -85,13 +100,13 @@ class EditWatch:
         return self._saved_edit is not None and not torch.allclose(self._saved_edit, self._pending_edit())
 
     def _pending_edit(self) -> torch.Tensor:
-        return _norms(self._sample(self._flat.tensors()) - self._seen)
+        return _norms(self._look() - self._seen)
 
     def _classify(self, now: torch.Tensor, frozen: set[int]) -> set[int]:
         cast = {i for i, parameter in enumerate(self._flat.parameters) if parameter.dtype != self._dtypes[i]}
         if self._shared is not None and self.is_not_as_saved():
             # The global model, or another rank's, is as near to the global parameters as the saved one was.
-            shared = self._sample(self._flat.split(self._shared))
+            shared = _on_host(self._sample(self._flat.split(self._shared)))
             if (now - shared).norm() <= 3 * (self._seen - shared).norm() + self._rounding().norm():
                 return cast
         if self._shared is not None and not self._has_stepped:
@@ -102,7 +117,7 @@ class EditWatch:
             return cast
         edit, differs = _norms(now - self._seen), now != self._seen
         # Going back to recent weights may be a small edit too, but unlike a clamp it changes every element, once.
-        is_sudden = self._is_large & (differs.sum(1) > 0.9 * _SAMPLES) & ~self._edits[:2].any(0)
+        is_sudden = self._is_large & (differs.sum(1) > 0.9 * SAMPLE_SIZE) & ~self._edits[:2].any(0)
         habitual = torch.minimum(4 * self._edits.median(0).values, _norms(self._seen) / 4)
         allowed = self._moved * torch.where(is_sudden, 0.01, 1.5) + habitual + self._rounding()
         changed = set(differs.any(1).nonzero().flatten().tolist())
@@ -111,24 +126,45 @@ class EditWatch:
     def _rounding(self) -> torch.Tensor:
         return _norms(self._seen) * self._seen.new_tensor([_tolerance(dtype) for dtype in self._dtypes])
 
-    def _is_unchanged(self, i: int) -> bool:
-        return torch.equal(self._take(local(self._flat.parameters[i]), i).to(self._seen), self._seen[i])
+    def _written_now(self) -> set[int]:
+        versions = self._flat.versions()
+        return set() if versions == self._versions else {i for i, v in enumerate(versions) if v != self._versions[i]}
 
-    def _sample(self, tensors: list[torch.Tensor]) -> torch.Tensor:
-        """A row for each parameter, on the host. It is finite, so that a recovery from NaN is an edit as any other."""
-        rows = [self._take(tensor, i).to(self._flat.device, self._flat.dtype) for i, tensor in enumerate(tensors)]
-        return torch.stack(rows).cpu().nan_to_num_(0.0).clamp_(-1e15, 1e15)
+    def _with_outliers(self, written: set[int]) -> set[int]:
+        """Those with an element whose distance from its global value far exceeds both the sample's progress and a
+        typical weight. The search reads all elements, so it omits what the script writes in every step."""
+        which = [i for i in written - self._written if self._counts[i] > SAMPLE_SIZE]
+        if not which or self._shared is None:
+            return set()
+        parts = self._flat.split(self._shared)
+        shared = _on_host(self._sample(parts))
+        limits = torch.maximum(4 * (self._seen - shared).abs().amax(1), 2 * _norms(shared) / math.sqrt(SAMPLE_SIZE))
+        distances = {i: (parts[i] - local(self._flat.parameters[i]).to(parts[i].device)).abs_().max() for i in which}
+        return {i for i in which if 0 < float(limits[i]) < float(distances[i])}
 
-    def _take(self, tensor: torch.Tensor, i: int) -> torch.Tensor:
-        return tensor.take(self._indices[i].to(tensor.device)) if tensor.numel() else tensor.new_zeros(_SAMPLES)
+    def _look(self) -> torch.Tensor:
+        """Returns the present sample, and brings `_seen` and `_moved` up to date. It waits for the device once."""
+        *recorded, now = _on_host(torch.stack([*self._recorded, self._sample()])).unbind()
+        for sample in recorded:
+            self._moved = self._moved + _norms(sample - self._seen)
+            self._seen = sample
+        self._recorded = []
+        return now
+
+    @torch.no_grad()
+    def _sample(self, tensors: Sequence[torch.Tensor] = ()) -> torch.Tensor:
+        """A row for each tensor, by default for each parameter."""
+        flat = self._flat
+        pairs = zip(tensors or (flat.tensors() if self._is_sharded else flat.parameters), self._counts, strict=True)
+        rows = [each.take(sample_indices(n, each.device)) if n else each.new_zeros(SAMPLE_SIZE) for each, n in pairs]
+        return torch.cat(rows).view(-1, SAMPLE_SIZE).to(self._device, flat.dtype)
 
     def state_dict(self) -> dict[str, Any]:
         """What lets a resumed run judge edits as this one does."""
+        edit = self._pending_edit()
         return {
             "sample": self._seen.clone(),
-            "norms": torch.stack(
-                [self._pending_edit() if self._saved_edit is None else self._saved_edit, self._moved, *self._edits]
-            ),
+            "norms": torch.stack([edit if self._saved_edit is None else self._saved_edit, self._moved, *self._edits]),
             "frozen_steps": list(self._frozen_steps),
             "freezes": list(self._freezes),
             "has_stepped": self._has_stepped,
@@ -137,7 +173,7 @@ class EditWatch:
     def check(self, saved: Entries) -> None:
         """Raises InvalidArgument for a damaged state_dict()."""
         count = len(self._seen)
-        for key, shape in ("sample", (count, _SAMPLES)), ("norms", (5, count)):
+        for key, shape in ("sample", (count, SAMPLE_SIZE)), ("norms", (5, count)):
             if not torch.is_tensor(got := saved.get(key)) or got.shape != shape:
                 raise saved.wrong(key, f"a tensor of {list(shape)}")
         for key in "frozen_steps", "freezes":
@@ -148,8 +184,9 @@ class EditWatch:
     def load_state_dict(self, state: dict[str, Any] | None) -> None:
         """The model may be loaded before or after. None stands for an older state, which any model is taken to fit."""
         self._dtypes = [parameter.dtype for parameter in self._flat.parameters]
+        self._recorded, self._written = [], set(range(len(self._counts)))  # Loading the model is no edit of rows.
         if state is None:
-            self._moved.fill_(math.inf)
+            self._moved = torch.full_like(self._moved, math.inf)
             self._has_stepped, self._saved_edit = True, None
             return
         self._seen, norms = (state[key].to(self._seen, copy=True) for key in ("sample", "norms"))
@@ -158,12 +195,9 @@ class EditWatch:
         self._has_stepped = state["has_stepped"]
 
 
-def _spread(count: int) -> torch.Tensor:
-    """Indices that cover rows and columns evenly: their stride is the golden section, and coprime to any row length."""
-    stride = int(count * (math.sqrt(5) - 1) / 2)
-    while math.gcd(stride, count) != 1:
-        stride += 1
-    return torch.arange(_SAMPLES, device="cpu") * stride % max(count, 1)
+def _on_host(samples: torch.Tensor) -> torch.Tensor:
+    """The result is finite, so that a recovery from NaN is an edit as any other."""
+    return samples.cpu().nan_to_num_(0.0).clamp_(-1e15, 1e15)
 
 
 def _tolerance(dtype: torch.dtype) -> float:

@@ -23,6 +23,11 @@ class Flat:
         self.count = sum(shape.numel() for shape in self.shapes)
         double = any(p.dtype == torch.float64 for p in parameters)
         self.dtype = torch.float64 if double else torch.float32
+        self._own_writes = [0] * len(parameters)
+
+    def versions(self) -> list[int]:
+        """The parameters' version counters, without the increments that write() has caused."""
+        return [parameter._version - own for parameter, own in zip(self.parameters, self._own_writes, strict=True)]
 
     def tensors(self) -> list[torch.Tensor]:
         """The parameters' present memory, which a cast or an assignment to `data` replaces."""
@@ -51,7 +56,9 @@ class Flat:
         """Overwrites the parameters, except for those whose index is in `skip`."""
         for i, (part, tensor) in enumerate(zip(self.split(values), self.tensors(), strict=True)):
             if i not in skip:
+                before = self.parameters[i]._version
                 tensor.copy_(part)
+                self._own_writes[i] += self.parameters[i]._version - before
 
     def split(self, values: torch.Tensor) -> list[torch.Tensor]:
         """A view of an array for each parameter."""
