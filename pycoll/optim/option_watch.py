@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import numpy as np
@@ -25,7 +25,7 @@ class OptionWatch:
     def __init__(self, who: str, comm: Communicator, optimizer: torch.optim.Optimizer) -> None:
         self._who, self._comm, self._optimizer = who, comm, optimizer
         self._facts: dict[str, str] = {}
-        self._extremes = np.empty(0, np.int64)
+        self._extremes = self._flags = np.empty(0, np.int64)
         self._work: Any = None
 
     def post(self, own: Collection[str] = ()) -> None:
@@ -34,6 +34,7 @@ class OptionWatch:
         own: names of options that each rank may have its own of.
         """
         self.wait()
+        self._flags = np.array(self._own_flags(), np.int64)
         if self._comm.size == 1:
             return
         self._facts = {
@@ -42,8 +43,14 @@ class OptionWatch:
             for name in self._optimizer.defaults
             if name in group and name not in own
         }
-        self._extremes = extremes_of(self._facts)
-        self._work = self._comm.allreduce(self._extremes, "max", wait=False)
+        extremes = extremes_of(self._facts)
+        message = np.append(extremes, self._flags)
+        self._extremes, self._flags = message[: len(extremes)], message[len(extremes) :]
+        self._work = self._comm.allreduce(message, "max", wait=False)
+
+    def _own_flags(self) -> Sequence[bool]:
+        """What a subclass appends to the message. Afterwards, `_flags` has those that any rank has set."""
+        return ()
 
     def move(self, comm: Communicator) -> None:
         """Compares over other ranks from now on; a comparison that failed is forgotten."""

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 
-import numpy as np
 import torch
 
 from ...comm import Communicator
 from ...errors import Error
-from ...messages.agreement import extremes_of
-from ..option_watch import OptionWatch, _text
+from ..option_watch import OptionWatch
 from .resets import Resets
 
 
@@ -23,22 +21,9 @@ class RoundWatch(OptionWatch):
     ) -> None:
         super().__init__(who, comm, optimizer)
         self._resets = resets
-        self._flags: np.ndarray | None = None
 
-    def post(self, own: Collection[str] = ()) -> None:
-        """Starts the all-reduce. Collective."""
-        self.wait()
-        self._facts = {
-            f"{name} of parameter group {g}": _text(group[name])
-            for g, group in enumerate(self._optimizer.param_groups)
-            for name in self._optimizer.defaults
-            if name in group and name not in own
-        }
-        extremes = extremes_of(self._facts)
-        message = np.append(extremes, np.array([bool(each.changed) for each in self._resets], np.int64))
-        self._extremes, self._flags = np.split(message, [len(extremes)])
-        if self._comm.size > 1:
-            self._work = self._comm.allreduce(message, "max", wait=False)
+    def _own_flags(self) -> Sequence[bool]:
+        return [bool(each.changed) for each in self._resets]
 
     def wait(self) -> None:
         """Also marks the resets that are due."""
@@ -47,8 +32,8 @@ class RoundWatch(OptionWatch):
 
     def receive_flags(self) -> None:
         """Marks the resets that are due. Errors are left to wait(), so that a state can be saved after a failure."""
-        flags, self._flags = self._flags, None
-        if flags is not None:
+        flags, self._flags = self._flags, self._flags[:0]
+        if len(flags):
             with suppress(Error):
                 if self._work is not None:
                     self._work.wait()
