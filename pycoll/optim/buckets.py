@@ -51,9 +51,8 @@ class Entry:
 
     def fill(self) -> bool:
         """Brings the gradient into the bucket; False (and zeros) where the parameter has none."""
-        if (
-            self.view.data_ptr() != self._address
-        ):  # Module.to() assigns to grad.data, which detaches it from the bucket.
+        # Module.to() assigns to grad.data, which detaches it from the bucket.
+        if self.view.data_ptr() != self._address:
             self.view = self._alias.detach()
         grad = self.parameter.grad
         if grad is None:

@@ -13,6 +13,7 @@ from ..comm import Communicator
 from ..deprecated import level_of_program
 from ..messages.state_dicts import Entries
 from ..torch_internals.checkpoint_planners import BY_RANK
+from .torch_checkpoint import unpack
 
 State = dict[str, Any]
 _EVERY = "pycoll_ranks"  # in a full state: for each rank, the entries that are its own
@@ -20,7 +21,7 @@ _EVERY = "pycoll_ranks"  # in a full state: for each rank, the entries that are 
 
 def gather_states(comm: Communicator, state: State, own: Collection[str], root: int) -> State | None:
     """The full state on `root`, None on the others. Collective. own: the keys that differ from rank to rank."""
-    mine = tree_map_only(Tensor, Tensor.cpu, {key: state[key] for key in own if key in state})
+    mine = tree_map_only(Tensor, Tensor.cpu, {key: state[key] for key in own if key in state and key != BY_RANK})
     return full_state(state, comm.gather_object(mine, root))
 
 
@@ -35,9 +36,7 @@ def full_state(state: State, every: list[State] | None) -> State | None:
 def states_of(saved: State | Sequence[State]) -> list[State]:
     """A state for each rank that it has. saved: one rank's, a list of these, a full one, or what
     torch.distributed.checkpoint has loaded into a per_rank() one."""
-    if isinstance(saved, Mapping) and saved.get(BY_RANK) is not None:
-        by_rank = entries_of(saved).part(BY_RANK)
-        return [dict(each.state) for rank in by_rank.state for each in dicts_in(by_rank, rank)]
+    saved = unpack(saved)
     if isinstance(saved, Iterable) and not isinstance(saved, (Mapping, str, bytes, Tensor)):
         return [dict(each.state) for each in dicts_in(entries_of({"states": list(saved)}), "states")]
     whole = entries_of(saved)

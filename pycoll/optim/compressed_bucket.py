@@ -113,12 +113,14 @@ class UsedParameters:
     """Which parameters of compressed buckets have a gradient on some rank: asked for exactly, beside lossy codecs.
 
     One that has had a gradient goes on receiving its residual, unless it is frozen on all ranks. `carriers` are dense
-    buckets that report this, which saves a message in every step.
+    buckets that report this, which saves a message in every step. Without them that message goes on `duplicate`,
+    where it travels beside the gradients instead of costing a round trip after them.
     """
 
     def __init__(self, comm: Communicator, entries: Sequence[Entry], carriers: Sequence[Bucket]) -> None:
         self._carriers = carriers
-        self._all_watched = sum(len(bucket.watched) for bucket in carriers) == len(entries)
+        self.duplicate: Communicator | None = None
+        self.all_watched = sum(len(bucket.watched) for bucket in carriers) == len(entries)
         self._comm = comm
         self._entries = entries
         self._seen = np.zeros(len(entries), np.uint8)  # has ever had one: its residual may still be on its way
@@ -147,12 +149,13 @@ class UsedParameters:
 
     def launch(self) -> None:
         """Starts to ask, unless all ranks know that all have had one, and carriers report the rest."""
-        if self._all_here:
+        if self._all_here and self.all_watched:
             return
         for i, entry in enumerate(self._entries):
             self._seen[i] |= entry.parameter.grad is not None
             self._here[i] = self._seen[i] and not is_frozen(entry.parameter)
-        self._work = self._comm.allreduce(self._here, op="max", wait=False)
+        comm = self.duplicate if self.duplicate and self._all_here else self._comm
+        self._work = comm.allreduce(self._here, op="max", wait=False)
 
     def wait(self) -> None:
         """Until the answer is there; finish() is still to come."""
@@ -168,7 +171,7 @@ class UsedParameters:
         if self._work:
             self._work.wait()
             self._work = None
-            self._all_here = self._all_watched and bool(self._here.all())
+            self._all_here |= bool(self._here.all())
         frozen = set()
         if any(is_frozen(entry.parameter) for entry in self._entries):  # Reading the flags would block on a GPU.
             frozen = {parameter for bucket in self._carriers for parameter in bucket.frozen_on_all_ranks()}

@@ -106,6 +106,7 @@ class DistributedOptimizer(ContinuingOptimizer):
             if self._compression and self._compression.momentum:
                 check_no_momentum(optimizer)
         self._used: UsedParameters | None = None
+        self._duplicate: Communicator | None = None  # UsedParameters may need one.
         self._store = FeedbackStore(self._compression)
         self._scaling = FeedbackScaling(self._store) if self._compression else None
         super().__init__(comm)
@@ -173,6 +174,8 @@ class DistributedOptimizer(ContinuingOptimizer):
         Returns:
             What the wrapped optimizer returns: the (averaged) loss of the closure, or None.
         """
+        if self._only_allocates():
+            return self.optimizer.step()
         if closure is None:
             self.synchronize()
             result = self.optimizer.step()
@@ -225,6 +228,8 @@ class DistributedOptimizer(ContinuingOptimizer):
         sent, and ``encode_seconds``, ``wire_seconds`` and ``decode_seconds``.
         """
         stats = super().stats()
+        if self._duplicate:
+            stats["wire_bytes"] += self._duplicate.stats()["wire_bytes"]
         if self._compression:
             stats["buckets"] = [bucket.stats() for bucket in self._compressed()]
         return stats
@@ -234,6 +239,8 @@ class DistributedOptimizer(ContinuingOptimizer):
         last reference does the same."""
         super().close()
         self._store.clear()
+        if self._duplicate:
+            self._duplicate.close()
 
     # Inside.
 
@@ -248,6 +255,9 @@ class DistributedOptimizer(ContinuingOptimizer):
         self._used = UsedParameters(self._comm, entries, carriers) if entries else None
         if self._used:
             self._used.note(seen)
+            # Recovery from a failure follows one communicator only.
+            if not self._used.all_watched and self._comm.size > 1 and not self.goes_on:
+                self._used.duplicate = self._duplicate = self._duplicate or self._comm.dup()
 
     def _make_buckets(self, trained: list[Named]) -> list[Bucket | CompressedBucket]:  # type: ignore[override]
         how = self._compression

@@ -142,6 +142,8 @@ class ShardedOptimizer(DividedOptimizer):
         Returns:
             What the wrapped optimizer returns: the loss of the closure, averaged over ranks, or None.
         """
+        if self._only_allocates():
+            return None
         if closure is None:
             self._average()
             return self._step(None)

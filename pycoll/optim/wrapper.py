@@ -11,9 +11,10 @@ import torch
 
 from ..comm import Communicator
 from ..errors import InvalidArgument
-from ..torch_internals.checkpoint_planners import per_rank
+from ..torch_internals.checkpoint_callers import is_initializing_state
 from ..torch_versions import CLIPPING, OLDEST, check_torch
 from .model_wrappers import FirstPass
+from .torch_checkpoint import pack
 
 
 def _delegated(name: str, doc: str) -> Any:
@@ -50,7 +51,12 @@ class OptimizerWrapper(torch.optim.Optimizer):
         if getattr(vars(self).get("_compression"), "clip_norm", 0):
             check_torch(CLIPPING)
 
-    _per_rank = staticmethod(per_rank)  # It marks a state_dict() that differs between ranks.
+    _per_rank = staticmethod(pack)  # It marks a state_dict() that differs between ranks.
+
+    def _only_allocates(self) -> bool:
+        """Whether this step is the one with a learning rate of 0 by which torch's get_state_dict() and
+        set_state_dict() allocate state. It must neither count nor spend residuals, and not all ranks may take it."""
+        return not self.optimizer.state and is_initializing_state()
 
     own_options: Collection[str] = ()
     """Options of parameter groups that each rank may have its own of: ``optimizer.own_options = {"lr"}``, on all ranks.

@@ -77,6 +77,7 @@ class PSOptimizer(Ending, OptimizerWrapper):
         self._rank, self._first = comm.rank, min(settings.workers)
         # Only residuals differ from worker to worker.
         self._workers = comm.split(0 if self.is_worker else None) if settings.codec else None
+        self._has_stepped = False
         self._known = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
         self._watch = self.server._working("PSOptimizer").watch() if self.is_worker else EditWatch([])
         intercept_modes(optimizer, self._switch_mode)
@@ -96,7 +97,9 @@ class PSOptimizer(Ending, OptimizerWrapper):
         closure: computes the loss and its gradients; called once. A worker whose GradScaler has found an infinity
         pushes no gradients.
         """
-        loss = None
+        if self._only_allocates() and self._has_stepped:  # The servers have the state already.
+            return None
+        loss, self._has_stepped = None, True
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()

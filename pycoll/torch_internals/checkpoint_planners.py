@@ -6,11 +6,13 @@ dict is saved as one object under its rank's number, and is given the keys that 
 
 from __future__ import annotations
 
+import copy
 import functools
 import inspect
 import sys
 import warnings
-from collections.abc import Collection, Iterator
+from collections import OrderedDict
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 import torch.distributed as dist
@@ -18,15 +20,38 @@ import torch.distributed as dist
 from ..deprecated import level_of_program
 from . import warn_unsupported
 
-#: None in a marked dict. In a loaded one it is the only key, and has a tuple of one state for each rank that was read.
+#: It marks a dict. In a loaded one it is the only key, and has a tuple of one state for each rank that was read.
 BY_RANK = "pycoll_by_rank"
+PARAMETERS = "pycoll_parameters"  # In a loaded state, these are the ones that per_rank() was given.
+OPTIONAL = "pycoll_optional"  # If this is true in a marked dict, a checkpoint that lacks the dict leaves it empty.
 
 
-def per_rank(state: dict[str, Any]) -> dict[str, Any]:
-    """Marks a state dict as this rank's own. optim.checkpoint.states_of() reads what loading makes of it."""
+class _Parameters(list[Any]):
+    """Tensors that are copied and staged with a state, but that torch.save and Snapshot leave out."""
+
+    def __repr__(self) -> str:
+        return f"<{len(self)} parameters>"
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return OrderedDict, ()  # Under weights_only, torch.load accepts no call of list.
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> _Parameters:
+        return _Parameters(copy.deepcopy(each, memo) for each in self)
+
+
+def per_rank(state: dict[str, Any], parameters: Collection[Any] = ()) -> dict[str, Any]:
+    """Marks a state dict as this rank's own. optim.checkpoint.states_of() reads what loading makes of it.
+
+    parameters: this rank's, if they differ between ranks, since the checkpoint's model is then a mixture of all.
+    """
     if planners := sys.modules.get("torch.distributed.checkpoint.default_planner"):  # It is slow to import.
         patch_planners(planners.DefaultSavePlanner, planners.DefaultLoadPlanner)
-    return {**state, BY_RANK: None}
+    return {**state, BY_RANK: _Parameters(parameters) or None}
+
+
+def is_loaded(state: Any) -> bool:
+    """Whether this is a marked dict that a checkpoint was loaded into."""
+    return isinstance(state, Mapping) and state.keys() == {BY_RANK}
 
 
 @functools.cache
@@ -51,13 +76,9 @@ def patch_planners(saver: Any, loader: Any) -> None:
     saver.set_up_planner, loader.set_up_planner = set_up_saving, set_up_loading
 
 
-def _is_marked(tree: Any) -> bool:
-    return isinstance(tree, dict) and BY_RANK in tree and tree[BY_RANK] is None
-
-
 def _marked(tree: Any, prefix: str = "") -> Iterator[tuple[str, dict[str, Any]]]:
     """The marked dicts, each with the beginning of its keys in a checkpoint."""
-    if _is_marked(tree):
+    if isinstance(tree, dict) and BY_RANK in tree:
         yield prefix, tree
     elif isinstance(tree, (dict, list)):
         for key, child in tree.items() if isinstance(tree, dict) else enumerate(tree):
@@ -66,8 +87,11 @@ def _marked(tree: Any, prefix: str = "") -> Iterator[tuple[str, dict[str, Any]]]
 
 def _keyed_by_rank(tree: Any) -> Any:
     """Copies only the containers that have a marked dict in them."""
-    if _is_marked(tree):
-        return {BY_RANK: {str(_position()[0]): (tree,)}}  # The planners do not look into tuples.
+    if is_loaded(tree):
+        return tree
+    if isinstance(tree, dict) and BY_RANK in tree:
+        state = {**tree, BY_RANK: None, PARAMETERS: list(tree[BY_RANK] or ())}
+        return {BY_RANK: {f"rank{world_position()[0]}": (state,)}}  # The planners do not look into tuples.
     if not any(_marked(tree)):
         return tree
     if isinstance(tree, list):
@@ -77,24 +101,35 @@ def _keyed_by_rank(tree: Any) -> Any:
 
 def _request(state: dict[str, Any], prefix: str, keys: Collection[str]) -> None:
     """Changes a marked dict in place, so that it loads the states that this rank takes over, or else another's."""
-    (rank, ranks), start = _position(), f"{prefix}{BY_RANK}."
+    (rank, ranks), start = world_position(), f"{prefix}{BY_RANK}.rank"
     if saved := sorted(int(key.removeprefix(start)) for key in keys if key.startswith(start)):
         wanted = [each for each in saved if each % ranks == rank] or [saved[rank % len(saved)]]
         state.clear()
-        state[BY_RANK] = dict.fromkeys(map(str, wanted))
-    elif any(key.startswith(prefix) for key in keys):  # Otherwise torch reports the missing keys.
-        _keep_saved(state, prefix, keys)
-        cause = f"has only one copy of '{prefix[:-1]}' for all ranks, so this rank's residuals are lost"
-        warnings.warn(f"load: rank {rank} got a checkpoint that {cause}", RuntimeWarning, level_of_program())
+        state[BY_RANK] = dict.fromkeys(f"rank{each}" for each in wanted)
+        return
+    # Layouts before 4 were saved entry by entry. If there is no entry at all, torch reports the missing keys.
+    if (unread := {key for key in keys if key.startswith(prefix)}) or state.get(OPTIONAL):
+        paths = {key.rsplit(".", cut)[0] for key in unread for cut in range(key.count(".") + 1)}
+        del state[BY_RANK]
+        kept = _only_saved(state, prefix, paths, unread)
+        state.clear()
+        state.update(kept)
+    if unread:
+        cause = f"{len(unread)} entries, such as '{min(unread)}', that were not saved by rank and that its state lacks"
+        warnings.warn(f"load: rank {rank} drops {cause}", RuntimeWarning, level_of_program())
 
 
-def _keep_saved(state: dict[str, Any], prefix: str, keys: Collection[str]) -> None:
-    for key, child in list(state.items()):
-        if isinstance(child, dict):
-            _keep_saved(child, f"{prefix}{key}.", keys)
-        elif not isinstance(child, list) and f"{prefix}{key}" not in keys:
-            del state[key]
+def _only_saved(tree: Any, prefix: str, paths: set[str], unread: set[str]) -> Any:
+    """Returns the entries that are among `paths`, and empty dicts, which have no key. Removes them from `unread`."""
+    unread.discard(prefix[:-1])
+    if isinstance(tree, list):
+        return [_only_saved(child, f"{prefix}{i}.", paths, unread) for i, child in enumerate(tree)]
+    if not isinstance(tree, dict):
+        return tree
+    kept = [key for key, child in tree.items() if f"{prefix}{key}" in paths or (isinstance(child, dict) and not child)]
+    return {key: _only_saved(tree[key], f"{prefix}{key}.", paths, unread) for key in kept}
 
 
-def _position() -> tuple[int, int]:
+def world_position() -> tuple[int, int]:
+    """This process's rank, and the number of ranks, as torch.distributed.checkpoint sees them."""
     return (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)

@@ -148,8 +148,7 @@ def _data_loader() -> None:
 
 def _checkpoint_callers() -> None:
     functions = "_init_optim_state", "_get_optim_state_dict", "_load_optim_state_dict"
-    _require_names("distributed/checkpoint/state_dict.py", *functions)
-    _require_names("distributed/checkpoint/_traverse.py", "items")
+    _require_names("distributed/checkpoint/state_dict.py", *functions, "full_state_dict")
 
 
 def _profiler() -> None:

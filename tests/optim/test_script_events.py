@@ -1,6 +1,7 @@
 """Whatever a script does between steps, every wrapper ends as the plain optimizer would, or refuses with the cause.
 
-Each seed deals all events of support/script_events.py into a few scripts. PYCOLL_TEST_FULL=1 tries more seeds.
+Each seed deals all events of support/script_events.py into a few scripts. Variants of a wrapper draw two of the
+scripts that have a single event. PYCOLL_TEST_FULL=1 runs them all, with more seeds.
 """
 
 import ast
@@ -95,8 +96,8 @@ class Script:
         return f"{self.inner}, {self.dtype}: " + ", ".join(f"{n} steps, {each.__name__}" for n, each in self.events)
 
 
-def draw_scripts(kind, draw):
-    """Every event occurs. One that may be refused ends its script, so that it hides no other."""
+def draw_scripts(kind, draw, is_complete):
+    """An event that may be refused ends its script, so that it hides no other."""
     possible = [each for each in (*events.ANYWHERE, *events.LAST) if each not in kind.skips]
     last = [each for each in possible if each in events.LAST or each in kind.refuses]
     free = [each for each in possible if each not in last]
@@ -113,9 +114,9 @@ def draw_scripts(kind, draw):
         yield Script("AdamW", torch.bfloat16, [(ROUND, events.leave_unused)])
     if kind.exact == ALL:
         yield Script("fused", torch.float32, [(0, events.change_strides), (1, events.edit_one_element)])
-    yield Script("ScheduleFree", torch.float32, spaced([events.switch_modes] * 2))
-    for each in last:
-        yield Script("SGD", torch.float32, [(draw.randint(0, ROUND + 1), each)])
+    single = [Script("ScheduleFree", torch.float32, spaced([events.switch_modes] * 2))]
+    single += [Script("SGD", torch.float32, [(draw.randint(0, ROUND + 1), each)]) for each in last]
+    yield from single if is_complete else draw.sample(single, 2)
 
 
 def play(kind, script, folder, without=()):
@@ -164,13 +165,17 @@ def check(kind, script, folder):
             assert_same(ours, theirs, "the plain optimizer differs", 1e-5)
 
 
-@pytest.mark.parametrize("seed", range(8 if FULL else 1))
-@pytest.mark.parametrize("name", KINDS)
+# By default, SparseLoCo's variants stand for these two, which run the same code.
+NAMES = [name for name in KINDS if FULL or name not in ("localsgd-codec", "diloco-streaming")]
+SEEDS = {"server-codecs": 5}  # It loads an element that equals the pulled one.
+
+
+@pytest.mark.parametrize(("name", "seed"), [(n, s) for n in NAMES for s in (range(8) if FULL else [SEEDS.get(n, 0)])])
 def test_events_end_as_with_the_plain_optimizer(name, seed, tmp_path):
     def body(_):
         warnings.simplefilter("error", RuntimeWarning)  # These report lost state.
         warnings.filterwarnings("ignore", "Detected an existing checkpoint")
-        for script in draw_scripts(KINDS[name], random.Random(f"{name} {seed}")):
+        for script in draw_scripts(KINDS[name], random.Random(f"{name} {seed}"), FULL or "-" not in name):
             print(script, flush=True)
             check(KINDS[name], script, tmp_path)
 
@@ -184,10 +189,12 @@ def test_a_compressed_layer_rests_only_if_all_ranks_freeze_it(bias):
         optimizer = DistributedOptimizer(torch.optim.AdamW(model.parameters()), None, comm, codec=encoded("int8"))
         for frozen_on in ([], [1], [0, 1], [0]):
             before = model[0].requires_grad_(comm.rank not in frozen_on).weight.clone()
+            operations = optimizer.stats()["operations"]
             optimizer.zero_grad()
             model(torch.ones(32)).sum().backward()
             optimizer.step()
             assert torch.equal(model[0].weight, before) == (frozen_on == [0, 1])
+        assert optimizer.stats()["operations"] - operations == 1 + bias  # Nothing queues behind the buckets.
         optimizer.close()
 
     pycoll.loopback.run(2, body, timeout=60)

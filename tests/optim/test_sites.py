@@ -101,7 +101,8 @@ def as_stateful(folder, saved, fresh):
 
 
 def as_state_dict(folder, saved, fresh):
-    dcp.save({"model": saved[0], "optimizer": copy.deepcopy(saved[1].state_dict())}, checkpoint_id=folder)
+    state = {"model": saved[0], "optimizer": copy.deepcopy(saved[1].state_dict())}
+    dcp.async_save(state, storage_writer=dcp.FileSystemWriter(folder)).result(60)  # This writer stages by itself.
     dcp.load(state := {"model": fresh[0], "optimizer": fresh[1].state_dict()}, checkpoint_id=folder)
     fresh[1].load_state_dict(state["optimizer"])
 
@@ -147,10 +148,30 @@ def an_earlier_layout_loads(folder):
     saved, fresh = (make(pycoll.SparseLoCo, None, inner=torch.optim.SGD) for _ in range(2))
     train(*saved, range(9))
     state, key = saved[1].state_dict(), str(dist.get_rank())
-    del state["pycoll"]["fragments"][0]["resets"]
+    del state["pycoll"]["fragments"][0]["resets"], state["pycoll_by_rank"]
     dcp.save({key: {**state, "pycoll": {**state["pycoll"], "version": 3}}}, checkpoint_id=folder)
-    dcp.load({key: fresh[1]}, checkpoint_id=folder)
+    loaded = fresh[1].state_dict()
+    loaded["pycoll"]["fragments"][0]["of_a_later_layout"] = 1
+    dcp.load({key: loaded}, checkpoint_id=folder)
+    assert loaded["pycoll"]["fragments"][0].keys() == state["pycoll"]["fragments"][0].keys()
+    fresh[1].load_state_dict(loaded)
     assert torch.equal(*fresh[1].residuals(), *saved[1].residuals())
+
+
+def gradient_averaging_resumes_by_get_state_dict(folder):
+    codec = pycoll.Compression("sign", intra_node=True, dense_below=0)
+    distributed = partial(make, partial(pycoll.DistributedOptimizer, codec=codec), None)
+    sharded = partial(make, partial(pycoll.ShardedOptimizer, codec=codec), None)
+    served = partial(make, partial(pycoll.PSOptimizer, codec="int8"), None)
+    for i, build in enumerate([partial(distributed, inner=torch.optim.SGD), sharded, served]):
+        resumes_with_the_same_bits(f"{folder}{i}", build, [by_get_state_dict])
+    with pytest.raises(pycoll.InvalidArgument, match="does not support the options full_state_dict"):
+        get_state_dict(*sharded(), options=StateDictOptions(full_state_dict=True))
+    plain, fresh = make(lambda inner, *_: inner, None), distributed()
+    train(*plain, range(2))
+    with pytest.warns(RuntimeWarning, match="residuals"):
+        by_get_state_dict(folder, plain, fresh)
+    assert fresh[1].state[fresh[0][0].weight]["step"] == 2
 
 
 def test_two_sites_of_two_ranks(tmp_path):
@@ -168,6 +189,7 @@ def test_two_sites_of_two_ranks(tmp_path):
         gossip = partial(pycoll.gossip.GossipOptimizer, overlap=True, codec="int8")
         resumes_with_the_same_bits(tmp_path / "gossip", partial(make, gossip, None), ways[1:])
         inexact_resumes_are_reported(comm, tmp_path / "inexact")
+        gradient_averaging_resumes_by_get_state_dict(tmp_path / "averaging")
         an_earlier_layout_loads(tmp_path / "earlier")
         dist.barrier()
 

@@ -280,7 +280,7 @@ def test_it_resumes_bit_for_bit_and_on_other_ranks(tmp_path: Any) -> None:
         dcp.load(nested, checkpoint_id=tmp_path / "dcp")
         run.state.load_state_dict(nested["app"][0])
         torch.testing.assert_close(owed(run), mean)
-        with pytest.warns(RuntimeWarning, match="only one copy of 'old' for all ranks"):
+        with pytest.warns(RuntimeWarning, match=r"such as 'old\.residuals.*not saved by rank"):
             dcp.load({"old": Run().state}, checkpoint_id=tmp_path / "dcp")
 
     torch_ranks.run(2, save)

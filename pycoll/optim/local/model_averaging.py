@@ -11,16 +11,16 @@ from ...codec import Codec
 from ...comm import Communicator
 from ...device_arrays import lacks_storage
 from ...errors import InvalidArgument
-from ...torch_internals.checkpoint_callers import is_in_set_state_dict, is_initializing_state
+from ...torch_internals.checkpoint_callers import is_in_set_state_dict
+from ...torch_internals.checkpoint_planners import PARAMETERS
 from ...torch_internals.fsdp import modules_of
 from ..broadcast import broadcast_state_dict, broadcast_tensors, group_facts, note_first_broadcast, training_stats
 from ..buckets import Named
-from ..checkpoint import entries_of, gather_states
+from ..checkpoint import entries_of, gather_states, states_of
 from ..parameters import check_named, check_parameters, describe
 from ..skipped_steps import unscale
 from ..wrapper import OptimizerWrapper
 from .shards import clip_sharded_, is_dtensor, local, move_state_to_own_mesh, position, same_shards, sharding
-from .torch_checkpoint import pack, unpack
 
 
 class ModelAveragingOptimizer(OptimizerWrapper):
@@ -133,7 +133,7 @@ class ModelAveragingOptimizer(OptimizerWrapper):
         Returns what the wrapped optimizer returns. A rank whose GradScaler has found an infinity leaves out the local
         step, which counts all the same.
         """
-        if is_initializing_state():
+        if self._only_allocates():
             return self.optimizer.step()
         self._check_parameters()
         self._before_step(closure)
@@ -154,13 +154,17 @@ class ModelAveragingOptimizer(OptimizerWrapper):
 
     def _state_with(self, own: dict[str, Any]) -> dict[str, Any]:
         """The wrapped optimizer's state, with `own` under the key "pycoll"."""
-        return pack(self.optimizer.state_dict(), own, self._trained, self._comm)
+        return self._per_rank({**self.optimizer.state_dict(), "pycoll": own}, list(map(local, self._trained)))
 
     def _restore(self, state_dict: Any, load: Callable[[Any], None]) -> bool:
         """Calls `load` with the state. Returns whether it has also restored this rank's parameters, as it does from
         torch.distributed.checkpoint."""
-        state, values = unpack(state_dict, self._trained, self._comm)
-        load(state)
+        states = states_of(state_dict)
+        values = states[0].get(PARAMETERS, []) if len(states) == 1 else []
+        got, wanted = ([list(local(tensor).shape) for tensor in each] for each in (values, self._trained))
+        if values and got != wanted:
+            raise InvalidArgument(f"load_state_dict: the state has parameters or shards of {got}, wanted {wanted}")
+        load(states)
         move_state_to_own_mesh(self.optimizer)
         if values:
             self._reshard()

@@ -1,0 +1,58 @@
+"""An optimizer's per-rank state in torch's get_state_dict(), which keeps only "state" and "param_groups".
+
+The other entries travel as an option of the first group, in a tuple so that torch does not flatten them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+
+from ..errors import InvalidArgument
+from ..torch_internals.checkpoint_callers import get_state_dict_options, is_in_set_state_dict
+from ..torch_internals.checkpoint_planners import BY_RANK, OPTIONAL, PARAMETERS, is_loaded, per_rank, world_position
+
+State = dict[str, Any]
+
+
+def pack(state: State, parameters: Sequence[torch.Tensor] = ()) -> State:
+    """per_rank() for an optimizer. parameters: given if they and the wrapped optimizer's state differ between ranks."""
+    if (options := get_state_dict_options()) is None:
+        return per_rank(state, parameters)
+    flattens, is_sharded = getattr(options, "flatten_optimizer_state_dict", False), "state" not in state
+    is_template = is_in_set_state_dict()  # With full_state_dict, it fills in what the loaded state lacks.
+    if is_sharded and (flattens or is_template or options.full_state_dict):
+        raise InvalidArgument(
+            "ShardedOptimizer does not support the options full_state_dict and flatten_optimizer_state_dict; "
+            "use optimizer.full_state_dict() and optimizer.load_state_dict()"
+        )
+    if flattens:  # That would repeat the entries for each parameter. Loading reports that they are missing.
+        return state
+    own = {key: value for key, value in state.items() if parameters or key not in ("state", "param_groups")}
+    entries = () if is_template else ({**own, PARAMETERS: list(parameters)},)
+    groups = [dict(group) for group in state["param_groups"]]  # torch renames the parameters in place.
+    groups[0]["pycoll"] = per_rank({"entries": entries, "rank": world_position()[0], OPTIONAL: not is_sharded})
+    inner = {i: {} for group in groups for i in group["params"]} if is_sharded else dict(state["state"])
+    return {"state": inner, "param_groups": groups}
+
+
+def unpack(saved: Any) -> Any:
+    """The list of ranks' states in what torch has made of pack() or per_rank(). Anything else is returned as it is."""
+    if is_loaded(saved) and isinstance(saved[BY_RANK], Mapping):
+        return [state for (state,) in saved[BY_RANK].values()]
+    match saved:
+        case {"param_groups": [{"pycoll": {**option}, **first}, *others]} if BY_RANK not in saved:
+            common = {**saved, "param_groups": [first, *others]}
+        case _:
+            return saved
+    parts: list[Any] = unpack(option) if is_loaded(option) else [option]
+    states = [{**common, **entries} for part in parts for entries in part.get("entries", ())]
+    rank = world_position()[0]
+    if states and states[0][PARAMETERS] and option.get("rank", rank) != rank:
+        raise InvalidArgument(
+            f"load_state_dict: rank {rank} got the state of rank {option['rank']}; ranks have different states, so "
+            "each must save and load its own, without the options full_state_dict and broadcast_from_rank0"
+        )
+    return states or common
