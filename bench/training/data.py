@@ -99,4 +99,6 @@ def _windows(tokens: torch.Tensor, context: int) -> Examples:
 
 def _hold_out(examples: Examples, count: int) -> Data:
     order = torch.randperm(len(examples.x), generator=torch.Generator().manual_seed(0))
-    return Data(*(Examples(examples.x[rows], examples.y[rows]) for rows in (order[count:].sort().values, order[:count])))
+    return Data(
+        *(Examples(examples.x[rows], examples.y[rows]) for rows in (order[count:].sort().values, order[:count]))
+    )

@@ -87,7 +87,7 @@ def test_it_is_the_reference(ranks, layout, how, decay, gains):
         if layout == 3:
             state = first.state_dict()
             state["pycoll"]["version"] = 3
-            del state["pycoll"]["fragments"][0]["outer_step"], state["pycoll"]["fragments"][0]["resets"]
+            del state["pycoll"]["fragments"][0]["update_rule"], state["pycoll"]["fragments"][0]["resets"]
             first.load_state_dict(state)
         optimizer.load_state_dict(first.state_dict())
         walk(comm.rank, model, optimizer, range(15))

@@ -18,7 +18,6 @@ class Flat:
     def __init__(self, parameters: Sequence[torch.Tensor], device: str | None = None) -> None:
         self.parameters = parameters
         self.device = torch.device(device) if device else parameters[0].device if parameters else torch.device("cpu")
-        self.global_shapes = [p.shape for p in parameters]
         self.shapes = [tensor.shape for tensor in self.tensors()]  # They are those of the shards.
         self.count = sum(shape.numel() for shape in self.shapes)
         double = any(p.dtype == torch.float64 for p in parameters)

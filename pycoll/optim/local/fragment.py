@@ -17,9 +17,9 @@ from ..compression import Compression
 from ..feedback.layout import FlatLayout
 from ..feedback.store import FeedbackStore
 from .flat import Flat
-from .outer_step import OuterStep
 from .resets import Resets
 from .rounds import Rounds
+from .update_rule import UpdateRule
 
 #: Makes the outer optimizer of a list of parameters.
 OuterOptimizer = Callable[[list[torch.nn.Parameter]], torch.optim.Optimizer]
@@ -34,9 +34,9 @@ class Fragment:
         parameters: Sequence[torch.Tensor],
         outer_optimizer: OuterOptimizer,
         rounds: Rounds,
-        outer_step: OuterStep,
+        update_rule: UpdateRule,
     ) -> None:
-        self._comm, self._outer_step = comm, outer_step
+        self._comm, self._update_rule = comm, update_rule
         self._flat = Flat(parameters)
         self.shared = torch.nn.Parameter(self._flat.read())
         self._outer_optimizer = outer_optimizer([self.shared])
@@ -73,8 +73,8 @@ class Fragment:
         self._launched = self._flat.read() if alpha is None else None
         self._mean = self._flat.subtracted_from(self.shared)
         if self._compressed:
-            if self.residual is not None and self._outer_step.decay < 1:
-                self.residual.mul_(self._outer_step.decay)
+            if self.residual is not None and self._update_rule.decay < 1:
+                self.residual.mul_(self._update_rule.decay)
             self._work = self._compressed.start(self._comm, self._mean, [self._mean], self._rounds)
         else:
             self._work = self._comm.allreduce(self._mean, op="avg", wait=False)
@@ -89,7 +89,7 @@ class Fragment:
         self.wait()
         assert self._mean is not None
         held = self.resets.on_arrival(self._mean)
-        self._outer_step.scale_(self._mean, self._flat)
+        self._update_rule.scale_(self._mean, self._flat)
         self.shared.grad, self._mean = self._mean, None
         self._outer_optimizer.step()
         self.shared.grad = None
@@ -132,7 +132,7 @@ class Fragment:
             "rounds": self._rounds,
             "differs": self.differs,
             "resets": self.resets.state_dict(),
-            "outer_step": self._outer_step.state_dict(),
+            "update_rule": self._update_rule.state_dict(),
         }
 
     def check(self, saved: Entries, version: int) -> None:
@@ -144,7 +144,7 @@ class Fragment:
         saved.flag("differs")
         if version >= 4:
             self.resets.check(saved.part("resets"))
-            self._outer_step.check(saved.part("outer_step"))
+            self._update_rule.check(saved.part("update_rule"))
         got = check_torch_state(saved.part(_outer_optimizer_key(saved.state)))
         if got != (wanted := [len(group["params"]) for group in self._outer_optimizer.param_groups]):
             raise saved.damaged(f"its outer optimizer has groups of {got} parameters, wanted {wanted}")
@@ -161,7 +161,7 @@ class Fragment:
         self._outer_optimizer.load_state_dict(state[_outer_optimizer_key(state)])
         self._rounds, self.differs = state["rounds"], state["differs"]
         self.resets.load_state_dict(state.get("resets"), in_flight=self.under_way)
-        self._outer_step.load_state_dict(state.get("outer_step"))
+        self._update_rule.load_state_dict(state.get("update_rule"))
         if self.residual is not None:
             self.residual.zero_() if residual is None else self.residual.copy_(residual)
 

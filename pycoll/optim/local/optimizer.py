@@ -23,10 +23,10 @@ from ..checkpoint import check_rank, check_residuals, check_torch_state, dicts_i
 from ..feedback.saved import inherited
 from .fragment import Fragment, OuterOptimizer, deal
 from .model_averaging import ModelAveragingOptimizer
-from .outer_step import OuterStep
 from .round_watch import RoundWatch
 from .rounds import Rounds
 from .shards import by_replication, communicator_of, is_mesh
+from .update_rule import UpdateRule
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -73,8 +73,8 @@ class LocalOptimizer(ModelAveragingOptimizer):
                 parts = deal(self._trained, rounds.fragments)
                 groups = [(i, group) for i, part in enumerate(parts) for group in by_replication(part)]
                 self._first_launches = [rounds.sync_every * (i + 1) // len(parts) for i, _ in groups]
-                step = OuterStep(rounds, optimizer, ranks_at_start)
-                self._fragments = [Fragment(self._comm, group, outer_optimizer, rounds, step) for _, group in groups]
+                rule = UpdateRule(rounds, optimizer, ranks_at_start)
+                self._fragments = [Fragment(self._comm, group, outer_optimizer, rounds, rule) for _, group in groups]
                 facts.update(fact for fragment in self._fragments for fact in fragment.facts())
         except Exception:
             self._comm.close()

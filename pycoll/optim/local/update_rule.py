@@ -30,7 +30,7 @@ class _Gains(NamedTuple):
     decay_steps: int
 
 
-class OuterStep:
+class UpdateRule:
     """inner: the wrapped optimizer.
 
     ranks: the number at the start of the run. It is saved and never updated, because all ranks must use the same one,
