@@ -147,6 +147,11 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
 
     def _expect_losses(self) -> None:
         """Survivors of a failure go on here, and in all that comes from this communicator: Settings.expects_losses."""
+        if self._settings.mpi_zero_copy and self.transport == "mpi":
+            raise InvalidArgument(
+                f"on_failure: rank {self.rank} has PYCOLL_MPI_ZERO_COPY=1, wanted 0 in a job that continues after a "
+                "failure, because MPI could still write into the arrays of a failed call"
+            )
         self._settings = replace(self._settings, expects_losses=True)
         self._set_patience(*patience_of(self._settings, self.transport))
 

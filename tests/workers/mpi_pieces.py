@@ -42,3 +42,6 @@ for is_fast in (False, True):
         floats = np.random.default_rng(comm.rank).random(2_000_001, np.float32)
         sums.append([comm.allreduce(floats.copy(), algo=algo) for algo in (None, "ring", "pairwise", "tree")])
 assert np.array_equal(*sums)
+if world._settings.mpi_zero_copy:
+    with pytest.raises(pycoll.InvalidArgument, match="has PYCOLL_MPI_ZERO_COPY=1, wanted 0"):
+        pycoll.ContinuingCommunicator(world)
