@@ -31,7 +31,7 @@ PYTEST = $(1)/bin/pytest tests -n 3 --dist loadfile --no-loadscope-reorder
 OPENMPI := .venv/.stamps
 MPICH := .venv-mpich/.stamps
 
-.PHONY: help demo check test slow-test campaigns cpp-test arm-test stand-in mutations py-test mpich-test tcp-test faults simulate model-check simgrid wheel-test wheels site torch-suite differential apps-test bench bench-apps bench-peers bench-codec bench-accuracy bench-language bench-hosts bench-federated bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
+.PHONY: help demo check test slow-test campaigns cpp-test arm-test stand-in mutations py-test mpich-test tcp-test faults simulate model-check simgrid wheel-test wheels site torch-suite differential apps-test bench bench-apps bench-peers bench-codec bench-accuracy bench-language bench-training bench-hosts bench-federated bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -207,6 +207,9 @@ bench-accuracy: $(OPENMPI)/build $(OPENMPI)/demo ## seconds to 97 % test accurac
 
 bench-language: $(OPENMPI)/build $(OPENMPI)/demo ## a small GPT's loss against bytes and seconds, beside DDP on Gloo; root, an hour
 	.venv/bin/python bench/language_model.py --json out/language-model.json --plots out
+
+bench-training: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/frameworks ## SparseLoCo on nine tasks, beside three baselines; root, an hour
+	.venv/bin/python bench/training_suite.py --json out/training-suite.json
 
 bench-hosts: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/build ## allreduce between hosts beside Open MPI and MPICH; root
 	mkdir -p out

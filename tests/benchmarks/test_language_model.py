@@ -85,8 +85,10 @@ def test_the_recipe_of_advise_is_the_default():
 def test_what_advise_says_of_adamw_is_what_was_measured():
     report = Report(json.loads(STORED.read_text())["runs"])
     for result in evidence.LANGUAGE_MODEL.results:
+        if result.settings == evidence.RECIPE:
+            continue  # Its figures are from the training suite.
         words = [f"{name}={value}" for name, value in result.settings.items()]
         name = result.name if result.method == evidence.EVERY_STEP else " ".join([result.method.lower(), *words])
-        runs = report.find("sparseloco" if result.settings == evidence.RECIPE else name)
+        runs = report.find(name)
         assert result.ratio == pytest.approx(report.fewer(runs[0]), rel=0.02), name
         assert result.price == round(100 * sum(map(report.price, runs)) / len(runs), 1), name

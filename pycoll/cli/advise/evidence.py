@@ -13,12 +13,14 @@ TOLERANCE = 2.0  # the highest price at which a method still keeps the quality o
 
 class Result(NamedTuple):
     """method: a class of pycoll's, and settings: its arguments. ratio: how many times fewer bytes it sent than dense
-    float32. price: per cent by which it ended worse than dense training. None: not measured."""
+    float32. price: per cent by which it ended worse than dense training. None: not measured.
+    caveat: what other tasks have shown."""
 
     method: str
     settings: dict[str, Any]
     ratio: float | None
     price: float | None
+    caveat: str = ""
 
     @property
     def name(self) -> str:
@@ -50,6 +52,12 @@ class Benchmark(NamedTuple):
         return "not measured" if price is None else f"{self.sign * price + 0.0:+.1f} %"
 
 
+_SUITE = (
+    "On nine tasks it cost up to 2.9 % of a language model's loss and 2.7 points of accuracy, both with non-IID data "
+    "(docs/performance/training.md). For such data, prefer sync_every=5 or a codec in every step; for a model that "
+    "converges within a few steps, prefer LocalSGD."
+)
+
 LANGUAGE_MODEL = Benchmark(
     "AdamW",
     "a small GPT",
@@ -62,7 +70,7 @@ LANGUAGE_MODEL = Benchmark(
         Result(EVERY_STEP, {"codec": "topk:0.01"}, 41, 50.4),
         Result(EVERY_STEP, {"codec": "powersgd:4"}, 11.3, 8.1),
         Result("DiLoCo", {"sync_every": 30, "codec": "int4"}, 223, 11.2),
-        Result("SparseLoCo", RECIPE, 254, -0.2),
+        Result("SparseLoCo", RECIPE, 197, -0.5, _SUITE),
     ),
 )
 

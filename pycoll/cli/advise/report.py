@@ -156,7 +156,7 @@ def recommendation(
         lines = [_why_no_codec(rows, plain, benchmark)]
     else:
         result = benchmark.result(benchmark.name_of(codecs[best.name]) if best is in_step else best.name)
-        lines = [_why(best, plain, group), _evidence(result, benchmark)]
+        lines = [_why(best, plain, group), _evidence(result, benchmark), *filter(None, [result.caveat])]
     if best is not in_step:
         other = "no codec" if in_step is plain else in_step.name
         lines.append(

@@ -1,0 +1,47 @@
+"""bench/training_suite.py for a few steps, and what its stored results show."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+pytest.importorskip("torch")
+
+from harness import BENCH
+from harness.hosts import missing
+from harness.targets import Targets
+from training.report import DEFAULT, SHORT_ROUNDS, Report
+from training.tasks import TASKS
+
+from pycoll.cli.advise import evidence
+
+STORED = BENCH / "results/2026-12-28-training-suite.json"
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
+def test_runs_learn_and_count_headers(tmp_path):
+    options = ["--tasks", "gpt", "--methods", "dense", DEFAULT, "--seeds", "0", "--steps", "16"]
+    command = [sys.executable, BENCH / "training_suite.py", *options, "--json", tmp_path / "runs.json"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done
+    dense, sparse = json.loads((tmp_path / "runs.json").read_text())["runs"]
+    assert max(dense["loss"], sparse["loss"]) < 5.4  # An untrained model has ln 256, which is 5.55.
+    assert sparse["payload_bytes"] < min(sparse["bytes"], dense["payload_bytes"] / 100)
+
+
+@pytest.mark.parametrize(("task", "missed"), [("cnn", 1), ("cnn-non-iid", 0), ("words", 1), ("words-non-iid", 0)])
+def test_non_iid_tasks_have_twice_the_tolerance(task, missed, capsys):
+    dense = {"task": task, "seed": 0, "method": "dense", "loss": 1.0, "accuracy": 90.0, "bytes": 100}
+    Report([dense, dense | {"method": SHORT_ROUNDS, "loss": 1.03, "accuracy": 88.5, "bytes": 1}]).check(Targets())
+    assert capsys.readouterr().out.count("MISSED") == missed
+
+
+def test_what_advise_says_of_sparseloco_is_what_was_measured():
+    report = Report(json.loads(STORED.read_text())["runs"])
+    (result,) = [each for each in evidence.LANGUAGE_MODEL.results if each.settings == evidence.RECIPE]
+    assert (result.ratio, result.price) == (round(report.ratio("gpt", DEFAULT)), round(report.loss("gpt", DEFAULT), 1))
+    loss = max(report.loss(name, DEFAULT) for name, task in TASKS.items() if not task.classifies)
+    points = max(-report.accuracy(name, DEFAULT) for name, task in TASKS.items() if task.classifies)
+    assert f"{loss:.1f} %" in result.caveat and f"{points:.1f} points" in result.caveat
