@@ -53,7 +53,7 @@ class Benchmark(NamedTuple):
 
 
 _SUITE = (
-    "On nine tasks it cost up to 2.9 % of a language model's loss and 2.7 points of accuracy, both with non-IID data "
+    "On nine tasks it cost up to 2.7 % of a language model's loss and 2.9 points of accuracy, both with non-IID data "
     "(docs/performance/training.md). For such data, prefer sync_every=5 or a codec in every step; for a model that "
     "converges within a few steps, prefer LocalSGD."
 )
@@ -70,7 +70,7 @@ LANGUAGE_MODEL = Benchmark(
         Result(EVERY_STEP, {"codec": "topk:0.01"}, 41, 50.4),
         Result(EVERY_STEP, {"codec": "powersgd:4"}, 11.3, 8.1),
         Result("DiLoCo", {"sync_every": 30, "codec": "int4"}, 223, 11.2),
-        Result("SparseLoCo", RECIPE, 197, -0.5, _SUITE),
+        Result("SparseLoCo", RECIPE, 206, 0.2, _SUITE),
     ),
 )
 
