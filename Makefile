@@ -58,7 +58,7 @@ check: build/core $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test $(OPENMPI)/li
 	.venv/bin/python tools/check_python_layers.py
 	PYCOLL_TEST_QUICK=1 $(call PYTEST,.venv) -m quick $(PYTEST_ARGS)
 
-PY_TEST_NEEDS := $(addprefix $(OPENMPI)/,build demo test frameworks viewers) stand-in
+PY_TEST_NEEDS := $(addprefix $(OPENMPI)/,build demo test frameworks viewers proxy) stand-in
 MPICH_TEST_NEEDS := $(MPICH)/build $(MPICH)/test
 # What ranks do in shared memory does not depend on who started them, but for the starting itself; nor does Python.
 UNDER_MPICH := -k "bootstrap or not (shm or optim or advise or choices or instructions or memory or overlap or \
@@ -77,6 +77,11 @@ slow-test: $(PY_TEST_NEEDS) ## slow Python tests: tutorials, frameworks, whole t
 
 campaigns: ## every test, with more seeds, ranks and sizes, and the long experiments
 	PYCOLL_TEST_QUICK=0 $(MAKE) --no-print-directory test MARKERS=
+
+# The HTTP proxy that federations are tested with. Where it cannot be had, those tests are skipped.
+$(OPENMPI)/proxy: | $(OPENMPI)/setup
+	if command -v tinyproxy || timeout 120 tools/fetch_tinyproxy.sh .venv/bin; then touch $@; \
+	  else echo "no tinyproxy: its tests are skipped"; fi
 
 # _cuda once more, linked to a CUDA runtime that needs no GPU. Without nvcc there is none, and its tests are skipped.
 stand-in: $(OPENMPI)/build ## what the tests of CUDA run on where there is no GPU

@@ -69,6 +69,14 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
         return (yield)
 
 
+@pytest.fixture(scope="session", autouse=True)
+def no_ambient_proxy() -> None:
+    """Parties reach the tests' servers directly. The proxy itself stays set, for downloads of models and packages."""
+    former = os.environ.get("no_proxy", os.environ.get("NO_PROXY", ""))
+    exempt = "*" if former == "*" else f"localhost,127.0.0.0/8,::1,10.0.0.0/8,.invalid,{former}".rstrip(",")
+    os.environ.update(no_proxy=exempt, NO_PROXY=exempt)
+
+
 @pytest.fixture(scope="module", autouse=True)
 def cheap_forks() -> None:
     """Once a file, because writes during a fork's life split the huge pages again."""

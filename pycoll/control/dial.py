@@ -18,6 +18,7 @@ from .connection import Connection, Denied, Refused, prefix_of
 from .connections import connection_over
 from .shared_port import shortcut
 from .sockets import call_local, is_loopback, key_socket_of, user_of
+from .tunnel import read_response
 
 _AT_ONCE = 8  # addresses
 _ROUND = 2.0  # seconds after which a connection that is not made yet is tried anew; TCP repeats its SYN after one
@@ -38,6 +39,9 @@ class Call:
 
     def __init__(self, family: int, place: Any, key: Key, caller: tuple[int, int] = (0, 0), inner: str = "") -> None:
         self._caller, self._inner, self._prefix = caller, inner, prefix_of(inner)
+        #: A CONNECT request, if the place is a proxy's. It is emptied once the tunnel is open.
+        self.tunnel = b""
+        self._response = bytearray()
         if family != socket.AF_UNIX:
             family, place = shortcut(family, place)
         connecting = socket.socket(family)
@@ -52,12 +56,20 @@ class Call:
         """When the selector says so. True once both ends are proven. Raises OSError and ValueError."""
         connection = self.connection
         if self.events == selectors.EVENT_READ:
-            return connection.hear_callee()
+            if not self.tunnel:
+                return connection.hear_callee()
+            if read_response(connection.socket, self._response):
+                self.tunnel = b""
+                connection.greet(*self._caller, self._prefix)
+            return False
         if code := connection.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
             raise OSError(code, os.strerror(code))
         if connection.key.kind == "unknown":
             connection.key = _key_of_callee(connection.socket, self._inner) or connection.key
-        connection.greet(*self._caller, self._prefix)
+        if self.tunnel:
+            connection.socket.sendall(self.tunnel)
+        else:
+            connection.greet(*self._caller, self._prefix)
         self.events = selectors.EVENT_READ
         selector.modify(connection.socket, self.events, selector.get_key(connection.socket).data)
         return False
@@ -86,6 +98,7 @@ def dial(
     request: str = "",
     unless: Connection | None = None,
     once: bool = False,
+    tunnel: bytes = b"",
 ) -> Connection:
     """The connection to whichever "host:port" or "key@host:port" proves itself first.
 
@@ -94,12 +107,13 @@ def dial(
     seconds: may be exceeded by a Call's one wait.
     caller: its rank and size. request: the first to reply to this wins. unless: raises InterruptedError when something
     comes over that connection. once: a call that fails is not made again.
+    tunnel: a CONNECT request, if the address is a proxy's.
     Raises TimeoutError with the last reason; Refused if the only address has another key; Denied; with `once` any
     OSError.
     """
     until = time.monotonic() + seconds
     with selectors.DefaultSelector() as selector:
-        calls = _Calls(selector, key, caller, request)
+        calls = _Calls(selector, key, caller, request, tunnel)
         if unless:
             selector.register(unless.socket, selectors.EVENT_READ)
         try:
@@ -148,8 +162,11 @@ class _Lookup:
 
 
 class _Calls:
-    def __init__(self, selector: selectors.BaseSelector, key: Key, caller: tuple[int, int], request: str) -> None:
+    def __init__(
+        self, selector: selectors.BaseSelector, key: Key, caller: tuple[int, int], request: str, tunnel: bytes
+    ) -> None:
         self._selector, self._key, self._caller, self._request = selector, key, caller, request
+        self._tunnel = tunnel
         self.under_way: dict[Call, str] = {}  # with their addresses
         self.lookups: dict[str, _Lookup] = {}  # by their addresses
         self._asked: set[Call] = set()
@@ -199,6 +216,7 @@ class _Calls:
                 if error.errno == errno.EAFNOSUPPORT:
                     continue
                 raise
+            call.tunnel = self._tunnel
             self._selector.register(call.connection.socket, call.events, call)
             self.under_way[call] = address
 

@@ -13,7 +13,7 @@ from functools import partial
 import numpy as np
 
 from ...control.connection import Denied
-from ...control.dial import dial
+from ...control.proxy import Dialer
 from ...control.requests import most_bytes
 from ...control.secure_connection import SecureConnection
 from ...errors import InvalidArgument, MismatchError, Timeout, TransportError
@@ -41,6 +41,7 @@ class Client:
             raise InvalidArgument("Party: the clients are empty, wanted this party's data as their one entry")
         self._settings, self._schema, self._host, self._entries = settings, schema, host, entries
         self._guard = guard_of(settings)
+        self._dialer = Dialer(settings.address, key_of(self._guard))
         self._who = f"Federation.run: party {self._guard.identity.party!r}"
         self._residuals = Residuals(settings, schema, self._guard.identity.party)
         self._client = self._clients = 0  # its number and that of all, as the server says
@@ -86,7 +87,7 @@ class Client:
             pause = min(2 * pause, _PAUSES[1])
 
     def _call(self, seconds: float) -> Channel:
-        connection = dial([self._settings.address], key_of(self._guard), seconds, once=True)
+        connection = self._dialer.dial(seconds)
         assert isinstance(connection, SecureConnection)
         try:
             connection.most_bytes = most_bytes(SERVICE)
