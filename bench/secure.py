@@ -37,7 +37,7 @@ from pycoll import cli
 from pycoll.bootstrap.group import make_group
 from pycoll.bootstrap.rendezvous import GroupRendezvous
 from pycoll.environment.settings import Settings
-from pycoll.security.guard import openssl_version
+from pycoll.security.chains import openssl_version
 
 MIB = 1 << 20
 SIZES = {"1gbit": (8, MIB, 16 * MIB), "none": (8, 64 << 10, MIB, 16 * MIB)}

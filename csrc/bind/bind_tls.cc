@@ -37,11 +37,12 @@ std::optional<size_t> read_tls(tcp::Tls& tls, const py::buffer& to) {
   return with_os_errors([&] { return tls.read({&part, 1}); });
 }
 
-using Ders = std::tuple<std::string, std::string, std::string, std::string>;
+using DerList = std::vector<std::string>;
+using Ders = std::tuple<DerList, DerList, DerList, std::string>;
 
 tcp::Credentials credentials_of(const Ders& given) {
-  const auto& [certificate, key, authority, revocations] = given;
-  return {certificate, key, authority, revocations};
+  const auto& [chain, authorities, revocations, key] = given;
+  return {{chain, authorities, revocations}, key};
 }
 
 }  // namespace
@@ -52,6 +53,11 @@ void bind_tls(py::module_& m) {
     openssl::prefer(std::move(preferred));
     return std::string(openssl::library().OpenSSL_version(0));
   });
+  m.def("verify_chain",
+        [](const DerList& chain, const DerList& authorities, const DerList& revocations, const std::string& purpose) {
+          const tcp::ChainError error = tcp::verify_chain({chain, authorities, revocations}, purpose);
+          return std::pair(error.code, error.text);
+        });
   py::class_<TlsContext, std::shared_ptr<TlsContext>>(m, "TlsContext")
       .def(py::init([](const Ders& given) { return std::make_shared<TlsContext>(credentials_of(given)); }))
       .def("load", [](TlsContext& self, const Ders& given) { self.load(credentials_of(given)); });

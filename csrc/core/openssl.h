@@ -16,6 +16,7 @@ struct Certificate;
 struct Name;
 struct PrivateKey;
 struct RevocationList;
+struct Stack;
 struct Store;
 struct Verification;
 struct Hash;
@@ -51,9 +52,23 @@ using Octet = unsigned char;
   X(int, i2d_X509_NAME, (const Name*, Octet**))                                                      \
   X(RevocationList*, d2i_X509_CRL, (RevocationList**, const Octet**, long))                          \
   X(void, X509_CRL_free, (RevocationList*))                                                          \
+  X(Stack*, OPENSSL_sk_new_null, ())                                                                 \
+  X(void, OPENSSL_sk_free, (Stack*))                                                                 \
+  X(int, OPENSSL_sk_push, (Stack*, const void*))                                                     \
+  X(int, OPENSSL_sk_num, (const Stack*))                                                             \
+  X(Store*, X509_STORE_new, ())                                                                      \
+  X(void, X509_STORE_free, (Store*))                                                                 \
   X(int, X509_STORE_add_cert, (Store*, Certificate*))                                                \
   X(int, X509_STORE_add_crl, (Store*, RevocationList*))                                              \
   X(int, X509_STORE_set_flags, (Store*, unsigned long))                                              \
+  X(Verification*, X509_STORE_CTX_new, ())                                                           \
+  X(void, X509_STORE_CTX_free, (Verification*))                                                      \
+  X(int, X509_STORE_CTX_init, (Verification*, Store*, Certificate*, Stack*))                         \
+  X(int, X509_STORE_CTX_set_default, (Verification*, const char*))                                   \
+  X(void, X509_STORE_CTX_set_verify_cb, (Verification*, int (*)(int, Verification*)))                \
+  X(int, X509_verify_cert, (Verification*))                                                          \
+  X(Stack*, X509_STORE_CTX_get0_chain, (const Verification*))                                        \
+  X(int, X509_STORE_CTX_get_error_depth, (const Verification*))                                      \
   X(Certificate*, X509_STORE_CTX_get0_cert, (const Verification*))                                   \
   X(int, X509_STORE_CTX_get_error, (const Verification*))                                            \
   X(void, X509_STORE_CTX_set_error, (Verification*, int))                                            \

@@ -212,7 +212,7 @@ def _gather_facts(
         "trouble": trouble,
         "key": hashlib.sha256(settings.key.secret.encode()).hexdigest() if settings.key.is_drawn and not guard else "",
         "new_key": draw().secret if rendezvous.rank == 0 and not guard else "",
-        "authority": guard.authority if guard else "",
+        "authority": guard.credentials.fingerprints if guard else [],
         "hosts": hosts,
         "clock": clock,
         "devices": link is not None and (link.claims_devices if settings.cuda_mpi is None else settings.cuda_mpi),
@@ -243,15 +243,18 @@ def _peer(number: int, fact: dict[str, Any], process: _Process) -> Peer:
     return Peer(member, fact["host"], node, process.mpi_rank, fact["devices"], fact["quotas"])
 
 
-def _want_same_authority(authorities: list[str]) -> None:
-    """authorities: "" for a rank that is not secure."""
+def _want_same_authority(authorities: list[list[list[str]]]) -> None:
+    """authorities: each rank's Credentials.fingerprints; empty for one that is not secure."""
     for other, authority in enumerate(authorities):
         if bool(authority) != bool(authorities[0]):
             secure, clear = (other, 0) if authority else (0, other)
             raise MismatchError(
                 f"init: rank {secure} is secure and rank {clear} is not; PYCOLL_SECURE must be the same on all ranks"
             )
-        if authority != authorities[0]:
+        if authority == authorities[0]:
+            continue
+        (above, known), (above_first, known_to_first) = authority, authorities[0]
+        if set(above).isdisjoint(known_to_first) or set(above_first).isdisjoint(known):
             raise MismatchError(
                 f"init: rank {other} has a different secret or CA than rank 0; PYCOLL_SECRET, or the ca.pem in "
                 "PYCOLL_IDENTITY, must be the same on all ranks"

@@ -15,7 +15,8 @@ from ..errors import InvalidArgument
 from ..logger import counted
 from ..security.audit_verification import Altered, verify
 from ..security.authority import Authority
-from ..security.certificates import AUTHORITY, read_certificate
+from ..security.certificates import AUTHORITY, read_certificates
+from ..security.secret_text import trimmed
 from .error import CommandError
 
 
@@ -32,8 +33,8 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
 def main(args: argparse.Namespace) -> int:
     """Exit code 1 if the log was altered."""
     try:
-        authority = _authority(args.ca or variables.path("PYCOLL_IDENTITY"))
-        found = verify(args.file, authority, args.head)
+        authorities = _authorities(args.ca or variables.path("PYCOLL_IDENTITY"))
+        found = verify(args.file, *authorities, head=args.head)
     except Altered as altered:
         print(f"{args.file}: {altered}")
         return 1
@@ -47,13 +48,16 @@ def main(args: argparse.Namespace) -> int:
         print("the log is not closed: its job is still running, or was killed")
     if found.lost:
         print(f"{counted(found.lost, 'event')} could not be written")
-    if not authority:
+    if not authorities:
         print(f"its CA, {' and '.join(sorted(found.authorities))}, is not checked without --ca or PYCOLL_SECRET")
     return 0
 
 
-def _authority(path: Path | None) -> Any:
+def _authorities(path: Path | None) -> list[Any]:
     if path:
-        return read_certificate("audit", path / AUTHORITY if path.is_dir() else path)
-    secret = os.environ.get("PYCOLL_SECRET")
-    return Authority.of_secret(secret).certificate if secret else None
+        return read_certificates("audit", path / AUTHORITY if path.is_dir() else path)
+    if not (secret := os.environ.get("PYCOLL_SECRET")):
+        return []
+    # In a log of an earlier release, nothing links the CA of a secret with a line end to that of the trimmed one.
+    forms = dict.fromkeys([trimmed(secret), secret, trimmed(secret) + "\n"])
+    return [Authority.of_secret(form).certificate for form in forms]

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import re
 import sys
 from pathlib import Path
 
@@ -31,7 +30,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
         "--parties",
         required=True,
         metavar="NAMES",
-        help="the clients' certificate names, comma-separated, or @FILE to read them from a file",
+        help="the clients' certificate names, comma-separated, or @FILE to read them from a file, where # starts a comment",
     )
     add(
         "--identity",
@@ -99,12 +98,19 @@ def main(args: argparse.Namespace) -> int:
     os.execve(sys.executable, [sys.executable, "-u", args.script, *args.arguments], env)
 
 
+def _parties(given: str) -> list[str]:
+    from ..security.party_list import parse_parties  # It imports cryptography.
+
+    if given.startswith("@"):
+        return parse_parties("federate", given[1:], read_text("federate", Path(given[1:]).expanduser()))
+    return parse_parties("federate", "--parties", given)
+
+
 def _deployment(args: argparse.Namespace) -> Server | Party:
     if not (identity := path_of(args.identity, "PYCOLL_IDENTITY")):
         raise CommandError("there is no identity, wanted --identity with a folder from `pycoll keys`")
     files = identity, path_of(args.state), path_of(args.encrypt)
     if args.action == "join":
         return Party(args.server, *files, args.timeout)
-    listed = read_text("federate", Path(args.parties[1:]).expanduser()) if args.parties[:1] == "@" else args.parties
-    parties, audit = re.findall(r"[^\s,]+", listed), path_of(args.audit, "PYCOLL_AUDIT")
+    parties, audit = _parties(args.parties), path_of(args.audit, "PYCOLL_AUDIT")
     return Server(args.port, parties, *files, audit, args.host, args.least, args.wait, args.silence, args.timeout)

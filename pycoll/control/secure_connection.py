@@ -73,6 +73,8 @@ class SecureConnection(Connection):
                 return False
             if denial := self._guard.denial(identity_in(self.stream.certificate()), ["join"]):
                 raise Denied(f"it is no member: {denial.sentence}")
+            if suspension := self._guard.suspension(self.peer):
+                raise ConnectionError(suspension.sentence)
             with suppress(BrokenPipeError, ConnectionResetError):  # Its alert says why, and is still there to be read.
                 self.stream.sendall(self._introduction)
         self.fill()
@@ -140,6 +142,8 @@ class SecureConnection(Connection):
             with suppress(OSError):
                 self.stream.send(self._refusal(denial.sentence.encode()))
             self._refuse(denial)
+        if suspension := self._guard.suspension(self.peer):
+            self._refuse(suspension)  # The caller is not told, so that it retries until the file is corrected.
 
     def _refusal(self, sentence: bytes) -> bytes:
         return _LENGTH.pack(_REFUSAL | len(sentence)) + sentence

@@ -8,6 +8,7 @@ import os
 from ..errors import InvalidArgument
 from ..key import Key, split_address
 from ..logger import log
+from ..security.secret_text import trimmed
 from . import variables
 
 GENERATE_SECRET = "export PYCOLL_SECRET=$(openssl rand -hex 16)"
@@ -15,7 +16,7 @@ _SHORTEST_SECRET = 16  # characters
 
 
 def is_short(secret: str) -> bool:
-    return 0 < len(secret) < _SHORTEST_SECRET
+    return 0 < len(trimmed(secret)) < _SHORTEST_SECRET
 
 
 @functools.cache
@@ -39,8 +40,8 @@ def is_secure() -> bool:
 
 
 def clear_key(*, joins: bool) -> Key:
-    if secret := os.environ.get("PYCOLL_SECRET", ""):  # every character of it counts
-        return Key(secret, "given")
+    if secret := os.environ.get("PYCOLL_SECRET", ""):
+        return Key(trimmed(secret), "given")
     drawn = "" if joins else os.environ.get("PYCOLL_RUN_KEY", "")  # The job to be joined may be another launcher's.
     return Key(drawn, "drawn") if drawn else Key()
 
@@ -66,5 +67,6 @@ def job_key() -> Key:
     from ..security.rank_guard import Sources, guard_of_rank  # It imports cryptography.
 
     files = variables.path("PYCOLL_POLICY"), variables.path("PYCOLL_AUDIT")
-    key.guard = guard_of_rank(Sources(key.secret, folder, *files, is_drawn=key.is_drawn, joins=bool(join)))
+    secret = "" if folder else os.environ.get("PYCOLL_SECRET") or key.secret  # Authority.of_secret needs it untrimmed.
+    key.guard = guard_of_rank(Sources(secret, folder, *files, is_drawn=key.is_drawn, joins=bool(join)))
     return key

@@ -39,6 +39,7 @@ NAMES = (
     "PYCOLL_INTERFACES",
     "PYCOLL_JOB_ID",
     "PYCOLL_JOIN",
+    "PYCOLL_KEY_PASSPHRASE",  # read by security/certificates.py
     "PYCOLL_LIBMPI",
     "PYCOLL_LOG",
     "PYCOLL_LOG_FORMAT",

@@ -19,6 +19,7 @@ from ..files import replacing
 from ..logger import log
 from . import audit_format as form
 from .certificates import DER, now
+from .chains import ders_of
 from .credentials import Credentials
 
 _APPENDING, _PRESENT = 0, 1  # bytes of the file that are locked: by one writer at a time, and by all that live
@@ -198,6 +199,8 @@ class AuditLog:
         if self._shown != self.credentials.certificate:
             for name in ("certificate", "authority"):
                 fields[name] = form.text_of(getattr(self.credentials, name).public_bytes(DER))
+            if intermediates := self.credentials.chain[1:]:
+                fields["intermediates"] = list(map(form.text_of, ders_of(intermediates)))
         return fields
 
     def _end(self, size: int) -> _End:

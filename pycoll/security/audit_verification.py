@@ -15,7 +15,8 @@ from cryptography import x509
 from ..errors import Error
 from ..formats import check_version
 from . import audit_format as form
-from .certificates import fingerprint, identity_of, is_issued_by
+from .certificates import fingerprint, identity_of
+from .chains import anchor_of
 
 _NUMBER = re.compile(rb'\{"n":(\d{1,18}),')
 _CHECKPOINT = re.compile(rb'\{"n":\d+,"time":"[^"]*","event":"checkpoint"')
@@ -45,15 +46,15 @@ class Summary:
     authorities: set[str] = field(default_factory=set)
 
 
-def verify(path: Path, authority: Any = None, head: Path | None = None) -> Summary:
-    """authority: the certificate that all signers must be from; None: the one that the log names for each.
+def verify(path: Path, *authorities: Any, head: Path | None = None) -> Summary:
+    """authorities: the CAs that signers must be from; by default the one that the log names for each.
     head: by default the file beside the log, if there is one.
 
     Raises Altered; InvalidArgument for the log of a later release; OSError.
     """
     if head is None and form.head_of(path).exists():
         head = form.head_of(path)
-    reader = _Reader(path, authority, head.read_bytes() if head else None)  # The log may grow, so the head comes first.
+    reader = _Reader(path, authorities, head.read_bytes() if head else None)  # The log may grow, so the head is first.
     with path.open("rb") as file:
         while line := file.readline(_LONGEST_LINE):
             reader.take(line)
@@ -61,8 +62,8 @@ def verify(path: Path, authority: Any = None, head: Path | None = None) -> Summa
 
 
 class _Reader:
-    def __init__(self, path: Path, authority: Any, head: bytes | None) -> None:
-        self._path, self._authority, self._head, self._summary = path, authority, head, Summary()
+    def __init__(self, path: Path, authorities: tuple[Any, ...], head: bytes | None) -> None:
+        self._path, self._authorities, self._head, self._summary = path, authorities, head, Summary()
         self._keys: dict[str, Any] = {}  # by signer
         self._signed = 0  # the line of the last checkpoint
         self._head_line = int(found[1]) if head and (found := _NUMBER.match(head)) else 0
@@ -111,12 +112,11 @@ class _Reader:
         summary.is_closed, self._signed = fields["final"], summary.lines
 
     def _key_in(self, fields: dict[str, Any]) -> Any:
-        certificate, named = (
-            x509.load_der_x509_certificate(base64.b64decode(fields[name])) for name in ("certificate", "authority")
-        )
-        authority, who = self._authority or named, identity_of(certificate)
-        if not is_issued_by(certificate, authority):
-            raise self._forged(f"their signer was not certified by the CA {fingerprint(authority.public_key())}")
+        texts = fields["authority"], fields["certificate"], *fields.get("intermediates", ())
+        named, certificate, *intermediates = (x509.load_der_x509_certificate(base64.b64decode(text)) for text in texts)
+        trusted, who = self._authorities or [named], identity_of(certificate)
+        if not (authority := anchor_of([certificate, *intermediates, named], trusted)):
+            raise self._forged(f"their signer was not certified by the CA {fingerprint(trusted[0].public_key())}")
         if who.role not in form.SIGNING_ROLES:
             raise self._forged(f"their signer is {who}, wanted a member or an admin")
         self._summary.parties.add(who.party)

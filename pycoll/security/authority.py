@@ -14,7 +14,8 @@ from cryptography.hazmat.primitives.asymmetric import ed448, ed25519
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from .certificates import fingerprint, now
+from .certificates import extension, fingerprint, now
+from .secret_text import trimmed
 
 #: In every certificate in place of a host's name, for clients that insist on one.
 SERVER_NAME = "pycoll"
@@ -37,19 +38,18 @@ def signing_request(key: Any, party: str) -> Any:
 
 @dataclass(frozen=True)
 class Authority:
-    """In its methods, `days` of None make a certificate that is valid whatever a clock says."""
+    """In its methods, `days` of None make a certificate that is valid whatever a clock says.
+
+    parents: the certificates that lead from it to a root.
+    """
 
     key: Any = field(repr=False)
     certificate: Any
+    parents: tuple[Any, ...] = ()
 
     @staticmethod
     def of_key(key: Any, days: float | None) -> Authority:
-        # With a name of its own, a certificate of another authority is told from a damaged one.
-        name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"pycoll {fingerprint(key.public_key())}")])
-        builder = _builder(name, name, key.public_key(), days).add_extension(x509.BasicConstraints(True, 0), True)
-        builder = builder.add_extension(_usage("key_cert_sign", "crl_sign"), True)
-        builder = builder.add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False)
-        return Authority(key, builder.sign(key, _hash_for(key)))
+        return Authority(key, _ca_certificate(key, key, days, 0))
 
     @staticmethod
     def of_secret(secret: str) -> Authority:
@@ -57,22 +57,36 @@ class Authority:
 
         Stored certificates and audit logs depend on this salt and cost. Both are too weak to protect a password, so
         the secret must be random.
+
+        They also depend on white space around the secret. So such a secret keeps its own key, and the CA of the
+        trimmed secret cross-signs it, which lets the holders of both forms meet.
         """
         seed = Scrypt(b"pycoll authority", 32, n=1 << 14, r=8, p=1).derive(os.fsencode(secret))
-        return Authority.of_key(ed25519.Ed25519PrivateKey.from_private_bytes(seed), None)
+        key = ed25519.Ed25519PrivateKey.from_private_bytes(seed)
+        parents: tuple[Any, ...] = ()
+        if trimmed(secret) != secret:
+            root = Authority.of_secret(trimmed(secret))
+            parents = _ca_certificate(key, root.key, None, 0), root.certificate
+        return Authority(key, _ca_certificate(key, key, None, 1), parents)
+
+    @property
+    def chain(self) -> tuple[Any, ...]:
+        return self.certificate, *self.parents
 
     def issue(self, public_key: Any, party: str, role: str, days: float | None) -> Any:
         parts = [(NameOID.ORGANIZATIONAL_UNIT_NAME, role), (NameOID.COMMON_NAME, party)]
         name = x509.Name([x509.NameAttribute(*part) for part in parts])
         builder = _builder(name, self.certificate.subject, public_key, days)
-        for extension, is_critical in (
+        own = extension(self.certificate, x509.SubjectKeyIdentifier)  # CAs derive it from their key in several ways.
+        own = own or x509.SubjectKeyIdentifier.from_public_key(self.key.public_key())
+        for value, is_critical in (
             (x509.BasicConstraints(False, None), True),
             (_usage("digital_signature"), True),
             (x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]), False),
             (x509.SubjectAlternativeName([x509.DNSName(SERVER_NAME)]), False),
-            (x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()), False),
+            (x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own), False),
         ):
-            builder = builder.add_extension(extension, is_critical)
+            builder = builder.add_extension(value, is_critical)
         return builder.sign(self.key, _hash_for(self.key))
 
     def revoke(self, serials: Iterable[int], former: Any = None) -> Any:
@@ -93,10 +107,21 @@ def number_of(revocations: Any) -> int:
     """A later list has a higher one; 0 for None. A list without a number has its time instead."""
     if revocations is None:
         return 0
-    try:
-        return revocations.extensions.get_extension_for_class(x509.CRLNumber).value.crl_number
-    except x509.ExtensionNotFound:
-        return int(revocations.last_update_utc.timestamp())
+    number = extension(revocations, x509.CRLNumber)
+    return number.crl_number if number else int(revocations.last_update_utc.timestamp())
+
+
+def _ca_certificate(key: Any, signer: Any, days: float | None, path_length: int) -> Any:
+    # With a name of its own, a certificate of another authority is told from a damaged one.
+    subject, issuer = (
+        x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"pycoll {fingerprint(each.public_key())}")])
+        for each in (key, signer)
+    )
+    builder = _builder(subject, issuer, key.public_key(), days)
+    builder = builder.add_extension(x509.BasicConstraints(True, path_length), True)
+    builder = builder.add_extension(_usage("key_cert_sign", "crl_sign"), True)
+    builder = builder.add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False)
+    return builder.sign(signer, _hash_for(signer))
 
 
 def _builder(subject: Any, issuer: Any, public_key: Any, days: float | None) -> Any:

@@ -8,7 +8,7 @@ from typing import Any
 
 from ..errors import InvalidArgument
 from . import certificates
-from .authority import Authority, new_key
+from .authority import Authority, new_key, number_of
 from .certificates import AUTHORITY, REVOCATIONS, fingerprint, identity_of, write_public
 
 _KEY, _ISSUED = "ca-key.pem", "issued"
@@ -19,10 +19,15 @@ class AuthorityFolder:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.authority = Authority(
-            certificates.read_key("keys", folder / _KEY), certificates.read_certificate("keys", folder / AUTHORITY)
-        )
-        self.revocations = certificates.read_revocations("keys", folder / REVOCATIONS)
+        own, key, parents = certificates.read_key_pair("keys", folder / AUTHORITY, folder / _KEY)
+        self.authority = Authority(key, own, tuple(parents))
+        if not (folder / REVOCATIONS).exists() and not (folder / _ISSUED).exists():  # Another tool has made this CA.
+            write_public(folder / REVOCATIONS, self.authority.revoke([]))
+        lists = certificates.read_revocations("keys", folder / REVOCATIONS)
+        self.other_lists = [each for each in lists if each.issuer != own.subject]
+        if not (own_lists := [each for each in lists if each.issuer == own.subject]):
+            raise InvalidArgument(f"keys: {folder / REVOCATIONS} is from a different CA, wanted this one's list in it")
+        self.revocations = max(own_lists, key=number_of)
 
     @staticmethod
     def create(folder: Path, days: float) -> AuthorityFolder:
@@ -53,4 +58,4 @@ class AuthorityFolder:
 
     def revoke(self, revoked: Iterable[Any]) -> None:
         self.revocations = self.authority.revoke([each.serial_number for each in revoked], self.revocations)
-        write_public(self.folder / REVOCATIONS, self.revocations)
+        write_public(self.folder / REVOCATIONS, self.revocations, *self.other_lists)

@@ -7,17 +7,19 @@ import hashlib
 import os
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.x509.oid import NameOID
 
 from ..errors import InvalidArgument
 from ..files import read_text, replacing
+from .secret_text import trimmed
 
 T = TypeVar("T")
 
@@ -25,14 +27,17 @@ ROLES = ("member", "client", "observer", "admin")
 DER, PEM = serialization.Encoding.DER, serialization.Encoding.PEM
 #: The files of an identity's folder. The authority's folder has the last two, too.
 KEY, REQUEST, CERTIFICATE, AUTHORITY, REVOCATIONS = "key.pem", "request.pem", "cert.pem", "ca.pem", "crl.pem"
+_PASSPHRASE = "PYCOLL_KEY_PASSPHRASE"
+_MALFORMED = ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion
 
 
 class Identity(NamedTuple):
-    """party: the certificate's common name. role: its organizational unit."""
+    """party: the certificate's common name. role: its organizational unit. issuer: its CA's x509.Name."""
 
     party: str
     role: str
     serial: int
+    issuer: Any = None
 
     def __str__(self) -> str:
         return f"party {self.party!r} with the role {self.role or 'none'}"
@@ -61,7 +66,7 @@ def subject_in(der: bytes) -> bytes:
 
 def identity_of(certificate: Any) -> Identity:
     party, role = (attribute(certificate, oid) for oid in (NameOID.COMMON_NAME, NameOID.ORGANIZATIONAL_UNIT_NAME))
-    return Identity(party, role if role in ROLES else "", certificate.serial_number)
+    return Identity(party, role if role in ROLES else "", certificate.serial_number, certificate.issuer)
 
 
 def attribute(named: Any, oid: Any) -> str:
@@ -76,12 +81,12 @@ def fingerprint(public_key: Any) -> str:
     ]
 
 
-def is_issued_by(certificate: Any, authority: Any) -> bool:
+def extension(signed: Any, kind: type) -> Any:
+    """Its value in a certificate or a revocation list, or None."""
     try:
-        certificate.verify_directly_issued_by(authority)
-    except (InvalidSignature, ValueError, TypeError):
-        return False
-    return True
+        return signed.extensions.get_extension_for_class(kind).value
+    except (x509.ExtensionNotFound, ValueError):
+        return None
 
 
 def now() -> datetime:
@@ -92,47 +97,83 @@ def moment(when: datetime) -> str:
     return f"{when:%Y-%m-%d %H:%M:%S} UTC"
 
 
-def key_bytes(key: Any, encoding: Any) -> bytes:
-    return key.private_bytes(encoding, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+def key_bytes(key: Any, encoding: Any, passphrase: bytes = b"") -> bytes:
+    encryption = serialization.BestAvailableEncryption(passphrase) if passphrase else serialization.NoEncryption()
+    return key.private_bytes(encoding, serialization.PrivateFormat.PKCS8, encryption)
 
 
 # ---- Files. `operation` begins the message of their InvalidArgument.
 
 
+def read_certificates(operation: str, path: Path) -> list[Any]:
+    return _read(operation, path, "CERTIFICATE", x509.load_pem_x509_certificate, "a certificate")
+
+
 def read_certificate(operation: str, path: Path) -> Any:
-    return _read(operation, path, x509.load_pem_x509_certificate, "a certificate")
+    """The lowest of a chain, in whatever order that is."""
+    chain = read_certificates(operation, path)
+    return next((each for each in chain if all(other.issuer != each.subject for other in chain)), chain[0])
+
+
+def read_key_pair(operation: str, path: Path, key_file: Path) -> tuple[Any, Any, list[Any]]:
+    """The key's certificate, the key, and the other certificates in the file."""
+    chain, key = read_certificates(operation, path), read_key(operation, key_file)
+    for own in chain:
+        if fingerprint(own.public_key()) == fingerprint(key.public_key()):
+            return own, key, [each for each in chain if each != own]
+    raise InvalidArgument(f"{operation}: {path} is for another key, wanted one for {key_file.name}")
 
 
 def read_request(operation: str, path: Path) -> Any:
-    return _read(operation, path, x509.load_pem_x509_csr, "a signing request")
+    return _read(operation, path, "CERTIFICATE REQUEST", x509.load_pem_x509_csr, "a signing request")[0]
 
 
-def read_revocations(operation: str, path: Path) -> Any:
-    return _read(operation, path, x509.load_pem_x509_crl, "a revocation list")
+def read_revocations(operation: str, path: Path) -> list[Any]:
+    return _read(operation, path, "CRL", x509.load_pem_x509_crl, "a revocation list")
 
 
 def read_key(operation: str, path: Path) -> Any:
-    return _read(
-        operation, path, lambda pem: serialization.load_pem_private_key(pem, None), "a private key without a password"
-    )
+    """It never prompts for a passphrase, since ranks and services have no terminal."""
+
+    def parse(pem: bytes) -> Any:
+        with suppress(TypeError):  # The key is encrypted.
+            return serialization.load_pem_private_key(pem, None)
+        if not (given := os.environ.get(_PASSPHRASE)):
+            raise InvalidArgument(f"{operation}: {path} is encrypted, wanted its passphrase in {_PASSPHRASE}")
+        for passphrase in {given, given.removesuffix("\n"), trimmed(given)} - {""}:
+            with suppress(ValueError):
+                return serialization.load_pem_private_key(pem, os.fsencode(passphrase))
+        raise InvalidArgument(f"{operation}: {path} cannot be decrypted with the passphrase in {_PASSPHRASE}")
+
+    return _read(operation, path, "PRIVATE KEY", parse, "a private key")[0]
 
 
-def _read(operation: str, path: Path, parse: Callable[[bytes], T], wanted: str) -> T:
-    text = read_text(operation, path)
-    try:
-        return parse(text.encode())
-    except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion):
-        raise InvalidArgument(f"{operation}: {path} is damaged or of the wrong type, wanted {wanted} in PEM") from None
+def _read(operation: str, path: Path, label: str, parse: Callable[[bytes], T], wanted: str) -> list[T]:
+    """Every PEM block whose label ends so. A damaged one is an error, since it may be the one that revokes."""
+    text, found = read_text(operation, path), []
+    # An end without a beginning matches too, and fails to parse.
+    begin, end = (f"-----{word} [A-Z0-9 ]*{label}-----" for word in ("BEGIN", "END"))
+    for block in re.finditer(f"{begin}.*?({end}|(?=-----BEGIN)|$)|{end}", text, re.DOTALL):
+        try:
+            found.append(parse("\n".join(map(str.strip, block[0].splitlines())).encode()))
+        except InvalidArgument:
+            raise
+        except _MALFORMED:
+            line = text.count("\n", 0, block.start()) + 1
+            raise InvalidArgument(f"{operation}: {path} is damaged at line {line}, wanted {wanted} in PEM") from None
+    if not found:
+        raise InvalidArgument(f"{operation}: {path} is damaged or of the wrong type, wanted {wanted} in PEM")
+    return found
 
 
-def write_public(path: Path, public: Any) -> None:
+def write_public(path: Path, *public: Any) -> None:
     """A running job may read the file at any moment, so it is replaced as a whole."""
     with replacing(path) as draft:
-        draft.write_bytes(public.public_bytes(PEM))
+        draft.write_bytes(b"".join(each.public_bytes(PEM) for each in public))
 
 
 def write_key(path: Path, key: Any) -> None:
     """Only its user can read the file. Raises FileExistsError, since a key that is overwritten is lost."""
     path.parent.mkdir(0o700, parents=True, exist_ok=True)
     with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-        file.write(key_bytes(key, PEM))
+        file.write(key_bytes(key, PEM, os.fsencode(trimmed(os.environ.get(_PASSPHRASE, "")))))

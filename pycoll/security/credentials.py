@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -10,9 +13,12 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
 from ..errors import InvalidArgument
+from ..logger import log
 from . import certificates
 from .authority import Authority, new_key
-from .certificates import AUTHORITY, CERTIFICATE, DER, KEY, REVOCATIONS, fingerprint, moment
+from .certificates import AUTHORITY, CERTIFICATE, DER, KEY, REVOCATIONS, fingerprint, identity_of
+from .chains import Purpose, anchor_of, chain_error, ders_of, issuers_of
+from .revocations import Revocations, is_foreign
 
 #: The party of all who have the job's secret. `pycoll keys` issues no name with a space.
 HOLDER = "holder of the secret"
@@ -20,64 +26,105 @@ HOLDER = "holder of the secret"
 
 @dataclass(frozen=True)
 class Credentials:
-    """revocations: the authority's list, or None."""
+    """authorities: the trust anchors. intermediates: CAs that only complete the chain. lists: of revocations."""
 
     certificate: Any
     key: Any = field(repr=False)
-    authority: Any
-    revocations: Any = None
+    authorities: Sequence[Any]
+    intermediates: Sequence[Any] = ()
+    lists: Sequence[Any] = ()
 
     @staticmethod
     def issued_by(authority: Authority, role: str) -> Credentials:
         """With a new key, for a holder of the authority's secret."""
         key = new_key()
-        return Credentials(authority.issue(key.public_key(), HOLDER, role, None), key, authority.certificate)
+        return Credentials(authority.issue(key.public_key(), HOLDER, role, None), key, authority.chain)
 
     @staticmethod
     def read(operation: str, folder: Path) -> Credentials:
         """Raises InvalidArgument."""
-        certificate = certificates.read_certificate(operation, folder / CERTIFICATE)
-        key = certificates.read_key(operation, folder / KEY)
-        authority = certificates.read_certificate(operation, folder / AUTHORITY)
-        if fingerprint(key.public_key()) != fingerprint(certificate.public_key()):
-            raise InvalidArgument(f"{operation}: {folder / CERTIFICATE} is for another key, wanted one for {KEY}")
-        return Credentials(certificate, key, authority, read_revocations(operation, folder, authority))
+        certificate, key, intermediates = certificates.read_key_pair(operation, folder / CERTIFICATE, folder / KEY)
+        authorities = certificates.read_certificates(operation, folder / AUTHORITY)
+        lists = read_revocations(operation, folder, [*intermediates, *authorities])
+        return Credentials(certificate, key, authorities, intermediates, lists)
 
     @staticmethod
-    def from_der(certificate: bytes, key: bytes, authority: bytes, revocations: bytes) -> Credentials:
+    def from_hex(parts: list[list[str]]) -> Credentials:
+        chain, trusted, lists, (key,) = (map(bytes.fromhex, part) for part in parts)
+        certificate, *intermediates = map(x509.load_der_x509_certificate, chain)
         return Credentials(
-            x509.load_der_x509_certificate(certificate),
+            certificate,
             serialization.load_der_private_key(key, None),
-            x509.load_der_x509_certificate(authority),
-            x509.load_der_x509_crl(revocations) if revocations else None,
+            list(map(x509.load_der_x509_certificate, trusted)),
+            intermediates,
+            list(map(x509.load_der_x509_crl, lists)),
         )
 
-    def der(self) -> tuple[bytes, bytes, bytes, bytes]:
-        revocations = b"" if self.revocations is None else self.revocations.public_bytes(DER)
+    def hex(self) -> list[list[str]]:
+        chain, trusted, lists, key = self.der()
+        return [[each.hex() for each in part] for part in (chain, trusted, lists, [key])]
+
+    def der(self) -> tuple[list[bytes], list[bytes], list[bytes], bytes]:
+        """For _core.TlsContext. Revoked anchors are left out, since OpenSSL looks no further than an anchor."""
+        trusted = (each for each in self.authorities if not self.revocations.covers(identity_of(each)))
         key = certificates.key_bytes(self.key, DER)
-        return self.certificate.public_bytes(DER), key, self.authority.public_bytes(DER), revocations
+        return ders_of(self.chain), ders_of(trusted), ders_of(self.revocations.lists), key
 
-    def is_revoked(self, serial: int) -> bool:
-        revocations = self.revocations
-        return revocations is not None and revocations.get_revoked_certificate_by_serial_number(serial) is not None
+    @property
+    def known(self) -> list[Any]:
+        """The certificates of all its CAs, trusted or not."""
+        return [*self.intermediates, *self.authorities]
 
-    def flaw(self) -> str:
-        """Why others would refuse the certificate, as the end of a sentence about it; "" if they would not."""
-        certificate, now = self.certificate, certificates.now()
-        if not certificates.is_issued_by(certificate, self.authority):
-            return f"is from another authority than that of its {AUTHORITY}"
-        if now > (end := min(certificate.not_valid_after_utc, self.authority.not_valid_after_utc)):
-            return f"has expired at {moment(end)}"
-        if now < certificate.not_valid_before_utc:
-            return f"is not valid before {moment(certificate.not_valid_before_utc)}"
-        return "is revoked" if self.is_revoked(certificate.serial_number) else ""
+    @cached_property
+    def chain(self) -> list[Any]:
+        """What it shows to peers. Intermediate CAs that it trusts are included, for a peer that has only the root."""
+        issuers = issuers_of(self.certificate, self.known)
+        return [
+            self.certificate,
+            *(each for each in issuers if each.subject != each.issuer or each not in self.authorities),
+        ]
+
+    @cached_property
+    def authority(self) -> Any:
+        """The trust anchor that stands for it in logs and messages."""
+        return anchor_of(self.chain, self.authorities) or self.authorities[0]
+
+    @cached_property
+    def fingerprints(self) -> tuple[list[str], list[str]]:
+        """Of the CAs above its certificate, and of all that it knows."""
+        above, known = (
+            sorted({fingerprint(each.public_key()) for each in group})
+            for group in ([self.authority, *issuers_of(self.certificate, self.known)], self.known)
+        )
+        return above, known
+
+    @cached_property
+    def revocations(self) -> Revocations:
+        return Revocations(self.lists, self.known)
+
+    def flaw(self, purpose: Purpose | None = None) -> str:
+        """Why others would refuse the certificate, as the end of a sentence about it; "" if they would not.
+
+        purpose: None if either side of a connection will do.
+        """
+        if purpose is None:
+            return self.flaw("ssl_server") and self.flaw("ssl_client")
+        if self.revocations.covers(identity_of(self.certificate)):
+            return "is revoked"
+        return chain_error(self.chain, self.authorities, self.revocations.lists, purpose)
 
 
-def read_revocations(operation: str, folder: Path, authority: Any) -> Any:
-    """The folder's list, or None if it has none. Raises InvalidArgument."""
-    if not (path := folder / REVOCATIONS).exists():
-        return None
-    revocations = certificates.read_revocations(operation, path)
-    if not revocations.is_signature_valid(authority.public_key()):
-        raise InvalidArgument(f"{operation}: {path} is from a different CA, wanted one from {AUTHORITY}")
-    return revocations
+def read_revocations(operation: str, folder: Path, known: Sequence[Any]) -> list[Any]:
+    """The folder's lists, if it has any. known: as Credentials.known. Raises InvalidArgument."""
+    if not os.path.lexists(path := folder / REVOCATIONS):
+        return []
+    lists = certificates.read_revocations(operation, path)
+    for each in lists:
+        if is_foreign(each, known):
+            raise InvalidArgument(f"{operation}: {path} is from a different CA, wanted one from {AUTHORITY}")
+        if all(authority.subject != each.issuer for authority in known):
+            log.warning(
+                "%s: %s has a list from %r, which is not in %s; it applies only to certificates from that CA",
+                *(operation, path, each.issuer.rfc4514_string(), AUTHORITY),
+            )
+    return lists

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from ..errors import InvalidArgument
+from ..files import detect_encoding
 from ..formats import damaged
 
 KEY_BYTES = 32
@@ -146,8 +147,9 @@ def _key_of(operation: str, source: object) -> Cipher | None:
             raise InvalidArgument(f"{operation}: encrypt is a string that names no file, wanted {wanted}") from None
         cause = getattr(error, "strerror", error)
         raise InvalidArgument(f"{operation}: the key file {path} cannot be read: {cause}") from None
-    if digits := re.fullmatch(rb"\s*([0-9a-fA-F]{64})\s*", content):
-        return Cipher(bytes.fromhex(digits[1].decode()))
+    encoding, mark = detect_encoding(content)
+    if digits := re.fullmatch(r"\s*([0-9a-fA-F]{64})\s*", content[mark:].decode(encoding or "utf-8", "replace")):
+        return Cipher(bytes.fromhex(digits[1]))
     if len(content) == KEY_BYTES and not content.isascii():
         return Cipher(content)
     raise InvalidArgument(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import _ssl
 import queue
 import threading
 import weakref
@@ -15,13 +14,16 @@ from typing import Any, NamedTuple
 from cryptography import x509
 
 from .. import _core
+from ..errors import InvalidArgument
 from ..logger import log
 from .audit import AuditLog
 from .authority import Authority, number_of
 from .certificates import DER, Identity, fingerprint, identity_in, identity_of, moment, now
+from .chains import PURPOSES, anchor_of, ders_of, openssl_version
 from .credentials import HOLDER, Credentials
 from .policy import Policy
 from .renewals import Renewals
+from .revocations import is_foreign
 
 _VERBS = {"join": "be a member", "fetch": "fetch state", "watch": "watch", "evict": "evict", "train": "train"}
 _LAST_SHARE = 0.1  # of a certificate's life, in which the log asks for a new one
@@ -40,11 +42,6 @@ class _LinkState:
     reviewed: object = None  # All that the last review of its certificates depended on.
 
 
-def openssl_version() -> str:
-    """Of the library that TLS uses: Python's own, if that is a shared one. Raises TransportError if there is none."""
-    return _core.openssl_version(getattr(_ssl, "__file__", ""))
-
-
 class Guard:
     """issuer: the authority, where a secret makes this process one. folder: that the credentials are from."""
 
@@ -54,6 +51,8 @@ class Guard:
         self.credentials, self.policy, self.folder = credentials, Policy(), folder
         self.audit: AuditLog | None = None
         self.evicted: frozenset[str] = frozenset()  # parties
+        #: The names of its policy and revocation files, while they cannot be read.
+        self.unreadable: frozenset[str] = frozenset()
         #: Is given a sentence when this process may no longer be a member.
         self.leave: Callable[[str], object] = lambda _: None
         #: Passes a new revocation list, in DER, on to other ranks.
@@ -79,13 +78,22 @@ class Guard:
 
     def denial(self, who: Identity, actions: Sequence[str]) -> Denial | None:
         """None if `who`, whose certificate TLS has accepted at some time, may do one of the actions now."""
-        if self.credentials.is_revoked(who.serial):
+        if self.credentials.revocations.covers(who):
             return Denial("revoked", f"the certificate of {who} is revoked")
         if who.party in self.evicted:
             return Denial("evicted", f"party {who.party!r} was evicted")
         if not any(self.policy.allows(who, action) for action in actions):
             return Denial("role", f"{who} may not {_VERBS[actions[0]]}")
         return None
+
+    def suspension(self, who: Identity) -> Denial | None:
+        """An unreadable file may be meant to deny anybody. A job's members are spared, or a typo would end the job."""
+        if not (unreadable := self.unreadable):
+            return None
+        with self._lock:
+            if any(who.party in self.parties_in(link) for link in (None, *self._links)):
+                return None
+        return Denial("unreadable", f"access is suspended until {min(unreadable)} is corrected")
 
     def exclusion(self) -> str:
         """Why this process may not be a member; "" if it may."""
@@ -94,13 +102,13 @@ class Guard:
 
     def objection(self) -> str:
         """Why the others would not begin a job with this process; "" if they would."""
-        flaw = self.credentials.flaw()
+        flaw = self.credentials.flaw("ssl_client") or self.credentials.flaw("ssl_server")
         return f"the certificate of {self.identity} {flaw}" if flaw else self.exclusion()
 
-    def for_observer(self) -> list[str]:
-        """Credentials.der() in hexadecimal, for a process of this user, who could read the key's file or the secret."""
+    def for_observer(self) -> list[list[str]]:
+        """Credentials.hex(), for a process of this user, who could read the key's file or the secret."""
         credentials = Credentials.issued_by(self._issuer, "observer") if self._issuer else self.credentials
-        return [part.hex() for part in credentials.der()]
+        return credentials.hex()
 
     # ---- The audit log
 
@@ -119,10 +127,18 @@ class Guard:
     # ---- Changes. They take effect for members with the next review() or cut_off().
 
     def renew(self, credentials: Credentials) -> None:
-        """Takes their certificate and key. Raises InvalidArgument."""
+        """Takes their chain and key. Raises InvalidArgument."""
         with self._lock:
-            if credentials.certificate != self.credentials.certificate:
-                self._load(replace(self.credentials, certificate=credentials.certificate, key=credentials.key))
+            former, (certificate, *intermediates) = self.credentials, credentials.chain
+            new = replace(former, certificate=certificate, key=credentials.key, intermediates=intermediates)
+            if new.chain != former.chain:
+                source = f"secure: the new certificate in {self.folder}"
+                if certificate.subject != former.certificate.subject or not anchor_of(new.chain, new.authorities):
+                    raise InvalidArgument(f"{source} has a different party, role or CA")
+                lost = (new.flaw(purpose) for purpose in PURPOSES if not former.flaw(purpose))
+                if flaw := credentials.flaw() or new.flaw() or max(lost, default=""):
+                    raise InvalidArgument(f"{source} {flaw}")
+                self._load(new)
                 self.record(
                     "renewal", **facts_of(self.identity), until=moment(credentials.certificate.not_valid_after_utc)
                 )
@@ -148,13 +164,13 @@ class Guard:
                 self.record("eviction", party=party, by=by)
 
     def verdicts(self) -> list[str]:
-        """What another rank's inherit() takes: the revocation list in hexadecimal, and the evicted parties."""
-        return [self.credentials.der()[3].hex(), *sorted(self.evicted)]
+        """What another rank's inherit() takes: the revocation lists in hexadecimal, and the evicted parties."""
+        return [" ".join(der.hex() for der in ders_of(self.credentials.revocations.lists)), *sorted(self.evicted)]
 
     def inherit(self, verdicts: Sequence[str]) -> None:
         revocations, *evicted = verdicts
-        if revocations:
-            self.offer_revocations(bytes.fromhex(revocations))
+        for each in revocations.split():
+            self.offer_revocations(bytes.fromhex(each))
         self.evict(evicted, "the members")
 
     # ---- Members
@@ -204,14 +220,14 @@ class Guard:
 
     def _take_revocations(self, revocations: Any) -> None:
         """An older list never replaces a newer one. It is passed on first, while the revoked can still be told."""
-        if number_of(revocations) <= number_of(self.credentials.revocations):
+        if not self.credentials.revocations.is_new(revocations):
             return
-        if not revocations.is_signature_valid(self.credentials.authority.public_key()):
+        if is_foreign(revocations, self.credentials.known):
             log.warning("secure: a revocation list is from a different CA, and is ignored")
             return
         self.spread(revocations.public_bytes(DER))
         with self._lock:
-            self._load(replace(self.credentials, revocations=revocations))
+            self._load(replace(self.credentials, lists=[*self.credentials.revocations.lists, revocations]))
         serials = [f"{each.serial_number:x}" for each in revocations]
         self.record("revocations", number=number_of(revocations), count=len(serials), latest=serials[-10:])
 

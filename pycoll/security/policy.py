@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+import json
+import re
+import unicodedata
+from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
+from urllib.parse import quote, unquote
 
 from ..errors import InvalidArgument
-from ..files import read_json
+from ..files import parse_json, read_text
 from .certificates import ROLES, Identity
 
 POLICY = "policy.json"
 _PARTY = "party:"
+_TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"|[][{}]|[^][{}\s,:]+')  # of valid JSON, without its commas and colons
+_LIST_OR_PATTERN = re.compile(r'[][,;:*?|"<>=]')
 
 
 @dataclass(frozen=True)
@@ -25,25 +33,74 @@ class Policy:
     train: tuple[str, ...] = ("member", "client", "admin")
 
     def allows(self, who: Identity, action: str) -> bool:
-        names = {who.role, _PARTY + who.party}
-        return names.isdisjoint(self.deny) and not names.isdisjoint(getattr(self, action))
+        if who.role in self.deny or _folded(who.party) in _denied_parties(self.deny):
+            return False
+        return not {who.role, _PARTY + who.party}.isdisjoint(getattr(self, action))
+
+    def denied_beyond(self, parties: Iterable[str]) -> list[str]:
+        """The entries of `deny` that name a party, but none of these."""
+        known = set(map(_folded, parties))
+        return [name for name in self.deny if name not in ROLES and known.isdisjoint(_denied_parties((name,)))]
 
     @staticmethod
     def read(operation: str, path: Path) -> Policy:
         """What the file leaves out stays as by default. Raises InvalidArgument."""
-        given, actions = read_json(operation, path), list(vars(Policy()))
-        if not isinstance(given, dict):
-            raise InvalidArgument(f'{operation}: {path} has a {type(given).__name__}, wanted {{"join": [...], ...}}')
-        for action, names in given.items():
-            if action not in actions:
-                raise InvalidArgument(f"{operation}: {path} has {action!r}, wanted one of {', '.join(actions)}")
-            if not (isinstance(names, list) and all(map(_is_name, names))):
-                raise InvalidArgument(
-                    f"{operation}: {path} has {names!r} for {action!r}, wanted a list of {', '.join(ROLES)} or "
-                    f'"{_PARTY}NAME"'
-                )
-        return Policy(**{action: tuple(names) for action, names in given.items()})
+        text = read_text(operation, path)
+        try:
+            if not text.strip():
+                raise ValueError("is empty, wanted JSON")
+            if not isinstance(given := parse_json(text + "\n"), dict):  # With a line end, errors name their line.
+                raise ValueError(f'has a {type(given).__name__}, wanted {{"join": [...], ...}}')
+            return Policy(**_actions_in(text))
+        except ValueError as error:
+            raise InvalidArgument(f"{operation}: {path} {error}") from None
 
 
-def _is_name(name: object) -> bool:
-    return isinstance(name, str) and (name in ROLES or (name.startswith(_PARTY) and name != _PARTY))
+def _actions_in(text: str) -> dict[str, tuple[str, ...]]:
+    """Walks the tokens of a valid JSON object, because `json` keeps neither lines nor repeated keys."""
+
+    def wrong(token: re.Match[str], wanted: str) -> ValueError:
+        line = text.count("\n", 0, token.start()) + 1
+        return ValueError(f"has {token[0]} in line {line}, wanted {wanted}")
+
+    actions: dict[str, tuple[str, ...]] = {}
+    tokens = _TOKEN.finditer(text, text.index("{") + 1)
+    while (token := next(tokens))[0] != "}":
+        if (action := json.loads(token[0])) not in vars(Policy()):
+            raise wrong(token, f"one of {', '.join(vars(Policy()))}")
+        if action in actions:
+            raise wrong(token, "each key once, and this one is repeated")
+        if (token := next(tokens))[0] != "[":
+            raise wrong(token, f'a list for "{action}"')
+        names = []
+        while (token := next(tokens))[0] != "]":
+            name = json.loads(token[0]) if token[0].startswith('"') else ""
+            if wanted := _wanted_instead(name):
+                raise wrong(token, wanted)
+            names.append(unquote(name))
+        actions[action] = tuple(names)
+    return actions
+
+
+def _wanted_instead(name: str) -> str:
+    """Empty for a valid entry. A company's CA may issue names that `pycoll keys` does not, such as "Clinic A"."""
+    if name in ROLES:
+        return ""
+    if not name.startswith(_PARTY) or not (party := name.removeprefix(_PARTY)):
+        return f'{", ".join(ROLES)} or "{_PARTY}NAME"'
+    if party != party.strip() or not party.isprintable():
+        return "a name without surrounding spaces or invisible characters"
+    if sign := _LIST_OR_PATTERN.search(party):
+        return f"one whole name in each entry; if {sign[0]!r} is part of the name, write it as {quote(sign[0])}"
+    return "a name of at most 64 characters" if len(unquote(party)) > 64 else ""
+
+
+@cache
+def _denied_parties(deny: tuple[str, ...]) -> frozenset[str]:
+    """An entry such as "party:a b" may mean one party or two, so it denies in both readings."""
+    names = [_folded(name.removeprefix(_PARTY)) for name in deny if name.startswith(_PARTY)]
+    return frozenset([*names, *re.findall(r"[\w.@-]+", " ".join(names))])
+
+
+def _folded(name: str) -> str:
+    return unicodedata.normalize("NFKC", name).casefold()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -16,7 +17,7 @@ from ..threads import PerProcess, start_thread
 from .audit import AuditLog, owner_of
 from .audit_format import DRAWN, SIGNING_ROLES
 from .authority import Authority
-from .certificates import CERTIFICATE, DER, KEY, REVOCATIONS, fingerprint
+from .certificates import CERTIFICATE, DER, KEY, REVOCATIONS
 from .credentials import Credentials, read_revocations
 from .guard import Guard, facts_of
 from .policy import POLICY, Policy
@@ -42,7 +43,7 @@ class Sources:
 
     def read_policy(self, operation: str) -> Policy | None:
         path = self.policy_file
-        return Policy.read(operation, path) if path and (self.policy or path.exists()) else None
+        return Policy.read(operation, path) if path and (self.policy or os.path.lexists(path)) else None
 
 
 _guards: PerProcess[dict[Sources, Guard]] = PerProcess(lambda _: None)
@@ -65,7 +66,8 @@ def guard_of_rank(sources: Sources, operation: str = "init") -> Guard:
     if sources not in guards:
         files = _Files(sources)
         guard = guard_of_caller(operation, sources)
-        if sources.audit and not guard.objection():  # One that will be refused must not spoil the log by signing it.
+        # One that will be refused must not spoil the log by signing it.
+        if sources.audit and not (guard.credentials.flaw() or guard.exclusion()):
             _open_audit(operation, guard, sources, sources.audit)
         start_thread("pycoll guard", lambda: files.follow(guard))
         guards[sources] = guard
@@ -79,7 +81,8 @@ def _open_audit(operation: str, guard: Guard, sources: Sources, path: Path) -> N
             f"{operation}: PYCOLL_AUDIT is set for {guard.identity}, wanted a member or an admin to sign it"
         )
     owner = DRAWN if sources.is_drawn else guard.authority
-    if owner_of(path) not in ("", owner):
+    _, known = guard.credentials.fingerprints
+    if owner_of(path) not in ("", owner, *known):
         sentence = f"{operation}: {path} is the audit log of another secret or CA, wanted a file for this one"
         if not sources.joins:
             raise InvalidArgument(sentence)
@@ -98,7 +101,7 @@ def _open_audit(operation: str, guard: Guard, sources: Sources, path: Path) -> N
 
 
 class _Files:
-    """A file that cannot be read leaves things as they were, since it may be half written."""
+    """A file that cannot be read may be half written, so it is read again before access is suspended."""
 
     def __init__(self, sources: Sources) -> None:
         self._sources, self._folder = sources, sources.folder
@@ -109,41 +112,46 @@ class _Files:
             self._takers |= {sources.folder / name: self._take_identity for name in (CERTIFICATE, KEY)}
             self._takers[sources.folder / REVOCATIONS] = self._take_revocations
         self._stamps = {path: _stamp(path) for path in self._takers}
+        self._failed: set[Path] = set()
 
     def follow(self, guard: Guard) -> None:
         while True:
             time.sleep(_REVIEW)
-            before, self._stamps = self._stamps, {path: _stamp(path) for path in self._takers}
-            for take in dict.fromkeys(
-                take for path, take in self._takers.items() if before[path] != self._stamps[path]
-            ):
-                try:
-                    take(guard)
-                except (Error, OSError) as error:
-                    log.warning("%s; the previous one stays in effect", error)
+            self._reload(guard)
             try:
                 guard.review()
+                guard.unreadable &= {path.name for path in self._failed}  # Corrected files are in effect only now.
             except Exception as error:  # Later verdicts need this thread.
                 log.warning("secure: the members' certificates could not be rechecked: %r", error)
+
+    def _reload(self, guard: Guard) -> None:
+        before, self._stamps = self._stamps, {path: _stamp(path) for path in self._takers}
+        failed, self._failed = self._failed, set()
+        for path, take in self._takers.items():
+            if not (has_changed := before[path] != self._stamps[path]) and path not in failed:
+                continue
+            try:
+                take(guard)
+            except (Error, OSError) as error:
+                if take == self._take_identity:
+                    log.warning("%s; the previous one stays in effect", error)
+                    continue
+                self._failed.add(path)
+                if path in failed and (has_changed or path.name not in guard.unreadable):
+                    log.warning("%s; until it is corrected, all but a job's current members are refused", error)
+                    guard.unreadable |= {path.name}
 
     def _take_policy(self, guard: Guard) -> None:
         guard.set_policy(self._sources.read_policy("secure") or guard.policy)
 
     def _take_revocations(self, guard: Guard) -> None:
         assert self._folder
-        if (revocations := read_revocations("secure", self._folder, guard.credentials.authority)) is not None:
+        for revocations in read_revocations("secure", self._folder, guard.credentials.known):
             guard.offer_revocations(revocations.public_bytes(DER))
 
     def _take_identity(self, guard: Guard) -> None:
         assert self._folder
-        new = Credentials.read("secure", self._folder)
-        if new.certificate != guard.credentials.certificate:
-            is_same = new.certificate.subject == guard.credentials.certificate.subject
-            if not is_same or fingerprint(new.authority.public_key()) != guard.authority:
-                raise InvalidArgument(f"secure: {self._folder / CERTIFICATE} has a different party, role or CA")
-            if flaw := new.flaw():
-                raise InvalidArgument(f"secure: {self._folder / CERTIFICATE} {flaw}")
-        guard.renew(new)
+        guard.renew(Credentials.read("secure", self._folder))
 
 
 def _stamp(path: Path) -> tuple[int, int, int] | None:

@@ -7,7 +7,7 @@ from support.secure_jobs import SECRET, command, keys, parties
 
 import pycoll
 from pycoll.security.authority import Authority
-from pycoll.security.certificates import Identity, fingerprint
+from pycoll.security.certificates import Identity, fingerprint, identity_of
 from pycoll.security.credentials import Credentials
 from pycoll.security.policy import Policy
 
@@ -42,7 +42,7 @@ def test_revoking_a_party_takes_all_of_its_certificates(tmp_path):
     for party in ("alice", "bob"):
         shutil.copy(tmp_path / "ca/crl.pem", tmp_path / party)
     assert refusal("show", tmp_path / "bob").endswith("is revoked\n") and keys("show", tmp_path / "alice")
-    assert Credentials.read("test", tmp_path / "alice").is_revoked(first.serial_number)
+    assert Credentials.read("test", tmp_path / "alice").revocations.covers(identity_of(first))
 
 
 def test_what_is_refused(tmp_path):

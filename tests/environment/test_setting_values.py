@@ -80,7 +80,7 @@ def test_levels_lists_and_paths(read, tmp_path):
     assert (settings.trace.flight_dir, settings.interfaces, settings.key.secret) == (
         tmp_path / "f",
         ("eth0", "eth1"),
-        " S",
+        "S",
     )
 
 

@@ -38,9 +38,9 @@ def test_renewal_revocation_and_eviction_reach_ranks_without_a_connection(tmp_pa
 
         def revoke(who):
             keys("revoke", who, "--ca", tmp_path / "ca")
-            revocations = read_revocations("test", tmp_path / "ca", guard.credentials.authority)
+            (revocations,) = read_revocations("test", tmp_path / "ca", guard.credentials.known)
             guard.offer_revocations(revocations.public_bytes(DER))
-            until(lambda: guard.credentials.revocations == revocations)
+            until(lambda: revocations in guard.credentials.lists)
             guard.cut_off()
 
         guard.spread = lambda _: None  # Rank 0 has to decide by itself.

@@ -27,7 +27,7 @@ def encryption(*, between_hosts: bool) -> Check:
 
 
 def _of_secure_job() -> Check:
-    from ...security.guard import openssl_version  # These import cryptography.
+    from ...security.chains import openssl_version  # These import cryptography.
     from ...security.rank_guard import Sources, guard_of_caller
 
     found = f"TLS 1.3 by {openssl_version()}"

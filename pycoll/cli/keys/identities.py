@@ -16,7 +16,8 @@ from ...security import certificates
 from ...security.authority import Authority, new_key, signing_request
 from ...security.authority_folder import AuthorityFolder
 from ...security.certificates import AUTHORITY, CERTIFICATE, KEY, REQUEST, REVOCATIONS, ROLES, write_public
-from ...security.credentials import Credentials
+from ...security.chains import chain_error
+from ...security.rank_guard import Sources, guard_of_caller
 from ..error import CommandError
 
 _MOST_DAYS = 36500
@@ -80,12 +81,12 @@ def sign(args: argparse.Namespace) -> None:
         _check_key(kept, party, certificates.fingerprint(asked.public_key()), is_new=args.new_key)
     role = args.role or _former_role(kept, party, path.parent / CERTIFICATE)
     certificate = authority.issue(asked.public_key(), party, role, args.days)
-    results = {AUTHORITY: authority.certificate}
+    results = {AUTHORITY: authority.chain}
     if kept:
         kept.keep(certificate)
-        results[REVOCATIONS] = kept.revocations
-    for name, public in (results | {CERTIFICATE: certificate}).items():
-        write_public(path.parent / name, public)
+        results[REVOCATIONS] = kept.revocations, *kept.other_lists
+    for name, public in (results | {CERTIFICATE: (certificate,)}).items():
+        write_public(path.parent / name, *public)
     print(f"{path.parent} has {CERTIFICATE}, {' and '.join(results)}: {_described(certificate)}")
 
 
@@ -100,7 +101,7 @@ def revoke(args: argparse.Namespace) -> None:
     """add certificates to the CA's revocation list"""
     kept, file = AuthorityFolder(args.ca), Path(args.who)
     revoked = [certificates.read_certificate("keys", file)] if file.is_file() else kept.issued_to(args.who)
-    if not revoked or not certificates.is_issued_by(revoked[0], kept.authority.certificate):
+    if not revoked or chain_error(revoked[:1], [kept.authority.certificate]):
         raise CommandError(f"{args.who} is neither a party with a valid certificate from {args.ca} nor a file")
     kept.revoke(revoked)
     print(f"{counted(len(revoked), 'certificate')} revoked; copy {args.ca / REVOCATIONS} into the parties' folders")
@@ -108,11 +109,13 @@ def revoke(args: argparse.Namespace) -> None:
 
 def show(args: argparse.Namespace) -> None:
     """show the identity in a folder, and whether it is valid"""
-    credentials = Credentials.read("keys", args.folder)
+    credentials = guard_of_caller("keys", Sources(folder=args.folder)).credentials
     if flaw := credentials.flaw():
         raise CommandError(f"the certificate of {certificates.identity_of(credentials.certificate)} {flaw}")
     authority = certificates.fingerprint(credentials.authority.public_key())
     print(f"{_described(credentials.certificate)}, issued by the CA {authority}")
+    if limit := credentials.flaw("ssl_client") or credentials.flaw("ssl_server"):
+        print(f"a job's ranks cannot use it, because it {limit}")
 
 
 def _check_key(kept: AuthorityFolder, party: str, key: str, *, is_new: bool) -> None:

@@ -106,13 +106,13 @@ class RunningJob:
         return {rank: answers[at.name] for rank, at in self.ranks.items() if at.name in answers}
 
 
-def _guard_of(credentials: list[str] | None) -> Any:
+def _guard_of(credentials: list[list[str]] | None) -> Any:
     if not credentials:
         return None
     from ...security.credentials import Credentials  # These import cryptography.
     from ...security.guard import Guard
 
-    return Guard(Credentials.from_der(*map(bytes.fromhex, credentials)))
+    return Guard(Credentials.from_hex(credentials))
 
 
 def running_jobs(guard: Any = None) -> list[RunningJob]:

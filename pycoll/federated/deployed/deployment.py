@@ -17,6 +17,7 @@ from ...environment import variables
 from ...environment.settings import set_up_logging
 from ...errors import InvalidArgument
 from ...key import Key
+from ...logger import log
 from ...security.data_keys import Encrypt
 
 if TYPE_CHECKING:
@@ -131,10 +132,14 @@ def guard_of(deployment: Server | Party) -> Guard:
         raise InvalidArgument(f"{who}: there is no identity, wanted a folder with a certificate from `pycoll keys`")
     audit = path_of(deployment.audit, "PYCOLL_AUDIT") if isinstance(deployment, Server) else None
     guard = guard_of_rank(Sources("", folder, variables.path("PYCOLL_POLICY"), audit), who)
-    if flaw := guard.credentials.flaw():
+    if flaw := guard.credentials.flaw("ssl_server" if is_server else "ssl_client"):
         raise InvalidArgument(f"{who}: the certificate of {guard.identity} {flaw}")
     if denial := guard.denial(guard.identity, ["join" if is_server else "train"]):
         raise InvalidArgument(f"{who}: {denial.sentence}; wanted the role {'member' if is_server else 'client'}")
+    if isinstance(deployment, Server) and (unknown := guard.policy.denied_beyond(deployment.parties)):
+        log.warning(
+            "Server: the policy denies %s, but no party has such a name; check the spelling", ", ".join(unknown)
+        )
     return guard
 
 

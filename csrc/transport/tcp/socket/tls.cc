@@ -45,6 +45,7 @@ Tls::Failure failure_of_error(unsigned long reason) {
   switch (reason) {  // Alerts are numbered in RFC 8446, 6.
     case kNoPeerCertificate: return {"no certificate", "it has shown no certificate"};
     case kAlerts + 42: return {"expired", "it refuses this process's certificate, as when that is not valid yet"};
+    case kAlerts + 43: return {"foreign", "it refuses this process's certificate, whose key usage does not fit"};
     case kAlerts + 44: return {"revoked", "it refuses this process's certificate, which is revoked"};
     case kAlerts + 45: return {"expired", "it refuses this process's certificate, which has expired"};
     case kAlerts + 48: return {"foreign", "it trusts another authority, or it has another PYCOLL_SECRET"};

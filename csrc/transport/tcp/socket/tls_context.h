@@ -3,15 +3,31 @@
 #include <memory>
 #include <mutex>
 #include <string>
+#include <vector>
 
 #include "core/openssl.h"
 
 namespace pycoll::tcp {
 
-// All in DER. revocations: the authority's list, or "".
-struct Credentials {
-  std::string certificate, key, authority, revocations;
+// All in DER. chain: a certificate, then intermediate CAs. authorities: the trust anchors, which need not be roots.
+struct Certificates {
+  std::vector<std::string> chain, authorities, revocations;
 };
+
+struct Credentials {
+  Certificates certificates;
+  std::string key;  // DER
+};
+
+// OpenSSL's X509_V_ERR number, which is 0 for a valid chain, and its text.
+struct ChainError {
+  int code;
+  std::string text;
+};
+
+// Verifies as a handshake does. purpose: "ssl_client" or "ssl_server"; "" ignores purposes and dates, as is right for a
+// signature made in the past. Raises as TlsContext does.
+ChainError verify_chain(const Certificates& certificates, const std::string& purpose);
 
 // Who is at the other end. It is only a claim until the handshake has ended well.
 struct PeerCertificate {
