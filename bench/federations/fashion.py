@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import functools
 import gzip
+import itertools
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
@@ -25,18 +27,30 @@ def images(part: str) -> tuple[torch.Tensor, torch.Tensor]:
     return torch.from_numpy(x), torch.from_numpy(read("labels-idx1", 8).astype(np.int64))
 
 
-def network(seed: int) -> torch.nn.Module:
+def network(seed: int, widths: Sequence[int] = (200,)) -> torch.nn.Module:
     torch.manual_seed(seed)
-    return torch.nn.Sequential(torch.nn.Linear(784, 200), torch.nn.ReLU(), torch.nn.Linear(200, 10))
+    layers = []
+    for inputs, outputs in itertools.pairwise((784, *widths, 10)):
+        layers += [torch.nn.Linear(inputs, outputs), torch.nn.ReLU()]
+    return torch.nn.Sequential(*layers[:-1])
 
 
-def train_epoch(model: torch.nn.Module, rows: np.ndarray, random: np.random.Generator) -> None:
-    """torch's usual loop."""
-    (x, y), optimizer = images("train"), torch.optim.SGD(model.parameters(), LR)
+def train_epoch(
+    model: torch.nn.Module, rows: np.ndarray, random: np.random.Generator, data: Sequence[torch.Tensor] = ()
+) -> None:
+    """Plain SGD. torch.optim would import torch._dynamo, which a ClientApp would pay for in every round."""
+    x, y = data or images("train")
     for batch in torch.from_numpy(rows[random.permutation(len(rows))]).split(BATCH):
-        optimizer.zero_grad()
+        model.zero_grad()
         torch.nn.functional.cross_entropy(model(x[batch]), y[batch]).backward()
-        optimizer.step()
+        with torch.no_grad():
+            for parameter in model.parameters():
+                parameter.add_(parameter.grad, alpha=-LR)
+
+
+def loss(model: torch.nn.Module, x: torch.Tensor, y: torch.Tensor) -> float:
+    with torch.no_grad():
+        return float(torch.nn.functional.cross_entropy(torch.cat([model(batch) for batch in x.split(BATCH)]), y))
 
 
 def accuracy(model: torch.nn.Module, validates: bool = False) -> float:

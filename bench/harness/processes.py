@@ -45,15 +45,16 @@ class ProcessTree(subprocess.Popen):
     def end(self, grace: float = GRACE) -> None:
         """Sends SIGTERM to what still runs, and SIGKILL after `grace` seconds."""
         kill_at = time.monotonic() + grace
-        _send(self._running(), signal.SIGTERM)
-        while (left := self._running()) and time.monotonic() < kill_at + KILL_TIMEOUT:
+        _send(self.running(), signal.SIGTERM)
+        while (left := self.running()) and time.monotonic() < kill_at + KILL_TIMEOUT:
             if time.monotonic() >= kill_at:
                 _send(left, signal.SIGKILL)
             time.sleep(0.02)
         for pipe in filter(None, (self.stdout, self.stderr)):
             pipe.close()
 
-    def _running(self) -> set[int]:
+    def running(self) -> set[int]:
+        """The ids of the process and its descendants."""
         wanted = f"{MARK}={self._mark}".encode()
         found = {self.pid} if self.poll() is None else set()
         for path in Path("/proc").glob("[0-9]*"):
