@@ -72,7 +72,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
         metavar="FOLDER",
         help="certificate folder with the role client (default: PYCOLL_IDENTITY)",
     )
-    add("--state", type=Path, metavar="FILE", help="file that keeps the error-feedback residual across restarts")
+    add("--state", type=Path, metavar="FILE", help="file that keeps the privacy ledger and the error feedback")
     add("--encrypt", type=Path, metavar="FILE", help="encrypt --state with this key file from `pycoll keys data`")
     add(
         "--timeout",
@@ -80,6 +80,9 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
         **seconds,
         help="timeout for connecting to the server (default: %(default)g)",
     )
+    add("--budget", type=float, metavar="EPSILON", help="refuse rounds beyond this privacy budget; needs --state")
+    add("--delta", type=float, default=Party.delta, help="the delta of --budget (default: %(default)g)")
+    add("--least-noise", type=float, metavar="NOISE", help="refuse a method with a smaller noise multiplier")
     add("script", help="the Python script to run")
     add("arguments", nargs=argparse.REMAINDER, help="arguments for the script")
 
@@ -111,6 +114,7 @@ def _deployment(args: argparse.Namespace) -> Server | Party:
         raise CommandError("there is no identity, wanted --identity with a folder from `pycoll keys`")
     files = identity, path_of(args.state), path_of(args.encrypt)
     if args.action == "join":
-        return Party(args.server, *files, args.timeout)
+        limits = {"budget": args.budget, "delta": args.delta, "least_noise": args.least_noise}
+        return Party(args.server, *files, args.timeout, **limits)
     parties, audit = _parties(args.parties), path_of(args.audit, "PYCOLL_AUDIT")
     return Server(args.port, parties, *files, audit, args.host, args.least, args.wait, args.silence, args.timeout)

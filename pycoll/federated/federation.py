@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import copy
 import os
-import secrets
 import time
 import warnings
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,17 +19,22 @@ from ..arguments import check_whole
 from ..comm import Communicator, init
 from ..deprecated import comm_was_first
 from ..errors import InvalidArgument
+from ..logger import log
 from ..messages.agreement import agreement
 from ..messages.requests import announce
 from ..messages.state_dicts import VERSION, Entries, stored
 from ..security.data_keys import Encrypt, Keys
+from .account import check_deployed, restore, spent_epsilon
+from .bounds import finite_step
 from .clients import Clients
 from .deployed.deployment import Party, Server, deployment_of
+from .deployed.ledger_file import read_ledger
 from .host import Host
+from .ledger import Ledger, counts_in
 from .links import HostLink, Link, LocalLink, RemoteLink
 from .method import Method
-from .privacy import Central
-from .rounds import Report, Round
+from .privacy import Central, Mechanism
+from .rounds import Cohort, Report, Round
 from .schema import Schema
 from .state_file import read_state, write_state
 
@@ -90,7 +95,7 @@ class Federation:
         self.round = 0  # the next one
         self._goal = 0  # the round up to which the program has called run(); a deployed process may be further
         self._asked: Counter[int] = Counter()  # rounds by client
-        self._seed = self._choice_seed()
+        self._cohort, self._ledger = Cohort(self._clients, self.parties), Ledger()
         self._host = Host(clients, self._schema)
         self._optimizer = copy.deepcopy(self.method.optimizer)  # its state is this federation's
         self._exact = self.parameters.astype(np.float64) if self.is_server else self.parameters
@@ -100,10 +105,20 @@ class Federation:
             from .deployed.journal import Journal  # These import cryptography.
 
             self._journal = Journal(deployment, self._schema)
+            self._ledger = self._journal.ledger
         elif deployment:
             from .deployed.client import Client
 
             self._client = Client(deployment, self._schema, self._host, len(clients))
+            self._ledger = self._client.ledger
+        self._checked: Method | None = None
+        self._check_method()
+
+    def _check_method(self) -> None:
+        """A program may give the server another method between rounds."""
+        if self._deployment and self.method is not self._checked:
+            check_deployed(self.method, self._schema.method.privacy)
+            self._checked = self.method
 
     def _prepare(self, clients: Clients, count: int) -> None:
         self.parameters = clients.parameters()  # flat; after run(), on all ranks, those of the last round
@@ -141,19 +156,19 @@ class Federation:
             raise
 
     def epsilon(self, delta: float) -> float:
-        """Returns the privacy budget spent so far, as the epsilon of (epsilon, delta). Call it on the server.
+        """Returns the privacy budget spent so far, as the epsilon of (epsilon, delta). It never falls.
 
-        With Central it applies to every client; with Local, to the client that was selected most often.
+        It composes the rounds as they ran, and is infinite after one without privacy. The server's holds for every
+        client. A party's covers the updates that it has sent. Other ranks raise InvalidArgument.
         """
-        privacy = self.method.privacy
-        if privacy is None:
-            raise InvalidArgument("epsilon: the method has no privacy")
-        if not self.is_server:
-            who, where = ("a party", "") if self._client else (f"rank {self._rank}", f", rank {self._server}")
-            raise InvalidArgument(f"epsilon: {who} does no privacy accounting, wanted a call on the server{where}")
-        rounds = self.round if isinstance(privacy, Central) else max(self._asked.values(), default=0)
-        interrupted = self._journal.restarts if self._journal else 0
-        return privacy.epsilon(delta, self.method.sample.rate(self._clients), rounds + interrupted)
+        if not (self.is_server or self._client):
+            raise InvalidArgument(
+                f"epsilon: rank {self._rank} does no privacy accounting, wanted a call on the server, rank "
+                f"{self._server}"
+            )
+        if self._journal and (state := self._journal.pending()):
+            restore(self._ledger, Entries("epsilon", state), self._mechanism)
+        return spent_epsilon(self._ledger, self.method.privacy, delta)
 
     def stats(self) -> dict[str, int]:
         """This rank's communicator statistics (see ``comm.stats``); none if deployed. A Report has more detail."""
@@ -168,7 +183,7 @@ class Federation:
         return self._state(stored)
 
     def _state(self, kept: Callable[[np.ndarray], np.ndarray] = np.asarray) -> dict[str, Any]:
-        return {
+        state = {
             "version": VERSION,
             "round": self.round,
             "parameters": kept(np.asarray(self._exact, np.float64)),
@@ -177,10 +192,16 @@ class Federation:
             "host": self._place,
             "residuals": {int(client): kept(array) for client, array in self._host.residuals.items()},
         }
+        if self.is_server:
+            state |= {"ledger": self._ledger.state_dict(), "wide": self._cohort.is_wide}
+        elif self._client:
+            state["party_ledger"] = self._ledger.state_dict()
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resumes from a state_dict(). Call it on the server; other ranks get what they need in the first round. With
-        error feedback each rank loads its own, or warns (RuntimeWarning) that its clients' residuals are lost.
+        error feedback each rank loads its own, or warns (RuntimeWarning) that its clients' residuals are lost. The state's
+        privacy ledger is merged with this federation's, so going back to a checkpoint gives no budget back.
 
         Raises InvalidArgument, and changes nothing, for a state that is damaged, newer, or of another model.
         """
@@ -197,6 +218,12 @@ class Federation:
             residuals = {client: kept.array(client, count).astype(np.float32) for client in kept.state}
         if round and not own:
             self._warn_of_residuals(round)
+        if self.is_server:
+            is_wide = "wide" in state and saved.flag("wide")
+            restore(self._ledger, saved, self._mechanism)
+            self._cohort.is_wide = is_wide
+        elif "party_ledger" in state:
+            self._ledger.merge(counts_in(saved.part("party_ledger")))
         self.round, self._goal, self._exact, self._asked = round, round, parameters, rounds
         self.parameters = self._exact.astype(self.parameters.dtype)
         self._optimizer.state, self._host.residuals = optimizer, residuals
@@ -221,8 +248,16 @@ class Federation:
             raise InvalidArgument(
                 f"Federation.load: {path} is a host's state, wanted the server's on rank {self._server}"
             )
+        ahead = read_ledger(Path(path), "Federation.load") if self.is_server and "server" in state else Counter()
         self.load_state_dict(state)
+        self._ledger.merge(ahead)
         return self.round
+
+    @property
+    def _mechanism(self) -> Mechanism:
+        privacy = self.method.privacy
+        rate = self.method.sample.rate(self._clients) if isinstance(privacy, Central) else 1
+        return Mechanism.of(self._schema.method.privacy, privacy, rate)
 
     @property
     def _place(self) -> list[int]:
@@ -254,7 +289,10 @@ class Federation:
         link: Link = RemoteLink(self._comm, hosts) if hosts else LocalLink(self._host.answer)
         reports = []
         for _ in range(rounds):
-            reports.append(self._one_round(link))
+            reports.append(report := self._one_round(link))
+            if report.void:
+                causes = [report.void, *(report.missing[client] for client in report.refused[:3])]
+                log.warning("federation: round %d is void: %s", report.round, "; ".join(causes))
             if on_round is not None:
                 on_round(reports[-1])
         link.stop(self.round, self.parameters)
@@ -276,32 +314,44 @@ class Federation:
             gateway.stop(self.round, self.parameters)
         return reports
 
-    def _choice_seed(self) -> int:
-        if self.method.seed is not None:
-            return self.method.seed
-        # Accounts of privacy suppose that nobody knows who was asked.
-        return secrets.randbits(128) if self.method.privacy and self.is_server else 0
+    def _sampler(self) -> np.random.Generator:
+        """Amplification needs samples that are secret and independent, also in a round that is repeated."""
+        seed, privacy = self.method.seed, self.method.privacy
+        if seed is None and privacy:
+            return np.random.default_rng()
+        is_central = isinstance(privacy, Central)
+        return np.random.default_rng([seed or 0, self._ledger.rounds().total() if is_central else self.round])
+
+    def _step(self, update: np.ndarray, report: Report) -> None:
+        with np.errstate(over="ignore"):
+            report.norm = float(np.linalg.norm(update))
+        if stepped := finite_step(self._optimizer, self._exact, update, self.parameters.dtype):
+            self._exact, self.parameters = stepped
+        else:
+            report.void = "the model or the optimizer's state would not be finite; max_norm would bound the updates"
 
     def _one_round(self, link: Link, await_missing: Callable[[], list[int]] = list) -> Report:
         """await_missing: is called after a void attempt, and gives the clients that are there for another, if any."""
         begin, sent, received = time.monotonic(), link.sent, link.received
-        random, sample = np.random.default_rng([self._seed, self.round]), self.method.sample
+        self._check_method()
+        random, sample, mechanism = self._sampler(), self.method.sample, self._mechanism
         report = Report(self.round, sample.draw(random, self._clients))
         schema = replace(self._schema, method=self.method)  # A program may give the server another one between runs.
         for left in reversed(range(_ATTEMPTS)):
-            round = Round(link, schema, report, self._clients, self.parties)
+            self._ledger.record_round(mechanism)
+            round = Round(link, schema, report, self._cohort, partial(self._ledger.record_updates, mechanism))
             self._asked.update(report.asked)
             if (update := round.update(self.parameters)) is not None or not (left and (present := await_missing())):
                 break
             chosen = report.asked
             # The same sample could miss them again. Central's account holds only for one that is drawn from all.
-            if len(chosen) < self._clients and not isinstance(self.method.privacy, Central):
+            if isinstance(self.method.privacy, Central):
+                chosen = sample.draw(random, self._clients)
+            elif len(chosen) < self._clients:
                 chosen = [present[each] for each in sample.draw(random, len(present))]
             report = Report(self.round, chosen, late=report.late, missing=report.missing)
         if update is not None:
-            report.norm = float(np.linalg.norm(update))
-            self._exact = self._optimizer.step(self._exact, update)
-            self.parameters = self._exact.astype(self.parameters.dtype)
+            self._step(update, report)
         if self.method.count_labels and self.round == 0:
             round.count_labels()
         self.round += 1

@@ -12,6 +12,7 @@ from ..arguments import check_whole
 from ..errors import InvalidArgument
 from ..trace.codec_span import CodecSpan
 from .aggregate import is_finite
+from .bounds import bounded_samples, bounded_update
 from .fusion import Fisher
 from .links import HostLink
 from .privacy import Local
@@ -82,10 +83,14 @@ class Host:
         if vector is None:
             reply.samples = REFUSED
         elif request.kind == Kind.MASKED:
-            from .secure.round import Unreadable
+            from .secure.round import Overflow, Unreadable
 
+            if request.topic == Topic.UPDATE:  # The server cannot bound what is masked.
+                vector = bounded_update(self._method, vector)
             try:
-                reply.body = self._secure.masked(client, blob, vector, weight)
+                reply.body = self._secure.masked(client, blob, vector, bounded_samples(self._method, weight))
+            except Overflow as error:
+                reply.samples = error.status
             except Unreadable as error:
                 reply.samples = 1 + error.sender
         elif request.topic == Topic.UPDATE:

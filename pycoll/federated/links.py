@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from typing import Protocol
 
@@ -15,6 +15,9 @@ from ..messages.requests import Requester, Responder
 from .protocol import Kind, Reply, Request
 
 LOOK = 0.02  # seconds between two looks at whether a host has taken its request
+
+#: Is called with the clients that a request is about to reach. If it raises, they do not get the request.
+Record = Callable[[Collection[int]], None]
 
 
 class Link(Protocol):
@@ -28,7 +31,7 @@ class Link(Protocol):
     def received(self) -> int:
         """Bytes."""
 
-    def post(self, request: Request) -> set[int]:
+    def post(self, request: Request, record: Record) -> set[int]:
         """Sends it to all ranks that host one of its clients; the clients it goes to. Does not wait."""
 
     def next(self, until: float | None) -> Reply | None:
@@ -47,7 +50,8 @@ class LocalLink:
         self._answer = answer
         self._replies: Iterator[Reply] = iter(())
 
-    def post(self, request: Request) -> set[int]:
+    def post(self, request: Request, record: Record) -> set[int]:
+        record(request.clients)
         self._replies = self._answer(request)
         return set(request.clients)
 
@@ -74,12 +78,13 @@ class RemoteLink:
     def received(self) -> int:
         return self._messages.received_bytes
 
-    def post(self, request: Request) -> set[int]:
+    def post(self, request: Request, record: Record) -> set[int]:
         reached: set[int] = set()
         for index, host in enumerate(self._hosts):
             mine = {c: blob for c, blob in request.clients.items() if c % len(self._hosts) == index}
             # A rank that has not even taken the last request would only fall further behind.
             if mine and self._messages.taken(host):
+                record(mine)
                 self._messages.send(replace(request, clients=mine).encode(), host)
                 reached |= mine.keys()
         return reached

@@ -24,8 +24,8 @@ class Secure:
 
     survivors: the fraction of a round's clients that must stay to the end; the larger it is, the more clients must
     collude with the server to reveal an update. bits: the width of the transmitted integers, 32 or 64. range: the
-    largest magnitude that an element of update * samples may have (of update alone, under `privacy`); a smaller range
-    gives finer quantization.
+    largest magnitude that an element of an update may have; a smaller range gives finer quantization. Once a client's
+    update * samples exceeds it, the federation widens its sums to 64 bits.
     """
 
     survivors: float = 2 / 3
@@ -62,6 +62,9 @@ class Method:
     evaluate_every: after so many rounds all clients evaluate the model on their test data; 0 is never. count_labels:
     the number of classes whose samples are counted in round 0, by a secure sum over all clients; 0 is none.
 
+    max_norm: an update with a larger L2 norm is scaled down to it. max_samples: no client weighs more than so many
+    samples. The server enforces both; under `secure` the clients do, and the server can bound only the sums.
+
     seed: seeds client selection, which only the server performs; the same seed gives the same selection. None means 0,
     or with privacy a seed from the system's entropy, because privacy accounting assumes a secret selection.
     """
@@ -80,6 +83,8 @@ class Method:
     downlink: Codec | None = None
     evaluate_every: int = 0
     count_labels: int = 0
+    max_norm: float | None = None
+    max_samples: int | None = None
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "codec", named(self.codec))
@@ -107,6 +112,10 @@ class Method:
             raise InvalidArgument(f"Method: privacy adds no noise to {what}; use one of the two")
         if self.deadline is not None:
             check_number("Method", "deadline", self.deadline, above=0)
+        if self.max_norm is not None:
+            check_number("Method", "max_norm", self.max_norm, above=0)
+        if self.max_samples is not None:
+            check_whole("Method", "max_samples", self.max_samples, 1)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(vars(Method()) | state)  # A pickle of an earlier release lacks some fields.

@@ -8,8 +8,10 @@ dp-accounting (Renyi differential privacy, Mironov 2017; Mironov et al. 2019).
 from __future__ import annotations
 
 import logging
+import math
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -33,8 +35,7 @@ class Privacy:
 
     def clipped(self, update: np.ndarray) -> np.ndarray:
         """Returns the update, scaled down if its norm exceeds `clip`."""
-        norm = float(np.linalg.norm(update.astype(np.float64)))
-        return update if norm <= self.clip else update * update.dtype.type(self.clip / norm)
+        return clipped(update, self.clip)
 
     def noisy(self, update: np.ndarray, *numbers: int) -> np.ndarray:
         """Returns the update plus noise. numbers: further inputs to the random generator if a seed is given."""
@@ -53,11 +54,7 @@ class Central(Privacy):
     """
 
     def epsilon(self, delta: float, rate: float, rounds: int) -> float:
-        accounting = _accounting()
-        event = accounting.GaussianDpEvent(self.noise)
-        if rate < 1:
-            event = accounting.PoissonSampledDpEvent(rate, event)
-        return _spent(accounting, event, rounds, delta)
+        return epsilon_of({Mechanism.of(self, self, rate): rounds}, delta)
 
 
 class Local(Privacy):
@@ -68,20 +65,60 @@ class Local(Privacy):
     """
 
     def epsilon(self, delta: float, rate: float, rounds: int) -> float:
-        accounting = _accounting()
-        return _spent(accounting, accounting.GaussianDpEvent(self.noise / 2), rounds, delta)
+        return epsilon_of({Mechanism.of(self, self, rate): rounds}, delta)
 
 
-def _spent(accounting: Any, event: Any, rounds: int, delta: float) -> float:
-    from dp_accounting import rdp
+class Mechanism(NamedTuple):
+    """What decides a round's cost. kind: "none", "central" or "local". rate: of Poisson sampling."""
 
-    accountant = rdp.RdpAccountant()
+    kind: str
+    noise: float = 0.0
+    rate: float = 1.0
+
+    @staticmethod
+    def of(at_clients: Privacy | None, at_server: Privacy | None, rate: float) -> Mechanism:
+        """The two differ if a program replaces the server's method: clients go on clipping as they did."""
+        if isinstance(at_clients, Local):
+            return Mechanism("local", float(at_clients.noise))
+        if at_clients and isinstance(at_server, Central):
+            scale = 1 if at_server.clip == at_clients.clip else at_server.clip / at_clients.clip
+            return Mechanism("central", float(at_server.noise * scale), float(rate))
+        return NO_PRIVACY
+
+    def __str__(self) -> str:
+        sampling = f" at sampling rate {self.rate:g}" * (self.rate < 1)
+        return "no privacy" if self == NO_PRIVACY else f"{self.kind} noise {self.noise:g}{sampling}"
+
+
+NO_PRIVACY = Mechanism("none")
+
+
+def clipped(update: np.ndarray, most: float) -> np.ndarray:
+    """The finite update, scaled down if its L2 norm exceeds `most`."""
+    with np.errstate(over="ignore"):
+        norm = float(np.linalg.norm(update.astype(np.float64, copy=False)))
+    if norm <= most:
+        return update
+    if most / norm < np.finfo(update.dtype).tiny:  # The norm has overflowed, or the factor would underflow.
+        update = update / np.abs(update).max()
+        norm = float(np.linalg.norm(update.astype(np.float64, copy=False)))
+    return update * update.dtype.type(most / norm)
+
+
+def epsilon_of(rounds: Mapping[Mechanism, int], delta: float) -> float:
+    """Composes so many rounds of each mechanism."""
+    if any(count and not mechanism.noise for mechanism, count in rounds.items()):
+        return math.inf
+    accounting = _accounting()
+    accountant = accounting.rdp.RdpAccountant()
     log = logging.getLogger("absl")
     level = log.level
     log.setLevel(logging.ERROR)  # it warns of orders that it leaves out, which costs a little tightness and no truth
     try:
-        if rounds:
-            accountant.compose(accounting.SelfComposedDpEvent(event, rounds))
+        for (kind, noise, rate), count in sorted(rounds.items()):  # A fixed order rounds alike after a restart.
+            event = accounting.GaussianDpEvent(noise / 2 if kind == "local" else noise)
+            if count:
+                accountant.compose(accounting.PoissonSampledDpEvent(rate, event) if rate < 1 else event, count)
         return float(accountant.get_epsilon(delta))
     finally:
         log.setLevel(level)

@@ -16,6 +16,8 @@ HEADER, COMMON = -2, -1  # keys of a message's parts; what is for one client has
 NOTHING = np.empty(0, np.uint8)
 # In a reply's samples: the client has left the round; its update had elements that are not finite.
 DROPPED, REFUSED = -1, -2
+# Its privacy limits forbid the round; its vector is beyond the range of a secure sum; only vector * weight is.
+DECLINED, OUT_OF_RANGE, TOO_HEAVY = -3, -4, -5
 
 
 class Kind(IntEnum):

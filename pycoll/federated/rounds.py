@@ -13,11 +13,13 @@ import numpy as np
 
 from .. import codec as codecs
 from ..errors import TransportError
+from ..logger import log
 from .aggregate import Accumulator, TooFewUpdates, is_finite
+from .bounds import bounded_samples, bounded_update
 from .fusion import Fisher
-from .links import LOOK, Link
+from .links import LOOK, Link, Record
 from .privacy import Central
-from .protocol import NOTHING, REFUSED, Kind, Reply, Request, Topic
+from .protocol import DECLINED, NOTHING, OUT_OF_RANGE, REFUSED, TOO_HEAVY, Kind, Reply, Request, Topic
 from .schema import Schema
 
 _NOT_FINITE = "sent an update that is not finite"
@@ -47,13 +49,22 @@ class Report:
         vars(self).update(vars(Report(0, [])) | state)  # A pickle of an earlier release lacks some fields.
 
 
-class Round:
-    """It fills in `report`. parties: the names of the clients, if they have any."""
+@dataclass
+class Cohort:
+    """What rounds know of all clients. parties: their names, if any. is_wide: one has needed a wide secure sum."""
 
-    def __init__(self, link: Link, schema: Schema, report: Report, clients: int, parties: Sequence[str]) -> None:
+    count: int
+    parties: Sequence[str]
+    is_wide: bool = False
+
+
+class Round:
+    """It fills in `report`. record: is told of clients before they are asked for an update."""
+
+    def __init__(self, link: Link, schema: Schema, report: Report, cohort: Cohort, record: Record) -> None:
         self.report = report
         self._link, self._schema, self._method = link, schema, schema.method
-        self._clients, self._parties = clients, parties
+        self._cohort, self._clients, self._parties, self._record = cohort, cohort.count, cohort.parties, record
 
     def update(self, parameters: np.ndarray) -> np.ndarray | None:
         """The aggregated update, float64[count]; None if the round is void."""
@@ -147,28 +158,40 @@ class Round:
             return _NOT_FINITE
         if self._method.privacy and reply.samples != 1:
             return f"sent the weight {reply.samples}, wanted 1 as all have with privacy"
-        accumulator.add(update, reply.samples, *fisher)
+        accumulator.add(bounded_update(self._method, update), reply.samples, *fisher)
         return ""
 
     def _secure_mean(self, common: np.ndarray) -> tuple[np.ndarray | None, int]:
         if not (summed := self._secure_sum(Topic.UPDATE, self.report.asked, common)):
             return None, 0
         total, weight, self.report.reported = summed
-        return total / weight if weight else None, weight
+        most = 1 if self._method.privacy else self._method.max_samples
+        if most and weight > most * (clients := len(self.report.reported)):
+            self.report.void = f"{clients} clients have the weight {weight} in all, wanted at most {most} each"
+        return bounded_update(self._method, total / weight) if weight else None, weight
 
     def _secure_sum(
         self, topic: Topic, clients: list[int], common: np.ndarray
     ) -> tuple[np.ndarray, int, list[int]] | None:
-        from .secure.round import TooFewShares, secure_sum
+        from .secure.round import TooFewShares, TooNarrow, secure_sum
 
         settings, ask, refuse = self._schema.secure(topic), partial(self._ask, topic), partial(self._miss, topic)
         assert settings is not None
+        round, count, wide = self.report.round, self._schema.length(topic), self._cohort.is_wide and self._weighs(topic)
         try:
-            return secure_sum(ask, self.report.round, clients, settings, common, self._schema.length(topic), refuse)
+            return secure_sum(ask, round, clients, settings, common, count, refuse, wide=wide)
+        except TooNarrow as error:
+            log.info("federation: %s, so round %d starts again and sums are wide from now on", error, round)
+            self._cohort.is_wide = True
+            return self._secure_sum(topic, clients, common)
         except TooFewShares as error:
             if topic == Topic.UPDATE:
                 self.report.void = str(error)
             return None
+
+    def _weighs(self, topic: Topic) -> bool:
+        """Whether vectors can outgrow a secure sum by their weights. Metrics and labels have 64 bits anyway."""
+        return topic == Topic.UPDATE and not self._method.privacy
 
     # ---- Replies
 
@@ -185,7 +208,17 @@ class Round:
         for reply in _in_order(replies, clients) if kind == Kind.PLAIN else replies:
             if reply.samples >= 0:
                 reply.body = np.asarray(reply.body)
+                if kind == Kind.PLAIN:
+                    reply.samples = bounded_samples(self._method, reply.samples)
                 yield reply
+            elif reply.samples == TOO_HEAVY and kind == Kind.MASKED and self._weighs(topic):
+                yield reply
+            elif reply.samples in (OUT_OF_RANGE, TOO_HEAVY):
+                self._miss(topic, reply.client, "has an update beyond the range of Secure")
+            elif reply.samples == DECLINED:
+                self._miss(
+                    topic, reply.client, "refuses the round, which is beyond its privacy budget", is_refused=False
+                )
             elif reply.samples == REFUSED:
                 self._miss(topic, reply.client, reply.why or _NOT_FINITE)
             else:
@@ -195,11 +228,13 @@ class Round:
         """One for each of its clients, as they come."""
         link, deadline = self._link, self._method.deadline
         until = None if deadline is None else time.monotonic() + deadline
-        waiting = link.post(request)
+        wants_updates = request.topic == Topic.UPDATE and request.kind in (Kind.PLAIN, Kind.MASKED)
+        record: Record = self._record if wants_updates else lambda clients: None
+        waiting = link.post(request, record)
         # All hosts are behind: the first that takes what it was sent gets this.
         while request.clients and not waiting and (until is None or time.monotonic() <= until):
             self.report.late += link.next(time.monotonic() + LOOK) is not None
-            waiting = link.post(request)
+            waiting = link.post(request, record)
         for client in request.clients.keys() - waiting:
             yield request.reply(client, why="is still busy with an earlier request")
         while waiting and (reply := link.next(until)):

@@ -59,6 +59,8 @@ class Schema:
             "feedback": method.feedback and bool(method.codec),
             "downlink": method.downlink,
             "secure": method.secure,
+            "max_norm": method.secure and method.max_norm,
+            "max_samples": method.secure and method.max_samples,
             "privacy": method.privacy and replace(method.privacy, seed=None),
             "Fisher samples": method.aggregate.samples if isinstance(method.aggregate, Fisher) else 0,
             "metrics": self.metrics,
@@ -105,8 +107,8 @@ class Schema:
 
     def reply_bytes(self, kind: Kind, topic: Topic, round: int, clients: int) -> int:
         """The most that a reply's body has."""
-        if kind == Kind.MASKED and (secure := self.secure(topic)):
-            return (self.length(topic) + 2) * secure.bits // 8
+        if kind == Kind.MASKED and self.secure(topic):
+            return (self.length(topic) + 2) * 8  # A sum of 32 bits may have been widened.
         if kind != Kind.PLAIN:
             return _SHARE_BYTES * (clients + 1)
         if topic != Topic.UPDATE:

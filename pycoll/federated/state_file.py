@@ -18,7 +18,7 @@ from ..formats import check_version, damaged
 from ..security.data_keys import Keys
 from ..security.encrypted_files import reading, writing
 
-FORMAT = 1
+FORMAT = 2  # Format 1 has no privacy ledger.
 _KIND = "a federation's state"
 _TABLES = ("optimizer", "residuals")  # of arrays, each of which is an entry TABLE.NAME
 

@@ -37,9 +37,9 @@ class Entries:
             raise self.damaged(f"{repr(way[:-1]) if way else 'it'} is {_shown(state)}, wanted a dict")
         self.state = state
 
-    def versioned(self) -> Entries:
+    def versioned(self, newest: int = VERSION) -> Entries:
         """Itself, unless a later release has written it."""
-        check_version(self._operation, "the state dict", self.state.get("version", 1), VERSION, rank=self._rank)
+        check_version(self._operation, "the state dict", self.state.get("version", 1), newest, rank=self._rank)
         return self
 
     def damaged(self, cause: str) -> InvalidArgument:

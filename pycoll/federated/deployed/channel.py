@@ -14,7 +14,7 @@ import numpy as np
 
 from ...control.secure_connection import SecureConnection
 
-SERVICE, VERSION = "federation", 1
+SERVICE, VERSION = "federation", 2
 #: In place of a Kind: the server tells a party why its update has not counted.
 NOTICE = 255
 MOST_TEXT = 1000  # bytes of a notice

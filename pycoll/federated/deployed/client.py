@@ -21,11 +21,12 @@ from ...files import parse_json
 from ...logger import log
 from ...threads import start_thread
 from ..host import Host
-from ..protocol import Kind, Reply, Request, Topic
+from ..protocol import DECLINED, DROPPED, Kind, Reply, Request, Topic
 from ..schema import Schema
+from .budget import Budget
 from .channel import MOST_TEXT, NOTICE, SERVICE, VERSION, Channel, Header, printable
 from .deployment import Party, guard_of, key_of
-from .residuals import Residuals
+from .party_state import PartyState
 
 _CALL = 10.0  # seconds for one call, until the server has answered the greeting
 _PAUSES = 0.02, 1.0  # seconds between two calls: at first, and at most
@@ -43,7 +44,9 @@ class Client:
         self._guard = guard_of(settings)
         self._dialer = Dialer(settings.address, key_of(self._guard))
         self._who = f"Federation.run: party {self._guard.identity.party!r}"
-        self._residuals = Residuals(settings, schema, self._guard.identity.party)
+        self._state = PartyState(settings, schema, self._guard.identity.party)
+        self.ledger = self._state.ledger
+        self._budget = Budget(settings, schema.method, self.ledger)
         self._client = self._clients = 0  # its number and that of all, as the server says
         self._last: tuple[int, ...] = ()  # the kind, topic and round of the request that it has answered last
         self._common = np.empty(0, np.uint8)  # The next parameters take the memory of the last ones.
@@ -166,12 +169,20 @@ class Client:
         if request.kind > Kind.KEYS and before != (request.kind - 1, *self._last[1:]):
             self._last = ()  # It was started again within a secure sum, and has lost its keys.
             return request.reply(self._client)
-        has_feedback = (request.kind, request.topic) == (Kind.PLAIN, Topic.UPDATE) and self._residuals.is_used
+        # A secure sum is refused at its first step, so that the party does not count as one of its dropouts.
+        if request.kind in (Kind.PLAIN, Kind.KEYS) and not self._budget.allows(request.topic):
+            self._last = ()
+            return request.reply(self._client, DECLINED)
+        has_feedback = (request.kind, request.topic) == (Kind.PLAIN, Topic.UPDATE) and self._state.has_feedback
         if has_feedback:
-            self._host.residuals = {self._client: self._residuals.after(counted)}
+            self._host.residuals = {self._client: self._state.after(counted)}
         (reply,) = self._host.answer(request)
+        if request.topic == Topic.UPDATE and request.kind in (Kind.PLAIN, Kind.MASKED) and reply.samples != DROPPED:
+            if counted >= 0 and self._schema.method.privacy and not self.ledger.rounds():
+                log.warning("federation: the server has earlier updates of this party, which its privacy ledger lacks")
+            self._budget.spend()
         if has_feedback:
-            self._residuals.keep(request.round, self._host.residuals.get(self._client))
+            self._state.keep(request.round, self._host.residuals.get(self._client))
         return reply
 
 

@@ -8,7 +8,7 @@ import os
 import re
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import KW_ONLY, asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -79,8 +79,11 @@ class Party:
     """A party of a deployed federation, for ``Federation(..., deployment=)``; `pycoll federate join` makes one.
 
     address: "host:port" of the server. identity: a folder of `pycoll keys`, with the role client; by default
-    PYCOLL_IDENTITY. state: a file that keeps a codec's residual across restarts; encrypt: its key. timeout: seconds
-    that it dials in vain before it raises Timeout.
+    PYCOLL_IDENTITY. state: a file that keeps its privacy ledger and a codec's residual across restarts; encrypt: its
+    key. timeout: seconds that it dials in vain before it raises Timeout.
+
+    budget: it refuses a round that would take its own epsilon at `delta` beyond this; needs `state`. least_noise: it
+    refuses a method whose privacy has less noise. See docs/federated-privacy.md.
     """
 
     address: str
@@ -88,12 +91,22 @@ class Party:
     state: Place = None
     encrypt: Encrypt = field(default=None, repr=False)
     timeout: float = 3600.0
+    _: KW_ONLY
+    budget: float | None = None
+    delta: float = 1e-5
+    least_noise: float | None = None
 
     def __post_init__(self) -> None:
         found = isinstance(self.address, str) and re.fullmatch(r"[^\s/@]+:([0-9]{1,5})", self.address)
         if not found or not 0 < int(found[1]) < 1 << 16:
             raise InvalidArgument(f"Party: address is {self.address!r}, wanted the server's host:port")
         check_number("Party", "timeout", self.timeout, above=0)
+        check_number("Party", "delta", self.delta, above=0, below=1)
+        for name, limit in ("budget", self.budget), ("least_noise", self.least_noise):
+            if limit is not None:
+                check_number("Party", name, limit, above=0, below=math.inf)
+        if self.budget and not self.state:
+            raise InvalidArgument("Party: budget is given without state, wanted a file so that no restart resets it")
         if self.encrypt and not self.state:
             raise InvalidArgument("Party: encrypt is given without state, wanted a file to encrypt")
 

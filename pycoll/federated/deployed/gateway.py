@@ -21,6 +21,7 @@ from ...files import parse_json
 from ...logger import counted, log
 from ...security.guard import Guard
 from ...threads import start_thread
+from ..links import Record
 from ..protocol import DROPPED, REFUSED, Kind, Reply, Request
 from ..schema import Schema
 from .channel import SERVICE, VERSION, Channel, printable
@@ -31,6 +32,7 @@ from .session import Session
 _BURST, _CALLS = 10, 1.0  # calls of one party at once, and a second from then on
 _DESCRIPTORS = 3  # of a party: its socket, its thread's wakeup, and a reply that waits in a file
 _QUIET = 2.0  # seconds of waiting for parties after which the log names them
+_REMINDER = 300.0  # most seconds between two warnings about stragglers
 
 
 class Gateway:
@@ -55,6 +57,7 @@ class Gateway:
         self._request: Request | None = None  # that the server waits for
         self._replies: deque[Reply] = deque()
         self._posted, self._has_missed, self._is_open = 0.0, False, False
+        self._warn_at = 0.0  # when the log next names those who have not answered
         self._sent = self._received = 0  # bytes of sessions that have ended
 
     def __enter__(self) -> Gateway:
@@ -122,9 +125,11 @@ class Gateway:
             self.await_parties()
             return sorted(self._free())
 
-    def post(self, request: Request) -> set[int]:
+    def post(self, request: Request, record: Record) -> set[int]:
         with self._changed:
+            record(self._free() & request.clients.keys())
             self._request, self._posted = request, time.monotonic()
+            self._warn_at = self._posted + min(self.settings.silence, _REMINDER)
             self._replies = deque(map(_late, self._replies))
             for client in request.clients:
                 if (session := self._sessions.get(client)) and not session.request:
@@ -137,10 +142,14 @@ class Gateway:
     def next(self, until: float | None) -> Reply | None:
         until = self._posted + self.settings.timeout if until is None else until
         with self._changed:
-            if self._changed.wait_for(lambda: self._replies, wait_limit(until - time.monotonic())):
-                return self._replies.popleft()
-            self._request, self._has_missed = None, True
-            return None
+            while not self._changed.wait_for(
+                lambda: self._replies, wait_limit(min(until, self._warn_at) - time.monotonic())
+            ):
+                if until <= self._warn_at:
+                    self._request, self._has_missed = None, True
+                    return None
+                self._warn_of_stragglers(until)
+            return self._replies.popleft()
 
     def notify(self, client: int, text: str) -> None:
         with self._changed:
@@ -157,6 +166,19 @@ class Gateway:
             self._await(lambda: not (self._sessions or self._expected), self.settings.wait)
             self._await(lambda: all(s.request is not final for s in self._sessions.values()), self.settings.timeout)
 
+    def _warn_of_stragglers(self, until: float) -> None:
+        """A party that hangs in training still sends heartbeats, so nothing else would name it before the deadline."""
+        assert self._request is not None
+        now = time.monotonic()
+        self._warn_at = now + min(now - self._posted, _REMINDER)
+        log.warning(
+            "federation: round %d has waited %.0f s, and waits up to %.0f s more (see Method's deadline): %s",
+            self._request.round,
+            now - self._posted,
+            max(until - now, 0),
+            self._named([client for client, session in self._sessions.items() if session.request is self._request]),
+        )
+
     def _free(self) -> set[int]:
         return {client for client, session in self._sessions.items() if not session.request}
 
@@ -165,8 +187,9 @@ class Gateway:
 
     def _excuse(self, client: int) -> str:
         if (session := self._sessions.get(client)) and session.request:
-            is_last = session.request.kind == Kind.STOP
-            return "has yet to take the result" if is_last else "is still busy with an earlier request"
+            if session.request.kind == Kind.STOP:
+                return "has yet to take the result"
+            return "has not answered" if session.request is self._request else "is still busy with an earlier request"
         return f"is not connected since it {self._absence[client]}" if client in self._absence else "is not connected"
 
     def _named(self, clients: Collection[int]) -> str:

@@ -10,32 +10,44 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict
+from functools import partial
 from typing import Any
 
 from ...errors import Error, InvalidArgument
 from ...formats import check_version, damaged
 from ...logger import log
 from ...security.data_keys import Keys
+from ..ledger import Ledger
 from ..rounds import Report
 from ..schema import Schema
 from ..state_file import lock_state, read_state, write_state
 from .deployment import Server, guard_of, path_of
 from .gateway import Gateway, least_of
+from .ledger_file import ledger_path, read_ledger, write_ledger
 
-VERSION = 1  # of the entry "server" in a state file
+VERSION = 2  # of the entry "server" in a state file
 
 
 class Journal:
-    """restarts: each may have cut off a round whose noisy result was out already. Raises InvalidArgument."""
+    """Raises InvalidArgument."""
 
     def __init__(self, settings: Server, schema: Schema) -> None:
         least_of(settings, schema)
-        self.restarts = 0
         self._settings, self._schema, self._guard = settings, schema, guard_of(settings)
         self._path, self._keys = path_of(settings.state), Keys("Server", settings.encrypt)
         self._marker = self._path and self._path.with_name(f"{self._path.name}.reported")
         if self._path:
             weakref.finalize(self, lock_state(self._path, "Server").close)
+            self.ledger = Ledger(read_ledger(self._path, "Server"), partial(write_ledger, self._path))
+            if schema.method.privacy and self._path.exists() != (beside := ledger_path(self._path)).exists():
+                if beside.exists():
+                    log.warning("federation: the model starts over, but epsilon includes the rounds in %s", beside)
+                else:
+                    log.warning("federation: there is no %s, so epsilon relies on the state alone", beside)
+        else:
+            self.ledger = Ledger()
+            lost = "the model and the privacy ledger" if schema.method.privacy else "the model"
+            log.warning("federation: the server has no --state, so a restart loses %s and begins at round 0", lost)
         self._counted = [-1] * len(settings.parties)
         self._present = list(range(len(settings.parties)))
         self._unannounced: Report | None = None
@@ -44,19 +56,22 @@ class Journal:
     def gateway(self) -> Gateway:
         return Gateway(self._settings, self._schema, self._guard, self._counted, self._present)
 
+    def pending(self) -> dict[str, Any] | None:
+        """The state in the file, until the server has resumed from it. Raises InvalidArgument."""
+        if self._has_resumed or not (self._path and self._path.exists()):
+            return None
+        return read_state(self._path, self._keys, None, "Server")
+
     def resume(self, load: Callable[[dict[str, Any]], object], goal: int) -> None:
         """Gives the state in the file to `load`, the first time and if there is one. Raises InvalidArgument."""
-        if self._has_resumed or not (self._path and self._marker and self._path.exists()):
+        if not (self._marker and (state := self.pending())):
             return
-        state = read_state(self._path, self._keys, None, "Server")
         report = self._take(state.get("server"))
         load(state)
-        self._has_resumed, self.restarts = True, self.restarts + 1
+        self._has_resumed = True
         with suppress(OSError):
             if self._marker.read_bytes() == b"%d" % report.round:
                 self._unannounced = None
-        if self._schema.method.privacy:  # The restart counts even if this server ends no round either.
-            self._write(state, report)
         self._guard.record("resume", **self._facts_of(report))
         rest = (
             "resumes from there"
@@ -104,7 +119,7 @@ class Journal:
     def _write(self, state: dict[str, Any], report: Report) -> None:
         if self._path:
             own = {"version": VERSION, "parties": list(self._settings.parties), "counted": self._counted}
-            own |= {"present": self._present, "restarts": self.restarts, "report": asdict(report)}
+            own |= {"present": self._present, "report": asdict(report)}
             write_state(self._path, state | {"server": own}, self._keys, None, "Server")
 
     def _take(self, own: Any) -> Report:
@@ -120,7 +135,7 @@ class Journal:
             report.missing = {int(client): why for client, why in report.missing.items()}
             report.client_metrics = {int(client): means for client, means in report.client_metrics.items()}
             counted, present = [int(own["counted"][client]) for client in range(len(parties))], own["present"]
-            present, restarts = [client for client in range(len(parties)) if client in present], int(own["restarts"])
+            present = [client for client in range(len(parties)) if client in present]
         except (AttributeError, LookupError, TypeError, ValueError):
             raise damaged("Server", self._path, "its entry 'server' is not what a server writes") from None
         if parties != list(self._settings.parties[: len(parties)]):
@@ -129,5 +144,5 @@ class Journal:
                 "these; append new parties at the end"
             )
         self._counted[: len(parties)], self._present[: len(parties)] = counted, present
-        self._unannounced, self.restarts = report, restarts
+        self._unannounced = report
         return report

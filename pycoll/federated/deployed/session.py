@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from ...control.connection import Denied
-from ..protocol import NOTHING, REFUSED, Kind, Reply, Request
+from ..protocol import NOTHING, TOO_HEAVY, Kind, Reply, Request
 from .channel import MOST_TEXT, NOTICE, Channel, Header, printable
 from .reply_store import pieces
 
@@ -108,7 +108,7 @@ class Session:
                 f"it answers step {header.kind}.{header.topic} of round {header.round}, wanted step "
                 f"{request.kind:d}.{request.topic:d} of round {request.round}"
             )
-        if not REFUSED <= header.number <= _MOST_SAMPLES:
+        if not TOO_HEAVY <= header.number <= _MOST_SAMPLES:
             raise ValueError(f"it has {header.number} samples, wanted 0 to {_MOST_SAMPLES}")
         most = gateway.schema.reply_bytes(request.kind, request.topic, request.round, len(parties))
         if header.own > most or header.common:

@@ -44,13 +44,20 @@ class FixedPoint:
         # One bit is the sign. float64 has 52 bits after the first, so steps finer than that would be empty.
         return min(self.bits - 2 - math.ceil(math.log2(self.range * self.terms)), 52)
 
+    def widened(self) -> FixedPoint:
+        """64 bits with up to 2^32 times the range. From 32 bits the steps stay the same, and so do all sums."""
+        return FixedPoint(
+            64, math.ldexp(self.range, min(32, 64 - self.bits + self.fraction - LEAST_FRACTION)), self.terms
+        )
+
     def encode(self, x: np.ndarray, weight: float = 1, out: np.ndarray | None = None) -> np.ndarray:
         """x * weight in x's type, then rounded to the nearest step: uint[count], two's complement, into `out` if given.
 
         Raises InvalidArgument beyond `range`.
         """
         factor = x.dtype.type(weight)
-        largest = float(max(abs(x.max(initial=0.0)), abs(x.min(initial=0.0))) * factor)
+        with np.errstate(over="ignore"):
+            largest = float(max(abs(x.max(initial=0.0)), abs(x.min(initial=0.0))) * factor)
         if not largest <= self.range:
             raise InvalidArgument(
                 f"secure aggregation: a weighted update has magnitude {largest:g}, wanted at most range {self.range:g}"

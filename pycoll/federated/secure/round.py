@@ -11,7 +11,7 @@ import numpy as np
 from ...errors import InvalidArgument, TransportError
 from .. import secure
 from ..method import Secure
-from ..protocol import NOTHING, Kind, Reply, pack, unpack
+from ..protocol import NOTHING, OUT_OF_RANGE, TOO_HEAVY, Kind, Reply, pack, unpack
 from . import TooFewShares, mask, shamir
 
 T = TypeVar("T")
@@ -22,6 +22,7 @@ Ask = Callable[[Kind, dict[int, np.ndarray], np.ndarray], Iterable[Reply]]
 Refuse = Callable[[int, str], object]
 
 _KEYS_BYTES, _SEALED_BYTES = 2 * mask.KEY_BYTES, 2 * shamir.SHARE_BYTES + 16  # The last 16 are the seal's tag.
+_WIDE = -1  # An empty part with this key among a client's sealed shares asks for the widened fixed point.
 
 
 class Unreadable(TransportError):
@@ -30,6 +31,18 @@ class Unreadable(TransportError):
     def __init__(self, sender: int) -> None:
         super().__init__(f"secure aggregation: the shares of client {sender} do not open")
         self.sender = sender
+
+
+class Overflow(InvalidArgument):
+    """A client's vector does not fit the sum. status: what it replies, OUT_OF_RANGE or TOO_HEAVY."""
+
+    def __init__(self, status: int) -> None:
+        super().__init__("secure aggregation: a weighted vector does not fit the range")
+        self.status = status
+
+
+class TooNarrow(TooFewShares):
+    """A client needs a wide sum. Nothing is unmasked yet, so it is safe to begin anew."""
 
 
 class SecureClients:
@@ -51,24 +64,24 @@ class SecureClients:
         return pack(self._participants[client].share(keys))
 
     def masked(self, client: int, sealed: np.ndarray, update: np.ndarray, weight: int) -> np.ndarray:
-        """The masked vector: update * weight in fixed point, the weight itself, and a zero. Raises Unreadable."""
+        """The masked vector: update * weight in fixed point, the weight, and a zero. Raises Unreadable or Overflow."""
         participant, boxes = self._participants[client], _unpacked(sealed)
+        is_wide = boxes.pop(_WIDE, None) is not None
         try:
             participant.receive(boxes)
         except (mask.InvalidTag, KeyError):
             raise Unreadable(participant.lacks(boxes)[0]) from None
         fixed = secure.FixedPoint(self._settings.bits, self._settings.range, self._clients)
-        most = np.iinfo(fixed.dtype).max // self._clients
-        if weight > most:  # the sum of the weights would wrap
-            raise InvalidArgument(
-                f"federated: client {client} has {weight} samples in round {self._round}, wanted at most {most} each "
-                f"of {self._clients} clients in {self._settings.bits} bits"
-            )
+        if weight and not max(update.max(initial=0), -update.min(initial=0)) <= fixed.range:
+            raise Overflow(OUT_OF_RANGE)
+        fixed = fixed.widened() if is_wide else fixed
+        if weight > np.iinfo(fixed.dtype).max // self._clients:  # the sum of the weights would wrap
+            raise Overflow(TOO_HEAVY)
         vector = np.empty(update.size + 2, fixed.dtype)
         try:
             fixed.encode(update, weight, out=vector[:-2])
-        except InvalidArgument as error:
-            raise InvalidArgument(f"federated: client {client} in round {self._round}: {error}") from None
+        except InvalidArgument:
+            raise Overflow(TOO_HEAVY) from None
         vector[-2:] = weight, 0
         return participant.masked(vector).view(np.uint8)
 
@@ -84,10 +97,13 @@ def secure_sum(
     parameters: np.ndarray,
     count: int | None = None,
     refuse: Refuse = lambda client, why: None,
+    *,
+    wide: bool = False,
 ) -> tuple[np.ndarray, int, list[int]]:
     """The sum of vector * weight as float64[count], the sum of weights, and whose they are. Raises TooFewShares.
 
-    parameters: what the clients get. count: the elements of a vector; by default, those of `parameters`.
+    parameters: what the clients get. count: the elements of a vector; by default, those of `parameters`. wide:
+    whether to use FixedPoint.widened(); without it, a client that needs that causes TooNarrow.
     """
 
     def checked(replies: Iterable[Reply], read: Callable[[Reply], T]) -> Iterator[tuple[int, T]]:
@@ -111,22 +127,32 @@ def secure_sum(
     boxes = dict(checked(replies, lambda reply: _parts_in(reply, keys.keys() - {reply.client}, _SEALED_BYTES)))
     collector.require(len(boxes))
 
-    sealed = {c: pack({sender: box[c] for sender, box in boxes.items() if sender != c}) for c in sorted(boxes)}
-    fixed = secure.FixedPoint(settings.bits, settings.range, len(keys))
-    nbytes, accused = ((parameters.size if count is None else count) + 2) * settings.bits // 8, Counter[int]()
+    fixed, width = secure.FixedPoint(settings.bits, settings.range, len(keys)), {}
+    if wide:
+        fixed, width = fixed.widened(), {_WIDE: b""}
+    sealed = {c: pack({sender: box[c] for sender, box in boxes.items() if sender != c} | width) for c in sorted(boxes)}
+    nbytes, accused = ((parameters.size if count is None else count) + 2) * fixed.bits // 8, Counter[int]()
+    is_too_narrow = False
     for reply in ask(Kind.MASKED, sealed, parameters):
-        if reply.samples - 1 in boxes:
+        if reply.samples == TOO_HEAVY and wide:
+            refuse(reply.client, "has too many samples for a secure sum; max_samples would bound them")
+        elif reply.samples == TOO_HEAVY:
+            is_too_narrow = True
+        elif reply.samples - 1 in boxes:
             accused[reply.samples - 1] += 1
             refuse(reply.client, f"cannot open the shares of client {reply.samples - 1}")
         elif reply.body.size == nbytes:
             collector.add(reply.client, reply.body.view(fixed.dtype))
         else:
             refuse(reply.client, f"sent a masked vector of {reply.body.size} bytes, wanted {nbytes}")
+    if is_too_narrow:
+        raise TooNarrow(f"secure aggregation: a weighted update exceeds the range {settings.range:g}")
     # So many accusers could make the round void anyway. Nothing is unmasked yet, so it is safe to begin anew.
     for culprit, accusers in accused.most_common(1):
         if accusers > len(boxes) - collector.threshold:
             refuse(culprit, f"sent shares that {accusers} others cannot open")
-            return secure_sum(ask, round, sorted(boxes.keys() - {culprit}), settings, parameters, count, refuse)
+            others = sorted(boxes.keys() - {culprit})
+            return secure_sum(ask, round, others, settings, parameters, count, refuse, wide=wide)
     collector.require(len(collector.survivors))
 
     survivors = dict.fromkeys(sorted(collector.survivors), NOTHING)
@@ -158,4 +184,4 @@ def _unpacked(packed: np.ndarray) -> dict[int, bytes]:
     return {key: blob.tobytes() for key, blob in unpack(packed).items()}
 
 
-__all__ = ["SecureClients", "TooFewShares", "Unreadable", "secure_sum"]
+__all__ = ["Overflow", "SecureClients", "TooFewShares", "TooNarrow", "Unreadable", "secure_sum"]

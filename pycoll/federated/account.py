@@ -1,0 +1,56 @@
+"""A federation's privacy account: which mechanism a round runs, and what a checkpoint adds to the ledger."""
+
+from __future__ import annotations
+
+from ..errors import InvalidArgument
+from ..logger import log
+from ..messages.state_dicts import Entries
+from .ledger import Ledger, counts_in
+from .method import Method
+from .privacy import NO_PRIVACY, Central, Mechanism, Privacy, epsilon_of
+from .sampling import Everyone
+
+
+def restore(ledger: Ledger, saved: Entries, present: Mechanism) -> None:
+    """Adds the rounds of a server's state dict. Raises InvalidArgument, and then changes nothing.
+
+    A state without a ledger has only counts of rounds, which are assumed to have run with the `present` mechanism.
+    """
+    if "ledger" in saved.state:
+        ledger.merge(counts_in(saved.part("ledger")))
+    else:
+        rounds, entries = saved.whole("round"), saved.part("asked")
+        asked = {client: entries.whole(client) for client in entries.state} or {0: rounds}
+        # Each time that a deployed server ended, it may have cut off a round whose updates were out.
+        cut = 1 + saved.part("server").whole("restarts") if "server" in saved.state else 0
+        ledger.assume(present, max(rounds, *asked.values()) + cut, {client: n + cut for client, n in asked.items()})
+    if present != NO_PRIVACY:
+        ledger.warn_of_assumption()
+
+
+def spent_epsilon(ledger: Ledger, privacy: Privacy | None, delta: float) -> float:
+    """Raises InvalidArgument if neither the method nor any past round has privacy."""
+    if privacy is None and ledger.rounds().keys() <= {NO_PRIVACY}:
+        raise InvalidArgument("epsilon: the method has no privacy")
+    spent = ledger.spent()
+    if privacy and len(spent) == 1:
+        ((mechanism, rounds),) = spent.items()
+        if mechanism == Mechanism.of(privacy, privacy, mechanism.rate):  # A subclass may have its own accountant.
+            return privacy.epsilon(delta, mechanism.rate, rounds)
+    return epsilon_of(spent, delta)
+
+
+def check_deployed(method: Method, agreed: Privacy | None) -> None:
+    """Warns of seeds. Raises InvalidArgument for less noise than `agreed`, by which the parties keep their ledgers."""
+    privacy = method.privacy
+    used, promised = Mechanism.of(agreed, privacy, 1), Mechanism.of(agreed, agreed, 1)
+    if used.noise < promised.noise:
+        raise InvalidArgument(f"Federation: the server's method has {used}, wanted {promised} as its parties have")
+    if privacy and privacy.seed is not None:
+        log.warning(
+            "federation: the noise of %s has a seed; whoever knows it can remove the noise, and epsilon does not hold "
+            "against them. Deploy with seed=None",
+            type(privacy).__name__,
+        )
+    if isinstance(privacy, Central) and method.seed is not None and not isinstance(method.sample, Everyone):
+        log.warning("federation: the sampling has a seed, and epsilon does not hold against anyone who knows it")

@@ -1,0 +1,42 @@
+"""What limits one client's effect on the model: bounds on its update and weight, and a step that stays finite."""
+
+from __future__ import annotations
+
+import copy
+
+import numpy as np
+
+from .aggregate import is_finite
+from .method import Method
+from .optimizer import FedAdam, FedAvg, FedAvgM
+from .privacy import clipped
+
+
+def bounded_update(method: Method, update: np.ndarray) -> np.ndarray:
+    return update if method.max_norm is None else clipped(update, method.max_norm)
+
+
+def bounded_samples(method: Method, samples: int) -> int:
+    return samples if method.max_samples is None else min(samples, int(method.max_samples))
+
+
+def finite_step(
+    optimizer: FedAvg, exact: np.ndarray, update: np.ndarray, dtype: np.dtype
+) -> tuple[np.ndarray, np.ndarray] | None:
+    """The next parameters in float64 and in `dtype`. None, and no step, if they or the optimizer's state overflow."""
+    before = optimizer.state
+
+    def attempt(update: np.ndarray) -> tuple[np.ndarray, np.ndarray] | None:
+        # The built-in optimizers replace their arrays, but a subclass may write into them.
+        optimizer.state = dict(before) if type(optimizer) in (FedAvg, FedAvgM, FedAdam) else copy.deepcopy(before)
+        with np.errstate(over="ignore", invalid="ignore"):
+            stepped = optimizer.step(exact, update)
+            rounded = stepped.astype(dtype)
+        moments = [each.reshape(-1) for each in optimizer.state.values() if isinstance(each, np.ndarray)]
+        return (stepped, rounded) if all(map(is_finite, [rounded, *moments])) else None
+
+    if result := attempt(update):
+        return result
+    # Momentum that overflows on its own would void every later round, so it is dropped.
+    optimizer.state = before if attempt(np.zeros_like(update)) else {}
+    return None

@@ -1,0 +1,49 @@
+"""A deployed server's write-ahead copy of its privacy ledger, STATE.ledger.
+
+The state holds the model and is written after a round. This file is small, and is written before the round.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+from ...errors import Error
+from ...files import read_json, replacing
+from ...messages.state_dicts import Entries
+from ..ledger import Counts, counts_in
+
+
+def ledger_path(state: Path) -> Path:
+    return state.with_name(f"{state.name}.ledger")
+
+
+def read_ledger(state: Path, operation: str) -> Counts:
+    """No counts if there is no such file. Raises InvalidArgument."""
+    if not (path := ledger_path(state)).exists():
+        return Counter()
+    return counts_in(Entries(f"{operation}: {path}", read_json(operation, path)))
+
+
+def write_ledger(state: Path, ledger: dict[str, Any]) -> None:
+    """Returns when the disk has it. Raises Error."""
+    path = ledger_path(state)
+    try:
+        with replacing(path) as draft:
+            draft.write_text(json.dumps(ledger) + "\n")
+            sync(draft)
+        sync(path.resolve().parent)
+    except OSError as error:
+        raise Error(f"Server: cannot write {path}: {error.strerror}") from error
+
+
+def sync(path: Path) -> None:
+    """Flushes a file or a folder. A power failure can undo a rename until its folder is flushed. Raises OSError."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,91 @@
+"""What a party keeps across restarts: its privacy ledger and its error feedback.
+
+It learns only from the next request whether its last update has counted, so it keeps the residual from before that
+update and the one from after it.
+"""
+
+from __future__ import annotations
+
+import weakref
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from ...errors import Error, InvalidArgument
+from ...formats import check_version
+from ...logger import log
+from ...messages.state_dicts import Entries
+from ...security.data_keys import Keys
+from ..ledger import Counts, Ledger, counts_in
+from ..privacy import NO_PRIVACY
+from ..schema import Schema
+from ..state_file import lock_state, read_state, write_state
+from .deployment import Party, path_of
+from .ledger_file import sync
+
+VERSION = 2  # of the entry "party" in a state file
+
+
+class PartyState:
+    """Raises InvalidArgument for a state that is damaged, or of another party or model."""
+
+    def __init__(self, settings: Party, schema: Schema, party: str) -> None:
+        self.has_feedback = bool(schema.method.codec and schema.method.feedback)
+        self._path, self._keys = path_of(settings.state), Keys("Party", settings.encrypt)
+        self._count, self._party = schema.count, party
+        self._by_round: dict[int, np.ndarray] = {}  # after which each holds
+        if self._path:
+            weakref.finalize(self, lock_state(self._path, "Party").close)
+        elif schema.method.privacy:
+            log.warning("federation: this party has no --state, so a restart loses its privacy ledger")
+        counts = self._read(self._path) if self._path and self._path.exists() else Counts()
+        own = weakref.proxy(self)  # A cycle would keep the file locked after the federation is gone.
+        self.ledger = Ledger(counts, lambda ledger: own._store(ledger))
+        if counts is None:  # Version 1 was written only for a codec, which excludes privacy.
+            self.ledger.assume(NO_PRIVACY, 1 + max([0, *self._by_round]), {})
+        if schema.method.privacy:
+            self.ledger.warn_of_assumption()
+
+    def after(self, counted: int) -> np.ndarray:
+        """A copy of the residual after that round, or -1. All others are of updates that have not counted."""
+        if counted not in self._by_round:
+            if counted >= 0:
+                log.warning("federation: the residual of round %d is lost; a party's state file would keep it", counted)
+            self._by_round[counted] = np.zeros(self._count, np.float32)
+        self._by_round = {counted: self._by_round[counted]}
+        return self._by_round[counted].copy()
+
+    def keep(self, round: int, residual: np.ndarray | None) -> None:
+        """Before the round's update is sent. None: the codec has spoiled it, and feedback begins anew."""
+        if residual is None:
+            self._by_round = {each: np.zeros(self._count, np.float32) for each in (*self._by_round, round)}
+        else:
+            self._by_round[round] = residual
+        self._write(self.ledger.state_dict())
+
+    def _read(self, path: Path) -> Counts | None:
+        """Takes the residuals, and returns the ledger's counts if the file has a ledger."""
+        state = read_state(path, self._keys, None, "Party")
+        own, self._by_round = state.get("party"), state["residuals"]
+        if not isinstance(own, dict) or own.get("name") != self._party:
+            raise InvalidArgument(f"Party: {path} is not a state of party {self._party!r}, wanted one or a new file")
+        version = check_version("Party", path, own.get("version"), VERSION)
+        layouts = {(each.dtype.name, each.shape) for each in self._by_round.values()}
+        if self.has_feedback and layouts - {("float32", (self._count,))}:
+            raise InvalidArgument(f"Party: {path} belongs to a different model, wanted {self._count} parameters")
+        return counts_in(Entries(f"Party: {path}", own).part("ledger")) if version > 1 else None
+
+    def _write(self, ledger: dict[str, Any]) -> None:
+        if self._path:
+            state = {"party": {"version": VERSION, "name": self._party, "ledger": ledger}, "residuals": self._by_round}
+            state |= {"parameters": np.empty(0), "optimizer": {}, "asked": {}}
+            write_state(self._path, state, self._keys, None, "Party")
+
+    def _store(self, ledger: dict[str, Any]) -> None:
+        if self._path:
+            self._write(ledger)
+            try:
+                sync(self._path.parent)
+            except OSError as error:
+                raise Error(f"Party: cannot write {self._path}: {error.strerror}") from error

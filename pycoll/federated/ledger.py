@@ -1,0 +1,136 @@
+"""The privacy ledger: how many rounds ran with which noise and sampling rate. See docs/federated-privacy.md.
+
+It is a grow-only counter. Each Federation counts under a random name of its own, and two ledgers merge by the larger
+of each count. So loading a checkpoint, whether older or from another branch, neither loses a round nor counts it twice.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+from ..logger import counted, log
+from ..messages.state_dicts import Entries
+from .privacy import NO_PRIVACY, Mechanism
+
+VERSION = 1
+_ROUNDS = -1  # In place of a client, it marks the count of the rounds themselves.
+_ASSUMED = "assumed"  # The run that stands for the rounds of a state without a ledger.
+
+#: By run, mechanism and client.
+Counts = Counter[tuple[str, Mechanism, int]]
+
+
+class Ledger:
+    """store: makes a state_dict() durable, before a method that has raised epsilon returns."""
+
+    def __init__(self, counts: Counts | None = None, store: Callable[[dict[str, Any]], None] | None = None) -> None:
+        self._counts: Counts = counts or Counter()
+        self._store, self._run = store, secrets.token_hex(8)
+        self._has_stored_infinity = False
+
+    def record_round(self, mechanism: Mechanism) -> None:
+        """Call it before an attempt at a round. It costs all clients, unless the noise is local."""
+        if mechanism == NO_PRIVACY:
+            # Epsilon cannot grow further, so these rounds need no run's name, and only the first waits for the disk.
+            self._counts["", mechanism, _ROUNDS] += 1
+            if not self._has_stored_infinity:
+                self._write()
+                self._has_stored_infinity = True
+            return
+        self._counts[self._run, mechanism, _ROUNDS] += 1
+        if mechanism.kind == "central":
+            self._write()
+
+    def record_updates(self, mechanism: Mechanism, clients: Collection[int]) -> None:
+        """Call it within a round, before these clients can send an update. It costs them if the noise is local."""
+        if mechanism.kind == "local" and clients:
+            self._counts.update((self._run, mechanism, int(client)) for client in clients)
+            self._write()
+
+    def merge(self, counts: Counts) -> None:
+        if counts - self._counts:
+            self._counts |= counts
+            self._write()
+
+    def rounds(self) -> Counter[Mechanism]:
+        """The attempts at rounds, including void and repeated ones."""
+        rounds = Counter[Mechanism]()
+        for (_, mechanism, client), count in self._counts.items():
+            if client == _ROUNDS:
+                rounds[mechanism] += count
+        return rounds
+
+    def spent(self) -> Counter[Mechanism]:
+        """How often each mechanism has run on the client that has lost the most privacy."""
+        shared = Counter[Mechanism]()
+        local: dict[int, Counter[Mechanism]] = defaultdict(Counter)
+        for (_, mechanism, client), count in list(self._counts.items()):
+            if mechanism.kind != "local":
+                shared[mechanism] += count
+            elif client != _ROUNDS:
+                local[client][mechanism] += count
+        return shared + max(local.values(), key=_loss, default=Counter())
+
+    def assume(self, mechanism: Mechanism, rounds: int, asked: Mapping[int, int]) -> None:
+        """Accounts for a state without a ledger. The first assumption holds for all such states that follow."""
+        mechanism = next((each for run, each, _ in self._counts if run == _ASSUMED), mechanism)
+        counts = {_ROUNDS: rounds, **(asked if mechanism.kind == "local" else {})}
+        self.merge(Counter({(_ASSUMED, mechanism, client): count for client, count in counts.items()}))
+
+    def warn_of_assumption(self) -> None:
+        for (run, mechanism, client), count in self._counts.items():
+            if (run, client) == (_ASSUMED, _ROUNDS):
+                log.warning(
+                    "federation: a state had no privacy ledger, so epsilon assumes %s with %s",
+                    counted(count, "earlier round"),
+                    mechanism,
+                )
+
+    def state_dict(self) -> dict[str, Any]:
+        """Plain values that JSON keeps as they are. counts_in() is the inverse."""
+        entries: dict[tuple[str, Mechanism], dict[str, Any]] = {}
+        for (run, mechanism, client), count in self._counts.items():
+            blank = {"run": run, **mechanism._asdict(), "rounds": 0, "clients": [], "updates": []}
+            entry = entries.setdefault((run, mechanism), blank)
+            if client == _ROUNDS:
+                entry["rounds"] = count
+            else:
+                entry["clients"].append(client)
+                entry["updates"].append(count)
+        return {"version": VERSION, "entries": list(entries.values())}
+
+    def _write(self) -> None:
+        if self._store:
+            self._store(self.state_dict())
+
+
+def counts_in(saved: Entries) -> Counts:
+    """Reads a Ledger.state_dict(). Raises InvalidArgument if it is damaged or newer."""
+    if not isinstance(entries := saved.versioned(VERSION).get("entries"), list):
+        raise saved.wrong("entries", "a list")
+    counts: Counts = Counter()
+    for index, each in enumerate(entries):
+        entry = saved.within(f"entries.{index}", each)
+        run, kind, noise, rate = entry.get("run"), entry.get("kind"), entry.get("noise"), entry.positive("rate")
+        clients, updates = entry.wholes("clients", 1 << 63), entry.wholes("updates", 1 << 63)
+        for key, is_right, wanted in (
+            ("run", isinstance(run, str), "a name"),
+            ("kind", kind in ("none", "central", "local"), "none, central or local"),
+            ("noise", isinstance(noise, (int, float)) and noise >= 0, "a number of at least 0"),
+            ("rate", rate <= 1, "at most 1"),
+            ("updates", len(updates) == len(clients), "a count for each client"),
+        ):
+            if not is_right:
+                raise entry.wrong(key, wanted)
+        for client, count in (_ROUNDS, entry.whole("rounds")), *zip(clients, updates, strict=True):
+            counts[run, Mechanism(kind, noise, rate), client] += count
+    return +counts
+
+
+def _loss(updates: Counter[Mechanism]) -> float:
+    """The Renyi divergence of Gaussian mechanisms is proportional to this at every order."""
+    return sum(count / each.noise / each.noise if each.noise else math.inf for each, count in updates.items())
