@@ -200,8 +200,8 @@ class Federation:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resumes from a state_dict(). Call it on the server; other ranks get what they need in the first round. With
-        error feedback each rank loads its own, or warns (RuntimeWarning) that its clients' residuals are lost. The state's
-        privacy ledger is merged with this federation's, so going back to a checkpoint gives no budget back.
+        error feedback each rank loads its own, or warns (RuntimeWarning) that its clients' residuals are lost.
+        The state's privacy ledger is merged with this federation's, so an older checkpoint gives no budget back.
 
         Raises InvalidArgument, and changes nothing, for a state that is damaged, newer, or of another model.
         """

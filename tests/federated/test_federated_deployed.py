@@ -211,6 +211,7 @@ def test_a_party_that_hangs_costs_one_deadline(keys, tmp_path):
         site.serve(before_report)
         got = site.finish(*NAMES)
         assert "the server says: in round" in site.end("a").stderr
+        assert "party 'a' has not answered" in site.end("server").stderr
     assert got.reports[0].missing[0] == "party 'a' did not answer in time"
     assert got.reports[1].missing[0] == "party 'a' is still busy with an earlier request"
     assert 0 in got.reports[-1].reported and sum(report.late for report in got.reports)
@@ -249,7 +250,7 @@ def test_a_second_server_leaves_the_first_alone(keys, tmp_path):
         assert "another process is using" in last_words(site.end("server")) and draft.exists() and first.running()
 
 
-def test_a_report_is_made_up_for_and_a_restart_costs_privacy(keys, tmp_path):
+def test_a_report_is_made_up_for_and_a_restart_between_rounds_costs_no_privacy(keys, tmp_path):
     pytest.importorskip("dp_accounting.rdp")
     method = Method(privacy=federated.Local(1.0, 1.0, seed=1))
     with Deployment(keys, tmp_path, method, state=tmp_path / "state") as site:
@@ -259,7 +260,7 @@ def test_a_report_is_made_up_for_and_a_restart_costs_privacy(keys, tmp_path):
         (draft := tmp_path / ".state.0123abcd.draft").touch()
         site.serve()
         got = site.finish(*NAMES)
-        assert float(site.end("server").stdout) == method.privacy.epsilon(1e-5, 1, 4)
+        assert float(site.end("server").stdout) == method.privacy.epsilon(1e-5, 1, 3)
     assert [report.round for report in got.reports] == [0, 1, 2] and not draft.exists()
     assert got.parameters.tobytes() == simulated(method, 3)[1].tobytes()
     federation = federated.Federation(Waves(), method, Alone())

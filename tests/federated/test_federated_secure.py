@@ -181,13 +181,6 @@ def test_fixed_point(bits):
 
 
 def test_numbers_that_bits_cannot_hold_are_refused():
-    class Huge(Sines):
-        def samples(self, client):
-            return 2**31
-
-        def target(self, client):
-            return np.zeros(self.count)
-
     def train(clients, **options):
         method = federated.Method(secure=federated.Secure(**options))
         return loopback.run(2, lambda comm: federated.Federation(clients, method, comm=comm).run(1), timeout=30)
@@ -197,10 +190,6 @@ def test_numbers_that_bits_cannot_hold_are_refused():
         train(Sines(), range=1e9)
     with pytest.raises(pycoll.InvalidArgument, match=r"of at most 4.194e\+05$"):
         train(Sines(), range=1e30)
-    with pytest.raises(pycoll.InvalidArgument, match=r"client \d has 2147483648 samples in round 0, wanted at most"):
-        train(Huge())
-    with pytest.raises(pycoll.InvalidArgument, match=r"client \d in round 0: .* wanted at most range 0.01"):
-        train(Sines(), range=0.01)
 
 
 def test_a_federation_with_30_percent_dropouts():

@@ -1,0 +1,179 @@
+"""Epsilon composes the rounds as they ran, on the server and on each party, and never falls."""
+
+import math
+import shutil
+
+import pytest
+
+pytest.importorskip("dp_accounting")
+
+from faults import privacy as histories
+from released import HERE
+from support.federations import NAMES, Deployment, Waves, identities
+from support.secure_jobs import last_words, well
+from workers.federated_ranks import Alone
+
+import pycoll
+from pycoll import federated
+from pycoll.federated import Central, Local, Method
+from pycoll.federated.deployed.channel import Channel
+
+DELTA = histories.DELTA
+
+
+class Few(Waves):
+    count = 50
+
+
+@pytest.fixture(scope="module")
+def keys(tmp_path_factory):
+    return identities(tmp_path_factory.mktemp("keys"))
+
+
+def after(rounds, privacy, state=None, **options):
+    federation = federated.Federation(Few(), Method(privacy=privacy, **options), Alone())
+    if state:
+        federation.load_state_dict(state)
+    federation.run(rounds)
+    return federation
+
+
+def cost(*noises):
+    return pytest.approx(histories.quadrature([(noise, 1) for noise in noises]))
+
+
+def deployed(deployment, privacy, **options):
+    return federated.Federation(Few(), Method(privacy=privacy, **options), deployment=deployment)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_history_of_kills_and_changed_settings(keys, tmp_path, seed):
+    events = histories.history(seed, keys, tmp_path)
+    assert max(histories.excesses(events, histories.quadrature)) <= histories.TOLERANCE
+
+
+def test_rounds_keep_their_price():
+    state = after(2, Central(1, 1)).state_dict()
+    assert after(1, Local(1, 6), state).epsilon(DELTA) == cost(1, 1, 3)
+    assert after(1, None, state).epsilon(DELTA) == math.inf
+    assert after(1, Central(1, 5), after(1, None).state_dict()).epsilon(DELTA) == math.inf
+
+
+def test_checkpoints_of_two_branches_count_each_round_once():
+    live = after(1, Central(1, 2))
+    old = live.state_dict()
+    live.run(2)
+    for state in old, after(1, Central(1, 2), old).state_dict(), old, live.state_dict():
+        live.load_state_dict(state)
+    assert live.epsilon(DELTA) == cost(2, 2, 2, 2)
+
+
+def test_a_repeated_round_draws_another_sample():
+    live = after(0, Central(1, 2), sample=federated.Poisson(0.5), seed=1)
+    start, first = live.state_dict(), live.run(4)
+    live.load_state_dict(start)
+    assert [report.asked for report in first] != [report.asked for report in live.run(4)]
+
+
+@pytest.mark.parametrize(("kind", "noise"), [(Local, 1), (Central, 4)])
+def test_clients_keep_their_clip_and_noise_when_the_server_changes_its_method(kind, noise):
+    live = after(0, kind(1, 2))
+    live.method = Method(privacy=kind(0.5, 8))
+    live.run(1)
+    assert live.epsilon(DELTA) == cost(noise)
+
+
+def test_an_old_state_says_what_is_assumed(keys, tmp_path, caplog):
+    shutil.copytree(HERE / "deployed-1" / "deployed", tmp_path, dirs_exist_ok=True)
+    for noise in 2, 9:  # It has two rounds, and a third may have been cut off. The first assumption stays.
+        server = deployed(federated.Server(1, NAMES, keys / "server", tmp_path / "state"), Central(1, noise))
+        assert server.epsilon(DELTA) == cost(2, 2, 2)
+    assert caplog.text.count("assumes 3 earlier rounds with central noise 2") == 2
+    assert deployed(federated.Party("127.0.0.1:1", keys / "a", tmp_path / "a"), Local(1, 1)).epsilon(DELTA) == math.inf
+    assert "assumes 2 earlier rounds with no privacy" in caplog.text
+
+
+def test_stored_ledgers_open_and_damaged_ones_do_not(keys, tmp_path):
+    """Two rounds of Central(1, 2), then two of Local(1, 6), the last of which the server did not live to commit."""
+    shutil.copytree(HERE / "federation-2-ledger-1" / "private", tmp_path, dirs_exist_ok=True)
+    server = federated.Server(1, NAMES, keys / "server", tmp_path / "state")
+    for deployment in server, federated.Party("127.0.0.1:1", keys / "a", tmp_path / "a"):
+        assert deployed(deployment, Local(1, 9)).epsilon(DELTA) == cost(2, 2, 3, 3)
+    for name in "state", "saved.npz":
+        anywhere = after(0, Local(1, 9))
+        assert anywhere.load(tmp_path / name) == 3 and anywhere.epsilon(DELTA) == cost(2, 2, 3, 3)
+    text = (tmp_path / "state.ledger").read_text()
+    for wrong in text[:50], text.replace('"rounds": ', '"rounds": -'), text.replace('"version": 1', '"version": 2'):
+        (tmp_path / "state.ledger").write_text(wrong)
+        with pytest.raises(pycoll.InvalidArgument, match=r"state\.ledger"):
+            deployed(server, Local(1, 9))
+
+
+@pytest.mark.parametrize("secure", [None, federated.Secure(1.0)], ids=["plain", "secure"])
+def test_a_party_keeps_its_budget_when_the_server_forgets(keys, tmp_path, secure):
+    method = Method(privacy=Local(1, 4), secure=secure, evaluate_every=1)
+
+    def careful():
+        party = federated.Party(site.address, keys / "a", tmp_path / "a", budget=method.privacy.epsilon(DELTA, 1, 3))
+        federated.Federation(Few(), method, deployment=party).run(2)
+
+    for _ in range(2):
+        with Deployment(keys, tmp_path, method, 2, Few) as site:
+            site.serve()
+            site.fork("a", careful)
+            site.join(*NAMES[1:])
+            reports = site.finish(*NAMES[1:]).reports
+            well([site.end("a")])
+    assert [report.reported for report in reports] == [[0, 1, 2, 3, 4]] * 3 + [[1, 2, 3, 4]]
+    assert "privacy budget" in reports[3].missing[0] and all(report.evaluated == [1, 2, 3, 4] for report in reports)
+
+
+@pytest.mark.parametrize("who", ["server", "a"])
+def test_nothing_leaves_if_a_ledger_cannot_be_written(keys, tmp_path, who):
+    def without_disk():
+        state = tmp_path / "disk" / "state"
+        server = federated.Server(site.port, NAMES, keys / "server", state, host="127.0.0.1", wait=0)
+        own = deployed(server if who == "server" else federated.Party(site.address, keys / "a", state), Local(1, 1))
+        shutil.rmtree(state.parent)
+        state.parent.touch()
+        Channel.send = lambda *_: print("sent", flush=True)
+        own.run(1)
+
+    with Deployment(keys, tmp_path, Method(privacy=Local(1, 1)), 1, Few, wait=0) as site:
+        site.fork(who, without_disk)
+        site.join("a") if who == "server" else site.serve()
+        assert "cannot write" in last_words(end := site.end(who)) and not end.stdout
+
+
+@pytest.mark.parametrize(
+    ("limits", "privacy", "sentence"),
+    [
+        ({"least_noise": 2}, Local(1, 1), "has local noise 1, wanted noise of at least 2"),
+        ({"budget": 2}, None, "has no privacy"),
+        ({"budget": 2}, Local(1, 9, seed=0), "the noise has a seed"),
+        ({"budget": 2, "state": None}, Local(1, 9), "budget is given without state"),
+        ({"budget": math.nan}, Local(1, 9), "budget is nan"),
+    ],
+)
+def test_a_party_refuses_what_cannot_meet_its_limits(keys, tmp_path, limits, privacy, sentence):
+    with pytest.raises(pycoll.InvalidArgument, match=sentence):
+        deployed(federated.Party("127.0.0.1:1", keys / "a", **{"state": tmp_path / "a", **limits}), privacy)
+
+
+def test_both_sides_warn_of_seeds_and_of_having_no_state(keys, caplog):
+    for deployment in federated.Server(1, NAMES, keys / "server"), federated.Party("127.0.0.1:1", keys / "a"):
+        deployed(deployment, Central(1, 1, seed=0), sample=federated.Poisson(0.5), seed=0)
+    for words in "noise of Central has a seed", "sampling has a seed", "has no --state":
+        assert caplog.text.count(words) == 2
+
+
+def test_a_deployed_server_keeps_the_noise_that_its_parties_count_on(keys, tmp_path):
+    def serve():
+        server = deployed(federated.Server(site.port, NAMES, keys / "server", host="127.0.0.1", wait=0), Central(1, 2))
+        server.method = Method(privacy=Central(1, 1))
+        server.run(1)
+
+    with Deployment(keys, tmp_path, Method(privacy=Central(1, 2)), 1, Few) as site:
+        site.fork("server", serve)
+        site.join("a")
+        assert "has central noise 1, wanted central noise 2" in last_words(site.end("server"))
