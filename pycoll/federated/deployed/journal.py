@@ -39,11 +39,11 @@ class Journal:
         if self._path:
             weakref.finalize(self, lock_state(self._path, "Server").close)
             self.ledger = Ledger(read_ledger(self._path, "Server"), partial(write_ledger, self._path))
-            if schema.method.privacy and self._path.exists() != (beside := ledger_path(self._path)).exists():
-                if beside.exists():
-                    log.warning("federation: the model starts over, but epsilon includes the rounds in %s", beside)
+            if schema.method.privacy and self._path.exists() != (ahead := ledger_path(self._path)).exists():
+                if ahead.exists():
+                    log.warning("federation: the model starts over, but epsilon includes the rounds in %s", ahead)
                 else:
-                    log.warning("federation: there is no %s, so epsilon relies on the state alone", beside)
+                    log.warning("federation: there is no %s, so epsilon relies on the state alone", ahead)
         else:
             self.ledger = Ledger()
             lost = "the model and the privacy ledger" if schema.method.privacy else "the model"
