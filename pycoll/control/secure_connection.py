@@ -71,9 +71,10 @@ class SecureConnection(Connection):
         if self.peer is None:
             if not self._shake_hands():
                 return False
-            if denial := self._guard.denial(identity_in(self.stream.certificate()), ["join"]):
+            callee = identity_in(self.stream.certificate())
+            if denial := self._guard.denial(callee, ["join"]):
                 raise Denied(f"it is no member: {denial.sentence}")
-            if suspension := self._guard.suspension(self.peer):
+            if suspension := self._guard.suspension(callee):
                 raise ConnectionError(suspension.sentence)
             with suppress(BrokenPipeError, ConnectionResetError):  # Its alert says why, and is still there to be read.
                 self.stream.sendall(self._introduction)

@@ -90,14 +90,16 @@ class Guard:
         """An unreadable file may be meant to deny anybody. A job's members are spared, or a typo would end the job."""
         if not (unreadable := self.unreadable):
             return None
-        with self._lock:
-            if any(who.party in self.parties_in(link) for link in (None, *self._links)):
-                return None
+        # keyrefs() is a snapshot, so the listener's thread does not wait for this lock while it holds its own.
+        links = [reference() for reference in self._links.keyrefs()]
+        if any(who.party in self.parties_in(link) for link in (None, *links)):
+            return None
         return Denial("unreadable", f"access is suspended until {min(unreadable)} is corrected")
 
     def exclusion(self) -> str:
         """Why this process may not be a member; "" if it may."""
-        denial = self.denial(self.identity, ["join"])
+        with self._lock:  # See evict_self().
+            denial = self.denial(self.identity, ["join"])
         return denial.sentence if denial else ""
 
     def objection(self) -> str:
@@ -162,6 +164,12 @@ class Guard:
                     raise ValueError("holders of the secret are equals, and cannot be evicted")
                 self.evicted |= {party}
                 self.record("eviction", party=party, by=by)
+
+    def evict_self(self, by: str, confirm: Callable[[], object]) -> None:
+        """No other thread learns of the exclusion before confirm() returns, since the process may end at once."""
+        with self._lock:
+            self.evict([self.identity.party], by)
+            confirm()
 
     def verdicts(self) -> list[str]:
         """What another rank's inherit() takes: the revocation lists in hexadecimal, and the evicted parties."""

@@ -143,11 +143,11 @@ def _take_verdict(caller: Any, request: str, body: bytes) -> None:
         guard.offer_revocations(body)
         reply(caller, b"")
         return
-    guard.evict([body.decode()], caller.peer.party)
-    if guard.identity.party == body.decode():
-        reply(caller, b"own")  # first, since the process may end as soon as it has left
+    if guard.identity.party == (party := body.decode()):
+        guard.evict_self(caller.peer.party, confirm=lambda: reply(caller, b"own"))
         guard.cut_off()
     else:
+        guard.evict([party], caller.peer.party)
         guard.cut_off()
         reply(caller, b"")
 
