@@ -30,7 +30,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
         "--parties",
         required=True,
         metavar="NAMES",
-        help="the clients' certificate names, comma-separated, or @FILE to read them from a file, where # starts a comment",
+        help="the clients' certificate names, comma-separated, or @FILE for a file of names and # comments",
     )
     add(
         "--identity",

@@ -27,7 +27,6 @@ ROLES = ("member", "client", "observer", "admin")
 DER, PEM = serialization.Encoding.DER, serialization.Encoding.PEM
 #: The files of an identity's folder. The authority's folder has the last two, too.
 KEY, REQUEST, CERTIFICATE, AUTHORITY, REVOCATIONS = "key.pem", "request.pem", "cert.pem", "ca.pem", "crl.pem"
-_PASSPHRASE = "PYCOLL_KEY_PASSPHRASE"
 _MALFORMED = ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion
 
 
@@ -138,12 +137,12 @@ def read_key(operation: str, path: Path) -> Any:
     def parse(pem: bytes) -> Any:
         with suppress(TypeError):  # The key is encrypted.
             return serialization.load_pem_private_key(pem, None)
-        if not (given := os.environ.get(_PASSPHRASE)):
-            raise InvalidArgument(f"{operation}: {path} is encrypted, wanted its passphrase in {_PASSPHRASE}")
+        if not (given := os.environ.get("PYCOLL_KEY_PASSPHRASE")):
+            raise InvalidArgument(f"{operation}: {path} is encrypted, wanted its passphrase in PYCOLL_KEY_PASSPHRASE")
         for passphrase in {given, given.removesuffix("\n"), trimmed(given)} - {""}:
             with suppress(ValueError):
                 return serialization.load_pem_private_key(pem, os.fsencode(passphrase))
-        raise InvalidArgument(f"{operation}: {path} cannot be decrypted with the passphrase in {_PASSPHRASE}")
+        raise InvalidArgument(f"{operation}: {path} cannot be decrypted with the passphrase in PYCOLL_KEY_PASSPHRASE")
 
     return _read(operation, path, "PRIVATE KEY", parse, "a private key")[0]
 
@@ -176,4 +175,4 @@ def write_key(path: Path, key: Any) -> None:
     """Only its user can read the file. Raises FileExistsError, since a key that is overwritten is lost."""
     path.parent.mkdir(0o700, parents=True, exist_ok=True)
     with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-        file.write(key_bytes(key, PEM, os.fsencode(trimmed(os.environ.get(_PASSPHRASE, "")))))
+        file.write(key_bytes(key, PEM, os.fsencode(trimmed(os.environ.get("PYCOLL_KEY_PASSPHRASE", "")))))

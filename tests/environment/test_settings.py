@@ -23,6 +23,7 @@ def test_what_is_read_is_declared():
     assert in_core | in_python <= {*NAMES, *FROM_COMMAND}
     # What nobody reads elsewhere is read in settings.py itself, or where the job's key is made.
     readers = "".join((ROOT / "pycoll/environment" / name).read_text() for name in ("settings.py", "job_key.py"))
+    readers += (ROOT / "pycoll/security/certificates.py").read_text()  # It may not import environment/.
     own = set(re.findall(r'\w\("(PYCOLL_[A-Z_]+[A-Z])"', readers))
     assert {*NAMES, *FROM_COMMAND} == in_core | own | {name for name in in_python if name in FROM_COMMAND}
 
