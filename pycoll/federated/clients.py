@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
 from ..arguments import check_name, check_number, check_whole
-from ..device_arrays import lacks_storage
 from ..errors import InvalidArgument
 
 if TYPE_CHECKING:
     import torch
 
-Data = Sequence[tuple[Any, Any]] | Mapping[int, tuple[Any, Any]]
+    from .model.layout import Layout
+    from .model.samples import Batch, Samples
+
+Data = Sequence[Any] | Mapping[int, Any]
 
 _TEST_BATCH = 256  # samples
 
@@ -44,19 +48,22 @@ class Clients(Protocol):
 class TorchClients:
     """SGD over each client's samples, `epochs` times, in batches of `batch`; with `proximal` above 0, FedProx.
 
-    data[client]: (inputs, targets), tensors with the same number of rows; a rank needs those of the clients that it
-    hosts, and a party may give its own alone, [(inputs, targets)]; batches are moved to the model's device.
-    loss: f(model(inputs), targets), the mean over a batch. proximal: mu of `mu/2 |w - w_received|^2` added to
-    the loss (Li et al. 2020). Batches are cut, for each epoch in turn, from a permutation of
-    ``numpy.random.default_rng([seed, round, client])``; these three also seed torch while the client trains.
+    data[client]: (inputs, targets), a dict of tensors such as a tokenizer's, a Dataset, or batches of these forms in a
+    DataLoader or a list. A rank needs the data of the clients that it hosts, and a party may give its own alone, as a
+    list of one entry. Batches are moved to the model's device. loss: f(model(inputs), targets), the mean over a batch;
+    None if the model returns its loss. proximal: mu of `mu/2 |w - w_received|^2` added to the loss (Li et al. 2020).
+    Unless the data is batched already, batches are cut, for each epoch in turn, from a permutation of
+    ``numpy.random.default_rng([seed, round, client])``; these three also seed torch, NumPy and `random` meanwhile.
 
     balance: for targets that are class numbers. "logits" adds the logarithm of the client's class frequencies to the
     model's outputs in training (Menon et al. 2021); "sampling" draws each of its classes equally often.
     augment: f(inputs, targets) gives the batch to train on. test: like `data`, for Method(evaluate_every=).
     metrics: by name, f(model(inputs), targets) as the mean over a batch; by default the loss and the accuracy.
+    optimizer: replaces SGD, and is called as ``optimizer(parameters, lr=lr)`` for each client and round.
 
-    Only parameters are exchanged: a model with running statistics (BatchNorm) is rejected; GroupNorm and LayerNorm
-    work. Frozen parameters of another type than the trained ones (float8, for example) are not exchanged either.
+    Parameters that require a gradient are exchanged, as float32, or as float64 if any is. BatchNorm's statistics are
+    averaged with them, but stay local under differential privacy. Other buffers are not exchanged.
+    buffers: "average" or "local" by name pattern, such as ``{"*.running_*": "local"}``, to choose otherwise.
     """
 
     model: torch.nn.Module
@@ -74,23 +81,30 @@ class TorchClients:
     augment: Callable[[Any, Any], tuple[Any, Any]] | None = None
     test: Data | None = None
     metrics: Mapping[str, Callable[[Any, Any], Any]] | None = None
+    optimizer: Callable[..., torch.optim.Optimizer] | None = None
+    buffers: Mapping[str, str] | None = None
 
     def __post_init__(self) -> None:
-        if any(buffer.is_floating_point() for buffer in self.model.buffers()):
-            raise InvalidArgument("TorchClients: the model has buffers (BatchNorm?), which clients do not exchange")
-        exchanged = set(map(id, self._exchanged()))
-        for name, parameter in self.model.named_parameters():
-            if parameter.is_meta or hasattr(parameter, "device_mesh"):
-                came = "on the meta device" if parameter.is_meta else "a DTensor (fully_shard?)"
-                raise InvalidArgument(f"TorchClients: parameter '{name}' is {came}, wanted a plain tensor with values")
-            if id(parameter) in exchanged and (why := lacks_storage(parameter)):
-                raise InvalidArgument(f"TorchClients: parameter '{name}' is {why}")
-        dtypes = sorted({str(parameter.dtype).removeprefix("torch.") for parameter in self._exchanged()})
-        if dtypes not in (["float32"], ["float64"]):
+        from .model.forward import own_loss
+
+        if not isinstance(self.buffers, Mapping | None):
+            raise InvalidArgument(f"TorchClients: buffers is {self.buffers!r}, wanted a dict like {{'*': 'local'}}")
+        for pattern, role in (self.buffers or {}).items():
+            check_name("TorchClients", f"buffers[{pattern!r}]", role, ("average", "local"))
+        bind_layout(self, "average")
+        for name, data in (("data", self.data), ("test", self.test)):
+            has_columns = isinstance(data, Mapping) and str in map(type, data)
+            if data is not None and (has_columns or not hasattr(data, "__getitem__")):
+                raise InvalidArgument(
+                    f"TorchClients: {name} is a {type(data).__name__}, wanted a list with an entry for each client"
+                )
+        if self.optimizer is not None and (self.momentum or not callable(self.optimizer)):
             raise InvalidArgument(
-                f"TorchClients: the model has parameters of {', '.join(dtypes) or 'no type'}, wanted all float32 or "
-                "all float64"
+                f"TorchClients: optimizer is a {type(self.optimizer).__name__} and momentum {self.momentum}, wanted a "
+                "class such as torch.optim.AdamW, with its options in functools.partial"
             )
+        if self.balance == "logits" and self.loss is None:
+            raise InvalidArgument("TorchClients: loss is None, wanted a loss function for balance='logits'")
         check_whole("TorchClients", "epochs", self.epochs, 1)
         check_whole("TorchClients", "batch", self.batch, 1)
         check_number("TorchClients", "lr", self.lr, above=0)
@@ -106,101 +120,107 @@ class TorchClients:
                 f"{len(self.data)} in data"
             )
         if self.metrics is None:
-            self.metrics = {"loss": self.loss, "accuracy": _accuracy}
+            self.metrics = {"loss": own_loss} if self.loss is None else {"loss": self.loss, "accuracy": _accuracy}
         if not (isinstance(self.metrics, Mapping) and all(isinstance(name, str) for name in self.metrics)):
             raise InvalidArgument(f"TorchClients: metrics is {self.metrics!r}, wanted functions by their names")
 
-    def _exchanged(self) -> list[torch.nn.Parameter]:
-        """All parameters but frozen ones of another type than those that are trained."""
-        every = list(self.model.parameters())
-        trained = {parameter.dtype for parameter in every if parameter.requires_grad}
-        return [parameter for parameter in every if parameter.dtype in trained or not trained]
+    @property
+    def _layout(self) -> Layout:
+        """A program may have replaced the model, and a pickle of an earlier release has no layout."""
+        layout = getattr(self, "_bound", None)
+        return layout if layout and layout.model is self.model else bind_layout(self, "average")
 
     def __len__(self) -> int:
         return len(self.data) if self.count is None else self.count
 
-    def _of(self, client: int, data: Data) -> tuple[Any, Any]:
+    def _of(self, client: int, data: Data) -> Samples:
         """A party that has only its own data learns its number from the server."""
-        return data[0 if len(data) == 1 and self.count is None and not isinstance(data, Mapping) else client]
+        from .model.samples import Samples
 
-    def _on_device(self, *batch: Any) -> list[Any]:
-        import torch
-
-        device = next(self.model.parameters()).device
-        return [each.to(device) if torch.is_tensor(each) else each for each in batch]
+        is_own = len(data) == 1 and self.count is None and not isinstance(data, Mapping)
+        return Samples(data[0 if is_own else client], self.batch)
 
     def samples(self, client: int) -> int:
         """How many samples the client has."""
-        return len(self._of(client, self.data)[1])
+        return len(self._of(client, self.data))
 
     def layout(self) -> list[list[int]]:
-        """The shapes of the parameters that are exchanged, on which a server and its parties must agree."""
-        return [list(parameter.shape) for parameter in self._exchanged()]
+        """The shapes of the tensors that are exchanged, in the order of the flat array."""
+        return [list(tensor.shape) for tensor in self._layout.tensors(self._layout.names).values()]
 
     def parameters(self) -> np.ndarray:
-        """The model's parameters as one flat array."""
-        from torch.nn.utils import parameters_to_vector
-
-        return parameters_to_vector(self._exchanged()).detach().cpu().numpy().copy()
+        """The model's trainable parameters and averaged buffers as one flat array."""
+        return self._layout.read()
 
     def assign(self, parameters: np.ndarray) -> None:
-        """Puts a flat array of parameters into the model."""
-        import torch
-        from torch.nn.utils import vector_to_parameters
+        """Copies a flat array into the model's tensors. Raises InvalidArgument if its length does not fit."""
+        self._layout.write(parameters)
 
-        exchanged = self._exchanged()
-        with torch.no_grad():  # Parameters become views of the vector, wherever that is.
-            vector_to_parameters(torch.tensor(parameters, device=exchanged[0].device), exchanged)
+    @contextmanager
+    def _as_client(self, client: int, parameters: np.ndarray, *numbers: int) -> Iterator[None]:
+        self.assign(parameters)
+        with self._layout.buffers.of_client(self.model, client), seeded(self.model, self.seed, *numbers):
+            yield
 
     def train(self, client: int, parameters: np.ndarray, round: int) -> np.ndarray:
-        """The flat parameters after the client's epochs of SGD."""
-        import torch
+        """The flat parameters after the client's epochs of training."""
+        from .model.steps import SGD, Weights
 
-        self.assign(parameters)
-        self.model.train()  # it may have been evaluated since the last round
-        weights = [w for w in self.model.parameters() if w.requires_grad]
-        received = [w.detach().clone() for w in weights] if self.proximal else []
-        velocities: list[Any] = [None] * len(weights)
-        with seeded(self.model, self.seed, round, client):
+        with self._as_client(client, parameters, round, client):
+            weights = Weights(self._layout)
+            masters = weights.masters
+            received = {name: w.clone() for name, w in masters.items()} if self.proximal else {}
+            make = self.optimizer or partial(SGD, momentum=self.momentum)
+            optimizer = make(list(masters.values()), lr=self.lr)
             for loss in self._losses(client, np.random.default_rng([self.seed, round, client])):
-                # As torch.optim.SGD does it, which takes longer to make than a client of few samples to train.
-                gradients = torch.autograd.grad(loss, weights, allow_unused=True)
-                with torch.no_grad():
-                    for i, (w, gradient) in enumerate(zip(weights, gradients, strict=True)):
-                        if gradient is None:
-                            continue
-                        if self.proximal:
-                            gradient = gradient.add(w - received[i], alpha=self.proximal)
-                        if self.momentum:
-                            before = velocities[i]
-                            gradient = gradient if before is None else before.mul_(self.momentum).add_(gradient)
-                            velocities[i] = gradient
-                        w.add_(gradient, alpha=-self.lr)
-        return self.parameters()
+                gradients = weights.gradients(loss)
+                for name in received.keys() & gradients.keys():
+                    drift = masters[name] - received[name]
+                    gradients[name] = gradients[name].to_dense().add(drift, alpha=self.proximal)
+                weights.step(optimizer, gradients)
+            return self.parameters()
 
-    def _losses(self, client: int, random: np.random.Generator) -> Iterator[Any]:
+    def _losses(self, client: int, generator: np.random.Generator) -> Iterator[Any]:
         """Of each batch of each epoch."""
-        import torch
+        from .model.forward import forward, logits_of, own_loss, score
+        from .model.samples import on_device
 
-        inputs, targets = self._of(client, self.data)
-        device, size = self._exchanged()[0].device, len(targets)
-        labels = _labels("balance", targets) if self.balance and size else None
-        offsets = None
+        samples, device, offsets = self._of(client, self.data), next(self.model.parameters()).device, None
+        self._layout.buffers.start_training(self.model, None if samples.is_batched else len(samples))
         for _ in range(self.epochs):
-            if labels is not None and self.balance == "sampling":
-                chances = 1 / np.bincount(labels)[labels]
-                order = random.choice(size, size, p=chances / chances.sum())
-            else:
-                order = random.permutation(size)
-            for rows in torch.from_numpy(order).split(self.batch):
-                x, y = (each.to(device) if torch.is_tensor(each) else each for each in (inputs[rows], targets[rows]))
+            for batch in self._epoch(samples, generator):
+                x, y = on_device(batch, device)
                 if self.augment:
                     x, y = self.augment(x, y)
-                outputs = self.model(x)
-                if labels is not None and self.balance == "logits":
-                    offsets = self._log_prior(client, outputs) if offsets is None else offsets
-                    outputs = outputs + offsets
-                yield self.loss(outputs, y)
+                outputs = forward(self.model, x, y if self.loss is None else None)
+                if self.balance == "logits":
+                    logits = logits_of(outputs)
+                    offsets = self._log_prior(client, logits) if offsets is None else offsets
+                    if isinstance(outputs, dict):
+                        outputs["logits"] = logits + offsets
+                    else:
+                        outputs = logits + offsets
+                yield score(self.loss or own_loss, outputs, x, y)
+
+    def _epoch(self, samples: Samples, generator: np.random.Generator) -> Iterator[Batch]:
+        import torch
+
+        if samples.is_batched:
+            if self.balance == "sampling":
+                raise InvalidArgument("TorchClients: balance='sampling' got batches, wanted tensors or a Dataset")
+            return samples.in_order(self.batch)
+        if not (size := len(samples)):
+            return iter(())
+        if self.balance == "sampling":
+            labels = samples.labels("balance")
+            chances = 1 / np.bincount(labels)[labels]
+            order = generator.choice(size, size, p=chances / chances.sum())
+        else:
+            order = generator.permutation(size)
+        batches = list(torch.from_numpy(order).split(self.batch))
+        if size % self.batch == 1 and any(name.endswith("running_mean") for name in self._layout.buffers.roles):
+            batches[-2:] = [torch.cat(batches[-2:])]  # BatchNorm cannot train on a batch of one.
+        return map(samples.take, batches)
 
     def _log_prior(self, client: int, outputs: Any) -> Any:
         if outputs.ndim != 2:
@@ -213,7 +233,7 @@ class TorchClients:
 
     def label_counts(self, client: int, classes: int) -> np.ndarray:
         """How many of the client's samples each class has."""
-        counts = np.bincount(_labels("counting labels", self._of(client, self.data)[1]), minlength=classes)
+        counts = np.bincount(self._of(client, self.data).labels("counting labels"), minlength=classes)
         if counts.size > classes:
             raise InvalidArgument(
                 f"TorchClients: client {client} has the label {counts.size - 1}, wanted one below {classes}"
@@ -224,81 +244,103 @@ class TorchClients:
         """The number of the client's test samples, and the mean of each metric over them."""
         import torch
 
+        from .model.forward import forward, score
+        from .model.samples import on_device, rows_of
+
         assert self.metrics is not None
-        self.assign(parameters)
-        self.model.eval()
-        inputs, targets = self._of(client, self.test) if self.test else ((), ())
-        means = dict.fromkeys(self.metrics, 0.0)
-        with torch.no_grad():
-            for begin in range(0, len(targets), _TEST_BATCH):
-                x, y = self._on_device(inputs[begin : begin + _TEST_BATCH], targets[begin : begin + _TEST_BATCH])
-                outputs = self.model(x)
+        sums, count = dict.fromkeys(self.metrics, 0.0), 0
+        with self._as_client(client, parameters, 0, client, 2), torch.no_grad():
+            self.model.eval()
+            samples = self._of(client, self.test or {client: []})
+            # A language model's logits for a large batch may not fit into memory.
+            for batch in samples.in_order(_TEST_BATCH if samples.is_plain and self.loss else self.batch):
+                x, y = on_device(batch, next(self.model.parameters()).device)
+                outputs, rows = forward(self.model, x, y if self.loss is None else None), rows_of(batch)
+                count += rows
                 for name, metric in self.metrics.items():
-                    means[name] += float(metric(outputs, y)) * len(y) / len(targets)
-        return len(targets), means
+                    sums[name] += float(score(metric, outputs, x, y)) * rows
+        return count, {name: total / max(count, 1) for name, total in sums.items()}
 
     def fisher(self, client: int, parameters: np.ndarray, round: int, samples: int) -> np.ndarray:
         """The diagonal of the Fisher information: the mean squared gradient of the loss, over at most so many samples.
 
-        Class numbers are drawn from the model's own prediction; other targets are taken from the data.
+        Class numbers for a loss function are drawn from the model's prediction; other targets are taken from the data.
         """
         import torch
 
-        self.assign(parameters)
-        self.model.eval()
-        inputs, targets = self._of(client, self.data)
-        squares = {w: torch.zeros_like(w) for w in self._exchanged()}
-        weights = [w for w in squares if w.requires_grad]
-        rows = np.random.default_rng([self.seed, round, client, 1]).permutation(len(targets))[:samples]
-        with seeded(self.model, self.seed, round, client, 1):
-            for row in rows.tolist():
-                x, y = self._on_device(inputs[row : row + 1], targets[row : row + 1])
-                outputs = self.model(x)
-                if _are_classes(y) and outputs.ndim == 2 and outputs.isfinite().all():
-                    y = outputs.detach().softmax(1).multinomial(1)[0]
-                gradients = torch.autograd.grad(self.loss(outputs, y), weights, allow_unused=True)
-                for w, gradient in zip(weights, gradients, strict=True):
-                    if gradient is not None:
-                        squares[w].addcmul_(gradient, gradient, value=1 / len(rows))
-        return torch.cat([square.reshape(-1) for square in squares.values()]).cpu().numpy()
+        from .model.forward import forward, logits_of, own_loss, score
+        from .model.samples import are_classes, on_device
+        from .model.steps import Weights
+
+        with self._as_client(client, parameters, round, client, 1):
+            self.model.eval()
+            weights = Weights(self._layout)
+            squares = {name: torch.zeros_like(w) for name, w in weights.masters.items()}
+            rows = self._of(client, self.data).singly(np.random.default_rng([self.seed, round, client, 1]), samples)
+            for row in rows:
+                x, y = on_device(row, next(self.model.parameters()).device)
+                outputs = forward(self.model, x, y if self.loss is None else None)
+                logits = logits_of(outputs)
+                if are_classes(y) and getattr(logits, "ndim", 0) == 2 and logits.isfinite().all():
+                    y = logits.detach().softmax(1).multinomial(1)[0]
+                for name, gradient in weights.gradients(score(self.loss or own_loss, outputs, x, y)).items():
+                    dense = gradient.to_dense()
+                    squares[name].addcmul_(dense, dense, value=1 / len(rows))
+        return self._layout.flat(squares)
+
+
+def bind_layout(clients: TorchClients, statistics: str) -> Layout:
+    """Fixes what the clients exchange, by what is frozen now. statistics: the default role of BatchNorm's buffers."""
+    from .model.buffers import Buffers
+    from .model.layout import Layout
+
+    layout = Layout(clients.model, Buffers(clients.model, clients.buffers or {}, statistics))
+    use_layout(clients, layout)
+    return layout
+
+
+def use_layout(clients: TorchClients, layout: Layout) -> None:
+    """Several federations may take turns with the same clients, and each has its own layout."""
+    vars(clients)["_bound"], layout.model = layout, clients.model
 
 
 @contextmanager
 def seeded(model: torch.nn.Module, *numbers: int) -> Iterator[None]:
-    """Inside, torch's random numbers depend on `numbers` alone, and not on what else the process has trained."""
+    """Inside, the global generators of torch, NumPy and `random` depend on `numbers` alone. They are restored after."""
     import torch
 
-    device, seed = next(model.parameters()).device, int(np.random.SeedSequence(numbers).generate_state(1)[0])
+    device = next(model.parameters()).device
+    # All three are Mersenne Twisters, whose streams one seed would correlate.
+    seed, numpy_seed, python_seed = np.random.SeedSequence(numbers).generate_state(3).tolist()
     generators = [torch.default_generator]
     if device.type == "cuda":
         generators += torch.cuda.default_generators[device.index : device.index + 1]
     states = [generator.get_state() for generator in generators]
+    numpy_state, python_state = np.random.get_state(legacy=False), random.getstate()
     try:
+        np.random.seed(numpy_seed)
+        random.seed(python_seed)
         for generator in generators:
             generator.manual_seed(seed)
         yield
     finally:
+        np.random.set_state(numpy_state)
+        random.setstate(python_state)
         for generator, state in zip(generators, states, strict=True):
             generator.set_state(state)
 
 
-def _are_classes(targets: Any) -> bool:
-    return hasattr(targets, "is_floating_point") and targets.ndim == 1 and not targets.is_floating_point()
-
-
-def _labels(purpose: str, targets: Any) -> np.ndarray:
-    if not _are_classes(targets) or (targets < 0).any():
-        came = f"{getattr(targets, 'dtype', type(targets).__name__)}{list(getattr(targets, 'shape', ()))}"
-        raise InvalidArgument(
-            f"TorchClients: targets are {came}, wanted a non-negative class index for each sample for {purpose}"
-        )
-    return targets.cpu().numpy().astype(np.int64)
-
-
 def _accuracy(outputs: Any, targets: Any) -> Any:
-    if targets.is_floating_point() or outputs.ndim != targets.ndim + 1:
+    import torch
+
+    from .model.forward import logits_of
+
+    logits = logits_of(outputs)
+    are_tensors = torch.is_tensor(logits) and torch.is_tensor(targets)
+    if not are_tensors or targets.is_floating_point() or logits.ndim < 2 or logits[:, 0].shape != targets.shape:
+        came = f"{targets.dtype}{list(targets.shape)}" if torch.is_tensor(targets) else f"a {type(targets).__name__}"
         raise InvalidArgument(
-            f"TorchClients: targets are {targets.dtype}{list(targets.shape)}, wanted class numbers for the accuracy, "
+            f"TorchClients: targets are {came}, wanted class numbers for the accuracy, with logits in dimension 1, "
             "or other metrics such as metrics={'loss': loss}"
         )
-    return (outputs.argmax(1) == targets).float().mean()
+    return (logits.argmax(1) == targets).float().mean()

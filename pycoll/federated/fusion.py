@@ -12,7 +12,7 @@ import numpy as np
 from ..arguments import check_number, check_whole
 from ..errors import InvalidArgument
 from .aggregate import Accumulator, Aggregate, RunningMean, blocks, is_finite
-from .clients import TorchClients, seeded
+from .clients import TorchClients, bind_layout, seeded
 
 if TYPE_CHECKING:
     import torch
@@ -91,6 +91,12 @@ class _Distillation:
             raise InvalidArgument(f"Distill: the server's inputs are {came}, wanted a tensor of unlabelled samples")
         self._rule, self._parameters, self._round = rule, parameters, round
         self._student = TorchClients(copy.deepcopy(rule.model), None, [])
+        # The array's length tells whether the clients exchange statistics or frozen weights.
+        self._layout = bind_layout(self._student, "average")
+        if self._layout.count > parameters.size:
+            self._layout = bind_layout(self._student, "local")
+        elif self._layout.count_with_frozen == parameters.size:
+            self._layout.include_frozen()
         if (own := self._student.parameters()).shape != parameters.shape or own.dtype != parameters.dtype:
             raise InvalidArgument(
                 f"Distill: the model has parameters {own.dtype}[{own.size}], wanted the clients' "
@@ -105,30 +111,35 @@ class _Distillation:
     def add(self, update: np.ndarray, weight: int) -> None:
         import torch
 
+        from .model.forward import logits_of
+
         self._mean.add(update, weight)
         self._student.assign(self._parameters + update.astype(self._parameters.dtype, copy=False))
         model = self._student.model.eval()
         with torch.no_grad():
-            logits = torch.cat([model(batch) for batch in self._inputs.split(self._rule.batch)])
+            logits = torch.cat([logits_of(model(batch)) for batch in self._inputs.split(self._rule.batch)])
         if weight and logits.isfinite().all():
             self._logits, self._teachers = self._logits + logits.double(), self._teachers + 1
 
     def result(self) -> np.ndarray:
         import torch
 
+        from .model.forward import logits_of
+        from .model.steps import Weights
+
         rule, mean = self._rule, self._mean.result()
         if not self._teachers or not is_finite(mean):
             return mean
         self._student.assign((self._parameters + mean).astype(self._parameters.dtype))
-        model = self._student.model.train()
+        model, weights = self._student.model, Weights(self._layout)
+        self._layout.buffers.start_training(model, rule.batch)
         targets = (self._logits / (self._teachers * rule.temperature)).softmax(1)
-        optimizer = torch.optim.Adam([w for w in model.parameters() if w.requires_grad], rule.lr)
+        optimizer = torch.optim.Adam(weights.masters.values(), rule.lr)
         with seeded(model, rule.seed, self._round), torch.enable_grad():
             for step in range(rule.steps):
                 rows = torch.from_numpy(self._random.integers(len(targets), size=rule.batch))
-                logits = model(self._inputs[rows]) / rule.temperature
+                logits = logits_of(model(self._inputs[rows])) / rule.temperature
                 optimizer.param_groups[0]["lr"] = rule.lr * (1 + math.cos(math.pi * step / rule.steps)) / 2
-                optimizer.zero_grad()
-                torch.nn.functional.cross_entropy(logits, targets[rows].to(logits.dtype)).backward()
-                optimizer.step()
+                loss = torch.nn.functional.cross_entropy(logits, targets[rows].to(logits.dtype))
+                weights.step(optimizer, weights.gradients(loss))
         return self._student.parameters().astype(np.float64) - self._parameters

@@ -1,0 +1,74 @@
+"""Calls a model with a batch, and finds the logits or the loss in what it returns."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+
+from ...errors import InvalidArgument
+
+
+def forward(model: torch.nn.Module, inputs: Any, labels: Any = None) -> Any:
+    """A dict becomes keyword arguments and a tuple positional ones, unless the model takes it as one argument.
+
+    labels: for a model that computes its own loss. Entries of a dict that the model does not take are left out.
+    """
+    is_dict, is_tuple = isinstance(inputs, Mapping), type(inputs) in (tuple, list)
+    if not (is_dict or is_tuple) and labels is None:
+        return model(inputs)
+    names, required, kinds = _signature(model)
+    takes_any = inspect.Parameter.VAR_KEYWORD in kinds
+    args, kwargs = [inputs], {}
+    if is_dict and set(required[:1]) <= inputs.keys() and (takes_any or inputs.keys() & names):
+        args = []
+        kwargs = {name: each for name, each in inputs.items() if name in names or (takes_any and name != "label")}
+    elif is_tuple and not (isinstance(labels, list) and isinstance(inputs, list)):  # Detectors take two lists.
+        args = list(inputs) if len(names) >= max(2, len(inputs)) or inspect.Parameter.VAR_POSITIONAL in kinds else args
+    if labels is not None and not kwargs.keys() & {"labels", "label"}:
+        free = [name for name in names[len(args) :] if name not in kwargs]
+        if missing := [name for name in free if name in required]:
+            kwargs[missing[0]] = labels
+        elif "labels" in free or takes_any:
+            kwargs["labels"] = labels
+        elif free:
+            kwargs[free[0]] = labels
+    return model(*args, **kwargs)
+
+
+def _signature(model: Any) -> tuple[list[str], list[str], set[Any]]:
+    """The names of the arguments of forward(), those without a default, and the kinds of all."""
+    if isinstance(model, torch.jit.ScriptModule):
+        declared = model.forward.schema.arguments[1:]
+        return [each.name for each in declared], [each.name for each in declared if not each.has_default_value()], set()
+    every = inspect.signature(model.forward).parameters.values()
+    named = [each for each in every if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)]
+    if not named and len(children := list(model.children())) == 1:  # A wrapper passes its arguments on.
+        return _signature(children[0])
+    required = [each.name for each in named if each.default is each.empty]
+    return [each.name for each in named], required, {each.kind for each in every}
+
+
+def logits_of(outputs: Any) -> Any:
+    return outputs.get("logits", outputs) if isinstance(outputs, Mapping) else getattr(outputs, "logits", outputs)
+
+
+def score(function: Callable[[Any, Any], Any], outputs: Any, inputs: Any, targets: Any) -> Any:
+    """Applies a loss or a metric. Those of torch take only tensors, and a batch without targets is its own target."""
+    if not torch.is_tensor(outputs) and str(getattr(function, "__module__", "")).startswith("torch.nn"):
+        outputs = logits_of(outputs)
+    return function(outputs, inputs if targets is None else targets)
+
+
+def own_loss(outputs: Any, targets: Any) -> torch.Tensor:
+    """The loss that the model has returned."""
+    found = outputs.get("loss") if isinstance(outputs, Mapping) else getattr(outputs, "loss", outputs)
+    for each in found if isinstance(found, (tuple, list)) else [found]:
+        if torch.is_tensor(each) and each.ndim == 0:
+            return each
+    raise InvalidArgument(
+        f"TorchClients: loss is None and the model returned a {type(outputs).__name__} without a scalar loss, wanted "
+        "batches with 'labels', or a loss function"
+    )

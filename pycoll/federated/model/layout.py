@@ -1,0 +1,196 @@
+"""Which of a model's tensors make up the flat array that a federation exchanges, and digests of the others."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Any
+
+import numpy as np
+import torch
+
+from ...device_arrays import lacks_storage
+from ...errors import InvalidArgument
+from .buffers import Buffers, bytes_of
+
+_TRAINABLE = (torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128)
+_MOST_FACTS = 16  # for each list of tensors, because a handshake has at most 16 KiB
+
+
+class Layout:
+    """The array has the trainable parameters and then the averaged buffers, each in row-major order.
+
+    Version 0.1.0 also exchanged frozen parameters of the trained type. include_frozen() switches to that layout, for
+    the states and programs that depend on it. Raises InvalidArgument.
+    """
+
+    def __init__(self, model: torch.nn.Module, buffers: Buffers) -> None:
+        parameters = dict(model.named_parameters())
+        self.model, self.buffers, self.has_frozen = model, buffers, False
+        self._trained = [name for name, each in parameters.items() if each.requires_grad] or list(parameters)
+        _check(parameters, self._trained)
+        self._averaged = buffers.named("average")
+        self.names = self._trained + self._averaged
+        dtypes = {parameters[name].dtype for name in self._trained}
+        self._dtype = torch.float64 if dtypes & {torch.float64, torch.complex128} else torch.float32
+        self._with_frozen = self.names
+        if dtypes == {self._dtype} and not any(each.is_floating_point() for each in model.buffers()):
+            self._with_frozen = [name for name, each in parameters.items() if each.dtype == self._dtype]
+        self._sizes = {name: real(each).numel() for name, each in self.tensors(self._with_frozen).items()}
+        self.count, self.count_with_frozen = sum(map(self._sizes.__getitem__, self.names)), sum(self._sizes.values())
+        self._masters: dict[str, torch.Tensor] = {}  # unrounded values of tensors narrower than the array
+        self._digests: dict[str, str] | None = None
+
+    def tensors(self, names: list[str]) -> dict[str, torch.Tensor]:
+        """Looks them up anew, because moving a model replaces its buffers."""
+        every: dict[str, torch.Tensor] = dict(self.model.named_parameters())
+        if self.buffers.roles:
+            every.update(self.model.named_buffers())
+        return {name: every[name] for name in names}
+
+    def read(self) -> np.ndarray:
+        """The model's values. An element that still is the rounding of its master copy gives the master's value."""
+        pieces = {name: real(tensor) for name, tensor in self.tensors(self.names).items()}
+        for name, master in self._masters.items():
+            exact, piece = master.to(pieces[name].device), pieces[name]
+            pieces[name] = torch.where(exact.to(piece.dtype) == piece, exact, piece)
+        return self.flat(pieces)
+
+    def flat(self, pieces: dict[str, torch.Tensor]) -> np.ndarray:
+        """An array with these values, and zeros for the other tensors."""
+        array = torch.zeros(self.count, dtype=self._dtype, device="cpu")
+        for name, span in self._spans(self.names).items():
+            if name in pieces:
+                array[span].view(pieces[name].shape).copy_(pieces[name])
+        return array.numpy()
+
+    def write(self, array: Any) -> None:
+        """Copies in place, so tensors keep their type, memory format, storage and ties."""
+        values = array.detach() if torch.is_tensor(array) else torch.from_numpy(np.require(array, requirements="CW"))
+        for names in (self.names, self._with_frozen, self._trained):
+            if values.shape == (sum(map(self._sizes.__getitem__, names)),):
+                break
+        else:
+            raise InvalidArgument(
+                f"TorchClients: got parameters {list(values.shape)}, wanted [{self.count}] for what the model trains"
+            )
+        spans, self._masters = self._spans(names), {}
+        for name, tensor in self.tensors(names).items():
+            target = real(tensor)
+            target.copy_(piece := values[spans[name]].view(target.shape))
+            if target.element_size() < self._dtype.itemsize:
+                self._masters[name] = piece.to(target.device, self._dtype, copy=True)
+
+    def trainable(self) -> dict[str, tuple[torch.Tensor, torch.Tensor | None]]:
+        """Each parameter that requires a gradient now, with its master copy if it has one."""
+        if unfrozen := self.unfrozen():
+            raise InvalidArgument(
+                f"TorchClients: parameter '{unfrozen[0]}' is not exchanged, because it was frozen at the start; to "
+                "train it in some rounds only, freeze it after constructing the Federation"
+            )
+        parameters = self.model.named_parameters()
+        return {name: (each, self._masters.get(name)) for name, each in parameters if each.requires_grad}
+
+    def unfrozen(self) -> list[str]:
+        """The parameters that require a gradient now, but are not exchanged."""
+        names = set(self.names)
+        return [name for name, each in self.model.named_parameters() if each.requires_grad and name not in names]
+
+    def correct(self, stepped: np.ndarray, before: np.ndarray, update: np.ndarray) -> None:
+        """Undoes the server optimizer's step where it does not apply: buffers take the plain update, frozen weights none."""
+        spans = self._spans(self.names)
+        for name in self._averaged:
+            span = spans[name]
+            stepped[span] = before[span] + update[span]
+            if name.endswith("running_var"):  # Noise or a codec can make a variance negative.
+                stepped[span] = np.where(stepped[span] > 0, stepped[span], before[span])
+        for name, tensor in self.tensors(list(spans.keys() - self._trained - set(self._averaged))).items():
+            if not tensor.requires_grad:
+                stepped[spans[name]] = before[spans[name]]
+
+    def _spans(self, names: list[str]) -> dict[str, slice]:
+        spans, end = {}, 0
+        for name in names:
+            spans[name] = slice(end, end := end + self._sizes[name])
+        return spans
+
+    # ---- The layout of version 0.1.0
+
+    def include_frozen(self) -> None:
+        self.names, self.count, self.has_frozen = self._with_frozen, self.count_with_frozen, True
+
+    def padded(self, array: np.ndarray, fill: np.ndarray | None = None) -> np.ndarray:
+        """Converts an array from before include_frozen(). Frozen weights get the values of `fill`, or zeros."""
+        if array.size == self.count:
+            return array
+        spans = self._spans(self.names)
+        result = np.zeros(self.count, array.dtype) if fill is None else fill.astype(array.dtype)
+        for name, span in self._spans(self._trained).items():
+            result[spans[name]] = array[span]
+        return result
+
+    # ---- Comparing models
+
+    def facts(self) -> dict[str, str]:
+        """What all processes must share: names and shapes in the array's order, and the bits of all that is frozen."""
+        frozen = [text for name, text in self._frozen().items() if not (self.has_frozen and name in self._sizes)]
+        return _listed("exchanged tensor", self._shapes(self.names)) | _listed("frozen tensor", sorted(frozen))
+
+    def digest(self) -> str:
+        """Identifies the model that an array without frozen weights belongs to."""
+        frozen = [text for name, text in self._frozen().items() if name not in self.buffers.roles]
+        return _digest(repr(self._shapes(self._trained) + sorted(frozen)).encode())
+
+    def _shapes(self, names: list[str]) -> list[str]:
+        return [f"{_unwrapped(name)!r} {list(tensor.shape)}" for name, tensor in self.tensors(names).items()]
+
+    def _frozen(self) -> dict[str, str]:
+        """Hashed once, at the first call."""
+        if self._digests is None:
+            names = [*dict(self.model.named_parameters()).keys() - self._trained, *self.buffers.named("constant")]
+            self._digests = {
+                name: f"{shape} of {tensor.dtype} with digest {_digest(bytes_of(tensor).cpu().numpy().data)}"
+                for shape, (name, tensor) in zip(self._shapes(names), self.tensors(names).items(), strict=True)
+            }
+        return self._digests
+
+
+def real(tensor: torch.Tensor) -> torch.Tensor:
+    """A view outside autograd, in which a complex number is two real ones."""
+    return torch.view_as_real(tensor.detach().resolve_conj()) if tensor.is_complex() else tensor.detach()
+
+
+def _check(parameters: dict[str, torch.nn.Parameter], trained: list[str]) -> None:
+    if not parameters:
+        raise InvalidArgument("TorchClients: the model has no parameters, wanted some to train")
+    for name, parameter in parameters.items():
+        why = ""
+        if torch.nn.parameter.is_lazy(parameter):
+            why = "uninitialized, wanted a lazy module that has seen a batch"
+        elif parameter.is_meta or hasattr(parameter, "device_mesh"):
+            came = "on the meta device" if parameter.is_meta else "a DTensor (fully_shard?)"
+            why = f"{came}, wanted a plain tensor with values"
+        elif name in trained and parameter.dtype not in _TRAINABLE:
+            why = f"of {parameter.dtype}, wanted it frozen or of a floating-point type with at least 16 bits"
+        elif name in trained or (type(parameter) is torch.nn.Parameter and parameter.layout is torch.strided):
+            why = lacks_storage(parameter)
+        if why:
+            raise InvalidArgument(f"TorchClients: parameter '{name}' is {why}")
+
+
+def _unwrapped(name: str) -> str:
+    """A party may compile or wrap its model without the others doing so."""
+    return name.replace("_orig_mod.", "").replace("_checkpoint_wrapped_module.", "").removeprefix("module.")
+
+
+def _digest(data: bytes | memoryview) -> str:
+    return hashlib.sha256(data).hexdigest()[:32]
+
+
+def _listed(kind: str, texts: list[str]) -> dict[str, str]:
+    """One fact for each tensor, or for each group of a long list, so that a mismatch says where it is."""
+    facts, step = {f"{kind} count": str(len(texts))}, len(texts) // _MOST_FACTS + 1
+    for begin in range(0, len(texts), step):
+        first, *rest = texts[begin : begin + step]
+        more = f" and {len(rest)} more with digest {_digest(repr(rest).encode())}" if rest else ""
+        facts[f"{kind} {begin}"] = first + more
+    return facts

@@ -1,0 +1,160 @@
+"""One client's data as batches of inputs and targets, whether it is tensors, a tokenizer's output or a DataLoader."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import islice
+from numbers import Number
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, IterableDataset, default_collate
+
+from ...errors import InvalidArgument
+
+Batch = tuple[Any, Any]  # inputs and targets; the latter may be None
+
+
+class Samples:
+    """Tensors and map-style data sets are cut into batches here. Anything else `is_batched`, and is only iterated."""
+
+    def __init__(self, data: Any, batch: int) -> None:
+        if isinstance(data, IterableDataset):
+            data = DataLoader(data, batch)
+        if isinstance(data, Iterator) or not (isinstance(data, Iterable) or hasattr(data, "__getitem__")):
+            raise InvalidArgument(
+                f"TorchClients: a client's data is a {type(data).__name__}, wanted what can be read in every round: "
+                "(inputs, targets), a dict of tensors, a Dataset, a DataLoader or a list of batches"
+            )
+        self._data = data
+        self.is_batched = _is_list_of_batches(data) or not hasattr(data, "__getitem__")
+        is_whole = not self.is_batched and isinstance(data, (tuple, list, Mapping, torch.Tensor))
+        self._whole = _split(data) if is_whole else None
+
+    def __len__(self) -> int:
+        data = self._data
+        if not self.is_batched:
+            return rows_of(self._whole) if self._whole else len(data)
+        if isinstance(data, DataLoader) and data.batch_size:
+            source: Any = data.dataset if isinstance(data.dataset, IterableDataset) else data.sampler
+            if hasattr(source, "__len__"):
+                return len(source)
+        return sum(map(rows_of, self.in_order(1)))
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the inputs are one tensor or array."""
+        return self._whole is not None and not isinstance(self._whole[0], (tuple, list, Mapping))
+
+    def take(self, rows: torch.Tensor | slice) -> Batch:
+        if self._whole:
+            return _take(self._whole, rows)
+        numbers = range(len(self))[rows] if isinstance(rows, slice) else rows.tolist()
+        return _split(default_collate([_with_tensors(self._data[row]) for row in numbers]))
+
+    def in_order(self, batch: int) -> Iterator[Batch]:
+        """Data that is batched already keeps its own batch size."""
+        if self.is_batched:
+            return map(_split, self._data)
+        return (self.take(slice(begin, begin + batch)) for begin in range(0, len(self), batch))
+
+    def singly(self, random: np.random.Generator, most: int) -> list[Batch]:
+        """Batches of one sample each: random ones, or the first of data that is batched already."""
+        if not self.is_batched:
+            return [self.take(slice(row, row + 1)) for row in random.permutation(len(self))[:most].tolist()]
+        rows = (_take(batch, slice(row, row + 1)) for batch in self.in_order(1) for row in range(rows_of(batch)))
+        return list(islice(rows, most))
+
+    def labels(self, purpose: str) -> np.ndarray:
+        """The class of each sample. Raises InvalidArgument."""
+        pieces = [np.zeros(0, np.int64)]
+        for _, targets in [self._whole] if self._whole else self.in_order(64):
+            if not are_classes(targets) or (targets < 0).any():
+                came = f"{getattr(targets, 'dtype', type(targets).__name__)}{list(getattr(targets, 'shape', ()))}"
+                raise InvalidArgument(
+                    f"TorchClients: targets are {came}, wanted a non-negative class index for each sample for {purpose}"
+                )
+            pieces.append(targets.cpu().numpy().astype(np.int64))
+        return np.concatenate(pieces)
+
+
+def are_classes(targets: Any) -> bool:
+    return torch.is_tensor(targets) and targets.ndim == 1 and not targets.is_floating_point()
+
+
+def rows_of(batch: Batch) -> int:
+    inputs, targets = batch
+    if isinstance(targets, list) and targets and isinstance(targets[0], Mapping):  # as in object detection
+        return len(targets)
+    columns: list[Any] = []
+    _map(columns.append, (targets, inputs))
+    return next((len(column) for column in columns if _has_rows(column)), 0)
+
+
+def on_device(batch: Batch, device: torch.device) -> Batch:
+    return _map(lambda each: each.to(device) if torch.is_tensor(each) else each, batch)
+
+
+def _is_list_of_batches(data: Any) -> bool:
+    """A list may also be [inputs, targets], whose entries differ in kind or are tensors."""
+    if not isinstance(data, list):
+        return False
+    are_dicts = all(isinstance(each, Mapping) and each.keys() == data[0].keys() for each in data)
+    return are_dicts or all(isinstance(each, (tuple, list)) for each in data)
+
+
+def _split(batch: Any) -> Batch:
+    """A dict keeps its labels among the inputs, because some models need them in their forward pass."""
+    batch = _with_tensors(batch)
+    if isinstance(batch, Mapping):
+        return batch, batch.get("labels", batch.get("label"))
+    if not isinstance(batch, (tuple, list)):
+        return batch, None
+    if len(batch) == 1:
+        return _split(batch[0])
+    *inputs, targets = batch
+    targets = _column("targets", targets) if isinstance(targets, list) else targets
+    return _with_tensors(inputs[0]) if len(inputs) == 1 else tuple(inputs), targets
+
+
+def _with_tensors(batch: Any) -> Any:
+    """A tokenizer returns lists unless it is asked for tensors."""
+    return {name: _column(name, each) for name, each in batch.items()} if isinstance(batch, Mapping) else batch
+
+
+def _column(name: str, values: Any) -> Any:
+    first = values
+    while isinstance(first, (list, np.ndarray)) and _has_rows(first) and len(first):
+        first = first[0]
+    if first is values or not isinstance(first, Number):
+        return values
+    try:
+        return torch.as_tensor(values)
+    except ValueError:
+        raise InvalidArgument(
+            f"TorchClients: the rows of {name!r} differ in length, wanted padded ones or a DataLoader that pads them"
+        ) from None
+
+
+def _has_rows(column: Any) -> bool:
+    return hasattr(column, "__len__") and getattr(column, "ndim", 1) > 0 and not isinstance(column, str)
+
+
+def _take(batch: Batch, rows: torch.Tensor | slice) -> Batch:
+    def of(column: Any) -> Any:
+        if type(column) in (list, tuple) and not isinstance(rows, slice):
+            return [column[row] for row in rows.tolist()]
+        is_indexable = hasattr(column, "__getitem__") and getattr(column, "ndim", 1) and not isinstance(column, str)
+        return column[rows] if is_indexable else column
+
+    return _map(of, batch)
+
+
+def _map(function: Callable[[Any], Any], nest: Any) -> Any:
+    """Applies it to each column. A list of strings is one column."""
+    if type(nest) in (tuple, list) and not (nest and isinstance(nest[0], str)):
+        return type(nest)([_map(function, each) for each in nest])
+    if isinstance(nest, dict) or (isinstance(nest, Mapping) and not hasattr(nest, "shape")):
+        return {name: _map(function, each) for name, each in nest.items()}
+    return function(nest)

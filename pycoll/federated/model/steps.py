@@ -1,0 +1,75 @@
+"""A client's gradient steps, with master weights and loss scaling for 16-bit parameters."""
+
+from __future__ import annotations
+
+import torch
+
+from .layout import Layout, real
+
+Gradients = dict[str, torch.Tensor]
+
+_LOSS_SCALE = 1024.0  # at the start of each round; an overflow halves it
+
+
+class Weights:
+    """The trainable parameters. Steps go to `masters`, because 16 bits would round small ones away."""
+
+    def __init__(self, layout: Layout) -> None:
+        pairs = layout.trainable()
+        self._parameters = {name: parameter for name, (parameter, _) in pairs.items()}
+        self._rounded = [(real(parameter), master) for parameter, master in pairs.values() if master is not None]
+        self.masters = {name: real(each) if master is None else master for name, (each, master) in pairs.items()}
+        self._scale = _LOSS_SCALE if any(each.dtype == torch.float16 for each in self._parameters.values()) else 1.0
+
+    def gradients(self, loss: torch.Tensor) -> Gradients:
+        """Of the parameters that the loss depends on, in their masters' type."""
+        while self._scale > 1:
+            scaled = self._backward(loss.float() * self._scale)
+            if all(each.to_dense().isfinite().all() for each in scaled.values()):
+                return {name: each / self._scale for name, each in scaled.items()}
+            self._scale /= 2
+        return self._backward(loss)
+
+    def _backward(self, loss: torch.Tensor) -> Gradients:
+        """Reentrant activation checkpointing rules out autograd.grad(), so this borrows each parameter's .grad."""
+        kept = [(each, each.grad) for each in self._parameters.values()]
+        try:
+            for each, _ in kept:
+                each.grad = None
+            loss.backward(retain_graph=self._scale > 1)
+            found = {name: each.grad for name, each in self._parameters.items() if each.grad is not None}
+        finally:
+            for each, gradient in kept:
+                each.grad = gradient
+        for name, each in found.items():
+            if each.dtype != self.masters[name].dtype:
+                found[name] = real(each).to(self.masters[name].dtype)
+        return found
+
+    def step(self, optimizer: torch.optim.Optimizer | SGD, gradients: Gradients) -> None:
+        """optimizer: over the masters."""
+        for name, gradient in gradients.items():
+            self.masters[name].grad = gradient
+        optimizer.step()
+        for name in gradients:
+            self.masters[name].grad = None
+        for parameter, master in self._rounded:
+            parameter.copy_(master)
+
+
+class SGD:
+    """Equals torch.optim.SGD, which takes longer to construct than a client with few samples takes to train."""
+
+    def __init__(self, masters: list[torch.Tensor], lr: float, momentum: float) -> None:
+        self._masters, self._lr, self._momentum = masters, lr, momentum
+        self._velocities: dict[int, torch.Tensor] = {}
+
+    def step(self) -> None:
+        for i, master in enumerate(self._masters):
+            if (gradient := master.grad) is None:
+                continue
+            if self._momentum:
+                if i in self._velocities:
+                    gradient = self._velocities[i].mul_(self._momentum).add_(gradient)
+                self._velocities[i] = gradient
+            master.add_(gradient, alpha=-self._lr)
