@@ -24,7 +24,9 @@ from pycoll.control.sockets import free_port
 BLOCKS = all_blocks()
 PLAIN = [block for block in BLOCKS if not block.remark]
 MACHINES = FIRST.with_name("several-machines.md")
-PAGES = sorted({block.page for block in PLAIN if block.language == "sh"} - {FIRST, MACHINES})
+# Both create keys and an audit log, so they run in one folder, where their files must not collide.
+SECURE, FEDERATED = FIRST.with_name("secure.md"), FIRST.with_name("federated.md")
+PAGES = sorted({block.page for block in PLAIN if block.language == "sh"} - {FIRST, MACHINES, SECURE})
 ENV = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
 
 
@@ -121,7 +123,8 @@ def test_fragments_for_gpus():
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_page(page, tmp_path):
     files = [block for block in blocks_of(FIRST) if block.file]
-    said = follow([*files, *(block for block in PLAIN if block.page == page)], tmp_path, ENV)
+    pages = [SECURE, page] if page == FEDERATED else [page]
+    said = follow([*files, *(block for each in pages for block in PLAIN if block.page == each)], tmp_path, ENV)
     print(said)
     assert "RuntimeWarning" not in said
     assert all(int(found) > 30 for found in re.findall(r"accuracy (\d+)%", said))  # guessing gives 10
