@@ -10,6 +10,7 @@ from .aggregate import is_finite
 from .method import Method
 from .optimizer import FedAdam, FedAvg, FedAvgM
 from .privacy import clipped
+from .schema import Schema
 
 
 def bounded_update(method: Method, update: np.ndarray) -> np.ndarray:
@@ -21,9 +22,9 @@ def bounded_samples(method: Method, samples: int) -> int:
 
 
 def finite_step(
-    optimizer: FedAvg, exact: np.ndarray, update: np.ndarray, dtype: np.dtype
+    optimizer: FedAvg, exact: np.ndarray, update: np.ndarray, schema: Schema
 ) -> tuple[np.ndarray, np.ndarray] | None:
-    """The next parameters in float64 and in `dtype`. None, and no step, if they or the optimizer's state overflow."""
+    """The next parameters in float64 and as they travel. None, and no step, if they or the optimizer overflow."""
     before = optimizer.state
 
     def attempt(update: np.ndarray) -> tuple[np.ndarray, np.ndarray] | None:
@@ -31,7 +32,11 @@ def finite_step(
         optimizer.state = dict(before) if type(optimizer) in (FedAvg, FedAvgM, FedAdam) else copy.deepcopy(before)
         with np.errstate(over="ignore", invalid="ignore"):
             stepped = optimizer.step(exact, update)
-            rounded = stepped.astype(dtype)
+            if layout := schema.model.layout:
+                layout.correct(stepped, exact, update)
+                if not layout.can_hold(stepped):
+                    return None
+            rounded = stepped.astype(schema.dtype)
         moments = [each.reshape(-1) for each in optimizer.state.values() if isinstance(each, np.ndarray)]
         return (stepped, rounded) if all(map(is_finite, [rounded, *moments])) else None
 

@@ -36,6 +36,7 @@ from .method import Method
 from .privacy import Central, Mechanism
 from .rounds import Cohort, Report, Round
 from .schema import Schema
+from .shared_model import SharedModel, Sizes
 from .state_file import read_state, write_state
 
 if TYPE_CHECKING:
@@ -88,8 +89,11 @@ class Federation:
             with agreement(comm, "Federation") as facts:
                 check_whole("Federation", "server", server, 0, comm.size - 1)
                 self._prepare(clients, check_whole("Federation", "the number of clients", len(clients), 1))
-                layout = f"{self.parameters.dtype}{list(self.parameters.shape)} of {len(clients)} clients"
+                count = max({self.parameters.size, *self._model.lengths()})
+                layout = f"{self.parameters.dtype}[{count}] of {len(clients)} clients"
                 facts.update(self.method.facts(), parameters=layout, metrics=self._schema.metrics, server=server)
+            self._model.compare(comm)
+            self.parameters = self._model.completed(self.parameters)
             self._rank, self._size, self._server = comm.rank, comm.size, server
             self.is_server = self._rank == server
         self.round = 0  # the next one
@@ -121,8 +125,11 @@ class Federation:
             self._checked = self.method
 
     def _prepare(self, clients: Clients, count: int) -> None:
+        self._model = SharedModel(clients, self.method)
+        if self._model.layout and isinstance(self._deployment, Party):
+            self._model.layout.buffers.is_shared = False
         self.parameters = clients.parameters()  # flat; after run(), on all ranks, those of the last round
-        self._schema, self._clients = Schema.of(clients, self.method, self.parameters), count
+        self._schema, self._clients = Schema.of(clients, self.method, self.parameters, self._model), count
         if self.method.secure:
             self.method.secure.check(self.method.sample.most(count))
 
@@ -136,6 +143,8 @@ class Federation:
         server's run ends. An exception ends only the process that it is raised in.
         """
         self._goal += check_whole("Federation.run", "rounds", rounds, 0)
+        self._model.begin_run(self._comm)
+        self._follow_layout()
         if self._journal:
             return self._serve_parties(self._journal, on_round) if rounds else []
         if self._client:
@@ -191,6 +200,7 @@ class Federation:
             "asked": {int(client): rounds for client, rounds in self._asked.items()},
             "host": self._place,
             "residuals": {int(client): kept(array) for client, array in self._host.residuals.items()},
+            **self._model.state(),
         }
         if self.is_server:
             state |= {"ledger": self._ledger.state_dict(), "wide": self._cohort.is_wide}
@@ -207,8 +217,10 @@ class Federation:
         """
         saved, count = Entries("Federation", state, self._rank).versioned(), self._exact.size
         parameters = saved.array("parameters").astype(np.float64, copy=False)
-        if parameters.size != count:
+        sizes = self._model.sizes_in(saved, parameters.size)
+        if not sizes and parameters.size not in {count, *self._model.lengths()}:
             raise InvalidArgument(f"Federation: the state has parameters [{parameters.size}], the clients [{count}]")
+        count = parameters.size
         round, moments, asked = saved.whole("round"), saved.part("optimizer"), saved.part("asked")
         optimizer = {name: moments.array(name, count) for name in moments.state}
         rounds = Counter({client: asked.whole(client) for client in asked.state})
@@ -227,6 +239,16 @@ class Federation:
         self.round, self._goal, self._exact, self._asked = round, round, parameters, rounds
         self.parameters = self._exact.astype(self.parameters.dtype)
         self._optimizer.state, self._host.residuals = optimizer, residuals
+        self._model.make_room(sizes, count)
+        self._follow_layout(sizes)
+
+    def _follow_layout(self, sizes: Sizes = None) -> None:
+        """Converts the state's arrays if they have other tensors than those that travel now."""
+        if sizes or self._exact.size != self._schema.count:
+            self._exact, padded = self._model.completed(self._exact, sizes), self._model.padded
+            self.parameters = self._exact.astype(self.parameters.dtype)
+            self._optimizer.state = {name: padded(each, sizes) for name, each in self._optimizer.state.items()}
+            self._host.residuals = {client: padded(each, sizes) for client, each in self._host.residuals.items()}
 
     def save(self, path: str | os.PathLike[str], *, encrypt: Encrypt = None) -> None:
         """Writes this rank's state_dict() to a file, which is replaced as a whole or not at all. Not collective.
@@ -325,7 +347,7 @@ class Federation:
     def _step(self, update: np.ndarray, report: Report) -> None:
         with np.errstate(over="ignore"):
             report.norm = float(np.linalg.norm(update))
-        if stepped := finite_step(self._optimizer, self._exact, update, self.parameters.dtype):
+        if stepped := finite_step(self._optimizer, self._exact, update, self._schema):
             self._exact, self.parameters = stepped
         else:
             report.void = "the model or the optimizer's state would not be finite; max_norm would bound the updates"

@@ -95,7 +95,7 @@ class _Distillation:
         self._layout = bind_layout(self._student, "average")
         if self._layout.count > parameters.size:
             self._layout = bind_layout(self._student, "local")
-        elif self._layout.count_with_frozen == parameters.size:
+        elif self._layout.count < parameters.size:
             self._layout.include_frozen()
         if (own := self._student.parameters()).shape != parameters.shape or own.dtype != parameters.dtype:
             raise InvalidArgument(

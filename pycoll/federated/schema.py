@@ -10,10 +10,10 @@ import numpy as np
 from .. import codec as codecs
 from ..errors import InvalidArgument
 from ..messages.fingerprint import fingerprint
-from .clients import TorchClients
 from .fusion import Fisher
 from .method import Method, Secure
 from .protocol import Kind, Topic
+from .shared_model import SharedModel
 
 _FIGURES = 2.0**32  # the largest count, or metric times samples, in a secure sum
 _SHARE_BYTES = 128  # A client's keys, shares or sealed shares, with their entry in a table, take fewer.
@@ -21,16 +21,21 @@ _SHARE_BYTES = 128  # A client's keys, shares or sealed shares, with their entry
 
 @dataclass(frozen=True)
 class Schema:
-    """dtype, count: of the flat parameters. layout: the shapes that they have in a model of torch."""
+    """dtype, initial_count: of the flat parameters. model: where they lie in a torch model."""
 
     method: Method
     dtype: np.dtype
-    count: int
+    initial_count: int
+    model: SharedModel
     metrics: tuple[str, ...] = ()
-    layout: Any = None
+
+    @property
+    def count(self) -> int:
+        """It grows if frozen weights start to travel."""
+        return self.model.layout.count if self.model.layout else self.initial_count
 
     @staticmethod
-    def of(clients: Any, method: Method, parameters: np.ndarray) -> Schema:
+    def of(clients: Any, method: Method, parameters: np.ndarray, model: SharedModel | None = None) -> Schema:
         """Raises InvalidArgument if the clients lack what the method needs."""
         if parameters.ndim != 1 or parameters.dtype not in (np.float32, np.float64):
             came = f"{parameters.dtype}{list(parameters.shape)}"
@@ -45,16 +50,16 @@ class Schema:
                 raise InvalidArgument(
                     f"Federation: {type(clients).__name__} has no {name!r}, wanted it as in TorchClients for {option}"
                 )
-        layout = clients.layout() if isinstance(clients, TorchClients) else None
         metrics = tuple(clients.metrics) if method.evaluate_every else ()
-        return Schema(method, parameters.dtype, parameters.size, metrics, layout)
+        return Schema(method, parameters.dtype, parameters.size, model or SharedModel(clients, method), metrics)
 
     def facts(self) -> dict[str, str]:
         """What a party must share with its server. The rest of a method is the server's own business."""
         method = self.method
         facts = {
             "parameters": f"{self.dtype}[{self.count}]",
-            "layout": self.layout,
+            "kind of model": "torch" if self.model.layout else "array",
+            **self.model.facts(),
             "codec": method.codec,
             "feedback": method.feedback and bool(method.codec),
             "downlink": method.downlink,

@@ -87,9 +87,9 @@ def test_positional_arguments():
 
 def test_models_of_a_type_that_cannot_travel():
     torch = pytest.importorskip("torch")
-    mixed = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2).double())
-    for model, types in ((mixed, "float32, float64"), (torch.nn.Linear(2, 2).bfloat16(), "bfloat16")):
-        with pytest.raises(pycoll.InvalidArgument, match=f"parameters of {types}, wanted all float32 or all float64"):
+    float8 = torch.nn.Linear(2, 2).to(torch.float8_e4m3fn)
+    for model, words in ((float8, "of torch.float8_e4m3fn"), (torch.nn.LazyLinear(2), "uninitialized")):
+        with pytest.raises(pycoll.InvalidArgument, match=f"'weight' is {words}"):
             federated.TorchClients(model, None, [])
 
 

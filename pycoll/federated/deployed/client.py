@@ -23,6 +23,7 @@ from ...threads import start_thread
 from ..host import Host
 from ..protocol import DECLINED, DROPPED, Kind, Reply, Request, Topic
 from ..schema import Schema
+from ..shared_model import WITH_FROZEN
 from .budget import Budget
 from .channel import MOST_TEXT, NOTICE, SERVICE, VERSION, Channel, Header, printable
 from .deployment import Party, guard_of, key_of
@@ -107,7 +108,9 @@ class Client:
             why = printable(said.get("why"))
             if reason in ("occupied", "rate", "ending"):
                 raise ConnectionError(why)
-            kind = MismatchError if reason == "mismatch" else TransportError
+            if reason == WITH_FROZEN and self._schema.model.include_frozen("the server's state has them"):
+                raise ConnectionError(why)
+            kind = MismatchError if reason in ("mismatch", WITH_FROZEN) else TransportError
             raise kind(f"Federation.run: the server at {self._settings.address} refused this client: {why}")
         client, clients, silence = said.get("client", -1), said.get("clients", 0), said.get("silence", 0)
         are_numbers = type(client) is int and type(clients) is int and isinstance(silence, (int, float))

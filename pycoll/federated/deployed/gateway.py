@@ -24,6 +24,7 @@ from ...threads import start_thread
 from ..links import Record
 from ..protocol import DROPPED, REFUSED, Kind, Reply, Request
 from ..schema import Schema
+from ..shared_model import WITH_FROZEN
 from .channel import SERVICE, VERSION, Channel, printable
 from .deployment import Server, key_of
 from .reply_store import ReplyStore
@@ -242,7 +243,7 @@ class Gateway:
         with self._changed:
             reason, why = self._objection(party, body)
             if reason:
-                if reason != "ending":
+                if reason not in ("ending", WITH_FROZEN):
                     connection.record_refusal(reason, why)
                 reply(connection, json.dumps({"reason": reason, "why": why}).encode())
                 self._listener.hang_up(connection)
@@ -281,6 +282,8 @@ class Gateway:
             theirs = parse_json(hello.decode())
         except ValueError:
             theirs = None
+        if self.schema.model.has_frozen and isinstance(theirs, dict) and WITH_FROZEN not in theirs:
+            return WITH_FROZEN, f"the server exchanges frozen weights too, and party {party!r} does not"
         for name, fact in {"protocol": VERSION, **self.schema.facts()}.items():
             if (other := theirs.get(name) if isinstance(theirs, dict) else None) != fact:
                 self._absence[client] = f"has another {name} than the server"

@@ -33,7 +33,7 @@ class PartyState:
     def __init__(self, settings: Party, schema: Schema, party: str) -> None:
         self.has_feedback = bool(schema.method.codec and schema.method.feedback)
         self._path, self._keys = path_of(settings.state), Keys("Party", settings.encrypt)
-        self._count, self._party = schema.count, party
+        self._schema, self._party = schema, party
         self._by_round: dict[int, np.ndarray] = {}  # after which each holds
         if self._path:
             weakref.finalize(self, lock_state(self._path, "Party").close)
@@ -49,17 +49,17 @@ class PartyState:
 
     def after(self, counted: int) -> np.ndarray:
         """A copy of the residual after that round, or -1. All others are of updates that have not counted."""
-        if counted not in self._by_round:
+        if counted not in self._by_round or self._by_round[counted].size > self._schema.count:
             if counted >= 0:
                 log.warning("federation: the residual of round %d is lost; a party's state file would keep it", counted)
-            self._by_round[counted] = np.zeros(self._count, np.float32)
-        self._by_round = {counted: self._by_round[counted]}
+            self._by_round[counted] = np.zeros(self._schema.count, np.float32)
+        self._by_round = {counted: self._schema.model.padded(self._by_round[counted])}
         return self._by_round[counted].copy()
 
     def keep(self, round: int, residual: np.ndarray | None) -> None:
         """Before the round's update is sent. None: the codec has spoiled it, and feedback begins anew."""
         if residual is None:
-            self._by_round = {each: np.zeros(self._count, np.float32) for each in (*self._by_round, round)}
+            self._by_round = {each: np.zeros(self._schema.count, np.float32) for each in (*self._by_round, round)}
         else:
             self._by_round[round] = residual
         self._write(self.ledger.state_dict())
@@ -72,8 +72,9 @@ class PartyState:
             raise InvalidArgument(f"Party: {path} is not a state of party {self._party!r}, wanted one or a new file")
         version = check_version("Party", path, own.get("version"), VERSION)
         layouts = {(each.dtype.name, each.shape) for each in self._by_round.values()}
-        if self.has_feedback and layouts - {("float32", (self._count,))}:
-            raise InvalidArgument(f"Party: {path} belongs to a different model, wanted {self._count} parameters")
+        counts = {self._schema.count, *self._schema.model.lengths()}
+        if self.has_feedback and layouts - {("float32", (count,)) for count in counts}:
+            raise InvalidArgument(f"Party: {path} belongs to a different model, wanted {self._schema.count} parameters")
         return counts_in(Entries(f"Party: {path}", own).part("ledger")) if version > 1 else None
 
     def _write(self, ledger: dict[str, Any]) -> None:

@@ -12,6 +12,7 @@ from ...errors import InvalidArgument
 from ...logger import log
 
 _STATISTICS = ("running_mean", "running_var")
+_SINGULAR_VECTORS = ("weight_u", "weight_v", "_u", "_v")  # of both forms of spectral_norm
 
 
 class Buffers:
@@ -30,7 +31,8 @@ class Buffers:
         for name, buffer in model.named_buffers():
             module, leaf = _owner(model, name)
             role = "constant" if _is_persistent(module, leaf) else "local"
-            if _tracks_statistics(module) and leaf in _STATISTICS and not _is_frozen(module):
+            is_estimate = leaf in (_STATISTICS if _tracks_statistics(module) else _SINGULAR_VECTORS)
+            if is_estimate and buffer.is_floating_point() and not _is_frozen(module):
                 role = statistics
             for pattern, wanted in chosen.items():
                 if fnmatchcase(name, pattern) and (wanted == "local" or buffer.is_floating_point()):
@@ -65,7 +67,7 @@ class Buffers:
             yield
         finally:
             for name, (buffer, value) in before.items():
-                now = getattr(*_owner(model, name))
+                now = _get(model, name)
                 if now is not None and not _are_equal(now, value):
                     self._keep(client, name, now)
                     _put(model, name, buffer, value)
@@ -74,7 +76,7 @@ class Buffers:
 
     def _swapped(self, model: torch.nn.Module) -> dict[str, torch.Tensor]:
         roles = ("reset", "local", "constant") if self.is_shared else ("reset",)
-        buffers = {name: getattr(*_owner(model, name)) for name, role in self.roles.items() if role in roles}
+        buffers = {name: _get(model, name) for name, role in self.roles.items() if role in roles}
         return {name: each for name, each in buffers.items() if each is not None and each.layout is torch.strided}
 
     def _keep(self, client: int, name: str, value: torch.Tensor) -> None:
@@ -93,6 +95,11 @@ def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
 
 def _are_equal(first: torch.Tensor, second: torch.Tensor) -> bool:
     return torch.equal(bytes_of(first), bytes_of(second))
+
+
+def _get(model: torch.nn.Module, name: str) -> torch.Tensor | None:
+    module, leaf = _owner(model, name)
+    return getattr(module, leaf)
 
 
 def _put(model: torch.nn.Module, name: str, buffer: torch.Tensor, value: torch.Tensor) -> None:

@@ -36,9 +36,10 @@ class Layout:
         if dtypes == {self._dtype} and not any(each.is_floating_point() for each in model.buffers()):
             self._with_frozen = [name for name, each in parameters.items() if each.dtype == self._dtype]
         self._sizes = {name: real(each).numel() for name, each in self.tensors(self._with_frozen).items()}
-        self.count, self.count_with_frozen = sum(map(self._sizes.__getitem__, self.names)), sum(self._sizes.values())
+        self.count = sum(map(self._sizes.__getitem__, self.names))
+        self.lengths = {self.count, sum(self._sizes.values())}  # without and with frozen weights
         self._masters: dict[str, torch.Tensor] = {}  # unrounded values of tensors narrower than the array
-        self._digests: dict[str, str] | None = None
+        self._digests: dict[str, str] = {}
 
     def tensors(self, names: list[str]) -> dict[str, torch.Tensor]:
         """Looks them up anew, because moving a model replaces its buffers."""
@@ -96,7 +97,7 @@ class Layout:
         return [name for name, each in self.model.named_parameters() if each.requires_grad and name not in names]
 
     def correct(self, stepped: np.ndarray, before: np.ndarray, update: np.ndarray) -> None:
-        """Undoes the server optimizer's step where it does not apply: buffers take the plain update, frozen weights none."""
+        """Amends the server optimizer's step: buffers take the plain update, and frozen weights none."""
         spans = self._spans(self.names)
         for name in self._averaged:
             span = spans[name]
@@ -107,51 +108,70 @@ class Layout:
             if not tensor.requires_grad:
                 stepped[spans[name]] = before[spans[name]]
 
+    def can_hold(self, array: np.ndarray) -> bool:
+        """Whether the values are finite in tensors of a narrower type than the array, above all in float16."""
+        spans = self._spans(self.names)
+        return all(
+            np.abs(array[spans[name]]).max(initial=0) <= torch.finfo(tensor.dtype).max
+            for name, tensor in self.tensors(self.names).items()
+            if tensor.dtype != self._dtype
+        )
+
     def _spans(self, names: list[str]) -> dict[str, slice]:
         spans, end = {}, 0
         for name in names:
             spans[name] = slice(end, end := end + self._sizes[name])
         return spans
 
-    # ---- The layout of version 0.1.0
-
     def include_frozen(self) -> None:
-        self.names, self.count, self.has_frozen = self._with_frozen, self.count_with_frozen, True
+        self.names, self.count, self.has_frozen = self._with_frozen, max(self.lengths), True
 
     def padded(self, array: np.ndarray, fill: np.ndarray | None = None) -> np.ndarray:
-        """Converts an array from before include_frozen(). Frozen weights get the values of `fill`, or zeros."""
-        if array.size == self.count:
-            return array
-        spans = self._spans(self.names)
+        """Converts an array from before include_frozen()."""
+        return array if array.size == self.count else self.converted(array, self.sizes(self._trained), fill)
+
+    # ---- Stored arrays
+
+    def sizes(self, names: list[str]) -> dict[str, int]:
+        return {_unwrapped(name): self._sizes[name] for name in names}
+
+    def fits(self, sizes: dict[str, int]) -> bool:
+        """Whether each parameter among these tensors can be exchanged."""
+        own, buffers = self.sizes(self._with_frozen), set(map(_unwrapped, self.buffers.roles))
+        return all(own[name] == size if name in own else name in buffers for name, size in sizes.items())
+
+    def lacks(self, sizes: dict[str, int]) -> bool:
+        """Whether some of these tensors need include_frozen()."""
+        return bool(sizes.keys() & self.sizes(self._with_frozen).keys() - self.sizes(self.names).keys())
+
+    def converted(self, array: np.ndarray, sizes: dict[str, int], fill: np.ndarray | None = None) -> np.ndarray:
+        """Rearranges an array of these tensors. The others get the values of `fill`, or zeros."""
+        pieces = dict(zip(sizes, np.split(array, np.cumsum(list(sizes.values()))[:-1]), strict=True))
         result = np.zeros(self.count, array.dtype) if fill is None else fill.astype(array.dtype)
-        for name, span in self._spans(self._trained).items():
-            result[spans[name]] = array[span]
+        for name, span in self._spans(self.names).items():
+            if _unwrapped(name) in pieces:
+                result[span] = pieces[_unwrapped(name)]
         return result
+
+    def digest_without(self, sizes: dict[str, int]) -> str:
+        """Of the parameters that are not among these tensors."""
+        others = [name for name, _ in self.model.named_parameters() if _unwrapped(name) not in sizes]
+        return _digest(repr(self._contents(others)).encode())
 
     # ---- Comparing models
 
     def facts(self) -> dict[str, str]:
         """What all processes must share: names and shapes in the array's order, and the bits of all that is frozen."""
-        frozen = [text for name, text in self._frozen().items() if not (self.has_frozen and name in self._sizes)]
-        return _listed("exchanged tensor", self._shapes(self.names)) | _listed("frozen tensor", sorted(frozen))
+        frozen = [*dict(self.model.named_parameters()).keys() - self.names, *self.buffers.named("constant")]
+        shapes = [_shape(name, tensor) for name, tensor in self.tensors(self.names).items()]
+        return _listed("exchanged tensor", shapes) | _listed("frozen tensor", self._contents(frozen))
 
-    def digest(self) -> str:
-        """Identifies the model that an array without frozen weights belongs to."""
-        frozen = [text for name, text in self._frozen().items() if name not in self.buffers.roles]
-        return _digest(repr(self._shapes(self._trained) + sorted(frozen)).encode())
-
-    def _shapes(self, names: list[str]) -> list[str]:
-        return [f"{_unwrapped(name)!r} {list(tensor.shape)}" for name, tensor in self.tensors(names).items()]
-
-    def _frozen(self) -> dict[str, str]:
-        """Hashed once, at the first call."""
-        if self._digests is None:
-            names = [*dict(self.model.named_parameters()).keys() - self._trained, *self.buffers.named("constant")]
-            self._digests = {
-                name: f"{shape} of {tensor.dtype} with digest {_digest(bytes_of(tensor).cpu().numpy().data)}"
-                for shape, (name, tensor) in zip(self._shapes(names), self.tensors(names).items(), strict=True)
-            }
-        return self._digests
+    def _contents(self, names: list[str]) -> list[str]:
+        """Each tensor is hashed only once."""
+        for name, tensor in self.tensors([name for name in names if name not in self._digests]).items():
+            digest = _digest(bytes_of(tensor).cpu().numpy().data)
+            self._digests[name] = f"{_shape(name, tensor)} of {tensor.dtype} with digest {digest}"
+        return sorted(self._digests[name] for name in names)
 
 
 def real(tensor: torch.Tensor) -> torch.Tensor:
@@ -180,6 +200,10 @@ def _check(parameters: dict[str, torch.nn.Parameter], trained: list[str]) -> Non
 def _unwrapped(name: str) -> str:
     """A party may compile or wrap its model without the others doing so."""
     return name.replace("_orig_mod.", "").replace("_checkpoint_wrapped_module.", "").removeprefix("module.")
+
+
+def _shape(name: str, tensor: torch.Tensor) -> str:
+    return f"{_unwrapped(name)!r} {list(tensor.shape)}"
 
 
 def _digest(data: bytes | memoryview) -> str:

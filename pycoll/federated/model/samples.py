@@ -153,6 +153,8 @@ def _take(batch: Batch, rows: torch.Tensor | slice) -> Batch:
 
 def _map(function: Callable[[Any], Any], nest: Any) -> Any:
     """Applies it to each column. A list of strings is one column."""
+    if type(nest) is torch.Tensor:
+        return function(nest)
     if type(nest) in (tuple, list) and not (nest and isinstance(nest[0], str)):
         return type(nest)([_map(function, each) for each in nest])
     if isinstance(nest, dict) or (isinstance(nest, Mapping) and not hasattr(nest, "shape")):

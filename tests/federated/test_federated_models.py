@@ -1,0 +1,301 @@
+"""TorchClients with ordinary models and data: frozen weights, buffers, 16-bit types and the forms of batches."""
+
+import copy
+import pickle
+import random
+from collections import UserDict
+from functools import partial
+
+import numpy as np
+import pytest
+from support.federations import Deployment, identities
+from workers.federated_ranks import Alone
+
+import pycoll
+from pycoll import federated, loopback
+from pycoll.federated import Method, TorchClients
+
+torch = pytest.importorskip("torch")
+from torch import nn  # noqa: E402
+from torch.nn.functional import cross_entropy  # noqa: E402
+from torch.utils.data import DataLoader, TensorDataset  # noqa: E402
+
+X, Y = torch.arange(44.0).sin().view(11, 4), torch.arange(11) % 3
+DATA = [(X, Y), (X + 5, Y)]
+
+
+def with_base(seed=0):
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Linear(4, 5).requires_grad_(False), nn.Linear(5, 3))
+
+
+def with_norm():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 3))
+
+
+def trained(model, method=None, rounds=1, data=DATA, loss=cross_entropy, **options):
+    clients = TorchClients(model, loss, data, **options)
+    federation = federated.Federation(clients, method, Alone())
+    assert not any(report.void for report in federation.run(rounds))
+    clients.assign(federation.parameters)
+    return federation
+
+
+def assert_same(first, second):
+    torch.testing.assert_close(first.state_dict(), second.state_dict(), rtol=0, atol=0)
+
+
+# ---- Parameters
+
+
+@pytest.mark.parametrize("method", [Method(privacy=federated.Local(1, 1)), Method(codec="sign", downlink="int8")])
+def test_a_frozen_base_keeps_its_bits(method):
+    model = nn.Sequential(with_norm().requires_grad_(False), nn.Linear(3, 3))
+    assert trained(model, method).parameters.size == 12
+    assert_same(model[0], with_norm())
+
+
+def test_the_model_stays_ordinary():
+    model = nn.Sequential(nn.Conv2d(2, 2, 2), nn.Flatten(), nn.Linear(2, 2), nn.Linear(2, 2)).eval()
+    model.to(memory_format=torch.channels_last)
+    model[3].weight, model.phase = model[2].weight, nn.Parameter(torch.ones(1, dtype=torch.complex128))
+    before = [(each.data_ptr(), each.stride(), each.dtype, None) for each in model.parameters()]
+    parameters = trained(model, data=[(X[:10].view(5, 2, 2, 2), Y[:5] % 2)]).parameters
+    assert (parameters.dtype, parameters.size) == (np.float64, 2 + 18 + 6 + 2)
+    assert [(each.data_ptr(), each.stride(), each.dtype, each.grad) for each in model.parameters()] == before
+    assert model[3].weight is model[2].weight and not model.training
+    assert_same(pickle.loads(pickle.dumps(model)), model)
+
+
+@pytest.mark.parametrize(
+    ("dtype", "slope"), [(torch.bfloat16, 1.0), (torch.float16, 2.0**-28), (torch.float16, 2.0**12)]
+)
+def test_steps_below_the_resolution_of_16_bits_add_up(dtype, slope):
+    model = nn.Linear(1, 1, bias=False, dtype=dtype)
+    nn.init.ones_(model.weight)
+    data, lr = [(torch.ones(2, 1, dtype=dtype), Y[:2])], 2.0**-14 / slope
+    federation = trained(model, None, 32, data, lambda out, _: out.float().mean() * slope, lr=lr, batch=1)
+    assert federation.parameters[0] == model.weight.item() == 1 - 2.0**-8 and model.weight.dtype == dtype
+
+
+def test_an_optimizer_of_torch():
+    own = trained(with_base(), momentum=0.5, batch=3)
+    given = trained(with_base(), optimizer=partial(torch.optim.SGD, momentum=0.5), batch=3)
+    np.testing.assert_array_equal(own.parameters, given.parameters)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_fusion_of_16_bit_models_with_statistics(dtype):
+    for rule in (federated.Fisher(2), federated.Distill(with_norm().to(dtype), X.to(dtype), steps=2)):
+        trained(model := with_norm().to(dtype), Method(rule), data=[((X + 5).to(dtype), Y)])
+        assert model[0].running_mean.min() > 0.3
+
+
+# ---- Buffers
+
+
+@pytest.mark.parametrize("method", [Method(optimizer=federated.FedAdam()), Method(secure=federated.Secure())])
+def test_statistics_are_averaged(method):
+    trained(model := with_norm(), method)
+    torch.testing.assert_close(model[0].running_mean, 0.1 * (X.mean(0) + 2.5))
+    torch.testing.assert_close(model[0].running_var, 0.9 + 0.1 * X.var(0))
+
+
+def test_statistics_never_bypass_privacy():
+    trained(model := with_norm(), Method(privacy=federated.Central(0.01, 0)))
+    torch.testing.assert_close(list(model.buffers()), list(with_norm().buffers()))
+    trained(model, Method(privacy=federated.Central(0.01, 0)), buffers={"*": "average"})
+    assert 0 < model[0].running_mean.norm() <= 0.01
+    trained(model, Method(privacy=federated.Central(1, 20, seed=0)), 3, buffers={"*": "average"})
+    assert model[0].running_var.min() > 0
+
+
+def test_buffers_that_change_stay_with_their_client():
+    def count(module, inputs):
+        module.seen = module.seen + len(inputs[0])
+        history.append(module.seen.item())
+
+    model, history = with_base(), []
+    model.register_buffer("seen", torch.tensor(0))
+    model.register_forward_pre_hook(count)
+    trained(model, rounds=2, data=[(X[:2], Y[:2]), (X[:3], Y[:3])])
+    assert history == [2, 3, 4, 6] and model.seen == 0
+
+
+# ---- Batches
+
+
+class Masked(nn.Linear):
+    def __init__(self):
+        torch.manual_seed(0)
+        super().__init__(4, 3)
+
+    def forward(self, x, mask, labels=None):
+        logits = super().forward(x * mask)
+        return {"logits": logits, "loss": None if labels is None else cross_entropy(logits, labels)}
+
+
+MASK = (X > 0).long()
+COLUMNS = {"x": X, "mask": MASK, "labels": Y}
+FORMS = {
+    "dict": COLUMNS,
+    "lists": UserDict({name: each.tolist() for name, each in COLUMNS.items()}, text=["unused"] * 11),
+    "dict and targets": (UserDict(x=X, mask=MASK), Y),
+    "tuple and targets": ((X, MASK), Y),
+    "dataset": TensorDataset(X, MASK, Y),
+    "loader": DataLoader(TensorDataset(X, MASK, Y), 11, shuffle=True),
+    "loader of dicts": DataLoader([{"x": X[i], "mask": MASK[i], "label": Y[i]} for i in range(11)], 11),
+    "list of batches": [COLUMNS],
+}
+
+
+@pytest.mark.parametrize("loss", [None, cross_entropy], ids=["own loss", "given loss"])
+@pytest.mark.parametrize("form", FORMS)
+def test_every_form_of_data_gives_the_same_step(form, loss):
+    model = Masked()
+    wanted = model(**COLUMNS)["loss"]
+    gradient = nn.utils.parameters_to_vector(torch.autograd.grad(wanted, list(model.parameters()))).numpy()
+    clients = TorchClients(model, loss, [FORMS[form]], batch=11, test=[FORMS[form]])
+    start = clients.parameters()
+    torch.testing.assert_close(clients.train(0, start, 0), start - 0.1 * gradient)
+    count, metrics = clients.evaluate(0, start)
+    assert count == clients.samples(0) == 11 and metrics["loss"] == pytest.approx(wanted.item())
+    assert clients.label_counts(0, 3).tolist() == [4, 4, 3] and clients.fisher(0, start, 0, 2).any()
+
+
+def test_numpy_and_random_are_seeded_and_restored():
+    def augment(x, y):
+        draws.append((random.random(), np.random.random()))
+        return x, y
+
+    draws = []
+    for seed in (1, 2):
+        random.seed(seed), np.random.seed(seed)
+        trained(with_base(), augment=augment, batch=11)
+        assert random.random() == random.Random(seed).random()
+        assert np.random.random() == np.random.RandomState(seed).random()
+    assert draws[:2] == draws[2:] and len(np.unique(draws)) == 4
+
+
+@pytest.mark.parametrize(
+    ("options", "sentence"),
+    [
+        ({"data": [iter(DATA)]}, "wanted what can be read in every round"),
+        ({"data": COLUMNS}, "an entry for each client"),
+        ({"data": [{"input": [[1.0], [1.0, 2.0]]}]}, "rows of 'input' differ in length"),
+        ({"loss": None}, "without a scalar loss"),
+        ({"buffers": {"runing_*": "local"}}, "applies to no buffer"),
+        ({"optimizer": "adam"}, "wanted a class"),
+    ],
+)
+def test_bad_arguments_are_named(options, sentence):
+    with pytest.raises(pycoll.InvalidArgument, match=sentence):
+        trained(with_norm(), **options)
+
+
+@pytest.mark.slow
+def test_lora_on_a_16_bit_llama(tmp_path):
+    peft, transformers = pytest.importorskip("peft"), pytest.importorskip("transformers")
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+    base = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=3, **sizes)).bfloat16()
+    model = peft.get_peft_model(copy.deepcopy(base), peft.LoraConfig(r=2, task_type="CAUSAL_LM"))
+    batch = transformers.BatchEncoding({"input_ids": MASK, "labels": MASK})
+    federation = trained(model, Method(evaluate_every=1), 2, [batch], None, test=[batch], optimizer=torch.optim.AdamW)
+    assert federation.parameters.size == 2 * 2 * 16 and model(**batch).loss < base(**batch).loss
+    model.save_pretrained(tmp_path)
+    assert_same(peft.PeftModel.from_pretrained(base, tmp_path), model)
+
+
+# ---- Other models, and what version 0.1.0 has left
+
+
+@pytest.fixture(scope="module")
+def keys(tmp_path_factory):
+    return identities(tmp_path_factory.mktemp("keys"))
+
+
+def clients_of(model):
+    return partial(TorchClients, model, cross_entropy, DATA[:1])
+
+
+def test_a_party_with_another_model_is_refused(keys, tmp_path):
+    renamed = with_base()[:1]
+    renamed.head = nn.Linear(5, 3)
+    with Deployment(keys, tmp_path, clients=clients_of(with_base()), parties=["a"]) as deployment:
+        deployment.serve()
+        for model, words in ((with_base(1), "frozen tensor 0 '0.bias'"), (renamed, "tensor 0 'head.weight'")):
+            party = federated.Party(deployment.address, keys / "a", timeout=60)
+            with pytest.raises(pycoll.MismatchError, match=words):
+                federated.Federation(clients_of(model)(), deployment=party).run(1)
+
+
+def test_a_state_of_another_base_is_refused():
+    state = trained(with_base()).state_dict()
+    trained(with_base()).load_state_dict(state)
+    with pytest.raises(pycoll.InvalidArgument, match="other frozen weights"):
+        trained(with_base(1)).load_state_dict(state)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "privacy"),
+    [
+        (with_base, lambda: with_base().requires_grad_(), None),
+        (lambda: with_base().requires_grad_(), with_base, None),
+        (with_norm, with_norm, federated.Central(1, 1)),
+    ],
+    ids=["unfrozen", "frozen", "statistics become local"],
+)
+def test_a_state_loads_when_other_tensors_travel(before, after, privacy, tmp_path):
+    trained(saved := before(), Method(optimizer=federated.FedAdam())).save(tmp_path / "state")
+    clients = TorchClients(after(), cross_entropy, DATA)
+    federation = federated.Federation(clients, Method(optimizer=federated.FedAdam(), privacy=privacy), Alone())
+    federation.load(tmp_path / "state")
+    clients.assign(federation.parameters)
+    assert all(map(torch.equal, clients.model.parameters(), saved.parameters())) and not federation.run(1)[0].void
+
+
+def on_two_ranks(models, prepare):
+    def body(comm):
+        clients = TorchClients(models[comm.rank], cross_entropy, DATA)
+        federation = federated.Federation(clients, Method(codec="sign", optimizer=federated.FedAvgM()), comm)
+        prepare(federation, clients.model)
+        federation.run(1)
+        clients.assign(federation.parameters)
+
+    loopback.run(2, body, timeout=60)
+    assert_same(*models)
+    return models[1]
+
+
+def test_ranks_get_the_servers_unseeded_base():
+    assert_same(on_two_ranks([with_base(0), with_base(1)], lambda *_: None)[0], with_base(0)[0])
+
+
+def test_a_base_may_be_unfrozen_between_runs():
+    model = on_two_ranks([with_base(), with_base()], lambda federation, own: (federation.run(1), own.requires_grad_()))
+    assert not torch.equal(model[0].weight, with_base()[0].weight)
+
+
+def state_with_base():
+    parameters = nn.utils.parameters_to_vector(with_base(1).parameters()).detach().numpy()
+    return {"round": 0, "parameters": parameters, "optimizer": {"velocity": np.ones(43)}, "asked": {}}
+
+
+def test_the_base_in_an_old_state_reaches_all_ranks():
+    state = state_with_base()
+    model = on_two_ranks([with_base(), with_base()], lambda own, _: own.is_server and own.load_state_dict(state))
+    assert_same(model[0], with_base(1)[0])
+
+
+def test_the_base_in_an_old_state_reaches_a_party(keys, tmp_path):
+    method, clients = Method(codec="int8"), clients_of(with_base())
+    with Deployment(keys, tmp_path, method, 2, clients) as deployment:
+        deployment.join("a", keeps=True)
+        server = federated.Server(deployment.port, ["a"], keys / "server", host="127.0.0.1", timeout=60)
+        federation = federated.Federation(clients(), method, deployment=server)
+        federation.load_state_dict(state_with_base())
+        assert federation.run(2)[-1].reported == [0]
+        deployment.end("a")
+    clients_of(model := with_base())().assign(np.load(tmp_path / "a.npy"))
+    assert_same(model[0], with_base(1)[0])
