@@ -80,6 +80,7 @@ class Federation:
         self.method = method or Method()
         self._deployment = deployment = deployment_of(deployment, 1 if comm is None else comm.size)
         self._comm: Any = comm
+        self.parameters: np.ndarray
         self.parties = list(deployment.parties) if isinstance(deployment, Server) else []
         if deployment:
             self._prepare(clients, len(self.parties) or 1)
