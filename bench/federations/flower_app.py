@@ -17,7 +17,7 @@ from flwr.serverapp.strategy import FedAvg
 from .tasks import task_of, write_result
 
 EVENTS = "process started", "training began", "training ended"
-PHASES = "poll and download", "process start", "training", "upload, poll and aggregate"
+PHASES = "poll", "process start and download", "training", "upload, poll and aggregate"
 
 server, client = ServerApp(), ClientApp()
 
