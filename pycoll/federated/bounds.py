@@ -22,18 +22,27 @@ def bounded_samples(method: Method, samples: int) -> int:
 
 
 def finite_step(
-    optimizer: FedAvg, exact: np.ndarray, update: np.ndarray, schema: Schema
+    optimizer: FedAvg, exact: np.ndarray, update: np.ndarray, schema: Schema, scratch: np.ndarray | None = None
 ) -> tuple[np.ndarray, np.ndarray] | None:
-    """The next parameters in float64 and as they travel. None, and no step, if they or the optimizer overflow."""
-    before = optimizer.state
+    """The next parameters in float64 and as they travel. None, and no step, if they or the optimizer overflow.
+
+    scratch: float64[count] that may be overwritten and returned, such as an update that nothing else refers to.
+    """
+    before, layout = optimizer.state, schema.model.layout
+    is_built_in = type(optimizer) in (FedAvg, FedAvgM, FedAdam)
 
     def attempt(update: np.ndarray) -> tuple[np.ndarray, np.ndarray] | None:
         # The built-in optimizers replace their arrays, but a subclass may write into them.
-        optimizer.state = dict(before) if type(optimizer) in (FedAvg, FedAvgM, FedAdam) else copy.deepcopy(before)
+        optimizer.state = dict(before) if is_built_in else copy.deepcopy(before)
         with np.errstate(over="ignore", invalid="ignore"):
-            stepped = optimizer.step(exact, update)
-            if layout := schema.model.layout:
-                layout.correct(stepped, exact, update)
+            buffers = layout.buffer_updates(update) if layout else {}
+            if is_built_in and scratch is not None:
+                stepped = np.multiply(optimizer.direction(update), optimizer.lr, out=scratch)
+                stepped += exact
+            else:
+                stepped = optimizer.step(exact, update)
+            if layout:
+                layout.correct(stepped, exact, buffers)
                 if not layout.can_hold(stepped):
                     return None
             rounded = stepped.astype(schema.dtype)

@@ -25,6 +25,7 @@ from ..messages.requests import announce
 from ..messages.state_dicts import VERSION, Entries, stored
 from ..security.data_keys import Encrypt, Keys
 from .account import check_deployed, restore, spent_epsilon
+from .aggregate import Mean
 from .bounds import finite_step
 from .clients import Clients
 from .deployed.deployment import Party, Server, deployment_of
@@ -348,7 +349,8 @@ class Federation:
     def _step(self, update: np.ndarray, report: Report) -> None:
         with np.errstate(over="ignore"):
             report.norm = float(np.linalg.norm(update))
-        if stepped := finite_step(self._optimizer, self._exact, update, self._schema):
+        scratch = update if type(self.method.aggregate) is Mean else None  # A custom rule may keep its result.
+        if stepped := finite_step(self._optimizer, self._exact, update, self._schema, scratch):
             self._exact, self.parameters = stepped
         else:
             report.void = "the model or the optimizer's state would not be finite; max_norm would bound the updates"

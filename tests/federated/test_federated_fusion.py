@@ -2,6 +2,7 @@
 
 import copy
 import pickle
+import tracemalloc
 
 import numpy as np
 import pytest
@@ -14,6 +15,8 @@ from workers.federated_ranks import Alone, Sines
 import pycoll
 from pycoll import federated, loopback
 from pycoll.federated import Method
+from pycoll.federated.bounds import finite_step
+from pycoll.federated.schema import Schema
 
 WEIGHTS = np.arange(1.0, 6)[:, None]
 TARGETS = np.array([Waves().target(client) for client in range(5)])
@@ -171,3 +174,29 @@ def regression(**options):
 def test_bad_arguments_are_named(make, sentence):
     with pytest.raises(pycoll.InvalidArgument, match=sentence):
         make()
+
+
+@pytest.mark.parametrize("optimizer", [federated.FedAvg, federated.FedAvgM, federated.FedAdam])
+def test_a_step_in_place_has_the_same_bits_and_spares_a_custom_rules_result(optimizer):
+    results = []
+
+    class Keeping(federated.Mean):
+        def __call__(self, updates, weights):
+            mean = super().__call__(updates, weights)
+            results.append((mean, mean.copy()))
+            return mean
+
+    _, wanted = simulated(Method(aggregate=Keeping(), optimizer=optimizer(0.3)), 3)
+    assert simulated(Method(optimizer=optimizer(0.3)), 3)[1].tobytes() == wanted.tobytes()
+    assert [np.array_equal(*pair) for pair in results] == [True] * 3
+
+
+def test_a_step_in_place_allocates_only_the_rounded_model():
+    exact, update = np.ones((2, 1 << 20))
+    schema = Schema.of(Waves(), Method(), exact.astype(np.float32))
+    tracemalloc.start()
+    try:
+        _, rounded = finite_step(federated.FedAvg(), exact, update, schema, scratch=update)
+        assert tracemalloc.get_traced_memory()[1] < 2 * rounded.nbytes
+    finally:
+        tracemalloc.stop()

@@ -16,7 +16,7 @@ from ...security.data_keys import Cipher
 from ...security.encrypted_streams import EncryptedReader, EncryptedWriter
 from .channel import PIECE, Channel
 
-MEMORY = 128 << 20  # bytes of all replies that wait in memory
+MEMORY = 32 << 20  # bytes of all replies that wait in memory
 
 _NAME = "a party's reply"
 

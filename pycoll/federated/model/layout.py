@@ -96,12 +96,17 @@ class Layout:
         names = set(self.names)
         return [name for name, each in self.model.named_parameters() if each.requires_grad and name not in names]
 
-    def correct(self, stepped: np.ndarray, before: np.ndarray, update: np.ndarray) -> None:
+    def buffer_updates(self, update: np.ndarray) -> dict[str, np.ndarray]:
+        """Copies the averaged buffers' parts of an update, which the server's step may overwrite."""
+        spans = self._spans(self.names)
+        return {name: update[spans[name]].copy() for name in self._averaged}
+
+    def correct(self, stepped: np.ndarray, before: np.ndarray, buffer_updates: dict[str, np.ndarray]) -> None:
         """Amends the server optimizer's step: buffers take the plain update, and frozen weights none."""
         spans = self._spans(self.names)
         for name in self._averaged:
             span = spans[name]
-            stepped[span] = before[span] + update[span]
+            stepped[span] = before[span] + buffer_updates[name]
             if name.endswith("running_var"):  # Noise or a codec can make a variance negative.
                 stepped[span] = np.where(stepped[span] > 0, stepped[span], before[span])
         for name, tensor in self.tensors(list(spans.keys() - self._trained - set(self._averaged))).items():
