@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from .optim import Compression, DiLoCo, DistributedOptimizer, LocalSGD, ShardedOptimizer, SparseLoCo
     from .parameter_server import ParameterServer, PSOptimizer
     from .pool import TaskPool
+    from .weights import broadcast_weights
 
 
 def algorithms(kind: str = "allreduce") -> list[str]:
@@ -79,6 +80,7 @@ _LATER = {
     "optim": ("Compression", "DiLoCo", "DistributedOptimizer", "LocalSGD", "ShardedOptimizer", "SparseLoCo"),
     "parameter_server": ("PSOptimizer", "ParameterServer"),
     "pool": ("TaskPool",),
+    "weights": ("broadcast_weights",),
 }
 
 deprecated.serve_moved_modules()
@@ -132,6 +134,7 @@ __all__ = [
     "Work",
     "__version__",
     "algorithms",
+    "broadcast_weights",
     "codec",
     "data",
     "federated",

@@ -47,6 +47,7 @@ LAYERS: dict[str, set[str]] = {
     "membership": GROUND | START | {"control", "messages"},
     "comm": TALK | START,
     "loopback": TALK | START,
+    "weights": TALK,
     "data": TALK | {"torch_internals"},
     "optim": TALK | {"data", "torch_internals"},
     "torch_internals": GROUND | {"environment"},

@@ -4,18 +4,38 @@
 #include "bind/bind.h"
 #include "bind/parse.h"
 #include "kernels/checksum.h"
+#include "kernels/delta.h"
 #include "kernels/simd.h"
 
 namespace pycoll::bind {
 namespace py = pybind11;
 namespace {
 
+Bytes contiguous_bytes(const py::buffer_info& info, const char* operation) {
+  PYCOLL_CHECK(info.itemsize == 1 && info.ndim == 1 && (info.size < 2 || info.strides[0] == 1), operation,
+               ": wanted bytes side by side");
+  return {static_cast<std::byte*>(info.ptr), size_t(info.size)};
+}
+
+template <uint64_t (*hash)(ConstBytes)>
 uint64_t checksum(const py::buffer& bytes) {
   const py::buffer_info info = bytes.request();
-  PYCOLL_CHECK(info.itemsize == 1 && info.ndim == 1 && (info.size < 2 || info.strides[0] == 1),
-               "checksum: wanted bytes side by side");
   const py::gil_scoped_release unlocked;
-  return kernels::checksum64({static_cast<const std::byte*>(info.ptr), size_t(info.size)});
+  return hash(contiguous_bytes(info, "checksum"));
+}
+
+std::optional<size_t> encode_delta(const py::buffer& base, const py::buffer& next, size_t width,
+                                   const py::buffer& patch) {
+  const py::buffer_info from = base.request(true), to = next.request(), out = patch.request(true);
+  const py::gil_scoped_release unlocked;
+  return kernels::encode_delta(contiguous_bytes(from, "delta"), contiguous_bytes(to, "delta"), width,
+                               contiguous_bytes(out, "delta"));
+}
+
+bool apply_delta(const py::buffer& base, const py::buffer& patch, size_t width, int sign) {
+  const py::buffer_info out = base.request(true), in = patch.request();
+  const py::gil_scoped_release unlocked;
+  return kernels::apply_delta(contiguous_bytes(out, "delta"), contiguous_bytes(in, "delta"), width, sign);
 }
 
 // Without nccl, which only arrays on devices have.
@@ -39,7 +59,11 @@ py::list algorithm_rows() {
 void bind_kernels(py::module_& m) {
   m.def("simd", [] { return std::string(kernels::simd()); }, "The instruction set of the kernels in use.");
   m.def("select_simd", &kernels::select_simd, py::arg("name"), "Another one from now on, to compare them.");
-  m.def("checksum", &checksum, py::arg("bytes"), "64 bits, the same for the same bytes on any machine.");
+  m.def("checksum", &checksum<kernels::checksum64>, py::arg("bytes"),
+        "64 bits, the same for the same bytes on any machine.");
+  m.def("encode_delta", &encode_delta, py::arg("base"), py::arg("next"), py::arg("width"), py::arg("patch"));
+  m.def("apply_delta", &apply_delta, py::arg("base"), py::arg("patch"), py::arg("width"), py::arg("sign"));
+  m.def("block_digest", &checksum<kernels::block_digest>, py::arg("bytes"));
   m.def("algorithms", &algorithm_names, py::arg("kind"));
   m.def("algorithm_rows", &algorithm_rows, "The registry, as (name, collective, two_levels, uniform).");
 }

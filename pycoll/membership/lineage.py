@@ -37,6 +37,7 @@ class Lineage:
         self.join_server: JoinServer | None = None
         self.outside = False  # The process is alone until join().
         self.exclusion = ""  # Why the next shrink() must raise PartitionLost, if that is known before.
+        self.weight_senders: dict[object, Any] = {}  # The copies that broadcast_weights() keeps on its root.
 
     @property
     def current(self) -> Any:
@@ -153,6 +154,7 @@ class Lineage:
 
     def close(self) -> None:
         """The current communicator has closed, and has no successor."""
+        self.weight_senders.clear()
         if self.survivors:
             self.survivors.leave()
         if self.join_server:

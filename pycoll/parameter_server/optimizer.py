@@ -11,12 +11,12 @@ from ..arguments import check_whole
 from ..comm import Communicator, init
 from ..errors import InvalidArgument
 from ..messages.agreement import agreement
+from ..messages.parameter_names import match_names
 from ..messages.state_dicts import VERSION, Entries
 from ..optim.buckets import Named
 from ..optim.checkpoint import full_state, gather_states, states_of
 from ..optim.feedback.saved import heir_of
 from ..optim.modes import intercept_modes
-from ..optim.parameter_names import match_names
 from ..optim.parameters import check_none_added
 from ..optim.skipped_steps import unscale
 from ..optim.wrapper import OptimizerWrapper

@@ -157,6 +157,7 @@ def same_as_one_process(printed, batches):
 def of_torch():
     there = [f"{name}_digits" for name in ("accelerate", "lightning") if importlib.util.find_spec(name)]
     lines = [f"{name}.py --epochs {EPOCHS}" for name in ("mirrored", *there)]
+    lines.append("rollout_workers.py --steps 20 --lr 2e-4")
     return run(*lines, "../tests/workers/replicas.py", n=2, launcher="torchrun")
 
 
@@ -182,6 +183,12 @@ def test_mirrored():
 @pytest.mark.slow
 def test_mirrored_sees_what_differs():
     assert sorted(of_torch()["replicas"].splitlines()) == [f"rank {rank}: True, then False" for rank in (0, 1)]
+
+
+@pytest.mark.slow
+def test_rollout_workers():
+    first, last = np.array(re.findall(r"reward (\S+),.* (\S+)%", of_torch()["rollout_workers"]), float)
+    assert first[0] < 0.25 and last[0] > 0.5 and first[1] >= 100 and last[1] < 50
 
 
 @pytest.mark.campaign

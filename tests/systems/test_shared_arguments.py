@@ -81,6 +81,7 @@ CONSTRUCTORS = {
         with_comm(pycoll.Snapshot), {"directory": f"{gettempdir()}/pycoll-test-{getpid()}"}, {"keep": 0}, {"keep": 3}
     ),
     "pycoll.TaskPool": Entry(with_comm(pycoll.TaskPool), {}, {"retries": -1}, {"retries": 5}),
+    "pycoll.broadcast_weights": Entry(with_comm(pycoll.broadcast_weights), {"weights": {}}, {"root": 3}, {"key": "a"}),
     "pycoll.data.Batches": Entry(with_comm(data.Batches), {"count": 9, "batch": 3}, {"last": "stop"}, {"seed": 1}),
     "pycoll.federated.Federation": Entry(
         with_comm(federated.Federation), {"clients": Clients()}, {"server": 3}, {"server": 1}

@@ -83,3 +83,17 @@ def mapreduce_values():
 def state_of_snapshots_and_handovers():
     pickled, _ = take_apart(numbers().as_subclass(Subclass))
     check(rebuild(comm.broadcast_object(pickled), None))
+
+
+@case
+def broadcast_of_weights():
+    numbers()
+    wanted = torch.arange(6000.0).bfloat16().view(60, 100)
+    x = torch.zeros(100, 60, dtype=torch.bfloat16, device=device()).T
+    for most in 13000, 200:
+        wanted[0, :9] += 1
+        if RANK == 0:
+            x.copy_(wanted)
+        count = torch.tensor(RANK + 1, device=device())
+        assert pycoll.broadcast_weights({"x": x, "count": count}, comm=comm) < most
+        assert torch.equal(x.cpu(), wanted) and count.item() == 1

@@ -14,8 +14,17 @@ from support.cases import RANK, SIZE, Cases, raises
 from torch.distributed.device_mesh import init_device_mesh
 from workers.torch_collectives import ramp, summed
 
+import pycoll
+
 CASES = Cases()
 case = CASES.add
+
+
+@case
+def broadcast_of_weights():
+    x = ramp(RANK)
+    pycoll.broadcast_weights({"x": x}, SIZE - 1, comm=dist.group.WORLD)
+    assert torch.equal(x, ramp(SIZE - 1))
 
 
 @case

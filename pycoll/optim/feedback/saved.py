@@ -9,6 +9,7 @@ import torch
 
 from ...comm import Communicator
 from ...errors import InvalidArgument
+from ...messages.parameter_names import match_names
 from ...messages.state_dicts import VERSION, Entries
 from ..broadcast import broadcast_tensors
 from ..checkpoint import (
@@ -20,7 +21,6 @@ from ..checkpoint import (
     warn_of_loss,
     warn_of_residuals,
 )
-from ..parameter_names import match_names
 from .store import FeedbackStore, Tensors
 
 BY_NAME = ("residuals", "velocities")  # the entries that have a tensor for each parameter's name

@@ -1,0 +1,5 @@
+"""A broadcast of weights that sends only what has changed. See docs/weights.md."""
+
+from .broadcast import broadcast_weights
+
+__all__ = ["broadcast_weights"]

@@ -1,0 +1,47 @@
+"""Tensors that share memory: tied weights, and views that overlap. Tensors are named by their positions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from .tensors import Tensor
+
+
+def ties_of(tensors: Sequence[Tensor]) -> dict[int, int]:
+    """Maps each tensor that repeats an earlier one to the first of them."""
+    first: dict[object, int] = {}
+    found = (first.setdefault((x.device, x.address, x.strides, x.description), i) for i, x in enumerate(tensors))
+    return {i: earlier for i, earlier in enumerate(found) if earlier != i}
+
+
+def tied_groups(count: int, ties_by_rank: Iterable[dict[int, int]]) -> list[list[int]]:
+    """Partitions the tensors by the ties of all ranks. These can differ, because casting a state dict unties it."""
+    groups = [[i] for i in range(count)]
+    for one, other in {pair for ties in ties_by_rank for pair in ties.items()}:
+        merged = sorted({*groups[one], *groups[other]})
+        for i in merged:
+            groups[i] = merged
+    return [group for i, group in enumerate(groups) if group[0] == i]
+
+
+def overlapping(tensors: Sequence[Tensor], ties: dict[int, int]) -> set[int]:
+    """The tensors whose address ranges intersect, other than by a tie, and those that may overlap themselves."""
+    found = {i for i, x in enumerate(tensors) if _repeats_memory(x)}
+    reach, furthest = ("", 0), -1
+    extents = ((x.extent(), i) for i, x in enumerate(tensors) if i not in ties and x.bits.nbytes)
+    for (device, begin, end), i in sorted(extents):
+        if (device, begin) < reach:
+            found |= {i, furthest}
+        if (device, end) > reach:
+            reach, furthest = (device, end), i
+    return found
+
+
+def _repeats_memory(x: Tensor) -> bool:
+    """True of the results of expand() and unfold(), where a stride is shorter than what the smaller ones span."""
+    span = x.bits.itemsize
+    for stride, n in sorted(zip(map(abs, x.strides), x.bits.shape, strict=True)):
+        if n > 1 and stride < span:
+            return True
+        span += (n - 1) * stride
+    return False

@@ -1,0 +1,86 @@
+"""Tensors cut into blocks, each of which has its own digest and patch."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from .. import _core
+from ..device_arrays import torch_of
+from .aliases import overlapping
+from .tensors import Tensor
+
+BLOCK_BYTES = 256 << 10  # Two versions fit in the L2 cache, so a digest after coding costs no pass over memory.
+
+
+class Block:
+    """A slice of a tensor. It has several views if other ranks tie tensors that are separate on this one."""
+
+    def __init__(self, name: str, views: Sequence[Any], may_overlap: bool) -> None:
+        self.name, self._views = name, views
+        self.may_overlap = may_overlap  # Writing another block may change this one.
+        self.nbytes: int = views[0].nbytes
+        self.width = math.gcd(views[0].itemsize, 4)
+
+    def read(self) -> np.ndarray:
+        """The bytes in row-major order: the block's own memory if it is contiguous and on the host, else a copy."""
+        return _bytes_of(self._views[0])
+
+    def write(self, content: np.ndarray) -> None:
+        for view in self._views:
+            _write(view, content)
+
+    def patch(self, patch: bytes, sign: int) -> None:
+        """A sign of -1 undoes the patch. A damaged one shows in the digest."""
+        content = self.read()
+        _core.apply_delta(content, patch, self.width, sign)
+        self.write(content)
+
+    def save(self) -> list[np.ndarray]:
+        return [_bytes_of(view).copy() for view in self._views]
+
+    def restore(self, saved: Sequence[np.ndarray]) -> None:
+        for view, content in zip(self._views, saved, strict=True):
+            _write(view, content)
+
+    def digests(self) -> list[int]:
+        return [_core.block_digest(_bytes_of(view)) for view in self._views]
+
+    def views_agree(self) -> bool:
+        return len(self._views) == 1 or len(set(self.digests())) == 1
+
+
+def blocks_of(tensors: Sequence[Tensor], groups: Sequence[Sequence[int]], ties: dict[int, int]) -> list[Block]:
+    """The blocks of each group of tied tensors. ties: those of this rank."""
+    blocks, shared = [], overlapping(tensors, ties)
+    for group in groups:
+        name = " and ".join(f"'{tensors[i].name}'" for i in group)
+        separate = [tensors[i].bits for i in group if i not in ties]
+        may_overlap = not shared.isdisjoint(group)
+        blocks += [Block(name, views, may_overlap) for views in zip(*map(_cut, separate), strict=True)]
+    return blocks
+
+
+def _cut(x: Any) -> list[Any]:
+    """Cuts by the shape alone, since strides may differ between ranks."""
+    if x.nbytes <= BLOCK_BYTES or not x.ndim:
+        return [x] if x.nbytes else []
+    if rows := BLOCK_BYTES * len(x) // x.nbytes:
+        return [x[at : at + rows] for at in range(0, len(x), rows)]
+    return [view for row in range(len(x)) for view in _cut(x[row, ...])]
+
+
+def _write(view: Any, content: np.ndarray) -> None:
+    if isinstance(view, np.ndarray):
+        view[...] = content.view(view.dtype).reshape(view.shape)  # NumPy skips a copy onto itself.
+    else:
+        torch = torch_of(view)
+        with torch.inference_mode():  # A tensor that was made in this mode can be written only in it.
+            view.copy_(torch.from_numpy(content).to(view.device).view(view.dtype).view(view.shape))
+
+
+def _bytes_of(view: Any) -> np.ndarray:
+    return (view if isinstance(view, np.ndarray) else view.cpu().numpy()).ravel().view(np.uint8)

@@ -1,0 +1,64 @@
+"""A receiver's blocks. Updates are written as they arrive, and an undo log restores the old weights after a failure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import numpy as np
+
+from .blocks import Block
+from .sender import Delta
+
+# A receiver has no room for a second copy, so it gives up a log that outgrows both of these.
+LOG_SHARE, LEAST_LOG_BYTES = 1 / 8, 4 << 20
+
+
+class Receiver:
+    def __init__(self, blocks: Sequence[Block]) -> None:
+        self._blocks = blocks
+        self._old = [block.digests() for block in blocks]
+        self._current = list(self._old)
+        self._wanted: list[int] = []
+        self._log: list[Callable[[], None]] = []
+        self._room = max(LEAST_LOG_BYTES, LOG_SHARE * sum(block.nbytes for block in blocks))
+
+    def apply(self, i: int, delta: Delta) -> None:
+        """Is called for every block, in order."""
+        block = self._blocks[i]
+        self._wanted.append(delta.new)
+        if delta.patch and self._has(i, delta.old):
+            block.patch(delta.patch, 1)
+            self._record(partial(block.patch, delta.patch, -1), len(delta.patch))
+            self._current[i] = block.digests()
+
+    def replace(self, i: int, content: np.ndarray) -> None:
+        block = self._blocks[i]
+        if self._room >= 0:
+            saved = block.save()
+            self._record(partial(block.restore, saved), len(saved) * block.nbytes)
+        block.write(content)
+        self._current[i] = block.digests()
+
+    def missing(self) -> list[bool]:
+        """For each block, whether it differs from the root's."""
+        return [not self._has(i, digest) for i, digest in enumerate(self._wanted)]
+
+    def is_complete(self) -> bool:
+        return len(self._wanted) == len(self._blocks) and not any(self.missing())
+
+    def roll_back(self) -> bool:
+        """Returns whether the old weights are restored."""
+        while self._log:
+            self._log.pop()()
+        return all(block.digests() == old for block, old in zip(self._blocks, self._old, strict=True))
+
+    def _has(self, i: int, digest: int) -> bool:
+        block = self._blocks[i]
+        return set(block.digests() if block.may_overlap else self._current[i]) == {digest}
+
+    def _record(self, undo: Callable[[], None], nbytes: int) -> None:
+        self._log.append(undo)
+        self._room -= nbytes
+        if self._room < 0:
+            self._log.clear()
