@@ -157,7 +157,7 @@ def same_as_one_process(printed, batches):
 def of_torch():
     there = [f"{name}_digits" for name in ("accelerate", "lightning") if importlib.util.find_spec(name)]
     lines = [f"{name}.py --epochs {EPOCHS}" for name in ("mirrored", *there)]
-    lines.append("rollout_workers.py --steps 20 --lr 2e-4")
+    lines.append("rollout_workers.py --steps 50 --lr 2e-4")
     return run(*lines, "../tests/workers/replicas.py", n=2, launcher="torchrun")
 
 
