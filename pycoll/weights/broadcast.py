@@ -77,7 +77,7 @@ class _Call:
 
     def run_among_survivors(self, comm: ContinuingCommunicator) -> int:
         recovery = recovery_of(comm)
-        member = dict(enumerate(comm.members)).get(self._root) if np.isscalar(self._root) else None
+        member = dict(enumerate(comm.members)).get(self._root) if isinstance(self._root, (int, np.integer)) else None
 
         def follow_root(loss: Error) -> None:
             if member in comm.members:
@@ -101,7 +101,7 @@ class _Call:
             raise
         finally:
             if isinstance(role, Receiver):
-                self._settle(role)
+                self._finish(role)
         if missing.any():
             block, rank = np.argwhere(missing)[0].tolist()
             raise TransportError(
@@ -110,7 +110,7 @@ class _Call:
             )
         return transfer.nbytes
 
-    def _settle(self, receiver: Receiver) -> None:
+    def _finish(self, receiver: Receiver) -> None:
         before, self.state = self.state, "mixed"  # It stays so if the rollback is interrupted.
         if receiver.is_complete():
             self.state = "new"

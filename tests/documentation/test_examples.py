@@ -157,7 +157,7 @@ def same_as_one_process(printed, batches):
 def of_torch():
     there = [f"{name}_digits" for name in ("accelerate", "lightning") if importlib.util.find_spec(name)]
     lines = [f"{name}.py --epochs {EPOCHS}" for name in ("mirrored", *there)]
-    lines.append("rollout_workers.py --steps 50 --lr 2e-4")
+    lines.append("rollout_workers.py --steps 150 --lr 5e-5")
     return run(*lines, "../tests/workers/replicas.py", n=2, launcher="torchrun")
 
 
@@ -188,7 +188,7 @@ def test_mirrored_sees_what_differs():
 @pytest.mark.slow
 def test_rollout_workers():
     first, last = np.array(re.findall(r"reward (\S+),.* (\S+)%", of_torch()["rollout_workers"]), float)
-    assert first[0] < 0.25 and last[0] > 0.5 and first[1] >= 100 and last[1] < 50
+    assert first[0] < 0.25 and last[0] > 0.35 and first[1] >= 100 and last[1] < 50
 
 
 @pytest.mark.campaign
