@@ -37,7 +37,6 @@ HOSTS = 8  # More clients than this share hosts.
 #: Each has its name in the results, its system in start.run(), and its settings.
 SYSTEMS: dict[str, tuple[str, str, Job]] = {
     "superlink": ("Flower {version}, SuperLink", "superlink", {}),
-    "database": ("Flower {version}, SuperLink with a database", "superlink", {"saves": True}),
     "start-server": ("Flower {version}, start_server", "flower", {}),
     "pycoll": ("pycoll, with a state file", "own", {"saves": True}),
     "stateless": ("pycoll", "own", {}),

@@ -44,8 +44,6 @@ def server(job: Job) -> list[str]:
     folder, (host, port) = job["folder"], job["address"].split(":")
     options = [f"--host={host}", f"--port={port}", f"--ssl-ca-certfile={folder}/ca.pem"]
     options += [f"--ssl-certfile={folder}/cert.pem", f"--ssl-keyfile={folder}/key.pem"]
-    if job.get("saves"):
-        options.append(f"--database={folder}/state.db")
     return _command(Path(folder, "superlink"), "flower-superlink", *options)
 
 
