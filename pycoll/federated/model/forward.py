@@ -66,7 +66,7 @@ def own_loss(outputs: Any, targets: Any) -> torch.Tensor:
     """The loss that the model has returned."""
     found = outputs.get("loss") if isinstance(outputs, Mapping) else getattr(outputs, "loss", outputs)
     for each in found if isinstance(found, (tuple, list)) else [found]:
-        if torch.is_tensor(each) and each.ndim == 0:
+        if isinstance(each, torch.Tensor) and each.ndim == 0:
             return each
     raise InvalidArgument(
         f"TorchClients: loss is None and the model returned a {type(outputs).__name__} without a scalar loss, wanted "

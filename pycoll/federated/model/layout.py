@@ -66,7 +66,7 @@ class Layout:
 
     def write(self, array: Any) -> None:
         """Copies in place, so tensors keep their type, memory format, storage and ties."""
-        values = array.detach() if torch.is_tensor(array) else torch.from_numpy(np.require(array, requirements="CW"))
+        values = array.detach() if torch.is_tensor(array) else torch.from_numpy(np.require(array, None, ["C", "W"]))
         for names in (self.names, self._with_frozen, self._trained):
             if values.shape == (sum(map(self._sizes.__getitem__, names)),):
                 break

@@ -145,8 +145,8 @@ def _take(batch: Batch, rows: torch.Tensor | slice) -> Batch:
     def of(column: Any) -> Any:
         if type(column) in (list, tuple) and not isinstance(rows, slice):
             return [column[row] for row in rows.tolist()]
-        is_indexable = hasattr(column, "__getitem__") and getattr(column, "ndim", 1) and not isinstance(column, str)
-        return column[rows] if is_indexable else column
+        is_scalar = isinstance(column, str) or getattr(column, "ndim", 1) == 0
+        return column[rows] if hasattr(column, "__getitem__") and not is_scalar else column
 
     return _map(of, batch)
 
