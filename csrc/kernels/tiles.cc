@@ -7,10 +7,16 @@
 namespace pycoll::kernels {
 namespace {
 
-// AVX-512 takes the body of AVX2.
+// AVX-512 checks and decodes with the body of AVX2.
 const TilesTable& tiles_table() {
   static const Tables<TilesTable> tables = {scalar_tiles_table(), neon_tiles_table(), avx2_tiles_table(), nullptr};
   return pick(tables);
+}
+
+const TilesEncoder& encoder_of(const TileRecord& record) {
+  static const Tables<TilesEncoder> encoders = {scalar_tiles_table(), neon_tiles_table(), avx2_tiles_table(),
+                                                avx512_tiles_encoder()};
+  return record.mark_bits && record.length % kFilteredTile ? tiles_table() : pick(encoders);
 }
 
 // Calls body(run, its first element, its first byte).
@@ -25,7 +31,7 @@ void for_runs(const TileLayout& layout, Body body) {
 
 void encode_tiles(const TileLayout& layout, const float* in, float* residual, std::byte* payload) {
   for_runs(layout, [&](const TileRun& run, size_t element, size_t byte) {
-    tiles_table().encode(run, in + element, residual ? residual + element : nullptr, payload + byte);
+    encoder_of(run.record).encode(run, in + element, residual ? residual + element : nullptr, payload + byte);
   });
   for (size_t byte = layout.record_bytes(); byte < layout.bytes(); ++byte) payload[byte] = std::byte{0};
 }

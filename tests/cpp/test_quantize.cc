@@ -6,6 +6,7 @@
 
 #include "check.h"
 #include "kernels/checksum.h"
+#include "kernels/philox.h"
 #include "kernels/simd.h"
 #include "levels.h"
 #include "quantize_oracle.h"
@@ -135,6 +136,17 @@ TEST("quantize: any bits, and what a block of each kind does") {
       }
     }
   }
+}
+
+// One element of a vector at a time, since one that fixed point cannot decide sends its neighbours the exact way too.
+TEST("quantize: stochastic rounding is exact where the remainder is next to the random number") {
+  const Quantizer how = {.stochastic = true, .seed = 5};
+  Array x(1 << 14, 127);  // scale 1
+  for (size_t i = 0; i < x.size(); i += 17) {
+    const float random = float(kernels::philox_word(how.seed, 0, 0, i) >> 8) * 0x1p-24f;
+    x[i] = float(int(i % 4) - 2) + random + std::ldexp(float(int(i % 3) - 1), -12 - int(i % 13));
+  }
+  agrees(how, x, {}, "next to the random number");
 }
 
 TEST("quantize: the error is at most what the grid allows, at every size of numbers") {

@@ -54,6 +54,7 @@ std::vector<Array> inputs(size_t count, size_t tile) {
     all.push_back(x);
   };
   add([&](float x, size_t i) { return std::ldexp(x, int(i / tile % 3) * 40 - 40); });
+  add([](float x, size_t i) { return i % 128 < 2 ? x * 1e9f : x; });
   add([](float x, size_t i) { return i / 50 % 9 ? 0 : x; });
   add([](float x, size_t) { return oracle::to_bf16(x); });
   add([](float x, size_t) { return 1 + x / 4096; });
@@ -96,6 +97,7 @@ TEST("tiles give the oracle's bits") {
   for (const uint32_t width : {2, 4, 8, 16, 32})
     for (const uint32_t k : {1, 7, 33, 63, 64, 255, 256}) compare_all(*tiles(k, 256, width));
   compare_all(*tiles(3, 64));
+  for (const uint32_t width : {4, 8, 16}) compare_all(*tiles(16 * width - 1, 512, width));
   if (!kQuick) compare_all(*tiles(4096, 4096, 32));
 }
 

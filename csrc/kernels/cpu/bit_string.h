@@ -20,28 +20,48 @@ inline uint32_t bits_at(const std::byte* string, size_t first) {
   return uint32_t(load<uint64_t>(string + first / 8) >> first % 8);
 }
 
+// A bit for each of 32 signed 16-bit numbers that is above `bound`. at(i) is the vector that begins with number i.
+template <class Isa>
+inline uint32_t bits_above(auto at, int bound) {
+  using Halves = Vector<int16_t, Isa::width>;
+  const Halves bounds = splat<Halves>(int16_t(bound));
+  if constexpr (Isa::width == 64) {
+    return Isa::greater(at(0), bounds);
+  } else {
+    uint32_t bits = 0;
+    for (size_t i = 0; i < 32; i += Isa::width)
+      bits |= Isa::signs_of_halves(Halves(at(i) > bounds), Halves(at(i + Isa::width / 2) > bounds)) << i;
+    return bits;
+  }
+}
+
 // Appends to a string. The rest of its last byte is 0.
 class BitWriter {
  public:
   BitWriter(std::byte* string, uint32_t length)
       : at_(string + length / 8), filled_(length % 8), pending_(filled_ ? uint64_t(*at_) : 0) {}
 
+  // Appends `bits` bits. word_at(i) gives the 32 from bit i on, with zeros beyond the end.
+  void append_words(uint32_t bits, auto word_at) {
+    // These are copies, because the compiler must assume that a store of bytes changes the members.
+    std::byte* const at = at_;
+    const uint32_t filled = filled_;
+    uint64_t pending = pending_;
+    size_t i = 0;
+    for (; i + 32 <= bits; i += 32, pending >>= 32)
+      store(at + i / 8, uint32_t(pending |= uint64_t(word_at(i)) << filled));
+    if (i < bits) pending |= uint64_t(word_at(i)) << filled;
+    store(at + i / 8, pending);
+    at_ = at + (filled + bits) / 8;
+    pending_ = pending >> (filled + bits % 32) / 8 * 8;
+    filled_ = (filled + bits) % 8;
+  }
   // The first `bits` bits of `from`, whose further bits are 0 up to a multiple of 32.
   void append(const std::byte* from, uint32_t bits) {
-    for (; bits >= 32; bits -= 32, from += 4) put(load<uint32_t>(from), 32);
-    if (bits) put(load<uint32_t>(from), bits);
+    append_words(bits, [from](size_t i) { return load<uint32_t>(from + i / 8); });
   }
 
  private:
-  void put(uint32_t word, uint32_t bits) {
-    pending_ |= uint64_t(word) << filled_;
-    filled_ += bits;
-    store(at_, pending_);
-    at_ += filled_ / 8;
-    pending_ >>= filled_ / 8 * 8;
-    filled_ %= 8;
-  }
-
   std::byte* at_;
   uint32_t filled_;   // bits of the byte at at_
   uint64_t pending_;  // and what they are

@@ -27,13 +27,26 @@ struct Nearest {
   }
 };
 
+template <class Isa>
 struct Stochastic {
+  using F = Floats<Isa>;
+  using U = BitsOf<F>;
   const uint32_t* words;  // of element 0 and on
-  template <class F>
+
+  // The result is ceil(t - random). In fixed point with 14 fraction bits, that difference comes out between 0.5 units
+  // too low and 1.5 too high. So it decides the result unless its fraction is 0 or 1, which also covers all clamping.
   F shifted(F t, size_t i, float top) const {
-    using Signed = Vector<int32_t, sizeof(F)>;
-    const auto upper = as<Signed>(BitsOf<F>(load<BitsOf<F>>(reinterpret_cast<const std::byte*>(words + i)) >> 8));
-    const F random = __builtin_convertvector(upper, F) * 0x1p-24f;
+    constexpr float kFixedPoint = 0x1.8p9f;
+    const U word = load<U>(reinterpret_cast<const std::byte*>(words + i));
+    const U difference = as<U>(F(t + kFixedPoint)) - (word >> 18);
+    if (Isa::has_lane_without(difference, 0x3ffe)) [[unlikely]]
+      return exactly(t, word, top);
+    return as<F>(U((difference >> 14) + (as<uint32_t>(kShift) - (as<uint32_t>(kFixedPoint) >> 14) + 1)));
+  }
+
+  static F exactly(F t, U word, float top) {
+    using Signed = Vector<int32_t, Isa::width>;
+    const F random = __builtin_convertvector(as<Signed>(U(word >> 8)), F) * 0x1p-24f;
     const F near = (t + kShift) - kShift, below = near > t ? near - 1 : near;
     const F rounded = random < t - below ? below + 1 : below;
     const F least = rounded < -top ? splat<F>(-top) : rounded;

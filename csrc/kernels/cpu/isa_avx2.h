@@ -57,6 +57,10 @@ struct Avx2 {
     const __m256i packed = _mm256_packs_epi16(as<__m256i>(a), as<__m256i>(b));
     return uint32_t(_mm256_movemask_epi8(_mm256_permute4x64_epi64(packed, 0b11011000)));
   }
+  template <class U>
+  static bool has_lane_without(U v, uint32_t bits) {
+    return signs((v & bits) == 0);
+  }
   template <class Wide>
   static Wide multiply_low(Wide a, Wide b) {
     return as<Wide>(_mm256_mul_epu32(as<__m256i>(a), as<__m256i>(b)));

@@ -38,9 +38,9 @@ struct Avx512 {
   }
   template <class U>
   static void store_low_bytes(std::byte* to, const U (&v)[2]) {
-    const __m128i low = _mm512_maskz_cvtepi32_epi8(kAll, as<__m512i>(v[0]));
-    store(to,
-          _mm256_inserti128_si256(_mm256_castsi128_si256(low), _mm512_maskz_cvtepi32_epi8(kAll, as<__m512i>(v[1])), 1));
+    const __m512i low = _mm512_set1_epi32(0x0c080400), first = _mm512_shuffle_epi8(as<__m512i>(v[0]), low);
+    const auto both = as<U>(_mm512_mask_shuffle_epi8(first, 0xf0f0f0f0f0f0f0f0, as<__m512i>(v[1]), low));
+    store(to, __builtin_shufflevector(both, both, 0, 4, 8, 12, 1, 5, 9, 13));
   }
   using Pairs = Vector<uint16_t, 32>;
   static Pairs load_pairs(const std::byte* from) { return as<Pairs>(_mm256_cvtepu8_epi16(load<__m128i>(from))); }
@@ -49,9 +49,27 @@ struct Avx512 {
   static uint32_t signs(U v) {
     return _mm512_movepi32_mask(as<__m512i>(v));
   }
+  template <class U>
+  static bool has_lane_without(U v, uint32_t bits) {
+    return _mm512_testn_epi32_mask(as<__m512i>(v), _mm512_set1_epi32(int(bits)));
+  }
   template <class Wide>
   static Wide multiply_low(Wide a, Wide b) {
     return as<Wide>(_mm512_maskz_mul_epu32(__mmask8(kAll), as<__m512i>(a), as<__m512i>(b)));
+  }
+  // Adds the lanes of x that are above the threshold to `high`, and the others to `low`. Returns the mask of the
+  // former.
+  template <class F>
+  static uint32_t add_by_class(F& low, F& high, F x, float threshold) {
+    const __mmask16 mask = _mm512_cmp_ps_mask(x, splat<F>(threshold), _CMP_GT_OQ);
+    low = _mm512_mask_add_ps(low, _knot_mask16(mask), low, x);
+    high = _mm512_mask_add_ps(high, mask, high, x);
+    return mask;
+  }
+  // A bit for each 16-bit lane in which a > b. It takes the place of signs_of_halves().
+  template <class H>
+  static uint32_t greater(H a, H b) {
+    return _mm512_cmpgt_epi16_mask(as<__m512i>(a), as<__m512i>(b));
   }
 };
 

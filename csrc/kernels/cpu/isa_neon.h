@@ -55,6 +55,10 @@ struct Neon {
     const uint16x8_t low = vandq_u16(as<uint16x8_t>(a), places), high = vandq_u16(as<uint16x8_t>(b), places);
     return vaddvq_u16(vorrq_u16(low, vshlq_n_u16(high, 8)));
   }
+  template <class U>
+  static bool has_lane_without(U v, uint32_t bits) {
+    return vminvq_u32(as<uint32x4_t>(U(v & bits))) == 0;
+  }
   template <class Wide>
   static Wide multiply_low(Wide a, Wide b) {
     return as<Wide>(vmull_u32(vmovn_u64(as<uint64x2_t>(a)), vmovn_u64(as<uint64x2_t>(b))));

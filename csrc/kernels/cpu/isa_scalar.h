@@ -65,6 +65,12 @@ struct Scalar {
     };
     return bits(a) | bits(b) << 8;
   }
+  // Whether some lane has none of these bits.
+  template <class U>
+  static bool has_lane_without(U v, uint32_t bits) {
+    const auto found = as<Vector<uint64_t, width>>((v & bits) == 0);
+    return found[0] | found[1];
+  }
   // Products of the low halves of lanes of 64 bits.
   template <class Wide>
   static Wide multiply_low(Wide a, Wide b) {

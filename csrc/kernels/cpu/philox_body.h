@@ -2,43 +2,86 @@
 #pragma once
 #include "kernels/cpu/vector.h"
 #include "kernels/philox.h"
+#include "kernels/quantize.h"
 
 namespace pycoll::kernels {
 namespace {
 
-// The even or the odd half of the lanes of a and b in turn: a, b, a, b, ...
-template <int half, class V, size_t... lane>
-inline V alternate(V a, V b, std::index_sequence<lane...>) {
-  constexpr int lanes = sizeof...(lane);
-  return __builtin_shufflevector(a, b, (half * lanes / 2 + int(lane) / 2 + (lane % 2 ? lanes : 0))...);
-}
-
-// Words of elements 4 * block to 4 * block + count - 1, and up to kPhiloxExcess beyond. A block sits in the low halves
-// of lanes of 64 bits; what is in the upper ones is never looked at.
-inline constexpr size_t kPhiloxExcess = 32;
+// The words of successive elements, from how.index on. They are generated in batches of several vectors, because each
+// round of one vector waits for a multiplication. A block is in the low halves of 64-bit lanes.
 template <class Isa>
-void philox_words(uint32_t* words, size_t count, uint64_t block, uint64_t step, uint32_t stream, uint64_t seed) {
-  using Wide = Vector<uint64_t, Isa::width>;
-  constexpr size_t lanes = Isa::width / 8;
-  static_assert(4 * lanes <= kPhiloxExcess);
-  const Wide by_a = splat<Wide>(kPhiloxFactor[0]), by_b = splat<Wide>(kPhiloxFactor[1]);
-  for (size_t done = 0; done < count; done += 4 * lanes, block += lanes) {
-    Wide c0 = iota<Wide>() + block, c1 = c0 >> 32, c2 = splat<Wide>(step), c3 = splat<Wide>(stream);
-    uint32_t k0 = uint32_t(seed), k1 = uint32_t(seed >> 32);
-    for (int round = 0; round < 10; ++round, k0 += kPhiloxWeyl[0], k1 += kPhiloxWeyl[1]) {
-      const Wide a = Isa::multiply_low(c0, by_a), b = Isa::multiply_low(c2, by_b);
-      c0 = (b >> 32) ^ c1 ^ k0;
-      c1 = b;
-      c2 = (a >> 32) ^ c3 ^ k1;
-      c3 = a;
-    }
-    const Wide c01 = (c0 & 0xffffffffu) | (c1 << 32), c23 = (c2 & 0xffffffffu) | (c3 << 32);
-    constexpr auto sequence = std::make_index_sequence<lanes>();
-    auto* const to = reinterpret_cast<std::byte*>(words + done);
-    store(to, alternate<0>(c01, c23, sequence));
-    store(to + Isa::width, alternate<1>(c01, c23, sequence));
+class PhiloxWords {
+ public:
+  static constexpr size_t kVectors = Isa::width == 64 ? 4 : 2, kBatch = kVectors * Isa::width / 2;
+
+  explicit PhiloxWords(const Quantizer& how)
+      : step_(how.step), stream_(how.stream), block_(how.index / kBatch * (kBatch / 4)), taken_(how.index % kBatch) {
+    for (uint32_t round = 0; round < kRounds; ++round)
+      for (int i = 0; i < 2; ++i) keys_[round][i] = splat<Wide>(uint32_t(how.seed >> 32 * i) + round * kPhiloxWeyl[i]);
   }
-}
+
+  // The next `count` words, at most kMostBlock, which are valid until the next call. Calls before_batch(i) with
+  // i = 0, kBatch, ... for each batch that it generates.
+  const uint32_t* take(size_t count, auto before_batch) {
+    if (const size_t used = taken_ / kBatch * kBatch) {
+      if (used < filled_) memcpy(words_, words_ + used, kBatch * sizeof(uint32_t));
+      taken_ -= used, filled_ -= used;
+    }
+    taken_ += count;
+    for (size_t i = 0; filled_ < taken_; i += kBatch, filled_ += kBatch, block_ += kBatch / 4) {
+      before_batch(i);
+      generate(reinterpret_cast<std::byte*>(words_ + filled_), std::make_index_sequence<kBlocks>());
+    }
+    return words_ + taken_ - count;
+  }
+
+ private:
+  using Wide = Vector<uint64_t, Isa::width>;
+  static constexpr size_t kRounds = 10, kBlocks = Isa::width / 8;
+
+  template <size_t... half>
+  static Wide swap_halves(Wide v, std::index_sequence<half...>) {
+    const auto halves = as<Vector<uint32_t, Isa::width>>(v);
+    return as<Wide>(__builtin_shufflevector(halves, halves, (half ^ 1)...));
+  }
+
+  // Batches are aligned, so their blocks differ only in the first word of the counter, and the vectors share half of
+  // the first two rounds. Even lanes have the first half of a vector's blocks, which makes the last shuffles cheap.
+  template <size_t... lane>
+  void generate(std::byte* to, std::index_sequence<lane...>) const {
+    constexpr auto halves = std::make_index_sequence<2 * kBlocks>();
+    const Wide by_a = splat<Wide>(kPhiloxFactor[0]), by_b = splat<Wide>(kPhiloxFactor[1]);
+    Wide c0[kVectors], c1[kVectors], c2[kVectors], c3[kVectors];
+#pragma GCC unroll 4
+    for (size_t v = 0; v < kVectors; ++v) {
+      c0[v] = Wide{(v * kBlocks + lane / 2 + lane % 2 * kBlocks / 2)...} + block_;
+      c1[v] = splat<Wide>(block_ >> 32), c2[v] = splat<Wide>(step_), c3[v] = splat<Wide>(stream_);
+    }
+#pragma GCC unroll 10
+    for (size_t round = 0; round < kRounds; ++round) {
+      // The last round leaves words 1 and 3 in the upper halves of c0 and c2.
+      const uint64_t mixed = round + 1 < kRounds ? UINT64_MAX : UINT32_MAX;
+#pragma GCC unroll 4
+      for (size_t v = 0; v < kVectors; ++v) {
+        const Wide a = Isa::multiply_low(c0[v], by_a), b = Isa::multiply_low(c2[v], by_b);
+        c0[v] = swap_halves(b, halves) ^ (c1[v] & mixed) ^ keys_[round][0];
+        c2[v] = swap_halves(a, halves) ^ (c3[v] & mixed) ^ keys_[round][1];
+        c1[v] = b, c3[v] = a;
+      }
+    }
+#pragma GCC unroll 4
+    for (size_t v = 0; v < kVectors; ++v, to += 2 * Isa::width) {
+      store(to, __builtin_shufflevector(c0[v], c2[v], (lane % 2 ? kBlocks + lane - 1 : lane)...));
+      store(to + Isa::width, __builtin_shufflevector(c0[v], c2[v], (lane % 2 ? kBlocks + lane : lane + 1)...));
+    }
+  }
+
+  Wide keys_[kRounds][2];
+  uint32_t words_[kMostBlock + kBatch];
+  const uint64_t step_, stream_;
+  uint64_t block_;  // the first of the next batch
+  size_t taken_, filled_ = 0;
+};
 
 }  // namespace
 }  // namespace pycoll::kernels

@@ -12,6 +12,8 @@
 namespace pycoll::kernels {
 namespace {
 
+inline constexpr size_t kLineFloats = 16, kPrefetched = 512;  // elements of a cache line, and ahead of the loads
+
 // What is quantized: in, or in + residual, which then takes what is lost.
 struct Plain {
   const float* in;
@@ -21,6 +23,7 @@ struct Plain {
   }
   template <class F>
   void lose(size_t, F) const {}
+  void prefetch(size_t i) const { __builtin_prefetch(in + i); }
   Plain from(size_t i) const { return {in + i}; }
 };
 
@@ -35,6 +38,7 @@ struct Fed {
   void lose(size_t i, F lost) const {
     store_floats(residual + i, lost);
   }
+  void prefetch(size_t i) const { __builtin_prefetch(in + i), __builtin_prefetch(residual + i); }
   Fed from(size_t i) const { return {in + i, residual + i}; }
 };
 
@@ -58,8 +62,9 @@ uint32_t absmax_of(const Source& x, size_t count) {
   using Bits = Vector<int32_t, Isa::width>;
   const auto larger = [](Bits a, Bits b) { return a > b ? a : b; };
   Bits most{};
-  for (size_t i = 0; i < count; i += kLanes<Isa>) {
-    most = larger(most, as<Bits>(x.template at<Floats<Isa>>(i)) & 0x7fffffff);
+  for (size_t i = 0; i < count; i += kGroup) {
+    for (size_t v = 0; v < kGroup; v += kLanes<Isa>)
+      most = larger(most, as<Bits>(x.template at<Floats<Isa>>(i + v)) & 0x7fffffff);
   }
   return uint32_t(fold<int(kLanes<Isa>) / 2>(most, larger));
 }
@@ -97,11 +102,12 @@ float scale_of(const Source& x, size_t padded, size_t count) {
 }
 
 template <class Isa, class Grid, class Source, class Rounding>
-void encode(const Source& x, size_t count, const Rounding& rounding, float scale, std::byte* codes) {
+[[gnu::always_inline]] inline void encode(Source x, size_t count, Rounding rounding, float scale, std::byte* codes) {
   using F = Floats<Isa>;
   const F scales = splat<F>(scale), inverses = splat<F>(Grid::has_scale_of_mean ? 1 : 1 / scale);
   for (size_t i = 0; i < count; i += kGroup) {
     Codes<Isa> group;
+#pragma GCC unroll 8
     for (size_t v = 0; v < kGroup / kLanes<Isa>; ++v) {
       const size_t at = i + v * kLanes<Isa>;
       const F value = x.template at<F>(at);
@@ -112,76 +118,81 @@ void encode(const Source& x, size_t count, const Rounding& rounding, float scale
   }
 }
 
-template <class Isa, class Grid, class Source>
-void encode_block(const Quantizer& how, const Source& x, size_t padded, float scale, std::byte* codes) {
+template <class Isa, class Grid, class Source, class Rounding>
+[[gnu::always_inline]] inline void encode_block(const Source& x, size_t padded, Rounding rounding, float scale,
+                                                std::byte* codes) {
   using F = Floats<Isa>;
   if (scale != scale || (scale == 0 && !Grid::has_scale_of_mean)) {
     memset(codes, 0, padded * Grid::bits / 8);
     for (size_t i = 0; i < padded; i += kLanes<Isa>) x.lose(i, scale == 0 ? x.template at<F>(i) : F{});
     return;
   }
-  if constexpr (Grid::rounds) {
-    if (how.stochastic) {
-      uint32_t words[kMostBlock + kPhiloxExcess];
-      const size_t skipped = how.index % 4;
-      philox_words<Isa>(words, padded + skipped, how.index / 4, how.step, how.stream, how.seed);
-      return encode<Isa, Grid>(x, padded, Stochastic{words + skipped}, scale, codes);
-    }
-  }
-  encode<Isa, Grid>(x, padded, Nearest{}, scale, codes);
-}
-
-// A last block of `count` elements, padded with zeros. Returns its scale.
-template <class Isa, class Grid>
-float encode_padded(const Quantizer& how, const float* in, float* residual, size_t count, std::byte* codes) {
-  const size_t padded = (count + kGroup - 1) / kGroup * kGroup;
-  float all_in[kMostBlock] = {}, all_residual[kMostBlock] = {}, scale;
-  std::byte all_codes[kMostBlock];
-  memcpy(all_in, in, count * 4);
-  if (residual) {
-    const Fed x{all_in, all_residual};
-    memcpy(all_residual, residual, count * 4);
-    scale = scale_of<Isa, Grid>(x, padded, count);
-    encode_block<Isa, Grid>(how, x, padded, scale, all_codes);
-    memcpy(residual, all_residual, count * 4);
-  } else {
-    const Plain x{all_in};
-    scale = scale_of<Isa, Grid>(x, padded, count);
-    encode_block<Isa, Grid>(how, x, padded, scale, all_codes);
-  }
-  memcpy(codes, all_codes, (count * Grid::bits + 7) / 8);
-  return scale;
+  encode<Isa, Grid>(x, padded, rounding, scale, codes);
 }
 
 // The scale of a block is computed before the block in front of it is encoded: its divisions take as long as half of
-// that, and nothing waits for them.
+// that, and nothing waits for them. rounding_of(x, count) gives the rounding of each block in turn.
 template <class Isa, class Grid, class Source>
-void encode_whole(const Quantization& job, const Source& x, size_t blocks) {
-  Quantizer how = job.how;
-  const size_t block = how.block;
+void encode_whole(const Quantization& job, Source x, size_t blocks, auto rounding_of) {
+  const size_t block = job.how.block;
   float scale = blocks ? scale_of<Isa, Grid>(x, block, block) : 0;
-  for (size_t b = 0; b < blocks; ++b, how.index += block) {
-    const float next = b + 1 < blocks ? scale_of<Isa, Grid>(x.from((b + 1) * block), block, block) : 0;
-    encode_block<Isa, Grid>(how, x.from(b * block), block, scale, job.codes + b * block * Grid::bits / 8);
+  for (size_t b = 0; b < blocks; ++b, x = x.from(block)) {
+    const float next = b + 1 < blocks ? scale_of<Isa, Grid>(x.from(block), block, block) : 0;
+    encode_block<Isa, Grid>(x, block, rounding_of(x, block), scale, job.codes + b * block * Grid::bits / 8);
     store(job.scales + b * 4, scale);
     scale = next;
   }
 }
 
+// The shorter block that follows `blocks` whole ones, padded with zeros.
+template <class Isa, class Grid>
+void encode_padded(const Quantization& job, size_t blocks, auto rounding_of) {
+  const size_t first = blocks * job.how.block, count = job.count - first;
+  const size_t padded = (count + kGroup - 1) / kGroup * kGroup;
+  float in[kMostBlock] = {}, residual[kMostBlock] = {};
+  std::byte codes[kMostBlock];
+  const auto encode_from = [&](auto x) {
+    const float scale = scale_of<Isa, Grid>(x, padded, count);
+    encode_block<Isa, Grid>(x, padded, rounding_of(x, padded), scale, codes);
+    store(job.scales + blocks * 4, scale);
+  };
+  memcpy(in, job.in + first, count * 4);
+  if (job.residual) {
+    memcpy(residual, job.residual + first, count * 4);
+    encode_from(Fed{in, residual});
+    memcpy(job.residual + first, residual, count * 4);
+  } else {
+    encode_from(Plain{in});
+  }
+  memcpy(job.codes + first * Grid::bits / 8, codes, (count * Grid::bits + 7) / 8);
+}
+
+template <class Isa, class Grid>
+void encode_blocks(const Quantization& job, auto rounding_of) {
+  const size_t blocks = job.count / job.how.block;
+  if (job.residual) {
+    encode_whole<Isa, Grid>(job, Fed{job.in, job.residual}, blocks, rounding_of);
+  } else {
+    encode_whole<Isa, Grid>(job, Plain{job.in}, blocks, rounding_of);
+  }
+  if (job.count % job.how.block) encode_padded<Isa, Grid>(job, blocks, rounding_of);
+}
+
 template <class Isa, class Grid>
 void quantize(const Quantization& job) {
-  const size_t blocks = job.count / job.how.block, whole = blocks * job.how.block;
-  float* const residual = job.residual ? job.residual + whole : nullptr;
-  if (job.residual) {
-    encode_whole<Isa, Grid>(job, Fed{job.in, job.residual}, blocks);
-  } else {
-    encode_whole<Isa, Grid>(job, Plain{job.in}, blocks);
+  if constexpr (Grid::rounds) {
+    if (job.how.stochastic) {
+      PhiloxWords<Isa> words(job.how);
+      return encode_blocks<Isa, Grid>(job, [&words](auto x, size_t count) {
+        // Memory would be idle while words are generated, so the blocks after the next one are prefetched meanwhile.
+        return Stochastic<Isa>{words.take(count, [=](size_t first) __attribute__((always_inline)) {
+          for (size_t i = 0; i < PhiloxWords<Isa>::kBatch; i += kLineFloats)
+            x.prefetch(2 * count + kPrefetched + first + i);
+        })};
+      });
+    }
   }
-  if (whole == job.count) return;
-  Quantizer how = job.how;
-  how.index += whole;
-  store(job.scales + blocks * 4,
-        encode_padded<Isa, Grid>(how, job.in + whole, residual, job.count - whole, job.codes + whole * Grid::bits / 8));
+  encode_blocks<Isa, Grid>(job, [](auto, size_t) { return Nearest{}; });
 }
 
 // E is Float16 or BFloat16 of reduce_body.h; F a vector, or float for the rest.

@@ -17,28 +17,24 @@ template <class Isa>
 void write_elias_fano(const TileRecord& record, const uint16_t* positions, size_t count, BitWriter& writer) {
   using Halves = Vector<int16_t, Isa::width>;
   constexpr size_t lanes = Isa::width / 2;
-  std::byte string[kMostTile / 8];
-  for (uint32_t bit = 0; bit < record.low_bits; ++bit) {
-    const auto in_signs = [&](size_t i) {
-      return as<Halves>(load<BitsOf<Halves>>(bytes_at(positions + i)) << (15 - bit)) < 0;
-    };
-    for (size_t i = 0; i < record.entries; i += kGroup) {
-      uint32_t word = 0;
-      for (size_t j = 0; j < kGroup; j += 2 * lanes)
-        word |= Isa::signs_of_halves(in_signs(i + j), in_signs(i + j + lanes)) << j;
-      store(string + i / 8, word);
-    }
-    writer.append(string, record.entries);
-  }
-  // A byte for each mark at first: to set bits of one word, each entry would wait for the one before.
-  int8_t marks[kMostTile];
-  const size_t padded = (record.mark_bits + kGroup - 1) / kGroup * kGroup;
-  memset(marks, 0, padded);
   const uint32_t low_bits = record.low_bits;
-  for (size_t i = 0; i < count; ++i) marks[(positions[i] >> low_bits) + i] = 1;
-  for (size_t i = 0; i < padded; i += 8)
-    string[i / 8] = std::byte(load<uint64_t>(bytes_at(marks + i)) * 0x0102040810204080u >> 56);
-  writer.append(string, record.mark_bits);
+  const auto halves_at = [](const uint16_t* at) { return load<Halves>(bytes_at(at)); };
+  // A number for each mark at first: to set bits of one word, each entry would wait for the one before.
+  alignas(Halves) uint16_t marks[kMostTile], marked[kMostTile / 4];
+  memset(marks, 0, (record.mark_bits + kGroup) * sizeof(uint16_t));
+  Halves index = iota<Halves>();
+  for (size_t i = 0; i < count; i += lanes, index += lanes)
+    store(bytes_at(marked + i), Halves((halves_at(positions + i) >> low_bits) + index));
+#pragma GCC unroll 8
+  for (size_t i = 0; i < count; ++i) marks[marked[i]] = 1;
+  for (uint32_t bit = 0; bit < low_bits; ++bit) {
+    const Halves mask = splat<Halves>(int16_t(1 << bit));
+    writer.append_words(record.entries, [&](size_t i) {
+      return bits_above<Isa>([&](size_t j) { return halves_at(positions + i + j) & mask; }, 0);
+    });
+  }
+  writer.append_words(record.mark_bits,
+                      [&](size_t i) { return bits_above<Isa>([&](size_t j) { return halves_at(marks + i + j); }, 0); });
 }
 
 // The marks of a record, as whole words.

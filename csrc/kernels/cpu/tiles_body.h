@@ -13,13 +13,12 @@ namespace tiled {
 
 constexpr size_t kSpare = 128;  // bytes behind a record
 using RecordBytes = std::byte[kMostTile * 4 + kMostTile / 8 + kSpare];
-using TileValues = float[kMostTile + 2 * kGroup];
 
 template <class Isa, class Grid>
 void write_scaled(const InPlace& x, size_t padded, std::byte* record) {
   const float scale = scale_of<Isa, Grid>(x, padded, padded);
   store(record, scale);
-  encode_block<Isa, Grid>({}, x, padded, scale, record + 4);
+  encode_block<Isa, Grid>(x, padded, Nearest{}, scale, record + 4);
 }
 
 template <class Isa, class Grid>
@@ -60,22 +59,17 @@ void read_values(const TileRecord& record, float* values, size_t count, const st
   }
 }
 
-template <class Isa, bool feedback>
+template <class Isa, template <class, bool> class Selection, bool feedback>
 void encode_largest(const TileRun& run, const float* in, float* residual, std::byte* records) {
   const TileRecord record = run.record;
-  Selector<Isa> selector(record);
-  uint64_t chosen[kMostWords];
-  Positions positions;
-  TileValues values;
+  Selection<Isa, feedback> selector(record);
+  Entries entries;
+  auto& [chosen, positions, values, count] = entries;
   RecordBytes bits;
   for (size_t t = 0; t < run.tiles; ++t) {
     float* const lost = feedback ? residual + t * record.length : nullptr;
-    const float* const x = feedback ? lost : in + t * record.length;
-    selector.template read<feedback>(in + t * record.length, lost, t + 1 < run.tiles ? record.length : 0);
-    selector.choose(chosen);
-    const size_t count = selector.list(chosen, positions);
-#pragma GCC unroll 4
-    for (size_t i = 0; i < count; ++i) values[i] = x[positions[i]];
+    selector.read(in + t * record.length, lost, t + 1 < run.tiles ? record.length : 0);
+    selector.choose(entries);
     for (size_t i = count; i < record.entries + kGroup; i += kGroup) {
       memset(values + i, 0, kGroup * sizeof(float));
       memset(positions + i, 0, kGroup * sizeof(uint16_t));
@@ -89,18 +83,17 @@ void encode_largest(const TileRun& run, const float* in, float* residual, std::b
     }
     memcpy(records + t * record.bytes, bits, record.bytes);
     if constexpr (feedback) {
-#pragma GCC unroll 4
-      for (size_t i = 0; i < count; ++i) lost[positions[i]] = values[i];
+      selector.scatter(entries, lost);
       if (!selector.has_non_finite()) continue;
       for (size_t i = 0; i < record.length; ++i) lost[i] = lost[i] - lost[i] == 0 ? lost[i] : 0;
     }
   }
 }
 
-template <class Isa>
+template <class Isa, template <class, bool> class Selection = Selector>
 void encode(const TileRun& run, const float* in, float* residual, std::byte* records) {
   if (run.record.mark_bits == 0) return encode_dense<Isa>(run, in, residual, records);
-  (residual ? encode_largest<Isa, true> : encode_largest<Isa, false>)(run, in, residual, records);
+  (residual ? encode_largest<Isa, Selection, true> : encode_largest<Isa, Selection, false>)(run, in, residual, records);
 }
 
 // Record t where kSpare bytes may be read behind it: in place, or near the end in `copy`.
@@ -168,7 +161,7 @@ void decode(const TileRun& run, float* out, const std::byte* records) {
 
 template <class Isa>
 constexpr TilesTable table_of() {
-  return {encode<Isa>, check<Isa>, decode<Isa, Into>, decode<Isa, Add>};
+  return {{encode<Isa>}, check<Isa>, decode<Isa, Into>, decode<Isa, Add>};
 }
 
 }  // namespace tiled

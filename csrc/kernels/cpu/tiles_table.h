@@ -10,8 +10,11 @@ struct TileRun {
   size_t tiles;
 };
 
-struct TilesTable {
+struct TilesEncoder {
   void (*encode)(const TileRun&, const float* in, float* residual, std::byte* records);
+};
+
+struct TilesTable : TilesEncoder {
   TileFault (*check)(const TileRun&, const std::byte* records);
   void (*into)(const TileRun&, float* out, const std::byte* records);
   void (*add)(const TileRun&, float* acc, const std::byte* records);
@@ -21,5 +24,9 @@ struct TilesTable {
 const TilesTable* scalar_tiles_table();
 const TilesTable* neon_tiles_table();
 const TilesTable* avx2_tiles_table();
+
+// It takes the tiles that send every element, and those whose length is a multiple of kFilteredTile.
+inline constexpr size_t kFilteredTile = 512;
+const TilesEncoder* avx512_tiles_encoder();
 
 }  // namespace pycoll::kernels

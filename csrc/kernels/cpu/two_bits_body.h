@@ -71,7 +71,7 @@ struct TwoBits {
 
 // Writes the codes, and returns the levels.
 template <class Isa, class Source>
-uint32_t classify(const Source& x, float threshold, const TwoBits& to) {
+uint32_t classify(Source x, float threshold, TwoBits to) {
   using F = Floats<Isa>;
   using U = BitsOf<F>;
   Sums<Isa> low, high;
@@ -81,11 +81,15 @@ uint32_t classify(const Source& x, float threshold, const TwoBits& to) {
 #pragma GCC unroll 8
     for (size_t v = 0; v < Sums<Isa>::kVectors; ++v) {
       const U bits = as<U>(x.template at<F>(i + v * kLanes<Isa>)), size = bits & 0x7fffffffu;
-      const U is_high = as<U>(as<F>(size) > threshold);
-      low.of[v] += as<F>(U(size & ~is_high));
-      high.of[v] += as<F>(U(size & is_high));
+      if constexpr (Isa::width == 64) {
+        highs |= Isa::add_by_class(low.of[v], high.of[v], as<F>(size), threshold) << v * kLanes<Isa>;
+      } else {
+        const U is_high = as<U>(as<F>(size) > threshold);
+        low.of[v] += as<F>(U(size & ~is_high));
+        high.of[v] += as<F>(U(size & is_high));
+        highs |= Isa::signs(is_high) << v * kLanes<Isa>;
+      }
       signs |= Isa::signs(bits) << v * kLanes<Isa>;
-      highs |= Isa::signs(is_high) << v * kLanes<Isa>;
     }
     store(to.signs + i / 8, signs);
     store(to.highs + i / 8, highs);
@@ -96,7 +100,7 @@ uint32_t classify(const Source& x, float threshold, const TwoBits& to) {
 
 // What follows classify(): the source takes what is lost, and values that are not finite lose their codes.
 template <class Isa, class Source>
-void finish(const Source& x, float threshold, uint32_t levels, const TwoBits& to) {
+void finish(Source x, float threshold, uint32_t levels, const TwoBits& to) {
   using F = Floats<Isa>;
   using U = BitsOf<F>;
   const size_t padded = (to.count + kGroup - 1) / kGroup * kGroup;
@@ -174,6 +178,7 @@ void encode_all(const TileRun& run, const Source& x, std::byte* records) {
   float last = 0, threshold = root_mean_square<Isa>(x, length);
   for (size_t t = 0; t <= run.tiles; ++t) {
     const float next = t + 1 < run.tiles ? root_mean_square<Isa>(x.from((t + 1) * length), length) : 0;
+    for (size_t i = 0; i < length; i += kLineFloats) x.prefetch((t + 2) * length + kPrefetched + i);
     if (t < run.tiles) store(records + t * bytes, classify<Isa>(x.from(t * length), threshold, codes(t)));
     if (t > 0) finish<Isa>(x.from((t - 1) * length), last, load<uint32_t>(records + (t - 1) * bytes), codes(t - 1));
     last = threshold, threshold = next;
