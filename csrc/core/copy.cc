@@ -21,6 +21,7 @@ constexpr size_t kLine = 64;
 constexpr size_t kLongBytes = 2 << 10;
 // Up to here the lines are too few to pay for the fence and the way to memory.
 constexpr size_t kUnstreamedBytes = 4 << 10;
+constexpr size_t kWriteAhead = 1 << 10;
 
 // `bytes` is a multiple of two lines, dst is aligned to one.
 template <Stores stores>
@@ -29,6 +30,12 @@ template <Stores stores>
   for (size_t at = 0; at < bytes; at += 2 * kLine) {
     __builtin_prefetch(src + at + ahead);
     __builtin_prefetch(src + at + ahead + kLine);
+    // A store must first take its line from memory or from the peer that last read it. Lines beyond the end may be in
+    // use.
+    if (stores == Stores::ordinary && ahead && at + kWriteAhead < bytes) {
+      prefetch_to_write(dst + at + kWriteAhead);
+      prefetch_to_write(dst + at + kWriteAhead + kLine);
+    }
     __m256i lines[4];
     for (int i = 0; i < 4; ++i) lines[i] = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(src + at) + i);
     for (int i = 0; i < 4; ++i) {
