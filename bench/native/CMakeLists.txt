@@ -17,6 +17,9 @@ target_link_libraries(bare PRIVATE pycoll_flags)
 add_executable(exchange exchange.cc)
 target_link_libraries(exchange PRIVATE pycoll pycoll_flags)
 
+add_executable(shared_cores shared_cores.cc)
+target_link_libraries(shared_cores PRIVATE pycoll_flags)
+
 add_executable(codec_topk codec_topk.cc)
 target_compile_options(codec_topk PRIVATE -O3 -march=native)
 target_link_libraries(codec_topk PRIVATE pycoll pycoll_flags)
