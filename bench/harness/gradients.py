@@ -25,3 +25,8 @@ def gradient(model_name: str, kind: str, batch: int) -> torch.Tensor:
         torch.cat([p.grad.ravel() for p in model.parameters() if p.grad is not None]).numpy().tofile(unfinished)
         unfinished.replace(path)
     return torch.from_file(str(path), size=path.stat().st_size // 4, dtype=torch.float32)
+
+
+def sample(flat: torch.Tensor, stride: int) -> torch.Tensor:
+    """One in every `stride` chunks of 256 KiB, so that all layers keep their share."""
+    return torch.cat(flat.split((256 << 10) // flat.itemsize)[::stride])
