@@ -77,6 +77,7 @@ slow-test: $(PY_TEST_NEEDS) ## slow Python tests: tutorials, frameworks, whole t
 
 campaigns: ## every test, with more seeds, ranks and sizes, and the long experiments
 	PYCOLL_TEST_QUICK=0 $(MAKE) --no-print-directory test MARKERS=
+	$(MAKE) --no-print-directory asan
 
 # The HTTP proxy that federations are tested with. Where it cannot be had, those tests are skipped.
 $(OPENMPI)/proxy: | $(OPENMPI)/setup
@@ -129,9 +130,11 @@ cpp-test: build/core ## the C++ tests
 	$(call cpp_tests,cpp,,,-j $(JOBS))
 
 # test_selection would take minutes here, for algorithms that the other tests run too.
+# ASAN_TESTS names some of the programs of tests/cpp/CMakeLists.txt; by default all run.
 asan: $(OPENMPI)/setup | build ## the C++ tests under the address and undefined-behaviour sanitizers
 	$(call cpp_tests,asan,address$(comma)undefined,PYCOLL_TEST_QUICK=1 \
-	  ASAN_OPTIONS=detect_stack_use_after_return=1 UBSAN_OPTIONS=halt_on_error=1:print_stacktrace=1,-j $(JOBS) -E "^test_selection$$")
+	  ASAN_OPTIONS=detect_stack_use_after_return=1 UBSAN_OPTIONS=halt_on_error=1:print_stacktrace=1,-j $(JOBS) -E "^test_selection$$" \
+	  $(if $(ASAN_TESTS),-L "$(subst $() ,|,$(ASAN_TESTS))"),$(ASAN_TESTS))
 
 # Only the tests that have threads. Without address randomization: the thread sanitizer of older compilers cannot map its
 # shadow on some kernels otherwise.
