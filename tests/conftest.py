@@ -106,3 +106,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             chosen.add(item.path)
     slow = {item.path for item in items if item.get_closest_marker("slow")}
     items.sort(key=lambda item: item.path not in slow)
+
+
+@pytest.fixture
+def uncompressed(monkeypatch):
+    """For tests that count the bytes on a slow link, or need them to take their time."""
+    monkeypatch.setenv("PYCOLL_LOSSLESS", "off")

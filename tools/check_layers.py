@@ -17,7 +17,7 @@ LAYERS: dict[str, set[str]] = {
     "pattern": {"core"},
     "kernels": {"core", "trace"},
     "liveness": {"core", "pattern"},
-    "transport": {"core", "trace", "pattern", "liveness"},
+    "transport": {"core", "trace", "pattern", "liveness", "kernels"},
     "codec": {"core", "kernels"},
     "records": {"core"},  # a library of its own
     "membership": {"core", "pattern", "liveness", "transport"},
@@ -30,7 +30,13 @@ LAYERS["bind"] = set(LAYERS)
 # Algorithms and the communicator know transports by their interface only.
 INTERFACES = {
     "algo": {"transport/transport.h", "transport/net.h", "transport/shared_memory.h"},
-    "comm": {"transport/transport.h", "transport/net.h", "transport/shared_memory.h", "transport/wakeup.h"},
+    "comm": {
+        "transport/transport.h",
+        "transport/net.h",
+        "transport/shared_memory.h",
+        "transport/wakeup.h",
+        "transport/compressor.h",
+    },
     "membership": {"transport/transport.h", "transport/wakeup.h"},
 }
 # Each of these includes only those before it.

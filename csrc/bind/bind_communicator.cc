@@ -17,6 +17,7 @@ py::dict stats(const Communicator& self) {
   py::dict result;
   result["operations"] = s.operations;
   result["wire_bytes"] = s.wire_bytes;
+  result["saved_bytes"] = s.saved_bytes;
   result["failures"] = s.failures;
   return result;
 }
@@ -97,7 +98,8 @@ void bind_communicator(py::module_& m) {
       .def("_add_peer_memory", &add_peer_memory, py::arg("id"), py::arg("memory"))
       .def("_release_region", &Communicator::release_region, py::arg("id"), py::call_guard<py::gil_scoped_release>())
       .def("stats", &stats,
-           "Counts since the start: operations, wire_bytes (sent, or read by peers in this rank's memory), failures.");
+           "Counts since the start: operations, wire_bytes (sent, or read by peers in this rank's memory), "
+           "saved_bytes (how many of those lossless compression saved), failures.");
   bind_call(communicator);
   bind_short_call(m);
 }

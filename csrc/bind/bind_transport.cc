@@ -4,7 +4,9 @@
 
 #include "bind/bind.h"
 #include "core/fork.h"
+#include "kernels/lossless.h"
 #include "transport/cgroup.h"
+#include "transport/compressor.h"
 #include "transport/shm/segment.h"
 #include "transport/shm/shm.h"
 
@@ -50,6 +52,20 @@ bool all_marked(const Segment& segment, size_t first, size_t count) {
   return true;
 }
 
+Bytes contiguous_bytes(const py::buffer_info& info) {
+  PYCOLL_CHECK(PyBuffer_IsContiguous(info.view(), 'C'), "Compressor: got a strided buffer, wanted a contiguous one");
+  return {static_cast<std::byte*>(info.ptr), size_t(info.size * info.itemsize)};
+}
+
+py::bytes compress_buffer(Compressor& self, const py::buffer& data) {
+  const ConstBytes compressed = self.compress(contiguous_bytes(data.request()));
+  return {reinterpret_cast<const char*>(compressed.data()), compressed.size()};
+}
+
+bool decompress_buffer(const py::buffer& data, const py::buffer& out) {
+  return kernels::lossless::decompress(contiguous_bytes(data.request()), contiguous_bytes(out.request(true)));
+}
+
 }  // namespace
 
 void bind_transport(py::module_& m) {
@@ -80,9 +96,23 @@ void bind_transport(py::module_& m) {
     return py::make_tuple(self.pid, self.started);
   });
 
+  py::class_<Compressor, std::shared_ptr<Compressor>>(m, "Compressor", "Lossless compression of what a group sends.")
+      .def(
+          "set_mode",
+          [](Compressor& self, const std::string& name) {
+            using enum Compressor::Mode;
+            self.set_mode(name == "on" ? always : name == "auto" ? automatic : off);
+          },
+          py::arg("name"))
+      .def(py::init<>())
+      .def("compress", &compress_buffer, py::arg("data"), "Empty if the data do not shrink.")
+      .def_static("decompress", &decompress_buffer, py::arg("data"), py::arg("out"), "False if the data are damaged.")
+      .def_property_readonly("saved_bytes", &Compressor::saved_bytes);
+
   py::class_<Transport, std::shared_ptr<Transport>>(m, "Transport")
       .def_property_readonly("rank", &Transport::rank)
       .def_property_readonly("size", &Transport::size)
+      .def_property_readonly("compression", &Transport::compression)
       .def_property_readonly("name", &Transport::name);
 
   py::class_<ShmTransport, Transport, std::shared_ptr<ShmTransport>>(m, "ShmTransport", "Ranks that share memory.")

@@ -105,8 +105,10 @@ MpiLink* make_link(uintptr_t handle, double seconds, std::pair<double, double> s
 // Collective over the link.
 void probe(MpiLink& link, double seconds) {
   if (link.is_fast.has_value()) return;
-  link.is_fast =
-      probe_is_fast(link.comm(), [=](MPI_Request request) { complete(request, "the bandwidth probe", seconds); });
+  const ProbeResult found =
+      probe_network(link.comm(), [=](MPI_Request request) { complete(request, "the bandwidth probe", seconds); });
+  link.is_fast = found.is_fast;
+  link.rate = found.rate;
 }
 
 // True if all ranks of the communicator are ranks of the link.

@@ -5,6 +5,7 @@
 #include "comm/counts.h"
 #include "comm/device_message.h"
 #include "comm/refusal.h"
+#include "transport/compressor.h"
 
 namespace pycoll {
 namespace {
@@ -145,7 +146,9 @@ void Communicator::announce(const Failure& failure) {
 }
 
 Communicator::Stats Communicator::stats() const {
-  return {operations_ + p2p_.finished(), wire_bytes(), failures_ + p2p_.refused()};
+  const auto compression = world_->compression();
+  return {operations_ + p2p_.finished(), wire_bytes(), failures_ + p2p_.refused(),
+          compression ? compression->saved_bytes() : 0};
 }
 
 void Communicator::refuse(const std::string& sentence) {

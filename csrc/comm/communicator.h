@@ -91,7 +91,7 @@ class Communicator {
   void release_region(uint32_t id);
 
   struct Stats {
-    uint64_t operations, wire_bytes, failures;
+    uint64_t operations, wire_bytes, failures, saved_bytes;
   };
   Stats stats() const;
   const std::shared_ptr<trace::Trace>& trace() const { return trace_; }

@@ -3,6 +3,7 @@
 #include <atomic>
 #include <cstdint>
 #include <functional>
+#include <memory>
 #include <string>
 
 #include "core/buffer.h"
@@ -12,6 +13,7 @@
 
 namespace pycoll {
 
+class Compressor;
 class SharedDevices;
 class SharedMemory;
 class Wakeup;
@@ -81,6 +83,8 @@ class Transport {
   virtual SharedDevices* devices() { return nullptr; }
   // Notified when a message of the users' may have moved on, or null where nobody does: then it is to be tested for.
   virtual Wakeup* wakeup() { return nullptr; }
+  // Null where messages are never compressed.
+  virtual std::shared_ptr<Compressor> compression() const { return nullptr; }
   // Collective, at the start: ranks that share a machine try out what it is like. Says what was found.
   virtual std::string warm_up(Deadline deadline) {
     (void)deadline;

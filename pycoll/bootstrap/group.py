@@ -149,8 +149,9 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
     own_cores = sorted(os.sched_getaffinity(0))
     measured = link and (round(link.round_trip, 6) if transport == "tcp" else link.is_fast)
     note = [address, measured, f"{sum(1 << core for core in own_cores):x}", "" if rank else secrets.token_hex(4)]
+    note.append(settings.mpi_zero_copy)
     try:
-        addresses, measurements, core_masks, names = zip(*shared.offer(note), strict=True)
+        addresses, measurements, core_masks, names, zero_copies = zip(*shared.offer(note), strict=True)
         cores = reduce(or_, (int(mask, 16) for mask in {core_masks[other] for other in neighbours})).bit_count()
         granted = granted_cpus(roster.peers[other].quotas for other in neighbours)
         if is_throttled := granted < min(cores, len(neighbours)):
@@ -167,14 +168,19 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
         raise
     if is_throttled:
         memory.set_throttled()
+    # Encryption does not hide compressed lengths, which depend on the data.
+    lossless = settings.lossless or ("off" if roster.secure else "auto")
     if link and transport == "mpi":
         takes_devices = all(peer.mpi_devices for peer in roster.peers)
         world = link.transport(
             rank, members, addresses, memory, takes_devices, all(measurements), settings.mpi_zero_copy
         )
+        # A rank that lets MPI receive straight into its arrays has no buffer to decompress from.
+        world.compression.set_mode("off" if takes_devices or any(zero_copies) else lossless)
     elif link:
         is_crowded = is_throttled or len(neighbours) > cores
         world = link.transport(rank, members, addresses, memory, is_crowded, max(measurements))
+        world.compression.set_mode(lossless)
     log.debug(
         "is rank %d of %d, rendezvous by %s, as pid %d on cores %s; shares %d bytes with ranks %s",
         *(rank, rendezvous.size, type(rendezvous).__name__, os.getpid(), own_cores, nbytes, neighbours),

@@ -30,6 +30,7 @@ from typing import Any, NamedTuple
 
 from .. import _core
 from ..comm import init
+from ..comm.internal import disable_default_compression
 from ..environment.launcher import is_launched
 from ..environment.settings import tuned_path
 from ..environment.tuning import VERSION, Rule, check_table_version, rules_of
@@ -106,6 +107,7 @@ def main(args: argparse.Namespace) -> int:
     os.environ["PYCOLL_TUNED"] = os.devnull
     os.environ.pop("PYCOLL_ALGO", None)
     with init() as comm:
+        disable_default_compression(comm)  # Synthetic data would make the links look faster than they are.
         if why := comm.broadcast_object(refusal(args, comm.size) if comm.rank == 0 else None):
             raise CommandError(why)
         rows = measure_all(comm, args)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from ..environment.patience import Patience, limits_of, patience_of
 from .communicator import Communicator
 
@@ -17,6 +19,15 @@ def await_devices(comm: Communicator) -> None:
 def move_as_bytes(comm: Communicator) -> None:
     """From now on, calls that do not reduce compare lengths in bytes, and no element types. All ranks must call it."""
     comm._move_as_bytes()
+
+
+def disable_default_compression(comm: Communicator) -> None:
+    """Turns lossless compression off here and in communicators made from this one, unless the user asked for it."""
+    comm = getattr(comm, "current", comm)  # It may be a ContinuingCommunicator, or a mock.
+    if isinstance(comm, Communicator) and comm._settings.lossless is None:
+        comm._settings = replace(comm._settings, lossless="off")
+        if comm._traced.compression:
+            comm._traced.compression.set_mode("off")
 
 
 def node_of(comm: Communicator) -> list[int]:

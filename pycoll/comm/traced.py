@@ -30,7 +30,8 @@ class Traced(_core.Communicator):
 
     def _begin_trace(self, group: Group) -> None:
         members = [self.world_rank(rank) for rank in range(self.size)]
-        self._traced = TracedGroup(self._trace, group.id, members, members[self.rank], self.transport)
+        compression = group.world.compression if group.world else None
+        self._traced = TracedGroup(self._trace, group.id, members, members[self.rank], self.transport, compression)
         traced_groups[self] = self._traced
         self._journal, self._observer = journal(), observer()
         self._journal.add(self._traced, group.roster.job)

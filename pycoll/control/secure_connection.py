@@ -190,12 +190,17 @@ class SecureConnection(Connection):
             raise Denied(self._take(length).decode(errors="replace"))
         return self._take(length)
 
-    def receive_into(self, view: memoryview, seconds: float) -> None:
+    def next_length(self, seconds: float) -> int:
+        """Waits for the next message, and returns its length without consuming it."""
         self.socket.settimeout(wait_limit(seconds))
         while len(self._buffer) < _LENGTH.size:
             self._append(self.stream.recv(_LENGTH.size))
         if _LENGTH.unpack_from(self._buffer)[0] & _REFUSAL:
             self.receive(seconds)
+        return _LENGTH.unpack_from(self._buffer)[0]
+
+    def receive_into(self, view: memoryview, seconds: float) -> None:
+        self.next_length(seconds)
         self._read_payload(view, *_LENGTH.unpack(self._take(_LENGTH.size)))
 
 

@@ -43,6 +43,7 @@ NAMES = (
     "PYCOLL_LIBMPI",
     "PYCOLL_LOG",
     "PYCOLL_LOG_FORMAT",
+    "PYCOLL_LOSSLESS",
     "PYCOLL_METRICS",
     "PYCOLL_MPI_ZERO_COPY",
     "PYCOLL_NCCL",  # read by csrc/device/nccl_library.cc
@@ -93,6 +94,7 @@ class Settings:
     expects_losses: ranks go on when one is lost, so they have less patience with one that is silent or stopped.
     later_timeout: what replaces `timeout` once the group is made, if anything does.
     tentative: the group may be given up unused, so a new link does not linger.
+    lossless: "on", "off" or "auto", if the user has chosen a mode of lossless compression.
     cuda_mpi: whether MPI is tried with the memory of CUDA devices; None: if it says that it takes that. refusal: a
     sentence that says what was wrong with all this, or "": make_group() raises it on all ranks. warning: one that
     it logs on rank 0, or "".
@@ -122,6 +124,7 @@ class Settings:
     ports: PortSettings | None = None
     job_id: str = ""
     directed: bool = False
+    lossless: str | None = None
 
     @staticmethod
     def from_environment(
@@ -169,6 +172,7 @@ class Settings:
             rules=rules,
             warning=warning,
             mpi_zero_copy=bool(variables.flag("PYCOLL_MPI_ZERO_COPY")),
+            lossless=lossless_mode(),
             cuda_mpi=variables.flag("PYCOLL_CUDA_MPI"),
             interface=interface,
             key=key,
@@ -278,6 +282,11 @@ def tuned_path() -> Path:
     if folder := os.environ.get("XDG_CONFIG_HOME"):
         return Path(folder, "pycoll/tuned.json")
     return Path.home() / ".config/pycoll/tuned.json"
+
+
+def lossless_mode() -> str | None:
+    """Raises InvalidArgument."""
+    return variables.flag_or_auto("PYCOLL_LOSSLESS")
 
 
 def replaces_gloo() -> bool:

@@ -41,6 +41,11 @@ def flag(name: str) -> bool | None:
     return _FLAGS.get(given.lower())
 
 
+def flag_or_auto(name: str) -> str | None:
+    """Returns "on", "off" or "auto", and takes every spelling of a flag."""
+    return choice(name, ("on", "off", "auto"), {word: "on" if is_on else "off" for word, is_on in _FLAGS.items()})
+
+
 def count(name: str, default: int) -> int:
     given = text(name)
     if not given:

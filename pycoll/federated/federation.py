@@ -17,6 +17,7 @@ import numpy as np
 
 from ..arguments import check_whole
 from ..comm import Communicator, init
+from ..comm.internal import disable_default_compression
 from ..deprecated import comm_was_first
 from ..errors import InvalidArgument
 from ..logger import log
@@ -88,6 +89,7 @@ class Federation:
             self._rank, self._size, self._server, self.is_server = 0, 1, 0, bool(self.parties)
         else:
             self._comm = comm = init() if comm is None else comm
+            disable_default_compression(comm)  # The length of an update would reveal something about its data.
             with agreement(comm, "Federation") as facts:
                 check_whole("Federation", "server", server, 0, comm.size - 1)
                 self._prepare(clients, check_whole("Federation", "the number of clients", len(clients), 1))

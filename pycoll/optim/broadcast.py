@@ -10,7 +10,7 @@ import torch
 
 from ..comm import Communicator, ContinuingCommunicator
 
-_first_bytes: weakref.WeakKeyDictionary[Communicator, int] = weakref.WeakKeyDictionary()
+_first_bytes: weakref.WeakKeyDictionary[Communicator, dict[str, int]] = weakref.WeakKeyDictionary()
 
 
 def broadcast_tensors(comm: Communicator, tensors: Iterable[torch.Tensor], root: int) -> None:
@@ -60,11 +60,12 @@ def broadcast_state_dict(comm: Communicator, optimizer: torch.optim.Optimizer, r
 
 def note_first_broadcast(comm: Communicator) -> None:
     """Says that what has been sent so far has only given all ranks the same start."""
-    _first_bytes[comm] = comm.stats()["wire_bytes"]
+    _first_bytes[comm] = comm.stats()
 
 
 def training_stats(comm: Communicator | ContinuingCommunicator) -> dict[str, Any]:
     """comm.stats() without the bytes of the first broadcast, which may exceed those of a whole compressed run."""
     current = comm.current if isinstance(comm, ContinuingCommunicator) else comm
     stats = current.stats()
-    return {**stats, "wire_bytes": stats["wire_bytes"] - _first_bytes.get(current, 0)}
+    first = _first_bytes.get(current, {})
+    return stats | {name: stats[name] - first.get(name, 0) for name in ("wire_bytes", "saved_bytes")}

@@ -229,7 +229,8 @@ class DistributedOptimizer(ContinuingOptimizer):
         """
         stats = super().stats()
         if self._duplicate:
-            stats["wire_bytes"] += self._duplicate.stats()["wire_bytes"]
+            for name in ("wire_bytes", "saved_bytes"):
+                stats[name] += self._duplicate.stats()[name]
         if self._compression:
             stats["buckets"] = [bucket.stats() for bucket in self._compressed()]
         return stats

@@ -159,7 +159,8 @@ class TaskPool(Executor):
     def stats(self) -> dict[str, Any]:
         """``comm.stats``, plus ``"tasks"``, the number each worker has answered. A chunk of `map` counts as one."""
         every = [pair.stats() for pair in self._pairs]
-        sums = {what: sum(each[what] for each in every) for what in ("operations", "wire_bytes", "failures")}
+        names = ("operations", "wire_bytes", "saved_bytes", "failures")
+        sums = {what: sum(each[what] for each in every) for what in names}
         return PoolStats(sums, tasks={rank: worker.done for rank, worker in self._workers.items()})
 
     def __enter__(self) -> TaskPool | None:  # type: ignore[override]

@@ -97,7 +97,8 @@ class FSDPState(ModelFeedback):
         """This rank's ``operations``, ``wire_bytes`` and ``failures``, of all replaced collectives together.
         ``"buckets"`` has the ``residual_norm`` of each parameter group, with error feedback."""
         counts = [comm.stats() for comm in self._comms()]
-        totals = {key: sum(each[key] for each in counts) for key in ("operations", "wire_bytes", "failures")}
+        names = ("operations", "wire_bytes", "saved_bytes", "failures")
+        totals = {key: sum(each[key] for each in counts) for key in names}
         pairs = [(group.residuals, group.shard_residuals) for group in self._groups]
         norms = [math.hypot(a.norm(), b.norm()) for a, b in pairs if a.store.dtypes or b.store.dtypes]
         return {**totals, "buckets": [{"residual_norm": norm} for norm in norms]}

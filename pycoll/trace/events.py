@@ -34,7 +34,7 @@ SUMS = ("calls", "bytes", "wire_bytes", "codec_time", "time", "exposed", *PHASES
 SERIES = _layout(("<i4", ["codec"]), ("u1", ["kind", "algo"]), ("<u2", ["size_log2"]), ("<i8", SUMS))
 #: Beside SUMS, a rank has the processor time of its spans, by their phase.
 SPAN_SUMS = {"encode": "encode_spans", "decode": "decode_spans"}
-ALL_SUMS = (*SUMS, *SPAN_SUMS.values(), "elapsed")
+ALL_SUMS = (*SUMS, *SPAN_SUMS.values(), "elapsed", "saved_bytes")
 
 
 class Span(NamedTuple):

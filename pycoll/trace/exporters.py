@@ -24,6 +24,7 @@ METRICS = {
     "collective_calls_total": "Operations",
     "collective_bytes_total": "Bytes of the operations' arrays",
     "collective_wire_bytes_total": "Bytes sent",
+    "saved_bytes_total": "Bytes that lossless compression saved",
     "collective_seconds_total": "Time in operations",
     "phase_seconds_total": "Time in operations and codecs, by phase",
     "codec_seconds_total": "CPU time of codecs, overlapped or not",

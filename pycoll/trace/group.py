@@ -27,6 +27,7 @@ class TracedGroup:
     members: list[int]
     rank: int
     transport: str
+    compression: _core.Compressor | None = None
     made: int = field(default_factory=clock.now)
     _next: tuple[int, int] = (0, 0)  # event and transfer that drain() comes to
     _kept: tuple[bytearray, bytearray] = field(default_factory=lambda: (bytearray(), bytearray()))
@@ -67,7 +68,9 @@ class TracedGroup:
         return np.frombuffer(self.trace.totals()[0], SERIES)
 
     def add_to(self, sums: Counter[str], waited_for: Counter[int]) -> None:
-        """All of SUMS, and the nanoseconds until each rank had come."""
+        """All of SUMS, the bytes that lossless compression saved, and the nanoseconds until each rank had come."""
+        if self.compression:
+            sums["saved_bytes"] += self.compression.saved_bytes
         series, waited = self.trace.totals()
         for name, column in zip(SUMS, zip(*_SERIES.iter_unpack(series), strict=True), strict=False):
             sums[name] += sum(column)

@@ -31,6 +31,7 @@ def metrics_of(journal: Journal) -> dict[str, Any]:
         "parallel_efficiency": max(1 - training["exposed"] / training["elapsed"], 0.0),
         "operations": sums["calls"],
         "wire_bytes": sums["wire_bytes"],
+        "saved_bytes": sums.get("saved_bytes", 0),
         "communication_seconds": sums["time"] / 1e9,
         "exposed_seconds": sums["exposed"] / 1e9,
         "codec_seconds": codec_time_of(sums) / 1e9,

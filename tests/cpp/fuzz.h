@@ -1,6 +1,7 @@
 // What the mutation fuzzers share. They show most under `make asan`. PYCOLL_FUZZ_INPUTS sets how many inputs each one
 // tries, PYCOLL_FUZZ_SEED the first seed; input i has seed + i, so a failure can be run again by itself.
 #pragma once
+#include <cstddef>
 #include <cstring>
 #include <random>
 #include <vector>

@@ -7,6 +7,7 @@
 #include <deque>
 
 #include "fuzz.h"
+#include "kernels/lossless.h"
 #include "transport/tcp/data/incoming.h"
 #include "transport/tcp/link/note_stream.h"
 
@@ -65,11 +66,12 @@ struct Message {
 };
 
 void mutate(Random& random, Frame& frame) {
-  switch (random.below(6)) {
+  switch (random.below(7)) {
     case 0: frame.message = uint32_t(random.instead_of(frame.message)); break;
     case 1: frame.bytes = uint32_t(random.instead_of(frame.bytes)) & 0x7fffffff; break;
     case 2: frame.again = !frame.again; break;
     case 3: frame.total = random.instead_of(frame.total); break;
+    case 4: frame.compressed = random.instead_of(frame.compressed); break;
     default: frame.at = random.instead_of(frame.at);
   }
 }
@@ -81,12 +83,15 @@ void deal(Random& random, const std::deque<Message>& messages, std::deque<Sender
     const size_t most = 1 + message.size() / (1 + random.below(4));
     for (size_t at = 0; at == 0 || at < message.size(); at += most) {
       const size_t bytes = std::min(most, message.size() - at);
+      Data coded(kernels::lossless::bound(bytes));
+      coded.resize(random.one_in(4) ? 0
+                                    : kernels::lossless::compress(std::span(message).subspan(at, bytes), coded.data()));
       for (size_t copy = 0, copies = 1 + random.one_in(3); copy < copies; ++copy) {
-        Frame frame{number, uint32_t(bytes) & 0x7fffffff, copy > 0, at, message.size()};
+        Frame frame{number, uint32_t(bytes) & 0x7fffffff, copy > 0, at, message.size(), coded.size()};
         if (garbled && random.one_in(6)) mutate(random, frame);
         Sender& sender = senders[random.below(senders.size())];
         sender.append(&frame, sizeof frame);
-        sender.append(message.data() + at, bytes);
+        sender.append(coded.empty() ? message.data() + at : coded.data(), coded.empty() ? bytes : coded.size());
       }
     }
   }
@@ -98,6 +103,8 @@ TEST("mutated frames bring messages or are refused") {
   fuzz::run([](Random& random) {
     std::deque<Message> messages(1 + random.below(4));
     for (Message& message : messages) message.sent = random.bytes(random.below(random.one_in(4) ? 9000 : 100));
+    for (Message& message : messages)  // Zero bytes make the longer ones compressible.
+      for (size_t at = 0; at < message.sent.size(); at += 4) message.sent[at] = {};
     std::deque<Sender> senders(1 + random.below(3));
     const bool garbled = !random.one_in(4);
     deal(random, messages, senders, garbled);

@@ -20,7 +20,10 @@ ROOT = Path(__file__).parents[2]
 WORKER = str(ROOT / "tests" / "workers" / "hosts.py")
 DEADLINE = 90.0
 
-pytestmark = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
+pytestmark = [
+    pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made"),
+    pytest.mark.usefixtures("uncompressed"),
+]
 by_mpi = [pytest.mark.mpi, pytest.mark.skipif(not available("mpi"), reason="no mpirun here")]
 
 

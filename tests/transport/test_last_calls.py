@@ -14,7 +14,10 @@ from support.waiting import DEADLINE
 import pycoll
 from pycoll.comm import lifetime
 
-pytestmark = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
+pytestmark = [
+    pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made"),
+    pytest.mark.usefixtures("uncompressed"),
+]
 BENCH = Path(__file__).parents[2] / "bench" / "last_calls.py"
 LAST_SEND = Path(__file__).parents[1] / "workers" / "last_send.py"
 

@@ -14,7 +14,10 @@ from support.waiting import DEADLINE, Flags, until
 
 import pycoll
 
-pytestmark = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
+pytestmark = [
+    pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made"),
+    pytest.mark.usefixtures("uncompressed"),
+]
 TEST = 9  # The test's own flag, beside those of the ranks.
 
 

@@ -75,7 +75,9 @@ MpiQueue& MpiTransport::queue_of(int peer, Traffic traffic, Direction direction)
     const uint32_t inbox = peers_.address(direction == Direction::send ? peer : rank()).inbox;
     // Whether a user's send waits for its receive must not depend on a measurement.
     const auto limits = mode_.is_fast && traffic == Traffic::collective ? kFastLimits : kSlowLimits;
-    queue = std::make_unique<MpiQueue>(link_, peers_.address(peer).rank, inbox, traffic, direction, limits);
+    const double rate = peers_.member(peer).host == peers_.member(rank()).host ? HUGE_VAL : link_.rate;
+    queue = std::make_unique<MpiQueue>(link_, peers_.address(peer).rank, inbox, traffic, direction, limits,
+                                       *compression_, rate);
   }
   return *queue;
 }
@@ -130,7 +132,8 @@ bool MpiTransport::complete(Transfer& transfer) {
   pieces_ += queue.advance(&transfer);
   if (transfer.complete || queue.error() == MPI_SUCCESS) return transfer.complete;
   PYCOLL_CHECK_AS(TransportError, queue.missing() == 0, "mpi: rank ", peers_.world_rank(rank()), " got ",
-                  queue.missing(), " bytes fewer than wanted from rank ", peers_.world_rank(transfer.peer));
+                  queue.missing(), " bytes fewer than wanted from rank ", peers_.world_rank(transfer.peer),
+                  ", or a damaged compressed block");
   fail(transfer.peer, queue.error(), queue.is_receiving() ? "receive" : "send");
 }
 

@@ -38,6 +38,7 @@ class MpiTransport final : public Transport, public DeviceMemory {
   bool test(Ticket ticket) override;
   void abandon() override;
   Peers& peers() override { return peers_; }
+  std::shared_ptr<Compressor> compression() const override { return compression_; }
 
  private:
   using Transfer = MpiQueue::Transfer;
@@ -57,6 +58,7 @@ class MpiTransport final : public Transport, public DeviceMemory {
   MpiLink& link_;
   const Mode mode_;
   RemotePeers peers_;
+  const std::shared_ptr<Compressor> compression_ = std::make_shared<Compressor>();
   std::vector<std::unique_ptr<MpiQueue>> queues_;  // made on first use
   std::deque<MpiQueue*> backlog_;
   std::deque<Transfer> transfers_;

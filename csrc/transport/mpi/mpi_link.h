@@ -3,6 +3,7 @@
 #include <mpi.h>
 
 #include <atomic>
+#include <cmath>
 #include <list>
 #include <optional>
 #include <string>
@@ -34,8 +35,9 @@ class MpiLink final : public Link {
   MpiBuffers& buffers() { return buffers_; }
   MpiTags& tags() { return tags_; }
 
-  // What probe_is_fast() has found, once a group of all ranks has needed it.
+  // What probe_network() has found, once a group of all ranks has needed it.
   std::optional<bool> is_fast;
+  double rate = HUGE_VAL;
 
   uint32_t new_inbox() override;
   // Frees its tags for a later group.

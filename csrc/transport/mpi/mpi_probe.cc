@@ -39,11 +39,14 @@ class Probe {
     return eager > kLeastGain * whole;
   }
 
+  double rate() const { return rate_; }
+
  private:
   static constexpr size_t kLong = MpiQueue::kLongPiece;
 
   // The first attempts also connect, map memory and open the congestion window. A very slow one is not repeated often.
   bool is_slower(size_t bytes, double seconds) {
+    rate_ = 0;
     for (int attempt = 0; attempt < kProbeTurns; ++attempt) {
       const double took = exchange(bytes, bytes);
       if (took <= seconds) return false;
@@ -65,6 +68,7 @@ class Probe {
     seconds_ = Deadline::now() - start;
     PYCOLL_MPI(MPI_Iallreduce(MPI_IN_PLACE, &seconds_, 1, MPI_DOUBLE, MPI_MAX, comm_, &requests[0]));
     wait_(requests[0]);
+    rate_ = std::max(rate_, double(bytes) / seconds_);
     return seconds_;
   }
 
@@ -72,16 +76,16 @@ class Probe {
   const std::function<void(MPI_Request)>& wait_;
   int to_, from_;
   std::vector<std::byte> out_ = std::vector<std::byte>(kLong), in_ = out_;
-  double seconds_ = 0;
+  double seconds_ = 0, rate_ = 0;
 };
 
 }  // namespace
 
-bool probe_is_fast(MPI_Comm comm, const std::function<void(MPI_Request)>& wait) {
+ProbeResult probe_network(MPI_Comm comm, const std::function<void(MPI_Request)>& wait) {
   auto* const probe = new Probe(comm, wait);  // It stays if a wait throws, because MPI may still write to it.
-  const bool is_fast = probe->is_fast();
+  const ProbeResult result{probe->is_fast(), probe->rate()};
   delete probe;
-  return is_fast;
+  return result;
 }
 
 }  // namespace pycoll

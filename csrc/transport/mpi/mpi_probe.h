@@ -6,7 +6,12 @@
 
 namespace pycoll {
 
+struct ProbeResult {
+  bool is_fast;
+  double rate;  // The slowest rank sent so many bytes a second in the best turn.
+};
+
 // Collective, with the same result on all ranks. `wait` completes a request or throws.
-bool probe_is_fast(MPI_Comm comm, const std::function<void(MPI_Request)>& wait);
+ProbeResult probe_network(MPI_Comm comm, const std::function<void(MPI_Request)>& wait);
 
 }  // namespace pycoll

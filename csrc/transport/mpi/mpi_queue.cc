@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "core/copy.h"
+#include "kernels/lossless.h"
 #include "transport/mpi/mpi_request.h"
 
 namespace pycoll {
@@ -35,13 +36,16 @@ size_t carried_bytes(const MpiQueue::Transfer& transfer) {
 
 }  // namespace
 
-MpiQueue::MpiQueue(MpiLink& link, int peer, uint32_t inbox, Traffic traffic, Direction direction, Limits limits)
+MpiQueue::MpiQueue(MpiLink& link, int peer, uint32_t inbox, Traffic traffic, Direction direction, Limits limits,
+                   Compressor& compression, double link_rate)
     : link_(link),
       peer_(peer),
       tag_(link.tags().tag(inbox, traffic)),
       inbox_(inbox),
       direction_(direction),
       limits_(limits),
+      compression_(compression),
+      link_rate_(link_rate),
       needs_marker_(link.tags().is_reused(inbox)) {}
 
 void MpiQueue::post(Transfer& transfer) {
@@ -93,8 +97,13 @@ void MpiQueue::send_piece() {
   piece.header = header.size();
   std::byte* const data = piece.buffer ? piece.buffer.get() : part.data();
   std::ranges::copy(header, data);
-  if (piece.buffer) copy_into(data + piece.header, part.data(), part.size(), Stores::ordinary);
-  error_ = start_send(data, int(piece.header + piece.bytes), peer_, tag_, link_.comm(), &piece.request);
+  ConstBytes payload;
+  if (piece.buffer && !carries && compression_.considers(part.size()) &&
+      compression_.should_compress(part.size(), link_rate_))
+    payload = compression_.compress(part);
+  if (payload.empty()) payload = part;
+  if (piece.buffer) copy_into(data + piece.header, payload.data(), payload.size(), Stores::ordinary);
+  error_ = start_send(data, int(piece.header + payload.size()), peer_, tag_, link_.comm(), &piece.request);
   keep_if_started(std::move(piece));
 }
 
@@ -122,6 +131,8 @@ bool MpiQueue::finish_piece() {
   int code = poll_request(&piece.request, &done, &status);
   if (code == MPI_SUCCESS && !done) return false;
   if (code == MPI_SUCCESS && is_receiving()) code = MPI_Get_count(&status, MPI_BYTE, &count);
+  const bool is_decoded = code == MPI_SUCCESS && size_t(count) < piece.bytes && decompress(piece, size_t(count));
+  if (is_decoded) count = int(piece.bytes);
   missing_ = piece.bytes - std::min(piece.bytes, size_t(count));
   if (code != MPI_SUCCESS || missing_) {
     error_ = missing_ ? MPI_ERR_COUNT : code;
@@ -129,7 +140,7 @@ bool MpiQueue::finish_piece() {
     return false;
   }
   if (piece.header) deliver(nullptr, piece.header);
-  deliver(is_receiving() ? piece.buffer.get() : nullptr, piece.bytes);
+  deliver(is_receiving() && !is_decoded ? piece.buffer.get() : nullptr, piece.bytes);
   if (piece.buffer) staged_ -= piece.bytes;
   carried_size_ = size_t(count) - piece.bytes;
   if (carried_size_)
@@ -139,6 +150,13 @@ bool MpiQueue::finish_piece() {
   pieces_.pop_front();
   awaits_header_ &= !pieces_.empty();
   return true;
+}
+
+// False if the piece is damaged, or belongs to a shorter message.
+bool MpiQueue::decompress(const MpiPiece& piece, size_t received) {
+  const Transfer& transfer = *transfers_.front();
+  return piece.buffer && kernels::lossless::decompress({piece.buffer.get(), received},
+                                                       transfer.memory.subspan(transfer.finished, piece.bytes));
 }
 
 // Finishes the next bytes of the oldest transfer. They are copied from `data`, unless that is null.

@@ -3,10 +3,12 @@
 //
 // A header shares its MPI message with the start of the next transfer. The receiver sees that from the length, so it
 // posts nothing behind a transfer that may be a header until that has arrived. Both must be in host memory.
+// A piece that is shorter than expected is compressed.
 #pragma once
 #include <deque>
 
 #include "core/deadline.h"
+#include "transport/compressor.h"
 #include "transport/mpi/mpi_link.h"
 
 namespace pycoll {
@@ -36,8 +38,9 @@ class MpiQueue {
     size_t window;
   };
 
-  // `peer` is a rank of the link, and `inbox` is the receiver's.
-  MpiQueue(MpiLink& link, int peer, uint32_t inbox, Traffic traffic, Direction direction, Limits limits);
+  // `peer` is a rank of the link, and `inbox` is the receiver's. `link_rate` is as Compressor takes it.
+  MpiQueue(MpiLink& link, int peer, uint32_t inbox, Traffic traffic, Direction direction, Limits limits,
+           Compressor& compression, double link_rate);
 
   // The transfer must stay where it is until it is complete, or the queue has failed or is abandoned.
   void post(Transfer& transfer);
@@ -66,6 +69,7 @@ class MpiQueue {
   void deliver(const std::byte* data, size_t bytes);
   void deliver_carried();
   bool finish_piece();
+  bool decompress(const MpiPiece& piece, size_t received);
   void abandon_pieces(Deadline deadline);
   bool send_marker();
   bool skip_to_marker();
@@ -75,6 +79,8 @@ class MpiQueue {
   const uint32_t inbox_;
   const Direction direction_;
   const Limits limits_;
+  Compressor& compression_;
+  const double link_rate_;
   bool needs_marker_;
   bool awaits_header_ = false;  // The last piece is a receive that may be a header.
   MpiPiece carried_;            // This header has brought so many bytes of the next transfer.

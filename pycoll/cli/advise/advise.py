@@ -19,6 +19,7 @@ from typing import Any
 
 from ...codec import Codec, parse
 from ...comm import init
+from ...comm.internal import disable_default_compression
 from ...environment.launcher import is_launched
 from ...errors import InvalidArgument
 from .. import values
@@ -77,6 +78,7 @@ def main(args: argparse.Namespace) -> int:
 
     codecs, methods = codecs_of(args.codecs), methods_of(args)
     with init() as comm:
+        disable_default_compression(comm)  # Synthetic data would make the links look faster than they are.
         if comm.rank == 0:
             check_files(args)
         buckets, optimizer = workload_of(args)

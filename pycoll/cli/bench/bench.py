@@ -10,6 +10,7 @@ import json
 import sys
 
 from ...comm import init
+from ...comm.internal import disable_default_compression
 from ...environment.launcher import is_launched
 from ...errors import InvalidArgument
 from ...messages.agreement import agreement
@@ -35,6 +36,7 @@ def main(args: argparse.Namespace) -> int:
             options.check(args, writes=True)
             return run_command(args.ranks, args.words)
         comm = init()
+        disable_default_compression(comm)  # Synthetic data would make the links look faster than they are.
         first = comm.rank == 0
         with agreement(comm, "bench"):
             options.check(args, writes=first)

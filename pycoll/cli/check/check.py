@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ...comm import init
+from ...comm.internal import disable_default_compression
 from ...elastic.slowness.links import Link, Pair, measure, side_by_side, tournament
 from ...elastic.slowness.odd_links import OddLink, odd_links
 from ...environment.launcher import is_launched
@@ -71,6 +72,7 @@ def main(args: argparse.Namespace) -> int:
     if not args.seconds > 0:
         raise CommandError(f"--seconds {args.seconds:g}: wanted more than 0")
     with init() as comm:
+        disable_default_compression(comm)  # Synthetic data would make the links look faster than they are.
         figures, odd = look_at_ranks(comm, args.seconds)
         links: dict[str, list[Link]] = {}
         crowded = any(each.core < CROWDED for each in figures)

@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 
 from ...comm import Communicator, init
+from ...comm.internal import disable_default_compression
 
 PINGS = 50
 LEAST_SECONDS = 0.25  # that a measurement of bandwidth takes
@@ -89,6 +90,7 @@ def bits_a_second(comm: Communicator, sender: int, receiver: int) -> float:
 
 def main() -> None:
     with init(timeout=60) as comm:
+        disable_default_compression(comm)  # Synthetic data would make the links look faster than they are.
         mine: dict[str, Any] = {"host": socket.gethostname(), "buffers": buffers()}
         mine["mtu"] = mtu_towards(comm.hosts[0 if comm.rank else comm.size - 1])
         between: dict[int, dict[str, float]] = {}

@@ -66,7 +66,7 @@ def _cells(row: dict[str, Any]) -> dict[str, Any]:
         **row,
         **{name: f"{share:.0%}" for name, share in row["shares"].items()},
         "operation": f"{row['state']} {row['operation']}",
-        "bandwidth": f"{size(row['bytes_per_second'])}/s",
+        "bandwidth": f"{size(row['bytes_per_second'])}/s" + (f", {row['saved']:.0%} saved" if row.get("saved") else ""),
         "waiting for": named_ranks(row["waiting_for"]) if row["waiting_for"] else "",
         "at": row["place"],
     }

@@ -12,7 +12,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from ..._core import Compressor
 from ...control.secure_connection import SecureConnection
+from ...environment.settings import lossless_mode
 
 SERVICE, VERSION = "federation", 2
 #: In place of a Kind: the server tells a party why its update has not counted.
@@ -51,6 +53,7 @@ class Channel:
         self.sent = self.received = 0  # bytes
         self.heard = time.monotonic()  # when the last header or heartbeat was read
         self._beats, self._sending = 0, threading.Lock()
+        self._compressor = Compressor() if lossless_mode() in ("on", "auto") else None
 
     def send(self, header: Header, *arrays: np.ndarray) -> None:
         """arrays: uint8, whose sizes it puts into the header."""
@@ -60,8 +63,9 @@ class Channel:
             for array in arrays:
                 for begin in range(0, array.size, PIECE):
                     piece = array[begin : begin + PIECE].data
-                    self.connection.send(piece, self.silence)
-                    self.sent += len(piece)
+                    message = (self._compressor.compress(piece) or piece) if self._compressor else piece
+                    self.connection.send(message, self.silence)
+                    self.sent += len(message)
 
     def send_heartbeat(self) -> None:
         with self._sending:
@@ -92,8 +96,11 @@ class Channel:
         """Reads so many bytes of an array that was announced: all that are left of it, or whole pieces."""
         for begin in range(0, array.size, PIECE):
             piece = array[begin : begin + PIECE].data
-            self.connection.receive_into(piece, self.silence)
-            self.received += len(piece)
+            length = self.connection.next_length(self.silence)
+            self.connection.receive_into(piece[:length], self.silence)
+            if length < len(piece) and not Compressor.decompress(bytes(piece[:length]), piece):
+                raise ValueError(f"it announced a message of {length} bytes, wanted {len(piece)} or a compressed one")
+            self.received += length
         return array
 
     def interrupt(self) -> None:

@@ -9,11 +9,14 @@ namespace pycoll::tcp {
 struct Frame {
   static constexpr size_t kMost = 256 << 10;  // bytes of a chunk
 
-  uint32_t message;     // its number between two ranks of a group, by traffic class
-  uint32_t bytes : 31;  // of this chunk
-  uint32_t again : 1;   // it has been sent before, over another connection
-  uint64_t at;          // where it lies in the message
-  uint64_t total;       // bytes of the message
+  uint32_t message;              // its number between two ranks of a group, by traffic class
+  uint32_t bytes : 31;           // of this chunk
+  uint32_t again : 1;            // it has been sent before, over another connection
+  uint64_t at;                   // where it lies in the message
+  uint64_t total : 48;           // bytes of the message
+  uint64_t compressed : 16 = 0;  // So many bytes follow if the chunk is compressed; otherwise this is 0.
+
+  size_t payload() const { return compressed ? size_t(compressed) : size_t(bytes); }
 };
 static_assert(sizeof(Frame) == 24);
 

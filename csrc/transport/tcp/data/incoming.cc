@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "core/error.h"
+#include "kernels/lossless.h"
 
 namespace pycoll::tcp {
 
@@ -82,10 +83,11 @@ bool Incoming::begin_chunk(Stream& stream) {
   stream.within = true;
   last_ = &stream;
   if (spare) {
-    make_spare(stream, frame.bytes);
-  } else if (early) {
+    make_spare(stream, frame.payload());
+  } else if (early || frame.compressed) {
+    if (!early) check(frame);
     stream.early = true;
-    stream.aside.resize(frame.bytes);
+    stream.aside.resize(frame.payload());
     stream.rest = stream.aside;
   } else {
     check(frame);
@@ -99,10 +101,11 @@ void Incoming::check(const Frame& frame) const {
   PYCOLL_CHECK_AS(TransportError, place < wanted_.size() && wanted_[place].done, "tcp: message ", frame.message,
                   " came again");
   const Wanted& wanted = wanted_[place];
-  PYCOLL_CHECK_AS(TransportError, frame.total == wanted.to.size(), "tcp: got a message of ", frame.total,
+  PYCOLL_CHECK_AS(TransportError, frame.total == wanted.to.size(), "tcp: got a message of ", uint64_t(frame.total),
                   " bytes, wanted ", wanted.to.size());
-  PYCOLL_CHECK_AS(TransportError, frame.bytes <= wanted.missing && frame.at <= frame.total - frame.bytes, "tcp: bytes ",
-                  frame.at, " to ", frame.at + frame.bytes, " are not in a message of ", frame.total);
+  PYCOLL_CHECK_AS(TransportError, frame.bytes <= wanted.missing && frame.at <= wanted.to.size() - frame.bytes,
+                  "tcp: bytes ", frame.at, " to ", frame.at + frame.bytes, " are not in a message of ",
+                  uint64_t(frame.total));
 }
 
 // Whether a chunk has come already, by another stream.
@@ -198,7 +201,11 @@ void Incoming::take_early() {
     const uint32_t place = frame.message - first_;
     if (place >= wanted_.size()) return false;
     check(frame);
-    std::copy(early.bytes.begin(), early.bytes.end(), wanted_[place].to.begin() + ptrdiff_t(frame.at));
+    const Bytes to = wanted_[place].to.subspan(frame.at, frame.bytes);
+    if (!frame.compressed) std::ranges::copy(early.bytes, to.begin());
+    PYCOLL_CHECK_AS(TransportError, !frame.compressed || kernels::lossless::decompress(early.bytes, to),
+                    "tcp: wanted bytes ", frame.at, " to ", frame.at + frame.bytes, " of message ", frame.message,
+                    ", got a damaged compressed block");
     land(frame);
     return true;
   });

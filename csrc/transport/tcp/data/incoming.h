@@ -59,14 +59,15 @@ class Incoming {
     Bytes rest{};  // of the chunk under way, where it goes
     bool within = false;
     bool spare = false;  // the chunk has come by another stream, and goes nowhere
-    bool early = false;  // nobody wants the chunk's message yet, and it goes to `aside`
+    bool early = false;  // The chunk goes to `aside`, since it is compressed or nobody wants its message yet.
     std::vector<std::byte> aside{};
     // What came behind a chunk: the next frames, and short chunks.
     std::array<std::byte, 4096> ahead{};
     size_t begin = 0, end = 0;
   };
 
-  // A chunk of a message that nobody wants yet, taken from a stream that another one may need.
+  // A chunk of a message that nobody wants yet, taken from a stream that another one may need. A compressed
+  // chunk takes the same way, and is decoded once it is whole and wanted.
   struct Early {
     Frame frame;
     std::vector<std::byte> bytes;

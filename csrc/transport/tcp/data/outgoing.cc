@@ -4,6 +4,7 @@
 #include <utility>
 
 #include "core/deadline.h"
+#include "kernels/lossless.h"
 
 namespace pycoll::tcp {
 namespace {
@@ -18,11 +19,13 @@ constexpr double kLook = 0.002;    // seconds between two looks for what takes l
 constexpr double kUrgent = 4;  // times the patience after which it comes before what is new: the peer may wait for it
 constexpr size_t kShort = 4 << 10;   // bytes that are not worth a stream's turn
 constexpr size_t kAtOnce = 1 << 20;  // bytes of a batch
+constexpr size_t kAligned = 512;     // Chunks end between elements, so that they compress well.
+static_assert(kernels::lossless::kBlock <= 1 << 16, "a compressed block is shorter, and its size must fit a frame");
 
 }  // namespace
 
-void Outgoing::send(ConstBytes bytes, bool& done) {
-  sending_.push_back({next_++, bytes, &done});
+void Outgoing::send(ConstBytes bytes, bool& done, Compressor* compression) {
+  sending_.push_back({next_++, bytes, &done, compression});
 }
 
 void Outgoing::reclaim(ConstBytes bytes) {
@@ -150,7 +153,7 @@ void Outgoing::write_in_turns() {
 // Chunks that leave in one call of the system fill their packets, and a header shares one with what follows it.
 bool Outgoing::begin_batch(Stream& stream) {
   const size_t enough = spread_ > 1 ? kShort : kAtOnce;
-  for (size_t bytes = 0; bytes < enough && stream.chunks < kBatch && begin_chunk(stream);)
+  for (size_t bytes = 0; bytes < enough && stream.chunks < kBatch && stream.compressed.empty() && begin_chunk(stream);)
     bytes += stream.batch[stream.chunks - 1].bytes.size();
   return stream.chunks;
 }
@@ -164,16 +167,35 @@ bool Outgoing::begin_chunk(Stream& stream) {
   // Of a message that is alone each stream has an equal part: after a pause none may send more than some 14 KB at once.
   size_t most = stream.chunk;
   if (keeps_ && sending_.size() == 1) most = std::min(most, std::max(kLeast, next->bytes.size() / streams_.size()));
-  const ConstBytes bytes = next->bytes.subspan(next->given, std::min(most, next->bytes.size() - next->given));
-  const Frame frame{next->number, uint32_t(bytes.size()), 0, next->given, next->bytes.size()};
+  most -= most % kAligned;
+  ConstBytes bytes = next->bytes.subspan(next->given, std::min(most, next->bytes.size() - next->given)), compressed;
+  if (next->compression && next->compression->should_compress(bytes.size(), link_rate())) {
+    bytes = bytes.first(std::min(bytes.size(), kernels::lossless::kBlock));
+    compressed = next->compression->compress(bytes);
+  }
+  const Frame frame{next->number, uint32_t(bytes.size()), 0, next->given, next->bytes.size(), compressed.size()};
   next->begun = true;
   next->given += bytes.size();
   ++next->open;
-  if (keeps_)
+  if (frame.compressed) bytes = compressed;
+  if (keeps_) {
     begin(stream, frame, std::make_shared<Kept::Copy>(std::vector<std::byte>(bytes.begin(), bytes.end())));
-  else
-    stream.batch[stream.chunks++] = {frame, bytes};
+    return true;
+  }
+  if (frame.compressed) bytes = stream.compressed = std::vector(bytes.begin(), bytes.end());
+  stream.batch[stream.chunks++] = {frame, bytes};
   return true;
+}
+
+double Outgoing::link_rate() {
+  uint64_t sent = 0;
+  for (const auto& stream : streams_) sent += stream->given;
+  if (const double now = Deadline::now(); link_rate_.is_due(sent, now)) {
+    // One stream stands for all that are in use, since there may be dozens.
+    const size_t used = keeps_ ? streams_.size() : spread_;
+    link_rate_.add(streams_[sampled_++ % used]->progress().delivery_rate * double(used), sent, now);
+  }
+  return link_rate_.get();
 }
 
 void Outgoing::begin(Stream& stream, const Frame& frame, std::shared_ptr<Kept::Copy> copy) {
@@ -234,7 +256,8 @@ bool Outgoing::write(Stream& stream) {
     add(&chunk.frame, sizeof(Frame));
     add(chunk.bytes.data(), chunk.bytes.size());
   }
-  const auto memory = lends_ && !stream.copy ? Connection::Memory::lent : Connection::Memory::transient;
+  const bool is_lent = lends_ && !stream.copy && stream.compressed.empty();
+  const auto memory = is_lent ? Connection::Memory::lent : Connection::Memory::transient;
   std::optional<size_t> put;
   try {
     put = stream.connection->write(std::span(from).first(parts), memory);
@@ -251,6 +274,7 @@ bool Outgoing::write(Stream& stream) {
   }
   std::shift_left(stream.batch.begin(), stream.batch.begin() + stream.chunks, ptrdiff_t(whole));
   stream.chunks -= whole;
+  if (!stream.chunks) stream.compressed = std::vector<std::byte>();  // An idle peer holds no memory.
   return stream.writable = !stream.chunks;
 }
 

@@ -7,17 +7,19 @@
 #include <vector>
 
 #include "core/bytes.h"
+#include "transport/compressor.h"
 #include "transport/tcp/data/flows.h"
 #include "transport/tcp/data/frame.h"
 #include "transport/tcp/data/kept.h"
+#include "transport/tcp/data/link_rate.h"
 #include "transport/tcp/link/connection.h"
 
 namespace pycoll::tcp {
 
 class Outgoing {
  public:
-  // done is set to true when the system has taken all of it.
-  void send(ConstBytes bytes, bool& done);
+  // done is set to true when the system has taken all of it. Its chunks are offered to `compression`, if any.
+  void send(ConstBytes bytes, bool& done, Compressor* compression = nullptr);
   // From now on the memory of long messages stays in use when they are done, until it is reclaimed. The later that is,
   // the less of it has to be copied.
   void lend() { lends_ = true; }
@@ -58,6 +60,7 @@ class Outgoing {
     uint32_t number;
     ConstBytes bytes;
     bool* done;
+    Compressor* compression;
     size_t given = 0;    // to streams
     size_t open = 0;     // chunks that streams have not written yet
     bool begun = false;  // one without bytes has a chunk, too
@@ -75,9 +78,10 @@ class Outgoing {
     double speed = 0;               // bytes a second; 0: the connection is not made yet
     int pause = 0, next_pause = 1;  // calls of share() until it gets something again, as it is slow; and the next time
     std::array<Chunk, kBatch> batch{};
-    size_t chunks = 0, written = 0;      // in the batch; bytes of the first, with its frame
-    std::shared_ptr<Kept::Copy> copy{};  // of the chunk, where they are kept
-    uint64_t given = 0;                  // bytes, to the system
+    size_t chunks = 0, written = 0;       // in the batch; bytes of the first, with its frame
+    std::shared_ptr<Kept::Copy> copy{};   // of the chunk, where they are kept
+    std::vector<std::byte> compressed{};  // Where they are not kept, only the last chunk of a batch can be compressed.
+    uint64_t given = 0;                   // bytes, to the system
     Kept kept{};
     double patience = 1;  // seconds after which a chunk that another stream was given later should have arrived
     uint64_t arrived() const { return given - std::min<uint64_t>(given, connection ? connection->unanswered() : 0); }
@@ -88,6 +92,7 @@ class Outgoing {
   bool begin_batch(Stream& stream);
   bool begin_chunk(Stream& stream);
   void begin(Stream& stream, const Frame& frame, std::shared_ptr<Kept::Copy> copy);
+  double link_rate();
   void look();
   bool begin_late(Stream& stream, double times_patience);
   bool write(Stream& stream);
@@ -100,6 +105,8 @@ class Outgoing {
   size_t spread_ = 1, turn_ = 0;  // streams that take turns, and whose turn it is
   bool keeps_ = false, lends_ = false;
   double looked_ = 0;  // when, for chunks that take long
+  LinkRate link_rate_;
+  size_t sampled_ = 0;  // The streams give its samples in turns.
   const char* broken_ = nullptr;
 };
 

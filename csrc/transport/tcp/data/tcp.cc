@@ -90,7 +90,8 @@ Transport::Ticket TcpTransport::queue(int peer, ConstBytes bytes, Traffic traffi
     transfers_[ticket].to = &channel.outgoing;
     transfers_[ticket].lent = bytes;
   }
-  channel.outgoing.send(bytes, transfers_[ticket].done);
+  channel.outgoing.send(bytes, transfers_[ticket].done,
+                        compression_->considers(bytes.size()) ? compression_.get() : nullptr);
   return ticket;
 }
 

@@ -39,6 +39,7 @@ class TcpTransport final : public Transport, private Wakeup {
   bool test(Ticket ticket) override;
   void abandon() override;
   Peers& peers() override { return peers_; }
+  std::shared_ptr<Compressor> compression() const override { return compression_; }
   Wakeup* wakeup() override { return this; }
 
  private:
@@ -100,6 +101,7 @@ class TcpTransport final : public Transport, private Wakeup {
   const std::shared_ptr<tcp::Visits> visits_;
   tcp::Epoll& epoll_;
   RemotePeers peers_;
+  const std::shared_ptr<Compressor> compression_ = std::make_shared<Compressor>();
   tcp::Spin spin_;
   const int asks_;  // of a short message's connection, between two calls of epoll
   const double round_trip_;

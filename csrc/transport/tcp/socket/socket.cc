@@ -211,8 +211,12 @@ double Socket::stalled() const {
 Progress Socket::progress() const {
   const tcp_info now = info(fd());
   const double round_trip = now.tcpi_rtt * 1e-6, window = double(now.tcpi_snd_cwnd) * now.tcpi_snd_mss;
-  return {now.tcpi_bytes_acked, now.tcpi_total_retrans, now.tcpi_busy_time * 1e-6, round_trip,
-          round_trip > 0 ? std::min(window / round_trip, double(now.tcpi_pacing_rate)) : 0};
+  return {now.tcpi_bytes_acked,
+          now.tcpi_total_retrans,
+          now.tcpi_busy_time * 1e-6,
+          round_trip,
+          round_trip > 0 ? std::min(window / round_trip, double(now.tcpi_pacing_rate)) : 0,
+          double(now.tcpi_delivery_rate)};
 }
 
 bool Socket::make_far() {

@@ -16,11 +16,12 @@ namespace pycoll::tcp {
 
 // What a connection has done since it was made.
 struct Progress {
-  uint64_t arrived = 0;   // bytes
-  uint64_t repeated = 0;  // packets, because they were lost or late
-  double busy = 0;        // seconds in which there was something to send
-  double round_trip = 0;  // seconds, lately
-  double speed = 0;       // bytes a second that it may send now; 0: it is not there yet
+  uint64_t arrived = 0;      // bytes
+  uint64_t repeated = 0;     // packets, because they were lost or late
+  double busy = 0;           // seconds in which there was something to send
+  double round_trip = 0;     // seconds, lately
+  double speed = 0;          // bytes a second that it may send now; 0: it is not there yet
+  double delivery_rate = 0;  // Bytes a second were acknowledged at this rate when it last had enough to send.
 };
 
 class Socket {

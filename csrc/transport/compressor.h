@@ -1,0 +1,43 @@
+// Lossless compression of the chunks that one transport sends. It lies below the algorithms, so it cannot change the
+// order of a sum. Each sender decides by itself, and receivers take chunks of both kinds.
+#pragma once
+#include <atomic>
+#include <cstdint>
+
+#include "core/bytes.h"
+#include "transport/compression_policy.h"
+
+namespace pycoll {
+
+class Compressor {
+ public:
+  enum class Mode { off, automatic, always };
+
+  // Any thread may call these two.
+  void set_mode(Mode mode) { mode_.store(mode, std::memory_order_relaxed); }
+  uint64_t saved_bytes() const { return saved_.load(std::memory_order_relaxed); }
+
+  // Whether the chunks of a message of this size are to be offered to should_compress().
+  bool considers(size_t bytes) const {
+    return bytes >= kShortest && (mode() == Mode::always || (mode() == Mode::automatic && bytes >= kShortestAutomatic));
+  }
+  // link_rate: bytes a second to the chunk's receiver, or infinity if that is not known.
+  bool should_compress(size_t bytes, double link_rate);
+  // The result is empty if the chunk does not shrink. It is valid until this thread's next call.
+  ConstBytes compress(ConstBytes chunk);
+
+ private:
+  // Latency decides the time of shorter messages.
+  static constexpr size_t kShortest = 256, kShortestAutomatic = 16 << 10;
+
+  Mode mode() const { return mode_.load(std::memory_order_relaxed); }
+  void count_sent(size_t bytes);
+
+  std::atomic<Mode> mode_{Mode::off};
+  std::atomic<uint64_t> saved_{0};
+  CompressionPolicy policy_;
+  size_t window_bytes_ = 0;
+  double window_begin_ = 0;
+};
+
+}  // namespace pycoll

@@ -1,0 +1,114 @@
+"""Lossless compression between hosts: the same bits, fewer bytes, and only where it is wanted."""
+
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+from support.federations import NAMES, Deployment, Waves, identities, simulated
+from support.launch import available, run_ranks
+from support.namespaces import Hosts, missing
+from support.secure_jobs import SECRET, forks, well
+from support.waiting import DEADLINE
+from workers.federated_ranks import Sines
+
+import pycoll
+from pycoll import federated
+from pycoll.cli.top import terminal, view
+from pycoll.environment.settings import Settings
+
+WORKER = Path(__file__).parents[1] / "workers" / "lossless_calls.py"
+SECURE = {"SECURE": 1, "SECRET": SECRET}
+needs_hosts = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
+needs_mpi = pytest.mark.skipif(not available("mpi"), reason="no mpirun here")
+
+
+@pytest.mark.parametrize("transport", ["tcp", pytest.param("mpi", marks=[pytest.mark.mpi, needs_mpi])])
+def test_results_have_the_same_bits(transport):
+    launcher = "mpi" if transport == "mpi" else "shm"
+    run = run_ranks(WORKER, 3, launcher, [transport], timeout=180, env={"PYCOLL_LOSSLESS": "on"})
+    assert run.ok, run
+
+
+def interface_bytes():
+    return int(Path("/proc/self/net/dev").read_text().partition("eth0:")[2].split()[8])
+
+
+def is_compressed(comm):
+    """Sums 6 MB of small integers, and compares the statistics with what the interface has sent."""
+    x = np.random.default_rng(0).integers(100, size=100_000).astype(np.float32)
+    before, saved = interface_bytes(), comm.stats()["saved_bytes"]
+    for _ in range(15):
+        assert np.array_equal(comm.allreduce(x.copy()), 2 * x)
+    comm.barrier()
+    saved = comm.stats()["saved_bytes"] - saved
+    assert (interface_bytes() - before < 15 * x.nbytes) == (saved > 0)
+    return saved > 0
+
+
+def on_slow_link(settings, body, delay=""):
+    with Hosts(2, "100mbit", delay) as hosts, forks(settings, body, hosts, [0, 1]) as ranks:
+        well(ranks.wait(DEADLINE))
+
+
+@needs_hosts
+@pytest.mark.parametrize(
+    ("settings", "delay"),
+    [
+        ([{}, {"LOSSLESS": "0"}], ""),
+        ([{}, {"LOSSLESS": "off"}], "3ms"),
+        ([SECURE | {"LOSSLESS": "auto"}, SECURE], ""),
+    ],
+    ids=["near", "far", "secure"],
+)
+def test_each_sender_follows_its_setting_and_shows_the_saving(settings, delay):
+    def body(rank):
+        comm = pycoll.init()
+        assert is_compressed(comm) == (rank == 0)
+        report = comm._journal.report()
+        assert ("% saved" in terminal._cells(view._row(report, report, None))["bandwidth"]) == (rank == 0)
+
+    on_slow_link(settings, body, delay)
+
+
+@needs_hosts
+def test_a_federation_compresses_only_if_asked():
+    def body(rank):
+        comm = pycoll.init()
+        federated.Federation(Sines(), comm=comm)
+        assert is_compressed(comm) == is_compressed(comm.dup()) == (rank == 0)
+
+    on_slow_link([{"LOSSLESS": "auto"}, {}], body)
+
+
+@needs_hosts
+@needs_mpi
+@pytest.mark.mpi
+def test_mpi_compresses_on_a_slow_link():
+    program = (
+        "import numpy, pycoll; comm = pycoll.init(); assert (comm.allreduce(numpy.ones(10**6)) == 2).all(); "
+        "assert comm.transport == 'mpi' and comm.stats()['saved_bytes'] > 0"
+    )
+    with Hosts(2, "100mbit") as hosts:
+        result = hosts.run(hosts.ranks(Path(sys.prefix), 1, [sys.executable, "-c", program]), 120)
+    assert result.returncode == 0, result
+
+
+def test_an_unknown_mode_is_refused(monkeypatch):
+    monkeypatch.setenv("PYCOLL_LOSSLESS", "zstd")
+    refusal = Settings.from_environment().refusal
+    assert "PYCOLL_LOSSLESS" in refusal and "zstd" in refusal and "auto" in refusal
+
+
+@pytest.mark.parametrize("mode", ["", "on"])
+def test_a_deployment_compresses_only_if_asked(tmp_path, monkeypatch, mode):
+    class Large(Waves):
+        count = 300_001
+
+    monkeypatch.setenv("PYCOLL_LOSSLESS", mode)
+    with Deployment(identities(tmp_path), tmp_path, rounds=1, clients=Large) as deployment:
+        deployment.serve()
+        deployment.join(*NAMES)
+        end = deployment.finish(*NAMES)
+    assert np.array_equal(end.parameters, simulated(federated.Method(), 1, Large)[1])
+    assert (end.reports[0].received < len(NAMES) * end.parameters.nbytes) == bool(mode)
