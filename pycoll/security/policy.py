@@ -13,6 +13,7 @@ from urllib.parse import quote, unquote
 
 from ..errors import InvalidArgument
 from ..files import parse_json, read_text
+from ..logger import log
 from .certificates import ROLES, Identity
 
 POLICY = "policy.json"
@@ -51,12 +52,12 @@ class Policy:
                 raise ValueError("is empty, wanted JSON")
             if not isinstance(given := parse_json(text + "\n"), dict):  # With a line end, errors name their line.
                 raise ValueError(f'has a {type(given).__name__}, wanted {{"join": [...], ...}}')
-            return Policy(**_actions_in(text))
+            return Policy(**_actions_in(text, f"{operation}: {path}"))
         except ValueError as error:
             raise InvalidArgument(f"{operation}: {path} {error}") from None
 
 
-def _actions_in(text: str) -> dict[str, tuple[str, ...]]:
+def _actions_in(text: str, source: str) -> dict[str, tuple[str, ...]]:
     """Walks the tokens of a valid JSON object, because `json` keeps neither lines nor repeated keys."""
 
     def wrong(token: re.Match[str], wanted: str) -> ValueError:
@@ -77,6 +78,13 @@ def _actions_in(text: str) -> dict[str, tuple[str, ...]]:
             name = json.loads(token[0]) if token[0].startswith('"') else ""
             if wanted := _wanted_instead(name):
                 raise wrong(token, wanted)
+            if sign := _LIST_OR_PATTERN.search(name.removeprefix(_PARTY)):
+                hint = f"if {sign[0]!r} is part of the name, write it as {quote(sign[0])}"
+                doubt = wrong(token, f"one whole name in each entry; {hint}")
+                if action == "deny":
+                    raise doubt
+                # A released policy may grant to "Acme, Inc.", and a mistyped grant lets nobody in.
+                log.warning("%s %s", source, doubt)
             names.append(unquote(name))
         actions[action] = tuple(names)
     return actions
@@ -90,8 +98,6 @@ def _wanted_instead(name: str) -> str:
         return f'{", ".join(ROLES)} or "{_PARTY}NAME"'
     if party != party.strip() or not party.isprintable():
         return "a name without surrounding spaces or invisible characters"
-    if sign := _LIST_OR_PATTERN.search(party):
-        return f"one whole name in each entry; if {sign[0]!r} is part of the name, write it as {quote(sign[0])}"
     return "a name of at most 64 characters" if len(unquote(party)) > 64 else ""
 
 

@@ -46,6 +46,13 @@ def test_grants_are_exact_and_denials_cover_each_reading(tmp_path):
     assert policy.denied_beyond(["a", "karol"]) == ["party:Carol"]
 
 
+def test_a_grant_that_looks_like_a_list_is_one_name_and_warns(tmp_path, caplog):
+    (file := tmp_path / "policy.json").write_text('{"evict": ["party:Acme, Inc."]}')
+    policy = Policy.read("init", file)
+    assert [policy.allows(Identity(name, "client", 1), "evict") for name in ("Acme, Inc.", "Acme")] == [True, False]
+    assert "line 1, wanted one whole name" in caplog.text
+
+
 @pytest.mark.parametrize("name", ["policy.json", "crl.pem"])
 def test_nobody_trains_while_a_reloaded_file_is_broken(tmp_path, name):
     parties(tmp_path, server="member", **dict.fromkeys("abcde", "client"))
