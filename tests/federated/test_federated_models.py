@@ -299,3 +299,14 @@ def test_the_base_in_an_old_state_reaches_a_party(keys, tmp_path):
         deployment.end("a")
     clients_of(model := with_base())().assign(np.load(tmp_path / "a.npy"))
     assert_same(model[0], with_base(1)[0])
+
+
+@pytest.mark.parametrize("release", ["479b7b6", "federation-2-ledger-1"])
+def test_a_stored_state_of_a_partly_frozen_model_resumes(release):
+    from released import HERE, frozen
+
+    (clients, resumed), (others, uninterrupted) = frozen.build(Alone()), frozen.build(Alone())
+    assert resumed.load(HERE / release / "frozen.npz") == 2
+    resumed.run(1), uninterrupted.run(3)
+    clients.assign(resumed.parameters), others.assign(uninterrupted.parameters)
+    torch.testing.assert_close(clients.model.state_dict(), others.model.state_dict())
