@@ -36,8 +36,8 @@ class CompressionPolicy {
   void record_throughput(double rate) { throughput_ = std::max(rate, 0.8 * throughput_); }
 
  private:
-  static constexpr double kBothWays = 2;        // A rank usually decodes as much as it encodes, and about as fast.
-  static constexpr double kMostOfCore = 0.4;    // The kernel and the reduction need the rest.
+  static constexpr double kBothWays = 1.5;      // A rank usually decodes as much as it encodes, and twice as fast.
+  static constexpr double kMostOfCore = 0.6;    // The kernel and the reduction need the rest.
   static constexpr double kSharers = 16;        // A connection with a smaller share is taken for a slow link.
   static constexpr double kHorizon = 32 << 20;  // Averages span so many bytes, or one preemption would decide.
   static constexpr double kTrialShare = 0.01;   // Trials take this share of the time while there is no gain.

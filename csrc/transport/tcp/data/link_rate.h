@@ -1,5 +1,5 @@
-// The speed of the path to a peer, as the median of the kernel's recent delivery rates. A single one may come from a
-// token bucket's burst or a late acknowledgement.
+// The speed of the path to a peer, as the lower tercile of the kernel's recent delivery rates. A single one may come
+// from a late acknowledgement or, more often, from a token bucket's burst.
 #pragma once
 #include <algorithm>
 #include <array>
@@ -11,10 +11,13 @@ namespace pycoll::tcp {
 class LinkRate {
  public:
   // Bytes a second; infinity until there are a few samples.
-  double get() const { return median_; }
+  double get() const { return rate_; }
 
-  // sent: bytes so far. The kernel has no new rate until more of them have been acknowledged.
-  bool is_due(uint64_t sent, double now) const { return sent - sent_ >= kBytes && now - sampled_ >= kInterval; }
+  // sent: bytes so far. The kernel has no new rate until more of them have been acknowledged. A sender that
+  // compresses may leave the link idle for a while and then sees only bursts, so its samples span a longer time.
+  bool is_due(uint64_t sent, double now, bool compresses) const {
+    return sent - sent_ >= kBytes && now - sampled_ >= (compresses ? 16 : 1) * kInterval;
+  }
   // rate: 0 if the kernel has none.
   void add(double rate, uint64_t sent, double now) {
     sent_ = sent;
@@ -23,8 +26,8 @@ class LinkRate {
     samples_[count_++ % samples_.size()] = rate;
     const size_t count = std::min(count_, samples_.size());
     auto sorted = samples_;
-    std::nth_element(sorted.begin(), sorted.begin() + count / 2, sorted.begin() + count);
-    if (count >= kFewest) median_ = sorted[count / 2];
+    std::nth_element(sorted.begin(), sorted.begin() + count / 3, sorted.begin() + count);
+    if (count >= kFewest) rate_ = sorted[count / 3];
   }
 
  private:
@@ -35,7 +38,7 @@ class LinkRate {
   std::array<double, 31> samples_{};
   size_t count_ = 0;
   uint64_t sent_ = 0;
-  double sampled_ = 0, median_ = std::numeric_limits<double>::infinity();
+  double sampled_ = 0, rate_ = std::numeric_limits<double>::infinity();
 };
 
 }  // namespace pycoll::tcp

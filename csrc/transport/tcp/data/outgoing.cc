@@ -169,7 +169,8 @@ bool Outgoing::begin_chunk(Stream& stream) {
   if (keeps_ && sending_.size() == 1) most = std::min(most, std::max(kLeast, next->bytes.size() / streams_.size()));
   most -= most % kAligned;
   ConstBytes bytes = next->bytes.subspan(next->given, std::min(most, next->bytes.size() - next->given)), compressed;
-  if (next->compression && next->compression->should_compress(bytes.size(), link_rate())) {
+  if (next->compression) compresses_ = next->compression->should_compress(bytes.size(), link_rate());
+  if (next->compression && compresses_) {
     bytes = bytes.first(std::min(bytes.size(), kernels::lossless::kBlock));
     compressed = next->compression->compress(bytes);
   }
@@ -190,7 +191,7 @@ bool Outgoing::begin_chunk(Stream& stream) {
 double Outgoing::link_rate() {
   uint64_t sent = 0;
   for (const auto& stream : streams_) sent += stream->given;
-  if (const double now = Deadline::now(); link_rate_.is_due(sent, now)) {
+  if (const double now = Deadline::now(); link_rate_.is_due(sent, now, compresses_)) {
     // One stream stands for all that are in use, since there may be dozens.
     const size_t used = keeps_ ? streams_.size() : spread_;
     link_rate_.add(streams_[sampled_++ % used]->progress().delivery_rate * double(used), sent, now);

@@ -103,7 +103,7 @@ class Outgoing {
   std::deque<Message> sending_;
   uint32_t next_ = 0;             // number of the next message
   size_t spread_ = 1, turn_ = 0;  // streams that take turns, and whose turn it is
-  bool keeps_ = false, lends_ = false;
+  bool keeps_ = false, lends_ = false, compresses_ = false;
   double looked_ = 0;  // when, for chunks that take long
   LinkRate link_rate_;
   size_t sampled_ = 0;  // The streams give its samples in turns.
