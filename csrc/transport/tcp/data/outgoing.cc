@@ -17,9 +17,10 @@ constexpr double kSlow = 0.25;     // of the mean speed
 constexpr int kLongestPause = 64;  // calls of share()
 constexpr double kLook = 0.002;    // seconds between two looks for what takes long
 constexpr double kUrgent = 4;  // times the patience after which it comes before what is new: the peer may wait for it
-constexpr size_t kShort = 4 << 10;   // bytes that are not worth a stream's turn
-constexpr size_t kAtOnce = 1 << 20;  // bytes of a batch
-constexpr size_t kAligned = 512;     // Chunks end between elements, so that they compress well.
+constexpr size_t kShort = 4 << 10;             // bytes that are not worth a stream's turn
+constexpr size_t kAtOnce = 1 << 20;            // bytes of a batch
+constexpr size_t kUnsentCompressed = 1 << 20;  // They last for a time slice on a link of 1 Gbit/s.
+constexpr size_t kAligned = 512;               // Chunks end between elements, so that they compress well.
 static_assert(kernels::lossless::kBlock <= 1 << 16, "a compressed block is shorter, and its size must fit a frame");
 
 }  // namespace
@@ -66,9 +67,10 @@ void Outgoing::discard() {
 void Outgoing::spread(size_t streams) {
   spread_ = std::min(streams, streams_.size());
   turn_ = 0;
+  const size_t alone = compresses_ && limits_compressed_ ? kUnsentCompressed : 0;
   for (const auto& stream : streams_) {
     stream->chunk = spread_ > 1 ? Flows::kChunk : Frame::kMost;
-    if (stream->connection) stream->connection->limit_unsent(spread_ > 1 ? 4 * Flows::kChunk : 0);
+    if (stream->connection) stream->connection->limit_unsent(spread_ > 1 ? 4 * Flows::kChunk : alone);
   }
 }
 
@@ -169,8 +171,7 @@ bool Outgoing::begin_chunk(Stream& stream) {
   if (keeps_ && sending_.size() == 1) most = std::min(most, std::max(kLeast, next->bytes.size() / streams_.size()));
   most -= most % kAligned;
   ConstBytes bytes = next->bytes.subspan(next->given, std::min(most, next->bytes.size() - next->given)), compressed;
-  if (next->compression) compresses_ = next->compression->should_compress(bytes.size(), link_rate());
-  if (next->compression && compresses_) {
+  if (next->compression && should_compress(*next->compression, bytes.size())) {
     bytes = bytes.first(std::min(bytes.size(), kernels::lossless::kBlock));
     compressed = next->compression->compress(bytes);
   }
@@ -186,6 +187,12 @@ bool Outgoing::begin_chunk(Stream& stream) {
   if (frame.compressed) bytes = stream.compressed = std::vector(bytes.begin(), bytes.end());
   stream.batch[stream.chunks++] = {frame, bytes};
   return true;
+}
+
+bool Outgoing::should_compress(Compressor& compressor, size_t bytes) {
+  const bool before = std::exchange(compresses_, compressor.should_compress(bytes, link_rate()));
+  if (compresses_ != before && !keeps_ && spread_ == 1) spread(1);  // This sets the limit of unsent bytes.
+  return compresses_;
 }
 
 double Outgoing::link_rate() {

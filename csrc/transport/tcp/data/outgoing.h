@@ -25,6 +25,9 @@ class Outgoing {
   void lend() { lends_ = true; }
   void reclaim(ConstBytes bytes);
   void reclaim_all();
+  // Compressed chunks are copied for replay until they have arrived, so from now on the system takes only a few of
+  // them. This is not for the users' messages, which may rely on its buffers.
+  void limit_compressed() { limits_compressed_ = true; }
 
   // The next stream; ready() calls it by its place among them. It gets no chunk before that.
   void add(SharedConnection connection);
@@ -92,6 +95,7 @@ class Outgoing {
   bool begin_batch(Stream& stream);
   bool begin_chunk(Stream& stream);
   void begin(Stream& stream, const Frame& frame, std::shared_ptr<Kept::Copy> copy);
+  bool should_compress(Compressor& compressor, size_t bytes);
   double link_rate();
   void look();
   bool begin_late(Stream& stream, double times_patience);
@@ -103,7 +107,7 @@ class Outgoing {
   std::deque<Message> sending_;
   uint32_t next_ = 0;             // number of the next message
   size_t spread_ = 1, turn_ = 0;  // streams that take turns, and whose turn it is
-  bool keeps_ = false, lends_ = false, compresses_ = false;
+  bool keeps_ = false, lends_ = false, compresses_ = false, limits_compressed_ = false;
   double looked_ = 0;  // when, for chunks that take long
   LinkRate link_rate_;
   size_t sampled_ = 0;  // The streams give its samples in turns.

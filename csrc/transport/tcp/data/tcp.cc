@@ -90,6 +90,7 @@ Transport::Ticket TcpTransport::queue(int peer, ConstBytes bytes, Traffic traffi
     transfers_[ticket].to = &channel.outgoing;
     transfers_[ticket].lent = bytes;
   }
+  if (traffic == Traffic::collective) channel.outgoing.limit_compressed();
   channel.outgoing.send(bytes, transfers_[ticket].done,
                         compression_->considers(bytes.size()) ? compression_.get() : nullptr);
   return ticket;
