@@ -94,7 +94,7 @@ class FSDPState(ModelFeedback):
         journal().systems.add(self)
 
     def stats(self) -> dict[str, Any]:
-        """This rank's ``operations``, ``wire_bytes`` and ``failures``, of all replaced collectives together.
+        """This rank's ``comm.stats``, summed over all replaced collectives.
         ``"buckets"`` has the ``residual_norm`` of each parameter group, with error feedback."""
         counts = [comm.stats() for comm in self._comms()]
         names = ("operations", "wire_bytes", "saved_bytes", "failures")

@@ -207,7 +207,8 @@ def test_the_stats_of_a_pool_answer_to_ranks_and_to_names():
     for stats in (first, first.copy(), copy.deepcopy(first), pickle.loads(pickle.dumps(first))):
         assert stats[1] == stats.get(1) == stats["tasks"][1] == 3 and 1 in stats and "tasks" in stats
         assert 2 not in stats and stats.get(2) is None and stats.get(2, 0) == 0 and stats.get("failures", 9) == 0
-        assert list(stats) == list(json.loads(json.dumps(stats))) == ["operations", "wire_bytes", "failures", "tasks"]
+        assert list(stats) == list(json.loads(json.dumps(stats)))
+        assert list(stats) == ["operations", "wire_bytes", "saved_bytes", "failures", "tasks"]
         assert stats == {1: 3} and stats == dict(stats) and stats != {1: 2} and (stats != {1: 3}) is False
         for key in (0, "ranks"):
             with pytest.raises(KeyError):

@@ -87,5 +87,7 @@ def test_statistics_have_messages_that_do_not_wait_once_they_are_done():
 
     for seen, failures in loopback.run(2, talk, timeout=30):
         bytes = np.cumsum([32 + 4 * count for count in (0, 10, 100_000)])  # headers: docs/wire.md
-        assert seen == [{"operations": 2 * (i + 1), "wire_bytes": bytes[i], "failures": 0} for i in range(3)]
+        assert seen == [
+            {"operations": 2 * (i + 1), "wire_bytes": bytes[i], "saved_bytes": 0, "failures": 0} for i in range(3)
+        ]
         assert failures == 1

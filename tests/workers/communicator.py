@@ -214,7 +214,7 @@ def groups_in_time():
 @case
 def stats():
     before = comm.stats()
-    assert set(before) == {"operations", "wire_bytes", "failures"}
+    assert set(before) == {"operations", "wire_bytes", "saved_bytes", "failures"}
     count = 1000 * SIZE
     comm.allreduce(np.zeros(count, np.float32), algo="ring")
     after = comm.stats()
