@@ -17,7 +17,7 @@ LAYERS: dict[str, set[str]] = {
     "pattern": {"core"},
     "kernels": {"core", "trace"},
     "liveness": {"core", "pattern"},
-    "transport": {"core", "trace", "pattern", "liveness", "kernels"},
+    "transport": {"core", "trace", "pattern", "liveness"},
     "codec": {"core", "kernels"},
     "records": {"core"},  # a library of its own
     "membership": {"core", "pattern", "liveness", "transport"},
@@ -77,7 +77,8 @@ def complaint(name: str, header: str, quoted: bool) -> str | None:
     folder, other_folder = name.rpartition("/")[0], header.rpartition("/")[0]
     if folder in TCP_FOLDERS and other_folder in TCP_FOLDERS[TCP_FOLDERS.index(folder) + 1 :]:
         return f"{folder} is below {other_folder}"
-    if other == layer:
+    # Transports know no element types, and the lossless coder needs none.
+    if other == layer or (layer, header) == ("transport", "kernels/lossless.h"):
         return None
     if other not in LAYERS[layer]:
         return f"{layer} may include {', '.join(sorted(LAYERS[layer])) or 'nothing of ours'}"
