@@ -10,6 +10,7 @@ import json
 import os
 import re
 import secrets
+import string
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -186,3 +187,8 @@ def _blocks(path: str | os.PathLike[str], limit: int) -> Iterator[bytes]:
             raise ValueError("is truncated: its gzip stream has no end") from None
         except (gzip.BadGzipFile, zlib.error) as error:
             raise ValueError(f"is damaged: its gzip stream cannot be unpacked ({error})") from None
+
+
+def trimmed(secret: str) -> str:
+    """A secret without the white space and byte order mark of its file. A blank one stays, so its job has a key."""
+    return secret.strip(string.whitespace + "\ufeff\xa0") or secret

@@ -12,11 +12,11 @@ from typing import Any
 
 from ..environment import variables
 from ..errors import InvalidArgument
+from ..files import trimmed
 from ..logger import counted
 from ..security.audit_verification import Altered, verify
 from ..security.authority import Authority
 from ..security.certificates import AUTHORITY, read_certificates
-from ..security.secret_text import trimmed
 from .error import CommandError
 
 

@@ -6,9 +6,9 @@ import functools
 import os
 
 from ..errors import InvalidArgument
+from ..files import trimmed
 from ..key import Key, split_address
 from ..logger import log
-from ..security.secret_text import trimmed
 from . import variables
 
 GENERATE_SECRET = "export PYCOLL_SECRET=$(openssl rand -hex 16)"

@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives.asymmetric import ed448, ed25519
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from ..files import trimmed
 from .certificates import extension, fingerprint, now
-from .secret_text import trimmed
 
 #: In every certificate in place of a host's name, for clients that insist on one.
 SERVER_NAME = "pycoll"

@@ -18,8 +18,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.x509.oid import NameOID
 
 from ..errors import InvalidArgument
-from ..files import read_text, replacing
-from .secret_text import trimmed
+from ..files import read_text, replacing, trimmed
 
 T = TypeVar("T")
 
