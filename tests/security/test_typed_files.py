@@ -58,7 +58,8 @@ def test_nobody_trains_while_a_reloaded_file_is_broken(tmp_path, name):
     parties(tmp_path, server="member", **dict.fromkeys("abcde", "client"))
     (tmp_path / "server/policy.json").write_text("{}")
     file = tmp_path / "server" / name
-    with Deployment(tmp_path, tmp_path, host="127.0.0.1") as site:
+    # Rounds wait for all five, or the run could end before party a has reconnected.
+    with Deployment(tmp_path, tmp_path, host="127.0.0.1", least=5) as site:
         site.serve()
         site.join("a")
         until(lambda: site.events("open"))
