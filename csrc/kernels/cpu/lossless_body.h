@@ -98,11 +98,12 @@ struct Loops {
   // Returns the base, which centres the symbols on the mean of the nonzero bytes. So the code follows the scale of each
   // row of a matrix.
   [[gnu::always_inline]] static uint8_t to_symbols(const uint8_t* group, uint8_t model, V* symbols) {
+    const auto kept_bits = uint8_t(255 >> model);
     V64 sums{};
     unsigned zeros = 0;
     for (size_t i = 0; i < kVectors; ++i) {
       const V x = get(group + i * kLanes);
-      symbols[i] = model == kHighNibble ? swap_nibbles(x) : V(V16(x) >> model) & uint8_t(255 >> model);
+      symbols[i] = model == kHighNibble ? swap_nibbles(x) : V(V16(x) >> model) & kept_bits;
       sums += Ops::sum_bytes(symbols[i]);
       zeros += unsigned(__builtin_popcount(Ops::top_bits(V(x == 0))));
     }
