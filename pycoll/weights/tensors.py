@@ -39,6 +39,7 @@ def tensors_of(weights: Any, *, writable: bool) -> list[Tensor]:
         raise InvalidArgument(
             f"broadcast_weights: got a {type(state).__name__}, wanted a torch module or a mapping of strings to tensors"
         )
+    state = {name: x for name, x in state.items() if x is not None}  # A module's extra state may be None.
     tensors = [
         _view(plain if len(names) == 1 else f"{plain} ({number})", state[name])
         for plain, names in sorted(by_plain_name(state).items())

@@ -89,6 +89,16 @@ def test_a_wrapped_model_with_buffers_sends_tied_weights_once(tied_ranks):
     loopback.run(2, body, 20)
 
 
+def test_a_module_with_empty_extra_state():
+    class Layer(torch.nn.Linear):
+        def get_extra_state(self):
+            return None
+
+    models = [Layer(2, 2), Layer(2, 2)]
+    loopback.run(2, lambda comm: broadcast_weights(models[comm.rank], comm=comm))
+    assert torch.equal(models[0].weight, models[1].weight)
+
+
 def test_overlapping_views():
     def body(comm):
         x = version(0, comm.rank)
