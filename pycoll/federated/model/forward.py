@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import torch
@@ -52,12 +53,15 @@ def _signature(model: Any) -> tuple[list[str], list[str], set[Any]]:
 
 
 def logits_of(outputs: Any) -> Any:
+    if type(outputs) is tuple:  # A loss may come before them.
+        return next((each for each in outputs if getattr(each, "ndim", 0)), outputs)
     return outputs.get("logits", outputs) if isinstance(outputs, Mapping) else getattr(outputs, "logits", outputs)
 
 
 def score(function: Callable[[Any, Any], Any], outputs: Any, inputs: Any, targets: Any) -> Any:
     """Applies a loss or a metric. Those of torch take only tensors, and a batch without targets is its own target."""
-    if not torch.is_tensor(outputs) and str(getattr(function, "__module__", "")).startswith("torch.nn"):
+    plain = function.func if isinstance(function, partial) else function
+    if not torch.is_tensor(outputs) and str(getattr(plain, "__module__", "")).startswith("torch.nn"):
         outputs = logits_of(outputs)
     return function(outputs, inputs if targets is None else targets)
 

@@ -28,8 +28,9 @@ class Samples:
                 "(inputs, targets), a dict of tensors, a Dataset, a DataLoader or a list of batches"
             )
         self._data = data
-        self.is_batched = _is_list_of_batches(data) or not hasattr(data, "__getitem__")
-        is_whole = not self.is_batched and isinstance(data, (tuple, list, Mapping, torch.Tensor))
+        has_records = _is_list_of_records(data)
+        self.is_batched = not (data and _is_sample(data[0])) if has_records else not hasattr(data, "__getitem__")
+        is_whole = not has_records and isinstance(data, (tuple, list, Mapping, torch.Tensor))
         self._whole = _split(data) if is_whole else None
 
     def __len__(self) -> int:
@@ -51,7 +52,14 @@ class Samples:
         if self._whole:
             return _take(self._whole, rows)
         numbers = range(len(self))[rows] if isinstance(rows, slice) else rows.tolist()
-        return _split(default_collate([_with_tensors(self._data[row]) for row in numbers]))
+        samples = [_with_tensors(self._data[row]) for row in numbers]
+        try:
+            return _split(default_collate(samples))
+        except (RuntimeError, TypeError) as error:
+            raise InvalidArgument(
+                f"TorchClients: samples do not make a batch ({error}), wanted tensors of equal shapes or a DataLoader "
+                "with a collate_fn"
+            ) from error
 
     def in_order(self, batch: int) -> Iterator[Batch]:
         """Data that is batched already keeps its own batch size."""
@@ -96,8 +104,15 @@ def on_device(batch: Batch, device: torch.device) -> Batch:
     return _map(lambda each: each.to(device) if torch.is_tensor(each) else each, batch)
 
 
-def _is_list_of_batches(data: Any) -> bool:
-    """A list may also be [inputs, targets], whose entries differ in kind or are tensors."""
+def _is_sample(record: Any) -> bool:
+    """Whether it evidently lacks a batch dimension."""
+    inputs, targets = _split(record)
+    tokens = inputs.get("input_ids") if isinstance(inputs, Mapping) else None
+    return isinstance(targets, Number) or getattr(targets, "ndim", 1) == 0 or getattr(tokens, "ndim", 2) == 1
+
+
+def _is_list_of_records(data: Any) -> bool:
+    """Records are batches or samples. The entries of a list [inputs, targets] differ in kind or are tensors."""
     if not isinstance(data, list):
         return False
     are_dicts = all(isinstance(each, Mapping) and each.keys() == data[0].keys() for each in data)
@@ -114,12 +129,15 @@ def _split(batch: Any) -> Batch:
     if len(batch) == 1:
         return _split(batch[0])
     *inputs, targets = batch
-    targets = _column("targets", targets) if isinstance(targets, list) else targets
-    return _with_tensors(inputs[0]) if len(inputs) == 1 else tuple(inputs), targets
+    if isinstance(targets, list) or isinstance(inputs[0], Mapping):
+        targets = _column("targets", targets)
+    return inputs[0] if len(inputs) == 1 else tuple(inputs), targets
 
 
 def _with_tensors(batch: Any) -> Any:
     """A tokenizer returns lists unless it is asked for tensors."""
+    if isinstance(batch, (tuple, list)) and batch and isinstance(batch[0], Mapping):
+        return (_with_tensors(batch[0]), *batch[1:])
     return {name: _column(name, each) for name, each in batch.items()} if isinstance(batch, Mapping) else batch
 
 
@@ -158,5 +176,14 @@ def _map(function: Callable[[Any], Any], nest: Any) -> Any:
     if type(nest) in (tuple, list) and not (nest and isinstance(nest[0], str)):
         return type(nest)([_map(function, each) for each in nest])
     if isinstance(nest, dict) or (isinstance(nest, Mapping) and not hasattr(nest, "shape")):
-        return {name: _map(function, each) for name, each in nest.items()}
+        return {name: function(each) if _is_metadata(each) else _map(function, each) for name, each in nest.items()}
     return function(nest)
+
+
+def _is_metadata(column: Any) -> bool:
+    """Whether it is a list with plain values for each sample, such as its words or their offsets."""
+    if not isinstance(column, list):
+        return False
+    leaves: list[Any] = []
+    _map(leaves.append, column[:1])
+    return not any(map(torch.is_tensor, leaves))
