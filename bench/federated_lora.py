@@ -127,6 +127,7 @@ def main() -> None:
     options, runs, losses = example.parse(words), {}, {}
     clients = example.make_clients(example.load_model(options), options)  # This also downloads the model.
     initial = clients.parameters()
+    nbytes = sum(each.nbytes for each in clients.model.parameters() if each.requires_grad)
     for name, more in RUNS.items():
         with tempfile.TemporaryDirectory() as folder:
             runs[name] = run = deploy(Path(folder), words + more)
@@ -136,7 +137,7 @@ def main() -> None:
         loaded = example.make_clients(model, options)
         losses[name] = held_out(loaded, loaded.parameters())
         for way in ("up", "down"):
-            targets.check(f"{name}: bytes {way}, % above the adapters'", 100 * (run[way] / initial.nbytes - 1), 0, 5)
+            targets.check(f"{name}: bytes {way}, % above the adapters'", 100 * (run[way] / nbytes - 1), 0, 5)
     losses["pretrained"] = held_out(clients, initial)
     for client, party in enumerate(PARTIES):
         parameters = initial
@@ -146,7 +147,7 @@ def main() -> None:
         targets.want(f"lower mean loss than {party} alone", bool(np.mean(losses["federated"]) < np.mean(alone)))
     rows = [(name, np.mean(each), *each) for name, each in losses.items()]
     print(tabulate(rows, ["held-out loss", "mean", *PARTIES], floatfmt=".3f"))
-    save(args.json, "pycoll-federated-lora/1", options=words, adapter_bytes=initial.nbytes, losses=losses, runs=runs)
+    save(args.json, "pycoll-federated-lora/1", options=words, adapter_bytes=nbytes, losses=losses, runs=runs)
     targets.exit()
 
 

@@ -91,7 +91,8 @@ def main() -> PeftModel:
         print(f"epsilon {federation.epsilon(DELTA):.2f} at delta {DELTA:g}")
     if federation.is_server or len(clients) == 1:  # A deployed party keeps the result too.
         model.save_pretrained(options.output)
-        print(f"saved adapters of {federation.parameters.nbytes:,} bytes in {options.output}")
+        nbytes = sum(each.nbytes for each in model.parameters() if each.requires_grad)
+        print(f"saved adapters of {nbytes:,} bytes in {options.output}")
     return model
 
 

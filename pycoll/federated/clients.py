@@ -145,12 +145,15 @@ class TorchClients:
         return len(self._of(client, self.data))
 
     def layout(self) -> list[list[int]]:
-        """The shapes of the tensors that are exchanged, in the order of the flat array."""
-        return [list(tensor.shape) for tensor in self._layout.tensors(self._layout.names).values()]
+        """The shapes of the tensors in parameters(), in their order."""
+        return self._layout.shapes()
 
     def parameters(self) -> np.ndarray:
-        """The model's trainable parameters and averaged buffers as one flat array."""
-        return self._layout.read()
+        """The model's trainable parameters and averaged buffers as one flat array.
+
+        For a float32 or float64 model without floating-point buffers, it also has the frozen parameters of that type.
+        """
+        return self._layout.read(with_frozen=True)
 
     def assign(self, parameters: np.ndarray) -> None:
         """Copies a flat array into the model's tensors. Raises InvalidArgument if its length does not fit."""
@@ -178,7 +181,8 @@ class TorchClients:
                     drift = masters[name] - received[name]
                     gradients[name] = gradients[name].to_dense().add(drift, alpha=self.proximal)
                 weights.step(optimizer, gradients)
-            return self.parameters()
+            is_short = type(self) is TorchClients and len(parameters) == self._layout.count
+            return self._layout.read() if is_short else self.parameters()
 
     def _losses(self, client: int, generator: np.random.Generator) -> Iterator[Any]:
         """Of each batch of each epoch."""
@@ -286,7 +290,7 @@ class TorchClients:
                 for name, gradient in weights.gradients(score(self.loss or own_loss, outputs, x, y)).items():
                     dense = gradient.to_dense()
                     squares[name].addcmul_(dense, dense, value=1 / len(rows))
-        return self._layout.flat(squares)
+        return self._layout.flat(squares, with_frozen=len(parameters) > self._layout.count)
 
 
 def bind_layout(clients: TorchClients, statistics: str) -> Layout:

@@ -82,7 +82,6 @@ class Federation:
         self.method = method or Method()
         self._deployment = deployment = deployment_of(deployment, 1 if comm is None else comm.size)
         self._comm: Any = comm
-        self.parameters: np.ndarray
         self.parties = list(deployment.parties) if isinstance(deployment, Server) else []
         if deployment:
             self._prepare(clients, len(self.parties) or 1)
@@ -93,11 +92,11 @@ class Federation:
             with agreement(comm, "Federation") as facts:
                 check_whole("Federation", "server", server, 0, comm.size - 1)
                 self._prepare(clients, check_whole("Federation", "the number of clients", len(clients), 1))
-                count = max({self.parameters.size, *self._model.lengths()})
-                layout = f"{self.parameters.dtype}[{count}] of {len(clients)} clients"
+                count = max({self._parameters.size, *self._model.lengths()})
+                layout = f"{self._parameters.dtype}[{count}] of {len(clients)} clients"
                 facts.update(self.method.facts(), parameters=layout, metrics=self._schema.metrics, server=server)
             self._model.compare(comm)
-            self.parameters = self._model.completed(self.parameters)
+            self._parameters: np.ndarray = self._model.completed(self._parameters)
             self._rank, self._size, self._server = comm.rank, comm.size, server
             self.is_server = self._rank == server
         self.round = 0  # the next one
@@ -106,7 +105,7 @@ class Federation:
         self._cohort, self._ledger = Cohort(self._clients, self.parties), Ledger()
         self._host = Host(clients, self._schema)
         self._optimizer = copy.deepcopy(self.method.optimizer)  # its state is this federation's
-        self._exact = self.parameters.astype(np.float64) if self.is_server else self.parameters
+        self._exact = self._parameters.astype(np.float64) if self.is_server else self._parameters
         self._journal: Journal | None = None
         self._client: Client | None = None
         if isinstance(deployment, Server):
@@ -122,6 +121,15 @@ class Federation:
         self._checked: Method | None = None
         self._check_method()
 
+    @property
+    def parameters(self) -> np.ndarray:
+        """The last round's result, in the form of the clients' parameters(). After run(), all ranks have it."""
+        return self._model.shown(self._parameters)
+
+    @parameters.setter
+    def parameters(self, parameters: np.ndarray) -> None:
+        self._parameters = self._model.exchanged(parameters)
+
     def _check_method(self) -> None:
         """A program may give the server another method between rounds."""
         if self._deployment and self.method is not self._checked:
@@ -132,8 +140,8 @@ class Federation:
         self._model = SharedModel(clients, self.method)
         if self._model.layout and isinstance(self._deployment, Party):
             self._model.layout.buffers.is_shared = False
-        self.parameters = clients.parameters()  # flat; after run(), on all ranks, those of the last round
-        self._schema, self._clients = Schema.of(clients, self.method, self.parameters, self._model), count
+        self._parameters = self._model.initial()
+        self._schema, self._clients = Schema.of(clients, self.method, self._parameters, self._model), count
         if self.method.secure:
             self.method.secure.check(self.method.sample.most(count))
 
@@ -147,20 +155,20 @@ class Federation:
         server's run ends. An exception ends only the process that it is raised in.
         """
         self._goal += check_whole("Federation.run", "rounds", rounds, 0)
-        self._model.begin_run(self._comm)
+        self._model.begin_run(self._comm, self.method, is_party=bool(self._client))
         self._follow_layout()
         if self._journal:
             return self._serve_parties(self._journal, on_round) if rounds else []
         if self._client:
             if self.round < self._goal:
-                self.round, self.parameters = self._client.take_part(self.round)
-                self._exact = self.parameters
+                self.round, self._parameters = self._client.take_part(self.round)
+                self._exact = self._parameters
             return []
         try:
             self._agree_on_round()
             if self.is_server:
                 return self._serve_ranks(rounds, on_round)
-            self.parameters = self._exact = self._host.serve(HostLink(self._comm, self._server)).copy()
+            self._parameters = self._exact = self._host.serve(HostLink(self._comm, self._server)).copy()
             self.round += rounds
             return []
         except BaseException as error:
@@ -241,7 +249,7 @@ class Federation:
         elif "party_ledger" in state:
             self._ledger.merge(counts_in(saved.part("party_ledger")))
         self.round, self._goal, self._exact, self._asked = round, round, parameters, rounds
-        self.parameters = self._exact.astype(self.parameters.dtype)
+        self._parameters = self._exact.astype(self._parameters.dtype)
         self._optimizer.state, self._host.residuals = optimizer, residuals
         self._model.make_room(sizes, count)
         self._follow_layout(sizes)
@@ -250,7 +258,7 @@ class Federation:
         """Converts the state's arrays if they have other tensors than those that travel now."""
         if sizes or self._exact.size != self._schema.count:
             self._exact, padded = self._model.completed(self._exact, sizes), self._model.padded
-            self.parameters = self._exact.astype(self.parameters.dtype)
+            self._parameters = self._exact.astype(self._parameters.dtype)
             self._optimizer.state = {name: padded(each, sizes) for name, each in self._optimizer.state.items()}
             self._host.residuals = {client: padded(each, sizes) for client, each in self._host.residuals.items()}
 
@@ -315,13 +323,16 @@ class Federation:
         link: Link = RemoteLink(self._comm, hosts) if hosts else LocalLink(self._host.answer)
         reports = []
         for _ in range(rounds):
+            if not hosts:  # The clients train this very model, which on_round may have unfrozen.
+                self._model.follow_unfrozen()
+                self._follow_layout()
             reports.append(report := self._one_round(link))
             if report.void:
                 causes = [report.void, *(report.missing[client] for client in report.refused[:3])]
                 log.warning("federation: round %d is void: %s", report.round, "; ".join(causes))
             if on_round is not None:
                 on_round(reports[-1])
-        link.stop(self.round, self.parameters)
+        link.stop(self.round, self._parameters)
         return reports
 
     def _serve_parties(self, journal: Journal, on_round: Callable[[Report], Any] | None) -> list[Report]:
@@ -337,7 +348,7 @@ class Federation:
                 report = self._one_round(gateway, gateway.await_missing)
                 journal.commit(self._state(), report, gateway)
                 reports += journal.announce(on_round)
-            gateway.stop(self.round, self.parameters)
+            gateway.stop(self.round, self._parameters)
         return reports
 
     def _sampler(self) -> np.random.Generator:
@@ -353,7 +364,7 @@ class Federation:
             report.norm = float(np.linalg.norm(update))
         scratch = update if type(self.method.aggregate) is Mean else None  # A custom rule may keep its result.
         if stepped := finite_step(self._optimizer, self._exact, update, self._schema, scratch):
-            self._exact, self.parameters = stepped
+            self._exact, self._parameters = stepped
         else:
             report.void = "the model or the optimizer's state would not be finite; max_norm would bound the updates"
 
@@ -368,7 +379,7 @@ class Federation:
             self._ledger.record_round(mechanism)
             round = Round(link, schema, report, self._cohort, partial(self._ledger.record_updates, mechanism))
             self._asked.update(report.asked)
-            if (update := round.update(self.parameters)) is not None or not (left and (present := await_missing())):
+            if (update := round.update(self._parameters)) is not None or not (left and (present := await_missing())):
                 break
             chosen = report.asked
             # The same sample could miss them again. Central's account holds only for one that is drawn from all.
@@ -383,7 +394,7 @@ class Federation:
             round.count_labels()
         self.round += 1
         if self.method.evaluate_every and self.round % self.method.evaluate_every == 0:
-            round.evaluate(self.parameters)
+            round.evaluate(self._parameters)
         report.sent, report.received = link.sent - sent, link.received - received
         report.seconds = time.monotonic() - begin
         return report

@@ -97,7 +97,7 @@ class _Distillation:
             self._layout = bind_layout(self._student, "local")
         elif self._layout.count < parameters.size:
             self._layout.include_frozen()
-        if (own := self._student.parameters()).shape != parameters.shape or own.dtype != parameters.dtype:
+        if (own := self._layout.read()).shape != parameters.shape or own.dtype != parameters.dtype:
             raise InvalidArgument(
                 f"Distill: the model has parameters {own.dtype}[{own.size}], wanted the clients' "
                 f"{parameters.dtype}[{parameters.size}]"
@@ -142,4 +142,4 @@ class _Distillation:
                 optimizer.param_groups[0]["lr"] = rule.lr * (1 + math.cos(math.pi * step / rule.steps)) / 2
                 loss = torch.nn.functional.cross_entropy(logits, targets[rows].to(logits.dtype))
                 weights.step(optimizer, weights.gradients(loss))
-        return self._student.parameters().astype(np.float64) - self._parameters
+        return self._layout.read().astype(np.float64) - self._parameters

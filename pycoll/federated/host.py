@@ -105,8 +105,9 @@ class Host:
 
         Its Fisher information follows, if the method wants that.
         """
-        # A copy each: what a client writes into it is neither the next one's nor what its update is measured from.
-        trained = self._clients.train(client, parameters.copy(), round)
+        model = self._schema.model
+        with model.lent(parameters) as own:
+            trained = model.exchanged(self._clients.train(client, own, round))
         trained = _shaped(client, "trained parameters", trained, parameters.size, self._dtype)
         with np.errstate(over="ignore", invalid="ignore"):
             update = trained - parameters
@@ -120,13 +121,15 @@ class Host:
         if isinstance(privacy, Local):
             update = privacy.noisy(update, round, client)
         if isinstance(rule, Fisher):
-            fisher = self._clients.fisher(client, trained, round, rule.samples)
+            with model.lent(trained) as own:
+                fisher = model.exchanged(self._clients.fisher(client, own, round, rule.samples))
             return np.concatenate([update, _shaped(client, "has Fisher information", fisher, update.size, self._dtype)])
         return update
 
     def _metrics(self, parameters: np.ndarray, client: int) -> tuple[np.ndarray | None, int]:
         """In the schema's order, and the number of samples; None for those of a model that has diverged."""
-        samples, means = self._clients.evaluate(client, parameters.copy())
+        with self._schema.model.lent(parameters) as own:
+            samples, means = self._clients.evaluate(client, own)
         if set(means) != set(self._schema.metrics):
             raise InvalidArgument(
                 f"federated: client {client} evaluated {list(means)}, wanted its metrics {list(self._schema.metrics)}"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -12,6 +14,7 @@ from ..logger import log
 from ..messages.agreement import agreement
 from ..messages.state_dicts import Entries
 from .clients import TorchClients, bind_layout, use_layout
+from .fusion import Distill
 from .method import Method
 
 if TYPE_CHECKING:
@@ -29,10 +32,13 @@ class SharedModel:
     def __init__(self, clients: Any, method: Method) -> None:
         self._clients, self._is_collective = clients, False
         self.layout: Layout | None = None
+        self._shows_frozen = self._has_warned = False
         if isinstance(clients, TorchClients):
             # Statistics would use up the clipping norm, and noise ruins a small variance.
             layout = bind_layout(clients, "local" if method.privacy else "average")
-            self.layout = layout if clients.parameters().size == layout.count else None
+            size = max(layout.lengths) if type(clients) is TorchClients else clients.parameters().size
+            if size in layout.lengths:
+                self.layout, self._shows_frozen = layout, size > layout.count
             if not clients.buffers and any(name.endswith("running_var") for name in layout.buffers.named("local")):
                 log.warning("federation: privacy keeps BatchNorm statistics local; see TorchClients(buffers=)")
         self._facts = self.layout.facts() if self.layout else {}
@@ -43,6 +49,40 @@ class SharedModel:
 
     def facts(self) -> dict[str, str]:
         return self._facts | ({WITH_FROZEN: "yes"} if self.has_frozen else {})
+
+    def initial(self) -> np.ndarray:
+        if self.layout and type(self._clients) is TorchClients:
+            return self.layout.read()
+        return self.exchanged(self._clients.parameters())
+
+    def shown(self, parameters: np.ndarray) -> np.ndarray:
+        """Converts what travels to the form of the clients' parameters()."""
+        return self.layout.expanded(parameters) if self.layout and self._shows_frozen else parameters
+
+    def exchanged(self, parameters: np.ndarray) -> np.ndarray:
+        """The inverse of shown()."""
+        return self.layout.exchanged(np.asarray(parameters)) if self.layout and self._shows_frozen else parameters
+
+    @contextmanager
+    def lent(self, parameters: np.ndarray) -> Iterator[np.ndarray]:
+        """A client's own copy. It has the frozen weights only if the client may use them, since they can be large."""
+        layout = self.layout
+        if not (layout and self._shows_frozen and (type(self._clients) is not TorchClients or layout.unfrozen())):
+            yield parameters.copy()
+            return
+        whole = layout.expanded(parameters)
+        try:
+            yield whole.copy()
+        finally:
+            if not layout.has_frozen:  # A change of frozen weights would reach other clients without clipping or noise.
+                layout.write(whole)
+        if (lost := layout.unfrozen() - layout.learning) and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "federation: a client has unfrozen %r, whose updates are dropped until the server knows; to train it "
+                "in some rounds only, freeze it after constructing the Federation",
+                min(lost),
+            )
 
     def lengths(self) -> set[int]:
         """Those that a stored array of this model may have."""
@@ -67,15 +107,33 @@ class SharedModel:
             facts.update(self._facts)
         self._is_collective = True
 
-    def begin_run(self, comm: Communicator) -> None:
-        """Collective in a simulation."""
+    def begin_run(self, comm: Communicator, method: Method, is_party: bool) -> None:
+        """Collective in a simulation. A party exchanges frozen weights only when its server asks for that."""
         if not self.layout:
             return
         use_layout(self._clients, self.layout)
-        if unfrozen := self.layout.unfrozen():
-            self.include_frozen(f"{unfrozen[0]!r} was unfrozen after the start")
-        if self._is_collective and any(comm.allgather_object(self.has_frozen)):
+        if is_party:
+            self.layout.learn(self.layout.unfrozen())
+            return
+        if isinstance(rule := method.aggregate, Distill) and self._differs_in_frozen(rule.model):
+            self.include_frozen("the model of Distill has others")
+        own = self.has_frozen, self.layout.unfrozen()
+        every = comm.allgather_object(own) if self._is_collective else [own]
+        self.follow_unfrozen({name for _, names in every for name in names})
+        if any(has_frozen for has_frozen, _ in every):
             self.include_frozen("they do on another rank")
+
+    def _differs_in_frozen(self, model: Any) -> bool:
+        if not self._shows_frozen or self.has_frozen or model is None or model is self._clients.model:
+            return False
+        return bind_layout(TorchClients(model, None, []), "average").facts() != self._facts
+
+    def follow_unfrozen(self, elsewhere: Iterable[str] = ()) -> None:
+        """Trains what has been unfrozen here or on other ranks."""
+        if self.layout:
+            self.layout.learn(unfrozen := self.layout.unfrozen().union(elsewhere))
+            if unfrozen:
+                self.include_frozen(f"{min(unfrozen)!r} was unfrozen after the start")
 
     def padded(self, array: np.ndarray, sizes: Sizes = None) -> np.ndarray:
         """A residual or an optimizer's moment in the present layout. sizes: of its tensors, if a state names them."""

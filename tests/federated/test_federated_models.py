@@ -146,6 +146,10 @@ FORMS = {
     "dataset": TensorDataset(X, MASK, Y),
     "loader": DataLoader(TensorDataset(X, MASK, Y), 11, shuffle=True),
     "loader of dicts": DataLoader([{"x": X[i], "mask": MASK[i], "label": Y[i]} for i in range(11)], 11),
+    "metadata": COLUMNS | {"words": [["a"] * i for i in range(11)], "spans": [{"starts": [1]}] * 11},
+    "arrays": ({"x": X.numpy(), "mask": MASK.numpy()}, Y.numpy()),
+    "list of samples": list(zip(X, MASK, Y, strict=True)),
+    "list of encodings": [({"x": X[i].tolist(), "mask": MASK[i].tolist()}, int(Y[i])) for i in range(11)],
     "list of batches": [COLUMNS],
 }
 
@@ -162,6 +166,13 @@ def test_every_form_of_data_gives_the_same_step(form, loss):
     count, metrics = clients.evaluate(0, start)
     assert count == clients.samples(0) == 11 and metrics["loss"] == pytest.approx(wanted.item())
     assert clients.label_counts(0, 3).tolist() == [4, 4, 3] and clients.fisher(0, start, 0, 2).any()
+
+
+@pytest.mark.parametrize("wrap", [lambda out: {"logits": out}, lambda out: (out.sum(), out)])
+def test_a_loss_of_torch_with_options_gets_the_logits(wrap):
+    model, loss = with_base(), partial(cross_entropy, label_smoothing=0.1)
+    model.register_forward_hook(lambda _, inputs, outputs: wrap(outputs))
+    np.testing.assert_array_equal(trained(model, loss=loss).parameters, trained(with_base(), loss=loss).parameters)
 
 
 def test_numpy_and_random_are_seeded_and_restored():
@@ -184,6 +195,7 @@ def test_numpy_and_random_are_seeded_and_restored():
         ({"data": [iter(DATA)]}, "wanted what can be read in every round"),
         ({"data": COLUMNS}, "an entry for each client"),
         ({"data": [{"input": [[1.0], [1.0, 2.0]]}]}, "rows of 'input' differ in length"),
+        ({"data": [[{"input_ids": [1]}, {"input_ids": [1, 2]}]]}, "samples do not make a batch"),
         ({"loss": None}, "without a scalar loss"),
         ({"buffers": {"runing_*": "local"}}, "applies to no buffer"),
         ({"optimizer": "adam"}, "wanted a class"),
@@ -275,6 +287,75 @@ def test_ranks_get_the_servers_unseeded_base():
 def test_a_base_may_be_unfrozen_between_runs():
     model = on_two_ranks([with_base(), with_base()], lambda federation, own: (federation.run(1), own.requires_grad_()))
     assert not torch.equal(model[0].weight, with_base()[0].weight)
+
+
+class OwnLoop(TorchClients):
+    def train(self, client, parameters, round):
+        nn.utils.vector_to_parameters(torch.from_numpy(parameters), self.model.parameters())
+        parameters += 1
+        return nn.utils.parameters_to_vector(self.model.parameters()).detach().numpy()
+
+
+@pytest.mark.parametrize("kind", [TorchClients, OwnLoop])
+@pytest.mark.parametrize("method", [Method(privacy=federated.Local(1, 1)), Method(federated.Fisher(2))])
+def test_flat_arrays_have_the_base_although_it_does_not_travel(kind, method):
+    clients = kind(with_base(), cross_entropy, DATA)
+    federation = federated.Federation(clients, method, Alone())
+    np.testing.assert_array_equal(federation.parameters, clients.parameters())
+    federation.run(2)
+    nn.utils.vector_to_parameters(torch.from_numpy(federation.parameters), (other := with_base(1)).parameters())
+    assert_same(other[0], with_base()[0])
+    assert not torch.equal(other[1].bias, with_base()[1].bias) and len(federation.state_dict()["parameters"]) == 18
+
+
+def test_on_round_may_unfreeze_the_base():
+    def result(model):
+        clients = TorchClients(model, cross_entropy, DATA)
+        federation = federated.Federation(clients, Method(optimizer=federated.FedAdam()), Alone())
+        model[0].requires_grad_(False)
+        federation.run(3, lambda _: model.requires_grad_())
+        return federation.parameters
+
+    np.testing.assert_array_equal(result(with_base()), result(with_base().requires_grad_()))
+
+
+class Unfreezing(TorchClients):
+    def train(self, client, parameters, round):
+        self.model.requires_grad_()
+        return super().train(client, parameters, round)
+
+
+def test_what_a_host_unfreezes_trains_from_the_next_run(caplog):
+    def body(comm):
+        federation = federated.Federation(Unfreezing(models[comm.rank], cross_entropy, DATA), comm=comm)
+        base = federation.parameters[:25]
+        for is_trained in (False, True):
+            federation.run(2)
+            assert (federation.parameters[:25] != base).any() == is_trained
+
+    models = [with_base(), with_base()]
+    loopback.run(2, body, timeout=60)
+    assert caplog.text.count("updates are dropped") == 1
+
+
+@pytest.mark.parametrize("at_server", [False, True])
+def test_a_party_trains_the_base_only_if_its_server_unfreezes_it_too(keys, tmp_path, at_server):
+    with Deployment(keys, tmp_path, None, 2, partial(Unfreezing, with_base(), cross_entropy, DATA[:1])) as deployment:
+        deployment.join("a")
+        server = federated.Server(deployment.port, ["a"], keys / "server", host="127.0.0.1", timeout=60)
+        federation = federated.Federation(clients_of(model := with_base())(), deployment=server)
+        base = federation.parameters[:25]
+        model[0].requires_grad_(at_server)
+        assert federation.run(2)[-1].reported == [0]
+        deployment.end("a")
+    np.testing.assert_array_equal(np.load(tmp_path / "a.npy"), federation.parameters)
+    assert (federation.parameters[:25] != base).any() == at_server
+
+
+@pytest.mark.parametrize("student", [with_base(1), with_base().requires_grad_()])
+def test_distillation_uses_the_clients_base(student):
+    own, other = (trained(with_base(), Method(federated.Distill(each, X, 1))) for each in (with_base(), student))
+    np.testing.assert_array_equal(own.parameters, other.parameters)
 
 
 def state_with_base():

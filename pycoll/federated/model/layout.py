@@ -19,8 +19,8 @@ _MOST_FACTS = 16  # for each list of tensors, because a handshake has at most 16
 class Layout:
     """The array has the trainable parameters and then the averaged buffers, each in row-major order.
 
-    Version 0.1.0 also exchanged frozen parameters of the trained type. include_frozen() switches to that layout, for
-    the states and programs that depend on it. Raises InvalidArgument.
+    Version 0.1.0 also exchanged frozen parameters of the trained type. Programs still see that layout, through
+    expanded(), and include_frozen() makes it travel for those that depend on that. Raises InvalidArgument.
     """
 
     def __init__(self, model: torch.nn.Module, buffers: Buffers) -> None:
@@ -38,6 +38,9 @@ class Layout:
         self._sizes = {name: real(each).numel() for name, each in self.tensors(self._with_frozen).items()}
         self.count = sum(map(self._sizes.__getitem__, self.names))
         self.lengths = {self.count, sum(self._sizes.values())}  # without and with frozen weights
+        self.learning = set(self.names)  # The server accepts updates of these tensors.
+        self._base = {name: parameters[name] for name in self._with_frozen if name not in self.learning}
+        self._written = self.names
         self._masters: dict[str, torch.Tensor] = {}  # unrounded values of tensors narrower than the array
         self._digests: dict[str, str] = {}
 
@@ -48,18 +51,22 @@ class Layout:
             every.update(self.model.named_buffers())
         return {name: every[name] for name in names}
 
-    def read(self) -> np.ndarray:
-        """The model's values. An element that still is the rounding of its master copy gives the master's value."""
-        pieces = {name: real(tensor) for name, tensor in self.tensors(self.names).items()}
-        for name, master in self._masters.items():
-            exact, piece = master.to(pieces[name].device), pieces[name]
-            pieces[name] = torch.where(exact.to(piece.dtype) == piece, exact, piece)
-        return self.flat(pieces)
+    def shapes(self) -> list[list[int]]:
+        return [list(tensor.shape) for tensor in self.tensors(self._with_frozen).values()]
 
-    def flat(self, pieces: dict[str, torch.Tensor]) -> np.ndarray:
+    def read(self, with_frozen: bool = False) -> np.ndarray:
+        """The model's values. An element that still is the rounding of its master copy gives the master's value."""
+        names = self._with_frozen if with_frozen else self.names
+        pieces = {name: real(tensor) for name, tensor in self.tensors(names).items()}
+        for name in self._masters.keys() & pieces.keys():
+            exact, piece = self._masters[name].to(pieces[name].device), pieces[name]
+            pieces[name] = torch.where(exact.to(piece.dtype) == piece, exact, piece)
+        return self.flat(pieces, with_frozen)
+
+    def flat(self, pieces: dict[str, torch.Tensor], with_frozen: bool) -> np.ndarray:
         """An array with these values, and zeros for the other tensors."""
-        array = torch.zeros(self.count, dtype=self._dtype, device="cpu")
-        for name, span in self._spans(self.names).items():
+        array = torch.zeros(max(self.lengths) if with_frozen else self.count, dtype=self._dtype, device="cpu")
+        for name, span in self._spans(self._with_frozen if with_frozen else self.names).items():
             if name in pieces:
                 array[span].view(pieces[name].shape).copy_(pieces[name])
         return array.numpy()
@@ -74,7 +81,7 @@ class Layout:
             raise InvalidArgument(
                 f"TorchClients: got parameters {list(values.shape)}, wanted [{self.count}] for what the model trains"
             )
-        spans, self._masters = self._spans(names), {}
+        spans, self._masters, self._written = self._spans(names), {}, names
         for name, tensor in self.tensors(names).items():
             target = real(tensor)
             target.copy_(piece := values[spans[name]].view(target.shape))
@@ -83,7 +90,7 @@ class Layout:
 
     def trainable(self) -> dict[str, tuple[torch.Tensor, torch.Tensor | None]]:
         """Each parameter that requires a gradient now, with its master copy if it has one."""
-        if unfrozen := self.unfrozen():
+        if unfrozen := sorted(self.unfrozen().difference(self._written)):
             raise InvalidArgument(
                 f"TorchClients: parameter '{unfrozen[0]}' is not exchanged, because it was frozen at the start; to "
                 "train it in some rounds only, freeze it after constructing the Federation"
@@ -91,10 +98,9 @@ class Layout:
         parameters = self.model.named_parameters()
         return {name: (each, self._masters.get(name)) for name, each in parameters if each.requires_grad}
 
-    def unfrozen(self) -> list[str]:
-        """The parameters that require a gradient now, but are not exchanged."""
-        names = set(self.names)
-        return [name for name, each in self.model.named_parameters() if each.requires_grad and name not in names]
+    def unfrozen(self) -> set[str]:
+        """The parameters that require a gradient now, but did not at the start."""
+        return {name for name, each in self.model.named_parameters() if each.requires_grad}.difference(self._trained)
 
     def buffer_updates(self, update: np.ndarray) -> dict[str, np.ndarray]:
         """Copies the averaged buffers' parts of an update, which the server's step may overwrite."""
@@ -109,9 +115,8 @@ class Layout:
             stepped[span] = before[span] + buffer_updates[name]
             if name.endswith("running_var"):  # Noise or a codec can make a variance negative.
                 stepped[span] = np.where(stepped[span] > 0, stepped[span], before[span])
-        for name, tensor in self.tensors(list(spans.keys() - self._trained - set(self._averaged))).items():
-            if not tensor.requires_grad:
-                stepped[spans[name]] = before[spans[name]]
+        for name in spans.keys() - self.learning:
+            stepped[spans[name]] = before[spans[name]]
 
     def can_hold(self, array: np.ndarray) -> bool:
         """Whether the values are finite in tensors of a narrower type than the array, above all in float16."""
@@ -130,6 +135,23 @@ class Layout:
 
     def include_frozen(self) -> None:
         self.names, self.count, self.has_frozen = self._with_frozen, max(self.lengths), True
+
+    def learn(self, unfrozen: set[str]) -> None:
+        """From now on, these parameters are updated beside those that were from the start."""
+        self.learning = {*self._trained, *self._averaged, *unfrozen}
+
+    def expanded(self, array: np.ndarray) -> np.ndarray:
+        """Adds the frozen weights to an array that lacks them."""
+        if array.size == max(self.lengths):
+            return array
+        pieces = {name: torch.tensor(array[span]) for name, span in self._spans(self._trained).items()}
+        return self.flat(pieces | {name: real(each) for name, each in self._base.items()}, with_frozen=True)
+
+    def exchanged(self, array: np.ndarray) -> np.ndarray:
+        """Takes the part that travels from an array with frozen weights, and leaves any other array as it is."""
+        if array.size == self.count or array.shape != (max(self.lengths),):
+            return array
+        return self.converted(array, self.sizes(self._with_frozen))
 
     def padded(self, array: np.ndarray, fill: np.ndarray | None = None) -> np.ndarray:
         """Converts an array from before include_frozen()."""
