@@ -187,7 +187,7 @@ def test_mirrored_sees_what_differs():
 
 @pytest.mark.slow
 def test_rollout_workers():
-    first, last = np.array(re.findall(r"reward (\S+),.* (\S+)%", of_torch()["rollout_workers"]), float)
+    first, *_, last = np.array(re.findall(r"reward (\S+),.* (\S+)%", of_torch()["rollout_workers"]), float)
     assert first[0] < 0.25 and last[0] > 0.35 and first[1] >= 100 and last[1] < 50
 
 
