@@ -7,7 +7,7 @@
 namespace pycoll::kernels {
 namespace {
 
-// AVX-512 checks and decodes with the body of AVX2.
+// AVX-512 selects, checks and decodes with the body of AVX2.
 const TilesTable& tiles_table() {
   static const Tables<TilesTable> tables = {scalar_tiles_table(), neon_tiles_table(), avx2_tiles_table(), nullptr};
   return pick(tables);
@@ -16,7 +16,7 @@ const TilesTable& tiles_table() {
 const TilesEncoder& encoder_of(const TileRecord& record) {
   static const Tables<TilesEncoder> encoders = {scalar_tiles_table(), neon_tiles_table(), avx2_tiles_table(),
                                                 avx512_tiles_encoder()};
-  return record.mark_bits && record.length % kFilteredTile ? tiles_table() : pick(encoders);
+  return record.mark_bits ? tiles_table() : pick(encoders);
 }
 
 // Calls body(run, its first element, its first byte).

@@ -1,5 +1,7 @@
 // Top-k by tiles and int2: the bits of their oracle on every instruction set, what decoders refuse, and their
 // allreduce.
+#include <random>
+
 #include "codec/tiles.h"
 #include "compressed.h"
 #include "device.h"
@@ -99,6 +101,22 @@ TEST("tiles give the oracle's bits") {
   compare_all(*tiles(3, 64));
   for (const uint32_t width : {4, 8, 16}) compare_all(*tiles(16 * width - 1, 512, width));
   if (!kQuick) compare_all(*tiles(4096, 4096, 32));
+}
+
+TEST("what earlier tiles predict never changes a tile's bits") {
+  constexpr size_t tile = 1024;
+  const std::vector<Array> kinds = inputs(tile, tile);
+  std::mt19937 random(1);
+  for (const uint32_t k : {5, 20, 60, 140, 300}) {
+    Array x;
+    for (int run = 0; run < (kQuick ? 40 : 1000); ++run) {
+      const Array& kind = kinds[random() % kinds.size()];
+      const int exponent = random() % 2 ? 0 : int(random() % 280) - 150;
+      for (size_t i = tile * (1 + random() % 6); i > 0; --i) x.push_back(std::ldexp(kind[i % tile], exponent));
+    }
+    compare(*tiles(k, tile), x, {});
+    compare(*tiles(k, tile), x, x);
+  }
 }
 
 TEST("int2 gives the oracle's bits") {

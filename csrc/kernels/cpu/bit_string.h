@@ -1,4 +1,4 @@
-// Strings of bits, the lowest bit of a byte first: written in pieces, read anywhere, and turned into lists.
+// Strings of bits, the lowest bit of a byte first: written in pieces, and read anywhere.
 // Their memory has 8 bytes to spare behind them. In an anonymous namespace, as reduce_body.h says why.
 #pragma once
 #include "kernels/cpu/vector.h"
@@ -25,14 +25,10 @@ template <class Isa>
 inline uint32_t bits_above(auto at, int bound) {
   using Halves = Vector<int16_t, Isa::width>;
   const Halves bounds = splat<Halves>(int16_t(bound));
-  if constexpr (Isa::width == 64) {
-    return Isa::greater(at(0), bounds);
-  } else {
-    uint32_t bits = 0;
-    for (size_t i = 0; i < 32; i += Isa::width)
-      bits |= Isa::signs_of_halves(Halves(at(i) > bounds), Halves(at(i + Isa::width / 2) > bounds)) << i;
-    return bits;
-  }
+  uint32_t bits = 0;
+  for (size_t i = 0; i < 32; i += Isa::width)
+    bits |= Isa::signs_of_halves(Halves(at(i) > bounds), Halves(at(i + Isa::width / 2) > bounds)) << i;
+  return bits;
 }
 
 // Appends to a string. The rest of its last byte is 0.
@@ -66,61 +62,6 @@ class BitWriter {
   uint32_t filled_;   // bits of the byte at at_
   uint64_t pending_;  // and what they are
 };
-
-// Where the ones of each byte are, and how many.
-struct OnesOfBytes {
-  alignas(16) uint16_t place[256][8];
-  uint8_t count[256];
-  constexpr OnesOfBytes() : place(), count() {
-    for (int byte = 0; byte < 256; ++byte)
-      for (int bit = 0; bit < 8; ++bit)
-        if (byte >> bit & 1) place[byte][count[byte]++] = uint16_t(bit);
-  }
-};
-inline constexpr OnesOfBytes kOnesOfBytes;
-
-// These list the places of the ones in ascending order, and return their number. They write up to 8 places more.
-// They call at_word(w) for each word w.
-
-// For words that rarely have more than `usual` ones: so many are written without a branch.
-template <size_t usual>
-size_t list_few_ones(const uint64_t* words, size_t count, uint16_t* places, auto at_word) {
-  uint16_t* to = places;
-  for (size_t w = 0; w < count; ++w) {
-    at_word(w);
-    uint64_t word = words[w];
-    uint16_t* const end = to + __builtin_popcountll(word);
-    do {
-      for (size_t i = 0; i < usual; ++i, word &= word - 1)
-        *to++ = uint16_t(64 * w + size_t(__builtin_ctzll(word | 1ull << 63)));
-    } while (word);
-    to = end;
-  }
-  return size_t(to - places);
-}
-
-size_t list_many_ones(const uint64_t* words, size_t count, uint16_t* places, auto at_word) {
-  using Places = Vector<uint16_t, 16>;
-  size_t found = 0;
-  Places first{};
-  for (size_t w = 0; w < count; ++w) {
-    at_word(w);
-#pragma GCC unroll 8
-    for (size_t i = 0; i < 8; ++i, first += 8) {
-      const auto byte = size_t(bytes_at(words + w)[i]);
-      store(bytes_at(places + found), Places(load<Places>(bytes_at(kOnesOfBytes.place[byte])) + first));
-      found += kOnesOfBytes.count[byte];
-    }
-  }
-  return found;
-}
-
-// For about `expected` ones.
-size_t list_ones(const uint64_t* words, size_t count, size_t expected, uint16_t* places, auto at_word) {
-  if (expected > 2 * count) return list_many_ones(words, count, places, at_word);
-  if (2 * expected > count) return list_few_ones<4>(words, count, places, at_word);
-  return list_few_ones<2>(words, count, places, at_word);
-}
 
 }  // namespace
 }  // namespace pycoll::kernels

@@ -1,6 +1,6 @@
 // The segments of delta.h over one instruction set, Isa. reduce_body.h explains the anonymous namespace.
 #pragma once
-#include "kernels/cpu/bit_string.h"
+#include "kernels/cpu/bit_places.h"
 #include "kernels/cpu/delta_table.h"
 #include "kernels/cpu/digest_body.h"
 #include "kernels/cpu/golomb.h"
@@ -46,9 +46,9 @@ size_t list_changes(const std::byte* base, const std::byte* next, size_t length,
     count += size_t(__builtin_popcountll(changed[w]));
   }
   if (count > words)
-    list_many_ones(changed, words, places, [](size_t) {});
+    list_many_ones(changed, words, places, [] {});
   else if (count)
-    list_few_ones<2>(changed, words, places, [](size_t) {});
+    list_few_ones<2>(changed, words, places, [] {});
   for (size_t i = 64 * words; i < length; ++i)
     if (load<T>(base + i * sizeof(T)) != load<T>(next + i * sizeof(T))) places[count++] = uint16_t(i);
   return count;

@@ -57,6 +57,16 @@ struct Avx2 {
     const __m256i packed = _mm256_packs_epi16(as<__m256i>(a), as<__m256i>(b));
     return uint32_t(_mm256_movemask_epi8(_mm256_permute4x64_epi64(packed, 0b11011000)));
   }
+  template <class B>
+  static uint32_t signs_of_bytes(B v) {
+    return uint32_t(_mm256_movemask_epi8(as<__m256i>(v)));
+  }
+  template <class S>
+  static Vector<int8_t, width> saturate(const S (&v)[4]) {
+    const auto halves = [&v](int i) { return _mm256_packs_epi32(as<__m256i>(v[i]), as<__m256i>(v[i + 1])); };
+    const __m256i in_order = _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7);
+    return as<Vector<int8_t, width>>(_mm256_permutevar8x32_epi32(_mm256_packs_epi16(halves(0), halves(2)), in_order));
+  }
   template <class U>
   static bool has_lane_without(U v, uint32_t bits) {
     return signs((v & bits) == 0);

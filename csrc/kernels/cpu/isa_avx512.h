@@ -66,11 +66,6 @@ struct Avx512 {
     high = _mm512_mask_add_ps(high, mask, high, x);
     return mask;
   }
-  // A bit for each 16-bit lane in which a > b. It takes the place of signs_of_halves().
-  template <class H>
-  static uint32_t greater(H a, H b) {
-    return _mm512_cmpgt_epi16_mask(as<__m512i>(a), as<__m512i>(b));
-  }
 };
 
 }  // namespace

@@ -55,6 +55,19 @@ struct Neon {
     const uint16x8_t low = vandq_u16(as<uint16x8_t>(a), places), high = vandq_u16(as<uint16x8_t>(b), places);
     return vaddvq_u16(vorrq_u16(low, vshlq_n_u16(high, 8)));
   }
+  template <class B>
+  static uint32_t signs_of_bytes(B v) {
+    const uint8x16_t places = {1, 2, 4, 8, 16, 32, 64, 128, 1, 2, 4, 8, 16, 32, 64, 128};
+    const uint8x16_t bits = vandq_u8(as<uint8x16_t>(v), places);
+    return vaddvq_u16(as<uint16x8_t>(vzip1q_u8(bits, vextq_u8(bits, bits, 8))));
+  }
+  template <class S>
+  static Vector<int8_t, width> saturate(const S (&v)[4]) {
+    const auto halves = [&v](int i) {
+      return vqmovn_high_s32(vqmovn_s32(as<int32x4_t>(v[i])), as<int32x4_t>(v[i + 1]));
+    };
+    return as<Vector<int8_t, width>>(vqmovn_high_s16(vqmovn_s16(halves(0)), halves(2)));
+  }
   template <class U>
   static bool has_lane_without(U v, uint32_t bits) {
     return vminvq_u32(as<uint32x4_t>(U(v & bits))) == 0;

@@ -59,11 +59,27 @@ struct Scalar {
   // The same of two vectors of 16-bit lanes, each of which is all ones or 0.
   template <class H>
   static uint32_t signs_of_halves(H a, H b) {
-    const auto bits = [](H v) {
-      const auto bytes = as<uint64_t>(__builtin_convertvector(v, Vector<int8_t, 8>));
+    const auto bytes = [](H v) { return as<uint64_t>(__builtin_convertvector(v, Vector<int8_t, 8>)); };
+    return signs_of_bytes(Vector<uint64_t, width>{bytes(a), bytes(b)});
+  }
+  // The same of one vector of such bytes.
+  template <class B>
+  static uint32_t signs_of_bytes(B v) {
+    const auto bits = [](uint64_t bytes) {
       return uint32_t((bytes & 0x0101010101010101u) * 0x0102040810204080u >> 56);
     };
-    return bits(a) | bits(b) << 8;
+    const auto words = as<Vector<uint64_t, width>>(v);
+    return bits(words[0]) | bits(words[1]) << 8;
+  }
+  // Signed lanes, clamped to signed bytes.
+  template <class S>
+  static Vector<int8_t, width> saturate(const S (&v)[4]) {
+    int32_t wide[width];
+    int8_t bytes[width];
+    memcpy(wide, v, sizeof wide);
+    for (size_t i = 0; i < width; ++i)
+      bytes[i] = int8_t(wide[i] < INT8_MIN ? INT8_MIN : wide[i] > INT8_MAX ? INT8_MAX : wide[i]);
+    return load<Vector<int8_t, width>>(reinterpret_cast<const std::byte*>(bytes));
   }
   // Whether some lane has none of these bits.
   template <class U>

@@ -4,20 +4,30 @@
 #include "kernels/philox.h"
 #include "kernels/quantize.h"
 
+// gcc otherwise reorders the rounds' steps, which lengthens their dependency chains and costs a fifth of the speed.
+#if __has_cpp_attribute(gnu::optimize)
+#define PYCOLL_KEEP_ORDER [[gnu::optimize("no-tree-reassoc", "no-tree-ter"), gnu::flatten]]
+#else
+#define PYCOLL_KEEP_ORDER
+#endif
+
 namespace pycoll::kernels {
 namespace {
 
 // The words of successive elements, from how.index on. They are generated in batches of several vectors, because each
-// round of one vector waits for a multiplication. A block is in the low halves of 64-bit lanes.
+// round of one vector waits for a multiplication.
 template <class Isa>
 class PhiloxWords {
  public:
-  static constexpr size_t kVectors = Isa::width == 64 ? 4 : 2, kBatch = kVectors * Isa::width / 2;
+  static constexpr size_t kVectors = 4, kBatch = kVectors * Isa::width;
 
   explicit PhiloxWords(const Quantizer& how)
-      : step_(how.step), stream_(how.stream), block_(how.index / kBatch * (kBatch / 4)), taken_(how.index % kBatch) {
+      : step_(uint32_t(how.step)),
+        stream_(how.stream),
+        block_(how.index / kBatch * (kBatch / 4)),
+        taken_(how.index % kBatch) {
     for (uint32_t round = 0; round < kRounds; ++round)
-      for (int i = 0; i < 2; ++i) keys_[round][i] = splat<Wide>(uint32_t(how.seed >> 32 * i) + round * kPhiloxWeyl[i]);
+      for (int i = 0; i < 2; ++i) keys_[round][i] = splat<Words>(uint32_t(how.seed >> 32 * i) + round * kPhiloxWeyl[i]);
   }
 
   // The next `count` words, at most kMostBlock, which are valid until the next call. Calls before_batch(i) with
@@ -36,49 +46,64 @@ class PhiloxWords {
   }
 
  private:
+  using Words = Vector<uint32_t, Isa::width>;
   using Wide = Vector<uint64_t, Isa::width>;
-  static constexpr size_t kRounds = 10, kBlocks = Isa::width / 8;
+  static constexpr size_t kRounds = 10, kBlocks = Isa::width / 4;
 
-  template <size_t... half>
-  static Wide swap_halves(Wide v, std::index_sequence<half...>) {
-    const auto halves = as<Vector<uint32_t, Isa::width>>(v);
-    return as<Wide>(__builtin_shufflevector(halves, halves, (half ^ 1)...));
+  // In every four lanes, these elements of the eight that a and b have there. x86 has such shuffles only for floats.
+  template <size_t... from>
+  static Words pick(auto a, auto b) {
+    return [&]<size_t... lane>(std::index_sequence<lane...>) {
+      using F = Vector<float, Isa::width>;
+      constexpr size_t first[] = {(from / 4 * kBlocks + from % 4)...};
+      return as<Words>(__builtin_shufflevector(as<F>(a), as<F>(b), (lane / 4 * 4 + first[lane % 4])...));
+    }(std::make_index_sequence<kBlocks>());
   }
 
+  // The middle two of every four lanes come out swapped. Words 2 and 3 are kept in that order, so no round undoes it.
+  struct Product {
+    Words high, low;
+    Product(Words x, uint32_t factor) {
+      const Wide even = Isa::multiply_low(as<Wide>(x), splat<Wide>(factor));
+      const Wide odd = Isa::multiply_low(Wide(as<Wide>(x) >> 32), splat<Wide>(factor));
+      high = pick<1, 3, 5, 7>(even, odd), low = pick<0, 2, 4, 6>(even, odd);
+    }
+  };
+
   // Batches are aligned, so their blocks differ only in the first word of the counter, and the vectors share half of
-  // the first two rounds. Even lanes have the first half of a vector's blocks, which makes the last shuffles cheap.
+  // the first two rounds. Blocks are assigned to lanes so that transposing every four lanes puts the words in order.
   template <size_t... lane>
-  void generate(std::byte* to, std::index_sequence<lane...>) const {
-    constexpr auto halves = std::make_index_sequence<2 * kBlocks>();
-    const Wide by_a = splat<Wide>(kPhiloxFactor[0]), by_b = splat<Wide>(kPhiloxFactor[1]);
-    Wide c0[kVectors], c1[kVectors], c2[kVectors], c3[kVectors];
+  PYCOLL_KEEP_ORDER void generate(std::byte* to, std::index_sequence<lane...>) const {
+    Words c0[kVectors], c1[kVectors], c2[kVectors], c3[kVectors];
 #pragma GCC unroll 4
     for (size_t v = 0; v < kVectors; ++v) {
-      c0[v] = Wide{(v * kBlocks + lane / 2 + lane % 2 * kBlocks / 2)...} + block_;
-      c1[v] = splat<Wide>(block_ >> 32), c2[v] = splat<Wide>(step_), c3[v] = splat<Wide>(stream_);
+      c0[v] = Words{uint32_t(v * kBlocks + lane % 4 * kBlocks / 4 + lane / 4)...} + uint32_t(block_);
+      c1[v] = splat<Words>(uint32_t(block_ >> 32)), c2[v] = splat<Words>(step_), c3[v] = splat<Words>(stream_);
     }
 #pragma GCC unroll 10
     for (size_t round = 0; round < kRounds; ++round) {
-      // The last round leaves words 1 and 3 in the upper halves of c0 and c2.
-      const uint64_t mixed = round + 1 < kRounds ? UINT64_MAX : UINT32_MAX;
 #pragma GCC unroll 4
       for (size_t v = 0; v < kVectors; ++v) {
-        const Wide a = Isa::multiply_low(c0[v], by_a), b = Isa::multiply_low(c2[v], by_b);
-        c0[v] = swap_halves(b, halves) ^ (c1[v] & mixed) ^ keys_[round][0];
-        c2[v] = swap_halves(a, halves) ^ (c3[v] & mixed) ^ keys_[round][1];
-        c1[v] = b, c3[v] = a;
+        const Product a(c0[v], kPhiloxFactor[0]), b(c2[v], kPhiloxFactor[1]);
+        c0[v] = b.high ^ (c1[v] ^ keys_[round][0]);
+        c2[v] = a.high ^ (c3[v] ^ keys_[round][1]);
+        c1[v] = b.low, c3[v] = a.low;
       }
     }
 #pragma GCC unroll 4
-    for (size_t v = 0; v < kVectors; ++v, to += 2 * Isa::width) {
-      store(to, __builtin_shufflevector(c0[v], c2[v], (lane % 2 ? kBlocks + lane - 1 : lane)...));
-      store(to + Isa::width, __builtin_shufflevector(c0[v], c2[v], (lane % 2 ? kBlocks + lane : lane + 1)...));
+    for (size_t v = 0; v < kVectors; ++v, to += 4 * Isa::width) {
+      const Words front01 = pick<0, 4, 1, 5>(c0[v], c1[v]), front23 = pick<2, 6, 3, 7>(c0[v], c1[v]);
+      const Words back02 = pick<0, 4, 1, 5>(c2[v], c3[v]), back13 = pick<2, 6, 3, 7>(c2[v], c3[v]);
+      store(to, pick<0, 1, 4, 5>(front01, back02));
+      store(to + Isa::width, pick<2, 3, 4, 5>(front01, back13));
+      store(to + 2 * Isa::width, pick<0, 1, 6, 7>(front23, back02));
+      store(to + 3 * Isa::width, pick<2, 3, 6, 7>(front23, back13));
     }
   }
 
-  Wide keys_[kRounds][2];
+  Words keys_[kRounds][2];
   uint32_t words_[kMostBlock + kBatch];
-  const uint64_t step_, stream_;
+  const uint32_t step_, stream_;
   uint64_t block_;  // the first of the next batch
   size_t taken_, filled_ = 0;
 };

@@ -42,18 +42,18 @@ struct Fed {
   Fed from(size_t i) const { return {in + i, residual + i}; }
 };
 
-// Traffic l becomes lane (l + by) % lanes.
+// Lanes l and l ^ by change places, which mostly needs no slow shuffle across the halves of a register.
 template <int by, class V, size_t... lane>
-V rotate(V v, std::index_sequence<lane...>) {
-  return __builtin_shufflevector(v, v, ((lane + by) % sizeof...(lane))...);
+V exchange(V v, std::index_sequence<lane...>) {
+  return __builtin_shufflevector(v, v, (lane ^ by)...);
 }
-// combine(... combine(v, v rotated by half of the lanes) ..., by 1): lane 0 holds all.
+// combine(... combine(v, v exchanged by half of the lanes) ..., by 1): lane 0 holds all.
 template <int by, class V, class Combine>
 LaneOf<V> fold(V v, Combine combine) {
   if constexpr (by == 0) {
     return v[0];
   } else {
-    return fold<by / 2>(combine(v, rotate<by>(v, std::make_index_sequence<sizeof(V) / sizeof(v[0])>())), combine);
+    return fold<by / 2>(combine(v, exchange<by>(v, std::make_index_sequence<sizeof(V) / sizeof(v[0])>())), combine);
   }
 }
 

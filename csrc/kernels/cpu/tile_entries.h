@@ -1,4 +1,4 @@
-// The entries of a tile, and the steps of choosing them that tile_select.h and tile_filter.h share.
+// The entries of a tile, and the exact cutoff among the few elements that tile_select.h cannot tell apart.
 // In an anonymous namespace, and nothing from std is called, as reduce_body.h says why.
 #pragma once
 #include "kernels/cpu/quantize_body.h"
@@ -20,29 +20,47 @@ struct alignas(64) Entries {
   TileValues values;
   size_t count;
 
-  void scatter(float* x) const {
+  void gather(const float* x) {
 #pragma GCC unroll 8
-    for (size_t i = 0; i < count; ++i) x[positions[i]] = values[i];
+    for (size_t i = 0, end = count; i < end; ++i)
+      store(bytes_at(values + i), load<uint32_t>(bytes_at(x + positions[i])));
+  }
+  void scatter(float* x) const {
+    for_places(positions, count, [&](size_t i, size_t place) { x[place] = values[i]; });
+  }
+  // If any element of the tile is not finite, one of the largest is not.
+  bool has_non_finite() const {
+    int32_t most = 0;
+    for (size_t i = 0; i < count; ++i) {
+      const int32_t size = as<int32_t>(values[i]) & INT32_MAX;
+      most = size > most ? size : most;
+    }
+    return most >= 0x7f800000;
   }
 };
 
-// Fetches a line of the next tile into the second-level cache.
+// Fetches the next tile while this one is encoded. Every step asks for a few lines, so that memory stays busy: a
+// processor stalls on a long burst of prefetches, or drops them.
 template <bool feedback>
 struct Prefetcher {
-  const float *in, *residual;
-  [[gnu::always_inline]] void operator()(size_t line) const {
-    __builtin_prefetch(in + line * kLineFloats, 0, 2);
-    if constexpr (feedback) __builtin_prefetch(residual + line * kLineFloats, 0, 2);
+  const float *in = nullptr, *residual = nullptr;
+  size_t at = 0, end = 0;
+
+  [[gnu::always_inline]] void operator()(size_t lines) {
+    if (at + lines * kLineFloats > end) return;
+#pragma GCC unroll 16
+    for (size_t i = 0; i < lines; ++i, at += kLineFloats) {
+      __builtin_prefetch(in + at);
+      if constexpr (feedback) __builtin_prefetch(residual + at);
+    }
+  }
+  void finish() {
+    while (at + kLineFloats <= end) (*this)(1);
   }
 };
+inline constexpr size_t kBurst = 8;  // lines that are prefetched between two steps
 
 inline constexpr int kFew = 32;  // elements that are quicker to compare than to tell apart by another pass
-
-// Adds 1 to the lanes of `counts` in which a > b.
-template <class V>
-void count_greater(V& counts, V a, V b) {
-  counts = sizeof(V) == 64 ? (a > b ? counts + 1 : counts) : counts - (a > b);
-}
 
 template <class V>
 int total(V v) {
@@ -71,7 +89,7 @@ Cutoff cutoff_by_rank(int32_t* sizes, size_t count, int missing) {
   Sizes ranks[vectors] = {}, size = splat<Sizes>(INT32_MAX), ties = size;
   for (size_t i = 0; i < count; ++i) {
 #pragma GCC unroll 8
-    for (size_t v = 0; v < vectors; ++v) count_greater(ranks[v], splat<Sizes>(sizes[i]), vector(v));
+    for (size_t v = 0; v < vectors; ++v) ranks[v] -= splat<Sizes>(sizes[i]) > vector(v);
   }
 #pragma GCC unroll 8
   for (size_t v = 0; v < vectors; ++v) {
@@ -79,6 +97,28 @@ Cutoff cutoff_by_rank(int32_t* sizes, size_t count, int missing) {
     ties = ranks[v] < missing ? least(ties, missing - ranks[v]) : ties;
   }
   return {fold<kLanes<Isa> / 2>(size, least), fold<kLanes<Isa> / 2>(ties, least)};
+}
+
+// For any number of magnitudes. Before each step, enough of them are above `low`, and too few above `high`.
+template <class Isa>
+Cutoff cutoff_by_bisection(int32_t* sizes, size_t count, int missing) {
+  using Sizes = Vector<int32_t, Isa::width>;
+  if (int(count) <= missing) return {0, 0};
+  int32_t low = INT32_MAX, high = 0;
+  for (size_t i = 0; i < count; ++i) low = sizes[i] < low ? sizes[i] : low, high = sizes[i] > high ? sizes[i] : high;
+  --low;
+  store(bytes_at(sizes + count), Sizes{});
+  int ties = missing;
+  while (high - low > 1) {
+    const int32_t middle = low + (high - low) / 2;
+    Sizes counts{};
+    for (size_t i = 0; i < count; i += kLanes<Isa>) counts -= load<Sizes>(bytes_at(sizes + i)) > middle;
+    const int found = total(counts);
+    low = found >= missing ? middle : low;
+    high = found <= missing ? middle : high;
+    ties = found <= missing ? missing - found : ties;
+  }
+  return {high, ties};
 }
 
 }  // namespace tiled

@@ -1,7 +1,7 @@
 // The positions of a tile's entries over one instruction set, Isa: a bitmap, or the code of Elias and Fano, whose low
 // bits lie in one string for each of them. In an anonymous namespace, as reduce_body.h says why.
 #pragma once
-#include "kernels/cpu/bit_string.h"
+#include "kernels/cpu/bit_places.h"
 #include "kernels/cpu/grid.h"
 #include "kernels/tile_layout.h"
 
@@ -19,22 +19,26 @@ void write_elias_fano(const TileRecord& record, const uint16_t* positions, size_
   constexpr size_t lanes = Isa::width / 2;
   const uint32_t low_bits = record.low_bits;
   const auto halves_at = [](const uint16_t* at) { return load<Halves>(bytes_at(at)); };
-  // A number for each mark at first: to set bits of one word, each entry would wait for the one before.
-  alignas(Halves) uint16_t marks[kMostTile], marked[kMostTile / 4];
-  memset(marks, 0, (record.mark_bits + kGroup) * sizeof(uint16_t));
+  // A byte for each mark at first: to set bits of one word, each entry would wait for the one before.
+  alignas(Halves) int8_t marks[kMostTile];
+  alignas(Halves) uint16_t marked[kMostTile / 4];
+  memset(marks, 0, record.mark_bits + kGroup);
   Halves index = iota<Halves>();
   for (size_t i = 0; i < count; i += lanes, index += lanes)
     store(bytes_at(marked + i), Halves((halves_at(positions + i) >> low_bits) + index));
-#pragma GCC unroll 8
-  for (size_t i = 0; i < count; ++i) marks[marked[i]] = 1;
+  for_places(marked, count, [&](size_t, size_t place) { marks[place] = -1; });
   for (uint32_t bit = 0; bit < low_bits; ++bit) {
     const Halves mask = splat<Halves>(int16_t(1 << bit));
     writer.append_words(record.entries, [&](size_t i) {
       return bits_above<Isa>([&](size_t j) { return halves_at(positions + i + j) & mask; }, 0);
     });
   }
-  writer.append_words(record.mark_bits,
-                      [&](size_t i) { return bits_above<Isa>([&](size_t j) { return halves_at(marks + i + j); }, 0); });
+  writer.append_words(record.mark_bits, [&](size_t i) {
+    uint32_t bits = 0;
+    for (size_t j = 0; j < 32; j += Isa::width)
+      bits |= Isa::signs_of_bytes(load<Vector<int8_t, Isa::width>>(bytes_at(marks + i + j))) << j;
+    return bits;
+  });
 }
 
 // The marks of a record, as whole words.
@@ -59,7 +63,7 @@ template <class Isa>
 size_t read_positions(const TileRecord& record, const std::byte* bits, const Marks& marks, Positions& positions) {
   using Halves = Vector<uint16_t, Isa::width>;
   constexpr size_t lanes = Isa::width / 2;
-  const size_t count = list_ones(marks.word, marks.words, record.entries, positions, [](size_t) {});
+  const size_t count = list_ones<Isa>(marks.word, marks.words, record.entries, positions, [] {});
   if (record.low_bits == 0) return count;
   store(bytes_at(positions + count), Halves{});
   const Halves own_bit = splat<Halves>(1) << iota<Halves>();

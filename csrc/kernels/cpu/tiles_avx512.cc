@@ -1,11 +1,11 @@
 #if defined(__AVX512F__) && defined(__AVX512BW__) && defined(__AVX512VL__) && defined(__AVX512DQ__)
-#include "kernels/cpu/tile_filter.h"
-#include "kernels/cpu/tiles_body.h"
+#include "kernels/cpu/isa_avx512.h"
+#include "kernels/cpu/two_bits_body.h"
 
 namespace pycoll::kernels {
 
 const TilesEncoder* avx512_tiles_encoder() {
-  static constexpr TilesEncoder encoder = {tiled::encode<Avx512, tiled::Filter>};
+  static constexpr TilesEncoder encoder = {tiled::encode_dense<Avx512>};
   return &encoder;
 }
 

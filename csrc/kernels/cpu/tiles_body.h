@@ -59,22 +59,28 @@ void read_values(const TileRecord& record, float* values, size_t count, const st
   }
 }
 
-template <class Isa, template <class, bool> class Selection, bool feedback>
+template <class Isa, bool feedback>
 void encode_largest(const TileRun& run, const float* in, float* residual, std::byte* records) {
   const TileRecord record = run.record;
-  Selection<Isa, feedback> selector(record);
+  Selector<Isa, feedback> selector(record);
   Entries entries;
   auto& [chosen, positions, values, count] = entries;
   RecordBytes bits;
   for (size_t t = 0; t < run.tiles; ++t) {
     float* const lost = feedback ? residual + t * record.length : nullptr;
-    selector.read(in + t * record.length, lost, t + 1 < run.tiles ? record.length : 0);
-    selector.choose(entries);
+    selector.choose(in + t * record.length, lost, t + 1 < run.tiles ? record.length : 0, entries);
+    const bool has_non_finite = feedback && entries.has_non_finite();
+    if (has_non_finite) {
+      for (size_t i = 0; i < record.length; ++i) lost[i] = canonical(lost[i]);
+      selector.choose_again(entries);
+    }
     for (size_t i = count; i < record.entries + kGroup; i += kGroup) {
       memset(values + i, 0, kGroup * sizeof(float));
       memset(positions + i, 0, kGroup * sizeof(uint16_t));
     }
+    selector.prefetch(kBurst);
     write_values<Isa>(record, values, count, bits);
+    selector.prefetch(kBurst);
     BitWriter writer(bits, record.lows);
     if (record.low_bits) {
       write_elias_fano<Isa>(record, positions, count, writer);
@@ -82,18 +88,19 @@ void encode_largest(const TileRun& run, const float* in, float* residual, std::b
       writer.append(bytes_at(chosen), record.mark_bits);
     }
     memcpy(records + t * record.bytes, bits, record.bytes);
+    selector.prefetch.finish();
     if constexpr (feedback) {
-      selector.scatter(entries, lost);
-      if (!selector.has_non_finite()) continue;
+      entries.scatter(lost);
+      if (!has_non_finite) continue;
       for (size_t i = 0; i < record.length; ++i) lost[i] = lost[i] - lost[i] == 0 ? lost[i] : 0;
     }
   }
 }
 
-template <class Isa, template <class, bool> class Selection = Selector>
+template <class Isa>
 void encode(const TileRun& run, const float* in, float* residual, std::byte* records) {
   if (run.record.mark_bits == 0) return encode_dense<Isa>(run, in, residual, records);
-  (residual ? encode_largest<Isa, Selection, true> : encode_largest<Isa, Selection, false>)(run, in, residual, records);
+  (residual ? encode_largest<Isa, true> : encode_largest<Isa, false>)(run, in, residual, records);
 }
 
 // Record t where kSpare bytes may be read behind it: in place, or near the end in `copy`.

@@ -25,8 +25,7 @@ const TilesTable* scalar_tiles_table();
 const TilesTable* neon_tiles_table();
 const TilesTable* avx2_tiles_table();
 
-// It takes the tiles that send every element, and those whose length is a multiple of kFilteredTile.
-inline constexpr size_t kFilteredTile = 512;
+// It takes only the tiles that send every element.
 const TilesEncoder* avx512_tiles_encoder();
 
 }  // namespace pycoll::kernels
