@@ -38,8 +38,8 @@ def load(path):
     return torch.load(path, weights_only=False)  # Some samples have NumPy arrays.
 
 
-def assert_close(got, wanted):
-    np.testing.assert_allclose(got, wanted, rtol=1e-5, atol=1e-6)
+def assert_close(got, wanted, atol=1e-6):
+    np.testing.assert_allclose(got, wanted, rtol=1e-5, atol=atol)
 
 
 def in_processes(body):
@@ -68,7 +68,8 @@ def resume(comm, name, saved):
         training = Training(name, comm, own["parameters"])
         training.keeper.load_state_dict(deepcopy(state))
         lost = arrays_in(own["state"]) - arrays_in(training.keeper.state_dict())
-        assert_close(training.finish(), own["later"])
+        # Newton-Schulz iterations amplify the rounding of matrix products, which differs between CPU vendors.
+        assert_close(training.finish(), own["later"], atol=1e-4 if name.startswith("sparseloco") else 1e-6)
         assert not lost
 
 
