@@ -30,6 +30,7 @@ from harness.command import exit_on_sigterm, parser_with_json, say, sizes
 from harness.document import write
 
 from pycoll import InvalidArgument
+from pycoll.cli.values import count
 
 # Variables that change pycoll's speed. The file names those that were set.
 TUNING = (
@@ -61,6 +62,7 @@ def parse(words: list[str] | None) -> argparse.Namespace:
     add("--arrays", type=some_of(ARRAYS), help=f"some of {', '.join(ARRAYS)} (default: all; for MPICH, the first)")
     add("--sizes", type=sizes, help="sizes in bytes, such as 8,10000,1M (default: 8 to 64M; fewer for torch)")
     add("--seconds", type=seconds, default=0.1, help="approximate time per library and cell")
+    add("--runs", type=count, default=1, help="number of runs; each cell reports its median ratio")
     add("--mpich", type=Path, default=ROOT / ".venv-mpich", metavar="FOLDER", help="the environment that has MPICH")
     add("--times", action="store_true", help="print microseconds in place of ratios")
     add("--plot", type=Path, metavar="FILE", help="draw the heat map")
@@ -87,7 +89,7 @@ def measure(arguments: argparse.Namespace) -> dict[str, Any]:
         "failures": [],
         "results": [],
     }
-    for name in arguments.settings:
+    for name in arguments.settings * arguments.runs:
         setting = SETTINGS[name]
         for mpi, beside in ((open_mpi, ("openmpi", "gloo")), (mpich, ("mpich",))):
             peers = [peer for peer in beside if peer in chosen and peer in setting.peers]

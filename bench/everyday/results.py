@@ -95,7 +95,7 @@ def bytes_name(nbytes: int) -> str:
 
 
 def comparisons_of(results: Sequence[dict[str, Any]]) -> list[Comparison]:
-    found: dict[tuple[str, str], list[Ratio]] = {}
+    found: dict[tuple[str, str], dict[tuple[str, int, str], list[Ratio]]] = {}
     for result in results:
         cell, ours = (result["arrays"], result["bytes"], result["call"]), result["pycoll"]
         for peer in PEERS.keys() & result.keys():
@@ -106,9 +106,15 @@ def comparisons_of(results: Sequence[dict[str, Any]]) -> list[Comparison]:
                 ratio = Ratio(*cell, None, "cannot")
             else:
                 ratio = Ratio(*cell, theirs["us"] / ours["us"], "", ours["us"], theirs["us"])
-            found.setdefault((result["setting"], peer), []).append(ratio)
+            found.setdefault((result["setting"], peer), {}).setdefault(cell, []).append(ratio)
     order = sorted(found, key=lambda key: (list(SETTINGS).index(key[0]), list(PEERS).index(key[1])))
-    return [Comparison(*key, found[key]) for key in order]
+    return [Comparison(*key, [_median(runs) for runs in found[key].values()]) for key in order]
+
+
+def _median(runs: list[Ratio]) -> Ratio:
+    """The lower median of a cell's runs, unless one of them has a remark."""
+    ordered = sorted(runs, key=lambda run: run.value or 0)
+    return ordered[0] if ordered[0].remark else ordered[(len(runs) - 1) // 2]
 
 
 def faults_of(document: dict[str, Any]) -> list[str]:

@@ -12,6 +12,7 @@ from everyday import launch
 from everyday.buffers import PERIOD, allocate
 from everyday.libraries import Pycoll, Unsupported
 from everyday.plan import CALLS, SETTINGS, Cell
+from everyday.results import comparisons_of
 from everyday.timing import Timer
 from support.launch import run_forked
 
@@ -131,6 +132,15 @@ def test_targets_decide_the_status(tmp_path, capsys, peers, status, words):
 def test_another_file_is_refused(tmp_path, capsys, changes, words):
     assert ordinary.main(stored(tmp_path, [], **changes)) == 2
     assert words in capsys.readouterr().err
+
+
+def test_a_cell_reports_the_median_of_its_runs_but_hides_no_wrong_one():
+    cell = {"setting": "tcp", "arrays": "numpy-float32", "bytes": 8, "call": "reduce"}
+    times = [(1, 9), (10, 20), (4, 2)]
+    runs = [cell | {"pycoll": {"us": ours, "wrong": False}, "gloo": {"us": theirs}} for ours, theirs in times]
+    assert [ratio.value for ratio in comparisons_of(runs)[0].ratios] == [2]
+    runs[0]["pycoll"]["wrong"] = True
+    assert [ratio.text for ratio in comparisons_of(runs)[0].ratios] == ["WRONG"]
 
 
 def test_the_heat_map_is_drawn(tmp_path):
