@@ -76,6 +76,9 @@ class TlsStream:
     def _explained(self, call: Callable[..., T], *given: Any) -> T:
         try:
             return call(*given)
+        except TimeoutError as error:
+            # The kernel has ended the connection, and TLS repeats that error. Callers retry after a TimeoutError.
+            raise ConnectionAbortedError(*error.args) from None
         except OSError:
             reason, sentence = self._tls.failure()
             if reason:
