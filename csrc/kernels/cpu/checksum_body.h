@@ -1,5 +1,6 @@
 // The sum of checksum.h over one instruction set, Isa. In an anonymous namespace, as reduce_body.h says why.
 #pragma once
+#include "core/prefetch.h"
 #include "kernels/cpu/vector.h"
 
 namespace pycoll::kernels {
@@ -20,8 +21,10 @@ uint32_t mixed_sum(const std::byte* part, size_t bytes, uint32_t first) {
   using U = Vector<uint32_t, Isa::width>;
   constexpr uint32_t lanes = Isa::width / 4;
   U sums{}, places = (iota<U>() + first) * kGolden;
+  const size_t ahead = prefetch_distance(bytes);
   size_t at = 0;
   for (; at + Isa::width <= bytes; at += Isa::width, places += lanes * kGolden) {
+    __builtin_prefetch(part + at + ahead);
     sums += fmix32<U>(load<U>(part + at) + places);
   }
   uint32_t sum = 0, place = places[0];
