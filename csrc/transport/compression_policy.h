@@ -34,6 +34,7 @@ class CompressionPolicy {
 
   // Bytes a second that went to all peers together. The peak fades slowly, since pauses between calls hide it.
   void record_throughput(double rate) { throughput_ = std::max(rate, 0.8 * throughput_); }
+  double throughput() const { return throughput_; }
 
  private:
   static constexpr double kBothWays = 1.5;      // A rank usually decodes as much as it encodes, and twice as fast.

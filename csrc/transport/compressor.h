@@ -23,6 +23,8 @@ class Compressor {
   }
   // link_rate: bytes a second to the chunk's receiver, or infinity if that is not known.
   bool should_compress(size_t bytes, double link_rate);
+  // Bytes a second that have lately gone to all peers together.
+  double throughput() const { return policy_.throughput(); }
   // The result is empty if the chunk does not shrink. It is valid until this thread's next call.
   ConstBytes compress(ConstBytes chunk);
 

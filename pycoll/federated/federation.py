@@ -19,6 +19,7 @@ from ..arguments import check_whole
 from ..comm import Communicator, init
 from ..comm.internal import disable_default_compression
 from ..deprecated import comm_was_first
+from ..environment.settings import lossless_mode
 from ..errors import InvalidArgument
 from ..logger import log
 from ..messages.agreement import agreement
@@ -84,6 +85,7 @@ class Federation:
         self._comm: Any = comm
         self.parties = list(deployment.parties) if isinstance(deployment, Server) else []
         if deployment:
+            lossless_mode()  # A wrong value would otherwise end each connection without a message.
             self._prepare(clients, len(self.parties) or 1)
             self._rank, self._size, self._server, self.is_server = 0, 1, 0, bool(self.parties)
         else:

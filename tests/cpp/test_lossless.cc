@@ -145,10 +145,17 @@ TEST("a sender compresses only while that saves time") {
 
 TEST("a link's rate ignores outliers and follows a change") {
   tcp::LinkRate rate;
-  rate.add(1e3, 0, 0);
-  CHECK(rate.get() == HUGE_VAL);
-  for (int i = 0; i < 40; ++i) rate.add(i % 4 ? 1e7 : 1e10, 0, 0);
+  constexpr uint64_t sent = 1 << 20;
+  rate.add(1e3, sent, 100, 0);
+  rate.add(1e5, sent, sent, 0);
+  CHECK(rate.get() == HUGE_VAL, "the first sample was of a header");
+  tcp::LinkRate fast = rate;
+  fast.add(3e8, sent, sent, 0);
+  CHECK(fast.get() == HUGE_VAL, "slow start");
+  rate.add(1e5, sent, sent, 0);
+  CHECK(rate.get() == 1e5, "two low samples are enough");
+  for (int i = 0; i < 40; ++i) rate.add(i % 4 ? 1e7 : 1e10, sent, sent, 0);
   CHECK(rate.get() == 1e7);
-  for (int i = 0; i < 25; ++i) rate.add(1e9, 0, 0);
+  for (int i = 0; i < 25; ++i) rate.add(1e9, sent, sent, 0);
   CHECK(rate.get() == 1e9);
 }

@@ -85,8 +85,9 @@ def test_a_federation_compresses_only_if_asked():
 @needs_mpi
 @pytest.mark.mpi
 def test_mpi_compresses_on_a_slow_link():
+    """The array is so short that all of it travels with the call's header."""
     program = (
-        "import numpy, pycoll; comm = pycoll.init(); assert (comm.allreduce(numpy.ones(10**6)) == 2).all(); "
+        "import numpy, pycoll; comm = pycoll.init(); assert (comm.allreduce(numpy.ones(7000)) == 2).all(); "
         "assert comm.transport == 'mpi' and comm.stats()['saved_bytes'] > 0"
     )
     with Hosts(2, "100mbit") as hosts:
@@ -94,10 +95,12 @@ def test_mpi_compresses_on_a_slow_link():
     assert result.returncode == 0, result
 
 
-def test_an_unknown_mode_is_refused(monkeypatch):
+def test_an_unknown_mode_is_refused(monkeypatch, tmp_path):
     monkeypatch.setenv("PYCOLL_LOSSLESS", "zstd")
     refusal = Settings.from_environment().refusal
     assert "PYCOLL_LOSSLESS" in refusal and "zstd" in refusal and "auto" in refusal
+    with pytest.raises(pycoll.InvalidArgument, match="PYCOLL_LOSSLESS"):
+        federated.Federation(Sines(), deployment=federated.Party("127.0.0.1:1", tmp_path))
 
 
 @pytest.mark.parametrize("mode", ["", "on"])

@@ -92,14 +92,16 @@ void MpiQueue::send_piece() {
   const bool carries = first.is_header && may_be_header(first) && next_ + 1 < transfers_.size() &&
                        !transfers_[next_ + 1]->memory.empty();
   const Bytes header = carries ? begin_part(first.memory.size()) : Bytes();
+  const bool is_staged = !transfers_[next_]->in_place;
   const Bytes part = begin_part(carries ? carried_bytes(*transfers_[next_]) : next_piece_bytes(first));
   MpiPiece piece = first.in_place ? MpiPiece{nullptr, part.size()} : link_.buffers().take(part.size(), header.size());
   piece.header = header.size();
   std::byte* const data = piece.buffer ? piece.buffer.get() : part.data();
   std::ranges::copy(header, data);
   ConstBytes payload;
-  if (piece.buffer && !carries && compression_.considers(part.size()) &&
-      compression_.should_compress(part.size(), link_rate_))
+  // Latency or a busy core can make the probed rate far too low.
+  if (is_staged && compression_.considers(part.size()) &&
+      compression_.should_compress(part.size(), std::max(link_rate_, compression_.throughput())))
     payload = compression_.compress(part);
   if (payload.empty()) payload = part;
   if (piece.buffer) copy_into(data + piece.header, payload.data(), payload.size(), Stores::ordinary);
@@ -173,8 +175,11 @@ void MpiQueue::deliver(const std::byte* data, size_t bytes) {
 
 void MpiQueue::deliver_carried() {
   const size_t wanted = carried_bytes(*transfers_.front());
-  if (wanted == carried_size_) {
-    deliver(carried_.buffer.get() + carried_.bytes, begin_part(wanted).size());
+  const ConstBytes got(carried_.buffer.get() + carried_.bytes, carried_size_);
+  const bool is_decoded =
+      got.size() < wanted && kernels::lossless::decompress(got, transfers_.front()->memory.first(wanted));
+  if (is_decoded || got.size() == wanted) {
+    deliver(is_decoded ? nullptr : got.data(), begin_part(wanted).size());
   } else {
     missing_ = wanted - std::min(wanted, carried_size_);
     error_ = missing_ ? MPI_ERR_COUNT : MPI_ERR_TRUNCATE;

@@ -16,29 +16,33 @@ class LinkRate {
   // sent: bytes so far. The kernel has no new rate until more of them have been acknowledged. A sender that
   // compresses may leave the link idle for a while and then sees only bursts, so its samples span a longer time.
   bool is_due(uint64_t sent, double now, bool compresses) const {
-    return sent - sent_ >= kBytes && now - sampled_ >= (compresses ? 16 : 1) * kInterval;
+    return sent - sent_ >= kBytes && now - sampled_ >= (compresses && count_ >= kSettled ? 16 : 1) * kInterval;
   }
-  // rate: 0 if the kernel has none.
-  void add(double rate, uint64_t sent, double now) {
+  // rate: 0 if the kernel has none. arrived: bytes so far. The first of them show only the latency.
+  void add(double rate, uint64_t sent, uint64_t arrived, double now) {
     sent_ = sent;
     sampled_ = now;
-    if (rate <= 0) return;
+    if (rate <= 0 || arrived < kBytes) return;
     samples_[count_++ % samples_.size()] = rate;
     const size_t count = std::min(count_, samples_.size());
+    if (count < 2) return;
+    // Slow start makes a fast link look slow, so the first few samples count only if most of them are very low.
+    const size_t place = count < kSettled ? count / 2 : count / 3;
     auto sorted = samples_;
-    std::nth_element(sorted.begin(), sorted.begin() + count / 3, sorted.begin() + count);
-    if (count >= kFewest) rate_ = sorted[count / 3];
+    std::nth_element(sorted.begin(), sorted.begin() + place, sorted.begin() + count);
+    rate_ = count >= kSettled || sorted[place] < kSlow ? sorted[place] : kUnknown;
   }
 
  private:
   static constexpr uint64_t kBytes = 64 << 10;
   static constexpr double kInterval = 0.001;  // At this many seconds, the system call costs a fast link 0.1 %.
-  static constexpr size_t kFewest = 5;
+  static constexpr size_t kSettled = 6;
+  static constexpr double kSlow = 150e6, kUnknown = std::numeric_limits<double>::infinity();  // bytes a second
 
   std::array<double, 31> samples_{};
   size_t count_ = 0;
   uint64_t sent_ = 0;
-  double sampled_ = 0, rate_ = std::numeric_limits<double>::infinity();
+  double sampled_ = 0, rate_ = kUnknown;
 };
 
 }  // namespace pycoll::tcp

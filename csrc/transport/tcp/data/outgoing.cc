@@ -201,7 +201,8 @@ double Outgoing::link_rate() {
   if (const double now = Deadline::now(); link_rate_.is_due(sent, now, compresses_)) {
     // One stream stands for all that are in use, since there may be dozens.
     const size_t used = keeps_ ? streams_.size() : spread_;
-    link_rate_.add(streams_[sampled_++ % used]->progress().delivery_rate * double(used), sent, now);
+    const Progress one = streams_[sampled_++ % used]->progress();
+    link_rate_.add(one.delivery_rate * double(used), sent, one.arrived * used, now);
   }
   return link_rate_.get();
 }
