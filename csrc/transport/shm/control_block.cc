@@ -2,7 +2,6 @@
 
 #include <linux/futex.h>
 #include <sched.h>
-#include <sys/resource.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
@@ -31,26 +30,6 @@ constexpr int kYields = 1000;
 // in place of yielding.
 constexpr double kSlowYield = 0.001, kSleeps = 0.1;
 constexpr int kSlowScore = 3, kScoreLimit = 15;
-
-// Adaptive spinning. A peer that shares its core with another program is preempted for a time slice again and again.
-// Sleeping through these gaps leaves this core idle and adds a wake-up to each. So a thread spins for a slice if its
-// last long wait ended within one, unless it has been preempted since: then something else needs its core.
-class LongWait {
- public:
-  ~LongWait() { last_was_short_ = Deadline::now() < end_; }
-  double spins_until() const {
-    rusage usage{};
-    getrusage(RUSAGE_THREAD, &usage);
-    const bool preempted = std::exchange(preemptions_, usage.ru_nivcsw) != usage.ru_nivcsw;
-    return last_was_short_ && !preempted ? end_ : 0;
-  }
-
- private:
-  static constexpr double kSlice = 0.005;  // seconds: a little more than a scheduler tick at 250 Hz
-  static inline thread_local bool last_was_short_ = false;
-  static inline thread_local long preemptions_ = 0;
-  const double end_ = Deadline::now() + kSlice;
-};
 
 const char* how_stopped(const Member& member) {
   return is_frozen(member.process.pid) ? "is stopped (frozen by its cgroup)" : "is stopped (SIGSTOP)";
@@ -190,11 +169,6 @@ void ControlBlock::wait_long(const std::function<bool()>& ready, const std::func
                              Deadline deadline, bool shares) {
   const double look = patience_.load(std::memory_order_relaxed) < 0 ? kLook : kLookForLosses;
   if (shares && !sharers_ && !in_background() && yield_until(ready, throttled_ ? kBackgroundSpin : look)) return;
-  const LongWait long_wait;
-  // Where survivors go on, spinning would delay the first look for a lost rank.
-  if (!shares && !program_computes() && look == kLook)
-    for (const double end = long_wait.spins_until(); Deadline::now() < end && !deadline.passed();)
-      if (spin(ready, kFirstLooks)) return;
   const double seldom = std::clamp(sharers_ * kLookOfSharer, look, kLongestLook);
   // Ranks that began to wait together look one after the other, and the first to find a death wakes all.
   for (double rest = look + (seldom - look) * rank() / size(); !ready(); rest = seldom) {
