@@ -17,6 +17,9 @@ using On = const Operands&;
 
 // ---- Preconditions
 
+bool has_two_ranks(const Question& q) {
+  return q.ranks == 2;
+}
 bool has_many_ranks(const Question& q) {
   return are_many(q.ranks);
 }
@@ -129,7 +132,8 @@ constexpr Algorithm kRows[] = {
     {.name = "tree", .kind = Kind::broadcast, .run = [](On o) { tree_broadcast(o.net, o.out, o.root); },
      .first_messages = only_at_root<first_of_pair>, .uniform = false},
     {.name = "tree", .kind = Kind::reduce,
-     .run = [](On o) { tree_reduce(o.net, o.in, o.out, o.root, o.reduction, o.scratch); }, .uniform = false},
+     .run = [](On o) { tree_reduce(o.net, o.in, o.out, o.root, o.reduction, o.scratch); },
+     .rounds_once = has_two_ranks, .uniform = false},
     {.name = "tree", .kind = Kind::gather,
      .run = [](On o) { tree_gather(o.net, o.in, o.out, o.root, o.layout, o.scratch); }, .uniform = false},
     {.name = "tree", .kind = Kind::scatter,

@@ -36,7 +36,7 @@ const Collective kCollectives[] = {
     {Kind::reduce_scatter, {ring, circulant, pairwise}, 0xabd4ca3e7b27e1c7, 0xc5542c9d1299cc47, 0xcc95e4de6f7e0bdc},
     {Kind::allgather, {ring, circulant, pairwise}, 0x7b01670c495e9a67, 0x43e8e024d56a0e54, 0xdd846ff17e445bbf},
     {Kind::broadcast, {tree}, 0x6a5163fa08c68b83, 0xbbe43b86e4beed40, 0x59ef1c4df62bdd27},
-    {Kind::reduce, {tree}, 0x75bb93bf0c84a563, 0xc98435a0b011913b, 0x5178c6ac008a50a5},
+    {Kind::reduce, {tree}, 0x5b02f7d8426f9d93, 0x7e62777e75a6c915, 0x5178c6ac008a50a5},
     {Kind::gather, {tree, pairwise}, 0xe013342fd4831fe7, 0x361d51fbe2eb122c, 0x86197e97a6823629},
     {Kind::scatter, {tree, pairwise}, 0x5737b0feb1422ea3, 0x7a702a096e7fea19, 0x3da3924b9a72856e},
     {Kind::alltoall, {pairwise}, 0x37b0f7ec4ce2c603, 0xa6c4e1d21bca952c, 0x1654dcd544e3b843},
