@@ -15,7 +15,6 @@ constexpr size_t kOneShotRead = 32 << 10;
 // Latency-bound below, bandwidth-bound above. Over messages, from bench/hosts.py; a measured table replaces
 // it.
 constexpr size_t kSmall = 16 << 10, kMiddle = 1 << 20;
-constexpr size_t kSmallOfTwo = 256 << 10;
 // At high latency pairwise has the fewest rounds. But its connections share each link, and TCP's congestion control is
 // slow to divide it: above so many bytes a rank, the ring is faster despite P times as many rounds.
 constexpr size_t kSteady = 2 << 20;
@@ -139,8 +138,8 @@ Algo in_few_rounds(size_t bytes) {
 
 Algo suited(size_t bytes, int ranks) {
   if (pattern::are_many(ranks)) return is_latency_bound(bytes, ranks) ? in_few_rounds(bytes) : Algo::ring;
-  if (bytes <= (ranks == 2 ? kSmallOfTwo : kSmall)) return Algo::doubling;  // of 2, it sends no more than others
-  return bytes <= (ranks == 2 ? kMiddle : kMiddle / 2) ? Algo::circulant : Algo::ring;
+  if (bytes <= (ranks == 2 ? kMiddle : kSmall)) return Algo::doubling;  // of 2, it sends no more than others
+  return bytes <= kMiddle / 2 ? Algo::circulant : Algo::ring;
 }
 
 bool is_one_shot(const SelectionInput& q) {
