@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -17,12 +16,13 @@ from ..logger import log
 from ..messages.state_dicts import Entries
 from .link_probe import Link, probe
 from .local.error_reset import FRAGMENTS, codec_of_fragment
+from .step_timer import Step, StepTimer
 
 VERSION = 1  # It is that of the entry "auto" in a state dict.
 _INTERVAL = 8  # Steps between decisions, after those at steps 1, 2 and 4.
 _PROBE_SHARE = 0.01  # Routine probes take at most this share of the time.
 _HIDDEN = 0.05  # Communication that adds this share of a step counts as hidden.
-_CPU_SHARE = 0.2  # The network stack and the codec take about this share of a transfer from the backward pass.
+_CPU_SHARE = 0.2  # The network stack and the codec take about this share of a transfer from a CPU's backward pass.
 _OVERLAP = 0.5  # The exchange of error reset may take this share of a step.
 _MARGIN = 1.4  # A milder choice must also suit a link that is so much slower, or noise would cause flapping.
 _WORTHWHILE = 1.5  # Unless int8 is so many times as fast as no codec, the processors are the limit and not the link.
@@ -46,14 +46,6 @@ CHOICES = (
     Choice("int4"),
     *(Choice(codec, True) for codec in ("int4", "tiles:0.12", "tiles:0.06", "tiles:0.03", "tiles:0.015")),
 )
-
-
-class Step(NamedTuple):
-    """Seconds: from one average to the last gradient of the next, of the backward pass, and waited after it."""
-
-    compute: float
-    backward: float
-    waited: float
 
 
 class Workload(NamedTuple):
@@ -88,8 +80,9 @@ def _mildest(link: Link, step: Step, work: Workload) -> Choice:
         return CHOICES[0]
     total, for_each_byte = sum(work.sizes), link.dense / work.like.element_size()
     int4 = max(link.int8 - for_each_byte / 2, link.int8 / 2)
+    share = 0.0 if work.like.is_cuda else _CPU_SHARE
     for choice, each in zip(CHOICES, (link.dense, link.int8, int4), strict=False):
-        exposed = _exposed(each, work.sizes, step.backward)
+        exposed = _exposed(each, work.sizes, step.backward) + share * total * each
         if exposed <= _HIDDEN * step.compute:
             return choice
     swaps = 0.0 if work.like.is_cuda else _SWAP_SECONDS * total
@@ -113,7 +106,7 @@ def _exposed(each: float, sizes: Sequence[int], backward: float) -> float:
     for size in sizes:
         produced += size
         done = max(done, backward * produced / total) + size * each
-    return done - backward + _CPU_SHARE * total * each
+    return done - backward
 
 
 class AutoCodec(Codec):
@@ -138,26 +131,7 @@ class AutoCodec(Codec):
         self._link: Link | None = None
         self._probed = 0  # This is the step of the last probe.
         self._usual_wait = math.inf  # It is measured once after each probe and each change.
-        self._averaged: float | None = None
-        self._gradients: tuple[float, float] | None = None  # These are the times of the first and the last one.
-        self._best = Step(math.inf, math.inf, math.inf)
-
-    # Measuring.
-
-    def note_gradient(self) -> None:
-        """Called in the backward pass whose gradients are sent."""
-        now = time.perf_counter()
-        self._gradients = (self._gradients[0] if self._gradients else now), now
-
-    def note_average(self) -> None:
-        """Called when a step's communication has ended."""
-        now = time.perf_counter()
-        first, last = self._gradients or (now, now)
-        # Before the first average, the forward pass is taken for half of the backward pass.
-        compute = 1.5 * (last - first) if self._averaged is None else last - self._averaged
-        # The minimum ignores pauses, such as evaluations.
-        self._best = Step(*map(min, self._best, (compute, last - first, now - last)))
-        self._averaged, self._gradients = now, None
+        self.timer = StepTimer()
 
     # Deciding.
 
@@ -169,10 +143,10 @@ class AutoCodec(Codec):
     def measure(self, comm: Communicator, work: Workload) -> tuple[Link, Step]:
         """What the ranks have seen since the last decision, with a new probe if one is due. Collective."""
         if not is_networked(comm):
-            return Link(0.0, 1.0, 0.0), self._best
+            return Link(0.0, 1.0, 0.0), self.timer.best()
         # The slowest rank sets the pace, and it is the one that waits for the link alone.
         signs = np.array([1, -1, -1])
-        step = Step(*(signs * comm.allreduce(signs * np.array(self._best), "max")).tolist())
+        step = Step(*(signs * comm.allreduce(signs * np.array(self.timer.best()), "max")).tolist())
         age = (self._steps - self._probed) * (step.compute + step.waited)
         has_slowed = step.waited > 2 * self._usual_wait + 2 * _HIDDEN * step.compute
         if self._link is None or has_slowed or age * _PROBE_SHARE > self._link.cost:
@@ -195,7 +169,7 @@ class AutoCodec(Codec):
             self._usual_wait = step.waited
         if is_new:
             self._link, self._probed = link, self._steps
-        self._best, self._averaged = Step(math.inf, math.inf, math.inf), time.perf_counter()
+        self.timer.reset()
         if not is_first:
             dense = link.dense * sum(work.sizes)
             cause = f"a step computes for {1e3 * step.compute:.0f} ms, and dense gradients take {1e3 * dense:.0f} ms"

@@ -12,6 +12,7 @@ from ..comm import Communicator
 from ..logger import log
 from ..trace.codec_span import CodecSpan
 from .bucket_base import BucketBase, Entry
+from .bucket_overlap import BucketOverlap
 from .buckets import Bucket, Named, drop_non_finite_, is_frozen
 from .compressed_mean import CompressedMean
 from .compression import Compression
@@ -23,7 +24,9 @@ from .loss_scaling import spread_overflow_
 class CompressedBucket(BucketBase):
     """Parameters of one dtype without gaps, their mean by an encoded allreduce, and the residual of each."""
 
-    def __init__(self, comm: Communicator, named: Sequence[Named], how: Compression, store: FeedbackStore) -> None:
+    def __init__(
+        self, comm: Communicator, named: Sequence[Named], how: Compression, store: FeedbackStore, overlap: BucketOverlap
+    ) -> None:
         super().__init__()
         self._comm, self._how, self._store = comm, how, store
         first = named[0][1]
@@ -32,8 +35,9 @@ class CompressedBucket(BucketBase):
         self.entries = [Entry(name, parameter, layout.read(self._memory, parameter)) for name, parameter in named]
         parts = self._memory.split([parameter.numel() for _, parameter in named])
         self._matrices = [part.view(p.shape) for part, (_, p) in zip(parts, named, strict=True)]
+        number = len(store.views)  # Each compressed bucket has one.
         self._state = store.view(layout)
-        self._mean = CompressedMean(how, self._state)
+        self._mean = CompressedMean(how, self._state, overlap, number)
         self._meant: Any = None  # velocity + residual of the operation under way, where what is sent is masked
         self.waiting = len(named)
         self._dense = False  # some sparse payload of the last operation travelled dense

@@ -8,15 +8,19 @@ import torch
 
 from ..comm import Communicator
 from ..trace.codec_span import CodecSpan
+from .bucket_overlap import BucketOverlap
 from .compression import Compression
 from .feedback.store import View
 
 
 class CompressedMean:
-    """Averages the gradients of a view's parameters in every step, and adds what encoding left out to the next."""
+    """Averages the gradients of a view's parameters in every step, and adds what encoding left out to the next.
 
-    def __init__(self, how: Compression, view: View) -> None:
-        self._how, self.view = how, view
+    number: of the bucket, by which `overlap` chooses its communicator.
+    """
+
+    def __init__(self, how: Compression, view: View, overlap: BucketOverlap | None = None, number: int = 0) -> None:
+        self._how, self.view, self._overlap, self._number = how, view, overlap, number
 
     def start(self, comm: Communicator, flat: Any, matrices: list[torch.Tensor], step: int) -> Any:
         """Starts to average in place; returns the Work. The same memory is given twice, since PowerSGD is about
@@ -29,6 +33,8 @@ class CompressedMean:
         if widens:
             with CodecSpan("encode", codec):
                 wide = [matrix.float() for matrix in matrices]
+        if self._overlap:
+            comm = self._overlap.communicator(comm, self._number)
         work = comm.allreduce(
             wide if codec.needs_matrices else flat,
             op="avg",

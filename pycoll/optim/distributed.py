@@ -138,7 +138,7 @@ class DistributedOptimizer(DataParallelOptimizer):
         self._recovery.note_gradient()
         self._codec.scaling.note_pass()
         if self._mode.auto and self._buckets.is_syncing:
-            self._mode.auto.note_gradient()
+            self._mode.auto.timer.note_gradient(parameter)
         if self._mode.error_reset:
             return
         is_final = not self._codec.clips("before")  # That needs the norm of all gradients.
@@ -227,7 +227,7 @@ class DistributedOptimizer(DataParallelOptimizer):
     def _after_average(self) -> None:
         super()._after_average()
         if self._mode.auto:
-            self._mode.auto.note_average()
+            self._mode.auto.timer.note_average()
 
     # Gradients between backward() and step().
 

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from ..comm import Communicator
+from .bucket_overlap import BucketOverlap
 from .buckets import Bucket, InPlaceBucket, Named, plan
 from .compressed_bucket import CompressedBucket, UsedParameters
 from .compression import Compression, clip_
@@ -28,6 +29,7 @@ class GradientCodec:
         self._dense: list[Bucket] = []
         self._used: UsedParameters | None = None
         self._duplicate: Communicator | None = None  # UsedParameters may need one.
+        self._overlap = BucketOverlap(how, continues=continues)
 
     def make_buckets(self, comm: Communicator, trained: list[Named], size: int) -> list[Bucket | CompressedBucket]:
         """Buckets of at most `size` bytes for new parameters. Collective."""
@@ -39,7 +41,7 @@ class GradientCodec:
         unwatched = [parameter for _, parameter in trained if how and how.takes(parameter)]
         for members in plan(trained, size, lambda p: (p.dtype, bool(how and how.takes(p)))):
             if how and how.takes(members[0][1]):
-                buckets.append(CompressedBucket(comm, members, how, self.store))
+                buckets.append(CompressedBucket(comm, members, how, self.store, self._overlap))
             elif InPlaceBucket.suits(members) and not self._continues and not momentum:
                 buckets.append(InPlaceBucket(comm, *members[0]))
             else:
@@ -49,6 +51,8 @@ class GradientCodec:
         self.compressed += [bucket for bucket in buckets if isinstance(bucket, CompressedBucket)]
         self._dense += [bucket for bucket in buckets if isinstance(bucket, Bucket)]
         self._watch_use(comm)
+        if len(self.compressed) > 1:
+            self._overlap.open(comm, self.compressed[0].entries[0].view)
         return buckets
 
     def _watch_use(self, comm: Communicator) -> None:
@@ -136,12 +140,13 @@ class GradientCodec:
                 stats[name] += self._duplicate.stats()[name]
         if self.how:
             stats["buckets"] = [bucket.stats() for bucket in self.compressed]
-        return stats
+        return self._overlap.add_stats(stats)
 
     def close(self) -> None:
         """Frees the buckets and the residuals."""
         self.compressed, self._dense, self._used = [], [], None
         self.store.clear()
+        self._overlap.close()
         if self._duplicate:
             self._duplicate.close()
 

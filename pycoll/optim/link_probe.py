@@ -31,6 +31,8 @@ def probe(comm: Communicator, like: torch.Tensor, elements: int) -> Link:
     count = len(block)
     while True:
         x = block.repeat(-(-count // len(block)))[:count]
+        if x.is_cuda:  # The first call of a size pins memory, which would pass for a slow link.
+            _seconds(comm, x, None)
         dense = _seconds(comm, x, None)
         if dense >= _SECONDS or count == most:
             break

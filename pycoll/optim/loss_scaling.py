@@ -68,4 +68,11 @@ def share_overflow_(comm: Communicator, gradients: Sequence[torch.Tensor]) -> bo
 
 def all_finite(means: Iterable[torch.Tensor]) -> bool:
     """True if a scaler will step with these."""
-    return all(bool((mean._values() if mean.is_sparse else mean).isfinite().all()) for mean in means)
+    on_devices: dict[torch.device, list[torch.Tensor]] = {}  # Each answer that is read from a GPU blocks the host.
+    for mean in means:
+        is_finite = (mean._values() if mean.is_sparse else mean).isfinite().all()
+        if is_finite.is_cuda:
+            on_devices.setdefault(is_finite.device, []).append(is_finite)
+        elif not is_finite:
+            return False
+    return all(bool(torch.stack(answers).all()) for answers in on_devices.values())

@@ -24,6 +24,7 @@ from ..comm import Communicator, ContinuingCommunicator
 from ..errors import InvalidArgument
 from ..messages.agreement import agreement
 from ..optim.auto_codec import CHOICES, AutoCodec, Workload, is_auto, read_choice
+from ..optim.bucket_overlap import BucketOverlap
 from ..optim.checkpoint import entries_of, full_state
 from ..optim.compressed_mean import CompressedMean
 from ..optim.compression import Compression, compression_of, warn_if_idle
@@ -69,6 +70,7 @@ class HookState(ModelFeedback):
         self._store = FeedbackStore(self._how)  # Its step counts backward passes.
         self._scaling = FeedbackScaling(self._store) if self._how else None
         self._auto = self._how.codec if self._how and isinstance(self._how.codec, AutoCodec) else None
+        self._overlap = BucketOverlap(self._how, continues=on_failure == "continue")
         self._places = BucketPlaces()
         self._gradients: dict[torch.Tensor, torch.Tensor] = {}  # of this pass, until they are sent
         self._index = math.inf  # of the last bucket that came
@@ -118,7 +120,7 @@ class HookState(ModelFeedback):
     def stats(self) -> dict[str, Any]:
         """As ``comm.stats``; ``"buckets"`` has the ``residual_norm`` of each bucket with error feedback."""
         norms = [view.residual_norm(torch.float64) for view in self._store.views if view.residual is not None]
-        counts = self._communicator.stats() if self._communicator else {}
+        counts = self._overlap.add_stats(self._communicator.stats()) if self._communicator else {}
         return {**counts, "buckets": [{"residual_norm": norm} for norm in norms]}
 
     def state_dict(self) -> dict[str, Any]:
@@ -189,7 +191,9 @@ class HookState(ModelFeedback):
         self._means = {i: mean for i, mean in self._means.items() if mean.view in self._store.views}
         how = self._how
         assert how  # Without a codec no parameter is compressed.
-        self._means[index] = CompressedMean(how, view) if self.communicator else GroupMean(how, view, self._group)
+        self._means[index] = (
+            CompressedMean(how, view, self._overlap, index) if self.communicator else GroupMean(how, view, self._group)
+        )
         return self._means[index]
 
     def _start(self, bucket: Any) -> Any:
@@ -208,8 +212,12 @@ class HookState(ModelFeedback):
         first = index <= self._index
         if self._auto:
             self._adapt(self._auto, is_first=first)
+            self._auto.timer.note_gradient(bucket.buffer())
         if first and self._how:
             self._layout.begin_pass(self._communicator, self._group, last)
+            # An earlier pass has shown that all ranks have the same kind of device, and so decide alike.
+            if self._communicator and self._index != math.inf:
+                self._overlap.open(self._communicator, bucket.buffer())
         self._index = index
         if scaling and first:
             self._pending = []
@@ -232,7 +240,7 @@ class HookState(ModelFeedback):
 
         def result(future: Any) -> Any:
             if auto:
-                auto.note_average()
+                auto.timer.note_average()
             return future.value()[0]
 
         return work.get_future().then(result)
@@ -247,7 +255,6 @@ class HookState(ModelFeedback):
             if choice == CHOICES[0] != auto.choice:
                 self._store.load("residuals", {})
             auto.choice = choice
-        auto.note_gradient()
 
     def _end_scaled_pass(self) -> None:
         """Waits for all buckets, since an overflow in one of them takes back what all have left behind."""

@@ -75,6 +75,7 @@ class ErrorReset:
         self._is_prepared = False  # The buffers hold this exchange.
         self._is_due = True  # This exchange has not reached the weights yet.
         self._loaded: set[int] = set()  # These were replaced after the exchange had been prepared.
+        self._loaded_mask: torch.Tensor | None = None  # It marks more of them, of which only the GPU knows.
         self._work: Any = None
 
     def add(self, named: Sequence[Named]) -> None:
@@ -95,10 +96,12 @@ class ErrorReset:
             return
         self._watch.disarm()
         loaded = self._weights.drop_loaded()
-        if self._is_prepared:
+        if not self._is_prepared:
+            self._prepare(self._weights.spares)
+        elif isinstance(loaded, set):
             self._loaded |= loaded
         else:
-            self._prepare(self._weights.spares)
+            self._loaded_mask = loaded if self._loaded_mask is None else self._loaded_mask | loaded
         self._weights.use_own()
 
     def use_shared_weights(self) -> None:
@@ -160,9 +163,16 @@ class ErrorReset:
         if self._is_due:
             own, shared = self._parts(self._weights.weights()), self._parts(self._weights.spares)
             for i, (mean, error) in enumerate(zip(self._split(self._changes), self._split(self._errors), strict=True)):
-                if i not in self._loaded:
+                if i in self._loaded:
+                    continue
+                if self._loaded_mask is None:
                     torch.add(shared[i].add_(mean), error, out=own[i])
-        self._work, self._is_due, self._loaded = None, False, set()
+                else:
+                    is_loaded = self._loaded_mask[i]
+                    shared[i].add_(mean.masked_fill_(is_loaded, -0.0))  # Adding this zero changes no bit.
+                    merged = torch.add(shared[i], error, out=torch.empty_like(own[i]))
+                    torch.where(is_loaded, own[i], merged, out=own[i])
+        self._work, self._is_due, self._loaded, self._loaded_mask = None, False, set(), None
 
     def end_step(self) -> None:
         """Follows the wrapped optimizer's step. launch() comes next."""
@@ -177,7 +187,7 @@ class ErrorReset:
         """Discards the exchange, which the next step repeats. Nothing is lost, since the residuals are untouched."""
         self.use_shared_weights()
         work, self._work = self._work, None
-        self._is_prepared, self._is_due, self._loaded = False, True, set()
+        self._is_prepared, self._is_due, self._loaded, self._loaded_mask = False, True, set(), None
         if work is not None:
             with suppress(Error):  # A loss is reported by the next collective.
                 work.wait()

@@ -42,14 +42,25 @@ class TwoWeights:
         """The next weights count as fitting the residuals, because both come from a checkpoint."""
         self._sample = None
 
-    def drop_loaded(self) -> set[int]:
+    def drop_loaded(self) -> set[int] | torch.Tensor:
         """Clears the residuals of the parameters that the script has loaded since the last step, and returns their
-        indices. It looks at shared weights only, so all ranks find the same."""
+        indices. It looks at shared weights only, so all ranks find the same.
+
+        On a GPU it returns a mask over the parameters instead, since reading that would block the host in every step.
+        """
         self._check_types()
         before, self._sample = self._sample, None
-        if before is None or torch.equal(before, now := _sample(self.weights())):
+        if before is None:
+            return set()
+        now = _sample(self.weights())
+        if not now.is_cuda and torch.equal(before, now):
             return set()
         is_kept = (now - before).norm(dim=1) <= _LOAD * before.norm(dim=1)  # NaN counts as replaced.
+        if now.is_cuda:
+            mask = ~is_kept & (before != now).any()
+            for spare, is_loaded in zip(self.spares, mask, strict=True):
+                spare.masked_fill_(is_loaded, 0)
+            return mask
         loaded = {i for i, keeps in enumerate(is_kept.tolist()) if not keeps}
         for i in loaded:
             self.spares[i].zero_()

@@ -1,0 +1,230 @@
+"""DistributedOptimizer and the DDP hook with CUDA parameters over a network; see test_device_buckets.py."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any
+from unittest import mock
+
+import torch
+import torch.distributed as dist
+from cuda_stand_in.arrays import call_on
+from support.cases import RANK, Cases, raises
+from support.waiting import DEADLINE, until
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_flatten, tree_leaves
+
+import pycoll.torch
+from pycoll import Communicator, Compression, DistributedOptimizer, Int8, TopK
+from pycoll.optim import auto_codec
+from pycoll.optim.loss_scaling import all_finite
+from pycoll.optim.step_timer import StepTimer
+
+CASES = Cases()
+case = CASES.add
+WIDTH = 32
+MATRIX = 4 * WIDTH * WIDTH  # A bucket of so many bytes holds one matrix.
+STOCHASTIC = Int8(rounding="stochastic")
+
+
+def world() -> Communicator:
+    return dist.group.WORLD.communicator
+
+
+class Training:
+    """Three matrices and a vector. hook: under DDP. options: of DistributedOptimizer, or of the hook's state."""
+
+    def __init__(self, device: str, *, hook: bool = False, **options: Any) -> None:
+        torch.manual_seed(0)
+        self.net = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=i == 0) for i in range(3))).to(device)
+        self.model, self.device, self.steps = self.net, device, 0
+        self.optimizer = torch.optim.SGD(self.net.parameters(), lr=0.1, foreach=False)
+        named = list(self.net.named_parameters())
+        if hook:
+            self.model = DistributedDataParallel(self.net, bucket_cap_mb=MATRIX / 2**20)
+            self.owner = pycoll.torch.state(named_parameters=named, **options)
+            self.model.register_comm_hook(self.owner, pycoll.torch.compress_hook)
+        else:
+            self.owner = self.optimizer = DistributedOptimizer(self.optimizer, named, world(), MATRIX, **options)
+
+    def run(self, steps: int, around: Any = None) -> Training:
+        for _ in range(steps):
+            self.steps += 1
+            x = torch.randn(4, WIDTH, generator=torch.Generator().manual_seed(2 * self.steps + RANK)).to(self.device)
+            with around or nullcontext():
+                self.optimizer.zero_grad()
+                self.model(x).square().mean().backward()
+                self.optimizer.step()
+        return self
+
+    def check_equals(self, other: Training) -> None:
+        """Weights and saved states have the same layout and the same bits."""
+        (ours, layout), (theirs, wanted) = (
+            tree_flatten([dict(each.net.state_dict()), dict(each.owner.state_dict())]) for each in (self, other)
+        )
+        assert layout == wanted
+        for x, y in zip(ours, theirs, strict=True):
+            assert torch.equal(x.cpu(), y.cpu()) if torch.is_tensor(x) else x == y, (x, y)
+
+
+class Crossings(TorchDispatchMode):
+    """Lists torch's operations that move data between host and device, or whose result's size the host must read.
+
+    The mock computes all operations on the host, so the calls of its runtime cannot tell these from the others.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.found: list[str] = []
+
+    def __torch_dispatch__(self, operation: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = operation(*args, **(kwargs or {}))
+        given = [x for x in tree_leaves((args, kwargs)) if torch.is_tensor(x)]
+        made = [x for x in tree_leaves(result) if x is not None]
+        are_cuda = {getattr(x, "is_cuda", False) for x in (*(x for x in given if x.is_cuda or x.dim()), *made)}
+        if len(are_cuda) == 2 or (True in are_cuda and torch.Tag.dynamic_output_shape in operation.tags):
+            self.found.append(str(operation))
+        return result
+
+
+@contextmanager
+def held(stream: Any) -> Iterator[None]:
+    """What the stream is given in this block runs after it."""
+    free = threading.Event()
+    call_on(stream.cuda_stream, lambda: free.wait(2 * DEADLINE))
+    try:
+        yield
+    finally:
+        free.set()
+
+
+@case
+def steps_move_nothing_but_payloads_and_give_the_cpus_bits() -> None:
+    for options in (
+        {"error_reset": True},
+        {"error_reset": True, "codec": TopK(0.02, exact=True)},
+        {"codec": Compression(TopK(0.05, exact=True), momentum=0.5)},
+        {"codec": STOCHASTIC},
+        {"codec": STOCHASTIC, "hook": True},
+    ):
+        crossings = Crossings()
+        on_device, on_cpu = Training("cuda", **options).run(2).run(2, crossings), Training("cpu", **options).run(4)
+        assert not crossings.found, (options, crossings.found)
+        on_device.check_equals(on_cpu)
+        residuals = on_device.owner._store.tensors() if "hook" in options else on_device.owner.residuals()
+        assert residuals and all(each.is_cuda for each in residuals)
+
+
+@case
+def error_reset_notices_a_load_without_the_host() -> None:
+    runs, crossings = [Training(device, error_reset=True).run(2) for device in ("cpu", "cuda")], Crossings()
+    for each in runs:
+        each.net[0].weight.data.neg_()
+        each.net[1].weight.data.mul_(1.01)  # This edit is too small for a load.
+        each.run(2, crossings)
+    assert not crossings.found
+    runs[0].check_equals(runs[1])
+
+
+@case
+def overflows_are_read_at_once() -> None:
+    for last in (1.0, torch.inf):
+        means = [torch.full((3,), value, device="cuda") for value in (1.0, 1.0, last)]
+        with Crossings() as crossings:
+            assert all_finite(means) == (last == 1)
+        assert len(crossings.found) == 1
+
+
+@case
+def auto_moves_nothing_between_its_decisions() -> None:
+    for hook, choice in ((False, auto_codec.CHOICES[4]), (True, auto_codec.CHOICES[2])):
+        crossings = Crossings()
+        with mock.patch.object(auto_codec, "choose", return_value=choice) as choose:
+            on_cpu = Training("cpu", hook=hook, codec="auto").run(7)
+            Training("cuda", hook=hook, codec="auto").run(5).run(2, crossings).check_equals(on_cpu)
+        assert not crossings.found
+        assert all(0 <= seconds < torch.inf for seconds in choose.call_args.args[1])
+
+
+@case
+def auto_times_the_device_and_not_the_launches() -> None:
+    timer, gradient = StepTimer(), torch.ones(1, device="cuda")
+    with held(torch.cuda.current_stream()):
+        timer.note_gradient(gradient)
+        torch.cuda._sleep(50_000_000)
+        timer.note_gradient(gradient)
+        timer.note_average()
+    assert timer.best().backward >= 0.049  # The mock sleeps for at least 50 ms, whatever the load.
+
+
+def check_overlap(training: Training) -> None:
+    """Rank 1's GPU holds back the first compressed bucket until the second has arrived on both ranks."""
+    allreduce, works, side = Communicator.allreduce, [], torch.cuda.Stream()
+    gate = held(side) if RANK == 1 else nullcontext()
+
+    def watched(comm: Communicator, x: Any, *args: Any, **options: Any) -> Any:
+        if not options.get("codec") or len(works) == 2:
+            return allreduce(comm, x, *args, **options)
+        if not works:
+            side.wait_stream(torch.cuda.current_stream())
+            gate.__enter__()
+            with torch.cuda.stream(side):
+                works.append(allreduce(comm, x, *args, **options))
+            return works[0]
+        try:
+            works.append(allreduce(comm, x, *args, **options))
+            until(works[1].done)
+            assert not works[0].done()
+            world().barrier()
+        finally:
+            gate.__exit__(None, None, None)
+        return works[1]
+
+    with mock.patch.object(Communicator, "allreduce", watched):
+        training.run(1)
+    assert len(works) == 2
+
+
+@case
+def a_bucket_is_encoded_while_another_travels() -> None:
+    for options in ({"codec": Int8()}, {"codec": TopK(0.05, exact=True)}, {"codec": Int8(), "hook": True}):
+        training = Training("cuda", **options).run(2)
+        check_overlap(training)
+        training.check_equals(Training("cpu", **options).run(3))
+
+
+@case
+def only_gpu_buckets_that_cannot_be_repeated_get_a_second_communicator() -> None:
+    counts = []
+    for device, on_failure, wanted in (("cuda", "raise", 2), ("cpu", "raise", 1), ("cuda", "continue", 1)):
+        training = Training(device, codec=Int8(), on_failure=on_failure)
+        before = training.owner.stats()["operations"]
+        with mock.patch.object(Communicator, "allreduce", noting(used := set())):
+            training.run(1)
+        counts.append(training.owner.stats()["operations"] - before)
+        training.owner.close()
+        assert len(used) == wanted and all(comm.closed for comm in used)
+    assert counts[0] == counts[1]
+
+
+def noting(used: set[Communicator]) -> Any:
+    allreduce = Communicator.allreduce
+
+    def noted(comm: Communicator, *args: Any, **options: Any) -> Any:
+        if options.get("codec"):
+            used.add(comm)
+        return allreduce(comm, *args, **options)
+
+    return noted
+
+
+@case
+def a_differing_call_raises_although_the_second_communicator_waits() -> None:
+    training = Training("cuda", codec=Int8()).run(1)
+    other = [torch.ones(1, device="cuda")]
+    raises(pycoll.MismatchError, "broadcast", lambda: training.owner.broadcast(other) if RANK else training.run(1))
+    training.owner.close()
