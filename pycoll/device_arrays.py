@@ -68,6 +68,18 @@ def check_storage(operation: str, x: Any) -> None:
         raise InvalidArgument(f"{operation}: got {why}")
 
 
+def record_stream(storages: list[Any]) -> bool:
+    """Tells torch's allocator that the current stream uses these storages. False if it refuses."""
+    torch = sys.modules["torch"]
+    try:
+        for storage in storages:
+            x = torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
+            x.record_stream(torch.cuda.current_stream(storage.device))
+    except RuntimeError:  # Some allocators know only memory of their own.
+        return False
+    return True
+
+
 def cupy_of(x: Any) -> Any:
     cupy = sys.modules.get("cupy")
     return cupy if cupy is not None and isinstance(x, cupy.ndarray) else None

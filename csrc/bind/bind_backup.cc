@@ -19,7 +19,7 @@ class Backup {
       copy_.reset(new std::byte[elements_.bytes()], std::default_delete<std::byte[]>());
     } else {
       const OnDevice on(device);
-      stream_ = array_.stream() ? *array_.stream() : dlpack_stream(device);
+      stream_ = *array_.stream();
       copy_.reset(device_runtime().allocate(elements_.bytes(), stream_), [device, stream = stream_](std::byte* memory) {
         try {
           const OnDevice again(device);

@@ -108,6 +108,11 @@ PyFeedback::PyFeedback(const py::object& residual) {
   PYCOLL_CHECK(memory.dtype == DType::f32 || memory.dtype == DType::bf16, "Feedback: got a residual of ",
                name_of(memory.dtype), ", wanted f32 or bf16");
   state.residual = memory;
+  if (memory.device.is_host()) return;
+  const OnDevice on(memory.device);
+  if (device_runtime().captured(*array->stream())) return;
+  made = std::make_shared<DeviceEvent>();
+  made->record(*array->stream());
 }
 
 void bind_codec(py::module_& m) {

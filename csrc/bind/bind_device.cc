@@ -41,6 +41,16 @@ void bind_device(py::module_& m) {
       },
       "The number of the calling thread's CUDA device. Raises DeviceError where there is none.");
 
+  m.def(
+      "interface_stream",
+      [](const py::object& array, uintptr_t address, const std::string& operation) {
+        const Device device = device_runtime().owner(reinterpret_cast<std::byte*>(address));
+        const auto stream = interface_stream(array, device, operation.c_str());
+        return stream ? std::optional(reinterpret_cast<uintptr_t>(*stream)) : std::nullopt;
+      },
+      py::arg("array"), py::arg("address"), py::arg("operation"),
+      "The stream that the array names on the device that has `address`. None: it follows the default stream.");
+
   py::class_<PeerMemory, std::shared_ptr<PeerMemory>>(
       m, "PeerMemory", "One rank's part of memory on devices that the ranks of a node can all reach.")
       .def(py::init(&allocate), py::arg("device"), py::arg("bytes"), py::arg("file") = false)

@@ -166,9 +166,9 @@ void Borrowed::from_dlpack(py::handle array, const char* operation, Use use) {
   if (place == kCuda) {
     load_device_runtime(concat(operation, ": got a ", type_of(array), " on a CUDA device"));
     device.cuda = int16_t(number);
-    stream_ = dlpack_stream(device);  // which the array's library makes wait until the array is ready
+    stream_ = dlpack_stream(device);
     host_waits_ = true;
-    capsule = array.attr("__dlpack__")(py::arg("stream") = reinterpret_cast<uintptr_t>(*stream_));
+    capsule = export_on(*stream_, array, device);
   } else {
     capsule = array.attr("__dlpack__")();
   }

@@ -36,8 +36,12 @@ class Borrowed {
   // be told when a result is there.
   const std::optional<DeviceRuntime::Stream>& stream() const { return stream_; }
   bool host_waits() const { return host_waits_; }
+  // Asks the array's library for both again, on the array's device. The answer holds for this thread and this call.
+  void ask_stream(const char* operation);
   // The array, if it was borrowed by its __cuda_array_interface__; else null.
   py::handle interface() const { return has_interface_ ? py::handle(keep_) : py::handle(); }
+  // What holds the memory of a device's array; of a tensor, its storage.
+  const py::object& holder() const { return keep_; }
   operator Buffer() const { return buffer_; }
 
  private:

@@ -90,6 +90,8 @@ size_t select_topk(Object in, size_t k, Object indices, Object values, Object ke
 void follow(uintptr_t stream, uintptr_t other, Object array) {
   const auto memory = array.attr("__cuda_array_interface__")["data"].cast<py::tuple>();
   const OnDevice on(device_runtime().owner(reinterpret_cast<std::byte*>(memory[0].cast<uintptr_t>())));
+  // A graph cannot follow the default stream, so arrays that name no stream must be ready when it is replayed.
+  if (!(stream && other) && device_runtime().captured(stream_at(stream | other))) return;
   DeviceEvent event;
   event.record(stream_at(other));
   event.hold_up(stream_at(stream));

@@ -1,22 +1,39 @@
 #include "bind/device_array.h"
 
+#include <pybind11/stl.h>
+
 #include <map>
 #include <set>
 
 #include "bind/array_facts.h"
+#include "bind/dlpack.h"
 #include "core/error.h"
 
 namespace pycoll::bind {
 namespace {
 
-// In an array's __cuda_array_interface__. 1 and 2 are CUDA's names of its two default streams.
-std::optional<DeviceRuntime::Stream> named_stream(const py::dict& facts, py::handle array, const char* operation) {
+// CUDA's names of its two default streams.
+const auto kDefaultStream = reinterpret_cast<DeviceRuntime::Stream>(1);
+const auto kThreadStream = reinterpret_cast<DeviceRuntime::Stream>(2);
+
+// CuPy names the current stream of the current device.
+std::optional<DeviceRuntime::Stream> named_stream(py::handle array, const char* operation) {
+  const auto facts = array.attr("__cuda_array_interface__").cast<py::dict>();
   if (!facts.contains("stream") || facts["stream"].is_none()) return {};
   const auto stream = facts["stream"].cast<uintptr_t>();
   PYCOLL_CHECK(stream != 0, operation, ": got a ", type_of(array),
                " whose __cuda_array_interface__ names stream 0, which says nothing: 1 is the default stream, 2 the "
                "thread's own");
   return reinterpret_cast<DeviceRuntime::Stream>(stream);
+}
+
+// An empty array has no address that would tell.
+Device device_of_empty(py::handle array) {
+  if (py::hasattr(array, "__dlpack_device__")) {
+    const auto [place, number] = array.attr("__dlpack_device__")().cast<std::pair<int, int16_t>>();
+    if (place == DLTensor::kCuda) return {number};
+  }
+  return device_runtime().owner(nullptr);
 }
 
 }  // namespace
@@ -47,6 +64,35 @@ DeviceRuntime::Stream dlpack_stream(Device device) {
   return streams[device.cuda] = device_runtime().create_stream();
 }
 
+py::object export_on(DeviceRuntime::Stream stream, py::handle array, Device device) {
+  const OnDevice on(device);
+  return array.attr("__dlpack__")(py::arg("stream") = reinterpret_cast<uintptr_t>(stream));
+}
+
+// Numba's arrays of the default stream name none. JAX's never do, but DLPack orders them.
+std::optional<DeviceRuntime::Stream> interface_stream(py::handle array, Device device, const char* operation) {
+  const OnDevice on(device);
+  const auto stream = named_stream(array, operation);
+  try {
+    if (!stream && py::hasattr(array, "__dlpack__")) export_on(kDefaultStream, array, device);
+  } catch (py::error_already_set& error) {  // DLPack cannot describe every array that the interface can.
+    if (!error.matches(PyExc_Exception)) throw;
+  }
+  return stream;
+}
+
+void Borrowed::ask_stream(const char* operation) {
+  if (has_interface_) {
+    const auto named = interface_stream(keep_, buffer_.device, operation);
+    stream_ = named.value_or(kDefaultStream);
+    host_waits_ = !named;
+  } else if (host_waits_) {
+    export_on(*stream_, keep_.cast<py::tuple>()[1], buffer_.device);
+  } else {
+    stream_ = torch_stream(buffer_.device);
+  }
+}
+
 void Borrowed::from_cuda_interface(py::handle array, const char* operation, Access access) {
   load_device_runtime(concat(operation, ": got a ", type_of(array), " on a CUDA device"));
   const auto facts = array.attr("__cuda_array_interface__").cast<py::dict>();
@@ -70,14 +116,13 @@ void Borrowed::from_cuda_interface(py::handle array, const char* operation, Acce
   PYCOLL_CHECK(address % component == 0, operation, ": got a ", type_of(array), " whose memory is not aligned to ",
                component, " bytes");
   auto* const data = reinterpret_cast<std::byte*>(address);
-  const Device device = device_runtime().owner(count ? data : nullptr);
+  const Device device = count ? device_runtime().owner(data) : device_of_empty(array);
   PYCOLL_CHECK(!device.is_host(), operation, ": got a ", type_of(array),
                " with a __cuda_array_interface__, whose memory no CUDA device has");
   buffer_ = {data, count, *dtype, device};
-  stream_ = named_stream(facts, array, operation);
-  host_waits_ = !stream_;
   has_interface_ = true;
   keep_ = py::reinterpret_borrow<py::object>(array);
+  ask_stream(operation);
 }
 
 void add_to(Ordering& ordering, const Borrowed& array) {
@@ -99,25 +144,52 @@ std::shared_ptr<Ordering> ordering_of(const std::vector<Borrowed>& arrays) {
 
 void CurrentStreams::add(const Borrowed& array) {
   if (array.buffer().device.is_host()) return;
-  if (array.host_waits())
+  thread_ = std::this_thread::get_id();
+  if (array.host_waits()) {
     lacks_stream_ = true;
-  else if (array.interface())
-    interfaces_.push_back(py::reinterpret_borrow<py::object>(array.interface()));
-  else
-    of_torch_ = true;
+  } else if (array.interface()) {
+    interfaces_.push_back({array.holder(), *array.stream()});
+  } else {
+    of_torch_ = array.stream();
+    storages_.push_back(array.holder());
+  }
 }
 
-bool CurrentStreams::hold_up(const DeviceEvent& event, Device device) const {
-  bool all = !lacks_stream_;
+CurrentStreams::Held CurrentStreams::hold_up(const DeviceEvent& event, Device device) const {
+  bool all = !lacks_stream_, same = true;
   std::set<DeviceRuntime::Stream> streams;
-  if (of_torch_) streams.insert(torch_stream(device));
-  for (const py::object& array : interfaces_) {  // CuPy names its current stream there.
-    const auto stream = named_stream(array.attr("__cuda_array_interface__").cast<py::dict>(), array, "wait");
-    if (stream) streams.insert(*stream);
+  const auto note = [&](DeviceRuntime::Stream now, DeviceRuntime::Stream before) {
+    streams.insert(now);
+    same &= now == before && (now != kThreadStream || thread_ == std::this_thread::get_id());
+  };
+  // A copy, since another thread may call keep_only() while Python code runs.
+  for (const auto& [array, before] : std::vector(interfaces_)) {
+    const auto stream = named_stream(array, "wait");
+    if (stream) note(*stream, before);
     all &= stream.has_value();
   }
+  if (of_torch_) note(torch_stream(device), *of_torch_);
   for (const auto stream : streams) event.hold_up(stream);
-  return all;
+  return !all ? Held::some : same ? Held::same : Held::others;
+}
+
+bool CurrentStreams::defer_reuse() const {
+  if (!interfaces_.empty()) return false;
+  const py::object storages = py::cast(storages_);
+  return py::module_::import("pycoll.device_arrays").attr("record_stream")(storages).cast<bool>();
+}
+
+// Without any array to ask for its stream, a later hold_up() leaves the wait to the host.
+void CurrentStreams::keep_only(py::handle result) {
+  std::set<PyObject*> kept{result.ptr()};
+  if (PyList_Check(result.ptr()) || PyTuple_Check(result.ptr()))
+    for (const py::handle array : result) kept.insert(array.ptr());
+  // They go at the end, because their destructors may run Python code.
+  const auto storages = std::exchange(storages_, {});
+  const auto interfaces = std::exchange(interfaces_, {});
+  for (const Interface& each : interfaces)
+    if (kept.contains(each.array.ptr())) interfaces_.push_back(each);
+  lacks_stream_ |= interfaces_.empty() && !interfaces.empty();
 }
 
 }  // namespace pycoll::bind

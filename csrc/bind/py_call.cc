@@ -28,7 +28,11 @@ PyCall::PyCall(Communicator& communicator, Kind kind, Object x, Object out, cons
   }
   call_.ordering = ordering_of(borrowed_);
   if (!feedback_) return;
-  if (const auto& residual = feedback_.cast<PyFeedback&>().array) add_to(*call_.ordering, *residual);
+  PyFeedback& feedback = feedback_.cast<PyFeedback&>();
+  if (!feedback.array || feedback.array->buffer().device != call_.device) return;
+  feedback.array->ask_stream(name_.data());
+  add_to(*call_.ordering, *feedback.array);
+  if (feedback.made) call_.ordering->begins.push_back(feedback.made);
 }
 
 void PyCall::set(std::string_view option, Object value) {
@@ -85,7 +89,7 @@ PyWork PyCall::submit(Object result) {
   work.array = result;
   work.device = call_.device;
   work.ordering = call_.ordering;
-  if (call_.ordering) {
+  if (call_.ordering && !call_.is_captured()) {
     for (const Borrowed& array : borrowed_) work.streams.add(array);
     if (feedback_)
       if (const auto& residual = feedback_.cast<PyFeedback&>().array) work.streams.add(*residual);

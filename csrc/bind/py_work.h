@@ -51,7 +51,9 @@ struct PyWork {
     unheeded = false;
     work->hurry();
     if (work->ended()) arrays.reset();
-    return work->done();
+    const bool is_done = work->done();
+    if (is_done && work->end() && !work->exception()) release();
+    return is_done;
   }
   void deliver_by(py::function call) {
     work->expect_passive_call();
@@ -87,6 +89,13 @@ struct PyWork {
   }
 
  private:
+  // Seconds past its deadline in which an operation's kernels give up, and its own error is raised.
+  static constexpr double kGivingUp = 3;
+
+  void release() {
+    const auto kept = std::move(ordering->kept);
+    streams.keep_only(array);
+  }
   // Arrays of a device: the host waits for the device if `on_host`, or if one has no stream; else the current streams
   // do.
   void wait_for(const py::object& timeout, const char* name, bool on_host) {
@@ -103,10 +112,16 @@ struct PyWork {
     if (const auto error = work->exception()) std::rethrow_exception(error);
     if (!work->end()) return;
     const OnDevice on(device);
-    if (!on_host && streams.hold_up(*work->end(), device)) return;
-    const py::gil_scoped_release unlocked;
-    work->end()->wait(deadline, name);
-    work->check_end();
+    using Held = CurrentStreams::Held;
+    const Held held = on_host ? Held::some : streams.hold_up(*work->end(), device);
+    if (held == Held::some) {
+      const bool has_own = seconds < Work::kForever;
+      const py::gil_scoped_release unlocked;
+      work->end()->wait(has_own ? deadline : Deadline::after(ordering->due->left() + kGivingUp), name);
+      work->check_end();
+    }
+    // An allocator reuses memory in the order of the call's stream, which must not overtake the operation.
+    if (ordering->kept && (held != Held::others || streams.defer_reuse())) release();
   }
 };
 

@@ -31,33 +31,42 @@ class Ordering {
   // The caller's streams: what they have been given is done before, and what they are given next runs behind the
   // operation.
   std::vector<DeviceRuntime::Stream> streams;
-  // Some array is of no stream: it is ready now, and the caller waits until the device is done.
+  // Some array names no stream, so the caller waits until the device is done.
   bool host_waits = false;
   // The caller's streams are being captured into a CUDA graph: the operation runs when that is launched.
   bool captured = false;
-  // Of an asynchronous call: the operation's end, and what must live until then, the arrays.
+  // The operation also comes behind these, for example where the caller's streams were at the call.
+  std::vector<std::shared_ptr<DeviceEvent>> begins;
+  // Of a call that runs on another thread: the operation's end, and its deadline once it is enqueued.
   std::shared_ptr<DeviceEvent> end;
+  std::optional<Deadline> due;
+  // The arrays of an asynchronous call, until the end is reached or their streams wait for it.
   std::shared_ptr<void> kept;
+  bool asynchronous = false;
 
-  // The call will run on another thread, later; the calling thread's device has its arrays.
-  void detach(std::shared_ptr<void> arrays) {
-    kept = std::move(arrays);
+  // The call will run on another thread, where a handle may name another stream. So only its caller uses `streams`.
+  void detach(Device device) {
+    const OnDevice on(device);
     end = std::make_shared<DeviceEvent>();
-    for (const auto stream : streams) begins_.emplace_back(std::make_unique<DeviceEvent>())->record(stream);
+    for (const auto stream : streams) begins.emplace_back(std::make_shared<DeviceEvent>())->record(stream);
+  }
+  // By the caller of a blocking call that was detached, once it is enqueued.
+  void rejoin() const {
+    if (!end || host_waits) return;
+    const OnDevice on(end->device());
+    for (const auto stream : streams) end->hold_up(stream);
   }
   void begin(DeviceStream& operation) const {
-    for (const auto& begin : begins_) begin->hold_up(operation.handle());
+    for (const auto& begin : begins) begin->hold_up(operation.handle());
     for (const auto stream : streams)
       if (!end) operation.follow(stream);
   }
-  void finish(DeviceStream& operation, Deadline deadline, std::string_view name) const {
+  void finish(DeviceStream& operation, Deadline deadline, std::string_view name) {
+    due = deadline;
+    if (host_waits && !asynchronous) return operation.synchronize(deadline, name);
     if (end) return end->record(operation.handle());
     for (const auto stream : streams) operation.lead(stream);
-    if (host_waits) operation.synchronize(deadline, name);
   }
-
- private:
-  std::vector<std::unique_ptr<DeviceEvent>> begins_;  // where the caller's streams were
 };
 
 // Pinned memory that a message passes through from or to a device, part by part.

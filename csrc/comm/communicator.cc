@@ -72,7 +72,11 @@ void Communicator::run(Call& call) {
     // Only this thread can read its own stack.
     if (call.site) call.site = [site = call.site()] { return site; };
     work = std::make_shared<Work>();
+    if (call.ordering) call.ordering->detach(call.device);
     enqueue(call, work);
+    await(*work);
+    if (call.ordering) call.ordering->rejoin();
+    return;
   }
   if (work) await(*work);
 }

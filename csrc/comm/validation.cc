@@ -32,7 +32,8 @@ void Communicator::check(const Call& call) const {
   PYCOLL_CHECK(!reduces(call.kind) || is_defined(call.op, dtype), kind, ": rank ", self, " asked for ",
                name_of(call.op), " of ", name_of(dtype), ", which is not defined");
   if (call.compression.codec) check_compression(call, dtype);
-  if (call.algo != Algo::automatic && !algo::accepts(selection_input_of(call, on_host_.planning())))
+  if (call.algo != Algo::automatic &&
+      !algo::accepts(selection_input_of(call, call.device.is_host() ? on_host_.planning() : devices_.planning())))
     throw InvalidArgument(concat(kind, ": rank ", self, " asked for algo \"", name_of(call.algo), "\", ",
                                  why_refused(call, world_->name())));
   if (call.is_captured()) check_capture(call);
@@ -46,6 +47,8 @@ void Communicator::check_capture(const Call& call) const {
   };
   if (point_to_point(call.kind)) refuse("messages go by way of the host");
   if (on_host_.planning().medium != algo::Medium::shared) refuse(concat(world_->name(), " needs the host"));
+  if (devices_.planning().medium != algo::Medium::shared)
+    refuse(concat(size(), " ranks need the host, wanted at most ", DeviceMeeting::kMostRanks));
   if (call.compression.codec) refuse("a codec needs memory that a graph does not keep");
   if (call.op == ReduceOp::premul_sum) refuse("premul_sum needs memory that a graph does not keep");
   if (!call.pieces_in.empty()) refuse("several arrays need memory that a graph does not keep: wanted one");

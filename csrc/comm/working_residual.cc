@@ -13,6 +13,7 @@ Buffer WorkingResidual::begin(Buffer kept) {
   algo::Stopwatch clock;
   if (kept.device != moved_.device()) {
     near_ = wide_ = algo::borrow(moved_, kept.count, kept.dtype);
+    await_stream(current_stream());
     copy_into(near_, kept);
   }
   if (is_half(kept.dtype)) {
@@ -27,6 +28,7 @@ void WorkingResidual::end() {
   if (!kept_.data) return;
   algo::Stopwatch clock;
   if (is_half(kept_.dtype)) kernels::narrow_into(near_, reinterpret_cast<const float*>(wide_.data));
+  if (kept_.device != near_.device) await_stream(current_stream());
   copy_into(kept_, near_);
   clock.lap(trace::Phase::decode);
 }

@@ -3,6 +3,7 @@
 #include <sched.h>
 
 #include <cassert>
+#include <cstdlib>
 #include <thread>
 
 #include "core/error.h"
@@ -12,11 +13,25 @@ namespace pycoll {
 namespace {
 
 thread_local DeviceStream* used_stream = nullptr;
+thread_local const OnStream* running_operation = nullptr;
 
 constexpr double kLook = 0.02;   // seconds between two looks at signals
 constexpr double kYield = 1e-4;  // before the thread rests: where others want this core, a yield takes a slice of time
 
+double default_timeout() {
+  const char* const setting = std::getenv("PYCOLL_TIMEOUT");
+  const double seconds = setting ? std::atof(setting) : 0;
+  return seconds > 0 ? seconds : 300;
+}
+
 }  // namespace
+
+OnDevice::OnDevice(Device device, std::nothrow_t) noexcept {
+  try {
+    if (!device.is_host()) before_ = device_runtime().use(device);
+  } catch (const DeviceError&) {
+  }
+}
 
 // Once a context is lost any call may fail. The next one that can raise says so.
 OnDevice::~OnDevice() {
@@ -31,6 +46,12 @@ RelaxedCapture::~RelaxedCapture() {
     device_runtime().use_capture_mode(before_);
   } catch (const DeviceError&) {  // as above
   }
+}
+
+// Any call of CUDA would make a context on the thread's device.
+DeviceEvent::~DeviceEvent() {
+  const OnDevice on(device_, std::nothrow);
+  device_runtime().destroy_event(event_);
 }
 
 void DeviceEvent::wait(Deadline deadline, std::string_view operation) const {
@@ -54,8 +75,22 @@ OnStream::OnStream(DeviceStream* stream) : device_(stream ? stream->device() : D
   if (stream) used_stream = stream;
 }
 
+OnStream::OnStream(DeviceStream* stream, Deadline deadline, std::string_view operation) : OnStream(stream) {
+  deadline_ = deadline, operation_ = operation;
+  outer_ = running_operation, running_operation = this;
+}
+
 OnStream::~OnStream() {
   used_stream = before_;
+  if (deadline_) running_operation = outer_;
+}
+
+void await_stream(DeviceRuntime::Stream stream) {
+  const RelaxedCapture relaxed;
+  const OnStream* const on = running_operation;
+  DeviceEvent end;
+  end.record(stream);
+  end.wait(on ? *on->deadline_ : Deadline::after(default_timeout()), on ? on->operation_ : "codec");
 }
 
 DeviceStream& OnStream::current() {

@@ -1,6 +1,8 @@
 // The streams that an operation on a device's memory is made of. All is made and used while its device is the calling
 // thread's.
 #pragma once
+#include <new>
+#include <optional>
 #include <string_view>
 
 #include "core/deadline.h"
@@ -12,12 +14,14 @@ namespace pycoll {
 class OnDevice {
  public:
   explicit OnDevice(Device device) : before_(device.is_host() ? Device{} : device_runtime().use(device)) {}
+  // For destructors: a device that has failed is left alone.
+  OnDevice(Device device, std::nothrow_t) noexcept;
   ~OnDevice();
   OnDevice(const OnDevice&) = delete;
   OnDevice& operator=(const OnDevice&) = delete;
 
  private:
-  const Device before_;
+  Device before_;
 };
 
 // While this lives, calls of the thread do no harm to CUDA graphs that are being captured, by it or by others: CUDA
@@ -37,11 +41,12 @@ class RelaxedCapture {
 // A point in a stream: behind all that was enqueued there when it was recorded.
 class DeviceEvent {
  public:
-  DeviceEvent() : event_(device_runtime().create_event()) {}
-  ~DeviceEvent() { device_runtime().destroy_event(event_); }
+  DeviceEvent() : device_(device_runtime().owner(nullptr)), event_(device_runtime().create_event()) {}
+  ~DeviceEvent();  // Any thread may destroy it.
   DeviceEvent(const DeviceEvent&) = delete;
   DeviceEvent& operator=(const DeviceEvent&) = delete;
 
+  Device device() const { return device_; }
   void record(DeviceRuntime::Stream stream) { device_runtime().record(event_, stream); }
   // What is enqueued on `stream` from now on runs behind the event.
   void hold_up(DeviceRuntime::Stream stream) const { device_runtime().wait(stream, event_); }
@@ -50,6 +55,7 @@ class DeviceEvent {
   void wait(Deadline deadline, std::string_view operation) const;
 
  private:
+  const Device device_;
   DeviceRuntime::Event event_;
 };
 
@@ -91,6 +97,8 @@ class DeviceStream {
 class OnStream {
  public:
   explicit OnStream(DeviceStream* stream);
+  // The same for an operation, whose deadline holds for await_stream().
+  OnStream(DeviceStream* stream, Deadline deadline, std::string_view operation);
   ~OnStream();
   OnStream(const OnStream&) = delete;
   OnStream& operator=(const OnStream&) = delete;
@@ -100,7 +108,16 @@ class OnStream {
  private:
   const OnDevice device_;
   DeviceStream* const before_;
+  std::optional<Deadline> deadline_;
+  std::string_view operation_;
+  const OnStream* outer_ = nullptr;  // the operation that this one interrupts
+
+  friend void await_stream(DeviceRuntime::Stream stream);
 };
+
+// Waits for a stream of the thread's device, until the deadline of the thread's operation, or else for PYCOLL_TIMEOUT.
+// Call it before a copy to or from pageable memory, which would wait for the stream without a deadline.
+void await_stream(DeviceRuntime::Stream stream);
 
 // Where the thread enqueues what it does to memory of a device.
 inline DeviceRuntime::Stream current_stream() {

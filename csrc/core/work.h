@@ -39,7 +39,9 @@ class Work {
   bool ended() const { return done_.load(); }
   bool done() const {
     std::lock_guard lock(mutex_);
-    return done_ && (!end_ || error_ || end_->reached());
+    if (!done_ || !end_ || error_) return done_;
+    const OnDevice on(end_->device());
+    return end_->reached();
   }
   // False if `seconds` passed first. Does not raise the operation's error.
   bool wait(double seconds) const {

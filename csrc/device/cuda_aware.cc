@@ -49,7 +49,10 @@ void try_device_memory(Transport& transport, DeviceStream& stream, Deadline dead
   memory->state = taken ? DeviceMemory::State::taken : DeviceMemory::State::refused;
   // After a failure, messages may still be under way in the memory.
   if (taken)
-    memory->trial_memory = {room, [](std::byte* each) { device_runtime().release_shared(each); }};
+    memory->trial_memory = {room, [device = stream.device()](std::byte* each) {
+                              const OnDevice on(device, std::nothrow);
+                              device_runtime().release_shared(each);
+                            }};
   else
     trial.log_failure("messages of GPUs go through host memory on their way to MPI");
 }

@@ -48,6 +48,7 @@ PeerMemory::~PeerMemory() {
 
 void PeerMemory::release() {
   if (!own_) return;
+  const OnDevice on(device_, std::nothrow);
   if (way_ == Way::file) {
     device_runtime().unmap_file(own_, bytes_);
     ::close(descriptor_);
@@ -114,6 +115,8 @@ void PeerMemory::open_files(const std::vector<Offer>& offers) {
 
 void PeerMemory::close() {
   parts_.clear();
+  if (opened_.empty()) return;
+  const OnDevice on(device_, std::nothrow);
   for (std::byte* const memory : opened_)
     way_ == Way::file ? device_runtime().unmap_file(memory, bytes_) : device_runtime().close(memory);
   opened_.clear();

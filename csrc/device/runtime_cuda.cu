@@ -29,11 +29,18 @@ bool has_context(Device device) {
   return get_state(device.cuda, &flags, &active) == 0 && active;
 }
 
+// A new thread's device is 0, but MPI and NCCL call the driver, for which it has no context yet.
+bool thread_has_context() {
+  static const auto get = reinterpret_cast<int (*)(void**)>(kernels::cuda::driver_function("cuCtxGetCurrent"));
+  void* context = nullptr;
+  return get(&context) == 0 && context;
+}
+
 class CudaRuntime final : public DeviceRuntime {
  public:
   Device use(Device device) override {
     const Device before = current();
-    if (device == before) return before;
+    if (device == before && thread_has_context()) return before;
     const bool used = has_context(before);
     PYCOLL_CUDA(cudaSetDevice(device.cuda));
     return used ? before : Device{};

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from .._core import interface_stream
 from ..device_arrays import cupy_of, is_on_device, new_like, torch_of
 from ..errors import DeviceError, InvalidArgument
 
@@ -25,7 +26,7 @@ def encode(core: Any, x: Any, wire: Any, residual: Any, moment: tuple[int, int, 
         wire = new_like("encode", "wire", x, core.most_bytes(count), "uint8")
     kept = None if residual is None else _written("encode", "residual", residual)
     to = _written("encode", "wire", wire)
-    with _one_stream(kernels, source, to, kept) as stream:
+    with _one_stream("encode", kernels, source, to, kept) as stream:
         bytes = kernels.encode(core, source, to, kept, *moment, stream)
         if bytes is None:  # nearly k entries: only the device knows how many
             header = kernels.header(to, stream)
@@ -38,10 +39,10 @@ def decode(wire: Any, out: Any, add: bool) -> Any:
     kernels = _kernels("decode", wire)
     source = _read("decode", "wire", wire)
     if out is None:
-        with _one_stream(kernels, source) as stream:
+        with _one_stream("decode", kernels, source) as stream:
             out = new_like("decode", "out", wire, kernels.check(source, stream), "float32")
     to = _written("decode", "out", out)
-    with _one_stream(kernels, source, to) as stream:
+    with _one_stream("decode", kernels, source, to) as stream:
         (kernels.decode_add if add else kernels.decode_into)(to, source, stream)
     return out
 
@@ -81,10 +82,10 @@ def _written(operation: str, name: str, x: Any) -> Any:
 
 
 @contextmanager
-def _one_stream(kernels: Any, *arrays: Any) -> Iterator[int]:
+def _one_stream(operation: str, kernels: Any, *arrays: Any) -> Iterator[int]:
     """That of the first array that has one. It follows those of the others, and they follow it afterwards."""
-    named = (_stream_of(x) for x in arrays if x is not None)
-    own, *others = dict.fromkeys(stream for stream in named if stream is not None) or [0]
+    named = [_stream_of(operation, x) for x in arrays if x is not None]
+    own, *others = dict.fromkeys(stream or 0 for stream in sorted(named, key=lambda stream: stream is None))
     for other in others:
         kernels.follow(own, other, arrays[0])
     yield own
@@ -92,18 +93,21 @@ def _one_stream(kernels: Any, *arrays: Any) -> Iterator[int]:
         kernels.follow(other, own, arrays[0])
 
 
-def _stream_of(x: Any) -> int | None:
-    """None where x is ready: it names no stream."""
+def _stream_of(operation: str, x: Any) -> int | None:
+    """None if x names no stream. It is then ready in the order of the default stream."""
     if torch := torch_of(x):
         stream = torch.cuda.current_stream(x.device).cuda_stream if x.is_cuda else None
     elif cupy := cupy_of(x):
         with x.device:
             stream = cupy.cuda.get_current_stream().ptr
     else:
-        stream = getattr(x, "__cuda_array_interface__", {}).get("stream")
+        facts = getattr(x, "__cuda_array_interface__", {})
+        stream = facts.get("stream")
         if stream == 0:
             raise InvalidArgument(
                 f"got a {type(x).__name__} whose __cuda_array_interface__ names stream 0, which is ambiguous: "
                 "1 is the default stream, 2 the per-thread default stream"
             )
+        if address := facts.get("data", (0,))[0]:  # On the array's own device the answer may be another.
+            stream = interface_stream(x, address, operation)
     return 0 if stream == 1 else stream  # both are the default stream

@@ -51,8 +51,8 @@ MUTATIONS = [
     Mutation(
         CALL,
         "the caller of an array without a stream does not wait",
-        "if (host_waits) operation.synchronize(deadline, name);",
-        "(void)deadline, (void)name;",
+        "return operation.synchronize(deadline, name);",
+        "return void(name);",
         users=USERS,
     ),
     Mutation(
@@ -61,6 +61,11 @@ MUTATIONS = [
         "return end->record(operation.handle());",
         "return;",
         users=USERS,
+    ),
+    Mutation(
+        "csrc/comm/communicator.cc",
+        "the streams of a queued blocking call do not follow it",
+        "    if (call.ordering) call.ordering->rejoin();\n",
     ),
     # ---- Collectives
     Mutation(COLLECTIVES, "arrays under way are not kept", "under_way_.push_back(call.ordering);", "{\n  }"),
@@ -187,7 +192,9 @@ MUTATIONS = [
         "  const uint32_t tile = ticket.tile;\n",
     ),
     Mutation(
-        KERNELS + "runtime_cuda.cu", "what is read back is not there yet", "  PYCOLL_CUDA(cudaStreamSynchronize(on));\n"
+        KERNELS + "runtime_cuda.cu",
+        "a read waits without a deadline",
+        "  await_stream(stream);  // The copy would wait without a deadline.\n",
     ),
     Mutation(
         KERNELS + "runtime_cuda.cu",
@@ -198,7 +205,7 @@ MUTATIONS = [
     Mutation(
         KERNELS + "runtime_cuda.cu",
         "memory is allocated in the order of another stream",
-        "pool(), static_cast<cudaStream_t>(stream)",
-        "pool(), stream ? cudaStreamPerThread : nullptr",
+        "own, static_cast<cudaStream_t>(stream)",
+        "own, stream ? cudaStreamPerThread : nullptr",
     ),
 ]

@@ -18,6 +18,7 @@ from cuda_stand_in.runtime import calls_of, has_context
 from support.cases import RANK, SIZE, Cases
 from support.waiting import DEADLINE, until
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.multiprocessing.reductions import StorageWeakRef
 from torch.nn.parallel import DistributedDataParallel
 
 import pycoll.torch
@@ -136,6 +137,24 @@ def only_the_current_stream_waits() -> None:
         assert not second.query()
     with torch.cuda.stream(second):
         assert x.tolist() == [SIZE] * 5
+
+
+@case
+def wait_gives_tensors_back_to_the_allocator() -> None:
+    """On another stream than the call's, the allocator is told not to reuse their memory before the operation ends."""
+    own, first = dist.group.WORLD.communicator.dup(), torch.cuda.current_stream()
+    for stream in (first, torch.cuda.Stream()):
+        x, out = torch.ones(5, device="cuda"), torch.zeros(5, device="cuda")
+        storage = StorageWeakRef(x.untyped_storage())
+        with late_peer(own):
+            work = own.allreduce(x, out=out, wait=False)
+            del x
+            assert not storage.expired()
+            with torch.cuda.stream(stream):
+                work.wait()
+            assert storage.expired()
+        with torch.cuda.stream(stream):
+            assert out.tolist() == [SIZE] * 5
 
 
 @case

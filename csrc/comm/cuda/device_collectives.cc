@@ -38,7 +38,7 @@ DeviceCollectives::~DeviceCollectives() {
 }
 
 void DeviceCollectives::run(Call& call, Deadline deadline) {
-  const OnStream on(&stream_);
+  const OnStream on(&stream_, deadline, name_of(call.kind));
   const RelaxedCapture relaxed;
   release_arrays();
   if (!call.ordering->captured) limit_lead(deadline, name_of(call.kind));
@@ -54,7 +54,7 @@ void DeviceCollectives::run(Call& call, Deadline deadline) {
   for (const auto& staging : {&world_, &node_})
     if (*staging) (*staging)->watch(deadline, call.ordering->captured);
   call.ordering->finish(stream_, deadline, name_of(call.kind));
-  if (call.ordering->end) under_way_.push_back(call.ordering);
+  if (call.ordering->asynchronous) under_way_.push_back(call.ordering);
 }
 
 void DeviceCollectives::release_arrays() {

@@ -26,6 +26,7 @@ DeviceMessage::DeviceMessage(const Call& call, DeviceCollectives& device, Deadli
 }
 
 void DeviceMessage::await(size_t bytes) {
+  const OnDevice on(call_.device);
   copied_[(bytes - 1) / kPart]->wait(deadline_, name_of(call_.kind));
 }
 

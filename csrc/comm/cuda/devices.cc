@@ -14,6 +14,22 @@ void raise_failure(std::initializer_list<Transport*> transports, NodeMemories* m
 
 }  // namespace
 
+Devices::Devices(std::shared_ptr<Transport> world, std::shared_ptr<Transport> node, const Planning& planning,
+                 std::vector<int> node_of)
+    : world_(std::move(world)), node_(std::move(node)), planning_(planning), node_of_(std::move(node_of)) {
+  if (world_->size() > int(DeviceMeeting::kMostRanks)) planning_.medium = algo::Medium::messages;
+}
+
+// Any thread may drop a communicator, and to free memory there would make a context on that thread's device.
+Devices::~Devices() {
+  for (auto& [number, device] : all_) {
+    const OnDevice on(Device{int16_t(number)}, std::nothrow);
+    device.reset();
+  }
+  const OnDevice on(last_, std::nothrow);
+  memories_.reset();
+}
+
 DeviceCollectives& Devices::at(Device device) {
   const std::lock_guard lock(mutex_);
   std::unique_ptr<DeviceCollectives>& found = all_[device.cuda];
@@ -37,8 +53,9 @@ void Devices::run(Call& call, Deadline deadline) {
 }
 
 void Devices::attach(const Call& call, Work& work, std::shared_ptr<void> kept) {
-  const OnDevice on(call.device);
-  call.ordering->detach(std::move(kept));
+  call.ordering->detach(call.device);
+  call.ordering->asynchronous = true;
+  call.ordering->kept = std::move(kept);
   work.set_end(call.ordering->end, [world = world_, node = node_, memories = std::weak_ptr(memories_)] {
     raise_failure({world.get(), node.get()}, memories.lock().get());
   });

@@ -13,13 +13,14 @@ namespace pycoll {
 class Devices {
  public:
   Devices(std::shared_ptr<Transport> world, std::shared_ptr<Transport> node, const Planning& planning,
-          std::vector<int> node_of)
-      : world_(std::move(world)), node_(std::move(node)), planning_(planning), node_of_(std::move(node_of)) {}
+          std::vector<int> node_of);
+  ~Devices();
 
+  const Planning& planning() const { return planning_; }
   // Made when it is first asked for.
   DeviceCollectives& at(Device device);
   void run(Call& call, Deadline deadline);
-  // Lets the Work of an asynchronous call end when its kernels have. `kept` lives until then.
+  // Lets the Work of an asynchronous call end when its kernels have. `kept` lives until then at most.
   void attach(const Call& call, Work& work, std::shared_ptr<void> kept);
   // Waits until the devices have finished every collective that has returned, and raises if one has failed.
   void await(double timeout);
@@ -32,9 +33,9 @@ class Devices {
 
  private:
   const std::shared_ptr<Transport> world_, node_;
-  const Planning& planning_;
+  Planning planning_;
   const std::vector<int> node_of_;
-  const std::shared_ptr<NodeMemories> memories_ = std::make_shared<NodeMemories>();
+  std::shared_ptr<NodeMemories> memories_ = std::make_shared<NodeMemories>();
   std::mutex mutex_;                                       // guards the map and `enqueued_`
   std::map<int, std::unique_ptr<DeviceCollectives>> all_;  // by their numbers
   Device last_;                                            // that had an operation

@@ -6,6 +6,7 @@
 #include <mutex>
 #include <vector>
 
+#include "core/device_cache.h"
 #include "core/error.h"
 #include "kernels/device/capability_cuda.h"
 #include "kernels/device/runtime_cuda.h"
@@ -57,8 +58,19 @@ bool loses_context(cudaError_t error) {
   }
 }
 
+bool is_supported(cudaError_t error, const char* call) {
+  if (error != cudaErrorNotSupported) return check(error, call), true;
+  cudaGetLastError();
+  return false;
+}
+
+DeviceCache& cache() {
+  static auto& all = *new DeviceCache;  // Communicators may release memory while the process exits.
+  return all;
+}
+
 // One of our own for the current device: the default one gives its memory back to the system whenever the host waits,
-// and to map it anew takes longer than most kernels.
+// and to map it anew takes longer than most kernels. Null where the device has no pools.
 cudaMemPool_t pool() {
   static std::mutex mutex;
   static std::map<int, cudaMemPool_t> pools;
@@ -71,7 +83,7 @@ cudaMemPool_t pool() {
   properties.location.type = cudaMemLocationTypeDevice;
   properties.location.id = device;
   cudaMemPool_t fresh;
-  PYCOLL_CUDA(cudaMemPoolCreate(&fresh, &properties));
+  if (!is_supported(cudaMemPoolCreate(&fresh, &properties), "cudaMemPoolCreate")) return pools[device] = nullptr;
   uint64_t kept = UINT64_MAX;
   PYCOLL_CUDA(cudaMemPoolSetAttribute(fresh, cudaMemPoolAttrReleaseThreshold, &kept));
   return pools[device] = fresh;
@@ -164,22 +176,27 @@ void read(void* to, const void* from, size_t bytes, Stream stream) {
   PYCOLL_CHECK_AS(
       DeviceError, capture == cudaStreamCaptureStatusNone,
       "cuda: this call waits for what the device finds, and its stream is being captured into a CUDA graph");
+  await_stream(stream);  // The copy would wait without a deadline.
   PYCOLL_CUDA(cudaMemcpyAsync(to, from, bytes, cudaMemcpyDeviceToHost, on));
-  PYCOLL_CUDA(cudaStreamSynchronize(on));
+  await_stream(stream);
 }
 
 std::byte* allocate(size_t bytes, Stream stream) {
   void* memory;
-  PYCOLL_CUDA(cudaMallocFromPoolAsync(&memory, bytes, pool(), static_cast<cudaStream_t>(stream)));
+  const cudaMemPool_t own = pool();
+  const auto error =
+      own ? cudaMallocFromPoolAsync(&memory, bytes, own, static_cast<cudaStream_t>(stream)) : cudaErrorNotSupported;
+  if (!is_supported(error, "cudaMallocFromPoolAsync")) return cache().allocate(bytes, stream);
   return static_cast<std::byte*>(memory);
 }
 
 void release(std::byte* memory, Stream stream) noexcept {
-  cudaFreeAsync(memory, static_cast<cudaStream_t>(stream));
+  if (!cache().release(memory, stream)) cudaFreeAsync(memory, static_cast<cudaStream_t>(stream));
 }
 
 void trim_pool() {
-  PYCOLL_CUDA(cudaMemPoolTrimTo(pool(), 0));
+  cache().trim();
+  if (const cudaMemPool_t own = pool()) PYCOLL_CUDA(cudaMemPoolTrimTo(own, 0));
 }
 
 }  // namespace pycoll::kernels::cuda

@@ -108,8 +108,10 @@ MpiQueue& MpiTransport::queue_of(int peer, Traffic traffic, Direction direction)
 void MpiTransport::choose_access(Transfer& transfer, Traffic traffic, Direction direction) const {
   using Access = MpiQueue::Access;
   const Bytes memory = transfer.memory;
-  if (traffic == kTrialTraffic || (traffic == Traffic::collective && state == State::taken && !memory.empty() &&
-                                   !device_runtime().owner(memory.data()).is_host())) {
+  const bool may_be_on_device = traffic == kTrialTraffic || (traffic == Traffic::collective && state == State::taken);
+  const Device device = may_be_on_device && !memory.empty() ? device_runtime().owner(memory.data()) : Device{};
+  if (!device.is_host()) {
+    MpiLink::expose(device);
     transfer.access = Access::exposed;
   } else if (traffic == Traffic::membership || memory.size() < kLeastOwnedBytes) {
     transfer.access = Access::staged;

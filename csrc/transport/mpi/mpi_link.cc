@@ -10,6 +10,7 @@
 #include <utility>
 
 #include "core/deadline.h"
+#include "core/device_stream.h"
 #include "core/interrupt.h"
 #include "transport/mpi/mpi_end.h"
 #include "transport/transport.h"
@@ -26,6 +27,8 @@ constexpr int kNoteTag = 0;
 constexpr double kRest = 0.02;  // seconds between two looks of the thread
 
 using liveness::Detector;
+
+thread_local bool is_listener = false;
 
 // MPI_Comm_rank or MPI_Comm_size.
 int number_of(MPI_Comm comm, int (*query)(MPI_Comm, int*)) {
@@ -69,11 +72,22 @@ MpiLink::MpiLink(MPI_Comm comm, liveness::Timeouts timeouts)
   PYCOLL_MPI(MPI_Comm_set_attr(MPI_COMM_SELF, key, this));
 }
 
+// Only the link's own thread stays on the device. Others go back to theirs if it has a context.
+void MpiLink::bind_context() noexcept {
+  thread_local Device bound;
+  const Device device{exposed_.load()};
+  if (std::exchange(bound, device) == device) return;
+  try {
+    is_listener ? void(device_runtime().use(device)) : void(OnDevice(device));
+  } catch (const DeviceError&) {  // The operation that uses the device reports it.
+  }
+}
+
 // Numbers whose tags an open group has are skipped.
 uint32_t MpiLink::new_inbox() {
   for (;;) {
     const uint32_t inbox = Link::new_inbox();
-    std::unique_lock lock(mutex_);
+    std::unique_lock lock(mutex());
     if (tags_.open(inbox)) return inbox;
     const bool full = tags_.is_full();
     lock.unlock();
@@ -85,13 +99,13 @@ uint32_t MpiLink::new_inbox() {
 
 void MpiLink::drop_inbox(uint32_t inbox) {
   serve(inbox, nullptr);
-  const std::lock_guard lock(mutex_);
+  const std::lock_guard lock(mutex());
   tags_.close(inbox);
 }
 
 void MpiLink::introduce(int rank, ProcessId process) {
   {
-    const std::lock_guard lock(mutex_);
+    const std::lock_guard lock(mutex());
     Other& other = others_[size_t(rank)];
     if (rank == this->rank() || other.introduced) return;
     other.introduced = true;
@@ -108,8 +122,9 @@ void MpiLink::introduce(int rank, ProcessId process) {
 void MpiLink::listen() {
   if (listening_.exchange(true)) return;
   const auto answer_all = [this] {
+    is_listener = true;
     for (double pause = kRest; !stopping_; rest(pause)) {
-      const std::lock_guard lock(mutex_);
+      const std::lock_guard lock(mutex());
       listen_for_notes();
       buffers_.collect();
       detect(liveness::Tick{});
@@ -126,14 +141,14 @@ void MpiLink::listen() {
 }
 
 void MpiLink::tell(int rank, const Note& note) {
-  const std::lock_guard lock(mutex_);
+  const std::lock_guard lock(mutex());
   if (!ended_) send(rank, note);
 }
 
 void MpiLink::flush() {
   const Deadline deadline = Deadline::after(liveness::timers::kFlush);
   for (bool empty = false; !empty && !deadline.passed(); sched_yield()) {
-    const std::lock_guard lock(mutex_);
+    const std::lock_guard lock(mutex());
     listen_for_notes();
     empty = outgoing_.empty();
   }
@@ -148,14 +163,14 @@ void MpiLink::send(int rank, const Note& note) {
 }
 
 void MpiLink::poll() {
-  const std::lock_guard lock(mutex_);
+  const std::lock_guard lock(mutex());
   listen_for_notes();
   buffers_.collect();
 }
 
 void MpiLink::release_abandoned() {
   std::vector<std::shared_ptr<void>> released;
-  const std::lock_guard lock(mutex_);
+  const std::lock_guard lock(mutex());
   if (ended_ || !buffers_.has_abandoned()) return;
   buffers_.collect();
   released = buffers_.take_released();
@@ -165,7 +180,7 @@ void MpiLink::release_abandoned() {
 void MpiLink::make_progress() {
   constexpr int kProbes = 32;  // Each may move no more than a fragment.
   if (birth_.in_fork() || thread_level_ == MPI_THREAD_SERIALIZED) return;
-  const std::unique_lock lock(mutex_, std::try_to_lock);
+  const std::unique_lock lock(mutex(), std::try_to_lock);
   int may_call = thread_level_ >= MPI_THREAD_MULTIPLE, there = 0;
   if (!lock || ended_) return;
   if (!may_call) MPI_Is_thread_main(&may_call);
@@ -217,7 +232,7 @@ void MpiLink::take_deaths() {
 }
 
 MpiLink::Life MpiLink::look_at(int rank, const Note& question) {
-  const std::lock_guard lock(mutex_);
+  const std::lock_guard lock(mutex());
   listen_for_notes();
   Other& other = others_[size_t(rank)];
   if (health_of(rank).is_lost()) return Life::gone;
@@ -232,13 +247,13 @@ MpiLink::Life MpiLink::look_at(int rank, const Note& question) {
 }
 
 void MpiLink::heard(int rank) {
-  const std::lock_guard lock(mutex_);
+  const std::lock_guard lock(mutex());
   detect(Detector::Reply{rank});
 }
 
 // After a failure, ranks may have ended without a word.
 bool MpiLink::is_past_patience(int rank) {
-  const std::lock_guard lock(mutex_);
+  const std::lock_guard lock(mutex());
   return has_seen_failure() || health_of(rank).silence >= timeouts().failure;
 }
 
@@ -247,7 +262,7 @@ std::string MpiLink::end() {
   obstacle_ = last_barrier(*this);
   if (obstacle_.empty()) {  // nobody asks any more; what was said arrives, for MPICH complains of what nobody received
     {
-      const std::lock_guard lock(mutex_);
+      const std::lock_guard lock(mutex());
       silent_ = true;
     }
     flush();
@@ -263,7 +278,7 @@ void MpiLink::stop() {
   const Deadline deadline = Deadline::after(liveness::timers::kFlush);
   while (listening_ && !deadline.passed()) rest(kRest / 10);
   flush();
-  const std::lock_guard lock(mutex_);
+  const std::lock_guard lock(mutex());
   if (!ended_) buffers_.free_requests();
   ended_ = true;
 }

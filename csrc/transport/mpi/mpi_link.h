@@ -9,6 +9,7 @@
 #include <string>
 #include <vector>
 
+#include "core/device.h"
 #include "core/fork.h"
 #include "transport/link.h"
 #include "transport/mpi/mpi_buffers.h"
@@ -34,7 +35,14 @@ class MpiLink final : public Link {
   void forbid_threads() { has_threads_ = false; }
   // To be held during each call of MPI's that does not block: Open MPI 5.0 crashes in a send while another thread finds
   // out that the receiver has died.
-  std::mutex& mutex() { return mutex_; }
+  std::mutex& mutex() {
+    if (exposed_.load(std::memory_order_relaxed) >= 0) [[unlikely]]
+      bind_context();
+    return mutex_;
+  }
+  // MPI is about to get memory of this device. Any call of MPI may move it, and UCX before 1.19 needs a CUDA context
+  // for that. So from now on, a thread that asks for the mutex gets one.
+  static void expose(Device device) { exposed_.store(device.cuda); }
   MpiBuffers& buffers() { return buffers_; }
   MpiTags& tags() { return tags_; }
 
@@ -76,11 +84,13 @@ class MpiLink final : public Link {
     MPI_Request request;
   };
 
+  static void bind_context() noexcept;
   void listen();
   void listen_for_notes();
   void take_deaths();
   void send(int rank, const Note& note);
 
+  static inline std::atomic<int16_t> exposed_{-1};  // the device whose memory MPI got last
   const Birth birth_;
   const MPI_Comm comm_;
   MpiTags tags_;

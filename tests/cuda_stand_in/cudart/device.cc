@@ -14,12 +14,19 @@ namespace stand_in {
 namespace {
 
 thread_local int current = 0;
+thread_local bool bound = false;    // A context is current on this thread.
 std::atomic<uint64_t> contexts{0};  // a bit for each device that has one
 
 // What cuDevicePrimaryCtxGetState is in the driver.
 int get_context_state(int device, unsigned* flags, int* active) {
   *flags = 0;
   *active = stand_in_has_context(device);
+  return 0;
+}
+
+// What cuCtxGetCurrent is in the driver. A context is its device's number plus 1.
+int get_context(uintptr_t* context) {
+  *context = bound ? uintptr_t(current) + 1 : 0;
   return 0;
 }
 
@@ -35,6 +42,7 @@ void want_device(int device) {
 
 void open_context(int device) {
   contexts |= uint64_t(1) << device;
+  bound = true;
 }
 
 }  // namespace stand_in
@@ -61,8 +69,9 @@ CUDA_API cudaSetDevice(int device) {
 CUDA_API cudaGetDriverEntryPointByVersion(const char* symbol, void** function, unsigned, unsigned long long,
                                           cudaDriverEntryPointQueryResult*) {
   return answer(__func__, [&](const Call& call) {
-    *function = std::strcmp(symbol, "cuDevicePrimaryCtxGetState") ? virtual_memory_function(symbol)
-                                                                  : reinterpret_cast<void*>(get_context_state);
+    *function = virtual_memory_function(symbol);
+    if (!std::strcmp(symbol, "cuDevicePrimaryCtxGetState")) *function = reinterpret_cast<void*>(get_context_state);
+    if (!std::strcmp(symbol, "cuCtxGetCurrent")) *function = reinterpret_cast<void*>(get_context);
     if (!*function) report(text("the driver's ", symbol, " is not known to the stand-in"), {call});
   });
 }

@@ -89,7 +89,9 @@ CUresult map(CUdeviceptr at, size_t bytes, size_t offset, CUmemGenericAllocation
   struct stat found;
   const bool fits = !offset && fstat(file_of(handle), &found) == 0 && size_t(found.st_size) == bytes;
   return answer_driver("cuMemMap", fits, [&] {
-    map_peer_pages({uintptr_t(at), bytes}, file_of(handle), 0, owner_of(file_of(handle)));
+    const int owner = owner_of(file_of(handle));
+    if (owner != current_device() && settings().no_peer) return CUDA_ERROR_PEER_ACCESS_UNSUPPORTED;
+    map_peer_pages({uintptr_t(at), bytes}, file_of(handle), 0, owner);
     return CUDA_SUCCESS;
   });
 }
