@@ -32,6 +32,9 @@ inline Buffer borrow(Scratch& scratch, size_t count, DType dtype) {
   return {scratch.get(count * size_of(dtype)).data(), count, dtype, scratch.device()};
 }
 
+// On a GPU each segment costs a kernel and two copies, which take longer to start than a shorter one takes to travel.
+inline constexpr size_t kLeastDeviceSegment = 256 << 10;
+
 // Segments of at most `bytes` bytes that `count` elements take.
 inline size_t segments_of(size_t count, DType dtype, size_t bytes) {
   return (count * size_of(dtype) + bytes - 1) / bytes;

@@ -285,7 +285,7 @@ void dense_allreduce(Net& net, Algo algo, ConstBuffer in, Buffer out, Reduction 
 
 void compressed_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
   how.feedback.report = {};
-  if (in.device.is_host() && suits_one_shot(how.codec, in.count, net.size(), net.round_trip()))
+  if (suits_one_shot(how.codec, in.count, net.size(), net.round_trip()))
     return one_shot_allreduce(net, in, out, how, scratch);
   kCompressedAllreduces[size_t(how.codec.properties().allreduce)](net, in, out, how, scratch);
 }

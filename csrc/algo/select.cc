@@ -143,7 +143,7 @@ Algo suited(size_t bytes, int ranks) {
 }
 
 bool is_one_shot(const SelectionInput& q) {
-  if (q.medium != Medium::messages || q.ranks > kMaxAllPairsRanks || q.on_device || q.is_alltoallv) return false;
+  if (q.medium != Medium::messages || q.ranks > kMaxAllPairsRanks || q.is_alltoallv) return false;
   if (q.codec)
     return q.kind == Kind::allreduce && (q.intra_node || q.nodes == q.ranks) &&
            suits_one_shot(*q.codec, q.count(), q.ranks, q.round_trip);

@@ -20,8 +20,8 @@ class ChunkCodecs {
   virtual void sum_in_order(Buffer out, Buffer terms, const kernels::SumOrder& order, int divisor) = 0;
 };
 
-// Null until it is set.
-ChunkCodecs* chunk_codecs();
+// Raises DeviceError where none was set.
+ChunkCodecs& chunk_codecs();
 void set_chunk_codecs(ChunkCodecs* codecs);
 
 }  // namespace pycoll::codec

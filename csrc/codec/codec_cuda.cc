@@ -1,7 +1,6 @@
 #include "codec/codec_cuda.h"
 
 #include <bit>
-#include <cassert>
 #include <vector>
 
 #include "codec/blocks.h"
@@ -98,12 +97,12 @@ void decode_dense(Store store, std::span<float> out, const WireHeader& header, C
 const std::string kSource = "given to decode";
 
 // Raises what the CPU finds wrong with a copy of the wire, so that messages are the same.
-[[noreturn]] void refuse(ConstBytes wire, size_t count, Stream stream) {
+[[noreturn]] void refuse(ConstBytes wire, size_t count, const std::string& source, Stream stream) {
   std::vector<std::byte> copy(wire.size());
   device::read(copy.data(), wire.data(), copy.size(), stream);
-  codec::check(copy, count, kSource);
+  codec::check(copy, count, source);
   std::vector<float> nowhere(count);
-  codec::decode_into(nowhere, copy, kSource);
+  codec::decode_into(nowhere, copy, source);
   throw DeviceError("cuda: the device finds fault with a payload in which the CPU finds none");
 }
 
@@ -130,32 +129,19 @@ bool has_its_length(const WireHeader& header) {
 }
 
 // As codec::check.
-WireHeader checked(ConstBytes wire, size_t count, Stream stream) {
+WireHeader checked(ConstBytes wire, size_t count, const std::string& source, Stream stream) {
   const WireHeader header = header_of(wire, stream);
-  check_header(header, wire.size(), count, kSource);
-  if (is_sparse(header) && !has_its_length(header)) refuse(wire, count, stream);
+  check_header(header, wire.size(), count, source);
+  if (is_sparse(header) && !has_its_length(header)) refuse(wire, count, source, stream);
   const ConstBytes payload = payload_of(header, wire);
   const device::Findings found =
       CodecId(header.codec) == CodecId::topk
           ? device::check_topk(sparse_of(header, payload), stream)
           : device::check(payload.data(), payload.size(), is_sparse(header) ? 0 : scales_of(header), stream);
-  if (found.faults || check_of(header, found.checksum) != header.check) refuse(wire, count, stream);
-  if (is_tiled(header) && device::has_faulty_tile(tile_layout(header, kSource), payload.data(), stream))
-    refuse(wire, count, stream);
+  if (found.faults || check_of(header, found.checksum) != header.check) refuse(wire, count, source, stream);
+  if (is_tiled(header) && device::has_faulty_tile(tile_layout(header, source), payload.data(), stream))
+    refuse(wire, count, source, stream);
   return header;
-}
-
-void decode(Store store, std::span<float> out, ConstBytes wire, Stream stream) {
-  const WireHeader header = checked(wire, out.size(), stream);
-  const ConstBytes payload = payload_of(header, wire);
-  switch (CodecId(header.codec)) {
-    case CodecId::topk: return device::decode_topk(store, out.data(), sparse_of(header, payload), stream);
-    case CodecId::randomk: return device::decode_random(store, out.data(), sparse_of(header, payload), stream);
-    case CodecId::int2:
-    case CodecId::tiles:
-      return device::decode_tiles(store, tile_layout(header, kSource), out.data(), payload.data(), stream);
-    default: return decode_dense(store, out, header, payload, stream);
-  }
 }
 
 }  // namespace
@@ -192,27 +178,28 @@ WireHeader header_of(ConstBytes wire, Stream stream) {
 }
 
 size_t check(ConstBytes wire, Stream stream) {
-  return checked(wire, header_of(wire, stream).count, stream).count;
+  return checked(wire, header_of(wire, stream).count, kSource, stream).count;
+}
+
+void decode(Store store, std::span<float> out, ConstBytes wire, const std::string& source, Stream stream) {
+  const WireHeader header = checked(wire, out.size(), source, stream);
+  const ConstBytes payload = payload_of(header, wire);
+  switch (CodecId(header.codec)) {
+    case CodecId::topk: return device::decode_topk(store, out.data(), sparse_of(header, payload), stream);
+    case CodecId::randomk: return device::decode_random(store, out.data(), sparse_of(header, payload), stream);
+    case CodecId::int2:
+    case CodecId::tiles:
+      return device::decode_tiles(store, tile_layout(header, source), out.data(), payload.data(), stream);
+    default: return decode_dense(store, out, header, payload, stream);
+  }
 }
 
 void decode_into(std::span<float> out, ConstBytes wire, Stream stream) {
-  decode(Store::into, out, wire, stream);
+  decode(Store::into, out, wire, kSource, stream);
 }
 
 void decode_add(std::span<float> acc, ConstBytes wire, Stream stream) {
-  decode(Store::add, acc, wire, stream);
-}
-
-void decode(const Codec& codec, Store store, std::span<float> to, ConstBytes wire, device::Verdict verdict,
-            Stream stream) {
-  const auto* const tiled = dynamic_cast<const Tiled*>(&codec);
-  const WireHeader header = tiled ? tiled->header(to.size()) : header_for(dynamic_cast<const Dense&>(codec), to.size());
-  assert(wire.size() >= sizeof(header) + header.bytes);
-  device::check(wire.data(), words_of(header), scales_of(header), verdict, stream);
-  const ConstBytes payload = payload_of(header, wire);
-  if (!tiled) return decode_dense(store, to, header, payload, stream);
-  device::check_tiles(tiled->layout(to.size()), payload.data(), verdict, stream);
-  device::decode_tiles(store, tiled->layout(to.size()), to.data(), payload.data(), stream);
+  decode(Store::add, acc, wire, kSource, stream);
 }
 
 }  // namespace pycoll::codec::cuda

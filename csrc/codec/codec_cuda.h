@@ -29,9 +29,7 @@ size_t check(ConstBytes wire, Stream stream);
 void decode_into(std::span<float> out, ConstBytes wire, Stream stream);
 void decode_add(std::span<float> acc, ConstBytes wire, Stream stream);
 
-// What a Dense or Tiled codec wrote of to.size() elements, into them or added to them, for collectives: waits for
-// nothing. Where something is wrong with the wire, the verdict says so, and numbers that mean nothing are written.
-void decode(const Codec& codec, kernels::Store store, std::span<float> to, ConstBytes wire,
-            kernels::cuda::Verdict verdict, Stream stream);
+// Either of them, with an error that says where the wire came from: "from rank 3".
+void decode(kernels::Store store, std::span<float> out, ConstBytes wire, const std::string& source, Stream stream);
 
 }  // namespace pycoll::codec::cuda

@@ -9,25 +9,15 @@
 
 namespace pycoll::codec {
 
-// Where the device notes who sent a payload that is not as its encoder wrote it: pinned memory, which holds `source` +
-// 1 then, and 0 before.
-struct Verdict {
-  uint32_t* at;
-  uint32_t source;
-};
-
 class DeviceCodecs {
  public:
   using Stream = DeviceRuntime::Stream;
   virtual ~DeviceCodecs() = default;
 
-  // Codec::encode, of a codec that is Dense or Tiled. residual: null or as long as `in`.
+  // The wires of codec.h. residual: null or as long as `in`. decode() waits until the wire is checked.
   virtual void encode(const Codec& codec, ConstBuffer in, float* residual, const Moment& moment, Bytes wire,
                       Stream stream) = 0;
-  // What `codec` wrote of to.count elements. What is wrong with it is known when the stream has come so far; until then
-  // numbers that mean nothing may be written to `to`.
-  virtual void decode(const Codec& codec, kernels::Store store, Buffer to, ConstBytes wire, Verdict verdict,
-                      Stream stream) = 0;
+  virtual void decode(kernels::Store store, Buffer to, ConstBytes wire, const std::string& source, Stream stream) = 0;
 
   // Of kernels/shared_scale.h; codes are i8 or i16.
   virtual void absmax_into(Buffer scales, ConstBuffer x, uint32_t block, Stream stream) = 0;
@@ -39,18 +29,19 @@ class DeviceCodecs {
   virtual void take_random(Draw draw, Buffer values, ConstBuffer in, Buffer residual, Stream stream) = 0;
   virtual void put_random(Draw draw, Buffer out, ConstBuffer values, Stream stream) = 0;
 
-  // Of codec/entries.h. Entries are the host's memory, those that are selected too: `to` has room for k, and `entries`
-  // becomes their number.
+  // Of codec/entries.h, in memory that kernels reach. `to` has room for k, and `entries` becomes their number.
   struct Selection {
     ConstBuffer in;
     float* residual;  // or null
     size_t k;         // at most in.count
     kernels::Choice choice;
+    std::byte* threshold;  // of DeviceEntries::threshold_of()
+    std::byte* workspace;  // selection_bytes(), aligned to 16
   };
+  virtual size_t selection_bytes(size_t count, size_t k) = 0;
   virtual void select(const Selection& what, kernels::Entries to, uint32_t* entries, Stream stream) = 0;
-  virtual void add_entries(Buffer x, std::span<const uint32_t> index, std::span<const float> value, float weight,
-                           Stream stream) = 0;
-  virtual void put_entries(Buffer x, std::span<const uint32_t> index, std::span<const float> value, Stream stream) = 0;
+  virtual void add_entries(Buffer x, kernels::Entries from, size_t entries, Stream stream) = 0;
+  virtual void put_entries(Buffer x, kernels::Entries from, size_t entries, Stream stream) = 0;
   virtual void drop_non_finite(Buffer x, Stream stream) = 0;
 };
 

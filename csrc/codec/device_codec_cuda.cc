@@ -20,41 +20,14 @@ device::RandomEntries entries_of(Draw draw, ConstBuffer values) {
   return {draw.seed, draw.step, floats(values)};
 }
 
-// Memory for entries and their number on the device, for what is enqueued while this lives.
-class DeviceEntries {
- public:
-  DeviceEntries(size_t entries, DeviceCodecs::Stream stream)
-      : entries_(entries), stream_(stream), memory_(entries * kBytes + sizeof(uint32_t), stream) {}
-  Entries at() const { return {reinterpret_cast<uint32_t*>(memory_.data()), values()}; }
-  std::byte* number() const { return memory_.data() + entries_ * kBytes; }
-
-  void read(std::span<const uint32_t> index, std::span<const float> value) const {
-    copy(at().index, index.data()), copy(at().value, value.data());
-  }
-  void write(Entries to) const { copy(to.index, at().index), copy(to.value, at().value); }
-
- private:
-  static constexpr size_t kBytes = sizeof(uint32_t) + sizeof(float);
-  float* values() const { return reinterpret_cast<float*>(memory_.data()) + entries_; }
-  void copy(void* to, const void* from) const {
-    device_runtime().copy(static_cast<std::byte*>(to), static_cast<const std::byte*>(from), entries_ * sizeof(float),
-                          stream_);
-  }
-
-  const size_t entries_;
-  const DeviceCodecs::Stream stream_;
-  const device::Temporary memory_;
-};
-
 class CudaCodecs final : public DeviceCodecs {
  public:
   void encode(const Codec& codec, ConstBuffer in, float* residual, const Moment& moment, Bytes wire,
               Stream stream) override {
     cuda::encode(codec, {floats(in).data, in.count}, residual, moment, wire, stream);
   }
-  void decode(const Codec& codec, kernels::Store store, Buffer to, ConstBytes wire, Verdict verdict,
-              Stream stream) override {
-    cuda::decode(codec, store, {floats(to).data, to.count}, wire, {verdict.at, verdict.source}, stream);
+  void decode(kernels::Store store, Buffer to, ConstBytes wire, const std::string& source, Stream stream) override {
+    cuda::decode(store, {floats(to).data, to.count}, wire, source, stream);
   }
 
   void absmax_into(Buffer scales, ConstBuffer x, uint32_t block, Stream stream) override {
@@ -75,25 +48,16 @@ class CudaCodecs final : public DeviceCodecs {
     device::put_random(entries_of(draw, values), floats(out), stream);
   }
 
+  size_t selection_bytes(size_t count, size_t k) override { return device::topk_scratch_bytes(count, k); }
   void select(const Selection& what, Entries to, uint32_t* entries, Stream stream) override {
-    const DeviceEntries chosen(what.k, stream);
-    device::select_entries({floats(what.in).data, what.residual, what.in.count, what.k}, what.choice, chosen.at(),
-                           reinterpret_cast<uint32_t*>(chosen.number()), stream);
-    chosen.write(to);
-    device_runtime().copy(reinterpret_cast<std::byte*>(entries), chosen.number(), sizeof(uint32_t), stream);
+    device::select_entries({floats(what.in).data, what.residual, what.in.count, what.k}, what.choice,
+                           {what.threshold, to, entries}, what.workspace, stream);
   }
-  void add_entries(Buffer x, std::span<const uint32_t> index, std::span<const float> value, float weight,
-                   Stream stream) override {
-    if (index.empty()) return;
-    const DeviceEntries entries(index.size(), stream);
-    entries.read(index, value);
-    device::add_entries(floats(x), entries.at(), index.size(), weight, stream);
+  void add_entries(Buffer x, Entries from, size_t entries, Stream stream) override {
+    device::add_entries(floats(x), from, entries, stream);
   }
-  void put_entries(Buffer x, std::span<const uint32_t> index, std::span<const float> value, Stream stream) override {
-    if (index.empty()) return device_runtime().fill(x.data, std::byte{0}, x.bytes(), stream);
-    const DeviceEntries entries(index.size(), stream);
-    entries.read(index, value);
-    device::put_entries(floats(x), entries.at(), index.size(), stream);
+  void put_entries(Buffer x, Entries from, size_t entries, Stream stream) override {
+    device::put_entries(floats(x), from, entries, stream);
   }
   void drop_non_finite(Buffer x, Stream stream) override { device::drop_non_finite(floats(x), stream); }
 };

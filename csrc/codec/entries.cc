@@ -10,36 +10,39 @@
 #include "core/dry_run.h"
 
 namespace pycoll::codec {
-EntryList select(const TopK& codec, ConstBuffer in, Buffer residual, kernels::TopkState& state, Scratch& scratch,
-                 Deadline deadline) {
+
+EntryList select(const TopK& codec, ConstBuffer in, Buffer residual, kernels::TopkState& state, Scratch& scratch) {
   const size_t k = codec.entries(in.count);
   EntryList chosen{std::vector<uint32_t>(k), std::vector<float>(k)};
-  const kernels::Entries to{chosen.index.data(), chosen.value.data()};
-  size_t found;
-  if (in.device.is_host()) {
-    const auto choose = codec.exact() ? kernels::select_topk : kernels::select_near;
-    found = choose(floats(in), floats(residual), in.count, k, state, to, scratch);
-  } else {
-    uint32_t entries = 0;
-    const auto choice = codec.exact() ? kernels::Choice::exact : kernels::Choice::near;
-    device_codecs().select({in, floats(residual), k, choice}, to, &entries, current_stream());
-    OnStream::current().synchronize(deadline, "allreduce");
-    found = entries;
-  }
+  const auto choose = codec.exact() ? kernels::select_topk : kernels::select_near;
+  const size_t found =
+      choose(floats(in), floats(residual), in.count, k, state, {chosen.index.data(), chosen.value.data()}, scratch);
   chosen.index.resize(found);
   chosen.value.resize(found);
   return chosen;
 }
 
+EntryList sum_of_entries(const EntryList& a, const EntryList& b) {
+  EntryList sum;
+  sum.index.reserve(a.index.size() + b.index.size());
+  sum.value.reserve(sum.index.capacity());
+  for (size_t i = 0, j = 0; i < a.index.size() || j < b.index.size();) {
+    const bool of_a = j == b.index.size() || (i < a.index.size() && a.index[i] <= b.index[j]);
+    const uint32_t index = of_a ? a.index[i] : b.index[j];
+    float value = of_a ? a.value[i++] : 0;
+    if (j < b.index.size() && b.index[j] == index) value += b.value[j++];
+    if (value != 0) sum.push_back(index, value);
+  }
+  return sum;
+}
+
 void add_entries(Buffer x, std::span<const uint32_t> index, std::span<const float> value, float weight) {
   if (DryRun::skips(Task::move, 3 * value.size_bytes())) return;
-  if (!x.device.is_host()) return device_codecs().add_entries(x, index, value, weight, current_stream());
   for (size_t i = 0; i < index.size(); ++i) floats(x)[index[i]] += value[i] * weight;
 }
 
 void put_entries(Buffer x, const EntryList& entries) {
   if (DryRun::skips(Task::decode, x.count)) return;
-  if (!x.device.is_host()) return device_codecs().put_entries(x, entries.index, entries.value, current_stream());
   std::fill_n(floats(x), x.count, 0.0f);
   for (size_t i = 0; i < entries.index.size(); ++i) floats(x)[entries.index[i]] = entries.value[i];
 }

@@ -1,16 +1,12 @@
-// Entries of a sparse array, which are in the host's memory, and arrays of f32, which may be in a device's: only
-// entries pass between the two.
-//
-// Of a device's array, calls that say so wait for its stream. The others are enqueued there: what they read of the host
-// must stay as it is until somebody has waited.
+// Entries of sparse arrays of f32 in host memory. device_entries.h serves a device's arrays.
 #pragma once
+#include <cstring>
 #include <span>
 #include <string>
 #include <vector>
 
 #include "codec/topk.h"
 #include "core/buffer.h"
-#include "core/deadline.h"
 #include "core/scratch.h"
 #include "kernels/topk.h"
 
@@ -19,19 +15,28 @@ namespace pycoll::codec {
 struct EntryList {
   std::vector<uint32_t> index;  // ascending
   std::vector<float> value;
+
+  void push_back(uint32_t at, float x) { index.push_back(at), value.push_back(x); }
 };
 
-// The entries that `codec` selects of in, or of in + residual, as select_topk and select_near do. Waits.
-EntryList select(const TopK& codec, ConstBuffer in, Buffer residual, kernels::TopkState& state, Scratch& scratch,
-                 Deadline deadline);
+// The entries that `codec` selects of in, or of in + residual, as select_topk and select_near do.
+EntryList select(const TopK& codec, ConstBuffer in, Buffer residual, kernels::TopkState& state, Scratch& scratch);
+// Without sums that are zero.
+EntryList sum_of_entries(const EntryList& a, const EntryList& b);
 
 // x[index[i]] += value[i] * weight.
 void add_entries(Buffer x, std::span<const uint32_t> index, std::span<const float> value, float weight);
 // x = the entries, and 0 elsewhere.
 void put_entries(Buffer x, const EntryList& entries);
-// Sets NaN and infinities to 0: in a residual they would be sent again and again.
+// Sets NaN and infinities to 0: in a residual they would be sent again and again. `x` may be a device's.
 void drop_non_finite(Buffer x);
 
+// The header of a wire that this rank has written or checked.
+inline WireHeader header_of(ConstBytes wire) {
+  WireHeader header;
+  std::memcpy(&header, wire.data(), sizeof header);
+  return header;
+}
 // Appends what a sparse wire of elements `range` carries. Raises TransportError as decode_into() does.
 void append_entries(EntryList& to, ConstBytes wire, Range range, const std::string& source);
 

@@ -1,70 +1,150 @@
 #include "codec/payloads.h"
 
-#include <cstdlib>
-#include <cstring>
-#include <new>
-#include <utility>
-
+#include "codec/chunk_codecs.h"
 #include "codec/device_codec.h"
+#include "codec/entries.h"
 #include "codec/floats.h"
-#include "core/device_stream.h"
+#include "core/copy.h"
 #include "core/dry_run.h"
-#include "core/error.h"
+#include "kernels/reduce.h"
 
 namespace pycoll::codec {
 namespace {
 
-constexpr size_t kPage = 4096;
+using kernels::Chunk, kernels::Chunks, kernels::Store;
 
-std::string from(int source) {
-  return concat("from rank ", source);
+Chunk chunk_of(const Codec& codec, Range range, const std::byte* payload) {
+  return {const_cast<std::byte*>(payload), range.begin, uint32_t(range.count), uint32_t(codec.entries(range.count))};
+}
+
+// Calls launch(chunks) for as many parts at a time as one kernel takes.
+void in_batches(const Codec& codec, std::span<const Part> parts, auto&& launch) {
+  for (auto part = parts.begin(); part != parts.end();) {
+    Chunks chunks;
+    for (; part != parts.end() && chunks.size < Chunks::kMost; ++part)
+      if (part->range.count) chunks.push_back(chunk_of(codec, part->range, part->payload.data()));
+    if (chunks.size) launch(chunks);
+  }
+}
+
+Buffer floats_in(Scratch& scratch, size_t count) {
+  return {scratch.get(count * sizeof(float)).data(), count, DType::f32, scratch.device()};
+}
+
+// The receiver knows only the longest that a wire can be, so a shorter one is padded.
+void encode_wire(const Codec& codec, ConstBuffer in, Buffer residual, const Moment& moment, Bytes wire) {
+  if (!in.device.is_host()) {
+    fill_with_zeros({wire.data(), wire.size(), DType::u8, in.device});
+    device_codecs().encode(codec, in, floats(residual), moment, wire, current_stream());
+  } else if (!DryRun::skips(Task::encode, in.count)) {
+    std::ranges::fill(wire.subspan(codec.encode({floats(in), in.count}, floats(residual), moment, wire)), std::byte{0});
+  }
+  if (residual.data && codec.properties().selects_globally) drop_non_finite(residual);
+}
+
+void decode_wire(Store store, Buffer to, ConstBytes wire, int source) {
+  if (to.count == 0) return;
+  const std::string from = concat("from rank ", source);
+  if (!to.device.is_host()) return device_codecs().decode(store, to, wire, from, current_stream());
+  (store == Store::into ? decode_into : decode_add)({floats(to), to.count}, wire, from);
+}
+
+void add_own(Buffer sum, const kernels::ChunkCodec::Sum& what) {
+  if (!what.residual) return kernels::add_into(sum, what.own, ReduceOp::sum);
+  const Buffer residual{reinterpret_cast<std::byte*>(what.residual), sum.count, DType::f32, sum.device};
+  kernels::add_into(residual, what.own, ReduceOp::sum);
+  kernels::add_into(sum, residual, ReduceOp::sum);
+  fill_with_zeros(residual);
 }
 
 }  // namespace
 
-Payloads::~Payloads() {
-  if (!pinned_) return;
-  if (has_device_runtime()) device_runtime().unpin(pinned_);
-  std::free(pinned_);
+std::unique_ptr<kernels::ChunkCodec> Payloads::fused(const Codec& codec) {
+  return on_device_ && !codec.properties().selects_globally ? chunk_codecs().find(codec, decoded_) : nullptr;
 }
 
-uint32_t* Payloads::verdict() {
-  if (!pinned_) {
-    auto* const memory = static_cast<std::byte*>(std::aligned_alloc(kPage, kPage));
-    if (!memory) throw std::bad_alloc();
-    std::memset(memory, 0, kPage);
-    pinned_ = memory;
-    mapped_ = device_runtime().pin(memory, kPage);
+size_t Payloads::bytes(const Codec& codec, size_t count) {
+  if (count == 0) return 0;
+  if (!on_device_) return codec.most_bytes(count);
+  const auto kernels = fused(codec);
+  const size_t length =
+      kernels ? kernels->payload_bytes(chunk_of(codec, {0, count}, nullptr)) : codec.most_bytes(count);
+  return kernels::round_up(length, 16);
+}
+
+size_t Payloads::carried(const Codec& codec, ConstBytes payload, size_t count) const {
+  if (count == 0 || !codec.properties().selects_globally) return count;
+  if (on_device_) return codec.entries(count);
+  const WireHeader header = header_of(payload);
+  return CodecId(header.codec) == CodecId::identity ? count : header.parameter;
+}
+
+void Payloads::encode(const Codec& codec, ConstBuffer in, Buffer residual, Moment moment, std::span<const Part> parts,
+                      int weight) {
+  const auto kernels = fused(codec);
+  if (kernels) {
+    const kernels::ChunkCodec::Encoding what{in,           floats(residual), moment.step,
+                                             moment.index, moment.stream,    float(weight)};
+    in_batches(codec, parts, [&](const Chunks& to) { kernels->encode(what, to); });
+    if (kernels->is_fused()) return;
   }
-  return reinterpret_cast<uint32_t*>(mapped_);
+  for (const auto& [range, payload, source] : parts) {
+    if (range.count == 0) continue;
+    const Buffer lost = residual.data ? residual[range] : Buffer{};
+    if (!kernels)
+      encode_wire(codec, in[range], lost, {moment.step, moment.stream, moment.index + range.begin}, payload);
+    if (lost.data && weight != 1) kernels::scale_into(lost, lost, weight);
+  }
 }
 
-size_t Payloads::encode(const Codec& codec, ConstBuffer in, Buffer residual, const Moment& moment, Bytes wire) {
-  if (DryRun::skips(Task::encode, in.count)) return codec.most_bytes(in.count);
-  float* const lost = reinterpret_cast<float*>(residual.data);
-  if (in.device.is_host()) return codec.encode({floats(in), in.count}, lost, moment, wire);
-  device_codecs().encode(codec, in, lost, moment, wire, OnStream::current().handle());
-  return codec.most_bytes(in.count);
+void Payloads::decode(const Codec& codec, Buffer out, std::span<const Part> parts) {
+  if (const auto kernels = fused(codec))
+    return in_batches(codec, parts, [&](const Chunks& from) { kernels->decode(out, from); });
+  for (const Part& part : parts) decode_wire(Store::into, out[part.range], part.payload, part.source);
 }
 
-void Payloads::decode_into(const Codec& codec, Buffer out, ConstBytes wire, int source) {
-  if (out.device.is_host()) return codec::decode_into({floats(out), out.count}, wire, from(source));
-  device_codecs().decode(codec, kernels::Store::into, out, wire, {verdict(), uint32_t(source)},
-                         OnStream::current().handle());
+// The fused sum starts from +0, so it would lose the sign of -0 + -0.
+void Payloads::add(const Codec& codec, Buffer sums, std::span<const Part> parts) {
+  if (sums.count && fused(codec)) {
+    const Buffer terms = floats_in(decoded_, sums.count);
+    decode(codec, terms, parts);
+    return kernels::add_into(sums, terms, ReduceOp::sum);
+  }
+  for (const Part& part : parts) decode_wire(Store::add, sums[part.range], part.payload, part.source);
 }
 
-void Payloads::decode_add(const Codec& codec, Buffer acc, ConstBytes wire, int source) {
-  if (acc.device.is_host()) return codec::decode_add({floats(acc), acc.count}, wire, from(source));
-  device_codecs().decode(codec, kernels::Store::add, acc, wire, {verdict(), uint32_t(source)},
-                         OnStream::current().handle());
+void Payloads::sum(const Codec& codec, const kernels::ChunkCodec::Sum& what, std::span<const ConstBytes> payloads) {
+  if (what.out.count == 0) return;
+  const auto kernels = fused(codec);
+  const auto term = [&](ConstBytes payload) {
+    return chunk_of(codec, {0, what.out.count}, payload.empty() ? nullptr : payload.data());
+  };
+  if (kernels && payloads.size() <= Chunks::kMost) {
+    Chunks from;
+    for (const ConstBytes payload : payloads) from.push_back(term(payload));
+    return kernels->sum(what, from);
+  }
+  const Buffer sum = what.own.data ? floats_in(sum_, what.out.count) : what.out;  // `own` may be `out`.
+  fill_with_zeros(sum);
+  for (size_t rank = 0; rank < payloads.size(); ++rank) {
+    if (payloads[rank].empty()) {
+      add_own(sum, what);
+    } else if (!kernels) {
+      decode_wire(Store::add, sum, payloads[rank], int(rank));
+    } else {
+      Chunks from{{term({}), term(payloads[rank])}, 2};
+      while (from.size < Chunks::kMost && rank + 1 < payloads.size() && !payloads[rank + 1].empty())
+        from.push_back(term(payloads[++rank]));
+      kernels->sum({sum, 1, sum}, from);
+    }
+  }
+  if (what.divisor != 1) kernels::divide(sum, what.divisor);
+  if (what.own.data) copy_into(what.out, sum);
 }
 
-void Payloads::finish(Deadline deadline, std::string_view operation) {
-  OnStream::current().synchronize(deadline, operation);
-  if (!pinned_) return;
-  const uint32_t found = std::exchange(*reinterpret_cast<uint32_t*>(pinned_), 0);
-  PYCOLL_CHECK_AS(TransportError, found == 0, "payload from rank ", found - 1,
-                  ": corrupted, or written by another codec, as the CUDA device found");
+void Payloads::trim(size_t keep) {
+  sum_.trim(keep);
+  decoded_.trim(keep);
 }
 
 }  // namespace pycoll::codec

@@ -24,7 +24,9 @@ Dispatcher::Dispatcher(Routes routes, Planning planning, std::vector<int> node_o
       planning_(std::move(planning)),
       scratch_(stream),
       sums_(stream),
-      residual_(stream) {
+      residual_(stream),
+      payloads_(stream),
+      entries_(stream) {
   planning_.nodes = std::ranges::max(node_of_) + 1;
   planning_.even_nodes = algo::has_even_nodes(node_of_);
 }
@@ -33,6 +35,8 @@ void Dispatcher::trim(size_t keep) {
   scratch_.trim(keep);
   sums_.trim(keep);
   residual_.trim(keep);
+  payloads_.trim(keep);
+  entries_.trim(keep);
 }
 
 algo::Operands Dispatcher::operands_of(Net& net, const Call& call) {
@@ -133,6 +137,7 @@ algo::Compression Dispatcher::compression_of(const Call& call, Algo chosen) {
           feedback,
           residual_.begin(feedback.residual),
           payloads_,
+          entries_,
           call.compression.step.value_or(call.compression.number),
           chosen,
           algo::on_one_level(call.kind, call.algo),

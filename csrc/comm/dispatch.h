@@ -41,7 +41,6 @@ class Dispatcher {
 
   const Planning& planning() const { return planning_; }
   Scratch& scratch() { return scratch_; }
-  codec::Payloads& payloads() { return payloads_; }
   void trim(size_t keep);
 
  private:
@@ -60,6 +59,7 @@ class Dispatcher {
   Scratch scratch_, sums_;
   WorkingResidual residual_;
   codec::Payloads payloads_;
+  codec::DeviceEntries entries_;
   codec::Feedback unwanted_;  // for calls without error feedback
   algo::OneShot one_shot_{scratch_};
 };

@@ -79,6 +79,9 @@ struct DevicePipeline {
   DeviceMeeting meeting;
   DeviceRouting routing;
   std::byte* inboxes[DeviceMeeting::kMostRanks] = {};
+  // What a rank sends to itself goes here. That is its inbox, unless the inboxes are host memory: then this is the like
+  // of one on its device, and a result is written only to the next rank's inbox, where all other receivers read it.
+  std::byte* own = nullptr;
   size_t slot = 0;
   uint32_t first_step = 0, end_step = 0;
   bool meets = true;  // false: a kernel has one step, and the hosts meet before and after it

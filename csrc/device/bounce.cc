@@ -94,6 +94,9 @@ void DeviceBounce::run(const DeviceRouting& routing, Deadline deadline) {
   DevicePipeline pipeline{.meeting = memory_->meeting(deadline), .routing = routing, .meets = !hosts_wait_};
   pipeline.slot = DevicePipeline::kRegionBytes / ranks / DevicePipeline::kTileBytes * DevicePipeline::kTileBytes;
   for (int peer = 0; peer < node_.size(); ++peer) pipeline.inboxes[peer] = inbox(peer);
+  pipeline.own = memory_->own_inbox();
+  if (const uint64_t self = uint64_t(1) << rank(); memory_->is_in_host() && ranks > 1 && (routing.receivers & ~self))
+    pipeline.routing.receivers = (routing.receivers & self) | uint64_t(1) << size_t(rank() + 1) % ranks;
   account(routing);
   const uint32_t steps = pipeline.steps();
   const auto launch = [&] { device_runtime().run_pipeline(pipeline, stream_.handle()); };

@@ -34,6 +34,8 @@ class DeviceBounce final : public SharedDevices {
   DeviceExchange exchange(Deadline deadline) const;
   DeviceExchange show(ConstBuffer own, std::vector<const std::byte*>& inputs, Deadline deadline) const;
   static constexpr size_t kMostShown = NodeMemory::kHalfStage;
+  // Without peer access every rank would read all shown arrays over its bus, its own too.
+  size_t most_shown() const { return memory_->is_in_host() ? 16 << 10 : kMostShown; }
 
   // Calls `launch` with the exchange, or with an empty one if the hosts do what it asks for.
   void run(const DeviceExchange& exchange, Deadline deadline, const std::function<void(const DeviceExchange&)>& launch);

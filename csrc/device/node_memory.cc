@@ -100,6 +100,7 @@ NodeMemory::NodeMemory(Transport& node, Device device, Deadline deadline)
   divide_devices(node, device, deadline);
   Net net(node, deadline);
   reach_peers(net, device);
+  if (!own_) local_ = std::make_unique<PeerMemory>(device, DevicePipeline::kInboxBytes);
   const size_t pages = size_t(ranks_) * kPage;
   host_ = share_segment(net, pages + (own_ ? 0 : size_t(ranks_) * kPartBytes));
   mapped_ = device_runtime().pin(host_->data(), host_->bytes());

@@ -32,6 +32,9 @@ class NodeMemory {
   // Of any rank, where this one's kernels reach them.
   std::byte* stage(int rank) const;
   std::byte* inbox(int rank) const;
+  // Whether stages and inboxes are host memory, and DevicePipeline::own.
+  bool is_in_host() const { return !own_; }
+  std::byte* own_inbox() const { return local_ ? local_->own() : inbox(rank_); }
   // Whether some ranks share a device on which only one of them runs at a time.
   bool takes_turns() const { return takes_turns_; }
   // This rank's kernels wait for nobody any more; whether one of them has decided that by itself, or been told.
@@ -48,8 +51,9 @@ class NodeMemory {
   const int rank_, ranks_;
   uint32_t blocks_ = 1;  // of a kernel that waits for others
   bool takes_turns_ = false;
-  std::unique_ptr<PeerMemory> own_;  // null: parts are the host's
-  PeerMemory tickets_;               // of this rank's kernels alone
+  std::unique_ptr<PeerMemory> own_;    // null: parts are the host's
+  std::unique_ptr<PeerMemory> local_;  // DevicePipeline::own, where they are
+  PeerMemory tickets_;                 // of this rank's kernels alone
   std::shared_ptr<Segment> host_;
   std::byte* mapped_ = nullptr;  // host_, where kernels find it
   std::vector<std::byte*> parts_;

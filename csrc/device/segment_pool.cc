@@ -4,13 +4,16 @@
 #include <bit>
 #include <cstdlib>
 #include <new>
+#include <utility>
 
 #include "core/device_runtime.h"
+#include "core/error.h"
 
 namespace pycoll {
 namespace {
 
 constexpr size_t kPinnedLeast = 4096;
+constexpr size_t kMostAhead = 32 << 20;  // bytes of a size class
 
 size_t rounded(size_t bytes) {
   return std::max(std::bit_ceil(bytes), kPinnedLeast);
@@ -41,23 +44,32 @@ SegmentPool::~SegmentPool() {
   }
 }
 
+void SegmentPool::grow(size_t bytes, SizeClass& size) {
+  all_.push_back(kind_ == Memory::device ? device_runtime().allocate_shared(bytes) : allocate_pinned(bytes));
+  size.free.push_back(all_.back());
+  ++size.allocated;
+}
+
+void SegmentPool::top_up() try {
+  for (auto& [bytes, size] : classes_)
+    for (const size_t wanted = std::min(std::exchange(size.takes, 0), kMostAhead / bytes); size.allocated < wanted;)
+      grow(bytes, size);
+} catch (const DeviceError&) {  // An operation can do with less.
+}
+
 std::byte* SegmentPool::take(size_t bytes) {
   const size_t whole = rounded(bytes);
-  std::vector<std::byte*>& free = free_[whole];
-  if (free.empty()) {
-    std::byte* const memory =
-        kind_ == Memory::device ? device_runtime().allocate_shared(whole) : allocate_pinned(whole);
-    all_.push_back(memory);
-    free.push_back(memory);
-  }
-  std::byte* const taken = free.back();
-  free.pop_back();
+  SizeClass& size = classes_[whole];
+  if (size.free.empty()) grow(whole, size);
+  ++size.takes;
+  std::byte* const taken = size.free.back();
+  size.free.pop_back();
   taken_ += whole;
   return taken;
 }
 
 void SegmentPool::give_back(std::byte* memory, size_t bytes) {
-  free_[rounded(bytes)].push_back(memory);
+  classes_[rounded(bytes)].free.push_back(memory);
   taken_ -= rounded(bytes);
 }
 

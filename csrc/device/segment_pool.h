@@ -20,15 +20,24 @@ class SegmentPool {
   // Memory for `bytes` bytes until it is given back.
   std::byte* take(size_t bytes);
   void give_back(std::byte* memory, size_t bytes);
+  // After an operation. How many segments it holds at once depends on timing, so this provides for all that it took, up
+  // to a limit, and its repetitions allocate nothing.
+  void top_up();
   // The memory is never reused or freed, because somebody else may still access it.
   void leak(std::byte* memory) { std::erase(all_, memory); }
   // Bytes that are taken now.
   size_t taken() const { return taken_; }
 
  private:
+  struct SizeClass {
+    std::vector<std::byte*> free;
+    size_t allocated = 0, takes = 0;  // takes: since top_up()
+  };
+  void grow(size_t bytes, SizeClass& size);
+
   const Memory kind_;
   std::vector<std::byte*> all_;
-  std::map<size_t, std::vector<std::byte*>> free_;  // by their bytes
+  std::map<size_t, SizeClass> classes_;  // by their bytes
   size_t taken_ = 0;
 };
 

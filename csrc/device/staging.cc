@@ -12,13 +12,15 @@ namespace {
 
 constexpr size_t kSegmentBytes = 512 << 10;
 constexpr size_t kPassedBytes = 4 << 20;  // a segment, where the transport takes the device's memory
-constexpr size_t kDepth = 8;              // segments of a message under way: a thread may get no core for milliseconds
+constexpr size_t kLeastPassedBytes = 128 << 10;
+constexpr size_t kDepth = 8;  // segments of a message under way: a thread may get no core for milliseconds
 constexpr size_t kStagedBytes = 128 << 20;  // above this a message has one segment under way
 constexpr double kStagingLook = 0.02;       // seconds between two looks around
 constexpr double kAbandonWithin = 5;        // seconds that copies under way get to end after a failure
 
+// A slow network cuts messages into pieces so short that a copy of each from the device would cost more than it saves.
 bool passes_on(const Transport& inner, const DeviceStream& stream) {
-  return inner.takes(stream.device());
+  return inner.takes(stream.device()) && inner.pipeline().bytes >= kLeastPassedBytes;
 }
 
 }  // namespace
@@ -33,7 +35,6 @@ Staging::Staging(Transport& inner, DeviceStream& stream, std::unique_ptr<DeviceB
 
 // Twice the segment: a message of one would have no copy beside its way through the transport.
 Pipeline Staging::pipeline() const {
-  if (passes_on(inner_, stream_)) return inner_.pipeline();
   return {2 * kSegmentBytes, kDepth};
 }
 

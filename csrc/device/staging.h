@@ -40,6 +40,8 @@ class Staging final : public Transport {
   // At the end of an operation.
   void watch(Deadline deadline, bool captured) {
     if (bounce_) bounce_->watch(deadline, captured);
+    pinned_.top_up();
+    on_device_.top_up();
   }
 
  private:

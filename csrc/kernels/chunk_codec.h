@@ -1,5 +1,5 @@
-// A codec's kernels for collectives between the GPUs of one node. Each call handles the chunks of all ranks, so the
-// number of launches does not depend on the ranks. Calls only enqueue, and give the bits of the CPU.
+// A codec's kernels for collectives on GPUs. Each call handles the chunks of up to 16 ranks, so the number of
+// launches does not depend on them. Calls only enqueue, and give the bits of the CPU.
 //
 // Payloads have no header or checksum, because the ranks have compared their calls. After a peer's death a payload may
 // hold anything, so decoders must stay within their arrays whatever it says.
@@ -78,8 +78,8 @@ class TopkChunkCodec : public ChunkCodec {
     int rank, divisor;
   };
 
-  // Writes this rank's selection, without zeros and not yet rounded.
-  virtual void select(ConstBuffer in, float* residual, const Chunk& to) = 0;
+  // Writes this rank's selection, without zeros and not yet rounded. `threshold` is null, or a TopkKept.
+  virtual void select(ConstBuffer in, float* residual, std::byte* threshold, const Chunk& to) = 0;
   // Sums this rank's part of all selections, and writes the largest sums. It overwrites the selections' values.
   virtual void reduce(const Reduction& what, const Chunks& selections, const Chunk& to) = 0;
 };

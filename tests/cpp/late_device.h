@@ -197,15 +197,17 @@ class LateDevice : public DeviceRuntime {
     const auto segment = [&](size_t bytes, size_t age) {
       return step < age ? Range{} : segment_of({0, bytes}, step - age, slot);
     };
+    const auto inbox = [&](size_t peer, size_t holder) { return peer == rank ? plan.own : plan.inboxes[holder]; };
     std::vector<const std::byte*> sources;
-    for (size_t s = 0; s < routing.sources; ++s)
-      sources.push_back(plan.inboxes[rank] + read + (routing.first + s) % ranks * slot);
+    for (size_t s = routing.first; s < routing.first + routing.sources; ++s)
+      sources.push_back(inbox(s % ranks, rank) + read + s % ranks * slot);
     for (size_t peer = 0; peer < ranks; ++peer) {
-      std::byte* const out = plan.inboxes[peer] + written + rank * slot;
+      std::byte* const out = inbox(peer, peer) + written + rank * slot;
+      const size_t holder = routing.sources && plan.own != plan.inboxes[rank] ? (peer + 1) % ranks : rank;
       if (const Range part = segment(routing.sent[peer].bytes, 0); part.count)
         std::memcpy(out, routing.sent[peer].data + part.begin, part.count);
       if (const Range part = segment(routing.received[peer].bytes, lag); part.count)
-        std::memcpy(routing.received[peer].data + part.begin, plan.inboxes[rank] + read + results + peer * slot,
+        std::memcpy(routing.received[peer].data + part.begin, inbox(peer, holder) + read + results + peer * slot,
                     part.count);
       if (const Range part = segment(routing.reduced, 1); part.count && routing.receivers >> peer & 1)
         kernels::reduce_all({out + results, part.count / size_of(routing.dtype), routing.dtype}, sources, routing.op,

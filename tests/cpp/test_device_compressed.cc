@@ -76,7 +76,7 @@ class Corrupting final : public queues::QueueTransport {
   int payloads_ = 0;
 };
 
-TEST("codecs on a device: a corrupted payload raises, and says whose it is") {
+TEST("codecs on a device: a corrupted sparse payload raises, and says whose it is") {
   late::LateDevice device(4);
   const late::LateCodecs late(device);
   const auto post = std::make_shared<queues::Post>();
@@ -86,7 +86,7 @@ TEST("codecs on a device: a corrupted payload raises, and says whose it is") {
   for (int rank = 0; rank < 2; ++rank)
     comms.push_back(std::make_shared<Communicator>(
         nullptr, std::make_shared<Corrupting>(post, rank, threads::members(0, 2)), options));
-  Wanted wanted{blocks(ValueFormat::int8), 3000};
+  Wanted wanted{topk(0.1), 30000};
   wanted.device = wanted.residual_device = kDevice;
   std::string said;
   try {

@@ -98,49 +98,31 @@ TEST("device: entries, selected, added and put into an array") {
       Both x(make(data, count, 1)), residual(make(Data::normal, count, 2)), out{Floats(count, 7)};
       kernels::TopkState state;
       Scratch scratch;
-      const codec::EntryList wanted =
-          codec::select(topk, buffer(x.host), buffer(residual.host), state, scratch, Deadline::after(60));
+      const codec::EntryList wanted = codec::select(topk, buffer(x.host), buffer(residual.host), state, scratch);
       const size_t k = topk.entries(count);
       codec::EntryList got{std::vector<uint32_t>(k), Floats(k)};
       uint32_t entries = 0;
+      uint64_t threshold = 0;
       device.select(
-          {buffer(x.device), residual.device.data(), k, exact ? kernels::Choice::exact : kernels::Choice::near},
+          {buffer(x.device), residual.device.data(), k, exact ? kernels::Choice::exact : kernels::Choice::near,
+           exact ? reinterpret_cast<std::byte*>(&threshold) : nullptr,
+           scratch.get(device.selection_bytes(count, k)).data()},
           {got.index.data(), got.value.data()}, &entries, stream);
       got.index.resize(entries), got.value.resize(entries);
       CHECK(same(got.index, wanted.index) && same(got.value, wanted.value) && residual.agree(), count, " elements");
+      CHECK((threshold != 0) == exact, count, " elements");
       codec::put_entries(buffer(out.host), wanted);
-      device.put_entries(buffer(out.device), wanted.index, wanted.value, stream);
+      device.put_entries(buffer(out.device), {got.index.data(), got.value.data()}, entries, stream);
       CHECK(out.agree());
       codec::drop_non_finite(buffer(out.host));
       device.drop_non_finite(buffer(out.device), stream);
       CHECK(out.agree());
       Floats finite(wanted.value.size(), 0.1f);
-      codec::add_entries(buffer(out.host), wanted.index, finite, 3);
-      device.add_entries(buffer(out.device), wanted.index, finite, 3, stream);
+      codec::add_entries(buffer(out.host), wanted.index, finite, 1);
+      device.add_entries(buffer(out.device), {got.index.data(), finite.data()}, entries, stream);
       CHECK(out.agree());
     }
   });
-}
-
-TEST("device: whatever is wrong with a payload, the verdict says whose it is") {
-  const PromptDevice prompt;
-  const Floats in = make(Data::normal, 700, 1);
-  for (const auto format : {codec::ValueFormat::f32, codec::ValueFormat::bf16, codec::ValueFormat::int4}) {
-    const auto codec = codec::make({.format = format, .block = 128});
-    std::vector<std::byte> wire(codec->most_bytes(in.size()));
-    codec->encode(in, nullptr, {}, wire);
-    const auto verdict_of = [&](uint32_t before) {
-      Floats out(in.size());
-      codec::cuda_codecs().decode(*codec, kernels::Store::into, buffer(out), wire, {&before, 5}, nullptr);
-      return before;
-    };
-    CHECK(verdict_of(0) == 0 && verdict_of(3) == 3);
-    for (size_t at = 0; at < wire.size(); at += at < 40 ? 1 : 97) {
-      wire[at] ^= std::byte{16};
-      CHECK(verdict_of(0) == 6 && verdict_of(3) == 3, "byte ", at, " of ", wire.size());
-      wire[at] ^= std::byte{16};
-    }
-  }
 }
 
 }  // namespace

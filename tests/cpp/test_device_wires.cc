@@ -212,9 +212,9 @@ TEST("device: with any bit of a record changed, tiles are decoded or refused as 
     std::vector<float> wanted(count, 7), got = wanted;
     const auto words = complaint([&] { codec::decode_add(wanted, wire, "given to decode"); });
     CHECK(complaint([&] { codec::cuda::decode_add(got, wire, stream(1)); }) == words && same(got, wanted), bit);
-    uint32_t verdict = 0;
-    codec::cuda::decode(*codec, kernels::Store::into, got, wire, {&verdict, 3}, stream(1));
-    CHECK(verdict == (words == "none" ? 0 : 4), "bit ", bit, ": ", words);
+    // Collectives decode without a check, which must stay within the array. The sanitizers watch this.
+    kernels::cuda::decode_tiles(kernels::Store::into, codec->layout(count), got.data(), wire.data() + sizeof header,
+                                stream(1));
   }
 }
 

@@ -50,6 +50,7 @@ def library() -> ctypes.CDLL:
     loaded = ctypes.CDLL(str(LIBRARY))
     loaded.cudaGetErrorName.restype = ctypes.c_char_p
     loaded.stand_in_launches.restype = ctypes.c_uint64
+    loaded.stand_in_bus_bytes.restype = ctypes.c_uint64
     loaded.stand_in_spent_slices.restype = ctypes.c_uint64
     loaded.stand_in_take_calls.restype = ctypes.c_char_p
     loaded.stand_in_has_context.restype = ctypes.c_bool
@@ -97,6 +98,11 @@ def has_context(device: int) -> bool:
 def launches() -> int:
     """Kernels launched by this process."""
     return int(library().stand_in_launches())
+
+
+def bus_bytes() -> tuple[int, int]:
+    """Bytes that this process has moved to devices and to the host. Those of kernels count only with `races`."""
+    return int(library().stand_in_bus_bytes(0)), int(library().stand_in_bus_bytes(1))
 
 
 def calls_of(work: Callable[[], object]) -> list[str]:

@@ -56,6 +56,29 @@ def test_calls_of_cuda(start, case):
     start.check(case)
 
 
+NETWORK = {"PYCOLL_TRANSPORT": "tcp", "PYCOLL_INTERFACE": "lo"}
+ALL_CODECS = ("device_compressed.non_finite_values", "device_compressed.top_k_of_clustered_entries_and_zeros")
+
+
+@pytest.mark.skipif(cuda_stand_in.has_gpu(), reason="the stand-in counts calls and bytes")
+@over_ranks(
+    Start("shm", 2, "device_network", **on_device(seed=21, devices=2) | NETWORK).slow(),
+    Start("shm", 3, *ALL_CODECS, "device_bus.only_entries_cross", **on_device(seed=22, races=1) | NETWORK),
+    Start("shm", 18, *ALL_CODECS, **on_device(seed=23) | NETWORK).campaign(),
+)
+def test_between_machines(start, case):
+    start.check(case)
+
+
+@pytest.mark.skipif(cuda_stand_in.has_gpu(), reason="the stand-in counts the bytes")
+@over_ranks(
+    Start("shm", 2, "device_bus.own_chunks_stay", **on_device(devices=2, no_peer=1, races=1)),
+    Start("shm", 3, "device_bus.own_chunks_stay", **on_device(devices=3, no_peer=1, races=1)).slow(),
+)
+def test_without_peer_access(start, case):
+    start.check(case)
+
+
 @pytest.mark.skipif(cuda_stand_in.has_gpu(), reason="the stand-in counts the time slices")
 @over_ranks(
     Start(

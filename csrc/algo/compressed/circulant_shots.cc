@@ -9,17 +9,15 @@
 //   allgather       q rounds   S(P-1)/P
 #include "algo/compressed/circulant_shots.h"
 
-#include <cstring>
-
 #include "algo/local.h"
 #include "algo/window.h"
-#include "codec/entries.h"
+#include "codec/floats.h"
 #include "pattern/circulant.h"
 
 namespace pycoll::algo {
 namespace {
 
-constexpr size_t kWireAlignment = 4;  // that a device wants of a payload
+constexpr size_t kWireAlignment = 4;
 
 // Whether so many of all chunks, in f32, are more than a quarter of the whole array's payloads.
 bool is_worth_encoding(const codec::Codec& codec, int chunks, int ranks) {
@@ -56,11 +54,10 @@ Layout turned(const Layout& layout, size_t first) {
 
 }  // namespace
 
-size_t carried(const codec::Codec& codec, ConstBytes wire, size_t count) {
-  if (count == 0 || !codec.properties().selects_globally) return count;
-  codec::WireHeader header;
-  std::memcpy(&header, wire.data(), sizeof header);
-  return codec::CodecId(header.codec) == codec::CodecId::identity ? count : header.parameter;
+size_t carried(const Compression& how, std::span<const codec::Part> parts) {
+  size_t elements = 0;
+  for (const codec::Part& part : parts) elements += how.payloads.carried(how.codec, part.payload, part.range.count);
+  return elements;
 }
 
 Layout spread_layout(size_t count, size_t unit, size_t ranks) {
@@ -75,19 +72,10 @@ CirculantShots::CirculantShots(Net& net, const Layout& layout, const Compression
     : net_(net), layout_(layout), how_(how), scratch_(scratch) {
   std::vector<size_t> bytes;
   for (const Range& chunk : layout) {
-    const size_t most = chunk.count ? how.codec.most_bytes(chunk.count) : 0;
+    const size_t most = how.payloads.bytes(how.codec, chunk.count);
     bytes.push_back((most + kWireAlignment - 1) / kWireAlignment * kWireAlignment);
   }
   wires_ = layout_of(bytes);
-}
-
-// Returns the elements that the payload carries.
-size_t CirculantShots::encode(ConstBuffer numbers, Buffer residual, const codec::Moment& moment, Buffer wire) {
-  if (numbers.count == 0) return 0;
-  const size_t bytes = how_.payloads.encode(how_.codec, numbers, residual, moment, wire.span());
-  if (bytes < wire.count) fill_with_zeros(wire[{bytes, wire.count - bytes}]);
-  if (residual.data && how_.codec.properties().selects_globally) codec::drop_non_finite(residual);
-  return carried(how_.codec, wire.span(), numbers.count);
 }
 
 void CirculantShots::reduce_scatter(ConstBuffer in, Buffer sums, Buffer residual) {
@@ -114,7 +102,7 @@ void CirculantShots::add_on_the_way(ConstBuffer in, Buffer sums, Buffer residual
   for (int round = 0; round < graph.rounds(); ++round)
     most_landed = std::max(
         most_landed, encodes(round) ? received(wires, round).count : received(blocks, round).count * sizeof(float));
-  const size_t sum_bytes = total_of(blocks) * sizeof(float);
+  const size_t sum_bytes = kernels::round_up(total_of(blocks) * sizeof(float), 16);
   const Buffer memory = borrow(scratch_, sum_bytes + total_of(wires) + most_landed, DType::u8);
   const Buffer partial{memory.data, total_of(blocks), DType::f32, memory.device};
   const Buffer outgoing = memory[{sum_bytes, total_of(wires)}],
@@ -131,7 +119,8 @@ void CirculantShots::add_on_the_way(ConstBuffer in, Buffer sums, Buffer residual
       report().sent += sum.count;
       if (encoded) {
         for (const Buffer x : {sum, lost}) rescale(x, 1 / unit);
-        encode(sum, lost, {how_.step, uint32_t(rank), chunk(block).begin}, outgoing[wires[block]]);
+        const codec::Part part{{0, sum.count}, outgoing[wires[block]].span()};
+        how_.payloads.encode(how_.codec, sum, lost, {how_.step, uint32_t(rank), chunk(block).begin}, {&part, 1});
         rescale(lost, unit);
       } else {
         move_residual(sum, lost);
@@ -146,9 +135,10 @@ void CirculantShots::add_on_the_way(ConstBuffer in, Buffer sums, Buffer residual
     report().wire += clock_.lap();
     if (encoded) {
       rescale(kept, 1 / unit);
+      std::vector<codec::Part> parts;
       for (size_t block = 0; block < size_t(graph.blocks(round)); ++block)
-        if (blocks[block].count)
-          how_.payloads.decode_add(how_.codec, partial[blocks[block]], coming[wires[block]].span(), graph.below(round));
+        parts.push_back({blocks[block], coming[wires[block]].span(), graph.below(round)});
+      how_.payloads.add(how_.codec, kept, parts);
       rescale(kept, unit);
     } else if (kept.count) {
       kernels::add_into(kept, {coming.data, kept.count, DType::f32, coming.device}, ReduceOp::sum);
@@ -163,45 +153,39 @@ void CirculantShots::add_at_owners(ConstBuffer in, Buffer sums, Buffer residual)
   const size_t rank = size_t(net_.rank()), each = wires_[rank].count, all = total_of(wires_);
   const Range own = layout_[rank];
   Scratch held = scratch_.another();
-  const Buffer memory = borrow(held, all + each * layout_.size() + own.count * sizeof(float), DType::u8);
+  const Buffer memory = borrow(held, all + each * layout_.size(), DType::u8);
   const Buffer outgoing = memory[{0, all}], landed = memory[{all, each * layout_.size()}];
-  const Buffer mine{memory.at(all + landed.count), own.count, DType::f32, memory.device};
-  for (size_t owner = 0; owner < layout_.size(); ++owner)
-    if (const Range chunk = layout_[owner]; owner != rank)
-      report().sent += encode(in[chunk], residual_in(residual, chunk), {how_.step, uint32_t(rank), chunk.begin},
-                              outgoing[wires_[owner]]);
+  std::vector<codec::Part> parts;
+  std::vector<ConstBytes> payloads;
+  for (size_t peer = 0; peer < layout_.size(); ++peer) {
+    if (peer != rank) parts.push_back({layout_[peer], outgoing[wires_[peer]].span()});
+    payloads.push_back(peer == rank ? Bytes() : landed[{peer * each, each}].span());
+  }
+  how_.payloads.encode(how_.codec, in, residual, {how_.step, uint32_t(rank)}, parts);
+  report().sent += carried(how_, parts);
   report().encode += clock_.lap(trace::Phase::encode);
   bruck_alltoall(net_, outgoing, wires_, landed, scratch_);
   report().wire += clock_.lap();
-  if (own.count == 0) return;
-  copy_into(mine, in[own]);
-  move_residual(mine, residual_in(residual, own));
-  fill_with_zeros(sums);
-  for (size_t peer = 0; peer < layout_.size(); ++peer) {
-    if (peer == rank)
-      kernels::add_into(sums, mine, ReduceOp::sum);
-    else
-      how_.payloads.decode_add(how_.codec, sums, landed[{peer * each, each}].span(), int(peer));
-  }
+  if (own.count) how_.payloads.sum(how_.codec, {sums, 1, in[own], codec::floats(residual_in(residual, own))}, payloads);
 }
 
 size_t CirculantShots::allgather(ConstBuffer own, Buffer out, Buffer residual) {
   const size_t rank = size_t(net_.rank());
   const Buffer all = borrow(scratch_, total_of(wires_), DType::u8);
   // The stream of a chunk is one that no rank has. What an average loses is kept in units of a contribution.
-  const size_t sent = encode(own, residual, {how_.step, ~0u, layout_[rank].begin}, all[wires_[rank]]);
-  rescale(residual, how_.divisor);
+  const codec::Part mine{{0, own.count}, all[wires_[rank]].span()};
+  how_.payloads.encode(how_.codec, own, residual, {how_.step, ~0u, layout_[rank].begin}, {&mine, 1}, how_.divisor);
   report().encode += clock_.lap(trace::Phase::encode);
   Scratch spare = scratch_.another();
   circulant_allgather(net_, all, wires_, spare);
   report().wire += clock_.lap();
-  for (size_t owner = 0; owner < layout_.size(); ++owner) {
-    if (layout_[owner].count == 0) continue;
-    how_.payloads.decode_into(how_.codec, out[layout_[owner]], all[wires_[owner]].span(), int(owner));
-    report().kept += carried(how_.codec, all[wires_[owner]].span(), layout_[owner].count);
-  }
+  std::vector<codec::Part> parts;
+  for (size_t owner = 0; owner < layout_.size(); ++owner)
+    parts.push_back({layout_[owner], all[wires_[owner]].span(), int(owner)});
+  how_.payloads.decode(how_.codec, out, parts);
+  report().kept += carried(how_, parts);
   report().decode += clock_.lap(trace::Phase::decode);
-  return sent;
+  return carried(how_, {&mine, 1});
 }
 
 }  // namespace pycoll::algo

@@ -4,8 +4,8 @@
 
 namespace pycoll::algo {
 
-// Elements that a payload for `count` of them has values of. The host has it if the codec chooses in whole.
-size_t carried(const codec::Codec& codec, ConstBytes wire, size_t count);
+// The elements that these payloads have values of.
+size_t carried(const Compression& how, std::span<const codec::Part> parts);
 
 // Chunks of whole units, as equal as these allow. Where units are fewer than ranks their owners are evenly apart, so
 // that all ranks pass on about as much. Rank 0 is always one of them: predictions follow it.
@@ -24,7 +24,6 @@ class CirculantShots {
  private:
   void add_on_the_way(ConstBuffer in, Buffer sums, Buffer residual);
   void add_at_owners(ConstBuffer in, Buffer sums, Buffer residual);
-  size_t encode(ConstBuffer numbers, Buffer residual, const codec::Moment& moment, Buffer wire);
   codec::Report& report() { return how_.feedback.report; }
 
   Net& net_;

@@ -11,13 +11,11 @@
 #include <array>
 #include <bit>
 #include <cmath>
-#include <cstring>
 
 #include "algo/compressed/circulant_shots.h"
 #include "algo/local.h"
 #include "algo/window.h"
 #include "codec/sparse.h"
-#include "core/device_stream.h"
 #include "core/dry_run.h"
 #include "pattern/circulant.h"
 
@@ -33,11 +31,6 @@ uint32_t magnitude_of(float x) {
   return (std::bit_cast<uint32_t>(x) & 0x7fffffff) >> 15;
 }
 
-void append_entry(EntryList& list, uint32_t index, float value) {
-  list.index.push_back(index);
-  list.value.push_back(value);
-}
-
 // Removes the entries in `range` from the list, and returns them.
 EntryList cut_out(EntryList& list, Range range) {
   const auto first = std::lower_bound(list.index.begin(), list.index.end(), range.begin);
@@ -49,27 +42,13 @@ EntryList cut_out(EntryList& list, Range range) {
   return part;
 }
 
-// Without sums that are zero.
-EntryList sum_of_entries(const EntryList& a, const EntryList& b) {
-  EntryList sum;
-  for (size_t i = 0, j = 0; i < a.index.size() || j < b.index.size();) {
-    const bool of_a = j == b.index.size() || (i < a.index.size() && a.index[i] <= b.index[j]);
-    const uint32_t index = of_a ? a.index[i] : b.index[j];
-    float value = of_a ? a.value[i++] : 0;
-    if (j < b.index.size() && b.index[j] == index) value += b.value[j++];
-    if (value != 0) append_entry(sum, index, value);
-  }
-  return sum;
-}
-
 class CirculantSparse {
  public:
   CirculantSparse(Net& net, size_t count, const codec::TopK& codec, const Compression& how, Scratch& scratch)
       : net_(net.of_host()),
         codec_(codec),
         how_(how),
-        device_(scratch.device()),
-        scratch_(device_.is_host() ? scratch : host_scratch_),
+        scratch_(scratch.device().is_host() ? scratch : host_scratch_),
         k_(codec.entries(count)),
         layout_(spread_layout(count, kEntriesOfOwner * (count / std::max<size_t>(k_, 1)), size_t(net.size()))) {}
 
@@ -83,9 +62,6 @@ class CirculantSparse {
 
  private:
   codec::Report& report() { return how_.feedback.report; }
-  void wait_for_device() const {
-    if (!device_.is_host()) OnStream::current().synchronize(net_.deadline(), "allreduce");
-  }
   size_t wire_bytes(Range range, size_t entries) const {
     return entries ? codec::sparse_most_bytes(range.count, entries, codec_.format()) : 0;
   }
@@ -96,24 +72,15 @@ class CirculantSparse {
     return size_t(std::round(double(range.count) * (1 - std::pow(1 - density, ranks))));
   }
 
-  // residual += entries * weight
-  void keep(const EntryList& entries, float weight) {
-    if (!how_.residual.data || entries.index.empty()) return;
-    codec::add_entries(how_.residual, entries.index, entries.value, weight);
-    wait_for_device();
-  }
-
   // What the format does not carry is kept, times `weight`.
   void encode(EntryList entries, Range range, float weight, Bytes wire) {
     if (entries.index.empty()) return;
     codec::sparse_encode(entries.index.data(), entries.value.data(), entries.index.size(), uint32_t(range.begin),
                          range.count, codec_.format(), codec::CodecId::topk, wire);
-    codec::WireHeader header;
-    std::memcpy(&header, wire.data(), sizeof header);
-    report().dense_payloads += codec::CodecId(header.codec) == codec::CodecId::identity;
+    report().dense_payloads += codec::CodecId(codec::header_of(wire).codec) == codec::CodecId::identity;
     if (!how_.residual.data || codec_.format() == codec::ValueFormat::f32) return;
     codec::sparse_lost(entries.value.data(), entries.value.size(), wire);
-    keep(entries, weight);
+    keep_entries(how_, std::move(entries), weight, net_.deadline());
   }
 
   // Before round k a rank holds entries of the skip(k) chunks from its own on. These go around the end of the array, so
@@ -148,7 +115,7 @@ class CirculantSparse {
       for (const size_t i : {size_t(1), size_t(0)})  // by ascending index
         if (wires[i].count)
           codec::append_entries(theirs, landed[wires[i]].span(), received[i], concat("from rank ", from));
-      held_ = sum_of_entries(held_, theirs);
+      held_ = codec::sum_of_entries(held_, theirs);
       report().decode += clock_.lap(trace::Phase::decode);
     }
   }
@@ -198,11 +165,11 @@ class CirculantSparse {
       const bool wins_tie = magnitude_of(value) == least && census[rank].tied > 0;
       census[rank].tied -= wins_tie;
       if (wins_tie || magnitude_of(value) > least)
-        append_entry(chosen, held_.index[i], value);
+        chosen.push_back(held_.index[i], value);
       else if (std::isfinite(value))
-        append_entry(rest, held_.index[i], value);
+        rest.push_back(held_.index[i], value);
     }
-    keep(rest, 1);
+    keep_entries(how_, std::move(rest), 1, net_.deadline());
     held_ = std::move(chosen);
     return entries;
   }
@@ -224,17 +191,15 @@ class CirculantSparse {
     for (size_t owner = 0; owner < layout_.size(); ++owner) {
       if (entries[owner] == 0) continue;
       codec::append_entries(result, all[wires[owner]].span(), layout_[owner], concat("from rank ", owner));
-      report().kept += carried(codec_, all[wires[owner]].span(), layout_[owner].count);
+      report().kept += codec::sparse_room(codec::header_of(all[wires[owner]].span()));
     }
-    codec::put_entries(out, result);
-    wait_for_device();
+    put_entries(how_, out, result, net_.deadline());
     report().decode += clock_.lap(trace::Phase::decode);
   }
 
   Net net_;
   const codec::TopK& codec_;
   const Compression& how_;
-  const Device device_;
   Scratch host_scratch_;  // where the other one is a device's
   Scratch& scratch_;
   const bool is_dry_ = DryRun::is_running();

@@ -7,7 +7,7 @@
 #include "algo/compressed/stopwatch.h"
 #include "algo/local.h"
 #include "codec/codec.h"
-#include "codec/entries.h"
+#include "codec/device_entries.h"
 #include "codec/feedback.h"
 #include "codec/payloads.h"
 #include "codec/randomk.h"
@@ -22,6 +22,7 @@ struct Compression {
   codec::Feedback& feedback;  // of which algorithms take the state of top-k and the report
   Buffer residual;            // f32, where the arrays are; without data: no error feedback
   codec::Payloads& payloads;
+  codec::DeviceEntries& entries;
   uint64_t step;  // of random numbers
   Algo algo;      // by which payloads travel: for_payloads(), or direct between the GPUs of a node
   Algo asked;     // by the call, for further dense steps; automatic: by size
@@ -37,7 +38,7 @@ inline bool relays(const Compression& how) {
 // registry.cc: runs the allreduce that the codec names, on float32 of the host or of a device. `in` may be `out`.
 void compressed_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch);
 
-// one_shot.cc: arrays of the host, by codecs whose payloads stand alone, where that is the quickest.
+// one_shot.cc: codecs whose payloads stand alone, where that is the quickest.
 bool suits_one_shot(const codec::Codec& codec, size_t count, int ranks, double round_trip);
 void one_shot_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch);
 // The same in two parts, between which the payloads travel.
@@ -73,6 +74,9 @@ void tiles_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& ho
 // sparse.cc. The first gives a rank's selection, without zeros, and reports on it; `scratch` is the host's.
 codec::EntryList select_entries(ConstBuffer in, const codec::TopK& codec, const Compression& how, Scratch& scratch,
                                 Deadline deadline);
+// The others are residual += entries * weight, and out = entries.
+void keep_entries(const Compression& how, codec::EntryList entries, float weight, Deadline deadline);
+void put_entries(const Compression& how, Buffer out, const codec::EntryList& entries, Deadline deadline);
 void sparse_allreduce(Net& net, ConstBuffer in, Buffer out, const codec::TopK& codec, const Compression& how,
                       Scratch& scratch);
 // circulant_sparse.cc

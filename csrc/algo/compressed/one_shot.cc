@@ -10,7 +10,6 @@
 #include "algo/compressed/compressed.h"
 #include "algo/local.h"
 #include "algo/select.h"
-#include "codec/entries.h"
 #include "codec/floats.h"
 
 namespace pycoll::algo {
@@ -20,9 +19,8 @@ namespace {
 constexpr size_t kMostBytes = 16 << 20;
 
 void write_payload(ConstBuffer in, Buffer residual, int rank, const Compression& how, Bytes payload) {
-  const size_t written = how.payloads.encode(how.codec, in, residual, {how.step, uint32_t(rank), 0}, payload);
-  // Only TopK writes less, and only its arrays of the host come here.
-  if (written < payload.size()) std::memset(payload.data() + written, 0, payload.size() - written);
+  const codec::Part part{{0, in.count}, payload};
+  how.payloads.encode(how.codec, in, residual, {how.step, uint32_t(rank)}, {&part, 1});
 }
 
 size_t count_nonzero(std::span<const float> x) {
@@ -39,21 +37,19 @@ size_t count_nonzero(std::span<const float> x) {
 
 // Adds the payloads, each as long as this rank's `own`, and reports on them.
 void add_payloads(const Inputs& payloads, ConstBytes own, Buffer out, const Compression& how) {
-  fill_with_zeros(out);
-  for (size_t rank = 0; rank < payloads.size(); ++rank)
-    how.payloads.decode_add(how.codec, out, {payloads[rank], own.size()}, int(rank));
-  complete(out, how.divisor);
+  std::vector<ConstBytes> all;
+  for (const std::byte* const payload : payloads) all.emplace_back(payload, own.size());
+  how.payloads.sum(how.codec, {out, how.divisor}, all);
   codec::Report& report = how.feedback.report;
   report.wire_bytes = own.size() * (payloads.size() - 1);
   report.sent = report.kept = out.count;
   const codec::Properties properties = how.codec.properties();
   if (!properties.is_sparse) return;
-  if (properties.selects_globally) {
+  if (properties.selects_globally && out.device.is_host()) {
     codec::WireHeader header;
     std::memcpy(&header, own.data(), sizeof header);
     if (codec::CodecId(header.codec) == codec::CodecId::identity) return;
     report.sent = header.parameter;
-    if (how.residual.data) codec::drop_non_finite(how.residual);
   } else {
     report.sent = how.codec.entries(out.count);
   }
@@ -98,7 +94,7 @@ void OneShot::decode(const Inputs& payloads, Buffer out, const Compression& how)
 void one_shot_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
   codec::Report& report = how.feedback.report = {};
   Stopwatch clock;
-  const Buffer all = borrow(how.sums, how.codec.most_bytes(in.count) * size_t(net.size()), DType::u8);
+  const Buffer all = borrow(how.sums, how.payloads.bytes(how.codec, in.count) * size_t(net.size()), DType::u8);
   const Layout layout = layout_of(Partition{all.count, size_t(net.size())});
   const Bytes own = all[layout[size_t(net.rank())]].span();
   write_payload(in, how.residual, net.rank(), how, own);

@@ -45,7 +45,7 @@ void sum_on_peers(Net& net, Buffer values, int divisor, Scratch& scratch) {
   const Layout chunks = layout_of(Partition{values.count, ranks});
   const Buffer own = values[chunks[size_t(net.rank())]], terms = borrow(scratch, own.count * ranks, DType::f32);
   pipelined::alltoall(net, values, chunks, terms, layout_of(Partition{terms.count, ranks}), largest_of(chunks));
-  codec::chunk_codecs()->sum_in_order(own, terms, *order, divisor);
+  codec::chunk_codecs().sum_in_order(own, terms, *order, divisor);
   pipelined::allgather(net, own, values, chunks);
 }
 

@@ -8,10 +8,10 @@
 // each pair, 8 bytes that tell a length. What an owner does not select of its sums stays in its residual, so nothing is
 // lost.
 //
-// Of a device's arrays only entries come to the host, and go back: selected there, they are added up here.
+// Of a device's arrays only entries come to the host, and go back. Their sorted lists are merged, so the host's work
+// depends on their number alone.
 #include <algorithm>
 #include <cmath>
-#include <cstring>
 
 #include "algo/compressed/alltoallv.h"
 #include "algo/compressed/balance.h"
@@ -19,7 +19,6 @@
 #include "algo/compressed/stopwatch.h"
 #include "algo/local.h"
 #include "codec/sparse.h"
-#include "core/device_stream.h"
 #include "kernels/element.h"
 
 namespace pycoll::algo {
@@ -54,9 +53,7 @@ class Sparse {
         out_(out),
         codec_(codec),
         how_(how),
-        scratch_(on_host() ? scratch : host_scratch_),
-        sums_(on_host() ? how.sums : host_sums_),
-        spread_(scratch) {}
+        scratch_(on_host() ? scratch : host_scratch_) {}
 
   void run() {
     select();
@@ -70,10 +67,6 @@ class Sparse {
   codec::Report& report() { return how_.feedback.report; }
   Buffer residual() const { return how_.residual; }
   bool on_host() const { return in_.device.is_host(); }
-  // Before entries change that a device may still read.
-  void wait_for_device() const {
-    if (!on_host()) OnStream::current().synchronize(net_.deadline(), "allreduce");
-  }
   int rank() const { return net_.rank(); }
   size_t ranks() const { return size_t(net_.size()); }
   Range owned(int rank) const { return {bounds_[size_t(rank)], bounds_[size_t(rank) + 1] - bounds_[size_t(rank)]}; }
@@ -105,12 +98,12 @@ class Sparse {
     std::vector<std::byte> wire(codec::sparse_most_bytes(range.count, mine.count, codec_.format()));
     wire.resize(codec::sparse_encode(index, value, mine.count, uint32_t(range.begin), range.count, codec_.format(),
                                      codec::CodecId::topk, wire));
-    codec::WireHeader header;
-    std::memcpy(&header, wire.data(), sizeof header);
-    report().dense_payloads += codec::CodecId(header.codec) == codec::CodecId::identity && range.count > 0;
+    report().dense_payloads +=
+        codec::CodecId(codec::header_of(wire).codec) == codec::CodecId::identity && range.count > 0;
     if (residual().data && codec_.format() != codec::ValueFormat::f32) {
       codec::sparse_lost(value, mine.count, wire);
-      codec::add_entries(residual(), {index, mine.count}, {value, mine.count}, weight);
+      if (on_host()) codec::add_entries(residual(), {index, mine.count}, {value, mine.count}, weight);
+      for (size_t i = 0; !on_host() && i < mine.count; ++i) kept_.push_back(index[i], value[i] * weight);
     }
     return wire;
   }
@@ -123,7 +116,24 @@ class Sparse {
     report().encode += clock_.lap(trace::Phase::encode);
     const auto landed = alltoallv().run([&](int peer) -> ConstBytes { return outgoing[size_t(peer)]; });
     report().wire += clock_.lap();
-    const Bytes memory = sums_.get(owned(rank()).count * sizeof(float));
+    on_host() ? add_densely(landed) : merge(landed);
+    report().decode += clock_.lap(trace::Phase::decode);
+  }
+
+  void merge(const auto& landed) {
+    const Range mine = entries_in(owned(rank()));
+    for (int peer = 0; peer < net_.size(); ++peer) {
+      codec::EntryList theirs;
+      if (peer != rank()) codec::append_entries(theirs, landed[size_t(peer)], owned(rank()), from(peer));
+      for (size_t i = mine.begin; peer == rank() && i < mine.end(); ++i) theirs.push_back(index_[i], value_[i]);
+      merged_ = codec::sum_of_entries(merged_, theirs);
+    }
+    for (float& sum : merged_.value) sum = kernels::canonical(sum);
+    sum_ = merged_.value;
+  }
+
+  void add_densely(const auto& landed) {
+    const Bytes memory = how_.sums.get(owned(rank()).count * sizeof(float));
     sum_ = {reinterpret_cast<float*>(memory.data()), owned(rank()).count};
     std::fill(sum_.begin(), sum_.end(), 0.0f);
     const Range mine = entries_in(owned(rank()));
@@ -137,7 +147,6 @@ class Sparse {
         sum = kernels::canonical(sum + value_[i]);
       }
     }
-    report().decode += clock_.lap(trace::Phase::decode);
   }
 
   // No payload is longer than the whole array would be dense.
@@ -145,41 +154,33 @@ class Sparse {
 
   // This rank's share of the result; the rest of its sums stays here.
   void reselect() {
-    wait_for_device();
     const Range own = owned(rank());
     const size_t k = codec_.entries(in_.count);
     const size_t share = k == in_.count ? own.count : (k + ranks() - 1) / ranks();  // of everything, everything
-    index_.resize(std::min(share, own.count));
+    index_.resize(std::min(share, sum_.size()));
     value_.resize(index_.size());
     kernels::TopkState cold;
     drop_zeros(index_, value_,
-               kernels::select_topk(sum_.data(), nullptr, own.count, index_.size(), cold,
+               kernels::select_topk(sum_.data(), nullptr, sum_.size(), index_.size(), cold,
                                     {index_.data(), value_.data()}, scratch_));
     for (const uint32_t index : index_) sum_[index] = 0;
     if (poisoned(value_)) codec::drop_non_finite(buffer(sum_));
-    if (residual().data && own.count) keep_rest(residual()[own]);
-    for (uint32_t& index : index_) index += uint32_t(own.begin);
+    if (residual().data && !sum_.empty()) keep_rest();
+    for (uint32_t& index : index_) index = on_host() ? index + uint32_t(own.begin) : merged_.index[index];
     complete(buffer(std::span(value_)), how_.divisor);
     report().encode += clock_.lap(trace::Phase::encode);
   }
 
   // residual += sum_
-  void keep_rest(Buffer residual) {
-    if (on_host()) return kernels::add_into(residual, buffer(sum_), ReduceOp::sum);
-    codec::EntryList rest;
-    for (size_t i = 0; i < sum_.size(); ++i) {
-      if (sum_[i] == 0) continue;
-      rest.index.push_back(uint32_t(i));
-      rest.value.push_back(sum_[i]);
-    }
-    const Buffer there = borrow(spread_, residual.count, DType::f32);
-    codec::put_entries(there, rest);
-    kernels::add_into(residual, there, ReduceOp::sum);
-    wait_for_device();
+  void keep_rest() {
+    if (on_host()) return kernels::add_into(residual()[owned(rank())], buffer(sum_), ReduceOp::sum);
+    for (size_t i = 0; i < sum_.size(); ++i)
+      if (sum_[i] != 0) kept_.push_back(merged_.index[i], sum_[i]);
   }
 
   void spread() {
     const std::vector<std::byte> mine = encode(owned(rank()), float(how_.divisor));
+    keep_entries(how_, std::move(kept_), 1, net_.deadline());
     report().encode += clock_.lap(trace::Phase::encode);
     const auto landed = alltoallv().run([&](int) -> ConstBytes { return mine; });
     report().wire += clock_.lap();
@@ -191,12 +192,9 @@ class Sparse {
         codec::decode_into({reinterpret_cast<float*>(out_.at(range.begin)), range.count}, wire, from(owner));
       else
         codec::append_entries(all, wire, range, from(owner));
-      codec::WireHeader header;
-      std::memcpy(&header, wire.data(), sizeof header);
-      report().kept += codec::CodecId(header.codec) == codec::CodecId::identity ? range.count : header.parameter;
+      report().kept += codec::sparse_room(codec::header_of(wire));
     }
-    if (!on_host()) codec::put_entries(out_, all);
-    wait_for_device();
+    if (!on_host()) put_entries(how_, out_, all, net_.deadline());
     report().decode += clock_.lap(trace::Phase::decode);
   }
 
@@ -205,13 +203,13 @@ class Sparse {
   const Buffer out_;
   const codec::TopK& codec_;
   const Compression& how_;
-  Scratch host_scratch_, host_sums_;  // where the others are a device's
+  Scratch host_scratch_;  // where the other one is a device's
   Scratch& scratch_;
-  Scratch& sums_;
-  Scratch& spread_;  // of the arrays' memory
   std::vector<uint32_t> index_;
   std::vector<float> value_;
-  std::span<float> sum_;  // of this rank's part
+  std::span<float> sum_;  // of this rank's part: dense, or the values of merged_
+  // Of a device's arrays. kept_ is for the residual, and has no index twice.
+  codec::EntryList merged_, kept_;
   std::vector<size_t> bounds_;
   Stopwatch clock_;
 };
@@ -220,11 +218,23 @@ class Sparse {
 
 codec::EntryList select_entries(ConstBuffer in, const codec::TopK& codec, const Compression& how, Scratch& scratch,
                                 Deadline deadline) {
-  codec::EntryList entries = codec::select(codec, in, how.residual, how.feedback.topk, scratch, deadline);
+  codec::EntryList entries = in.device.is_host() ? codec::select(codec, in, how.residual, how.feedback.topk, scratch)
+                                                 : how.entries.select(codec, in, how.residual, how.feedback, deadline);
   drop_zeros(entries.index, entries.value, entries.index.size());
   if (poisoned(entries.value) && how.residual.data) codec::drop_non_finite(how.residual);
   how.feedback.report.sent = entries.index.size();
   return entries;
+}
+
+void keep_entries(const Compression& how, codec::EntryList entries, float weight, Deadline deadline) {
+  if (!how.residual.data || entries.index.empty()) return;
+  if (how.residual.device.is_host()) return codec::add_entries(how.residual, entries.index, entries.value, weight);
+  for (float& value : entries.value) value *= weight;
+  how.entries.add(how.residual, entries, deadline);
+}
+
+void put_entries(const Compression& how, Buffer out, const codec::EntryList& entries, Deadline deadline) {
+  out.device.is_host() ? codec::put_entries(out, entries) : how.entries.put(out, entries, deadline);
 }
 
 void sparse_allreduce(Net& net, ConstBuffer in, Buffer out, const codec::TopK& codec, const Compression& how,

@@ -17,27 +17,24 @@ void through_owners(Net& net, ConstBuffer in, Buffer out, const Compression& how
   const size_t ranks = size_t(net.size()), rank = size_t(net.rank());
   const Layout chunks = (relays(how) ? spread_layout : layout_of_tiles)(in.count, codec.properties().tile, ranks);
   std::vector<size_t> bytes;
-  for (const Range& chunk : chunks) bytes.push_back(chunk.count ? codec.most_bytes(chunk.count) : 0);
+  for (const Range& chunk : chunks) bytes.push_back(how.payloads.bytes(codec, chunk.count));
   const Layout sent = layout_of(bytes), received = layout_of(std::vector<size_t>(ranks, bytes[rank]));
   const Buffer memory = borrow(how.sums, total_of(sent) + total_of(received), DType::u8);
   const Buffer outgoing = memory[{0, total_of(sent)}], landed = memory[{total_of(sent), total_of(received)}];
-  for (size_t owner = 0; owner < ranks; ++owner) {
-    if (chunks[owner].count == 0) continue;
-    const Buffer residual = how.residual.data ? how.residual[chunks[owner]] : Buffer{};
-    how.payloads.encode(codec, in[chunks[owner]], residual, {}, outgoing[sent[owner]].span());
+  std::vector<codec::Part> parts;
+  std::vector<ConstBytes> payloads;
+  for (size_t peer = 0; peer < ranks; ++peer) {
+    parts.push_back({chunks[peer], outgoing[sent[peer]].span()});
+    payloads.push_back(landed[received[peer]].span());
   }
+  how.payloads.encode(codec, in, how.residual, {}, parts);
   report.encode = clock.lap(trace::Phase::encode);
   if (relays(how))
     bruck_alltoall(net, outgoing, sent, landed, scratch);
   else
     pairwise_alltoall(net, outgoing, sent, landed, received);
   report.wire = clock.lap();
-  if (const Buffer own = out[chunks[rank]]; own.count) {
-    fill_with_zeros(own);
-    for (size_t peer = 0; peer < ranks; ++peer)
-      how.payloads.decode_add(codec, own, landed[received[peer]].span(), int(peer));
-    complete(own, how.divisor);
-  }
+  how.payloads.sum(codec, {out[chunks[rank]], how.divisor}, payloads);
   report.decode = clock.lap(trace::Phase::decode);
   relays(how) ? circulant_allgather(net, out, chunks, scratch) : pairwise_allgather(net, out, chunks);
   report.wire += clock.lap();

@@ -13,15 +13,15 @@
 #include "algo/compressed/stopwatch.h"
 #include "algo/local.h"
 #include "algo/window.h"
-#include "codec/entries.h"
-#include "core/device_stream.h"
+#include "codec/floats.h"
 #include "pattern/rotation.h"
 
 namespace pycoll::algo {
 namespace {
 
-// Elements encoded at once. On the host 256 KiB stay in the second-level cache; a device needs enough to be busy.
-constexpr size_t kHostSegment = 64 << 10, kDeviceSegment = 512 << 10;
+// Elements encoded at once. On the host 256 KiB stay in the second-level cache. A device is far faster than a network,
+// and takes the chunks of all peers whole, in one kernel.
+constexpr size_t kHostSegment = 64 << 10, kDeviceSegment = 1 << 30;
 constexpr size_t kWindow = 16;
 // Elements of a chunk of many ranks, at least: each has a header, and its own scales.
 constexpr size_t kLeastChunk = 1024;
@@ -38,20 +38,14 @@ class TwoShot {
       : net_(net), how_(how), segment_(segment_for(how.codec, layout, device)), layout_(layout) {
     const size_t peers = size_t(net.size() - 1), largest = largest_of(layout_);
     segments_ = (largest + segment_ - 1) / segment_;
-    most_ = (how.codec.most_bytes(std::min(largest, segment_)) + 63) / 64 * 64;
-    window_ = std::min(kWindow, std::max<size_t>(peers, 1) * segments_);
+    most_ = (how.payloads.bytes(how.codec, std::min(largest, segment_)) + 63) / 64 * 64;
+    batch_ = device.is_host() ? 1 : std::max<size_t>(peers, 1);
+    window_ = device.is_host() ? std::min(kWindow, std::max<size_t>(peers, 1) * segments_) : batch_;
     // A segment's landing places are used again once the window is past it.
-    landings_ = peers == 0 ? 0 : std::min(segments_, 1 + (kWindow - 1 + peers - 1) / peers);
-    const size_t sum = std::min(largest, segment_);
-    Bytes memory = scratch.get((window_ + landings_ * peers) * most_ + sum * sizeof(float));
-    const auto take = [&](size_t bytes) {
-      const Bytes taken = memory.first(bytes);
-      memory = memory.subspan(bytes);
-      return taken;
-    };
-    outgoing_ = take(window_ * most_);
-    landed_ = take(landings_ * peers * most_);
-    sum_ = {memory.data(), sum, DType::f32, device};
+    landings_ = peers == 0 ? 0 : std::min(segments_, 1 + (window_ - 1 + peers - 1) / peers);
+    const Bytes memory = scratch.get((window_ + landings_ * peers) * most_);
+    outgoing_ = memory.first(window_ * most_);
+    landed_ = memory.subspan(outgoing_.size());
   }
 
   // sums = this rank's chunk of `in`, reduced. The residual is as long as `in`, and is 0 in that chunk afterwards.
@@ -65,14 +59,11 @@ class TwoShot {
       report().decode += clock_.lap(trace::Phase::decode);
     };
     for (size_t i = 0; i < segments_ * peers; ++i) {
+      if (batch_ > 1 && i % batch_ == 0) window.finish_all();
       sum(window.make_room() / peers);
-      const size_t segment = i / peers;
+      if (i % batch_ == 0) encode_for_peers(i, in, residual);
       const auto [to, from] = partners(i % peers);
-      const Range theirs = range(to, segment);
-      const ConstBytes wire =
-          encode(in[theirs], part_of(residual, theirs), {how_.step, uint32_t(rank()), theirs.begin}, i % window_);
-      report().sent += carried(how_.codec, wire, theirs.count);
-      window.exchange(to, wire, from, landing(segment, from, rank()));
+      window.exchange(to, parts_[i % batch_].payload, from, landing(i / peers, from, rank()));
     }
     window.finish_all();
     sum(segments_);
@@ -86,17 +77,19 @@ class TwoShot {
     size_t decoded = 0, sent = 0;
     const auto decode_until = [&](size_t segment) {
       report().wire += clock_.lap();
-      for (; decoded < segment; ++decoded)
+      for (; decoded < segment; ++decoded) {
+        parts_.clear();
         for (int owner = 0; owner < net_.size(); ++owner)
-          if (owner != rank()) decode(out[range(owner, decoded)], landing(decoded, owner, owner), owner);
+          if (owner != rank()) parts_.push_back({range(owner, decoded), landing(decoded, owner, owner), owner});
+        decode(out, parts_);
+      }
       report().decode += clock_.lap(trace::Phase::decode);
     };
     const auto show = [&](size_t segment) {
-      const ConstBytes wire = encode_own(segment, own, residual);
-      decode(out[range(rank(), segment)], wire, rank());
+      const codec::Part part{range(rank(), segment), encode_own(segment, own, residual), rank()};
+      sent += decode(out, {&part, 1});
       report().decode += clock_.lap(trace::Phase::decode);
-      sent += carried(how_.codec, wire, range(rank(), segment).count);
-      return wire;
+      return part.payload;
     };
     for (size_t segment = 0; peers == 0 && segment < segments_; ++segment) show(segment);
     ConstBytes mine;
@@ -120,7 +113,7 @@ class TwoShot {
   Range range(int owner, size_t segment) const { return segment_of(layout_[size_t(owner)], segment, segment_); }
   // The same of this rank, counted from the begin of its chunk.
   Range in_own(size_t segment) const { return segment_of({0, layout_[size_t(rank())].count}, segment, segment_); }
-  size_t wire_bytes(Range range) const { return range.count ? how_.codec.most_bytes(range.count) : 0; }
+  size_t wire_bytes(Range range) const { return how_.payloads.bytes(how_.codec, range.count); }
   // Who is sent to and received from in exchange i of a segment.
   std::pair<int, int> partners(size_t i) const { return {rotation_.to(1 + int(i)), rotation_.from(1 + int(i))}; }
   // Where a peer's payload of a segment of `owner`'s chunk lands.
@@ -129,53 +122,49 @@ class TwoShot {
     return landed_.subspan(index * most_, wire_bytes(range(owner, segment)));
   }
 
-  ConstBytes encode(ConstBuffer numbers, Buffer residual, const codec::Moment& moment, size_t slot) {
-    if (numbers.count == 0) return {};
+  // Leaves the payloads of a batch of exchanges in parts_.
+  void encode_for_peers(size_t first, ConstBuffer in, Buffer residual) {
+    const size_t peers = size_t(net_.size() - 1);
     clock_.lap();
-    const Bytes wire = outgoing_.subspan(slot * most_, how_.codec.most_bytes(numbers.count));
-    const size_t bytes = how_.payloads.encode(how_.codec, numbers, residual, moment, wire);
-    // The receiver knows only the most bytes, of which a sparse payload may have fewer.
-    if (bytes < wire.size()) fill_with_zeros({wire.data() + bytes, wire.size() - bytes, DType::u8, numbers.device});
-    if (residual.data && how_.codec.properties().selects_globally) codec::drop_non_finite(residual);
+    parts_.clear();
+    for (size_t i = first; i < first + batch_; ++i) {
+      const Range theirs = range(partners(i % peers).first, i / peers);
+      parts_.push_back({theirs, outgoing_.subspan(i % window_ * most_, wire_bytes(theirs))});
+    }
+    how_.payloads.encode(how_.codec, in, residual, {how_.step, uint32_t(rank())}, parts_);
+    report().sent += carried(how_, parts_);
     report().encode += clock_.lap(trace::Phase::encode);
-    return wire;
   }
 
   // A segment of this rank's own chunk, whose input nobody needs any more.
   void add(size_t segment, ConstBuffer in, Buffer sums, Buffer residual) {
     const Range own = range(rank(), segment);
     if (own.count == 0) return;
-    const Buffer sum = sum_[{0, own.count}], mine = part_of(residual, own);
-    fill_with_zeros(sum);
-    for (int peer = 0; peer < net_.size(); ++peer) {
-      if (peer != rank()) {
-        how_.payloads.decode_add(how_.codec, sum, landing(segment, peer, rank()), peer);
-      } else if (mine.data) {
-        kernels::add_into(mine, in[own], ReduceOp::sum);
-        kernels::add_into(sum, mine, ReduceOp::sum);
-        fill_with_zeros(mine);
-      } else {
-        kernels::add_into(sum, in[own], ReduceOp::sum);
-      }
-    }
-    complete(sum, how_.divisor);
-    copy_into(sums[in_own(segment)], sum);
+    std::vector<ConstBytes> payloads;
+    for (int peer = 0; peer < net_.size(); ++peer)
+      payloads.push_back(peer == rank() ? Bytes() : landing(segment, peer, rank()));
+    how_.payloads.sum(how_.codec, {sums[in_own(segment)], how_.divisor, in[own], codec::floats(part_of(residual, own))},
+                      payloads);
   }
 
   // What encoding loses of a chunk is one rank's to keep, its owner's: of an average in units of a contribution.
-  ConstBytes encode_own(size_t segment, ConstBuffer own, Buffer residual) {
-    const Buffer mine = part_of(residual, in_own(segment));
+  Bytes encode_own(size_t segment, ConstBuffer own, Buffer residual) {
+    clock_.lap();
+    const Range mine = in_own(segment);
+    const codec::Part part{mine, outgoing_.subspan(segment % std::max<size_t>(landings_, 1) * most_, wire_bytes(mine))};
     // The stream of a chunk is one that no rank has.
-    const ConstBytes wire = encode(own[in_own(segment)], mine, {how_.step, ~0u, range(rank(), segment).begin},
-                                   segment % std::max<size_t>(landings_, 1));
-    if (mine.count && how_.divisor != 1) kernels::scale_into(mine, mine, how_.divisor);
-    return wire;
+    const codec::Moment moment{how_.step, ~0u, layout_[size_t(rank())].begin};
+    how_.payloads.encode(how_.codec, own, residual, moment, {&part, 1}, how_.divisor);
+    report().encode += clock_.lap(trace::Phase::encode);
+    return part.payload;
   }
 
-  void decode(Buffer chunk, ConstBytes wire, int owner) {
-    if (chunk.count == 0) return;
-    how_.payloads.decode_into(how_.codec, chunk, wire, owner);
-    report().kept += carried(how_.codec, wire, chunk.count);
+  // Returns the elements that the payloads carried.
+  size_t decode(Buffer out, std::span<const codec::Part> parts) {
+    how_.payloads.decode(how_.codec, out, parts);
+    const size_t elements = carried(how_, parts);
+    report().kept += elements;
+    return elements;
   }
 
   Net& net_;
@@ -184,8 +173,9 @@ class TwoShot {
   const size_t segment_;
   const Layout layout_;
   size_t segments_, most_, window_, landings_;
+  size_t batch_;  // exchanges whose payloads are encoded together
   Bytes outgoing_, landed_;
-  Buffer sum_;
+  std::vector<codec::Part> parts_;
   Stopwatch clock_;
 };
 
@@ -194,29 +184,6 @@ template <class Body>
 void with_shots(Net& net, const Layout& layout, const Compression& how, Scratch& scratch, Body&& body) {
   if (relays(how)) return body(CirculantShots(net, layout, how, scratch));
   body(TwoShot(net, layout, how, scratch, scratch.device()));
-}
-
-// Runs shot(shots, in, out, residual). A device makes and reads only payloads whose length follows from the count;
-// for TopK and RandomK its arrays come to the host.
-template <class Shot>
-void run_shot(Net& net, ConstBuffer in, Buffer out, const Layout& layout, const Compression& how, Scratch& scratch,
-              Shot&& shot) {
-  how.feedback.report = {};
-  if (largest_of(layout) == 0) return;
-  if (scratch.device().is_host() || !how.codec.properties().selects_globally)
-    return with_shots(net, layout, how, scratch, [&](auto&& shots) { shot(shots, in, out, how.residual); });
-  Scratch arrays, payloads;
-  const Buffer all = borrow(arrays, in.count + out.count + how.residual.count, DType::f32);
-  const Buffer host_in = all[{0, in.count}], host_out = all[{in.count, out.count}];
-  const Buffer residual = how.residual.data ? all[{in.count + out.count, how.residual.count}] : Buffer{};
-  copy_into(host_in, in);
-  copy_into(residual, how.residual);
-  OnStream::current().synchronize(net.deadline(), "a copy for a codec");
-  Net host = net.of_host();
-  with_shots(host, layout, how, payloads, [&](auto&& shots) { shot(shots, host_in, host_out, residual); });
-  copy_into(out, host_out);
-  copy_into(how.residual, residual);
-  OnStream::current().synchronize(net.deadline(), "a copy for a codec");
 }
 
 }  // namespace
@@ -235,17 +202,17 @@ void two_shot_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression&
 
 void compressed_reduce_scatter(Net& net, ConstBuffer in, Buffer out, const Layout& layout, const Compression& how,
                                Scratch& scratch) {
-  run_shot(net, in, out, layout, how, scratch, [&](auto& shot, ConstBuffer all, Buffer sums, Buffer residual) {
-    shot.reduce_scatter(all, sums, residual);
-    how.feedback.report.kept = sums.count;
-  });
+  how.feedback.report = {};
+  if (largest_of(layout) == 0) return;
+  with_shots(net, layout, how, scratch, [&](auto&& shots) { shots.reduce_scatter(in, out, how.residual); });
+  how.feedback.report.kept = out.count;
 }
 
 void compressed_allgather(Net& net, ConstBuffer in, Buffer out, const Layout& layout, const Compression& how,
                           Scratch& scratch) {
-  run_shot(net, in, out, layout, how, scratch, [&](auto& shot, ConstBuffer own, Buffer all, Buffer residual) {
-    how.feedback.report.sent = shot.allgather(own, all, residual);
-  });
+  codec::Report& report = how.feedback.report = {};
+  if (largest_of(layout) == 0) return;
+  with_shots(net, layout, how, scratch, [&](auto&& shots) { report.sent = shots.allgather(in, out, how.residual); });
 }
 
 }  // namespace pycoll::algo

@@ -4,8 +4,8 @@
 //   reduce_scatter  (P-1)k rounds   S - c_r bytes sent by rank r
 //   allgather       (P-1)k rounds   S - c_(r+1)
 //   allreduce      2(P-1)k rounds   2S - c_r - c_(r+1), which is 2S(P-1)/P where P divides the count
-//   k = l ceil(largest chunk / l s), where l = largest / 16 KiB, but at least 1 and at most d: the transport's depth d
-//   and segment bytes s (Transport::pipeline: 2 and 256 KiB over memory). Uneven chunks: these rounds at most.
+//   k = l ceil(largest chunk / l s), where l = largest / 16 KiB (256 KiB on a GPU), but at least 1 and at most d: the
+//   depth d and segment bytes s of Transport::pipeline. Uneven chunks: these rounds at most.
 // Chunk i is summed in the order of ranks i+1, i+2, ..., P-1, 0, ..., i.
 //
 // `in` is read once and `out` written once: sums on their way stay in a few segments of scratch, which a cache holds.
@@ -26,9 +26,10 @@ constexpr size_t kBlockLeast = 16 << 10;  // cut no finer: a message costs some 
 struct Cut {
   size_t blocks, depth, count;
 };
-Cut cut_of(const Layout& layout, DType dtype, Pipeline pipeline) {
-  const size_t largest = largest_of(layout), bytes = largest * size_of(dtype);
-  const size_t depth = std::clamp<size_t>(bytes / kBlockLeast, 1, pipeline.depth), block = depth * pipeline.bytes;
+Cut cut_of(const Layout& layout, ConstBuffer x, Pipeline pipeline) {
+  const size_t largest = largest_of(layout), bytes = largest * size_of(x.dtype);
+  const size_t least = x.device.is_host() ? kBlockLeast : kLeastDeviceSegment;
+  const size_t depth = std::clamp<size_t>(bytes / least, 1, pipeline.depth), block = depth * pipeline.bytes;
   const size_t blocks = std::max<size_t>(1, (bytes + block - 1) / block), segments = blocks * depth;
   return {blocks, depth, (largest + segments - 1) / segments};
 }
@@ -48,7 +49,7 @@ class Relay {
       : net_(net),
         job_(job),
         ring_{net.rank(), net.size()},
-        cut_(cut_of(job.layout, job.own.dtype, net.pipeline())),
+        cut_(cut_of(job.layout, job.own, net.pipeline())),
         flights_(cut_.depth) {
     if (scratch) slots_ = borrow(*scratch, 2 * cut_.depth * cut_.count, job.own.dtype);
   }
@@ -175,7 +176,7 @@ void RingAllreduce::finish() {
 void plan_ring(const Net& net, ConstBuffer in, EarlySends& early_sends) {
   const pattern::Ring ring{net.rank(), net.size()};
   const Layout layout = layout_of(Partition{in.count, size_t(net.size())});
-  const Cut cut = cut_of(layout, in.dtype, net.pipeline());
+  const Cut cut = cut_of(layout, in, net.pipeline());
   for (size_t segment = 0; segment < cut.depth; ++segment)
     early_sends.plan(ring.next(), in[segment_of(layout[size_t(ring.chunk(0))], segment, cut.count)].span());
 }

@@ -8,6 +8,7 @@
 //   broadcast  e + n_0 rounds; 1 if P = 2            for tree t, h_t to each child
 // No rank sends more than 2S in an allreduce, S in a broadcast, if the halves are equal. The trees of an allreduce
 // share some links, hence n_0 + n_1; waiting for them adds a round or two at P = 19, 35 to 39 and 51 of the first 64.
+// On a GPU, segments have 256 KiB to 1 MiB.
 //
 // An allreduce sums in rank order, as a tree; tree 1 begins with the last rank: P-1, 0, 1, ..., P-2. A reduce begins
 // with the root and goes around the ring; in tree 1, after the root comes the rank before it, then the others.
@@ -42,10 +43,13 @@ struct Part {
   size_t largest() const { return segments ? (*this)[0].count : 0; }
 };
 enum class Trees { one, two };
-Part part_of(size_t count, DType dtype, int tree, Trees trees) {
-  const bool halved = trees == Trees::two && count * size_of(dtype) >= kHalve;
+Part part_of(const Net& net, ConstBuffer x, int tree, Trees trees) {
+  const size_t count = x.count;
+  const bool halved = trees == Trees::two && x.bytes() >= kHalve;
   const Range range = halved ? Partition{count, 2}[size_t(tree)] : tree == 0 ? Range{0, count} : Range{count, 0};
-  return {range, ptrdiff_t(segments_of(range.count, dtype, trees == Trees::one ? kPairSegment : kSegment))};
+  size_t segment = trees == Trees::one ? kPairSegment : kSegment;
+  if (!x.device.is_host()) segment = std::max(kLeastDeviceSegment, std::min(x.bytes() / 16, net.pipeline().bytes));
+  return {range, ptrdiff_t(segments_of(range.count, x.dtype, segment))};
 }
 
 // Sends of segments 0, 1, ..., waited for in that order.
@@ -157,7 +161,7 @@ void tree_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction, S
   if (net.size() == 1) return alone(in, out, reduction);
   const pattern::DoubleTree trees{net.rank(), net.size()};
   const Place place[2] = {trees.place(0), trees.place(1)};
-  const Part part[2] = {part_of(in.count, in.dtype, 0, Trees::two), part_of(in.count, in.dtype, 1, Trees::two)};
+  const Part part[2] = {part_of(net, in, 0, Trees::two), part_of(net, in, 1, Trees::two)};
   TreeReduce reduce[2] = {{net, place[0], part[0], reduction}, {net, place[1], part[1], reduction}};
   TreeBroadcast broadcast[2] = {{net, place[0], part[0]}, {net, place[1], part[1]}};
   // Only one of the two needs slots: a rank is interior in one tree at most.
@@ -183,7 +187,7 @@ void tree_reduce(Net& net, ConstBuffer in, Buffer out, int root, Reduction reduc
   const Trees trees = net.size() == 2 ? Trees::one : Trees::two;
   const pattern::RootedDoubleTree tree{net.rank(), net.size(), root};
   const Place place[2] = {tree.place(0), tree.place(1)};
-  const Part part[2] = {part_of(in.count, in.dtype, 0, trees), part_of(in.count, in.dtype, 1, trees)};
+  const Part part[2] = {part_of(net, in, 0, trees), part_of(net, in, 1, trees)};
   TreeReduce reduce[2] = {{net, place[0], part[0], reduction}, {net, place[1], part[1], reduction}};
   const size_t slots[2] = {reduce[0].slots(), reduce[1].slots()};
   const Buffer memory = borrow(scratch, slots[0] + slots[1], in.dtype);
@@ -199,7 +203,7 @@ void tree_broadcast(Net& net, Buffer x, int root) {
   if (net.size() == 2) return net.rank() == root ? net.send(1 - root, x.span()) : net.recv(root, x.span());
   const pattern::RootedDoubleTree tree{net.rank(), net.size(), root};
   const Place place[2] = {tree.place(0), tree.place(1)};
-  const Part part[2] = {part_of(x.count, x.dtype, 0, Trees::two), part_of(x.count, x.dtype, 1, Trees::two)};
+  const Part part[2] = {part_of(net, x, 0, Trees::two), part_of(net, x, 1, Trees::two)};
   TreeBroadcast broadcast[2] = {{net, place[0], part[0]}, {net, place[1], part[1]}};
 
   for (ptrdiff_t round = 0; round < place[0].depth + part[0].segments; ++round)

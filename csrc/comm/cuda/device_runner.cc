@@ -2,6 +2,7 @@
 
 #include <algorithm>
 
+#include "algo/local.h"
 #include "comm/cuda/one_kernel.h"
 #include "comm/cuda/peer_compressed.h"
 #include "comm/paths/direct_bytes.h"
@@ -32,9 +33,18 @@ Plan DeviceRunner::make_plan(const Call& call) const {
 }
 
 void DeviceRunner::execute(const Call& call, const Plan& plan, Deadline deadline) {
-  if (node_) return run_on_node(call, plan, deadline);
-  network_.compare_calls(call, plan, deadline);
-  dispatch(call, plan, deadline);
+  if (node_) {
+    run_on_node(call, plan, deadline);
+  } else {
+    if (shared_memory_)  // More ranks share a node than kernels can serve.
+      shared_memory_->exchange_locations(call, plan, {.device = call.device}, deadline);
+    else
+      network_.compare_calls(call, plan, deadline);
+    plan.is_eager() && !plan.encoded ? run_one_shot(call, deadline) : dispatch(call, plan, deadline);
+  }
+  // No stream orders the caller's next access to a residual in host memory.
+  if (const auto* kept = call.compression.feedback; kept && kept->residual.data && kept->residual.device.is_host())
+    OnStream::current().synchronize(deadline, name_of(call.kind));
 }
 
 void DeviceRunner::run_on_node(const Call& call, const Plan& plan, Deadline deadline) {
@@ -49,7 +59,7 @@ void DeviceRunner::run_on_node(const Call& call, const Plan& plan, Deadline dead
   for (const ArrayLocation& each : all) devices.push_back(each.device);
   node_->begin(devices, std::ranges::any_of(all, &ArrayLocation::captured), deadline);
   if (plan.path == Path::gpu_codec) return run_codec_kernels(call, deadline);
-  if (plan.is_eager()) {
+  if (plan.is_eager() && plan.bytes <= node_->most_shown()) {
     world_.of_host().account(eager_bytes(call, world_.rank(), world_.size()));
     return one_shot(call, *node_, deadline);
   }
@@ -59,10 +69,28 @@ void DeviceRunner::run_on_node(const Call& call, const Plan& plan, Deadline dead
   world_.of_host().account(direct_bytes(call, world_.rank(), world_.size()));
 }
 
+// A device's input cannot travel with the handshake, so it follows. The sum has the host's order.
+void DeviceRunner::run_one_shot(const Call& call, Deadline deadline) {
+  if (!reduces(call.kind)) {
+    algo::SelectionInput input = selection_input_of(call, planning());
+    input.asked = rooted(call.kind) ? Algo::tree : Algo::pairwise;
+    return dispatcher_.choose_and_run(call, input, deadline);
+  }
+  if (call.in.count == 0) return;
+  const size_t ranks = size_t(world_.size());
+  const Buffer all = algo::borrow(workspace_, ranks * call.in.count, call.in.dtype);
+  const Layout layout = layout_of(Partition{all.count, ranks});
+  copy_into(all[layout[size_t(world_.rank())]], call.in);
+  Net net(world_, deadline);
+  algo::pairwise_allgather(net, all, layout);
+  algo::Inputs inputs;
+  for (const Range& range : layout) inputs.push_back(all.at(range.begin));
+  dispatcher_.run_eager(call, inputs);
+}
+
 void DeviceRunner::dispatch(const Call& call, const Plan& plan, Deadline deadline) {
   if (plan.algo() == Algo::nccl) return run_nccl(call, deadline);
   dispatcher_.run(call, plan, deadline);
-  if (plan.encoded) dispatcher_.payloads().finish(deadline, name_of(call.kind));
 }
 
 void DeviceRunner::run_codec_kernels(const Call& call, Deadline deadline) {
@@ -70,9 +98,6 @@ void DeviceRunner::run_codec_kernels(const Call& call, Deadline deadline) {
   dispatcher_.with_codec(call, Algo::direct, [&](const algo::Compression& how) {
     run_on_peers(call.kind, dispatcher_.operands_of(net, call), how, *node_, workspace_);
   });
-  // No stream orders the caller's next access to a residual in host memory.
-  if (const auto* kept = call.compression.feedback; kept && kept->residual.data && kept->residual.device.is_host())
-    OnStream::current().synchronize(deadline, name_of(call.kind));
 }
 
 // All ranks find out together that NCCL is unusable, and fall back to the same algorithm.

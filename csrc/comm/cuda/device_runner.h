@@ -18,6 +18,7 @@ class DeviceRunner final : public CollectiveRunner {
   Plan make_plan(const Call& call) const override;
   void execute(const Call& call, const Plan& plan, Deadline deadline) override;
   void run_on_node(const Call& call, const Plan& plan, Deadline deadline);
+  void run_one_shot(const Call& call, Deadline deadline);
   void dispatch(const Call& call, const Plan& plan, Deadline deadline);
   void run_codec_kernels(const Call& call, Deadline deadline);
   void run_nccl(const Call& call, Deadline deadline);

@@ -64,9 +64,10 @@ class PeerCollective {
     const size_t count = on_.in.count, k = how_.codec.entries(count);
     const size_t share = k == count ? count : (k + ranks_ - 1) / ranks_;
     float* const residual = codec::floats(how_.residual);
+    std::byte* const threshold = how_.entries.threshold_of(static_cast<const codec::TopK&>(how_.codec), how_.feedback);
     const Chunks selections =
         exchange(on_.scratch).gather(whole_arrays(k), [&](const Chunks& to, const DeviceMeeting&) {
-          top_k.select(on_.in, residual, to.of[0]);
+          top_k.select(on_.in, residual, threshold, to.of[0]);
         });
     const Chunks sums = exchange(how_.sums).gather(whole_arrays(share), [&](const Chunks& to, const DeviceMeeting&) {
       top_k.reduce({on_.out, residual, int(rank_), how_.divisor}, selections, to.of[0]);
@@ -141,12 +142,12 @@ bool is_summed_densely(Kind kind, const codec::Codec& codec) {
 PeerPath peer_path(const Call& call, int ranks) {
   // Many ranks encode partial sums again on their way, which gives other bits.
   static_assert(kernels::Chunks::kMost == algo::kFewRanks);
-  if (algo::are_many(ranks) || !codec::chunk_codecs()) return PeerPath::none;
+  if (algo::are_many(ranks)) return PeerPath::none;
   // A named dense algorithm sends messages, as it does without a codec.
   if (is_summed_densely(call.kind, *call.compression.codec))
     return call.algo == Algo::automatic ? PeerPath::widened : PeerPath::none;
   Scratch unused;
-  const auto kernels = codec::chunk_codecs()->find(*call.compression.codec, unused);
+  const auto kernels = codec::chunk_codecs().find(*call.compression.codec, unused);
   return !kernels ? PeerPath::none : kernels->is_fused() ? PeerPath::fused : PeerPath::widened;
 }
 
@@ -160,10 +161,10 @@ void run_on_peers(Kind kind, const algo::Operands& on, const algo::Compression& 
   }
   if (on.in.count == 0 && on.out.count == 0) return;
   if (kind == Kind::allreduce && how.codec.properties().allreduce == codec::Allreduce::top_k) {
-    const auto kernels = codec::chunk_codecs()->top_k(static_cast<const codec::TopK&>(how.codec), workspace);
+    const auto kernels = codec::chunk_codecs().top_k(static_cast<const codec::TopK&>(how.codec), workspace);
     return PeerCollective(on, how, node, *kernels).top_k_allreduce(*kernels);
   }
-  const auto kernels = codec::chunk_codecs()->find(how.codec, workspace);
+  const auto kernels = codec::chunk_codecs().find(how.codec, workspace);
   PeerCollective collective(on, how, node, *kernels);
   if (kind == Kind::reduce_scatter) return collective.reduce_scatter(on.out, on.layout);
   if (kind == Kind::allgather) return collective.allgather();

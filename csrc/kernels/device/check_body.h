@@ -62,35 +62,6 @@ struct CheckPlaces {
   }
 };
 
-// Compares a wire with the header that it must have but for the checksum, and that with the payload. Where something is
-// wrong, `verdict` becomes `source` + 1 if it was 0. `found` and `arrived`, the blocks that came, are 0 before.
-struct CheckWire {
-  const uint32_t* wire;
-  Header wanted;
-  uint64_t scales;
-  struct Work {
-    Found found;
-    uint32_t arrived;
-  }* work;
-  uint32_t* verdict;
-  uint32_t source;
-
-  template <class C>
-  PYCOLL_DEVICE void operator()(C& on) const {
-    look(on, reinterpret_cast<const std::byte*>(wire + Header::kWords), wanted.bytes(), scales, &work->found);
-    if (!last_block(on, &work->arrived) || on.thread() != 0) return;
-    uint32_t check = on.add(&work->found.sum, 0) + uint32_t(wanted.bytes()) + uint32_t(sizeof(Header));
-    bool wrong = on.add(&work->found.faults, 0) > 0;
-    for (uint32_t w = 0; w + 1 < Header::kWords; ++w) {
-      check += mixed(wire[w], w);
-      wrong = wrong || wire[w] != wanted.word[w];
-    }
-    check += mixed(0, Header::kWords - 1);
-    wrong = wrong || wire[Header::kWords - 1] != check;
-    if (wrong && *verdict == 0) *verdict = source + 1;
-  }
-};
-
 // Looks at `bytes` bytes, which begin with so many scales or are those of a sparse payload, if there is one.
 struct Checked {
   const std::byte* payload;

@@ -83,12 +83,11 @@ struct PutEntries {
 struct AddEntries {
   Entries from;
   uint64_t entries;
-  float weight;
   float* out;
 
   template <class C>
   PYCOLL_DEVICE void operator()(C& on) const {
-    share(on, entries, [&](uint64_t i) { out[from.index[i]] += from.value[i] * weight; });
+    share(on, entries, [&](uint64_t i) { out[from.index[i]] += from.value[i]; });
   }
 };
 

@@ -34,9 +34,9 @@ void put_entries(Floats x, Entries from, size_t entries, Stream stream) {
   run(machine, entries, device::PutEntries{from, entries, x.data});
 }
 
-void add_entries(Floats x, Entries from, size_t entries, float weight, Stream stream) {
+void add_entries(Floats x, Entries from, size_t entries, Stream stream) {
   Machine machine(stream);
-  run(machine, entries, device::AddEntries{from, entries, weight, x.data});
+  run(machine, entries, device::AddEntries{from, entries, x.data});
 }
 
 void drop_non_finite(Floats x, Stream stream) {

@@ -11,9 +11,9 @@ struct Floats {
   size_t count;
 };
 
-// x[index] = value, and 0 elsewhere; x[index] += value * weight. No index comes twice.
+// x[index] = value, and 0 elsewhere; x[index] += value. No index comes twice.
 void put_entries(Floats x, Entries from, size_t entries, Stream stream);
-void add_entries(Floats x, Entries from, size_t entries, float weight, Stream stream);
+void add_entries(Floats x, Entries from, size_t entries, Stream stream);
 // NaN and infinities become 0.
 void drop_non_finite(Floats x, Stream stream);
 

@@ -37,12 +37,17 @@ struct Pipeline {
     return begin >= bytes ? 0 : bytes - begin < plan.slot ? bytes - begin : plan.slot;
   }
 
+  // Where `peer` reads what this rank writes.
+  PYCOLL_DEVICE std::byte* inbox_of(uint32_t peer) const {
+    return peer == plan.meeting.rank ? plan.own : plan.inboxes[peer];
+  }
+
   // Each rank begins with another peer, so that no link has all the traffic at once.
   PYCOLL_DEVICE DeviceCopy sending(uint32_t step, uint32_t hop, uint64_t half) const {
     const uint32_t rank = plan.meeting.rank, peer = (rank + hop) % plan.meeting.ranks;
     const DeviceRouting::Piece& piece = plan.routing.sent[peer];
     const uint64_t bytes = length_of(piece.bytes, step);
-    return {plan.inboxes[peer] + half + rank * plan.slot, bytes ? piece.data + step * plan.slot : nullptr, bytes};
+    return {inbox_of(peer) + half + rank * plan.slot, bytes ? piece.data + step * plan.slot : nullptr, bytes};
   }
 
   PYCOLL_DEVICE DeviceCopy taking(uint32_t step, uint32_t peer, uint64_t half) const {
@@ -51,7 +56,10 @@ struct Pipeline {
     const DeviceRouting::Piece& piece = plan.routing.received[peer];
     const uint64_t bytes = step < lag ? 0 : length_of(piece.bytes, step - lag);
     const uint64_t place = half + (reduces ? DevicePipeline::kRegionBytes : 0) + peer * plan.slot;
-    return {bytes ? piece.data + (step - lag) * plan.slot : nullptr, plan.inboxes[plan.meeting.rank] + place, bytes};
+    const uint32_t rank = plan.meeting.rank;
+    const uint32_t holder = reduces && plan.own != plan.inboxes[rank] ? (peer + 1) % plan.meeting.ranks : rank;
+    const std::byte* const inbox = peer == rank ? plan.own : plan.inboxes[holder];
+    return {bytes ? piece.data + (step - lag) * plan.slot : nullptr, inbox + place, bytes};
   }
 
   // In whole tiles, for which a slot has room: nobody takes what lies behind the segment's end.
@@ -59,9 +67,9 @@ struct Pipeline {
   PYCOLL_IN_PLACE PYCOLL_DEVICE void reduce(C& on, uint64_t bytes, uint64_t read, uint64_t written) const {
     const DeviceRouting& routing = plan.routing;
     const uint32_t rank = plan.meeting.rank, ranks = plan.meeting.ranks;
-    const std::byte* const inbox = plan.inboxes[rank] + read;
     const auto source = [&](uint32_t s) {
-      return inbox + (routing.first + s - (routing.first + s < ranks ? 0 : ranks)) * plan.slot;
+      const uint32_t peer = routing.first + s - (routing.first + s < ranks ? 0 : ranks);
+      return (peer == rank ? plan.own : plan.inboxes[rank]) + read + peer * plan.slot;
     };
     const uint64_t result = written + DevicePipeline::kRegionBytes + rank * plan.slot;
     with_reduction(routing.op, routing.dtype, [&]<class E, class Op>() PYCOLL_IN_PLACE {
@@ -76,7 +84,7 @@ struct Pipeline {
         const Part sum = reduce_rows<E, Op, whole>(source, routing.sources, routing.divisor, at);
         PYCOLL_NO_UNROLL
         for (uint32_t peer = 0; peer < ranks; ++peer)
-          if (routing.receivers >> peer & 1) sum.store(plan.inboxes[peer] + result, at);
+          if (routing.receivers >> peer & 1) sum.store(inbox_of(peer) + result, at);
       }
     });
   }

@@ -102,16 +102,16 @@ class TopkCodec final : public ListCodec<TopkChunkCodec> {
     if (to.size == 0) return;
     size_t bytes = 0;
     for (const Chunk& chunk : to) bytes += selection_bytes(chunk);
-    select_chunks(what.in, what.residual, choice_, to, zeros(bytes));
+    select_chunks(what.in, what.residual, {choice_}, to, zeros(bytes));
     Batch<device::RoundList> rounding;
     for (const Chunk& chunk : to) round(rounding, {{chunk}, residual_of(chunk, what.residual), nullptr, 1, format_});
     rounding.launch(machine_);
     drop_non_finite(what.residual, to);
   }
 
-  void select(ConstBuffer in, float* residual, const Chunk& to) override {
+  void select(ConstBuffer in, float* residual, std::byte* threshold, const Chunk& to) override {
     const Workspace memory = workspace(to);
-    select_nonzero(in, residual, choice_, memory);
+    select_nonzero(in, residual, {choice_, reinterpret_cast<device::TopkKept*>(threshold)}, memory);
     drop_non_finite(residual, {{to}, 1}, &memory.compaction.state->non_finite);
   }
 
@@ -131,7 +131,7 @@ class TopkCodec final : public ListCodec<TopkChunkCodec> {
     received.launch(machine_);
     const device::SumLists add{selections, nullptr, nullptr, own, sums, 1};
     machine_.run(add.blocks(), add);
-    select_nonzero(what.sums, nullptr, Choice::exact, memory);
+    select_nonzero(what.sums, nullptr, {Choice::exact}, memory);
     machine_.run(blocks_for(machine_, to.entries), device::TakeSums{{to}, sums.data, what.divisor});
     if (what.residual) machine_.run(blocks_for(machine_, sums.count), device::KeepSums{sums.data, own, what.residual});
     round(result, {{to}, what.residual, own, float(what.divisor), format_});
@@ -139,6 +139,10 @@ class TopkCodec final : public ListCodec<TopkChunkCodec> {
   }
 
  private:
+  struct Method {
+    Choice choice;
+    device::TopkKept* kept = nullptr;  // only of one chunk
+  };
   // The cleared memory of select() or reduce().
   struct Workspace {
     std::byte* selection;
@@ -162,7 +166,7 @@ class TopkCodec final : public ListCodec<TopkChunkCodec> {
     return {memory, compaction, reinterpret_cast<uint32_t*>(memory + bounds)};
   }
 
-  void select_chunks(ConstBuffer in, float* residual, Choice choice, const Chunks& to, std::byte* memory) {
+  void select_chunks(ConstBuffer in, float* residual, Method method, const Chunks& to, std::byte* memory) {
     BatchingMachine collect{std::max(machine_.fill() / uint32_t(to.size), 1u)};
     Batch<device::Emit> emit;
     for (const Chunk& chunk : to) {
@@ -170,10 +174,10 @@ class TopkCodec final : public ListCodec<TopkChunkCodec> {
       const device::Selection what{floats_of(in[{chunk.begin, chunk.count}]),
                                    residual_of(chunk, residual),
                                    chunk.entries,
-                                   nullptr,
+                                   method.kept,
                                    list.entries(),
                                    list.head(),
-                                   choice};
+                                   method.choice};
       const auto [job, blocks] = device::begin_selection(collect, what, memory);
       emit.add(blocks, {job, what.entries});
       memory += selection_bytes(chunk);
@@ -181,8 +185,8 @@ class TopkCodec final : public ListCodec<TopkChunkCodec> {
     collect.batch.launch(machine_);
     emit.launch(machine_);
   }
-  void select_nonzero(ConstBuffer in, float* residual, Choice choice, const Workspace& memory) {
-    select_chunks(in, residual, choice, {{memory.compaction.from.chunk}, 1}, memory.selection);
+  void select_nonzero(ConstBuffer in, float* residual, Method method, const Workspace& memory) {
+    select_chunks(in, residual, method, {{memory.compaction.from.chunk}, 1}, memory.selection);
     machine_.run(memory.compaction.blocks(), memory.compaction);
   }
   void round(Batch<device::RoundList>& batch, const device::RoundList& body) {

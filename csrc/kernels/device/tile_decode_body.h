@@ -1,5 +1,5 @@
-// Checking, decoding and summing of tiles.h on a device. Decoders of collectives do not wait for the check, so whatever
-// a payload says, they stay within it and within their array.
+// Checking, decoding and summing of tiles.h on a device. Collectives do not check their payloads, so whatever
+// a payload says, decoders stay within it and within their array.
 #pragma once
 #include "kernels/device/quantize_cuda.h"
 #include "kernels/device/share.h"
@@ -9,12 +9,11 @@
 namespace pycoll::kernels::device {
 namespace {
 
-// On a fault that check_tiles() looks for, `verdict` becomes `source` + 1 if it was 0.
+// On a fault that check_tiles() looks for, `is_faulty` becomes 1.
 struct CheckTiles {
   TileLayout layout;
   const std::byte* payload;
-  uint32_t* verdict;
-  uint32_t source;
+  uint32_t* is_faulty;
 
   template <class C>
   PYCOLL_DEVICE void operator()(C& on) const {
@@ -35,8 +34,7 @@ struct CheckTiles {
           wrong |= position_of(record, bits, entry - 1, mark - 1) >= position;
       });
     }
-    // All writers store the same word. It may be host memory, where not every device has atomics.
-    if (wrong && *verdict == 0) *verdict = source + 1;
+    if (wrong) *is_faulty = 1;  // All writers store the same word.
   }
 };
 

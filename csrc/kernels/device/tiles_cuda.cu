@@ -44,19 +44,15 @@ void encode_tiles(const TileLayout& layout, const DenseWire& to, const float* in
 }
 
 bool has_faulty_tile(const TileLayout& layout, const std::byte* payload, Stream stream) {
-  uint32_t verdict;
-  const Temporary memory(sizeof verdict, stream);
-  Machine(stream).zero(memory.data(), sizeof verdict);
-  check_tiles(layout, payload, {reinterpret_cast<uint32_t*>(memory.data()), 0}, stream);
-  read(&verdict, memory.data(), sizeof verdict, stream);
-  return verdict != 0;
-}
-
-void check_tiles(const TileLayout& layout, const std::byte* payload, Verdict verdict, Stream stream) {
   check_alignment(layout, payload);
+  uint32_t is_faulty;
+  const Temporary memory(sizeof is_faulty, stream);
   Machine machine(stream);
+  machine.zero(memory.data(), sizeof is_faulty);
   machine.run(layout.whole.mark_bits ? layout.tiles() : device::blocks_for(machine, layout.tiles()),
-              device::CheckTiles{layout, payload, verdict.at, verdict.source});
+              device::CheckTiles{layout, payload, reinterpret_cast<uint32_t*>(memory.data())});
+  read(&is_faulty, memory.data(), sizeof is_faulty, stream);
+  return is_faulty != 0;
 }
 
 void decode_tiles(Store store, const TileLayout& layout, float* out, const std::byte* payload, Stream stream) {

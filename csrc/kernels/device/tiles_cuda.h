@@ -9,8 +9,6 @@ void encode_tiles(const TileLayout& layout, const DenseWire& to, const float* in
 
 // Whether check_tiles() of tiles.h finds a fault. Waits for the stream.
 bool has_faulty_tile(const TileLayout& layout, const std::byte* payload, Stream stream);
-// The same without waiting: a fault goes to the verdict.
-void check_tiles(const TileLayout& layout, const std::byte* payload, Verdict verdict, Stream stream);
 
 void decode_tiles(Store store, const TileLayout& layout, float* out, const std::byte* payload, Stream stream);
 

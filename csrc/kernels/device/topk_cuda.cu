@@ -12,40 +12,28 @@
 
 namespace pycoll::kernels::cuda {
 
-namespace {
+size_t topk_scratch_bytes(size_t count, size_t k) {
+  PYCOLL_CHECK(count < size_t(1) << 31, "cuda: top-k of ", count, " elements, wanted fewer than 2^31");
+  return device::TopkLayout(count, std::min(k, count)).bytes;
+}
 
-// Where a selection's results go; `kept` and `entries` may be null.
-struct Results {
-  device::TopkKept* kept;
-  Entries out;
-  uint32_t* entries;
-};
-
-void select(const Selection& what, Choice choice, const Results& to, Stream stream) {
-  PYCOLL_CHECK(what.count < size_t(1) << 31, "cuda: top-k of ", what.count, " elements, wanted fewer than 2^31");
-  const size_t k = std::min(what.k, what.count);
-  const Temporary scratch(device::TopkLayout(what.count, k).bytes, stream);
+void select_entries(const Selection& what, Choice choice, const Results& to, std::byte* scratch, Stream stream) {
+  static_assert(kTopkKeptBytes == sizeof(device::TopkKept));
   device::Machine machine(stream);
   device::select(machine,
                  {.in = {const_cast<float*>(what.in), what.count},
                   .residual = what.residual,
-                  .k = k,
-                  .kept = to.kept,
+                  .k = std::min(what.k, what.count),
+                  .kept = reinterpret_cast<device::TopkKept*>(to.kept),
                   .out = to.out,
                   .entries = to.entries,
                   .choice = choice},
-                 scratch.data());
+                 scratch);
 }
-
-}  // namespace
 
 void select_topk(const Selection& what, std::byte* kept, Entries out, Stream stream) {
-  static_assert(kTopkKeptBytes == sizeof(device::TopkKept));
-  select(what, Choice::exact, {reinterpret_cast<device::TopkKept*>(kept), out, nullptr}, stream);
-}
-
-void select_entries(const Selection& what, Choice choice, Entries out, uint32_t* entries, Stream stream) {
-  select(what, choice, {nullptr, out, entries}, stream);
+  const Temporary scratch(topk_scratch_bytes(what.count, what.k), stream);
+  select_entries(what, Choice::exact, {kept, out, nullptr}, scratch.data(), stream);
 }
 
 }  // namespace pycoll::kernels::cuda

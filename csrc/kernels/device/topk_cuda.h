@@ -21,7 +21,13 @@ struct Selection {
 };
 void select_topk(const Selection& what, std::byte* kept, Entries out, Stream stream);
 
-// The first selection of an array, exact or nearly k (select_near); `entries` becomes their number.
-void select_entries(const Selection& what, Choice choice, Entries out, uint32_t* entries, Stream stream);
+// Exact, or nearly k (select_near). `scratch` has topk_scratch_bytes(), and is aligned to 16.
+struct Results {
+  std::byte* kept;  // or null, as it must be unless the selection is exact
+  Entries out;
+  uint32_t* entries;  // becomes their number, unless it is null
+};
+size_t topk_scratch_bytes(size_t count, size_t k);
+void select_entries(const Selection& what, Choice choice, const Results& to, std::byte* scratch, Stream stream);
 
 }  // namespace pycoll::kernels::cuda

@@ -93,15 +93,4 @@ Findings check_topk(const SparseFrom& from, Stream stream) {
   return find({from.payload, payload.layout.bytes, 0, &payload}, stream);
 }
 
-void check(const std::byte* wire, const Header& wanted, uint64_t scales, Verdict verdict, Stream stream) {
-  want_aligned(wire);
-  using Work = device::CheckWire::Work;
-  const Temporary work(sizeof(Work), stream);
-  Machine machine(stream);
-  machine.zero(work.data(), sizeof(Work));
-  machine.run(device::blocks_for(machine, wanted.bytes() / 16),
-              device::CheckWire{reinterpret_cast<const uint32_t*>(wire), wanted, scales,
-                                reinterpret_cast<Work*>(work.data()), verdict.at, verdict.source});
-}
-
 }  // namespace pycoll::kernels::cuda

@@ -41,12 +41,4 @@ struct Findings {
 Findings check(const std::byte* payload, uint64_t bytes, uint64_t scales, Stream stream);
 Findings check_topk(const SparseFrom& from, Stream stream);
 
-// The same of a wire whose header must be `wanted`, but for the checksum; nobody waits. Where something is wrong,
-// `verdict`, memory that the device reaches, becomes `source` + 1 if it was 0.
-struct Verdict {
-  uint32_t* at;
-  uint32_t source;
-};
-void check(const std::byte* wire, const Header& wanted, uint64_t scales, Verdict verdict, Stream stream);
-
 }  // namespace pycoll::kernels::cuda

@@ -1,11 +1,15 @@
 #include "accesses.h"
 
+#include <atomic>
 #include <ranges>
 
+#include "interface.h"
 #include "runtime.h"
 
 namespace stand_in {
 namespace {
+
+std::atomic<uint64_t> bus_bytes[2];  // read, written
 
 bool writes(Access how) {
   return how == Access::write || how == Access::atomic_write;
@@ -98,4 +102,12 @@ void note(const void* at, size_t bytes, Access how) {
   runtime().accesses.add(begin, begin + bytes, how);
 }
 
+void note_bus(size_t bytes, Access how) {
+  bus_bytes[writes(how)] += bytes;
+}
+
 }  // namespace stand_in
+
+uint64_t stand_in_bus_bytes(bool to_host) {
+  return stand_in::bus_bytes[to_host];
+}

@@ -47,5 +47,7 @@ class Accesses {
 
 // Notes an access of the operation that this thread runs, if STAND_IN_RACES is set.
 void note(const void* at, size_t bytes, Access how);
+// Counts bytes of host memory that a device has accessed.
+void note_bus(size_t bytes, Access how);
 
 }  // namespace stand_in

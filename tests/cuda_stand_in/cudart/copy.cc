@@ -94,6 +94,7 @@ void enqueue(Copy copy, Stream& stream, const Call& call, bool waits) {
     static Engine engines[2][64];  // to the host, to the device
     const bool to_device = to.kind == Side::device;
     if (to_device == (from.kind == Side::device)) return carry();
+    note_bus(copy.bytes, to_device ? Access::read : Access::write);
     engines[to_device][(to_device ? to : from).number % 64].carry(copy.bytes, put, carry);
   };
   const Ticket done = runtime().streams.put(stream, call, work);

@@ -19,6 +19,8 @@ STAND_IN_API void stand_in_add_watched_body(const char* type, RunBody run);
 // Called by a kernel all of whose threads wait for another one: lets other threads and processes run. False once this
 // has taken too long.
 STAND_IN_API bool stand_in_pause();
+// The devices' compute capability, 75 for 7.5.
+STAND_IN_API int stand_in_capability();
 
 // Changes a variable of the environment that settings.h names.
 STAND_IN_API void stand_in_set(const char* name, const char* value);
@@ -32,6 +34,8 @@ STAND_IN_API void stand_in_report_to(int file);
 STAND_IN_API bool stand_in_has_context(int device);
 // Kernels launched by this process.
 STAND_IN_API uint64_t stand_in_launches();
+// Bytes that have crossed the bus in copies and, with STAND_IN_RACES, in kernels. A kernel counts each address once.
+STAND_IN_API uint64_t stand_in_bus_bytes(bool to_host);
 // Calls of the runtime that this thread has made, by name, with a newline after each; and forgets them. The first time
 // there are none: only from then on are they kept.
 STAND_IN_API const char* stand_in_take_calls();

@@ -31,6 +31,7 @@ KernelWatch::~KernelWatch() {
       for (uintptr_t i = 0, end; i < kPage; i = end) {
         for (end = i + 1; end < kPage && is_touched(end) == is_touched(i); ++end) {
         }
+        if (is_touched(i) && !page->shift) note_bus(end - i, how);
         if (is_touched(i)) ranges.emplace_back(first + i, first + end);
       }
     }
