@@ -60,7 +60,9 @@ def _flat(operation: str, x: Any, count: int) -> Any:
 def _like(operation: str, x: Any, numerator: int, denominator: int, rank: int) -> Any:
     """x's type and shape, but numerator/denominator times as long in the first dimension; None if x is no array."""
     shape = tuple(getattr(x, "shape", ()))
-    if not shape:
+    if not shape and (hasattr(x, "data_ptr") or is_on_device(x)):  # NumPy cannot read these, or not all of them.
+        shape = (1,)
+    elif not shape:
         seen = _as_numpy(x)
         if seen is None:
             return None

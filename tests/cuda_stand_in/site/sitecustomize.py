@@ -10,6 +10,8 @@ import cuda_stand_in
 cuda_stand_in.install()
 if os.environ.get("STAND_IN_TORCH") == "1":
     cuda_stand_in.install_in_torch()
+if os.environ.get("STAND_IN_CUPY") == "1":
+    importlib.import_module("cuda_stand_in.real_cupy").install()
 
 # The machine may have a sitecustomize of its own, which this one hides.
 _ours = sys.modules.pop(__name__)
