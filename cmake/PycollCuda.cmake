@@ -7,14 +7,16 @@ if(PYCOLL_NO_CUDA)
   return()
 endif()
 
-# Ampere, Hopper, both Blackwells, and PTX for what comes after. Machine code serves one major version, and any other GPU
-# would compile all kernels in its first collective.
+# From Volta to both Blackwells, as far as this nvcc knows them, and PTX for what comes after. Machine code serves one major
+# version, and any other GPU would compile all kernels in its first collective. Turing has its own, as Volta's spills registers.
 if(PYCOLL_CUDA_WISH)
   list(TRANSFORM PYCOLL_CUDA_WISH REPLACE "^([0-9]+[af]?)(-real)?$" "sm_\\1" OUTPUT_VARIABLE PYCOLL_CUDA_CODES)
 elseif(CMAKE_CUDA_COMPILER_VERSION VERSION_LESS 12.8)
-  set(PYCOLL_CUDA_CODES sm_80 sm_90 compute_80)
+  set(PYCOLL_CUDA_CODES sm_70 sm_75 sm_80 sm_90 compute_80)
+elseif(CMAKE_CUDA_COMPILER_VERSION VERSION_LESS 13.0)
+  set(PYCOLL_CUDA_CODES sm_70 sm_75 sm_80 sm_90 sm_100 sm_120 compute_80)
 else()
-  set(PYCOLL_CUDA_CODES sm_80 sm_90 sm_100 sm_120 compute_80)
+  set(PYCOLL_CUDA_CODES sm_75 sm_80 sm_90 sm_100 sm_120 compute_80)
 endif()
 
 if(PYCOLL_PYTHON)
@@ -41,19 +43,22 @@ target_include_directories(pycoll_cuda_kernels PUBLIC csrc)
 set_target_properties(
   pycoll_cuda_kernels PROPERTIES CUDA_STANDARD 20 CUDA_STANDARD_REQUIRED ON CUDA_EXTENSIONS OFF
                                  CUDA_VISIBILITY_PRESET hidden CUDA_RUNTIME_LIBRARY Static)
-# All come from the same PTX: nvcc's first half takes the longest, and the kernels ask for nothing that came after Ampere.
+# nvcc's first half takes the longest, so all come from two PTX: one for each side of the kernels' branch at Ampere.
 if(NOT PYCOLL_CUDA_WISH)
   list(TRANSFORM PYCOLL_CUDA_CODES PREPEND -gencode=arch=compute_80,code= OUTPUT_VARIABLE codes)
+  list(GET PYCOLL_CUDA_CODES 0 oldest)
+  string(REPLACE sm_ compute_ oldest_ptx ${oldest})
+  list(TRANSFORM codes REPLACE "compute_80,code=sm_7" "${oldest_ptx},code=sm_7")
   target_compile_options(pycoll_cuda_kernels PRIVATE ${codes})
   set_target_properties(pycoll_cuda_kernels PROPERTIES CUDA_ARCHITECTURES OFF)
 endif()
 # The bits of the CPU, whatever CUDAFLAGS say: --use_fast_math would change them.
 target_compile_options(pycoll_cuda_kernels PRIVATE -fmad=false -ftz=false -prec-div=true -prec-sqrt=true -Xcompiler=-ffp-contract=off)
 # 554: a conversion that a constraint rules out, which nvcc does not see.
-target_compile_options(pycoll_cuda_kernels PRIVATE -diag-suppress=554 -Xcompiler=-Wall,-Wextra)
+target_compile_options(pycoll_cuda_kernels PRIVATE -diag-suppress=554 -Wno-deprecated-gpu-targets -Xcompiler=-Wall,-Wextra)
 if(PYCOLL_WERROR)
   target_compile_options(pycoll_cuda_kernels PRIVATE -Werror=all-warnings -Xcompiler=-Werror)
-  # A kernel that spills registers fails to compile.
+  # A kernel that spills registers fails to compile, from sm_75 on.
   find_program(PYCOLL_ANY_PYTHON NAMES python3 python REQUIRED)  # find_package would choose for pybind11, too
   target_compile_options(pycoll_cuda_kernels PRIVATE -Xptxas=-v)
   set_target_properties(

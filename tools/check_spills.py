@@ -5,7 +5,8 @@
     check_spills.py --launcher CMD...   runs CMD, a call of nvcc, shows what it says, and checks that
 
 Prints one line for each kernel that spills and exits with 1 if there is any, or if a log speaks of no kernel at all. As
-a launcher, CMD's exit status goes first, and a call that compiles no kernel is none of its business.
+a launcher, CMD's exit status goes first, and a call that compiles no kernel is none of its business. Code for
+sm_70 may spill: the kernels are not tuned for it.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from pathlib import Path
 
 ENTRY = re.compile(r"Compiling entry function '(\S+)' for '(\S+)'")
 SPILL = re.compile(r"(\d+) bytes spill stores, (\d+) bytes spill loads")
+MAY_SPILL = "sm_70"
 
 
 def kernels(log: str) -> dict[tuple[str, str], int]:
@@ -34,7 +36,11 @@ def kernels(log: str) -> dict[tuple[str, str], int]:
 
 def complaints(log: str) -> list[str]:
     """One line for each kernel that spills."""
-    return [f"spills: {name} for {arch}: {spilled} bytes" for (name, arch), spilled in kernels(log).items() if spilled]
+    return [
+        f"spills: {name} for {arch}: {spilled} bytes"
+        for (name, arch), spilled in kernels(log).items()
+        if spilled and arch != MAY_SPILL
+    ]
 
 
 def launch(command: list[str]) -> int:

@@ -26,12 +26,13 @@ import cuda_stand_in
 
 from gpu.report import KEPT
 from gpu.run import Run
+from gpu.steps import seconds_for_all
 
 
 def parse(words: list[str] | None = None) -> argparse.Namespace:
     parser = parser_of(__doc__)
     add = parser.add_argument
-    add("--seconds", type=float, default=480, help="time limit, including the build")
+    add("--seconds", type=float, default=seconds_for_all(), help="time limit, including the build")
     add("--results", type=Path, default=KEPT, metavar="FOLDER", help="folder for both result files")
     add("--python", metavar="PATH", help="skip the build, and use this Python, which has pycoll")
     add("--steps", default="", metavar="A,B", help="run only these steps of bench/gpu/steps.py")

@@ -34,7 +34,7 @@ def allreduces(ranks: Ranks) -> None:
     bandwidth = copy_gbs(ranks, bytes // 4)
     us = ranks.microseconds(ranks.contestant(ALLREDUCE, bytes // 4))[0]
     figure = Figure(f"allreduce, {in_words(bytes)}", us, "µs")
-    if ranks.share_a_gpu:
+    if ranks.all_on_one_gpu:  # Between GPUs the link is the bound, which may be PCIe.
         # Every rank reads its part of all arrays and writes it into all: all of all arrays once each way.
         bound = 2 * ranks.comm.size * bytes / bandwidth / 1e3
         figure = Figure(figure.what, us, "µs", bound / us, "the HBM bound's speed", "two-shot")

@@ -35,6 +35,7 @@ class Ranks:
         devices = runtime.get("cudaGetDeviceCount", ctypes.c_int)
         self.comm = pycoll.init(timeout=TIMEOUT)
         self.share_a_gpu = devices < self.comm.size
+        self.all_on_one_gpu = devices == 1
         self.device = self.comm.rank % devices
         runtime.call("cudaSetDevice", self.device)
         self.stream = Stream()

@@ -16,7 +16,6 @@ from .process import run
 from .report import STAND_IN, Outcome, Report
 from .steps import BELIEFS, BELIEFS_BY_MPS, BUILD, ENVIRONMENT, MEET, STEPS, Place, Step
 
-SLOWNESS = 4  # of a stand-in on a machine that has other work
 COMMIT = ROOT / "COMMIT"  # of an archive that `make gpu-package` made, which has no history
 
 
@@ -96,7 +95,7 @@ class Run:
         else:
             log = self._logs / f"{step.name.replace(' ', '-')}.log"
             variables = self._variables | (self._mps.variables if step.shares else {})
-            seconds = step.seconds * (SLOWNESS if place.tiny else 1)
+            seconds = step.seconds * place.slowness
             run(outcome, step.command(place), variables, min(seconds, left), log, self._hear)
         self.report.save()
         print(f"{step.name}: {outcome.state} after {outcome.seconds:g} s {outcome.why}".rstrip(), flush=True)

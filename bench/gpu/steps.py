@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from harness import ROOT
+from harness.machine import cores
 
 ENVIRONMENT = ROOT / ".venv-gpu"
+MOST_SLOWNESS = 4
+
+
+def seconds_for_all() -> float:
+    """8 minutes from 16 cores on, and 64 on two: the build takes the longest."""
+    return 480 * max(1, 16 / len(cores()))
 
 
 @dataclass(frozen=True)
@@ -16,6 +24,11 @@ class Place:
 
     python: str  # of the environment that has pycoll
     tiny: bool = False
+
+    @property
+    def slowness(self) -> float:
+        """What time limits are multiplied by: for a stand-in on a machine that has other work, or for few cores."""
+        return MOST_SLOWNESS if self.tiny else min(MOST_SLOWNESS, max(1, 8 / len(cores())))
 
     def module(self, name: str, *arguments: str) -> list[str]:
         return [self.python, "-m", f"gpu.{name}", *arguments, *(["--tiny"] if self.tiny else [])]
@@ -45,13 +58,14 @@ def beliefs(seconds: int, *arguments: str) -> Callable[[Place], list[str]]:
     """seconds: after which no experiment begins on a GPU. The step has time for the last one to hang."""
     return lambda place: [
         *(place.python, "-m", "gpu.beliefs", *arguments),
-        *([] if place.tiny else ["--seconds", str(seconds)]),
+        *([] if place.tiny else ["--seconds", str(seconds * place.slowness)]),
     ]
 
 
 BELIEFS = Step("beliefs", beliefs(35), 50, shares=False)
 BELIEFS_BY_MPS = Step("beliefs under MPS", beliefs(8, "--by-mps"), 20)
-BUILD = Step("build", lambda place: [place.python, "-m", "gpu.build", str(ENVIRONMENT)], 270)
+# It may take all the time that is left, since no later step runs without it.
+BUILD = Step("build", lambda place: [place.python, "-m", "gpu.build", str(ENVIRONMENT)], math.inf)
 MEET = Step("device", lambda place: place.ranks(2, "device"), 40)
 STEPS = [
     Step("quick tests", tests("-m", "gpu and quick"), 60),

@@ -74,6 +74,7 @@ def test_each_belief_is_false_on_a_runtime_that_behaves_otherwise():
     ("name", "setting", "value"),
     [
         ("kernel_image", "capability", 75),
+        ("kernel_image", "capability", 61),
         ("host_address", "other_address", 1),
         ("queues_here", "one_queue", 1),
         ("loading_here", "lazy", 1),
@@ -96,7 +97,7 @@ def test_a_property_names_the_setting_that_imitates_it(name, setting, value):
         ({"devices": 1}, ["thread_device", "peer_access", "dead_peer_on_another_gpu"], "one GPU only"),
         ({"turns": ""}, ["sticky_error", "dead_peer"], "others who use this machine's MPS"),
         ({"no_ipc": 1}, ["dead_peer"], "cudaIpcOpenMemHandle"),
-        ({"capability": 75}, ["stream_order"], "cudaErrorNoKernelImageForDevice"),
+        ({"capability": 61}, ["stream_order"], "cudaErrorNoKernelImageForDevice"),
     ],
 )
 def test_what_a_machine_lacks_is_not_called_false(settings, names, why):

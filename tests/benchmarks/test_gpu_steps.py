@@ -12,6 +12,7 @@ from types import SimpleNamespace
 
 import cuda_stand_in
 import gpu.run
+import gpu.steps
 import pytest
 from cuda_stand_in import runtime
 from gpu import process, sanitizer
@@ -103,6 +104,22 @@ def test_on_a_gpu_beliefs_come_before_a_build_that_may_fail(tmp_path, monkeypatc
     states = [(each.step, each.state) for each in made.report.outcomes]
     assert states == [("beliefs", "done"), ("beliefs under MPS", "skipped"), ("build", "failed")]
     assert "| ipc | It opens. | it did not |" in next(tmp_path.glob("*.md")).read_text()
+
+
+@pytest.mark.parametrize(("cores", "total", "step"), [(2, 3840, 240), (4, 1920, 120), (16, 480, 60), (64, 480, 60)])
+def test_few_cores_get_more_time_and_the_build_gets_all_of_it(tmp_path, monkeypatch, cores, total, step):
+    limits = {}
+
+    def pretend(outcome, command, variables, seconds, log, heard):
+        outcome.state, limits[outcome.step] = "done", seconds
+
+    monkeypatch.setattr(gpu.steps, "cores", lambda: range(cores))
+    monkeypatch.setattr(gpu.run, "run", pretend)
+    monkeypatch.setattr(gpu.run, "time", SimpleNamespace(monotonic=lambda: 0))
+    monkeypatch.setattr(Mps, "start", lambda self: "there is no nvidia-cuda-mps-control")
+    arguments = parse_arguments(["--results", str(tmp_path), "--steps", "kernels"])
+    gpu.run.Run(arguments).go(arguments.seconds)
+    assert (limits["build"], limits["kernels"]) == (total, step)
 
 
 def report(folder: Path, device: str = "NVIDIA H200") -> Report:

@@ -44,14 +44,17 @@ bool reverses(uint64_t seed, bool barrier) {
 }
 
 TEST("fibers: shuffles, ballots, sums and scans are of the warp and of the block") {
-  for (uint64_t seed = 1; seed <= 3; ++seed) {
+  for (uint64_t seed = 1; seed <= 4; ++seed) {
     std::vector<int> right(3 * kThreads);
     run_on_fibers(3, seed, [&](Thread& on) {
+      on.set_capability(seed % 2 ? 75 : 80);
       const uint32_t t = on.thread(), base = t - lane(on);
       bool good = on.shuffle(t, (t + 5) % kWarp) == base + (t + 5) % kWarp;
       good &= on.shuffle(double(t), 7) == double(base + 7);
       good &= (on.ballot(t % 3 == 0) >> lane(on) & 1u) == (t % 3 == 0);
       good &= on.max(t ^ 3) == base + kWarp - 1;
+      good &= on.max(t % kWarp == 9 ? ~0u : t) == ~0u && on.sum(~0u) == 0u - kWarp;
+      good &= on.larger(-3, 2) == 3 && on.larger(0, -INFINITY) == INFINITY && std::isnan(on.larger(INFINITY, -NAN));
       good &= on.sum(t) == kWarp * base + kWarp * (kWarp - 1) / 2;
       good &= scan_warp(on, t + 1) == (lane(on) + 1) * (base + 1) + lane(on) * (lane(on) + 1) / 2;
       good &= scan_block(on, t) == t * (t + 1) / 2;

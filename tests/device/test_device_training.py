@@ -21,7 +21,7 @@ TRAINER = ["device_trainer"] if importlib.util.find_spec("transformers") else []
 
 
 @over_ranks(
-    Start("shm", 2, "device_training", **on_device(seed=1, torch=1)),
+    Start("shm", 2, "device_training", **on_device(seed=1, torch=1, capability=75)),  # a T4
     Start("shm", 2, *BACKEND, INIT_METHOD="mpi://", **on_device(seed=2, torch=1)),
     Start("shm", 2, "device_objects", *TRAINER, **on_device(seed=0, torch=1, devices=2)),
 )

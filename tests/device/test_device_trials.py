@@ -72,6 +72,7 @@ def sum_symmetric(comm):
         (2, {"broken_peer": 3}, "rank 0: its GPU did not get what that of rank 1 wrote"),
         (2, {"broken_peer": 1, "no_ipc": 1}, "as files: rank 0: its GPU read wrong data"),
         (2, {"no_peer": 1, "no_files": 1}, "cudaErrorPeerAccessUnsupported"),
+        (2, {"no_peer": 1}, "cuMemMap failed"),
     ],
 )
 def test_peer_access_that_does_not_work_is_not_used(size, settings, words):
@@ -169,12 +170,12 @@ def test_kernels_get_the_devices_address_of_registered_memory(way, tmp_path):
     warnings_of(2, body)
 
 
-TOO_OLD = "has compute capability 7.5, and pycoll's kernels want"  # what they were built for
+TOO_OLD = "has compute capability 6.1, and pycoll's kernels want"  # what they were built for
 
 
 def test_a_gpu_without_kernels_is_named():
     def body(comm):
-        begin(comm, capability=75)
+        begin(comm, capability=61)
         with pytest.raises(pycoll.Error, match=TOO_OLD):
             sum_ordinary(comm)
 
@@ -199,7 +200,7 @@ def test_the_torch_backend_then_goes_through_the_host(tmp_path):
     pytest.importorskip("torch")
     program = tmp_path / "program.py"
     program.write_text(ON_OLD_GPUS)
-    run = run_ranks(program, 2, "torchrun", env=on_device(torch=1, capability=75))
+    run = run_ranks(program, 2, "torchrun", env=on_device(torch=1, capability=61))
     assert run.ok and run.stderr.count(TOO_OLD) == 2, run
 
 
@@ -214,7 +215,7 @@ print(json.dumps({check.name: dataclasses.asdict(check) for check in check_gpu.e
 @pytest.mark.parametrize(
     ("settings", "wanted"),
     [
-        ({"capability": 75}, {"CUDA": ("warn", TOO_OLD)}),
+        ({"capability": 61}, {"CUDA": ("warn", TOO_OLD)}),
         ({"nccl": "wrong"}, {"CUDA": ("ok", "9.0"), "GPU peers": ("ok", "2 GPUs"), "NCCL": ("warn", "wrong sum")}),
         ({"broken_peer": 1}, {"CUDA": ("ok", "9.0"), "GPU peers": ("warn", "wrong data"), "NCCL": ("ok", "right")}),
     ],

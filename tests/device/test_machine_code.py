@@ -10,7 +10,7 @@ import pytest
 
 # An instruction has 128 bits, and its opcode in the lowest 12. NVIDIA does not document the encoding, so each test also
 # looks at a kernel for which the answer is the opposite.
-LDG, WIDTH_BIT, WIDTH_128 = 0x981, 73, 6
+LDG, WIDTH_BIT, WIDTH_128 = (0x381, 0x981), 73, 6  # Before sm_80, most loads have the first opcode.
 MEMBAR, SCOPE_BIT, GPU, SYSTEM = 0x992, 76, 2, 3
 CUBIN = re.compile(rb"\x7fELF.{14}\xbe\x00", re.DOTALL)  # The ELF machine is EM_CUDA.
 
@@ -39,7 +39,7 @@ def kernels():
 def modifiers(kernels, body, opcode, bit):
     """The values of a 3-bit field, over all instructions with this opcode in the kernels of a body."""
     code = np.concatenate([code for name, code in kernels if f"{len(body)}{body}" in name])
-    return set((code[code[:, 0] & 0xFFF == opcode, 1] >> (bit - 64) & 7).tolist())
+    return set((code[np.isin(code[:, 0] & 0xFFF, opcode), 1] >> (bit - 64) & 7).tolist())
 
 
 def test_tile_kernels_load_vectors(kernels):

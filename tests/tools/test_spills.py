@@ -42,6 +42,12 @@ def test_logs(tmp_path, stores, loads, code):
     assert "good" not in done.stdout
 
 
+@pytest.mark.parametrize(("architecture", "code"), [("sm_70", 0), ("sm_75", 1)])
+def test_only_code_for_sm_70_may_spill(tmp_path, architecture, code):
+    (tmp_path / "log").write_text(LOG.format(stores=4, loads=4).replace("sm_90", architecture))
+    assert run(tmp_path / "log").returncode == code
+
+
 def test_a_log_without_kernels_proves_nothing(tmp_path):
     (tmp_path / "log").write_text("ptxas info    : 0 bytes gmem\n")
     assert run(tmp_path / "log").returncode == 1

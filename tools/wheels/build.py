@@ -25,7 +25,7 @@ MOST_BYTES = 20_000_000
 
 
 def run(*words: object) -> str:
-    done = subprocess.run(list(map(str, words)), capture_output=True, text=True, timeout=3600)
+    done = subprocess.run(list(map(str, words)), capture_output=True, text=True, timeout=3 * 3600)
     if done.returncode:
         sys.exit(f"{' '.join(map(str, words))}\n{done.stdout}{done.stderr}")
     return done.stdout.strip()
@@ -46,8 +46,10 @@ def interpreters() -> Iterator[str]:
 def build_core() -> dict[str, Path]:
     """libpycoll and the CUDA kernels know no Python, so they are compiled once. Returns the defines that name them."""
     folder, core = WORK / "core", WORK / "libpycoll.so"
-    run("cmake", "-S", ROOT, "-B", folder, "-G", "Ninja", "-DPYCOLL_PYTHON=OFF", "-DPYCOLL_MPI=OFF", "-DPYCOLL_CUDA=ON")
-    run("cmake", "--build", folder, "--target", "pycoll", "pycoll_cuda_kernels")
+    no_spills = f"-DCMAKE_CUDA_COMPILER_LAUNCHER={sys.executable};{ROOT / 'tools' / 'check_spills.py'};--launcher"
+    options = ["-DPYCOLL_PYTHON=OFF", "-DPYCOLL_MPI=OFF", "-DPYCOLL_CUDA=ON", no_spills]
+    run("cmake", "-S", ROOT, "-B", folder, "-G", "Ninja", *options)
+    run("cmake", "--build", folder, "--target", "pycoll", "pycoll_cuda_kernels", "--", "-k0")  # names every spill
     run("strip", "--strip-unneeded", "-o", core, folder / core.name)
     return {"PYCOLL_CORE": core, "PYCOLL_CUDA_KERNELS": folder / "libpycoll_cuda_kernels.a"}
 

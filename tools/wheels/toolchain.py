@@ -16,7 +16,7 @@ SUBDIR = "linux-64" if MACHINE == "x86_64" else f"linux-{MACHINE}"
 PACKAGES = {
     "compiler": [f"gxx_impl_{SUBDIR}=12", f"sysroot_{SUBDIR}=2.28"],
     "old": ["--no-deps", "libstdcxx-ng=7"],
-    # The machine's own nvcc is not used: sm_120 needs CUDA 12.8, and the runtime of CUDA 13 refuses drivers before 580.
+    # The machine's own nvcc is not used: sm_120 needs CUDA 12.8, and CUDA 13 lacks sm_70 and needs driver 580.
     "cuda": ["cuda-nvcc-impl=12.9", "cuda-cuobjdump=12.9"],
 }
 
@@ -40,6 +40,7 @@ def environment(folder: Path) -> dict[str, str]:
         "CXX": f"{programs}-g++",
         "CUDACXX": f"{folder}/cuda/bin/nvcc",
         "CUDAHOSTCXX": f"{programs}-g++",
-        "CUDAFLAGS": "-Xfatbin=-compress-all",  # --compress-mode=size would need the driver of CUDA 12.4.
+        # --compress-mode=size would need the driver of CUDA 12.4. The check for spills reads what ptxas says.
+        "CUDAFLAGS": "-Xfatbin=-compress-all -Xptxas=-v",
         "LDFLAGS": f"-L{folder}/link -pthread -Wl,--exclude-libs,libstdc++.a",
     }

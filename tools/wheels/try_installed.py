@@ -15,7 +15,7 @@ from pycoll.cli.run.mpirun import AS_ROOT
 from pycoll.environment.mpi_library import PACKAGES
 
 ROOT = Path(__file__).resolve().parents[2]
-CODES = ("sm_80.cubin", "sm_90.cubin", "sm_100.cubin", "sm_120.cubin", "sm_80.ptx")
+CODES = (*(f"sm_{each}.cubin" for each in (70, 75, 80, 90, 100, 120)), "sm_80.ptx")
 RANK = """
 import sys, numpy, pycoll, pycoll.mapreduce
 comm = pycoll.init(timeout=30)

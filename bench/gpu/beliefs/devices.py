@@ -23,14 +23,14 @@ def has_context(device: int) -> bool:
 
 @experiment(USUAL | LAZY)  # loaded eagerly, a kernel without an image may fail any call
 def kernel_image(gpu: Gpu) -> Found:
-    """Kernels that are compiled as those of pycoll's wheels run on this device, as they do from compute capability 8.0
+    """Kernels that are compiled as those of pycoll's wheels run on this device, as they do from compute capability 7.0
     on."""
     major, minor = attribute(MAJOR), attribute(MINOR)
     came = answer_of_launch(gpu, new_stream())
-    wanted = "cudaSuccess" if major >= 8 else "cudaErrorNoKernelImageForDevice"
+    wanted = "cudaSuccess" if major >= 7 else "cudaErrorNoKernelImageForDevice"
     want(came == wanted, f"at compute capability {major}.{minor} a launch gave {came}, not {wanted}")
     call("cudaDeviceSynchronize")
-    return Found(f"{'yes' if major >= 8 else 'no'}, it has {major}.{minor}", f"STAND_IN_CAPABILITY={major}{minor}")
+    return Found(f"{'yes' if major >= 7 else 'no'}, it has {major}.{minor}", f"STAND_IN_CAPABILITY={major}{minor}")
 
 
 @experiment()

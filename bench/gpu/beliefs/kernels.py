@@ -16,7 +16,8 @@ from harness import ROOT
 HERE = Path(__file__).resolve().parent
 LIBRARY = ROOT / "build" / "libbelief_kernels.so"
 BODIES = cuda_stand_in.BUILT / "libbelief_bodies.so"
-CODES = ("sm_80", "sm_90", "sm_100", "sm_120")  # those of pycoll's wheels, which cmake/PycollCuda.cmake names
+# Those of pycoll's wheels, which cmake/PycollCuda.cmake names.
+CODES = ("sm_70", "sm_75", "sm_80", "sm_90", "sm_100", "sm_120")
 
 
 def find_nvcc() -> str | None:
@@ -33,7 +34,9 @@ def build(nvcc: str) -> None:
     if LIBRARY.exists() and all(each.stat().st_mtime < LIBRARY.stat().st_mtime for each in sources):
         return
     known = subprocess.check_output([nvcc, "--list-gpu-code"], text=True).split()
-    codes = [f"-gencode=arch=compute_80,code={code}" for code in ("compute_80", *filter(known.__contains__, CODES))]
+    wanted = [code for code in CODES if code in known]
+    ptx = wanted[0].replace("sm_", "compute_")  # One serves all, since these kernels use no newer instruction.
+    codes = ["-Wno-deprecated-gpu-targets", *(f"-gencode=arch={ptx},code={code}" for code in (ptx, *wanted))]
     LIBRARY.parent.mkdir(exist_ok=True)
     unfinished = LIBRARY.with_suffix(f".{os.getpid()}.so")
     options = ["-std=c++20", "-shared", "-Xcompiler=-fPIC", "-cudart=none", f"-I{ROOT / 'csrc'}", *codes]

@@ -24,6 +24,18 @@ struct Shape<V> {
   using Bits = Vector<typename UnsignedOf<sizeof(Traffic)>::type, sizeof(V)>;
 };
 
+#if !__has_builtin(__builtin_shufflevector)
+// GCC 11, which Ubuntu 22.04 has, knows only a shuffle that keeps the number of lanes.
+template <IsVector V, class... Index>
+[[gnu::always_inline]] inline auto __builtin_shufflevector(V a, V b, Index... from) {
+  using Lane = typename Shape<V>::Traffic;
+  const V all = __builtin_shuffle(a, b, typename Shape<V>::Bits{typename UnsignedOf<sizeof(Lane)>::type(from)...});
+  Vector<Lane, sizeof...(from) * sizeof(Lane)> first;
+  memcpy(&first, &all, sizeof(first));
+  return first;
+}
+#endif
+
 // Memory of any alignment.
 template <class V>
 inline V load(const std::byte* from) {

@@ -6,6 +6,7 @@
 #pragma once
 #include <concepts>
 #include <cstdint>
+#include <cstring>
 
 #ifdef __CUDACC__
 #define PYCOLL_DEVICE __device__ inline
@@ -39,6 +40,8 @@ concept Context = requires(C& on, uint32_t* word, uint64_t* wide, uint32_t value
   { on.ballot(flag) } -> std::same_as<uint32_t>;
   { on.max(value) } -> std::same_as<uint32_t>;
   { on.sum(value) } -> std::same_as<uint32_t>;
+  // The larger magnitude, or some NaN if either is one.
+  { on.larger(float{}, float{}) } -> std::same_as<float>;
   // Indivisible, in no order with other memory; in shared or global memory. Returns what was there.
   { on.add(word, value) } -> std::same_as<uint32_t>;
   { on.add(wide, uint64_t{}) } -> std::same_as<uint64_t>;
@@ -72,6 +75,29 @@ PYCOLL_DEVICE uint32_t warp(C& on) {
 template <class C>
 PYCOLL_DEVICE uint32_t lanes_below(C& on) {
   return (1u << lane(on)) - 1;
+}
+
+// A Context's max, sum and larger before compute capability 8.0, which has an instruction for each.
+template <class C>
+PYCOLL_DEVICE uint32_t max_by_shuffles(C& on, uint32_t value) {
+  for (uint32_t distance = 1; distance < kWarp; distance *= 2) {
+    const uint32_t other = on.shuffle(value, lane(on) ^ distance);
+    if (other > value) value = other;
+  }
+  return value;
+}
+template <class C>
+PYCOLL_DEVICE uint32_t sum_by_shuffles(C& on, uint32_t value) {
+  for (uint32_t distance = 1; distance < kWarp; distance *= 2) value += on.shuffle(value, lane(on) ^ distance);
+  return value;
+}
+PYCOLL_DEVICE float larger_by_bits(float a, float b) {
+  uint32_t x, y;
+  memcpy(&x, &a, sizeof(x)), memcpy(&y, &b, sizeof(y));
+  x &= 0x7fffffffu, y &= 0x7fffffffu;
+  if (y > x) x = y;
+  memcpy(&a, &x, sizeof(a));
+  return a;
 }
 
 // The sum over the lanes up to and including this one.

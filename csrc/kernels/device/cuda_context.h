@@ -19,8 +19,19 @@ class CudaThread {
     return __shfl_sync(~0u, value, int(lane));
   }
   __device__ uint32_t ballot(bool flag) { return __ballot_sync(~0u, flag); }
+#if __CUDA_ARCH__ >= 800  // The tests' Context has both sides, too.
   __device__ uint32_t max(uint32_t value) { return __reduce_max_sync(~0u, value); }
   __device__ uint32_t sum(uint32_t value) { return __reduce_add_sync(~0u, value); }
+  __device__ float larger(float a, float b) {
+    float size;
+    asm("max.NaN.f32 %0, %1, %2;" : "=f"(size) : "f"(fabsf(a)), "f"(fabsf(b)));
+    return size;
+  }
+#else
+  __device__ uint32_t max(uint32_t value) { return max_by_shuffles(*this, value); }
+  __device__ uint32_t sum(uint32_t value) { return sum_by_shuffles(*this, value); }
+  __device__ float larger(float a, float b) { return larger_by_bits(a, b); }
+#endif
   __device__ uint32_t add(uint32_t* at, uint32_t value) { return atomicAdd(at, value); }
   __device__ uint64_t add(uint64_t* at, uint64_t value) {
     return atomicAdd(reinterpret_cast<unsigned long long*>(at), value);

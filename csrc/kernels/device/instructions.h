@@ -49,13 +49,6 @@ PYCOLL_DEVICE void prefetch(const void* at) {
 PYCOLL_DEVICE uint32_t with_byte(uint32_t word, uint32_t bytes, uint32_t c) {
   return __byte_perm(bytes, word, 0x7650 + c);
 }
-
-// The larger magnitude, or NaN if either is.
-PYCOLL_DEVICE float larger(float a, float b) {
-  float size;
-  asm("max.NaN.f32 %0, %1, %2;" : "=f"(size) : "f"(fabsf(a)), "f"(fabsf(b)));
-  return size;
-}
 #else
 template <class T>
 PYCOLL_DEVICE void store_pack(T* to, const T (&x)[4]) {
@@ -70,11 +63,6 @@ PYCOLL_DEVICE void prefetch(const void*) {}
 
 PYCOLL_DEVICE uint32_t with_byte(uint32_t word, uint32_t bytes, uint32_t c) {
   return (word & 0xffffff00u) | (bytes >> (8 * c) & 0xffu);
-}
-
-PYCOLL_DEVICE float larger(float a, float b) {
-  const uint32_t x = as<uint32_t>(a) & 0x7fffffffu, y = as<uint32_t>(b) & 0x7fffffffu;
-  return as<float>(x > y ? x : y);
 }
 #endif
 

@@ -14,8 +14,9 @@ namespace pycoll::kernels::device {
 namespace {
 
 // The largest magnitude of a pack.
-PYCOLL_DEVICE uint32_t size_of(const float (&x)[kPack]) {
-  return as<uint32_t>(larger(larger(x[0], x[1]), larger(x[2], x[3])));
+template <class C>
+PYCOLL_DEVICE uint32_t size_of(C& on, const float (&x)[kPack]) {
+  return as<uint32_t>(on.larger(on.larger(x[0], x[1]), on.larger(x[2], x[3])));
 }
 
 // Shared memory of block_sizes.
@@ -94,7 +95,7 @@ PYCOLL_DEVICE uint32_t quantize_tile(C& on, const Quantizer& how, const Source& 
   from.load(first, x);
   uint32_t size[kRows], codes[kRows];
   PYCOLL_UNROLL
-  for (uint32_t r = 0; r < kRows; ++r) size[r] = size_of(x[r]);
+  for (uint32_t r = 0; r < kRows; ++r) size[r] = size_of(on, x[r]);
   block_sizes(on, to.log_block, size);
 
   // Divisions are dear, and the least block is as long as 8 packs: of 4 lanes, lane r divides for row r.

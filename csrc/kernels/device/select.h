@@ -9,6 +9,7 @@
 namespace pycoll::kernels::device {
 
 struct Collect {
+  static constexpr uint32_t kResidentBlocks = 3;  // On sm_75, ptxas would spill to fit a fourth.
   TopkJob job;
   template <class C>
   PYCOLL_DEVICE void operator()(C& on) const {

@@ -38,6 +38,7 @@ inline uint64_t dense_from(uint64_t count, uint64_t k, ValueFormat format) {
 
 // The second kernel of a selection (select.h), with further phases that write the wire of its entries.
 struct EmitWire {
+  static constexpr uint32_t kResidentBlocks = 3;  // On sm_75, ptxas would spill to fit a fourth.
   TopkJob job;
   uint64_t dense_from;
   ValueFormat format;

@@ -6,7 +6,9 @@
 // the threads and the lines where they wait. Memory is sequentially consistent here: missing fences are not found.
 #pragma once
 #include <algorithm>
+#include <bit>
 #include <chrono>
+#include <cmath>
 #include <cstring>
 #include <deque>
 #include <exception>
@@ -111,6 +113,9 @@ class Thread {
  public:
   Thread(Grid& grid, Fiber& fiber) : grid_(grid), fiber_(fiber), block_(*fiber.block) {}
 
+  // The compute capability, 75 for 7.5. It chooses between the sides of cuda_context.h's branch on __CUDA_ARCH__.
+  void set_capability(int capability) { capability_ = capability; }
+
   uint32_t block() const { return block_.index; }
   uint32_t blocks() const { return grid_.blocks(); }
   uint32_t thread() const { return fiber_.thread; }
@@ -132,13 +137,20 @@ class Thread {
     return bits;
   }
   uint32_t max(uint32_t value, Site site = Site::current()) {
+    if (capability_ < 80) return max_by_shuffles(*this, value);
     for (const uint64_t other : gather("max", value, site)) value = std::max(value, uint32_t(other));
     return value;
   }
   uint32_t sum(uint32_t value, Site site = Site::current()) {
+    if (capability_ < 80) return sum_by_shuffles(*this, value);
     uint32_t total = 0;
     for (const uint64_t other : gather("sum", value, site)) total += uint32_t(other);
     return total;
+  }
+  float larger(float a, float b) const {
+    if (capability_ < 80) return larger_by_bits(a, b);
+    // PTX's max.NaN.f32 gives the canonical NaN, whichever came.
+    return a != a || b != b ? std::bit_cast<float>(0x7fffffffu) : std::max(std::fabs(a), std::fabs(b));
   }
 
   template <class T>
@@ -191,6 +203,7 @@ class Thread {
   Grid& grid_;
   Fiber& fiber_;
   Block& block_;
+  int capability_ = 80;
 };
 static_assert(Context<Thread>);
 

@@ -67,7 +67,7 @@ struct Launch {
 thread_local std::vector<Launch> pushed;
 
 void want_kernel_image() {
-  refuse_if(settings().capability < 80, cudaErrorNoKernelImageForDevice);
+  refuse_if(settings().capability < 70, cudaErrorNoKernelImageForDevice);
 }
 
 void want_kernel(const void* function) {
@@ -143,6 +143,10 @@ bool stand_in_pause() {
   return Clock::now() - begun < settings().patience;
 }
 
+int stand_in_capability() {
+  return settings().capability;
+}
+
 uint64_t stand_in_launches() {
   return launches;
 }
@@ -189,7 +193,7 @@ CUDA_API cudaFuncGetAttributes(cudaFuncAttributes* all, const void* function) {
     runtime().streams.load(function, current_device(), call);
     *all = {};
     all->maxThreadsPerBlock = 1024;
-    all->binaryVersion = all->ptxVersion = 90;
+    all->binaryVersion = all->ptxVersion = settings().capability;
   });
 }
 CUDA_API cudaOccupancyMaxActiveBlocksPerMultiprocessorWithFlags(int* blocks, const void* function, int threads, size_t,

@@ -18,7 +18,7 @@ struct Settings {
   bool no_files = false;            // STAND_IN_NO_FILES: no memory can be had as a file
   bool no_peer = false;             // STAND_IN_NO_PEER: no device reaches another's memory
   bool races = false;               // STAND_IN_RACES: accesses that nothing orders are reported
-  int capability = 90;              // STAND_IN_CAPABILITY: 75 is 7.5; below 80 no kernel has an image
+  int capability = 90;              // STAND_IN_CAPABILITY: 75 is 7.5; below 70 no kernel has an image
   int broken_peer = 0;         // STAND_IN_BROKEN_PEER: access to another device's memory is granted, and does not work
   bool other_address = false;  // STAND_IN_OTHER_ADDRESS: kernels reach registered memory at another address than hosts
   bool one_queue = false;      // STAND_IN_ONE_QUEUE: the streams of a device share one hardware queue

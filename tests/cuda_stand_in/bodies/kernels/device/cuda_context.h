@@ -15,8 +15,11 @@ template <class Body>
 struct OnFibers {
   static void run(const void* at, uint32_t blocks, uint64_t seed) {
     const Body& body = *static_cast<const Body*>(at);
-    run_on_fibers(
-        blocks, seed, [&](fibers::Thread& on) { body(on); }, stand_in_pause, kProcessors * kBlocksPerProcessor);
+    const auto thread = [&body, capability = stand_in_capability()](fibers::Thread& on) {
+      on.set_capability(capability);
+      body(on);
+    };
+    run_on_fibers(blocks, seed, thread, stand_in_pause, kProcessors * kBlocksPerProcessor);
   }
 #ifdef __SANITIZE_THREAD__
   inline static const bool known = (stand_in_add_watched_body(typeid(Body).name(), run), true);
