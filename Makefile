@@ -31,7 +31,7 @@ PYTEST = $(1)/bin/pytest tests -n 3 --dist loadfile --no-loadscope-reorder --dur
 OPENMPI := .venv/.stamps
 MPICH := .venv-mpich/.stamps
 
-.PHONY: help demo check test slow-test campaigns cpp-test arm-test stand-in mutations py-test mpich-test mpi-test tcp-test faults simulate model-check simgrid wheel-test wheels site torch-suite released-test differential apps-test optimizers-test bench bench-apps bench-peers bench-codec bench-accuracy bench-language bench-training bench-hosts bench-federated bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
+.PHONY: help demo check test slow-test campaigns cpp-test arm-test stand-in cupy device-differential mutations py-test mpich-test mpi-test tcp-test faults simulate model-check simgrid wheel-test wheels site torch-suite released-test differential apps-test ignite-suite optimizers-test bench bench-apps bench-peers bench-codec bench-accuracy bench-language bench-training bench-hosts bench-federated bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -58,7 +58,7 @@ check: build/core $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test $(OPENMPI)/li
 	.venv/bin/python tools/check_python_layers.py
 	PYCOLL_TEST_QUICK=1 $(call PYTEST,.venv) -m quick $(PYTEST_ARGS)
 
-PY_TEST_NEEDS := $(addprefix $(OPENMPI)/,build demo test frameworks viewers proxy) stand-in
+PY_TEST_NEEDS := $(addprefix $(OPENMPI)/,build demo test frameworks viewers proxy cupy) stand-in
 MPICH_TEST_NEEDS := $(MPICH)/build $(MPICH)/test
 # What ranks do in shared memory does not depend on who started them, but for the starting itself; nor does Python.
 UNDER_MPICH := -k "bootstrap or not (shm or optim or advise or choices or instructions or memory or overlap or \
@@ -90,6 +90,17 @@ $(OPENMPI)/proxy: | $(OPENMPI)/setup
 # _cuda once more, linked to a CUDA runtime that needs no GPU. Without nvcc there is none, and its tests are skipped.
 stand-in: $(OPENMPI)/build ## what the tests of CUDA run on where there is no GPU
 	test ! -e build/openmpi/libpycoll_cuda_kernels.a || $(CMAKE) --build build/openmpi -j $(JOBS) --target cuda_module
+
+# In a folder of its own, since pycoll and other tests behave differently where CuPy can be imported.
+cupy: $(OPENMPI)/cupy ## the real CuPy, for tests on the CUDA mock
+$(OPENMPI)/cupy: requirements/cupy.txt | $(OPENMPI)/setup
+	rm -rf .venv/cupy
+	if $(call INSTALL,.venv) --no-deps --only-binary :all: --target .venv/cupy -r $<; then touch $@; \
+	  else echo "$<: not installed, its tests are skipped"; fi
+
+DEVICE_DIFFERENTIAL ?=
+device-differential: $(addprefix $(OPENMPI)/,demo test cupy) stand-in ## 5,000 random programs on host arrays, and on torch's and CuPy's on the CUDA mock
+	cd tests && ../.venv/bin/python -m device_differential $(DEVICE_DIFFERENTIAL)
 
 # Which test misses each wait and event of the code for CUDA; for developers.
 mutations: $(OPENMPI)/build $(OPENMPI)/test stand-in ## what the tests of CUDA find if it is taken away; ONLY="staging lead" for some
@@ -195,6 +206,17 @@ differential: $(OPENMPI)/build $(OPENMPI)/test ## 20,000 random torch.distribute
 APPS ?=
 apps-test: $(OPENMPI)/build .venv-apps/.stamps/setup .venv-oldest-torch/.stamps/setup ## unchanged scripts of Trainer, DeepSpeed, Ray and others, over Gloo and with pycoll in its place
 	cd tests && ../.venv-apps/bin/python -m applications --oldest ../.venv-oldest-torch/bin/python $(APPS)
+	$(if $(APPS),,$(MAKE) --no-print-directory ignite-suite)
+
+IGNITE ?=
+ignite-suite: $(addprefix $(OPENMPI)/,build demo test frameworks) build/applications/ignite/.stamp ## PyTorch-Ignite's own distributed tests, over Gloo and with pycoll in its place; part of apps-test
+	cd tests && $(LOOPBACK_ONLY) ../.venv/bin/python -m applications.ignite_suite $(IGNITE)
+
+build/applications/ignite/.stamp: requirements/ignite.txt | $(OPENMPI)/setup
+	rm -rf $(@D)
+	$(call PIP,.venv) download --no-deps -d $(@D) -r $<
+	tar -xzf $(@D)/*.tar.gz -C $(@D) --strip-components=1
+	touch $@
 
 # An environment with this file finds .venv's packages behind its own, so pycoll is not compiled again.
 site_packages = $$($(1)/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
@@ -279,9 +301,10 @@ bench-trace: $(OPENMPI)/build ## what events and pycoll top cost, clocks, 500 cu
 	.venv/bin/python bench/culprits.py --json out/culprits.json
 
 # It needs none of the environments above: an image with nvcc and Python is enough.
-GPU_SECONDS ?= 480
-gpu: ## on a machine with a GPU: build, tests, speeds beside targets and peers, in 8 minutes; bench/results/DATE-gpu.md
-	"$(PYTHON)" bench/gpu --seconds $(GPU_SECONDS)
+GPU_SECONDS ?=
+GPU_OPTIONS ?=
+gpu: ## on a machine with a GPU: build, tests, speeds beside targets and peers, in 8 minutes on 16 cores; bench/results/DATE-gpu.md
+	"$(PYTHON)" bench/gpu $(GPU_SECONDS:%=--seconds %) $(GPU_OPTIONS)
 
 GPU_PACKAGE ?=
 gpu-package: ## the same for a machine without a network: out/pycoll-gpu.tar.xz; GPU_PACKAGE="--help" says what it takes
@@ -355,8 +378,9 @@ build/modules: always | build
 	@cmp -s $@.$$PPID $@ && rm $@.$$PPID || mv $@.$$PPID $@
 .PHONY: always
 
-# Tests run the kernels on processors. nvcc has to say that they compile, and spill no registers: for one device.
-CUDA_WISH = $(if $(CI),-C cmake.define.CMAKE_CUDA_ARCHITECTURES=90-real)
+# Tests run the kernels on processors. nvcc has to say that they compile, and spill no registers: for the oldest
+# device that every nvcc knows. `make wheels` asks the same for the newer ones.
+CUDA_WISH = $(if $(CI),-C cmake.define.CMAKE_CUDA_ARCHITECTURES=75-real)
 
 # ---- Set-up, remembered by stamps: $(call environment,FOLDER,REQUIREMENTS OF ITS MPI)
 define environment
