@@ -1,4 +1,4 @@
-"""Compares what a rank saw on the host and on a device. SETTINGS and two functions list the intended differences."""
+"""Compares what a rank saw on the host and on a device. Two functions list the intended differences."""
 
 from __future__ import annotations
 
@@ -13,11 +13,6 @@ import pycoll
 from .draw import Call, Program, dtype_of
 from .perform import Record
 
-# Between machines, only host arrays travel with the handshake, which sums in another order and encodes only once
-# (docs/algorithms.md, "direct"). With this setting the host does not choose that by itself; nothing else changes.
-SETTINGS = {"PYCOLL_ALGO": "direct"}
-# From a round trip of 2 ms on, the host also encodes only once in longer calls (docs/algorithms.md, "One-shot").
-ROUND_TRIP = 50e-6
 WORDING = r" on a CUDA device| \(make it with .*?\)(?= \(on|$)"
 COUNTS = ("report of sent", "report of kept")
 
@@ -43,8 +38,6 @@ def intended(call: Call, what: str, host: Any, device: Any) -> bool:
 
 def is_refused_on_purpose(call: Call, library: str, error: str) -> bool:
     """Whether a call that a device refuses is not to be compared at all."""
-    if 'algo "direct", which cannot run this call over tcp' in error:  # SETTINGS gives the reason.
-        return True
     # PowerSGD multiplies matrices by NumPy or torch (docs/gpu.md).
     return isinstance(call.arguments.get("codec"), pycoll.PowerSGD) and library == "cupy" and "PowerSGD" in error
 

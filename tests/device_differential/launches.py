@@ -23,7 +23,7 @@ from pycoll import _core
 from pycoll.bootstrap import group
 from pycoll.control.sockets import free_port
 
-from .differences import ROUND_TRIP, SETTINGS, differences
+from .differences import differences
 from .draw import draw_program
 from .perform import perform
 from .places import CupyDevice, Host, TorchDevice
@@ -41,6 +41,7 @@ class Launch:
     colors: list[int]  # These and the keys split the group "part" off.
     keys: list[int]
     mock: dict[str, int]
+    round_trip: float  # seconds that the ranks take for measured
 
 
 def draw_launch(seed: int) -> Launch:
@@ -56,7 +57,7 @@ def draw_launch(seed: int) -> Launch:
     mock = {"seed": random.randrange(1, 1 << 20), "devices": 4, "no_peer": int(layout == "no peer access")}
     mock["races"] = (seed + seed // len(LAYOUTS)) % 2
     colors, keys = random.sample(colors, size), random.sample(range(size), size)
-    return Launch(seed, layout, machines, devices, colors, keys, mock)
+    return Launch(seed, layout, machines, devices, colors, keys, mock, random.choice([50e-6, 50e-6, 5e-3]))
 
 
 @dataclass
@@ -124,10 +125,10 @@ def _rank(launch: Launch, rank: int, address: str, indices: Sequence[int], timeo
     os.dup2(output, 2)
     runtime.forget()
     runtime.configure(**launch.mock, patience=int(timeout))
-    os.environ.update(SETTINGS, PYCOLL_INTERFACE="lo", PYCOLL_HEARTBEAT=str(timeout))
+    os.environ.update(PYCOLL_INTERFACE="lo", PYCOLL_HEARTBEAT=str(timeout))
     group.node_key = lambda: f"machine-{launch.machines[rank]}"
     # The default algorithms, and so the bits, depend on it. A measured one would vary with the machine's load.
-    _core.TcpLink.round_trip = property(lambda _: ROUND_TRIP)
+    _core.TcpLink.round_trip = property(lambda _: launch.round_trip)
     device, other = launch.devices[rank], (launch.devices[rank] + 1) % launch.mock["devices"]
     places = {"torch": TorchDevice("torch", device, other), "cupy": CupyDevice("cupy", device, other)}
     with (

@@ -20,7 +20,7 @@ ENCODED = BUCKET // 8 if os.environ.get("PYCOLL_TEST_QUICK") == "1" else BUCKET
 
 
 def second_call(count, **how):
-    """The runtime's calls in the second of two all-reduces. Both must give the host's bits, and it must not allocate."""
+    """The runtime's calls in the second of two all-reduces. It must give the host's bits, and not allocate."""
     runtime.call("cudaSetDevice", RANK)
     stream = Stream()
     residual = np.zeros(count, np.float32)

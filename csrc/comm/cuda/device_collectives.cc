@@ -49,6 +49,9 @@ void DeviceCollectives::run(Call& call, Deadline deadline) {
   } catch (...) {
     for (const auto& staging : {&world_, &node_})
       if (*staging && (*staging)->devices()) (*staging)->devices()->disarm();
+    // The group goes on after a mismatch, and kernels that convert the arrays start before the calls are compared.
+    if (Failure::from(std::current_exception()).kind == Failure::Kind::none && !call.ordering->captured)
+      stream_.synchronize(deadline, name_of(call.kind));
     throw;
   }
   for (const auto& staging : {&world_, &node_})
