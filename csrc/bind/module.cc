@@ -17,6 +17,17 @@ void run_signal_handlers() {
   if (PyErr_CheckSignals() != 0) throw pycoll::Interrupted("interrupted by a signal");
 }
 
+// The exception of a handler that has outlasted the interrupted call is raised as soon as that call has returned.
+void defer_exception() {
+  const pybind11::gil_scoped_acquire locked;
+  const auto raise = [](void* held) {
+    const std::unique_ptr<pybind11::error_already_set> error(static_cast<pybind11::error_already_set*>(held));
+    error->restore();
+    return -1;
+  };
+  Py_AddPendingCall(raise, new pybind11::error_already_set);
+}
+
 void log(const char* level, const std::string& sentence) {
   if (!Py_IsInitialized()) return;
   const pybind11::gil_scoped_acquire locked;
@@ -33,7 +44,7 @@ std::vector<std::string> nccl_files() {
 PYBIND11_MODULE(_core, m) {
   m.doc() = "The core of pycoll: communicators, transports, kernels.";
   pycoll::bind::translate_errors();
-  pycoll::set_interrupt_hook(run_signal_handlers);
+  pycoll::set_interrupt_hook(run_signal_handlers, defer_exception);
   pycoll::set_log_hook(log);
   pycoll::set_nccl_finder(nccl_files);
   pycoll::bind::bind_work(m);

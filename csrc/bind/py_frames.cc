@@ -23,19 +23,19 @@ PyFrameObject* as_frame(const py::object& frame) {
 
 // Valid until Python code runs, or this is called again.
 Code& code_of(const py::object& frame) {
-  static auto& known = *new std::array<Code, 61>;  // with the GIL
+  static auto& known = *new std::array<Code, 251>;  // with the GIL
   auto code = py::reinterpret_steal<py::object>(reinterpret_cast<PyObject*>(PyFrame_GetCode(as_frame(frame))));
   Code& place = known[uintptr_t(code.ptr()) % known.size()];
   if (place.code.is(code)) return place;
   const std::string module = py::str(frame.attr("f_globals").attr("get")("__name__", ""));
   const std::string file = py::str(code.attr("co_filename"));
   const bool of_package = module.starts_with("pycoll.");
-  const bool decorates = module == "contextlib" || module == "torch.utils._contextlib";
+  const bool wraps = module == "contextlib" || module.starts_with("torch.");
   const py::object old = std::move(place.code);
   place = {std::move(code),
            module.starts_with("pycoll.comm.") || module.starts_with("pycoll.membership."),
            of_package,
-           of_package || decorates || module == "pycoll",
+           of_package || wraps || module == "pycoll",
            file.substr(file.rfind('/') + 1),
            -2,
            ""};

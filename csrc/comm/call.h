@@ -103,7 +103,7 @@ struct Call {
   // One chunk a rank, for the kinds that have them; alltoall: what is sent to, and received from, each rank.
   Layout layout, received;
   bool uneven = false;  // the user gave counts
-  // A receive by Gloo's rules: a shorter message fits, and the group's timeout counts only while it is awaited.
+  // A message of torch.distributed: a receive takes a shorter one, and asking whether it is done starts no timeout.
   bool lenient = false;
   // It goes to the front of the queue. Only for a call that is made by the callback of the collective before it.
   bool runs_next = false;

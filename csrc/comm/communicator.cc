@@ -27,6 +27,7 @@ bool Communicator::is_short(const Call& call) const {
 void Communicator::enqueue(Call call, std::shared_ptr<Work> work) {
   const Kind kind = call.kind;
   const bool short_call = is_short(call);
+  if (point_to_point(kind)) p2p_.note_thread();
   call.enqueued = ticks();
   ++trace_->queued;
   work->show_blocked_at({trace_, &trace_->blocked_since});

@@ -42,8 +42,9 @@ class Communicator {
   std::string transport() const { return size() == 1 ? "alone" : world_->name(); }
   double timeout() const { return timeout_; }
   void set_timeout(double seconds);
-  // Calls that do not reduce then compare lengths in bytes, and no element types. On all ranks, before any such call.
-  void move_as_bytes() { moves_bytes_ = true; }
+  // For a group that replaces Gloo: calls that do not reduce compare lengths in bytes, and no element types, and
+  // messages follow Gloo's rules. On all ranks, before any such call.
+  void move_as_bytes() { moves_bytes_ = true, p2p_.follow_gloo(); }
   // The ranks of the node try out the machine; says what was found. Collective, at the start.
   std::string warm_up();
 

@@ -61,7 +61,14 @@ template <class Ready>
 bool Engine::wait(std::unique_lock<std::mutex>& lock, double seconds, Ready&& ready) {
   waiters_.fetch_add(1);
   heavy_fence();
-  const bool came = changed_.wait_for(lock, std::chrono::duration<double>(std::min(seconds, Work::kForever)), ready);
+  const auto end = Clock::now() + std::chrono::duration<double>(std::min(seconds, Work::kForever));
+  // A signal handler may be waiting for the operation that it has interrupted.
+  for (bool yields = InlineCall::is_inside(); yields && !ready() && Clock::now() < end;) {
+    lock.unlock();
+    yields = InlineCall::yield_from_handler();
+    lock.lock();
+  }
+  const bool came = changed_.wait_until(lock, end, ready);
   waiters_.fetch_sub(1);
   return came;
 }
@@ -124,6 +131,8 @@ void Engine::tend() {
 
 void Engine::drive(const Work& work) {
   if (birth_.in_fork()) return;
+  if (InlineCall::is_inside()) return hurry();
+  const InlineCall inline_call;
   std::exception_ptr error;
   std::unique_lock lock(mutex_);
   const Clock::time_point begun = Clock::now();

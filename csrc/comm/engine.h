@@ -46,7 +46,8 @@ class Engine final : public Work::Driver, public std::enable_shared_from_this<En
   // Runs `body` on this thread if nothing is under way or queued; false if it did not. Takes no lock.
   template <class Body>
   bool run_here(Body&& body) {
-    if (queued_.load() != 0 || busy_.exchange(true)) return false;
+    if (InlineCall::is_inside() || queued_.load() != 0 || busy_.exchange(true)) return false;
+    const InlineCall inline_call;
     const Release release{*this};
     body();
     return true;

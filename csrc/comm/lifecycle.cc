@@ -75,8 +75,7 @@ bool Communicator::is_gone(int rank) {
 }
 
 void Communicator::finish() {
-  // Only a group that replaces Gloo moves bytes, and Gloo does not wait for posted receives.
-  p2p_.begin_closing(moves_bytes_ ? PointToPoint::Cancel::soon : PointToPoint::Cancel::when_source_closes);
+  p2p_.begin_closing();
   if (!engine_->stop(timeout_)) return;
   devices_.close(Deadline::after(timeout_));
   world_->abandon();  // first, since whoever learns that a send has ended may change its array

@@ -33,8 +33,12 @@ class Work {
   void set_driver(std::weak_ptr<Driver> driver) { driver_ = std::move(driver); }
   // For who looks for the end without wait().
   void hurry() const {
-    if (const auto driver = ended() ? nullptr : driver_.lock()) driver->hurry();
+    if (ended()) return;
+    polled_.store(Deadline::now(), std::memory_order_relaxed);
+    if (const auto driver = driver_.lock()) driver->hurry();
   }
+  // When that was last called, or 0.
+  double polled() const { return polled_.load(std::memory_order_relaxed); }
   // For the host. Takes no lock.
   bool ended() const { return done_.load(); }
   bool done() const {
@@ -146,6 +150,7 @@ class Work {
   std::atomic<bool> done_{false};  // set under the lock
   std::weak_ptr<Driver> driver_;
   mutable std::atomic<Ticks> blocked_{0};
+  mutable std::atomic<double> polled_{0};
   std::shared_ptr<std::atomic<Ticks>> shown_;
   std::atomic<int> source_{-1};
   std::exception_ptr error_;

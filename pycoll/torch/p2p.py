@@ -21,7 +21,8 @@ class Messages(Collectives):
 
     def send(self, tensors: Tensors, dst: int, tag: int = 0) -> Work:
         x, staging = only("send", tensors), Staging("send")
-        call = partial(self._comm.send, staging.read(x), dst, tag=tag, wait=False)
+        sent = staging.read(x)
+        call = partial(call_core, self._comm, "send", sent, None, sent, False, root=dst, tag=tag, lenient=True)
         return self._begin("send", call, tensors, staging)
 
     def recv(self, tensors: Tensors, src: int, tag: int = 0) -> Work:

@@ -1,5 +1,6 @@
 """What comes between a rank and its operations: signals, forks, the end of its communicator, limits of the system."""
 
+import contextlib
 import os
 import random
 import signal
@@ -13,6 +14,7 @@ from support.launch import available, run_forked, run_ranks
 from support.waiting import NEVER, Flags, until
 
 import pycoll
+from pycoll.comm.internal import has_pending
 from pycoll.environment import settings, tuning
 from pycoll.threads import start_thread
 
@@ -58,6 +60,43 @@ def test_ctrl_c_ends_a_wait(call):
     assert first.code == 0 and "heard" in first.output, first.output
     assert "peer heard: " in second.output and "rank 0" in second.output, second.output
     assert "interrupted" in second.output, second.output
+
+
+@pytest.mark.parametrize("transport", ["auto", "tcp"])
+@pytest.mark.parametrize("use", ["barrier", "close", "another group", "exit"])
+def test_a_signal_handler_may_use_the_communicator_that_it_interrupts(use, transport):
+    handling = Flags()
+
+    def body(comm):
+        other, x = comm.dup(), np.ones(3)
+
+        def handle(*_):
+            handling.set(0)
+            if use == "close":
+                comm.close()
+            else:
+                (other if use == "another group" else comm).barrier()
+            if use == "exit":
+                raise SystemExit
+
+        if comm.rank == 0:
+            signal.signal(signal.SIGINT, handle)
+            threading.Thread(
+                target=lambda: until(lambda: has_pending(comm)) and os.kill(os.getpid(), signal.SIGINT)
+            ).start()
+            with pytest.raises(SystemExit) if use == "exit" else contextlib.nullcontext():
+                comm.allreduce(x)
+        else:
+            handling.wait(0)
+            if use == "another group":  # The handler ends while the interrupted call still waits.
+                other.barrier()
+            comm.allreduce(x)
+            if use in ("barrier", "exit"):
+                comm.barrier()
+        assert (x == 2).all()
+
+    for rank in run_forked(2, body, op_timeout=NEVER, transport=transport):
+        assert rank.code == 0, rank.output
 
 
 @pytest.mark.mpi

@@ -26,6 +26,7 @@ bool Communicator::run_if_ready(Call& call) {
 // Blocks until the message is done. If another thread queues a call meanwhile, the engine takes over both, and the
 // message's Work is returned.
 std::shared_ptr<Work> Communicator::message(const Call& call, Deadline deadline) {
+  p2p_.note_thread();
   std::optional<DeviceMessage> staged;
   if (!call.device.is_host()) staged.emplace(call, devices_.at(call.device), deadline);
   p2p_.start(staged ? staged->on_host() : call, deadline, nullptr);

@@ -1,35 +1,31 @@
-// Point-to-point operations: a header with the sender's signature, then the payload, in a traffic class of their own. A
-// receive takes the first message of its tag from its source; messages that nobody has asked for yet are put aside.
+// Point-to-point operations, in a traffic class of their own. A receive takes the first message of its tag from its
+// source, or the one that arrived first from any source. Messages that nobody has asked for yet are put aside.
+//
+// Credit bounds what is put aside. Within its credit a sender posts header and payload at once. Beyond it, the sender
+// posts a request to send, and the payload follows when the receiver clears it or returns credit.
 #pragma once
 #include <atomic>
-#include <deque>
 #include <exception>
 #include <list>
+#include <map>
 #include <memory>
-#include <optional>
+#include <thread>
+#include <tuple>
 #include <utility>
 #include <vector>
 
 #include "comm/call.h"
+#include "comm/p2p/message_header.h"
 #include "core/deadline.h"
 #include "core/work.h"
 #include "transport/transport.h"
 
 namespace pycoll {
 
-// What goes before every payload. See docs/wire.md.
-struct MessageHeader {
-  uint32_t magic = 0x50434f4c;  // "PCOL"
-  uint32_t version = 1;
-  Signature signature;
-};
-static_assert(sizeof(MessageHeader) == 32);
-
 class PointToPoint {
  public:
   // `patience`: seconds after which a peer that is stopped counts as failed, however long an operation may take.
-  PointToPoint(Transport& transport, const double& patience, trace::Trace& trace)
-      : transport_(transport), patience_(patience), trace_(trace), inboxes_(size_t(transport.size())) {}
+  PointToPoint(Transport& transport, const double& patience, trace::Trace& trace);
 
   // Starts a send, recv or sendrecv. `work` is finished by poll(); null: the caller completes it with finish().
   void start(const Call& call, Deadline deadline, std::shared_ptr<Work> work);
@@ -38,20 +34,20 @@ class PointToPoint {
   // Waits for the last one started, which had no Work; raises its error. The transport calls poll() meanwhile.
   // Once makes_way() is true, the operation is left to poll() instead, and the Work that it then has is returned.
   std::shared_ptr<Work> finish(const std::function<bool()>& makes_way);
-  // Finishes the Work of each operation that is done.
+  // Moves operations on, and finishes the Work of each that is done.
   void deliver();
-  // Moves operations on; those that are done finish their Work. True if some are still under way. Raises what is wrong
-  // with the group: a peer gone, a deadline passed.
+  // The same, and true if some are still under way. Raises what is wrong with the group: a peer gone, a deadline
+  // passed.
   bool poll();
-  // Finishes all with this error.
+  // Finishes all with this error. The transport must have abandoned its transfers.
   void fail(const std::exception_ptr& error);
-  // When closing cancels a lenient receive that has no message and that nobody waits for.
-  enum class Cancel { soon, when_source_closes };
-  // From any thread.
-  void begin_closing(Cancel cancel) {
-    cancel_ = cancel;
-    cancels_at_ = Deadline::now() + kClosing;
+  // Gloo's rules: a peer's death fails only the messages that need that peer, and closing waits for no peer.
+  void follow_gloo() { follows_gloo_ = true; }
+  // The next two are for any thread. The first is called by each that starts a message.
+  void note_thread() {
+    if (std::this_thread::get_id() != creator_) has_several_threads_.store(true, std::memory_order_relaxed);
   }
+  void begin_closing() { closing_since_ = Deadline::now(); }
   // Bytes of all sends so far.
   uint64_t wire_bytes() const { return wire_bytes_; }
   // How many operations with a Work poll() has finished, well or with an error of their own. From any thread.
@@ -59,34 +55,28 @@ class PointToPoint {
   uint64_t refused() const { return refused_.load(std::memory_order_relaxed); }
 
  private:
-  static constexpr double kClosing = 1;  // seconds
-
+  struct Operation;
   // What is under way of a payload. It travels in parts where its sender has it on a device.
   struct Parts {
     std::vector<std::pair<Transport::Ticket, size_t>> posted = {};  // with their bytes, in order
     size_t complete = 0;                                            // so many of them
     size_t done = 0;                                                // bytes
   };
-  // One that has no place in a receive's buffer: it came before the receive, or does not fit it.
+  // One that has no place in a receive's buffer: it came before the receive, does not fit it, or is only requested.
   struct Message {
+    enum class State { requested, cleared, posted } state = State::requested;  // of its payload
     Signature signature;
-    uint64_t sequence;
-    std::vector<std::byte> payload;
-    Parts parts;
+    int64_t arrival = 0;
+    Operation* receive = nullptr;
+    std::unique_ptr<std::byte[]> payload = nullptr;
+    Parts parts = {};
   };
-  // Payloads follow their headers in order, so one header is received at a time.
-  struct Inbox {
-    MessageHeader header;
-    Transport::Ticket ticket = 0;
-    bool listening = false;
-    bool closing = false;          // The peer has said that it sends no more messages.
-    uint64_t sent = 0, heard = 0;  // messages to the peer, and headers from it
-    std::list<Message> aside;      // in the order sent
-    // When it was last looked whether the peer's process is stopped, and since when it is; 0: it runs.
-    Deadline::Clock::time_point looked{}, stopped{};
-  };
+  using Key = std::tuple<int, uint64_t, uint64_t>;  // the peer, the tag, and a number that gives the order
+  using Messages = std::map<Key, Message>;
+
   struct Direction {
-    enum class State { absent, queued, header, payload, aside, done } state = State::absent;
+    // Only a receive is queued or has a message aside, and only a send is requested or waits for its header.
+    enum class State { absent, queued, aside, requested, header, payload, done } state = State::absent;
     Buffer buffer;  // sends only read it
     int peer = 0;
     MessageHeader header;          // of a send
@@ -94,49 +84,118 @@ class PointToPoint {
     Parts parts = {};              // sends post both at once
     Passage* passage = nullptr;    // of a buffer that is one
     uint64_t tag = 0;
-    uint64_t sequence = 0;       // among the messages between the two
-    Ticks matched = 0;           // when a receive had its header
-    std::list<Message> message;  // of state aside
+    uint64_t sequence = 0;                              // among the messages between the two
+    Ticks matched = 0;                                  // when a receive had its header
+    Messages::node_type message;                        // of state aside
+    bool is_cleared = false, has_told_blocked = false;  // of a send that was requested
+
+    bool is_open() const { return state != State::absent && state != State::done; }
   };
   struct Operation {
     Direction sending, receiving;
     Deadline deadline;
+    double own_timeout;  // seconds; 0: the communicator's
     std::shared_ptr<Work> work;
     Kind kind;
     std::exception_ptr error;
     Ticks enqueued, started;
     bool lenient;
     std::weak_ptr<void> owner;  // of its buffers
+    uint64_t number;
+    std::list<Operation>::iterator place = {};
+    // It has ended, although the transport still has tickets for it. `kept` then keeps its buffers alive.
+    bool is_abandoned = false;
+    std::shared_ptr<void> kept = nullptr;
 
     Ticks blocked() const { return work ? work->blocked() : started; }
+    bool is_open() const { return sending.is_open() || receiving.is_open(); }
+  };
+  struct Notice {
+    MessageHeader header;
+    Transport::Ticket ticket = 0;
+  };
+  struct Peer {
+    // Payloads follow their headers in order, so one header is received at a time.
+    MessageHeader header;
+    Transport::Ticket ticket = 0;
+    bool is_listening = false, has_header = false;
+    int64_t arrival = 0;           // of that header, or 0 until that is asked for
+    int64_t earliest = 0;          // No message that is still unread has arrived before this.
+    int64_t last_empty = 0;        // the last look that found none
+    size_t listeners = 0;          // directions that wait for one of its headers
+    uint64_t sent = 0, heard = 0;  // messages to the peer, and from it
+    // Totals in units of cost_of(): of what this rank has sent, and of what it has received.
+    uint64_t spent = 0, credited = 0, consumed = 0, returned = 0;
+    std::list<Operation*> sending;             // in the transport, in order
+    std::map<uint64_t, Operation*> requested;  // sends, by sequence
+    std::map<uint64_t, Message*> requests;     // the peer's, until their payloads come
+    std::vector<uint64_t> blocked;             // The peer waits for these of its requests.
+    std::list<Notice> notices;                 // in the transport
+    bool ignores_credit = false;               // for sends that are awaited, until the peer answers
+    bool is_active = false;
+    double closing_since = 0;  // when it said that it starts no more messages
+    // When it was last looked whether the peer's process is stopped, and since when it is; 0: it runs.
+    double looked = 0, stopped = 0;
   };
 
   // What messages call a rank.
   int name(int rank) const { return transport_.peers().world_rank(rank); }
-  void post(const Call& call, Operation& operation);
-  void look_around();
-  static bool is_unattended(const Operation& operation);
-  bool postpone(Operation& operation);
-  void announce_closing();
-  bool may_still_send(int source) const;
-  bool cancel_if_source_left(Operation& operation);
-  void look_at(Operation& operation, const Direction& d);
-  void look_at_process(int peer);
-  bool advance(Operation& operation);
-  bool advance_send(Direction& d);
-  bool advance_recv(Operation& operation);
-  void listen(int peer);
-  bool hear(int peer);
-  std::list<Message>::iterator find_aside(int peer, uint64_t tag);
-  Operation* first_wanting(int peer, uint64_t tag);
-  bool listens(int peer) const;
-  Message take(int peer, const Signature& sent);
-  void send_payload(Direction& d);
-  Parts receive_payload(int peer, Bytes to, const Signature& sent);
+  Peer& peer_of(int rank) { return peers_[size_t(rank)]; }
+  // A message also takes memory for its bookkeeping.
+  static uint64_t cost_of(size_t bytes) { return bytes + 192; }
+  static size_t bytes_of(const Signature& sent) { return sent.count * size_of(sent.dtype); }
+
+  // p2p.cc
+  void progress();
+  void activate(int rank);
   bool complete(Parts& parts);
-  void adopt(Operation& operation);
-  void begin_payload(Operation& operation, int peer, const Signature& sent);
-  void compare(Operation& operation, int peer, const Signature& sent);
+  void settle(Operation& operation, Direction& d);
+  void remove(Operation& operation);
+
+  // p2p_send.cc
+  void post_send(const Call& call, Operation& operation);
+  bool has_credit(const Peer& peer, size_t bytes) const {
+    return peer.spent + cost_of(bytes) <= peer.credited + window_;
+  }
+  void send_payload(Operation& operation);
+  void send_requested(Operation& operation);
+  void take_credit(int rank, uint64_t total);
+  void tell_if_blocked(Operation& operation);
+  void notify(int rank, MessageHeader::Frame frame, const Signature& signature);
+  void advance_sends(int rank);
+
+  // p2p_receive.cc
+  void post_receive(const Call& call, Operation& operation);
+  Messages::iterator earliest_aside(uint64_t tag);
+  Operation* take_wanting(int rank, uint64_t tag);
+  void unqueue(Operation& operation);
+  bool peek(int rank);
+  int64_t arrival_of(Peer& peer);
+  void listen_to_all(int64_t until);
+  void take_header(int rank);
+  void take_message(int rank, const Signature& sent, bool has_payload);
+  void take_payload(int rank, uint64_t sequence);
+  void adopt(Operation& operation, Messages::node_type message);
+  void compare(Operation& operation, int rank, const Signature& sent);
+  Parts receive_payload(int rank, Bytes to, const Signature& sent);
+  void receive_aside(int rank, Message& message);
+  void receive_in_place(Operation& operation, const Signature& sent);
+  void consume(int rank, const Signature& sent);
+  void clear_if_stuck(int rank);
+  bool advance_receive(Operation& operation);
+
+  // p2p_waits.cc
+  void look_around();
+  bool is_unattended(const Operation& operation, double now) const;
+  void look_at_peer(Operation& operation, Direction& d);
+  void look_at_process(int rank);
+  void look_at_deadline(Operation& operation, Direction& d);
+  void look_at_closing(Operation& operation, Direction& d, double now);
+  void announce_closing();
+  bool may_still_send(int source);
+  bool cancel_for_lost_peer(const Operation& first, int rank);
+  void cancel(Operation& operation, Direction& d, std::exception_ptr error);
+
   // p2p_events.cc
   trace::Event event_of(const Operation& operation, const Direction& d) const;
   void record(const Operation& operation, trace::Outcome outcome);
@@ -145,16 +204,25 @@ class PointToPoint {
   Transport& transport_;
   const double& patience_;
   trace::Trace& trace_;
+  const uint64_t window_;  // the credit that a sender starts with
+  const std::thread::id creator_ = std::this_thread::get_id();
+  bool follows_gloo_ = false;
   bool shown_ = false;  // the trace shows a message as under way
-  std::vector<Inbox> inboxes_;
-  std::deque<std::unique_ptr<Operation>> operations_;
-  std::exception_ptr post_error_;  // for the poll() that follows every asynchronous start()
-  Deadline::Clock::time_point looked_{};
+  std::vector<Peer> peers_;
+  std::vector<int> active_;  // the peers that something is under way with
+  std::list<Operation> operations_, abandoned_;
+  std::map<Key, Operation*> wanted_;  // queued receives
+  size_t any_source_ = 0;             // of them
+  Messages aside_;
+  std::vector<Operation*> receiving_, done_;  // whose payloads are in the transport; whose Work is to be finished
+  Operation* awaited_ = nullptr;              // A thread waited for it when that was last looked at.
+  uint64_t started_ = 0, settled_ = 0;        // operations, and directions
+  std::exception_ptr post_error_;             // for the poll() that follows every asynchronous start()
+  double looked_ = 0;
   std::atomic<uint64_t> finished_{0}, refused_{0};
-  std::atomic<double> cancels_at_{0};  // 0: never
-  std::atomic<Cancel> cancel_{Cancel::soon};
-  MessageHeader closing_notice_;
-  std::optional<std::vector<Transport::Ticket>> notices_;  // those still under way, once they are posted
+  std::atomic<double> closing_since_{0};
+  std::atomic<bool> has_several_threads_{false};
+  bool has_announced_closing_ = false;
   uint64_t wire_bytes_ = 0;
 };
 

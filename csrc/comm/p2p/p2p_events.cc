@@ -12,7 +12,7 @@ trace::Event PointToPoint::event_of(const Operation& operation, const Direction&
                         .dtype = d.buffer.dtype,
                         .root = peer,
                         .count = d.buffer.count,
-                        .detail = sending ? d.header.signature.detail : d.tag},
+                        .detail = d.tag},
           .sequence = d.sequence,
           .enqueued = operation.enqueued ? operation.enqueued : operation.started,
           .started = operation.started,
@@ -46,10 +46,10 @@ void PointToPoint::record(const Operation& operation, trace::Outcome outcome) {
 }
 
 void PointToPoint::show_awaited() {
-  for (const auto& operation : operations_) {
-    for (const Direction* d : {&operation->receiving, &operation->sending}) {
-      if (d->state == Direction::State::absent || d->state == Direction::State::done) continue;
-      trace::Event event = event_of(*operation, *d);
+  for (const Operation& operation : operations_) {
+    for (const Direction* d : {&operation.receiving, &operation.sending}) {
+      if (!d->is_open() || !operation.blocked()) continue;
+      trace::Event event = event_of(operation, *d);
       if (!event.blocked) continue;
       event.started = event.blocked;
       shown_ = true;

@@ -1,0 +1,42 @@
+// What goes before every payload of a point-to-point message, and what ranks tell each other of them. See docs/wire.md.
+#pragma once
+#include <chrono>
+#include <cstdint>
+
+#include "core/bytes.h"
+#include "core/signature.h"
+
+namespace pycoll {
+
+struct MessageHeader {
+  // In the first two, the signature is the sender's, with a timestamp as its root. In the others only `detail` counts.
+  enum class Frame : uint16_t {
+    message,          // The payload follows.
+    request_to_send,  // The payload comes later.
+    payload,          // of the request with this sequence number
+    clear_to_send,    // that payload
+    blocked,          // The sender waits for this request.
+    credit,           // the total cost of the messages that no longer take the receiver's memory
+    closing,          // The sender starts no more messages.
+  };
+
+  uint32_t magic = 0x50434f4c;  // "PCOL"
+  uint16_t version = 2;
+  Frame frame = Frame::message;
+  Signature signature;
+
+  Bytes bytes() { return {reinterpret_cast<std::byte*>(this), sizeof *this}; }
+  bool is_valid() const {
+    return magic == MessageHeader{}.magic && version == MessageHeader{}.version && frame <= Frame::closing;
+  }
+  bool is_new_message() const { return frame <= Frame::request_to_send; }
+};
+static_assert(sizeof(MessageHeader) == 32);
+
+// The wall clock in units of 64 microseconds, which hosts have roughly in common. A timestamp is its lowest 32 bits.
+inline int64_t message_clock() {
+  using namespace std::chrono;
+  return duration_cast<microseconds>(system_clock::now().time_since_epoch()).count() / 64;
+}
+
+}  // namespace pycoll

@@ -1,0 +1,107 @@
+// The sending side of point-to-point messages.
+#include <algorithm>
+
+#include "comm/p2p/p2p.h"
+#include "core/memory_owner.h"
+
+namespace pycoll {
+
+using Frame = MessageHeader::Frame;
+
+void PointToPoint::post_send(const Call& call, Operation& operation) {
+  Direction& d = operation.sending;
+  Peer& peer = peer_of(call.root);
+  d.buffer = {const_cast<std::byte*>(call.in.data), call.in.count, call.in.dtype};
+  d.peer = call.root, d.tag = call.tag, d.passage = call.passage, d.sequence = ++peer.sent;
+  const int32_t timestamp = transport_.size() > 2 ? int32_t(message_clock()) : 0;
+  d.header.signature = {call.kind, call.in.dtype, ReduceOp::sum,           Algo::automatic,
+                        timestamp, call.in.count, call.passage != nullptr, call.tag};
+  const size_t bytes = d.buffer.bytes();
+  transport_.account(bytes + sizeof d.header);
+  wire_bytes_ += bytes + sizeof d.header;
+  // Returned credit stays unread until it is needed.
+  while (!has_credit(peer, bytes) && cost_of(bytes) <= window_ && peek(d.peer)) take_header(d.peer);
+  if (has_credit(peer, bytes)) return send_payload(operation);
+  d.state = Direction::State::requested;
+  peer.requested.emplace(d.sequence, &operation);
+  ++peer.listeners;
+  notify(d.peer, Frame::request_to_send, d.header.signature);
+}
+
+// When this returns all of it has been posted: the next message to the peer may not come in between.
+void PointToPoint::send_payload(Operation& operation) {
+  Direction& d = operation.sending;
+  Peer& peer = peer_of(d.peer);
+  const ConstBytes all = d.buffer.span();
+  peer.spent += cost_of(all.size());
+  d.state = Direction::State::header;
+  d.ticket = d.buffer.count && !d.passage ? transport_.post_header(d.peer, d.header.bytes(), Traffic::p2p)
+                                          : transport_.post_send(d.peer, d.header.bytes(), Traffic::p2p);
+  const CallerArrays arrays(all, {}, operation.owner);
+  const size_t most = d.passage ? Passage::kPart : all.size();
+  for (size_t at = 0; at < all.size(); at += most) {
+    const ConstBytes part = all.subspan(at, std::min(most, all.size() - at));
+    if (d.passage) {
+      d.passage->await(at + part.size());
+      complete(d.parts);  // the transport goes on with those before
+    }
+    d.parts.posted.emplace_back(transport_.post_send(d.peer, part, Traffic::p2p), part.size());
+  }
+  peer.sending.push_back(&operation);
+  activate(d.peer);
+}
+
+void PointToPoint::send_requested(Operation& operation) {
+  Direction& d = operation.sending;
+  peer_of(d.peer).requested.erase(d.sequence);
+  --peer_of(d.peer).listeners;
+  d.header.frame = Frame::payload;
+  d.header.signature.detail = d.sequence;
+  send_payload(operation);
+}
+
+void PointToPoint::take_credit(int rank, uint64_t total) {
+  Peer& peer = peer_of(rank);
+  peer.credited = total;
+  for (auto next = peer.requested.begin(); next != peer.requested.end();) {
+    Operation& operation = *next++->second;
+    const size_t bytes = operation.sending.buffer.bytes();
+    if (has_credit(peer, bytes))
+      send_requested(operation);
+    else if (cost_of(bytes) <= window_)
+      return;
+  }
+}
+
+// A receiver that waits for this rank's later messages must know that they will not come before this one is taken.
+void PointToPoint::tell_if_blocked(Operation& operation) {
+  Direction& d = operation.sending;
+  if (!operation.blocked()) return;
+  if (peer_of(d.peer).ignores_credit) return send_requested(operation);
+  if (!std::exchange(d.has_told_blocked, true)) notify(d.peer, Frame::blocked, {.detail = d.sequence});
+}
+
+void PointToPoint::notify(int rank, Frame frame, const Signature& signature) {
+  Notice& notice = peer_of(rank).notices.emplace_back();
+  notice.header.frame = frame, notice.header.signature = signature;
+  notice.ticket = transport_.post_send(rank, notice.header.bytes(), Traffic::p2p);
+  activate(rank);
+}
+
+void PointToPoint::advance_sends(int rank) {
+  Peer& peer = peer_of(rank);
+  // Programs mostly wait for their oldest or their newest send. look_around() finds the others.
+  if (!peer.requested.empty()) tell_if_blocked(*peer.requested.begin()->second);
+  if (!peer.requested.empty()) tell_if_blocked(*peer.requested.rbegin()->second);
+  while (!peer.notices.empty() && transport_.test(peer.notices.front().ticket)) peer.notices.pop_front();
+  for (; !peer.sending.empty(); peer.sending.pop_front()) {
+    Operation& operation = *peer.sending.front();
+    Direction& d = operation.sending;
+    if (d.state == Direction::State::header && transport_.test(d.ticket)) d.state = Direction::State::payload;
+    if (d.state == Direction::State::done) continue;  // It was cancelled.
+    if (d.state != Direction::State::payload || !complete(d.parts)) return;
+    settle(operation, d);
+  }
+}
+
+}  // namespace pycoll

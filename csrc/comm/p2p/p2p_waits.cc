@@ -1,0 +1,176 @@
+// What ends a point-to-point operation that cannot complete: a lost peer, its timeout, or closing.
+#include <algorithm>
+
+#include "comm/p2p/p2p.h"
+
+namespace pycoll {
+namespace {
+
+// Seconds between two looks. A look visits every operation, so it is rarer where there are very many.
+constexpr double kLookEvery = 0.02, kLookPerOperation = 2e-6;
+constexpr double kPolling = 0.25;  // A program that asks for the end more often than this waits for it.
+// Seconds that a closing rank gives a peer to post its side, and by Gloo's rules to read what is in the transport.
+constexpr double kClosing = 1, kClosingSends = 3;
+
+}  // namespace
+
+// The communicator's timeout counts only while somebody waits, since programs leave messages posted for long.
+bool PointToPoint::is_unattended(const Operation& operation, double now) const {
+  if (!operation.work || operation.own_timeout > 0 || operation.work->is_awaited()) return false;
+  return operation.lenient || now - operation.work->polled() > kPolling;
+}
+
+void PointToPoint::look_around() {
+  const double now = Deadline::now();
+  if (now - looked_ < std::max(kLookEvery, kLookPerOperation * double(operations_.size()))) return;
+  looked_ = now;
+  show_awaited();
+  const Deadline renewed = Deadline::after(patience_);
+  const bool is_closing = closing_since_ != 0 && now - closing_since_ > kClosing;
+  if (is_closing) announce_closing();
+  // Each peer is looked at once, for an operation that somebody waits for if there is one.
+  struct Wait {
+    Operation* operation;
+    Direction* direction;
+    bool is_unattended;
+  };
+  std::map<int, Wait> by_peer;
+  std::vector<Wait> late;
+  for (Operation& operation : operations_) {
+    if (operation.blocked() && !(awaited_ && awaited_->blocked())) awaited_ = &operation;
+    const bool unattended = is_unattended(operation, now);
+    if (unattended) operation.deadline = renewed;
+    for (Direction* const d : {&operation.receiving, &operation.sending}) {
+      if (d->state == Direction::State::requested && !unattended) {
+        // Rather than time out, it leaves the message to a receiver that reads on to find a later one.
+        const double timeout = operation.own_timeout > 0 ? operation.own_timeout : patience_;
+        if (operation.deadline.left() < timeout / 4) peer_of(d->peer).ignores_credit = true, send_requested(operation);
+      }
+      if (d->state == Direction::State::requested) tell_if_blocked(operation);
+      if (!operation.work) continue;  // the transport looks around for whoever waits
+      if (is_closing && d->is_open()) look_at_closing(operation, *d, now);
+      if (!d->is_open()) continue;
+      const Wait wait{&operation, d, unattended};
+      if (Wait& known = by_peer.try_emplace(d->peer, wait).first->second; known.is_unattended && !unattended)
+        known = wait;
+      if (!unattended && operation.deadline.passed()) late.push_back(wait);
+    }
+  }
+  for (const auto& [rank, wait] : by_peer) look_at_peer(*wait.operation, *wait.direction);
+  for (const Wait& wait : late) look_at_deadline(*wait.operation, *wait.direction);
+}
+
+void PointToPoint::look_at_peer(Operation& operation, Direction& d) {
+  Peers& peers = transport_.peers();
+  const int rank = d.peer;
+  // A peer whose part is done may leave, although the other direction still takes time.
+  const auto ready = [&, before = settled_] {
+    progress();
+    return !d.is_open() || (settled_ != before && !peers.failed()) || cancel_for_lost_peer(operation, rank);
+  };
+  bool has_senders = false;
+  for (int other = 0; follows_gloo_ && rank == kAnySource && other < transport_.size() && !has_senders; ++other)
+    has_senders = other != transport_.rank() && peers.life(other) != Life::gone;
+  peers.check(has_senders ? std::vector<int>{} : std::vector{rank}, ready);
+  if (rank != kAnySource && d.is_open()) look_at_process(rank);
+}
+
+// The system is asked once a second for each peer.
+void PointToPoint::look_at_process(int rank) {
+  Peer& peer = peer_of(rank);
+  Peers& peers = transport_.peers();
+  if (looked_ - peer.looked >= std::min(1.0, patience_ / 4)) {
+    peer.looked = looked_;
+    if (!peers.stopped(rank))
+      peer.stopped = 0;
+    else if (peer.stopped == 0)
+      peer.stopped = looked_;
+  }
+  if (peer.stopped != 0 && looked_ - peer.stopped > patience_) peers.expire({rank});
+}
+
+void PointToPoint::look_at_deadline(Operation& operation, Direction& d) {
+  Peers& peers = transport_.peers();
+  progress();
+  if (!d.is_open()) return;
+  for (int rank = 0; rank < transport_.size(); ++rank)
+    if (rank != transport_.rank() && (d.peer == rank || d.peer == kAnySource) && peers.stopped(rank))
+      peers.expire({rank});
+  throw Timeout(concat(name_of(operation.kind), ": rank ", name(transport_.rank()),
+                       " exceeded its timeout waiting for ",
+                       d.peer == kAnySource ? std::string("any rank") : concat("rank ", name(d.peer))));
+}
+
+// Closing waits for a message only while its peer may still take part in it. Gloo does not wait even then.
+void PointToPoint::look_at_closing(Operation& operation, Direction& d, double now) {
+  const bool is_impatient = follows_gloo_ && operation.lenient;
+  bool is_in_vain = false;
+  if (d.state == Direction::State::queued) {
+    is_in_vain = is_impatient || !may_still_send(d.peer);
+  } else if (d.state == Direction::State::requested) {
+    const double since = peer_of(d.peer).closing_since;
+    is_in_vain = is_impatient || (since != 0 && now - since > kClosing);
+  } else if (&d == &operation.sending) {
+    is_in_vain = is_impatient && !d.is_cleared && !d.passage && now - closing_since_ > kClosingSends;
+  }
+  if (!is_in_vain) return;
+  const char* const outcome = &d == &operation.sending ? "was received" : "arrived";
+  cancel(operation, d,
+         std::make_exception_ptr(Error(concat(name_of(operation.kind), ": rank ", name(transport_.rank()),
+                                              " closed its communicator before the message ", outcome))));
+}
+
+// Without this notice, closing ranks with messages for each other would wait until their timeout.
+void PointToPoint::announce_closing() {
+  if (std::exchange(has_announced_closing_, true)) return;
+  for (int rank = 0; rank < transport_.size(); ++rank)
+    if (rank != transport_.rank() && !transport_.peers().has_closed(rank))
+      notify(rank, MessageHeader::Frame::closing, {});
+}
+
+// A single source that has left counts as sending, because its last message may still be in transit.
+bool PointToPoint::may_still_send(int source) {
+  if (source != kAnySource) return peer_of(source).closing_since == 0;
+  for (int rank = 0; rank < transport_.size(); ++rank)
+    if (rank != transport_.rank() && peer_of(rank).closing_since == 0 && !transport_.peers().has_closed(rank))
+      return true;
+  return false;
+}
+
+// Called just before the group would fail, when nothing from the peer is in transit any more. True if the operations
+// that need it have failed instead. `first` is one of them, and awaited if any is.
+bool PointToPoint::cancel_for_lost_peer(const Operation& first, int rank) {
+  Peers& peers = transport_.peers();
+  if (rank == kAnySource || peers.failed()) return false;
+  const bool has_left = peers.has_closed(rank);
+  const bool cancels_all = follows_gloo_ && !peers.in_collective() && (has_left || peers.life(rank) == Life::gone);
+  if (!cancels_all && !(has_left && is_unattended(first, looked_))) return false;
+  const uint64_t before = settled_;
+  for (Operation& operation : operations_)
+    for (Direction* const d : {&operation.receiving, &operation.sending}) {
+      if (!d->is_open() || d->peer != rank || !operation.lenient || !operation.work || d->passage) continue;
+      const Member& member = peers.member(rank);
+      const std::string text = concat(name_of(operation.kind), ": rank ", name(transport_.rank()),
+                                      d == &operation.sending ? " could not send: rank " : " got no message: rank ",
+                                      name(rank), " ", has_left ? kLeft : kDied);
+      cancel(operation, *d, std::make_exception_ptr(PeerFailed(text, name(rank), member.host, peers.status(rank))));
+    }
+  return settled_ != before;
+}
+
+// The transport cannot give up a single transfer, so an operation that it knows of is kept, with its buffers.
+void PointToPoint::cancel(Operation& operation, Direction& d, std::exception_ptr error) {
+  if (d.state == Direction::State::queued) {
+    unqueue(operation);
+  } else if (d.state == Direction::State::requested) {
+    peer_of(d.peer).requested.erase(d.sequence);
+    --peer_of(d.peer).listeners;
+  } else {
+    operation.is_abandoned = true;
+    operation.kept = operation.owner.lock();
+  }
+  operation.error = std::move(error);
+  settle(operation, d);
+}
+
+}  // namespace pycoll
