@@ -19,9 +19,7 @@ from huggingface_hub.utils import disable_progress_bars
 
 from .catalog import APPLICATIONS, MODEL
 from .checks import check_gloo, check_replaced, compare
-from .start import HERE, Failure, run
-
-OUT = HERE.parents[1] / "out" / "applications"
+from .start import OUT, Failure, run
 
 
 def parse():

@@ -45,6 +45,21 @@ def compare(application, gloo, replaced):
     return largest
 
 
+def compare_outcomes(application, gloo, replaced):
+    """Returns how each test of a suite ended on the last rank. Every rank must have the same in both folders."""
+    differences = {}
+    for rank in range(application.ranks):
+        wanted, got = (_saved(folder, "outcomes", rank) for folder in (gloo, replaced))
+        for test in wanted | got:
+            over_gloo, over_pycoll = wanted.get(test, "not run"), got.get(test, "not run")
+            if over_gloo != over_pycoll:
+                differences.setdefault(test, f"  {test}, rank {rank}: {over_pycoll}, but {over_gloo} over Gloo")
+    if differences:
+        heading = f"these tests end differently under the switch; see {replaced / 'log'}"
+        raise Failure("\n".join([heading, *differences.values()]))
+    return wanted
+
+
 def _difference(what, got, wanted, roundings):
     if (got.dtype, got.shape) != (wanted.dtype, wanted.shape):
         raise Failure(f"{what}: got {got.dtype} {got.shape}, wanted {wanted.dtype} {wanted.shape}")
@@ -56,7 +71,11 @@ def _difference(what, got, wanted, roundings):
 
 
 def _groups(folder, rank):
+    return _saved(folder, "groups", rank)
+
+
+def _saved(folder, kind, rank):
     try:
-        return json.loads((folder / f"groups-{rank}.json").read_text())
+        return json.loads((folder / f"{kind}-{rank}.json").read_text())
     except FileNotFoundError:
         raise Failure(f"rank {rank} saved no results; see {folder / 'log'}") from None

@@ -27,12 +27,16 @@ def watch_results(task):
 
     @functools.wraps(save)
     def recording(**results):
-        c10d = sys.modules["torch.distributed.distributed_c10d"]
-        groups = [{"backend": c10d.get_backend(group), "stats": stats_of(group)} for group in c10d._world.pg_map]
-        (FOLDER / f"groups-{c10d.get_rank()}.json").write_text(json.dumps(groups))
+        rank = sys.modules["torch.distributed"].get_rank()
+        (FOLDER / f"groups-{rank}.json").write_text(json.dumps(describe_groups()))
         save(**results)
 
     task.save = recording
+
+
+def describe_groups():
+    c10d = sys.modules["torch.distributed.distributed_c10d"]
+    return [{"backend": c10d.get_backend(group), "stats": stats_of(group)} for group in c10d._world.pg_map]
 
 
 def stats_of(group):
