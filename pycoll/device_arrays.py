@@ -31,12 +31,24 @@ def torch_of(x: Any) -> Any:
     return torch if torch is not None and isinstance(x, torch.Tensor) else None
 
 
+def raise_version(x: Any) -> None:
+    """Tells autograd of a write that torch has not seen, if x is a tensor. Inference tensors have no version."""
+    torch = torch_of(x)
+    if torch and not x.is_inference() and hasattr(torch.autograd.graph, "increment_version"):  # Since torch 2.1.
+        torch.autograd.graph.increment_version(x)
+
+
+def is_sharded(x: Any) -> bool:
+    """True of torch's distributed tensors. Their modules are not imported for this."""
+    return any(base.__name__ in ("DTensor", "ShardedTensor") for base in type(x).__mro__)
+
+
 def lacks_storage(x: Any) -> str:
     """Of a torch tensor whose elements do not lie in memory of its own: what it is, and what is wanted. Else ""."""
     torch = torch_of(x)
     if torch is None:
         return ""
-    if any(base.__name__ in ("DTensor", "ShardedTensor") for base in type(x).__mro__):
+    if is_sharded(x):
         return (
             f"a {type(x).__name__}, wanted a plain tensor: sharded parameters, as fully_shard makes them, are not "
             "supported; use the pycoll backend of torch.distributed with a torch optimizer, or a local shard"

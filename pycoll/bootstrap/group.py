@@ -13,6 +13,7 @@ from operator import or_
 from typing import Any, NamedTuple
 
 from .. import _core, deprecated
+from ..environment import launcher
 from ..environment.cgroup import cpu_quotas, granted_cpus
 from ..environment.job_key import warn_of_short_secret
 from ..environment.settings import Settings
@@ -242,6 +243,7 @@ def _gather_facts(
         "hosts": hosts,
         "mpi_threads": link is None or link.has_threads,
         "clock": clock,
+        "worlds": launcher.worlds_from_torch,
         "devices": link is not None and (link.claims_devices if settings.cuda_mpi is None else settings.cuda_mpi),
     }
     if rendezvous.rank == 0:
@@ -267,7 +269,8 @@ def _agree_on_key(settings: Settings, facts: list[dict[str, Any]], on_one_node: 
 def _peer(number: int, fact: dict[str, Any], process: _Process) -> Peer:
     member = _core.Member(number, fact["host"], process.pid, process.started, fact["weight"])
     node = f"{fact['node']} {fact['access']}"
-    return Peer(member, fact["host"], node, process.mpi_rank, fact["devices"], fact["quotas"])
+    identity = process.pid, process.started, fact.get("worlds", 0)
+    return Peer(member, fact["host"], node, process.mpi_rank, fact["devices"], fact["quotas"], identity)
 
 
 def _want_same_authority(authorities: list[list[list[str]]]) -> None:

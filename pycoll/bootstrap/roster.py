@@ -20,6 +20,7 @@ class Peer(NamedTuple):
     mpi_rank: int | None  # in the roster's link
     mpi_devices: bool  # its MPI takes device memory
     quotas: Quotas = ()
+    process: tuple[int, ...] = ()  # its pid, when it was started, and its launcher.worlds_from_torch
 
 
 @dataclass(frozen=True)

@@ -1,14 +1,16 @@
-"""The communicator of all ranks: how it begins."""
+"""The communicator of all ranks: how it begins, and how it follows torch's default group."""
 
 from __future__ import annotations
 
+import hashlib
 import os
 import threading
 import time
-from collections.abc import Callable
-from contextlib import closing
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
-from typing import Literal, overload
+from typing import Any, Literal, overload
 
 from ..arguments import check_name
 from ..bootstrap.arrivals import meet as meet_by_mpi
@@ -17,12 +19,12 @@ from ..bootstrap.redirect import UnderWay
 from ..bootstrap.rendezvous import AloneRendezvous, MpiRendezvous, Rendezvous, TorchRendezvous
 from ..bootstrap.store_rendezvous import at_default_store, at_environments_store
 from ..bootstrap.tcp_rendezvous import TcpRendezvous
-from ..environment import launcher
+from ..environment import launcher, variables
 from ..environment.job import Job, find_job, job_at, launchers_id
 from ..environment.rank_state import State, note, own_file
 from ..environment.settings import Settings, transport_named, warn_of_unknown
 from ..environment.variables import checked_seconds
-from ..errors import InvalidArgument
+from ..errors import Error, InvalidArgument
 from ..key import Key
 from ..logger import log, set_rank
 from ..membership import former_members
@@ -37,6 +39,25 @@ _LINGER = 0.5  # seconds in which members on other machines call a rank 0 that t
 _world: Communicator | None = None
 _going: ContinuingCommunicator | None = None  # that stands in for it
 _world_lock = threading.Lock()
+
+
+class _Origin:
+    """What a world whose ranks init() has found by itself has taken from torch's default group."""
+
+    def __init__(self, world: Communicator, timeout: float | None) -> None:
+        self.lineage = weakref.ref(world._lineage)
+        self.timeout = timeout  # The world's timeout is the program's own choice if it differs from this.
+        self.group: weakref.ref[Any] | None = None  # The default group that the world stands for.
+        self.is_compared = False  # All ranks have found that the two have the same processes in the same order.
+
+    def follow(self, group: Any, *, is_compared: bool) -> None:
+        self.group, self.is_compared = weakref.ref(_members_of(group)), is_compared
+
+    def follows(self, group: Any) -> bool:
+        return group is not None and self.group is not None and self.group() is _members_of(group)
+
+
+_origin: _Origin | None = None
 
 
 @overload
@@ -77,13 +98,14 @@ def init(
 
     Detects how the process was started: by an MPI launcher (mpirun, srun), by torchrun, `pycoll run`, Slurm, Kubernetes
     or torch.multiprocessing (docs/launching.md), or alone (one rank). If torch.distributed already has a default group,
-    its ranks are the world.
+    its ranks are the world. If that group is made anew, the next call is collective again, and returns a new
+    communicator if the ranks have changed. The former one stays open for those who hold it.
 
-    timeout: deadline of every operation in seconds (300, or PYCOLL_TIMEOUT). transport: "shm", "mpi", "tcp" or "auto"
-    (shared memory on one node; between nodes MPI if that started the ranks, else TCP; PYCOLL_TRANSPORT). rank, size,
-    address: for starting ranks yourself: this process's rank, the number of ranks, and the "host:port" where rank 0
-    listens until all have connected. The first call fixes these settings; a later call with different ones raises
-    InvalidArgument.
+    timeout: deadline of every operation in seconds (PYCOLL_TIMEOUT, or else 300, or the default group's if that is
+    longer). transport: "shm", "mpi", "tcp" or "auto" (shared memory on one node; between nodes MPI if that started the
+    ranks, else TCP; PYCOLL_TRANSPORT). rank, size, address: for starting ranks yourself: this process's rank, the
+    number of ranks, and the "host:port" where rank 0 listens until all have connected. The first call fixes these
+    settings; a later call with different ones raises InvalidArgument.
 
     on_failure: "continue" gives a ContinuingCommunicator, on which the survivors of a failure finish interrupted
     reductions. on_members: called after each membership change with the survivors' member numbers. Both apply to this
@@ -104,14 +126,43 @@ def init(
     return _going
 
 
+@contextmanager
+def torchs_world() -> Iterator[Communicator]:
+    """init() for a collective that replaces one of torch's. Collective.
+
+    It has the ranks of the default group even if the world was made before that, and meanwhile it has the group's
+    timeout even if that is short. A group of only some of the launcher's ranks does not count.
+    """
+    world = init()
+    with _world_lock:
+        group, origin = launcher.default_group(), _origin_of(world)
+        fits = group is not None and world.size in (1, group.size())
+        if origin and fits and not (origin.follows(group) and origin.is_compared):
+            world = _renew(world, origin, group)
+            origin = _origin_of(world)
+    before = world.timeout
+    if not (origin and origin.follows(group) and origin.timeout == before):
+        yield world
+        return
+    world.timeout = launcher.timeout_of(group) or before
+    try:
+        yield world
+    finally:
+        with suppress(Error):  # It has been closed meanwhile.
+            world.timeout = before
+
+
 def _init(
     timeout: float | None, transport: str | None, rank: int | None, size: int | None, address: str | None, wait: bool
 ) -> Communicator:
     global _world
     with _world_lock:
+        group = launcher.default_group()
         if _world is not None:
             _world = _world._lineage.current
         if _world is not None and not _world.closed:
+            if origin := _origin_of(_world):
+                _world = _keep_up(_world, origin, group, timeout)
             if timeout is not None and checked_seconds("timeout", timeout) != _world.timeout:
                 raise InvalidArgument(
                     f"init: pycoll is already initialized with a timeout of {_world.timeout} s, wanted {timeout}; set "
@@ -132,7 +183,13 @@ def _init(
         if settings.join:
             _world = enter(settings, Communicator, wait)
         elif rank is None and size is None and address is None:
+            is_default = timeout is None and not variables.text("PYCOLL_TIMEOUT")
+            if is_default:
+                settings = replace(settings, timeout=_default_timeout(group))
+            count = launcher.worlds_from_torch
             _world = _make_world(settings, wait)
+            has_met_there = launcher.worlds_from_torch > count
+            _set_origin(_world, settings.timeout if is_default else None, group, is_compared=has_met_there)
         elif rank is None or size is None or address is None:
             raise InvalidArgument("init: rank, size and address must be given together, or not at all")
         else:
@@ -147,6 +204,86 @@ def _init(
 
             warn_of_slow_network(_world._settings, _world.transport)
         return _world
+
+
+def _origin_of(world: Communicator) -> _Origin | None:
+    return _origin if _origin and _origin.lineage() is world._lineage else None
+
+
+def _set_origin(world: Communicator, timeout: float | None, group: Any, *, is_compared: bool) -> None:
+    global _origin
+    _origin = _Origin(world, timeout)
+    if group is not None and group.size() == world.size:
+        _origin.follow(group, is_compared=is_compared)
+
+
+def _members_of(group: Any) -> Any:
+    """An object that lives as long as the group's ranks stay the same. reconfigure() replaces a communicator."""
+    return getattr(group, "communicator", group)
+
+
+def _default_timeout(group: Any) -> float:
+    return max(Settings.timeout, launcher.timeout_of(group) or 0)
+
+
+def _keep_up(world: Communicator, origin: _Origin, group: Any, timeout: float | None) -> Communicator:
+    """The world for the present default group. timeout: init()'s argument."""
+    if origin.group and group is not None and not origin.follows(group):
+        theirs = _members_of(group)
+        # Where all ranks can see that nothing has changed, one of them may still call init() alone.
+        if isinstance(theirs, Communicator) and _processes(theirs) == _processes(world):
+            origin.follow(group, is_compared=False)
+        else:
+            world = _renew(world, origin, group)
+            origin = _origin_of(world) or origin
+    if origin.timeout == world.timeout:
+        if timeout == Settings.timeout:
+            world.timeout, origin.timeout = Settings.timeout, None
+        elif timeout is None and origin.follows(group):
+            world.timeout = origin.timeout = _default_timeout(group)
+    return world
+
+
+def _processes(comm: Communicator) -> list[tuple[str, tuple[int, ...]]]:
+    """Equal for a world and a later group if they have the same ranks, and none has made another world between."""
+    return [(peer.host, peer.process) for peer in comm._roster.peers]
+
+
+def _renew(old: Communicator, origin: _Origin, group: Any) -> Communicator:
+    """`old` if it works and has the group's ranks, else a new world. Collective over the group."""
+    global _world
+    is_default = origin.timeout == old.timeout
+    timeout = _default_timeout(group) if is_default else old.timeout
+    world = _meet_in_group(Settings.from_environment(timeout, old._settings.transport), old)
+    if world is old:
+        origin.follow(group, is_compared=True)
+        if is_default:
+            old.timeout = origin.timeout = timeout
+        return old
+    # The digests show which ranks have the weights of these copies, so the others still get only patches.
+    world._lineage.weight_senders, old._lineage.weight_senders = old._lineage.weight_senders, {}
+    _world = world
+    _set_origin(world, timeout if is_default else None, group, is_compared=True)
+    set_rank(world.rank)
+    return world
+
+
+def _meet_in_group(settings: Settings, old: Communicator | None = None) -> Communicator:
+    """The ranks of torch's default group. If all of them bring the same world and keep their ranks, it is that one."""
+    rendezvous: Rendezvous = AloneRendezvous()
+    if dist := launcher.torch_group():
+        rendezvous = at_default_store(dist, settings.timeout) if settings.key.guard else TorchRendezvous(dist)
+    name = b""
+    if old and not old.failed and (old.rank, old.size) == (rendezvous.rank, rendezvous.size):
+        name = hashlib.sha256(repr(_processes(old)).encode()).digest()
+    if set(rendezvous.allgather(name)) == {name} and name and old:
+        return old
+    if rendezvous.rank == 0 and not old:
+        warn_of_unknown()
+    launcher.worlds_from_torch += 1
+    group = make_group(rendezvous, settings)
+    del rendezvous  # It ends before the ranks meet in the constructor: none can take it for the next world's.
+    return Communicator(group)
 
 
 def _meet_at_rank_0(job: Job, settings: Settings, wait: bool) -> Communicator:
@@ -197,10 +334,8 @@ def _make_world(settings: Settings, wait: bool) -> Communicator:
                 return Communicator(make_group(AloneRendezvous(), settings))
     if several and launcher.has_store():
         rendezvous: Rendezvous = at_environments_store(settings.timeout)
-    elif torch_group := launcher.torch_group():
-        rendezvous = (
-            at_default_store(torch_group, settings.timeout) if settings.key.guard else TorchRendezvous(torch_group)
-        )
+    elif launcher.torch_group():
+        return _meet_in_group(settings)
     elif several:
         assert job is not None
         if job.rank == 0:

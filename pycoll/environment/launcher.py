@@ -6,6 +6,7 @@ import logging
 import os
 import sys
 import threading
+from contextlib import suppress
 from functools import cache
 from types import ModuleType
 from typing import Any
@@ -65,11 +66,28 @@ def _warn_of_left_variables(by_mpi: str, size: int) -> None:
     log.warning("init: ignoring the environment variables of %s, because torchrun started these %d ranks", by_mpi, size)
 
 
+#: How often this process has made its world from torch's default group. Ranks tell each other when they make a group.
+worlds_from_torch = 0
+
+
+def default_group() -> Any | None:
+    """torch.distributed's default group, if there is one."""
+    dist = sys.modules.get("torch.distributed")
+    return dist.group.WORLD if dist is not None and dist.is_available() and dist.is_initialized() else None
+
+
+def timeout_of(group: Any) -> float | None:
+    """A process group's timeout in seconds, or None if its backend does not tell."""
+    for device in getattr(group, "_device_types", ()):
+        with suppress(AttributeError, RuntimeError):
+            return float(group._get_backend(device).options._timeout.total_seconds())
+    return None
+
+
 def torch_group() -> ModuleType | None:
     """torch.distributed, where its default group is there and has several ranks."""
     dist = sys.modules.get("torch.distributed")
-    there = dist is not None and dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
-    return dist if there else None
+    return dist if dist and default_group() is not None and dist.get_world_size() > 1 else None
 
 
 def has_store() -> bool:

@@ -95,7 +95,7 @@ class CompressionMode:
                 return reset.mean_residuals(comm)
 
             for (_, parameter), mean in zip(parameters.trained, repeat(reunite), strict=True):
-                parameter.data.add_(mean)
+                parameter.detach().add_(mean)
         self._switch(choice, parameters, codec)
 
     def _switch(self, choice: Choice, parameters: ParameterSet, codec: GradientCodec) -> None:

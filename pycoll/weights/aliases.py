@@ -1,8 +1,11 @@
-"""Tensors that share memory: tied weights, and views that overlap. Tensors are named by their positions."""
+"""Tensors that share memory: tied weights, overlapping views, shared mappings. Tensors are named by their positions."""
 
 from __future__ import annotations
 
+import re
+from bisect import bisect
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 
 from .tensors import Tensor
 
@@ -35,6 +38,16 @@ def overlapping(tensors: Sequence[Tensor], ties: dict[int, int]) -> set[int]:
         if (device, end) > reach:
             reach, furthest = (device, end), i
     return found
+
+
+def in_shared_memory(tensors: Sequence[Tensor]) -> set[int]:
+    """The tensors that another process may write: those in a shared mapping, and those on a device, by CUDA IPC."""
+    try:
+        maps = Path("/proc/self/maps").read_bytes()
+    except OSError:
+        return set(range(len(tensors)))
+    bounds = [int(address, 16) for pair in re.findall(rb"\n(\w+)-(\w+) rw.s", b"\n" + maps) for address in pair]
+    return {i for i, x in enumerate(tensors) if x.device != "cpu" or bisect(bounds, x.address) % 2}
 
 
 def _repeats_memory(x: Tensor) -> bool:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from .. import _core
 from ..device_arrays import torch_of
-from .aliases import overlapping
+from .aliases import in_shared_memory, overlapping
 from .tensors import Tensor
 
 BLOCK_BYTES = 256 << 10  # Two versions fit in the L2 cache, so a digest after coding costs no pass over memory.
@@ -19,9 +20,10 @@ BLOCK_BYTES = 256 << 10  # Two versions fit in the L2 cache, so a digest after c
 class Block:
     """A slice of a tensor. It has several views if other ranks tie tensors that are separate on this one."""
 
-    def __init__(self, name: str, views: Sequence[Any], may_overlap: bool) -> None:
+    def __init__(self, name: str, views: Sequence[Any], *, may_overlap: bool, is_shared: bool) -> None:
         self.name, self._views = name, views
         self.may_overlap = may_overlap  # Writing another block may change this one.
+        self.is_shared = is_shared  # Another receiver may be writing the same update into it.
         self.nbytes: int = views[0].nbytes
         self.width = math.gcd(views[0].itemsize, 4)
 
@@ -33,11 +35,15 @@ class Block:
         for view in self._views:
             _write(view, content)
 
-    def patch(self, patch: bytes, sign: int) -> None:
-        """A sign of -1 undoes the patch. A damaged one shows in the digest."""
-        content = self.read()
+    def patch(self, patch: bytes, sign: int, digest: int) -> None:
+        """A sign of -1 undoes the patch. digest: that of the right result, which a damaged patch does not give.
+
+        A patch must not be added twice, so shared memory gets only a result that has been checked.
+        """
+        content = self.read().copy() if self.is_shared else self.read()
         _core.apply_delta(content, patch, self.width, sign)
-        self.write(content)
+        if not self.is_shared or _core.block_digest(content) == digest:
+            self.write(content)
 
     def save(self) -> list[np.ndarray]:
         return [_bytes_of(view).copy() for view in self._views]
@@ -55,12 +61,12 @@ class Block:
 
 def blocks_of(tensors: Sequence[Tensor], groups: Sequence[Sequence[int]], ties: dict[int, int]) -> list[Block]:
     """The blocks of each group of tied tensors. ties: those of this rank."""
-    blocks, shared = [], overlapping(tensors, ties)
+    blocks, overlaps, shared = [], overlapping(tensors, ties), in_shared_memory(tensors)
     for group in groups:
         name = " and ".join(f"'{tensors[i].name}'" for i in group)
         separate = [tensors[i].bits for i in group if i not in ties]
-        may_overlap = not shared.isdisjoint(group)
-        blocks += [Block(name, views, may_overlap) for views in zip(*map(_cut, separate), strict=True)]
+        make = partial(Block, name, may_overlap=not overlaps.isdisjoint(group), is_shared=not shared.isdisjoint(group))
+        blocks += [make(views) for views in zip(*map(_cut, separate), strict=True)]
     return blocks
 
 

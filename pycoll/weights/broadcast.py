@@ -7,8 +7,10 @@ from typing import Any
 import numpy as np
 
 from ..arguments import check_whole
-from ..comm import Communicator, ContinuingCommunicator, init
+from ..comm import Communicator, ContinuingCommunicator
 from ..comm.continuing import recovery_of
+from ..comm.world import torchs_world
+from ..device_arrays import raise_version
 from ..errors import Error, InvalidArgument, MismatchError, PartitionLost, PeerFailed, Timeout, TransportError
 from ..logger import log
 from ..membership.lineage import lineage_of
@@ -18,7 +20,7 @@ from .aliases import tied_groups, ties_of
 from .blocks import Block, blocks_of
 from .receiver import Receiver
 from .sender import Sender
-from .tensors import tensors_of
+from .tensors import Tensor, tensors_of
 from .transfer import Transfer
 
 _NAME = "broadcast_weights"
@@ -39,7 +41,8 @@ def broadcast_weights(weights: Any, root: int = 0, *, comm: Any = None, key: str
         weights: a torch module, or a mapping of names to torch tensors or NumPy arrays, such as a state dict. Names,
             shapes and dtypes must be the same on all ranks. Nothing else may use a receiver's weights during the call.
         root: the sender's rank in `comm`.
-        comm: a communicator, or a process group of the pycoll backend. Default: ``pycoll.init()``.
+        comm: a communicator, or a process group of the pycoll backend. Default: ``pycoll.init()``, with the ranks and
+            the timeout of torch's present default group.
         key: names the root's copy. Without it, models with the same names, shapes and dtypes share one copy, which
             gives the right result but saves no bytes.
 
@@ -53,7 +56,10 @@ def broadcast_weights(weights: Any, root: int = 0, *, comm: Any = None, key: str
     """
     call = _Call(weights, root, key)
     try:
-        comm = init() if comm is None else getattr(comm, "communicator", comm)
+        if comm is None:
+            with torchs_world() as world:
+                return call.run(world)
+        comm = getattr(comm, "communicator", comm)
         if isinstance(comm, ContinuingCommunicator):
             return call.run_among_survivors(comm)
         if not isinstance(comm, Communicator):
@@ -73,6 +79,7 @@ class _Call:
 
     def __init__(self, weights: Any, root: int, key: str | None) -> None:
         self._weights, self._root, self._key = weights, root, key
+        self._tensors: list[Tensor] = []
         self.state = "old"
 
     def run_among_survivors(self, comm: ContinuingCommunicator) -> int:
@@ -112,10 +119,15 @@ class _Call:
 
     def _finish(self, receiver: Receiver) -> None:
         before, self.state = self.state, "mixed"  # It stays so if the rollback is interrupted.
-        if receiver.is_complete():
-            self.state = "new"
-        elif receiver.roll_back():
-            self.state = before
+        try:
+            if receiver.is_complete():
+                self.state = "new"
+            elif receiver.roll_back():
+                self.state = before
+        finally:
+            if self.state != "old":
+                for tensor in self._tensors:
+                    raise_version(tensor.given)
 
     def _agree(self, comm: Communicator) -> tuple[object, list[Block]]:
         """Returns the key of the root's copy, and blocks that have the same sizes on all ranks."""
@@ -126,7 +138,7 @@ class _Call:
             if not isinstance(self._key, str | None):
                 raise InvalidArgument(f"{_NAME}: key is {self._key!r}, wanted a string or None")
             facts["key"] = repr(self._key)
-            tensors = tensors_of(self._weights, writable=comm.rank != self._root)
+            tensors = self._tensors = tensors_of(self._weights, writable=comm.rank != self._root)
             layout = tuple((f"'{tensor.name}'", tensor.description) for tensor in tensors)
             facts.update(layout)
         ties = ties_of(tensors)

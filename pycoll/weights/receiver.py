@@ -28,8 +28,8 @@ class Receiver:
         block = self._blocks[i]
         self._wanted.append(delta.new)
         if delta.patch and self._has(i, delta.old):
-            block.patch(delta.patch, 1)
-            self._record(partial(block.patch, delta.patch, -1), len(delta.patch))
+            block.patch(delta.patch, 1, delta.new)
+            self._record(partial(block.patch, delta.patch, -1, delta.old), len(delta.patch))
             self._current[i] = block.digests()
 
     def replace(self, i: int, content: np.ndarray) -> None:
@@ -42,6 +42,9 @@ class Receiver:
 
     def missing(self) -> list[bool]:
         """For each block, whether it differs from the root's."""
+        for i, (block, digest) in enumerate(zip(self._blocks, self._wanted, strict=False)):
+            if block.is_shared and set(self._current[i]) != {digest}:  # Another receiver may have finished it since.
+                self._current[i] = block.digests()
         return [not self._has(i, digest) for i, digest in enumerate(self._wanted)]
 
     def is_complete(self) -> bool:

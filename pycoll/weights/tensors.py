@@ -8,9 +8,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ..device_arrays import lacks_storage, torch_of
+from ..device_arrays import is_sharded, lacks_storage, torch_of
 from ..errors import InvalidArgument
 from ..messages.parameter_names import by_plain_name
+
+_GATHER = "with full_tensor() or a full state dict"
 
 
 class Tensor(NamedTuple):
@@ -18,6 +20,7 @@ class Tensor(NamedTuple):
 
     name: str
     description: str
+    given: Any
     bits: Any
     device: str
     address: int
@@ -67,10 +70,12 @@ def _is_view(x: Any, tensors: list[Any]) -> bool:
 
 def _view(name: str, x: Any) -> Tensor:
     if torch := torch_of(x):
+        if is_sharded(x):
+            raise _invalid(name, f"a {type(x).__name__}, wanted a plain tensor; gather the weights first, {_GATHER}")
         if torch.nn.parameter.is_lazy(x) or x.is_quantized or x.is_nested or x.is_conj() or x.is_neg():
             raise _invalid(name, "an uninitialized, quantized, nested or conjugated tensor, wanted a plain one")
         if why := lacks_storage(x):
-            raise _invalid(name, why)
+            raise _invalid(name, f"{why}; gather the weights first, {_GATHER}" if "sharded" in why else why)
         # NumPy lacks bfloat16 and float8. Only complex128 has no integer of its size.
         bits = x.detach().view(getattr(torch, f"int{8 * x.itemsize}", x.dtype))
         bits = bits.numpy() if x.is_cpu else bits
@@ -80,7 +85,7 @@ def _view(name: str, x: Any) -> Tensor:
         place = "cpu", x.ctypes.data, x.strides
     else:
         raise _invalid(name, f"a {type(x).__name__}, wanted a torch tensor or a NumPy array of numbers")
-    return Tensor(name, f"{str(x.dtype).removeprefix('torch.')}{list(x.shape)}", bits, *place)
+    return Tensor(name, f"{str(x.dtype).removeprefix('torch.')}{list(x.shape)}", x, bits, *place)
 
 
 def _invalid(name: str, why: str) -> InvalidArgument:

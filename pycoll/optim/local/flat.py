@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 
 import torch
 
-from .shards import local
+from .shards import local, overwrite
 
 
 class Flat:
@@ -53,11 +53,11 @@ class Flat:
 
     def write(self, values: torch.Tensor, skip: Collection[int] = ()) -> None:
         """Overwrites the parameters, except for those whose index is in `skip`."""
-        for i, (part, tensor) in enumerate(zip(self.split(values), self.tensors(), strict=True)):
+        for i, (part, parameter) in enumerate(zip(self.split(values), self.parameters, strict=True)):
             if i not in skip:
-                before = self.parameters[i]._version
-                tensor.copy_(part)
-                self._own_writes[i] += self.parameters[i]._version - before
+                before = parameter._version
+                overwrite(parameter, part)
+                self._own_writes[i] += parameter._version - before
 
     def split(self, values: torch.Tensor) -> list[torch.Tensor]:
         """A view of an array for each parameter."""

@@ -22,7 +22,7 @@ from ..checkpoint import entries_of, gather_states, states_of
 from ..parameters import check_named, check_parameters, describe, warn_of_added
 from ..skipped_steps import unscale
 from ..wrapper import OptimizerWrapper
-from .shards import clip_sharded_, is_dtensor, local, move_state_to_own_mesh, position, same_shards, sharding
+from .shards import clip_sharded_, is_dtensor, local, move_state_to_own_mesh, overwrite, position, same_shards, sharding
 
 
 class ModelAveragingOptimizer(OptimizerWrapper):
@@ -74,7 +74,7 @@ class ModelAveragingOptimizer(OptimizerWrapper):
         # Optimizer.__init__ is not called: groups, state and hooks live in the wrapped optimizer alone.
         self._comm = same_shards(type(self).__name__, comm, self._position)
         if comm.size > 1:
-            broadcast_tensors(self._comm, map(local, self._parameters() + self._outside), 0)
+            broadcast_tensors(self._comm, self._parameters() + self._outside, 0, local)
             broadcast_state_dict(self._comm, self.optimizer, 0)
             move_state_to_own_mesh(self.optimizer)
         note_first_broadcast(self._comm)
@@ -185,7 +185,7 @@ class ModelAveragingOptimizer(OptimizerWrapper):
         if values:
             self._reshard()
             for parameter, value in zip(self._trained, values, strict=True):
-                local(parameter).copy_(value)
+                overwrite(parameter, value)
         return bool(values)
 
     def _own(self, state_dict: dict[str, Any], part: str) -> dict[str, Any]:

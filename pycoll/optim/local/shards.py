@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 
 from ...comm import Communicator, init
+from ...device_arrays import raise_version
 from ...errors import InvalidArgument
 
 
@@ -27,6 +28,13 @@ def is_mesh(thing: Any) -> bool:
 def local(tensor: Any) -> torch.Tensor:
     """This rank's elements, in the tensor's own memory."""
     return getattr(tensor, "_local_tensor", tensor).detach()
+
+
+def overwrite(tensor: Any, values: torch.Tensor) -> None:
+    """Copies into this rank's elements, so that autograd sees it. A DTensor has a version counter of its own."""
+    local(tensor).copy_(values)
+    if is_dtensor(tensor):
+        raise_version(tensor)
 
 
 def sharding(tensor: Any) -> str:
