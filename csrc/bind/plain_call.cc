@@ -81,7 +81,7 @@ PyObject* call_plain(PyObject*, PyObject* const* given, Py_ssize_t count) {
     if (given[4] != Py_None) call.op = parse_op(given[4]);
     call.root = whole<int>(given[5], name, "root");
     call.tag = whole<uint64_t>(given[6], name, "tag");
-    call.lenient = call.kind == Kind::recv;
+    call.lenient = point_to_point(call.kind);
     std::vector<Borrowed> borrowed;
     if (!take_tensors(given[2], given[3], *communicator, call, borrowed)) Py_RETURN_NONE;
     InFlight::check(call, *communicator);

@@ -83,7 +83,7 @@ void Engine::enqueue(Call&& call, std::shared_ptr<Work> work, bool is_short) {
   queue_.insert(runs_next ? queue_.begin() : queue_.end(), {std::move(call), std::move(work)});
   queued_.fetch_add(1);
   if (is_short) credit_ = std::min(credit_ + 1, kMostCredit);
-  if (is_short && is_message && queue_.size() == 1 && !tending_ && !busy_.exchange(true))
+  if (is_short && is_message && queue_.size() == 1 && !busy_.exchange(true))
     step_as_caller(lock, true);
   else if (is_message)
     has_new_messages_ = true;

@@ -93,8 +93,9 @@ std::shared_ptr<Transport> Communicator::hand_over() {
   return world_;
 }
 
+// It also cuts short a close() that still waits.
 void Communicator::abort(const std::string& why) {
-  if (closed_ || in_fork()) return;
+  if (in_fork() || (closed_ && (trace_->closed || peers_.left()))) return;
   announce(own_failure(why));
 }
 

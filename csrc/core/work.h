@@ -50,6 +50,7 @@ class Work {
   // False if `seconds` passed first. Does not raise the operation's error.
   bool wait(double seconds) const {
     if (ended()) return true;
+    has_limit_.store(seconds < kForever, std::memory_order_relaxed);
     if (seconds < kForever) {
       hurry();
     } else if (const auto driver = driver_.lock()) {
@@ -75,6 +76,8 @@ class Work {
   }
   // Since when somebody is in wait(); 0: nobody is.
   Ticks blocked() const { return blocked_.load(std::memory_order_relaxed); }
+  // Whether the last wait() had a timeout of its own.
+  bool has_limit() const { return has_limit_.load(std::memory_order_relaxed); }
   // Whether a thread or a callback waits for it.
   bool is_awaited() const {
     std::lock_guard lock(mutex_);
@@ -151,6 +154,7 @@ class Work {
   std::weak_ptr<Driver> driver_;
   mutable std::atomic<Ticks> blocked_{0};
   mutable std::atomic<double> polled_{0};
+  mutable std::atomic<bool> has_limit_{false};
   std::shared_ptr<std::atomic<Ticks>> shown_;
   std::atomic<int> source_{-1};
   std::exception_ptr error_;

@@ -152,11 +152,11 @@ def drawn_sizes_and_tags_arrive_in_order():
 @case
 def the_timeout_starts_when_somebody_waits():
     own = comm.dup()
-    own.timeout = 1
+    own.timeout = 0.2
     x = np.ones(40 * MIB, np.uint8)
     if RANK == 0:
         works = [own.recv(number(0), 1, wait=False), own.send(x, 2, wait=False)]
-    time.sleep(1.3)
+    time.sleep(0.5)
     own.timeout = 60
     comm.barrier()
     if RANK == 0:

@@ -60,9 +60,9 @@ bool PointToPoint::complete(Parts& parts) {
   return parts.complete == parts.posted.size();
 }
 
-void PointToPoint::settle(Operation& operation, Direction& d) {
+void PointToPoint::mark_done(Operation& operation, Direction& d) {
   d.state = Direction::State::done;
-  ++settled_;
+  ++ended_;
   if (operation.work && !operation.is_open()) done_.push_back(&operation);
 }
 

@@ -87,7 +87,7 @@ class PointToPoint {
     uint64_t sequence = 0;                              // among the messages between the two
     Ticks matched = 0;                                  // when a receive had its header
     Messages::node_type message;                        // of state aside
-    bool is_cleared = false, has_told_blocked = false;  // of a send that was requested
+    bool is_cleared = false, has_sent_blocked = false;  // of a send that was requested
 
     bool is_open() const { return state != State::absent && state != State::done; }
   };
@@ -103,6 +103,7 @@ class PointToPoint {
     std::weak_ptr<void> owner;  // of its buffers
     uint64_t number;
     std::list<Operation>::iterator place = {};
+    bool is_timed = false;  // Its deadline has started.
     // It has ended, although the transport still has tickets for it. `kept` then keeps its buffers alive.
     bool is_abandoned = false;
     std::shared_ptr<void> kept = nullptr;
@@ -149,7 +150,7 @@ class PointToPoint {
   void progress();
   void activate(int rank);
   bool complete(Parts& parts);
-  void settle(Operation& operation, Direction& d);
+  void mark_done(Operation& operation, Direction& d);
   void remove(Operation& operation);
 
   // p2p_send.cc
@@ -216,7 +217,7 @@ class PointToPoint {
   Messages aside_;
   std::vector<Operation*> receiving_, done_;  // whose payloads are in the transport; whose Work is to be finished
   Operation* awaited_ = nullptr;              // A thread waited for it when that was last looked at.
-  uint64_t started_ = 0, settled_ = 0;        // operations, and directions
+  uint64_t started_ = 0, ended_ = 0;          // operations, and directions
   std::exception_ptr post_error_;             // for the poll() that follows every asynchronous start()
   double looked_ = 0;
   std::atomic<uint64_t> finished_{0}, refused_{0};

@@ -46,15 +46,10 @@ void PointToPoint::record(const Operation& operation, trace::Outcome outcome) {
 }
 
 void PointToPoint::show_awaited() {
-  for (const Operation& operation : operations_) {
-    for (const Direction* d : {&operation.receiving, &operation.sending}) {
-      if (!d->is_open() || !operation.blocked()) continue;
-      trace::Event event = event_of(operation, *d);
-      if (!event.blocked) continue;
-      event.started = event.blocked;
-      shown_ = true;
-      return trace_.show_message(event);
-    }
+  if (awaited_ && awaited_->is_open()) {
+    trace::Event event = event_of(*awaited_, awaited_->receiving.is_open() ? awaited_->receiving : awaited_->sending);
+    event.started = event.blocked;
+    if (event.blocked) return shown_ = true, trace_.show_message(event);
   }
   if (std::exchange(shown_, false)) trace_.show_message({});
 }

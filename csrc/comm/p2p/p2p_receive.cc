@@ -284,7 +284,7 @@ bool PointToPoint::advance_receive(Operation& operation) {
     return true;  // It was cancelled.
   }
   d.message = {};
-  settle(operation, d);
+  mark_done(operation, d);
   return true;
 }
 

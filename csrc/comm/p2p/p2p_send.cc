@@ -78,7 +78,7 @@ void PointToPoint::tell_if_blocked(Operation& operation) {
   Direction& d = operation.sending;
   if (!operation.blocked()) return;
   if (peer_of(d.peer).ignores_credit) return send_requested(operation);
-  if (!std::exchange(d.has_told_blocked, true)) notify(d.peer, Frame::blocked, {.detail = d.sequence});
+  if (!std::exchange(d.has_sent_blocked, true)) notify(d.peer, Frame::blocked, {.detail = d.sequence});
 }
 
 void PointToPoint::notify(int rank, Frame frame, const Signature& signature) {
@@ -100,7 +100,7 @@ void PointToPoint::advance_sends(int rank) {
     if (d.state == Direction::State::header && transport_.test(d.ticket)) d.state = Direction::State::payload;
     if (d.state == Direction::State::done) continue;  // It was cancelled.
     if (d.state != Direction::State::payload || !complete(d.parts)) return;
-    settle(operation, d);
+    mark_done(operation, d);
   }
 }
 

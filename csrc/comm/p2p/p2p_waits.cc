@@ -7,7 +7,7 @@ namespace pycoll {
 namespace {
 
 // Seconds between two looks. A look visits every operation, so it is rarer where there are very many.
-constexpr double kLookEvery = 0.02, kLookPerOperation = 2e-6;
+constexpr double kLookEvery = 0.02, kLookPerOperation = 5e-6;
 constexpr double kPolling = 0.25;  // A program that asks for the end more often than this waits for it.
 // Seconds that a closing rank gives a peer to post its side, and by Gloo's rules to read what is in the transport.
 constexpr double kClosing = 1, kClosingSends = 3;
@@ -24,7 +24,6 @@ void PointToPoint::look_around() {
   const double now = Deadline::now();
   if (now - looked_ < std::max(kLookEvery, kLookPerOperation * double(operations_.size()))) return;
   looked_ = now;
-  show_awaited();
   const Deadline renewed = Deadline::after(patience_);
   const bool is_closing = closing_since_ != 0 && now - closing_since_ > kClosing;
   if (is_closing) announce_closing();
@@ -37,9 +36,13 @@ void PointToPoint::look_around() {
   std::map<int, Wait> by_peer;
   std::vector<Wait> late;
   for (Operation& operation : operations_) {
-    if (operation.blocked() && !(awaited_ && awaited_->blocked())) awaited_ = &operation;
+    if (operation.blocked() && !(awaited_ && awaited_->blocked() && awaited_->is_open())) awaited_ = &operation;
     const bool unattended = is_unattended(operation, now);
-    if (unattended) operation.deadline = renewed;
+    // With Gloo, the timeout of a wait replaces the group's.
+    const bool is_timed =
+        !unattended && !(operation.lenient && operation.blocked() && operation.work && operation.work->has_limit());
+    const bool was_timed = std::exchange(operation.is_timed, is_timed);
+    if (operation.work && operation.own_timeout == 0 && !(is_timed && was_timed)) operation.deadline = renewed;
     for (Direction* const d : {&operation.receiving, &operation.sending}) {
       if (d->state == Direction::State::requested && !unattended) {
         // Rather than time out, it leaves the message to a receiver that reads on to find a later one.
@@ -53,9 +56,10 @@ void PointToPoint::look_around() {
       const Wait wait{&operation, d, unattended};
       if (Wait& known = by_peer.try_emplace(d->peer, wait).first->second; known.is_unattended && !unattended)
         known = wait;
-      if (!unattended && operation.deadline.passed()) late.push_back(wait);
+      if (is_timed && operation.deadline.passed()) late.push_back(wait);
     }
   }
+  show_awaited();
   for (const auto& [rank, wait] : by_peer) look_at_peer(*wait.operation, *wait.direction);
   for (const Wait& wait : late) look_at_deadline(*wait.operation, *wait.direction);
 }
@@ -64,9 +68,9 @@ void PointToPoint::look_at_peer(Operation& operation, Direction& d) {
   Peers& peers = transport_.peers();
   const int rank = d.peer;
   // A peer whose part is done may leave, although the other direction still takes time.
-  const auto ready = [&, before = settled_] {
+  const auto ready = [&, before = ended_] {
     progress();
-    return !d.is_open() || (settled_ != before && !peers.failed()) || cancel_for_lost_peer(operation, rank);
+    return !d.is_open() || (ended_ != before && !peers.failed()) || cancel_for_lost_peer(operation, rank);
   };
   bool has_senders = false;
   for (int other = 0; follows_gloo_ && rank == kAnySource && other < transport_.size() && !has_senders; ++other)
@@ -145,7 +149,7 @@ bool PointToPoint::cancel_for_lost_peer(const Operation& first, int rank) {
   const bool has_left = peers.has_closed(rank);
   const bool cancels_all = follows_gloo_ && !peers.in_collective() && (has_left || peers.life(rank) == Life::gone);
   if (!cancels_all && !(has_left && is_unattended(first, looked_))) return false;
-  const uint64_t before = settled_;
+  const uint64_t before = ended_;
   for (Operation& operation : operations_)
     for (Direction* const d : {&operation.receiving, &operation.sending}) {
       if (!d->is_open() || d->peer != rank || !operation.lenient || !operation.work || d->passage) continue;
@@ -155,7 +159,7 @@ bool PointToPoint::cancel_for_lost_peer(const Operation& first, int rank) {
                                       name(rank), " ", has_left ? kLeft : kDied);
       cancel(operation, *d, std::make_exception_ptr(PeerFailed(text, name(rank), member.host, peers.status(rank))));
     }
-  return settled_ != before;
+  return ended_ != before;
 }
 
 // The transport cannot give up a single transfer, so an operation that it knows of is kept, with its buffers.
@@ -170,7 +174,7 @@ void PointToPoint::cancel(Operation& operation, Direction& d, std::exception_ptr
     operation.kept = operation.owner.lock();
   }
   operation.error = std::move(error);
-  settle(operation, d);
+  mark_done(operation, d);
 }
 
 }  // namespace pycoll
