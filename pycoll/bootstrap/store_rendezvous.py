@@ -238,6 +238,68 @@ class StoreRendezvous(Rendezvous):
         raise Timeout(f"init: rank {late} did not arrive within {self._timeout:g} s")
 
 
+class BlockingStoreRendezvous(StoreRendezvous):
+    """For a store that a program has written for Gloo, which calls only set(), get() and wait().
+
+    Its ranks cannot look for a key without waiting for it, so they cannot say who is late.
+    """
+
+    def allgather(self, mine: bytes) -> list[bytes]:
+        with self._store_errors():
+            self._session = self._session or self._begin()
+            here = f"{self._session}/{self._round}"
+            self._store.set(f"{here}/{self.rank}", mine)
+            gathered = [self._get(f"{here}/{rank}") for rank in range(self.size)]
+            self._unread = f"{here}/read"
+            if not self._in_series:
+                self._await_readers()
+        self._round += 1
+        return gathered
+
+    def _wait(self, keys: list[str], find_late: Callable[[], list[int]], answer: bool = False) -> None:
+        for key in keys:
+            self._get(key)
+
+    def _get(self, key: str) -> bytes:
+        self._store.wait([key], timedelta(seconds=min(self._timeout, 1e8)))
+        return bytes(self._store.get(key))
+
+    def _begin(self) -> str:
+        """Keys may be old, so a rank greets with a new name, and confirms the session that comes with that name."""
+        note(State.BEGINNING)
+        mine, end = os.urandom(16).hex(), time.monotonic() + self._timeout
+        if self.rank:
+            self._store.set(f"greeting/{self.rank}", mine)
+            while not (reply := self._get(f"reply/{self.rank}").decode()).startswith(mine):
+                self._pause(end, 0)
+            self._store.set(f"greeting/{self.rank}", session := reply.removeprefix(mine))
+            return session
+        for rank in range(1, self.size):
+            while (greeting := self._get(f"greeting/{rank}").decode()) != mine:
+                self._store.set(f"reply/{rank}", greeting + mine)
+                self._pause(end, rank)
+        return mine
+
+    def _pause(self, end: float, awaited: int) -> None:
+        if time.monotonic() > end:
+            self._give_up(str(self.world_rank(awaited)))
+        time.sleep(_BRIEF)
+
+
+def rendezvous_for(store: Any) -> type[StoreRendezvous]:
+    """The class that can work with one of torch's stores."""
+    inner = store
+    while hasattr(inner, "underlying_store"):
+        inner = inner.underlying_store
+    if type(inner).__name__ in ("TCPStore", "FileStore", "HashStore"):  # Asking would cost a round trip.
+        return StoreRendezvous
+    try:
+        store.check(["check"])
+    except (RuntimeError, AttributeError):  # NotImplementedError is one, and so is a call of a pure virtual function.
+        return BlockingStoreRendezvous
+    return StoreRendezvous
+
+
 def at_environments_store(timeout: float) -> StoreRendezvous:
     """The ranks that torchrun started, by the store that the environment names."""
     try:
@@ -265,4 +327,4 @@ def at_environments_store(timeout: float) -> StoreRendezvous:
 def at_default_store(dist: Any, timeout: float) -> StoreRendezvous:
     """The ranks of torch.distributed's default group, by its store. That group's own collectives would load pickles."""
     store = dist.PrefixStore("pycoll-world", dist.distributed_c10d._get_default_store())
-    return StoreRendezvous(store, dist.get_rank(), dist.get_world_size(), timeout)
+    return rendezvous_for(store)(store, dist.get_rank(), dist.get_world_size(), timeout)

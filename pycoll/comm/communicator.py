@@ -30,7 +30,7 @@ from ..messages.objects import ObjectCollectives
 from ..messages.requests import announce
 from .device_memory import as_array, cuda_device
 from .exchanges import Exchanges
-from .lifetime import forked, live, register
+from .lifetime import forked, live, register, release
 from .members import ChangingMembers
 from .point_to_point import PointToPoint
 from .reductions import Reductions
@@ -47,6 +47,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
     """
 
     _share = share  # The core calls it with what a collective has raised.
+    _group_pid = 0  # of the process that made it, if it is a process group's
 
     def __init__(self, group: Group, mpi_handle: int = 0) -> None:
         settings = group.settings
@@ -223,6 +224,10 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
                     comm._abort("has left the job, to join it again")
                 comm.close()
         self._forget_job()
+
+    def __del__(self) -> None:
+        if self._group_pid and not self.closed:  # The core closes all others, and waits for their messages.
+            release(self)
 
     def __enter__(self) -> Communicator:
         return self

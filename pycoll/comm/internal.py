@@ -40,6 +40,11 @@ def has_pending(comm: Communicator) -> bool:
     return bool(comm._trace.state()["under_way"])
 
 
+def await_idle(comm: Communicator, seconds: float) -> bool:
+    """Whether all operations, also messages, have ended within that time."""
+    return comm._await_idle(seconds)
+
+
 def started_by_mpi(comm: Communicator) -> bool:
     return comm._link is not None
 

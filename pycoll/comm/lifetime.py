@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import functools
 import os
 import sys
 import threading
@@ -19,13 +20,17 @@ from ..messages.agreement import headline
 from ..messages.requests import announce
 from ..trace.journal import journal
 from ..trace.observer import observer
+from .closing import await_closed, close_soon, closing, unclosed
 
 #: Seconds that operations get at exit while no data move. Nobody here will look at them, but a peer may need them.
 _LAST_SECONDS = 10.0
 _MOMENT = 0.01  # seconds, for operations that have had their time
 
 live: weakref.WeakSet[Any] = weakref.WeakSet()
+#: Those of torch's process groups that were destroyed, and that something still holds.
+destroyed: weakref.WeakSet[Any] = weakref.WeakSet()
 _pid = 0  # of the process that made the last communicator
+_pid_with_groups = 0  # of the process that made the last of torch's process groups
 
 
 def register(comm: Any) -> None:
@@ -39,6 +44,18 @@ def register(comm: Any) -> None:
     live.add(comm)
     if guard := comm._settings.key.guard:
         guard.leave = _abort_all
+
+
+def live_as_group(comm: Any) -> None:
+    """As Gloo's groups do, it works in all exit handlers, and dropping it waits for no message."""
+    global _pid_with_groups
+    comm._group_pid = _pid_with_groups = os.getpid()
+
+
+def release(comm: Any) -> None:
+    """The last reference to a process group's communicator is gone."""
+    if comm._group_pid == os.getpid():
+        close_soon(comm)
 
 
 def _abort_all(why: str) -> None:
@@ -59,15 +76,20 @@ def close_all(error: BaseException | None) -> tuple[bool, bool]:
     well, and whether a communicator had failed.
     """
     healthy, failed = error is None, False
-    for comm in list(live):
+    # The garbage collector takes those that it finds out of `live`. Those that close in the background come first.
+    for comm in sorted(dict.fromkeys([*live, *closing, *unclosed]), key=lambda comm: comm not in destroyed):
         try:
             if error is not None:
                 announce(comm, error)
             failed |= comm.failed
-            comm.timeout = min(comm.timeout, _LAST_SECONDS if comm.failed or _await_idle(comm) else _MOMENT)
-            comm.close()
+            if comm in destroyed:
+                close_soon(comm)
+            if comm not in closing:
+                comm.timeout = min(comm.timeout, _LAST_SECONDS if comm.failed or _await_idle(comm) else _MOMENT)
+                comm.close()
         except Error:
             healthy = False
+    await_closed(_LAST_SECONDS)
     tcp_link.linger()
     return healthy, failed
 
@@ -85,20 +107,65 @@ def _await_idle(comm: Any) -> bool:
 
 def _close_in_child() -> None:
     """Finalizers run before the child's threads are joined, and those may still communicate."""
-    if all(thread.daemon or thread is threading.current_thread() for thread in threading.enumerate()):
-        error = sys.exc_info()[1]
-        close_all(error if isinstance(error, Exception) else None)
+    raised = sys.exc_info()[1]
+    error = raised if isinstance(raised, Exception) else None
+    is_spawned = sys.modules["multiprocessing"].get_start_method(True) == "spawn"
+    if _pid_with_groups == os.getpid() and is_spawned and not _joins_children():
+        _Exit.childs_error = error  # Such a child goes on to run its exit handlers.
+        if watching := observer():
+            watching.ends_at_exit = True
+    elif all(thread.daemon or thread is threading.current_thread() for thread in threading.enumerate()):
+        close_all(error)
 
 
-@atexit.register
+def _joins_children() -> bool:
+    """Whether multiprocessing will wait for children at exit. They may be ranks, which in turn wait for this one."""
+    return not all(child.daemon for child in sys.modules["multiprocessing"].active_children())
+
+
+def _leave_before_children() -> None:
+    if _joins_children():
+        _leave()
+
+
+@functools.cache  # It runs once.
 def _leave() -> None:
     if forked():
         return
-    error = getattr(sys, "last_value", None)
-    if error is not None:
-        journal().error = headline(error)
-        note_error(journal().error)
-    healthy, failed = close_all(error)
-    if watching := observer():
-        watching.end(healthy)
-    launcher.finalize(healthy, failed)
+    error = getattr(sys, "last_value", _Exit.childs_error)
+    watching = observer()
+    try:
+        if error is not None:
+            journal().error = headline(error)
+            note_error(journal().error)
+        healthy, failed = close_all(error)
+        if watching:
+            watching.end(healthy)
+        launcher.finalize(healthy, failed)
+    finally:
+        if watching:
+            watching.finish_records()
+
+
+class _Exit:
+    """The exit handler. A process that has process groups leaves after all other handlers, which may use them.
+
+    atexit drops its handlers once it has called them all, while the interpreter is still whole.
+    """
+
+    childs_error: Exception | None = None  # multiprocessing keeps it from sys.last_value.
+    _is_due = False
+
+    def __call__(self) -> None:
+        self._is_due = _pid_with_groups == os.getpid()
+        if not self._is_due:
+            _leave()
+        elif "multiprocessing.util" in sys.modules:
+            sys.modules["multiprocessing.util"].Finalize(None, _leave_before_children, exitpriority=0)
+
+    def __del__(self) -> None:
+        if self._is_due:
+            _leave()
+
+
+atexit.register(_Exit())

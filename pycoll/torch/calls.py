@@ -38,7 +38,8 @@ class Calls:
         """Makes the calls of the core, which are one operation for torch."""
         timeout = seconds_of(opts.timeout)
         mark = profile.enter(name, staging.inputs if staging else []) if profile.watched() else None
-        if not opts.asyncOp and mark is None:
+        # Several calls are all queued first, so that those of a signal handler do not come between them.
+        if not opts.asyncOp and mark is None and len(calls) == 1:
             _make(calls, timeout=timeout)
             if staging:
                 staging.copy_back()

@@ -31,36 +31,34 @@ class Completions:
 
     def _begin(self) -> None:
         self._waiting: queue.SimpleQueue[tuple[torch.futures.Future[None], torch.device | None]] = queue.SimpleQueue()
-        self._lock = threading.Lock()
+        # Nothing here waits for a lock, whose holder a signal handler might have interrupted.
         self._threads = self._completed = 0
-        self._free = 0  # threads, less the futures that need one
-        self._behind = threading.Event()  # set where that is below 0
-        self._watched = False
+        self._open: list[None] = []  # one for each future that needs a thread, or has one
+        self._behind: queue.SimpleQueue[None] = queue.SimpleQueue()  # not empty where they outnumber the threads
+        self._watched = threading.Lock()  # taken for good by whoever starts the watch
 
     def complete(self, future: torch.futures.Future[None], device: torch.device | None = None) -> None:
         """Soon, on another thread. device: a CUDA device of the future's, if it has any."""
-        with self._lock:
-            self._free -= 1
-            behind = self._free < 0
-            if not self._watched:
-                self._watched = True
-                start_thread("watch over futures", self._watch)
+        self._open.append(None)
         self._waiting.put((future, device))
-        if behind:
-            self._behind.set()
+        if self._is_behind() and self._behind.empty():
+            self._behind.put(None)
+        if self._watched.acquire(blocking=False):
+            start_thread("watch over futures", self._watch)
+
+    def _is_behind(self) -> bool:
+        return len(self._open) > self._threads
 
     def _watch(self) -> None:
         """Starts the threads."""
-        while self._behind.wait():
-            self._behind.clear()
-            while self._free < 0:
+        while True:
+            self._behind.get()
+            while self._is_behind():
                 completed = self._completed
                 if self._threads:
                     time.sleep(_PATIENCE * 2 ** (self._threads - 1))
-                if self._free < 0 and self._completed == completed:
-                    with self._lock:
-                        self._free += 1
-                        self._threads += 1
+                if self._is_behind() and self._completed == completed:
+                    self._threads += 1
                     start_thread("completion of futures", self._serve)
 
     def _serve(self) -> None:
@@ -72,9 +70,8 @@ class Completions:
                     torch.cuda.set_device(device)
             future.set_result(None)
             del future  # with its tensors
-            with self._lock:
-                self._free += 1
-                self._completed += 1
+            self._open.pop()
+            self._completed += 1
 
 
 def when_done(works: Sequence[Any], call: Callable[[], None]) -> None:

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
 from inspect import Parameter, signature
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
 
 from ..torch_internals import modes, operators
 from ..torch_internals.dynamo import not_compiled, not_traced
+from ..torch_internals.held_by_cpp import keep
 from .forms import FORMS, Form
 from .p2p import Messages
 from .work import Work
@@ -26,7 +27,9 @@ class Dispatching(Messages, operators.Dispatchable):
     def boxed(self) -> Any:
         """The group as an argument of torch.ops.c10d."""
         operators.register_kernels(list(BY_OPERATOR))
-        return dist.ProcessGroup.boxed(self)
+        boxed = dist.ProcessGroup.boxed(self)
+        keep(cast("dist.ProcessGroup", self))
+        return boxed
 
     def _run_operator(self, operator: str, arguments: list[Any], options: dict[str, Any]) -> Any:
         form = BY_OPERATOR[operator]
@@ -34,7 +37,18 @@ class Dispatching(Messages, operators.Dispatchable):
             arguments.append(form.options())
             for field, value in options.items():
                 setattr(arguments[-1], field, value)
-        return self._kernel_of(form.names[0], arguments)(*arguments)
+        kernel = self._kernel_of(form.names[0], arguments)
+        return modes.unobserved(self._run_form, form, kernel, arguments, modes.counts_writes())
+
+    def _run_form(self, form: Form, kernel: Callable[..., Any], values: list[Any], counts_writes: bool) -> Any:
+        work = kernel(*values)
+        if isinstance(work, Work):  # It is not if another backend has the tensors' device.
+            if work._parts:
+                work._comm = self._comm
+            # Gloo makes these two copies in wait(), which no mode encloses.
+            if counts_writes or form.operator in ("_reduce_scatter_base_", "reduce_scatter_tensor_coalesced_"):
+                modes.increment_versions(form.versioned(values))
+        return work
 
     def _kernel_of(self, name: str, arguments: list[Any]) -> Callable[..., Any]:
         return getattr(super(), name)
@@ -55,14 +69,17 @@ def _method(form: Form) -> Callable[..., Any]:
         if not modes.has_mode() or (form.operator != "send" and modes.unobserved(_has_lazy_view, values[0])):
             values = modes.awaited(values)  # Tensor parallelism gives such tensors so often that it saves the detour.
             if not modes.unobserved(any, map(modes.handles_operators, form.tensors(values))):
-                return modes.unobserved(direct, self, *values)
+                return modes.unobserved(self._run_form, form, partial(direct, self), values, modes.counts_writes())
         return operators.dispatch(self, form.operator, values[:count], values[-1])
 
     @not_traced
     @wraps(direct)
     def call(self: Dispatching, *given: Any, **named: Any) -> Any:
         values = form.bind(given, named)
-        work = direct(self, *values) if modes.is_ordinary(form.tensors(values)) else observed(self, values)
+        if modes.is_ordinary(form.tensors(values)):
+            work = self._run_form(form, partial(direct, self), values, modes.counts_writes())
+        else:
+            work = observed(self, values)
         if modes.graphs_await_tensors() and isinstance(work, Work):
             work._register()
         return work

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import chain
 from typing import Any, NamedTuple
 
 import torch
 from torch.distributed import distributed_c10d as c10d
 
 _FIELDS = {"root": "rootRank", "op": "reduceOp", "timeout": "timeout"}
+_WRITTEN_IN_PLACE = {"reduce_", "scatter_", "alltoall_base_", "barrier", "send", "recv_", "recv_any_source_"}
 
 
 class Parameter(NamedTuple):
@@ -64,6 +66,21 @@ class Form(NamedTuple):
             if not isinstance(thing, torch.Tensor):
                 raise TypeError(f"{self.names[0]}: got a {type(thing).__name__}, wanted a tensor")
         return found
+
+    def versioned(self, values: list[Any]) -> list[torch.Tensor]:
+        """The CPU tensors whose versions Gloo increments, because it copies into them, or divides them for a mean."""
+        if self.operator in ("allreduce_", "reduce_") and values[-1].reduceOp == c10d.ReduceOp.AVG:
+            tensors = values[0][:1]
+        elif self.operator == "allreduce_":
+            tensors = [tensor for tensor in values[0] if tensor.is_sparse]
+        elif self.operator == "broadcast_":
+            tensors = [tensor for index, tensor in enumerate(values[0]) if index != values[-1].rootTensor]
+        elif self.operator in _WRITTEN_IN_PLACE:
+            return []
+        else:
+            depth = self.parameters[0].depth
+            tensors = [values[0]] if depth == 0 else values[0] if depth == 1 else list(chain(*values[0]))
+        return [tensor for tensor in tensors if tensor.is_cpu]
 
     def _options(self, rest: Sequence[Any], named: dict[str, Any]) -> Any:
         options = named.pop("opts", rest[0] if rest else None)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import _thread
+import threading
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
@@ -10,17 +12,23 @@ import torch
 import torch.distributed as dist
 
 from ..bootstrap import group as bootstrap
-from ..bootstrap.store_rendezvous import StoreRendezvous
+from ..bootstrap.store_rendezvous import StoreRendezvous, rendezvous_for
 from ..comm import Communicator
-from ..comm.internal import abort, move_as_bytes
+from ..comm.closing import await_collectives
+from ..comm.internal import abort, await_idle, move_as_bytes
+from ..comm.lifetime import destroyed, live_as_group
 from ..environment import launcher, variables
 from ..environment.settings import Settings
 from ..errors import Timeout
 from ..torch_internals.dynamo import not_compiled, on_methods
-from ..torch_internals.frames import called_by_sharded_tensor
+from ..torch_internals.frames import called_by_destroy, called_by_sharded_tensor, destroy_interrupts_call
 from ..torch_internals.gloo_backend import BackendView
+from ..torch_internals.held_by_cpp import keep
 from .monitored_barrier import monitored_barrier
 from .plain import PlainCalls
+from .work import as_seconds
+
+_GRACE = 0.25  # seconds that destroying a group gives its operations, since the process may end without exit handlers
 
 
 @on_methods(not_compiled)
@@ -29,6 +37,8 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
 
     session: a name unique among all past and future groups; the prefix of this group's keys in the store.
     """
+
+    _is_destroyed = False
 
     def __init__(self, store: Any, session: str, comm: Communicator, name: str = "") -> None:
         dist.ProcessGroup.__init__(self, comm.rank, comm.size)
@@ -39,6 +49,7 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
         self._comm, self._store = comm, dist.PrefixStore(session, store)
         self.session, self._ranks = session, comm.size
         self._barriers = self._splits = 0
+        live_as_group(comm)
 
     @property
     def communicator(self) -> Communicator:
@@ -104,7 +115,7 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
     def split_group(
         self,
         ranks: list[int],
-        timeout: timedelta | None = None,
+        timeout: timedelta | float | None = None,
         opts: Any = None,
         group_name: str | None = None,
         group_desc: str | None = None,
@@ -119,7 +130,7 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
             dist.PrefixStore(f"{name}/", self._store),
             ranks.index(self._comm.rank),
             len(ranks),
-            timeout.total_seconds() if timeout else self._comm.timeout,
+            as_seconds(timeout) if timeout else self._comm.timeout,
             name,
             [self._comm.world_rank(rank) for rank in ranks],
             replaces_gloo=self._backend_name == "gloo",
@@ -129,23 +140,40 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
 
     # ---- Time
 
-    def set_timeout(self, timeout: timedelta) -> None:
+    def set_timeout(self, timeout: timedelta | float) -> None:
         """Sets the timeout of all later operations that do not specify their own."""
-        self._comm.timeout = timeout.total_seconds()
+        self._comm.timeout = as_seconds(timeout)
 
-    def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
+    def monitored_barrier(self, timeout: timedelta | float | None = None, wait_all_ranks: bool = False) -> None:
         """A barrier that reports missing ranks on rank 0. The group remains usable after the barrier fails."""
         self._barriers += 1
-        store = dist.PrefixStore(f"monitored/{self._barriers}", self._store)
-        if timeout is None:
-            timeout = timedelta(seconds=min(self._comm.timeout, 1e8))
-        monitored_barrier(store, self._comm, timeout, wait_all_ranks)
+        seconds = min(self._comm.timeout, 1e8) if timeout is None else as_seconds(timeout)
+        monitored_barrier(self._comm, self._barriers, seconds, wait_all_ranks)
 
     # ---- End
 
     def shutdown(self) -> None:
-        """Waits for pending operations, then leaves the group. Idempotent."""
-        self._comm.close()
+        """Waits for pending operations, then leaves the group. Idempotent.
+
+        Within destroy_process_group() it leaves the group working, as Gloo does, until nothing holds it any more.
+        """
+        if self._comm.failed or not (self._backend_name == "gloo" or called_by_destroy()):
+            self._comm.close()
+            return
+        self._is_destroyed = True
+        destroyed.add(self._comm)
+        keep(self)
+        if destroy_interrupts_call():  # Over Gloo, the signal's handler would have run after the collective.
+            await_collectives(self._comm)
+        await_idle(self._comm, _GRACE)
+
+    def __del__(self) -> None:
+        """As Gloo's destructor, it waits for collectives. Other threads do not, because one of them runs those."""
+        if self._is_destroyed and not self._comm.closed and threading.get_ident() == threading.main_thread().ident:
+            try:
+                await_collectives(self._comm)
+            except KeyboardInterrupt:  # No exception can leave a finalizer, so Ctrl-C is repeated after it.
+                threading.Timer(0.01, _thread.interrupt_main).start()
 
     def abort(self) -> None:
         """Leaves the group at once; the peers' operations raise PeerFailed."""
@@ -170,7 +198,7 @@ def make_group(
     timeout: seconds, of meeting and of every operation. world_ranks, look, session: see StoreRendezvous.
     replaces_gloo: the group has Gloo's name, settings and rules.
     """
-    rendezvous = StoreRendezvous(store, rank, size, timeout, world_ranks, look, session)
+    rendezvous = rendezvous_for(store)(store, rank, size, timeout, world_ranks, look, session)
     settings = Settings.from_environment(
         timeout, interface=variables.items("GLOO_SOCKET_IFNAME") if replaces_gloo else ()
     )

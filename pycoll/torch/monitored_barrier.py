@@ -1,73 +1,97 @@
-"""A barrier that names the ranks that did not come. It goes through torch's store, so the group can be used on after
-it failed."""
+"""A barrier that names the ranks that did not come. It uses messages, so the group stays usable after it has failed."""
 
 from __future__ import annotations
 
 import time
-from contextlib import suppress
-from datetime import timedelta
 from typing import Any
 
+import numpy as np
+
 from ..comm import Communicator
-from ..comm.internal import is_gone
-from ..errors import Timeout
+from ..comm.internal import call, is_gone
+from ..errors import Error, Timeout
 
-_LONGEST_PAUSE = 0.05  # seconds between two polls of the store
+_LONGEST_PAUSE = 0.05  # seconds between two polls
+_TELLING = 1.0  # seconds that rank 0 gives its messages to leave after a failure
+_FIRST_TAG = 1 << 62  # torch's tags have 32 bits. Each barrier has its own, so no late message is taken for the next's.
+_NAMED = 32  # missing ranks that rank 0 tells the others
 
 
-def monitored_barrier(store: Any, comm: Communicator, timeout: timedelta, wait_all_ranks: bool) -> None:
+def monitored_barrier(comm: Communicator, number: int, seconds: float, wait_all_ranks: bool) -> None:
     """Rank 0 waits for all others, and tells them. Raises Timeout, on rank 0 with the ranks that are missing.
 
-    store: of this one barrier. wait_all_ranks: look for all that are missing, not only the first.
+    number: of this barrier in its group. wait_all_ranks: look for all that are missing, not only the first.
     """
-    rank, size = comm.rank, comm.size
-    if rank != 0:
-        store.set(f"{rank}", "here")
-        _hear(store, comm, timeout)
-        store.set(f"{rank}/passed", "yes")
-        return
-    end = time.monotonic() + timeout.total_seconds()
-    missing: list[int] = []
-    for other in range(1, size):
-        left = end - time.monotonic()
-        if left <= 0 and not missing:
-            raise Timeout(f"[Rank 0]: Rank 0 timed out in monitoredBarrier after {_milliseconds(timeout)} ms")
-        if not _came(store, f"{other}", left, comm, other):
-            missing.append(other)
-            if not wait_all_ranks:
-                break
-    store.set("verdict", ",".join(map(str, missing)))
-    if missing:
-        which = f"Rank{'s' if len(missing) > 1 else ''} {', '.join(map(str, missing))}"
-        raise Timeout(f"[Rank 0]: {which} failed to pass monitoredBarrier in {_milliseconds(timeout)} ms")
-    # The store may end with this process, and the others have yet to read the verdict.
-    if all(_came(store, f"{other}/passed", timeout.total_seconds(), comm, other) for other in range(1, size)):
-        with suppress(RuntimeError):  # Not every store can delete keys.
-            for key in ["verdict", *(f"{other}{end}" for other in range(1, size) for end in ("", "/passed"))]:
-                store.delete_key(key)
+    barrier = _Barrier(comm, _FIRST_TAG + number, seconds)
+    if comm.rank == 0:
+        barrier.lead(wait_all_ranks)
+    else:
+        barrier.follow()
 
 
-def _hear(store: Any, comm: Communicator, timeout: timedelta) -> None:
-    reached = f"Rank {comm.rank} successfully reached monitoredBarrier, but received errors while waiting for send/recv"
-    if not _came(store, "verdict", timeout.total_seconds(), comm, 0):
-        raise Timeout(f"{reached} from rank 0. Please check rank 0 logs for faulty rank.")
-    if missing := store.get("verdict").decode():
-        raise Timeout(f"{reached} from rank 0: ranks {missing} did not come.")
+class _Barrier:
+    def __init__(self, comm: Communicator, tag: int, seconds: float) -> None:
+        self._comm, self._tag, self._seconds = comm, tag, seconds
+        self._end = time.monotonic() + seconds
+        self._cause: BaseException | None = None  # the first error of a message
 
+    def lead(self, wait_all_ranks: bool) -> None:
+        others, milliseconds = range(1, self._comm.size), round(self._seconds * 1000)
+        if others and self._seconds <= 0:
+            raise Timeout(f"[Rank 0]: Rank 0 timed out in monitoredBarrier after {milliseconds} ms")
+        arrivals = {other: self._receive(np.empty(1, np.int32), other) for other in others}
+        missing: list[int] = []
+        for other, arrival in arrivals.items():
+            if not self._succeeds(arrival, self._end):
+                missing.append(other)
+                if not wait_all_ranks:
+                    break
+        verdict = np.array((missing + [0] * _NAMED)[:_NAMED], np.int32)
+        sends = [self._send(verdict, other) for other in others if not (missing and is_gone(self._comm, other))]
+        end = time.monotonic() + (_TELLING if missing else self._seconds)
+        for work in sends:  # The process may end next.
+            self._succeeds(work, end)
+        if missing:
+            which = f"Rank{'s' if len(missing) > 1 else ''} {', '.join(map(str, missing))}"
+            raise Timeout(f"[Rank 0]: {which} failed to pass monitoredBarrier in {milliseconds} ms") from self._cause
 
-def _milliseconds(timeout: timedelta) -> int:
-    return round(timeout.total_seconds() * 1000)
+    def follow(self) -> None:
+        verdict = np.zeros(_NAMED, np.int32)
+        answer = self._receive(verdict, 0)
+        self._send(np.zeros(1, np.int32), 0)
+        reached = (
+            f"Rank {self._comm.rank} successfully reached monitoredBarrier, but received errors while waiting for "
+            "send/recv from rank 0"
+        )
+        if not self._succeeds(answer, self._end):
+            raise Timeout(f"{reached}. Please check rank 0 logs for faulty rank.") from self._cause
+        if verdict.any():
+            raise Timeout(f"{reached}: ranks {','.join(map(str, verdict[verdict > 0]))} did not come.")
 
+    def _send(self, x: np.ndarray, rank: int) -> Any:
+        return self._start("send", x, None, rank)
 
-def _came(store: Any, key: str, seconds: float, comm: Communicator, writer: int) -> bool:
-    """Whether the key is set in time. The wait ends early if the rank that would set it is gone."""
-    begin = time.monotonic()
-    try:
-        while not store.check([key]):
-            waited = time.monotonic() - begin
-            if waited > seconds or (waited > _LONGEST_PAUSE and is_gone(comm, writer)):
-                return bool(store.check([key]))
-            time.sleep(min(waited / 8, _LONGEST_PAUSE))
-    except RuntimeError:  # The store has ended with its rank.
-        return False
-    return True
+    def _receive(self, out: np.ndarray, rank: int) -> Any:
+        return self._start("recv", None, out, rank)
+
+    def _start(self, operation: str, x: Any, out: Any, rank: int) -> Any:
+        """The message's Work, or None if the group has failed."""
+        try:
+            return call(self._comm, operation, x, out, None, False, root=rank, tag=self._tag, lenient=True)
+        except Error as error:
+            self._cause = self._cause or error
+            return None
+
+    def _succeeds(self, work: Any, end: float) -> bool:
+        """Whether the message completes in time. It is polled, because a wait would start the group's own timeout."""
+        if work is None:
+            return False
+        begin = time.monotonic()
+        while not work.done():
+            now = time.monotonic()
+            if now > end and now - begin > _LONGEST_PAUSE / self._comm.size:  # What has come takes a moment to show.
+                return False
+            time.sleep(min((now - begin) / 8, _LONGEST_PAUSE))
+        error = work.exception()
+        self._cause = self._cause or error
+        return error is None

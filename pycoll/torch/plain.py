@@ -17,7 +17,7 @@ from ..comm.point_to_point import ANY_SOURCE
 from ..errors import InvalidArgument
 from ..torch_internals.dynamo import not_traced, on_methods
 from ..torch_internals.frames import torch_caller
-from ..torch_internals.modes import OBSERVERS, graphs_await_tensors, has_mode
+from ..torch_internals.modes import OBSERVERS, graphs_await_tensors, has_mode, increment_versions
 from .calls import Tensors
 from .dispatch import Dispatching
 from .profile import watched
@@ -76,7 +76,7 @@ class PlainCalls(Dispatching):
     def _started(self, begun: Any, result: Tensors) -> Work:
         work = _new(InPlace)  # To call the class would take a tenth of a short operation.
         _begin(work)
-        work._parts, work._result = (begun,), result
+        work._parts, work._result, work._comm = (begun,), result, self._comm
         if self._coalesced is not None:
             self._coalesced.append(work)
         if graphs_await_tensors():
@@ -87,9 +87,10 @@ class PlainCalls(Dispatching):
         single = type(opts) is c10d.AllreduceOptions and type(tensors) is list and len(tensors) == 1
         if single and (op := name_of(opts.reduceOp)):
             x = tensors[0]
-            if work := self._plain("allreduce", opts, x, x, tensors, op):
-                return work
-            if _is_ready_in_place(x) and (work := self._general("allreduce", opts, x, x, op=op)):
+            work = self._plain("allreduce", opts, x, x, tensors, op)
+            if work or (_is_ready_in_place(x) and (work := self._general("allreduce", opts, x, x, op=op))):
+                if op == "avg" and x.is_cpu:
+                    increment_versions(tensors)
                 return work
         return super().allreduce(tensors, opts, *rest, **named)
 
@@ -98,13 +99,18 @@ class PlainCalls(Dispatching):
         if single and (op := name_of(opts.reduceOp)):
             x, root = tensors[0], opts.rootRank
             if work := self._plain("reduce", opts, x, x if self._comm.rank == root else None, tensors, op, root):
+                if op == "avg":
+                    increment_versions(tensors)
                 return work
         return super().reduce(tensors, opts, *rest, **named)
 
     def reduce_scatter_single(self, output: Any = None, input: Any = None, opts: Any = None, **named: Any) -> Work:
         op = name_of(opts.reduceOp) if type(opts) is c10d.ReduceScatterOptions and not named else None
         work = self._plain("reduce_scatter", opts, input, output, [output], op) if op else None
-        return work or super().reduce_scatter_single(output, input, opts, **named)
+        if not work:
+            return super().reduce_scatter_single(output, input, opts, **named)
+        increment_versions((output,))
+        return work
 
     def broadcast(self, tensors: Any = None, opts: Any = None, *rest: Any, **named: Any) -> Work:
         single = type(opts) is c10d.BroadcastOptions and type(tensors) is list and len(tensors) == 1
@@ -114,9 +120,12 @@ class PlainCalls(Dispatching):
     def all_gather_single(self, output: Any = None, input: Any = None, opts: Any = None, **named: Any) -> Work:
         known = type(opts) is c10d.AllgatherOptions and not named
         work = self._plain("allgather", opts, input, output, [output]) if known else None
-        if self._backend_name == "gloo" and work and work is not DROPPED:
+        if not work:
+            return super().all_gather_single(output, input, opts, **named)
+        increment_versions((output,))
+        if self._backend_name == "gloo" and work is not DROPPED:
             work._result = self._gathered(output)
-        return work or super().all_gather_single(output, input, opts, **named)
+        return work
 
     # Functional collectives, and so DTensor, call these two with one tensor.
 
@@ -125,12 +134,18 @@ class PlainCalls(Dispatching):
             name_of(opts.reduceOp) if type(opts) is c10d.ReduceScatterOptions and _are_single(outputs, inputs) else None
         )
         work = self._plain("reduce_scatter", opts, inputs[0], outputs[0], outputs, op) if op else None
-        return work or super().reduce_scatter_single_coalesced(outputs, inputs, opts)
+        if not work:
+            return super().reduce_scatter_single_coalesced(outputs, inputs, opts)
+        increment_versions(outputs)
+        return work
 
     def all_gather_single_coalesced(self, outputs: Any = None, inputs: Any = None, opts: Any = None) -> Work:
         single = type(opts) is c10d.AllgatherOptions and _are_single(outputs, inputs)
         work = self._plain("allgather", opts, inputs[0], outputs[0], outputs) if single else None
-        return work or super().all_gather_single_coalesced(outputs, inputs, opts)
+        if not work:
+            return super().all_gather_single_coalesced(outputs, inputs, opts)
+        increment_versions(outputs)
+        return work
 
     def all_to_all_single(
         self,

@@ -10,7 +10,7 @@ import torch.distributed as dist
 
 from ..bootstrap.group import make_group
 from ..bootstrap.rendezvous import AloneRendezvous
-from ..bootstrap.store_rendezvous import StoreRendezvous
+from ..bootstrap.store_rendezvous import rendezvous_for
 from ..comm import Communicator
 from ..comm.internal import abort, has_pending
 from ..environment.settings import Settings
@@ -66,7 +66,7 @@ class ReconfigurableGroup(ProcessGroup):
         name = f"reconfigure/{opts.uuid}/{uuid.uuid5(uuid.NAMESPACE_OID, ' '.join(handles))}"
         store, timeout = dist.PrefixStore(name, self._meeting_place), self._comm.timeout
         place = handles.index(self._handle), len(handles)
-        rendezvous = StoreRendezvous(store, *place, seconds_of(opts.timeout) or timeout)
+        rendezvous = rendezvous_for(store)(store, *place, seconds_of(opts.timeout) or timeout)
         comm = Communicator(make_group(rendezvous, Settings.from_environment(timeout)))
         if has_pending(self._comm):
             abort(self._comm, "has reconfigured its process group")

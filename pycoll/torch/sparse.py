@@ -47,18 +47,20 @@ class _Sum:
         self._widths = [8 * self._rows, mine.shape[self._rows :].numel() * mine.element_size()]
         parts = zip((mine.indices().t(), mine.values()), self._widths, strict=True)
         self._records = torch.cat([_cast(part, torch.uint8).view(mine._nnz(), width) for part, width in parts], 1)
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._second: Any = None
 
     def start(self, timeout: float | None, wait: bool = True) -> _Sum:
         self._timeout = timeout
         self._first = self._comm.allgather(self._own, self._facts, timeout=timeout, wait=False)
-        if wait:
-            self.wait()
-        elif self._records.is_cpu:
+        if (
+            self._records.is_cpu
+        ):  # Also in a blocking call, or a signal handler's collective could come between the two.
             self._when_done(lambda: None)
         else:
             self._continue()  # Only this thread has the stream.
+        if wait:
+            self.wait()
         return self
 
     def _continue(self) -> Any:

@@ -15,6 +15,7 @@ import torch.distributed as dist
 
 from .. import _core
 from ..torch_internals.dynamo import not_traced, on_methods
+from ..torch_internals.held_by_cpp import keep
 from ..torch_internals.modes import register_work, unobserved
 from .completion import completions, when_done
 from .staging import Staging
@@ -23,10 +24,17 @@ _begin = dist.Work.__init__
 
 Marks = Sequence[tuple[torch.device, Any]]  # an event for each CUDA device
 
+_LOCKED = 1.0  # seconds that the communicator's thread waits for another to copy results back
 
-def seconds_of(timeout: timedelta | None) -> float | None:
+
+def as_seconds(timeout: timedelta | float) -> float:
+    """torch's bindings take a number of seconds wherever they take a timedelta."""
+    return timeout.total_seconds() if hasattr(timeout, "total_seconds") else float(timeout)
+
+
+def seconds_of(timeout: timedelta | float | None) -> float | None:
     """torch's timeout as the core's: None where none was given, which torch writes as 0 or -1 ms."""
-    seconds = timeout.total_seconds() if timeout is not None else 0
+    seconds = as_seconds(timeout) if timeout is not None else 0
     return seconds if seconds > 0 else None
 
 
@@ -49,6 +57,7 @@ class Work(dist.Work):
     parts: the core's. result: the tensors that its future will hold. staging: whose copies go back at the end.
     """
 
+    _comm: object = None  # It keeps a group that is dropped open, until the operation has been waited for.
     _staging: Staging | None = None
     _copied: Marks = ()  # behind the copies that went back
     _future: Any = None
@@ -59,14 +68,18 @@ class Work(dist.Work):
     def __init__(self, parts: Sequence[_core.Work], result: list[torch.Tensor], staging: Staging | None = None) -> None:
         _begin(self)
         self._parts, self._result, self._staging = parts, result, staging
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # A signal handler may wait for the Work whose wait it has interrupted.
         if staging and staging.has_copies and staging.is_on_host:
             parts[-1]._deliver_by(self._deliver)
 
     def _deliver(self) -> None:
         """Runs before the group's next collective, so that the result is there after a barrier, without a wait()."""
-        with suppress(RuntimeError):  # Whoever waits gets here again, and raises it.
-            self._end()
+        if self._lock.acquire(timeout=_LOCKED):  # Its holder may be in a signal handler that waits for this thread.
+            try:
+                with suppress(RuntimeError):  # Whoever waits gets here again, and raises it.
+                    self._end()
+            finally:
+                self._lock.release()
 
     def _register(self) -> None:
         """Has torch's wait_tensor() wait for this, as compiled graphs call it."""
@@ -75,9 +88,16 @@ class Work(dist.Work):
             for tensor in self._result:
                 register_work(tensor, self)
 
-    def wait(self, timeout: timedelta | None = None) -> bool:
+    def boxed(self) -> Any:
+        """The Work as an operator's result, which may be all that holds it."""
+        boxed = dist.Work.boxed(self)
+        keep(self)
+        return boxed
+
+    def wait(self, timeout: timedelta | float | None = None) -> bool:
         """Returns True when the operation is done; raises its error, or Timeout, and then the operation goes on."""
         self._end(seconds_of(timeout))
+        self._comm = None
         for noted in self.ranges:
             noted.wait()
         if self._future is not None and all(tensor.is_cpu for tensor in self._result):
@@ -102,10 +122,10 @@ class Work(dist.Work):
 
     def _copy_back(self) -> None:
         with self._lock:
-            if self._staging is None:
+            if (staging := self._staging) is None:
                 _follow(self._copied)  # The first to wait has made them, maybe on another stream.
-            elif self._staging.has_copies:
-                self._staging.copy_back()
+            elif staging.has_copies:
+                staging.copy_back()
                 self._copied = _mark(self._result)
             self._staging = None
 
@@ -177,12 +197,13 @@ class Work(dist.Work):
 class InPlace(Work):
     """One operation of the core, with no copies that go back and no profiler: the least that a short call needs."""
 
-    _lock = threading.Lock()  # one for all: with nothing to copy, it is held only to make a future
+    _lock = threading.RLock()  # one for all: with nothing to copy, it is held only to make a future
 
-    def wait(self, timeout: timedelta | None = None) -> bool:
+    def wait(self, timeout: timedelta | float | None = None) -> bool:
         if timeout or not self._is_simple:  # C++ gives a timeout of 0 for none.
             return super().wait(timeout)
         self._parts[0].wait()
+        self._comm = None
         return True
 
 
@@ -193,5 +214,5 @@ class Done(Work):
     def __init__(self, result: list[torch.Tensor]) -> None:
         super().__init__((), result)
 
-    def wait(self, timeout: timedelta | None = None) -> bool:
+    def wait(self, timeout: timedelta | float | None = None) -> bool:
         return True

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from types import FrameType
 
 from torch.distributed import distributed_c10d as c10d
 
@@ -18,6 +19,26 @@ def torch_caller(depth: int) -> str:
     except ValueError:  # A thread of C++ has called.
         return ""
     return frame.f_code.co_name if frame.f_globals is _OF_TORCH else ""
+
+
+def _destroying_frame() -> FrameType | None:
+    frame = sys._getframe().f_back
+    while frame is not None and not (frame.f_globals is _OF_TORCH and frame.f_code.co_name == "destroy_process_group"):
+        frame = frame.f_back
+    return frame
+
+
+def called_by_destroy() -> bool:
+    """Whether this thread is in torch's destroy_process_group()."""
+    return _destroying_frame() is not None
+
+
+def destroy_interrupts_call() -> bool:
+    """Whether destroy_process_group() runs inside one of pycoll's calls, as it does in a signal handler."""
+    frame = _destroying_frame()
+    while frame is not None and not frame.f_globals.get("__name__", "").startswith("pycoll."):
+        frame = frame.f_back
+    return frame is not None
 
 
 def called_by_sharded_tensor() -> bool:

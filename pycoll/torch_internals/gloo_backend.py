@@ -28,7 +28,7 @@ class BackendView:
     def options(self) -> _Options:
         return _Options(self._group)
 
-    def _set_default_timeout(self, timeout: timedelta) -> None:
+    def _set_default_timeout(self, timeout: timedelta | float) -> None:
         self._group.set_timeout(timeout)
 
 

@@ -28,6 +28,13 @@ _HIDDEN = functools.reduce(operator.or_, [_C.DispatchKeySet(key) for key in _KEY
 graphs_await_tensors: Callable[[], bool] = _C._distributed_c10d._allow_inflight_collective_as_graph_input
 #: register_work(tensor, work) has torch's wait_tensor(tensor) wait for the work.
 register_work = _C._distributed_c10d._register_work
+#: increment_versions(tensors) tells autograd that they were written. It skips inference tensors.
+increment_versions = _C._increment_version
+
+
+def counts_writes() -> bool:
+    """Whether a copy that this thread makes now would increment a version. Below a mode or a subclass, none does."""
+    return not _C._dispatch_tls_is_dispatch_key_excluded(_C.DispatchKey.ADInplaceOrView)
 
 
 def has_mode() -> bool:

@@ -28,7 +28,7 @@ _MILLISECOND = timedelta(milliseconds=1)
 #: The fields of a call's options, by their names as arguments of an operator.
 _FIELDS = {"root_rank": "rootRank", "root_tensor": "rootTensor", "async_op": "asyncOp", "device_ids": "device_ids"}
 
-_lock = threading.Lock()
+_lock = threading.RLock()  # A signal handler may interrupt its holder.
 _libraries: list[torch.library.Library] = []  # The kernels last as long as their library.
 _boxed_ops: dict[tuple[int, float], Any] = {}
 _unboxed_ops: dict[int, dist.ReduceOp] = {}  # by the hash of the boxed one
@@ -109,12 +109,13 @@ def _kernel(name: str, keys: Any, *given: Any) -> Any:
     if "reduce_op" in values:
         options["reduceOp"] = _unbox(values.pop("reduce_op"))
     values.pop("sparse_indices", None)
-    work = unobserved(group._run_operator, name, [] if name == "barrier" else list(values.values()), options)
+    work = group._run_operator(name, [] if name == "barrier" else list(values.values()), options)
     if _caller.works is None:
         work = dist.ProcessGroup.barrier(_Holder(work), c10d.BarrierOptions())
     else:
         _caller.works.append(work)
-    return (given[0], work.boxed()) if len(operator._schema.returns) == 2 else work.boxed()
+    boxed = dist.Work.boxed(work)
+    return (given[0], boxed) if len(operator._schema.returns) == 2 else boxed
 
 
 class _Holder(dist.ProcessGroup):

@@ -257,6 +257,17 @@ def _registration() -> None:
     _require("PYCOLL" not in list(dist.Backend._plugins.keys()), "the backend affects Gloo's groups")
 
 
+def _lifetime() -> None:
+    from .frames import called_by_destroy
+    from .held_by_cpp import can_count
+
+    seen: list[bool] = []
+    with _mock_world(shutdown=lambda _: seen.append(called_by_destroy())):
+        pass
+    _require(seen == [True], "destroy_process_group() is not recognized")
+    _require(can_count(), "reference counts are not where they are expected")
+
+
 def _replace_gloo() -> None:
     from .replace_gloo import group_factory
 
@@ -275,6 +286,7 @@ PROBES: dict[str, Callable[[], None]] = {
     "dispatch modes": _modes,
     "c10d operators": _operators,
     "functional collectives": _functional,
+    "lifetime": _lifetime,
     "Gloo replacement": _replace_gloo,
     "clipping": _clipping,
     "GradScaler": _grad_scaler,

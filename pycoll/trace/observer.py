@@ -5,7 +5,6 @@ None of this may fail a job: where the system gives no socket, thread or file, l
 
 from __future__ import annotations
 
-import atexit
 import hmac
 import json
 import os
@@ -73,6 +72,7 @@ class Observer:
         self._lost: set[int] = set()  # ranks that this one has gone on without
         self._survived = 0  # the last moment at which it did
         self._exports = self._ended = self._exiting = False
+        self.ends_at_exit = False  # although the process is a child of multiprocessing
         self._prometheus: Any = None
         self._ending = Ending(settings, self._last_report)
         self._alarm, self._ringer = socket.socketpair()
@@ -364,6 +364,8 @@ class Observer:
 
     def _end_child(self) -> None:
         """multiprocessing keeps a child's exception to itself, and lets a forked one run nothing at exit."""
+        if self.ends_at_exit:
+            return
         if isinstance(error := sys.exc_info()[1], Exception):
             self._journal.error = headline(error)
         self.end(not self._journal.error)
@@ -391,9 +393,3 @@ def observer(settings: TraceSettings | None = None) -> Observer | None:
     except (OSError, Error) as error:
         log.info("init: this rank cannot be monitored while it runs: %s", error)
         return None
-
-
-@atexit.register  # before the world's handler is registered, so it runs after that
-def _finish_records() -> None:
-    if _observer.made:
-        _observer.made.finish_records()

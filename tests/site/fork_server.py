@@ -138,18 +138,21 @@ def run(words):
         exec(code, vars(main))
 
 
-def spare(names):
-    """Keeps modules from being taken apart at exit, which would make a fork copy all their pages."""
-    for name in names:
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(sys.modules.get(name)))
-        sys.modules[name] = None
+class Spared(list):
+    """Names of modules that are not taken apart at exit, which would make a fork copy all their pages."""
+
+    def __del__(self):
+        for name in self:
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(sys.modules.get(name)))
+            sys.modules[name] = None
 
 
 def main():
     listener, server = socket.socket(fileno=int(sys.argv[1])), sys.argv[2]
     sys.modules["__main__"].__name__ = "server"  # The proxy looks for the frames of a program.
     before, imported = set(sys.modules), []
-    atexit.register(spare, imported)  # What is registered first runs last.
+    # atexit drops its handlers in the order of their registration, and pycoll may leave only when its own is dropped.
+    atexit.register(lambda: atexit.register(id, Spared(imported)))
     for name in MODULES[server]:
         with contextlib.suppress(ModuleNotFoundError):
             importlib.import_module(name)

@@ -8,24 +8,30 @@ import pytest
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
 from support.torch_ranks import run  # noqa: E402
+from support.waiting import until  # noqa: E402
+
+from pycoll.comm.closing import closing  # noqa: E402
 
 
 @pytest.mark.parametrize("transport", ["shm", "tcp"])
-def test_destroying_a_group_completes_receives_whose_message_is_sent(transport, monkeypatch):
+def test_a_dropped_group_completes_receives_whose_message_is_sent(transport, monkeypatch):
     """The other receives form a cycle, and never get a message."""
     monkeypatch.setenv("PYCOLL_TRANSPORT", transport)
 
     def body(world):
         group, rank, x = dist.new_group(), world.rank(), torch.zeros(1 << 20)
-        unmatched = [dist.irecv(torch.zeros(1), source, group, tag=1) for source in ((rank + 1) % 3, None)]
+        for source in ((rank + 1) % 3, None):
+            dist.irecv(torch.zeros(1), source, group, tag=1)
         if rank == 0:
             dist.irecv(x, 1, group)
         if rank == 1:
             time.sleep(1.3)
             dist.send(x + 1, 0, group)
         dist.destroy_process_group(group)
+        del group
+        until(lambda: not closing)
         assert (x == (rank == 0)).all()
-        assert all(work.exception() for work in unmatched)
+        dist.barrier()
 
     run(3, body)
 

@@ -1,0 +1,73 @@
+"""Keeps the Python half of a Work or a process group alive for as long as torch's C++ holds the other half.
+
+pybind11 frees the Python half with its last reference in Python, and C++ then calls the base class's methods, which
+hang or raise. torch does not tell who holds an object, so its reference count is read from memory.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import os
+import threading
+import time
+from contextlib import suppress
+from typing import Any
+
+import torch.distributed as dist
+
+from ..errors import TransportError
+from ..threads import start_thread
+from . import warn_unsupported
+
+_PAUSE = 0.02  # seconds between two looks at what is kept
+
+_kept: dict[int, Any] = {}  # by id
+_watching: dict[int, threading.Lock] = {}  # by process; held while its thread runs
+
+
+def _references(thing: Any) -> int:
+    """pybind11 has the C++ object's address behind Python's header, and c10 has its count behind the vtable pointer."""
+    address = ctypes.c_size_t.from_address(id(thing) + object.__basicsize__).value
+    return ctypes.c_uint32.from_address(address + ctypes.sizeof(ctypes.c_void_p)).value
+
+
+@functools.cache
+def can_count() -> bool:
+    """Whether the count is where it is expected."""
+    for thing in (type("Work", (dist.Work,), {})(), type("Group", (dist.ProcessGroup,), {})(0, 1)):
+        alone, _boxed = _references(thing), thing.boxed()
+        if (alone, _references(thing)) != (1, 2):
+            return False
+    return True
+
+
+def keep(thing: dist.Work | dist.ProcessGroup) -> None:
+    """Holds it until no C++ does, which may be at once."""
+    if not can_count():
+        warn_unsupported("read reference counts", "keep each Work and process group for as long as C++ uses it")
+    elif _references(thing) == 1:
+        _kept.pop(id(thing), None)
+    else:
+        _kept[id(thing)] = thing
+        lock = _watching.setdefault(os.getpid(), threading.Lock())
+        if lock.acquire(blocking=False):
+            with suppress(TransportError):  # Without a thread, all is kept until the process ends.
+                start_thread("pycoll references", functools.partial(_watch, lock))
+
+
+def _watch(lock: threading.Lock) -> None:
+    while True:
+        time.sleep(_PAUSE)
+        for key in list(_kept):
+            _release(key)
+        lock.release()  # It is released first, so that whoever adds something now starts a thread or is seen here.
+        if not (_kept and lock.acquire(blocking=False)):
+            return
+
+
+def _release(key: int) -> None:
+    # It is taken out before it is counted, so that a concurrent keep() is never undone.
+    thing = _kept.pop(key, None)
+    if thing is not None and _references(thing) > 1:
+        _kept[key] = thing
