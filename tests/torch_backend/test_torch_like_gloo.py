@@ -11,7 +11,7 @@ import pytest
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
 from support.torch_ranks import run  # noqa: E402
-from support.waiting import until  # noqa: E402
+from support.waiting import Flags, until  # noqa: E402
 from torch.distributed import _functional_collectives as functional  # noqa: E402
 from torch.distributed import distributed_c10d as c10d  # noqa: E402
 
@@ -99,9 +99,13 @@ def test_a_posted_receive_outlives_its_source(backend, transport, monkeypatch):
 
 @pytest.mark.parametrize("victim", [0, 1])
 def test_a_monitored_barrier_notices_a_death_before_its_timeout(backend, victim):
+    passed = Flags()
+
     def body(group):
         dist.barrier()
+        passed.set(group.rank())
         if group.rank() == victim:
+            passed.wait(1 - victim)  # Over Gloo, an earlier exit can fail the other's barrier.
             os._exit(0)
         with pytest.raises(RuntimeError, match="monitoredBarrier"):
             group.monitored_barrier(timedelta(hours=1))
