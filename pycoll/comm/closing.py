@@ -24,13 +24,17 @@ os.register_at_fork(after_in_child=closing.clear)
 os.register_at_fork(after_in_child=unclosed.clear)
 
 
+def has_collectives(comm: Any) -> bool:
+    """Whether one may be queued or running."""
+    state = comm._trace.state()
+    return bool(state["queued"]) or any(kind < SEND for kind in state["under_way"][:: EVENT.itemsize])
+
+
 def await_collectives(comm: Any) -> None:
     """Waits until none is queued or running, which their own deadlines ensure. Messages may stay open."""
     quiet = 0  # A call is invisible for a moment between the queue and its start, so one look is not enough.
     while quiet < 2 and not comm._await_idle(_LOOK):
-        state = comm._trace.state()
-        kinds = state["under_way"][:: EVENT.itemsize]
-        quiet = 0 if state["queued"] or any(kind < SEND for kind in kinds) else quiet + 1
+        quiet = 0 if has_collectives(comm) else quiet + 1
 
 
 def close_soon(comm: Any) -> None:

@@ -48,6 +48,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
 
     _share = share  # The core calls it with what a collective has raised.
     _group_pid = 0  # of the process that made it, if it is a process group's
+    _follows_gloo = False
 
     def __init__(self, group: Group, mpi_handle: int = 0) -> None:
         settings = group.settings

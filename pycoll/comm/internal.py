@@ -19,6 +19,7 @@ def await_devices(comm: Communicator) -> None:
 def move_as_bytes(comm: Communicator) -> None:
     """From now on, calls that do not reduce compare lengths in bytes, and no element types. All ranks must call it."""
     comm._move_as_bytes()
+    comm._follows_gloo = True
 
 
 def disable_default_compression(comm: Communicator) -> None:

@@ -20,7 +20,7 @@ from ..messages.agreement import headline
 from ..messages.requests import announce
 from ..trace.journal import journal
 from ..trace.observer import observer
-from .closing import await_closed, close_soon, closing, unclosed
+from .closing import await_closed, close_soon, closing, has_collectives, unclosed
 
 #: Seconds that operations get at exit while no data move. Nobody here will look at them, but a peer may need them.
 _LAST_SECONDS = 10.0
@@ -82,7 +82,7 @@ def close_all(error: BaseException | None) -> tuple[bool, bool]:
             if error is not None:
                 announce(comm, error)
             failed |= comm.failed
-            if comm in destroyed:
+            if comm in destroyed or _has_only_gloo_messages(comm):
                 close_soon(comm)
             if comm not in closing:
                 comm.timeout = min(comm.timeout, _LAST_SECONDS if comm.failed or _await_idle(comm) else _MOMENT)
@@ -92,6 +92,11 @@ def close_all(error: BaseException | None) -> tuple[bool, bool]:
     await_closed(_LAST_SECONDS)
     tcp_link.linger()
     return healthy, failed
+
+
+def _has_only_gloo_messages(comm: Any) -> bool:
+    """Closing gives those up if no peer takes part, whereas waiting until it is idle would delay the exit."""
+    return comm._follows_gloo and not (comm.failed or comm._await_idle(_MOMENT) or has_collectives(comm))
 
 
 def _await_idle(comm: Any) -> bool:

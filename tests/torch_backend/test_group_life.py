@@ -126,6 +126,19 @@ def test_open_messages_hold_up_nobody_and_dropped_groups_free_everything(run):
     run(body)
 
 
+@pytest.mark.parametrize("backend", ["switch"])
+def test_the_exit_gives_up_a_receive_although_its_source_stays(run):
+    def body(comm):
+        if comm.rank == 0:
+            work = dist.irecv(torch.ones(1), 1)
+            lifetime.live.discard(comm)
+            lifetime._LAST_SECONDS = 1e4
+            lifetime.close_all(None)
+            assert "closed its communicator" in str(work.exception())
+
+    run(body)
+
+
 @pytest.mark.parametrize("backend", ["pycoll"])
 def test_a_send_completes_after_its_group_is_dropped(run):
     def body(comm):
