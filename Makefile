@@ -200,8 +200,8 @@ released-test: $(PY_TEST_NEEDS) ## each release's own examples, snippets and tes
 	cd tests && $(LOOPBACK_ONLY) ../.venv/bin/python -m released_programs $(RELEASED)
 
 DIFFERENTIAL ?=
-differential: $(OPENMPI)/build $(OPENMPI)/test ## 20,000 random torch.distributed programs over pycoll and Gloo
-	cd tests && OMP_NUM_THREADS=1 ../.venv/bin/python -m differential $(DIFFERENTIAL)
+differential: $(OPENMPI)/build $(OPENMPI)/test ## 30,000 random torch.distributed programs over pycoll and Gloo
+	cd tests && OMP_NUM_THREADS=1 $(LOOPBACK_ONLY) ../.venv/bin/python -m differential $(DIFFERENTIAL)
 
 APPS ?=
 apps-test: $(OPENMPI)/build .venv-apps/.stamps/setup .venv-oldest-torch/.stamps/setup ## unchanged scripts of Trainer, DeepSpeed, Ray and others, over Gloo and with pycoll in its place

@@ -53,7 +53,11 @@ class Program:
     sources: list[str]
 
     def __str__(self) -> str:
-        return "\n".join(f"  rank {r}:\n{textwrap.indent(text, '    ')}" for r, text in enumerate(self.sources) if text)
+        return listing(self.sources)
+
+
+def listing(sources: list[str]) -> str:
+    return "\n".join(f"  rank {rank}:\n{textwrap.indent(text, '    ')}" for rank, text in enumerate(sources) if text)
 
 
 def block(head: str, lines: list[str]) -> list[str]:

@@ -7,6 +7,7 @@ import multiprocessing
 import os
 import re
 import signal
+import sys
 import tempfile
 import time
 from multiprocessing.connection import wait
@@ -32,6 +33,30 @@ class Broken(NamedTuple):
 
 
 Result = list[dict] | Raised | Broken
+
+
+def end_with_parent() -> None:
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+def prepare_rank(backend: str, transport: str, folder: Path) -> None:
+    """Sets up a process that was just forked. Its errors go to the file `output` in the folder."""
+    end_with_parent()
+    gc.freeze()
+    os.dup2(os.open(folder / "output", os.O_WRONLY | os.O_APPEND), 2)
+    sys.stderr = sys.__stderr__  # pytest may have replaced it.
+    faulthandler.enable(2)
+    faulthandler.register(signal.SIGUSR1, 2)
+    os.environ.update(GLOO_SOCKET_IFNAME="lo", PYCOLL_INTERFACE="lo", PYCOLL_TRANSPORT=transport)
+    os.environ["XDG_CACHE_HOME"] = str(folder)  # Flight records are not to push the user's own out.
+    if backend == "gloo":
+        # Gloo's event loop spins on a lock if it preempts the thread that holds it. Batch threads do not preempt.
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    torch.set_num_threads(1)
+    torch.set_warn_always(True)  # Otherwise a warning would depend on the programs that ran before.
+    if backend == "switch":
+        os.environ["PYCOLL_REPLACE_GLOO"] = "1"
+        _pycoll_torch.register()  # `import torch` does this, but it ran before the variable was set.
 
 
 class Job:
@@ -112,22 +137,8 @@ class Job:
             raise RuntimeError(f"the start of {self.backend} {broken.how}:\n{broken.output}")
 
     def _serve(self, rank: int, pipe) -> None:
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-        gc.freeze()
-        os.dup2(os.open(self.output, os.O_WRONLY | os.O_APPEND), 2)
-        faulthandler.enable(2)
-        faulthandler.register(signal.SIGUSR1, 2)
-        os.environ.update(GLOO_SOCKET_IFNAME="lo", PYCOLL_INTERFACE="lo", PYCOLL_TRANSPORT=self.transport)
-        os.environ["XDG_CACHE_HOME"] = self.folder.name  # Flight records are not to push the user's own out.
-        if self.backend == "gloo":
-            # Gloo's event loop spins on a lock if it preempts the thread that holds it. Batch threads do not preempt.
-            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-        torch.set_num_threads(1)
-        torch.set_warn_always(True)  # Otherwise a warning would depend on the programs that ran before.
+        prepare_rank(self.backend, self.transport, Path(self.folder.name))
         store = dist.FileStore(f"{self.folder.name}/store", self.size)
-        if self.backend == "switch":
-            os.environ["PYCOLL_REPLACE_GLOO"] = "1"
-            _pycoll_torch.register()  # `import torch` does this, but it ran before the variable was set.
         backend = "pycoll" if self.backend == "pycoll" else "gloo"
         dist.init_process_group(backend, store=store, rank=rank, world_size=self.size, timeout=LONG)
         if hasattr(dist.group.WORLD, "communicator") == (self.backend == "gloo"):

@@ -12,7 +12,11 @@ pytest.importorskip("torch", minversion="2.13")  # The programs use this version
 
 from differential.compare import compare
 from differential.differences import Difference
-from differential.draw import draw_program
+from differential.draw import draw_program, setting_of
+from differential.events import compare as event_compare
+from differential.events import draw as event_draw
+from differential.events import ranks as event_ranks
+from differential.events import script
 from differential.operands import Dice, Operands
 from differential.program import Part, Program, Step
 from differential.ranks import Job
@@ -27,17 +31,37 @@ def test_each_difference_is_documented():
     assert [difference.phrase for difference in Difference if difference.phrase not in page] == []
 
 
-def test_a_seed_draws_the_same_programs_again():
-    first, again, other = ([draw_program(seed, index).sources for index in range(30)] for seed in (1, 1, 2))
+@pytest.mark.parametrize("draw", [draw_program, event_draw.draw_program], ids=["calls", "events"])
+def test_a_seed_draws_the_same_programs_again(draw):
+    first, again, other = ([draw(seed, index).sources for index in range(30)] for seed in (1, 1, 2))
     assert first == again != other
 
 
+def assert_agreement(count: int, *arguments: str) -> None:
+    command = [sys.executable, "-m", "differential", "--hang", str(SECONDS), *arguments]
+    done = subprocess.run(command, cwd=TESTS, timeout=500, stdout=subprocess.PIPE, text=True)
+    assert done.returncode == 0, done.stdout
+    assert f"{count} programs, 0 with differences" in done.stdout
+
+
 @pytest.mark.slow
-def test_drawn_programs_agree_with_gloo(capfd):
-    command = [sys.executable, "-m", "differential", "--count", "300", "--seed", "1", "--hang", str(SECONDS)]
-    done = subprocess.run(command, cwd=TESTS, timeout=500)
-    assert done.returncode == 0
-    assert "300 programs, 0 with differences" in capfd.readouterr().out
+def test_drawn_programs_agree_with_gloo():
+    assert_agreement(300, "--count", "300", "--events", "0", "--seed", "1")
+
+
+@pytest.mark.slow
+def test_each_kind_of_event_agrees_with_gloo():
+    missing = {(scene.__name__, backend) for scene in event_draw.SCENES for backend in ("pycoll", "switch")}
+    missing |= {(ending.__name__, "switch") for ending in event_draw.ENDINGS}  # These are too slow to run twice.
+    names = []
+    for index in range(100_000):
+        program = event_draw.draw_program(1, index)
+        if found := missing & {(scene, setting_of(index).backend) for scene in program.scenes}:
+            names.append(program.name)
+            if not (missing := missing - found):
+                break
+    assert not missing
+    assert_agreement(len(names), "--replay", *names)
 
 
 @pytest.fixture(scope="module")
@@ -89,3 +113,32 @@ def test_the_reference_judges_where_gloo_refuses(jobs):
     program, refusal = a_sum("plain"), Raised("Invalid scalar type")
     assert compare(program, refusal, run(jobs[1], program)).faults == []
     assert "the reference has" in compare(program, refusal, run(jobs[1], program, "x.data[5] += 1")).faults[0]
+
+
+@pytest.fixture(scope="module")
+def run_events():
+    def run(last_lines: str, seconds: float = SECONDS):
+        program = script.Program("planted", [], ["note('turn', 1)", f"note('turn', 1)\n{last_lines}"], None)
+        job.submit(program)
+        return job.result(program, seconds)
+
+    with closing(event_ranks.Job("switch", 2, "shm")) as job:
+        yield run
+
+
+@pytest.mark.parametrize(
+    ("planted", "fault"),
+    [
+        ("note('turn', 2)", "turn, rank 1: Gloo has 1, pycoll 2"),
+        ("note('lost_peer.between survivors 1', attempt(lambda: torch.ones(-1)))", "pycoll raises a RuntimeError"),
+        ("torch.ones(40 << 20)", "growth of the peak memory"),
+        ("1 / 0", "pycoll raises ZeroDivisionError"),
+        ("os._exit(4)", "pycoll ends with code 4"),
+        ("hear(0)", "pycoll hangs on ranks"),
+    ],
+)
+def test_a_planted_fault_among_events_is_caught(run_events, planted, fault):
+    wanted = run_events("")
+    assert event_compare.compare("switch", wanted, run_events("")).faults == []
+    came = run_events(planted, seconds=0.2 if "hangs" in fault else SECONDS)
+    assert fault in "\n".join(event_compare.compare("switch", wanted, came).faults)
