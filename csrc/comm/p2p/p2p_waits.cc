@@ -147,7 +147,9 @@ bool PointToPoint::cancel_for_lost_peer(const Operation& first, int rank) {
   Peers& peers = transport_.peers();
   if (rank == kAnySource || peers.failed()) return false;
   const bool has_left = peers.has_closed(rank);
-  const bool cancels_all = follows_gloo_ && !peers.in_collective() && (has_left || peers.life(rank) == Life::gone);
+  // A peer that is only silent or stopped could still write to a cancelled receive's buffer.
+  const bool cancels_all = follows_gloo_ && !peers.in_collective() &&
+                           (has_left || (peers.life(rank) != Life::silent && !peers.stopped(rank)));
   if (!cancels_all && !(has_left && is_unattended(first, looked_))) return false;
   const uint64_t before = ended_;
   for (Operation& operation : operations_)
