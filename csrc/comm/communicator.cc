@@ -83,13 +83,20 @@ void Communicator::run(Call& call) {
 }
 
 void Communicator::await(Work& work) {
+  std::exception_ptr interruption;
   try {
     work.wait(Work::kForever);  // the operation has a deadline of its own
   } catch (...) {
-    // Interrupted: the arrays are the caller's again once this returns, so the operation has to end first.
+    interruption = std::current_exception();
+  }
+  if (interruption) {
+    // The arrays are the caller's again once this returns, so the operation has to end first. In a signal handler it
+    // may be queued behind the call that the handler has interrupted.
     abort("was interrupted");
+    while (!work.ended() && InlineCall::yield_from_handler()) {
+    }
     work.wait_to_end();
-    throw;
+    std::rethrow_exception(interruption);
   }
   if (const auto failed = work.exception()) std::rethrow_exception(failed);
 }

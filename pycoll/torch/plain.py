@@ -23,7 +23,7 @@ from .dispatch import Dispatching
 from .profile import watched
 from .reduce_op import name_of
 from .staging import lies_ready, split
-from .work import Done, InPlace, Work
+from .work import Done, InPlace, InPlaceMessage, Work
 
 _new, _begin = InPlace.__new__, c10d.Work.__init__
 _NO_TIMEOUT = c10d.AllreduceOptions().timeout
@@ -68,7 +68,10 @@ class PlainCalls(Dispatching):
         if begun is None:
             return None
         if not blocking:
-            return self._started(begun, [x if out is None else out])
+            work = _new(InPlaceMessage)
+            _begin(work)
+            work._part, work._tensor, work._comm = begun, x if out is None else out, self._comm
+            return self._noted(work)
         if begun is not True:
             begun.wait()
         return DROPPED
@@ -77,6 +80,9 @@ class PlainCalls(Dispatching):
         work = _new(InPlace)  # To call the class would take a tenth of a short operation.
         _begin(work)
         work._parts, work._result, work._comm = (begun,), result, self._comm
+        return self._noted(work)
+
+    def _noted(self, work: Work) -> Work:
         if self._coalesced is not None:
             self._coalesced.append(work)
         if graphs_await_tensors():

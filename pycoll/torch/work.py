@@ -208,6 +208,23 @@ class InPlace(Work):
 
 
 @on_methods(not_traced)
+class InPlaceMessage(InPlace):
+    """Programs post thousands at once. Without a dict, tuple or list, each is one object for the garbage collector."""
+
+    __slots__ = ("_comm", "_part", "_tensor")
+    _part: _core.Work
+    _tensor: torch.Tensor
+
+    @property
+    def _parts(self) -> Sequence[_core.Work]:  # type: ignore[override]
+        return (self._part,)
+
+    @property
+    def _result(self) -> list[torch.Tensor]:  # type: ignore[override]
+        return [self._tensor]
+
+
+@on_methods(not_traced)
 class Done(Work):
     """An operation that ended before its call returned."""
 

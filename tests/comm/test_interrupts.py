@@ -99,6 +99,29 @@ def test_a_signal_handler_may_use_the_communicator_that_it_interrupts(use, trans
         assert rank.code == 0, rank.output
 
 
+def test_ctrl_c_ends_a_handler_that_waits_behind_the_interrupted_call():
+    ended = Flags()
+
+    def body(comm):
+        def send_signals():
+            until(lambda: has_pending(comm))
+            os.kill(os.getpid(), signal.SIGUSR1)
+            until(lambda: comm._trace.state()["queued"])
+            os.kill(os.getpid(), signal.SIGINT)
+
+        if comm.rank == 0:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+            signal.signal(signal.SIGUSR1, lambda *_: comm.barrier())
+            threading.Thread(target=send_signals).start()
+            with pytest.raises(KeyboardInterrupt):
+                comm.allreduce(np.ones(3))
+            ended.set(0)
+        ended.wait(0)
+
+    for rank in run_forked(2, body, op_timeout=NEVER):
+        assert rank.code == 0, rank.output
+
+
 @pytest.mark.mpi
 @pytest.mark.skipif(not available("shm"), reason="no mpirun here")
 def test_a_fork_of_a_rank_is_not_a_rank():

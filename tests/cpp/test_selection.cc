@@ -30,17 +30,17 @@ using enum Algo;
 const Collective kCollectives[] = {
     {Kind::allreduce,
      {ring, tree, doubling, halving, circulant, pairwise, hierarchical},
-     0xe9ad08514c0dd633,
+     0x431cbe33412e21c3,
      0x1850d24d553fb763,
      0x21d55bb949dbb6f9},
-    {Kind::reduce_scatter, {ring, circulant, pairwise}, 0xabd4ca3e7b27e1c7, 0x5909424abf4379f1, 0xcc95e4de6f7e0bdc},
-    {Kind::allgather, {ring, circulant, pairwise}, 0x7b01670c495e9a67, 0x492a6434ab7e194c, 0xdd846ff17e445bbf},
-    {Kind::broadcast, {tree}, 0x6a5163fa08c68b83, 0xbbe43b86e4beed40, 0x59ef1c4df62bdd27},
-    {Kind::reduce, {tree}, 0x5b02f7d8426f9d93, 0x7e62777e75a6c915, 0x5178c6ac008a50a5},
-    {Kind::gather, {tree, pairwise}, 0xe013342fd4831fe7, 0x361d51fbe2eb122c, 0x86197e97a6823629},
-    {Kind::scatter, {tree, pairwise}, 0x5737b0feb1422ea3, 0xd88b66376052d6eb, 0x3da3924b9a72856e},
-    {Kind::alltoall, {pairwise}, 0x37b0f7ec4ce2c603, 0x5737685d4f0490e1, 0x1654dcd544e3b843},
-    {Kind::barrier, {dissemination}, 0xfd57b17682484403, 0x47070056669cc6db, 0xee314e07fcc7dda3},
+    {Kind::reduce_scatter, {ring, circulant, pairwise}, 0xd0ef9bf9f3b4a6c7, 0x5909424abf4379f1, 0xcc95e4de6f7e0bdc},
+    {Kind::allgather, {ring, circulant, pairwise}, 0x73c48294af5539a7, 0x492a6434ab7e194c, 0xdd846ff17e445bbf},
+    {Kind::broadcast, {tree}, 0x1d498002aa903bc3, 0xbbe43b86e4beed40, 0x59ef1c4df62bdd27},
+    {Kind::reduce, {tree}, 0x6567c366333d6823, 0x7e62777e75a6c915, 0x5178c6ac008a50a5},
+    {Kind::gather, {tree, pairwise}, 0xb60ffc6e5a87ec27, 0x361d51fbe2eb122c, 0x86197e97a6823629},
+    {Kind::scatter, {tree, pairwise}, 0x73b9cd3d48d5bee3, 0xd88b66376052d6eb, 0x3da3924b9a72856e},
+    {Kind::alltoall, {pairwise}, 0x32fee1c0163113c3, 0x5737685d4f0490e1, 0x1654dcd544e3b843},
+    {Kind::barrier, {dissemination}, 0x32c8fdb9002abc03, 0x47070056669cc6db, 0xee314e07fcc7dda3},
 };
 
 bool has_chunks(Kind kind) {

@@ -168,6 +168,23 @@ def the_timeout_starts_when_somebody_waits():
 
 
 @case
+def closing_delivers_what_has_a_receive_and_gives_up_the_rest():
+    """Rank 2 holds up the sum until the others have been closing for a while. Their sends wait for that sum."""
+    own, x, y = comm.dup(), np.ones(40 * MIB, np.uint8), np.zeros(40 * MIB, np.uint8)
+    time.sleep(1.3 * (RANK == 2))
+    works = [own.allreduce(x, wait=False)]
+    if RANK < 2:
+        works += [own.recv(y, 1 - RANK, wait=False), own.send(x, 1 - RANK, wait=False)]
+        unwanted = own.send(x, 1 - RANK, tag=1, wait=False)
+    own.close()
+    for work in works:
+        work.wait()
+    if RANK < 2:
+        assert (y[::4099] == SIZE).all()
+        assert isinstance(unwanted.exception(), pycoll.Error) and not isinstance(unwanted.exception(), pycoll.Timeout)
+
+
+@case
 def a_listening_thread_keeps_back_pressure():
     own, x = comm.dup(), np.ones(4 * MIB, np.uint8)
     if RANK == 1:

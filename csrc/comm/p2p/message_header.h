@@ -17,7 +17,7 @@ struct MessageHeader {
     clear_to_send,    // that payload
     blocked,          // The sender waits for this request.
     credit,           // the total cost of the messages that no longer take the receiver's memory
-    closing,          // The sender starts no more messages.
+    closing,          // The sender starts no more operations, and has seen so many of the receiver's messages.
   };
 
   uint32_t magic = 0x50434f4c;  // "PCOL"

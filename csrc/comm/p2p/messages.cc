@@ -57,7 +57,7 @@ void Communicator::start_message(const Call& call, std::shared_ptr<Work> work) {
     work->finish(error);
   });
   try {
-    p2p_.start(staged->on_host(), deadline, on_host);
+    p2p_.start(staged->on_host(), deadline, on_host, work);
   } catch (...) {
     fail();  // the peer may have a part of it
   }

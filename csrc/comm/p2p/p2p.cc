@@ -22,7 +22,8 @@ PointToPoint::PointToPoint(Transport& transport, const double& patience, trace::
       window_(window_of(transport)),
       peers_(size_t(transport.size())) {}
 
-void PointToPoint::start(const Call& call, Deadline deadline, std::shared_ptr<Work> work) {
+void PointToPoint::start(const Call& call, Deadline deadline, std::shared_ptr<Work> work,
+                         std::shared_ptr<Work> awaited) {
   Operation& operation = operations_.emplace_back(Operation{{},
                                                             {},
                                                             deadline,
@@ -36,6 +37,7 @@ void PointToPoint::start(const Call& call, Deadline deadline, std::shared_ptr<Wo
                                                             call.owner,
                                                             ++started_});
   operation.place = std::prev(operations_.end());
+  operation.awaited = awaited;
   if (post_error_ && !operation.work) std::rethrow_exception(post_error_);
   if (post_error_) return;
   try {
@@ -72,7 +74,7 @@ void PointToPoint::progress() {
     const int rank = active_[i];
     Peer& peer = peer_of(rank);
     // Ranks that close while their sends fill each other's buffers have to read them.
-    while ((peer.listeners || (has_announced_closing_ && !peer.sending.empty())) && peek(rank)) take_header(rank);
+    while ((peer.listeners || (peer.own_closing && !peer.sending.empty())) && peek(rank)) take_header(rank);
     if (!peer.blocked.empty()) clear_if_stuck(rank);
     advance_sends(rank);
     peer.is_active = peer.listeners || !peer.sending.empty() || !peer.notices.empty() || !peer.blocked.empty();

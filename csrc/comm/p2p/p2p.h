@@ -9,6 +9,7 @@
 #include <list>
 #include <map>
 #include <memory>
+#include <optional>
 #include <thread>
 #include <tuple>
 #include <utility>
@@ -28,7 +29,8 @@ class PointToPoint {
   PointToPoint(Transport& transport, const double& patience, trace::Trace& trace);
 
   // Starts a send, recv or sendrecv. `work` is finished by poll(); null: the caller completes it with finish().
-  void start(const Call& call, Deadline deadline, std::shared_ptr<Work> work);
+  // `awaited` is the Work that the program waits for, if that is another one.
+  void start(const Call& call, Deadline deadline, std::shared_ptr<Work> work, std::shared_ptr<Work> awaited = nullptr);
   // Whether a send or recv would be done at once. For a message that has not come it looks for a few microseconds.
   bool is_ready(const Call& call);
   // Waits for the last one started, which had no Work; raises its error. The transport calls poll() meanwhile.
@@ -103,12 +105,16 @@ class PointToPoint {
     std::weak_ptr<void> owner;  // of its buffers
     uint64_t number;
     std::list<Operation>::iterator place = {};
+    std::weak_ptr<Work> awaited = {};
     bool is_timed = false;  // Its deadline has started.
     // It has ended, although the transport still has tickets for it. `kept` then keeps its buffers alive.
     bool is_abandoned = false;
     std::shared_ptr<void> kept = nullptr;
 
-    Ticks blocked() const { return work ? work->blocked() : started; }
+    Ticks blocked() const {
+      if (const auto outer = awaited.lock()) return outer->blocked();
+      return work ? work->blocked() : started;
+    }
     bool is_open() const { return sending.is_open() || receiving.is_open(); }
   };
   struct Notice {
@@ -134,7 +140,8 @@ class PointToPoint {
     std::list<Notice> notices;                 // in the transport
     bool ignores_credit = false;               // for sends that are awaited, until the peer answers
     bool is_active = false;
-    double closing_since = 0;  // when it said that it starts no more messages
+    // Set once a rank starts no more operations: how many of the other's messages it has seen.
+    std::optional<uint64_t> its_closing, own_closing;
     // When it was last looked whether the peer's process is stopped, and since when it is; 0: it runs.
     double looked = 0, stopped = 0;
   };
@@ -223,7 +230,6 @@ class PointToPoint {
   std::atomic<uint64_t> finished_{0}, refused_{0};
   std::atomic<double> closing_since_{0};
   std::atomic<bool> has_several_threads_{false};
-  bool has_announced_closing_ = false;
   uint64_t wire_bytes_ = 0;
 };
 

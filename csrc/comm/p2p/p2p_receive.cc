@@ -148,7 +148,7 @@ void PointToPoint::take_header(int rank) {
       return;
     case Frame::blocked: peer.blocked.push_back(sent.detail); return activate(rank);
     case Frame::credit: peer.ignores_credit = false; return take_credit(rank, sent.detail);
-    case Frame::closing: peer.closing_since = Deadline::now();
+    case Frame::closing: peer.its_closing = sent.detail;
   }
 }
 

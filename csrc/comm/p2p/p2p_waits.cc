@@ -25,6 +25,7 @@ void PointToPoint::look_around() {
   if (now - looked_ < std::max(kLookEvery, kLookPerOperation * double(operations_.size()))) return;
   looked_ = now;
   const Deadline renewed = Deadline::after(patience_);
+  if (closing_since_ != 0 && trace_.queued > 0) closing_since_ = now;  // A message may still wait for a collective.
   const bool is_closing = closing_since_ != 0 && now - closing_since_ > kClosing;
   if (is_closing) announce_closing();
   // Each peer is looked at once, for an operation that somebody waits for if there is one.
@@ -112,8 +113,7 @@ void PointToPoint::look_at_closing(Operation& operation, Direction& d, double no
   if (d.state == Direction::State::queued) {
     is_in_vain = is_impatient || !may_still_send(d.peer);
   } else if (d.state == Direction::State::requested) {
-    const double since = peer_of(d.peer).closing_since;
-    is_in_vain = is_impatient || (since != 0 && now - since > kClosing);
+    is_in_vain = is_impatient || peer_of(d.peer).its_closing >= d.sequence;
   } else if (&d == &operation.sending) {
     is_in_vain = is_impatient && !d.is_cleared && !d.passage && now - closing_since_ > kClosingSends;
   }
@@ -125,19 +125,22 @@ void PointToPoint::look_at_closing(Operation& operation, Direction& d, double no
 }
 
 // Without this notice, closing ranks with messages for each other would wait until their timeout.
+// It is repeated for requests that come later, so that a sender knows when it has been seen and not cleared.
 void PointToPoint::announce_closing() {
-  if (std::exchange(has_announced_closing_, true)) return;
-  for (int rank = 0; rank < transport_.size(); ++rank)
-    if (rank != transport_.rank() && !transport_.peers().has_closed(rank))
-      notify(rank, MessageHeader::Frame::closing, {});
+  for (int rank = 0; rank < transport_.size(); ++rank) {
+    if (rank == transport_.rank() || transport_.peers().has_closed(rank)) continue;
+    Peer& peer = peer_of(rank);
+    while (peek(rank)) take_header(rank);
+    if (std::exchange(peer.own_closing, peer.heard) != peer.heard)
+      notify(rank, MessageHeader::Frame::closing, {.detail = peer.heard});
+  }
 }
 
 // A single source that has left counts as sending, because its last message may still be in transit.
 bool PointToPoint::may_still_send(int source) {
-  if (source != kAnySource) return peer_of(source).closing_since == 0;
+  if (source != kAnySource) return !peer_of(source).its_closing;
   for (int rank = 0; rank < transport_.size(); ++rank)
-    if (rank != transport_.rank() && peer_of(rank).closing_since == 0 && !transport_.peers().has_closed(rank))
-      return true;
+    if (rank != transport_.rank() && !peer_of(rank).its_closing && !transport_.peers().has_closed(rank)) return true;
   return false;
 }
 
