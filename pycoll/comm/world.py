@@ -98,8 +98,8 @@ def init(
 
     Detects how the process was started: by an MPI launcher (mpirun, srun), by torchrun, `pycoll run`, Slurm, Kubernetes
     or torch.multiprocessing (docs/launching.md), or alone (one rank). If torch.distributed already has a default group,
-    its ranks are the world. If that group is made anew, the next call is collective again, and returns a new
-    communicator if the ranks have changed. The former one stays open for those who hold it.
+    its ranks are the world. If a pycoll group with other ranks replaces it, the next call is collective again, and
+    returns a new communicator. The former one stays open for those who hold it.
 
     timeout: deadline of every operation in seconds (PYCOLL_TIMEOUT, or else 300, or the default group's if that is
     longer). transport: "shm", "mpi", "tcp" or "auto" (shared memory on one node; between nodes MPI if that started the
@@ -136,7 +136,7 @@ def torchs_world() -> Iterator[Communicator]:
     world = init()
     with _world_lock:
         group, origin = launcher.default_group(), _origin_of(world)
-        fits = group is not None and world.size in (1, group.size())
+        fits = origin and group is not None and (origin.group or world.size in (1, group.size()))
         if origin and fits and not (origin.follows(group) and origin.is_compared):
             world = _renew(world, origin, group)
             origin = _origin_of(world)
@@ -228,10 +228,9 @@ def _default_timeout(group: Any) -> float:
 
 def _keep_up(world: Communicator, origin: _Origin, group: Any, timeout: float | None) -> Communicator:
     """The world for the present default group. timeout: init()'s argument."""
-    if origin.group and group is not None and not origin.follows(group):
-        theirs = _members_of(group)
-        # Where all ranks can see that nothing has changed, one of them may still call init() alone.
-        if isinstance(theirs, Communicator) and _processes(theirs) == _processes(world):
+    # One rank may call init() alone unless all can see that the ranks have changed. Another backend does not show that.
+    if origin.group and isinstance(theirs := _members_of(group), Communicator) and not origin.follows(group):
+        if _processes(theirs) == _processes(world):
             origin.follow(group, is_compared=False)
         else:
             world = _renew(world, origin, group)

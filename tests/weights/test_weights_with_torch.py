@@ -48,9 +48,9 @@ def test_a_world_that_is_made_anew(backend, tmp_path):
             if number not in order:
                 continue
             make_world(backend, tmp_path / str(step), order, number)
-            if step == 2 and number == 0 and backend == "pycoll":
+            if step == 2 and number == 0:
                 assert pycoll.init() is before
-            if step % 2:
+            if step % 2 and backend == "pycoll":
                 assert pycoll.init().allgather_object(number) == list(order)
             if number == order[0]:
                 x[0] = 10 * step + number
