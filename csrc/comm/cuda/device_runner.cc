@@ -71,6 +71,7 @@ void DeviceRunner::run_on_node(const Call& call, const Plan& plan, Deadline dead
 
 // A device's input cannot travel with the handshake, so it follows. The sum has the host's order.
 void DeviceRunner::run_one_shot(const Call& call, Deadline deadline) {
+  if (call.kind == Kind::barrier) return;
   if (!reduces(call.kind)) {
     algo::SelectionInput input = selection_input_of(call, planning());
     input.asked = rooted(call.kind) ? Algo::tree : Algo::pairwise;
