@@ -164,7 +164,7 @@ def test_a_false_belief_stands_at_the_top_and_later_steps_run(tmp_path, monkeypa
 
 
 def test_the_kernels_are_compiled_for_the_architectures_of_wheels():
-    assert set(re.findall(r"\bsm_\d+", (ROOT / "cmake" / "PycollCuda.cmake").read_text())) == set(kernels.CODES)
+    assert set(re.findall(r"\bsm_\d\d+", (ROOT / "cmake" / "PycollCuda.cmake").read_text())) == set(kernels.CODES)
 
 
 ON_A_GPU = """

@@ -3,6 +3,8 @@
 import contextlib
 import ctypes
 import os
+import subprocess
+import sys
 import threading
 import weakref
 from functools import partial
@@ -200,6 +202,13 @@ def test_wait_releases_arrays_unless_their_memory_could_be_reused_too_early():
 
 
 def test_threads_that_only_look_or_let_go_make_no_context_on_device_0():
+    """In a new interpreter, because a fork of this one would inherit what earlier tests have left on device 0."""
+    env = os.environ | cuda_stand_in.environment({})
+    done = subprocess.run([sys.executable, __file__], env=env, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+
+
+def look_and_let_go():
     def body(comm):
         group = [comm.dup()]
         x = full(1, Stream())
@@ -285,3 +294,7 @@ def test_more_ranks_than_a_kernel_meets_send_messages():
             comm.allreduce(full(1, count=100), algo="direct")
 
     on_ranks(body, 65, devices=1)
+
+
+if __name__ == "__main__":
+    look_and_let_go()
