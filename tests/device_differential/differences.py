@@ -1,4 +1,4 @@
-"""Compares what a rank saw on the host and on a device. Two functions list the intended differences."""
+"""Compares what a rank saw on the host and on a device. Three functions list the intended differences."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ WORDING = r" on a CUDA device| \(make it with .*?\)(?= \(on|$)"
 COUNTS = ("report of sent", "report of kept")
 
 
-def intended(call: Call, what: str, host: Any, device: Any) -> bool:
+def intended(call: Call, what: str, host: Any, device: Any, *, sent_dense: bool) -> bool:
     codec = call.arguments.get("codec")
     # A mismatch names where each rank's arrays are, and advice names the functions of their library.
     if what == "error":
@@ -26,7 +26,11 @@ def intended(call: Call, what: str, host: Any, device: Any) -> bool:
     if what.endswith("_seconds") or what == "report of wire_bytes":
         return True
     # The host sends a chunk dense where that is shorter, and then counts all its elements.
-    if what in COUNTS and call.method != "allreduce" and isinstance(codec, (pycoll.TopK, pycoll.RandomK)):
+    if (
+        what in COUNTS
+        and isinstance(codec, (pycoll.TopK, pycoll.RandomK))
+        and (sent_dense or call.method != "allreduce")
+    ):
         return True
     # The host does not wait to learn how many entries a device has selected (docs/codecs.md).
     if what in COUNTS and isinstance(codec, (pycoll.TopK, pycoll.TileTopK)):
@@ -34,6 +38,15 @@ def intended(call: Call, what: str, host: Any, device: Any) -> bool:
     if what == "report of dense_payloads":
         return bool(device == 0)
     return False
+
+
+def is_rounded_otherwise(call: Call, host: np.ndarray, device: np.ndarray) -> bool:
+    """PowerSGD's products are NumPy's on the host and torch's on a device (docs/gpu.md). The arrays have bytes."""
+    if not isinstance(call.arguments.get("codec"), pycoll.PowerSGD) or host.size != device.size or host.size % 4:
+        return False
+    unequal = host.view(np.uint32) != device.view(np.uint32)
+    wanted, got = (x.view(np.float32)[unequal].astype(np.float64) for x in (host, device))
+    return bool(np.abs(wanted - got).max() <= 1e-4 * max(1, np.abs(wanted).max()))
 
 
 def is_refused_on_purpose(call: Call, library: str, error: str) -> bool:
@@ -49,12 +62,16 @@ def differences(program: Program, host: Record, device: Record) -> Iterator[str]
         if is_refused_on_purpose(call, program.library, device.get((step, number, "error"), "")):
             continue
         where = f"step {step}, call {number}, {what}"
+        dense = bool(host.get((step, number, "report of dense_payloads")))
         if isinstance(wanted, np.ndarray) and isinstance(got, np.ndarray):
             if not np.array_equal(wanted, got):
                 is_float32 = what == "bytes of the residual" and call.feedback != "bf16"
                 dtype = "float32" if is_float32 else "bfloat16" if what == "bytes of the residual" else call.dtype
-                yield f"{where}: {_first_difference(wanted, got, dtype_of(dtype))}"
-        elif wanted is None or got is None or (wanted != got and not intended(call, what, wanted, got)):
+                if not is_rounded_otherwise(call, wanted, got):
+                    yield f"{where}: {_first_difference(wanted, got, dtype_of(dtype))}"
+        elif (
+            wanted is None or got is None or not (wanted == got or intended(call, what, wanted, got, sent_dense=dense))
+        ):
             yield f"{where}: the host has {wanted!r:.300}, the device {got!r:.300}"
 
 

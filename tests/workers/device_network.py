@@ -49,6 +49,8 @@ def codecs_use_the_fused_kernels():
 def top_k_copies_its_selection_once():
     calls = second_call(ENCODED, codec=TopK(0.01, exact=True, values="fp16"))
     assert (calls["cudaLaunchKernel"], calls["cudaMemcpyAsync"]) == (4, 1), calls
+    calls = second_call(ENCODED, codec=TopK(0.01))
+    assert (calls["cudaLaunchKernel"], calls["cudaMemsetAsync"]) == (4, 2), calls
 
 
 @case

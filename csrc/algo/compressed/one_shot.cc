@@ -48,7 +48,8 @@ void add_payloads(const Inputs& payloads, ConstBytes own, Buffer out, const Comp
   if (properties.selects_globally && out.device.is_host()) {
     codec::WireHeader header;
     std::memcpy(&header, own.data(), sizeof header);
-    if (codec::CodecId(header.codec) == codec::CodecId::identity) return;
+    report.dense_payloads = codec::CodecId(header.codec) == codec::CodecId::identity;
+    if (report.dense_payloads) return;
     report.sent = header.parameter;
   } else {
     report.sent = how.codec.entries(out.count);
