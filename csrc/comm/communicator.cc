@@ -15,12 +15,13 @@ void Communicator::refuse(const std::string& sentence) {
   enqueue(std::move(call), std::make_shared<Work>());
 }
 
-// Whether running the call takes less time than handing it to the engine's thread. That holds only in shared memory,
-// where ranks see each other arrive and post messages without a system call.
+// Whether running the call takes less time than handing it to the engine's thread. For a collective that holds only in
+// shared memory, where ranks see each other arrive. A message is also posted to a socket sooner than a thread is woken.
 bool Communicator::is_short(const Call& call) const {
   constexpr size_t kShort = 64 << 10;
-  return world_ == node_ && world_->shared() && call.kind != Kind::none && call.device.is_host() &&
-         call.pieces_in.empty() && !call.compression.codec && std::max(call.in.bytes(), call.out.bytes()) <= kShort;
+  const bool is_cheap = point_to_point(call.kind) ? world_->wakeup() != nullptr : world_ == node_ && world_->shared();
+  return is_cheap && call.kind != Kind::none && call.device.is_host() && call.pieces_in.empty() &&
+         !call.compression.codec && std::max(call.in.bytes(), call.out.bytes()) <= kShort;
 }
 
 // If the thread cannot be started, the peers would wait for this call in vain, so the group fails.
@@ -119,14 +120,17 @@ std::shared_ptr<Work> Communicator::submit(Call call, std::shared_ptr<void> kept
 
 void Communicator::run_queued(Call& call, const std::shared_ptr<Work>& work) {
   --trace_->queued;
+  std::exception_ptr error;
   try {
     if (point_to_point(call.kind)) return start_message(call, work);
     trace_->asynchronous = trace_->begun() + 1;
     execute(call, on_host_.repeats(call), work.get());
-    work->finish(nullptr);
   } catch (...) {
-    work->finish(std::current_exception());
+    error = std::current_exception();
   }
+  // A device's arrays must be freed by the caller's thread: here, the handle of its per-thread stream names another.
+  call.ordering.reset();
+  work->finish(error);
 }
 
 inline void Communicator::collective(Call& call, bool repeats, Deadline deadline, const Work* work) {

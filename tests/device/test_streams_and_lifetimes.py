@@ -164,6 +164,22 @@ def test_a_feedback_follows_the_stream_that_filled_it_and_then_the_current_one()
     on_ranks(body)
 
 
+def test_the_timeout_of_a_message_starts_when_somebody_waits():
+    def body(comm):
+        own, x = comm.dup(), full(comm.rank)
+        own.sendrecv(full(0), 1 - comm.rank, full(0), 1 - comm.rank)
+        if comm.rank == 0:
+            own.timeout = 1
+            work = own.recv(x, 1, wait=False)
+            threading.Event().wait(1.3)
+            own.timeout = 60
+        comm.barrier()
+        own.send(x, 0) if comm.rank else work.wait()
+        assert (x.get() == 1).all()
+
+    on_ranks(body)
+
+
 # ---- Lifetimes
 
 
@@ -194,6 +210,21 @@ def test_wait_releases_arrays_unless_their_memory_could_be_reused_too_early():
         del message
         work.wait()
         assert not x()
+
+    on_ranks(body)
+
+
+def test_the_arrays_of_a_failed_call_are_freed_by_the_thread_that_drops_its_work():
+    def body(comm):
+        streams, freed_by = {current_device(): PER_THREAD}, []
+        for _ in range(100):
+            x = LikeCupy(full(1, PER_THREAD), streams)
+            weakref.finalize(x, lambda: freed_by.append(threading.get_ident()))
+            work = comm.allreduce(x, "max" if comm.rank else "sum", algo="ring", wait=False)
+            del x
+            assert isinstance(work.exception(), pycoll.MismatchError)
+            del work
+        assert freed_by == [threading.get_ident()] * 100
 
     on_ranks(body)
 

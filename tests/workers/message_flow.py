@@ -1,5 +1,6 @@
 """The order, memory and timeouts of messages, on three ranks; see test_message_flow.py."""
 
+import os
 import threading
 import time
 from pathlib import Path
@@ -14,7 +15,7 @@ CASES = Cases()
 case = CASES.add
 
 MIB = 1 << 20
-AHEAD = 160  # MiB that a sender is ahead of its receiver
+AHEAD = 160 if os.environ.get("PYCOLL_TEST_QUICK") == "1" else 1024  # MiB that a sender is ahead of its receiver
 
 
 def number(value):

@@ -4,8 +4,8 @@
 
 namespace pycoll {
 
-DeviceMessage::DeviceMessage(const Call& call, DeviceCollectives& device, Deadline deadline)
-    : call_(call), on_host_(call), device_(device), deadline_(deadline) {
+DeviceMessage::DeviceMessage(const Call& call, DeviceCollectives& device, double timeout)
+    : call_(call), on_host_(call), device_(device), timeout_(timeout) {
   on_host_.device = {};
   on_host_.passage = this;
   on_host_.ordering = nullptr;
@@ -27,7 +27,7 @@ DeviceMessage::DeviceMessage(const Call& call, DeviceCollectives& device, Deadli
 
 void DeviceMessage::await(size_t bytes) {
   const OnDevice on(call_.device);
-  copied_[(bytes - 1) / kPart]->wait(deadline_, name_of(call_.kind));
+  copied_[(bytes - 1) / kPart]->wait(Deadline::after(timeout_), name_of(call_.kind));
 }
 
 void DeviceMessage::land(size_t bytes) {
@@ -41,8 +41,9 @@ void DeviceMessage::land(size_t bytes) {
 void DeviceMessage::finish() {
   const OnStream on(&device_.stream());
   land(call_.out.bytes());  // what had come before it was asked for
-  call_.ordering->finish(device_.stream(), deadline_, name_of(call_.kind));
-  if (call_.out.count) device_.stream().synchronize(deadline_, name_of(call_.kind));  // its memory is used again
+  const Deadline deadline = Deadline::after(timeout_);
+  call_.ordering->finish(device_.stream(), deadline, name_of(call_.kind));
+  if (call_.out.count) device_.stream().synchronize(deadline, name_of(call_.kind));  // its memory is used again
   if (call_.in.count) device_.pinned().give_back(const_cast<std::byte*>(on_host_.in.data), call_.in.bytes());
   if (call_.out.count) device_.pinned().give_back(on_host_.out.data, call_.out.bytes());
 }

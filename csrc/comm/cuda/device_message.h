@@ -11,7 +11,8 @@ namespace pycoll {
 
 class DeviceMessage final : public Passage {
  public:
-  DeviceMessage(const Call& call, DeviceCollectives& device, Deadline deadline);
+  // Each wait for the device gets `timeout` seconds, since the message itself may have been posted long before.
+  DeviceMessage(const Call& call, DeviceCollectives& device, double timeout);
   DeviceMessage(const DeviceMessage&) = delete;
   DeviceMessage& operator=(const DeviceMessage&) = delete;
 
@@ -26,7 +27,7 @@ class DeviceMessage final : public Passage {
   const Call call_;
   Call on_host_;
   DeviceCollectives& device_;
-  const Deadline deadline_;
+  const double timeout_;
   std::vector<std::unique_ptr<DeviceEvent>> copied_;  // of each part that is sent
   size_t landed_ = 0;                                 // bytes that are on their way to the device
 };

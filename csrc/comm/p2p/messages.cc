@@ -6,7 +6,7 @@
 namespace pycoll {
 
 bool Communicator::run_if_ready(Call& call) {
-  if (in_fork() || !is_short(call)) return false;
+  if (in_fork() || !world_->shared() || !is_short(call)) return false;
   if (moves_bytes_ && moves_elements(call)) call = in_bytes(std::move(call));
   validate(call);
   bool ready = false;
@@ -28,7 +28,7 @@ bool Communicator::run_if_ready(Call& call) {
 std::shared_ptr<Work> Communicator::message(const Call& call, Deadline deadline) {
   p2p_.note_thread();
   std::optional<DeviceMessage> staged;
-  if (!call.device.is_host()) staged.emplace(call, devices_.at(call.device), deadline);
+  if (!call.device.is_host()) staged.emplace(call, devices_.at(call.device), deadline.left());
   p2p_.start(staged ? staged->on_host() : call, deadline, nullptr);
   auto work = p2p_.finish([&] { return !staged && engine_->has_queued(); });
   if (staged) staged->finish();
@@ -44,7 +44,7 @@ void Communicator::start_message(const Call& call, std::shared_ptr<Work> work) {
   const Deadline deadline = Deadline::after(call.timeout > 0 ? call.timeout : timeout_);
   if (!peers_.in_collective()) peers_.call(signature_of(call));
   if (call.device.is_host()) return p2p_.start(call, deadline, std::move(work));
-  const auto staged = std::make_shared<DeviceMessage>(call, devices_.at(call.device), deadline);
+  const auto staged = std::make_shared<DeviceMessage>(call, devices_.at(call.device), deadline.left());
   const auto on_host = std::make_shared<Work>();
   on_host->when_done([staged, work, on_host = on_host.get()] {
     std::exception_ptr error = on_host->exception();
@@ -57,7 +57,7 @@ void Communicator::start_message(const Call& call, std::shared_ptr<Work> work) {
     work->finish(error);
   });
   try {
-    p2p_.start(staged->on_host(), deadline, on_host, work);
+    p2p_.start(staged->on_host(), deadline, on_host, work.get());
   } catch (...) {
     fail();  // the peer may have a part of it
   }

@@ -22,8 +22,7 @@ PointToPoint::PointToPoint(Transport& transport, const double& patience, trace::
       window_(window_of(transport)),
       peers_(size_t(transport.size())) {}
 
-void PointToPoint::start(const Call& call, Deadline deadline, std::shared_ptr<Work> work,
-                         std::shared_ptr<Work> awaited) {
+void PointToPoint::start(const Call& call, Deadline deadline, std::shared_ptr<Work> work, const Work* awaited) {
   Operation& operation = operations_.emplace_back(Operation{{},
                                                             {},
                                                             deadline,

@@ -29,8 +29,8 @@ class PointToPoint {
   PointToPoint(Transport& transport, const double& patience, trace::Trace& trace);
 
   // Starts a send, recv or sendrecv. `work` is finished by poll(); null: the caller completes it with finish().
-  // `awaited` is the Work that the program waits for, if that is another one.
-  void start(const Call& call, Deadline deadline, std::shared_ptr<Work> work, std::shared_ptr<Work> awaited = nullptr);
+  // `awaited` is the Work that the program waits for, if that is another one; `work` must keep it alive.
+  void start(const Call& call, Deadline deadline, std::shared_ptr<Work> work, const Work* awaited = nullptr);
   // Whether a send or recv would be done at once. For a message that has not come it looks for a few microseconds.
   bool is_ready(const Call& call);
   // Waits for the last one started, which had no Work; raises its error. The transport calls poll() meanwhile.
@@ -105,16 +105,15 @@ class PointToPoint {
     std::weak_ptr<void> owner;  // of its buffers
     uint64_t number;
     std::list<Operation>::iterator place = {};
-    std::weak_ptr<Work> awaited = {};
+    const Work* awaited = nullptr;
     bool is_timed = false;  // Its deadline has started.
     // It has ended, although the transport still has tickets for it. `kept` then keeps its buffers alive.
     bool is_abandoned = false;
     std::shared_ptr<void> kept = nullptr;
 
-    Ticks blocked() const {
-      if (const auto outer = awaited.lock()) return outer->blocked();
-      return work ? work->blocked() : started;
-    }
+    // The Work that the program has, which lives as long as `work`. Null if the caller waits in finish().
+    const Work* programs_work() const { return work && awaited ? awaited : work.get(); }
+    Ticks blocked() const { return work ? programs_work()->blocked() : started; }
     bool is_open() const { return sending.is_open() || receiving.is_open(); }
   };
   struct Notice {

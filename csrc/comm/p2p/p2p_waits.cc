@@ -16,8 +16,9 @@ constexpr double kClosing = 1, kClosingSends = 3;
 
 // The communicator's timeout counts only while somebody waits, since programs leave messages posted for long.
 bool PointToPoint::is_unattended(const Operation& operation, double now) const {
-  if (!operation.work || operation.own_timeout > 0 || operation.work->is_awaited()) return false;
-  return operation.lenient || now - operation.work->polled() > kPolling;
+  const Work* const work = operation.programs_work();
+  if (!work || operation.own_timeout > 0 || work->is_awaited()) return false;
+  return operation.lenient || now - work->polled() > kPolling;
 }
 
 void PointToPoint::look_around() {
@@ -40,8 +41,8 @@ void PointToPoint::look_around() {
     if (operation.blocked() && !(awaited_ && awaited_->blocked() && awaited_->is_open())) awaited_ = &operation;
     const bool unattended = is_unattended(operation, now);
     // With Gloo, the timeout of a wait replaces the group's.
-    const bool is_timed =
-        !unattended && !(operation.lenient && operation.blocked() && operation.work && operation.work->has_limit());
+    const bool is_timed = !unattended && !(operation.lenient && operation.blocked() && operation.work &&
+                                           operation.programs_work()->has_limit());
     const bool was_timed = std::exchange(operation.is_timed, is_timed);
     if (operation.work && operation.own_timeout == 0 && !(is_timed && was_timed)) operation.deadline = renewed;
     for (Direction* const d : {&operation.receiving, &operation.sending}) {
