@@ -22,6 +22,8 @@ constexpr auto kDrive = 200us;   // after which it leaves its operation to the t
 constexpr auto kSlowYield = 500us;
 constexpr auto kNoYields = 2s;
 constexpr size_t kMostPutOff = 16;
+// A poll of sockets costs more than to post a message, so a program that posts many in a row polls once in so many.
+constexpr unsigned kPostsPerPoll = 32;
 // Each short call earns one credit. One that was put off in vain has lost a nap, as much as so many others have gained.
 constexpr int kMiss = 64, kMostCredit = 4 * kMiss;
 
@@ -84,7 +86,7 @@ void Engine::enqueue(Call&& call, std::shared_ptr<Work> work, bool is_short) {
   queued_.fetch_add(1);
   if (is_short) credit_ = std::min(credit_ + 1, kMostCredit);
   if (is_short && is_message && queue_.size() == 1 && !busy_.exchange(true))
-    step_as_caller(lock, true);
+    step_as_caller(lock, true, ++posted_ < kPostsPerPoll || posted_ % kPostsPerPoll == 0);
   else if (is_message)
     has_new_messages_ = true;
   // An operation that sleeps has to start this message, or to make way for this collective.
@@ -135,6 +137,7 @@ void Engine::drive(const Work& work) {
   const InlineCall inline_call;
   std::exception_ptr error;
   std::unique_lock lock(mutex_);
+  posted_ = 0;
   const Clock::time_point begun = Clock::now();
   for (auto now = begun; !work.ended() && !stopping_ && !due_ && now - begun < kDrive; now = Clock::now()) {
     touched_ = now;
@@ -154,6 +157,7 @@ void Engine::drive(const Work& work) {
 void Engine::hurry() {
   if (birth_.in_fork()) return;
   std::unique_lock lock(mutex_);
+  posted_ = 0;
   leave(lock, false);
 }
 
@@ -175,7 +179,7 @@ void Engine::leave(std::unique_lock<std::mutex>& lock, bool put_off) {
   if (wakes) changed_.notify_all();
 }
 
-std::exception_ptr Engine::step(std::unique_lock<std::mutex>& lock, bool take, bool prepare) {
+std::exception_ptr Engine::step(std::unique_lock<std::mutex>& lock, bool take, bool polls, bool prepare) {
   std::optional<Item> item;
   if (take) {
     item.emplace(std::move(queue_.front()));
@@ -194,7 +198,7 @@ std::exception_ptr Engine::step(std::unique_lock<std::mutex>& lock, bool take, b
     start_messages();
   }
   if (prepare) wakeup_->prepare();
-  const Progress progress = poll_();
+  const Progress progress = polls ? poll_() : Progress::pending;
   item.reset();  // gives arrays back: not under the lock
   lock.lock();
   pending_ = progress != Progress::idle;
@@ -205,9 +209,9 @@ std::exception_ptr Engine::step(std::unique_lock<std::mutex>& lock, bool take, b
   return error;
 }
 
-std::exception_ptr Engine::step_as_caller(std::unique_lock<std::mutex>& lock, bool take) {
+std::exception_ptr Engine::step_as_caller(std::unique_lock<std::mutex>& lock, bool take, bool polls) {
   caller_ = std::this_thread::get_id();
-  const std::exception_ptr error = step(lock, take);
+  const std::exception_ptr error = step(lock, take, polls);
   caller_ = {};
   return error;
 }
@@ -276,7 +280,7 @@ void Engine::loop() {
     if (busy_.exchange(true)) continue;  // a blocking call came first
     if (!queue_.empty()) polls = 0;
     const bool prepared = wakeup_ && polls >= kEager;  // what comes after this poll ends the rest
-    step(lock, !queue_.empty(), prepared);
+    step(lock, !queue_.empty(), true, prepared);
     tending_ = pending_;
     const bool idle = pending_ && queue_.empty() && !stopping_;
     polls = idle && !moving_ ? polls + 1 : 0;

@@ -91,10 +91,10 @@ class Engine final : public Work::Driver, public std::enable_shared_from_this<En
   // Until ready(), which is called with the lock held; false after `seconds`.
   template <class Ready>
   bool wait(std::unique_lock<std::mutex>& lock, double seconds, Ready&& ready);
-  // Of the thread that has set `busy_`, which this clears: runs the first call if `take`, and polls. Returns that
-  // call's error. The lock is given up meanwhile.
-  std::exception_ptr step(std::unique_lock<std::mutex>& lock, bool take, bool prepare = false);
-  std::exception_ptr step_as_caller(std::unique_lock<std::mutex>& lock, bool take);
+  // Of the thread that has set `busy_`, which this clears: runs the first call if `take`, and polls if `polls`.
+  // Returns that call's error. The lock is given up meanwhile.
+  std::exception_ptr step(std::unique_lock<std::mutex>& lock, bool take, bool polls, bool prepare = false);
+  std::exception_ptr step_as_caller(std::unique_lock<std::mutex>& lock, bool take, bool polls = true);
   bool has_put_off() const { return queue_.size() > due_ || (pending_ && !tending_); }
   void make_due();
   void leave(std::unique_lock<std::mutex>& lock, bool put_off);
@@ -118,6 +118,7 @@ class Engine final : public Work::Driver, public std::enable_shared_from_this<En
   bool moving_ = false;         // and some of their data has just moved
   bool tending_ = false;        // and the thread polls for them
   bool napping_ = false;        // it will look at what is put off without being woken
+  unsigned posted_ = 0;         // messages that callers have posted since one of them waited
   int credit_ = 0;              // calls are put off while it is positive
   Clock::time_point touched_;   // when a caller last saw to what is put off
   std::thread::id caller_;      // who is in step_as_caller()

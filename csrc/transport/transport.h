@@ -63,6 +63,8 @@ class Transport {
   virtual Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) = 0;
   // The same for a short message, where the next call sends another to the same peer: the two may travel together.
   virtual Ticket post_header(int peer, ConstBytes bytes, Traffic traffic) { return post_send(peer, bytes, traffic); }
+  // The same for one of many short messages: it may stay here until the next test() or wait, and travel with others.
+  virtual Ticket post_batched(int peer, ConstBytes bytes, Traffic traffic) { return post_send(peer, bytes, traffic); }
   // Whether a header and so many bytes of a user's message would be sent without waiting. False if that is not known.
   virtual bool has_room(int /*peer*/, size_t /*bytes*/) { return false; }
   virtual Ticket post_recv(int peer, Bytes bytes, Traffic traffic) = 0;

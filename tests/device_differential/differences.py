@@ -55,14 +55,22 @@ def is_refused_on_purpose(call: Call, library: str, error: str) -> bool:
     return isinstance(call.arguments.get("codec"), pycoll.PowerSGD) and library == "cupy" and "PowerSGD" in error
 
 
-def differences(program: Program, host: Record, device: Record) -> Iterator[str]:
+def calls_sent_dense(host: Record) -> set[tuple[int, int]]:
+    """The steps and numbers of the calls in which this rank sent a sparse codec's chunk dense."""
+    return {
+        (step, number) for (step, number, what), seen in host.items() if what == "report of dense_payloads" and seen
+    }
+
+
+def differences(program: Program, host: Record, device: Record, sent_dense: set[tuple[int, int]]) -> Iterator[str]:
+    """sent_dense: the union of calls_sent_dense() over all ranks."""
     for key in sorted(host.keys() | device.keys(), key=lambda key: (*key[:2], key[2] != "error")):
         step, number, what = key
         call, wanted, got = program.calls[number], host.get(key), device.get(key)
         if is_refused_on_purpose(call, program.library, device.get((step, number, "error"), "")):
             continue
         where = f"step {step}, call {number}, {what}"
-        dense = bool(host.get((step, number, "report of dense_payloads")))
+        dense = (step, number) in sent_dense
         if isinstance(wanted, np.ndarray) and isinstance(got, np.ndarray):
             if not np.array_equal(wanted, got):
                 is_float32 = what == "bytes of the residual" and call.feedback != "bf16"

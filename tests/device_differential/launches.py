@@ -23,7 +23,7 @@ from pycoll import _core
 from pycoll.bootstrap import group
 from pycoll.control.sockets import free_port
 
-from .differences import differences
+from .differences import calls_sent_dense, differences
 from .draw import draw_program
 from .perform import perform
 from .places import CupyDevice, Host, TorchDevice
@@ -149,6 +149,10 @@ def _rank(launch: Launch, rank: int, address: str, indices: Sequence[int], timeo
                 "refused calls" if (0, number, "error") in wanted else call.method
                 for number, call in enumerate(program.calls)
             ]
-            verdict = {"differences": list(differences(program, wanted, got)), "kinds": [program.library, *kinds]}
+            dense = set().union(*comm.allgather_object(calls_sent_dense(wanted)))
+            verdict = {
+                "differences": list(differences(program, wanted, got, dense)),
+                "kinds": [program.library, *kinds],
+            }
             print(json.dumps(verdict), file=notes)
             comm.barrier()

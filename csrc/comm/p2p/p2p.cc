@@ -68,6 +68,7 @@ void PointToPoint::mark_done(Operation& operation, Direction& d) {
 }
 
 void PointToPoint::progress() {
+  polled_at_ = started_;
   if (any_source_) listen_to_all(0);
   for (size_t i = 0; i < active_.size();) {
     const int rank = active_[i];

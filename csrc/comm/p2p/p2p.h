@@ -224,7 +224,8 @@ class PointToPoint {
   std::vector<Operation*> receiving_, done_;  // whose payloads are in the transport; whose Work is to be finished
   Operation* awaited_ = nullptr;              // A thread waited for it when that was last looked at.
   uint64_t started_ = 0, ended_ = 0;          // operations, and directions
-  std::exception_ptr post_error_;             // for the poll() that follows every asynchronous start()
+  uint64_t polled_at_ = 0;                    // started_ at the last progress()
+  std::exception_ptr post_error_;             // for the next poll()
   double looked_ = 0;
   std::atomic<uint64_t> finished_{0}, refused_{0};
   std::atomic<double> closing_since_{0};

@@ -8,6 +8,8 @@ namespace pycoll {
 
 using Frame = MessageHeader::Frame;
 
+constexpr size_t kBatched = 1024;  // bytes
+
 void PointToPoint::post_send(const Call& call, Operation& operation) {
   Direction& d = operation.sending;
   Peer& peer = peer_of(call.root);
@@ -38,6 +40,8 @@ void PointToPoint::send_payload(Operation& operation) {
   d.ticket = d.buffer.count && !d.passage ? transport_.post_header(d.peer, d.header.bytes(), Traffic::p2p)
                                           : transport_.post_send(d.peer, d.header.bytes(), Traffic::p2p);
   const CallerArrays arrays(all, {}, operation.owner);
+  // If no poll has followed the previous start, many messages are being posted, and one follows the last of them.
+  const bool is_batched = !d.passage && all.size() <= kBatched && operation.number > polled_at_ + 1;
   const size_t most = d.passage ? Passage::kPart : all.size();
   for (size_t at = 0; at < all.size(); at += most) {
     const ConstBytes part = all.subspan(at, std::min(most, all.size() - at));
@@ -45,7 +49,9 @@ void PointToPoint::send_payload(Operation& operation) {
       d.passage->await(at + part.size());
       complete(d.parts);  // the transport goes on with those before
     }
-    d.parts.posted.emplace_back(transport_.post_send(d.peer, part, Traffic::p2p), part.size());
+    d.parts.posted.emplace_back(is_batched ? transport_.post_batched(d.peer, part, Traffic::p2p)
+                                           : transport_.post_send(d.peer, part, Traffic::p2p),
+                                part.size());
   }
   peer.sending.push_back(&operation);
   activate(d.peer);

@@ -33,6 +33,9 @@ class TcpTransport final : public Transport, private Wakeup {
   double round_trip() const override { return round_trip_; }
   Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override;
   Ticket post_header(int peer, ConstBytes bytes, Traffic traffic) override;
+  Ticket post_batched(int peer, ConstBytes bytes, Traffic traffic) override {
+    return post_header(peer, bytes, traffic);
+  }
   Ticket post_recv(int peer, Bytes bytes, Traffic traffic) override;
   void wait(Ticket ticket, Deadline deadline) override;
   void wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) override;
