@@ -99,7 +99,8 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
     if guard and rendezvous.size > 1 and not rendezvous.proves_key:
         rendezvous = checked = CheckedRendezvous(rendezvous)
     watching = None if settings.refusal else observer(settings.trace)
-    facts, processes = _gather_facts(rendezvous, settings, link, watching and watching.card())
+    tcp_links = known_links(settings.key)  # This keeps them open until join() has chosen one.
+    facts, processes = _gather_facts(rendezvous, settings, link, tcp_links, watching and watching.card())
     numbers = list(map(rendezvous.world_rank, range(rendezvous.size)))
     peers = list(map(_peer, numbers, facts, processes))
     if link and not all(fact["mpi_threads"] for fact in facts):
@@ -212,7 +213,7 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
 
 
 def _gather_facts(
-    rendezvous: Rendezvous, settings: Settings, link: Any | None, card: Any
+    rendezvous: Rendezvous, settings: Settings, link: Any | None, tcp_links: dict[str, Any], card: Any
 ) -> tuple[list[dict[str, Any]], list[_Process]]:
     """What each rank says of itself. Most ranks of a node have one dictionary. card: of this rank's observer."""
     pid, started = _core.process_id()
@@ -248,7 +249,8 @@ def _gather_facts(
     }
     if rendezvous.rank == 0:
         common |= {"rules": settings.rules, "job": secrets.token_hex(16), "first_group": journal().job}
-    own = _Process(pid, started, link and link.rank, known_links(settings.key), [name, port, token] if card else [])
+    tcp_ranks = {name: each.rank for name, each in tcp_links.items()}
+    own = _Process(pid, started, link and link.rank, tcp_ranks, [name, port, token] if card else [])
     facts, processes = allgather_records(rendezvous, common, own)
     _want_same_authority([fact["authority"] for fact in facts])
     _want_same_settings(facts)

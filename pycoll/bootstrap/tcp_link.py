@@ -34,7 +34,7 @@ _PER_DOUBLING = 8  # of the ranks: descriptors for the neighbours at that distan
 class Processes(NamedTuple):
     """What the ranks of a new group have said of themselves."""
 
-    known: list[dict[str, int]]  # every rank's known_links()
+    known: list[dict[str, int]]  # every rank's own rank in each of its known_links()
     spaces: list[str]  # every rank's network_namespace()
     pids: dict[int, int]  # of the ranks of this node
 
@@ -53,9 +53,12 @@ _links: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
 _endpoints: weakref.WeakKeyDictionary[Any, _Endpoint] = weakref.WeakKeyDictionary()
 
 
-def known_links(key: Key) -> dict[str, int]:
-    """This process's rank in each link that it has, by the link's name. In a secure job, only in those of its guard."""
-    return {name: link.rank for name, link in _links.items() if not key.guard or key.guard.has_link(link)}
+def known_links(key: Key) -> dict[str, Any]:
+    """This process's links by their names. In a secure job, only those of its guard.
+
+    Whoever tells other ranks of them must keep the result, since a link's last group may close on another thread.
+    """
+    return {name: link for name, link in _links.items() if not key.guard or key.guard.has_link(link)}
 
 
 def join(
@@ -67,7 +70,7 @@ def join(
     extension: given on all ranks of an admission.
     """
     known, spaces, pids = processes
-    common = next((each for each in known[0] if all(each in links for links in known)), None)
+    common = next((each for each in known[0] if all(each in theirs for theirs in known)), None)
     if common and common in known_links(settings.key):
         link = _links[common]
         for rank, pid in pids.items():
