@@ -1,4 +1,4 @@
-# The Python modules: _core and _records always, _mpi_openmpi and _mpi_mpich where their headers were found.
+# The Python modules: _core, _records and _jax always, _mpi_openmpi and _mpi_mpich where their headers were found.
 find_package(pybind11 CONFIG REQUIRED)
 
 # Every optimized unit pays again for pybind11 itself, so there is one: what several modules have in common, what
@@ -15,7 +15,7 @@ target_link_options(pycoll_bindings INTERFACE "LINKER:--gc-sections,--exclude-li
                     "LINKER:--whole-archive,$<TARGET_FILE:pycoll_bindings>,--no-whole-archive")
 pycoll_compile_together(pycoll_bindings 0)
 
-list(FILTER bind_sources EXCLUDE REGEX "mpi_module|cuda_|${common_files}")
+list(FILTER bind_sources EXCLUDE REGEX "mpi_module|jax_module|cuda_|${common_files}")
 pybind11_add_module(_core ${bind_sources})
 target_link_libraries(_core PRIVATE pycoll_bindings pycoll_flags)
 target_compile_options(_core PRIVATE ${seldom})
@@ -32,6 +32,22 @@ target_link_libraries(_records PRIVATE pycoll_records pycoll_flags)
 target_link_options(_records PRIVATE LINKER:--gc-sections)
 set_target_properties(_records PROPERTIES INSTALL_RPATH "$ORIGIN")
 install(TARGETS _records DESTINATION pycoll)
+
+# MPItrampoline ends the process unless it finds every name of MPI, so those that XLA does not use are generated.
+set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS csrc/bind/jax_unused.txt)
+file(STRINGS csrc/bind/jax_unused.txt unused REGEX "^[^#]")
+string(REGEX MATCHALL "[A-Za-z0-9_]+" unused "${unused}")
+list(TRANSFORM unused PREPEND MPIABI_)
+list(APPEND unused MPIXABI_Query_cuda_support MPIXABI_Query_hip_support MPIXABI_Query_ze_support)
+list(TRANSFORM unused REPLACE "^(.*[a-z].*)$" "int \\1(void) __attribute__((alias(\"refuse\")))")
+list(TRANSFORM unused REPLACE "^([A-Z0-9_]+)$" "const long \\1 = -1")
+file(CONFIGURE OUTPUT jax_unused.c CONTENT "static int refuse(void) { return 1; }\n${unused};\n")
+pybind11_add_module(_jax csrc/bind/jax_module.cc "${CMAKE_CURRENT_BINARY_DIR}/jax_unused.c")
+target_link_libraries(_jax PRIVATE pycoll pycoll_flags)
+target_compile_options(_jax PRIVATE ${seldom})
+set_target_properties(_jax PROPERTIES INSTALL_RPATH "$ORIGIN")
+install(TARGETS _jax DESTINATION pycoll)
+install(FILES cmake/pycoll_jax.pth DESTINATION .)
 
 file(GLOB mpi_sources CONFIGURE_DEPENDS csrc/transport/mpi/*.cc)
 foreach(abi IN LISTS PYCOLL_MPIS)

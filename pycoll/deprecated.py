@@ -53,6 +53,7 @@ ABBREVIATED: dict[str, dict[str, tuple[str, ...]]] = {
         "--hosts": ("--ho", "--hos", "--host"),
         "--launcher": ("--l",),
         "--ranks": ("--r",),
+        "--replace-gloo": ("--re", "--rep", "--repl", "--repla", "--replac", "--replace", "--replace-"),
         "--ssh": ("--s",),
         "--timeout": ("--ti", "--tim", "--time"),
         "--verbose": ("--v", "--ve", "--ver"),

@@ -53,6 +53,8 @@ LAYERS: dict[str, set[str]] = {
     "optim": TALK | {"data", "environment", "torch_internals"},
     "torch_internals": GROUND | {"environment"},
     "torch": TALK | START | {"optim", "torch_internals"},
+    "keras": TALK | {"data", "optim", "environment"},
+    "jax": TALK | {"control", "environment"},
     "torchft": {"torch", "torch_versions"},
     "transformers": TALK | {"optim", "torch"},
     "parameter_server": SYSTEM | {"torch_internals"},

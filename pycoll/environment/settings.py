@@ -52,6 +52,7 @@ NAMES = (
     "PYCOLL_PORT",
     "PYCOLL_PROXY_FALLBACK",
     "PYCOLL_REPLACE_GLOO",
+    "PYCOLL_REPLACE_JAX",
     "PYCOLL_REPLICA_CHECK",
     "PYCOLL_SECRET",
     "PYCOLL_SECURE",
@@ -306,6 +307,11 @@ def has_proxy_fallback() -> bool:
 def replaces_gloo() -> bool:
     """Raises InvalidArgument."""
     return bool(variables.flag("PYCOLL_REPLACE_GLOO"))
+
+
+def replaces_jax() -> bool:
+    """Raises InvalidArgument."""
+    return bool(variables.flag("PYCOLL_REPLACE_JAX"))
 
 
 def ddp_codec() -> str | None:

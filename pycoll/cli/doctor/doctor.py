@@ -13,6 +13,7 @@ from .. import host_options
 from ..machine import ranks_from
 from ..table import table
 from . import (
+    check_frameworks,
     check_gpu,
     check_hosts,
     check_machine,
@@ -42,7 +43,7 @@ def main(args: argparse.Namespace) -> int:
     if entries := host_options.entries_of(args):
         checks = check_hosts.everything(entries, args.ssh)
     else:
-        checks = [*check_software.everything(), *check_patches.everything()]
+        checks = [*check_software.everything(), *check_patches.everything(), *check_frameworks.everything()]
         checks += [*check_gpu.everything(), *check_mpi.everything()]
         checks += [*check_machine.everything(args.ranks), *check_ranks.everything()]
     checks.append(check_security.encryption(between_hosts=bool(entries)))

@@ -63,6 +63,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
     add("--transport", type=str.lower, choices=("auto", "shm", "mpi", "tcp"), help="sets PYCOLL_TRANSPORT")
     add("--timeout", type=values.deadline, metavar="S", help="timeout of each operation: sets PYCOLL_TIMEOUT")
     add("--replace-gloo", action="store_true", help="run Gloo's process groups over pycoll: sets PYCOLL_REPLACE_GLOO")
+    add("--replace-jax", action="store_true", help="run JAX's CPU collectives over pycoll: sets PYCOLL_REPLACE_JAX")
     add(
         "--ddp-codec",
         type=str.lower,

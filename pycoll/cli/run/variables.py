@@ -25,8 +25,11 @@ _PREFIXES = (
     "GLOO_",
     "CUDA_",
     "CUBLAS_",
+    "JAX_",
+    "XLA_",
+    "KERAS_",
 )
-_OF_THIS_HOST = ("PYCOLL_ADDRESS", "CUDA_VISIBLE_DEVICES")
+_OF_THIS_HOST = ("PYCOLL_ADDRESS", "CUDA_VISIBLE_DEVICES", "JAX_LOCAL_DEVICE_IDS")
 _SECRET = re.compile("(KEY|TOKEN|SECRET|PASSWORD|PASSWD|CREDENTIAL)S?(_|$)|^PYCOLL_JOIN$")
 
 
@@ -48,6 +51,8 @@ def variables_of(args: argparse.Namespace, *, elsewhere: bool) -> Variables:
         chosen["PYCOLL_TRANSPORT"] = args.transport
     if args.replace_gloo:
         chosen["PYCOLL_REPLACE_GLOO"] = "1"
+    if args.replace_jax:
+        chosen["PYCOLL_REPLACE_JAX"] = "1"
     if args.ddp_codec:
         chosen["PYCOLL_DDP_CODEC"] = args.ddp_codec
     if args.secure:

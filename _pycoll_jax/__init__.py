@@ -1,0 +1,91 @@
+"""How pycoll reaches a JAX program that does not import it. See docs/keras.md.
+
+Under `pycoll run` or PYCOLL_REPLACE_JAX, pycoll_jax.pth calls watch() when Python starts. JAX calls initialize() by an
+entry point. This is a package of its own, so that neither imports anything until it is needed.
+"""
+
+import os
+import sys
+
+TYPE_CHECKING = False  # To import typing would delay the start of every rank.
+if TYPE_CHECKING:
+    from typing import Any
+
+
+def watch() -> None:
+    if _Finder not in sys.meta_path:
+        sys.meta_path.insert(0, _Finder)
+
+
+def initialize() -> None:
+    """JAX calls this just before it makes its backends."""
+    if _is_on():
+        try:
+            from pycoll.jax.replace import replace_gloo
+
+            replace_gloo()
+        except Exception as error:
+            sys.stderr.write(f"pycoll: PYCOLL_REPLACE_JAX is set, but JAX keeps its own collectives: {error}\n")
+
+
+def _is_on() -> bool:
+    return os.environ.get("PYCOLL_REPLACE_JAX", "").strip().lower() not in ("", "0", "false", "off", "no")
+
+
+class _Finder:
+    """Finds two of JAX's modules as the other finders do, and acts when they have been imported."""
+
+    library = ""  # It is what this process has put into MPITRAMPOLINE_LIB.
+
+    @classmethod
+    def find_spec(cls, name: str, path: "Any" = None, target: "Any" = None) -> "Any":
+        if name not in ("jaxlib", "jax.distributed"):
+            return None
+        later = (each for each in sys.meta_path[sys.meta_path.index(cls) + 1 :] if hasattr(each, "find_spec"))
+        spec: Any = next(filter(None, (each.find_spec(name, path, target) for each in later)), None)
+        if execute := spec and getattr(spec.loader, "exec_module", None):
+
+            def exec_module(module: "Any") -> None:
+                execute(module)
+                if module.__name__ == name:
+                    cls.offer_library() if name == "jaxlib" else cls.wrap_initialize(module)
+
+            spec.loader.exec_module = exec_module
+        return spec
+
+    @classmethod
+    def offer_library(cls) -> None:
+        """The package jaxlib loads its compiled code next, and with it the library that the variable names."""
+        if _is_on() and "MPITRAMPOLINE_LIB" not in os.environ:
+            try:
+                # Python loads it first: the trampoline would bind its symbols in another order, or exit on an error.
+                cls.library = __import__("pycoll._jax")._jax.__file__
+            except Exception:  # initialize() reports it.
+                return
+            os.environ["MPITRAMPOLINE_LIB"] = cls.library
+
+    @classmethod
+    def wrap_initialize(cls, distributed: "Any") -> None:
+        import functools
+        import inspect
+
+        if os.environ.get("MPITRAMPOLINE_LIB") == cls.library:  # Child processes may use a real MPI.
+            del os.environ["MPITRAMPOLINE_LIB"]
+        original = distributed.initialize
+
+        @functools.wraps(original)
+        def with_places(*arguments: "Any", **keywords: "Any") -> None:
+            given = inspect.signature(original).bind(*arguments, **keywords).arguments
+            if "PYCOLL_RUN_RANK" in os.environ and None in map(given.get, PLACES):
+                from pycoll.jax.places import completed
+
+                given = completed(given)
+            original(**given)
+            started.update(given)
+
+        distributed.initialize = with_places
+
+
+PLACES = ("coordinator_address", "num_processes", "process_id")
+#: The arguments that jax.distributed.initialize() has had.
+started: "dict[str, Any]" = {}

@@ -1,0 +1,75 @@
+"""The communicators that XLA asks for.
+
+XLA names a group only by its first device and by the caller's position, and asks only for groups that a process does
+not have yet. So ranks may meet in a split that belongs to different collectives. They cannot if every computation has
+all processes, and all have made equally many calls; both are checked.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import defaultdict
+from contextlib import suppress
+
+import jax
+import numpy as np
+
+from ..comm.communicator import Communicator
+from ..errors import Error, MismatchError, Timeout
+from ..logger import log
+from ..messages.agreement import describe
+from ..messages.requests import announce
+
+_WAY_OUT = "give all meshes all devices in one order, or unset PYCOLL_REPLACE_JAX"
+
+
+class Groups:
+    def __init__(self, world: Communicator) -> None:
+        self.world = world
+        self._all = [world]
+
+    def split(self, color: int, key: int, calls: int) -> Communicator | str:
+        """The group, or why there is none. calls: collectives since the last one of all ranks. Collective."""
+        try:
+            self._check_devices()
+            self._check_requests(color, key, calls)
+            part = self.world.split(color, key)
+        except Exception as error:
+            log.error("%s", error)  # XLA reports an error of its own if the call is an all-to-all.
+            self._abort(error)  # Otherwise this rank's next collective could pair with the peers' present one.
+            return describe(error)
+        assert part is not None
+        self._all.append(part)
+        return part
+
+    def announce_error(self) -> None:
+        """For the exit. JAX's own handler waits for all processes, which may in turn wait here for this one."""
+        if error := getattr(sys, "last_value", None):
+            self._abort(error)
+
+    def _abort(self, error: BaseException) -> None:
+        for comm in self._all:
+            with suppress(Error):  # It has been closed meanwhile.
+                announce(comm, error)
+
+    def _check_devices(self) -> None:
+        """A computation on some of the processes shows in its arrays."""
+        counts = {jax.device_count("cpu")} | ({len(x.sharding.device_set) for x in jax.live_arrays("cpu")} - {1})
+        if others := counts - {self.world.size}:
+            raise self._mismatch(f"uses a mesh of {min(others)} devices, wanted one device on each of its ranks")
+
+    def _check_requests(self, color: int, key: int, calls: int) -> None:
+        try:
+            requests = self.world.allgather(np.array([color, key, calls])).reshape(-1, 3).tolist()
+        except Timeout:
+            raise self._mismatch(f"needs a new group, but not all ranks did within {self.world.timeout:g} s") from None
+        if any(request[2] != calls for request in requests):
+            raise self._mismatch("needs a new group in another collective than some ranks, wanted the same one")
+        keys = defaultdict(list)
+        for first, position, _ in requests:
+            keys[first].append(position)
+        if any(sorted(positions) != list(range(self.world.size // len(keys))) for positions in keys.values()):
+            raise self._mismatch("needs a new group, but the ranks' groups are not complete and of one size")
+
+    def _mismatch(self, what: str) -> MismatchError:
+        return MismatchError(f"JAX: rank {self.world.rank} of {self.world.size} {what}; {_WAY_OUT}")
