@@ -16,6 +16,7 @@ ALLOWED = [
     ("tests/environment/test_cgroups.py", "^cgroups "),
     # TensorFlow takes 2 GB, and Perfetto's trace processor is in no package index.
     ("tests/comm/test_immutable_arrays.py", "no tensorflow"),
+    ("tests/jax_tests/test_jax_keras.py", "could not import 'keras'"),
     ("tests/trace/test_timeline.py", "no trace processor"),
 ]
 

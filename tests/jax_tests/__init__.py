@@ -1,0 +1,1 @@
+"""pycoll under JAX's own collectives."""

@@ -1,0 +1,65 @@
+"""PYCOLL_REPLACE_JAX, and what `pycoll run` tells JAX."""
+
+import pytest
+
+from jax_tests import differential
+from jax_tests.launch import python, run, why_not
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_not()), reason=why_not())]
+RANKS = ("-m", "jax_tests.ranks")
+ON = "pycoll: PYCOLL_REPLACE_JAX is on"
+
+
+def check(done, passed, code=0):
+    assert (done.returncode, done.stdout.count("passed")) == (code, passed), done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+def test_two_ranks_of_the_default_launcher_and_a_death():
+    assert check(run("--replace-jax", "-n", 2, *RANKS, "start", "collectives", "death"), 1).count(ON) == 1
+
+
+def test_four_ranks_and_mispaired_groups():
+    names = ("start", "collectives", "refusals", "mispairing")
+    check(run("--replace-jax", "--launcher", "env", "-n", 4, *RANKS, *names), 4)
+
+
+def test_two_hosts_and_an_exception():
+    hosts = ("--hosts", "127.0.0.1:1,localhost:1", "--transport", "tcp", "--grace", 100)
+    check(run(*hosts, *RANKS, "start", "collectives", "exception", PYCOLL_REPLACE_JAX="1"), 1, code=1)
+
+
+def test_all_ranks_keep_gloo_if_one_must():
+    said = check(run("--replace-jax", "--launcher", "env", "-n", 2, *RANKS, "several_devices"), 2)
+    assert said.count("JAX keeps its own collectives: rank 1 has 2 CPU devices, wanted one") == 1 and ON not in said
+
+
+def test_other_fallbacks_and_explicit_arguments():
+    check(python(*RANKS, "places", "fallbacks", PYCOLL_REPLACE_JAX="1"), 1)
+
+
+def test_without_the_variable_nothing_is_loaded():
+    program = """
+import sys
+assert "_pycoll_jax" not in sys.modules
+import jax
+jax.devices()
+assert "_pycoll_jax" in sys.modules and "pycoll" not in sys.modules
+print("passed")
+"""
+    assert check(python("-c", program), 1) == "passed\n"
+
+
+def test_the_doctor_sees_whether_jaxlib_loads_the_library():
+    program = """
+from pycoll.cli.doctor.check_frameworks import JAX, probe
+assert probe("JAX", "1", JAX, "fix", PYCOLL_REPLACE_JAX="1").status == "ok"
+assert probe("JAX", "1", "assert False, 'why'", "fix").found.endswith("AssertionError: why")
+print("passed")
+"""
+    check(python("-c", program), 1)
+
+
+def test_drawn_programs():
+    outcomes = differential.compare(ranks=2, count=32, seed=0)
+    assert outcomes["same"] > 24 and set(outcomes) <= differential.ACCEPTED, outcomes
