@@ -20,7 +20,7 @@ CMAKE := $(if $(CMAKE_IS_THERE),cmake,.venv/bin/cmake)
 CTEST := $(if $(CMAKE_IS_THERE),ctest,../../.venv/bin/ctest)
 
 # An editable installation finds what is in a Python file at once, but must be told of new ones.
-SOURCES := $(shell find csrc cmake pycoll _pycoll_torch -type f -not -name '*.py' -not -name '*.pyc' 2>/dev/null) \
+SOURCES := $(shell find csrc cmake pycoll _pycoll_torch _pycoll_jax -type f -not -name '*.py' -not -name '*.pyc' 2>/dev/null) \
   CMakeLists.txt pyproject.toml build/modules
 PIP = $(1)/bin/python -m pip --disable-pip-version-check --quiet
 # Modules are compiled when they are first imported: most never are, and all of them would take a minute.
@@ -31,7 +31,7 @@ PYTEST = $(1)/bin/pytest tests -n 3 --dist loadfile --no-loadscope-reorder --dur
 OPENMPI := .venv/.stamps
 MPICH := .venv-mpich/.stamps
 
-.PHONY: help demo check test slow-test campaigns cpp-test arm-test stand-in cupy device-differential mutations py-test mpich-test mpi-test tcp-test faults simulate model-check simgrid wheel-test wheels site torch-suite released-test differential apps-test ignite-suite optimizers-test bench bench-apps bench-peers bench-codec bench-accuracy bench-language bench-training bench-hosts bench-federated bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
+.PHONY: help demo check test slow-test campaigns cpp-test arm-test stand-in cupy device-differential mutations py-test mpich-test mpi-test tcp-test faults simulate model-check simgrid wheel-test wheels site torch-suite released-test differential apps-test ignite-suite optimizers-test keras-test bench bench-apps bench-peers bench-codec bench-accuracy bench-language bench-training bench-hosts bench-federated bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -237,6 +237,22 @@ optimizers-test: $(OPENMPI)/build .venv-optimizers/.stamps/setup ## every optimi
 	$(call INSTALL,.venv-optimizers) --no-deps -r $<
 	mkdir -p $(@D) && touch $@
 
+# PYCOLL_TEST_QUICK=1 runs a part of the tests, and no benchmark.
+keras-test: $(OPENMPI)/build .venv-keras/.stamps/setup ## Keras on TensorFlow, JAX and torch, and JAX's own collectives: tests, then benchmarks, which need root
+	$(LOOPBACK_ONLY) .venv-keras/bin/python -m pytest tests/keras_tests/check_keras.py tests/jax_tests/test_jax_keras.py $(PYTEST_ARGS)
+ifneq ($(PYCOLL_TEST_QUICK),1)
+	.venv-keras/bin/python bench/keras_steps.py --json out/keras-steps.json
+	.venv-keras/bin/python bench/jax_collectives.py --json out/jax-collectives.json
+endif
+
+# Keras 2 is the benchmark's peer. Its dependencies would bring the TensorFlow for GPUs.
+.venv-keras/.stamps/setup: requirements/keras.txt | $(addprefix $(OPENMPI)/,demo test frameworks)
+	test -x .venv-keras/bin/python || .venv/bin/python -m venv --without-pip .venv-keras
+	$(call layer_on_venv,.venv-keras)
+	$(call INSTALL,.venv-keras) -r $<
+	$(call INSTALL,.venv-keras) --no-deps tf-keras==2.22.0
+	mkdir -p $(@D) && touch $@
+
 # conda-forge has a build for CPUs, while PyPI's brings several GB of CUDA libraries.
 OLDEST_TORCH := 2.8.0
 .venv-oldest-torch/.stamps/setup: | $(OPENMPI)/frameworks
@@ -368,13 +384,13 @@ clean: ## what was built
 	rm -rf build out dist .pytest_cache .mypy_cache .ruff_cache .hypothesis .venv/.stamps/build .venv-mpich/.stamps/build
 
 distclean: clean ## and the environments
-	rm -rf .venv .venv-mpich .venv-mpis .venv-spark .venv-flower .venv-gpu .venv-apps .venv-oldest-torch .venv-optimizers
+	rm -rf .venv .venv-mpich .venv-mpis .venv-spark .venv-flower .venv-gpu .venv-apps .venv-oldest-torch .venv-optimizers .venv-keras
 
 build:
 	mkdir -p build
 
 build/modules: always | build
-	@find pycoll _pycoll_torch -name '*.py' | sort >$@.$$PPID
+	@find pycoll _pycoll_torch _pycoll_jax -name '*.py' | sort >$@.$$PPID
 	@cmp -s $@.$$PPID $@ && rm $@.$$PPID || mv $@.$$PPID $@
 .PHONY: always
 

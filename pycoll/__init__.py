@@ -11,7 +11,7 @@ this machine.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from . import _core, deprecated, lazy
 from ._build_info import VERSION as __version__
@@ -85,7 +85,16 @@ _LATER = {
 
 deprecated.serve_moved_modules()
 
-__getattr__ = lazy.attributes(__name__, _LATER)
+_attribute = lazy.attributes(__name__, _LATER)
+
+
+def __getattr__(name: str) -> Any:
+    if name == "DistributedOptimizer":
+        from .optim.frameworks import LazyDistributedOptimizer, avoids_torch
+
+        if avoids_torch():
+            return LazyDistributedOptimizer()
+    return _attribute(name)
 
 
 def __dir__() -> list[str]:

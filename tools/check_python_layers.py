@@ -50,7 +50,7 @@ LAYERS: dict[str, set[str]] = {
     "loopback": TALK | START,
     "weights": TALK,
     "data": TALK | {"torch_internals"},
-    "optim": TALK | {"data", "environment", "torch_internals"},
+    "optim": TALK | {"data", "environment", "torch_internals", "keras"},  # DistributedOptimizer hands it Keras's.
     "torch_internals": GROUND | {"environment"},
     "torch": TALK | START | {"optim", "torch_internals"},
     "keras": TALK | {"data", "optim", "environment"},

@@ -1,8 +1,28 @@
 """Torch optimizers wrapped, so that ranks average gradients or parameters. See docs/optimizers.md."""
 
-from .compression import Compression
-from .distributed import DistributedOptimizer
-from .local_sgd import DiLoCo, LocalSGD, SparseLoCo
-from .sharded import ShardedOptimizer
+from typing import TYPE_CHECKING
+
+from .. import lazy
+
+if TYPE_CHECKING:
+    from .compression import Compression
+    from .distributed import DistributedOptimizer
+    from .local_sgd import DiLoCo, LocalSGD, SparseLoCo
+    from .sharded import ShardedOptimizer
+
+# The adapter for Keras uses the modules that need no torch.
+__getattr__ = lazy.attributes(
+    __name__,
+    {
+        "compression": ("Compression",),
+        "distributed": ("DistributedOptimizer",),
+        "local_sgd": ("DiLoCo", "LocalSGD", "SparseLoCo"),
+        "sharded": ("ShardedOptimizer",),
+    },
+)
 
 __all__ = ["Compression", "DiLoCo", "DistributedOptimizer", "LocalSGD", "ShardedOptimizer", "SparseLoCo"]
+
+
+def __dir__() -> list[str]:
+    return sorted({*__all__, *globals()})

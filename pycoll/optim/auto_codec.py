@@ -7,15 +7,14 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
-import torch
 
 from ..codec import Codec, most_bytes
 from ..codec.parse import named
 from ..comm import Communicator
 from ..logger import log
 from ..messages.state_dicts import Entries
+from .fragments import FRAGMENTS, codec_of_fragment
 from .link_probe import Link, probe
-from .local.error_reset import FRAGMENTS, codec_of_fragment
 from .step_timer import Step, StepTimer
 
 VERSION = 1  # It is that of the entry "auto" in a state dict.
@@ -52,9 +51,14 @@ class Workload(NamedTuple):
     """sizes: the elements of each compressed bucket, in order. like: has their type and device."""
 
     sizes: Sequence[int]
-    like: torch.Tensor
+    like: Any
     ranks: int
     allows_error_reset: bool
+    keeps_error_reset: bool = False
+
+    @property
+    def is_cuda(self) -> bool:
+        return bool(getattr(self.like, "is_cuda", False))
 
 
 def is_auto(codec: Any) -> bool:
@@ -70,22 +74,22 @@ def is_networked(comm: Communicator) -> bool:
 def choose(link: Link, step: Step, work: Workload, present: Choice) -> Choice:
     """A pure function of numbers that all ranks share, so that all decide alike."""
     more = (_MARGIN - 1) * link.dense
-    slower = Link(link.dense + more, link.int8 + more / work.like.element_size(), link.cost)
+    slower = Link(link.dense + more, link.int8 + more / work.like.itemsize, link.cost)
     kept = min(present, _mildest(slower, step, work), key=CHOICES.index)
-    return max(kept, _mildest(link, step, work), key=CHOICES.index)
+    return max(kept, _mildest(link, step, work), CHOICES[3 * work.keeps_error_reset], key=CHOICES.index)
 
 
 def _mildest(link: Link, step: Step, work: Workload) -> Choice:
     if link.dense < _WORTHWHILE * link.int8:
         return CHOICES[0]
-    total, for_each_byte = sum(work.sizes), link.dense / work.like.element_size()
+    total, for_each_byte = sum(work.sizes), link.dense / work.like.itemsize
     int4 = max(link.int8 - for_each_byte / 2, link.int8 / 2)
-    share = 0.0 if work.like.is_cuda else _CPU_SHARE
+    share = 0.0 if work.is_cuda else _CPU_SHARE
     for choice, each in zip(CHOICES, (link.dense, link.int8, int4), strict=False):
         exposed = _exposed(each, work.sizes, step.backward) + share * total * each
         if exposed <= _HIDDEN * step.compute:
             return choice
-    swaps = 0.0 if work.like.is_cuda else _SWAP_SECONDS * total
+    swaps = 0.0 if work.is_cuda else _SWAP_SECONDS * total
     if not work.allows_error_reset or exposed < swaps:
         return CHOICES[2]
     for choice in CHOICES[3:]:

@@ -5,18 +5,20 @@ from __future__ import annotations
 import warnings
 from collections import Counter
 from collections.abc import Iterable
-
-import torch
+from typing import TYPE_CHECKING
 
 from ..comm import Communicator
 from ..deprecated import level_of_program
 from ..environment.settings import on_divergence
 from ..errors import MismatchError
 from ..logger import counted, named_ranks
-from .buckets import Named
+
+if TYPE_CHECKING:
+    import torch
+
+    from .buckets import Named
 
 INTERVAL = 32  # Steps from one comparison of ranks to the next.
-_WORDS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class Checksums:
@@ -28,19 +30,20 @@ class Checksums:
 
     def reset(self) -> None:
         """All ranks call it at the same step, so that new ones count as the others do."""
-        self._is_on = self._mode != "off"
+        self.is_on = self._mode != "off"
         self._steps = 1  # The checksums are then ready in the step before a comparison.
         self._names: list[str] = []
         self._sums: torch.Tensor | None = None
 
-    @torch.no_grad()
     def advance(self, steps: int, named: Iterable[Named]) -> None:
         """Counts steps, and takes new checksums of these tensors when they are due. Does not wait for a device."""
         self._steps += steps
-        if not self._is_on or self._steps < INTERVAL:
+        if not self.is_on or self._steps < INTERVAL:
             return
+        import torch
+
         self._steps = 0
-        sums = {name: _checksum(tensor) for name, tensor in named}
+        sums = {name: _checksum(tensor.detach()) for name, tensor in named}
         self._names, self._sums = list(sums), torch.stack(list(sums.values())) if sums else None
 
     def latest(self) -> dict[str, int]:
@@ -68,12 +71,14 @@ class Checksums:
         )
         if self._mode == "raise":
             raise MismatchError(sentence)
-        self._is_on = False
+        self.is_on = False
         warnings.warn(sentence, RuntimeWarning, level_of_program())
 
 
 def _checksum(tensor: torch.Tensor) -> torch.Tensor:
     """The sum of the elements' bits as integers, with overflow. It is exact, so its order does not matter."""
+    import torch
+
     real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
-    word = _WORDS[real.element_size()]
-    return real.detach().view(word).sum(dtype=word).long()
+    word = {2: torch.int16, 4: torch.int32, 8: torch.int64}[real.element_size()]
+    return real.view(word).sum(dtype=word).long()

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-import torch
+from typing import TYPE_CHECKING, Any
 
 from ..comm import Communicator
 from ..trace.codec_span import CodecSpan
-from .bucket_overlap import BucketOverlap
 from .compression import Compression
 from .feedback.store import View
+
+if TYPE_CHECKING:
+    import torch
+
+    from .bucket_overlap import BucketOverlap
 
 
 class CompressedMean:
@@ -28,7 +30,7 @@ class CompressedMean:
         codec = self._how.codec.at(step)
         if codec is None:  # "auto" has chosen none.
             return comm.allreduce(flat, op="avg", wait=False)
-        widens = codec.needs_matrices and any(matrix.dtype != torch.float32 for matrix in matrices)
+        widens = codec.needs_matrices and any(matrix.itemsize != 4 for matrix in matrices)
         wide = matrices
         if widens:
             with CodecSpan("encode", codec):

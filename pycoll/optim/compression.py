@@ -6,9 +6,7 @@ import math
 import warnings
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any
-
-import torch
+from typing import TYPE_CHECKING, Any
 
 from ..arguments import check_name, check_number
 from ..codec import Codec
@@ -16,6 +14,11 @@ from ..codec.parse import named
 from ..deprecated import has_former_fields
 from ..errors import InvalidArgument
 from ..formats import Versioned
+
+if TYPE_CHECKING:
+    import torch
+
+_COMPRESSED = {"float32": 4, "float16": 2, "bfloat16": 2}  # bytes of an element
 
 
 @has_former_fields
@@ -62,12 +65,11 @@ class Compression(Versioned):
         check_number("Compression", "dense_below", self.dense_below, least=0)
 
     def takes(self, parameter: torch.Tensor) -> bool:
-        """True if the parameter's gradient is compressed."""
-        if parameter.dtype not in (torch.float32, torch.float16, torch.bfloat16):
+        """True if the parameter's gradient is compressed. Arrays of NumPy and variables of Keras work too."""
+        width = _COMPRESSED.get(str(parameter.dtype).removeprefix("torch."))
+        if not width or (self.dense_vectors and len(parameter.shape) < 2):
             return False
-        if self.dense_vectors and parameter.dim() < 2:
-            return False
-        return parameter.numel() * parameter.dtype.itemsize >= self.dense_below
+        return math.prod(parameter.shape) * width >= self.dense_below
 
 
 def compression_of(codec: Any) -> Compression | None:
@@ -101,6 +103,8 @@ def clip_(gradients: Iterable[torch.Tensor], norm: float, scale: float | None = 
 
     scale: a GradScaler's, by which the gradients are multiplied and `norm` is not.
     """
+    import torch
+
     present = list(gradients)
     total = torch.nn.utils.get_total_norm(present)
     if scale is not None:

@@ -14,8 +14,9 @@ from .broadcast import broadcast_state_dict
 from .buckets import Named
 from .checkpoint import entries_of, warn_of_loss
 from .compression import Compression, compression_of
+from .fragments import checked_codec
 from .gradient_codec import GradientCodec
-from .local.error_reset import ErrorReset, checked_codec, obstacle, read_states
+from .local.error_reset import ErrorReset, obstacle, read_states
 from .parameter_set import ParameterSet
 
 _WHO = "DistributedOptimizer"

@@ -21,6 +21,7 @@ from .compression import Compression, warn_if_idle
 from .compression_mode import CompressionMode
 from .data_parallel import DataParallelOptimizer
 from .feedback.saved import broadcast_feedback
+from .frameworks import TakesKeras
 from .gradient_codec import GradientCodec
 from .local.error_reset import ErrorReset
 from .loss_scaling import share_overflow_
@@ -31,7 +32,7 @@ from .sparse_warning import warn_if_sparse
 __all__ = ["DistributedOptimizer"]
 
 
-class DistributedOptimizer(DataParallelOptimizer):
+class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
     """Wraps a torch optimizer so that every rank steps with the mean of all ranks' gradients.
 
     ::
@@ -67,6 +68,9 @@ class DistributedOptimizer(DataParallelOptimizer):
     ``zero_grad(set_to_none=False)`` lets the backward pass accumulate straight into the bucket; after the default,
     ``None``, each new gradient is copied there. On the CPU, a gradient of 64 MiB or more that would have a bucket to
     itself is averaged where it is.
+
+    A Keras 3 optimizer is changed in place and returned, and takes only `comm`, `codec` and `error_reset`
+    (docs/keras.md).
 
     Args:
         optimizer: the optimizer to wrap. Its parameters are all on the CPU, or all on one CUDA device.

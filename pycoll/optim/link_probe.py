@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import time
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
-import torch
 
 from ..comm import Communicator
 from ..comm.internal import await_devices
@@ -23,15 +22,16 @@ class Link(NamedTuple):
     cost: float
 
 
-def probe(comm: Communicator, like: torch.Tensor, elements: int) -> Link:
+def probe(comm: Communicator, like: Any, elements: int) -> Link:
     """The result is the same on all ranks. Collective. like: has the gradients' type and device. elements: theirs."""
     begin, most = time.perf_counter(), min(elements, _MOST)
     # Gaussian numbers gain as much from lossless compression as gradients do. Repeating them is no further gain.
-    block = torch.randn(min(most, _FIRST), generator=torch.Generator().manual_seed(comm.rank), device="cpu").to(like)
+    block = np.random.default_rng(comm.rank).standard_normal(min(most, _FIRST), np.float32)
     count = len(block)
     while True:
-        x = block.repeat(-(-count // len(block)))[:count]
-        if x.is_cuda:  # The first call of a size pins memory, which would pass for a slow link.
+        x: Any = np.resize(block, count)
+        x = x if isinstance(like, np.ndarray) else like.new_tensor(x)
+        if getattr(x, "is_cuda", False):  # The first call of a size pins memory, which would pass for a slow link.
             _seconds(comm, x, None)
         dense = _seconds(comm, x, None)
         if dense >= _SECONDS or count == most:
@@ -44,7 +44,7 @@ def probe(comm: Communicator, like: torch.Tensor, elements: int) -> Link:
     return Link(dense / count, int8 / count, cost)
 
 
-def _seconds(comm: Communicator, x: torch.Tensor, codec: str | None) -> float:
+def _seconds(comm: Communicator, x: Any, codec: str | None) -> float:
     """The time of the rank that came last, which has not waited for another."""
     begin = time.perf_counter()
     comm.allreduce(x, "avg", codec=codec)

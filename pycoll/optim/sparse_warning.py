@@ -8,17 +8,14 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterable
-
-import torch
+from typing import Any
 
 from ..codec import Codec
 from ..deprecated import level_of_program
 from .compression import Compression
 
 
-def warn_if_sparse(
-    operation: str, rank: int, codec: Codec | Compression | None, parameters: Iterable[torch.Tensor]
-) -> None:
+def warn_if_sparse(operation: str, rank: int, codec: Codec | Compression | None, parameters: Iterable[Any]) -> None:
     """Warns on rank 0 if the codec sends few elements, or only signs, of the gradient of one of these parameters."""
     how = codec if isinstance(codec, Compression) or codec is None else Compression(codec)
     if rank == 0 and how is not None and _holds_back(how.codec) and any(map(how.takes, parameters)):

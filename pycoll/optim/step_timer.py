@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-import torch
+if TYPE_CHECKING:
+    import torch
 
 
 class Step(NamedTuple):
@@ -32,9 +33,9 @@ class StepTimer:
         self._unread: deque[tuple[Any, Any, Any, Any]] = deque()  # The device may not have reached these steps yet.
         self._best = Step(math.inf, math.inf, math.inf)
 
-    def note_gradient(self, gradient: torch.Tensor) -> None:
-        """Called in the backward pass whose gradients are sent."""
-        if self._device is None and gradient.is_cuda:
+    def note_gradient(self, gradient: torch.Tensor | None) -> None:
+        """Called in the backward pass whose gradients are sent. None stands for one in host memory."""
+        if self._device is None and gradient is not None and gradient.is_cuda:
             self._device, self._averaged, self._first = gradient.device, None, None
         self._last = self._now()
         if self._first is None:
@@ -65,6 +66,8 @@ class StepTimer:
     def _now(self) -> Any:
         if self._device is None:
             return time.perf_counter()
+        import torch
+
         event = torch.Event(self._device, enable_timing=True)
         event.record(torch.cuda.current_stream(self._device))
         return event

@@ -9,17 +9,21 @@ from __future__ import annotations
 from collections.abc import Mapping
 from copy import copy
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
-import torch
+import numpy as np
 
 from ...codec.feedback import Feedback
 from ...membership.backup import Kept
 from ..compression import Compression
-from .layout import FlatLayout, Layout
+
+if TYPE_CHECKING:
+    import torch
+
+    from .layout import Layout
 
 Kind = Literal["residuals", "velocities"]
-Tensors = dict[Any, torch.Tensor]  # by the keys of layouts
+Tensors = dict[Any, Any]  # by the keys of layouts; NumPy's arrays in a store of those
 _Progress = tuple[int, dict[str, Any]]  # a view's step and factors
 
 
@@ -47,11 +51,11 @@ class View:
     def load_factors(self, factors: Tensors) -> None:
         """Matrices without a factor of their shape start from a random one."""
         found = (factors.get(key) for key in self.layout.keys)
-        self.feedback.factors = {"q": [None if q is None else q.detach().cpu().float().numpy().copy() for q in found]}
+        self.feedback.factors = {"q": [None if q is None else _as_numpy(q).copy() for q in found]}
 
     def residual_norm(self, dtype: torch.dtype) -> float:
         """The Euclidean norm, computed in `dtype`."""
-        return 0.0 if self.residual is None else float(torch.linalg.vector_norm(self.residual, dtype=dtype))
+        return 0.0 if self.residual is None else float(_torch().linalg.vector_norm(self.residual, dtype=dtype))
 
     # A collective that is retried after a rank failure.
 
@@ -94,12 +98,14 @@ class FeedbackStore:
     and a skipped step clears it, which takes no copy.
     """
 
-    def __init__(self, how: Compression | None) -> None:
-        self.dtypes: dict[Kind, torch.dtype] = {}
+    def __init__(self, how: Compression | None, *, is_numpy: bool = False) -> None:
+        """is_numpy: its layouts make NumPy's arrays. Such a store needs no torch, and neither scales nor rolls back."""
+        self.dtypes: dict[Kind, Any] = {}
+        name = "bfloat16" if how and how.residual == "bf16" else "float32"
         if how and how.feedback:
-            self.dtypes["residuals"] = torch.bfloat16 if how.residual == "bf16" else torch.float32
+            self.dtypes["residuals"] = np.dtype(name) if is_numpy else getattr(_torch(), name)
         if how and how.momentum:
-            self.dtypes["velocities"] = torch.get_default_dtype()
+            self.dtypes["velocities"] = _torch().get_default_dtype()
         self.step = 0  # for users whose views share one counter
         self.clear()
 
@@ -145,6 +151,8 @@ class FeedbackStore:
 
     def add_dense_velocity(self, parameter: torch.Tensor) -> torch.Tensor:
         """Allocates the velocity of a parameter whose gradient is not compressed."""
+        from .layout import FlatLayout
+
         layout = FlatLayout.without_gaps([parameter])
         self.dense_velocities[parameter] = layout.read(layout.zeros(parameter.dtype), parameter)
         return self.dense_velocities[parameter]
@@ -184,7 +192,7 @@ class FeedbackStore:
         """Replaces PowerSGD's factors with copies of these."""
         for view in self.views:
             view.load_factors(saved)
-        self._factors = {key: q.clone() for key, q in saved.items() if key not in self._view_of}
+        self._factors = {key: _host_copy(q) for key, q in saved.items() if key not in self._view_of}
 
     # Loss scaling. The state is multiplied by the scale, since gradients divided by it could underflow.
 
@@ -258,7 +266,7 @@ def _parts(layout: Layout, array: torch.Tensor) -> Tensors:
 
 
 def _fill(layout: Layout, array: torch.Tensor, values: Tensors) -> None:
-    array.zero_()
+    array[...] = 0
     for key in layout.keys:
         if key in values:
             layout.write(array, key, values[key])
@@ -273,13 +281,24 @@ def _cloned(tensors: Tensors) -> Tensors:
     return {key: tensor.clone() for key, tensor in tensors.items()}
 
 
-def _host_copy(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.detach().to("cpu", copy=True)
+def _torch() -> Any:
+    import torch
+
+    return torch
+
+
+def _host_copy(tensor: Any) -> Any:
+    return tensor.copy() if isinstance(tensor, np.ndarray) else tensor.detach().to("cpu", copy=True)
+
+
+def _as_numpy(tensor: Any) -> Any:
+    return tensor if isinstance(tensor, np.ndarray) else tensor.detach().cpu().float().numpy()
 
 
 def _factors_by_key(layout: Layout, factors: dict[str, Any]) -> Tensors:
     pairs = zip(layout.keys, factors.get("q", ()), strict=False)
-    return {key: _host_copy(torch.as_tensor(q)) for key, q in pairs if q is not None}
+    convert = np.asarray if getattr(layout, "is_numpy", False) else _torch().as_tensor
+    return {key: _host_copy(convert(q)) for key, q in pairs if q is not None}
 
 
 def _copied(factors: dict[str, Any]) -> dict[str, Any]:

@@ -6,30 +6,25 @@ would keep pushing in a direction in which it has already gone far enough, and t
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
 import torch
 
-from ...codec import Codec, TileTopK
+from ...codec import Codec
 from ...codec.feedback import Feedback
 from ...comm import Communicator
-from ...errors import Error, InvalidArgument
+from ...errors import Error
 from ...messages.state_dicts import Entries
 from ..buckets import Named
-from ..compression import Compression
 from ..feedback.saved import header, inherited, read_hook_states
+from ..fragments import FRAGMENTS, fragment_of, start_mean
 from .forward_watch import ForwardWatch
 from .step_gain import StepGain
 from .two_weights import TwoWeights
 
-# A step sends from one of so many fragments, at as many times the ratio. Positions then take fewer bits, and the
-# buffers of the exchange are smaller. docs/performance/training.md has the losses.
-FRAGMENTS = 4
 VERSION = 1  # It is that of the entry "error_reset" in a state dict.
-_RATIO, _MOST_PEERS = 0.135, 3  # A rank sends its entries to all peers, so up to four ranks send 50 times fewer bytes.
 
 
 def obstacle(optimizer: torch.optim.Optimizer, named: Sequence[Named]) -> str:
@@ -40,21 +35,6 @@ def obstacle(optimizer: torch.optim.Optimizer, named: Sequence[Named]) -> str:
         if parameter.requires_grad and parameter.dtype not in (torch.float32, torch.float16, torch.bfloat16):
             return f"parameter '{name}' is {parameter.dtype}, wanted a 16- or 32-bit float"
     return ""
-
-
-def checked_codec(who: str, codec: Any, how: Compression | None) -> Codec | None:
-    """The codec of `how`, which the argument `codec` has become. Raises InvalidArgument if it does not suit."""
-    if isinstance(codec, Compression) or (how and how.codec.needs_matrices):
-        raise InvalidArgument(f"{who}: codec is {codec!r}, but error_reset wants one of pycoll.codec except PowerSGD")
-    return how.codec if how else None
-
-
-def codec_of_fragment(codec: Codec) -> Codec:
-    """A sparse codec's ratio is the share of the whole model that a step sends."""
-    ratio = getattr(codec, "ratio", 0)
-    if not (codec.is_sparse and ratio and dataclasses.is_dataclass(codec)):
-        return codec
-    return dataclasses.replace(codec, ratio=min(1.0, FRAGMENTS * ratio))
 
 
 class ErrorReset:
@@ -84,7 +64,7 @@ class ErrorReset:
         self._weights.add(named)
         self._ids.update(id(parameter) for _, parameter in named)
         if spares := self._weights.spares:
-            count = max(sum(_part(spare, fragment).numel() for spare in spares) for fragment in range(FRAGMENTS))
+            count = max(sum(fragment_of(spare, fragment).numel() for spare in spares) for fragment in range(FRAGMENTS))
             self._changes, self._errors = spares[0].new_empty(2, count, dtype=torch.float32)
         self._watch.arm()
 
@@ -135,16 +115,8 @@ class ErrorReset:
             return
         if not self._is_prepared:  # "auto" has only just chosen this rule.
             self._prepare(self._weights.spares)
-        codec = self.codec or TileTopK(_RATIO / min(max(comm.size - 1, 1), _MOST_PEERS))
-        self._work = comm.allreduce(
-            self._changes[:count],
-            op="avg",
-            codec=codec_of_fragment(codec.at(self.step)),
-            feedback=Feedback(residual=self._errors[:count]),
-            step=self.step,
-            intra_node=True,  # Otherwise a rank would get a part of its node's error, instead of all of its own.
-            wait=False,
-        )
+        feedback = Feedback(residual=self._errors[:count])
+        self._work = start_mean(comm, self._changes[:count], self.codec, feedback, self.step)
 
     def wait(self) -> None:
         """Until the mean is there."""
@@ -204,7 +176,7 @@ class ErrorReset:
         self._is_prepared = True
 
     def _parts(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        return [_part(tensor, self.step % FRAGMENTS) for tensor in tensors]
+        return [fragment_of(tensor, self.step) for tensor in tensors]
 
     def _split(self, flat: torch.Tensor) -> list[torch.Tensor]:
         shapes = [part.shape for part in self._parts(self._weights.spares)]
@@ -245,9 +217,3 @@ def read_states(comm: Communicator, named: Sequence[Named], parts: Sequence[Entr
     if not states:
         return []
     return read_hook_states(comm.rank, comm.size, dict(named), states, (), "DistributedOptimizer")
-
-
-def _part(tensor: torch.Tensor, fragment: int) -> torch.Tensor:
-    """A fragment has a share of each tensor's rows, so that all are of about the same size."""
-    rows = tensor if tensor.dim() else tensor[None]
-    return rows[len(rows) * fragment // FRAGMENTS : len(rows) * (fragment + 1) // FRAGMENTS]

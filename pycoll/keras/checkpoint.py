@@ -1,0 +1,82 @@
+"""What a GradientMean adds to a Keras checkpoint. Keras ignores it if the optimizer that loads is not wrapped."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+import keras
+import numpy as np
+
+from ..comm import Communicator
+from ..deprecated import level_of_program
+from ..formats import check_version
+from ..optim.auto_codec import CHOICES
+from .gradients import WHO, GradientMean
+
+VERSION = 1
+State = dict[str, Any]
+
+
+class Saved(keras.layers.Layer):
+    """An attribute of the optimizer, which Keras saves and loads with it. It has no variables of Keras's."""
+
+    def __init__(self, save: Callable[[], State], load: Callable[[State], None]) -> None:
+        super().__init__(name="pycoll")
+        self._save, self._load = save, load
+
+    def save_own_variables(self, store: Any) -> None:
+        for name, value in self._save().items():
+            store[name] = np.asarray(value)
+
+    def load_own_variables(self, store: Any) -> None:
+        if state := {name: np.array(store[name]) for name in store.keys()}:  # noqa: SIM118
+            self._load(state)
+
+
+def state_of(mean: GradientMean, comm: Communicator) -> State:
+    """Does not communicate, since often only one rank saves."""
+    mean.reset.wait()
+    state: State = {"version": VERSION, "rank": comm.rank, "ranks": comm.size, "is_common": int(mean.is_common)}
+    state |= {"step": mean.store.step, "scale": mean.scale, "reset_step": mean.reset.step}
+    state |= {"choice": CHOICES.index(mean.auto.choice) if mean.auto else 0}
+    arrays: dict[str, dict[int, Any]] = {
+        "residual": mean.store.save("residuals"),
+        "factor": mean.store.save_factors(),
+        "accumulated": mean.accumulated,
+        "shared": dict(enumerate(mean.reset.shared)),
+        "correction": {0: mean.reset.correction} if mean.reset.correction.size else {},
+    }
+    for kind, each in arrays.items():
+        state |= {f"{kind}_{key}": x if x.itemsize > 2 else x.astype(np.float32) for key, x in each.items()}
+    return state
+
+
+def load(mean: GradientMean, comm: Communicator, state: State) -> bool:
+    """True if it is this rank's own state, with which training continues exactly."""
+    check_version(WHO, "the checkpoint's entry 'pycoll'", int(state["version"]), VERSION)
+    is_own = (state["rank"], state["ranks"]) == (comm.rank, comm.size)
+    is_usable = is_own or bool(state["is_common"])
+
+    def arrays(kind: str, is_wanted: bool) -> dict[int, Any]:
+        names = [name.partition("_") for name in state if is_wanted and name.startswith(f"{kind}_")]
+        return {int(key): np.array(state[f"{kind}_{key}"]) for _, _, key in names}
+
+    if not is_usable and any(arrays(kind, True) for kind in ("residual", "accumulated", "shared")):
+        warnings.warn(
+            f"{WHO}: rank {comm.rank} of {comm.size} got the residuals of rank {state['rank']} of {state['ranks']}, "
+            "and starts without any; load each rank's own file, or one that was saved after a SyncCallback's epoch",
+            RuntimeWarning,
+            level_of_program(),
+        )
+    mean.store.load("residuals", arrays("residual", is_usable))
+    mean.store.load_factors(arrays("factor", True))
+    mean.accumulated, mean.is_common = arrays("accumulated", is_usable), bool(state["is_common"])
+    mean.store.step, mean.scale = int(state["step"]), float(state["scale"])
+    if mean.auto:
+        mean.auto.choice = CHOICES[int(state["choice"])]
+    mean.reset.restart([x for _, x in sorted(arrays("shared", is_own and mean.resets).items())])
+    mean.reset.step = int(state["reset_step"])
+    mean.reset.correction = arrays("correction", bool(mean.reset.shared)).get(0, mean.reset.correction)
+    return bool(is_own)

@@ -1,0 +1,177 @@
+"""Averages a step's gradients as NumPy arrays. A key is the position of a variable among the optimizer's."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from typing import Any
+
+import numpy as np
+
+from ..codec import Codec
+from ..comm import Communicator
+from ..errors import InvalidArgument
+from ..optim.auto_codec import CHOICES, AutoCodec, Workload, is_auto, is_networked
+from ..optim.compressed_mean import CompressedMean
+from ..optim.compression import Compression, compression_of
+from ..optim.feedback.store import FeedbackStore
+from ..optim.fragments import checked_codec
+from .error_reset import ErrorReset
+
+WHO = "DistributedOptimizer"
+_LONG = 1 << 20  # bytes
+Arrays = dict[int, np.ndarray]
+
+
+class NumpyLayout:
+    """A FeedbackStore's Layout of arrays without gaps."""
+
+    is_numpy = True
+
+    def __init__(self, shapes: dict[int, tuple[int, ...]]) -> None:
+        *offsets, self._count = itertools.accumulate(map(math.prod, shapes.values()), initial=0)
+        self.keys, self._offsets = shapes, dict(zip(shapes, offsets, strict=True))
+
+    def zeros(self, dtype: Any) -> Any:
+        return np.zeros(self._count, dtype)
+
+    def read(self, array: Any, key: int) -> Any:
+        return array[self._offsets[key] :][: math.prod(self.keys[key])].reshape(self.keys[key])
+
+    def write(self, array: Any, key: int, values: Any) -> None:
+        self.read(array, key)[...] = values
+
+
+class GradientMean:
+    """Has all that differs between ranks: residuals, accumulated gradients, and the state of error reset."""
+
+    def __init__(self, codec: Any, error_reset: bool) -> None:
+        """Raises InvalidArgument."""
+        if error_reset and is_auto(codec):
+            raise InvalidArgument(f'{WHO}: codec="auto" chooses error_reset by itself, wanted only one of the two')
+        self.auto = AutoCodec(WHO) if is_auto(codec) else None
+        self.how = Compression(self.auto) if self.auto else compression_of(codec)
+        if self.how and (self.how.momentum or self.how.clip_norm):
+            raise InvalidArgument(f"{WHO}: got {codec!r}, wanted momentum and clipping in the Keras optimizer instead")
+        self.always_resets, self._reset_codec = error_reset, None
+        if error_reset:
+            self._reset_codec, self.how = checked_codec(WHO, codec, self.how), None
+        self.store = FeedbackStore(self.how, is_numpy=True)
+        self.accumulated: Arrays = {}
+        self.scale = 1.0  # Residuals and accumulated gradients are multiplied by this loss scale.
+        self.is_common = True  # All ranks have the same of them.
+        self._mean: CompressedMean | None = None
+
+    def connect(self, comm: Communicator) -> None:
+        self._comm, self.reset = comm, ErrorReset(comm)
+        if self.auto and not is_networked(comm):
+            self.auto.announce(comm.rank, CHOICES[0], "all ranks share memory")
+            self.auto = self.how = None
+
+    @property
+    def resets(self) -> bool:
+        """Whether the present step ends with an exchange of error reset."""
+        return self.always_resets or bool(self.auto and self.auto.choice.error_reset)
+
+    @property
+    def reset_codec(self) -> Codec | None:
+        return self.auto.at(0) if self.auto else self._reset_codec
+
+    def average(self, gradients: Arrays, means: Arrays, scale: float, *, is_update: bool) -> None:
+        """Writes `means`. Until an update, they are zeros, and the gradients accumulate here and not in Keras."""
+        self.is_common = False
+        if scale != self.scale:
+            for array in (*self.store.tensors(), *self.accumulated.values()):
+                array *= scale / self.scale
+            self.scale = scale
+        gradients = {
+            key: x + self.accumulated.pop(key) if key in self.accumulated else x for key, x in gradients.items()
+        }
+        if not is_update:
+            self.accumulated |= {key: np.array(x) for key, x in gradients.items()}
+            for mean in means.values():
+                mean[...] = 0
+            return
+        if self.auto:
+            self.auto.timer.note_gradient(None)
+        lossy = [key for key, x in gradients.items() if self.how and self.how.takes(x)]
+        if self.reset.shared:
+            for key, mean in means.items():
+                mean[...] = gradients[key]
+        else:
+            self._allreduce(gradients, means, lossy)
+        if self.auto:
+            self._adapt(self.auto, sum(means[key].size for key in lossy))
+
+    def _allreduce(self, gradients: Arrays, means: Arrays, lossy: list[int]) -> None:
+        if self.how and self.how.codec.at(self.store.step) is None:
+            lossy = []
+        # A list is packed into one array, which saves messages for short ones, and costs two copies for long ones.
+        lists: dict[object, list[int]] = {}
+        for key, x in gradients.items():
+            if key not in lossy:
+                lists.setdefault(key if x.nbytes >= _LONG else x.dtype.name, []).append(key)
+        works = []
+        for keys in lists.values():
+            x, y = ([each[key].ravel() for key in keys] for each in (gradients, means))
+            works.append(self._comm.allreduce(x if x[1:] else x[0], "avg", out=y if y[1:] else y[0], wait=False))
+        matrices = []
+        if self.how and lossy:
+            layout = NumpyLayout({key: means[key].shape for key in lossy})
+            if self._mean is None or self._mean.view.layout.keys != layout.keys:
+                self._mean, self._flat = CompressedMean(self.how, self.store.view(layout)), layout.zeros(np.float32)
+            for key in lossy:
+                layout.write(self._flat, key, gradients[key])
+            matrices = [layout.read(self._flat, key) for key in lossy]
+            works.append(self._mean.start(self._comm, self._flat, matrices, self.store.step))
+        self.store.step += 1
+        try:
+            while works:
+                works.pop(0).wait()
+        finally:
+            if works:  # The framework frees their arrays after the error, so they must end first.
+                self._comm.close()
+        for key, matrix in zip(lossy, matrices, strict=True):
+            means[key][...] = matrix
+
+    def _adapt(self, auto: AutoCodec, count: int) -> None:
+        auto.timer.note_average()
+        if not (auto.count_step() and count):
+            return
+        work = Workload([count], np.empty(0, np.float32), self._comm.size, allows_error_reset=True)
+        link, step = auto.measure(self._comm, work)
+        # Nothing overlaps the backward pass here, so no codec is ever hidden. Error reset costs some loss, which is
+        # worth it only where int4 would still double the step. It cannot end within a compiled step.
+        is_slow = link.int8 * count / 2 > step.compute
+        work = work._replace(allows_error_reset=self.resets or is_slow, keeps_error_reset=self.resets)
+        choice = auto.decide(self._comm.rank, link, step, work)
+        if choice != auto.choice and choice not in CHOICES[1:3]:
+            self.store.load("residuals", {})  # They are a rounding error of one gradient, and would come late.
+        auto.choice = choice
+
+    def average_rows(self, indices: np.ndarray, rows: np.ndarray, length: int) -> tuple[np.ndarray, np.ndarray]:
+        """The mean of an embedding's sparse gradients, with each row once. length: the number of all its rows."""
+        indices, rows = _merged(indices, rows)
+        counts = self._comm.allgather(np.array([len(indices)]))
+        if counts.sum() > 2 * length:  # An all-reduce of the whole table sends less.
+            table = np.zeros((length, *rows.shape[1:]), rows.dtype)
+            table[indices] = rows
+            used = np.zeros(length, np.uint8)
+            used[indices] = 1
+            indices = np.flatnonzero(self._comm.allreduce(used, "max")).astype(indices.dtype)
+            return indices, self._comm.allreduce(table, "avg")[indices]
+        every = self._comm.allgather(rows.ravel(), counts=counts * math.prod(rows.shape[1:]))
+        indices = self._comm.allgather(indices, counts=counts)
+        return _merged(indices, every.reshape(len(indices), *rows.shape[1:]) / self._comm.size)
+
+    def share(self) -> None:
+        """Averages what is still to be sent, so that any one rank's checkpoint has all of it. Collective."""
+        for array in (*self.store.tensors(), *(x for _, x in sorted(self.accumulated.items()))):
+            self._comm.allreduce(array, "avg")
+        self.is_common = True
+
+
+def _merged(indices: np.ndarray, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    order = np.argsort(indices, kind="stable")
+    unique, starts = np.unique(indices[order], return_index=True)
+    return unique, np.add.reduceat(rows[order], starts) if len(unique) else rows

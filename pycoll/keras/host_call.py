@@ -1,0 +1,102 @@
+"""Calls a function of NumPy arrays from within a training step, compiled or not. Tensors of a GPU are copied."""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import keras
+import numpy as np
+
+#: Reads the first list of arrays, and fills the second.
+Function = Callable[[list[np.ndarray], list[np.ndarray]], None]
+Spec = tuple[tuple[int, ...], str]  # the shape and type of an output
+
+BACKEND: str = keras.backend.backend()
+_ALIGNMENT = 64  # TensorFlow takes over only memory that is aligned to so many bytes.
+_SHORT = 1 << 16  # Shorter arrays are cheaper to copy than to hand over.
+
+
+def spec_of(x: Any) -> Spec:
+    return tuple(x.shape), keras.backend.standardize_dtype(x.dtype)
+
+
+def is_traced(tensors: Sequence[Any]) -> bool:
+    """Whether a step is being compiled, so that its tensors have no values yet."""
+    if BACKEND == "jax":
+        import jax
+
+        return any(isinstance(x, jax.core.Tracer) for x in tensors)
+    if BACKEND == "tensorflow":
+        import tensorflow as tf
+
+        return not tf.executing_eagerly()
+    return False
+
+
+class HostCall:
+    """Reuses the memory of outputs that the framework has dropped, since new pages cost more than an all-reduce."""
+
+    def __init__(self) -> None:
+        self._buffers: dict[int, tuple[np.ndarray, weakref.ref[np.ndarray]]] = {}
+
+    def __call__(self, function: Function, inputs: list[Any], specs: list[Spec]) -> list[Any]:
+        if BACKEND == "tensorflow":
+            return self._from_tensorflow(function, inputs, specs)
+        if is_traced(inputs):
+            return self._from_jax(function, inputs, specs)
+        if BACKEND == "jax":  # It may still read an array after it has dropped it.
+            outputs = [np.empty(*spec) for spec in specs]
+            function([np.asarray(x) for x in inputs], outputs)
+            return [keras.ops.convert_to_tensor(y) for y in outputs]
+        import torch
+
+        outputs = self._outputs(specs)
+        function([x.detach().cpu().numpy() for x in inputs], outputs)
+        return [torch.from_numpy(y).to(inputs[0].device) for y in outputs]
+
+    def _outputs(self, specs: list[Spec]) -> list[np.ndarray]:
+        outputs = []
+        for i, (shape, dtype) in enumerate(specs):
+            nbytes = math.prod(shape) * np.dtype(dtype).itemsize
+            memory, user = self._buffers.get(i, (np.empty(0, np.uint8), lambda: None))
+            if len(memory) != nbytes + _ALIGNMENT or user() is not None:
+                memory = np.empty(nbytes + _ALIGNMENT, np.uint8)
+            outputs.append(np.ndarray(shape, dtype, memory, -memory.ctypes.data % _ALIGNMENT))
+            self._buffers[i] = memory, weakref.ref(outputs[-1])
+        return outputs
+
+    def _from_tensorflow(self, function: Function, inputs: list[Any], specs: list[Spec]) -> list[Any]:
+        import tensorflow as tf
+
+        @tf.autograph.experimental.do_not_convert
+        def run(*tensors: Any) -> list[Any]:
+            outputs = self._outputs(specs)
+            function([np.asarray(x) for x in tensors], outputs)
+            take = tf.experimental.dlpack.from_dlpack
+            return [tf.constant(y.copy()) if y.nbytes < _SHORT else take(y.__dlpack__()) for y in outputs]
+
+        # Unlike numpy_function, it copies no input. XLA cannot compile it, and its error then shows this name.
+        with tf.device("CPU"):
+            results = tf.py_function(run, inputs, [dtype for _, dtype in specs], name="pycoll_needs_jit_compile_False")
+        return [tf.ensure_shape(y, shape) for y, (shape, _) in zip(results, specs, strict=True)]
+
+    def _from_jax(self, function: Function, inputs: list[Any], specs: list[Spec]) -> list[Any]:
+        import jax
+        from jax.experimental.buffer_callback import buffer_callback
+
+        def in_place(_: Any, outputs: list[Any], *arrays: Any) -> None:
+            function([np.asarray(x) for x in arrays], [np.asarray(y) for y in outputs])
+
+        def copying(*arrays: Any) -> list[np.ndarray]:
+            outputs = [np.empty(*spec) for spec in specs]
+            function([np.asarray(x) for x in arrays], outputs)
+            return outputs
+
+        # No side effect is declared, which would cost 0.3 ms. The result is used, so the call runs exactly once.
+        like = [jax.ShapeDtypeStruct(*spec) for spec in specs]
+        if jax.default_backend() == "cpu":
+            return list(buffer_callback(in_place, like)(*inputs))
+        return list(jax.pure_callback(copying, like, *inputs))

@@ -1,0 +1,27 @@
+"""What `pycoll doctor` runs: the calls by which a compiled step of this Keras reaches pycoll."""
+
+from __future__ import annotations
+
+import sys
+
+import keras
+import numpy as np
+
+from .host_call import BACKEND, HostCall
+
+
+def check() -> str:
+    """Says what was tried. Raises if it failed."""
+
+    def double(inputs: list[np.ndarray], outputs: list[np.ndarray]) -> None:
+        outputs[0][...] = 2 * inputs[0]
+
+    def step(x: object) -> object:
+        return keras.ops.view(HostCall()(double, [x], [((1 << 16,), "float32")])[0], "int32")
+
+    compiled = (
+        step if BACKEND == "torch" else getattr(sys.modules[BACKEND], "jit" if BACKEND == "jax" else "function")(step)
+    )
+    if not (keras.ops.convert_to_numpy(compiled(keras.ops.ones(1 << 16))).view(np.float32) == 2).all():
+        raise RuntimeError("a call from a compiled step returned a wrong result")
+    return f"Keras {keras.__version__} on {BACKEND} can call pycoll"

@@ -1,0 +1,53 @@
+"""Keras on its three backends, by `make keras-test`. The name keeps it out of the suites that have no Keras."""
+
+import functools
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+RANKS = Path(__file__).with_name("ranks.py")
+BACKENDS = ("tensorflow", "jax", "torch")
+ALL = re.findall(r"^def (\w+)\(\):", RANKS.read_text(), re.MULTILINE)
+# A framework compiles each model anew, so CI runs all cases only on torch, which compiles none.
+QUICK = ["one_line_equals_one_process", "a_loop_of_ones_own", "the_stored_sample_loads", "a_dead_rank_is_named"]
+IS_QUICK = os.environ.get("PYCOLL_TEST_QUICK") == "1"
+STARTS = {(backend, 2): ALL if backend == "torch" or not IS_QUICK else QUICK for backend in BACKENDS}
+STARTS |= {} if IS_QUICK else {(backend, 4): ALL[:3] for backend in BACKENDS}
+
+
+def run(backend, ranks, *arguments):
+    # Over TCP, since ranks that share memory use no codec. The frameworks would look for a cloud's metadata service.
+    env = {"KERAS_BACKEND": backend, "PYCOLL_TRANSPORT": "tcp", "PYCOLL_HEARTBEAT": "120", "JAX_PLATFORMS": "cpu"}
+    env |= {"NO_GCE_CHECK": "true", "TPU_SKIP_MDS_QUERY": "1"}
+    command = [sys.executable, "-m", "pycoll.cli", "run", "-q", "-n", str(ranks), *map(str, arguments)]
+    done = subprocess.run(command, env=os.environ | env, capture_output=True, text=True, timeout=550)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.fixture(scope="module")
+def folder_of(tmp_path_factory):
+    @functools.cache
+    def start(backend, ranks):
+        folder = tmp_path_factory.mktemp(backend)
+        output = run(backend, ranks, RANKS, folder, *STARTS[backend, ranks])
+        assert re.findall(r"rank 0 at \d+ s: (\w+)", output) == STARTS[backend, ranks]
+        return folder
+
+    return start
+
+
+@pytest.mark.parametrize(("backend", "ranks", "case"), [(*start, case) for start in STARTS for case in STARTS[start]])
+def test_case(folder_of, backend, ranks, case):
+    failures = [file.read_text() for file in folder_of(backend, ranks).glob(f"{case}.*")]
+    assert not failures, failures[0]
+
+
+@pytest.mark.parametrize("backend", BACKENDS[1:2] if IS_QUICK else BACKENDS)
+def test_the_example_learns(backend):
+    output = run(backend, 2, RANKS.parents[2] / "examples" / "keras_digits.py", "--epochs", 5, "--codec", "int8")
+    assert float(re.search(rf"{backend}, 2 ranks: test accuracy (\S+)%", output)[1]) > 90

@@ -1,0 +1,261 @@
+"""The cases of test_keras.py. All named ones run in one start of the ranks, since a framework takes long to import."""
+
+# ruff: noqa: E402
+import faulthandler
+import os
+import sys
+import time
+import traceback
+import warnings
+from importlib.machinery import PathFinder
+from pathlib import Path
+
+
+class OnlyTheBackend(PathFinder):
+    """Hides the other frameworks, as an installation without them does."""
+
+    @classmethod
+    def find_spec(cls, name, path=None, target=None):
+        hidden = {"tensorflow", "jax", "torch", "sklearn", "pandas", "matplotlib"} - {os.environ["KERAS_BACKEND"]}
+        return None if name in hidden else super().find_spec(name, path, target)
+
+
+sys.meta_path[sys.meta_path.index(PathFinder)] = OnlyTheBackend
+
+import keras
+import numpy as np
+import pytest
+from keras import layers, optimizers
+from numpy.testing import assert_allclose, assert_array_equal
+
+import pycoll
+from pycoll import DistributedOptimizer
+from pycoll.keras import SyncCallback
+from pycoll.keras.optimizer import wrapper_of
+from pycoll.optim import auto_codec
+from pycoll.optim.link_probe import Link
+
+comm = pycoll.init()
+BACKEND, RANK, SIZE, FOLDER = keras.backend.backend(), comm.rank, comm.size, Path(sys.argv[1])
+STEPS, BATCH = 6, 8
+TOKENS = np.random.default_rng(0).integers(0, 200, (STEPS, SIZE, BATCH, 6))
+TARGETS = np.sin(TOKENS[..., :1] / 30).astype("f4")
+
+
+def model_of(optimizer, seed=RANK, *, vocabulary=200, more=(), **options):
+    keras.utils.set_random_seed(seed)
+    first = [keras.Input((6,), dtype="int32"), layers.Embedding(vocabulary, 8), layers.Flatten()]
+    model = keras.Sequential([*first, layers.Dense(32, "tanh"), *more, layers.Dense(1)])
+    model.compile(optimizer, "mse", **options)
+    return model
+
+
+def fit(model, epochs=2, *, whole=False, steps=STEPS, vocabulary=200, **options):
+    x, y = (each[:steps] if whole else each[:steps, RANK] for each in (TOKENS % vocabulary, TARGETS))
+    batch = BATCH * (SIZE if whole else 1)
+    return model.fit(x.reshape(-1, 6), y.reshape(-1, 1), batch, epochs, shuffle=False, verbose=0, **options).history
+
+
+def flat(model):
+    """Its weights, which must be the same on all ranks."""
+    weights = np.concatenate([each.ravel() for each in model.get_weights()])
+    assert (comm.allgather(weights).reshape(SIZE, -1) == weights).all(), "the ranks' weights differ"
+    return weights
+
+
+def sent(model):
+    return wrapper_of(model.optimizer).replicas.comm.stats()["wire_bytes"]
+
+
+def sgd(**options):
+    return optimizers.SGD(0.05, momentum=0.9, **options)
+
+
+def one_line_equals_one_process():
+    model, alone = model_of(DistributedOptimizer(sgd())), model_of(sgd(), 0)
+    fit(model), fit(alone, whole=True)
+    assert_allclose(flat(model), flat(alone), atol=2e-6)
+
+
+def clipping_and_accumulation_equal_one_process():
+    """The reference has the gradient of a short table dense, since TensorFlow clips repeated rows one by one."""
+
+    def made(wrap, seed):
+        model = model_of(
+            wrap(sgd(global_clipnorm=0.3, gradient_accumulation_steps=4)), seed, vocabulary=5, steps_per_execution=2
+        )
+        if wrap is not DistributedOptimizer and BACKEND == "tensorflow":
+            apply, tf = model.optimizer.apply, sys.modules["tensorflow"]
+            model.optimizer.apply = lambda grads, variables: apply([tf.convert_to_tensor(g) for g in grads], variables)
+        return model
+
+    model, alone = made(DistributedOptimizer, RANK), made(lambda x: x, 0)
+    fit(model, vocabulary=5, callbacks=[SyncCallback()]), fit(alone, whole=True, vocabulary=5)
+    assert_allclose(flat(model), flat(alone), atol=2e-6)
+
+
+def the_callback_makes_ranks_decide_alike():
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        optimizer = DistributedOptimizer(optimizers.Adam(0.03))
+        model = model_of(optimizer, more=[layers.BatchNormalization()], jit_compile=BACKEND != "torch")
+        schedule = keras.callbacks.ReduceLROnPlateau(patience=1, min_delta=10)
+        callbacks = [SyncCallback(), schedule, keras.callbacks.EarlyStopping(patience=2, min_delta=10)]
+        history = fit(model, 9, callbacks=callbacks, validation_data=(TOKENS[0, RANK], TARGETS[0, RANK]))
+    assert any("jit_compile=False" in str(each.message) for each in caught) == (BACKEND == "tensorflow")
+    assert comm.allgather_object(history) == [history] * SIZE and len(history["loss"]) == 3
+    whole = model.evaluate(TOKENS[0].reshape(-1, 6), TARGETS[0].reshape(-1, 1), verbose=0)
+    assert_allclose(history["val_loss"][-1], whole, rtol=1e-4)
+    assert flat(model).size
+
+
+def an_overflow_on_one_rank_skips_the_step_on_all():
+    keras.config.set_dtype_policy("mixed_float16")
+    try:
+        for codec in (None, pycoll.Compression("int8", intra_node=True)):
+            model = model_of(DistributedOptimizer(sgd(), codec=codec))
+            y = TARGETS[:, RANK].copy()
+            y[2] += 6e4 * (RANK == 1)
+            model.optimizer.initial_scale = 128.0
+            model.fit(TOKENS[:, RANK].reshape(-1, 6), y.reshape(-1, 1), BATCH, shuffle=False, verbose=0)
+            assert np.isfinite(flat(model)).all()
+            assert (int(model.optimizer.iterations), float(model.optimizer.dynamic_scale)) == (STEPS - 1, 64)
+    finally:
+        keras.config.set_dtype_policy("float32")
+
+
+def codecs_send_less_and_keep_the_loss():
+    def trained(**how):
+        keras.utils.set_random_seed(0)
+        model = keras.Sequential([layers.Dense(128, "tanh"), layers.Dense(128, "tanh"), layers.Dense(1)])
+        model.compile(DistributedOptimizer(optimizers.SGD(0.02), **how), "mse")
+        x = np.random.default_rng(RANK).normal(size=(96 * 16, 16)).astype("f4")
+        loss = model.fit(x, np.sin(x[:, :1]), 16, 2, verbose=0, callbacks=[SyncCallback()]).history["loss"][-1]
+        return loss, sent(model), flat(model), wrapper_of(model.optimizer).replicas.mean
+
+    dense, dense_bytes, *_ = trained()
+    auto_codec.probe = lambda *_: Link(1e-4, 2.6e-5, 1e9)  # This link is slow enough for error reset.
+    for how, share in (({"codec": "int4"}, 0.25), ({"error_reset": True}, 0.1), ({"codec": "auto"}, 0.1)):
+        loss, nbytes, _, mean = trained(**how)
+        assert loss < 1.1 * dense and nbytes < share * SIZE / 2 * dense_bytes, (how, loss / dense, nbytes / dense_bytes)
+    assert mean.resets
+
+
+def a_resumed_run_has_the_same_bits():
+    """With a codec, rank 0's file is enough. Under error reset, each rank has its own optimizer state."""
+    for how, owner in (({"codec": "int4"}, 0), ({"error_reset": True}, RANK)):
+
+        def made(seed, how=how):
+            model = model_of(DistributedOptimizer(sgd(gradient_accumulation_steps=4), **how), seed)
+            model.optimizer.build(model.trainable_variables)
+            return model
+
+        path, whole = FOLDER / f"{owner}-{next(iter(how))}.keras", made(0)
+        save = keras.callbacks.LambdaCallback(
+            on_epoch_end=lambda i, _, m=whole, p=path, o=owner: i or o != RANK or m.save(p)
+        )
+        fit(whole, callbacks=[SyncCallback(), save])
+        comm.barrier()
+        resumed = made(7)
+        resumed.load_weights(path)
+        fit(resumed, initial_epoch=1, callbacks=[SyncCallback()])
+        assert_array_equal(flat(resumed), flat(whole))
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", "Skipping")
+        plain = keras.saving.load_model(path)
+    assert type(plain.optimizer) is type(sgd()) and not wrapper_of(plain.optimizer)
+    assert int(plain.optimizer.variables[0]) == STEPS
+
+
+def write_sample(path):
+    """A new version of the checkpoint's entry gets a sample of its own."""
+    model = model_of(DistributedOptimizer(sgd(), codec="int4"))
+    fit(model, 1, callbacks=[SyncCallback()])
+    if RANK == 0:
+        model.save_weights(path)
+
+
+def the_stored_sample_loads():
+    path = Path(__file__).parents[1] / "released" / "keras-1" / "int4.weights.h5"
+    model = model_of(DistributedOptimizer(sgd(), codec="int4"))
+    model.optimizer.build(model.trainable_variables)
+    model.load_weights(path)
+    mean = wrapper_of(model.optimizer).replicas.mean
+    residual = mean.store.save("residuals")[1]
+    assert mean.store.step == STEPS and residual.shape == (48, 32) and residual.any()
+
+
+def a_loop_of_ones_own():
+    """Rank 1 alone uses the last variable, where the loop is not compiled."""
+    for is_compiled in (False, True)[: 1 + (BACKEND != "torch")]:
+        w, extra = keras.Variable(np.full(3, RANK + 1.0, "f4")), keras.Variable(np.zeros(2, "f4"))
+        optimizer = DistributedOptimizer(optimizers.SGD(0.5))
+        optimizer.build([w, extra])
+        has_extra = is_compiled or RANK == 1
+
+        def step(w=w, extra=extra, optimizer=optimizer, has_extra=has_extra):
+            if BACKEND == "tensorflow":
+                with sys.modules["tensorflow"].GradientTape() as tape:
+                    loss = keras.ops.sum(w * RANK) + (keras.ops.sum(extra) if has_extra else 0)
+                return optimizer.apply(tape.gradient(loss, [w, extra]), [w, extra])
+            return optimizer.apply([keras.ops.ones(3) * RANK, keras.ops.ones(2) if has_extra else None], [w, extra])
+
+        if BACKEND == "jax" and is_compiled:
+            state = [each.value for each in optimizer.variables]
+            gradients = [keras.ops.ones(3) * RANK, keras.ops.ones(2)]
+            (w, extra), _ = sys.modules["jax"].jit(optimizer.stateless_apply)(state, gradients, [w.value, extra.value])
+        else:
+            (sys.modules["tensorflow"].function(lambda: step()) if is_compiled else step)()
+        assert_allclose(keras.ops.convert_to_numpy(w), 1 - 0.5 * (SIZE - 1) / 2)
+        assert_allclose(keras.ops.convert_to_numpy(extra), -0.5 if is_compiled else -0.5 / SIZE)
+
+
+def wrong_uses_are_refused():
+    with pytest.raises(pycoll.InvalidArgument, match=r"wanted DistributedOptimizer\(LossScaleOptimizer"):
+        optimizers.LossScaleOptimizer(DistributedOptimizer(sgd()))
+    with pytest.raises(pycoll.InvalidArgument, match="distributed already"):
+        DistributedOptimizer(DistributedOptimizer(sgd()))
+    with pytest.raises(pycoll.InvalidArgument, match="got on_failure with a Keras optimizer"):
+        DistributedOptimizer(sgd(), on_failure="continue")
+    with pytest.raises(pycoll.MismatchError, match="codec is"):
+        DistributedOptimizer(sgd(), codec="int8" if RANK else None)
+    with pytest.raises(pycoll.InvalidArgument, match="plain optimizer"):
+        fit(model_of(sgd()), callbacks=[SyncCallback()])
+    model = model_of(DistributedOptimizer(sgd()), vocabulary=200 + RANK)
+    with pytest.raises(pycoll.MismatchError, match="variable 0"):
+        model.optimizer.build(model.trainable_variables)
+    assert BACKEND == "torch" or "torch" not in sys.modules
+
+
+def unequal_numbers_of_batches_raise():
+    for how, callbacks in (({"codec": "int8"}, [SyncCallback()]), ({}, [])):
+        with pytest.raises(Exception, match="all need the same number of batches"):
+            fit(model_of(DistributedOptimizer(sgd(), **how)), steps=STEPS - (RANK == 1), callbacks=callbacks)
+
+
+def the_replica_check_names_the_tensor():
+    model = model_of(DistributedOptimizer(sgd()))
+
+    def edit(epoch, _):
+        if epoch == 1 and RANK == SIZE - 1:
+            model.weights[-1].assign_add([1e-3])
+
+    with pytest.warns(RuntimeWarning, match=f"diverged: '{model.weights[-1].path}' on rank {SIZE - 1}"):
+        fit(model, 6, callbacks=[keras.callbacks.LambdaCallback(on_epoch_begin=edit)])
+
+
+def a_dead_rank_is_named():
+    """It comes last."""
+    die = keras.callbacks.LambdaCallback(on_epoch_begin=lambda epoch, _: epoch and RANK == 1 and os._exit(0))
+    with pytest.raises(Exception, match=r"DistributedOptimizer: rank \d was .*rank 1 on host .* exited or was killed"):
+        fit(model_of(DistributedOptimizer(sgd())), callbacks=[die])
+
+
+if __name__ == "__main__":
+    for name in sys.argv[2:]:
+        print(f"rank {RANK} at {time.process_time():.0f} s: {name}", flush=True)
+        faulthandler.dump_traceback_later(comm.timeout * 1.5, exit=True)
+        try:
+            globals()[name]()
+        except BaseException:
+            (FOLDER / f"{name}.{RANK}").write_text(traceback.format_exc())
