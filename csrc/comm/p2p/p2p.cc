@@ -23,18 +23,7 @@ PointToPoint::PointToPoint(Transport& transport, const double& patience, trace::
       peers_(size_t(transport.size())) {}
 
 void PointToPoint::start(const Call& call, Deadline deadline, std::shared_ptr<Work> work, const Work* awaited) {
-  Operation& operation = operations_.emplace_back(Operation{{},
-                                                            {},
-                                                            deadline,
-                                                            call.timeout,
-                                                            std::move(work),
-                                                            call.kind,
-                                                            nullptr,
-                                                            call.enqueued,
-                                                            ticks(),
-                                                            call.lenient,
-                                                            call.owner,
-                                                            ++started_});
+  Operation& operation = operations_.emplace_back(call, deadline, std::move(work), ++started_);
   operation.place = std::prev(operations_.end());
   operation.awaited = awaited;
   if (post_error_ && !operation.work) std::rethrow_exception(post_error_);
@@ -42,8 +31,12 @@ void PointToPoint::start(const Call& call, Deadline deadline, std::shared_ptr<Wo
   try {
     // The receive must not count as the whole operation while the send is still to be posted.
     if (call.kind != Kind::recv) operation.sending.state = Direction::State::header;
+    // A send goes first, so that it travels while the receive is queued. Without credit it would read headers, and
+    // put aside the message of that receive.
+    const bool sends_first = call.kind != Kind::recv && has_credit(peer_of(call.root), call.in.bytes());
+    if (sends_first) post_send(call, operation);
     if (call.kind != Kind::send) post_receive(call, operation);
-    if (call.kind != Kind::recv) post_send(call, operation);
+    if (call.kind != Kind::recv && !sends_first) post_send(call, operation);
   } catch (...) {
     if (!operation.work || call.passage) throw;
     // The transport may have the arrays already, so the Work must not end before it has abandoned them.
@@ -56,9 +49,9 @@ void PointToPoint::activate(int rank) {
 }
 
 bool PointToPoint::complete(Parts& parts) {
-  while (parts.complete < parts.posted.size() && transport_.test(parts.posted[parts.complete].first))
-    parts.done += parts.posted[parts.complete++].second;
-  return parts.complete == parts.posted.size();
+  for (; parts.complete < parts.posted && transport_.test(parts.next().first); ++parts.complete)
+    parts.done += parts.next().second;
+  return parts.complete == parts.posted;
 }
 
 void PointToPoint::mark_done(Operation& operation, Direction& d) {
@@ -74,10 +67,10 @@ void PointToPoint::progress() {
     const int rank = active_[i];
     Peer& peer = peer_of(rank);
     // Ranks that close while their sends fill each other's buffers have to read them.
-    while ((peer.listeners || (peer.own_closing && !peer.sending.empty())) && peek(rank)) take_header(rank);
+    while ((peer.listeners || (peer.own_closing && peer.sending)) && peek(rank)) take_header(rank);
     if (!peer.blocked.empty()) clear_if_stuck(rank);
     advance_sends(rank);
-    peer.is_active = peer.listeners || !peer.sending.empty() || !peer.notices.empty() || !peer.blocked.empty();
+    peer.is_active = peer.listeners || peer.sending || !peer.notices.empty() || !peer.blocked.empty();
     if (peer.is_active) {
       ++i;
     } else {

@@ -60,9 +60,14 @@ class PointToPoint {
   struct Operation;
   // What is under way of a payload. It travels in parts where its sender has it on a device.
   struct Parts {
-    std::vector<std::pair<Transport::Ticket, size_t>> posted = {};  // with their bytes, in order
-    size_t complete = 0;                                            // so many of them
-    size_t done = 0;                                                // bytes
+    using Part = std::pair<Transport::Ticket, size_t>;  // with its bytes
+    Part first = {};                                    // Most payloads have no other, and then allocate nothing.
+    std::vector<Part> others = {};
+    size_t posted = 0, complete = 0;  // so many of them
+    size_t done = 0;                  // bytes
+
+    void add(Transport::Ticket ticket, size_t bytes) { (posted++ ? others.emplace_back() : first) = {ticket, bytes}; }
+    const Part& next() const { return complete ? others[complete - 1] : first; }
   };
   // One that has no place in a receive's buffer: it came before the receive, does not fit it, or is only requested.
   struct Message {
@@ -94,6 +99,17 @@ class PointToPoint {
     bool is_open() const { return state != State::absent && state != State::done; }
   };
   struct Operation {
+    Operation(const Call& call, Deadline due, std::shared_ptr<Work> finished, uint64_t place_in_order)
+        : deadline(due),
+          own_timeout(call.timeout),
+          work(std::move(finished)),
+          kind(call.kind),
+          enqueued(call.enqueued),
+          started(ticks()),
+          lenient(call.lenient),
+          owner(call.owner),
+          number(place_in_order) {}
+
     Direction sending, receiving;
     Deadline deadline;
     double own_timeout;  // seconds; 0: the communicator's
@@ -106,6 +122,7 @@ class PointToPoint {
     uint64_t number;
     std::list<Operation>::iterator place = {};
     const Work* awaited = nullptr;
+    Operation* next_sending = nullptr;
     bool is_timed = false;  // Its deadline has started.
     // It has ended, although the transport still has tickets for it. `kept` then keeps its buffers alive.
     bool is_abandoned = false;
@@ -132,12 +149,12 @@ class PointToPoint {
     uint64_t sent = 0, heard = 0;  // messages to the peer, and from it
     // Totals in units of cost_of(): of what this rank has sent, and of what it has received.
     uint64_t spent = 0, credited = 0, consumed = 0, returned = 0;
-    std::list<Operation*> sending;             // in the transport, in order
-    std::map<uint64_t, Operation*> requested;  // sends, by sequence
-    std::map<uint64_t, Message*> requests;     // the peer's, until their payloads come
-    std::vector<uint64_t> blocked;             // The peer waits for these of its requests.
-    std::list<Notice> notices;                 // in the transport
-    bool ignores_credit = false;               // for sends that are awaited, until the peer answers
+    Operation *sending = nullptr, *last_sending = nullptr;  // in the transport, linked in order by next_sending
+    std::map<uint64_t, Operation*> requested;               // sends, by sequence
+    std::map<uint64_t, Message*> requests;                  // the peer's, until their payloads come
+    std::vector<uint64_t> blocked;                          // The peer waits for these of its requests.
+    std::list<Notice> notices;                              // in the transport
+    bool ignores_credit = false;                            // for sends that are awaited, until the peer answers
     bool is_active = false;
     // Set once a rank starts no more operations: how many of the other's messages it has seen.
     std::optional<uint64_t> its_closing, own_closing;
@@ -218,8 +235,9 @@ class PointToPoint {
   std::vector<Peer> peers_;
   std::vector<int> active_;  // the peers that something is under way with
   std::list<Operation> operations_, abandoned_;
-  std::map<Key, Operation*> wanted_;  // queued receives
-  size_t any_source_ = 0;             // of them
+  std::map<Key, Operation*> wanted_;            // queued receives
+  size_t any_source_ = 0;                       // of them
+  std::map<Key, Operation*>::node_type spare_;  // It saves the next receive an allocation.
   Messages aside_;
   std::vector<Operation*> receiving_, done_;  // whose payloads are in the transport; whose Work is to be finished
   Operation* awaited_ = nullptr;              // A thread waited for it when that was last looked at.

@@ -41,7 +41,13 @@ void PointToPoint::post_receive(const Call& call, Operation& operation) {
     found = earliest_aside(d.tag);
   }
   if (found != aside_.end()) return adopt(operation, aside_.extract(found));
-  wanted_.emplace(Key{d.peer, d.tag, operation.number}, &operation);
+  const Key key{d.peer, d.tag, operation.number};
+  if (spare_) {
+    spare_.key() = key, spare_.mapped() = &operation;
+    wanted_.insert(std::move(spare_));
+  } else {
+    wanted_.emplace(key, &operation);
+  }
   if (d.peer == kAnySource) return void(++any_source_);
   ++peer_of(d.peer).listeners;
   activate(d.peer);
@@ -60,7 +66,7 @@ PointToPoint::Operation* PointToPoint::take_wanting(int rank, uint64_t tag) {
 
 void PointToPoint::unqueue(Operation& operation) {
   const Direction& d = operation.receiving;
-  wanted_.erase({d.peer, d.tag, operation.number});
+  spare_ = wanted_.extract({d.peer, d.tag, operation.number});
   --(d.peer == kAnySource ? any_source_ : peer_of(d.peer).listeners);
 }
 
@@ -222,7 +228,7 @@ PointToPoint::Parts PointToPoint::receive_payload(int rank, Bytes to, const Sign
   const size_t most = sent.on_device ? Passage::kPart : to.size();
   for (size_t at = 0; at < to.size(); at += most) {
     const Bytes part = to.subspan(at, std::min(most, to.size() - at));
-    parts.posted.emplace_back(transport_.post_recv(rank, part, Traffic::p2p), part.size());
+    parts.add(transport_.post_recv(rank, part, Traffic::p2p), part.size());
   }
   return parts;
 }

@@ -49,11 +49,12 @@ void PointToPoint::send_payload(Operation& operation) {
       d.passage->await(at + part.size());
       complete(d.parts);  // the transport goes on with those before
     }
-    d.parts.posted.emplace_back(is_batched ? transport_.post_batched(d.peer, part, Traffic::p2p)
-                                           : transport_.post_send(d.peer, part, Traffic::p2p),
-                                part.size());
+    d.parts.add(is_batched ? transport_.post_batched(d.peer, part, Traffic::p2p)
+                           : transport_.post_send(d.peer, part, Traffic::p2p),
+                part.size());
   }
-  peer.sending.push_back(&operation);
+  (peer.sending ? peer.last_sending->next_sending : peer.sending) = &operation;
+  peer.last_sending = &operation;
   activate(d.peer);
 }
 
@@ -100,8 +101,8 @@ void PointToPoint::advance_sends(int rank) {
   if (!peer.requested.empty()) tell_if_blocked(*peer.requested.begin()->second);
   if (!peer.requested.empty()) tell_if_blocked(*peer.requested.rbegin()->second);
   while (!peer.notices.empty() && transport_.test(peer.notices.front().ticket)) peer.notices.pop_front();
-  for (; !peer.sending.empty(); peer.sending.pop_front()) {
-    Operation& operation = *peer.sending.front();
+  for (; peer.sending; peer.sending = peer.sending->next_sending) {
+    Operation& operation = *peer.sending;
     Direction& d = operation.sending;
     if (d.state == Direction::State::header && transport_.test(d.ticket)) d.state = Direction::State::payload;
     if (d.state == Direction::State::done) continue;  // It was cancelled.
