@@ -23,6 +23,8 @@ namespace pycoll::algo {
 struct Reduction {
   ReduceOp op;
   int divisor = 1;  // avg: the number of contributions, else 1. Applied once, by whoever completes an element
+  bool by_tree =
+      false;  // The sum has the order of invariant.cc. Only algorithms that select.cc then allows see to that.
 };
 
 // Where each rank's whole input is, by rank.
@@ -55,6 +57,9 @@ void circulant_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reducti
 
 // halving.cc
 void halving_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction, Scratch& scratch);
+
+// invariant.cc: of at least two inputs in host memory, by rank. `out` may be one of them.
+void reduce_by_tree(Buffer out, std::span<const std::byte* const> inputs, Reduction reduction);
 
 // doubling.cc
 void doubling_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction, Scratch& scratch);
@@ -136,11 +141,15 @@ void dissemination_allgather(Net& net, Bytes x, size_t bytes, Scratch& scratch);
 
 // hierarchical.cc: inside the node, between nodes, inside the node. `rails` ranks of each node share the links between
 // nodes; rank i < rails of every node is in the same `across`. across is null on other ranks.
+using Sites = std::vector<std::vector<int>>;  // The ranks of each site, with those of a node side by side.
 struct Levels {
   Net node;
   Net* across;
   int rails;
   int ranks = 0, nodes = 1;  // of the job. If its ranks are many, short chunks take few rounds on both levels
+  // For a row that works between sites, `node` is this rank's site, and `across` its rail over the sites.
+  const Sites* sites = nullptr;
+  size_t site = 0;
 };
 // From the node of each rank: how many rails there are, and who is in one.
 int rails_of(const std::vector<int>& node_of);

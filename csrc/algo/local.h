@@ -21,6 +21,12 @@ inline void complete(Buffer sum, int divisor) {
   if (divisor != 1) kernels::divide(sum, divisor);
 }
 
+// out = the reduction of all ranks' inputs, in rank order and rounded once unless it is to follow the tree.
+inline void reduce_inputs(Buffer out, std::span<const std::byte* const> inputs, Reduction reduction) {
+  reduction.by_tree ? reduce_by_tree(out, inputs, reduction)
+                    : kernels::reduce_all(out, inputs, reduction.op, reduction.divisor);
+}
+
 // A reduction of one rank.
 inline void alone(ConstBuffer in, Buffer out, Reduction reduction) {
   copy_into(out, in);

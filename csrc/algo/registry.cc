@@ -212,6 +212,18 @@ constexpr Algorithm kRows[] = {
 };
 // clang-format on
 
+template <Kind kind>
+constexpr Algorithm kSitesRow{.name = "hierarchical",
+                              .kind = kind,
+                              .run = [](On o) { hierarchical_between_sites(kind, o); },
+                              .rounds_once = always,
+                              .two_levels = true,
+                              .between_sites = true,
+                              .algo = Algo::hierarchical};
+template <Kind kind>
+constexpr Algorithm kTreeRow{
+    .name = "halving", .kind = kind, .run = [](On o) { halving_by_tree(kind, o); }, .algo = Algo::halving};
+
 // ---- The allreduces with a codec
 
 template <class Codec, auto allreduce>
@@ -265,6 +277,26 @@ std::span<const Algorithm> algorithms() {
 const Algorithm* find_algorithm(Kind kind, Algo algo) {
   const size_t place = kIndex.places[size_t(kind)][size_t(algo)];
   return place ? &kIndex.rows[place - 1] : nullptr;
+}
+
+const Algorithm* row_between_sites(Kind kind) {
+  switch (kind) {
+    case Kind::allreduce: return &kSitesRow<Kind::allreduce>;
+    case Kind::reduce_scatter: return &kSitesRow<Kind::reduce_scatter>;
+    case Kind::allgather: return &kSitesRow<Kind::allgather>;
+    case Kind::broadcast: return &kSitesRow<Kind::broadcast>;
+    case Kind::reduce: return &kSitesRow<Kind::reduce>;
+    default: return nullptr;
+  }
+}
+
+const Algorithm* row_by_tree(Kind kind) {
+  switch (kind) {
+    case Kind::allreduce: return &kTreeRow<Kind::allreduce>;
+    case Kind::reduce_scatter: return &kTreeRow<Kind::reduce_scatter>;
+    case Kind::reduce: return &kTreeRow<Kind::reduce>;
+    default: return nullptr;
+  }
 }
 
 int algo_count() {

@@ -51,12 +51,20 @@ struct Algorithm {
   bool two_levels = false;      // It works inside nodes and between them.
   bool uniform = true;          // All ranks do the same at the same time, so one rank's schedule predicts its duration.
   bool by_setting = true;       // PYCOLL_ALGO selects it.
+  bool between_sites = false;   // Its two levels are those of sites.
   Algo algo = Algo::automatic;  // The registry numbers the names in the order of their first rows.
 };
 
 std::span<const Algorithm> algorithms();
 // Null if there is no such row.
 const Algorithm* find_algorithm(Kind kind, Algo algo);
+// Two algorithms have variants that no name selects: "hierarchical" between sites, and "halving" for invariant sums of
+// more than two ranks. Null for the other collectives.
+const Algorithm* row_between_sites(Kind kind);
+const Algorithm* row_by_tree(Kind kind);
+// Their entry points, in dense/hierarchical_sites.cc and dense/invariant.cc.
+void hierarchical_between_sites(Kind kind, const Operands& operands);
+void halving_by_tree(Kind kind, const Operands& operands);
 // One more than the highest number of an algorithm.
 int algo_count();
 // Throws InvalidArgument, listing the names.

@@ -1,6 +1,7 @@
 #include "algo/select.h"
 
 #include <algorithm>
+#include <bit>
 
 #include "algo/compressed/compressed.h"
 #include "algo/handshake.h"
@@ -26,6 +27,8 @@ constexpr size_t kMostIncast = 256 << 10;
 constexpr size_t kTreeChunk = 32 << 10;
 // The tree advances by one segment per latency, which fills a link only below this round trip, in seconds.
 constexpr double kTreeRoundTrip = 300e-6;
+// From so many bytes on, a slow link between sites costs more than the further rounds of two levels.
+constexpr size_t kLongForSites = 64 << 10;
 
 // Where bench/algorithms.py found a better allreduce than the general rules give, with one rank per node. Otherwise
 // automatic. On shorter arrays the tree wins only if hosts share processors, so that is left to a tuned table.
@@ -126,6 +129,44 @@ Algo preferred(const SelectionInput& q, const Table& tuned) {
   return by_default(q);
 }
 
+const Algorithm& without_variants(const SelectionInput& q, const Table& tuned) {
+  const Algorithm& row = *find_algorithm(q.kind, preferred(q, tuned));
+  return row.fallback == Algo::automatic || row.applies(q) ? row : *find_algorithm(q.kind, row.fallback);
+}
+
+bool works_between_sites(const SelectionInput& q) {
+  if (q.sites == 1 || q.sites == q.ranks || q.medium == Medium::shared || q.bytes < kLongForSites) return false;
+  const Algo wish = q.asked == Algo::automatic ? q.setting : q.asked;
+  if ((wish != Algo::automatic && wish != Algo::hierarchical) || !row_between_sites(q.kind)) return false;
+  if (q.sites == q.nodes && (q.kind == Kind::allreduce || q.codec)) return false;  // Nodes have shared memory.
+  if (!q.codec) return true;
+  // A sparse codec sends so little that dense sums inside the sites would take longer than its payloads between them.
+  const bool pays = !q.codec->properties().is_sparse || wish == Algo::hierarchical;
+  return pays && !q.intra_node && (q.kind == Kind::allreduce || q.even_sites);
+}
+
+// Two ranks have only one order. The kernels of GPUs add from left to right, and other libraries in their own ways.
+bool follows_tree(const SelectionInput& q, Algo algo) {
+  if (algo == Algo::mpi || algo == Algo::nccl) return false;
+  if (q.ranks <= 2 || algo == Algo::halving) return true;
+  if (algo == Algo::doubling) return std::has_single_bit(unsigned(q.ranks)) && !is_half(q.dtype) && !q.on_device;
+  return (algo == Algo::direct || algo == Algo::pairwise) && !q.on_device;
+}
+
+const Algorithm& for_invariant_sum(SelectionInput q, const Table& tuned) {
+  const Algorithm* row = &without_variants(q, tuned);
+  if (!follows_tree(q, row->algo)) q.setting = Algo::automatic, row = &without_variants(q, {});
+  if (q.ranks <= 2) return *row;
+  // Halving adds neighbours first, so it keeps most bytes inside the nodes and sites of consecutive ranks.
+  const bool has_slow_links = q.asked == Algo::automatic && q.sites > 1 && q.bytes >= kLongForSites;
+  if (row->algo == Algo::halving || (has_slow_links && q.medium == Medium::messages)) return *row_by_tree(q.kind);
+  if (follows_tree(q, row->algo)) return *row;
+  const bool suits_pairwise = q.kind == Kind::reduce_scatter || (q.kind == Kind::allreduce && q.bytes <= kMostIncast);
+  if (suits_pairwise && !q.on_device && !are_many(q.ranks) && !q.has_levels())
+    return *find_algorithm(q.kind, Algo::pairwise);
+  return *row_by_tree(q.kind);
+}
+
 }  // namespace
 
 bool is_latency_bound(size_t bytes, int ranks) {
@@ -180,12 +221,13 @@ const Algorithm* Table::lookup(const SelectionInput& q) const {
 }
 
 bool accepts(const SelectionInput& q) {
-  return q.asked == Algo::automatic || is_usable(find_algorithm(q.kind, q.asked), q);
+  if (q.asked == Algo::automatic) return true;
+  return is_usable(find_algorithm(q.kind, q.asked), q) && (!q.is_invariant || follows_tree(q, q.asked));
 }
 
 const Algorithm& choose(const SelectionInput& q, const Table& tuned) {
-  const Algorithm& row = *find_algorithm(q.kind, preferred(q, tuned));
-  return row.fallback == Algo::automatic || row.applies(q) ? row : *find_algorithm(q.kind, row.fallback);
+  if (q.is_invariant) return for_invariant_sum(q, tuned);
+  return works_between_sites(q) ? *row_between_sites(q.kind) : without_variants(q, tuned);
 }
 
 }  // namespace pycoll::algo

@@ -26,11 +26,14 @@ struct SelectionInput {
   bool is_alltoallv = false;
   size_t largest_chunk = 0;
   const codec::Codec* codec = nullptr;
-  bool intra_node = false;   // The codec applies inside nodes too.
-  bool captured = false;     // into a CUDA graph
-  bool suits_nccl = false;   // NCCL has the type and the operator.
-  bool has_mpi = false;      // The transport has an Offload.
-  bool nccl_failed = false;  // NCCL was chosen, and the ranks then found that they cannot use it.
+  bool intra_node = false;    // The codec applies inside nodes too.
+  bool captured = false;      // into a CUDA graph
+  bool suits_nccl = false;    // NCCL has the type and the operator.
+  bool has_mpi = false;       // The transport has an Offload.
+  bool nccl_failed = false;   // NCCL was chosen, and the ranks then found that they cannot use it.
+  bool is_invariant = false;  // The call is a sum whose order is fixed.
+  int sites = 1;
+  bool even_sites = true;  // has_even_nodes() of the sites
 
   size_t count() const { return bytes / size_of(dtype); }
   bool has_levels() const { return nodes > 1 && nodes < ranks; }

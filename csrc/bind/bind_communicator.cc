@@ -78,6 +78,7 @@ void bind_communicator(py::module_& m) {
       .def_property_readonly("transport", &Communicator::transport, "\"shm\", \"mpi\", \"tcp\" or \"alone\".")
       .def_property("timeout", &Communicator::timeout, &Communicator::set_timeout,
                     "Deadline of an operation, in seconds.")
+      .def("_set_order", &Communicator::set_order, py::arg("site_of"), py::arg("is_invariant"))
       .def("_warm_up", &Communicator::warm_up, py::call_guard<py::gil_scoped_release>())
       .def("_await_idle", &Communicator::await_idle, py::arg("seconds"), py::call_guard<py::gil_scoped_release>())
       .def("_close", &Communicator::close, py::call_guard<py::gil_scoped_release>())

@@ -102,7 +102,8 @@ struct Call {
   std::vector<Buffer> pieces_out;
   // One chunk a rank, for the kinds that have them; alltoall: what is sent to, and received from, each rank.
   Layout layout, received;
-  bool uneven = false;  // the user gave counts
+  bool uneven = false;   // the user gave counts
+  bool by_tree = false;  // as its plan says
   // A message of torch.distributed: a receive takes a shorter one, and asking whether it is done starts no timeout.
   bool lenient = false;
   // It goes to the front of the queue. Only for a call that is made by the callback of the collective before it.

@@ -41,6 +41,8 @@ class Communicator {
   int world_rank(int rank) const { return world_->peers().world_rank(rank); }
   std::string transport() const { return size() == 1 ? "alone" : world_->name(); }
   double timeout() const { return timeout_; }
+  // Each rank's site, and whether sums are invariant. All ranks give the same, before the program's first call.
+  void set_order(const std::vector<int>& site_of, bool is_invariant);
   void set_timeout(double seconds);
   // For a group that replaces Gloo: calls that do not reduce compare lengths in bytes, and no element types, and
   // messages follow Gloo's rules. On all ranks, before any such call.

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <optional>
 
+#include "algo/local.h"
 #include "comm/mismatch.h"
 
 namespace pycoll {
@@ -13,6 +14,14 @@ std::vector<int> ranks_of(const std::vector<int>& node_of, int node) {
   for (size_t rank = 0; rank < node_of.size(); ++rank)
     if (node_of[rank] == node) ranks.push_back(int(rank));
   return ranks;
+}
+
+// A ring over a site's ranks then enters and leaves each node once.
+algo::Sites sites_of(const Planning& planning, const std::vector<int>& node_of) {
+  algo::Sites sites(size_t(planning.sites));
+  for (int rank = 0; rank < planning.size; ++rank) sites[size_t(planning.site_of[size_t(rank)])].push_back(rank);
+  for (auto& ranks : sites) std::ranges::stable_sort(ranks, {}, [&](int rank) { return node_of[size_t(rank)]; });
+  return sites;
 }
 
 }  // namespace
@@ -83,7 +92,7 @@ void Dispatcher::run_row(const Call& call, const algo::Algorithm& algorithm, Dea
     if (!call.compression.codec) return algorithm.run(operands);
     with_codec(call, algorithm.algo, [&](const auto& how) { algo::run_encoded(algorithm, operands, how); });
   };
-  algorithm.two_levels ? on_levels(deadline, enter) : enter(nullptr);
+  algorithm.two_levels ? on_levels(algorithm.between_sites, deadline, enter) : enter(nullptr);
 }
 
 // Sums run in rank order and are rounded once.
@@ -99,7 +108,7 @@ void Dispatcher::run_eager(const Call& call, algo::Inputs& inputs, bool are_whol
       for (auto& input : inputs) input += own_chunk() * size_of(call.out.dtype);
       [[fallthrough]];
     case Kind::allreduce:
-    case Kind::reduce: return kernels::reduce_all(call.out, inputs, call.op, reduction_of(call, world_.size()).divisor);
+    case Kind::reduce: return algo::reduce_inputs(call.out, inputs, reduction_of(call, world_.size()));
     case Kind::broadcast: return self == root ? void() : copy(call.out, root, 0);
     case Kind::scatter: return copy(call.out, root, own_chunk());
     case Kind::gather:
@@ -113,21 +122,27 @@ void Dispatcher::run_eager(const Call& call, algo::Inputs& inputs, bool are_whol
   }
 }
 
-// Gives `run` the group of this node's ranks, and this rank's group across the nodes.
+// Gives `run` the group of the ranks of this node or site, and this rank's group across those.
 template <class Run>
-void Dispatcher::on_levels(Deadline deadline, Run&& run) {
+void Dispatcher::on_levels(bool of_sites, Deadline deadline, Run&& run) {
   Net world(world_, deadline);
-  if (node_ && node_->devices()) node_->devices()->begin(deadline);
-  if (rails_ == 0) {
-    neighbours_ = ranks_of(node_of_, node_of_[size_t(world_.rank())]);
-    rails_ = algo::rails_of(node_of_);
-    const int place = int(std::ranges::find(neighbours_, world_.rank()) - neighbours_.begin());
-    if (place < rails_) rail_ = algo::rail_members(node_of_, place);
+  Transport* const shared = of_sites ? nullptr : node_;
+  if (shared && shared->devices()) shared->devices()->begin(deadline);
+  const std::vector<int>& group_of = of_sites ? planning_.site_of : node_of_;
+  const int own = group_of[size_t(world_.rank())];
+  auto& [neighbours, rail, rails] = of_sites ? by_site_ : by_node_;
+  if (rails == 0) {
+    neighbours = ranks_of(group_of, own);
+    rails = algo::rails_of(group_of);
+    const int place = int(std::ranges::find(neighbours, world_.rank()) - neighbours.begin());
+    if (place < rails) rail = algo::rail_members(group_of, place);
+    if (of_sites) sites_ = sites_of(planning_, node_of_);
   }
-  Net node = node_ ? Net(*node_, deadline) : world.among(neighbours_);
+  Net inside = shared ? Net(*shared, deadline) : world.among(neighbours);
   std::optional<Net> across;
-  if (!rail_.empty()) across.emplace(world.among(rail_));
-  algo::Levels levels{node, across ? &*across : nullptr, rails_, world_.size(), planning_.nodes};
+  if (!rail.empty()) across.emplace(world.among(rail));
+  const int groups = of_sites ? planning_.sites : planning_.nodes;
+  algo::Levels levels{inside, across ? &*across : nullptr, rails, world_.size(), groups, &sites_, size_t(own)};
   run(&levels);
 }
 

@@ -16,7 +16,7 @@ struct Routes {
 };
 
 inline algo::Reduction reduction_of(const Call& call, int size) {
-  return {call.op, call.op == ReduceOp::avg ? size : 1};
+  return {call.op, call.op == ReduceOp::avg ? size : 1, call.by_tree};
 }
 
 // The ranks have compared their calls before any of these functions runs, unless its comment says otherwise.
@@ -40,6 +40,7 @@ class Dispatcher {
   algo::Operands operands_of(Net& net, const Call& call);
 
   const Planning& planning() const { return planning_; }
+  void set_order(std::vector<int> site_of, bool is_invariant) { planning_.set_order(std::move(site_of), is_invariant); }
   Scratch& scratch() { return scratch_; }
   void trim(size_t keep);
 
@@ -47,15 +48,18 @@ class Dispatcher {
   void run_row(const Call& call, const algo::Algorithm& algorithm, Deadline deadline, EarlySends* sent);
   algo::Compression compression_of(const Call& call, Algo chosen);
   template <class Run>
-  void on_levels(Deadline deadline, Run&& run);
+  void on_levels(bool of_sites, Deadline deadline, Run&& run);
 
   Transport& world_;
   Transport* const node_;
   const std::vector<int> node_of_;
   Planning planning_;
-  // The first operation on two levels finds the ranks of this node, and of this rank's rail if it is on one.
-  std::vector<int> neighbours_, rail_;
-  int rails_ = 0;
+  // The first operation on two levels finds the ranks of this node or site, and of this rank's rail if it is on one.
+  struct Grouping {
+    std::vector<int> neighbours, rail;
+    int rails = 0;
+  } by_node_, by_site_;
+  algo::Sites sites_;
   Scratch scratch_, sums_;
   WorkingResidual residual_;
   codec::Payloads payloads_;

@@ -53,6 +53,11 @@ void Communicator::set_timeout(double seconds) {
   timeout_ = seconds;
 }
 
+void Communicator::set_order(const std::vector<int>& site_of, bool is_invariant) {
+  on_host_.set_order(site_of, is_invariant);
+  devices_.set_order(site_of, is_invariant);
+}
+
 std::string Communicator::warm_up() {
   return (node_ ? node_ : world_)->warm_up(Deadline::after(timeout_));
 }

@@ -1,5 +1,7 @@
 #include "comm/plan.h"
 
+#include <algorithm>
+
 #include "algo/handshake.h"
 #include "comm/cuda/nccl_collectives.h"
 #include "device/bounce.h"
@@ -56,6 +58,19 @@ Path path_of(const Plan& plan, const algo::SelectionInput& input) {
 
 }  // namespace
 
+void Planning::set_order(std::vector<int> sites_by_rank, bool is_invariant) {
+  PYCOLL_CHECK(sites_by_rank.size() == size_t(size), "init: got ", sites_by_rank.size(), " sites for ", size, " ranks");
+  site_of = std::move(sites_by_rank);
+  sites = std::ranges::max(site_of) + 1;
+  even_sites = algo::has_even_nodes(site_of);
+  invariant = is_invariant;
+}
+
+bool is_invariant_sum(const Call& call, DType dtype, const Planning& planning) {
+  return planning.invariant && reduces(call.kind) && is_floating(dtype) && call.op != ReduceOp::min &&
+         call.op != ReduceOp::max;
+}
+
 algo::SelectionInput selection_input_of(const Call& call, const Planning& planning) {
   const bool is_alltoallv = call.kind == Kind::alltoall && call.uneven;
   const bool gathers = call.kind == Kind::allgather || call.kind == Kind::gather;
@@ -83,7 +98,10 @@ algo::SelectionInput selection_input_of(const Call& call, const Planning& planni
           .intra_node = call.compression.intra_node,
           .captured = call.is_captured(),
           .suits_nccl = !call.device.is_host() && why_not_nccl(call).empty(),
-          .has_mpi = planning.has_mpi};
+          .has_mpi = planning.has_mpi,
+          .is_invariant = is_invariant_sum(call, dtype, planning),
+          .sites = planning.sites,
+          .even_sites = planning.even_sites};
 }
 
 Signature signature_of(const Call& call) {
@@ -141,8 +159,9 @@ Plan plan_of(const Call& call, const Planning& planning) {
             signature_of(call)};
   const algo::SelectionInput input = selection_input_of(call, planning);
   plan.algorithm = call.kind == Kind::none ? &kNoAlgorithm : &algo::choose(input, planning.table);
-  plan.widen = is_half(call.in.dtype) &&
-               (plan.encoded || plan.premul() || (reduces(call.kind) && !plan.algorithm->rounds_once(input)));
+  plan.by_tree = input.is_invariant && input.ranks > 2;
+  const bool rounds_often = reduces(call.kind) && !plan.by_tree && !plan.algorithm->rounds_once(input);
+  plan.widen = is_half(call.in.dtype) && (plan.encoded || plan.premul() || rounds_often);
   plan.bytes = contribution(call) * (plan.widen ? 2 : 1);
   if (plan.widen) plan.algorithm = choose_after_widening(plan, input, planning.table);
   plan.path = path_of(plan, input);

@@ -14,6 +14,12 @@ struct Planning {
   double round_trip = 0;   // Transport::round_trip()
   bool has_mpi = false;    // Transport::offload
   bool even_nodes = true;  // algo::has_even_nodes()
+  bool invariant = false;  // PYCOLL_INVARIANT
+  int sites = 1;
+  bool even_sites = true;
+  std::vector<int> site_of = {};  // by rank, from 0 without gaps; empty: all are in one
+
+  void set_order(std::vector<int> sites_by_rank, bool is_invariant);
 };
 
 // Every collective starts by comparing the ranks' calls. The path says how the data moves.
@@ -41,8 +47,9 @@ struct Plan {
   Signature signature{};
   const algo::Algorithm* algorithm = nullptr;
   Path path = Path::algorithm;
-  bool widen = false;  // 16-bit floats are summed as float32, in scratch memory.
-  size_t bytes = 0;    // A rank contributes so many, counted as float32 if they need widening.
+  bool widen = false;    // 16-bit floats are summed as float32, in scratch memory.
+  bool by_tree = false;  // Reduction::by_tree
+  size_t bytes = 0;      // A rank contributes so many, counted as float32 if they need widening.
 
   Algo algo() const { return algorithm->algo; }
   bool is_eager() const { return path == Path::eager || path == Path::eager_inline; }
@@ -56,6 +63,8 @@ struct Plan {
 };
 
 algo::SelectionInput selection_input_of(const Call& call, const Planning& planning);
+// Whether the job fixes the order of sums, and the call's result depends on it.
+bool is_invariant_sum(const Call& call, DType dtype, const Planning& planning);
 Plan plan_of(const Call& call, const Planning& planning);
 Signature signature_of(const Call& call);
 

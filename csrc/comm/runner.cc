@@ -45,6 +45,11 @@ CollectiveRunner::CollectiveRunner(Routes routes, Planning planning, std::vector
   plans_[size_t(Kind::none)] = plan_of(Call{}, dispatcher_.planning());
 }
 
+void CollectiveRunner::set_order(std::vector<int> site_of, bool is_invariant) {
+  dispatcher_.set_order(std::move(site_of), is_invariant);
+  plans_.fill(plans_[size_t(Kind::none)]);
+}
+
 void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
   const bool is_list = !call.pieces_in.empty();
   const Ticks before_packing = is_list ? ticks() : 0;
@@ -53,6 +58,7 @@ void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
   if (is_list) call.in = call.out = pack(call.pieces_in, packed_);
   Plan& plan = plans_[size_t(call.kind)];
   if (!repeats) plan = make_plan(call);
+  call.by_tree = plan.by_tree;
   peers_.start(plan.signature);
   const bool converts = is_list || plan.widen || plan.premul() || plan.encoded;
   if (call.trace && shared_memory_ && !converts && plan.is_eager() && plan.bytes < kTimedBytes)

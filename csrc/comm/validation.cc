@@ -5,8 +5,9 @@
 namespace pycoll {
 namespace {
 
-std::string why_refused(const Call& call, const std::string& transport) {
+std::string why_refused(const Call& call, const std::string& transport, bool is_invariant) {
   if (!algo::find_algorithm(call.kind, call.algo)) return "which does not do that collective";
+  if (is_invariant) return "which cannot sum this call in the order that PYCOLL_INVARIANT=1 wants";
   if (call.compression.codec) return "which cannot run this call with a codec, wanted one that sends messages";
   if (call.algo == Algo::mpi) return "which wants host arrays below 1 GiB, in a plaintext job of a multithreaded MPI";
   return call.algo == Algo::nccl ? why_not_nccl(call) : concat("which cannot run this call over ", transport);
@@ -31,11 +32,16 @@ void Communicator::check(const Call& call) const {
   const DType dtype = call.pieces_in.empty() ? call.in.dtype : call.pieces_in.front().dtype;
   PYCOLL_CHECK(!reduces(call.kind) || is_defined(call.op, dtype), kind, ": rank ", self, " asked for ",
                name_of(call.op), " of ", name_of(dtype), ", which is not defined");
+  const bool is_invariant = is_invariant_sum(call, dtype, on_host_.planning());
+  PYCOLL_CHECK(!is_invariant || !call.compression.codec, kind, ": rank ", self,
+               " got a codec, whose results depend on the rest of the array, wanted none with PYCOLL_INVARIANT=1");
+  PYCOLL_CHECK(!is_invariant || !call.is_captured() || size() <= 2, kind, ": rank ", self,
+               " was called while a CUDA graph is captured, and PYCOLL_INVARIANT=1 needs the host for over two ranks");
   if (call.compression.codec) check_compression(call, dtype);
   if (call.algo != Algo::automatic &&
       !algo::accepts(selection_input_of(call, call.device.is_host() ? on_host_.planning() : devices_.planning())))
     throw InvalidArgument(concat(kind, ": rank ", self, " asked for algo \"", name_of(call.algo), "\", ",
-                                 why_refused(call, world_->name())));
+                                 why_refused(call, world_->name(), is_invariant)));
   if (call.is_captured()) check_capture(call);
 }
 

@@ -17,6 +17,7 @@ from ..environment import launcher
 from ..environment.cgroup import cpu_quotas, granted_cpus
 from ..environment.job_key import warn_of_short_secret
 from ..environment.settings import Settings
+from ..environment.sites import own_site
 from ..errors import Error, InvalidArgument, MismatchError, TransportError
 from ..key import Key, draw
 from ..logger import counted, log
@@ -24,7 +25,7 @@ from ..trace.journal import journal
 from ..trace.observer import observer
 from .link_extension import Extension
 from .rendezvous import CheckedRendezvous, Rendezvous, allgather_records
-from .roster import Peer, Roster
+from .roster import Peer, Roster, found_site
 from .segment import SharedSegment
 from .tcp_link import Processes, boot_id, join, known_links, network_namespace
 
@@ -40,6 +41,7 @@ class Group:
     id: str  # the same on all its ranks
     transcript: bytes = b""  # of a secure job's rendezvous in clear, which its ranks have yet to compare
     offload: Any | None = None  # _mpi.Collectives, if algo="mpi" can run
+    site_search: str = ""  # The communicator is to find its sites, in a search of this name.
 
 
 class _Process(NamedTuple):
@@ -102,7 +104,8 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
     tcp_links = known_links(settings.key)  # This keeps them open until join() has chosen one.
     facts, processes = _gather_facts(rendezvous, settings, link, tcp_links, watching and watching.card())
     numbers = list(map(rendezvous.world_rank, range(rendezvous.size)))
-    peers = list(map(_peer, numbers, facts, processes))
+    sites, must_search = _sites_of(facts, is_admission=extension is not None)
+    peers = list(map(_peer, numbers, facts, processes, sites))
     if link and not all(fact["mpi_threads"] for fact in facts):
         link.forbid_threads()
     roster = Roster(peers, facts[0]["first_group"], link, secure=bool(guard))
@@ -137,7 +140,20 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
         )
     settings = replace(settings, rules=[tuple(rule) for rule in facts[0]["rules"]], warning="")
     group = connect(rendezvous, settings, roster, roster.shares_memory())
+    group = replace(group, site_search=group.id) if must_search else group
     return replace(group, transcript=checked.transcript.digest()) if checked else group
+
+
+def _sites_of(facts: list[dict[str, Any]], *, is_admission: bool) -> tuple[list[str], bool]:
+    """Each rank's site as far as it is known, and whether to search for them."""
+    named, found = [fact["site"] for fact in facts], [fact["found_site"] for fact in facts]
+    # Two hosts have only one link, and processes of one network namespace have none.
+    networks = {fact["network"] or fact["node"] for fact in facts}
+    if any(named) or len(networks) < 3:
+        return named, False
+    if all(each["search"] and each["search"] == found[0]["search"] for each in found):
+        return [each["site"] for each in found], False
+    return named, not is_admission or any(each["is_split"] for each in found)  # A flat job's joins stay quick.
 
 
 @cache
@@ -235,6 +251,9 @@ def _gather_facts(
         "network": network_namespace(),
         "weight": settings.weight,
         "settings": [settings.transport, settings.algo],
+        "invariant": settings.invariant,
+        "site": own_site(settings.site, settings.sites, rendezvous.world_rank(rendezvous.rank)),
+        "found_site": dict(found_site),
         "refusal": settings.refusal,
         "trouble": trouble,
         "key": hashlib.sha256(settings.key.secret.encode()).hexdigest() if settings.key.is_drawn and not guard else "",
@@ -268,11 +287,11 @@ def _agree_on_key(settings: Settings, facts: list[dict[str, Any]], on_one_node: 
         key.adopt(Key(facts[0]["new_key"], "drawn") if on_one_node else Key("", "open"))
 
 
-def _peer(number: int, fact: dict[str, Any], process: _Process) -> Peer:
+def _peer(number: int, fact: dict[str, Any], process: _Process, site: str) -> Peer:
     member = _core.Member(number, fact["host"], process.pid, process.started, fact["weight"])
     node = f"{fact['node']} {fact['access']}"
     identity = process.pid, process.started, fact.get("worlds", 0)
-    return Peer(member, fact["host"], node, process.mpi_rank, fact["devices"], fact["quotas"], identity)
+    return Peer(member, fact["host"], node, process.mpi_rank, fact["devices"], fact["quotas"], identity, site)
 
 
 def _want_same_authority(authorities: list[list[list[str]]]) -> None:
@@ -299,6 +318,10 @@ def _want_same_settings(facts: list[dict[str, Any]]) -> None:
         where = f" (on rank {refused[0]})" if len(refused) < len(facts) else ""
         raise InvalidArgument(facts[refused[0]]["refusal"] + where)
     for rank, fact in enumerate(facts):
+        if fact["invariant"] != facts[0]["invariant"]:
+            raise MismatchError(
+                f"init: PYCOLL_INVARIANT differs between rank {rank} and rank 0, wanted the same on all"
+            )
         if fact["settings"] != facts[0]["settings"]:
             raise deprecated.MismatchError(
                 f"init: rank {rank} has transport and algo {fact['settings']}, rank 0 {facts[0]['settings']}; "

@@ -10,6 +10,9 @@ from typing import Any, NamedTuple
 from ..environment.cgroup import Quotas
 from ..errors import TransportError
 
+#: What the last search for sites has found of this process. Groups of processes that were in one search reuse it.
+found_site: dict[str, Any] = {"search": "", "site": "", "is_split": False}
+
 
 class Peer(NamedTuple):
     """What does not change while a rank lives."""
@@ -21,6 +24,7 @@ class Peer(NamedTuple):
     mpi_devices: bool  # its MPI takes device memory
     quotas: Quotas = ()
     process: tuple[int, ...] = ()  # its pid, when it was started, and its launcher.worlds_from_torch
+    site: str = ""  # equal for ranks that no slow link divides
 
 
 @dataclass(frozen=True)
@@ -63,6 +67,11 @@ class Roster:
         """The number of each rank's node."""
         nodes = self.nodes()
         return [nodes[peer.node] for peer in self.peers]
+
+    def site_of(self) -> list[int]:
+        """The number of each rank's site, in the order of their first ranks."""
+        numbers: dict[str, int] = {}
+        return [numbers.setdefault(peer.site, len(numbers)) for peer in self.peers]
 
     def neighbours(self, rank: int) -> list[int]:
         """The ranks on the node of `rank`, itself included."""

@@ -35,6 +35,7 @@ from .members import ChangingMembers
 from .point_to_point import PointToPoint
 from .reductions import Reductions
 from .refusal import share
+from .site_probe import with_found_sites
 from .symmetric import SymmetricHeap
 from .traced import Traced
 
@@ -75,6 +76,9 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
             raise TransportError(
                 f"init: rank {self.rank} read values from the store that differ from those that the ranks wrote"
             )
+        if group.site_search:
+            self._roster = with_found_sites(self, self._roster, group.site_search)
+        self._set_order(self._roster.site_of(), settings.invariant)
         if self.node_size > 1 and self.node_rank == 0:
             log.info("%d ranks on %s: %s", self.node_size, self.hosts[self.rank], found)
 

@@ -31,6 +31,11 @@ def disable_default_compression(comm: Communicator) -> None:
             comm._traced.compression.set_mode("off")
 
 
+def site_of(comm: Communicator) -> list[int]:
+    """The number of each rank's site."""
+    return comm._roster.site_of()
+
+
 def node_of(comm: Communicator) -> list[int]:
     """The number of each rank's node."""
     return comm._node_of

@@ -97,6 +97,10 @@ class Reductions(_core.Communicator):
         codec = checked_codec("allreduce", codec, feedback, step, intra_node)
         result = x if out is None else out
         if codec is not None and getattr(codec, "needs_matrices", False):  # several allreduces
+            if self._settings.invariant:  # type: ignore[attr-defined]
+                raise InvalidArgument(
+                    f"allreduce: rank {self.rank} got {codec!r}, wanted no codec with PYCOLL_INVARIANT=1"
+                )
             if algo == "direct" and self.transport != "shm":
                 algo = None  # Over a network it fits only the codec's short allreduces, where it is the default.
             return codec.allreduce(self, x, result, feedback, wait, op=op, algo=algo, timeout=timeout)  # type: ignore[union-attr]

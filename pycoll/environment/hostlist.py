@@ -29,6 +29,7 @@ _BINDING = re.compile(r"(?<=\sbinding=user):[\d,+]*\d")  # MPICH's list of cores
 _SLOTS = ("slots", "slot", "cpu", "count", "ncpus")
 _MAX_SLOTS = ("max_slots", "slots_max", "max_cpu", "cpu_max", "max_count", "count_max")
 _USER = ("user", "username", "user_name")
+_SITE = ("site",)
 _IGNORED = ("ifhn", "binding")  # MPICH's; PYCOLL_INTERFACE and --bind choose these
 
 
@@ -38,6 +39,7 @@ class Host:
 
     name: str
     slots: int | None = None
+    site: str = ""
 
     @property
     def address(self) -> str:
@@ -80,13 +82,15 @@ def place(entries: Sequence[Host], ranks: int | None = None) -> list[Host]:
         raise ValueError(f"-n is {ranks}, but the hosts have {sum(counts)} slots")
     names: dict[str, str] = {}
     placed: dict[str, int] = {}
+    sites: dict[str, str] = {}
     for entry, count in zip(entries, counts, strict=True):
         if taken := min(count, left):
             same = "localhost" if is_local(entry) else entry.name.removesuffix(entry.address) + entry.address.lower()
             name = names.setdefault(same, entry.name)
             placed[name] = placed.get(name, 0) + taken
+            sites[name] = sites.get(name) or entry.site
             left -= taken
-    return [Host(name, count) for name, count in placed.items()]
+    return [Host(name, count, sites.get(name, "")) for name, count in placed.items()]
 
 
 def is_local(host: Host) -> bool:
@@ -123,10 +127,10 @@ def _hosts_of(entry: str, room: int) -> list[Host]:
         pattern, rest = found[0], entry[found.end() :]
     else:
         raise ValueError(f"wanted {_FORMS}, with an IPv6 address in brackets as in [::1]:2")
-    slots, login = _attributes(rest)
+    slots, login, site = _attributes(rest)
     if login and "@" not in pattern:
         pattern = f"{login}@{pattern}"
-    return [Host(_checked(name), slots) for name in _expand(pattern, room)]
+    return [Host(_checked(name), slots, site) for name in _expand(pattern, room)]
 
 
 def _is_ipv6(text: str) -> bool:
@@ -138,10 +142,10 @@ def _is_ipv6(text: str) -> bool:
         return False
 
 
-def _attributes(text: str) -> tuple[int | None, str]:
-    """The slots and the user, from what follows a name."""
+def _attributes(text: str) -> tuple[int | None, str, str]:
+    """The slots, the user and the site, from what follows a name."""
     if not text:
-        return None, ""
+        return None, "", ""
     words = re.sub(" ?= ?", "=", " ".join(text.strip().removeprefix(":").split())).split()
     if not words or not re.match(r"[\s:]", text):
         raise ValueError(f"wanted {_FORMS}")
@@ -150,19 +154,21 @@ def _attributes(text: str) -> tuple[int | None, str]:
     stated: dict[tuple[str, ...], str] = {}
     for word in words:
         key, equals, value = word.partition("=")
-        kinds = (_SLOTS, _MAX_SLOTS, _USER, *((name,) for name in _IGNORED))
+        kinds = (_SLOTS, _MAX_SLOTS, _USER, _SITE, *((name,) for name in _IGNORED))
         kind = next((kind for kind in kinds if key.lower().replace("-", "_") in kind), None)
         if not equals or not value:
             raise ValueError(f"wanted {_FORMS}, and commas or line ends between hosts")
         if kind is None:
             hint = "; a port belongs in --ssh or ~/.ssh/config" if key == "port" else ""
-            raise ValueError(f"{key[:40]}= is unknown, wanted slots=, max_slots=, user=, ifhn= or binding={hint}")
+            raise ValueError(
+                f"{key[:40]}= is unknown, wanted slots=, max_slots=, user=, site=, ifhn= or binding={hint}"
+            )
         if stated.setdefault(kind, value) != value:
             raise ValueError(f"it states {kind[0]} twice")
     slots, most = (_slots(stated[kind]) if kind in stated else None for kind in (_SLOTS, _MAX_SLOTS))
     if slots and most and slots > most:
         raise ValueError("it has more slots than max_slots")
-    return slots or most, stated.get(_USER, "")
+    return slots or most, stated.get(_USER, ""), stated.get(_SITE, "")
 
 
 def _slots(text: str) -> int:

@@ -16,6 +16,7 @@ from ..key import Key
 from ..logger import FORMATS, log, set_format
 from . import variables
 from .job_key import clear_key, job_key
+from .sites import Listed, listed_sites
 from .trace_settings import TraceSettings
 from .tuning import Rule, algorithm_names, load_rules
 
@@ -38,6 +39,7 @@ NAMES = (
     "PYCOLL_IDENTITY",
     "PYCOLL_INTERFACE",
     "PYCOLL_INTERFACES",
+    "PYCOLL_INVARIANT",
     "PYCOLL_JOB_ID",
     "PYCOLL_JOIN",
     "PYCOLL_KEY_PASSPHRASE",  # read by security/certificates.py
@@ -60,6 +62,8 @@ NAMES = (
     "PYCOLL_SIMD",  # read by csrc/kernels/simd.cc
     "PYCOLL_SINGLE_COPY",  # read by csrc/transport/shm/probe.cc, as is the next one
     "PYCOLL_STORES",
+    "PYCOLL_SITE",
+    "PYCOLL_SITES",
     "PYCOLL_TIMELINE",
     "PYCOLL_TIMEOUT",
     "PYCOLL_TRANSPORT",
@@ -104,7 +108,7 @@ class Settings:
     lossless: "on", "off" or "auto", if the user has chosen a mode of lossless compression.
     cuda_mpi: whether MPI is tried with the memory of CUDA devices; None: if it says that it takes that. refusal: a
     sentence that says what was wrong with all this, or "": make_group() raises it on all ranks. warning: one that
-    it logs on rank 0, or "".
+    it logs on rank 0, or "". invariant: sums follow one tree. site, sites: see sites.py.
     """
 
     timeout: float = 300.0
@@ -133,6 +137,9 @@ class Settings:
     directed: bool = False
     lossless: str | None = None
     spreads: bool = False
+    invariant: bool = False
+    site: str = ""
+    sites: Listed = ()
 
     @staticmethod
     def from_environment(
@@ -192,6 +199,9 @@ class Settings:
             trace=_trace(interface or ",".join(interfaces), key),
             ports=_ports(interface or ",".join(interfaces)),
             job_id=variables.text("PYCOLL_JOB_ID"),
+            invariant=bool(variables.flag("PYCOLL_INVARIANT")),
+            site=variables.text("PYCOLL_SITE"),
+            sites=listed_sites(),
         )
 
 

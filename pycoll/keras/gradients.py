@@ -113,8 +113,9 @@ class GradientMean:
                 lists.setdefault(key if x.nbytes >= _LONG else x.dtype.name, []).append(key)
         works = []
         for keys in lists.values():
-            x, y = ([each[key].ravel() for key in keys] for each in (gradients, means))
-            works.append(self._comm.allreduce(x if x[1:] else x[0], "avg", out=y if y[1:] else y[0], wait=False))
+            flat = [[each[key].ravel() for key in keys] for each in (gradients, means)]
+            given, out = (each if len(keys) > 1 else each[0] for each in flat)
+            works.append(self._comm.allreduce(given, "avg", out=out, wait=False))
         matrices = []
         if self.how and lossy:
             layout = NumpyLayout({key: means[key].shape for key in lossy})
@@ -152,15 +153,15 @@ class GradientMean:
     def average_rows(self, indices: np.ndarray, rows: np.ndarray, length: int) -> tuple[np.ndarray, np.ndarray]:
         """The mean of an embedding's sparse gradients, with each row once. length: the number of all its rows."""
         indices, rows = _merged(indices, rows)
-        counts = self._comm.allgather(np.array([len(indices)]))
-        if counts.sum() > 2 * length:  # An all-reduce of the whole table sends less.
+        counts = self._comm.allgather(np.array([len(indices)])).tolist()
+        if sum(counts) > 2 * length:  # An all-reduce of the whole table sends less.
             table = np.zeros((length, *rows.shape[1:]), rows.dtype)
             table[indices] = rows
             used = np.zeros(length, np.uint8)
             used[indices] = 1
             indices = np.flatnonzero(self._comm.allreduce(used, "max")).astype(indices.dtype)
             return indices, self._comm.allreduce(table, "avg")[indices]
-        every = self._comm.allgather(rows.ravel(), counts=counts * math.prod(rows.shape[1:]))
+        every = self._comm.allgather(rows.ravel(), counts=[count * math.prod(rows.shape[1:]) for count in counts])
         indices = self._comm.allgather(indices, counts=counts)
         return _merged(indices, every.reshape(len(indices), *rows.shape[1:]) / self._comm.size)
 

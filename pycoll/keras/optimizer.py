@@ -146,7 +146,9 @@ class Wrapper:
             for variable, correction in zip(self.trained, self._corrections(self.trained), strict=True):
                 variable.assign_add(correction)
 
-        return None if resets is None else ops.cond(resets, correct, lambda: None)
+        if resets is not None:
+            ops.cond(resets, correct, lambda: None)
+        return None
 
     def stateless_apply(self, optimizer_variables: Any, grads: Any, trainable_variables: Any) -> Any:
         means, resets = self._average(dict(enumerate(grads)), trainable_variables, optimizer_variables)

@@ -87,9 +87,11 @@ class Replicas:
 
     def _equalize(self, variables: Sequence[Any], *, averages: bool) -> None:
         """Only those that differ are sent, so frozen layers and equal seeds cost no traffic."""
-        sums = np.array([zlib.crc32(_values(variable).reshape(-1).view(np.uint8)) for variable in variables], np.int64)
+        sums = np.array(
+            [zlib.crc32(_values(variable).reshape(-1).view(np.uint8).data) for variable in variables], np.int64
+        )
         every = self.comm.allgather(sums).reshape(self.comm.size, -1) if len(sums) else sums[None]
-        for i in np.flatnonzero((every != every[0]).any(axis=0)):
+        for i in np.flatnonzero((every != every[0]).any(axis=0)).tolist():
             values = _values(variables[i])
             if averages and keras.backend.is_float_dtype(variables[i].dtype):
                 self.comm.allreduce(values, "avg")

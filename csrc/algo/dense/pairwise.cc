@@ -89,7 +89,7 @@ void reduce_segments(Net& net, ConstBuffer in, Buffer out, const Layout& layout,
       sources[size_t(rank)] = in[range].data;
       for (size_t peer = 0; peer < peers; ++peer)
         sources[size_t(rotation.from(1 + int(peer)))] = slot(segment, peer).data;
-      kernels::reduce_all(out[{range.begin - own.begin, range.count}], sources, reduction.op, reduction.divisor);
+      reduce_inputs(out[{range.begin - own.begin, range.count}], sources, reduction);
     }
     summed(segment, count);
   };

@@ -60,7 +60,7 @@ class BounceBuffers {
       const int peer = (first + i) % net_.size();
       inputs_.push_back(peer == net_.rank() ? own.data : of(peer, at, out.count));
     }
-    kernels::reduce_all(out, inputs_, reduction.op, reduction.divisor);
+    reduce_inputs(out, inputs_, reduction);
   }
 
  private:
@@ -88,11 +88,11 @@ constexpr size_t blocks_of(size_t count, size_t block) {
 // way, since they are rounded once. `out` is none of the inputs, which are changed.
 void reduce_in_passes(Buffer out, std::span<const std::byte*> inputs, Reduction reduction) {
   constexpr size_t kStreams = 5;
-  for (; inputs.size() > kStreams && !is_half(out.dtype); inputs = inputs.subspan(kStreams - 1)) {
+  for (; inputs.size() > kStreams && !is_half(out.dtype) && !reduction.by_tree; inputs = inputs.subspan(kStreams - 1)) {
     kernels::reduce_all(out, inputs.first(kStreams), reduction.op);
     inputs[kStreams - 1] = out.data;
   }
-  kernels::reduce_all(out, inputs, reduction.op, reduction.divisor);
+  reduce_inputs(out, inputs, reduction);
 }
 
 // Of many ranks, into `out` on those where it is not empty. The sums go to the common buffer, so that a rank takes them

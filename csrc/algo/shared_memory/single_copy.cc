@@ -7,7 +7,7 @@
 #include <algorithm>
 
 #include "algo/collectives.h"
-#include "kernels/reduce.h"
+#include "algo/local.h"
 
 namespace pycoll::algo {
 namespace {
@@ -40,7 +40,7 @@ void reduce_range(Net& net, const Places& places, ConstBuffer in, Buffer out, Ra
       read(net, peer, to, places.in[size_t(peer)] + now.begin * element);
       inputs[size_t(peer)] = to.data();
     }
-    kernels::reduce_all(out[{now.begin - range.begin, now.count}], inputs, reduction.op, reduction.divisor);
+    reduce_inputs(out[{now.begin - range.begin, now.count}], inputs, reduction);
   }
 }
 

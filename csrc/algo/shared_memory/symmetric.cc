@@ -21,7 +21,7 @@ void reduce_peers(Net& net, const Places& places, Buffer out, Range range, Reduc
     if (peer != net.rank()) net.shared()->note_access(peer, out.bytes());
     inputs.push_back(places.in[size_t(peer)] + range.begin * size_of(out.dtype));
   }
-  kernels::reduce_all(out, inputs, reduction.op, reduction.divisor);
+  reduce_inputs(out, inputs, reduction);
 }
 
 // Of two ranks' arrays, elements `range` of both = their sum.

@@ -17,6 +17,8 @@ class Devices {
   ~Devices();
 
   const Planning& planning() const { return planning_; }
+  // Only before the first call on a device.
+  void set_order(std::vector<int> site_of, bool is_invariant) { planning_.set_order(std::move(site_of), is_invariant); }
   // Made when it is first asked for.
   DeviceCollectives& at(Device device);
   void run(Call& call, Deadline deadline);

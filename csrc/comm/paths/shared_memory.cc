@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <cstring>
 
+#include "algo/local.h"
 #include "comm/mismatch.h"
 #include "comm/paths/direct_bytes.h"
 #include "comm/paths/paths.h"
@@ -34,7 +35,7 @@ void SharedMemoryPath::run(const Call& call, const Plan& plan, Deadline deadline
 void SharedMemoryPath::sum_in_barrier(const Call& call, const Plan& plan, Deadline deadline) {
   const Buffer sum{memory_.common(bounce_), call.out.count, call.out.dtype};
   const std::function<void()> reduce = [&] {
-    kernels::reduce_all(sum, find_inputs(call, plan), call.op, reduction_of(call, size_).divisor);
+    algo::reduce_inputs(sum, find_inputs(call, plan), reduction_of(call, size_));
   };
   compare_calls(call, plan, deadline, &reduce);
   copy_into(call.out, sum);

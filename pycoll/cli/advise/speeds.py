@@ -14,6 +14,7 @@ import numpy as np
 
 from ... import _core
 from ...codec import Codec, Identity, TopK
+from ...comm.internal import site_of
 from ..tune import slowest, time_batch
 from .cost import Bucket, Call, Group, Link, Speed, record
 
@@ -25,7 +26,9 @@ MOST = 4 << 20  # elements that kernels are measured with: more than the caches 
 
 def group_of(comm: Any, seconds: float) -> Group:
     """The ranks, the link as they see it, and what is not done over it."""
-    ranks_of = Counter(comm.hosts)
+    # Collectives treat sites as they do nodes, and it is the link between them that counts.
+    places = site_of(comm) if any(site_of(comm)) else comm.hosts
+    ranks_of = Counter(places)
     if len(ranks_of) in (1, comm.size):
         memory = 0.0
         if comm.transport == "shm" and comm.size > 1:
@@ -33,7 +36,7 @@ def group_of(comm: Any, seconds: float) -> Group:
             memory = seconds_of(comm, lambda: comm.allreduce(x), seconds) / x.nbytes
         return Group(link_of(comm, seconds), comm.size, memory=memory)
     rails = min(ranks_of.values())
-    node = comm.split(sorted(ranks_of).index(comm.hosts[comm.rank]), comm.rank)
+    node = comm.split(sorted(ranks_of).index(places[comm.rank]), comm.rank)
     across = comm.split(node.rank if node.rank < rails else None, comm.rank)
     inside = _inside(comm, node, seconds)
     own = link_of(across, seconds) if across else Link(0.0, math.inf, math.inf)

@@ -19,10 +19,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ...comm import init
-from ...comm.internal import disable_default_compression
+from ...comm.internal import disable_default_compression, site_of
 from ...elastic.slowness.links import Link, Pair, measure, side_by_side, tournament
 from ...elastic.slowness.odd_links import OddLink, odd_links
 from ...environment.launcher import is_launched
+from ...environment.sites import setting_for
 from .. import machine, values
 from ..error import CommandError
 from ..table import table
@@ -81,6 +82,8 @@ def main(args: argparse.Namespace) -> int:
             odd += slow
         if comm.rank == 0:
             show(figures, links, odd)
+            if any(sites := site_of(comm)):
+                print(f"{max(sites) + 1} sites: {setting_for(sites, comm.hosts, range(comm.size))}")
             if crowded and links["inside hosts"]:
                 print("ranks shared cores: links inside hosts were measured, but not compared")
             if args.json:
@@ -91,6 +94,7 @@ def main(args: argparse.Namespace) -> int:
                         for rank, (host, each) in enumerate(zip(comm.hosts, figures, strict=True))
                     ],
                     "links": [link._asdict() for found in links.values() for link in found],
+                    "sites": sites,
                     "odd": odd,
                 }
                 args.json.write_text(json.dumps(document, indent=1) + "\n")

@@ -66,6 +66,8 @@ def commands(
             run += ["--elastic", f"1:{host.ranks}" if elastic.most else "1"]
         if master != hosts[0].address:
             run += [f"--name-of-first={hosts[0].address}"]
+        if host.site:
+            run += ["--env", f"PYCOLL_SITE={host.site}"]
         run += ["--part", str(Part(first, total, master, port)), *options, *program]
         shell = ["sh", "-c"] if is_local(host) else [*ssh, host.name]
         lines.append([*shell, f"cd {shlex.quote(str(Path.cwd()))} && exec {shlex.join(run)}"])

@@ -32,7 +32,7 @@ from .mpirun import AS_ROOT, Mpi, Placement, command, host_list, identify, marke
 from .outputs import job_folder
 from .processes import rank_environment, start_mpi, start_ranks
 from .relay import Relay
-from .variables import adopt, makes_secure, variables_of
+from .variables import adopt, makes_secure, sites_of, variables_of
 
 RANK_SCRIPT = str(Path(__file__).with_name("rank.sh"))
 
@@ -133,6 +133,8 @@ def main(args: argparse.Namespace) -> int:
     program, at = program_of(args), placement_of(args, entries, mpi)
     variables = variables_of(args, elsewhere=bool(entries))
     env, private = variables.public, variables.private
+    if sites := sites_of(entries or ()):
+        env["PYCOLL_SITES"] = sites
     if mpi:
         warn_of_mpirun(args, entries, mpi, env)
     # The hosts of a job have the key that they are sent, and an unknown mpirun may not pass the environment on.

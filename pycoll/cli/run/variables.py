@@ -5,9 +5,11 @@ from __future__ import annotations
 import argparse
 import os
 import re
-from collections.abc import Mapping
+import socket
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
+from ...environment.hostlist import Host, is_local
 from ...key import draw
 from ..error import CommandError
 from .outputs import outputs_of
@@ -65,6 +67,15 @@ def variables_of(args: argparse.Namespace, *, elsewhere: bool) -> Variables:
     } | chosen
     private = {name: env.pop(name) for name in list(env) if _SECRET.search(name) or name in named - chosen.keys()}
     return Variables(env, private | {"PYCOLL_RUN_KEY": draw().secret})
+
+
+def sites_of(hosts: Iterable[Host]) -> str:
+    """PYCOLL_SITES for the ranks that mpirun starts, which all get the same variables."""
+    sites: dict[str, dict[str, None]] = {}
+    for host in hosts:
+        if host.site:
+            sites.setdefault(host.site, {})[socket.gethostname() if is_local(host) else host.address] = None
+    return "/".join(",".join(names) for names in sites.values())
 
 
 def makes_secure(settings: list[str]) -> bool:

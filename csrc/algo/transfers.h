@@ -1,0 +1,63 @@
+// Moves an array that is divided among some ranks to others, who divide it differently.
+#pragma once
+#include <algorithm>
+#include <vector>
+
+#include "core/copy.h"
+#include "transport/net.h"
+
+namespace pycoll::algo {
+
+// The elements that a rank has or wants. A list names each rank at most once.
+struct Holding {
+  int rank;
+  Range range;
+};
+using Holdings = std::vector<Holding>;
+
+inline Range overlap_of(Range a, Range b) {
+  const size_t begin = std::max(a.begin, b.begin), end = std::min(a.end(), b.end());
+  return begin < end ? Range{begin, end - begin} : Range{a.begin, 0};
+}
+
+// The range of `rank`, which is empty if the list does not name it.
+inline Range range_in(const Holdings& holdings, int rank) {
+  const auto found = std::ranges::find(holdings, rank, &Holding::rank);
+  return found == holdings.end() ? Range{0, 0} : found->range;
+}
+
+// Messages under way. In each call, an array has just this rank's range of its list.
+class Transfers {
+ public:
+  explicit Transfers(Net& net) : net_(net) {}
+
+  void send(ConstBuffer x, Range own, const Holdings& to) {
+    for (const auto& [rank, range] : to)
+      if (const Range part = overlap_of(own, range); part.count && rank != net_.rank())
+        tickets_.push_back(net_.post_send(rank, x[{part.begin - own.begin, part.count}].span()));
+  }
+  void receive(Buffer x, Range own, const Holdings& from) {
+    for (const auto& [rank, range] : from)
+      if (const Range part = overlap_of(own, range); part.count && rank != net_.rank())
+        tickets_.push_back(net_.post_recv(rank, x[{part.begin - own.begin, part.count}].span()));
+  }
+  void wait() {
+    for (const Transport::Ticket ticket : tickets_) net_.wait(ticket);
+    tickets_.clear();
+  }
+  // All three at once, with a copy of what stays on this rank.
+  void move(ConstBuffer in, const Holdings& from, Buffer out, const Holdings& to) {
+    const Range had = range_in(from, net_.rank()), wanted = range_in(to, net_.rank());
+    receive(out, wanted, from);
+    send(in, had, to);
+    if (const Range part = overlap_of(had, wanted); part.count)
+      copy_into(out[{part.begin - wanted.begin, part.count}], in[{part.begin - had.begin, part.count}]);
+    wait();
+  }
+
+ private:
+  Net& net_;
+  std::vector<Transport::Ticket> tickets_;
+};
+
+}  // namespace pycoll::algo

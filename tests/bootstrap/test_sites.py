@@ -1,0 +1,83 @@
+"""Sites are named by variables and host lists, or found from simulated rates."""
+
+import random
+from collections import Counter
+
+import pytest
+
+from pycoll import InvalidArgument
+from pycoll.bootstrap.site_search import find_sites
+from pycoll.cli.run.hosts import commands
+from pycoll.cli.run.variables import sites_of
+from pycoll.environment.hostlist import parse_hosts, place
+from pycoll.environment.sites import listed_sites, own_site, setting_for
+
+MBIT = 1e6 / 8
+
+
+def search(sites, inside, between, seed=0, stalls=0.0):
+    """Pairs that cross at the same time share the link. stalls: the share of measurements that noise spoils."""
+    noise, peers = random.Random(seed), set()
+
+    def measure(pairs):
+        assert len({host for pair in pairs for host in pair}) == 2 * len(pairs)
+        peers.update(pairs)
+        crossing = sum(sites[a] != sites[b] for a, b in pairs)
+        rates = [inside if sites[a] == sites[b] else between / crossing for a, b in pairs]
+        return [MBIT * rate * noise.uniform(0.6, 1) * (0.02 if noise.random() < stalls else 1) for rate in rates]
+
+    found = find_sites(len(sites), measure)
+    assert max(Counter(host for pair in peers for host in pair).values()) <= 4 * len(sites).bit_length()
+    return found
+
+
+@pytest.mark.parametrize("inside", [1000, 20_000])
+def test_drawn_layouts_are_found(inside):
+    for seed in range(150):
+        draw = random.Random(seed)
+        count = draw.choice([2, 2, 3, 4])
+        sites = draw.choices(range(count), k=draw.choice([count + 1, 8, 13, 32, 100]))
+        numbers = {}
+        assert search(sites, inside, 100, seed) == [numbers.setdefault(site, len(numbers)) for site in sites], seed
+
+
+@pytest.mark.parametrize("inside", [100, 1000, 20_000])
+def test_a_flat_network_is_not_split_by_noise(inside):
+    for seed in range(150):
+        hosts = 3 + seed % 30
+        assert search([0] * hosts, inside, 0, seed, stalls=0.1) == [0] * hosts, seed
+
+
+def test_a_burst_at_the_start_splits_nothing():
+    rounds = iter([10_000 * MBIT])
+    assert find_sites(8, lambda pairs: [next(rounds, 100 * MBIT)] * len(pairs)) == [0] * 8
+
+
+def test_a_link_that_is_only_somewhat_slower_splits_nothing():
+    assert search([0, 0, 1], 1000, 600) == [0] * 3
+
+
+@pytest.mark.parametrize("hosts", ["abab", "aaaa"])
+def test_the_logged_setting_repeats_the_sites(hosts, monkeypatch):
+    monkeypatch.setenv(*setting_for([0, 1, 0, 1], hosts, range(4)).split("="))
+    named = []
+    for rank, host in enumerate(hosts):
+        monkeypatch.setattr("socket.gethostname", lambda host=host: f"{host}.example")
+        named.append(own_site("", listed_sites(), rank))
+    assert named[0] == named[2] != named[1] == named[3]
+    assert own_site("paris", listed_sites(), 0) == "paris"
+
+
+@pytest.mark.parametrize("text", ["a,b/a", "a//b", "a,"])
+def test_a_wrong_list_is_refused(text, monkeypatch):
+    monkeypatch.setenv("PYCOLL_SITES", text)
+    with pytest.raises(InvalidArgument, match="wanted each host or rank once"):
+        listed_sites()
+
+
+def test_a_host_list_names_sites(monkeypatch):
+    monkeypatch.setattr("pycoll.cli.run.hosts.first_address", lambda *_: "a1")
+    hosts = place(parse_hosts("--hosts", "a[1-2]:2 site=paris,b site=rome,c"))
+    assert sites_of(hosts) == "a1,a2/b"
+    lines = [line[-1] for line in commands(hosts, ["ssh"], [], ["train.py"], None)]
+    assert ["PYCOLL_SITE=paris" in line for line in lines] == [True, True, False, False]

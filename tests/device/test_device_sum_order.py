@@ -1,0 +1,36 @@
+"""The order of sums on the CUDA mock: tests/comm/test_sum_order.py has the same for host arrays."""
+
+import cuda_stand_in
+import pytest
+from cuda_stand_in import runtime
+from cuda_stand_in.arrays import DeviceArray, Stream
+
+pytest.importorskip("ml_dtypes")
+
+from support.launch import run_forked
+from support.sum_order import FLOATS, check_invariant_sums, check_site_collectives, regrouped
+
+pytestmark = [
+    pytest.mark.skipif(bool(cuda_stand_in.why_not()), reason=cuda_stand_in.why_not()),
+    pytest.mark.skipif(cuda_stand_in.has_gpu(), reason="it wants five devices of the stand-in"),
+    pytest.mark.slow,
+]
+
+
+@pytest.mark.parametrize(("size", "layout"), [(2, {}), (4, {}), (5, {"nodes": "00112", "sites": "01001"})])
+def test_sums_on_devices(size, layout, tmp_path, monkeypatch):
+    # The array interface of CUDA has no bfloat16.
+    monkeypatch.setattr("support.sum_order.FLOATS", [dtype for dtype in FLOATS if dtype.kind != "V"])
+
+    def body(comm):
+        runtime.forget()
+        runtime.configure(devices=size, seed=size, patience=120)
+        runtime.call("cudaSetDevice", comm.rank)
+        stream = Stream()
+        moves = {"place": lambda x: DeviceArray(x, comm.rank, stream), "read": lambda x: x.get()}
+        check_invariant_sums(regrouped(comm, tmp_path / "a", invariant=True, **layout), size, 12, longest=9000, **moves)
+        if layout:
+            check_site_collectives(regrouped(comm, tmp_path / "b", **layout), 3, 5, **moves)
+
+    ranks = run_forked(size, body, timeout=400, op_timeout=120, transport="shm")
+    assert [rank.code for rank in ranks] == [0] * size, next(rank.output for rank in ranks if rank.code)
