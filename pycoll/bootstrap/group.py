@@ -149,6 +149,8 @@ def _sites_of(facts: list[dict[str, Any]], *, is_admission: bool) -> tuple[list[
     named, found = [fact["site"] for fact in facts], [fact["found_site"] for fact in facts]
     # Two hosts have only one link, and processes of one network namespace have none.
     networks = {fact["network"] or fact["node"] for fact in facts}
+    if any(named) and is_admission:
+        return [name or each["site"] for name, each in zip(named, found, strict=True)], False
     if any(named) or len(networks) < 3:
         return named, False
     if all(each["search"] and each["search"] == found[0]["search"] for each in found):

@@ -22,20 +22,22 @@ _SURVEY = 7  # So many rounds look for a faster pair among hosts that all seem a
 _REACH = 32  # Sites are compared with so many of their successors in a round.
 
 
-def find_sites(hosts: int, measure: Measure) -> list[int]:
-    """The site of each host, from 0 in the order of their first hosts. All are 0 unless a bottleneck is clear."""
+def find_sites(hosts: int, measure: Measure, is_late: Callable[[], bool] = bool) -> list[int]:
+    """The site of each host, from 0 in the order of their first hosts. All are 0 unless a bottleneck is clear.
+
+    is_late: the same on all ranks. Once it is true, no more pairs are timed just to look for a faster one.
+    """
     rates: dict[Pair, float] = {}
     tries = Counter[Pair]()
-    flat, surveys = [0] * hosts, _surveys(hosts)
+    flat, surveys = [0] * hosts, itertools.takewhile(lambda _: not is_late(), _surveys(hosts))
     for _ in range(16 + 3 * hosts.bit_length()):  # A host connects to at most one more peer in each round.
         limit = min(max(rates.values(), default=0) / _CLEAR, _FAST)
         site_of = _components(hosts, (pair for pair, rate in rates.items() if rate >= limit))
         if rates and site_of == flat:
             pairs = [] if limit == _FAST else next(surveys, [])
-        elif max(site_of) > hosts // 2 and limit < _FAST and (pairs := next(surveys, [])):
-            pass
         else:
-            pairs = _unsettled(site_of, tries)
+            has_seen_little = max(site_of) > hosts // 2 and limit < _FAST
+            pairs = (next(surveys, []) if has_seen_little else []) or _unsettled(site_of, tries)
         if not pairs:
             return site_of if site_of != flat and _is_confirmed(site_of, rates, measure) else flat
         for pair, rate in zip(pairs, measure(pairs), strict=True):

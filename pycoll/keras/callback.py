@@ -24,7 +24,7 @@ class SyncCallback(keras.callbacks.Callback):
 
     def __init__(self) -> None:
         super().__init__()
-        self._has_started = self._is_due = False
+        self._has_started = self._is_due = self._lacks_weights = False
 
     def set_model(self, model: Any) -> None:
         super().set_model(model)
@@ -34,6 +34,8 @@ class SyncCallback(keras.callbacks.Callback):
             sentence = "SyncCallback: TensorFlow's XLA cannot call pycoll, so the model runs with jit_compile=False"
             warnings.warn(sentence, UserWarning, level_of_program())
             model.jit_compile, model.train_function = False, None
+        if not all(wrapper.has_stepped for wrapper in self._wrappers()):
+            model.train_function = None  # It may have been compiled before the optimizer was wrapped.
 
     def on_train_begin(self, logs: Any = None) -> None:
         self._has_started = False
@@ -41,8 +43,15 @@ class SyncCallback(keras.callbacks.Callback):
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
         if not self._has_started:  # By now, other callbacks have restored their checkpoints.
             for wrapper in self._wrappers():
-                wrapper.start(self.model.weights)
+                wrapper.start(self.model.weights, epoch)
+            self._lacks_weights = not self.model.built
         self._has_started = self._is_due = True
+
+    def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
+        if self._lacks_weights and self.model.built:  # TensorFlow makes them in the first step, frozen ones too.
+            self._lacks_weights = False
+            for wrapper in self._wrappers():
+                wrapper.start(self.model.weights)
 
     def on_test_begin(self, logs: Any = None) -> None:
         if not self._is_due:
@@ -55,7 +64,7 @@ class SyncCallback(keras.callbacks.Callback):
         self.on_test_begin()
         model, replicas = self.model, self._wrappers()[0].replicas
         metrics = {name: x for name, x in (logs or {}).items() if isinstance(x, (numbers.Real, np.ndarray))}
-        rate = float(keras.ops.convert_to_numpy(model.optimizer.learning_rate)) if model.optimizer else 0.0
+        rate = float(keras.ops.convert_to_numpy(getattr(model.optimizer, "learning_rate", 0.0)))
         with replicas.explaining("at the end of an epoch"):
             every = replicas.comm.allgather_object((metrics, f"{rate:.6g}", model.stop_training))
         if (odd := next((rank for rank, each in enumerate(every) if each[1] != every[0][1]), None)) is not None:

@@ -53,25 +53,26 @@ def state_of(mean: GradientMean, comm: Communicator) -> State:
     return state
 
 
-def load(mean: GradientMean, comm: Communicator, state: State) -> bool:
-    """True if it is this rank's own state, with which training continues exactly."""
+def load(mean: GradientMean, comm: Communicator, state: State, sizes: list[int]) -> bool:
+    """True if it is this rank's own state, with which training continues exactly. sizes: empty if not yet known."""
     check_version(WHO, "the checkpoint's entry 'pycoll'", int(state["version"]), VERSION)
-    is_own = (state["rank"], state["ranks"]) == (comm.rank, comm.size)
-    is_usable = is_own or bool(state["is_common"])
+    fits = not sizes or list(state["sizes"]) == sizes
+    is_own = fits and (state["rank"], state["ranks"]) == (comm.rank, comm.size)
+    is_usable = is_own or (fits and bool(state["is_common"]))
 
     def arrays(kind: str, is_wanted: bool) -> dict[int, Any]:
         names = [name.partition("_") for name in state if is_wanted and name.startswith(f"{kind}_")]
         return {int(key): np.array(state[f"{kind}_{key}"]) for _, _, key in names}
 
     if not is_usable and any(arrays(kind, True) for kind in ("residual", "accumulated", "shared")):
-        warnings.warn(
-            f"{WHO}: rank {comm.rank} of {comm.size} got the residuals of rank {state['rank']} of {state['ranks']}, "
-            "and starts without any; load each rank's own file, or one that was saved after a SyncCallback's epoch",
-            RuntimeWarning,
-            level_of_program(),
+        whose = f"rank {state['rank']} of {state['ranks']}" if fits else "other trainable variables"
+        advice = "; load each rank's own file, or one that was saved after a SyncCallback's epoch" * fits
+        sentence = (
+            f"{WHO}: rank {comm.rank} of {comm.size} got the residuals of {whose}, and starts without any{advice}"
         )
+        warnings.warn(sentence, RuntimeWarning, level_of_program())
     mean.store.load("residuals", arrays("residual", is_usable))
-    mean.store.load_factors(arrays("factor", True))
+    mean.store.load_factors(arrays("factor", fits))
     mean.accumulated, mean.is_common = arrays("accumulated", is_usable), bool(state["is_common"])
     mean.store.step, mean.scale = int(state["step"]), float(state["scale"])
     if mean.auto:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import sys
+import warnings
 from collections.abc import Sequence
 from contextlib import nullcontext
 from typing import Any
@@ -14,6 +15,7 @@ from keras import ops
 
 from ..arguments import check_flag
 from ..comm import Communicator, init
+from ..deprecated import level_of_program
 from ..errors import InvalidArgument
 from ..messages.agreement import agreement, all_equal, extremes_of
 from ..optim.checksums import INTERVAL, Checksums
@@ -67,16 +69,18 @@ def _watch_loss_scaling() -> None:
 
     @functools.wraps(construct)
     def checked(self: Any, inner_optimizer: Any, *args: Any, **kwargs: Any) -> None:
-        wrapper = wrapper_of(inner_optimizer)
+        wrapper = wrapper_of(inner_optimizer) or getattr(inner_optimizer, "pycoll_wrapper", None)
         if wrapper and kwargs.get("name") != "loss_scale_optimizer":  # compile() adds one by that name.
             raise InvalidArgument(
                 f"{WHO}: rank {wrapper.replicas.comm.rank} got LossScaleOptimizer({WHO}(...)), wanted "
                 f"{WHO}(LossScaleOptimizer(...)), so that all ranks skip the same steps"
             )
         construct(self, inner_optimizer, *args, **kwargs)
-        if wrapper:
+        if wrapper_of(inner_optimizer):
             for name in (*_METHODS, "pycoll"):
                 delattr(inner_optimizer, name)
+            inner_optimizer.pycoll_wrapper = wrapper  # The model may be compiled with it again.
+        if wrapper:
             wrapper.attach(self)
 
     _LossScale.__init__ = checked
@@ -92,7 +96,8 @@ class Wrapper:
     def __init__(self, replicas: Replicas) -> None:
         self.replicas, self._mean, self._comm = replicas, replicas.mean, replicas.comm
         self.trained: list[Any] = []  # the optimizer's variables, if it was not built before
-        self._has_started = self._is_inside = self._has_warned = False
+        self._has_started = self._is_inside = self.has_stepped = False
+        self._handled: BaseException | None = None  # The program may train within an `except` block.
         self._checksums = Checksums(WHO)
         self._before_update, self._after_update = HostCall(), HostCall()
 
@@ -108,10 +113,10 @@ class Wrapper:
             optimizer.apply = _tf().autograph.experimental.do_not_convert(self.apply)
         optimizer.pycoll = Saved(self.replicas.save, self.replicas.load)
 
-    def start(self, weights: Sequence[Any]) -> None:
+    def start(self, weights: Sequence[Any], epoch: int | None = None) -> None:
         """Gives all ranks rank 0's weights and optimizer state, also from within the first trace of a step."""
         with _tf().init_scope() if BACKEND == "tensorflow" else nullcontext():
-            self.replicas.start([*weights, *self._optimizer.variables])
+            self.replicas.start([*weights, *self._optimizer.variables], epoch)
         self._has_started = True
 
     def build(self, variables: Sequence[Any]) -> None:
@@ -119,6 +124,7 @@ class Wrapper:
             return self._plain["build"](variables)
         self._plain["build"](variables)
         self._optimizer.built, self.trained = True, list(variables)
+        self.replicas.set_sizes(self.trained)
         self.start(self.trained)
         self._has_started = False  # A checkpoint may still be loaded.
         return None
@@ -168,8 +174,12 @@ class Wrapper:
         if self.replicas.error:  # JAX has wrapped it in another type.
             raise self.replicas.error
         self._plain["finalize_variable_values"](var_list)
-        if sys.exc_info()[0] is None:  # On JAX, a fit() that fails calls it too.
-            self.replicas.synchronize(self.trained or var_list, [])
+        if BACKEND == "jax" and sys.exc_info()[1] not in (None, self._handled):  # A fit() that fails calls it too.
+            return
+        if not self.has_stepped:
+            sentence = "has averaged no gradient; if the model had trained before it was wrapped, compile it again"
+            warnings.warn(f"{WHO}: {sentence}", RuntimeWarning, level_of_program())
+        self.replicas.synchronize(self.trained or var_list, [])
 
     def _average(self, given: dict[int, Any], weights: Sequence[Any], state: Sequence[Any]) -> tuple[list[Any], Any]:
         """The mean gradients, and whether error reset follows the update: a tensor, or None if it never does."""
@@ -178,9 +188,10 @@ class Wrapper:
         values = dict(zip(map(id, optimizer.variables), state, strict=True))
         iteration = ops.convert_to_tensor(values[id(inner.variables[0])])  # `iterations` counts only updates.
         scale = ops.convert_to_tensor(values[id(optimizer.dynamic_scale)] if inner is not optimizer else 1.0)
-        if not self._has_warned and not mean.auto:
-            self._has_warned = True
+        if not self.has_stepped and not mean.auto:
             warn_if_sparse(WHO, self._comm.rank, mean.how, weights)
+        self.has_stepped, self._handled = True, sys.exc_info()[1]
+        self.replicas.set_sizes(weights)
 
         # Without a graph, each rank's Python may have used other variables. Their gradients count as zeros.
         is_eager = not is_traced([iteration, *given.values()])
@@ -196,7 +207,7 @@ class Wrapper:
             step, scale, sums = int(inputs[0]), float(inputs[1]), inputs[2]
             gradients, means = dict(zip(dense, inputs[3:], strict=True)), dict(zip(dense, outputs[1:], strict=True))
             steps = inner.gradient_accumulation_steps or 1
-            may_skip = inner is not optimizer and (bool(mean.how) or steps > 1) and not mean.reset.shared
+            may_skip = inner is not optimizer and (bool(mean.how) or steps > 1 or mean.resets)
             if self._overflows(step, sums, is_used if is_eager else None, gradients if may_skip else None):
                 for each in means.values():  # The step is skipped, and nothing of it may stay in the residuals.
                     each[...] = np.nan

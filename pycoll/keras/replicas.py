@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -30,6 +31,8 @@ class Replicas:
         mean.connect(self.comm)
         self.error: Error | None = None
         self._has_own_state = False
+        self._sizes: list[int] = []  # of the trained variables, once they are known
+        self._waiting: checkpoint.State | None = None  # It was loaded before that.
 
     @contextmanager
     def explaining(self, what: str) -> Iterator[None]:
@@ -46,18 +49,26 @@ class Replicas:
             raise
 
     def save(self) -> checkpoint.State:
-        return checkpoint.state_of(self.mean, self.comm)
+        return self._waiting or checkpoint.state_of(self.mean, self.comm) | {"sizes": self._sizes}
 
     def load(self, state: checkpoint.State) -> None:
-        self._has_own_state = checkpoint.load(self.mean, self.comm, state)
+        self._has_own_state = checkpoint.load(self.mean, self.comm, state, self._sizes)
+        self._waiting = None if self._sizes else state
 
-    def start(self, variables: Sequence[Any]) -> None:
+    def set_sizes(self, trained: Sequence[Any]) -> None:
+        """Residuals are saved by position, so they fit only the same trained variables."""
+        self._sizes = [math.prod(variable.shape) for variable in trained]
+        if self._waiting:
+            self.load(self._waiting)
+
+    def start(self, variables: Sequence[Any], epoch: int | None) -> None:
         """Gives all ranks rank 0's values, unless they resume error reset, in which each has its own."""
         comm, mean = self.comm, self.mean
         own = mean.store.step, mean.reset.step, self._has_own_state and bool(mean.reset.shared)
         with self.explaining("starting to train"):
             every = comm.allgather_object(own)
         with agreement(comm, WHO) as facts:
+            facts["the first epoch, which all ranks must restore alike,"] = str(epoch)
             facts.update({f"variable {i}": str(spec_of(variable)) for i, variable in enumerate(variables)})
         with self.explaining("starting to train"):
             if len({each[:2] for each in every}) > 1:

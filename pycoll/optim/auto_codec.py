@@ -11,6 +11,7 @@ import numpy as np
 from ..codec import Codec, most_bytes
 from ..codec.parse import named
 from ..comm import Communicator
+from ..environment import variables
 from ..logger import log
 from ..messages.state_dicts import Entries
 from .fragments import FRAGMENTS, codec_of_fragment
@@ -146,7 +147,7 @@ class AutoCodec(Codec):
 
     def measure(self, comm: Communicator, work: Workload) -> tuple[Link, Step]:
         """What the ranks have seen since the last decision, with a new probe if one is due. Collective."""
-        if not is_networked(comm):
+        if not is_networked(comm) or variables.flag("PYCOLL_INVARIANT"):  # Invariant sums take no codec.
             return Link(0.0, 1.0, 0.0), self.timer.best()
         # The slowest rank sets the pace, and it is the one that waits for the link alone.
         signs = np.array([1, -1, -1])

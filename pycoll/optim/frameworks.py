@@ -6,12 +6,16 @@ import importlib.util
 import sys
 from typing import Any
 
+from ..errors import InvalidArgument
+
 
 def _distribute(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """None unless these are the arguments for a Keras 3 optimizer."""
     optimizers = getattr(sys.modules.get("keras"), "optimizers", None)
     if not isinstance(args[0] if args else kwargs.get("optimizer"), getattr(optimizers, "Optimizer", ())):
         return None
+    if (version := sys.modules["keras"].__version__).startswith("2."):
+        raise InvalidArgument(f"DistributedOptimizer: got an optimizer of Keras {version}, wanted Keras 3")
     from ..keras.optimizer import distribute
 
     return distribute(*args, **kwargs)

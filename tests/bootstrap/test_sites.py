@@ -3,12 +3,15 @@
 import random
 from collections import Counter
 
+import numpy as np
 import pytest
+from support.launch import run_forked
 
-from pycoll import InvalidArgument
+from pycoll import InvalidArgument, TransportError
 from pycoll.bootstrap.site_search import find_sites
 from pycoll.cli.run.hosts import commands
 from pycoll.cli.run.variables import sites_of
+from pycoll.comm import site_probe
 from pycoll.environment.hostlist import parse_hosts, place
 from pycoll.environment.sites import listed_sites, own_site, setting_for
 
@@ -51,6 +54,20 @@ def test_a_flat_network_is_not_split_by_noise(inside):
 def test_a_burst_at_the_start_splits_nothing():
     rounds = iter([10_000 * MBIT])
     assert find_sites(8, lambda pairs: [next(rounds, 100 * MBIT)] * len(pairs)) == [0] * 8
+
+
+def test_a_failed_search_finds_no_sites(monkeypatch):
+    def body(comm):
+        def refuse(*_):
+            raise TransportError("no route")
+
+        if comm.rank == 1:
+            monkeypatch.setattr(site_probe, "_rates", refuse)
+        assert site_probe._search(comm, [0, 1, 2], np.ones(1 << 20, np.uint8)) == [0, 0, 0]
+        assert comm.allreduce(np.ones(1)) == 3
+
+    ranks = run_forked(3, body, transport="tcp")
+    assert [rank.code for rank in ranks] == [0] * 3, [rank.output for rank in ranks]
 
 
 def test_a_link_that_is_only_somewhat_slower_splits_nothing():

@@ -38,6 +38,7 @@ from pycoll.optim.link_probe import Link
 comm = pycoll.init()
 BACKEND, RANK, SIZE, FOLDER = keras.backend.backend(), comm.rank, comm.size, Path(sys.argv[1])
 STEPS, BATCH = 6, 8
+SAMPLE = Path(__file__).parents[1] / "released" / "keras-1" / "int4.weights.h5"
 TOKENS = np.random.default_rng(0).integers(0, 200, (STEPS, SIZE, BATCH, 6))
 TARGETS = np.sin(TOKENS[..., :1] / 30).astype("f4")
 
@@ -112,8 +113,9 @@ def the_callback_makes_ranks_decide_alike():
 def an_overflow_on_one_rank_skips_the_step_on_all():
     keras.config.set_dtype_policy("mixed_float16")
     try:
-        for codec in (None, pycoll.Compression("int8", intra_node=True)):
-            model = model_of(DistributedOptimizer(sgd(), codec=codec))
+        for how in ({}, {"codec": "int8"}, {"error_reset": True}):
+            model = model_of(optimizer := DistributedOptimizer(sgd(), **how))
+            model.compile(optimizer, "mse")  # Each time, Keras puts a new LossScaleOptimizer around it.
             y = TARGETS[:, RANK].copy()
             y[2] += 6e4 * (RANK == 1)
             model.optimizer.initial_scale = 128.0
@@ -176,13 +178,36 @@ def write_sample(path):
 
 
 def the_stored_sample_loads():
-    path = Path(__file__).parents[1] / "released" / "keras-1" / "int4.weights.h5"
     model = model_of(DistributedOptimizer(sgd(), codec="int4"))
     model.optimizer.build(model.trainable_variables)
-    model.load_weights(path)
+    model.load_weights(SAMPLE)
     mean = wrapper_of(model.optimizer).replicas.mean
     residual = mean.store.save("residuals")[1]
     assert mean.store.step == STEPS and residual.shape == (48, 32) and residual.any()
+
+
+def an_unbuilt_model_with_frozen_layers_starts_alike():
+    keras.utils.set_random_seed(RANK)
+    model = keras.Sequential([layers.Dense(8, trainable=False), layers.Dense(1)])
+    model.compile(DistributedOptimizer(sgd()), "mse")
+    fit(
+        model,
+        1,
+        callbacks=[SyncCallback(), keras.callbacks.LambdaCallback(on_train_batch_end=lambda i, _: i and flat(model))],
+    )
+    keras.utils.set_random_seed(0)
+    assert_array_equal(model.get_weights()[0], layers.Dense(8).kernel_initializer((6, 8)))
+
+
+def residuals_of_other_variables_are_dropped():
+    model = model_of(sgd())
+    model.layers[0].trainable = False
+    model.compile(DistributedOptimizer(optimizers.SGD(0.01), codec="int4"), "mse")
+    with pytest.warns(Warning) as caught:
+        model.load_weights(SAMPLE)
+        fit(model, 1)
+    assert any("residuals of other trainable variables" in str(each.message) for each in caught)
+    assert flat(model).size
 
 
 def a_loop_of_ones_own():

@@ -36,6 +36,7 @@ from pycoll.bootstrap.rendezvous import Rendezvous
 from pycoll.comm import world
 from pycoll.environment.job_key import is_secure, job_key
 from pycoll.environment.settings import Settings
+from pycoll.environment.sites import listed_sites
 from support import cases
 
 LAUNCHERS = ("shm", "mpi", "torchrun", "python")
@@ -265,7 +266,9 @@ def run_forked(
     with tempfile.TemporaryDirectory(prefix="pycoll-test-") as name:
         folder = Path(name)
         transport = OVER or transport
-        settings = Settings(op_timeout, transport=transport, heartbeat=heartbeat or patience(transport))
+        settings = Settings(
+            op_timeout, transport=transport, heartbeat=heartbeat or patience(transport), sites=listed_sites()
+        )
         bears = bear_silence and transport == "tcp" and heartbeat is not None
         pids = [_fork(folder, rank, size, body, settings, bears) for rank in range(size)]
         codes: dict[int, int] = {}
