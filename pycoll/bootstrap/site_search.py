@@ -19,6 +19,7 @@ _FAST = 1.5e9 / 8  # Above this rate a transfer depends more on the processors t
 _CLEAR = 4  # A link is a bottleneck if it is so many times as slow as the fastest pair.
 FAST_ENOUGH = _CLEAR * _FAST  # A higher rate would change no decision.
 _SURVEY = 7  # So many rounds look for a faster pair among hosts that all seem alike. Of 8 hosts, they time all pairs.
+_UNDISTURBED = 3  # So often the way out of each site is timed at the end.
 _REACH = 32  # Sites are compared with so many of their successors in a round.
 
 
@@ -28,9 +29,9 @@ def find_sites(hosts: int, measure: Measure, is_late: Callable[[], bool] = bool)
     is_late: the same on all ranks. Once it is true, no more pairs are timed just to look for a faster one.
     """
     rates: dict[Pair, float] = {}
-    tries = Counter[Pair]()
+    tries, undisturbed = Counter[Pair](), Counter[Pair]()
     flat, surveys = [0] * hosts, itertools.takewhile(lambda _: not is_late(), _surveys(hosts))
-    for _ in range(16 + 3 * hosts.bit_length()):  # A host connects to at most one more peer in each round.
+    for _ in range(24 + 4 * hosts.bit_length()):  # A host connects to at most one more peer in each round.
         limit = min(max(rates.values(), default=0) / _CLEAR, _FAST)
         site_of = _components(hosts, (pair for pair, rate in rates.items() if rate >= limit))
         if rates and site_of == flat:
@@ -38,6 +39,9 @@ def find_sites(hosts: int, measure: Measure, is_late: Callable[[], bool] = bool)
         else:
             has_seen_little = max(site_of) > hosts // 2 and limit < _FAST
             pairs = (next(surveys, []) if has_seen_little else []) or _unsettled(site_of, tries)
+        if not pairs and site_of != flat:
+            pairs = _crossings(site_of, rates, undisturbed)
+            undisturbed.update(pairs)
         if not pairs:
             return site_of if site_of != flat and _is_confirmed(site_of, rates, measure) else flat
         for pair, rate in zip(pairs, measure(pairs), strict=True):
@@ -86,6 +90,22 @@ def _unsettled(site_of: list[int], tries: Counter[Pair]) -> list[Pair]:
             if between[frozenset((a, b))] == done and free[a] and free[b]:
                 first, second = free[a].pop(), free[b].pop()
                 pairs.append((min(first, second), max(first, second)))
+    return pairs
+
+
+def _crossings(site_of: list[int], rates: dict[Pair, float], undisturbed: Counter[Pair]) -> list[Pair]:
+    """Each site's fastest way out is timed again while the other hosts rest, since they may share its processors."""
+    count, done = max(site_of) + 1, Counter[int]()
+    fastest: dict[int, Pair] = {}
+    for pair in sorted(rates, key=rates.__getitem__):
+        if site_of[pair[0]] != site_of[pair[1]]:
+            for host in pair:
+                fastest[site_of[host]] = pair
+                done[site_of[host]] += undisturbed[pair]
+    pairs: list[Pair] = []
+    for site, pair in fastest.items():
+        if done[site] < _UNDISTURBED and len(pairs) <= count // 8 and set(pair).isdisjoint(itertools.chain(*pairs)):
+            pairs.append(pair)
     return pairs
 
 

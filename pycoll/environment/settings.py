@@ -201,7 +201,7 @@ class Settings:
             job_id=variables.text("PYCOLL_JOB_ID"),
             invariant=bool(variables.flag("PYCOLL_INVARIANT")),
             site=variables.text("PYCOLL_SITE"),
-            sites=listed_sites(),
+            sites=listed_sites(variables.text("PYCOLL_SITES")),
         )
 
 

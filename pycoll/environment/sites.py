@@ -7,14 +7,12 @@ from collections.abc import Sequence
 
 from .. import _core
 from ..errors import InvalidArgument
-from . import variables
 
 Listed = tuple[tuple[str, ...], ...]
 
 
-def listed_sites() -> Listed:
+def listed_sites(text: str) -> Listed:
     """The host names, addresses or ranks of each site. Raises InvalidArgument."""
-    text = variables.text("PYCOLL_SITES")
     sites = tuple(tuple(entry.strip().lower() for entry in site.split(",")) for site in text.split("/") if text)
     entries = [entry for site in sites for entry in site]
     if "" in entries or len(set(entries)) < len(entries):

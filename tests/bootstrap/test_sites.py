@@ -51,6 +51,15 @@ def test_a_flat_network_is_not_split_by_noise(inside):
         assert search([0] * hosts, inside, 0, seed, stalls=0.1) == [0] * hosts, seed
 
 
+def test_hosts_that_slow_each_other_down_are_not_split():
+    """They share processors, so some never seem fast unless they are timed alone."""
+
+    def measure(pairs):
+        return [MBIT * (9000 if len(pairs) == 1 or a % 3 == b % 3 else 500) for a, b in pairs]
+
+    assert find_sites(32, measure) == [0] * 32
+
+
 def test_a_burst_at_the_start_splits_nothing():
     rounds = iter([10_000 * MBIT])
     assert find_sites(8, lambda pairs: [next(rounds, 100 * MBIT)] * len(pairs)) == [0] * 8
@@ -76,20 +85,19 @@ def test_a_link_that_is_only_somewhat_slower_splits_nothing():
 
 @pytest.mark.parametrize("hosts", ["abab", "aaaa"])
 def test_the_logged_setting_repeats_the_sites(hosts, monkeypatch):
-    monkeypatch.setenv(*setting_for([0, 1, 0, 1], hosts, range(4)).split("="))
+    listed = listed_sites(setting_for([0, 1, 0, 1], hosts, range(4)).removeprefix("PYCOLL_SITES="))
     named = []
     for rank, host in enumerate(hosts):
         monkeypatch.setattr("socket.gethostname", lambda host=host: f"{host}.example")
-        named.append(own_site("", listed_sites(), rank))
+        named.append(own_site("", listed, rank))
     assert named[0] == named[2] != named[1] == named[3]
-    assert own_site("paris", listed_sites(), 0) == "paris"
+    assert own_site("paris", listed, 0) == "paris"
 
 
 @pytest.mark.parametrize("text", ["a,b/a", "a//b", "a,"])
-def test_a_wrong_list_is_refused(text, monkeypatch):
-    monkeypatch.setenv("PYCOLL_SITES", text)
+def test_a_wrong_list_is_refused(text):
     with pytest.raises(InvalidArgument, match="wanted each host or rank once"):
-        listed_sites()
+        listed_sites(text)
 
 
 def test_a_host_list_names_sites(monkeypatch):

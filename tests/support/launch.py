@@ -41,6 +41,7 @@ from support import cases
 
 LAUNCHERS = ("shm", "mpi", "torchrun", "python")
 OVER = os.environ.get("PYCOLL_TEST_OVER")  # a transport that all ranks are to use, whatever a test says
+SITES = listed_sites(os.environ.get("PYCOLL_SITES", ""))  # of forked ranks
 MARK = "PYCOLL_TEST_RUN"  # in the environment of every process of a run, so that all of them are found again
 IMPORTS_TORCH = {"PYCOLL_TEST_IMPORTS_TORCH": "1"}  # Such ranks are forked by site/fork_server.py.
 RUN_CASES = Path(__file__).parents[1] / "run_cases.py"
@@ -266,9 +267,7 @@ def run_forked(
     with tempfile.TemporaryDirectory(prefix="pycoll-test-") as name:
         folder = Path(name)
         transport = OVER or transport
-        settings = Settings(
-            op_timeout, transport=transport, heartbeat=heartbeat or patience(transport), sites=listed_sites()
-        )
+        settings = Settings(op_timeout, transport=transport, heartbeat=heartbeat or patience(transport), sites=SITES)
         bears = bear_silence and transport == "tcp" and heartbeat is not None
         pids = [_fork(folder, rank, size, body, settings, bears) for rank in range(size)]
         codes: dict[int, int] = {}
