@@ -145,6 +145,8 @@ class Wrapper:
             )
         if not self._has_started and not (BACKEND == "jax" and is_traced(grads)):
             self.start(self.trained)
+            # TensorFlow initializes the variables that a trace has made after it, and then traces again.
+            self._has_started = not is_traced(grads)
         means, resets = self._average(dict(zip(keys, grads, strict=True)), self.trained, self._optimizer.variables)
         self._plain["apply"](means, trainable_variables)
 
@@ -204,6 +206,7 @@ class Wrapper:
                 dense[key] = _widened(ops.zeros(*spec_of(weights[key])) if gradient is None else gradient)
 
         def on_host(inputs: list[np.ndarray], outputs: list[np.ndarray]) -> None:
+            self._has_started = True
             step, scale, sums = int(inputs[0]), float(inputs[1]), inputs[2]
             gradients, means = dict(zip(dense, inputs[3:], strict=True)), dict(zip(dense, outputs[1:], strict=True))
             steps = inner.gradient_accumulation_steps or 1

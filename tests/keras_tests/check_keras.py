@@ -13,7 +13,7 @@ RANKS = Path(__file__).with_name("ranks.py")
 BACKENDS = ("tensorflow", "jax", "torch")
 ALL = re.findall(r"^def (\w+)\(\):", RANKS.read_text(), re.MULTILINE)
 # A framework compiles each model anew, so CI runs all cases only on torch, which compiles none.
-QUICK = ["one_line_equals_one_process", "a_loop_of_ones_own", "the_stored_sample_loads", "a_dead_rank_is_named"]
+QUICK = ["an_unbuilt_model_starts_from_rank_0", "a_loop_of_ones_own", "the_stored_sample_loads", "a_dead_rank_is_named"]
 IS_QUICK = os.environ.get("PYCOLL_TEST_QUICK") == "1"
 STARTS = {(backend, 2): ALL if backend == "torch" or not IS_QUICK else QUICK for backend in BACKENDS}
 STARTS |= {} if IS_QUICK else {(backend, 4): ALL[:3] for backend in BACKENDS}

@@ -186,15 +186,19 @@ def the_stored_sample_loads():
     assert mean.store.step == STEPS and residual.shape == (48, 32) and residual.any()
 
 
-def an_unbuilt_model_with_frozen_layers_starts_alike():
-    keras.utils.set_random_seed(RANK)
-    model = keras.Sequential([layers.Dense(8, trainable=False), layers.Dense(1)])
-    model.compile(DistributedOptimizer(sgd()), "mse")
-    fit(
-        model,
-        1,
-        callbacks=[SyncCallback(), keras.callbacks.LambdaCallback(on_train_batch_end=lambda i, _: i and flat(model))],
-    )
+def an_unbuilt_model_starts_from_rank_0():
+    """TensorFlow makes its weights while it traces the first step. Only the callback knows of frozen ones."""
+
+    def made(seed, optimizer, is_trainable):
+        keras.utils.set_random_seed(seed)
+        model = keras.Sequential([layers.Dense(8, "tanh", trainable=is_trainable), layers.Dense(1)])
+        model.compile(optimizer, "mse")
+        return model
+
+    fit(model := made(RANK, DistributedOptimizer(sgd()), True), 1, vocabulary=3)
+    fit(alone := made(0, sgd(), True), 1, whole=True, vocabulary=3)
+    assert_allclose(flat(model), flat(alone), atol=2e-6)
+    fit(model := made(RANK, DistributedOptimizer(sgd()), False), 1, callbacks=[SyncCallback()])
     keras.utils.set_random_seed(0)
     assert_array_equal(model.get_weights()[0], layers.Dense(8).kernel_initializer((6, 8)))
 
