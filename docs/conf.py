@@ -25,7 +25,7 @@ smartquotes = False  # --options stay what they are
 default_role = "code"
 autodoc_member_order = "bysource"
 autodoc_typehints = "none"
-autodoc_mock_imports = ["accelerate", "transformers"]
+autodoc_mock_imports = ["accelerate", "keras", "transformers"]
 
 html_theme, html_title = "furo", f"pycoll {release}"
 html_show_copyright = html_copy_source = False
