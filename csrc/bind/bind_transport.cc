@@ -14,8 +14,8 @@ namespace pycoll::bind {
 namespace py = pybind11;
 namespace {
 
-Member member(int world_rank, std::string host, int pid, uint64_t started, int weight) {
-  return {world_rank, std::move(host), {pid, started}, weight};
+Member member(int world_rank, std::string host, int pid, uint64_t started, int weight, uint32_t program) {
+  return {world_rank, std::move(host), {pid, started, program}, weight};
 }
 
 // One rank's part of a segment, for as long as any array looks at it. `mark`, a byte of the segment, tells the peers
@@ -88,12 +88,12 @@ void bind_transport(py::module_& m) {
   py::class_<Member>(m, "Member",
                      "One rank: what messages call it, its host, its process (pid 0: a thread of this one).")
       .def(py::init(&member), py::arg("world_rank"), py::arg("host"), py::arg("pid") = 0, py::arg("started") = 0,
-           py::arg("weight") = 1);
+           py::arg("weight") = 1, py::arg("program") = 0);
 
   m.def("cgroup_directories", &cgroup_directories, py::arg("controller"));
   m.def("process_id", [] {
     const ProcessId self = own_process();
-    return py::make_tuple(self.pid, self.started);
+    return py::make_tuple(self.pid, self.started, self.program);
   });
 
   py::class_<Compressor, std::shared_ptr<Compressor>>(m, "Compressor", "Lossless compression of what a group sends.")

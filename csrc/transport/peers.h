@@ -19,6 +19,7 @@ namespace pycoll {
 struct ProcessId {
   int pid = 0;           // 0: the rank is a thread of this process, or its process is not known
   uint64_t started = 0;  // clock ticks after boot
+  uint32_t program = 0;  // It changes with exec. 0: not known
 };
 
 struct Member {

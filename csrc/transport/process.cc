@@ -25,7 +25,7 @@ constexpr std::chrono::milliseconds kOften{40};    // the same, for one who is s
 struct Stat {
   char state = 0;  // 0: no such process
   uint64_t started = 0;
-  uint64_t stack = 0;  // 0: not told
+  uint32_t program = 0;  // 0: not told
 
   // Whether the process is another one, which was given the number of `id` after that had ended. Who could not read
   // its own entry in /proc has no time of its start.
@@ -33,7 +33,14 @@ struct Stat {
   bool shows_end_of(const ProcessId& id) const {
     return state == 0 || state == 'Z' || state == 'X' || is_newer_than(id);
   }
+  bool shows_exec_of(const ProcessId& id) const { return program && id.program && program != id.program; }
 };
+
+// Another program has its code and its stack elsewhere. If addresses are not random or the hashes collide, only the
+// deadline tells. Ranks send the hash to each other, so it is too short to give the addresses away.
+uint32_t program_at(uint64_t code, uint64_t stack) {
+  return stack ? uint32_t((code * 31 + stack) * 0x9e3779b97f4a7c15u >> 48) + 1 : 0;
+}
 
 // Fields of /proc/<pid>/stat behind the command, which may itself hold blanks and parentheses. None if the process is
 // there and they cannot be read: /proc is hidden or not mounted, or this process is out of file descriptors.
@@ -49,8 +56,9 @@ std::optional<Stat> stat_of(int pid) {
   std::string skipped;
   for (int field = 4; field < 22; ++field) fields >> skipped;
   fields >> stat.started;
-  for (int field = 23; field < 28; ++field) fields >> skipped;
-  fields >> stat.stack;
+  uint64_t code = 0, stack = 0;
+  fields >> skipped >> skipped >> skipped >> code >> skipped >> stack;
+  stat.program = program_at(code, stack);
   return stat;
 }
 
@@ -63,14 +71,11 @@ bool has_exited(int pidfd) {
 
 ProcessId own_process() {
   const int pid = int(getpid());
-  return {pid, stat_of(pid).value_or(Stat{}).started};
+  const Stat stat = stat_of(pid).value_or(Stat{});
+  return {pid, stat.started, stat.program};
 }
 
-uint64_t own_stack() {
-  return stat_of(int(getpid())).value_or(Stat{}).stack;
-}
-
-ProcessState state_of(ProcessId id, uint64_t stack) {
+ProcessState state_of(ProcessId id) {
   const auto stat = stat_of(id.pid);
   if (!stat) {  // Without /proc only a pidfd tells of a process that has ended and is not reaped yet.
     const int pidfd = open_pidfd(id.pid);
@@ -80,7 +85,7 @@ ProcessState state_of(ProcessId id, uint64_t stack) {
     return exited ? ProcessState::died : ProcessState::running;
   }
   if (stat->shows_end_of(id)) return ProcessState::died;
-  if (stack && stat->stack && stat->stack != stack) return ProcessState::replaced;
+  if (stat->shows_exec_of(id)) return ProcessState::replaced;
   return stat->state == 'T' ? ProcessState::stopped : stat->state == 't' ? ProcessState::traced : ProcessState::running;
 }
 
@@ -88,7 +93,7 @@ Process::Process(ProcessId id, Watch watch) : id_(id) {
   if (watch == Watch::by_pidfd) pidfd_ = open_pidfd(id.pid);  // without it /proc answers
   const auto stat = stat_of(id.pid);
   gone_at_start_ = stat && (stat->state == 0 || stat->is_newer_than(id));
-  if (stat) stack_ = stat->stack;
+  if (stat && !id.program) id_.program = stat->program;
 }
 
 Process::~Process() {
@@ -103,25 +108,22 @@ Process& Process::operator=(Process&& other) noexcept {
   std::swap(id_, other.id_);
   std::swap(pidfd_, other.pidfd_);
   std::swap(gone_at_start_, other.gone_at_start_);
-  std::swap(stack_, other.stack_);
   return *this;
 }
 
 const char* Process::end() {
   if (id_.pid == 0) return nullptr;
   if (gone_at_start_) return kDied;
-  if (pidfd_ >= 0 ? has_exited(pidfd_) : state_of(id_, 0) == ProcessState::died) return kDied;
+  if (pidfd_ >= 0 ? has_exited(pidfd_) : state_of(id_) == ProcessState::died) return kDied;
   return replaced() ? kReplaced : nullptr;
 }
 
-// Another program has the same process, but a stack of its own, which begins elsewhere. (Where addresses are not
-// random, the same program started again may have it in the same place; then the deadline tells.)
 bool Process::replaced() {
   const auto now = std::chrono::steady_clock::now();
   if (now - looked_ < kSeldom) return false;
   looked_ = now;
   const auto stat = stat_of(id_.pid);
-  return stat && stat->stack && stack_ && stat->stack != stack_;
+  return stat && stat->shows_exec_of(id_);
 }
 
 bool Process::stopped_for(double seconds) {

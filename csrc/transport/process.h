@@ -8,16 +8,14 @@ namespace pycoll {
 
 // Of the calling process.
 ProcessId own_process();
-// Where its program's stack began; 0 if that is not told.
-uint64_t own_stack();
 
 inline constexpr const char* kReplaced = "was replaced by another program (exec)";
 
 // stopped: by SIGSTOP. traced: held by a debugger.
 enum class ProcessState : uint8_t { running, stopped, traced, died, replaced };
 
-// One look at a process, for which no descriptor is kept. stack: its own_stack(), or 0.
-ProcessState state_of(ProcessId id, uint64_t stack);
+// One look at a process, for which no descriptor is kept.
+ProcessState state_of(ProcessId id);
 
 class Process {
  public:
@@ -45,7 +43,6 @@ class Process {
   ProcessId id_;
   int pidfd_ = -1;
   bool gone_at_start_ = false;
-  uint64_t stack_ = 0;  // where its program's stack began
   std::chrono::steady_clock::time_point looked_;
   std::chrono::steady_clock::time_point looked_stopped_;
 };

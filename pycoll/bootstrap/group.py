@@ -49,6 +49,7 @@ class _Process(NamedTuple):
 
     pid: int
     started: int
+    program: int
     mpi_rank: int | None
     tcp_links: dict[str, int]
     monitor: list[Any]
@@ -234,7 +235,6 @@ def _gather_facts(
     rendezvous: Rendezvous, settings: Settings, link: Any | None, tcp_links: dict[str, Any], card: Any
 ) -> tuple[list[dict[str, Any]], list[_Process]]:
     """What each rank says of itself. Most ranks of a node have one dictionary. card: of this rank's observer."""
-    pid, started = _core.process_id()
     node, trouble, guard = "", "", settings.key.guard
     # A newcomer leaves the verdict to the members, who then have it on record.
     if guard and not settings.join and (objection := guard.objection()):
@@ -271,7 +271,7 @@ def _gather_facts(
     if rendezvous.rank == 0:
         common |= {"rules": settings.rules, "job": secrets.token_hex(16), "first_group": journal().job}
     tcp_ranks = {name: each.rank for name, each in tcp_links.items()}
-    own = _Process(pid, started, link and link.rank, tcp_ranks, [name, port, token] if card else [])
+    own = _Process(*_core.process_id(), link and link.rank, tcp_ranks, [name, port, token] if card else [])
     facts, processes = allgather_records(rendezvous, common, own)
     _want_same_authority([fact["authority"] for fact in facts])
     _want_same_settings(facts)
@@ -290,7 +290,7 @@ def _agree_on_key(settings: Settings, facts: list[dict[str, Any]], on_one_node: 
 
 
 def _peer(number: int, fact: dict[str, Any], process: _Process, site: str) -> Peer:
-    member = _core.Member(number, fact["host"], process.pid, process.started, fact["weight"])
+    member = _core.Member(number, fact["host"], process.pid, process.started, fact["weight"], process.program)
     node = f"{fact['node']} {fact['access']}"
     identity = process.pid, process.started, fact.get("worlds", 0)
     return Peer(member, fact["host"], node, process.mpi_rank, fact["devices"], fact["quotas"], identity, site)

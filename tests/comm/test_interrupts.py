@@ -14,6 +14,7 @@ from support.launch import available, run_forked, run_ranks
 from support.waiting import NEVER, Flags, until
 
 import pycoll
+from pycoll.bootstrap.segment import SharedSegment
 from pycoll.comm.internal import has_pending
 from pycoll.environment import settings, tuning
 from pycoll.threads import start_thread
@@ -186,6 +187,28 @@ def test_a_rank_that_becomes_another_program_is_missed(tmp_path):
     first, _ = run_forked(2, body, op_timeout=NEVER)
     assert first.output.startswith("barrier"), first.output
     assert "rank 1" in first.output and "replaced by another program (exec)" in first.output, first.output
+
+
+@pytest.mark.parametrize("size", [2, 18])
+def test_an_exec_while_a_group_is_created_is_noticed(size, tmp_path, monkeypatch):
+    """The others first look at the process for the new group when it runs the other program already."""
+    opened = SharedSegment.open
+
+    def body(comm):
+        def open_and_exec(*args, **kwargs):
+            segment = opened(*args, **kwargs)
+            if comm.rank == 1:
+                os.execv("/bin/sh", ["sh", "-c", f"cd {tmp_path}; : >began; until [ -e missed ]; do sleep 0.05; done"])
+            until((tmp_path / "began").exists)
+            return segment
+
+        monkeypatch.setattr(SharedSegment, "open", open_and_exec)
+        with pytest.raises(pycoll.PeerFailed, match=r"rank 1 .*replaced by another program"):
+            comm.dup().barrier()
+        (tmp_path / "missed").touch()
+
+    outcomes = run_forked(size, body, op_timeout=NEVER)
+    assert [outcome.code for outcome in outcomes] == [0] * size, [outcome.output for outcome in outcomes]
 
 
 def test_a_rank_that_gets_no_thread_says_so_on_all():

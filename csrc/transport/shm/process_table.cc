@@ -30,9 +30,7 @@ ProcessTable::ProcessTable(std::byte* at, const Peers& peers)
     : peers_(peers),
       head_(reinterpret_cast<Head*>(at)),
       entries_(reinterpret_cast<Entry*>(head_ + 1)),
-      turn_seconds_(std::min(kTurnSeconds, kLongestSweep / peers.size())) {
-  if (peers.member(peers.rank()).process.pid) entries_[peers.rank()].stack = own_stack();
-}
+      turn_seconds_(std::min(kTurnSeconds, kLongestSweep / peers.size())) {}
 
 void ProcessTable::sweep() {
   int64_t taken = head_->turn.load();
@@ -53,7 +51,7 @@ void ProcessTable::inspect(int rank) {
   ProcessState before = entry.state;
   if (id.pid == 0 || has_ended(before)) return;
   const double now = Deadline::now(), gap = now - entry.inspected.exchange(now);
-  ProcessState state = state_of(id, entry.stack);
+  ProcessState state = state_of(id);
   // Only the first rank to inspect a running process in each interval reads its freezer.
   const double interval = std::max(kFreezerInterval, kSweepsPerFreezer * turn_seconds_ * peers_.size());
   const bool is_due = before == ProcessState::stopped || std::abs(gap) > std::fmod(now, interval);

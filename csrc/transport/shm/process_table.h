@@ -34,7 +34,6 @@ class ProcessTable {
     std::atomic<bool> news;
   };
   struct Entry {
-    std::atomic<uint64_t> stack;  // written by the rank itself
     std::atomic<double> inspected, seconds_stopped;
     std::atomic<ProcessState> state;
   };

@@ -44,7 +44,7 @@ void TcpLink::carry_out(const Detector::Action& action) {
     case Kind::ping:
     case Kind::reply: return send_heartbeat(action);
     case Kind::check_process:
-      if (state_of({pids_[size_t(peer)], 0}, 0) == ProcessState::died) detect(Detector::EndReported{peer});
+      if (state_of({pids_[size_t(peer)], 0}) == ProcessState::died) detect(Detector::EndReported{peer});
       return;
     case Kind::monitor: return monitor(peer);
     case Kind::report_ends:
