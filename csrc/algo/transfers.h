@@ -26,6 +26,9 @@ inline Range range_in(const Holdings& holdings, int rank) {
   return found == holdings.end() ? Range{0, 0} : found->range;
 }
 
+// In a pipeline, a block takes its next step so many ticks after the last one, so that links are busy while ranks wait.
+inline constexpr size_t kLag = 2;
+
 // Messages under way. In each call, an array has just this rank's range of its list.
 class Transfers {
  public:
@@ -45,14 +48,13 @@ class Transfers {
     for (const Transport::Ticket ticket : tickets_) net_.wait(ticket);
     tickets_.clear();
   }
-  // All three at once, with a copy of what stays on this rank.
-  void move(ConstBuffer in, const Holdings& from, Buffer out, const Holdings& to) {
+  // Both directions, and a copy of what stays on this rank.
+  void post(ConstBuffer in, const Holdings& from, Buffer out, const Holdings& to) {
     const Range had = range_in(from, net_.rank()), wanted = range_in(to, net_.rank());
     receive(out, wanted, from);
     send(in, had, to);
     if (const Range part = overlap_of(had, wanted); part.count)
       copy_into(out[{part.begin - wanted.begin, part.count}], in[{part.begin - had.begin, part.count}]);
-    wait();
   }
 
  private:

@@ -9,10 +9,11 @@ import pytest
 
 pytest.importorskip("ml_dtypes")
 
-from support.launch import run_forked
+from support.launch import available, run_forked, run_ranks
 from support.sum_order import check_invariant_sums, check_site_collectives, regrouped, tree_sum
 
 import pycoll
+from pycoll.cli.advise.speeds import group_of
 from pycoll.comm.internal import site_of
 
 IS_QUICK = os.environ.get("PYCOLL_TEST_QUICK") == "1"
@@ -39,15 +40,20 @@ def test_invariant_sums_follow_the_tree(size, tmp_path):
     on_ranks(size, body)
 
 
-def test_a_long_invariant_sum_goes_in_segments(tmp_path):
-    def body(comm):
-        parts = list(np.random.default_rng(0).standard_normal((3, 1_100_001), np.float32))
-        placed = regrouped(comm, tmp_path, nodes=range(3), invariant=True)
-        assert (placed.allreduce(parts[comm.rank].copy()) == tree_sum(parts)).all()
-        out = placed.reduce(parts[comm.rank], root=2, out=np.empty_like(parts[0]))
-        assert comm.rank != 2 or (out == tree_sum(parts)).all()
+@pytest.mark.parametrize("size", [3, 7] if IS_QUICK else range(3, 18))
+def test_a_long_invariant_sum_goes_in_segments(size, tmp_path):
+    """Each root has another schedule, and the segments outnumber the slots of the pipeline."""
+    parts = list(np.random.default_rng(0).standard_normal((size, 700_001), np.float32))
+    wanted = tree_sum(parts, size)
 
-    on_ranks(3, body)
+    def body(comm):
+        placed = regrouped(comm, tmp_path, nodes=range(size), invariant=True)
+        assert (placed.allreduce(parts[comm.rank].copy(), "avg") == wanted).all()
+        for root in range(size):
+            placed.reduce(x := parts[comm.rank].copy(), "avg", root)
+            assert (x == (wanted if comm.rank == root else parts[comm.rank])).all(), root
+
+    on_ranks(size, body)
 
 
 def test_what_cannot_be_invariant_is_refused(tmp_path):
@@ -111,6 +117,26 @@ def test_a_codec_applies_between_sites_alone(tmp_path):
         assert not np.allclose(placed.allreduce(x.copy(), codec="int8", intra_node=True), 254, rtol=1e-3)
 
     on_ranks(4, body)
+
+
+@pytest.mark.slow
+def test_advise_measures_the_link_between_sites(tmp_path):
+    def body(comm):
+        group = group_of(regrouped(comm, tmp_path, nodes=range(5), sites="01010"), 0.001)
+        assert (group.are_sites, group.nodes, group.per_node) == (True, 2, 2)
+
+    on_ranks(5, body)
+
+
+@pytest.mark.slow
+@pytest.mark.mpi
+@pytest.mark.skipif(not available("mpi"), reason="no mpirun")
+def test_invariant_sums_over_mpi(tmp_path):
+    (script := tmp_path / "rank.py").write_text(
+        "import pycoll, support.sum_order\nsupport.sum_order.check_invariant_sums(pycoll.init(), 5, 30)"
+    )
+    run = run_ranks(script, 3, "mpi", env={"PYCOLL_INVARIANT": "1", "PYTHONPATH": str(Path(__file__).parents[1])})
+    assert run.ok, run
 
 
 @pytest.mark.slow

@@ -9,18 +9,12 @@
 // Sums run in rank order, as a balanced tree.
 #include "algo/collectives.h"
 #include "algo/local.h"
+#include "pattern/binary_blocks.h"
 #include "pattern/hypercube.h"
 
 namespace pycoll::algo {
-namespace {
 
-// Half of a window: 0 the lower corner's, 1 the upper one's.
-Range half_of(Range window, int half) {
-  const Range part = Partition{window.count, 2}[size_t(half)];
-  return {window.begin + part.begin, part.count};
-}
-
-}  // namespace
+using pattern::half_of;
 
 void halving_allreduce(Net& net, ConstBuffer in, Buffer out, Reduction reduction, Scratch& scratch) {
   const pattern::Hypercube cube{net.rank(), net.size()};

@@ -17,8 +17,6 @@ namespace {
 
 // Only the work inside sites on the first and the last blocks leaves the slow link idle, so blocks are short.
 constexpr size_t kSiteBlocks = 16, kLeastPiece = 16 << 10, kLongestSiteBlock = 4 << 20;
-// A block takes its next step so many ticks after the last one, so that the link is busy while a site waits for it.
-constexpr size_t kLag = 2;
 
 class SiteRing {
  public:
@@ -48,6 +46,7 @@ class SiteRing {
     begin(0);
     for (size_t tick = 0; tick < rows_ + kLag * steps_; ++tick) {
       crossing_[tick % kLag].wait();
+      if (is_chain()) acknowledge(tick);
       for (size_t step = 0; step < sum_steps_; ++step)
         if (const size_t row = tick - kLag * (step + 1); row < rows_) add(row, step);
       for (size_t step = 0; step < steps_; ++step)
@@ -83,7 +82,8 @@ class SiteRing {
     for (const auto& members : sites_) largest_site = std::max(largest_site, members.size());
     const size_t bytes = largest_of(homes_) * size_of(wide_), total = homes_.back().end();
     const size_t least = std::max(kLeastPiece * largest_site, bytes_sent_in(4 * o_.net.round_trip()));
-    const size_t block = std::max(least, std::min(bytes / kSiteBlocks, kLongestSiteBlock));
+    const size_t block =
+        std::max(least, std::min(bytes / (kSiteBlocks * (is_chain() ? count_ - 1 : 1)), kLongestSiteBlock));
     rows_ = (bytes + block - 1) / block;
     const size_t longest = (largest_of(homes_) + rows_ - 1) / rows_;
     piece_ = (longest + sites_[site_].size() - 1) / sites_[site_].size();
@@ -127,6 +127,7 @@ class SiteRing {
     return pieces_[{(live_rows_ * count_ + step * kLag + row % kLag) * piece_,
                     piece(row, sent_by(behind(), step)).count}];
   }
+  bool is_chain() const { return rooted(kind_) && count_ > 2; }
   size_t ahead() const { return (site_ + 1) % count_; }
   size_t behind() const { return (site_ + count_ - 1) % count_; }
   // The home of the block that a site passes on in a step. A sum leaves its home last, and data leaves it first.
@@ -135,7 +136,8 @@ class SiteRing {
   void begin(size_t row) {
     if (!reduces(kind_)) {
       const Range own = range_in(owners_, o_.net.rank());
-      return local_.move(whole_[own], owners_, whole_[piece(row, site_)], holders(site_, block(row, site_)));
+      local_.post(whole_[own], owners_, whole_[piece(row, site_)], holders(site_, block(row, site_)));
+      return local_.wait();
     }
     for (size_t home = 0; home < count_; ++home) {
       const Range range = block(row, home);
@@ -155,6 +157,24 @@ class SiteRing {
     transfers.send(step < sum_steps_ ? sum(row, sent) : whole_[out], out, holders(ahead(), block(row, sent)));
   }
 
+  // A ring holds each site back until the one behind it has sent, but the first site of a chain would fill its sockets.
+  // Its connections then share the link unevenly, and the next site lacks some piece of the first blocks until the end.
+  void acknowledge(size_t tick) {
+    Net net = o_.net.of_host();
+    const std::byte sent{};
+    std::vector<std::byte> received(sites_[ahead()].size());
+    std::vector<Transport::Ticket> tickets;
+    for (size_t step = 0; step < steps_; ++step) {
+      const size_t row = tick - kLag * (step + 1), in = sent_by(behind(), step), out = sent_by(site_, step);
+      if (row >= rows_ || row + kLag >= rows_) continue;
+      for (const auto& [rank, range] : holders(behind(), block(row, in)))
+        if (overlap_of(range, piece(row, in)).count) tickets.push_back(net.post_send(rank, {&sent, 1}));
+      for (size_t i = 0; const auto& [rank, range] : holders(ahead(), block(row, out)))
+        if (overlap_of(range, piece(row, out)).count) tickets.push_back(net.post_recv(rank, {&received[i++], 1}));
+    }
+    for (const Transport::Ticket ticket : tickets) net.wait(ticket);
+  }
+
   void add(size_t row, size_t step) {
     const size_t home = sent_by(behind(), step);
     const Buffer own = sum(row, home);
@@ -172,7 +192,8 @@ class SiteRing {
     Buffer own = sum(row, site_);
     if (const Buffer narrow{widened_.data, own.count, dtype_, own.device}; wide_ != dtype_ && own.count)
       put(narrow, own), own = narrow;
-    local_.move(own, holders(site_, block(row, site_)), o_.out, owners_);
+    local_.post(own, holders(site_, block(row, site_)), o_.out, owners_);
+    local_.wait();
   }
 
   void put(Buffer to, ConstBuffer sum) const {

@@ -1,21 +1,27 @@
 // Sums in the order of one tree (docs/sums.md): that of n ranks is the sum of the first 2^k < n, plus that of the rest.
 // Each node is rounded to the element type, and an average divides the root before that.
 //
-// Over messages, recursive halving follows this tree if the ranks form blocks of falling powers of two, and each block
-// adds the sum of those behind it: the "binary blocks" of Rabenseifner 2004. It has the cost of halving.cc, but blocks
-// exchange their windows in place of whole arrays. Reduce and reduce-scatter end with one round to the owners.
+// Over messages the ranks follow pattern/binary_blocks.h, with the bytes of halving.cc. An allreduce then takes the
+// same steps backwards, and the others end with one round to the owners. Segments follow each other in a pipeline.
 #include <array>
 #include <bit>
 
 #include "algo/local.h"
 #include "algo/registry.h"
+#include "algo/select.h"
 #include "algo/transfers.h"
+#include "pattern/binary_blocks.h"
 
 namespace pycoll::algo {
 namespace {
 
-constexpr size_t kCachedSum = 8 << 10;    // bytes of a subtree's sum, which stay in the first-level cache
-constexpr size_t kTreeSegment = 4 << 20;  // It bounds the scratch memory, and lets blocks work at the same time.
+using pattern::BinaryBlock;
+using Step = pattern::BinaryBlocks::Step;
+
+constexpr size_t kCachedSum = 8 << 10;  // bytes of a subtree's sum, which stay in the first-level cache
+// The largest messages have half of a segment. Longer bursts overflow a switch's queue, and shorter messages cost more
+// processor time. Among many ranks, a segment grows so that the smallest messages are still worth sending.
+constexpr size_t kTreeSegment = 240 << 10, kLeastWindow = 16 << 10, kLongestTreeSegment = 4 << 20;
 
 // out = the sum of the inputs from byte `at` on. There are at least two.
 void sum_subtree(Buffer out, std::span<const std::byte* const> inputs, size_t at, ReduceOp op, int divisor) {
@@ -32,87 +38,126 @@ void sum_subtree(Buffer out, std::span<const std::byte* const> inputs, size_t at
   kernels::reduce_all(out, std::array{sum_of(inputs.first(first), left), rest}, op, divisor);
 }
 
-struct BinaryBlock {
-  int first, size;
-
-  // What corner `corner` has of so many elements once it has halved them for each bit below `end`.
-  static Range window(size_t count, int corner, int end) {
-    Range range{0, count};
-    for (int bit = 1; bit < end; bit *= 2) {
-      const Range half = Partition{range.count, 2}[(corner & bit) != 0];
-      range = {range.begin + half.begin, half.count};
-    }
-    return range;
-  }
-  Holdings windows(size_t count) const {
-    Holdings all;
-    for (int corner = 0; corner < size; ++corner) all.push_back({first + corner, window(count, corner, size)});
-    return all;
-  }
-};
+Holdings windows_of(BinaryBlock block, size_t count) {
+  Holdings all;
+  for (int rank = block.first; block.has(rank); ++rank) all.push_back({rank, block.window(count, rank)});
+  return all;
+}
 
 class TreeSum {
  public:
-  explicit TreeSum(const Operands& o) : o_(o), net_(o.net), transfers_(o.net) {
-    for (own_ = block_at(0); net_.rank() >= own_.first + own_.size; own_ = block_at(own_.first + own_.size))
-      before_ = own_;
-    behind_ = block_at(own_.first + own_.size);
-    corner_ = net_.rank() - own_.first;
+  TreeSum(Kind kind, const Operands& o)
+      : o_(o),
+        kind_(kind),
+        rank_(o.net.rank()),
+        tree_(rank_, o.net.size(), kind == Kind::reduce ? o.root : -1),
+        rounds_(size_t(kind == Kind::allreduce ? 2 * tree_.rounds : tree_.rounds + 1)),
+        segments_{o.in.count, segment_count()},
+        longest_(segments_[0].count),
+        transfers_{Transfers(o.net), Transfers(o.net)} {
+    for (const Step& step : tree_.steps) landings_.push_back(landings_.back() + kept(step, longest_).count);
+    landed_ = borrow(o.scratch, landings_.back() * std::min(segments_.parts, kLag), o.in.dtype);
+    if (kind != Kind::allreduce)
+      sums_ = borrow(*o.wide, longest_ * std::min(segments_.parts, kLag * rounds_), o.in.dtype);
   }
 
-  // Leaves the whole sum in the first block's windows of `sums`, which may be `in`.
-  void reduce(ConstBuffer in, Buffer sums) {
-    const Buffer landed = borrow(o_.scratch, (in.count + 1) / 2, in.dtype);
-    const auto add = [&](Range range, ConstBuffer own, bool is_left, bool is_root) {
-      const std::byte *const mine = own[range].data, *const other = landed.data;
-      if (range.count)
-        kernels::reduce_all(sums[range], std::array{is_left ? mine : other, is_left ? other : mine}, o_.reduction.op,
-                            is_root ? o_.reduction.divisor : 1);
-    };
-    ConstBuffer sum = in;
-    for (int bit = 1; bit < own_.size; bit *= 2, sum = sums) {
-      const Range kept = window(in.count, corner_, 2 * bit);
-      exchange(bit, sum[window(in.count, corner_ ^ bit, 2 * bit)], landed[{0, kept.count}]);
-      add(kept, sum, !(corner_ & bit), 2 * bit == net_.size());
+  // In tick t, segment t - kLag r takes round r. Both ends of a connection post in that order.
+  void run() {
+    for (size_t tick = 0; tick < segments_.parts + kLag * rounds_; ++tick) {
+      const auto in_round = [&](int round, const auto& work) {
+        if (const size_t segment = tick - kLag * size_t(round); segment < segments_.parts) work(segment);
+      };
+      Transfers& transfers = transfers_[tick % kLag];
+      transfers.wait();
+      for (size_t i = 0; i < tree_.steps.size(); ++i)
+        in_round(tree_.steps[i].round + 1, [&](size_t segment) { add(i, segment); });
+      for (size_t i = 0; i < tree_.steps.size(); ++i)
+        in_round(tree_.steps[i].round, [&](size_t segment) { ascend(i, segment, transfers); });
+      if (kind_ != Kind::allreduce) in_round(tree_.rounds, [&](size_t segment) { deliver(segment, transfers); });
+      for (size_t i = tree_.steps.size(); kind_ == Kind::allreduce && i-- > 0;)
+        in_round(int(rounds_) - 1 - tree_.steps[i].round, [&](size_t segment) { descend(i, segment, transfers); });
     }
-    const Range own = window(in.count, corner_, own_.size);
-    if (behind_.size) {
-      transfers_.receive(landed[{0, own.count}], own, behind_.windows(in.count));
-      transfers_.wait();
-      add(own, sum, true, own_.first == 0);
-    }
-    transfers_.send(sum[own], own, before_.windows(in.count));
-    transfers_.wait();
-  }
-
-  void allgather(Buffer sums) {
-    const Range own = window(sums.count, corner_, own_.size);
-    transfers_.receive(sums[own], own, before_.windows(sums.count));
-    transfers_.wait();
-    transfers_.send(sums[own], own, behind_.windows(sums.count));
-    for (int bit = own_.size / 2; bit > 0; bit /= 2)
-      exchange(bit, sums[window(sums.count, corner_, 2 * bit)], sums[window(sums.count, corner_ ^ bit, 2 * bit)]);
-    transfers_.wait();
-  }
-
-  void deliver(ConstBuffer sums, Buffer out, const Holdings& owners) {
-    const Holdings windows = block_at(0).windows(sums.count);
-    transfers_.move(sums[range_in(windows, net_.rank())], windows, out, owners);
   }
 
  private:
-  static Range window(size_t count, int corner, int end) { return BinaryBlock::window(count, corner, end); }
-  BinaryBlock block_at(int first) const { return {first, int(std::bit_floor(unsigned(net_.size() - first)))}; }
-  void exchange(int bit, ConstBuffer given, Buffer taken) {
-    const int partner = own_.first + (corner_ ^ bit);
-    net_.exchange(partner, given.span(), partner, taken.span());
+  size_t segment_count() const {
+    // A segment of a reduce-scatter would have few owners, whose links would be the only busy ones.
+    if (kind_ == Kind::reduce_scatter) return 1;
+    const size_t wanted =
+        std::max({kTreeSegment, kLeastWindow * size_t(o_.net.size()), bytes_sent_in(16 * o_.net.round_trip())});
+    return segments_of(o_.in.count, o_.in.dtype,
+                       o_.in.device.is_host() ? std::min(wanted, kLongestTreeSegment) : kLongestTreeSegment);
+  }
+
+  // The elements that a step adds, those that it sends, and whom it deals with.
+  Range kept(const Step& step, size_t count) const {
+    return step.kind == Step::Kind::give ? Range{0, 0} : step.own.window(count, rank_);
+  }
+  Range given(const Step& step, size_t count) const {
+    if (step.kind == Step::Kind::take) return {0, 0};
+    return step.own.window(count, step.kind == Step::Kind::halve ? step.other.first : rank_);
+  }
+  Buffer sums(size_t segment) const {
+    const Range range = segments_[segment];
+    return kind_ == Kind::allreduce ? o_.out[range] : sums_[{segment % (kLag * rounds_) * longest_, range.count}];
+  }
+  ConstBuffer sums_before(size_t step, size_t segment) const {
+    return step ? ConstBuffer(sums(segment)) : o_.in[segments_[segment]];
+  }
+  Buffer landing(size_t step, size_t segment, Range range) const {
+    return landed_[{segment % kLag * landings_.back() + landings_[step], range.count}];
+  }
+
+  void ascend(size_t i, size_t segment, Transfers& transfers) const {
+    const Step& step = tree_.steps[i];
+    const ConstBuffer own = sums_before(i, segment);
+    const Holdings others = windows_of(step.other, own.count);
+    const Range in = kept(step, own.count), out = given(step, own.count);
+    transfers.receive(landing(i, segment, in), in, others);
+    transfers.send(own[out], out, others);
+  }
+
+  void add(size_t i, size_t segment) const {
+    const Step& step = tree_.steps[i];
+    const Range range = kept(step, segments_[segment].count);
+    if (!range.count) return;
+    std::array<const std::byte*, 2> sources{sums_before(i, segment)[range].data, landing(i, segment, range).data};
+    if (step.other.first < rank_) std::swap(sources[0], sources[1]);
+    const int divisor = step.round + 1 == tree_.rounds ? o_.reduction.divisor : 1;
+    kernels::reduce_all(sums(segment)[range], sources, o_.reduction.op, divisor);
+  }
+
+  void descend(size_t i, size_t segment, Transfers& transfers) const {
+    const Step& step = tree_.steps[i];
+    const Buffer all = sums(segment);
+    const Holdings others = windows_of(step.other, all.count);
+    const Range in = given(step, all.count), out = kept(step, all.count);
+    transfers.receive(all[in], in, others);
+    transfers.send(all[out], out, others);
+  }
+
+  void deliver(size_t segment, Transfers& transfers) const {
+    const ConstBuffer all = sums(segment);
+    const Holdings windows = windows_of(tree_.last, all.count);
+    Holdings owners;
+    if (kind_ == Kind::reduce)
+      owners.push_back({o_.root, {0, all.count}});
+    else
+      for (const Range& chunk : o_.layout) owners.push_back({int(owners.size()), chunk});
+    const Buffer out = kind_ == Kind::reduce && rank_ == o_.root ? o_.out[segments_[segment]] : o_.out;
+    transfers.post(all[range_in(windows, rank_)], windows, out, owners);
   }
 
   const Operands& o_;
-  Net& net_;
-  Transfers transfers_;
-  BinaryBlock before_{0, 0}, own_, behind_;  // Those that do not exist have the size 0.
-  int corner_;
+  const Kind kind_;
+  const int rank_;
+  const pattern::BinaryBlocks tree_;
+  const size_t rounds_;
+  const Partition segments_;
+  const size_t longest_;
+  std::array<Transfers, kLag> transfers_;
+  std::vector<size_t> landings_{0};  // where each step receives in a slot of `landed_`, and then a slot's length
+  Buffer landed_, sums_;
 };
 
 }  // namespace
@@ -125,24 +170,7 @@ void reduce_by_tree(Buffer out, std::span<const std::byte* const> inputs, Reduct
 }
 
 void halving_by_tree(Kind kind, const Operands& o) {
-  TreeSum tree(o);
-  // A segment of a reduce-scatter would have few owners, whose links would be the only busy ones.
-  const size_t parts =
-      kind == Kind::reduce_scatter ? o.in.count > 0 : segments_of(o.in.count, o.in.dtype, kTreeSegment);
-  for (size_t s = 0; s < parts; ++s) {
-    const Range segment = Partition{o.in.count, parts}[s];
-    const Buffer sums = kind == Kind::allreduce ? o.out[segment] : borrow(*o.wide, segment.count, o.in.dtype);
-    tree.reduce(o.in[segment], sums);
-    if (kind == Kind::allreduce) {
-      tree.allgather(sums);
-    } else if (kind == Kind::reduce) {
-      tree.deliver(sums, o.net.rank() == o.root ? o.out[segment] : Buffer{}, {{o.root, {0, segment.count}}});
-    } else {
-      Holdings owners;
-      for (const Range& chunk : o.layout) owners.push_back({int(owners.size()), chunk});
-      tree.deliver(sums, o.out, owners);
-    }
-  }
+  if (o.in.count) TreeSum(kind, o).run();
 }
 
 }  // namespace pycoll::algo
