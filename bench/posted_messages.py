@@ -4,11 +4,13 @@
 
 Each rank posts so many receives and as many sends of one number, then waits for all. The tags are all equal, or all
 different and received in the reverse order. Times are the slower rank's, medians of three turns, and results are
-checked. Exits with 1 if pycoll is slower than Gloo, or ten times the messages take over twelve times as long.
+checked. A tenth of the messages is timed ten times in each turn, so that it meets as much of the machine's noise.
+Exits with 1 if pycoll is slower than Gloo, or ten times the messages take over twelve times as long.
 """
 
 from __future__ import annotations
 
+import gc
 import statistics
 import sys
 import time
@@ -25,6 +27,7 @@ def seconds_of(group: Any, count: int, reverse: bool) -> float:
     rank = dist.get_rank()
     sent, received = torch.arange(count) + rank, torch.zeros(count, dtype=torch.int64)
     sends, receives = sent.split(1), received.split(1)
+    gc.collect()  # Otherwise the tensors above cause a collection of all of torch's objects in some of the turns.
     dist.barrier(group)
     start = time.perf_counter()
     order = range(count)[::-1] if reverse else range(count)
@@ -49,7 +52,10 @@ def main() -> int:
     runs = ((ours, count // 10), (ours, count), (gloo, count))
     lines, is_met = [f"torch {torch.__version__}, {count} messages each way"], True
     for reverse in (False, True):
-        turns = [[seconds_of(group, n, reverse) for group, n in runs] for _ in range(TURNS)]
+        turns = [
+            [statistics.mean(seconds_of(group, n, reverse) for _ in range(count // n)) for group, n in runs]
+            for _ in range(TURNS)
+        ]
         few, many, theirs = (statistics.median(times) for times in zip(*turns, strict=True))
         is_met &= many <= theirs and many <= MOST_GROWTH * few
         tags = "reversed tags" if reverse else "one tag"

@@ -45,4 +45,6 @@ add_library(pycoll SHARED $<TARGET_OBJECTS:pycoll_elements> $<TARGET_OBJECTS:pyc
                           $<TARGET_OBJECTS:pycoll_calls> $<TARGET_OBJECTS:pycoll_membership> $<TARGET_OBJECTS:pycoll_seldom>
                           $<TARGET_OBJECTS:pycoll_avx2> $<TARGET_OBJECTS:pycoll_avx512>)
 target_include_directories(pycoll PUBLIC csrc)
+# The parts then call each other directly, and not through the PLT.
+target_link_options(pycoll PRIVATE LINKER:-Bsymbolic-functions)
 target_link_libraries(pycoll PRIVATE pycoll_flags ${CMAKE_DL_LIBS} PUBLIC Threads::Threads)

@@ -85,8 +85,9 @@ void Engine::enqueue(Call&& call, std::shared_ptr<Work> work, bool is_short) {
   queue_.insert(runs_next ? queue_.begin() : queue_.end(), {std::move(call), std::move(work)});
   queued_.fetch_add(1);
   if (is_short) credit_ = std::min(credit_ + 1, kMostCredit);
+  if (is_short && is_message && ++posted_ >= kPostsPerPoll) touched_ = Clock::now();
   if (is_short && is_message && queue_.size() == 1 && !busy_.exchange(true))
-    step_as_caller(lock, true, ++posted_ < kPostsPerPoll || posted_ % kPostsPerPoll == 0);
+    step_as_caller(lock, true, posted_ < kPostsPerPoll || posted_ % kPostsPerPoll == 0);
   else if (is_message)
     has_new_messages_ = true;
   // An operation that sleeps has to start this message, or to make way for this collective.
@@ -281,8 +282,10 @@ void Engine::loop() {
     if (!queue_.empty()) polls = 0;
     const bool prepared = wakeup_ && polls >= kEager;  // what comes after this poll ends the rest
     step(lock, !queue_.empty(), true, prepared);
-    tending_ = pending_;
-    const bool idle = pending_ && queue_.empty() && !stopping_;
+    // A program that posts many messages in a row polls for them itself. Otherwise each would wake this thread.
+    const bool is_posting = posted_ >= kPostsPerPoll && credit_ > 0 && Clock::now() - touched_ < kPrompt;
+    tending_ = pending_ && (moving_ || !is_posting);
+    const bool idle = tending_ && queue_.empty() && !stopping_;
     polls = idle && !moving_ ? polls + 1 : 0;
     if (prepared) {
       lock.unlock();
