@@ -36,3 +36,14 @@ TEST("a steady stream, a pause, and cores that move apart") {
   double longer = kBlock;
   for (int i = 0; i < 10; ++i, longer *= 2.5) CHECK(!pace.due(now += longer * 1e-3, kBytes));
 }
+
+TEST("slow trials take a small share of the time") {
+  double now = 100, in_trials = 0;
+  Pace pace(0.05, 0.01);
+  for (; now < 200; now += 0.004) {
+    if (!pace.due(now, kBytes)) continue;
+    pace.back_off(now, now + 0.2);
+    now += 0.2, in_trials += 0.2;
+  }
+  CHECK(in_trials > 1 && in_trials < 3);
+}

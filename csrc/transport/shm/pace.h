@@ -1,5 +1,6 @@
 // When to try out the machine again: now and then, and sooner if its cores seem to have moved.
 #pragma once
+#include <algorithm>
 #include <cstddef>
 
 namespace pycoll {
@@ -15,11 +16,18 @@ class Pace {
     constexpr int kSlowBlocks = 3;
     if (moved) note((now - before_) / double(moved));
     before_ = now;
-    if (now - last_ < (slow_ >= kSlowBlocks ? least_ : every_)) return false;
+    if (now < not_before_ || now - last_ < (slow_ >= kSlowBlocks ? least_ : every_)) return false;
     last_ = now;
     usual_ = 0;
     slow_ = 0;
     return true;
+  }
+
+  // A trial has taken from `begin` to `end`. Where ranks wait for a busy core, it takes longer than the time between
+  // two, and would leave none for the operations.
+  void back_off(double begin, double end) {
+    constexpr double kPauseByLength = 50, kLongestPause = 20;
+    not_before_ = end + std::min(kPauseByLength * (end - begin), kLongestPause);
   }
 
  private:
@@ -35,7 +43,7 @@ class Pace {
   }
 
   const double every_, least_;
-  double last_ = -1e9, before_ = 0, usual_ = 0;
+  double last_ = -1e9, not_before_ = -1e9, before_ = 0, usual_ = 0;
   int slow_ = 0;  // blocks in a row
 };
 

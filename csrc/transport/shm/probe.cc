@@ -135,6 +135,7 @@ std::vector<int> ShmTransport::probed_peers() const {
 // Rank 0 with each of those in turn, then, where each has a core of its own, with the farthest.
 void ShmTransport::probe(Deadline deadline) {
   asking_ = false;
+  const double begin = seconds();
   const size_t places = allocate(2 * kProbedBytes);
   Findings found;
   int farthest = 1;
@@ -162,6 +163,7 @@ void ShmTransport::probe(Deadline deadline) {
   }
   if (rank() == 0 && found.flag_ns > 0) choose(found);
   take_findings(deadline);
+  pace_.back_off(begin, seconds());
 }
 
 void ShmTransport::choose(Findings found) {
