@@ -1,6 +1,8 @@
 // _jax: the library that jaxlib's MPItrampoline loads in place of an MPI. It has the 15 functions that XLA calls, with
 // MPItrampoline's types; jax_unused.txt lists the other names. Only MPI_Comm_split enters Python.
 #include <pybind11/pybind11.h>
+#include <sys/mman.h>
+#include <unistd.h>
 
 #include <atomic>
 #include <cstring>
@@ -47,10 +49,21 @@ Communicator& communicator_of(const Group* group) {
   return *group->communicator;
 }
 
+// XLA allocates its arrays anew for each call, and their page faults take longer than the collective. As in NumPy, long
+// ones ask for huge pages. The advice stays with memory that malloc() keeps.
+void advise_huge_pages(Buffer array) {
+  constexpr size_t kLong = 4 << 20;
+  if (array.bytes() < kLong) return;
+  const size_t offset = reinterpret_cast<uintptr_t>(array.data) % size_t(getpagesize());
+  madvise(array.data - offset, array.bytes() + offset, MADV_HUGEPAGE);
+}
+
 Buffer buffer_of(const Group* group, void* data, long count, long type) {
   PYCOLL_CHECK(count >= 0 && type >= 0 && type < kDTypes, "JAX: rank ", group->rank, " got a count of ", count,
                " and type ", type, ", wanted fewer than 2^31 elements, or bytes in a message, of a known type");
-  return {static_cast<std::byte*>(data), size_t(count), DType(type)};
+  const Buffer array{static_cast<std::byte*>(data), size_t(count), DType(type)};
+  advise_huge_pages(array);
+  return array;
 }
 
 Call call_of(Kind kind, ConstBuffer in, Buffer out, long op = long(ReduceOp::sum)) {
