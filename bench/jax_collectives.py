@@ -2,6 +2,7 @@
 
 A call is one compiled function, waited for; a size is each rank's input. Each run times every case on a quiet machine
 and then beside busy processes. Runs are interleaved, and the figures are the medians of the runs' medians.
+pycoll's ranks are bound to cores as `pycoll run` does by default. Gloo's are not: bound, its calls take 4 ms.
 It needs root, since JAX runs in a network namespace that has only loopback.
 """
 
@@ -9,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import statistics
 import sys
 import time
@@ -56,6 +58,7 @@ def rank_main(args: argparse.Namespace) -> None:
 
     jax.distributed.initialize()
     world, results = pycoll.init(), {}
+    cores = ",".join(map(str, os.sched_getaffinity(os.getppid())))  # Busy processes get all of the launcher's.
     cases = {name: call for size in args.sizes for name, call in calls(size).items()}
 
     def seconds_of(call: Callable[[], object], count: int) -> list[float]:
@@ -68,7 +71,8 @@ def rank_main(args: argparse.Namespace) -> None:
     for load, busy in (("quiet", 0), ("busy", args.busy)):
         with ExitStack() as stack:
             for _ in range(0 if world.rank else busy):
-                stack.enter_context(ProcessTree(["sh", "-c", "while kill -0 $PPID; do :; done"], {}))
+                loop = ["sh", "-c", "while kill -0 $PPID; do :; done"]
+                stack.enter_context(ProcessTree(["taskset", "-c", cores, *loop], {}))
             for name, call in cases.items():
                 samples = seconds_of(call, 4)[1:]
                 while world.broadcast_object(sum(samples) < args.seconds / 2):
@@ -82,8 +86,9 @@ def main() -> None:
     parser = command.parser_with_json(__doc__)
     parser.add_argument("--sizes", type=command.sizes, default="8,4K,64K,1M,16M", help="bytes")
     parser.add_argument("--runs", type=int, default=3, help="runs of each way")
-    parser.add_argument("--seconds", type=float, default=0.04, help="time for a case in a run")
+    parser.add_argument("--seconds", type=float, default=0.2, help="time for a case in a run")
     parser.add_argument("--busy", type=int, default=4, help="busy processes")
+    parser.add_argument("--bind", choices=("auto", "none"), default="auto", help="of pycoll's ranks")
     parser.add_argument("--rank", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.rank:
@@ -95,7 +100,8 @@ def main() -> None:
         command.fail(why)
     runs: dict[str, list[dict[str, float]]] = {way: [] for way in WAYS}
     for way in [*WAYS] * args.runs:
-        done = launch.run(*WAYS[way], "--launcher", "env", "--bind", "none", __file__, "--rank", *sys.argv[1:])
+        bind = args.bind if WAYS[way] else "none"
+        done = launch.run(*WAYS[way], "--launcher", "env", "--bind", bind, __file__, "--rank", *sys.argv[1:])
         if done.returncode or ("REPLACE_JAX is on" in done.stderr) != bool(WAYS[way]):
             command.fail(f"{way}: {done.stderr[-2000:]}")
         command.say(f"{way}: run {len(runs[way]) + 1} of {args.runs}")

@@ -60,7 +60,6 @@ class GradientMean:
         self.accumulated: Arrays = {}
         self.scale = 1.0  # Residuals and accumulated gradients are multiplied by this loss scale.
         self.is_common = True  # All ranks have the same of them.
-        self._mean: CompressedMean | None = None
 
     def connect(self, comm: Communicator) -> None:
         self._comm, self.reset = comm, ErrorReset(comm)
@@ -109,22 +108,24 @@ class GradientMean:
         # A list is packed into one array, which saves messages for short ones, and costs two copies for long ones.
         lists: dict[object, list[int]] = {}
         for key, x in gradients.items():
-            if key not in lossy:
-                lists.setdefault(key if x.nbytes >= _LONG else x.dtype.name, []).append(key)
-        works = []
+            lists.setdefault(key if x.nbytes >= _LONG else (x.dtype.name, key in lossy), []).append(key)
+        works, packed = [], {}
         for keys in lists.values():
-            flat = [[each[key].ravel() for key in keys] for each in (gradients, means)]
-            given, out = (each if len(keys) > 1 else each[0] for each in flat)
-            works.append(self._comm.allreduce(given, "avg", out=out, wait=False))
-        matrices = []
-        if self.how and lossy:
-            layout = NumpyLayout({key: means[key].shape for key in lossy})
-            if self._mean is None or self._mean.view.layout.keys != layout.keys:
-                self._mean, self._flat = CompressedMean(self.how, self.store.view(layout)), layout.zeros(np.float32)
-            for key in lossy:
-                layout.write(self._flat, key, gradients[key])
-            matrices = [layout.read(self._flat, key) for key in lossy]
-            works.append(self._mean.start(self._comm, self._flat, matrices, self.store.step))
+            if not (self.how and keys[0] in lossy):
+                both = [[each[key].ravel() for key in keys] for each in (gradients, means)]
+                given, out = (each if len(keys) > 1 else each[0] for each in both)
+                works.append(self._comm.allreduce(given, "avg", out=out, wait=False))
+                continue
+            layout = NumpyLayout({key: means[key].shape for key in keys})
+            is_in_place = len(keys) == 1 and means[keys[0]].dtype == np.float32
+            flat = means[keys[0]].ravel() if is_in_place else layout.zeros(np.float32)
+            matrices = {key: layout.read(flat, key) for key in keys}
+            for key in keys:
+                matrices[key][...] = gradients[key]
+            packed |= {} if is_in_place else matrices
+            view = next((each for each in self.store.views if each.layout.keys == layout.keys), None)
+            mean = CompressedMean(self.how, view or self.store.view(layout))
+            works.append(mean.start(self._comm, flat, list(matrices.values()), self.store.step))
         self.store.step += 1
         try:
             while works:
@@ -132,7 +133,7 @@ class GradientMean:
         finally:
             if works:  # The framework frees their arrays after the error, so they must end first.
                 self._comm.close()
-        for key, matrix in zip(lossy, matrices, strict=True):
+        for key, matrix in packed.items():
             means[key][...] = matrix
 
     def _adapt(self, auto: AutoCodec, count: int) -> None:

@@ -51,6 +51,9 @@ def distribute(
         check_flag(WHO, "error_reset", error_reset)
         mean = GradientMean(codec, error_reset)
         facts.update(optimizer=type(optimizer).__name__, codec=repr(codec), error_reset=error_reset)
+        inner = getattr(optimizer, "inner_optimizer", optimizer)
+        facts["gradient_accumulation_steps"] = str(inner.gradient_accumulation_steps)
+        facts.update({name: str(getattr(optimizer, name, None)) for name in ("initial_scale", "dynamic_growth_steps")})
     _watch_loss_scaling()
     Wrapper(Replicas(comm, mean)).attach(optimizer)
     return optimizer

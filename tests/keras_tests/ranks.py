@@ -143,6 +143,20 @@ def codecs_send_less_and_keep_the_loss():
     assert mean.resets
 
 
+def long_tensors_have_their_own_residuals():
+    def made(optimizer, seed):
+        keras.utils.set_random_seed(seed)
+        return model_of(optimizer, seed, vocabulary=5, more=[layers.Dense(512, "tanh"), layers.Dense(512, "tanh")])
+
+    model, alone = made(DistributedOptimizer(optimizers.SGD(0.01), codec="int8"), RANK), made(optimizers.SGD(0.01), 0)
+    before = flat(alone)
+    fit(model, 1, vocabulary=5), fit(alone, 1, whole=True, vocabulary=5)
+    # int8 is off by at most 1/254 of a block's largest number, and a residual holds back only one step's error.
+    assert abs(flat(model) - flat(alone)).max() < abs(flat(alone) - before).max() / 50
+    views = wrapper_of(model.optimizer).replicas.mean.store.views
+    assert [view.residual.any() for view in views if view.residual.size == 512 * 512] == [True]
+
+
 def a_resumed_run_has_the_same_bits():
     """With a codec, rank 0's file is enough. Under error reset, each rank has its own optimizer state."""
     for how, owner in (({"codec": "int4"}, 0), ({"error_reset": True}, RANK)):
@@ -248,6 +262,10 @@ def wrong_uses_are_refused():
         DistributedOptimizer(sgd(), on_failure="continue")
     with pytest.raises(pycoll.MismatchError, match="codec is"):
         DistributedOptimizer(sgd(), codec="int8" if RANK else None)
+    with pytest.raises(pycoll.MismatchError, match="gradient_accumulation_steps is"):
+        DistributedOptimizer(sgd(gradient_accumulation_steps=2 + RANK))
+    with pytest.raises(pycoll.MismatchError, match="initial_scale is"):
+        DistributedOptimizer(optimizers.LossScaleOptimizer(sgd(), initial_scale=2.0 + RANK))
     with pytest.raises(pycoll.InvalidArgument, match="plain optimizer"):
         fit(model_of(sgd()), callbacks=[SyncCallback()])
     model = model_of(DistributedOptimizer(sgd()), vocabulary=200 + RANK)
