@@ -341,7 +341,7 @@ class Schedule:
         per_node: int,
         round_trip: float,
         rank: int,
-        are_sites: bool = False,
+        per_host: int = 0,
     ) -> None: ...
     @property
     def algo(self) -> str: ...

@@ -55,6 +55,11 @@ Schedule record(const Job& job, const Collective& collective, int rank) {
   planning.round_trip = job.round_trip;
   std::vector<int> node_of;
   for (int each = 0; each < job.ranks(); ++each) node_of.push_back(each / job.per_node);
+  if (job.per_host > 0) {
+    planning.set_order(node_of, false);
+    const int hosts = (job.per_node + job.per_host - 1) / job.per_host;
+    for (int each = 0; int& node : node_of) node = node * hosts + each++ % job.per_node / job.per_host;
+  }
   CollectiveRunner runner({transport, nullptr}, planning, std::move(node_of));
 
   UntouchedCall untouched(collective, size_t(job.ranks()));

@@ -13,6 +13,7 @@ struct Job {
   int nodes = 1, per_node = 1;  // Ranks of one node are numbered in a row.
   double round_trip = 0;        // Transport::round_trip()
   Pipeline pipeline;
+  int per_host = 0;  // If not 0, each "node" is a site, whose hosts have so many ranks and share its link.
 
   int ranks() const { return nodes * per_node; }
 };

@@ -69,6 +69,16 @@ def test_between_nodes_only_a_lane_travels():
     assert nested.bytes == pytest.approx(flat.bytes / 2, rel=1e-3)
 
 
+@pytest.mark.parametrize(("count", "hosts"), [(2, 4), (3, 2), (5, 3)])
+def test_a_site_sends_its_share_once_and_sparse_codecs_ignore_sites(count, hosts):
+    sites = Group(FREE, count, hosts, inside=1e-12, per_host=1)
+    assert hosts * dense(MILLION.count, sites, 0).bytes == pytest.approx(8e6 * (count - 1) / count, rel=0.01)
+    assert compressed(pycoll.Int8(), MILLION, sites, Speed(0), 0).algorithm == "hierarchical"
+    assert compressed(pycoll.TopK(0.01), MILLION, sites, Speed(0), 0).algorithm == "pairwise"
+    crowded = Group(FREE, count, 2 * hosts, inside=1e-12, per_host=2)
+    assert compressed(pycoll.TopK(0.01), MILLION, crowded, Speed(0), 0).algorithm == "hierarchical"
+
+
 def benchmark(*results: Result) -> evidence.Benchmark:
     return evidence.LANGUAGE_MODEL._replace(results=results)
 

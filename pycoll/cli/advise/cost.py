@@ -46,6 +46,7 @@ class Group:
 
     inside: seconds a byte of the array, for the copies of its reduce-scatter and its allgather inside a node. memory:
     seconds a byte of an allreduce where all ranks share memory, and so no link is used by dense ones; 0 if they do not.
+    per_host: if not 0, the nodes are sites, whose hosts have so many ranks and share a link.
     """
 
     link: Link
@@ -53,10 +54,15 @@ class Group:
     per_node: int = 1
     inside: float = 0.0
     memory: float = 0.0
+    per_host: int = 0
 
     @property
     def ranks(self) -> int:
         return self.nodes * self.per_node
+
+    @property
+    def place(self) -> str:
+        return "site" if self.per_host else "node"
 
     @property
     def inside_message(self) -> float:
@@ -139,17 +145,16 @@ class Call(NamedTuple):
 def record(call: Call, group: Group, rank: int = 0) -> _core.Schedule:
     """Raises InvalidArgument where the call would."""
     core, round_trip = call.codec.core if call.codec else None, 2 * group.link.latency
-    return _core.Schedule(
-        call.kind, call.elements, call.dtype, call.algo, core, group.nodes, group.per_node, round_trip, rank
-    )
+    job = group.nodes, group.per_node, round_trip
+    return _core.Schedule(call.kind, call.elements, call.dtype, call.algo, core, *job, rank, group.per_host)
 
 
-_kept: dict[tuple[Call, int, int, float], _core.Schedule] = {}
+_kept: dict[tuple[Call, int, int, int, float], _core.Schedule] = {}
 
 
 def schedule_of(call: Call, group: Group) -> _core.Schedule:
     """Rank 0's. The search for a break-even times the same ones again and again."""
-    key = call, group.nodes, group.per_node, group.link.latency
+    key = call, group.nodes, group.per_node, group.per_host, group.link.latency
     if key not in _kept:
         if sum(map(len, _kept.values())) > MOST_KEPT:
             _kept.clear()

@@ -42,7 +42,7 @@ def plot(file: Path, training: Training, predictions: Sequence[Prediction]) -> N
     link = f"{report.speed_of(group.link.bandwidth * group.per_node)} and {report.duration(group.link.latency)}"
     figure.suptitle(
         f"Predictions for {report.workload_line(training.buckets)}, {report.duration(training.compute)} of compute, "
-        f"links of {link}, {group.per_node} rank{'s' * (group.per_node > 1)} per node"
+        f"links of {link}, {group.per_node} rank{'s' * (group.per_node > 1)} per {group.place}"
     )
     figure.savefig(file, dpi=100)
 

@@ -248,7 +248,7 @@ def show(
 ) -> None:
     """The table, below what it was computed from."""
     print(workload_line(buckets))
-    where = f"{group.nodes} nodes of {group.per_node} ranks" if group.per_node > 1 else f"{group.ranks} ranks"
+    where = f"{group.nodes} {group.place}s of {group.per_node} ranks" if group.per_node > 1 else f"{group.ranks} ranks"
     if group.ranks > 1:
         print(f"{where}, {link_line(group, 'measured' if group.link == measured.link else 'as specified')}")
     if group.memory:
@@ -288,7 +288,8 @@ def link_line(group: Group, origin: str) -> str:
     )
     if not group.inside_message:
         return said
-    return f"{said}, for each of a node's {group.per_node} ranks; {speed_of(1 / group.inside_message)} inside a node"
+    inside = f"{speed_of(1 / group.inside_message)} inside a {group.place}"
+    return f"{said}, for each of a {group.place}'s {group.per_node} ranks; {inside}"
 
 
 def origin_of_prices(benchmark: Benchmark, optimizer: str | None) -> str:

@@ -14,7 +14,7 @@ import numpy as np
 
 from ... import _core
 from ...codec import Codec, Identity, TopK
-from ...comm.internal import site_of
+from ...comm.internal import node_of, site_of
 from ..tune import slowest, time_batch
 from .cost import Bucket, Call, Group, Link, Speed, record
 
@@ -26,8 +26,8 @@ MOST = 4 << 20  # elements that kernels are measured with: more than the caches 
 
 def group_of(comm: Any, seconds: float) -> Group:
     """The ranks, the link as they see it, and what is not done over it."""
-    # Collectives treat sites as they do nodes, and it is the link between them that counts.
-    places = site_of(comm) if any(site_of(comm)) else comm.hosts
+    are_sites = 1 < len(set(site_of(comm))) < len(set(node_of(comm)))
+    places = site_of(comm) if are_sites else comm.hosts
     ranks_of = Counter(places)
     if len(ranks_of) in (1, comm.size):
         memory = 0.0
@@ -42,7 +42,8 @@ def group_of(comm: Any, seconds: float) -> Group:
     own = link_of(across, seconds) if across else Link(0.0, math.inf, math.inf)
     slow = [slowest(comm, x) for x in (own.latency, 1 / own.bandwidth, 1 / own.spread)]
     link = Link(slow[0], 1 / slow[1], 1 / slow[2])
-    return Group(link, len(ranks_of), rails, inside=inside)
+    per_host = min(Counter(node_of(comm)).values()) if are_sites else 0
+    return Group(link, len(ranks_of), rails, inside=inside, per_host=per_host)
 
 
 def _inside(comm: Any, node: Any, seconds: float) -> float:
