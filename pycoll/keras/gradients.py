@@ -103,12 +103,13 @@ class GradientMean:
             self._adapt(self.auto, sum(means[key].size for key in lossy))
 
     def _allreduce(self, gradients: Arrays, means: Arrays, lossy: list[int]) -> None:
-        if self.how and self.how.codec.at(self.store.step) is None:
-            lossy = []
+        codec = self.how.codec.at(self.store.step) if self.how else None
+        lossy = lossy if codec else []
         # A list is packed into one array, which saves messages for short ones, and costs two copies for long ones.
         lists: dict[object, list[int]] = {}
         for key, x in gradients.items():
-            lists.setdefault(key if x.nbytes >= _LONG else (x.dtype.name, key in lossy), []).append(key)
+            is_alone = x.nbytes >= _LONG and not (codec and codec.is_sparse and key in lossy)  # It selects from all.
+            lists.setdefault(key if is_alone else (x.dtype.name, key in lossy), []).append(key)
         works, packed = [], {}
         for keys in lists.values():
             if not (self.how and keys[0] in lossy):
