@@ -11,7 +11,8 @@ import random
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 
-Pair = tuple[int, int]
+from .tournament import Pair, tournament
+
 #: Times disjoint pairs of hosts at once, and returns their bytes a second. Collective.
 Measure = Callable[[list[Pair]], list[float]]
 
@@ -52,11 +53,7 @@ def find_sites(hosts: int, measure: Measure, is_late: Callable[[], bool] = bool)
 
 def _surveys(hosts: int) -> Iterator[list[Pair]]:
     """Rounds of a tournament between the hosts, which are shuffled so that no usual order hides the fast pairs."""
-    order: list[int] = random.Random(hosts).sample(range(hosts), hosts) + [-1] * (hosts % 2)
-    for _ in range(min(_SURVEY, len(order) - 1)):
-        pairs = zip(order[: len(order) // 2], order[::-1], strict=False)
-        yield [(min(pair), max(pair)) for pair in pairs if -1 not in pair]
-        order.insert(1, order.pop())
+    return itertools.islice(tournament(random.Random(hosts).sample(range(hosts), hosts)), _SURVEY)
 
 
 def _components(hosts: int, edges: Iterable[Pair]) -> list[int]:

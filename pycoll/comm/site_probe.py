@@ -10,7 +10,8 @@ from typing import Any
 import numpy as np
 
 from ..bootstrap.roster import Roster, found_site
-from ..bootstrap.site_search import FAST_ENOUGH, Pair, find_sites
+from ..bootstrap.site_search import FAST_ENOUGH, find_sites
+from ..bootstrap.tournament import Pair
 from ..environment.sites import setting_for
 from ..errors import Error
 from ..logger import counted, log
@@ -95,7 +96,7 @@ def _send(comm: Any, peer: int, data: np.ndarray) -> float:
     for size in _SIZES:
         seconds = seconds_of(size)
         slow = slow + 1 if seconds - round_trip > _SLOW else 0
-        is_last = slow == 2 or time.perf_counter() > end
+        is_last = slow == 2 or time.perf_counter() + (2 * seconds if slow else 0) > end  # The next is twice as long.
         if size >= _PAST_BURST or is_last:
             best = max(best, size / seconds)
         if is_last or best >= FAST_ENOUGH:

@@ -5,16 +5,16 @@ from __future__ import annotations
 import math
 import statistics
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import zip_longest
 from typing import NamedTuple
 
 import numpy as np
 
+from ...bootstrap.tournament import Pair as Pair
+from ...bootstrap.tournament import tournament
 from ...comm import Communicator
-
-Pair = tuple[int, int]  # the lower rank first
 
 PINGS = 10  # in a batch, of which the median counts
 TRANSFERS = 3  # of a length, at least
@@ -35,22 +35,6 @@ class Link(NamedTuple):
         """Of two measurements of the same link."""
         latency = min(self.latency, other.latency)
         return Link(self.a, self.b, latency, max(self.there, other.there), max(self.back, other.back))
-
-
-def tournament(ranks: Sequence[int], at_once: int | None = None) -> Iterator[list[Pair]]:
-    """Rounds in which each rank meets each other one once: P-1 for P ranks, P where P is odd.
-
-    The circle method: the first one stands still, the others turn by a place a round. at_once: pairs that play at the
-    same time; a round of more is several.
-    """
-    circle: list[int | None] = [*ranks, *[None] * (len(ranks) % 2)]
-    half = len(circle) // 2
-    for _ in range(len(circle) - 1):
-        sides = zip(circle[:half], reversed(circle[half:]), strict=True)
-        pairs = [(min(a, b), max(a, b)) for a, b in sides if a is not None and b is not None]
-        step = at_once or half
-        yield from (pairs[begin : begin + step] for begin in range(0, len(pairs), step))
-        circle.insert(1, circle.pop())
 
 
 def side_by_side(tournaments: Iterable[Iterable[list[Pair]]]) -> Iterator[list[Pair]]:
