@@ -55,8 +55,8 @@ class Transport {
   virtual bool takes(Device device) const { return device.is_host(); }
   // Seconds that a message takes there and back between the farthest ranks, the same on all; 0: too short to matter.
   virtual double round_trip() const { return 0; }
-  // What carries the host's memory between the same ranks. Not to be used beside this one while either has messages
-  // under way.
+  // What carries the host's memory between the same ranks. The two must not both have messages under way to one peer,
+  // or from one.
   virtual Transport& of_host() { return *this; }
 
   // The memory must stay valid until wait() returns for the ticket, or test() says true. Each ticket is completed once.

@@ -8,6 +8,7 @@ import pytest
 from support.launch import run_forked
 
 from pycoll import InvalidArgument, TransportError
+from pycoll.bootstrap.group import _sites_of
 from pycoll.bootstrap.site_search import find_sites
 from pycoll.cli.run.hosts import commands
 from pycoll.cli.run.variables import sites_of
@@ -77,6 +78,26 @@ def test_a_failed_search_finds_no_sites(monkeypatch):
 
     ranks = run_forked(3, body, transport="tcp")
     assert [rank.code for rank in ranks] == [0] * 3, [rank.output for rank in ranks]
+
+
+@pytest.mark.parametrize(
+    ("found", "is_admission", "wanted"),
+    [
+        ("...", False, (["", "", ""], True)),
+        ("aba", False, (["a", "b", "a"], False)),
+        ("ab.", True, (["", "", ""], True)),
+        ("aa.", True, (["", "", ""], False)),
+    ],
+)
+def test_a_later_group_searches_only_if_it_must(found, is_admission, wanted):
+    """found: each process's site in the first search, or a dot if it was not there."""
+    known = {"search": "first", "is_split": "b" in found}
+    new = {"search": "", "site": "", "is_split": False}
+    facts = [
+        {"site": "", "network": f"host {rank}", "found_site": new if site == "." else known | {"site": site}}
+        for rank, site in enumerate(found)
+    ]
+    assert _sites_of(facts, is_admission=is_admission) == wanted
 
 
 def test_a_link_that_is_only_somewhat_slower_splits_nothing():

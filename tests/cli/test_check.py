@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import os
 import random
 import subprocess
 import sys
@@ -117,8 +118,9 @@ def test_the_command(tmp_path):
     assert alone.returncode == 2 and "pycoll run -n 4 -m pycoll.cli check" in alone.stderr
     out = tmp_path / "figures.json"
     line = [*CHECK[:3], "run", "-n", "3", "--launcher", "env", *CHECK[1:], "--seconds", "0.05", "--json", str(out)]
-    done = subprocess.run(line, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(line, env=os.environ | {"PYCOLL_SITES": "1/0,2"}, capture_output=True, text=True, timeout=60)
     found = json.loads(out.read_text())
+    assert found["sites"] == [0, 1, 0] and "2 sites: PYCOLL_SITES=0,2/1" in done.stdout, done
     assert [each["rank"] for each in found["ranks"]] == [0, 1, 2]
     assert [(link["a"], link["b"]) for link in found["links"]] == [(0, 1), (0, 2), (1, 2)]
     # Others use these cores, too: whether a rank was odd is not known, only that all say the same of it.

@@ -123,7 +123,7 @@ def test_a_codec_applies_between_sites_alone(tmp_path):
 def test_advise_measures_the_link_between_sites(tmp_path):
     def body(comm):
         group = group_of(regrouped(comm, tmp_path, nodes=range(5), sites="01010"), 0.001)
-        assert (group.are_sites, group.nodes, group.per_node) == (True, 2, 2)
+        assert (group.nodes, group.per_node, group.per_host) == (2, 2, 1)
 
     on_ranks(5, body)
 

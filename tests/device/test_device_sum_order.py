@@ -1,6 +1,9 @@
 """The order of sums on the CUDA mock: tests/comm/test_sum_order.py has the same for host arrays."""
 
+import os
+
 import cuda_stand_in
+import numpy as np
 import pytest
 from cuda_stand_in import runtime
 from cuda_stand_in.arrays import DeviceArray, Stream
@@ -8,7 +11,9 @@ from cuda_stand_in.arrays import DeviceArray, Stream
 pytest.importorskip("ml_dtypes")
 
 from support.launch import run_forked
-from support.sum_order import FLOATS, check_invariant_sums, check_site_collectives, regrouped
+from support.sum_order import FLOATS, check_invariant_sums, check_site_collectives, regrouped, tree_sum
+
+IS_QUICK = os.environ.get("PYCOLL_TEST_QUICK") == "1"
 
 pytestmark = [
     pytest.mark.skipif(bool(cuda_stand_in.why_not()), reason=cuda_stand_in.why_not()),
@@ -17,7 +22,7 @@ pytestmark = [
 ]
 
 
-@pytest.mark.parametrize(("size", "layout"), [(2, {}), (4, {}), (5, {"nodes": "00112", "sites": "01001"})])
+@pytest.mark.parametrize(("size", "layout"), [(2, {}), (4, {}), (5, {"nodes": "00112", "sites": "01002"})])
 def test_sums_on_devices(size, layout, tmp_path, monkeypatch):
     # The array interface of CUDA has no bfloat16.
     monkeypatch.setattr("support.sum_order.FLOATS", [dtype for dtype in FLOATS if dtype.kind != "V"])
@@ -28,7 +33,11 @@ def test_sums_on_devices(size, layout, tmp_path, monkeypatch):
         runtime.call("cudaSetDevice", comm.rank)
         stream = Stream()
         moves = {"place": lambda x: DeviceArray(x, comm.rank, stream), "read": lambda x: x.get()}
-        check_invariant_sums(regrouped(comm, tmp_path / "a", invariant=True, **layout), size, 12, longest=9000, **moves)
+        fixed = regrouped(comm, tmp_path / "a", invariant=True, **layout)
+        check_invariant_sums(fixed, size, 12, longest=9000, **moves)
+        if size == 4 and not IS_QUICK:  # Three segments follow each other.
+            parts = list(np.random.default_rng(0).standard_normal((size, 1_100_000)))
+            assert (fixed.allreduce(moves["place"](parts[comm.rank])).get() == tree_sum(parts)).all()
         if layout:
             check_site_collectives(regrouped(comm, tmp_path / "b", **layout), 3, 5, **moves)
 

@@ -21,6 +21,7 @@ from support.waiting import Flags
 
 import pycoll
 from pycoll.cli.run.elastic import PAUSE, TRIES, Elastic
+from pycoll.comm.internal import site_of
 from pycoll.environment.settings import Settings
 from pycoll.key import Key
 from pycoll.membership.join import join
@@ -62,6 +63,30 @@ def test_newcomers_join(transport: str) -> None:
         assert (joined.allreduce(x) == 4).all()
 
     well(run_forked(4, body, 30, transport=transport), set())
+
+
+def test_joins_and_recovery_keep_the_sites(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("support.launch.SITES", (("0", "2"), ("1",)))
+    summed = Flags()
+
+    def body(comm: pycoll.Communicator) -> None:
+        part = comm.split(0 if comm.rank < 3 else None)
+        address = comm.broadcast_object(part.join_address if part else None)
+        settings = Settings(30, transport="tcp", heartbeat=patience("tcp"), join=(address,), site="rome")
+        joined = grown(part or join(settings, pycoll.Communicator), 4)
+        assert site_of(joined) == [0, 1, 0, 2]
+        assert (joined.allreduce(np.ones(100_000)) == 4).all()
+        summed.set(comm.rank)
+        summed.wait(*range(4))
+        if comm.rank == 1:
+            joined.close()
+            return
+        with pytest.raises(pycoll.PeerFailed):
+            joined.barrier()
+        rest = joined.shrink()
+        assert site_of(rest) == [0, 0, 1] and (rest.allreduce(np.ones(100_000)) == 3).all()
+
+    well(run_forked(4, body, 60, transport="tcp"), set())
 
 
 def test_who_knocks_and_dies_is_left_behind() -> None:
