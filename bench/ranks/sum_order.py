@@ -45,6 +45,12 @@ def seconds_of(comm: Any, kind: str, nbytes: int, calls: int) -> float:
     return statistics.median(times[1:])
 
 
+def in_turns(comms: list[Any], kind: str, nbytes: int) -> list[float]:
+    """The median of each communicator's five turns."""
+    turns = [[seconds_of(comm, kind, nbytes, 2 if nbytes >> 20 else 9) for comm in comms] for _ in range(5)]
+    return [statistics.median(times) for times in zip(*turns, strict=True)]
+
+
 def main() -> None:
     spent, search = [0.0], communicator.with_found_sites
 
@@ -62,7 +68,7 @@ def main() -> None:
         fixed = comm.dup()
         fixed._set_order(site_of(comm), True)  # So both are timed in turns, in one run.
         result["seconds"] = {
-            f"{kind} {nbytes}": [seconds_of(each, kind, nbytes, 3 if nbytes >> 20 else 15) for each in (comm, fixed)]
+            f"{kind} {nbytes}": in_turns([comm, fixed], kind, nbytes)
             for kind in KINDS[:3]
             for nbytes in (32, 1 << 10, 16 << 10, 256 << 10, 1 << 20, 8 << 20)
         }
