@@ -11,7 +11,7 @@ from cuda_stand_in.arrays import DeviceArray, Stream
 pytest.importorskip("ml_dtypes")
 
 from support.launch import run_forked
-from support.sum_order import FLOATS, check_invariant_sums, check_site_collectives, regrouped, tree_sum
+from support.sum_order import check_invariant_sums, check_site_collectives, regrouped, tree_sum
 
 IS_QUICK = os.environ.get("PYCOLL_TEST_QUICK") == "1"
 
@@ -23,10 +23,7 @@ pytestmark = [
 
 
 @pytest.mark.parametrize(("size", "layout"), [(2, {}), (4, {}), (5, {"nodes": "00112", "sites": "01002"})])
-def test_sums_on_devices(size, layout, tmp_path, monkeypatch):
-    # The array interface of CUDA has no bfloat16.
-    monkeypatch.setattr("support.sum_order.FLOATS", [dtype for dtype in FLOATS if dtype.kind != "V"])
-
+def test_sums_on_devices(size, layout, tmp_path):
     def body(comm):
         runtime.forget()
         runtime.configure(devices=size, seed=size, patience=120)

@@ -46,8 +46,8 @@ def drawn_counts(random, ranks, count):
 def check_invariant_sums(comm, seed, calls, place=lambda x: x, read=lambda x: x, longest=150_000):
     """place: moves a NumPy array to where the sums run. read: brings it back."""
     random, rank = np.random.default_rng(seed), comm.rank
-    for _ in range(calls):
-        dtype, op = FLOATS[random.integers(len(FLOATS))], random.choice(["sum", "avg"])
+    for call in range(calls):
+        dtype, op = FLOATS[call % len(FLOATS)], random.choice(["sum", "avg"])
         kind, root = random.choice(["allreduce", "reduce", "reduce_scatter"]), int(random.integers(comm.size))
         count = int(np.exp(random.uniform(0, np.log(longest))) if random.random() < 0.7 else longest - root)
         parts, counts = drawn_parts(random, comm.size, count, dtype), drawn_counts(random, comm.size, count)
