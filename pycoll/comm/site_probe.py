@@ -10,11 +10,11 @@ from typing import Any
 import numpy as np
 
 from ..bootstrap.roster import Roster, found_site
-from ..bootstrap.site_search import FAST_ENOUGH, find_sites
-from ..bootstrap.tournament import Pair
 from ..environment.sites import setting_for
 from ..errors import Error
 from ..logger import counted, log
+from .site_search import FAST_ENOUGH, find_sites
+from .tournament import Pair
 
 _SIZES = [16 << 10 << doublings for doublings in range(7)]  # bytes
 _PAST_BURST = 256 << 10  # Shorter messages may pass a rate limiter at the speed of the wire.

@@ -110,7 +110,8 @@ class GradientMean:
         for key, x in gradients.items():
             is_alone = x.nbytes >= _LONG and not (codec and codec.is_sparse and key in lossy)  # It selects from all.
             lists.setdefault(key if is_alone else (x.dtype.name, key in lossy), []).append(key)
-        works, packed = [], {}
+        works = []
+        packed: Arrays = {}
         for keys in lists.values():
             if not (self.how and keys[0] in lossy):
                 both = [[each[key].ravel() for key in keys] for each in (gradients, means)]

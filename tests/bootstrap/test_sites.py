@@ -9,10 +9,10 @@ from support.launch import run_forked
 
 from pycoll import InvalidArgument, TransportError
 from pycoll.bootstrap.group import _sites_of
-from pycoll.bootstrap.site_search import find_sites
 from pycoll.cli.run.hosts import commands
 from pycoll.cli.run.variables import sites_of
 from pycoll.comm import site_probe
+from pycoll.comm.site_search import find_sites
 from pycoll.environment.hostlist import parse_hosts, place
 from pycoll.environment.sites import listed_sites, own_site, setting_for
 

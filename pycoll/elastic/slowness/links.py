@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ...bootstrap.tournament import Pair as Pair
-from ...bootstrap.tournament import tournament
 from ...comm import Communicator
+from ...comm.tournament import Pair as Pair
+from ...comm.tournament import tournament
 
 PINGS = 10  # in a batch, of which the median counts
 TRANSFERS = 3  # of a length, at least
