@@ -122,6 +122,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
                 check_no_momentum(optimizer)
         self._codec = GradientCodec(how, self._parameters, continues=self.goes_on)
         self._random = SharedRandom(optimizer)
+        self._generators: bytes | None = None
         super().__init__(comm, on_members)
         if how and not self._mode.auto:
             warn_if_idle(who, how, self._buckets.parameters())
@@ -190,18 +191,21 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
     @not_traced
     def _begin_step(self, closure: Callable[[], Any] | None) -> Callable[[], Any] | None:
         self._bypass.begin_step()
+        self._generators = None
         if self._mode.error_reset:
             self._merge_changes(self._mode.error_reset, has_closure=closure is not None)
         elif closure is None:
             self._average()
-            self._random.begin_step()
+            if self._comm.size > 1 and not self.own_options:  # Ranks with their own options are meant to differ.
+                self._generators = self._random.generators()
         else:
             return partial(self._evaluate, closure)
         return closure
 
     @not_traced
     def _end_step(self) -> None:
-        self._random.end_step()
+        if before := self._generators:
+            self._repeat(lambda: self._random.end_step(self._comm, self._parameters.trained, before))
         self._codec.store.forget()
         if self._mode.error_reset:
             self._mode.error_reset.end_step()
@@ -340,7 +344,6 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         self.broadcast(self._parameters.to_broadcast(), root)
         broadcast_state_dict(self._comm, self.optimizer, root)
         self._mode.broadcast(self._comm, self._parameters, self._codec, root)
-        self._random.broadcast(self._comm, root)
         if self._compression:
             broadcast_feedback(self._comm, self._codec.store, root)
         self._recovery.raise_pending_loss()
@@ -365,7 +368,6 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
             self._mode.restart()
         self._move(comm)
         self._move_buckets()
-        self._random.broadcast(self._comm, 0)
 
     def residuals(self) -> list[torch.Tensor]:
         """This rank's error feedback residuals and their momentum, or those of error reset (not copies)."""

@@ -1,55 +1,79 @@
-"""Makes an optimizer that draws random numbers take the same step on all ranks."""
+"""Keeps replicas equal under an optimizer that draws random numbers.
+
+The global generators are only read, because other threads draw from them too. If a step may have drawn, the ranks
+compare their results, and take rank 0's if they differ.
+"""
 
 from __future__ import annotations
 
+import pickle
 import random
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 import torch
+from torch.utils._pytree import tree_flatten
 
+from .._core import block_digest
 from ..comm import Communicator
+from ..device_arrays import lacks_storage
+from ..logger import log
+from ..messages.agreement import all_equal, extremes_of
+from .buckets import Named
 
 
 class SharedRandom:
-    """Seeds the global generators of torch, NumPy and Python alike on all ranks for a step, and then restores them.
-
-    torch's own optimizers draw nothing, so they do not pay for it.
-    """
+    """torch's own optimizers draw nothing, so they do not pay for it."""
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizer = optimizer
         self._is_needed = not type(optimizer).step.__module__.startswith("torch.optim.")
-        self._seed: int | None = None
-        self._states: list[tuple[torch.Generator, torch.Tensor]] = []
-        self._other_states: tuple[Any, Any] = None, None
+        self._has_diverged = False
 
-    def broadcast(self, comm: Communicator, root: int) -> None:
-        """Takes a seed from rank `root`. Collective."""
-        if self._is_needed and comm.size > 1:
-            seed = np.array([(self._seed or torch.initial_seed()) % 2**62])
-            self._seed = int(comm.broadcast(seed, root)[0])
-
-    def begin_step(self) -> None:
-        """Precedes the wrapped optimizer's step."""
-        if self._seed is None:
-            return
-        self.end_step()  # The last step may have raised.
-        self._seed += 1
+    def generators(self) -> bytes | None:
+        """The states of the generators that the optimizer may draw from, or None if it is known not to."""
+        if not self._is_needed:
+            return None
         devices = {p.device.index for group in self._optimizer.param_groups for p in group["params"][:1] if p.is_cuda}
-        generators = [each for i, each in enumerate(torch.cuda.default_generators) if i in devices]
-        self._states = [(each, each.get_state()) for each in (torch.default_generator, *generators)]
-        self._other_states = random.getstate(), np.random.get_state()
-        for generator, _ in self._states:
-            generator.manual_seed(self._seed)
-        random.seed(self._seed)
-        np.random.seed(self._seed % 2**32)
+        cuda = [each for i, each in enumerate(torch.cuda.default_generators) if i in devices]
+        states = [each.get_state().numpy().tobytes() for each in (torch.default_generator, *cuda)]
+        return pickle.dumps((states, np.random.get_state(legacy=False), random.getstate()))
 
-    def end_step(self) -> None:
-        """Gives the script its own random numbers back."""
-        if self._states:
-            random.setstate(self._other_states[0])
-            np.random.set_state(self._other_states[1])
-        for generator, state in self._states:
-            generator.set_state(state)
-        self._states = []
+    def end_step(self, comm: Communicator, trained: Sequence[Named], before: bytes) -> None:
+        """Collective. before: what generators() returned before the step."""
+        # An optimizer may use what it has drawn in later steps too, so after a divergence every step is compared.
+        may_differ = self._has_diverged or before != self.generators()
+        work = comm.allreduce(on_all := np.array([may_differ], np.int32), "min", wait=False)
+        if not may_differ:
+            return  # An optimizer draws on all ranks or on none, so this rank knows the answer.
+        work.wait()
+        if not on_all[0]:
+            return
+        state = self._optimizer.state
+        leaves, _ = tree_flatten([(parameter, state.get(parameter, {})) for _, parameter in trained])
+        if all_equal(comm.allreduce(extremes_of([_digest(leaf) for leaf in leaves]), "max")):
+            return
+        # A copy arrives whole or not at all. load_state_dict() would cast the state to the parameter's type.
+        for _, parameter in trained:
+            with torch.cuda.device_of(parameter):
+                weights, its_state = comm.broadcast_object((parameter.detach().clone(), state.get(parameter)), 0)
+            if comm.rank != 0:
+                parameter.detach().copy_(weights)
+                state.update({} if its_state is None else {parameter: its_state})
+        if comm.rank == 0 and not self._has_diverged:
+            log.warning(
+                "DistributedOptimizer: the replicas differ after a step that drew random numbers, so rank 0 broadcasts "
+                "its weights and optimizer state after each such step (see docs/optimizers.md#random-numbers)"
+            )
+        self._has_diverged = True
+
+
+def _digest(leaf: Any) -> object:
+    """Unlike the sum of the replica check, it notices permutations, and roundings that cancel."""
+    if not isinstance(leaf, torch.Tensor) or lacks_storage(leaf):
+        return leaf if isinstance(leaf, (int, float)) else None
+    data = leaf.detach().contiguous().view(-1).view(torch.uint8)
+    if data.is_cuda:
+        return torch.stack([part.cumsum(0).sum() for part in data.split(1 << 24)]).tolist()
+    return block_digest(data.numpy())
