@@ -22,6 +22,7 @@ _OPTIONS = "exact_names", "suspend_if_unreadable"
 _PARTY = "party:"
 _TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"|[][{}]|[^][{}\s,:]+')  # of valid JSON, without its commas and colons
 _LIST_OR_PATTERN = re.compile(r'[][,;:*?|"<>=]')
+_SEPARATOR = re.compile("[,;|]")
 _WORD = re.compile(r"[\w.@-]+")
 
 
@@ -30,7 +31,8 @@ class Policy:
     """For each action, roles and "party:NAME". Those under `deny` may do nothing, whatever the others say.
 
     exact_names: whether `deny` matches only whole names in their case; see _means(). as_typed: the actions and entries
-    that were decoded or trimmed for the other fields, and that also match as they are.
+    that were decoded or trimmed for the other fields, and that also match as they are. lists: the denied names that
+    may be lists of parties.
     """
 
     join: tuple[str, ...] = ("member", "admin")
@@ -42,6 +44,7 @@ class Policy:
     exact_names: bool | None = None
     suspend_if_unreadable: bool = True
     as_typed: frozenset[tuple[str, str]] = frozenset()
+    lists: frozenset[str] = frozenset()
     _denied: dict[str, bool] = field(default_factory=dict, init=False, repr=False, compare=False)  # by party
 
     def allows(self, who: Identity, action: str) -> bool:
@@ -70,6 +73,9 @@ class Policy:
         By default a word with capitals must match in its case: "Old Clinic" reads as a name, not as a list of two.
         """
         name = entry.removeprefix(_PARTY)
+        parts = _SEPARATOR.split(name) if name in self.lists else ()
+        if any(_folded(party) == _folded(_trimmed(part).removeprefix(_PARTY).strip(" \"'[]")) for part in parts):
+            return True
         if self.exact_names is None:
             return _folded(name) == _folded(party) or not {party, _folded(party)}.isdisjoint(_WORD.findall(name))
         return name == party if self.exact_names else _resembles(entry, party)
@@ -110,6 +116,7 @@ class Policy:
         for doubt, _ in doubts:
             log.warning("%s: %s %s", operation, path, doubt)
         actions: dict[str, Any] = {action: tuple(given[action]) for action in _ACTIONS if action in given}
+        actions["deny"] = tuple(_denied_in(json.loads(text, object_pairs_hook=tuple)))
         options = {name: given[name] for name in _OPTIONS if name in given}
         if options.get("exact_names"):
             return Policy(**actions, **options)
@@ -119,7 +126,17 @@ class Policy:
             action: tuple(_meant(action, name) for name in names) for action, names in actions.items()
         }
         as_typed = {(action, name) for action, names in actions.items() for name in names if name not in meant[action]}
-        return Policy(**meant, **options, as_typed=frozenset(as_typed))
+        lists = {_meant("deny", name).removeprefix(_PARTY) for name in actions["deny"] if _SEPARATOR.search(name)}
+        return Policy(**meant, **options, as_typed=frozenset(as_typed), lists=frozenset(lists))
+
+
+def _denied_in(value: Any, is_under_deny: bool = False) -> Iterator[str]:
+    """The entries under every "deny", also in values that a repeated key hides. Objects are tuples of pairs."""
+    if isinstance(value, (tuple, list)):
+        for key, each in value if isinstance(value, tuple) else enumerate(value):
+            yield from _denied_in(each, is_under_deny or key == "deny")
+    elif isinstance(value, str) and is_under_deny:
+        yield value if value in ROLES else _PARTY + value.removeprefix(_PARTY)
 
 
 def _doubts_in(text: str, *, is_exact: bool) -> Iterator[tuple[str, bool]]:
@@ -134,7 +151,7 @@ def _doubts_in(text: str, *, is_exact: bool) -> Iterator[tuple[str, bool]]:
         if (name := json.loads(key[0])) not in (*_ACTIONS, *_OPTIONS):
             raise ValueError(has(key, f"one of {', '.join((*_ACTIONS, *_OPTIONS))}"))
         if name in members:
-            yield has(key, "each key once; this one is repeated, and only the last counts"), True
+            yield has(key, 'each key once; this one is repeated, and only the last counts, except for "deny"'), True
         members[name] = value
     for name, (first, *rest) in members.items():
         if name in _OPTIONS and first[0] not in ("true", "false"):
@@ -149,9 +166,9 @@ def _doubts_in(text: str, *, is_exact: bool) -> Iterator[tuple[str, bool]]:
             if party != _trimmed(party):
                 yield has(token, "a name without surrounding spaces or invisible characters"), True
             elif len(unquote(party)) > 64:
-                yield has(token, "a name of at most 64 characters; this one matches nobody"), True
+                yield has(token, "a name of at most 64 characters"), True
             elif (sign := _LIST_OR_PATTERN.search(party)) and not is_exact:
-                hint = f"it counts as one name, and if that is meant, write {sign[0]!r} as {quote(sign[0])}"
+                hint = f"if it is one name, write {sign[0]!r} as {quote(sign[0])}"
                 yield has(token, f"one whole name in each entry; {hint}"), name == "deny"
 
 

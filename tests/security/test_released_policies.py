@@ -4,10 +4,11 @@ import json
 
 import pytest
 from support.secure_jobs import parties
+from support.waiting import until
 
 from pycoll.security.certificates import Identity
 from pycoll.security.policy import Policy
-from pycoll.security.rank_guard import Sources, guard_of_caller
+from pycoll.security.rank_guard import Sources, guard_of_caller, guard_of_rank
 
 NAMES = ["a", "b", "A", "a b", "a,b", " a", "*", "clinic", "Clinic", "Old Clinic", "Acme", "Acme, Inc.", "a%2Cb"]
 
@@ -24,9 +25,11 @@ def denied(policy):
 @pytest.mark.parametrize(
     ("deny", "wanted", "warning"),
     [
-        (["Acme, Inc."], {"Acme, Inc."}, "line 1, wanted one whole name"),
-        (["a,b"], {"a,b"}, "counts as one name"),
-        (["*"], {"*"}, "counts as one name"),
+        (["Acme, Inc."], {"Acme, Inc.", "Acme"}, "line 1, wanted one whole name"),
+        (["a,b"], {"a,b", "a", "A", "b"}, "denies party 'b'"),
+        (["x, party:b; Old Clinic,"], {"b", "Old Clinic"}, "wanted one whole name"),
+        (["x," * 40 + "b"], {"b"}, "at most 64"),
+        (["*"], {"*"}, "wanted one whole name"),
         (["*", "A", "a b"], {"*", "A", "a b"}, "'party:A' in the policy does not deny party 'a'"),
         ([" a"], {" a", "a"}, "surrounding spaces"),
         (["b\u200b"], {"b"}, "invisible"),
@@ -48,9 +51,37 @@ def test_words_match_in_any_case_on_request(tmp_path):
     assert denied(policy) == {"Old Clinic", "Clinic", "clinic"}
 
 
-def test_the_last_of_repeated_keys_counts(tmp_path, caplog):
+@pytest.mark.parametrize(
+    "hidden",
+    [
+        '"deny": ["party:b"], "exact_names": true',
+        '"deny": ["party:x,b"]',
+        '"deny": "party:b"',
+        '"deny": [["b"], null]',
+        '"join": [{"deny": ["party:b"], "deny": []}, "party:a"], "join": ["member"]',
+    ],
+)
+def test_no_repeated_key_hides_a_denial(tmp_path, hidden):
+    assert denied(read(tmp_path, f'{{{hidden}, "deny": []}}')) == {"b"}
+
+
+def test_a_reloaded_policy_denies_the_parties_of_a_list(tmp_path):
+    parties(tmp_path, server="member", a="client", b="client", c="client")
+    guard = guard_of_rank(Sources(folder=tmp_path / "server"))
+    read(tmp_path / "server", '{"deny": ["party:a,b"], "deny": []}')
+    until(lambda: guard.policy.deny)
+    callers = [guard_of_caller("test", Sources(folder=tmp_path / name)).identity for name in "abc"]
+    assert [who.party for who in callers if guard.denial(who, ["train"])] == ["a", "b"]
+    assert not guard.policy.denied_beyond("abc")
+
+
+def test_only_the_last_of_repeated_grants_counts(tmp_path):
+    assert set(NAMES) - denied(read(tmp_path, '{"join": ["party:a"], "join": ["party:b"]}')) == {"b"}
+
+
+def test_a_repeated_key_warns(tmp_path, caplog):
     policy = read(tmp_path, '{"deny": {"x": [1]}, "deny": ["party:b"],\n"d\\u0065ny": ["party:A"]}')
-    assert denied(policy) == {"A"} and "line 2, wanted each key once" in caplog.text
+    assert denied(policy) == {"A", "b"} and "line 2, wanted each key once" in caplog.text
 
 
 def test_a_grant_is_not_widened(tmp_path):
