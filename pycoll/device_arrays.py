@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import functools
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from .errors import InvalidArgument
@@ -36,6 +38,20 @@ def raise_version(x: Any) -> None:
     torch = torch_of(x)
     if torch and not x.is_inference() and hasattr(torch.autograd.graph, "increment_version"):  # Since torch 2.1.
         torch.autograd.graph.increment_version(x)
+
+
+@contextmanager
+def versioned(x: Any, memory: Any = None) -> Iterator[None]:
+    """Gives a parameter a new version if its memory changes inside, so autograd refuses a graph of its former values.
+
+    Other tensors keep theirs, because scripts send running statistics between the forward and the backward pass.
+    """
+    torch, data = torch_of(x), x if memory is None else memory
+    is_watched = torch and (x.requires_grad or isinstance(x, torch.nn.Parameter)) and not lacks_storage(data)
+    before = data.detach().clone() if is_watched else None
+    yield
+    if is_watched and not torch.equal(before, data):
+        raise_version(x)
 
 
 def is_sharded(x: Any) -> bool:

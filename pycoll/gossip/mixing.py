@@ -13,7 +13,7 @@ from ..codec import Codec, decode, encode, most_bytes
 from ..codec.parse import named
 from ..comm import Communicator, init
 from ..deprecated import comm_was_first
-from ..device_arrays import raise_version
+from ..device_arrays import versioned
 from ..errors import InvalidArgument, error_context
 from ..messages.agreement import agreement
 from ..messages.state_dicts import VERSION, Entries, stored
@@ -123,8 +123,8 @@ class Gossip:
         self._receive()
         if self._correction is None:
             raise self._invalid("finish() without a start(); call start() first")
-        values += self._correction
-        raise_version(x)
+        with versioned(x):
+            values += self._correction
         self._correction = None
         return x
 
@@ -145,11 +145,11 @@ class Gossip:
         values = self._values(x)
         if self._sent is not None:
             self.finish(x)
-        raise_version(x)
-        if self.push_sum:
-            values *= self.weight
-            self.weight = 1.0
-        self._comm.allreduce(values, op="avg")  # weights sum to the number of ranks
+        with versioned(x):
+            if self.push_sum:
+                values *= self.weight
+                self.weight = 1.0
+            self._comm.allreduce(values, op="avg")  # weights sum to the number of ranks
         return x
 
     @property

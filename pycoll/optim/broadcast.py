@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from ..comm import Communicator, ContinuingCommunicator
-from ..device_arrays import lacks_storage, raise_version
+from ..device_arrays import versioned
 
 _first_bytes: weakref.WeakKeyDictionary[Communicator, dict[str, int]] = weakref.WeakKeyDictionary()
 
@@ -20,23 +20,13 @@ def broadcast_tensors(
     root: int,
     memory_of: Callable[[torch.Tensor], torch.Tensor] = lambda tensor: tensor.detach(),
 ) -> None:
-    """Overwrites tensors, on the CPU or a CUDA device, with rank `root`'s. Collective.
-
-    A parameter that changes gets a new version, so autograd refuses a graph of its former values. A buffer does not,
-    as in dist.broadcast, because scripts send running statistics between the forward and the backward pass.
-    """
+    """Overwrites tensors, on the CPU or a CUDA device, with rank `root`'s. Collective."""
     for tensor in tensors:
         data = memory_of(tensor)
-        is_watched = isinstance(tensor, torch.nn.Parameter) and comm.rank != root and not lacks_storage(data)
-        before = data.clone() if is_watched else None
-        if data.is_contiguous():
-            comm.broadcast(data, root)
-        else:
-            staged = data.contiguous()
-            comm.broadcast(staged, root)
-            data.copy_(staged)
-        if before is not None and not torch.equal(before, data):
-            raise_version(tensor)
+        with versioned(None if comm.rank == root else tensor, data):
+            comm.broadcast(staged := data.contiguous(), root)
+            if staged is not data:
+                data.copy_(staged)
 
 
 def on_host(state: Any) -> Any:

@@ -47,8 +47,13 @@ class Dispatching(Messages, operators.Dispatchable):
                 work._comm = self._comm
             # Gloo makes these two copies in wait(), which no mode encloses.
             if counts_writes or form.operator in ("_reduce_scatter_base_", "reduce_scatter_tensor_coalesced_"):
-                modes.increment_versions(form.versioned(values))
+                self._increment_versions(form.versioned(values))
         return work
+
+    def _increment_versions(self, tensors: Any) -> None:
+        """Only in Gloo's place, since other programs may make such calls between a forward and its backward pass."""
+        if self._backend_name == "gloo":
+            modes.increment_versions(tensors)
 
     def _kernel_of(self, name: str, arguments: list[Any]) -> Callable[..., Any]:
         return getattr(super(), name)

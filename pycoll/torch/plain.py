@@ -17,7 +17,7 @@ from ..comm.point_to_point import ANY_SOURCE
 from ..errors import InvalidArgument
 from ..torch_internals.dynamo import not_traced, on_methods
 from ..torch_internals.frames import torch_caller
-from ..torch_internals.modes import OBSERVERS, graphs_await_tensors, has_mode, increment_versions
+from ..torch_internals.modes import OBSERVERS, graphs_await_tensors, has_mode
 from .calls import Tensors
 from .dispatch import Dispatching
 from .profile import watched
@@ -96,7 +96,7 @@ class PlainCalls(Dispatching):
             work = self._plain("allreduce", opts, x, x, tensors, op)
             if work or (_is_ready_in_place(x) and (work := self._general("allreduce", opts, x, x, op=op))):
                 if op == "avg" and x.is_cpu:
-                    increment_versions(tensors)
+                    self._increment_versions(tensors)
                 return work
         return super().allreduce(tensors, opts, *rest, **named)
 
@@ -106,7 +106,7 @@ class PlainCalls(Dispatching):
             x, root = tensors[0], opts.rootRank
             if work := self._plain("reduce", opts, x, x if self._comm.rank == root else None, tensors, op, root):
                 if op == "avg":
-                    increment_versions(tensors)
+                    self._increment_versions(tensors)
                 return work
         return super().reduce(tensors, opts, *rest, **named)
 
@@ -115,7 +115,7 @@ class PlainCalls(Dispatching):
         work = self._plain("reduce_scatter", opts, input, output, [output], op) if op else None
         if not work:
             return super().reduce_scatter_single(output, input, opts, **named)
-        increment_versions((output,))
+        self._increment_versions((output,))
         return work
 
     def broadcast(self, tensors: Any = None, opts: Any = None, *rest: Any, **named: Any) -> Work:
@@ -128,7 +128,7 @@ class PlainCalls(Dispatching):
         work = self._plain("allgather", opts, input, output, [output]) if known else None
         if not work:
             return super().all_gather_single(output, input, opts, **named)
-        increment_versions((output,))
+        self._increment_versions((output,))
         if self._backend_name == "gloo" and work is not DROPPED:
             work._result = self._gathered(output)
         return work
@@ -142,7 +142,7 @@ class PlainCalls(Dispatching):
         work = self._plain("reduce_scatter", opts, inputs[0], outputs[0], outputs, op) if op else None
         if not work:
             return super().reduce_scatter_single_coalesced(outputs, inputs, opts)
-        increment_versions(outputs)
+        self._increment_versions(outputs)
         return work
 
     def all_gather_single_coalesced(self, outputs: Any = None, inputs: Any = None, opts: Any = None) -> Work:
@@ -150,7 +150,7 @@ class PlainCalls(Dispatching):
         work = self._plain("allgather", opts, inputs[0], outputs[0], outputs) if single else None
         if not work:
             return super().all_gather_single_coalesced(outputs, inputs, opts)
-        increment_versions(outputs)
+        self._increment_versions(outputs)
         return work
 
     def all_to_all_single(

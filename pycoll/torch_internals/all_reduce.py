@@ -16,7 +16,7 @@ from torch.distributed import distributed_c10d as c10d
 from .._core import allreduce_plain, call_plain
 from . import warn_unsupported
 from .dynamo import not_compiled
-from .modes import OBSERVERS, increment_versions
+from .modes import OBSERVERS
 
 _SUM = c10d.ReduceOp.SUM
 _patched = False
@@ -69,13 +69,13 @@ def add_fast_path(kind: Any, method: Callable[..., Any], operations: Mapping[Any
                 if not async_op:
                     if allreduce_plain(own._comm, tensor, name, obstacles):
                         if name == "avg":  # Gloo's division does so.
-                            increment_versions((tensor,))
+                            own._increment_versions((tensor,))
                         return None
                 elif _is_real(tensor) and (
                     begun := call_plain(own._comm, "allreduce", tensor, tensor, name, 0, 0, False, obstacles)
                 ):
                     if name == "avg":
-                        increment_versions((tensor,))
+                        own._increment_versions((tensor,))
                     return own._started(begun, [tensor])
         return original(tensor, op, group, async_op)
 

@@ -20,8 +20,9 @@ BLOCK_BYTES = 256 << 10  # Two versions fit in the L2 cache, so a digest after c
 class Block:
     """A slice of a tensor. It has several views if other ranks tie tensors that are separate on this one."""
 
-    def __init__(self, name: str, views: Sequence[Any], *, may_overlap: bool, is_shared: bool) -> None:
-        self.name, self._views = name, views
+    def __init__(self, tensors: Sequence[Tensor], views: Sequence[Any], *, may_overlap: bool, is_shared: bool) -> None:
+        self.tensors, self._views = tensors, views
+        self.name = " and ".join(f"'{tensor.name}'" for tensor in tensors)
         self.may_overlap = may_overlap  # Writing another block may change this one.
         self.is_shared = is_shared  # Another receiver may be writing the same update into it.
         self.nbytes: int = views[0].nbytes
@@ -63,9 +64,9 @@ def blocks_of(tensors: Sequence[Tensor], groups: Sequence[Sequence[int]], ties: 
     """The blocks of each group of tied tensors. ties: those of this rank."""
     blocks, overlaps, shared = [], overlapping(tensors, ties), in_shared_memory(tensors)
     for group in groups:
-        name = " and ".join(f"'{tensors[i].name}'" for i in group)
+        tied = [tensors[i] for i in group]
         separate = [tensors[i].bits for i in group if i not in ties]
-        make = partial(Block, name, may_overlap=not overlaps.isdisjoint(group), is_shared=not shared.isdisjoint(group))
+        make = partial(Block, tied, may_overlap=not overlaps.isdisjoint(group), is_shared=not shared.isdisjoint(group))
         blocks += [make(views) for views in zip(*map(_cut, separate), strict=True)]
     return blocks
 

@@ -10,7 +10,6 @@ from ..arguments import check_whole
 from ..comm import Communicator, ContinuingCommunicator
 from ..comm.continuing import recovery_of
 from ..comm.world import torchs_world
-from ..device_arrays import raise_version
 from ..errors import Error, InvalidArgument, MismatchError, PartitionLost, PeerFailed, Timeout, TransportError
 from ..logger import log
 from ..membership.lineage import lineage_of
@@ -20,7 +19,7 @@ from .aliases import tied_groups, ties_of
 from .blocks import Block, blocks_of
 from .receiver import Receiver
 from .sender import Sender
-from .tensors import Tensor, tensors_of
+from .tensors import tensors_of
 from .transfer import Transfer
 
 _NAME = "broadcast_weights"
@@ -79,7 +78,6 @@ class _Call:
 
     def __init__(self, weights: Any, root: int, key: str | None) -> None:
         self._weights, self._root, self._key = weights, root, key
-        self._tensors: list[Tensor] = []
         self.state = "old"
 
     def run_among_survivors(self, comm: ContinuingCommunicator) -> int:
@@ -126,8 +124,7 @@ class _Call:
                 self.state = before
         finally:
             if self.state != "old":
-                for tensor in self._tensors:
-                    raise_version(tensor.given)
+                receiver.raise_versions()
 
     def _agree(self, comm: Communicator) -> tuple[object, list[Block]]:
         """Returns the key of the root's copy, and blocks that have the same sizes on all ranks."""
@@ -138,7 +135,7 @@ class _Call:
             if not isinstance(self._key, str | None):
                 raise InvalidArgument(f"{_NAME}: key is {self._key!r}, wanted a string or None")
             facts["key"] = repr(self._key)
-            tensors = self._tensors = tensors_of(self._weights, writable=comm.rank != self._root)
+            tensors = tensors_of(self._weights, writable=comm.rank != self._root)
             layout = tuple((f"'{tensor.name}'", tensor.description) for tensor in tensors)
             facts.update(layout)
         ties = ties_of(tensors)

@@ -7,6 +7,7 @@ from functools import partial
 
 import numpy as np
 
+from ..device_arrays import raise_version
 from .blocks import Block
 from .sender import Delta
 
@@ -49,6 +50,14 @@ class Receiver:
 
     def is_complete(self) -> bool:
         return len(self._wanted) == len(self._blocks) and not any(self.missing())
+
+    def raise_versions(self) -> None:
+        """Makes autograd refuse the graphs of tensors that the update has changed."""
+        for block, old, new in zip(self._blocks, self._old, self._wanted, strict=False):
+            for tensor in block.tensors if set(old) != {new} else ():
+                # BatchNorm saves its statistics even if its gradient ignores them, and updates them without a version.
+                if not tensor.name.endswith(("running_mean", "running_var")):
+                    raise_version(tensor.given)
 
     def roll_back(self) -> bool:
         """Returns whether the old weights are restored."""

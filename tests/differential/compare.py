@@ -53,6 +53,8 @@ def _listed(step: Step, rank: int, label: str, theirs, own) -> Difference | None
     # The dispatcher hands Gloo a copy of a conjugated or negated view, so Gloo never writes or returns the view.
     if "lazy" in step.traits and re.search(r"^v|\.(version|result|future)$", label) and not isinstance(own, Raised):
         return Difference.LAYOUT
+    if label.endswith(".version") and own is False and "pycoll" in step.traits:
+        return Difference.VERSIONS
     unanswered = own is False or isinstance(own, Raised)
     if unanswered and label.endswith((".source", ".result", ".completed")) and step.parts[rank].calls_operator:
         return Difference.OPERATOR

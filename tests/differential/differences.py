@@ -11,6 +11,7 @@ class Difference(Enum):
     WORK = "questions that Gloo's `Work` cannot answer", "pycoll's has a result and a future for every call"
     RETYPED = "the same bytes under another dtype", "it is likely a mistake, so only the switch lets it pass"
     WHOLE = "the result of `all_gather_single`", "it stays the whole output; only the switch returns Gloo's chunks"
+    VERSIONS = "version counters", "they fail harmless backward passes, so only the switch increments them"
     NESTED = "futures that are lists of lists", "pycoll's are always one list of the outputs"
     OPERATOR = "the `Work` of `torch.ops.c10d`", "torch passes on only wait() and get_future() to Python"
     MONITORED = "`monitored_barrier` under a mode", "it uses the core's messages, unseen by modes and the profiler"

@@ -1,6 +1,7 @@
-"""Calls increment the version counters that Gloo's do, and no others, which would make backward passes raise."""
+"""In Gloo's place, calls increment the version counters that Gloo's do. Under its own name, pycoll increments none."""
 
 import contextlib
+import os
 
 import pytest
 
@@ -8,6 +9,8 @@ torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
 from support.torch_ranks import run  # noqa: E402
 from torch.utils._python_dispatch import TorchDispatchMode  # noqa: E402
+
+import _pycoll_torch  # noqa: E402
 
 
 class Passing(TorchDispatchMode):
@@ -51,9 +54,17 @@ def calls(group):
 options = dist.ReduceScatterOptions()
 
 
-@pytest.mark.parametrize("backend", ["pycoll", "gloo"])
-def test_versions_change_as_over_gloo(backend):
+@pytest.mark.parametrize("backend", ["pycoll", "gloo", "switch"])
+def test_versions_change_only_under_the_name_of_gloo(backend):
     def body(group):
+        if backend == "switch":
+            os.environ["PYCOLL_REPLACE_GLOO"] = "1"
+            _pycoll_torch.register()
+            store, rank = dist.PrefixStore("switch", dist.distributed_c10d._get_default_store()), group.rank()
+            dist.destroy_process_group()
+            dist.init_process_group("gloo", store=store, rank=rank, world_size=2)
+            group = dist.group.WORLD
+        assert hasattr(group, "communicator") == (backend != "gloo")
         wrong = []
         for mode in (contextlib.nullcontext, torch.no_grad, torch.inference_mode, Passing):
             for number, (names, call) in enumerate(calls(group)):
@@ -62,9 +73,10 @@ def test_versions_change_as_over_gloo(backend):
                 with mode():
                     call(**tensors)
                 changed = " ".join(name for name, tensor in tensors.items() if tensor._version)
+                # A mode hides all but reduce_scatter_tensor's copy.
                 is_hidden = mode is Passing and (names, "whole" in call.__code__.co_varnames) != ("a", True)
-                if changed != ("" if is_hidden else names):  # A mode hides all but reduce_scatter_tensor's copy.
+                if changed != ("" if is_hidden or backend == "pycoll" else names):
                     wrong.append((mode.__name__, number, changed))
         assert not wrong, wrong
 
-    run(2, body, backend=backend)
+    run(2, body, backend=backend.replace("switch", "pycoll"))

@@ -182,6 +182,25 @@ def test_autograd_refuses_a_graph_of_overwritten_weights(name):
     assert loopback.run(2, body, 20)[1] != 2
 
 
+@pytest.mark.parametrize("name", [*WRITES, "statistics"])
+def test_a_graph_stays_valid_if_its_values_do(name):
+    """The ranks have other biases and running statistics, on which the gradient does not depend."""
+
+    def body(comm):
+        layer = torch.nn.BatchNorm1d(2)
+        torch.nn.init.constant_(layer.bias, comm.rank)
+        x = torch.tensor([[1.0, 2], [4, comm.rank], [0, 7]], requires_grad=True)
+        loss = layer(x)[0].sum()
+        [wanted] = torch.autograd.grad(loss, x, retain_graph=True)
+        if name == "statistics":
+            pycoll.gossip.Gossip(pycoll.gossip.Ring(), comm=comm).average(layer.running_mean)
+        else:
+            WRITES[name](comm, layer)
+        assert torch.equal(torch.autograd.grad(loss, x)[0], wanted)
+
+    loopback.run(4, body, 20)
+
+
 def test_inference_tensors_have_no_version():
     with torch.inference_mode():
         tensors = [torch.zeros(1), torch.ones(1)]
