@@ -30,17 +30,28 @@ unexport PYTHONDONTWRITEBYTECODE
 PYTEST = $(1)/bin/pytest tests -n 3 --dist loadfile --no-loadscope-reorder --durations=30
 OPENMPI := .venv/.stamps
 MPICH := .venv-mpich/.stamps
+MAKEFLAGS += --no-print-directory
+# pip keeps one processor busy at most, so it runs beside the compiler: $(call side_by_side,STAMPS OF PIP,OTHER TARGETS).
+# A pipe keeps both within reach of Ctrl-C.
+side_by_side = $(MAKE) -s $(1) >&2 | $(MAKE) -s $(2)
 
-.PHONY: help demo check test slow-test campaigns cpp-test arm-test stand-in cupy device-differential mutations py-test mpich-test mpi-test tcp-test faults simulate model-check simgrid wheel-test wheels site torch-suite released-test differential apps-test ignite-suite optimizers-test keras-test bench bench-apps bench-peers bench-codec bench-accuracy bench-language bench-training bench-hosts bench-federated bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
+.PHONY: help demo demo-build check test test-build slow-test campaigns cpp-test arm-test stand-in cupy device-differential mutations py-test mpich-test mpi-test tcp-test faults simulate model-check simgrid wheel-test wheels site torch-suite released-test differential apps-test ignite-suite optimizers-test keras-test bench bench-apps bench-peers bench-codec bench-accuracy bench-language bench-training bench-hosts bench-federated bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-demo: $(OPENMPI)/build $(OPENMPI)/demo ## time pycoll beside Gloo; train on real digits over 2 ranks, compare with one process, then codecs; out/*.png
+demo: demo-build ## time pycoll beside Gloo; train on real digits over 2 ranks, compare with one process, then codecs; out/*.png
 	@GLOO_SOCKET_IFNAME=lo .venv/bin/pycoll run -q --bind none -n 2 examples/compare_gloo.py
 	@echo
 	@.venv/bin/pycoll run -q -n 2 examples/train_digits.py --brief --plot out/demo.png
 	@.venv/bin/pycoll run -q -n 2 examples/train_digits.py --brief --codec none,bf16,int8,int4,topk:0.01 --plot out/codecs.png
+
+# nvcc takes most of a build's time, and the demo runs no kernel. So it builds them only beside a GPU, on request, or
+# where another target has built them or is about to.
+WANTS_KERNELS := $(wildcard /dev/nvidiactl /dev/dxg $(OPENMPI)/build)$(filter-out AUTO,$(PYCOLL_CUDA))$(filter-out demo,$(MAKECMDGOALS))
+demo-build: $(OPENMPI)/setup
+	+@$(call side_by_side,$(OPENMPI)/demo $(MPICH)/setup,build/core)
+	@$(MAKE) -s $(OPENMPI)/$(if $(WANTS_KERNELS),build,build-without-cuda)
 
 # For every day. A commit is compared with the last one of BASE, or with itself where there is no such branch.
 BASE ?= main
@@ -58,8 +69,12 @@ check: build/core $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test $(OPENMPI)/li
 	.venv/bin/python tools/check_python_layers.py
 	PYCOLL_TEST_QUICK=1 $(call PYTEST,.venv) -m quick $(PYTEST_ARGS)
 
-PY_TEST_NEEDS := $(addprefix $(OPENMPI)/,build demo test frameworks viewers proxy cupy) stand-in
-MPICH_TEST_NEEDS := $(MPICH)/build $(MPICH)/test
+TEST_PACKAGES := $(addprefix $(OPENMPI)/,demo test frameworks viewers proxy cupy) $(MPICH)/setup
+PY_TEST_NEEDS := $(TEST_PACKAGES) stand-in
+test-build: $(OPENMPI)/setup
+	+$(call side_by_side,$(TEST_PACKAGES) $(MORE_PACKAGES),cpp-test ONLY_BUILD=1)
+	$(MAKE) stand-in
+
 # What ranks do in shared memory does not depend on who started them, but for the starting itself; nor does Python.
 UNDER_MPICH := -k "bootstrap or not (shm or optim or advise or choices or instructions or memory or overlap or \
   federated or gossip or server or mapreduce or device or cuda or nccl)"
@@ -72,15 +87,16 @@ define python_tests
 endef
 MARKERS := not slow
 test slow-test: export PYCOLL_TEST_QUICK ?= 1
-test: cpp-test $(PY_TEST_NEEDS) $(MPICH_TEST_NEEDS) ## C++ and Python tests, with MPI under both Open MPI and MPICH
+test: test-build ## C++ and Python tests, with MPI under both Open MPI and MPICH
+	$(MAKE) cpp-test
 	$(call python_tests,$(MARKERS))
 
-slow-test: $(PY_TEST_NEEDS) $(MPICH_TEST_NEEDS) ## the other Python tests of CI: sweeps, tutorials, frameworks, whole trainings
+slow-test: $(PY_TEST_NEEDS) ## the other Python tests of CI: sweeps, tutorials, frameworks, whole trainings
 	$(call python_tests,slow and not campaign)
 
 campaigns: ## every test, with more seeds, ranks and sizes, and the long experiments
-	PYCOLL_TEST_QUICK=0 $(MAKE) --no-print-directory test MARKERS=
-	$(MAKE) --no-print-directory asan
+	PYCOLL_TEST_QUICK=0 $(MAKE) test MARKERS=
+	$(MAKE) asan
 
 # The HTTP proxy that federations are tested with. Where it cannot be had, those tests are skipped.
 $(OPENMPI)/proxy: | $(OPENMPI)/setup
@@ -110,25 +126,23 @@ mutations: $(OPENMPI)/build $(OPENMPI)/test stand-in ## what the tests of CUDA f
 py-test: $(PY_TEST_NEEDS)
 	$(call PYTEST,.venv) $(PYTEST_ARGS)
 
-mpich-test: $(MPICH_TEST_NEEDS) ## the tests that start ranks by MPI or send over it, under MPICH
+mpich-test: $(OPENMPI)/build $(OPENMPI)/test ## the tests that start ranks by MPI or send over it, under MPICH
 	$(call PYTEST,.venv-mpich) -m mpi $(UNDER_MPICH) $(PYTEST_ARGS)
 
-# pycoll's MPI modules are linked to no MPI, so these environments share the two builds. Their Python is conda-forge's,
+# pycoll's MPI modules are linked to no MPI, so these environments share the one build. Their Python is conda-forge's,
 # because MVAPICH needs a newer OpenSSL than the system's Python may have loaded.
 MPIS := $(patsubst requirements/mpis/%.txt,.venv-mpis/%/pycoll.stamp,$(wildcard requirements/mpis/*.txt))
 INTEL_MPI := impi-rt==2021.19.0
-SITE_PACKAGES = $$($(1)/bin/python -c 'import sysconfig; print(sysconfig.get_path("platlib"))')
-.venv-mpis/%/pycoll.stamp: requirements/mpis/%.txt | $(OPENMPI)/setup $(MPICH)/setup
+.venv-mpis/%/pycoll.stamp: requirements/mpis/%.txt | $(OPENMPI)/setup
 	@command -v micromamba >/dev/null || { echo "make mpi-test needs micromamba in PATH" >&2; exit 1; }
 	rm -rf $(@D)
 	micromamba create -qy -p "$(CURDIR)/$(@D)" --override-channels -c conda-forge -f $< \
 	  python=$$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_python_version())')
 	$(if $(filter intel,$*),$(call INSTALL,$(@D)) --no-deps --root-user-action ignore $(INTEL_MPI))
-	echo "import site; site.addsitedir('$(call SITE_PACKAGES,$(if $(filter openmpi%,$*),.venv,.venv-mpich))')" \
-	  >"$(call SITE_PACKAGES,$(@D))/pycoll.pth"
+	$(call layer_on_venv,$(@D))
 	touch $@
 
-mpi-test: $(MPIS) $(OPENMPI)/build $(OPENMPI)/test $(MPICH_TEST_NEEDS) ## Open MPI 4 and 5, MPICH 4 and 5, MVAPICH, Intel MPI, and beside PETSc; needs micromamba
+mpi-test: $(MPIS) $(OPENMPI)/build $(OPENMPI)/test ## Open MPI 4 and 5, MPICH 4 and 5, MVAPICH, Intel MPI, and beside PETSc; needs micromamba
 	.venv/bin/pytest tests/other_mpis.py $(PYTEST_ARGS)
 
 # Which transport is chosen is not asked there. SECURE=1 runs this, and `make faults`, with encryption.
@@ -152,7 +166,7 @@ define cpp_tests
 	$(if $(ONLY_BUILD),,cd build/$(1) && $(3) $(CTEST) --output-on-failure --no-tests=error $(4))
 endef
 
-# libpycoll is compiled once: the Python modules of both environments are linked to the one that the C++ tests test.
+# libpycoll is compiled once: the Python modules are linked to the one that the C++ tests test.
 build/core: $(OPENMPI)/setup $(filter csrc/% cmake/% CMakeLists.txt,$(SOURCES)) | build
 	$(call configure,cpp)
 	$(CMAKE) --build build/cpp -j $(JOBS) --target pycoll
@@ -185,9 +199,6 @@ else
 	@echo "arm-test is skipped: PATH has no $(subst $() , and no ,$(ARM_MISSING)) (Debian: apt-get install g++-aarch64-linux-gnu qemu-user)."
 endif
 
-# What is only to be right: compiles in half the time.
-unoptimized = -C cmake.define.CMAKE_INTERPROCEDURAL_OPTIMIZATION=OFF -C cmake.define.CMAKE_CXX_FLAGS_RELEASE=$(1)
-
 # ---- The rest
 torch-suite: $(OPENMPI)/build $(OPENMPI)/demo ## PyTorch's own distributed tests over pycoll, and over Gloo
 	mkdir -p out
@@ -206,7 +217,7 @@ differential: $(OPENMPI)/build $(OPENMPI)/test ## 30,000 random torch.distribute
 APPS ?=
 apps-test: $(OPENMPI)/build .venv-apps/.stamps/setup .venv-oldest-torch/.stamps/setup ## unchanged scripts of Trainer, DeepSpeed, Ray and others, over Gloo and with pycoll in its place
 	cd tests && ../.venv-apps/bin/python -m applications --oldest ../.venv-oldest-torch/bin/python $(APPS)
-	$(if $(APPS),,$(MAKE) --no-print-directory ignite-suite)
+	$(if $(APPS),,$(MAKE) ignite-suite)
 
 IGNITE ?=
 ignite-suite: $(addprefix $(OPENMPI)/,build demo test frameworks) build/applications/ignite/.stamp ## PyTorch-Ignite's own distributed tests, over Gloo and with pycoll in its place; part of apps-test
@@ -218,24 +229,8 @@ build/applications/ignite/.stamp: requirements/ignite.txt | $(OPENMPI)/setup
 	tar -xzf $(@D)/*.tar.gz -C $(@D) --strip-components=1
 	touch $@
 
-# An environment with this file finds .venv's packages behind its own, so pycoll is not compiled again.
-site_packages = $$($(1)/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
-layer_on_venv = echo "import site; site.addsitedir('$(call site_packages,.venv)')" >"$(call site_packages,$(1))/venv.pth"
-
-.venv-apps/.stamps/setup: requirements/applications.txt | $(OPENMPI)/frameworks
-	test -x .venv-apps/bin/python || .venv/bin/python -m venv --without-pip .venv-apps
-	$(call layer_on_venv,.venv-apps)
-	DS_ACCELERATOR=cpu $(call INSTALL,.venv-apps) -r $<
-	mkdir -p $(@D) && touch $@
-
 optimizers-test: $(OPENMPI)/build .venv-optimizers/.stamps/setup ## every optimizer of timm and pytorch-optimizer through every wrapper; 3 minutes
 	.venv/bin/pycoll run -q -n 2 .venv-optimizers/bin/python tests/other_optimizers.py
-
-.venv-optimizers/.stamps/setup: requirements/optimizers.txt | $(OPENMPI)/demo
-	test -x .venv-optimizers/bin/python || .venv/bin/python -m venv --without-pip .venv-optimizers
-	$(call layer_on_venv,.venv-optimizers)
-	$(call INSTALL,.venv-optimizers) --no-deps -r $<
-	mkdir -p $(@D) && touch $@
 
 # PYCOLL_TEST_QUICK=1 runs a part of the tests, and no benchmark.
 keras-test: $(OPENMPI)/build .venv-keras/.stamps/setup ## Keras on TensorFlow, JAX and torch, and JAX's own collectives: tests, then benchmarks, which need root
@@ -244,14 +239,6 @@ ifneq ($(PYCOLL_TEST_QUICK),1)
 	.venv-keras/bin/python bench/keras_steps.py --json out/keras-steps.json
 	.venv-keras/bin/python bench/jax_collectives.py --json out/jax-collectives.json
 endif
-
-# Keras 2 is the benchmark's peer. Its dependencies would bring the TensorFlow for GPUs.
-.venv-keras/.stamps/setup: requirements/keras.txt | $(addprefix $(OPENMPI)/,demo test frameworks)
-	test -x .venv-keras/bin/python || .venv/bin/python -m venv --without-pip .venv-keras
-	$(call layer_on_venv,.venv-keras)
-	$(call INSTALL,.venv-keras) -r $<
-	$(call INSTALL,.venv-keras) --no-deps tf-keras==2.22.0
-	mkdir -p $(@D) && touch $@
 
 # conda-forge has a build for CPUs, while PyPI's brings several GB of CUDA libraries.
 OLDEST_TORCH := 2.8.0
@@ -293,7 +280,7 @@ bench-language: $(OPENMPI)/build $(OPENMPI)/demo ## a small GPT's loss against b
 bench-training: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/frameworks ## error reset and SparseLoCo on twelve tasks, beside three baselines; root, an hour
 	.venv/bin/python bench/training_suite.py --json out/training-suite.json
 
-bench-hosts: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/build ## allreduce between hosts beside Open MPI and MPICH; root
+bench-hosts: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/setup ## allreduce between hosts beside Open MPI and MPICH; root
 	mkdir -p out
 	.venv/bin/python bench/hosts.py --mpi .venv --mpi .venv-mpich --json out/hosts.json
 
@@ -349,10 +336,11 @@ FAULTS ?= --transport shm network
 faults: $(OPENMPI)/build $(OPENMPI)/test ## a thousand faults in ranks and 200 between hosts, drawn by a seed; FAULTS="--help" says what it takes
 	cd tests && $(ENCRYPTED) OMP_NUM_THREADS=1 ../.venv/bin/python -m faults $(FAULTS)
 
+# These modules only have to be right, and compile in half the time without optimization.
 wheel-test: build/core site ## a newcomer installs a wheel in a fresh environment, and follows README and the first tutorial
 	rm -rf build/wheel
 	$(call PIP,.venv) wheel . --no-deps --no-build-isolation -w build/wheel -C build-dir=build/plain \
-	  -C cmake.define.PYCOLL_CORE="$(CURDIR)/build/cpp/libpycoll.so" -C cmake.define.PYCOLL_CUDA=OFF $(call unoptimized,-O0)
+	  -C cmake.define.PYCOLL_CORE="$(CURDIR)/build/cpp/libpycoll.so" -C cmake.define.PYCOLL_CUDA=OFF -C cmake.define.CMAKE_CXX_FLAGS_RELEASE=-O0
 	cd tests && ../.venv/bin/python -m newcomer ../build/wheel
 
 wheels: $(OPENMPI)/wheels ## dist/: the sdist, and a tried manylinux wheel for each Python that is here; PYTHONS="..." names them
@@ -381,7 +369,7 @@ docs: $(OPENMPI)/build $(OPENMPI)/demo ## draw the pictures of docs/
 	.venv/bin/python tools/draw_algorithms.py
 
 clean: ## what was built
-	rm -rf build out dist .pytest_cache .mypy_cache .ruff_cache .hypothesis .venv/.stamps/build .venv-mpich/.stamps/build
+	rm -rf build out dist .pytest_cache .mypy_cache .ruff_cache .hypothesis $(OPENMPI)/build $(OPENMPI)/build-without-cuda
 
 distclean: clean ## and the environments
 	rm -rf .venv .venv-mpich .venv-mpis .venv-spark .venv-flower .venv-gpu .venv-apps .venv-oldest-torch .venv-optimizers .venv-keras
@@ -398,37 +386,56 @@ build/modules: always | build
 # device that every nvcc knows. `make wheels` asks the same for the newer ones.
 CUDA_WISH = $(if $(CI),-C cmake.define.CMAKE_CUDA_ARCHITECTURES=75-real)
 
-# ---- Set-up, remembered by stamps: $(call environment,FOLDER,REQUIREMENTS OF ITS MPI)
-define environment
-$(1)/.stamps/setup: requirements/setup.txt requirements/$(2).txt
-	@test -n "$$(PYTHON)" || { echo "pycoll needs Python 3.10 or newer: none of python3, python3.10 ... is" >&2; exit 1; }
+# ---- Set-up, remembered by stamps
+$(OPENMPI)/setup: requirements/setup.txt requirements/openmpi.txt
+	@test -n "$(PYTHON)" || { echo "pycoll needs Python 3.10 or newer: none of python3, python3.10 ... is" >&2; exit 1; }
 	@command -v c++ >/dev/null || { echo "pycoll needs a C++20 compiler: no c++ in PATH (Debian: apt-get install g++)" >&2; exit 1; }
-	test -x $(1)/bin/python || "$$(PYTHON)" -m venv $(1)
-	$$(call INSTALL,$(1)) -r requirements/setup.txt -r requirements/$(2).txt $$(if $$(CMAKE_IS_THERE),,'cmake>=3.22')
-	mkdir -p $(1)/.stamps && touch $$@
+	test -x .venv/bin/pip || "$(PYTHON)" -m venv .venv
+	$(call INSTALL,.venv) -r requirements/setup.txt -r requirements/openmpi.txt $(if $(CMAKE_IS_THERE),,'cmake>=3.22')
+	mkdir -p $(OPENMPI) && touch $@
 
-$(1)/.stamps/demo $(1)/.stamps/test $(1)/.stamps/lint $(1)/.stamps/site $(1)/.stamps/wheels: $(1)/.stamps/%: requirements/%.txt | $(1)/.stamps/setup
-	$$(call INSTALL,$(1)) -r $$<
-	touch $$@
+$(addprefix $(OPENMPI)/,demo test lint site wheels): $(OPENMPI)/%: requirements/%.txt | $(OPENMPI)/setup
+	$(call INSTALL,.venv) -r $<
+	touch $@
 
 # What two examples run in; where it cannot be had, they are skipped.
-$(1)/.stamps/frameworks: requirements/frameworks.txt | $(1)/.stamps/setup
-	if $$(call INSTALL,$(1)) -r $$<; then touch $$@; else echo "$$<: not installed, its examples are not tested"; fi
+$(OPENMPI)/frameworks: requirements/frameworks.txt | $(OPENMPI)/setup
+	if $(call INSTALL,.venv) -r $<; then touch $@; else echo "$<: not installed, its examples are not tested"; fi
 
 # What reads timelines and metrics; the same. HTA would bring all of JupyterLab, and speedscope is a page from npm.
-$(1)/.stamps/viewers: requirements/viewers.txt | $(1)/.stamps/setup
-	if $$(call INSTALL,$(1)) -r $$< && $$(call INSTALL,$(1)) --no-deps HolisticTraceAnalysis==0.5.0; then touch $$@; \
-	  else echo "$$<: not installed, timelines are not tried in other tools"; fi
-	timeout 60 npm install --silent --ignore-scripts --prefix $(1) speedscope@1 || echo "no speedscope: its test is skipped"
+$(OPENMPI)/viewers: requirements/viewers.txt | $(OPENMPI)/setup
+	if $(call INSTALL,.venv) -r $< && $(call INSTALL,.venv) --no-deps HolisticTraceAnalysis==0.5.0; then touch $@; \
+	  else echo "$<: not installed, timelines are not tried in other tools"; fi
+	timeout 60 npm install --silent --ignore-scripts --prefix .venv speedscope@1 || echo "no speedscope: its test is skipped"
 
 # Editable: the checkout's own pycoll/ is found first by anything started in it, and must be whole there.
-# The build folder is kept, so that a change compiles only what it touches. The tests under MPICH need neither CUDA nor
-# fast bindings.
-$(1)/.stamps/build: $(1)/.stamps/setup build/core $$(SOURCES)
-	$$(call INSTALL,$(1)) --no-deps --no-build-isolation -C build-dir=build/$(2) -C cmake.define.PYCOLL_WERROR=$$(WERROR) $$(CUDA_WISH) \
-	  -C cmake.define.PYCOLL_CORE="$$(CURDIR)/build/cpp/libpycoll.so" \
-	  $(if $(filter mpich,$(2)),$(call unoptimized,-O1)) -C cmake.define.PYCOLL_CUDA=$(if $(filter mpich,$(2)),OFF,$(PYCOLL_CUDA)) -e .
-	touch $$@
+# The build folder is kept, so that a change compiles only what it touches. It has the modules of both MPIs.
+$(OPENMPI)/build $(OPENMPI)/build-without-cuda: $(OPENMPI)/setup $(MPICH)/setup build/core $(SOURCES)
+	$(call INSTALL,.venv) --no-deps --no-build-isolation -C build-dir=build/openmpi -C cmake.define.PYCOLL_WERROR=$(WERROR) $(CUDA_WISH) \
+	  -C cmake.define.PYCOLL_CORE="$(CURDIR)/build/cpp/libpycoll.so" \
+	  -C cmake.define.PYCOLL_MPI_HEADERS="$(CURDIR)/.venv/include;$(CURDIR)/.venv-mpich/include" \
+	  -C cmake.define.PYCOLL_CUDA=$(if $(filter %-without-cuda,$@),OFF,$(PYCOLL_CUDA)) -e .
+	touch $@
+
+# ---- Layered environments find .venv's packages behind their own, so nothing is installed or compiled twice.
+site_packages = $$($(1)/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
+define layer_on_venv
+	echo "import site; site.addsitedir('$(call site_packages,.venv)')" >"$(call site_packages,$(1))/venv.pth"
+	for name in pip pycoll pytest torchrun; do \
+	  test -e $(1)/bin/$$name && continue; \
+	  printf '#!/bin/sh\nexec "%s" "%s" "$$@"\n' "$(CURDIR)/$(1)/bin/python" "$(CURDIR)/.venv/bin/$$name" >$(1)/bin/$$name; \
+	  chmod +x $(1)/bin/$$name; \
+	done
 endef
-$(eval $(call environment,.venv,openmpi))
-$(eval $(call environment,.venv-mpich,mpich))
+
+# The packages in a file that is named *-no-deps.txt are installed without their dependencies.
+$(patsubst %,.venv-%/.stamps/setup,mpich keras apps optimizers): %/.stamps/setup: | $(OPENMPI)/setup
+	.venv/bin/python -m venv --clear --without-pip $*
+	$(call layer_on_venv,$*)
+	$(foreach file,$^,$(call INSTALL,$*) $(if $(filter %-no-deps.txt,$(file)),--no-deps) -r $(file);)
+	mkdir -p $(@D) && touch $@
+.venv-mpich/.stamps/setup: requirements/mpich.txt
+.venv-keras/.stamps/setup: requirements/keras.txt requirements/keras-no-deps.txt | $(addprefix $(OPENMPI)/,demo test frameworks)
+.venv-apps/.stamps/setup: requirements/applications.txt | $(OPENMPI)/frameworks
+.venv-apps/.stamps/setup: export DS_ACCELERATOR = cpu
+.venv-optimizers/.stamps/setup: requirements/optimizers-no-deps.txt | $(OPENMPI)/demo

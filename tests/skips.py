@@ -1,7 +1,6 @@
 """A pytest plugin: with --strict-skips, which CI passes, a skip that is not listed here fails the run."""
 
 import re
-import sys
 
 import pytest
 
@@ -19,12 +18,6 @@ ALLOWED = [
     ("tests/jax_tests/test_jax_keras.py", "could not import 'keras'"),
     ("tests/trace/test_timeline.py", "no trace processor"),
 ]
-
-
-if sys.prefix.endswith(
-    "-mpich"
-):  # That environment has no frameworks and no CUDA module. The other one runs their tests.
-    ALLOWED.append(("", "^could not import|^built without nvcc"))
 
 
 def pytest_addoption(parser):

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from pycoll.control.sockets import free_port
+from pycoll.environment.mpi_library import PACKAGES
 
 ROOT = Path(__file__).parents[2]
 ENVIRONMENTS = {"Open MPI": ROOT / ".venv", "MPICH": ROOT / ".venv-mpich"}
@@ -23,17 +24,18 @@ import torch.distributed as dist
 dist.init_process_group("pycoll", "mpi://")
 dist.barrier()
 """
+# The checkout's build serves both MPIs. This leaves the record that a build against one of them writes.
+BUILT_FOR = """
+from pycoll._build_info import MPIS
+MPIS.update((name, "") for name in MPIS if name != {!r})
+"""
 AS_ON_TWO_HOSTS = "import os; os.environ.update(OMPI_COMM_WORLD_LOCAL_SIZE='1', MPI_LOCALNRANKS='1')"
 MIXED = pytest.mark.parametrize(("launcher", "library"), [("Open MPI", "MPICH"), ("MPICH", "Open MPI")])
 
-missing = [
-    f"{path.name} with {kind} (make {target})"
-    for (kind, path), target in zip(ENVIRONMENTS.items(), ("py-test", "mpich-test"), strict=True)
-    if not ((path / "bin/mpiexec").exists() and list(path.glob("lib/python*/site-packages/*pycoll*")))
-]
+missing = [path.name for path in ENVIRONMENTS.values() if not (path / "bin/mpiexec").exists()]
 pytestmark = [
     pytest.mark.cold("pycoll"),
-    pytest.mark.skipif(bool(missing), reason=f"not set up in the checkout: {', '.join(missing)}"),
+    pytest.mark.skipif(bool(missing), reason=f"not set up by `make py-test`: {', '.join(missing)}"),
 ]
 
 
@@ -47,7 +49,7 @@ def run(launcher, library, tmp_path, prelude="", **variables):
     env |= variables
     command = [ENVIRONMENTS[launcher] / "bin/mpiexec", "-n", "2", *FLAGS[launcher]]
     command += ["sh", "-c", '"$@"; exit', "-"]  # Wrappers give the ranks different parents.
-    command += [ENVIRONMENTS[library] / "bin/python", "-c", prelude + PROGRAM]
+    command += [ENVIRONMENTS[library] / "bin/python", "-c", BUILT_FOR.format(PACKAGES[library]) + prelude + PROGRAM]
     return subprocess.run(command, env=env, cwd=tmp_path, capture_output=True, text=True, timeout=60)
 
 
