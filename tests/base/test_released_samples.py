@@ -16,14 +16,16 @@ from itertools import pairwise
 import numpy as np
 import pytest
 import torch
-from released import HERE, RELEASES, checkpoints, federations, folders_with, reports, secure, workloads
+from released import HERE, RELEASES, checkpoints, federations, folders_with, frozen, reports, secure, workloads
 from released.workloads import AFTER, BEFORE, Training
-from support.federations import simulated
+from support.federations import Alone, simulated
 from support.launch import run_forked
 
 import pycoll
 from pycoll import cli, loopback, mapreduce
 from pycoll.environment.tuning import load_rules
+from pycoll.membership.former_members import addresses_in
+from pycoll.security.certificates import Identity
 from pycoll.security.policy import Policy
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
@@ -81,7 +83,7 @@ def resume(comm, name, saved):
 @pytest.mark.parametrize("name", workloads.OPTIMIZERS)
 def test_an_optimizer_goes_on(name):
     samples = [load(folder / f"{name}.pt") for folder in folders_with(f"{name}.pt")]
-    assert len(samples) >= (1 if name.endswith(("not-sgd", "frozen", "error-reset", "auto")) else 2)
+    assert len(samples) >= (1 if name in workloads.CHOSEN else 2)
     loopback.run(2, lambda comm: [resume(comm, name, saved) for saved in samples])
 
 
@@ -102,7 +104,7 @@ def go_on_with_torch(comm, names, scratch):
 
 
 def test_hooks_fsdp_torch_checkpoints_and_snapshots_go_on(tmp_path):
-    names = sorted({"hsdp", *checkpoints.BY_TORCH} - set(workloads.SITES))
+    names = sorted({"hsdp", "hook-auto", *checkpoints.BY_TORCH} - set(workloads.SITES))
     in_processes(2, lambda comm: go_on_with_torch(comm, names, tmp_path))
 
 
@@ -163,8 +165,14 @@ def test_a_federation_goes_on(sample):
     loopback.run(2, body)
 
 
-@pytest.mark.parametrize("name", ["frozen", "buffers", pytest.param("private", marks=pytest.mark.slow)])
-@each_release("federations")
+@pytest.mark.parametrize(
+    ("sample", "name"),
+    [
+        pytest.param(folder, name, id=f"{folder.parent.name}-{name}", marks=[pytest.mark.slow] * (name == "private"))
+        for name in federations.NAMES
+        for folder in folders_with(f"federations/{name}.pt")
+    ],
+)
 def test_frozen_weights_buffers_and_ledgers_go_on(sample, name):
     saved = load(sample / f"{name}.pt")
 
@@ -291,6 +299,33 @@ def test_an_authority_remembers_whom_it_has_signed_and_revoked(sample, tmp_path,
 def test_a_policy_is_read(sample):
     policy = Policy.read("init", sample / "server" / "policy.json")
     assert {action: list(getattr(policy, action)) for action in secure.POLICY} == secure.POLICY
+
+
+@each_release("policy.json")
+def test_the_options_of_a_policy_hold(sample):
+    policy = Policy.read("init", sample)
+    assert [policy.allows(Identity(name, "member", 1), "join") for name in ("Member", "member")] == [False, True]
+    assert not policy.suspend_if_unreadable
+
+
+@each_release("invariant-sums.bin")
+def test_invariant_sums_keep_their_bits(sample):
+    assert workloads.invariant_sums() == sample.read_bytes()
+
+
+def test_cached_addresses_are_read():
+    found = {tuple(addresses_in(folder / "addresses")) for folder in folders_with("members/addresses")}
+    assert found == {tuple(workloads.ADDRESSES)}
+
+
+@pytest.mark.slow
+@each_release("frozen-deployment")
+def test_stored_frozen_weights_replace_those_of_a_server_and_its_parties(sample, tmp_path):
+    keys = secure.with_private_keys(sample.with_name("keys"), tmp_path / "keys")
+    got = secure.deploy_frozen(keys, shutil.copytree(sample, tmp_path / "site"), secure.ROUNDS + 2, scale=3)
+    _, unbroken = frozen.build(Alone())
+    unbroken.run(secure.ROUNDS + 2)
+    assert_close(got.parameters, unbroken.parameters, atol=1e-5)
 
 
 @each_release("deployment")

@@ -47,6 +47,13 @@ def test_case(folder_of, backend, ranks, case):
     assert not failures, failures[0]
 
 
+@pytest.mark.parametrize("backend", BACKENDS[2:] if IS_QUICK else BACKENDS)
+def test_the_checkpoints_of_releases_go_on(backend):
+    stored = RANKS.parents[1] / "released"
+    assert (releases := [folder.parent for folder in stored.glob("*/keras")])
+    run(backend, 2, stored / "keras_weights.py", "read", *releases)
+
+
 @pytest.mark.parametrize("backend", BACKENDS[1:2] if IS_QUICK else BACKENDS)
 def test_the_example_learns(backend):
     output = run(backend, 2, RANKS.parents[2] / "examples" / "keras_digits.py", "--epochs", 5, "--codec", "int8")

@@ -13,6 +13,7 @@ import tempfile
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import torch
@@ -20,6 +21,8 @@ from support.launch import run_forked
 from torch.distributed.checkpoint import FileSystemWriter, metadata
 
 import pycoll
+from pycoll.membership import former_members
+from pycoll.optim import auto_codec
 
 from . import checkpoints, federations, reports, secure, surface, trainer, workloads
 from .workloads import AFTER, BEFORE, Training, numbers
@@ -33,10 +36,12 @@ def of_all_ranks(comm: pycoll.Communicator, own: Any) -> list[Any]:
 def states(comm: pycoll.Communicator) -> dict[str, Any]:
     found = {}
     for name in workloads.TRAININGS:
-        training = Training(name, comm)
-        own = {"parameters": training.run(BEFORE), "state": deepcopy(training.keeper.state_dict())}
-        full = deepcopy(training.keeper.full_state_dict())
-        found[name] = {"ranks": of_all_ranks(comm, own | {"later": training.finish()}), "full": full}
+        choice = auto_codec.Choice(*workloads.CHOSEN.get(name, ["none"]))
+        with mock.patch.object(auto_codec, "choose", return_value=choice):
+            training = Training(name, comm)
+            own = {"parameters": training.run(BEFORE), "state": deepcopy(training.keeper.state_dict())}
+            full = deepcopy(training.keeper.full_state_dict())
+            found[name] = {"ranks": of_all_ranks(comm, own | {"later": training.finish()}), "full": full}
 
     federation = workloads.federation(comm)
     federation.run(len(BEFORE))
@@ -120,6 +125,10 @@ def write_alone(folder: Path) -> None:
     np.savez_compressed(folder / "decoded.npz", **{name: pycoll.codec.decode(wire) for name, wire in wires.items()})
     pickles = {name: pickle.dumps(value, 4) for name, value in workloads.OBJECTS.items()}
     (folder / "pickles.pickle").write_bytes(pickle.dumps(pickles, 4))
+    (folder / "invariant-sums.bin").write_bytes(workloads.invariant_sums())
+    (folder / "policy.json").write_text(json.dumps(secure.POLICY_OPTIONS) + "\n")
+    with mock.patch.object(former_members, "_file", return_value=folder / "members" / "addresses"):
+        former_members.remember(mock.Mock(size=2), workloads.ADDRESSES)
 
     run = [sys.executable, "-m", "pycoll.cli", "run", "--launcher", "env", "-n", "2"]
     tune = ["tune", "--seconds", "0.002", "--most", "65536", "--factor", "32", "--output", folder / "tuned.json"]
@@ -134,7 +143,11 @@ def write_alone(folder: Path) -> None:
 def write_deployment(folder: Path, scratch: Path) -> None:
     secure.write_keys(folder / "keys")
     keys = secure.with_private_keys(folder / "keys", scratch / "keys")
-    for name, deploy in {"deployment": secure.deploy, "private-deployment": secure.deploy_privately}.items():
+    for name, deploy in {
+        "deployment": secure.deploy,
+        "private-deployment": secure.deploy_privately,
+        "frozen-deployment": secure.deploy_frozen,
+    }.items():
         (site := scratch / name).mkdir()
         deploy(keys, site, secure.ROUNDS)
         shutil.copytree(site, folder / name, ignore=shutil.ignore_patterns("*.lock", "*.npy", "reports"))

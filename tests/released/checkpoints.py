@@ -15,8 +15,10 @@ from . import workloads
 from .workloads import BEFORE, SITES, Training
 
 BY_TORCH = ("distributed-topk", "sharded-codecs", "diloco", "localsgd", "hook", "fsdp", *SITES)
+BY_TORCH += ("distributed-error-reset",)
 #: By training, the name of its folder.
-SNAPSHOTS = {"distributed-topk": "snapshots"} | {name: f"snapshots-{name}" for name in ("hook", *SITES)}
+SNAPSHOTS = {"distributed-topk": "snapshots", "distributed-error-reset": "snapshots-error-reset"}
+SNAPSHOTS |= {name: f"snapshots-{name}" for name in ("hook", *SITES)}
 
 
 def _state(name: str, training: Training) -> dict[str, Any]:

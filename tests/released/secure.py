@@ -19,11 +19,12 @@ from unittest import mock
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-from support.federations import NAMES, Deployment, Waves
+from support.federations import NAMES, Alone, Deployment, Waves
 from support.secure_jobs import command, well
 
 from pycoll import federated
 
+from . import frozen
 from .workloads import KEY
 
 SECRET = "a public phrase for the stored samples of pycoll"
@@ -36,6 +37,7 @@ POLICY = {
     "deny": ["party:revoked"],
     "train": ["member", "client"],
 }
+POLICY_OPTIONS = {"deny": ["party:Member"], "exact_names": True, "suspend_if_unreadable": False}
 METHOD = federated.Method(codec="topk:0.2", optimizer=federated.FedAvgM(0.5))
 PRIVACY, DELTA = federated.Local(1.0, 4.0), 1e-5
 ROUNDS = 2  # The stored deployment has made so many.
@@ -128,6 +130,16 @@ def deploy(keys: Path, folder: Path, rounds: int) -> Any:
         site.serve()
         site.join(*NAMES, keeps=True)
         return site.finish(*NAMES)
+
+
+def deploy_frozen(keys: Path, folder: Path, rounds: int, scale: int = 1) -> Any:
+    """The same for a partly frozen model. With another scale, only STATE.frozen has the right frozen weights."""
+    clients, federation = frozen.build(Alone(), scale)
+    settings = {"state": folder / "state", "host": "127.0.0.1", "parties": NAMES[:2], "least": 2, "audit": None}
+    with Deployment(keys, folder, federation.method, rounds, lambda: clients, **settings) as site:
+        site.serve()
+        site.join(*NAMES[:2])
+        return site.finish(*NAMES[:2])
 
 
 def deploy_privately(keys: Path, folder: Path, rounds: int) -> tuple[list[int], list[float]]:

@@ -17,6 +17,7 @@ from .workloads import AFTER, BEFORE, Model
 RUNS: dict[str, dict[str, Any]] = {
     "int4": {"codec": "int4"},
     "diloco": {"optimizer": pycoll.DiLoCo, "sync_every": 3, "codec": "int4"},
+    "error-reset": {"codec": "int8", "error_reset": True},
 }
 
 

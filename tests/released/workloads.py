@@ -5,9 +5,12 @@ Each runs on 2 ranks, or 4 for sites, saves after the steps BEFORE, and notes wh
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable
+from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 import numpy as np
 import torch
@@ -118,8 +121,16 @@ OPTIMIZERS = {
     "diloco-frozen": Optimizer(pycoll.DiLoCo, {"sync_every": 3, "codec": pycoll.Int4()}),
     "distributed-error-reset": Optimizer(pycoll.DistributedOptimizer, {"error_reset": True}, _heavy_ball),
     "distributed-auto": Optimizer(pycoll.DistributedOptimizer, {"codec": "auto", "on_failure": "continue"}),
+    "distributed-auto-int8": Optimizer(pycoll.DistributedOptimizer, {"codec": "auto", "on_failure": "continue"}),
+    "distributed-auto-reset": Optimizer(pycoll.DistributedOptimizer, {"codec": "auto", "on_failure": "continue"}),
 }
-TRAININGS = (*OPTIMIZERS, "hook", "fsdp", "hsdp")
+#: What "auto" was made to choose. A resumed run chooses anew after its first step, so only that step is compared.
+CHOSEN = {
+    "distributed-auto-int8": ("int8", False),
+    "distributed-auto-reset": ("tiles:0.06", True),
+    "hook-auto": ("int4", False),
+}
+TRAININGS = (*OPTIMIZERS, "hook", "hook-auto", "fsdp", "hsdp")
 SITES = ("sparseloco-sites", "hsdp-sites")  # These run on 2 sites of 2 ranks.
 
 
@@ -128,6 +139,7 @@ class Training:
 
     def __init__(self, name: str, comm: pycoll.Communicator, parameters: torch.Tensor | None = None) -> None:
         self.rank, self.model = comm.rank, Model()
+        self._after = AFTER[:1] if name in CHOSEN else AFTER
         self._put(parameters)
         if name in ("fsdp", "hsdp", *SITES):
             shape, names = ((comm.size,), None) if name == "fsdp" else ((2, comm.size // 2), ("site", "shard"))
@@ -141,9 +153,10 @@ class Training:
             else:
                 self.keeper = pycoll.torch.compress_fsdp(self.model)
             return
-        if name == "hook":
+        if name.startswith("hook"):
+            codec = TOPK if name == "hook" else "auto"
             self.module = torch.nn.parallel.DistributedDataParallel(self.model)
-            self.keeper = pycoll.torch.state(codec=TOPK, named_parameters=self.model.named_parameters())
+            self.keeper = pycoll.torch.state(codec=codec, named_parameters=self.model.named_parameters())
             self.module.register_comm_hook(self.keeper, pycoll.torch.compress_hook)
             self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.05)
         else:
@@ -174,7 +187,7 @@ class Training:
 
     def finish(self) -> torch.Tensor:
         """Returns every fourth parameter after the steps AFTER, which keeps the files small."""
-        later = self.run(AFTER)[::4].clone()
+        later = self.run(self._after)[::4].clone()
         if not isinstance(self.keeper, pycoll.torch.HookState):
             self.keeper.close()
         return later
@@ -219,6 +232,21 @@ KEY = bytes(range(32))  # of the encrypted samples
 
 def encrypted_snapshot(model: torch.nn.Module, comm: pycoll.Communicator, folder: Path) -> pycoll.Snapshot:
     return pycoll.Snapshot(model, directory=folder / "snapshots", comm=comm, encrypt=KEY)
+
+
+ADDRESSES = ["sample-host:7841", "[::1]:7842"]  # They are the cached addresses of members.
+
+
+def invariant_sums() -> bytes:
+    """Of 5 ranks. Users keep such results to compare later runs with them."""
+
+    def sums(comm: pycoll.Communicator) -> bytes:
+        own = numbers(64, comm.rank).astype(np.float64) / (3 + comm.rank)
+        cases = product(("float16", "float32", "float64"), ("sum", "avg", "prod"))
+        return b"".join(comm.allreduce(own.astype(dtype), op).tobytes() for dtype, op in cases)
+
+    with mock.patch.dict(os.environ, PYCOLL_INVARIANT="1"):
+        return pycoll.loopback.run(5, sums)[0]
 
 
 def words(line: str) -> list[tuple[str, int]]:

@@ -33,8 +33,8 @@ def extract(release: str, folder: Path) -> None:
     shutil.rmtree(folder, ignore_errors=True)
     (folder / "product").mkdir(parents=True)
     _unpack(release, folder)
-    for name in ("pycoll", "_pycoll_torch", "csrc"):
-        (folder / name).rename(folder / "product" / name)
+    for part in (folder / "pycoll", folder / "csrc", *folder.glob("_pycoll_*")):
+        part.rename(folder / "product" / part.name)
     shutil.rmtree(folder / "tests" / "site", ignore_errors=True)  # Today's fork servers run its programs.
     if release == RELEASES[0]:
         _unpack(RELEASES[1], folder, *_BORROWED)

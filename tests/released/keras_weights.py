@@ -1,0 +1,77 @@
+"""The samples that need Keras 3, on any backend: `pycoll run -n 2 keras_weights.py write|read RELEASE...`.
+
+Each rank saves its weights in the middle of an epoch. They are whole if they load without a warning, and further steps
+end where those of the saving run did.
+"""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from pathlib import Path
+from typing import Any
+
+import keras
+import numpy as np
+
+import pycoll
+
+BEFORE, AFTER = range(5), range(5, 9)
+#: Each has the arguments of the optimizer, and those of its wrapper.
+TRAININGS = {
+    "int4": ({}, {"codec": "int4"}),
+    "powersgd": ({}, {"codec": pycoll.PowerSGD(2)}),
+    "error-reset": ({}, {"error_reset": True}),
+    "accumulated": ({"gradient_accumulation_steps": 3}, {"codec": "int8"}),
+}
+
+
+def numbers(seed: int) -> np.ndarray:
+    return ((np.arange(1, 1025) * (7919 + 104729 * seed) % 65537) / 32768 - 1).astype(np.float32).reshape(32, 32)
+
+
+class Model(keras.Model):
+    """Has no matrix product, whose rounding depends on the machine."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.weight = self.add_weight(shape=(32, 32), initializer="zeros", name="weight")
+
+    def call(self, x: Any) -> Any:
+        return x + self.weight
+
+
+def build(name: str) -> Model:
+    model, (own, options) = Model(), TRAININGS[name]
+    model(numbers(0)[None])
+    optimizer = pycoll.DistributedOptimizer(keras.optimizers.SGD(32.0, momentum=0.5, **own), **options)
+    model.compile(optimizer, "mse", jit_compile=False)
+    optimizer.build(model.trainable_variables)
+    return model
+
+
+def fit(model: Model, rank: int, steps: range, *callbacks: Any) -> np.ndarray:
+    y = np.stack([numbers(10 + 2 * step + rank) for step in steps])
+    model.fit(0 * y, y, batch_size=1, shuffle=False, verbose=0, callbacks=[pycoll.keras.SyncCallback(), *callbacks])
+    return model.get_weights()[0].ravel()[::4]
+
+
+def write(folder: Path, name: str, rank: int) -> None:
+    file = str(folder / f"{name}-{rank}.weights.h5")
+    save = keras.callbacks.ModelCheckpoint(file, save_weights_only=True, save_freq=len(BEFORE))
+    later = fit(build(name), rank, range(AFTER.stop), save)
+    if rank == 0:
+        np.save(folder / f"{name}.npy", later)
+
+
+def read(folder: Path, name: str, rank: int) -> None:
+    model = build(name)
+    model.load_weights(folder / f"{name}-{rank}.weights.h5")
+    np.testing.assert_allclose(fit(model, rank, AFTER), np.load(folder / f"{name}.npy"), 1e-5, 1e-6, err_msg=name)
+
+
+if __name__ == "__main__":
+    warnings.simplefilter("error", RuntimeWarning)
+    for release in sys.argv[2:]:
+        for training in TRAININGS:
+            {"write": write, "read": read}[sys.argv[1]](Path(release, "keras"), training, pycoll.init().rank)
