@@ -18,6 +18,8 @@ pytest.register_assert_rewrite("support")
 pytest_plugins = ["skips"]
 
 SIGNS = {"gpu": r"mark\.gpu", "slow": r"\.(slow|sweep|campaign)\b"}  # of a marker in a file's text
+# `make test` covers these folders and the tests marked `mpi` in depth. Of other files it runs the quick tests.
+CORE = {"codec", "comm", "device", "messages", "optim", "torch_backend", "torch_internals"}
 
 # Ranks write to one stream: unbuffered, a line and its end would be two writes, and lines of ranks would mix.
 os.environ.pop("PYTHONUNBUFFERED", None)
@@ -109,6 +111,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if item.path not in chosen and not item.get_closest_marker("slow"):
             item.add_marker(pytest.mark.quick)
             chosen.add(item.path)
+        marks = {mark.name for mark in item.iter_markers()}
+        if item.path.parent.name not in CORE and not marks & {"quick", "mpi", "slow"}:
+            item.add_marker(pytest.mark.extended)
     slow = {item.path for item in items if item.get_closest_marker("slow")}
     items.sort(key=lambda item: item.path not in slow)
 
