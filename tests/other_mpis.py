@@ -129,7 +129,7 @@ def test_the_standard_abi_is_refused(name: str) -> None:
     site = SITES[name]
     library = str(site.prefix / "lib/libmpi_abi.so.1")
     done = site.mpiexec("-c", SUM, PYCOLL_LIBMPI=library)
-    assert done.returncode == 1 and done.stderr.count("has the standard ABI of MPI 5") == 1, done
+    assert done.returncode == 1 and "has the standard ABI of MPI 5" in done.stderr, done
     start = f"import ctypes; mpi = ctypes.CDLL({library!r}); mpi.MPI_Init(None, None)"
     done = site.mpiexec("-c", f"{start}; {SUM}; mpi.MPI_Finalize()")
     assert done.returncode == 0 and done.stdout.count("shm 2.0") == 2, done

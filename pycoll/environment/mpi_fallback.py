@@ -6,24 +6,19 @@ A job that leaves a fast network unused, for this reason or another, says why.
 from __future__ import annotations
 
 import os
-import sys
-import time
 import zlib
 from contextlib import suppress
 from pathlib import Path
-from types import TracebackType
-from typing import NoReturn
 
 from ..errors import TransportError
 from ..logger import log
 from . import launcher
 from .job import BY_RANK, PORT, Job, find_job, number_in
 from .mpi_library import MPICH, OPEN_MPI, built_for
-from .mpi_network import describe_mpi, fast_adapters, lacks_rdma
+from .mpi_network import describe_mpi, fast_adapters, lacks_rdma, open_adapters
 from .settings import Settings, named_mpi_library
 
 _PORTS = range(20000, 29000)  # They lie below torchrun's, and below those that the system assigns.
-_GRACE = 15.0  # seconds by which rank 0 may be late with an error that all ranks have
 
 _has_warned = False  # of a slow network
 
@@ -33,12 +28,10 @@ def why_no_mpi(settings: Settings) -> str:
     try:
         launcher.load_mpi()
     except TransportError as error:
-        why = str(error)
-    else:
-        return ""
-    if settings.transport == "mpi" or (named_mpi_library() and launcher.starting_mpi() in built_for()):
-        _fail(why)
-    return why.removeprefix("init: ")
+        if settings.transport == "mpi" or (named_mpi_library() and launcher.starting_mpi() in built_for()):
+            raise
+        return str(error).removeprefix("init: ")
+    return ""
 
 
 def fallback_job(why: str) -> Job:
@@ -48,13 +41,13 @@ def fallback_job(why: str) -> Job:
         return job
     if not by_mpi:
         if launcher.mpi4py_size() > 1:
-            _fail(f"init: {why}")
+            raise TransportError(f"init: {why}")
         launcher.refuse_to_be_alone()
     if not by_mpi or size == 1:
         return Job(0, 1, "localhost", PORT, "mpirun")
     reason, _, remedy = why.rpartition("; ")
     if rank is None or size is None:
-        _fail(
+        raise TransportError(
             f"init: the launcher gives no rank or no world size, and {reason}; set RANK, WORLD_SIZE, MASTER_ADDR and "
             f"MASTER_PORT, or {remedy}"
         )
@@ -68,7 +61,7 @@ def fallback_job(why: str) -> Job:
         if rank == 0:
             log.info("init: the ranks meet without MPI: %s", why)
     elif not host:
-        _fail(
+        raise TransportError(
             f"init: ranks on several hosts cannot find each other, because {reason}; set MASTER_ADDR to rank 0's host "
             f"on all ranks{option}, or {remedy}"
         )
@@ -89,7 +82,7 @@ def warn_of_slow_network(settings: Settings, transport: str) -> None:
         is_chosen = settings.key.guard or _has_address(settings)
         if (adapters or (not is_chosen and launcher.starting_mpi())) and (why := _why_tcp(settings)):
             _warn_once(f"using TCP between hosts{f' and not {adapters}' if adapters else ''}, because {why}")
-    elif adapters and lacks_rdma(used := describe_mpi()):
+    elif adapters and not open_adapters() and lacks_rdma(used := describe_mpi()):
         has_ulfm = used.startswith(OPEN_MPI) and os.environ.get("OMPI_MCA_mpi_ft_enable") in ("1", "true")  # noqa: SIM112
         remedy = "ULFM excludes UCX, OFI and PSM2, so pass --ulfm off" if has_ulfm else "check MPI's settings"
         _warn_once(f"MPI ({used}) does not use {adapters}; {remedy}")
@@ -138,31 +131,3 @@ def _launcher_pid() -> int:
         while b"MPI_LOCALRANKID=" in Path(f"/proc/{pid}/environ").read_bytes():
             pid = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])
     return pid
-
-
-def _fail(sentence: str) -> NoReturn:
-    """Raises on every rank. If the program does not catch it, rank 0 alone prints it, and without a traceback."""
-    error, previous, is_first = TransportError(sentence), sys.excepthook, not _rank()
-    # A library, unlike our module, may be missing on some hosts only, and MPICH's launcher would let them end silently.
-    is_first |= MPICH in built_for() and os.environ.get("MPI_LOCALRANKID") == "0"
-
-    def report(kind: type[BaseException], raised: BaseException, trace: TracebackType | None) -> None:
-        if raised is not error:
-            previous(kind, raised, trace)
-        elif is_first or _outlives_rank_0():
-            sys.stderr.write(f"pycoll: {sentence}\n")
-
-    sys.excepthook = report
-    raise error
-
-
-def _outlives_rank_0() -> bool:
-    """Open MPI kills all ranks when one fails, so the others must let rank 0 speak first.
-
-    A rank that is still alive afterwards has an error that rank 0 has not, such as a variable that was not forwarded.
-    """
-    # `pycoll run` lets ranks go on, and merges their errors itself.
-    if launcher.mpi_launcher() != OPEN_MPI or "PMIX_NAMESPACE" not in os.environ or "PYCOLL_RUN_DIR" in os.environ:
-        return False
-    time.sleep(_GRACE if os.environ.get("OMPI_COMM_WORLD_LOCAL_RANK") == "0" else 2 * _GRACE)
-    return True

@@ -8,7 +8,7 @@ from __future__ import annotations
 import ctypes
 import os
 import re
-import struct
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -16,11 +16,6 @@ from ..logger import log
 from .mpi_library import INTEL_MPI, MPICH, OPEN_MPI, Library, is_running, loaded_library
 
 _DEVICES = Path("/sys/class")
-# Open MPI's mca_base_component_t of MCA 2.1, up to the names of the framework and of the component.
-_COMPONENT = struct.Struct("28x12x32s12x64s")
-# Offsets in an opal_list_t and in its items, unless Open MPI was built for debugging.
-_SENTINEL, _NEXT, _PAYLOAD = 16, 16, 40
-_MOST_MODULES = 256  # The walk ends even if these offsets are wrong.
 
 
 def describe_mpi() -> str:
@@ -54,47 +49,33 @@ def lacks_rdma(description: str) -> bool:
 
 
 def _of_open_mpi(library: Library) -> str:
-    """MPI_T shows only what was asked for, so this reads the variables in which Open MPI keeps its choice."""
-    calls = ctypes.CDLL(library.file)
+    """Open MPI closes the components that it has not selected, which removes their control variables."""
+    variables = " ".join(_control_variables(library))
 
-    def address(name: str) -> int:
-        return ctypes.addressof(ctypes.c_char.in_dll(calls, name))
+    def components(framework: str, *ignored: str) -> str:
+        return ", ".join(sorted(set(re.findall(rf"\b{framework}_(\w+)_major_version", variables)) - set(ignored)))
 
-    layer = _component(address("mca_pml_base_selected_component"), "pml")
-    with suppress(OSError, ValueError, OverflowError):
-        if layer == "cm":
-            return f"cm:{_with_detail(_component(_pointer(address('ompi_mtl_base_selected_component')), 'mtl'))}"
-        if layer == "ob1" and (transports := _transports(address("mca_btl_base_modules_initialized"))):
-            return f"ob1 over {', '.join(transports)}"
+    layer = components("pml", "v", "monitoring")  # These two only wrap another.
+    if layer == "cm":
+        return f"cm:{_with_detail(components('mtl'))}"
+    idle = "" if open_adapters() else "uct"  # It stays open although it has found no adapter.
+    alias = "" if library.version.startswith("4.") else "vader"  # Open MPI 5 also lists sm under its former name.
+    if layer == "ob1" and (transports := components("btl", "self", idle, alias)):
+        return f"ob1 over {transports}"
     return _with_detail(layer)
 
 
-def _transports(modules: int) -> list[str]:
-    """The BTLs in Open MPI's list of initialized modules, except the one by which a rank reaches itself."""
-    names, item = set(), modules + _SENTINEL
-    for _ in range(_MOST_MODULES):
-        if (item := _pointer(item + _NEXT)) == modules + _SENTINEL:
-            break
-        names.add(_component(_pointer(item + _PAYLOAD), "btl"))
-    return sorted(names - {"self"})
-
-
-def _component(address: int, framework: str) -> str:
-    """Its name. Raises ValueError if no component of that framework lies there."""
-    kind, name = (field.partition(b"\0")[0].decode() for field in _COMPONENT.unpack(_read(address, _COMPONENT.size)))
-    if kind != framework:
-        raise ValueError(f"found a component of {kind!r}, wanted one of {framework}")
-    return name
-
-
-def _pointer(address: int) -> int:
-    return struct.unpack("P", _read(address, struct.calcsize("P")))[0]
-
-
-def _read(address: int, count: int) -> bytes:
-    """Through the kernel, so that a wrong address raises OSError and does not end the process."""
-    with Path("/proc/self/mem").open("rb", buffering=0) as memory:
-        return os.pread(memory.fileno(), count, address)
+def _control_variables(library: Library) -> Iterator[str]:
+    """Their names, from MPI's tool information interface."""
+    calls, level, count = ctypes.CDLL(library.file), ctypes.c_int(), ctypes.c_int()
+    calls.MPI_Query_thread(ctypes.byref(level))  # Open MPI applies the level of MPI_T to all of MPI.
+    if calls.MPI_T_init_thread(level, ctypes.byref(level)) == 0:
+        calls.MPI_T_cvar_get_num(ctypes.byref(count))
+        name = ctypes.create_string_buffer(256)
+        for index in range(count.value):
+            if calls.MPI_T_cvar_get_info(index, name, ctypes.byref(ctypes.c_int(len(name))), *[None] * 7) == 0:
+                yield name.value.decode()
+        calls.MPI_T_finalize()
 
 
 def _of_mpich(library: Library) -> str:
@@ -123,11 +104,11 @@ def _with_detail(layer: str, provider: str = "") -> str:
     provider = provider or os.environ.get("FI_PROVIDER", "")
     if layer == "ofi" and re.fullmatch(r"[\w;]+", provider):
         return f"ofi over {provider}"
-    opened = _open_adapters()
+    opened = open_adapters()
     return f"{layer} with {', '.join(opened)} open" if opened else f"{layer} without RDMA"
 
 
-def _open_adapters() -> list[str]:
+def open_adapters() -> list[str]:
     """The RDMA devices that this process has open."""
     names = set()
     for descriptor in Path("/proc/self/fd").iterdir():

@@ -20,9 +20,6 @@ int MPI_Get_library_version(char* text, int* length) { return PMPI_Get_library_v
 int MPI_Abi_get_version(int* major, int* minor) { return *major = *minor = ABI, 0; }
 int MPI_Initialized(int* flag) { return *flag = 1, 0; }
 int MPI_Finalized(int* flag) { return *flag = 0, 0; }
-// Not what Open MPI has under these names, so its component is readable and its list leads nowhere.
-struct { char before[40], kind[32], version[12], name[64]; } mca_pml_base_selected_component = {"", "pml", "", "ob1"};
-long mca_btl_base_modules_initialized[8] = {1, 1, 1, 1, 1};
 }
 """
 PRELUDE = """
@@ -70,21 +67,22 @@ def test_the_standard_abi_is_refused(way, tmp_path):
     assert f"{file} has the standard ABI of MPI 5, wanted that of " in output_of(code)
 
 
-def test_an_unknown_layout_of_open_mpi_shortens_the_description(tmp_path):
+def test_an_open_mpi_without_the_tool_interface_gets_a_short_description(tmp_path):
     file = mock(tmp_path / "libmpi.so.40", "Open MPI v9.0.1")
     code = f"print([describe_mpi(), ctypes.CDLL({file!r}) and describe_mpi()])"
-    assert output_of(code) == "['', 'Open MPI 9.0.1, ob1']"
+    assert output_of(code) == "['', 'Open MPI 9.0.1']"
 
 
 @pytest.mark.mpi
 @pytest.mark.skipif(not available("mpi"), reason="no mpirun")
-def test_the_selected_network_is_named(tmp_path):
+@pytest.mark.parametrize(("asked", "selected"), [("tcp,self", "tcp"), ("tcp,sm,uct,self", "sm, tcp")])
+def test_the_selected_network_is_named(tmp_path, asked, selected):
     script = tmp_path / "rank.py"
     script.write_text(f"{PRELUDE}pycoll.init(30).barrier()\nsys.stdout.write(describe_mpi() + '\\n')")
-    env = {"OMPI_MCA_btl": "tcp,self", "OMPI_MCA_btl_tcp_if_include": "lo"}
+    env = {"OMPI_MCA_btl": asked, "OMPI_MCA_btl_tcp_if_include": "lo"}
     env |= {"MPIR_CVAR_CH4_NETMOD": "ofi", "FI_PROVIDER": "tcp", "FI_TCP_IFACE": "lo"}
     done = run_ranks(script, 2, "mpi", env=env)
-    wanted = r"Open MPI [\d.]+, ob1 over tcp" if mpi_kind() == "openmpi" else r"MPICH [\d.]+, ch4:ofi over tcp"
+    wanted = rf"Open MPI [\d.]+, ob1 over {selected}" if mpi_kind() == "openmpi" else r"MPICH [\d.]+, ch4:ofi over tcp"
     assert done.ok and re.fullmatch(f"({wanted}\n){{2}}", done.stdout), done
 
 
