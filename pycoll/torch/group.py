@@ -23,7 +23,7 @@ from ..errors import Timeout
 from ..torch_internals.dynamo import not_compiled, on_methods
 from ..torch_internals.frames import called_by_destroy, called_by_sharded_tensor, destroy_interrupts_call
 from ..torch_internals.gloo_backend import BackendView
-from ..torch_internals.held_by_cpp import keep
+from ..torch_internals.held_by_cpp import can_count, keep
 from .monitored_barrier import monitored_barrier
 from .plain import PlainCalls
 from .work import as_seconds
@@ -162,7 +162,8 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
             return
         self._is_destroyed = True
         destroyed.add(self._comm)
-        keep(self)
+        if can_count():  # To keep every group until exit would exhaust the descriptors of a program that makes many.
+            keep(self)
         if destroy_interrupts_call():  # Over Gloo, the signal's handler would have run after the collective.
             await_collectives(self._comm)
         await_idle(self._comm, _GRACE)

@@ -15,8 +15,9 @@ import torch.distributed as dist
 
 from .. import _core
 from ..torch_internals.dynamo import not_traced, on_methods
-from ..torch_internals.held_by_cpp import keep
+from ..torch_internals.held_by_cpp import can_count, keep
 from ..torch_internals.modes import register_work, unobserved
+from ..torch_internals.operators import owned_by_cpp
 from .completion import completions, when_done
 from .staging import Staging
 
@@ -90,6 +91,8 @@ class Work(dist.Work):
 
     def boxed(self) -> Any:
         """The Work as an operator's result, which may be all that holds it."""
+        if not can_count():
+            return owned_by_cpp(self).boxed()
         boxed = dist.Work.boxed(self)
         keep(self)
         return boxed

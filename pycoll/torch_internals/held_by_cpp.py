@@ -1,7 +1,8 @@
 """Keeps the Python half of a Work or a process group alive for as long as torch's C++ holds the other half.
 
 pybind11 frees the Python half with its last reference in Python, and C++ then calls the base class's methods, which
-hang or raise. torch does not tell who holds an object, so its reference count is read from memory.
+hang or raise. torch does not tell who holds an object, so its reference count is read from memory. That depends
+on the layout of pybind11's and c10's objects, and is done only in the releases of torch that were tested.
 """
 
 from __future__ import annotations
@@ -14,12 +15,13 @@ import time
 from contextlib import suppress
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from ..errors import TransportError
 from ..threads import start_thread
-from . import warn_unsupported
 
+_TESTED = ("2.8.0", "2.13.0")  # Try a further release with tests/torch_backend/test_group_life.py.
 _PAUSE = 0.02  # seconds between two looks at what is kept
 
 _kept: dict[int, Any] = {}  # by id
@@ -34,7 +36,9 @@ def _references(thing: Any) -> int:
 
 @functools.cache
 def can_count() -> bool:
-    """Whether the count is where it is expected."""
+    """Whether the count may be read, and is where it is expected."""
+    if torch.__version__.partition("+")[0] not in _TESTED:
+        return False
     for thing in (type("Work", (dist.Work,), {})(), type("Group", (dist.ProcessGroup,), {})(0, 1)):
         alone, _boxed = _references(thing), thing.boxed()
         if (alone, _references(thing)) != (1, 2):
@@ -43,9 +47,9 @@ def can_count() -> bool:
 
 
 def keep(thing: dist.Work | dist.ProcessGroup) -> None:
-    """Holds it until no C++ does, which may be at once."""
+    """Holds it until no C++ does, which may be at once. Without the count, that is until the process ends."""
     if not can_count():
-        warn_unsupported("read reference counts", "keep each Work and process group for as long as C++ uses it")
+        _kept[id(thing)] = thing
     elif _references(thing) == 1:
         _kept.pop(id(thing), None)
     else:

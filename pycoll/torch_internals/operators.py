@@ -111,16 +111,19 @@ def _kernel(name: str, keys: Any, *given: Any) -> Any:
     values.pop("sparse_indices", None)
     work = group._run_operator(name, [] if name == "barrier" else list(values.values()), options)
     if _caller.works is None:
-        work = dist.ProcessGroup.barrier(_Holder(work), c10d.BarrierOptions())
+        work = owned_by_cpp(work)
     else:
         _caller.works.append(work)
     boxed = dist.Work.boxed(work)
     return (given[0], boxed) if len(operator._schema.returns) == 2 else boxed
 
 
-class _Holder(dist.ProcessGroup):
+def owned_by_cpp(work: dist.Work) -> dist.Work:
     """C++ wraps the Work of a group in Python in one that keeps it alive, and passes on wait() and get_future()."""
+    return dist.ProcessGroup.barrier(_Holder(work), c10d.BarrierOptions())
 
+
+class _Holder(dist.ProcessGroup):
     def __init__(self, work: dist.Work) -> None:
         super().__init__(0, 1)
         self._work = work

@@ -259,13 +259,11 @@ def _registration() -> None:
 
 def _lifetime() -> None:
     from .frames import called_by_destroy
-    from .held_by_cpp import can_count
 
     seen: list[bool] = []
     with _mock_world(shutdown=lambda _: seen.append(called_by_destroy())):
         pass
     _require(seen == [True], "destroy_process_group() is not recognized")
-    _require(can_count(), "reference counts are not where they are expected")
 
 
 def _replace_gloo() -> None:

@@ -21,6 +21,7 @@ from support.waiting import until  # noqa: E402
 import pycoll.torch  # noqa: E402
 from pycoll.comm import closing, lifetime  # noqa: E402
 from pycoll.comm.internal import has_pending  # noqa: E402
+from pycoll.torch_internals import held_by_cpp  # noqa: E402
 
 ours = pytest.mark.parametrize("backend", ["pycoll", "switch"])
 every = pytest.mark.parametrize("backend", ["pycoll", "switch", "gloo"])
@@ -58,8 +59,26 @@ def test_what_holds_a_destroyed_group_can_use_it(run):
         group, boxed = dist.new_group(), dist.new_group().boxed()
         work = dist.all_reduce(x := torch.ones(1), async_op=True).boxed()
         dist.destroy_process_group()
-        assert dist.Work.unbox(work).wait() and x == 2
+        assert dist.Work.unbox(work).wait() and dist.Work.unbox(work).is_completed() and x == 2
         assert summed(group) == summed(dist.ProcessGroup.unbox(boxed)) == 2
+
+    run(body)
+
+
+@ours
+@pytest.mark.parametrize("version", ["2.99.0+cpu", "2.13.0a0+git1"])
+def test_an_untested_torch_keeps_boxed_objects_and_frees_the_others_without_reading_memory(run, version):
+    def body(comm):
+        torch.__version__, held_by_cpp._references = type(torch.__version__)(version), None
+        held_by_cpp.can_count.cache_clear()
+        group, boxed, dropped = dist.new_group(), dist.new_group().boxed(), weakref.ref(dist.new_group())
+        work = dist.all_reduce(x := torch.ones(1), async_op=True)
+        work, original = work.boxed(), weakref.ref(work)
+        dist.destroy_process_group()
+        assert dist.Work.unbox(work).wait(timedelta(seconds=60)) and x == 2
+        assert summed(group) == summed(dist.ProcessGroup.unbox(boxed)) == 2
+        del work
+        assert dropped() is None and original() is None
 
     run(body)
 
