@@ -48,8 +48,7 @@ class ErrorReset:
         self.codec = codec
         self._weights = TwoWeights()
         self.gain = StepGain()
-        self._ids: set[int] = set()
-        self._watch = ForwardWatch(self._ids, self.use_own_weights)
+        self._watch = ForwardWatch(self.use_own_weights)
         self.step = 0  # It counts exchanges.
         self._changes = self._errors = torch.empty(0)
         self._is_prepared = False  # The buffers hold this exchange.
@@ -62,7 +61,7 @@ class ErrorReset:
         """Takes further parameters. All ranks call it at the same step."""
         self.cancel()
         self._weights.add(named)
-        self._ids.update(id(parameter) for _, parameter in named)
+        self._watch.add(parameter for _, parameter in named)
         if spares := self._weights.spares:
             count = max(sum(fragment_of(spare, fragment).numel() for spare in spares) for fragment in range(FRAGMENTS))
             self._changes, self._errors = spares[0].new_empty(2, count, dtype=torch.float32)
@@ -150,7 +149,7 @@ class ErrorReset:
         """Follows the wrapped optimizer's step. launch() comes next."""
         self.gain.restore()
         self._weights.use_shared()
-        self._watch.arm()
+        self._watch.end_step()
         self.step += 1
         self._is_due = True
         self._prepare(self._weights.spares)
@@ -167,7 +166,7 @@ class ErrorReset:
     def close(self) -> None:
         """Leaves the shared weights in the model."""
         self.cancel()
-        self._watch.disarm()
+        self._watch.close()
 
     def _prepare(self, tensors: Sequence[torch.Tensor]) -> None:
         for change, part in zip(self._split(self._changes), self._parts(tensors), strict=True):

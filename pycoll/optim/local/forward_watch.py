@@ -3,70 +3,121 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Container
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import torch
-from torch.nn.modules.module import register_module_forward_pre_hook
-from torch.utils.hooks import RemovableHandle
 
 from ...torch_internals.dynamo import not_compiled
-from ..model_wrappers import remove_hooks
+from ...torch_internals.module_hooks import GLOBAL_HOOKS, add_hook, remove_hook
 
 
 class ForwardWatch:
-    """Calls a bound method before the first forward pass that trains one of these parameters, once after each arm().
+    """Calls a bound method before the first forward pass that trains one of its parameters, once after each arm().
 
-    The optimizer knows no module, so the hook is torch's global one. It is removed when it has fired, and so costs the
-    other modules of the pass nothing.
-
-    parameters: their ids.
+    The optimizer knows no module, so a global hook searches for them, usually until the model's first call. From then
+    on only those modules have a hook. It is removed when it has fired, and so costs the rest of the pass nothing.
     """
 
-    def __init__(self, parameters: Container[int], on_forward: Callable[[], None]) -> None:
-        self._parameters, self._on_forward = parameters, weakref.WeakMethod(on_forward)
-        self._has_parameters: weakref.WeakValueDictionary[int, torch.nn.Module] = weakref.WeakValueDictionary()
-        self._has_none: weakref.WeakValueDictionary[int, torch.nn.Module] = weakref.WeakValueDictionary()
-        self._handles: list[RemovableHandle] = []
-        self._saw_eval_mode = self._trains_in_eval_mode = False
+    def __init__(self, on_forward: Callable[[], None]) -> None:
+        self._on_forward = weakref.WeakMethod(on_forward)
+        self._parameters: dict[int, torch.Tensor] = {}  # All of these are keyed by id.
+        self._sought: dict[int, torch.Tensor] = {}  # Their modules have not been found yet.
+        self._seen: weakref.WeakValueDictionary[int, torch.nn.Module] = weakref.WeakValueDictionary()
+        self._modules: weakref.WeakValueDictionary[int, torch.nn.Module] = weakref.WeakValueDictionary()
+        self._search_hook, self._module_hook = _as_hook(self._search), _as_hook(self._look)
+        self._is_armed = self._has_missed = self._saw_eval_mode = self._trains_in_eval_mode = False
         self.is_blind = False  # The last step called no module, or only inside a compiled function.
-        weakref.finalize(self, remove_hooks, self._handles)
+        weakref.finalize(self, remove_hook, GLOBAL_HOOKS, self._search_hook)
+        weakref.finalize(self, _unhook, self._modules, self._module_hook)
+
+    def add(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Watches these too."""
+        self._parameters |= {id(parameter): parameter for parameter in parameters}
+        self._start_search()
 
     def arm(self) -> None:
         """Waits for the next forward pass."""
-        if self._handles:
-            return
-        self._saw_eval_mode, look = False, weakref.WeakMethod(self._look)
-
-        @not_compiled
-        def hook(module: torch.nn.Module, _: Any) -> None:
-            if not torch.compiler.is_compiling() and torch.is_grad_enabled() and (live := look()):
-                live(module)
-
-        self._handles.append(register_module_forward_pre_hook(hook))
+        if not self._is_armed:
+            self._is_armed, self._saw_eval_mode = True, False
+            for module in self._modules.values():
+                add_hook(module._forward_pre_hooks, self._module_hook)
 
     def disarm(self) -> None:
         """Stops waiting."""
-        remove_hooks(self._handles)
-        self._handles.clear()
+        self._is_armed = False
+        _unhook(self._modules, self._module_hook)
+
+    def close(self) -> None:
+        """Removes all hooks."""
+        self.disarm()
+        self._stop_seeking(self._parameters.values())
+
+    def end_step(self) -> None:
+        """Decides whether the next step needs the search, and waits for its forward pass."""
+        if self._has_missed:  # The script may have compiled its model, or have set the gradients by itself.
+            self._start_search()
+        else:  # A parameter that has got its gradient without a call of a module needs no hook, nor does a frozen one.
+            self._stop_seeking([p for p in self._sought.values() if p.grad is not None or not p.requires_grad])
+        self._has_missed = False
+        self.arm()
 
     def note_miss(self) -> None:
         """A step has come whose forward pass was not reported."""
         self._trains_in_eval_mode |= self._saw_eval_mode
-        self.is_blind = not self._saw_eval_mode
+        self._has_missed, self.is_blind = True, not self._saw_eval_mode
+
+    def _start_search(self) -> None:
+        self._sought = dict(self._parameters)
+        self._seen.clear()
+        add_hook(GLOBAL_HOOKS, self._search_hook)
+
+    def _stop_seeking(self, parameters: Iterable[torch.Tensor]) -> None:
+        for parameter in parameters:
+            self._sought.pop(id(parameter), None)
+        if not self._sought:
+            remove_hook(GLOBAL_HOOKS, self._search_hook)
+
+    def _search(self, module: torch.nn.Module) -> None:
+        if id(module) not in self._seen:
+            self._seen.update({id(part): part for part in module.modules()})
+            self._adopt(module)
+            self.is_blind &= id(module) not in self._modules
+        if id(module) in self._modules:
+            self._look(module)
+            if not self._is_armed:
+                self._stop_seeking(module.parameters())
+
+    def _adopt(self, module: torch.nn.Module) -> None:
+        """Its parts get the hook too, since a later step may call only one of them."""
+        if any(id(parameter) in self._parameters for parameter in module.parameters()):
+            self._modules[id(module)] = module
+            if self._is_armed:
+                add_hook(module._forward_pre_hooks, self._module_hook)
+            for child in module.children():
+                if not isinstance(child, torch.nn.TransformerEncoderLayer):  # A hook disables its fast inference.
+                    self._adopt(child)
 
     def _look(self, module: torch.nn.Module) -> None:
-        if not self._is_ours(module):
-            return
         # Some scripts evaluate without no_grad(), and others never call train().
         if not (module.training or self._trains_in_eval_mode):
             self._saw_eval_mode = True
-        elif on_forward := self._on_forward():
+        elif self._is_armed and (on_forward := self._on_forward()):
             self.is_blind = False
             on_forward()
 
-    def _is_ours(self, module: torch.nn.Module) -> bool:
-        if id(module) not in self._has_parameters and id(module) not in self._has_none:
-            is_ours = any(id(parameter) in self._parameters for parameter in module.parameters())
-            (self._has_parameters if is_ours else self._has_none)[id(module)] = module
-        return id(module) in self._has_parameters
+
+def _as_hook(method: Callable[[torch.nn.Module], None]) -> Callable[..., None]:
+    reference = weakref.WeakMethod(method)
+
+    @not_compiled
+    def hook(module: torch.nn.Module, _: Any) -> None:
+        if not torch.compiler.is_compiling() and torch.is_grad_enabled() and (live := reference()):
+            live(module)
+
+    return hook
+
+
+def _unhook(modules: Mapping[int, torch.nn.Module], hook: Callable[..., None]) -> None:
+    for module in modules.values():
+        remove_hook(module._forward_pre_hooks, hook)
