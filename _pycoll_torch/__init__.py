@@ -10,8 +10,21 @@ import importlib
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from typing import Any
+
+#: Whether it is torch that imports pycoll, which then leaves out what the backend does not need. See pycoll/lazy.py.
+imports_lazily = ContextVar("imports_lazily", default=False)
+
+
+@contextmanager
+def _lazily() -> Iterator[None]:
+    token = imports_lazily.set(True)
+    try:
+        yield
+    finally:
+        imports_lazily.reset(token)
 
 
 class _Plugins(dict[str, Any]):
@@ -41,6 +54,7 @@ def register() -> None:
 
 
 @functools.cache
+@_lazily()
 def _replace_gloo() -> None:
     try:
         importlib.import_module("pycoll.torch_internals.replace_gloo").install(_load_backend)
@@ -49,6 +63,7 @@ def _replace_gloo() -> None:
 
 
 @functools.cache
+@_lazily()
 def _compress_ddp() -> None:
     def say(sentence: str) -> None:
         sys.stderr.write(f"pycoll: {sentence}\n")
@@ -67,6 +82,7 @@ def _create(options: Any, backend_options: Any = None) -> Any:
     return _load_backend().create(options, backend_options)
 
 
+@_lazily()
 def _load_backend() -> Any:
     from pycoll.torch_versions import BACKEND, check_torch
 
@@ -76,6 +92,7 @@ def _load_backend() -> Any:
     return backend
 
 
+@_lazily()
 def _meet_by_mpi(url: str, **settings: Any) -> Iterator[Any]:
     from pycoll.torch import rendezvous
 

@@ -14,16 +14,14 @@ import importlib.util
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from types import FrameType
 from typing import Any
+
+from _pycoll_torch import imports_lazily
 
 
 def is_eager() -> bool:
     """False within a call of the package that torch knows by its entry point."""
-    frame: FrameType | None = sys._getframe()
-    while frame and not str(frame.f_globals.get("__name__")).startswith("_pycoll_torch"):
-        frame = frame.f_back
-    return frame is None
+    return not imports_lazily.get()
 
 
 def attributes(package: str, exports: Mapping[str, tuple[str, ...]]) -> Callable[[str], Any]:
