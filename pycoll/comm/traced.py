@@ -18,7 +18,7 @@ from ..messages.agreement import agreement
 from ..trace import flight, timeline, torch_hooks
 from ..trace.events import as_dicts
 from ..trace.group import TracedGroup, traced_groups
-from ..trace.journal import journal
+from ..trace.journal import is_thread, journal
 from ..trace.observer import observer
 from ..trace.report import Report
 
@@ -35,16 +35,17 @@ class Traced(_core.Communicator):
         traced_groups[self] = self._traced
         self._journal, self._observer = journal(), observer()
         self._journal.add(self._traced, group.roster.job)
-        torch_hooks.install()
+        if self._settings.trace.monitors:
+            torch_hooks.install()
         if self._observer:
             self._observer.begin(self.node_rank)
 
     def _note_generation(self, generation: int, lost: Collection[int] = ()) -> None:
         self._journal.generation = max(generation, self._journal.generation)
-        if self._observer:
+        if not is_thread():
             set_generation(self._journal.generation)
-            if lost:
-                self._observer.forget(lost)
+        if self._observer and lost:
+            self._observer.forget(lost)
 
     def _forget_job(self) -> None:
         """The process gets its number, and its peers, from the next group that it joins."""

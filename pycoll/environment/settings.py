@@ -48,6 +48,8 @@ NAMES = (
     "PYCOLL_LOG_FORMAT",
     "PYCOLL_LOSSLESS",
     "PYCOLL_METRICS",
+    "PYCOLL_MIGRATE",  # read by csrc/transport/shm/migration.cc
+    "PYCOLL_MONITOR",
     "PYCOLL_MPI_ZERO_COPY",
     "PYCOLL_NCCL",  # read by csrc/device/nccl_library.cc
     "PYCOLL_POLICY",
@@ -172,7 +174,8 @@ class Settings:
         if not interface and not interfaces:
             interface = ",".join(default_interface)
         join = variables.items("PYCOLL_JOIN")
-        variables.flag("PYCOLL_CUDA_DIRECT")  # The core reads it later, when it could refuse no word.
+        for name in ("PYCOLL_CUDA_DIRECT", "PYCOLL_MIGRATE"):
+            variables.flag(name)  # The core reads it later, when it could refuse no word.
         rules, warning = _measured()
         transport = transport_named(transport) if transport else _transport()
         if key.guard and transport == "mpi":
@@ -254,6 +257,10 @@ def _trace(interface: str, key: Key) -> TraceSettings:
         raise InvalidArgument(
             f"init: PYCOLL_METRICS begins with {scheme}://, wanted http://, or https:// in a secure job"
         )
+    monitors = variables.flag("PYCOLL_MONITOR") is not False
+    if not monitors and (timeline or metrics or key.guard):
+        user = "PYCOLL_TIMELINE" if timeline else "PYCOLL_METRICS" if metrics else "revocation in a secure job"
+        raise InvalidArgument(f"init: PYCOLL_MONITOR is off, but {user} needs the monitor; unset PYCOLL_MONITOR")
     return TraceSettings(
         variables.count("PYCOLL_EVENTS", events),
         timeline,
@@ -265,6 +272,7 @@ def _trace(interface: str, key: Key) -> TraceSettings:
         interface,
         _ports(interface),
         key if key.guard and scheme.lower() != "http" else None,
+        monitors,
     )
 
 

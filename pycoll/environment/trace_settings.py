@@ -17,7 +17,7 @@ class TraceSettings:
     """events: that a communicator's ring keeps. timeline: written at the job's end. metrics: host and first port for
     Prometheus. flight_dir: None: in the user's cache. run_dir: of the `pycoll run` that has started the rank.
     breakdown: it wants to know where the time went. interface, ports: as the transports have them.
-    metrics_key: whose guard protects the metrics, unless they are public."""
+    metrics_key: whose guard protects the metrics, unless they are public. monitors: the process gets an observer."""
 
     events: int = 4000
     timeline: Path | None = None
@@ -29,3 +29,4 @@ class TraceSettings:
     interface: str = ""
     ports: PortSettings | None = None
     metrics_key: Key | None = None
+    monitors: bool = True

@@ -385,11 +385,11 @@ _observer = PerProcess(Observer.abandon)
 
 
 def observer(settings: TraceSettings | None = None) -> Observer | None:
-    """Of the rank that calls, unless that is a thread. It is started by the first call that has settings."""
+    """Of the rank that calls, unless that is a thread. It is started by the first call whose settings want it."""
     if is_thread():
         return None
     try:
-        return _observer.get(lambda: Observer(settings)) if settings else _observer.made
+        return _observer.get(lambda: Observer(settings)) if settings and settings.monitors else _observer.made
     except (OSError, Error) as error:
         log.info("init: this rank cannot be monitored while it runs: %s", error)
         return None
