@@ -38,7 +38,7 @@ class SharedRandom:
         devices = {p.device.index for group in self._optimizer.param_groups for p in group["params"][:1] if p.is_cuda}
         cuda = [each for i, each in enumerate(torch.cuda.default_generators) if i in devices]
         states = [each.get_state().numpy().tobytes() for each in (torch.default_generator, *cuda)]
-        return pickle.dumps((states, np.random.get_state(legacy=False), random.getstate()))
+        return pickle.dumps((states, np.random.get_state(legacy=False), hash(random.getstate())))
 
     def end_step(self, comm: Communicator, trained: Sequence[Named], before: bytes) -> None:
         """Collective. before: what generators() returned before the step."""
@@ -73,7 +73,7 @@ def _digest(leaf: Any) -> object:
     """Unlike the sum of the replica check, it notices permutations, and roundings that cancel."""
     if not isinstance(leaf, torch.Tensor) or lacks_storage(leaf):
         return leaf if isinstance(leaf, (int, float)) else None
-    data = leaf.detach().contiguous().view(-1).view(torch.uint8)
+    data = leaf.detach().resolve_conj().contiguous().as_strided([leaf.numel()], [1]).view(torch.uint8)
     if data.is_cuda:
         return torch.stack([part.cumsum(0).sum() for part in data.split(1 << 24)]).tolist()
     return block_digest(data.numpy())

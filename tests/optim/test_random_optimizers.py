@@ -132,6 +132,14 @@ def test_weights_are_not_read_unless_all_ranks_draw():
     well(run_forked(4, body), set())
 
 
+def test_a_digest_depends_on_values_and_not_on_layouts():
+    x = torch.arange(6.0)
+    views = [x[1::9], x[2], x[:0], x, x.view(2, 3).T, x.bfloat16(), x * 1j, (x * 1j).conj()]
+    digests = [shared_random._digest(view) for view in views]
+    assert digests == [shared_random._digest(torch.tensor(view.tolist(), dtype=view.dtype)) for view in views]
+    assert len(set(digests)) == len(views)
+
+
 def test_survivors_stay_equal_if_rank_0_dies_in_its_step(tmp_path):
     def body(comm):
         def extra(weight, state):
