@@ -50,7 +50,8 @@ def test_case(folder_of, backend, ranks, case):
 @pytest.mark.parametrize("backend", BACKENDS[2:] if IS_QUICK else BACKENDS)
 def test_the_checkpoints_of_releases_go_on(backend):
     stored = RANKS.parents[1] / "released"
-    assert (releases := [folder.parent for folder in stored.glob("*/keras")])
+    releases = [folder.parent for folder in stored.glob("*/keras")]
+    assert releases
     run(backend, 2, stored / "keras_weights.py", "read", *releases)
 
 
