@@ -35,7 +35,7 @@ MAKEFLAGS += --no-print-directory
 # A pipe keeps both within reach of Ctrl-C.
 side_by_side = $(MAKE) -s $(1) >&2 | $(MAKE) -s $(2)
 
-.PHONY: help demo demo-build check test test-build slow-test campaigns cpp-test arm-test stand-in cupy device-differential mutations py-test mpich-test mpi-test tcp-test faults simulate model-check simgrid wheel-test wheels site torch-suite released-test differential apps-test ignite-suite optimizers-test keras-test bench bench-apps bench-peers bench-codec bench-accuracy bench-language bench-training bench-hosts bench-federated bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
+.PHONY: help demo demo-build check test test-build extended-test slow-test release-checks message-programs campaigns cpp-test arm-test stand-in cupy device-differential mutations py-test mpich-test mpi-test tcp-test faults simulate model-check simgrid wheel-test wheels site torch-suite released-test differential apps-test ignite-suite optimizers-test keras-test bench bench-apps bench-peers bench-codec bench-accuracy bench-language bench-training bench-hosts bench-federated bench-mapreduce bench-pool bench-trace gpu gpu-package lint format asan tsan docs clean distclean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -71,6 +71,7 @@ check: build/core $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test $(OPENMPI)/li
 
 TEST_PACKAGES := $(addprefix $(OPENMPI)/,demo test frameworks viewers proxy cupy) $(MPICH)/setup
 PY_TEST_NEEDS := $(TEST_PACKAGES) stand-in
+# MORE_PACKAGES names further stamps that pip is to make meanwhile.
 test-build: $(OPENMPI)/setup
 	+$(call side_by_side,$(TEST_PACKAGES) $(MORE_PACKAGES),cpp-test ONLY_BUILD=1)
 	$(MAKE) stand-in
@@ -85,14 +86,31 @@ define python_tests
 	.venv-mpich/bin/pytest tests -m "$(if $(1),$(1) and )mpi" $(UNDER_MPICH) $(PYTEST_ARGS) >build/mpich-test.log 2>&1 \
 	  | $(call PYTEST,.venv) -m "$(1)" $(PYTEST_ARGS)
 endef
-MARKERS := not slow
-test slow-test: export PYCOLL_TEST_QUICK ?= 1
-test: test-build ## C++ and Python tests, with MPI under both Open MPI and MPICH
-	$(MAKE) cpp-test
+MARKERS := not slow and not extended
+# These take almost half of the C++ tests' time.
+EXTENDED_CPP := ^test_(many_ranks|far_tcp|redial|sparse_link|device_compressed|selection)$$
+test extended-test slow-test: export PYCOLL_TEST_QUICK ?= 1
+test: test-build ## C++ and Python tests: the core in depth, under both Open MPI and MPICH, and each other system briefly
+	$(call run_ctest,cpp,,-j $(JOBS) $(if $(MARKERS),-E '$(EXTENDED_CPP)'))
 	$(call python_tests,$(MARKERS))
 
-slow-test: $(PY_TEST_NEEDS) ## the other Python tests of CI: sweeps, tutorials, frameworks, whole trainings
-	$(call python_tests,slow and not campaign)
+extended-test: test-build ## the part of slow-test that CI runs: the other systems in depth, and a few slow tests
+	$(call run_ctest,cpp,,-j $(JOBS) -R '$(EXTENDED_CPP)')
+	$(call python_tests,extended and not campaign)
+
+slow-test: test-build ## all that test leaves out, except campaigns: other systems, sweeps, tutorials, frameworks, whole trainings
+	$(call run_ctest,cpp,,-j $(JOBS) -R '$(EXTENDED_CPP)')
+	$(call python_tests,(slow or extended) and not campaign)
+
+release-checks: ## the whole of each stage that .ci/run shortens, and the random programs of messages; root
+	$(MAKE) slow-test
+	$(MAKE) keras-test PYCOLL_TEST_QUICK=1
+	$(MAKE) released-test
+	$(MAKE) asan
+	$(MAKE) message-programs
+
+message-programs: $(OPENMPI)/build $(OPENMPI)/test ## 2,000 random programs of messages, none of which may stall; root
+	cd tests && ../.venv/bin/python -m message_programs
 
 campaigns: ## every test, with more seeds, ranks and sizes, and the long experiments
 	PYCOLL_TEST_QUICK=0 $(MAKE) test MARKERS=
@@ -160,10 +178,11 @@ define configure
 	  $(if $(filter thread,$(2)),-DCMAKE_CXX_FLAGS="-Wno-tsan -Wno-unknown-warning-option") >build/$(1).log \
 	  || { cat build/$(1).log; exit 1; }
 endef
+run_ctest = cd build/$(1) && $(2) $(CTEST) --output-on-failure --no-tests=error $(3)
 define cpp_tests
 	$(configure)
 	$(CMAKE) --build build/$(1) -j $(JOBS) $(5:%=--target %)
-	$(if $(ONLY_BUILD),,cd build/$(1) && $(3) $(CTEST) --output-on-failure --no-tests=error $(4))
+	$(if $(ONLY_BUILD),,$(call run_ctest,$(1),$(3),$(4)))
 endef
 
 # libpycoll is compiled once: the Python modules are linked to the one that the C++ tests test.

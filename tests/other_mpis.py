@@ -1,6 +1,6 @@
 """pycoll on the MPIs of clusters. `make mpi-test` installs them and runs this file, which CI does not collect.
 
-Each environment of .venv-mpis has an MPI and a Python of its own, and takes pycoll from .venv or .venv-mpich.
+Each environment of .venv-mpis has an MPI and a Python of its own, and takes pycoll from .venv.
 """
 
 from __future__ import annotations

@@ -7,22 +7,8 @@ permissions:
   contents: read
 jobs:
   test:
-    runs-on: ubuntu-latest
-    # The recorded instruction counts are of this image's compiler, and the tests make network namespaces.
-    container: {image: "python:3.11-bookworm", options: --privileged --init --shm-size=2g}
-    timeout-minutes: 90
-    steps:
-      - uses: actions/checkout@v4
-        with: {fetch-depth: 0} # The check of released programs reads them from the history.
-      - name: Install nvcc
-        run: |
-          curl -fsSLO --output-dir /tmp https://developer.download.nvidia.com/compute/cuda/repos/debian12/x86_64/cuda-keyring_1.1-1_all.deb
-          dpkg -i /tmp/cuda-keyring_1.1-1_all.deb
-          apt-get update
-          apt-get install -y --no-install-recommends cuda-minimal-build-13-0 cuda-cuobjdump-13-0
-          echo /usr/local/cuda-13.0/bin >>"$GITHUB_PATH"
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: bash .ci/run
+    uses: ./.github/workflows/ci.yml
+    with: {release: true}
   build:
     strategy:
       matrix:

@@ -13,6 +13,7 @@ OPTION = {"default": None, "nargs": None, "required": False, "choices": None}
 
 @pytest.mark.parametrize("part", surface.PARTS)
 @pytest.mark.parametrize("release", folders_with("surface.json"), ids=lambda folder: folder.name)
+@pytest.mark.extended
 def test_nothing_is_gone_or_changed(release, part):
     released = json.loads((release / "surface.json").read_text())[part]
     assert released and surface.changes(part, released) == []

@@ -95,6 +95,7 @@ def test_a_branch_of_a_git_url_is_fetched(sources, tmp_path):
         fetched(SOURCE=url, BRANCH="main")
 
 
+@pytest.mark.quick
 def test_an_archive_may_have_a_top_folder(sources):
     archive = shutil.make_archive("download", "zip", sources.parent, sources.name)
     assert (fetched(SOURCE=archive)["checkout"] / "Makefile").exists()

@@ -72,6 +72,7 @@ def test_what_cannot_be_invariant_is_refused(tmp_path):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("sites", ["00100", "0101", "0120112", "0011223333"])
+@pytest.mark.extended
 def test_collectives_between_sites_are_right(sites, tmp_path):
     def body(comm):
         nodes = [f"{site} {rank // 4}" if len(sites) > 5 else rank for rank, site in enumerate(sites)]

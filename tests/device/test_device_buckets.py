@@ -12,5 +12,6 @@ NETWORK = {"INIT_METHOD": "mpi://", "PYCOLL_TRANSPORT": "tcp", "PYCOLL_INTERFACE
 
 
 @over_ranks(Start("shm", 2, "device_buckets", **NETWORK, **on_device(seed=1, torch=1)))
+@pytest.mark.extended
 def test_between_machines(start, case):
     start.check(case)

@@ -66,6 +66,7 @@ ALL_CODECS = ("device_compressed.non_finite_values", "device_compressed.top_k_of
     Start("shm", 3, *ALL_CODECS, "device_bus.only_entries_cross", **on_device(seed=22, races=1) | NETWORK),
     Start("shm", 18, *ALL_CODECS, **on_device(seed=23) | NETWORK).campaign(),
 )
+@pytest.mark.extended
 def test_between_machines(start, case):
     start.check(case)
 

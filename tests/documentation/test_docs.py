@@ -76,6 +76,7 @@ def test_shortened_measurement(block, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_make_demo(tmp_path):
     """Its recipe, without the build before it."""
     recipe = re.search(r"^demo:.*\n((?:\t.*\n)+)", (ROOT / "Makefile").read_text(), re.MULTILINE)[1]

@@ -163,6 +163,7 @@ def test_a_damaged_choice_is_refused():
 
 
 @pytest.mark.parametrize("fatal", [7, 9], ids=["before a decision", "under error reset"])
+@pytest.mark.extended
 def test_survivors_decide_alike(fatal):
     def body(comm):
         warnings.simplefilter("error")

@@ -183,6 +183,7 @@ def test_gossip(options: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("codec", [None, pycoll.TopK(0.05)])
+@pytest.mark.extended
 def test_ddp(codec: Any, tmp_path: Path) -> None:
     """Its hook averages over those that are left, with the bits of a fresh run of them where nothing is kept."""
 
@@ -214,6 +215,7 @@ def test_ddp(codec: Any, tmp_path: Path) -> None:
         assert again == [result] * 2
 
 
+@pytest.mark.extended
 def test_snapshots_after_a_loss(tmp_path: Path) -> None:
     """Those that are left make another Snapshot, which loads on any number of ranks."""
 

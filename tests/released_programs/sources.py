@@ -45,7 +45,7 @@ class Statement:
     @functools.cached_property
     def text(self) -> str:
         """Without comments, docstrings, the homes of imported names, and marks that only choose a make target."""
-        ignored = r"\s*(('''|\"\"\").*\2$|@pytest\.mark\.(slow|campaign|quick|cold|mpi|timeout)\b)"
+        ignored = r"\s*(('''|\"\"\").*\2$|@pytest\.mark\.(slow|extended|campaign|quick|cold|mpi|timeout)\b)"
         text = re.sub(r'(?ms)^ +""".*?"""$', "", ast.unparse(self.node))
         lines = [line for line in text.splitlines() if line and not re.match(ignored, line)]
         return re.sub(r"from [\w.]+ import", "import", "\n".join(lines))

@@ -240,6 +240,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.extended
 def test_all_exit_handlers_can_use_a_group(tmp_path):
     """In a main process and in a spawned one, and whether the group was destroyed or not."""
     (program := tmp_path / "exiting.py").write_text(EXITING)

@@ -89,6 +89,7 @@ def test_five_lines_at_the_end(job):
     assert not command("run", "--quiet", sys.executable, "-c", "import pycoll; pycoll.init().barrier()").stderr
 
 
+@pytest.mark.quick
 def test_a_job_that_fails_has_one_too(tmp_path):
     command("run", "-n", 4, "--launcher", "env", "--timeline", tmp_path / "t.json", CULPRIT, "SIGKILL")
     assert "no events from rank 2\n" in command("timeline", "summary", tmp_path / "t.json").stdout
