@@ -8,7 +8,7 @@
 
 #include "algo/collectives.h"
 #include "pattern/hierarchy.h"
-#include "transport/recorder.h"
+#include "recording.h"
 
 using namespace pycoll;
 
@@ -32,7 +32,7 @@ void allreduce(Net& net, Arrays& a) {
 }
 
 void hierarchical(Net& net, Arrays& a) {
-  Net node = net.among(a.hierarchy.members(a.hierarchy.node_of[size_t(net.rank())]));
+  Net node = net.among(ranks_beside(a.hierarchy.node_of, net.rank()));
   std::unique_ptr<Net> across;
   const int rails = a.hierarchy.rails();
   if (node.rank() < rails) across = std::make_unique<Net>(net.among(a.hierarchy.across(node.rank())));
@@ -106,7 +106,7 @@ int main(int argc, char** argv) {
 
   Recording recording(ranks);
   for (int rank = 0; rank < ranks; ++rank) {
-    Recorder transport(recording, rank, ranks, Recorder::Memory::common);
+    SharedRecorder transport(recording.trace(rank), rank, ranks);
     Net net(transport, Deadline::after(60));
     found->second(net, arrays);
   }

@@ -11,18 +11,6 @@ namespace pycoll::pattern {
 struct Hierarchy {
   std::vector<int> node_of;  // of each rank; any numbers
 
-  std::vector<int> members(int node) const {
-    std::vector<int> ranks;
-    for (int rank = 0; rank < int(node_of.size()); ++rank)
-      if (node_of[size_t(rank)] == node) ranks.push_back(rank);
-    return ranks;
-  }
-  // Each number once, in the order of first ranks.
-  std::vector<int> nodes() const {
-    std::vector<int> distinct;
-    for (const int rank : across(0)) distinct.push_back(node_of[size_t(rank)]);
-    return distinct;
-  }
   // As many as the smallest node has ranks: a chunk of the data each, in the same place on every node.
   int rails() const {
     std::unordered_map<int, int> sizes;

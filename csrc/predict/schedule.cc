@@ -43,8 +43,8 @@ void check(const Job& job, const Collective& collective, int rank) {
 
 Schedule record(const Job& job, const Collective& collective, int rank) {
   check(job, collective, rank);
-  Recording recording(job.ranks());
-  Recorder transport(recording, rank, job.ranks(), Recorder::Memory::separate);
+  std::vector<Event> events;
+  Recorder transport(events, rank, job.ranks());
   transport.set_pipeline(job.pipeline);
   transport.set_round_trip(job.round_trip);
   transport.mirror();
@@ -67,7 +67,7 @@ Schedule record(const Job& job, const Collective& collective, int rank) {
                "record: ", name_of(collective.algo), " is no algorithm for ", name_of(collective.kind), " by messages");
   const DryRun dry([&](Task task, size_t count) { transport.note(task, count); });
   runner.run(untouched.call, false, Deadline::after(60));
-  return {job, rank, plan_of(untouched.call, runner.planning()).algo(), std::move(recording.trace(rank))};
+  return {job, rank, plan_of(untouched.call, runner.planning()).algo(), std::move(events)};
 }
 
 }  // namespace pycoll::predict

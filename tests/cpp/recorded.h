@@ -7,9 +7,9 @@
 #include <functional>
 #include <vector>
 
+#include "../../tools/recording.h"
 #include "algo/collectives.h"
 #include "check.h"
-#include "transport/recorder.h"
 
 namespace recorded {
 
@@ -32,7 +32,7 @@ inline Recording record(int size, const Body& body, Pipeline pipeline = kOverMem
   Recording recording(size);
   Scratch scratch;
   for (int rank = 0; rank < size; ++rank) {
-    Recorder transport(recording, rank, size, Recorder::Memory::separate);
+    Recorder transport(recording.trace(rank), rank, size);
     transport.set_pipeline(pipeline);
     Net net(transport, Deadline::after(60));
     body(net, scratch);

@@ -228,8 +228,8 @@ TEST("pattern: a rooted double tree hangs both trees of the others under the roo
 
 TEST("pattern: rails exist on every node, and their chunks fill the array") {
   const Hierarchy hierarchy{{7, 7, 3, 7, 3, 9, 9, 9, 9}};
-  CHECK((hierarchy.nodes() == std::vector<int>{7, 3, 9}), "nodes in the order of first ranks");
-  CHECK((hierarchy.members(3) == std::vector<int>{2, 4}) && hierarchy.rails() == 2, hierarchy.rails());
+  CHECK((hierarchy.across(0) == std::vector<int>{0, 2, 5}), "nodes in the order of first ranks");
+  CHECK(hierarchy.rails() == 2, hierarchy.rails());
   CHECK((hierarchy.across(1) == std::vector<int>{1, 4, 6}), "second ranks of nodes");
   for (const size_t count : {0, 1, 7, 100}) {
     const Layout layout = rail_layout(count, 4, 3);

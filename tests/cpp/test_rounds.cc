@@ -337,7 +337,7 @@ void check_hierarchical(int nodes, int node_size, int short_of, size_t count) {
   const int size = int(hierarchy.node_of.size()), rails = node_size - short_of;
   Arena arena(count);
   const Recording recording = record(size, [&](Net& net, Scratch& scratch) {
-    Net node = net.among(hierarchy.members(hierarchy.node_of[size_t(net.rank())]));
+    Net node = net.among(ranks_beside(hierarchy.node_of, net.rank()));
     std::unique_ptr<Net> across;
     if (node.rank() < hierarchy.rails()) across = std::make_unique<Net>(net.among(hierarchy.across(node.rank())));
     algo::Levels levels{node, across.get(), hierarchy.rails()};

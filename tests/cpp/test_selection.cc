@@ -2,12 +2,12 @@
 //
 // The bits are those of release 479b7b6. Tuning changes plans and messages: SHOW_CHOICES=1 prints a line for each call,
 // so that two builds can be compared with diff.
+#include "../../tools/recording.h"
 #include "algo/local.h"
 #include "check.h"
 #include "codec/blocks.h"
 #include "codec/tiles.h"
 #include "threads.h"
-#include "transport/recorder.h"
 
 using namespace pycoll;
 using algo::Medium;
@@ -157,7 +157,7 @@ void give_memory(Call& call, Scratch& in, Scratch& out) {
 // Of every send, receive, wait and kernel of rank 0.
 uint64_t messages_of(Call call, const Planning& planning, const std::vector<int>& node_of) {
   Recording recording(planning.size);
-  Recorder transport(recording, 0, planning.size, Recorder::Memory::separate);
+  Recorder transport(recording.trace(0), 0, planning.size);
   transport.set_round_trip(planning.round_trip);
   transport.mirror();
   CollectiveRunner runner({transport, nullptr}, planning, node_of);

@@ -16,7 +16,7 @@ void check_direct(int size, size_t count) {
                                 const Body& body) {
     Recording recording(size);
     for (int rank = 0; rank < size; ++rank) {
-      Recorder transport(recording, rank, size, Recorder::Memory::common, kStage);
+      SharedRecorder transport(recording.trace(rank), rank, size, kStage);
       Net net(transport, Deadline::after(60));
       Scratch scratch;
       body(net, scratch);
@@ -77,7 +77,7 @@ void check_in_place(int size, size_t count) {
                           const Body& body) {
     Recording recording(size);
     for (int rank = 0; rank < size; ++rank) {
-      Recorder transport(recording, rank, size, Recorder::Memory::common);
+      SharedRecorder transport(recording.trace(rank), rank, size);
       Net net(transport, Deadline::after(60));
       Scratch scratch;
       body(net, scratch);
@@ -175,7 +175,7 @@ TEST("recorder: a barrier of shared memory ends a round for all ranks") {
   Recording recording(3);
   std::byte memory[8] = {};
   for (int rank = 0; rank < 3; ++rank) {
-    Recorder transport(recording, rank, 3, Recorder::Memory::common);
+    SharedRecorder transport(recording.trace(rank), rank, 3);
     Net net(transport, Deadline::after(60));
     if (rank == 0) net.send(1, memory);
     if (rank == 1) net.recv(0, memory);
