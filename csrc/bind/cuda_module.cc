@@ -8,7 +8,6 @@
 
 #include "bind/cuda_codec.h"
 #include "bind/errors.h"
-#include "codec/chunk_codecs_cuda.h"
 #include "codec/device_codec_cuda.h"
 #include "core/device_stream.h"
 #include "core/error.h"

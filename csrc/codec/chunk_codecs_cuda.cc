@@ -1,6 +1,5 @@
-#include "codec/chunk_codecs_cuda.h"
-
 #include "codec/blocks.h"
+#include "codec/device_codec_cuda.h"
 #include "codec/randomk.h"
 #include "codec/tiles.h"
 #include "kernels/device/chunks_cuda.h"
