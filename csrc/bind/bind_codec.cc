@@ -72,18 +72,12 @@ size_t encode(const Codec& self, Object x, Object wire, Object residual, uint64_
   return self.encode(in.span(), kept ? kept->data() : nullptr, {step, stream, index}, to.buffer().span());
 }
 
-void decode_into(Object out, Object wire) {
+template <auto decode>
+void decode_with(Object out, Object wire) {
   const Floats to(out, "decode", Access::write);
   const Borrowed from(wire, "decode", Access::read);
   const py::gil_scoped_release unlocked;
-  codec::decode_into(to.span(), from.buffer().span(), "given to decode");
-}
-
-void decode_add(Object acc, Object wire) {
-  const Floats to(acc, "decode", Access::write);
-  const Borrowed from(wire, "decode", Access::read);
-  const py::gil_scoped_release unlocked;
-  codec::decode_add(to.span(), from.buffer().span(), "given to decode");
+  decode(to.span(), from.buffer().span(), "given to decode");
 }
 
 py::dict report(const PyFeedback& self) {
@@ -127,8 +121,8 @@ void bind_codec(py::module_& m) {
       .def("most_bytes", &Codec::most_bytes, py::arg("count"), "Bytes that a wire of `count` elements takes at most.")
       .def("encode", &encode, py::arg("x"), py::arg("wire"), py::arg("residual") = py::none(), py::arg("step") = 0,
            py::arg("stream") = 0, py::arg("index") = 0, "Writes header and payload into `wire`; returns their bytes.");
-  m.def("decode_into", &decode_into, py::arg("out"), py::arg("wire"));
-  m.def("decode_add", &decode_add, py::arg("acc"), py::arg("wire"));
+  m.def("decode_into", &decode_with<codec::decode_into>, py::arg("out"), py::arg("wire"));
+  m.def("decode_add", &decode_with<codec::decode_add>, py::arg("acc"), py::arg("wire"));
   py::class_<PyFeedback>(m, "Feedback")
       .def(py::init<const py::object&>(), py::arg("residual") = py::none())
       .def_property_readonly("report", &report, "How the last operation went on this rank.");

@@ -26,10 +26,6 @@ std::shared_ptr<PeerMemory> allocate(int device, size_t bytes, bool file) {
           [](PeerMemory* last) { unlocked([last] { delete last; }); }};
 }
 
-std::vector<std::string> strings(const std::vector<py::bytes>& all) {
-  return {all.begin(), all.end()};
-}
-
 }  // namespace
 
 void bind_device(py::module_& m) {
@@ -56,14 +52,7 @@ void bind_device(py::module_& m) {
       .def(py::init(&allocate), py::arg("device"), py::arg("bytes"), py::arg("file") = false)
       .def_property_readonly("address", [](const PeerMemory& self) { return reinterpret_cast<uintptr_t>(self.own()); })
       .def("offer", [](PeerMemory& self) { return py::bytes(self.offer()); })
-      .def(
-          "open",
-          [](PeerMemory& self, const std::vector<py::bytes>& given) {
-            const std::vector<std::string> offers = strings(given);
-            const py::gil_scoped_release released;
-            self.open(offers);
-          },
-          py::arg("offers"))
+      .def("open", &PeerMemory::open, py::arg("offers"), py::call_guard<py::gil_scoped_release>())
       .def("close", &PeerMemory::close, py::call_guard<py::gil_scoped_release>())
       .def("release", &PeerMemory::release, py::call_guard<py::gil_scoped_release>())
       .def("withdraw", &PeerMemory::withdraw);

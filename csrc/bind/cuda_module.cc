@@ -44,16 +44,11 @@ void reduce_all(uintptr_t dst, const std::vector<uintptr_t>& srcs, size_t count,
   kernels::cuda::reduce_all(out, sources, operation, divisor, memory_at(stream));
 }
 
-void reduce_into(uintptr_t dst, uintptr_t a, uintptr_t b, size_t count, std::string_view dtype, std::string_view op,
-                 uintptr_t stream) {
-  reduce_all(dst, {a, b}, count, dtype, op, 1, stream);
-}
-
 }  // namespace
 
 PYBIND11_MODULE(_cuda, module) {
   module.doc() =
-      "Kernels on a CUDA device. Of reduce_into and reduce_all, addresses are integers, as from tensor.data_ptr(), and "
+      "Kernels on a CUDA device. Of reduce_all, addresses are integers, as from tensor.data_ptr(), and "
       "dtypes are named as in f32, bf16, i64; of the others, arrays have a __cuda_array_interface__. A call is "
       "enqueued "
       "on `stream` (a cudaStream_t, 0 is the default) and returns; those that wait say so.";
@@ -68,9 +63,6 @@ PYBIND11_MODULE(_cuda, module) {
              "A sentence with its name and compute capability.");
   module.def("why_no_kernels", &kernels::cuda::why_no_kernels, py::arg("device"),
              "A sentence if the device is too old for the kernels; else empty.");
-  module.def("reduce_into", &reduce_into, py::arg("dst"), py::arg("a"), py::arg("b"), py::arg("count"),
-             py::arg("dtype"), py::arg("op") = "sum", py::arg("stream") = 0,
-             "dst[i] = a[i] op b[i]; dst may be a or b.");
   module.def("reduce_all", &reduce_all, py::arg("dst"), py::arg("srcs"), py::arg("count"), py::arg("dtype"),
              py::arg("op") = "sum", py::arg("divisor") = 1, py::arg("stream") = 0,
              "dst[i] = (srcs[0][i] op srcs[1][i] op ...) / divisor, rounded once; dst may be one of srcs.");

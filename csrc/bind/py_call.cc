@@ -65,10 +65,9 @@ Arrays PyCall::borrow(Object x, Access access) {
   Arrays arrays;
   if (x.is_none()) return arrays;
   arrays.list = PyList_CheckExact(x.ptr()) || PyTuple_CheckExact(x.ptr());
-  const bool reduces =
-      call_.kind == Kind::allreduce || call_.kind == Kind::reduce || call_.kind == Kind::reduce_scatter;
+  const Use use = reduces(call_.kind) ? Use::computed : Use::moved;
   const auto add = [&](py::handle array) {
-    arrays.each.push_back(borrowed_.emplace_back(array, name_.data(), access, reduces ? Use::computed : Use::moved));
+    arrays.each.push_back(borrowed_.emplace_back(array, name_.data(), access, use));
   };
   if (!arrays.list)
     add(x);

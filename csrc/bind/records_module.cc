@@ -60,21 +60,20 @@ void unlocked(const std::function<void()>& work) {
 }
 
 // The collector with the fold that it was made with: how a value is read depends on it.
-struct PyCollector {
+struct PyCollector : Collector {
   Fold fold;
-  Collector core;
   PyCollector(const std::string& fold, const std::string& order, size_t memory, const Folder& folder)
-      : fold(parse_fold(fold)), core(this->fold, parse_order(order), memory, folder, unlocked) {}
+      : Collector{parse_fold(fold), parse_order(order), memory, folder, unlocked}, fold(parse_fold(fold)) {}
 
-  void count(py::handle key) { core.add(key_from(key, key_room), Number::of(int64_t{1})); }
-  void add(py::handle key, py::handle value) {
+  void count(py::handle key) { add(key_from(key, key_room), Number::of(int64_t{1})); }
+  void add_pair(py::handle key, py::handle value) {
     const Key k = key_from(key, key_room);
     if (folds_numbers(fold))
-      core.add(k, number_from(value, k));
+      add(k, number_from(value, k));
     else if (fold == Fold::set)
-      core.add(k, id_from(value, k));
+      add(k, id_from(value, k));
     else
-      core.add(k, value_from(value, value_room));
+      add(k, value_from(value, value_room));
   }
 
  private:
@@ -91,52 +90,38 @@ void add_pairs(PyCollector& self, Object pairs, Object check, bool count) {
     if (count)
       self.count(PyTuple_GET_ITEM(p, 0));
     else
-      self.add(PyTuple_GET_ITEM(p, 0), PyTuple_GET_ITEM(p, 1));
+      self.add_pair(PyTuple_GET_ITEM(p, 0), PyTuple_GET_ITEM(p, 1));
   }
 }
 
 void add_words(PyCollector& self, Object text) {
   const Borrowed array(text, "mapreduce", Access::read);
   const py::gil_scoped_release unlocked;
-  self.core.add_words(text_of(array));
+  self.add_words(text_of(array));
 }
 
 void add_positions(PyCollector& self, Object text, uint64_t first) {
   const Borrowed array(text, "mapreduce", Access::read);
   const py::gil_scoped_release unlocked;
-  self.core.add_positions(text_of(array), first);
-}
-
-void finish(PyCollector& self) {
-  const py::gil_scoped_release unlocked;
-  self.core.finish();
-}
-
-void compact(PyCollector& self) {
-  const py::gil_scoped_release unlocked;
-  self.core.compact();
+  self.add_positions(text_of(array), first);
 }
 
 py::array_t<uint64_t> bucket_bytes(const PyCollector& self) {
-  const auto bytes = self.core.bucket_bytes();
+  const auto bytes = self.bucket_bytes();
   return py::array_t<uint64_t>(py::ssize_t(bytes.size()), bytes.data());
 }
 
 py::list sample(const PyCollector& self) {
   py::list samples;
-  for (const auto& run : self.core.runs())
+  for (const auto& run : self.runs())
     for (const auto& key : run->sample()) samples.append(py::make_tuple(py::bytes(with_type(key)), run->interval()));
   return samples;
-}
-
-std::vector<Segments> of_buckets(const PyCollector& self, const std::vector<bool>& wanted) {
-  return self.core.of_buckets(wanted);
 }
 
 std::vector<Segments> between(const PyCollector& self, const std::optional<std::string>& from,
                               const std::optional<std::string>& to) {
   const Key lower = from ? without_type(*from) : Key{}, upper = to ? without_type(*to) : Key{};
-  return self.core.between(from ? &lower : nullptr, to ? &upper : nullptr);
+  return self.between(from ? &lower : nullptr, to ? &upper : nullptr);
 }
 
 // A merge, and what rows are taken from it with.
@@ -255,18 +240,18 @@ PYBIND11_MODULE(_records, m) {
       .def("add_pairs", &add_pairs, py::arg("pairs"), py::arg("check"), py::arg("count"))
       .def("add_words", &add_words, py::arg("text"))
       .def("add_positions", &add_positions, py::arg("text"), py::arg("first"))
-      .def("finish", &finish)
-      .def("resume", [](PyCollector& self) { self.core.resume(); })
-      .def("compact", &compact)
-      .def("stop", [](PyCollector& self) { self.core.stop(); })
-      .def_property_readonly("key_types", [](const PyCollector& self) { return self.core.kinds().keys(); })
-      .def_property_readonly("kinds", [](const PyCollector& self) { return self.core.kinds().values(); })
-      .def_property_readonly("records", [](const PyCollector& self) { return self.core.records(); })
-      .def_property_readonly("spilled", [](const PyCollector& self) { return self.core.spilled(); })
-      .def_property_readonly("runs", [](const PyCollector& self) { return self.core.runs().size(); })
+      .def("finish", &Collector::finish, py::call_guard<py::gil_scoped_release>())
+      .def("resume", &Collector::resume)
+      .def("compact", &Collector::compact, py::call_guard<py::gil_scoped_release>())
+      .def("stop", &Collector::stop)
+      .def_property_readonly("key_types", [](const PyCollector& self) { return self.kinds().keys(); })
+      .def_property_readonly("kinds", [](const PyCollector& self) { return self.kinds().values(); })
+      .def_property_readonly("records", &Collector::records)
+      .def_property_readonly("spilled", &Collector::spilled)
+      .def_property_readonly("runs", [](const PyCollector& self) { return self.runs().size(); })
       .def("bucket_bytes", &bucket_bytes)
       .def("sample", &sample)
-      .def("of_buckets", &of_buckets, py::arg("wanted"))
+      .def("of_buckets", &Collector::of_buckets, py::arg("wanted"))
       .def("between", &between, py::arg("lower"), py::arg("upper"));
 
   py::class_<RecordLog>(m, "RecordLog")

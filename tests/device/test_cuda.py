@@ -292,7 +292,7 @@ from pycoll.codec import decode, encode
 
 def use():
     encode(x, Identity(), wire=wire)
-    _cuda.reduce_into(y.address, y.address, x.address, 100, "f32")
+    _cuda.reduce_all(y.address, [y.address, x.address], 100, "f32")
     decode(wire, y, add=True)
     decode(encode(empty, Identity(), wire=wire), empty)
 

@@ -21,7 +21,7 @@ def test_several_arrays_are_reduced_at_once(dtype, op):
         sources, out = [DeviceArray(part) for part in parts], DeviceArray(np.zeros(count, DTYPES[dtype]))
         _cuda.reduce_all(out.address, [each.address for each in sources], count, dtype, op)
         np.testing.assert_array_equal(out.get(), OPS[op].reduce(parts))
-        _cuda.reduce_into(sources[0].address, sources[0].address, sources[1].address, count, dtype, op)
+        _cuda.reduce_all(sources[0].address, [sources[0].address, sources[1].address], count, dtype, op)
         np.testing.assert_array_equal(sources[0].get(), OPS[op](parts[0], parts[1]))
 
 
