@@ -114,12 +114,12 @@ void check_scales(const WireHeader& header, ConstBytes payload, const std::strin
   }
 }
 
-void blocks_into(std::span<float> out, const WireHeader& header, ConstBytes payload) {
+void blocks_into(std::span<float> out, const WireHeader& header, ConstBytes payload, const std::string&) {
   if (!has_blocks(ValueFormat(header.format))) return cast_into(out, ValueFormat(header.format), payload);
   kernels::dequantize_into(info(header).grid, header.parameter, out.data(), payload.data(), out.size());
 }
 
-void blocks_add(std::span<float> acc, const WireHeader& header, ConstBytes payload) {
+void blocks_add(std::span<float> acc, const WireHeader& header, ConstBytes payload, const std::string&) {
   if (!has_blocks(ValueFormat(header.format))) return cast_add(acc, ValueFormat(header.format), payload);
   kernels::dequantize_add(info(header).grid, header.parameter, acc.data(), payload.data(), acc.size());
 }

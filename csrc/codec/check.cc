@@ -16,10 +16,6 @@ namespace {
 
 constexpr uint64_t kMostCount = uint64_t(1) << 56;  // so that no number of bytes overflows
 
-template <auto decode>
-void from_blocks(std::span<float> out, const WireHeader& header, ConstBytes payload, const std::string&) {
-  decode(out, header, payload);
-}
 template <kernels::Store store>
 void from_tiles(std::span<float> out, const WireHeader& header, ConstBytes payload, const std::string& source) {
   kernels::decode_tiles(store, tile_layout(header, source), out.data(), payload.data());
@@ -28,7 +24,7 @@ size_t bytes_of_tiles(const WireHeader& header, const std::string& source) {
   return tile_layout(header, source).bytes();
 }
 
-constexpr Decoder kBlockDecoder{blocks_bytes, check_scales, from_blocks<blocks_into>, from_blocks<blocks_add>};
+constexpr Decoder kBlockDecoder{blocks_bytes, check_scales, blocks_into, blocks_add};
 constexpr Decoder kTileDecoder{bytes_of_tiles, check_records, from_tiles<kernels::Store::into>,
                                from_tiles<kernels::Store::add>, false};
 
