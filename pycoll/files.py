@@ -146,6 +146,15 @@ def folder_lock(folder: Path) -> Iterator[None]:
         yield
 
 
+def sync(path: Path) -> None:
+    """Flushes a file or a folder. A power failure can undo a rename until its folder is flushed. Raises OSError."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
 def parse_json(text: str, depth: int = MOST_DEPTH) -> Any:
     """As json.loads. The message of its ValueError continues a sentence whose subject is the text."""
     if len(text) > depth and text.count("[") + text.count("{") > depth and _too_deep(text, depth):

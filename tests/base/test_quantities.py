@@ -139,8 +139,8 @@ def test_a_model_from_a_script_with_neighbours(imports, tmp_path):
     (folder / "train.py").write_text(SCRIPT.format(imports=imports))
     if "from ." in imports:
         (folder / "__init__.py").touch()
-    assert sum(bucket.count for bucket in workload.of_model(f"{folder}/train.py:make")) == 5 * 8 + 8
+    assert sum(bucket.count for bucket in workload.of_script(f"{folder}/train.py:make")[0]) == 5 * 8 + 8
     with pytest.raises(CommandError, match=r"raised ZeroDivisionError at .*train\.py:15"):
-        workload.of_model(f"{folder}/train.py:fails")
+        workload.of_script(f"{folder}/train.py:fails")
     with pytest.raises(CommandError, match="returned a tuple, wanted a torch model"):
-        workload.of_model(f"{folder}/train.py:pair")
+        workload.of_script(f"{folder}/train.py:pair")

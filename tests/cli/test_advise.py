@@ -231,14 +231,14 @@ def test_buckets():
     assert [b.count for b in workload.of_parameters(int(20e6))] == [6553600] * 3 + [339200]
     assert [b.count for b in workload.of_bytes([25 << 20, 4])] == [6553600, 1]
     with pytest.raises(CommandError, match="--from nothing"):
-        workload.of_model("nothing.py:make")
+        workload.of_script("nothing.py:make")
 
 
 def test_buckets_of_a_model(tmp_path):
     pytest.importorskip("torch")
     script = tmp_path / "model.py"
     script.write_text("import torch\ndef make():\n    return torch.nn.Linear(100, 50)\n")
-    buckets = workload.of_model(f"{script}:make")
+    buckets = workload.of_script(f"{script}:make")[0]
     assert sorted((b.shapes, b.compressed) for b in buckets) == [(((50,),), False), (((50, 100),), True)]
 
 

@@ -41,13 +41,9 @@ def _matrices(count: int) -> Iterator[tuple[int, ...]]:
         yield (rest % SIDE,)
 
 
-def of_model(where: str) -> list[Bucket]:
-    """What a DistributedOptimizer would do with the model that script.py:function makes."""
-    return of_script(where)[0]
-
-
 def of_script(where: str) -> tuple[list[Bucket], str | None]:
-    """The same, and the name of the optimizer's class if the function returns a model and its optimizer."""
+    """A DistributedOptimizer's buckets for the model that script.py:function makes, and the name of the optimizer's
+    class if the function returns one too."""
     path, _, function = where.rpartition(":")
     script = Path(os.path.expanduser(path))  # noqa: PTH111 (Path's raises for an unknown user)
     if not path or not script.is_file():

@@ -16,6 +16,7 @@ from typing import IO
 
 from ...comm import Communicator
 from ...errors import Error, InvalidArgument
+from ...files import sync
 from ...logger import log
 from ...messages.agreement import agreement, describe
 from ...security.data_keys import Keys, WrongKey
@@ -194,15 +195,6 @@ def put(path: Path, content: bytes, like: os.stat_result | None = None) -> None:
         stream.flush()
         os.fsync(stream.fileno())
     draft.replace(path)
-
-
-def sync(folder: Path) -> None:
-    """Brings the names in a folder to the disk."""
-    number = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(number)
-    finally:
-        os.close(number)
 
 
 class Refusal(Error):

@@ -7,8 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from ...errors import InvalidArgument
+from ...files import sync
 from ...security.data_keys import Keys
-from .folder import put, snapshots_in, sync
+from .folder import put, snapshots_in
 from .manifest import MANIFEST, Manifest
 
 

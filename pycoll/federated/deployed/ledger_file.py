@@ -6,14 +6,13 @@ The state holds the model and is written after a round. This file is small, and 
 from __future__ import annotations
 
 import json
-import os
 from collections import Counter
 from pathlib import Path
 from typing import Any
 
 from ...checksums import with_checksum
 from ...errors import Error
-from ...files import read_checked_json, replacing
+from ...files import read_checked_json, replacing, sync
 from ...formats import damaged
 from ...messages.state_dicts import Entries
 from ..ledger import Counts, counts_in
@@ -44,12 +43,3 @@ def write_ledger(state: Path, ledger: dict[str, Any]) -> None:
         sync(path.resolve().parent)
     except OSError as error:
         raise Error(f"Server: cannot write {path}: {error.strerror}") from error
-
-
-def sync(path: Path) -> None:
-    """Flushes a file or a folder. A power failure can undo a rename until its folder is flushed. Raises OSError."""
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

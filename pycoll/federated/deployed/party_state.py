@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from ...errors import Error, InvalidArgument
+from ...files import sync
 from ...formats import check_version
 from ...logger import log
 from ...messages.state_dicts import Entries
@@ -22,7 +23,6 @@ from ..privacy import NO_PRIVACY
 from ..schema import Schema
 from ..state_file import lock_state, read_state, write_state
 from .deployment import Party, path_of
-from .ledger_file import sync
 
 VERSION = 2  # of the entry "party" in a state file
 
