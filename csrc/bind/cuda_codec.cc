@@ -4,7 +4,6 @@
 
 #include <algorithm>
 #include <optional>
-#include <vector>
 
 #include "bind/cuda_array.h"
 #include "codec/codec_cuda.h"

@@ -1,7 +1,5 @@
 #include "bind/in_flight.h"
 
-#include <algorithm>
-
 #include "bind/py_frames.h"
 
 namespace pycoll::bind {

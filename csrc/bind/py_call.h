@@ -8,7 +8,6 @@
 #include <vector>
 
 #include "bind/borrow.h"
-#include "bind/py_frames.h"
 #include "bind/py_work.h"
 #include "comm/arrays.h"
 #include "comm/communicator.h"

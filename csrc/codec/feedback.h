@@ -1,6 +1,5 @@
 // What one array's compression leaves to the next step: what was not sent, and how the last step went.
 #pragma once
-#include <cstddef>
 #include <cstdint>
 
 #include "core/buffer.h"

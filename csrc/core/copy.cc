@@ -1,6 +1,5 @@
 #include "core/copy.h"
 
-#include <algorithm>
 #include <cstring>
 
 #include "core/device_stream.h"

@@ -4,10 +4,8 @@
 
 #include <algorithm>
 #include <atomic>
-#include <cstring>
 #include <list>
 
-#include "core/device_stream.h"
 #include "core/error.h"
 #include "core/log.h"
 #include "device/peer_trial.h"

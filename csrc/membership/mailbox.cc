@@ -1,7 +1,5 @@
 #include "membership/mailbox.h"
 
-#include <thread>
-
 #include "transport/wakeup.h"
 
 namespace pycoll::elastic {

@@ -1,7 +1,6 @@
 // Merges the records of R runs into one stream in order, folded by key, by a heap: about log2 R comparisons of tokens a
 // record.
 #pragma once
-#include <memory>
 #include <string>
 #include <vector>
 

@@ -1,7 +1,6 @@
 // The sums over all events of a communicator, which outlast its ring. One thread at a time adds; any may read.
 #pragma once
 #include <atomic>
-#include <bit>
 #include <map>
 #include <mutex>
 #include <vector>

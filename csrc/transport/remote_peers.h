@@ -6,7 +6,6 @@
 #include <memory>
 #include <vector>
 
-#include "core/deadline.h"
 #include "liveness/group_view.h"
 #include "transport/link.h"
 #include "transport/peers.h"

@@ -2,7 +2,6 @@
 // exact: the same bits under every algorithm, topology and order of arrival.
 #include "algo/compressed/compressed.h"
 #include "algo/compressed/stopwatch.h"
-#include "algo/local.h"
 
 namespace pycoll::algo {
 

@@ -1,5 +1,4 @@
 // How the transport makes connections, takes those of its peers, and adds more.
-#include <algorithm>
 
 #include "core/log.h"
 #include "transport/tcp/data/name.h"

@@ -7,7 +7,6 @@
 #pragma once
 #include <algorithm>
 #include <cstddef>
-#include <cstdint>
 
 #include "transport/tcp/socket/socket.h"
 

@@ -4,8 +4,6 @@
 #include <bit>
 #include <cmath>
 
-#include "core/deadline.h"
-
 namespace pycoll::tcp {
 namespace {
 

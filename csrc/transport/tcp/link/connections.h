@@ -1,7 +1,6 @@
 // All connections of a link. It tells liveness::Reconnect what their sockets do, and dials when that says so. The
 // link's mutex guards it. See docs/wire.md.
 #pragma once
-#include <functional>
 #include <map>
 #include <memory>
 #include <optional>

@@ -6,12 +6,10 @@
 #include <condition_variable>
 #include <map>
 #include <memory>
-#include <optional>
 #include <string>
 #include <thread>
 #include <vector>
 
-#include "core/deadline.h"
 #include "core/fork.h"
 #include "transport/link.h"
 #include "transport/tcp/link/acceptor.h"
