@@ -86,9 +86,9 @@ def benchmark(*results: Result) -> evidence.Benchmark:
 def advised(speed: Speed, link: Link, name: str = "topk:0.05", compute: float = 0.0):
     codecs, buckets, add = {name: pycoll.codec.parse(name)}, [MILLION], 1e-10
     found = benchmark(Result(EVERY_STEP, {"codec": name}, 10, 0.0))
-    rows = report.rows_of(codecs, buckets, four(link), {name: speed}, add, compute, found)
-    rows = report.with_break_evens(rows, codecs, buckets, four(link), {name: speed}, add)
-    return rows, report.recommendation(codecs, rows, buckets, four(link), {name: speed}, add, found)
+    training = report.Training(buckets, codecs, [], {codecs[name]: speed}, add, compute, found)
+    rows = report.with_break_evens(training, report.rows_of(training, four(link)), four(link))
+    return rows, report.recommendation(training, rows, four(link))
 
 
 def test_break_even_is_where_both_take_as_long():
@@ -127,17 +127,16 @@ SPARSE = {"sync_every": 10, "codec": "tiles:0.125", "delay": 2}
 def advice(prices: dict[str, float | None], group: Group, compute: float = 0.0):
     """Rows by their names' first words, and the lines of advice, if a benchmark had found these prices."""
     codecs = {name: pycoll.codec.parse(name) for name in ("int8", "int4", "topk:1%")}
-    speed = dict.fromkeys(codecs, Speed(1e-9))
     methods = [
         Result("DiLoCo", {"sync_every": 30, "codec": "int4"}, 200, prices.get("DiLoCo")),
         Result("SparseLoCo", SPARSE, 100, prices.get("SparseLoCo")),
     ]
     names = ("int8", "int4", "topk:0.01")
     found = benchmark(*(Result(EVERY_STEP, {"codec": name}, 7, prices.get(name)) for name in names), *methods)
-    rows = report.rows_of(codecs, [MILLION], group, speed, 1e-10, compute, found)
-    timed = dict.fromkeys(map(local_methods.codec_of, methods), Speed(1e-9))
-    local = local_methods.local_rows(methods, [MILLION], group, timed, 1e-10, compute, found)
-    said = report.recommendation(codecs, rows, [MILLION], group, speed, 1e-10, found, local, compute)
+    timed = dict.fromkeys([*codecs.values(), *map(local_methods.codec_of, methods)], Speed(1e-9))
+    training = report.Training([MILLION], codecs, methods, timed, 1e-10, compute, found)
+    rows, local = report.rows_of(training, group), local_methods.local_rows(training, group)
+    said = report.recommendation(training, rows, group, local)
     return {row.name.partition("(")[0]: row for row in (*rows, *local)}, said.splitlines()
 
 

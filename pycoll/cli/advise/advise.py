@@ -88,7 +88,7 @@ def main(args: argparse.Namespace) -> int:
         timed = list(dict.fromkeys(filter(None, [*codecs.values(), *map(local_methods.codec_of, methods)])))
         speed_of = dict(zip(timed, speeds.speeds_of(comm, timed, largest, args.seconds), strict=True))
         add = speeds.add_speed(comm, args.seconds)
-        training = scaling.Training(buckets, codecs, methods, speed_of, add, args.compute, benchmark)
+        training = report.Training(buckets, codecs, methods, speed_of, add, args.compute, benchmark)
         asked = groups.asked(args, measured, add)
         if comm.rank != 0 and not args.verify:
             return 0
@@ -100,7 +100,8 @@ def main(args: argparse.Namespace) -> int:
             scaling.show(training, predictions, origin, assumed)
             reason = scaling.recommendation(predictions)
         else:
-            last = detailed(training, last)
+            runnable = training._replace(codecs=last.codecs)
+            last = last._replace(rows=report.with_break_evens(runnable, last.rows, last.group))
             if args.verify:
                 last = last._replace(rows=verify.verified(comm, last.codecs, buckets, last.rows, args.seconds))
             if comm.rank != 0:
@@ -108,9 +109,7 @@ def main(args: argparse.Namespace) -> int:
             report.show([*last.rows, *last.local], buckets, last.group, measured, args.compute, benchmark)
             for note in scaling.notes(last):
                 print(note)
-            reason = report.recommendation(
-                last.codecs, last.rows, buckets, last.group, training.speeds, add, benchmark, last.local, args.compute
-            )
+            reason = report.recommendation(runnable, last.rows, last.group, last.local)
         print(report.origin_of_prices(benchmark, optimizer))
         print(reason)
         if args.json:
@@ -133,13 +132,6 @@ def main(args: argparse.Namespace) -> int:
 
             plot(args.plot, training, predictions)
     return 0
-
-
-def detailed(training: scaling.Training, found: scaling.Prediction) -> scaling.Prediction:
-    rows = report.with_break_evens(
-        found.rows, found.codecs, training.buckets, found.group, training.speeds, training.add
-    )
-    return found._replace(rows=rows)
 
 
 def is_list(args: argparse.Namespace) -> bool:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 
 from ...codec import Codec, parse
 from .cost import Bucket, Cost, Group, Speed, compressed, dense
-from .evidence import Benchmark, Result
-from .report import Row, dense_bytes
+from .evidence import Result
+from .report import Row, Training, dense_bytes
 
 PASSES = 4  # over all parameters in a round, each as long as an addition: difference, outer step, reading and writing
 
@@ -18,16 +18,9 @@ def codec_of(method: Result) -> Codec | None:
     return parse(method.settings.get("codec") or "none")
 
 
-def local_rows(
-    methods: Sequence[Result],
-    buckets: Sequence[Bucket],
-    group: Group,
-    speeds: Mapping[Codec, Speed],
-    add: float,
-    compute: float,
-    benchmark: Benchmark,
-) -> list[Row]:
+def local_rows(training: Training, group: Group) -> list[Row]:
     """All parameters travel as one array, behind the compute of `delay` steps."""
+    buckets, _, methods, speeds, add, compute, benchmark = training
     count, rows = sum(bucket.count for bucket in buckets), []
     passes = PASSES * add * count
     for method in methods:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from ...codec import Cast, Codec, Fp8, Int8, SharedScale, TopK
 from ..table import table
 from .cost import Bucket, Cost, Group, Speed, compressed, crossing, dense, exposed, is_replayed, total
-from .evidence import LANGUAGE_MODEL, TOLERANCE, Benchmark, Result, keeps_quality
+from .evidence import TOLERANCE, Benchmark, Result, keeps_quality
 
 DENSE, HALVES = "dense fp32", "dense bf16"
 SLOWEST, FASTEST = 1e2, 1e13  # bytes a second between which a break-even is looked for
@@ -37,16 +37,32 @@ class Row(NamedTuple):
     algorithm: str = ""
 
 
-def rows_of(
-    codecs: Mapping[str, Codec],
-    buckets: Sequence[Bucket],
-    group: Group,
-    speeds: Mapping[str, Speed],
-    add: float,
-    compute: float,
-    benchmark: Benchmark = LANGUAGE_MODEL,
-) -> list[Row]:
+class Training(NamedTuple):
+    """What does not depend on the number of ranks. add: seconds to add one float32. compute: seconds of a step."""
+
+    buckets: Sequence[Bucket]
+    codecs: Mapping[str, Codec]
+    methods: Sequence[Result]
+    speed_of: Mapping[Codec, Speed]
+    add: float
+    compute: float
+    benchmark: Benchmark
+
+    @property
+    def speeds(self) -> dict[str, Speed]:
+        return {name: self.speed_of[codec] for name, codec in self.codecs.items()}
+
+    def step(self, row: Row) -> float:
+        return self.compute + row.exposed
+
+    def efficiency(self, row: Row) -> float:
+        """Of a job in which each rank has as much to compute as one alone."""
+        return self.compute / self.step(row)
+
+
+def rows_of(training: Training, group: Group) -> list[Row]:
     """Without their break-evens."""
+    buckets, codecs, _, speeds, add, compute, benchmark = training
     over_a_link, full = replace(group, memory=0), dense_bytes(buckets, group)
 
     def row(name: str, cost: Callable[..., Cost]) -> Row:
@@ -63,18 +79,12 @@ def rows_of(
     ]
     for name, codec in codecs.items():
         price = benchmark.result(benchmark.name_of(codec)).price
-        rows.append(row(name, partial(compressed, codec, speed=speeds[name], add=add))._replace(price=price))
+        rows.append(row(name, partial(compressed, codec, speed=speeds[codec], add=add))._replace(price=price))
     return rows
 
 
-def with_break_evens(
-    rows: Sequence[Row],
-    codecs: Mapping[str, Codec],
-    buckets: Sequence[Bucket],
-    group: Group,
-    speeds: Mapping[str, Speed],
-    add: float,
-) -> list[Row]:
+def with_break_evens(training: Training, rows: Sequence[Row], group: Group) -> list[Row]:
+    buckets, codecs, speeds, add = training.buckets, training.codecs, training.speeds, training.add
     found = {name: pays_below(codec, buckets, group, speeds[name], add) for name, codec in codecs.items()}
     return [row._replace(pays_below=found.get(row.name)) for row in rows]
 
@@ -134,21 +144,12 @@ def fidelity(codec: Codec) -> int:
     return 2 if isinstance(codec, (Int8, Fp8, SharedScale)) else 1
 
 
-def recommendation(
-    codecs: Mapping[str, Codec],
-    rows: Sequence[Row],
-    buckets: Sequence[Bucket],
-    group: Group,
-    speeds: Mapping[str, Speed],
-    add: float,
-    benchmark: Benchmark = LANGUAGE_MODEL,
-    local: Sequence[Row] = (),
-    compute: float = 0.0,
-) -> str:
+def recommendation(training: Training, rows: Sequence[Row], group: Group, local: Sequence[Row] = ()) -> str:
     """What to use and why, the price of what is faster, and a sentence for each top-k that does not pay.
 
-    local: rows of local methods. compute: seconds of a step without communication.
+    local: rows of local methods.
     """
+    codecs, compute, benchmark = training.codecs, training.compute, training.benchmark
     if group.ranks == 1:
         return "Use no codec: a single rank does not communicate."
     plain, in_step, paying, best = choice(codecs, rows, local, group, compute)
@@ -166,7 +167,7 @@ def recommendation(
     if faster := [row for row in (*rows[2:], *paying) if row.exposed < best.exposed and not keeps_quality(row.price)]:
         prices = "; ".join(f"{row.name} {benchmark.words_for(row.price)}" for row in faster)
         lines.append(f"Faster, but not shown to keep the {benchmark.measure}: {prices}.")
-    return "\n".join([*lines, *_densities_needed(codecs, rows, buckets, group, speeds, add)])
+    return "\n".join([*lines, *_densities_needed(training, rows, group)])
 
 
 class Choice(NamedTuple):
@@ -226,20 +227,13 @@ def _evidence(result: Result, benchmark: Benchmark) -> str:
     )
 
 
-def _densities_needed(
-    codecs: Mapping[str, Codec],
-    rows: Sequence[Row],
-    buckets: Sequence[Bucket],
-    group: Group,
-    speeds: Mapping[str, Speed],
-    add: float,
-) -> Iterator[str]:
+def _densities_needed(training: Training, rows: Sequence[Row], group: Group) -> Iterator[str]:
     for row in rows[2:]:
-        codec = codecs[row.name]
+        codec = training.codecs[row.name]
         if isinstance(codec, TopK) and not codec.scheduled() and row.seconds >= min(r.seconds for r in rows[:2]):
-            needed = density_needed(codec, buckets, group, speeds[row.name], add)
+            needed = density_needed(codec, training.buckets, group, training.speed_of[codec], training.add)
             needs = f"needs k/N below {100 * needed:.2g} %" if needed else "no k/N saves time"
-            asked = f"requested {100 * density_of(codec, buckets):.2g} %"
+            asked = f"requested {100 * density_of(codec, training.buckets):.2g} %"
             yield f"{row.name} is slower than dense: {needs} at {group.ranks} ranks ({asked})."
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from itertools import groupby
 from typing import Any, NamedTuple
@@ -11,35 +11,11 @@ from ...codec import Codec
 from ...errors import InvalidArgument
 from ..table import table
 from . import cost, local_methods, report
-from .cost import Bucket, Group, Speed
-from .evidence import Benchmark, Result
-from .report import DENSE, Row, duration
+from .cost import Group
+from .report import DENSE, Row, Training, duration
 
 TREE = "the model ranks tree lower than measurements on emulated hosts do: check with `pycoll tune`"
 PAIRWISE = "pairwise needs a connection to every rank; connection setup and CPU time per message are not modelled"
-
-
-class Training(NamedTuple):
-    """What does not depend on the number of ranks. add: seconds to add one float32. compute: seconds of a step."""
-
-    buckets: Sequence[Bucket]
-    codecs: Mapping[str, Codec]
-    methods: Sequence[Result]
-    speed_of: Mapping[Codec, Speed]
-    add: float
-    compute: float
-    benchmark: Benchmark
-
-    @property
-    def speeds(self) -> dict[str, Speed]:
-        return {name: self.speed_of[codec] for name, codec in self.codecs.items()}
-
-    def step(self, row: Row) -> float:
-        return self.compute + row.exposed
-
-    def efficiency(self, row: Row) -> float:
-        """Of a job in which each rank has as much to compute as one alone."""
-        return self.compute / self.step(row)
 
 
 class Prediction(NamedTuple):
@@ -76,7 +52,7 @@ class Prediction(NamedTuple):
 
 
 def predict(training: Training, group: Group) -> Prediction:
-    buckets, _, methods, speed_of, add, compute, benchmark = training
+    buckets, _, _, speed_of, add, compute, _ = training
     codecs, refused = {}, {}
     for name, codec in training.codecs.items():
         try:
@@ -84,8 +60,8 @@ def predict(training: Training, group: Group) -> Prediction:
             codecs[name] = codec
         except InvalidArgument as error:
             refused[name] = str(error)
-    rows = report.rows_of(codecs, buckets, group, training.speeds, add, compute, benchmark)
-    local = local_methods.local_rows(methods, buckets, group, speed_of, add, compute, benchmark)
+    rows = report.rows_of(training._replace(codecs=codecs), group)
+    local = local_methods.local_rows(training, group)
 
     def by(algo: str) -> float:
         return cost.total(buckets, lambda bucket: cost.dense(bucket.count, group, add, algo=algo)).seconds
