@@ -13,7 +13,6 @@ from types import FrameType, ModuleType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from . import errors
-from .errors import InvalidArgument
 
 if TYPE_CHECKING:
     from argparse import ArgumentParser
@@ -164,6 +163,10 @@ class MismatchError(errors.MismatchError, errors.TransportError):
     """For ranks that start with different settings, for which the first release raised a TransportError."""
 
 
+class InvalidArgument(errors.InvalidArgument, TypeError):
+    """For a codec in a collective that takes none, for which the first two releases raised a TypeError."""
+
+
 class PoolStats(dict[Any, Any]):
     """The stats of a TaskPool, which also answer as the `{rank: tasks}` that they once were. Ranks are not iterated."""
 
@@ -206,7 +209,7 @@ def takes_former_names(function: Function) -> Function:
         for old, new in former.items():
             if old in named:
                 if new in named:
-                    raise InvalidArgument(f"{_name_of(function)}: got both {new}= and its former name {old}=")
+                    raise errors.InvalidArgument(f"{_name_of(function)}: got both {new}= and its former name {old}=")
                 warn_of(_name_of(function), f"{old}=", f"{new}=")
                 named[new] = named.pop(old)
         return function(*given, **named)
