@@ -243,6 +243,7 @@ class Communicator:
         node_of: Sequence[int],
         rules: Sequence[tuple[str, bool, int, int, str, bool]],
         events: int,
+        buffers: tuple[int, int],
     ) -> None: ...
     @property
     def rank(self) -> int: ...

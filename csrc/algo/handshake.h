@@ -1,6 +1,8 @@
 // Ranks that share no memory start a collective by comparing their calls. A short input travels with that message,
 // so a short collective takes half a round trip.
 #pragma once
+#include <array>
+
 #include "algo/collectives.h"
 #include "core/scratch.h"
 #include "core/signature.h"
@@ -20,17 +22,50 @@ struct Handshake {
 };
 static_assert(sizeof(Handshake) == 64);
 
-// Returns false on all ranks if their signatures differ. Otherwise `inputs` points to the peers' inputs, in `scratch`.
-// With `chunks`, each peer is sent only its own chunk of the input.
-bool handshake(Net& net, const Signature& signature, ConstBuffer input, const Layout* chunks, EarlySends& early_sends,
-               Inputs& inputs, Scratch& scratch);
+// Both kinds of handshake have two halves, because finish() is called again after a Suspension. It returns false on all
+// ranks if their signatures differ.
+class AllPairsHandshake {
+ public:
+  // With `chunks`, each peer is sent only its own chunk of the input.
+  void start(Net& net, const Signature& signature, ConstBuffer input, const Layout* chunks, EarlySends& early_sends);
+  // Afterwards `inputs` points to the peers' inputs, in `scratch`.
+  bool finish(Net& net, EarlySends& early_sends, Inputs& inputs, Scratch& scratch);
+
+ private:
+  std::array<Handshake, kMaxAllPairsRanks> sent_, received_;
+  std::array<Transport::Ticket, kMaxAllPairsRanks> receiving_, sending_, sending_input_;
+  int arrived_ = 0;  // The headers of all lower ranks are here.
+};
 
 // The handshake by doubling sums an array of at most so many bytes on its way.
 inline constexpr size_t kMaxHandshakeSum = 16 << 10;
 
 // The handshake above kMaxAllPairsRanks is a barrier too. If the signatures match, `out` is the allreduce of `in`, with
 // the bits of doubling_allreduce. Other collectives pass empty arrays.
-bool handshake_by_doubling(Net& net, const Signature& signature, ConstBuffer in, Buffer out, Reduction reduction,
-                           Scratch& scratch);
+class DoublingHandshake {
+ public:
+  void start(const Signature& signature, ConstBuffer in, Scratch& scratch);
+  bool finish(Net& net, Buffer out, Reduction reduction);
+
+ private:
+  // It stands for its sender and for all ranks that the sender has heard from. See docs/wire.md.
+  struct RoundHeader {
+    Signature signature;
+    uint32_t bytes;         // of their sum; 0 if they differ
+    uint32_t differs;       // 1 if their signatures differ
+    std::byte payload[32];  // the sum if it fits; a longer one follows as a message of its own
+  };
+  static_assert(sizeof(RoundHeader) == 64);
+  static constexpr int kNobody = -1;
+
+  ConstBuffer exchange(Net& net, int to, int from);
+
+  RoundHeader own_, other_;
+  Bytes memory_;
+  Buffer sum_;              // It is empty once ranks are known to differ.
+  int dimension_ = -1;      // of the exchange under way; -1 is that with the extra rank
+  bool is_posted_ = false;  // That exchange has these tickets.
+  Transport::Ticket receiving_ = 0, sending_ = 0, sending_sum_ = 0;
+};
 
 }  // namespace pycoll::algo

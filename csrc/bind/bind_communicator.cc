@@ -27,13 +27,15 @@ using RuleTuple = std::tuple<std::string, bool, int, size_t, std::string, bool>;
 
 std::shared_ptr<Communicator> make(std::shared_ptr<Transport> node, std::shared_ptr<Transport> world, double timeout,
                                    const py::object& algo, std::vector<int> node_of,
-                                   const std::vector<RuleTuple>& rules, size_t events) {
+                                   const std::vector<RuleTuple>& rules, size_t events,
+                                   std::pair<uint64_t, uint64_t> buffers) {
   kernels::simd();  // raises here, not in a collective, if PYCOLL_SIMD is wrong
   std::vector<algo::Rule> table;
   for (const auto& [kind, shared, ranks, bytes, name, on_device] : rules)
     table.push_back({parse_kind(kind), shared ? algo::Medium::shared : algo::Medium::messages, ranks, bytes,
                      algo::parse_algo(name), on_device});
   Options options{timeout, parse_algo(algo), algo::Table(std::move(table)), std::move(node_of), events};
+  options.buffers = {buffers.first, buffers.second};
   // Its engine may need the GIL to give arrays back before it ends: the last reference is dropped without holding it.
   return {new Communicator(std::move(node), std::move(world), std::move(options)), [](Communicator* last) {
             if (last->in_fork()) return;  // its threads are not there to be joined
@@ -69,7 +71,7 @@ void bind_communicator(py::module_& m) {
   py::class_<Communicator, std::shared_ptr<Communicator>> communicator(m, "Communicator");
   communicator
       .def(py::init(&make), py::arg("node"), py::arg("world"), py::arg("timeout"), py::arg("algo"), py::arg("node_of"),
-           py::arg("rules"), py::arg("events"))
+           py::arg("rules"), py::arg("events"), py::arg("buffers"))
       .def_property_readonly("rank", &Communicator::rank, "This process's number in the group, 0 to size - 1.")
       .def_property_readonly("size", &Communicator::size, "Number of ranks.")
       .def_property_readonly("node_rank", &Communicator::node_rank,

@@ -1,5 +1,9 @@
 // _core: the core library for Python. No logic here: each method borrows, lets go of the GIL, calls.
 #include <pybind11/stl.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+#include <csignal>
 
 #include "bind/bind.h"
 #include "bind/errors.h"
@@ -10,28 +14,43 @@
 
 namespace {
 
+bool is_main_thread() {
+  return syscall(SYS_gettid) == getpid();
+}
+
+// These are the builtins behind the module `signal`, whose own Python code would run every pending handler.
+pybind11::handle getsignal, default_int_handler;
+
 // Lets Python's signal handlers run in a long wait; an exception of theirs (KeyboardInterrupt) ends it.
-void run_signal_handlers() {
-  if (!Py_IsInitialized()) return;
+bool run_signal_handlers(pycoll::Signals signals) {
+  if (!Py_IsInitialized()) return false;
   const pybind11::gil_scoped_acquire locked;
-  if (PyErr_CheckSignals() != 0) throw pycoll::Interrupted("interrupted by a signal");
+  if (signals == pycoll::Signals::all ? PyErr_CheckSignals() != 0
+                                      : getsignal(SIGINT).is(default_int_handler) && PyOS_InterruptOccurred())
+    throw pycoll::Interrupted("interrupted by a signal");
+  return is_main_thread();
 }
 
-// The exception of a handler that has outlasted the interrupted call is raised as soon as that call has returned.
-void defer_exception() {
-  const pybind11::gil_scoped_acquire locked;
-  const auto raise = [](void* held) {
-    const std::unique_ptr<pybind11::error_already_set> error(static_cast<pybind11::error_already_set*>(held));
-    error->restore();
+using LogLine = std::pair<const char*, std::string>;
+
+int write_line(void* owned) {
+  const std::unique_ptr<LogLine> line(static_cast<LogLine*>(owned));
+  try {
+    pybind11::module_::import("pycoll.logger").attr("log").attr(line->first)("%s", line->second);
+    return 0;
+  } catch (pybind11::error_already_set& error) {
+    error.restore();
     return -1;
-  };
-  Py_AddPendingCall(raise, new pybind11::error_already_set);
+  }
 }
 
+// Python's logging would run signal handlers, so inside a blocking call the line waits until that has returned.
 void log(const char* level, const std::string& sentence) {
   if (!Py_IsInitialized()) return;
   const pybind11::gil_scoped_acquire locked;
-  pybind11::module_::import("pycoll.logger").attr("log").attr(level)("%s", sentence);
+  auto* const line = new LogLine(level, sentence);
+  if (pycoll::InlineCall::is_inside() && is_main_thread() && Py_AddPendingCall(write_line, line) == 0) return;
+  if (write_line(line) != 0) throw pybind11::error_already_set();
 }
 
 std::vector<std::string> nccl_files() {
@@ -44,7 +63,10 @@ std::vector<std::string> nccl_files() {
 PYBIND11_MODULE(_core, m) {
   m.doc() = "The core of pycoll: communicators, transports, kernels.";
   pycoll::bind::translate_errors();
-  pycoll::set_interrupt_hook(run_signal_handlers, defer_exception);
+  const auto signal = pybind11::module_::import("_signal");
+  getsignal = getattr(signal, "getsignal").release();
+  default_int_handler = getattr(signal, "default_int_handler").release();
+  pycoll::set_interrupt_hook(run_signal_handlers);
   pycoll::set_log_hook(log);
   pycoll::set_nccl_finder(nccl_files);
   pycoll::bind::bind_work(m);

@@ -21,14 +21,19 @@ PyFrameObject* as_frame(const py::object& frame) {
   return reinterpret_cast<PyFrameObject*>(frame.ptr());
 }
 
+// str() would run pending signal handlers, and the caller may hold a communicator that they use.
+std::string string_of(const py::object& text) {
+  return py::isinstance<py::str>(text) ? text.cast<std::string>() : "";
+}
+
 // Valid until Python code runs, or this is called again.
 Code& code_of(const py::object& frame) {
   static auto& known = *new std::array<Code, 251>;  // with the GIL
   auto code = py::reinterpret_steal<py::object>(reinterpret_cast<PyObject*>(PyFrame_GetCode(as_frame(frame))));
   Code& place = known[uintptr_t(code.ptr()) % known.size()];
   if (place.code.is(code)) return place;
-  const std::string module = py::str(frame.attr("f_globals").attr("get")("__name__", ""));
-  const std::string file = py::str(code.attr("co_filename"));
+  const std::string module = string_of(frame.attr("f_globals").attr("get")("__name__", ""));
+  const std::string file = string_of(code.attr("co_filename"));
   const bool of_package = module.starts_with("pycoll.");
   const bool wraps = module == "contextlib" || module.starts_with("torch.");
   const py::object old = std::move(place.code);

@@ -108,6 +108,8 @@ struct Call {
   bool lenient = false;
   // It goes to the front of the queue. Only for a call that is made by the callback of the collective before it.
   bool runs_next = false;
+  // It runs again after a Suspension, and skips what it did before it began to wait for its peers.
+  bool is_resumed = false;
   size_t largest = 0;  // alltoall: elements of the largest chunk of all ranks, once they have agreed
   Compression compression;
   Ticks enqueued = 0;             // 0: it runs on the caller's thread

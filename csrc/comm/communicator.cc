@@ -2,11 +2,21 @@
 #include "comm/communicator.h"
 
 #include <system_error>
+#include <utility>
 
 #include "comm/counts.h"
 #include "comm/mismatch.h"
 
 namespace pycoll {
+namespace {
+
+// Prepares a blocking call for another thread. Only this one can read its own stack and name its own streams.
+void detach_from_caller(Call& call) {
+  if (call.site) call.site = [site = call.site()] { return site; };
+  if (call.ordering) call.ordering->detach(call.device);
+}
+
+}  // namespace
 
 void Communicator::refuse(const std::string& sentence) {
   if (closed_ || failed_ || size() == 1 || in_fork()) return;
@@ -28,7 +38,6 @@ bool Communicator::is_short(const Call& call) const {
 void Communicator::enqueue(Call call, std::shared_ptr<Work> work) {
   const Kind kind = call.kind;
   const bool short_call = is_short(call);
-  if (point_to_point(kind)) p2p_.note_thread();
   call.enqueued = ticks();
   ++trace_->queued;
   work->show_blocked_at({trace_, &trace_->blocked_since});
@@ -64,40 +73,51 @@ void Communicator::run(Call& call) {
     return run(bytes);
   }
   std::shared_ptr<Work> work;
-  const bool ran = engine_->run_here([&] {
+  const auto run_inline = [&] {
     const bool repeats = on_host_.repeats(call);
     if (closed_ || call.timeout != 0 || !repeats) validate(call);
-    work = execute(call, repeats, nullptr);
-  });
-  if (!ran) {
+    work = execute(call, repeats, deadline_of(call));
+  };
+  if (!engine_->run_here(run_inline, call.is_captured() ? Resumable::no : Resumable::yes)) {
+    engine_->check_not_nested(name_of(call.kind));
     validate(call);
-    // Only this thread can read its own stack.
-    if (call.site) call.site = [site = call.site()] { return site; };
-    work = std::make_shared<Work>();
-    if (call.ordering) call.ordering->detach(call.device);
-    enqueue(call, work);
-    await(*work);
-    if (call.ordering) call.ordering->rejoin();
-    return;
+    detach_from_caller(call);
+    enqueue(call, work = std::make_shared<Work>());
   }
-  if (work) await(*work);
+  if (!work) return;
+  await(*work);
+  call.is_resumed = false;
+  if (call.ordering) call.ordering->rejoin();
+}
+
+// The caller is to wait for the Work that this returns. Signal handlers run in that wait, and may use the group.
+std::shared_ptr<Work> Communicator::suspend(Call& call, Deadline deadline) {
+  trace::Phases* const phases = std::exchange(trace::Phases::current, nullptr);
+  detach_from_caller(call);
+  call.is_resumed = true;
+  const auto work = std::make_shared<Work>();
+  work->show_blocked_at({trace_, &trace_->blocked_since});
+  engine_->resume_later([this, &call, deadline, work, phases] {
+    trace::Phases::current = phases;
+    std::exception_ptr error;
+    try {
+      if (execute(call, true, deadline, work)) return;
+    } catch (...) {
+      error = std::current_exception();
+    }
+    work->finish(error);
+  });
+  return work;
 }
 
 void Communicator::await(Work& work) {
-  std::exception_ptr interruption;
   try {
     work.wait(Work::kForever);  // the operation has a deadline of its own
   } catch (...) {
-    interruption = std::current_exception();
-  }
-  if (interruption) {
-    // The arrays are the caller's again once this returns, so the operation has to end first. In a signal handler it
-    // may be queued behind the call that the handler has interrupted.
-    abort("was interrupted");
-    while (!work.ended() && InlineCall::yield_from_handler()) {
-    }
+    // The arrays are the caller's again once this returns, so the operation has to end first.
+    if (!work.ended()) abort("was interrupted by a signal");
     work.wait_to_end();
-    std::rethrow_exception(interruption);
+    throw;
   }
   if (const auto failed = work.exception()) std::rethrow_exception(failed);
 }
@@ -111,6 +131,7 @@ std::shared_ptr<Work> Communicator::submit(Call call, std::shared_ptr<void> kept
     work->finish(nullptr);
     return work;
   }
+  if (InlineCall::runs_handlers()) engine_->check_not_nested(name_of(call.kind));
   validate(call);
   call.owner = kept;
   call.ordering ? devices_.attach(call, *work, std::move(kept)) : work->keep(std::move(kept));
@@ -124,7 +145,7 @@ void Communicator::run_queued(Call& call, const std::shared_ptr<Work>& work) {
   try {
     if (point_to_point(call.kind)) return start_message(call, work);
     trace_->asynchronous = trace_->begun() + 1;
-    execute(call, on_host_.repeats(call), work.get());
+    execute(call, on_host_.repeats(call), deadline_of(call), work);
   } catch (...) {
     error = std::current_exception();
   }
@@ -134,12 +155,17 @@ void Communicator::run_queued(Call& call, const std::shared_ptr<Work>& work) {
 }
 
 inline void Communicator::collective(Call& call, bool repeats, Deadline deadline, const Work* work) {
-  if (call.compression.codec) call.compression.number = encoded_++;
-  call.trace = trace_->paused ? nullptr : trace_.get();
-  const uint64_t before = call.trace ? collective_bytes() : 0;
+  if (!call.is_resumed) {
+    if (call.compression.codec) call.compression.number = encoded_++;
+    call.trace = trace_->paused ? nullptr : trace_.get();
+    if (call.trace) bytes_before_ = collective_bytes();
+  }
+  const uint64_t before = bytes_before_;
   const auto blocked = [work] { return work ? work->blocked() : 0; };
   try {
     call.device.is_host() ? on_host_.run(call, repeats, deadline) : devices_.run(call, deadline);
+  } catch (const Suspension&) {
+    throw;
   } catch (...) {
     if (call.trace)
       trace_->end(trace::outcome_of(std::current_exception()), call.enqueued, blocked(), collective_bytes() - before);
@@ -148,19 +174,23 @@ inline void Communicator::collective(Call& call, bool repeats, Deadline deadline
   if (call.trace) trace_->end(trace::Outcome::done, call.enqueued, blocked(), collective_bytes() - before);
 }
 
-// `work` is null on the caller's thread. The result is that of message(), or null.
-std::shared_ptr<Work> Communicator::execute(Call& call, bool repeats, const Work* work) {
+// `work` is null on the caller's thread. The result is null, unless the operation goes on in the background.
+std::shared_ptr<Work> Communicator::execute(Call& call, bool repeats, Deadline deadline,
+                                            const std::shared_ptr<Work>& work) {
   if (failure_) failure_->raise();
-  const Deadline deadline = Deadline::after(call.timeout > 0 ? call.timeout : timeout_);
   try {
     // A rank that comes late raises what the others have raised meanwhile.
-    if (peers_.failed()) peers_.failure()->raise();
-    if (point_to_point(call.kind)) {
-      peers_.call(signature_of(call));
-      if (auto under_way = message(call, deadline)) return under_way;
-    } else {
-      collective(call, repeats, deadline, work);
-      if (call.kind == Kind::barrier) p2p_.deliver();  // Messages sent before it have mostly arrived.
+    if (peers_.failed() && !call.is_resumed) peers_.failure()->raise();
+    try {
+      if (point_to_point(call.kind)) {
+        peers_.call(signature_of(call));
+        if (auto under_way = message(call, deadline, work)) return under_way;
+      } else {
+        collective(call, repeats, deadline, work.get());
+        if (call.kind == Kind::barrier) p2p_.deliver();  // Messages sent before it have mostly arrived.
+      }
+    } catch (const Suspension&) {
+      return suspend(call, deadline);
     }
     operations_.store(operations_.load(std::memory_order_relaxed) + 1, std::memory_order_relaxed);
     return nullptr;

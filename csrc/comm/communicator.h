@@ -8,6 +8,7 @@
 
 #include "algo/select.h"
 #include "comm/call.h"
+#include "comm/cuda/device_message.h"
 #include "comm/cuda/devices.h"
 #include "comm/engine.h"
 #include "comm/p2p/p2p.h"
@@ -24,6 +25,7 @@ struct Options {
   algo::Table table;
   std::vector<int> node_of;  // rank -> node, from 0 without gaps; empty: all on one
   size_t events = 1000;      // that its trace keeps at least
+  BufferLimits buffers = {};
 };
 
 class Communicator {
@@ -107,11 +109,14 @@ class Communicator {
   void finish();
   bool is_short(const Call& call) const;
   void enqueue(Call call, std::shared_ptr<Work> work);
-  std::shared_ptr<Work> execute(Call& call, bool repeats, const Work* work);
+  Deadline deadline_of(const Call& call) const { return Deadline::after(call.timeout > 0 ? call.timeout : timeout_); }
+  std::shared_ptr<Work> execute(Call& call, bool repeats, Deadline deadline, const std::shared_ptr<Work>& work = {});
+  std::shared_ptr<Work> suspend(Call& call, Deadline deadline);
+  bool is_stalled();
   void await(Work& work);
   uint64_t collective_bytes() const { return wire_bytes() - p2p_.wire_bytes(); }
   uint64_t wire_bytes() const { return world_->wire_bytes() + (node_ && node_ != world_ ? node_->wire_bytes() : 0); }
-  std::shared_ptr<Work> message(const Call& call, Deadline deadline);
+  std::shared_ptr<Work> message(const Call& call, Deadline deadline, const std::shared_ptr<Work>& resumed);
   void start_message(const Call& call, std::shared_ptr<Work> work);
   Engine::Progress poll_messages();
   void run_queued(Call& call, const std::shared_ptr<Work>& work);
@@ -128,6 +133,8 @@ class Communicator {
   const std::shared_ptr<trace::Trace> trace_;
   CollectiveRunner on_host_;
   Devices devices_;
+  std::unique_ptr<DeviceMessage> staged_;              // of a blocking message, while it is suspended
+  uint64_t bytes_before_ = 0;                          // the collective under way
   uint64_t encoded_ = 0;                               // operations with a codec
   std::atomic<uint64_t> operations_{0}, failures_{0};  // without the messages that p2p_ finishes on its own
   std::atomic<bool> closed_{false}, failed_{false};

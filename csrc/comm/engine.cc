@@ -1,5 +1,8 @@
 #include "comm/engine.h"
 
+#include <system_error>
+#include <utility>
+
 #include "comm/footprint.h"
 #include "core/background.h"
 #include "core/error.h"
@@ -46,7 +49,9 @@ Engine::Engine(Execute execute, Poll poll, AllCame all_came, Context context)
       wakeup_(context.world),
       node_wakeup_(context.node),
       rank_(context.rank),
-      blocked_(context.blocked) {}
+      world_rank_(context.world_rank),
+      trace_(std::move(context.trace)),
+      is_stalled_(std::move(context.is_stalled)) {}
 
 Engine::~Engine() {
   stop(0);
@@ -64,19 +69,49 @@ bool Engine::wait(std::unique_lock<std::mutex>& lock, double seconds, Ready&& re
   waiters_.fetch_add(1);
   heavy_fence();
   const auto end = Clock::now() + std::chrono::duration<double>(std::min(seconds, Work::kForever));
-  // A signal handler may be waiting for the operation that it has interrupted.
-  for (bool yields = InlineCall::is_inside(); yields && !ready() && Clock::now() < end;) {
-    lock.unlock();
-    yields = InlineCall::yield_from_handler();
-    lock.lock();
-  }
   const bool came = changed_.wait_until(lock, end, ready);
   waiters_.fetch_sub(1);
   return came;
 }
 
+void Engine::check_not_nested(std::string_view operation) const {
+  PYCOLL_CHECK_AS(Error, !InlineCall::is_inside(is_stalled_), operation, ": rank ", world_rank_,
+                  " cannot use this group from inside one of its own calls",
+                  is_in_handler() ? ", which a signal interrupted while a peer was stopped or unreachable" : "");
+}
+
+// It needs the lock.
+bool Engine::try_to_start() {
+  try {
+    if (!stopping_ && !thread_.joinable()) thread_ = std::thread([this] { loop(); });
+    return !stopping_;
+  } catch (const std::system_error&) {
+    return false;
+  }
+}
+
+// Without a thread the caller goes on itself, and its signal handlers have to wait.
+void Engine::hand_over() {
+  std::unique_lock lock(mutex_);
+  is_handed_over_ = try_to_start();
+  if (is_handed_over_) return changed_.notify_all();
+  lock.unlock();
+  std::exchange(rest_, nullptr)();
+  release();
+}
+
+// Polls once if nobody else does. The thread goes on with the messages that this has begun to buffer.
+void Engine::on_wait() {
+  std::unique_lock lock(mutex_);
+  if (stopping_ || pending_ || !queue_.empty() || busy_.exchange(true)) return;
+  step_as_caller(lock, false);
+  pending_ = pending_ && try_to_start();
+  leave(lock, false);
+}
+
 void Engine::enqueue(Call&& call, std::shared_ptr<Work> work, bool is_short) {
-  if (is_short) work->set_driver(weak_from_this());
+  work->set_driver(weak_from_this());
+  if (is_short) work->set_short();
   const bool is_message = point_to_point(call.kind), runs_next = call.runs_next;
   std::unique_lock lock(mutex_);
   PYCOLL_CHECK(!stopping_, name_of(call.kind), ": the communicator is closed");
@@ -127,7 +162,7 @@ void Engine::start_new_messages() {
 void Engine::tend() {
   {
     const std::lock_guard lock(mutex_);
-    pending_ = tending_ = true;
+    pending_ = tending_ = true, buffering_ = false;
   }
   changed_.notify_all();
 }
@@ -135,7 +170,7 @@ void Engine::tend() {
 void Engine::drive(const Work& work) {
   if (birth_.in_fork()) return;
   if (InlineCall::is_inside()) return hurry();
-  const InlineCall inline_call;
+  const InlineCall inline_call(is_stalled_, Resumable::no);
   std::exception_ptr error;
   std::unique_lock lock(mutex_);
   posted_ = 0;
@@ -199,11 +234,10 @@ std::exception_ptr Engine::step(std::unique_lock<std::mutex>& lock, bool take, b
     start_messages();
   }
   if (prepare) wakeup_->prepare();
-  const Progress progress = polls ? poll_() : Progress::pending;
+  const Progress progress = polls ? poll_() : Progress{.pending = true};
   item.reset();  // gives arrays back: not under the lock
   lock.lock();
-  pending_ = progress != Progress::idle;
-  moving_ = progress == Progress::moving;
+  pending_ = progress.pending, moving_ = progress.moving, buffering_ = progress.buffering;
   busy_ = false;
   if (take) queued_.fetch_sub(1);
   if (waiters_.load() != 0) changed_.notify_all();
@@ -222,7 +256,7 @@ bool Engine::await_idle(double seconds) {
   if (stopping_) return true;
   leave(lock, false);
   lock.lock();
-  return wait(lock, seconds, [&] { return queue_.empty() && !busy_ && !pending_; });
+  return wait(lock, seconds, [&] { return is_idle(); });
 }
 
 bool Engine::stop(double seconds) {
@@ -232,7 +266,7 @@ bool Engine::stop(double seconds) {
     if (stopping_ && !thread_.joinable()) return true;
     leave(lock, false);
     lock.lock();
-    wait(lock, seconds, [&] { return queue_.empty() && !busy_ && !pending_; });
+    wait(lock, seconds, [&] { return is_idle(); });
     stopping_ = true;
     dropped.swap(queue_);
     due_ = 0;
@@ -254,7 +288,7 @@ bool Engine::stop(double seconds) {
 
 // Not counted as a waiter: blocking calls go by without waking a thread that has nothing to do.
 void Engine::await_due(std::unique_lock<std::mutex>& lock) {
-  for (bool slept = false; !stopping_ && !due_ && !tending_; slept = true) {
+  for (bool slept = false; !stopping_ && !due_ && !tending_ && !is_handed_over_; slept = true) {
     const auto quiet = Clock::now() - touched_;
     if (has_put_off() && caller_ == std::thread::id() && quiet > kPrompt) {
       if (slept) credit_ = std::max(credit_, 0) - kMiss;
@@ -270,13 +304,20 @@ void Engine::await_due(std::unique_lock<std::mutex>& lock) {
 }
 
 void Engine::loop() {
-  enter_background(blocked_);
+  enter_background(&trace_->blocked_since);
   int polls = 0;  // in a row without a call
   Clock::time_point yields_again;
   std::unique_lock lock(mutex_);
-  while (!stopping_) {
+  for (;;) {
     await_due(lock);
-    if (busy_) wait(lock, Work::kForever, [&] { return stopping_ || !busy_; });
+    if (busy_) wait(lock, Work::kForever, [&] { return stopping_ || !busy_ || is_handed_over_; });
+    if (std::exchange(is_handed_over_, false)) {
+      lock.unlock();
+      std::exchange(rest_, nullptr)();
+      release();
+      lock.lock();
+      continue;
+    }
     if (stopping_) break;
     if (busy_.exchange(true)) continue;  // a blocking call came first
     if (!queue_.empty()) polls = 0;

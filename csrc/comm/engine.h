@@ -17,14 +17,18 @@
 #include "comm/call.h"
 #include "core/asymmetric_fence.h"
 #include "core/fork.h"
+#include "core/wait_clock.h"
 #include "core/work.h"
 #include "transport/wakeup.h"
 
 namespace pycoll {
 
-class Engine final : public Work::Driver, public std::enable_shared_from_this<Engine> {
+class Engine final : public Work::Driver, public WaitClock::Subscriber, public std::enable_shared_from_this<Engine> {
  public:
-  enum class Progress { idle, pending, moving };  // of point-to-point operations started earlier
+  // Of messages: some are under way, their data has just moved, and all of them are only being buffered.
+  struct Progress {
+    bool pending = false, moving = false, buffering = false;
+  };
   // `execute` runs a call to its end, or starts it and finishes the Work later (point-to-point); `poll` moves those on.
   using Execute = std::function<void(Call&, std::shared_ptr<Work>)>;
   using Poll = std::function<Progress()>;
@@ -34,10 +38,11 @@ class Engine final : public Work::Driver, public std::enable_shared_from_this<En
 
   // A wakeup is null where its transport's waits never sleep for long, or there is no such transport.
   struct Context {
-    int rank;
-    Wakeup* world;                      // It is notified when poll() may have something to do.
-    Wakeup* node;                       // A collective between nodes sleeps there as well.
-    const std::atomic<Ticks>* blocked;  // as enter_background() takes it
+    int rank, world_rank;
+    Wakeup* world;  // It is notified when poll() may have something to do.
+    Wakeup* node;   // A collective between nodes sleeps there as well.
+    std::shared_ptr<const trace::Trace> trace;
+    InlineCall::IsStalled is_stalled;
   };
 
   Engine(Execute execute, Poll poll, AllCame all_came, Context context);
@@ -45,13 +50,17 @@ class Engine final : public Work::Driver, public std::enable_shared_from_this<En
 
   // Runs `body` on this thread if nothing is under way or queued; false if it did not. Takes no lock.
   template <class Body>
-  bool run_here(Body&& body) {
+  bool run_here(Body&& body, Resumable resumable = Resumable::no) {
     if (InlineCall::is_inside() || queued_.load() != 0 || busy_.exchange(true)) return false;
-    const InlineCall inline_call;
+    const InlineCall inline_call(is_stalled_, resumable);
     const Release release{*this};
     body();
     return true;
   }
+  // For such a body: once it has returned, the engine's thread runs `rest`, before anything else can run.
+  void resume_later(std::function<void()> rest) { rest_ = std::move(rest); }
+  bool is_in_handler() const { return InlineCall::runs_handlers() && InlineCall::is_inside(is_stalled_); }
+  void check_not_nested(std::string_view operation) const override;
   // is_short: it may be put off, and if it is a message, `execute` does not wait.
   void enqueue(Call&& call, std::shared_ptr<Work> work, bool is_short);
   // The next three are for the thread that runs an operation.
@@ -64,6 +73,8 @@ class Engine final : public Work::Driver, public std::enable_shared_from_this<En
   void tend();
   void drive(const Work& work) override;
   void hurry() override;
+  void on_wait() override;
+  uint64_t operations() const override { return trace_->events().written(); }
   // Whether everything queued has ended within `seconds`.
   bool await_idle(double seconds);
   // Waits for everything queued, at most `seconds`, and ends the thread. False if another thread is still in
@@ -78,7 +89,7 @@ class Engine final : public Work::Driver, public std::enable_shared_from_this<En
   };
   struct Release {
     Engine& engine;
-    ~Release() { engine.release(); }
+    ~Release() { engine.rest_ ? engine.hand_over() : engine.release(); }
   };
   void release() {
     busy_.store(false, std::memory_order_release);
@@ -86,6 +97,8 @@ class Engine final : public Work::Driver, public std::enable_shared_from_this<En
     if (waiters_.load(std::memory_order_relaxed) != 0) wake();
   }
   void wake();
+  void hand_over();
+  bool try_to_start();
   void start_new_messages();
   std::optional<Item> take_message();
   // Until ready(), which is called with the lock held; false after `seconds`.
@@ -96,6 +109,7 @@ class Engine final : public Work::Driver, public std::enable_shared_from_this<En
   std::exception_ptr step(std::unique_lock<std::mutex>& lock, bool take, bool polls, bool prepare = false);
   std::exception_ptr step_as_caller(std::unique_lock<std::mutex>& lock, bool take, bool polls = true);
   bool has_put_off() const { return queue_.size() > due_ || (pending_ && !tending_); }
+  bool is_idle() const { return queue_.empty() && !busy_ && (!pending_ || buffering_); }
   void make_due();
   void leave(std::unique_lock<std::mutex>& lock, bool put_off);
   void await_due(std::unique_lock<std::mutex>& lock);
@@ -106,22 +120,26 @@ class Engine final : public Work::Driver, public std::enable_shared_from_this<En
   AllCame all_came_;
   const Birth birth_;
   Wakeup *const wakeup_, *const node_wakeup_;
-  const int rank_;
-  const std::atomic<Ticks>* const blocked_;
+  const int rank_, world_rank_;
+  const std::shared_ptr<const trace::Trace> trace_;
+  const InlineCall::IsStalled is_stalled_;
   const Call* running_ = nullptr;  // from the queue; it belongs to whoever has set `busy_`
+  std::function<void()> rest_;     // and so does this
   std::mutex mutex_;               // of what follows up to stopping_
   std::condition_variable changed_;
   std::deque<Item> queue_;
-  size_t due_ = 0;              // the first calls of the queue, which the thread is to run at once
-  bool holds_message_ = false;  // one has to wait for a call before it
-  bool pending_ = false;        // messages are under way
-  bool moving_ = false;         // and some of their data has just moved
-  bool tending_ = false;        // and the thread polls for them
-  bool napping_ = false;        // it will look at what is put off without being woken
-  unsigned posted_ = 0;         // messages that callers have posted since one of them waited
-  int credit_ = 0;              // calls are put off while it is positive
-  Clock::time_point touched_;   // when a caller last saw to what is put off
-  std::thread::id caller_;      // who is in step_as_caller()
+  size_t due_ = 0;               // the first calls of the queue, which the thread is to run at once
+  bool holds_message_ = false;   // one has to wait for a call before it
+  bool pending_ = false;         // messages are under way
+  bool moving_ = false;          // and some of their data has just moved
+  bool buffering_ = false;       // but no call is waiting for them
+  bool tending_ = false;         // and the thread polls for them
+  bool napping_ = false;         // it will look at what is put off without being woken
+  unsigned posted_ = 0;          // messages that callers have posted since one of them waited
+  int credit_ = 0;               // calls are put off while it is positive
+  Clock::time_point touched_;    // when a caller last saw to what is put off
+  std::thread::id caller_;       // who is in step_as_caller()
+  bool is_handed_over_ = false;  // The thread has been given `busy_` and `rest_`.
   bool stopping_ = false;
   // Who sets `busy_` runs; whoever waits for it to change counts himself first.
   std::atomic<bool> busy_{false}, has_new_messages_{false};

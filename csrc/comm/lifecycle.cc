@@ -30,12 +30,12 @@ Communicator::Communicator(std::shared_ptr<Transport> node, std::shared_ptr<Tran
       trace_(trace_of(world_->peers(), options)),
       on_host_({*world_, node_.get()}, planning_of(*world_, node_.get(), options), node_of(options, world_->size())),
       devices_(world_, node_, on_host_.planning(), node_of(options, world_->size())),
-      p2p_(*world_, timeout_, *trace_),
-      engine_(std::make_shared<Engine>(
-          [this](Call& call, std::shared_ptr<Work> work) { run_queued(call, work); },
-          [this] { return poll_messages(); }, [this] { return peers_.all_at_next(); },
-          Engine::Context{world_->rank(), world_->wakeup(), node_ && node_ != world_ ? node_->wakeup() : nullptr,
-                          &trace_->blocked_since})) {
+      p2p_(*world_, timeout_, *trace_, options.buffers),
+      engine_(std::make_shared<Engine>([this](Call& call, std::shared_ptr<Work> work) { run_queued(call, work); },
+                                       [this] { return poll_messages(); }, [this] { return peers_.all_at_next(); },
+                                       Engine::Context{rank(), world_rank(rank()), world_->wakeup(),
+                                                       node_ && node_ != world_ ? node_->wakeup() : nullptr, trace_,
+                                                       [this] { return is_stalled(); }})) {
   // A peer may need a message sent or received before it reaches the collective that this rank waits in.
   const auto move_messages = [this] {
     engine_->start_messages();
@@ -59,16 +59,28 @@ void Communicator::set_order(const std::vector<int>& site_of, bool is_invariant)
 }
 
 std::string Communicator::warm_up() {
-  return (node_ ? node_ : world_)->warm_up(Deadline::after(timeout_));
+  const std::string found = (node_ ? node_ : world_)->warm_up(Deadline::after(timeout_));
+  WaitClock::subscribe(engine_);  // From here on, only the engine uses the transports.
+  return found;
+}
+
+// Once all ranks are in a collective, only one that is stopped or unreachable keeps it from ending.
+bool Communicator::is_stalled() {
+  constexpr double kSilence = 1;  // seconds
+  Peers& all = world_->peers();
+  for (int peer = 0; peer < size(); ++peer)
+    if (peer != rank() && (all.stopped(peer) || all.silence(peer) > kSilence)) return true;
+  return false;
 }
 
 bool Communicator::await_idle(double seconds) {
-  return in_fork() || engine_->await_idle(seconds);
+  return in_fork() || engine_->is_in_handler() || engine_->await_idle(seconds);
 }
 
 void Communicator::close() {
   if (in_fork() || closed_.exchange(true)) return;
-  finish();
+  // A signal handler cannot wait for the stalled call that it has interrupted. That call cleans up when it fails.
+  engine_->is_in_handler() ? abort("closed its communicator in a signal handler") : finish();
   world_->peers().leave();
   peers_.leave();
 }
@@ -89,6 +101,7 @@ void Communicator::finish() {
 }
 
 std::shared_ptr<Transport> Communicator::hand_over() {
+  engine_->check_not_nested("shrink");
   PYCOLL_CHECK_AS(Error, !closed_.exchange(true), "shrink: rank ", world_rank(rank()), " has closed this communicator");
   // Peers may be in an operation that this rank will not come to.
   if (!failed_) announce(own_failure("is shrinking the group"));

@@ -29,6 +29,10 @@ void unpack(const std::vector<Buffer>& pieces, ConstBuffer packed) {
   }
 }
 
+bool converts(const Call& call, const Plan& plan) {
+  return !call.pieces_in.empty() || plan.widen || plan.premul() || plan.encoded;
+}
+
 }  // namespace
 
 CollectiveRunner::CollectiveRunner(Routes routes, Planning planning, std::vector<int> node_of, DeviceStream* stream)
@@ -51,24 +55,28 @@ void CollectiveRunner::set_order(std::vector<int> site_of, bool is_invariant) {
 }
 
 void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
+  Plan& plan = plans_[size_t(call.kind)];
+  if (!call.is_resumed) start(call, plan, repeats);
+  const bool is_converted = converts(call, plan);
+  is_converted ? convert_and_execute(call, plan, deadline) : execute(call, plan, deadline);
+  if (is_converted || !plan.is_eager()) trim(kScratchKept);
+  peers_.complete();
+}
+
+[[gnu::always_inline]] inline void CollectiveRunner::start(Call& call, Plan& plan, bool repeats) {
   const bool is_list = !call.pieces_in.empty();
   const Ticks before_packing = is_list ? ticks() : 0;
   std::optional<algo::Stopwatch> packing;
   if (is_list && call.compression.codec) packing.emplace();
   if (is_list) call.in = call.out = pack(call.pieces_in, packed_);
-  Plan& plan = plans_[size_t(call.kind)];
   if (!repeats) plan = make_plan(call);
   call.by_tree = plan.by_tree;
   peers_.start(plan.signature);
-  const bool converts = is_list || plan.widen || plan.premul() || plan.encoded;
-  if (call.trace && shared_memory_ && !converts && plan.is_eager() && plan.bytes < kTimedBytes)
+  if (call.trace && shared_memory_ && !converts(call, plan) && plan.is_eager() && plan.bytes < kTimedBytes)
     call.trace->begin(plan.signature, ticks());
   else if (call.trace)
     begin_timed_event(call, plan, is_list ? before_packing : ticks());
   if (packing) packing->lap(trace::Phase::encode);
-  converts ? convert_and_execute(call, plan, deadline) : execute(call, plan, deadline);
-  if (converts || !plan.is_eager()) trim(kScratchKept);
-  peers_.complete();
 }
 
 void CollectiveRunner::execute(const Call& call, const Plan& plan, Deadline deadline) {
@@ -76,28 +84,26 @@ void CollectiveRunner::execute(const Call& call, const Plan& plan, Deadline dead
 }
 
 void CollectiveRunner::convert_and_execute(const Call& call, const Plan& plan, Deadline deadline) {
-  const Call inner = plan.widen || plan.premul() ? in_scratch_memory(call, plan) : call;
+  Call inner = call;
+  if (plan.widen || plan.premul()) {
+    if (!call.is_resumed) convert(call, plan);
+    inner.in = converted_in_, inner.out = converted_out_;
+    if (plan.premul()) inner.op = ReduceOp::sum;
+  }
   execute(inner, plan, deadline);
   const algo::CodecSpan span(trace::Phase::decode, call.compression.codec.get());
   if (plan.widen && inner.out.count) kernels::narrow_into(call.out, reinterpret_cast<const float*>(inner.out.data));
   if (call.kind != Kind::reduce || network_.rank() == call.root) unpack(call.pieces_out, call.in);
 }
 
-// Returns the same call on a copy of its input, widened to float32 or scaled by the factor of premul_sum.
-Call CollectiveRunner::in_scratch_memory(const Call& call, const Plan& plan) {
+// Copies the input, widened to float32 or scaled by the factor of premul_sum.
+void CollectiveRunner::convert(const Call& call, const Plan& plan) {
   const algo::CodecSpan span(trace::Phase::encode, call.compression.codec.get());
-  Call inner = call;
   const Buffer copy = algo::borrow(wide_in_, call.in.count, plan.widen ? DType::f32 : call.in.dtype);
-  inner.in = copy;
-  if (plan.widen) {
-    if (copy.count) kernels::widen_into(reinterpret_cast<float*>(copy.data), call.in);
-    inner.out = algo::borrow(wide_out_, call.out.count, DType::f32);
-  }
-  if (call.op == ReduceOp::premul_sum) {
-    kernels::scale_into(copy, plan.widen ? inner.in : call.in, call.factor);
-    inner.op = ReduceOp::sum;
-  }
-  return inner;
+  converted_in_ = copy;
+  if (plan.widen && copy.count) kernels::widen_into(reinterpret_cast<float*>(copy.data), call.in);
+  converted_out_ = plan.widen ? algo::borrow(wide_out_, call.out.count, DType::f32) : call.out;
+  if (plan.premul()) kernels::scale_into(copy, plan.widen ? converted_in_ : call.in, call.factor);
 }
 
 void CollectiveRunner::begin_timed_event(const Call& call, const Plan& plan, Ticks started) const {

@@ -38,12 +38,15 @@ class CollectiveRunner {
   std::optional<SharedMemoryPath> shared_memory_;  // only if all ranks share memory
 
  private:
+  void start(Call& call, Plan& plan, bool repeats);
   void begin_timed_event(const Call& call, const Plan& plan, Ticks started) const;
   void convert_and_execute(const Call& call, const Plan& plan, Deadline deadline);
-  Call in_scratch_memory(const Call& call, const Plan& plan);
+  void convert(const Call& call, const Plan& plan);
 
   std::array<Plan, kKinds> plans_;  // of the last collective of each kind
   Scratch packed_, wide_in_, wide_out_;
+  ConstBuffer converted_in_;  // A resumed call needs these two, since its early sends may still be reading the input.
+  Buffer converted_out_;
 };
 
 }  // namespace pycoll

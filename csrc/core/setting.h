@@ -1,5 +1,6 @@
 // Names of choices as users type them.
 #pragma once
+#include <cstdlib>
 #include <string>
 #include <string_view>
 
@@ -14,6 +15,13 @@ inline std::string normalized(std::string_view text) {
   for (char& letter : name)
     if (letter >= 'A' && letter <= 'Z') letter = char(letter - 'A' + 'a');
   return name;
+}
+
+// Of a flag in the environment. init() has refused words that are neither on nor off.
+inline bool is_off(const char* variable) {
+  const char* const text = std::getenv(variable);
+  const std::string word = normalized(text ? text : "");
+  return word == "0" || word == "false" || word == "off" || word == "no";
 }
 
 }  // namespace pycoll

@@ -18,7 +18,7 @@ namespace pycoll {
 
 class Work {
  public:
-  // What has put off a short operation, in the hope that it is waited for at once.
+  // What runs the operation. It may put off a short one, in the hope that it is waited for at once.
   class Driver {
    public:
     virtual ~Driver() = default;
@@ -26,16 +26,19 @@ class Work {
     virtual void drive(const Work& work) = 0;
     // Has it run in the background.
     virtual void hurry() = 0;
+    // Raises if this thread is inside a call that holds the driver, as a signal handler or a callback may be.
+    virtual void check_not_nested(std::string_view operation) const = 0;
   };
   static constexpr double kForever = 3e8;  // seconds
 
   // To be set before the operation starts.
   void set_driver(std::weak_ptr<Driver> driver) { driver_ = std::move(driver); }
+  void set_short() { is_short_ = true; }
   // For who looks for the end without wait().
   void hurry() const {
     if (ended()) return;
     polled_.store(Deadline::now(), std::memory_order_relaxed);
-    if (const auto driver = driver_.lock()) driver->hurry();
+    if (const auto driver = is_short_ ? driver_.lock() : nullptr) driver->hurry();
   }
   // When that was last called, or 0.
   double polled() const { return polled_.load(std::memory_order_relaxed); }
@@ -53,7 +56,7 @@ class Work {
     has_limit_.store(seconds < kForever, std::memory_order_relaxed);
     if (seconds < kForever) {
       hurry();
-    } else if (const auto driver = driver_.lock()) {
+    } else if (const auto driver = is_short_ ? driver_.lock() : nullptr) {
       block();
       driver->drive(*this);
       if (ended()) return true;
@@ -69,6 +72,7 @@ class Work {
         return false;
       }
       lock.unlock();
+      if (const auto driver = driver_.lock()) driver->check_not_nested("wait");
       poll_interrupt();
       lock.lock();
     }
@@ -152,6 +156,7 @@ class Work {
   mutable std::condition_variable changed_;
   std::atomic<bool> done_{false};  // set under the lock
   std::weak_ptr<Driver> driver_;
+  bool is_short_ = false;
   mutable std::atomic<Ticks> blocked_{0};
   mutable std::atomic<double> polled_{0};
   mutable std::atomic<bool> has_limit_{false};

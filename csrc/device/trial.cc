@@ -43,11 +43,8 @@ TrialReport combine_reports(Net& net, TrialReport own) {
 
 }  // namespace
 
-// init() has refused other words.
 bool allows_direct() {
-  const char* const text = std::getenv("PYCOLL_CUDA_DIRECT");
-  const std::string word = normalized(text ? text : "");
-  return word != "0" && word != "false" && word != "off" && word != "no";
+  return !is_off("PYCOLL_CUDA_DIRECT");
 }
 
 // Whether the step has returned true on all ranks.

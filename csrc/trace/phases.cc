@@ -53,7 +53,7 @@ void Phases::posted(int peer, bool incoming, size_t bytes) {
 
 void Phases::begin_wait(int peer) {
   awaiting_.store(peer, std::memory_order_relaxed);
-  wait_begin_ = ticks();
+  if (wait_begin_ <= wait_end_) wait_begin_ = ticks();  // Otherwise a suspended wait is resumed.
 }
 
 void Phases::end_wait(int peer) {

@@ -3,6 +3,7 @@
 #include <cassert>
 #include <vector>
 
+#include "core/interrupt.h"
 #include "trace/phases.h"
 #include "transport/early_sends.h"
 #include "transport/shared_devices.h"
@@ -72,6 +73,11 @@ class Net {
     if (phases_) phases_->end_wait(peer);
     if (phases_ && (ticket & kIncoming)) phases_->received(peer);
   }
+  // The same for a peer's first message of the operation. After a Suspension, the ticket is to be waited for again.
+  void await_arrival(Transport::Ticket ticket) {
+    const Peers::Waiting waiting(transport_.peers(), Peers::Awaited::arrival);
+    wait(ticket);
+  }
   // For the trace: all ranks are in the operation, and waits from now on are for their data.
   void all_came() {
     if (phases_) phases_->all_came();
@@ -110,6 +116,8 @@ class Net {
   auto or_abandon(Step&& step) -> decltype(step()) {
     try {
       return step();
+    } catch (const Suspension&) {
+      throw;
     } catch (...) {
       transport_.abandon();
       throw;

@@ -3,6 +3,8 @@
 #include <sched.h>
 
 #include "core/deadline.h"
+#include "core/interrupt.h"
+#include "core/wait_clock.h"
 
 namespace pycoll {
 namespace {
@@ -49,6 +51,12 @@ bool Peers::record(const Failure& failure) {
 std::optional<Failure> Peers::failure() const {
   if (!failed()) return {};
   return first_failure_->record.read();
+}
+
+// Messages tick the clock themselves, since only they know whether their data is moving.
+void Peers::poll_long_wait() const {
+  if (awaited_ == Awaited::arrival) WaitClock::tick();
+  poll_interrupt(awaited_ == Awaited::data ? Resumable::no : Resumable::yes);
 }
 
 void Peers::check(const std::vector<int>&, const std::function<bool()>& ready) {

@@ -121,6 +121,17 @@ class Peers {
   // Tells the peers that this rank takes part in nothing any more. Idempotent.
   virtual void leave() { own_->left.store(1); }
 
+  // While this lives, the transport's wait is for something that a peer's program has yet to call. Whoever makes it
+  // must be able to resume the wait after a Suspension.
+  enum class Awaited : uint8_t { data, arrival, message };
+  struct Waiting {
+    Waiting(Peers& of, Awaited awaited) : peers(of) { peers.awaited_ = awaited; }
+    ~Waiting() { peers.awaited_ = Awaited::data; }
+    Peers& peers;
+  };
+  // A transport's wait calls this with each look around, in place of poll_interrupt().
+  void poll_long_wait() const;
+
   // One look around: raises the group's failure, and PeerFailed if the wait for the ranks `awaited` cannot end because
   // a rank is gone; of {kAnySource}, because a peer has died or all have left. ready() is looked at once more before
   // that.
@@ -167,6 +178,7 @@ class Peers {
   const int rank_;
   const std::vector<Member> members_;
   Signature current_;
+  Awaited awaited_ = Awaited::data;
   PeerStatus own_status_{};
   FirstFailure own_failure_{};
   PeerStatus* const own_;

@@ -40,8 +40,9 @@ class SharedMemory {
 
   // Returns when every rank has called it; memory written before is visible after.
   virtual void barrier(Deadline deadline) = 0;
-  // The first barrier of an operation, only where has_common(). True if all ranks show the same signature. Then the
-  // rank that came last has called `complete`, if there is one, before any went on.
+  // The first barrier of an operation, which is to be called again after a Suspension. Where has_common(), it is true
+  // if all ranks show the same signature. Then the rank that came last has called `complete`, if there is one, before
+  // any went on.
   virtual bool first_barrier(Deadline deadline, const std::function<void()>& complete) {
     return (void)complete, barrier(deadline), true;
   }

@@ -37,6 +37,8 @@ struct Pipeline {
 class Transport {
  public:
   using Ticket = uint64_t;  // below 2^39
+  // A user's send of up to so many bytes is to complete without its receiver.
+  static constexpr size_t kShortSend = 256 << 10;
 
   Transport(int rank, int size) : rank_(rank), size_(size) {}
   Transport(const Transport&) = delete;
@@ -68,6 +70,8 @@ class Transport {
   // Whether a header and so many bytes of a user's message would be sent without waiting. False if that is not known.
   virtual bool has_room(int /*peer*/, size_t /*bytes*/) { return false; }
   virtual Ticket post_recv(int peer, Bytes bytes, Traffic traffic) = 0;
+  // The peers that may have sent a user's message for which no receive is posted.
+  virtual std::vector<int> senders() { return {}; }
   // Raises Timeout at the deadline, PeerFailed if the peer is gone, TransportError otherwise.
   virtual void wait(Ticket ticket, Deadline deadline) = 0;
   // Moves what can be moved without waiting; true once, when the ticket is complete.

@@ -17,6 +17,7 @@ from ..bootstrap.group import Group, connect, make_group
 from ..bootstrap.rendezvous import GroupRendezvous, MpiRendezvous, allgather_bytes
 from ..bootstrap.segment import skip_segment
 from ..environment import launcher
+from ..environment.cgroup import total_memory
 from ..environment.patience import patience_of
 from ..environment.rank_state import State, note
 from ..environment.settings import Settings
@@ -55,8 +56,16 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         settings = group.settings
         rules = rules_over((group.world or group.node).name, settings.rules)
         self._roster, self._node_of, self._link = group.roster, group.roster.node_of(), group.roster.link
+        buffers = settings.message_buffer, total_memory() // 2 // (group.node.size if group.node else 1)
         super().__init__(
-            group.node, group.world, settings.timeout, settings.algo, self._node_of, rules, settings.trace.events
+            group.node,
+            group.world,
+            settings.timeout,
+            settings.algo,
+            self._node_of,
+            rules,
+            settings.trace.events,
+            buffers,
         )
         self._settings, self._lineage = settings, Lineage(self)
         self._mpi_handle, self._owns_mpi_handle = mpi_handle, False

@@ -55,6 +55,12 @@ def memory_limits() -> list[tuple[int, int]]:
     ]
 
 
+@functools.cache
+def total_memory() -> int:
+    """The bytes that this machine has, or that its cgroups allow."""
+    return min([os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), *(limit for limit, _ in memory_limits())])
+
+
 def _directories(controller: str) -> list[Path]:
     """A container has its own cgroup at the usual mount point, which is known even if /proc is hidden."""
     return [Path(name) for name in dict.fromkeys(["/sys/fs/cgroup", *_core.cgroup_directories(controller)])]

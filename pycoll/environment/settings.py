@@ -47,6 +47,7 @@ NAMES = (
     "PYCOLL_LOG",
     "PYCOLL_LOG_FORMAT",
     "PYCOLL_LOSSLESS",
+    "PYCOLL_MESSAGE_BUFFER",
     "PYCOLL_METRICS",
     "PYCOLL_MIGRATE",  # read by csrc/transport/shm/migration.cc
     "PYCOLL_MONITOR",
@@ -111,6 +112,7 @@ class Settings:
     cuda_mpi: whether MPI is tried with the memory of CUDA devices; None: if it says that it takes that. refusal: a
     sentence that says what was wrong with all this, or "": make_group() raises it on all ranks. warning: one that
     it logs on rank 0, or "". invariant: sums follow one tree. site, sites: see sites.py.
+    message_buffer: bytes that a rank holds of messages that have no receive yet.
     """
 
     timeout: float = 300.0
@@ -142,6 +144,7 @@ class Settings:
     invariant: bool = False
     site: str = ""
     sites: Listed = ()
+    message_buffer: int = 32 << 20
 
     @staticmethod
     def from_environment(
@@ -205,6 +208,7 @@ class Settings:
             invariant=bool(variables.flag("PYCOLL_INVARIANT")),
             site=variables.text("PYCOLL_SITE"),
             sites=listed_sites(variables.text("PYCOLL_SITES")),
+            message_buffer=variables.size("PYCOLL_MESSAGE_BUFFER", Settings.message_buffer),
         )
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from ..arguments import check_name, check_number
 from ..errors import InvalidArgument
-from ..quantities import parse_count, parse_seconds
+from ..quantities import parse_bytes, parse_count, parse_seconds
 
 _FLAGS = dict.fromkeys(("1", "true", "on", "yes"), True) | dict.fromkeys(("0", "false", "off", "no"), False)
 _MOST = 10**6
@@ -54,6 +54,14 @@ def count(name: str, default: int) -> int:
         if 0 < (number := parse_count(given)) <= _MOST:
             return number
     raise InvalidArgument(f"init: {name} is {given!r}, wanted a whole number from 1 to {_MOST}")
+
+
+def size(name: str, default: int) -> int:
+    """In bytes, from 1 MiB to 1 TiB."""
+    with suppress(ValueError):
+        if 1 << 20 <= (number := parse_bytes(text(name)) if text(name) else default) <= 1 << 40:
+            return number
+    raise InvalidArgument(f"init: {name} is {text(name)!r}, wanted a size from 1MiB to 1024GiB")
 
 
 def seconds(name: str, default: float) -> float:

@@ -4,14 +4,15 @@ import contextlib
 import os
 import random
 import signal
+import sys
 import threading
 from pathlib import Path
 
 import numpy as np
 import pytest
 from faults.kinds import duplicate, no_threads, without_threads
-from support.launch import available, run_forked, run_ranks
-from support.waiting import NEVER, Flags, until
+from support.launch import Start, available, over_ranks, run_forked, run_ranks
+from support.waiting import NEVER, Flags, is_stopped, until
 
 import pycoll
 from pycoll.bootstrap.segment import SharedSegment
@@ -97,6 +98,49 @@ def test_a_signal_handler_may_use_the_communicator_that_it_interrupts(use, trans
         assert (x == 2).all()
 
     for rank in run_forked(2, body, op_timeout=NEVER, transport=transport):
+        assert rank.code == 0, rank.output
+
+
+@over_ranks(
+    Start("fork", 3, "late_peers"),
+    Start("tcp", 3, "late_peers"),
+    Start("tcp", 10, "late_peers"),
+    Start("fork", 17, "late_peers").slow(),
+    Start("mpi", 3, "late_peers"),
+)
+def test_a_suspended_call_resumes(start, case):
+    start.check(case)
+
+
+@pytest.mark.parametrize("transport", ["auto", "tcp"])
+@pytest.mark.parametrize(
+    ("handle", "raised", "words"),
+    [
+        (None, KeyboardInterrupt, None),
+        (lambda comm: sys.exit(), SystemExit, None),
+        (lambda comm: comm.barrier(), pycoll.Error, "rank 0 cannot use this group"),
+        (lambda comm: comm.close(), pycoll.PeerFailed, "closed its communicator in a signal handler"),
+    ],
+    ids=["Ctrl-C", "exit", "barrier", "close"],
+)
+def test_a_signal_ends_a_stalled_transfer(handle, raised, words, transport):
+    """Rank 1 stops in a handler of its own, and so after it has come to the collective."""
+
+    def body(comm):
+        x = np.ones(2_000_000)
+        peer = comm.allgather_object(os.getpid())[1]
+        threading.Thread(target=lambda: until(lambda: has_pending(comm)) and interrupt(comm), daemon=True).start()
+        if comm.rank == 1:
+            signal.signal(signal.SIGINT, lambda *_: os.kill(peer, signal.SIGSTOP))
+            with pytest.raises(pycoll.PeerFailed):
+                comm.allreduce(x)
+            return
+        until(lambda: is_stopped(peer))
+        signal.signal(signal.SIGINT, (lambda *_: handle(comm)) if handle else signal.default_int_handler)
+        with pytest.raises(raised, match=words):
+            comm.allreduce(x)
+
+    for rank in run_forked(2, body, op_timeout=NEVER, heartbeat=NEVER, transport=transport):
         assert rank.code == 0, rank.output
 
 

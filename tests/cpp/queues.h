@@ -9,7 +9,6 @@
 #include <tuple>
 #include <vector>
 
-#include "core/interrupt.h"
 #include "transport/transport.h"
 
 namespace queues {
@@ -64,7 +63,7 @@ class QueueTransport : public Transport {
       run_progress_hook();
       std::this_thread::yield();
       peers_.check({peer}, ready);
-      poll_interrupt();
+      peers_.poll_long_wait();
       if (deadline.passed() && !ready()) peers_.expire({peer});
     }
   }

@@ -232,3 +232,28 @@ TEST("messages and collectives pass each other, whichever thread runs them") {
     });
   }
 }
+
+TEST("a signal handler uses the group of a suspended call, whose peer first sends beyond its credit") {
+  static thread_local std::function<void()> handler;
+  set_interrupt_hook([](Signals signals) {
+    if (signals == Signals::all && handler) std::exchange(handler, nullptr)();
+    return true;
+  });
+  for (const threads::Shape& shape : {threads::Shape{3}, threads::Shape{4, {2, 2}}, threads::Shape{9, {4, 5}}}) {
+    const auto comms = threads::make(shape), others = threads::make(shape);
+    threads::run(shape.ranks, [&](int rank) {
+      Communicator &comm = *comms[size_t(rank)], &other = *others[size_t(rank)];
+      other.warm_up();
+      std::vector<uint64_t> total(1000, 1), word(1), bulk(rank < 2 ? 1'100'000 : 0, uint64_t(rank));
+      if (rank == 0) handler = [&] { finish(send(comm, word, 1, 0)); };
+      if (rank == 1) finish(recv(comm, word, 0, 0)), finish(send(other, bulk, 0, 0));
+      Call sum;
+      sum.kind = Kind::allreduce;
+      sum.in = sum.out = {reinterpret_cast<std::byte*>(total.data()), total.size(), DType::u64};
+      comm.run(sum);
+      if (rank == 0) finish(recv(other, bulk, 1, 0));
+      PYCOLL_CHECK_AS(Error, total.back() == uint64_t(shape.ranks) && (rank > 1 || bulk.back() == 1), shape.name());
+    });
+  }
+  set_interrupt_hook(nullptr);
+}

@@ -16,6 +16,8 @@ LAUNCHES = ("device_launches.an_allreduce_is_one_kernel", "device_launches.codec
 @over_ranks(
     Start("shm", 2, "collectives", **on_device(seed=1)).slow(),
     Start("shm", 1, "collectives", **on_device(seed=2)),
+    Start("shm", 2, "device_late_peers", **on_device(seed=1)),
+    Start("mpi", 2, "device_late_peers", **on_device(seed=2)),
     Start("shm", 4, "collectives", **on_device(seed=3)).campaign(),
     Start("mpi", 3, "collectives", **on_device(seed=4)).slow(),
 )

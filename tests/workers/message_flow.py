@@ -1,13 +1,16 @@
 """The order, memory and timeouts of messages, on three ranks; see test_message_flow.py."""
 
 import os
+import tempfile
 import threading
 import time
 from pathlib import Path
 
 import numpy as np
+from message_programs import program
 from numpy.testing import assert_array_equal
 from support.cases import RANK, SIZE, Cases, comm, raises
+from support.waiting import until
 
 import pycoll
 
@@ -69,26 +72,21 @@ def a_receiver_that_waits_for_a_later_message_stays_small():
 
 @case
 def a_posted_receive_keeps_back_pressure():
-    """Rank 1 reports to rank 2 after each send, and rank 2 releases rank 0 once the reports have stopped."""
+    """Rank 0 computes, and does not wait for that receive."""
     x = np.full(4 * MIB, RANK, np.uint8)
-    if RANK == 1:
-        for _ in range(AHEAD // 4):
-            comm.send(x, 0)
-            comm.send(number(0), 2)
-        comm.send(number(0), 0, tag=1)
-    elif RANK == 2:
-        reports = [comm.recv(number(0), 1, wait=False) for _ in range(AHEAD // 4)]
-        reports[0].wait()
+    with comm.dup() as own:
+        if RANK:
+            for _ in range(AHEAD // 4):
+                own.send(x, 0)
+            own.send(number(0), 0, tag=1)
+            return
+        before, last = resident_mib(), [own.recv(number(0), None, tag=1, wait=False) for _ in (1, 2)]
         time.sleep(0.5)
-        assert 4 * sum(report.done() for report in reports) < 64
-        comm.send(number(0), 0)
-        reports[-1].wait()
-    else:
-        last = comm.recv(number(0), 1, tag=1, wait=False)
-        comm.recv(number(0), 2)
-        for _ in range(AHEAD // 4):
-            comm.recv(x, 1)
-        last.wait()
+        assert resident_mib() - before < 64
+        for sender in [1, 2] * (AHEAD // 4):
+            own.recv(x, sender)
+        for work in last:
+            work.wait()
 
 
 @case
@@ -121,6 +119,29 @@ def short_sends_never_wait_for_their_receives():
         comm.barrier()
         if RANK == 0:
             comm.recv(short, 1)
+
+
+@case
+def a_short_send_needs_no_receiver():
+    """The receiver waits outside pycoll, until the sender has closed the group."""
+    with tempfile.TemporaryDirectory() as own_folder:
+        folder = Path(comm.broadcast_object(own_folder))
+        for size in (1, 5000, 20_000, 65_536, 250_000):
+            with comm.dup() as own:
+                x = np.full(size, RANK, np.uint8)
+                if RANK == 1:
+                    own.send(x, 0)[:] = 9
+                if RANK == 0:
+                    until((folder / str(size)).exists)
+                    assert (own.recv(x, 1) == 1).all()
+            if RANK == 1:
+                (folder / str(size)).touch()
+
+
+@case
+def drawn_programs_finish():
+    for seed in range(6):
+        program.run(comm, seed)
 
 
 @case
@@ -186,7 +207,7 @@ def closing_delivers_what_has_a_receive_and_gives_up_the_rest():
 
 
 @case
-def a_listening_thread_keeps_back_pressure():
+def a_listening_thread_keeps_back_pressure_while_another_receives():
     own, x = comm.dup(), np.ones(4 * MIB, np.uint8)
     if RANK == 1:
         for _ in range(AHEAD // 4):
@@ -196,9 +217,9 @@ def a_listening_thread_keeps_back_pressure():
         before = resident_mib()
         listener = threading.Thread(target=own.recv, args=(number(0), 1), kwargs={"tag": 1})
         listener.start()
-        time.sleep(0.5)
-        assert listener.is_alive() and resident_mib() - before < 64
         for _ in range(AHEAD // 4):
+            time.sleep(0.01)
+            assert resident_mib() - before < 64
             own.recv(x, 1)
         listener.join()
     own.close()

@@ -40,12 +40,16 @@ DeviceCollectives::~DeviceCollectives() {
 void DeviceCollectives::run(Call& call, Deadline deadline) {
   const OnStream on(&stream_, deadline, name_of(call.kind));
   const RelaxedCapture relaxed;
-  release_arrays();
-  if (!call.ordering->captured) limit_lead(deadline, name_of(call.kind));
-  call.ordering->begin(stream_);
+  if (!call.is_resumed) {
+    release_arrays();
+    if (!call.ordering->captured) limit_lead(deadline, name_of(call.kind));
+    call.ordering->begin(stream_);
+  }
   try {
     runner_.run(call, runner_.repeats(call), deadline);
     try_device_memory(world_->of_host(), stream_, deadline);
+  } catch (const Suspension&) {
+    throw;
   } catch (...) {
     for (const auto& staging : {&world_, &node_})
       if (*staging && (*staging)->devices()) (*staging)->devices()->disarm();

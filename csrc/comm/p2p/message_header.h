@@ -16,7 +16,7 @@ struct MessageHeader {
     payload,          // of the request with this sequence number
     clear_to_send,    // that payload
     blocked,          // The sender waits for this request.
-    credit,           // the total cost of the messages that no longer take the receiver's memory
+    credit,           // the total cost that the peer may send beyond its first window
     closing,          // The sender starts no more operations, and has seen so many of the receiver's messages.
   };
 

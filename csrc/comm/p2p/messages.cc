@@ -1,7 +1,6 @@
 // How a communicator starts and waits for point-to-point messages.
 #include "comm/communicator.h"
 #include "comm/counts.h"
-#include "comm/cuda/device_message.h"
 
 namespace pycoll {
 
@@ -17,31 +16,40 @@ bool Communicator::run_if_ready(Call& call) {
     } catch (...) {
       fail();
     }
-    if (ready) work = execute(call, false, nullptr);
+    if (ready) work = execute(call, false, deadline_of(call));
   });
   if (work) await(*work);
   return ready;
 }
 
 // Blocks until the message is done. If another thread queues a call meanwhile, the engine takes over both, and the
-// message's Work is returned.
-std::shared_ptr<Work> Communicator::message(const Call& call, Deadline deadline) {
-  p2p_.note_thread();
-  std::optional<DeviceMessage> staged;
-  if (!call.device.is_host()) staged.emplace(call, devices_.at(call.device), deadline.left());
-  p2p_.start(staged ? staged->on_host() : call, deadline, nullptr);
-  auto work = p2p_.finish([&] { return !staged && engine_->has_queued(); });
-  if (staged) staged->finish();
-  if (work) {
-    work->show_blocked_at({trace_, &trace_->blocked_since});
-    engine_->tend();
+// message's Work is returned. A resumed call has one already.
+std::shared_ptr<Work> Communicator::message(const Call& call, Deadline deadline, const std::shared_ptr<Work>& resumed) {
+  std::unique_ptr<DeviceMessage> staged = std::move(staged_);
+  if (!resumed) {
+    if (!call.device.is_host())
+      staged = std::make_unique<DeviceMessage>(call, devices_.at(call.device), deadline.left());
+    p2p_.start(staged ? staged->on_host() : call, deadline, nullptr);
   }
+  try {
+    if (p2p_.finish([&] { return !staged && engine_->has_queued(); })) {
+      if (staged) staged->finish();
+      return nullptr;
+    }
+  } catch (const Suspension&) {
+    staged_ = std::move(staged);
+    throw;
+  }
+  const auto work = resumed ? resumed : std::make_shared<Work>();
+  if (!resumed) work->show_blocked_at({trace_, &trace_->blocked_since});
+  p2p_.leave_to_poll(work);
+  engine_->tend();
   return work;
 }
 
 void Communicator::start_message(const Call& call, std::shared_ptr<Work> work) {
   if (failure_) failure_->raise();
-  const Deadline deadline = Deadline::after(call.timeout > 0 ? call.timeout : timeout_);
+  const Deadline deadline = deadline_of(call);
   if (!peers_.in_collective()) peers_.call(signature_of(call));
   if (call.device.is_host()) return p2p_.start(call, deadline, std::move(work));
   const auto staged = std::make_shared<DeviceMessage>(call, devices_.at(call.device), deadline.left());
@@ -65,8 +73,8 @@ void Communicator::start_message(const Call& call, std::shared_ptr<Work> work) {
 
 Engine::Progress Communicator::poll_messages() {
   try {
-    using enum Engine::Progress;
-    return !p2p_.poll() ? idle : world_->has_moved() ? moving : pending;
+    if (!p2p_.poll()) return {};
+    return {.pending = true, .moving = world_->has_moved(), .buffering = !p2p_.has_operations()};
   } catch (...) {
     const std::exception_ptr error = std::current_exception();
     try {
@@ -74,7 +82,7 @@ Engine::Progress Communicator::poll_messages() {
     } catch (...) {
     }
     p2p_.fail(error);
-    return Engine::Progress::idle;
+    return {};
   }
 }
 

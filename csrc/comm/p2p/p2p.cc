@@ -4,28 +4,20 @@
 #include <algorithm>
 
 namespace pycoll {
-namespace {
 
-// A send that fits into the transport's buffers does not wait for its receive. So the three quarters of the window that
-// a receiver always returns must exceed those: a ring of 256 KiB in shared memory, and up to 24 MiB over MPI.
-uint64_t window_of(Transport& transport) {
-  constexpr uint64_t kWindow = 32 << 20, kLeast = 1 << 20;
-  return transport.shared() ? std::max(kLeast, kWindow / uint64_t(std::max(transport.size() - 1, 1))) : kWindow;
-}
-
-}  // namespace
-
-PointToPoint::PointToPoint(Transport& transport, const double& patience, trace::Trace& trace)
+PointToPoint::PointToPoint(Transport& transport, const double& patience, trace::Trace& trace, BufferLimits limits)
     : transport_(transport),
       patience_(patience),
       trace_(trace),
-      window_(window_of(transport)),
+      limits_(limits),
+      window_(window_of(limits, transport.size())),
       peers_(size_t(transport.size())) {}
 
 void PointToPoint::start(const Call& call, Deadline deadline, std::shared_ptr<Work> work, const Work* awaited) {
   Operation& operation = operations_.emplace_back(call, deadline, std::move(work), ++started_);
   operation.place = std::prev(operations_.end());
   operation.awaited = awaited;
+  if (!operation.work) blocking_ = &operation;
   if (post_error_ && !operation.work) std::rethrow_exception(post_error_);
   if (post_error_) return;
   try {
@@ -66,11 +58,13 @@ void PointToPoint::progress() {
   for (size_t i = 0; i < active_.size();) {
     const int rank = active_[i];
     Peer& peer = peer_of(rank);
+    peer.is_drained &= drains_until_ != 0;
     // Ranks that close while their sends fill each other's buffers have to read them.
-    while ((peer.listeners || (peer.own_closing && peer.sending)) && peek(rank)) take_header(rank);
-    if (!peer.blocked.empty()) clear_if_stuck(rank);
+    while ((peer.listeners || peer.is_drained || (peer.own_closing && peer.sending)) && peek(rank)) take_header(rank);
+    if (!peer.blocked.empty()) clear_blocked(rank);
     advance_sends(rank);
-    peer.is_active = peer.listeners || peer.sending || !peer.notices.empty() || !peer.blocked.empty();
+    peer.is_active =
+        peer.listeners || peer.is_drained || peer.sending || !peer.notices.empty() || !peer.blocked.empty();
     if (peer.is_active) {
       ++i;
     } else {
@@ -107,39 +101,45 @@ void PointToPoint::deliver() {
 }
 
 bool PointToPoint::poll() {
+  if (const double last = WaitClock::last_wait(); last != seen_wait_) drain(seen_wait_ = last);
   if (operations_.empty() && active_.empty()) return false;
   if (post_error_) std::rethrow_exception(std::exchange(post_error_, nullptr));
+  // Ranks that all send first would otherwise lose a tick of the clock in every exchange.
+  if (std::exchange(lacks_credit_, false)) drain(Deadline::now());
+  if (drains_until_ != 0 && Deadline::now() > drains_until_) drains_until_ = 0;
   deliver();
   if (!operations_.empty()) look_around();
-  return !operations_.empty();
+  const auto is_drained = [&](int rank) { return peer_of(rank).is_drained; };
+  return !operations_.empty() || std::ranges::any_of(active_, is_drained);
 }
 
 // An exception from the wait fails the group, and fail() then removes the operation.
-std::shared_ptr<Work> PointToPoint::finish(const std::function<bool()>& makes_way) {
-  Operation& operation = operations_.back();
+bool PointToPoint::finish(const std::function<bool()>& makes_way) {
+  Operation& operation = *blocking_;
   awaited_ = &operation;
   for (progress(); operation.is_open();) {
-    if (makes_way()) return operation.work = std::make_shared<Work>();
+    if (makes_way()) return false;
     const Direction& d = operation.receiving.is_open() ? operation.receiving : operation.sending;
     // Both directions move while either is waited for.
     const auto ready = [&] {
       progress();
       return !d.is_open() || makes_way();
     };
+    const Peers::Waiting waiting(transport_.peers(), Peers::Awaited::message);
     transport_.wait_until(ready, d.peer, operation.deadline);
   }
   const std::exception_ptr error = operation.error;
   record(operation, trace::outcome_of(error));
   if (!operation.is_abandoned) remove(operation);
   if (error) std::rethrow_exception(error);
-  return nullptr;
+  return true;
 }
 
 // The operations are kept, because finish() may be further up the stack.
 void PointToPoint::fail(const std::exception_ptr& error) {
   peers_ = std::vector<Peer>(peers_.size());
   active_.clear(), wanted_.clear(), aside_.clear(), receiving_.clear(), done_.clear();
-  any_source_ = 0, awaited_ = nullptr;
+  any_source_ = 0, awaited_ = nullptr, has_failed_ = true;
   for (Operation& operation : abandoned_) operation.kept = nullptr;
   const auto first = operations_.begin();
   const bool has_any = !operations_.empty();

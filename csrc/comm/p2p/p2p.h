@@ -1,8 +1,6 @@
 // Point-to-point operations, in a traffic class of their own. A receive takes the first message of its tag from its
 // source, or the one that arrived first from any source. Messages that nobody has asked for yet are put aside.
-//
-// Credit bounds what is put aside. Within its credit a sender posts header and payload at once. Beyond it, the sender
-// posts a request to send, and the payload follows when the receiver clears it or returns credit.
+// p2p_credit.cc bounds the memory that those take.
 #pragma once
 #include <atomic>
 #include <exception>
@@ -10,7 +8,7 @@
 #include <map>
 #include <memory>
 #include <optional>
-#include <thread>
+#include <set>
 #include <tuple>
 #include <utility>
 #include <vector>
@@ -18,37 +16,43 @@
 #include "comm/call.h"
 #include "comm/p2p/message_header.h"
 #include "core/deadline.h"
+#include "core/wait_clock.h"
 #include "core/work.h"
 #include "transport/transport.h"
 
 namespace pycoll {
 
+// Bytes of the messages that a rank holds for later receives, from all senders together.
+struct BufferLimits {
+  uint64_t budget = 32 << 20;
+  uint64_t most = 1 << 30;  // while the rank waits and gets nowhere
+};
+
 class PointToPoint {
  public:
   // `patience`: seconds after which a peer that is stopped counts as failed, however long an operation may take.
-  PointToPoint(Transport& transport, const double& patience, trace::Trace& trace);
+  PointToPoint(Transport& transport, const double& patience, trace::Trace& trace, BufferLimits limits = {});
 
   // Starts a send, recv or sendrecv. `work` is finished by poll(); null: the caller completes it with finish().
   // `awaited` is the Work that the program waits for, if that is another one; `work` must keep it alive.
   void start(const Call& call, Deadline deadline, std::shared_ptr<Work> work, const Work* awaited = nullptr);
   // Whether a send or recv would be done at once. For a message that has not come it looks for a few microseconds.
   bool is_ready(const Call& call);
-  // Waits for the last one started, which had no Work; raises its error. The transport calls poll() meanwhile.
-  // Once makes_way() is true, the operation is left to poll() instead, and the Work that it then has is returned.
-  std::shared_ptr<Work> finish(const std::function<bool()>& makes_way);
+  // Waits for the one that has no Work, and raises its error. The transport calls poll() meanwhile. It is to be called
+  // again after a Suspension. False once makes_way() is true; leave_to_poll() must then follow.
+  bool finish(const std::function<bool()>& makes_way);
+  void leave_to_poll(std::shared_ptr<Work> work) { blocking_->work = std::move(work); }
   // Moves operations on, and finishes the Work of each that is done.
   void deliver();
-  // The same, and true if some are still under way. Raises what is wrong with the group: a peer gone, a deadline
-  // passed.
+  // The same, and true if some are still under way, or messages are being buffered. Raises what is wrong with the
+  // group: a peer gone, a deadline passed.
   bool poll();
+  bool has_operations() const { return !operations_.empty(); }
   // Finishes all with this error. The transport must have abandoned its transfers.
   void fail(const std::exception_ptr& error);
   // Gloo's rules: a peer's death fails only the messages that need that peer, and closing waits for no peer.
   void follow_gloo() { follows_gloo_ = true; }
-  // The next two are for any thread. The first is called by each that starts a message.
-  void note_thread() {
-    if (std::this_thread::get_id() != creator_) has_several_threads_.store(true, std::memory_order_relaxed);
-  }
+  // For any thread.
   void begin_closing() { closing_since_ = Deadline::now(); }
   // Bytes of all sends so far.
   uint64_t wire_bytes() const { return wire_bytes_; }
@@ -123,7 +127,11 @@ class PointToPoint {
     std::list<Operation>::iterator place = {};
     const Work* awaited = nullptr;
     Operation* next_sending = nullptr;
-    bool is_timed = false;  // Its deadline has started.
+    bool is_timed = false;     // Its deadline has started.
+    bool was_awaited = false;  // at the last look
+    // The program's last poll that a look has seen, and its first since WaitClock::operations() became `others`.
+    double polled = 0, first_polled = 0;
+    uint64_t others = UINT64_MAX;
     // It has ended, although the transport still has tickets for it. `kept` then keeps its buffers alive.
     bool is_abandoned = false;
     std::shared_ptr<void> kept = nullptr;
@@ -147,12 +155,17 @@ class PointToPoint {
     int64_t last_empty = 0;        // the last look that found none
     size_t listeners = 0;          // directions that wait for one of its headers
     uint64_t sent = 0, heard = 0;  // messages to the peer, and from it
-    // Totals in units of cost_of(): of what this rank has sent, and of what it has received.
-    uint64_t spent = 0, credited = 0, consumed = 0, returned = 0;
+    // These are in units of cost_of(). The first two are totals of what this rank sends.
+    uint64_t spent = 0, credited = 0;
+    uint64_t accepted = 0, consumed = 0;  // The peer's payloads have been let in, and have found their receives.
+    uint64_t granted = 0;                 // the last credit that it was sent
+    uint64_t widened = 0, lent = 0;       // beyond its first window: for good, and just now
+    uint64_t held_up = 0;                 // the sequence of the request that it waits for, or last waited for
+    bool is_drained = false;              // Its headers are read although no receive wants them.
     Operation *sending = nullptr, *last_sending = nullptr;  // in the transport, linked in order by next_sending
     std::map<uint64_t, Operation*> requested;               // sends, by sequence
     std::map<uint64_t, Message*> requests;                  // the peer's, until their payloads come
-    std::vector<uint64_t> blocked;                          // The peer waits for these of its requests.
+    std::set<uint64_t> blocked;                             // The peer waits for these of its requests.
     std::list<Notice> notices;                              // in the transport
     bool ignores_credit = false;                            // for sends that are awaited, until the peer answers
     bool is_active = false;
@@ -184,7 +197,7 @@ class PointToPoint {
   void send_payload(Operation& operation);
   void send_requested(Operation& operation);
   void take_credit(int rank, uint64_t total);
-  void tell_if_blocked(Operation& operation);
+  void tell_blocked(Operation& operation);
   void notify(int rank, MessageHeader::Frame frame, const Signature& signature);
   void advance_sends(int rank);
 
@@ -204,12 +217,23 @@ class PointToPoint {
   Parts receive_payload(int rank, Bytes to, const Signature& sent);
   void receive_aside(int rank, Message& message);
   void receive_in_place(Operation& operation, const Signature& sent);
-  void consume(int rank, const Signature& sent);
-  void clear_if_stuck(int rank);
   bool advance_receive(Operation& operation);
+
+  // p2p_credit.cc
+  static uint64_t window_of(BufferLimits limits, int ranks);
+  uint64_t widest() const { return std::max(window_, limits_.budget / 4); }
+  void grant(int rank, uint64_t least);
+  void widen(int rank, size_t bytes);
+  void clear(int rank, uint64_t sequence, Message& message);
+  void consume(const Direction& d, const Signature& sent);
+  void drain(double since);
+  void clear_blocked(int rank);
+  bool may_lend(const Peer& peer, uint64_t total);
+  void warn_of_buffers();
 
   // p2p_waits.cc
   void look_around();
+  void count_waits();
   bool is_unattended(const Operation& operation, double now) const;
   void look_at_peer(Operation& operation, Direction& d);
   void look_at_process(int rank);
@@ -228,8 +252,13 @@ class PointToPoint {
   Transport& transport_;
   const double& patience_;
   trace::Trace& trace_;
-  const uint64_t window_;  // the credit that a sender starts with
-  const std::thread::id creator_ = std::this_thread::get_id();
+  const BufferLimits limits_;
+  const uint64_t window_;              // the credit that a sender starts with
+  uint64_t lent_ = 0, most_lent_ = 0;  // to all peers together: now, and at the peak
+  std::optional<double> stalled_at_;   // WaitClock::waited() when a sender was first refused, since the last progress
+  double seen_wait_ = 0, drains_until_ = 0;  // The latter is 0 if no peer is drained.
+  bool lacks_credit_ = false;                // A thread waits for a send that has none.
+  bool has_warned_ = false, has_failed_ = false;
   bool follows_gloo_ = false;
   bool shown_ = false;  // the trace shows a message as under way
   std::vector<Peer> peers_;
@@ -240,6 +269,7 @@ class PointToPoint {
   std::map<Key, Operation*>::node_type spare_;  // It saves the next receive an allocation.
   Messages aside_;
   std::vector<Operation*> receiving_, done_;  // whose payloads are in the transport; whose Work is to be finished
+  Operation* blocking_ = nullptr;             // the last one that was started without a Work
   Operation* awaited_ = nullptr;              // A thread waited for it when that was last looked at.
   uint64_t started_ = 0, ended_ = 0;          // operations, and directions
   uint64_t polled_at_ = 0;                    // started_ at the last progress()
@@ -247,7 +277,6 @@ class PointToPoint {
   double looked_ = 0;
   std::atomic<uint64_t> finished_{0}, refused_{0};
   std::atomic<double> closing_since_{0};
-  std::atomic<bool> has_several_threads_{false};
   uint64_t wire_bytes_ = 0;
 };
 

@@ -152,7 +152,7 @@ void PointToPoint::take_header(int rank) {
         send_requested(*found->second);
       }
       return;
-    case Frame::blocked: peer.blocked.push_back(sent.detail); return activate(rank);
+    case Frame::blocked: peer.blocked.insert(sent.detail); return activate(rank);
     case Frame::credit: peer.ignores_credit = false; return take_credit(rank, sent.detail);
     case Frame::closing: peer.its_closing = sent.detail;
   }
@@ -161,6 +161,7 @@ void PointToPoint::take_header(int rank) {
 void PointToPoint::take_message(int rank, const Signature& sent, bool has_payload) {
   Peer& peer = peer_of(rank);
   const uint64_t sequence = ++peer.heard;
+  if (has_payload) peer.accepted += cost_of(bytes_of(sent));
   Operation* const operation = take_wanting(rank, sent.detail);
   if (operation && has_payload) {
     operation->receiving.sequence = sequence;
@@ -174,6 +175,7 @@ void PointToPoint::take_message(int rank, const Signature& sent, bool has_payloa
   else
     peer.requests.emplace(sequence, &place->second);
   if (operation) adopt(*operation, aside_.extract(place));
+  if (!has_payload) widen(rank, bytes_of(sent));
 }
 
 void PointToPoint::take_payload(int rank, uint64_t sequence) {
@@ -181,15 +183,16 @@ void PointToPoint::take_payload(int rank, uint64_t sequence) {
   const auto request = peer.requests.extract(sequence);
   PYCOLL_CHECK_AS(TransportError, !request.empty(), "recv: rank ", name(transport_.rank()), " got a payload from rank ",
                   name(rank), " that no header had announced");
-  std::erase(peer.blocked, sequence);
+  peer.blocked.erase(sequence);
   Message& message = *request.mapped();
+  if (message.state == Message::State::requested) peer.accepted += cost_of(bytes_of(message.signature));
   Operation* const operation = message.receive;
   if (!operation) return receive_aside(rank, message);
   --peer.listeners;
   if (!operation->error) return receive_in_place(*operation, message.signature);
   receive_aside(rank, message);
   receiving_.push_back(operation);
-  consume(rank, message.signature);
+  consume(operation->receiving, message.signature);
 }
 
 void PointToPoint::adopt(Operation& operation, Messages::node_type node) {
@@ -201,12 +204,11 @@ void PointToPoint::adopt(Operation& operation, Messages::node_type node) {
   compare(operation, rank, message.signature);
   if (message.state == Message::State::posted) {
     receiving_.push_back(&operation);
-    return consume(rank, message.signature);
+    return consume(d, message.signature);
   }
   ++peer_of(rank).listeners;
   activate(rank);
-  if (std::exchange(message.state, Message::State::cleared) == Message::State::requested)
-    notify(rank, Frame::clear_to_send, {.detail = sequence});
+  if (message.state == Message::State::requested) clear(rank, sequence, message);
 }
 
 // From here on the receive has one source. A message that does not fit is its error, and is not written to the buffer.
@@ -246,34 +248,7 @@ void PointToPoint::receive_in_place(Operation& operation, const Signature& sent)
   d.parts = receive_payload(d.peer, d.buffer.span(), sent);
   d.state = Direction::State::payload;
   receiving_.push_back(&operation);
-  consume(d.peer, sent);
-}
-
-// The message has its receive, so the sender gets the credit back.
-void PointToPoint::consume(int rank, const Signature& sent) {
-  Peer& peer = peer_of(rank);
-  peer.consumed += cost_of(bytes_of(sent));
-  if (peer.consumed - peer.returned < window_ / 4) return;
-  peer.returned = peer.consumed;
-  if (!transport_.peers().has_closed(rank)) notify(rank, Frame::credit, {.detail = peer.consumed});
-}
-
-// If the peer waits for a send that has no receive while this rank waits for the peer, only buffering it helps. With
-// several threads, another one may still post that receive.
-void PointToPoint::clear_if_stuck(int rank) {
-  const auto needs = [&](const Direction& d) {
-    return d.is_open() && (d.peer == rank || (d.peer == kAnySource && transport_.size() == 2));
-  };
-  const bool waits = awaited_ && awaited_->blocked() && (needs(awaited_->receiving) || needs(awaited_->sending));
-  if (has_several_threads_.load(std::memory_order_relaxed) || !(waits || transport_.peers().in_collective())) return;
-  Peer& peer = peer_of(rank);
-  if (!peer.listeners && !any_source_) return;  // Nobody would read the payload.
-  for (const uint64_t sequence : std::exchange(peer.blocked, {})) {
-    const auto found = peer.requests.find(sequence);
-    if (found == peer.requests.end() || found->second->state != Message::State::requested) continue;
-    found->second->state = Message::State::cleared;
-    notify(rank, Frame::clear_to_send, {.detail = sequence});
-  }
+  consume(d, sent);
 }
 
 bool PointToPoint::advance_receive(Operation& operation) {

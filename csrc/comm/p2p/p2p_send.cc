@@ -22,7 +22,7 @@ void PointToPoint::post_send(const Call& call, Operation& operation) {
   transport_.account(bytes + sizeof d.header);
   wire_bytes_ += bytes + sizeof d.header;
   // Returned credit stays unread until it is needed.
-  while (!has_credit(peer, bytes) && cost_of(bytes) <= window_ && peek(d.peer)) take_header(d.peer);
+  while (!has_credit(peer, bytes) && cost_of(bytes) <= widest() && peek(d.peer)) take_header(d.peer);
   if (has_credit(peer, bytes)) return send_payload(operation);
   d.state = Direction::State::requested;
   peer.requested.emplace(d.sequence, &operation);
@@ -75,15 +75,15 @@ void PointToPoint::take_credit(int rank, uint64_t total) {
     const size_t bytes = operation.sending.buffer.bytes();
     if (has_credit(peer, bytes))
       send_requested(operation);
-    else if (cost_of(bytes) <= window_)
+    else if (cost_of(bytes) <= widest())
       return;
   }
 }
 
-// A receiver that waits for this rank's later messages must know that they will not come before this one is taken.
-void PointToPoint::tell_if_blocked(Operation& operation) {
+// The program waits for this send, so the receiver may have to buffer it.
+void PointToPoint::tell_blocked(Operation& operation) {
   Direction& d = operation.sending;
-  if (!operation.blocked()) return;
+  lacks_credit_ |= operation.blocked() != 0;
   if (peer_of(d.peer).ignores_credit) return send_requested(operation);
   if (!std::exchange(d.has_sent_blocked, true)) notify(d.peer, Frame::blocked, {.detail = d.sequence});
 }
@@ -98,8 +98,9 @@ void PointToPoint::notify(int rank, Frame frame, const Signature& signature) {
 void PointToPoint::advance_sends(int rank) {
   Peer& peer = peer_of(rank);
   // Programs mostly wait for their oldest or their newest send. look_around() finds the others.
-  if (!peer.requested.empty()) tell_if_blocked(*peer.requested.begin()->second);
-  if (!peer.requested.empty()) tell_if_blocked(*peer.requested.rbegin()->second);
+  auto& requested = peer.requested;
+  if (!requested.empty() && requested.begin()->second->blocked()) tell_blocked(*requested.begin()->second);
+  if (!requested.empty() && requested.rbegin()->second->blocked()) tell_blocked(*requested.rbegin()->second);
   while (!peer.notices.empty() && transport_.test(peer.notices.front().ticket)) peer.notices.pop_front();
   for (; peer.sending; peer.sending = peer.sending->next_sending) {
     Operation& operation = *peer.sending;

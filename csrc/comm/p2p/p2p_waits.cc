@@ -9,6 +9,8 @@ namespace {
 // Seconds between two looks. A look visits every operation, so it is rarer where there are very many.
 constexpr double kLookEvery = 0.02, kLookPerOperation = 5e-6;
 constexpr double kPolling = 0.25;  // A program that asks for the end more often than this waits for it.
+// One poll counts as at most so many seconds of waiting, which alone do not make a rank exceed its budget.
+constexpr double kPoll = 0.14;
 // Seconds that a closing rank gives a peer to post its side, and by Gloo's rules to read what is in the transport.
 constexpr double kClosing = 1, kClosingSends = 3;
 
@@ -21,10 +23,34 @@ bool PointToPoint::is_unattended(const Operation& operation, double now) const {
   return operation.lenient || now - work->polled() > kPolling;
 }
 
+// Notes how the program waits for each operation. The time in which a message travels is no stall.
+void PointToPoint::count_waits() {
+  using State = Direction::State;
+  std::optional<double> seconds;
+  std::optional<uint64_t> others;
+  for (Operation& operation : operations_) {
+    const Work* const work = operation.programs_work();
+    const bool is_awaited = !work || work->is_awaited();
+    const bool has_waited = std::exchange(operation.was_awaited, is_awaited) && is_awaited;
+    const bool is_polled = work && work->polled() != operation.polled;
+    if (is_polled) {
+      operation.polled = work->polled();
+      if (!others) others = WaitClock::operations();
+      if (std::exchange(operation.others, *others) != *others || is_awaited) operation.first_polled = operation.polled;
+    }
+    if (!has_waited && !is_polled) continue;
+    if (has_waited && operation.receiving.state == State::payload) stalled_at_.reset();
+    const bool lacks_peer = operation.receiving.state == State::queued || operation.sending.state == State::requested;
+    seconds = std::max(seconds.value_or(0), !lacks_peer ? 0 : is_awaited ? WaitClock::kTick : kPoll);
+  }
+  if (seconds) WaitClock::tick(*seconds);
+}
+
 void PointToPoint::look_around() {
   const double now = Deadline::now();
   if (now - looked_ < std::max(kLookEvery, kLookPerOperation * double(operations_.size()))) return;
   looked_ = now;
+  count_waits();
   const Deadline renewed = Deadline::after(patience_);
   if (closing_since_ != 0 && trace_.queued > 0) closing_since_ = now;  // A message may still wait for a collective.
   const bool is_closing = closing_since_ != 0 && now - closing_since_ > kClosing;
@@ -45,20 +71,25 @@ void PointToPoint::look_around() {
                                            operation.programs_work()->has_limit());
     const bool was_timed = std::exchange(operation.is_timed, is_timed);
     if (operation.work && operation.own_timeout == 0 && !(is_timed && was_timed)) operation.deadline = renewed;
+    // A program that polls seldom waits too, unless it communicates in between, as a training loop does.
+    const bool polls_in_vain =
+        !operation.lenient && operation.own_timeout == 0 && operation.polled - operation.first_polled > patience_;
     for (Direction* const d : {&operation.receiving, &operation.sending}) {
       if (d->state == Direction::State::requested && !unattended) {
         // Rather than time out, it leaves the message to a receiver that reads on to find a later one.
         const double timeout = operation.own_timeout > 0 ? operation.own_timeout : patience_;
         if (operation.deadline.left() < timeout / 4) peer_of(d->peer).ignores_credit = true, send_requested(operation);
       }
-      if (d->state == Direction::State::requested) tell_if_blocked(operation);
+      if (d->state == Direction::State::requested &&
+          (operation.was_awaited || operation.polled != 0 || closing_since_ != 0))
+        tell_blocked(operation);
       if (!operation.work) continue;  // the transport looks around for whoever waits
       if (is_closing && d->is_open()) look_at_closing(operation, *d, now);
       if (!d->is_open()) continue;
       const Wait wait{&operation, d, unattended};
       if (Wait& known = by_peer.try_emplace(d->peer, wait).first->second; known.is_unattended && !unattended)
         known = wait;
-      if (is_timed && operation.deadline.passed()) late.push_back(wait);
+      if ((is_timed && operation.deadline.passed()) || polls_in_vain) late.push_back(wait);
     }
   }
   show_awaited();

@@ -1,4 +1,3 @@
-#include "algo/handshake.h"
 #include "comm/mismatch.h"
 #include "comm/paths/paths.h"
 
@@ -6,10 +5,10 @@ namespace pycoll {
 
 void NetworkPath::run(const Call& call, const Plan& plan, Deadline deadline) {
   const CallerArrays arrays(call.in.span(), call.out.span(), call.owner);
-  early_sends_.clear();
+  if (!call.is_resumed) early_sends_.clear();
   if (plan.is_eager()) return run_eager(call, plan, deadline);
   // The algorithm's first messages travel with the handshake, which saves half a round trip.
-  if (!plan.encoded && world_.size() <= algo::kMaxAllPairsRanks)
+  if (!call.is_resumed && !plan.encoded && world_.size() <= algo::kMaxAllPairsRanks)
     dispatcher_.plan_early_sends(call, *plan.algorithm, deadline, early_sends_);
   early_sends_.drop_if_above(world_.longest_early_send());
   compare_calls(call, plan, deadline);
@@ -17,8 +16,8 @@ void NetworkPath::run(const Call& call, const Plan& plan, Deadline deadline) {
 }
 
 void NetworkPath::run_eager(const Call& call, const Plan& plan, Deadline deadline) {
-  const ConstBytes payload = plan.encoded ? dispatcher_.encode(call) : ConstBytes();
-  const ConstBuffer own = plan.encoded ? ConstBuffer{payload.data(), payload.size()} : call.in;
+  if (plan.encoded && !call.is_resumed) payload_ = dispatcher_.encode(call);
+  const ConstBuffer own = plan.encoded ? ConstBuffer{payload_.data(), payload_.size()} : call.in;
   const bool scatters = call.kind == Kind::reduce_scatter || call.kind == Kind::scatter || call.kind == Kind::alltoall;
   const Layout* const chunks = scatters && own.count ? &call.layout : nullptr;
   compare_calls(call, plan, deadline, gives(call, rank()) ? own : ConstBuffer(), chunks);
@@ -31,11 +30,14 @@ void NetworkPath::compare_calls(const Call& call, const Plan& plan, Deadline dea
                                 const Layout* chunks) {
   Net net(world_, deadline);
   const bool sums = plan.path == Path::in_handshake && call.kind == Kind::allreduce;
-  const bool match =
-      net.size() <= algo::kMaxAllPairsRanks
-          ? algo::handshake(net, plan.signature, input, chunks, early_sends_, inputs_, received_)
-          : algo::handshake_by_doubling(net, plan.signature, sums ? call.in : ConstBuffer{}, sums ? call.out : Buffer{},
-                                        reduction_of(call, net.size()), received_);
+  bool match;
+  if (net.size() <= algo::kMaxAllPairsRanks) {
+    if (!call.is_resumed) all_pairs_.start(net, plan.signature, input, chunks, early_sends_);
+    match = all_pairs_.finish(net, early_sends_, inputs_, received_);
+  } else {
+    if (!call.is_resumed) doubling_.start(plan.signature, sums ? call.in : ConstBuffer{}, received_);
+    match = doubling_.finish(net, sums ? call.out : Buffer{}, reduction_of(call, net.size()));
+  }
   net.all_came();
   if (!match) report_mismatch(net, call, plan.signature);
   world_.peers().agree(plan.signature);

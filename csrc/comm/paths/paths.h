@@ -1,5 +1,6 @@
 // How a planned collective compares the ranks' calls and moves host memory, with one class per medium.
 #pragma once
+#include "algo/handshake.h"
 #include "comm/dispatch.h"
 #include "comm/paths/zero_copy.h"
 
@@ -21,8 +22,11 @@ class NetworkPath {
 
   Transport& world_;
   Dispatcher& dispatcher_;
+  algo::AllPairsHandshake all_pairs_;
+  algo::DoublingHandshake doubling_;
   EarlySends early_sends_;
-  Scratch received_;  // holds the peers' inputs
+  ConstBytes payload_;  // of a short call with a codec
+  Scratch received_;    // holds the peers' inputs
   algo::Inputs inputs_;
 };
 

@@ -2,6 +2,7 @@
 // its arrays. Comparing the calls therefore costs no round of its own.
 #include <algorithm>
 #include <cstring>
+#include <utility>
 
 #include "algo/local.h"
 #include "comm/mismatch.h"
@@ -12,7 +13,7 @@ namespace pycoll {
 
 // The eager path is inlined here, because a short call takes only about a thousand instructions in the core.
 void SharedMemoryPath::run(const Call& call, const Plan& plan, Deadline deadline) {
-  if (plan.bytes >= SharedMemory::kProbingBytes) memory_.allow_probe();
+  if (plan.bytes >= SharedMemory::kProbingBytes && !call.is_resumed) memory_.allow_probe();
   if (tries_zero_copy(plan)) return run_zero_copy(call, plan, deadline);
   if (plan.is_eager()) return run_eager(call, plan, deadline);
   compare_calls(call, plan, deadline);
@@ -76,17 +77,16 @@ void SharedMemoryPath::run_buffered(const Call& call, const Plan& plan, Deadline
 [[gnu::always_inline]] inline void SharedMemoryPath::compare_calls(const Call& call, const Plan& plan,
                                                                    Deadline deadline,
                                                                    const std::function<void()>* then) {
-  const size_t allocated = std::exchange(allocated_before_, std::nullopt).value_or(memory_.allocated());
-  const Arrivals arrivals = arrivals_ = memory_.arrivals();
-  arrivals[rank_].signature = plan.signature;
-  bool match = true;
-  if (memory_.has_common()) {
-    static const std::function<void()> kNothing;
-    match = memory_.first_barrier(deadline, then ? *then : kNothing);
-  } else {
-    memory_.barrier(deadline);
-    for (int peer = 0; peer < size_; ++peer) match &= peer == rank_ || arrivals[peer].signature == plan.signature;
+  if (!call.is_resumed) {
+    if (!allocated_before_) allocated_before_ = memory_.allocated();
+    arrivals_ = memory_.arrivals();
+    arrivals_[rank_].signature = plan.signature;
   }
+  static const std::function<void()> kNothing;
+  bool match = memory_.first_barrier(deadline, then ? *then : kNothing);
+  if (!memory_.has_common())
+    for (int peer = 0; peer < size_; ++peer) match &= peer == rank_ || arrivals_[peer].signature == plan.signature;
+  const size_t allocated = *std::exchange(allocated_before_, std::nullopt);
   if (call.trace) call.trace->all_came(memory_.last_to_come());
   if (match) return;
   memory_.take_back(allocated);  // Ranks with different calls have allocated different amounts.
@@ -97,7 +97,7 @@ void SharedMemoryPath::run_buffered(const Call& call, const Plan& plan, Deadline
 Locations SharedMemoryPath::exchange_locations(const Call& call, const Plan& plan, const ArrayLocation& own,
                                                Deadline deadline) {
   static_assert(sizeof own <= sizeof Arrival::payload);
-  std::memcpy(memory_.arrivals()[rank_].payload, &own, sizeof own);
+  if (!call.is_resumed) std::memcpy(memory_.arrivals()[rank_].payload, &own, sizeof own);
   compare_calls(call, plan, deadline);
   Locations all(static_cast<size_t>(size_));
   for (int peer = 0; peer < size_; ++peer) std::memcpy(&all[size_t(peer)], arrivals_[peer].payload, sizeof own);
@@ -107,6 +107,7 @@ Locations SharedMemoryPath::exchange_locations(const Call& call, const Plan& pla
 // All ranks allocate the same part of their bounce buffers, also those that copy nothing into it.
 [[gnu::always_inline]] inline void SharedMemoryPath::publish_input(const Call& call, const Plan& plan,
                                                                    bool is_private) {
+  if (call.is_resumed) return;
   allocated_before_ = memory_.allocated();
   if (plan.path == Path::eager || memory_.has_common()) bounce_ = memory_.allocate(plan.bytes);
   if (!is_private || !call.in.count || !gives(call, rank_)) return;

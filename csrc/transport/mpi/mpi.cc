@@ -65,7 +65,14 @@ MpiTransport::MpiTransport(MpiLink& link, int rank, std::vector<Member> members,
       link_(link),
       mode_(mode),
       peers_(link, rank, std::move(members), std::move(addresses), std::move(node)),
-      queues_(2 * size_t(kAllTraffics) * size_t(size())) {}
+      queues_(2 * size_t(kAllTraffics) * size_t(size())) {
+  // MPI may fetch a short send only when its receive is posted, which can be long after the sender has left.
+  peers_.set_coming([this](int peer) {
+    const auto& queue = queues_[index_of(peer, Traffic::p2p, Direction::receive)];
+    const bool is_fetching = queue && peers_.has_closed(peer) && queue->has_just_started();
+    return is_fetching ? RemotePeers::Coming::yes : RemotePeers::Coming::unknown;
+  });
+}
 
 MpiTransport::~MpiTransport() {
   if (birth_.in_fork() || is_finalized()) return;
@@ -155,6 +162,15 @@ Transport::Ticket MpiTransport::post_header(int peer, ConstBytes bytes, Traffic 
 
 Transport::Ticket MpiTransport::post_recv(int peer, Bytes bytes, Traffic traffic) {
   return post(peer, bytes, traffic, Direction::receive);
+}
+
+std::vector<int> MpiTransport::senders() {
+  const int tag = link_.tags().tag(peers_.address(rank()).inbox, Traffic::p2p);
+  std::vector<int> peers;
+  if (!link_.has_message(MPI_ANY_SOURCE, tag)) return peers;
+  for (int peer = 0; peer < size(); ++peer)
+    if (peer != rank() && link_.has_message(peers_.address(peer).rank, tag)) peers.push_back(peer);
+  return peers;
 }
 
 // MPI moves a long piece within one call: the receiver's in shared memory, and the sender's over TCP. Two ranks work at

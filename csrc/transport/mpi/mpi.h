@@ -37,6 +37,7 @@ class MpiTransport final : public Transport, public DeviceMemory {
   Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override;
   Ticket post_header(int peer, ConstBytes bytes, Traffic traffic) override;
   Ticket post_recv(int peer, Bytes bytes, Traffic traffic) override;
+  std::vector<int> senders() override;
   void wait(Ticket ticket, Deadline deadline) override;
   void wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) override;
   bool test(Ticket ticket) override;

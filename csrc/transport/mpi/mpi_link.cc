@@ -190,6 +190,12 @@ void MpiLink::make_progress() {
     MPI_Iprobe(rank(), kNoteTag, comm_, &there, MPI_STATUS_IGNORE);
 }
 
+bool MpiLink::has_message(int rank, int tag) {
+  const std::lock_guard lock(mutex());
+  int there = 0;
+  return !ended_ && MPI_Iprobe(rank, tag, comm_, &there, MPI_STATUS_IGNORE) == MPI_SUCCESS && there;
+}
+
 void MpiLink::listen_for_notes() {
   outgoing_.remove_if([](Outgoing& sent) {
     int done = 0;

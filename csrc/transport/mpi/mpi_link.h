@@ -67,6 +67,9 @@ class MpiLink final : public Link {
   void release_abandoned();
   // Lets MPI move all requests of the process, if this thread may call it just now.
   void make_progress();
+  // Starts the link's thread, which calls MPI while the program computes.
+  void listen();
+  bool has_message(int rank, int tag);
 
   // Collective, before MPI_Finalize, which waits for every rank whatever became of it. "" if all have come, else the
   // sentence that says who will not. Nothing is told or answered afterwards.
@@ -85,7 +88,6 @@ class MpiLink final : public Link {
   };
 
   static void bind_context() noexcept;
-  void listen();
   void listen_for_notes();
   void take_deaths();
   void send(int rank, const Note& note);

@@ -16,6 +16,7 @@ constexpr size_t kLongestHeader = 64;
 constexpr size_t kUncached = 8 << 20;
 // Pieces in place need no buffer, but a late receiver's MPI keeps the start of each.
 constexpr size_t kWindowInPlace = 8 << 20;
+constexpr double kFetching = 0.5;  // seconds, in which the sender's link thread calls MPI many times
 
 }  // namespace
 
@@ -119,6 +120,12 @@ void MpiQueue::keep_if_started(MpiPiece&& piece, const Transfer& transfer) {
   unconfirmed_ += piece.is_unconfirmed;
   in_flight_ += piece.bytes;
   pieces_.push_back(std::move(piece));
+  leaves_at_ = noticed_ = 0;
+}
+
+bool MpiQueue::has_just_started() {
+  if (noticed_ == 0) noticed_ = Deadline::now();
+  return !pieces_.empty() && Deadline::now() < noticed_ + kFetching;
 }
 
 // Whether the piece's request has completed. After an error the piece is gone.
@@ -135,7 +142,7 @@ bool MpiQueue::has_ended(MpiPiece& piece) {
 
 bool MpiQueue::finish_piece() {
   MpiPiece& piece = pieces_.front();
-  if (!has_ended(piece)) return false;
+  if (!has_ended(piece) && (pieces_.empty() || !may_leave_to_mpi(piece))) return false;
   if (is_receiving() && transfers_.front()->cut == Cut::undecided) learn_cut(piece);
   // A piece is used only in the next call. The peer gets its own confirmation before that, so both copy at the same
   // time.
@@ -150,6 +157,8 @@ bool MpiQueue::finish_piece() {
   in_flight_ -= piece.bytes;
   if (piece.received > piece.bytes)
     carried_ = std::move(piece);
+  else if (piece.request != MPI_REQUEST_NULL)
+    link_.buffers().abandon(std::move(piece));
   else
     link_.buffers().give_back(std::move(piece));
   pieces_.pop_front();
@@ -190,7 +199,7 @@ void MpiQueue::abandon(Deadline deadline) {
   if (!pieces_.empty()) abandon_pieces(deadline);
   link_.buffers().give_back(std::exchange(carried_, {}));
   if (!is_acknowledged()) {
-    if (acknowledgement_.landing) MPI_Cancel(&acknowledgement_.request);
+    MPI_Cancel(&acknowledgement_.request);
     link_.buffers().abandon(std::exchange(acknowledgement_, {}));
   }
   transfers_.clear();

@@ -76,6 +76,8 @@ class MpiQueue {
   // Whether a send waits to learn if its receiver is ready. That takes a round trip, and at most a millisecond or
   // so.
   bool is_deciding() const { return ready_by_ != 0 && has_unstarted() && Deadline::now() < ready_by_; }
+  // Whether a piece is under way that has not had a few round trips yet.
+  bool has_just_started();
   // An error code of MPI's once no further transfer will complete.
   int error() const { return pieces_.empty() ? error_ : MPI_SUCCESS; }
   // Bytes by which a piece was too short, if that is the error.
@@ -106,10 +108,10 @@ class MpiQueue {
 
   // mpi_queue_send.cc
   bool send_piece();
-  bool send_header();
+  void send_header();
   bool is_acknowledged();
   bool decide_cut(Transfer& transfer);
-  void send_synchronous_header();
+  bool may_leave_to_mpi(const MpiPiece& piece);
   int receive_answer();
   void ask_if_ready(const Transfer& payload);
   void send_part(bool carries_header);
@@ -137,8 +139,10 @@ class MpiQueue {
   bool needs_marker_;
   bool awaits_length_ = false;  // The last piece is a receive whose length says what follows.
   MpiPiece carried_;            // This header has brought the start of the next transfer.
-  MpiPiece acknowledgement_;    // It completes when the receiver has caught up: a synchronous send, or a receive.
-  size_t unacknowledged_ = 0;   // bytes that were sent since that was posted
+  MpiPiece acknowledgement_;    // the receive of the answer to ask_if_ready()
+  size_t unacknowledged_ = 0;   // bytes of a collective since its last synchronous send
+  double leaves_at_ = 0;        // From then on, a short send no longer waits for MPI.
+  double noticed_ = 0;          // when has_just_started() first saw the newest piece
   double ready_by_ = 0;         // An undecided transfer waits until then for its receiver to say that it is ready.
   bool is_ready_ = false;       // It has said so.
   std::deque<Transfer*> transfers_;

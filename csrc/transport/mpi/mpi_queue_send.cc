@@ -1,7 +1,7 @@
 // The sending side of an MpiQueue.
 //
 // MPI completes an eager send at once, and a slow receiver's MPI buffers it. For backpressure, one message in every
-// kAhead bytes is synchronous: MPI completes it only when the receiver has asked for it.
+// kAhead bytes of a collective is synchronous. The users' messages are bounded by their credit.
 #include <cstring>
 #include <utility>
 
@@ -24,31 +24,21 @@ constexpr double kRoundTrip = 200e-6, kSecondsPerByte = 0.25e-9;
 // False if the next piece has to wait for the receiver.
 bool MpiQueue::send_piece() {
   Transfer& first = *transfers_[next_];
-  if (may_be_header(first)) return send_header();
   if (first.cut == Cut::undecided && !decide_cut(first)) return false;
-  send_part(false);
+  may_be_header(first) ? send_header() : send_part(false);
   return true;
 }
 
-bool MpiQueue::send_header() {
+void MpiQueue::send_header() {
   const bool has_payload = transfers_[next_]->is_header && next_ + 1 < transfers_.size();
   Transfer* const payload = has_payload ? transfers_[next_ + 1] : nullptr;
   const bool is_undecided = payload && payload->cut == Cut::undecided;
   // A collective starts with a handshake, so no rank is more than one of them ahead.
-  if (traffic_ == Traffic::collective) unacknowledged_ = 0;
-  // A synchronous header follows kAhead bytes, and a question may follow none.
-  const size_t most_ahead = (acknowledgement_.landing ? 2 : 1) * kAhead;
+  unacknowledged_ = 0;
   // Forced compression keeps to eager pieces, because the first long one could not be compressed.
-  if (is_undecided && !compression_.is_forced() && is_acknowledged()) {
-    ask_if_ready(*payload);
-  } else if (unacknowledged_ >= most_ahead) {
-    if (!pieces_.empty() || !is_acknowledged()) return false;
-    send_synchronous_header();
-  } else {
-    if (is_undecided) payload->cut = Cut::eager;
-    send_part(payload && payload->cut == Cut::eager && !payload->memory.empty());
-  }
-  return true;
+  if (is_undecided && !compression_.is_forced() && is_acknowledged()) return ask_if_ready(*payload);
+  if (is_undecided) payload->cut = Cut::eager;
+  send_part(payload && payload->cut == Cut::eager && !payload->memory.empty());
 }
 
 // An error shows in the next send.
@@ -58,7 +48,7 @@ bool MpiQueue::is_acknowledged() {
   int done = 0;
   MPI_Status status;
   int code = poll_request(&piece.request, &done, &status);
-  if (code == MPI_SUCCESS && done && piece.landing && std::memcmp(piece.landing, inbox_.get(), sizeof *inbox_) != 0) {
+  if (code == MPI_SUCCESS && done && std::memcmp(piece.landing, inbox_.get(), sizeof *inbox_) != 0) {
     done = 0;  // This was the answer of a closed group.
     code = receive_answer();
   }
@@ -67,7 +57,7 @@ bool MpiQueue::is_acknowledged() {
     link_.buffers().abandon(std::exchange(piece, {}));
   } else if (done) {
     int bytes = 0;
-    if (piece.landing) MPI_Get_count(&status, MPI_BYTE, &bytes);
+    MPI_Get_count(&status, MPI_BYTE, &bytes);
     is_ready_ = size_t(bytes) == kReadyBytes;
     link_.buffers().give_back(std::exchange(piece, {}));
   }
@@ -86,7 +76,6 @@ void MpiQueue::ask_if_ready(const Transfer& payload) {
   acknowledgement_.landing = acknowledgement_.buffer.get();
   error_ = receive_answer();
   if (error_ != MPI_SUCCESS) return link_.buffers().give_back(std::exchange(acknowledgement_, {}));
-  unacknowledged_ = 0;
   ready_by_ = Deadline::now() + kRoundTrip + kSecondsPerByte * double(payload.memory.size());
   const Transfer& transfer = *transfers_[next_];
   const Bytes header = begin_part(transfer.memory.size());
@@ -106,16 +95,16 @@ bool MpiQueue::decide_cut(Transfer& transfer) {
   return true;
 }
 
-// The transfer does not wait for the request, or two ranks that both send before they receive would deadlock.
-void MpiQueue::send_synchronous_header() {
-  const Bytes header = begin_part(transfers_[next_]->memory.size());
-  MpiPiece piece = link_.buffers().take(header.size());
-  std::ranges::copy(header, piece.buffer.get());
-  error_ = MPI_Issend(piece.buffer.get(), int(header.size()), MPI_BYTE, peer_, tag_, link_.comm(), &piece.request);
-  if (error_ != MPI_SUCCESS) return link_.buffers().give_back(std::move(piece));
-  acknowledgement_ = std::move(piece);
-  unacknowledged_ = 0;
-  deliver(nullptr, header.size());
+// In shared memory and over RDMA, MPI completes all but the smallest sends only when they are received. A user's short
+// send has been copied, so it need not wait for that. It gives a prompt receiver a moment, because from then on MPI
+// moves the piece only in later calls, or on the link's thread.
+bool MpiQueue::may_leave_to_mpi(const MpiPiece& piece) {
+  if (is_receiving() || traffic_ != Traffic::p2p || !piece.buffer || piece.is_unconfirmed) return false;
+  if (transfers_[piece.header ? 1 : 0]->memory.size() > Transport::kShortSend) return false;
+  if (leaves_at_ == 0) leaves_at_ = Deadline::now() + kRoundTrip;
+  if (Deadline::now() < leaves_at_) return false;
+  link_.listen();
+  return true;
 }
 
 void MpiQueue::send_part(bool carries_header) {

@@ -31,7 +31,7 @@ void wait_for_mpi(Transport& transport, auto&& ready, int peer, Deadline deadlin
     if ((polls < kYields && polls % kFewYields) || !look.passed()) continue;
     look = Deadline::after(kLook);
     if (look_around()) polls = 0;
-    poll_interrupt();
+    transport.peers().poll_long_wait();
     if (deadline.passed() && !ready()) transport.peers().expire({peer});
   }
 }

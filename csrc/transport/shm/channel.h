@@ -102,6 +102,20 @@ class Channel {
 
   // ---- The receiver's
 
+  bool has_bytes() {
+    if (place_ < seen_) return true;
+    seen_ = filled_->load(std::memory_order_acquire);
+    place_ = std::max(place_, restarted_->load(std::memory_order_relaxed));
+    // The sender cannot move again while there are bytes to read.
+    if (const uint64_t moved = moved_->load(std::memory_order_relaxed)) {
+      ring_ = counters() + moved / kLine * kLine;
+      bytes_ = size_t(1) << moved % kLine;
+    }
+    // A header and what follows it come side by side, where else each would be asked for when the last has come.
+    for (uint64_t at = place_; at < std::min(seen_, place_ + kFetched * kLine); at += kLine)
+      __builtin_prefetch(ring_ + (at & (bytes_ - 1)));
+    return place_ < seen_;
+  }
   std::optional<Head> read_head() {
     if (!has_bytes()) return {};
     Head head{0, 0};
@@ -152,20 +166,6 @@ class Channel {
   void restart() {
     place_ = published_ = seen_ = (place_ | (bytes_ - 1)) + 1;
     restarted_->store(place_, std::memory_order_relaxed);
-  }
-  bool has_bytes() {
-    if (place_ < seen_) return true;
-    seen_ = filled_->load(std::memory_order_acquire);
-    place_ = std::max(place_, restarted_->load(std::memory_order_relaxed));
-    // The sender cannot move again while there are bytes to read.
-    if (const uint64_t moved = moved_->load(std::memory_order_relaxed)) {
-      ring_ = counters() + moved / kLine * kLine;
-      bytes_ = size_t(1) << moved % kLine;
-    }
-    // A header and what follows it come side by side, where else each would be asked for when the last has come.
-    for (uint64_t at = place_; at < std::min(seen_, place_ + kFetched * kLine); at += kLine)
-      __builtin_prefetch(ring_ + (at & (bytes_ - 1)));
-    return place_ < seen_;
   }
 
   // `filled_`, `restarted_` and `emptied_` count bytes since the start, always whole lines.

@@ -156,7 +156,7 @@ bool ControlBlock::shares_core() const {
 
 // True if this rank has left the core that it shared with a peer.
 bool ControlBlock::try_to_migrate() {
-  if (crowded_ || throttled_ || in_background()) return false;
+  if (crowded_ || throttled_ || !may_migrate_ || in_background()) return false;
   const double now = Deadline::now();
   if (now < next_migration_) return false;
   if (now > next_migration_ + kLongestMigrationBackoff) migration_backoff_ = 0;
@@ -193,7 +193,7 @@ void ControlBlock::wait_long(const std::function<bool()>& ready, const std::func
     doze(ready, std::min(rest, deadline.left()));
     if (ready()) return;
     check(awaited(), ready);
-    poll_interrupt();
+    poll_long_wait();
     if (deadline.passed() && !ready()) expire(awaited());
   }
 }

@@ -11,6 +11,7 @@
 #include "core/background.h"
 #include "core/deadline.h"
 #include "core/interrupt.h"
+#include "core/setting.h"
 #include "pattern/many_ranks.h"
 #include "transport/peers.h"
 #include "transport/process.h"
@@ -158,6 +159,7 @@ class ControlBlock final : public Peers, public Wakeup {
 
   const pid_t pid_ = getpid();
   const bool reached_ = reached_by_heavy_fences();
+  const bool may_migrate_ = !is_off("PYCOLL_MIGRATE");
   bool all_reached_ = false;
   const bool crowded_;  // more ranks than cores
   const int sharers_;   // of a core, where many ranks are so crowded that waiting ones must keep off it; else 0

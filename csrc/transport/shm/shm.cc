@@ -70,7 +70,6 @@ std::vector<int> ShmTransport::late(Arrivals arrivals) const {
 [[gnu::always_inline]] inline void ShmTransport::barrier_of_few(Arrivals arrivals, Deadline deadline) {
   const uint32_t barrier = barriers_;
   Arrival& own = arrivals[rank()];
-  own.barrier.store(barrier, std::memory_order_release);
   trace::Phases* const phases = trace::Phases::current;
   if (phases) phases->begin_wait(trace::kNobody);
   int last = trace::kNobody;
@@ -94,16 +93,33 @@ std::vector<int> ShmTransport::late(Arrivals arrivals) const {
   control_.notify_all();
 }
 
-// Inlined, since the calls would show in a short operation of few ranks.
-[[gnu::always_inline]] inline void ShmTransport::pass_barrier(Deadline deadline,
-                                                              const std::function<void()>& complete) {
-  const uint32_t barrier = ++barriers_;
-  const Arrivals arrivals = arrivals_of(barrier);
+[[gnu::always_inline]] inline void ShmTransport::arrive(Arrivals arrivals, const std::function<void()>& complete) {
   Arrival& own = arrivals[rank()];
   own.can = uint8_t((reads_private_ ? shm::kReadsPrivate : 0) | (control_.reached() ? shm::kIsReached : 0));
   own.chosen = uint8_t(choices() | (asking_ ? shm::kProbe : 0));
   own.waits.store(false, std::memory_order_relaxed);
-  many_ ? barrier_of_many(arrivals, deadline, complete) : barrier_of_few(arrivals, deadline);
+  if (many_ && tree_.arrive(barriers_, arrivals)) {
+    if (complete && tree_.summary().agreed) complete();
+    tree_.release(barriers_);
+  }
+  // Only now: a rank that dies on its way up the tree is one that the others wait for.
+  own.barrier.store(barriers_, std::memory_order_release);
+}
+
+// Inlined, since the calls would show in a short operation of few ranks.
+[[gnu::always_inline]] inline void ShmTransport::pass_barrier(Deadline deadline, const std::function<void()>& complete,
+                                                              Peers::Awaited awaited) {
+  const bool resumes = std::exchange(is_suspended_, false);
+  const uint32_t barrier = resumes ? barriers_ : ++barriers_;
+  const Arrivals arrivals = arrivals_of(barrier);
+  if (!resumes) arrive(arrivals, complete);
+  try {
+    const Peers::Waiting waiting(control_, awaited);
+    many_ ? barrier_of_many(arrivals, deadline) : barrier_of_few(arrivals, deadline);
+  } catch (const Suspension&) {
+    is_suspended_ = true;
+    throw;
+  }
   prefetch_to_write(&arrivals_of(barrier + 1)[rank()]);
   chosen_ = arrivals[0].chosen;
   if (barrier <= kProbeBarriers) learn_abilities(arrivals);
@@ -111,22 +127,15 @@ std::vector<int> ShmTransport::late(Arrivals arrivals) const {
 }
 
 void ShmTransport::barrier(Deadline deadline) {
-  pass_barrier(deadline, {});
+  pass_barrier(deadline, {}, Peers::Awaited::data);
 }
 
 bool ShmTransport::first_barrier(Deadline deadline, const std::function<void()>& complete) {
-  pass_barrier(deadline, complete);
-  return tree_.summary().agreed;
+  pass_barrier(deadline, complete, Peers::Awaited::arrival);
+  return !many_ || tree_.summary().agreed;
 }
 
-[[gnu::noinline]] void ShmTransport::barrier_of_many(Arrivals arrivals, Deadline deadline,
-                                                     const std::function<void()>& complete) {
-  if (tree_.arrive(barriers_, arrivals)) {
-    if (complete && tree_.summary().agreed) complete();
-    tree_.release(barriers_);
-  }
-  // Only now: a rank that dies on its way up the tree is one that the others wait for.
-  arrivals[rank()].barrier.store(barriers_, std::memory_order_release);
+[[gnu::noinline]] void ShmTransport::barrier_of_many(Arrivals arrivals, Deadline deadline) {
   trace::Phases* const phases = trace::Phases::current;
   if (phases) phases->begin_wait(trace::kNobody);
   int looks = 0;
@@ -257,6 +266,17 @@ bool ShmTransport::has_room(int peer, size_t bytes) {
 
 Transport::Ticket ShmTransport::post_recv(int peer, Bytes bytes, Traffic traffic) {
   return post(peer, traffic, false, bytes, false);
+}
+
+// Among many, only the channels that have rung are touched.
+std::vector<int> ShmTransport::senders() {
+  if (many_) answer_doorbell();
+  std::vector<int> peers;
+  for (int peer = 0; peer < size(); ++peer) {
+    if (peer == rank() || (many_ && !queues_[2 * channel_of(peer, Traffic::p2p)])) continue;
+    if (queue_of(peer, Traffic::p2p, false).channel.has_bytes()) peers.push_back(peer);
+  }
+  return peers;
 }
 
 void ShmTransport::notify(const Queue& queue) {

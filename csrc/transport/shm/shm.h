@@ -44,6 +44,7 @@ class ShmTransport final : public Transport, public SharedMemory {
   Ticket post_header(int peer, ConstBytes bytes, Traffic traffic) override;
   bool has_room(int peer, size_t bytes) override;
   Ticket post_recv(int peer, Bytes bytes, Traffic traffic) override;
+  std::vector<int> senders() override;
   void wait(Ticket ticket, Deadline deadline) override;
   bool test(Ticket ticket) override;
   void wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) override;
@@ -97,9 +98,10 @@ class ShmTransport final : public Transport, public SharedMemory {
     Queue** lease = nullptr;  // Among many: its entry among the holders of a pool's rings, if it has one of them.
   };
 
-  void pass_barrier(Deadline deadline, const std::function<void()>& complete);
+  void pass_barrier(Deadline deadline, const std::function<void()>& complete, Peers::Awaited awaited);
+  void arrive(Arrivals arrivals, const std::function<void()>& complete);
   void barrier_of_few(Arrivals arrivals, Deadline deadline);
-  void barrier_of_many(Arrivals arrivals, Deadline deadline, const std::function<void()>& complete);
+  void barrier_of_many(Arrivals arrivals, Deadline deadline);
   std::vector<int> late(Arrivals arrivals) const;
   std::byte* short_place(int peer, size_t place) const;
 
@@ -144,6 +146,7 @@ class ShmTransport final : public Transport, public SharedMemory {
   const size_t bounce_stride_;
   uint8_t chosen_ = 0;
   bool asking_ = false;
+  bool is_suspended_ = false;  // This rank has arrived at the last barrier, and has yet to wait for the others.
   uint64_t long_allocations_ = 0;
   int forced_stores_ = -1, forced_single_copy_ = -1;  // by the user: 0 or 1
   Findings findings_;  // of rank 0; on others, what it found is known by its choices alone

@@ -9,7 +9,7 @@ from .exchanges import exchange, message, messages, started, started_collective
 from .script import Code, Script
 
 _CALLS = "blocking", "blocking", "started", "message"
-_PAUSES = {0: 1, 0.003: 1, 0.03: 3}  # A wait of pycoll looks for signals every 20 ms.
+_PAUSES = {0: 1, 0.003: 1, 0.15: 3}  # A blocking call of pycoll runs handlers after about 0.13 s.
 
 
 def deliver(s: Script, target: int, name: str, call: Code) -> Code:

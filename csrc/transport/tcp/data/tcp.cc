@@ -6,7 +6,6 @@
 #include <cmath>
 #include <utility>
 
-#include "core/interrupt.h"
 #include "pattern/many_ranks.h"
 #include "transport/tcp/data/name.h"
 
@@ -129,6 +128,15 @@ Transport::Ticket TcpTransport::post_recv(int peer, Bytes bytes, Traffic traffic
   return ticket;
 }
 
+std::vector<int> TcpTransport::senders() {
+  if (!waiting_) poll(0);
+  std::vector<int> peers;
+  for (int peer = 0; peer < size(); ++peer)
+    if (const auto& from = channels_[index_of(peer, Traffic::p2p)]; from && from->incoming.streams())
+      peers.push_back(peer);
+  return peers;
+}
+
 // Moves what can be moved, after at most so many seconds. True if there was something.
 bool TcpTransport::poll(double seconds) {
   epoll_event events[32];
@@ -222,7 +230,7 @@ void TcpTransport::look_around(const std::function<bool()>& ready, int peer, Dea
     return ready();
   };
   peers_.check({peer}, ready_at_last);
-  poll_interrupt();
+  peers_.poll_long_wait();
   if (peer != kAnySource) {
     for (const Traffic traffic : {Traffic::collective, Traffic::p2p}) {
       const Channel& of = channel(peer, traffic);

@@ -37,6 +37,7 @@ class TcpTransport final : public Transport, private Wakeup {
     return post_header(peer, bytes, traffic);
   }
   Ticket post_recv(int peer, Bytes bytes, Traffic traffic) override;
+  std::vector<int> senders() override;
   void wait(Ticket ticket, Deadline deadline) override;
   void wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) override;
   bool test(Ticket ticket) override;

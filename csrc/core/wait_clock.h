@@ -1,0 +1,34 @@
+// Counts the time that this process waits for other ranks, in any communicator. Such a rank may first have to get rid
+// of a message in another communicator, so all of them are told.
+#pragma once
+#include <atomic>
+#include <cstdint>
+#include <memory>
+
+namespace pycoll {
+
+class WaitClock {
+ public:
+  class Subscriber {
+   public:
+    virtual ~Subscriber() = default;
+    // It is called on the thread that waits.
+    virtual void on_wait() = 0;
+    virtual uint64_t operations() const = 0;
+  };
+  static constexpr double kTick = 0.03;  // A blocked thread ticks at least once in so many seconds.
+
+  static void subscribe(std::weak_ptr<Subscriber> subscriber);
+  // The process is waiting. Of the time since the last tick, at most `seconds` count.
+  static void tick(double seconds = kTick);
+  static double waited() { return waited_.load(std::memory_order_relaxed); }
+  // When the subscribers were last told, as Deadline::now().
+  static double last_wait() { return last_wait_.load(std::memory_order_relaxed); }
+  // How many operations all subscribers have finished.
+  static uint64_t operations();
+
+ private:
+  static std::atomic<double> waited_, last_wait_;
+};
+
+}  // namespace pycoll

@@ -1,0 +1,1 @@
+"""Random programs of messages, each of which would finish with unlimited buffers."""
