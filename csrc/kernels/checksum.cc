@@ -1,11 +1,11 @@
 #include "kernels/checksum.h"
 
-#include "kernels/cpu/quantize_table.h"
+#include "kernels/cpu/tables.h"
 
 namespace pycoll::kernels {
 
 uint32_t mixed_sum(ConstBytes part, uint32_t first) {
-  return quantize_table().mixed_sum(part.data(), part.size(), first);
+  return pick(&Tables::quantize).mixed_sum(part.data(), part.size(), first);
 }
 
 uint32_t checksum(ConstBytes bytes) {

@@ -4,22 +4,16 @@
 #include <cstring>
 
 #include "core/error.h"
-#include "kernels/cpu/delta_table.h"
-#include "kernels/simd.h"
+#include "kernels/cpu/tables.h"
 
 namespace pycoll::kernels {
 namespace {
 
 // AVX-512 takes the body of AVX2.
-const DeltaTable& delta_table() {
-  static const Tables<DeltaTable> tables = {scalar_delta_table(), neon_delta_table(), avx2_delta_table(), nullptr};
-  return pick(tables);
-}
-
 const DeltaCoder& delta_coder(size_t width, size_t bytes) {
   PYCOLL_CHECK((width == 1 || width == 2 || width == 4) && bytes % width == 0, "delta: got ", bytes, " bytes of width ",
                width, ", wanted whole elements of 1, 2 or 4 bytes");
-  return delta_table().coders[width / 2];
+  return pick(&Tables::delta).coders[width / 2];
 }
 
 }  // namespace
@@ -52,7 +46,7 @@ bool apply_delta(Bytes base, ConstBytes patch, size_t width, int sign) {
 }
 
 uint64_t block_digest(ConstBytes bytes) {
-  return delta_table().digest(bytes.data(), bytes.size());
+  return pick(&Tables::delta).digest(bytes.data(), bytes.size());
 }
 
 }  // namespace pycoll::kernels

@@ -100,8 +100,7 @@ const uint8_t* decode_groups(Reader& in, size_t groups, uint8_t* room) {
 }  // namespace
 
 const Table& table() {
-  static const Tables<Table> tables{portable_table(), nullptr, avx2_table(), nullptr};
-  return pick(tables);
+  return *(simd_level() >= Simd::avx2 && avx2_table() ? avx2_table() : portable_table());
 }
 
 uint8_t* encode_plane(uint8_t* plane, size_t groups, uint8_t* out, uint8_t* scratch) {

@@ -6,8 +6,7 @@
 #include <cassert>
 #include <cstring>
 
-#include "kernels/cpu/quantize_table.h"
-#include "kernels/simd.h"
+#include "kernels/cpu/tables.h"
 
 namespace pycoll::kernels {
 namespace {
@@ -25,12 +24,6 @@ Half half_of(DType dtype) {
 
 }  // namespace
 
-const QuantizeTable& quantize_table() {
-  static const Tables<QuantizeTable> tables = {scalar_quantize_table(), neon_quantize_table(), avx2_quantize_table(),
-                                               avx512_quantize_table()};
-  return pick(tables);
-}
-
 size_t scale_bytes(uint32_t block, size_t count) {
   return ((count + block - 1) / block * 4 + 15) / 16 * 16;
 }
@@ -44,25 +37,25 @@ void quantize(const Quantizer& how, const float* in, float* residual, size_t cou
   if (count == 0) return;  // payload may be null
   const size_t scales = (count + how.block - 1) / how.block * 4, padded = scale_bytes(how.block, count);
   std::memset(payload + scales, 0, padded - scales);
-  quantize_table().quantize[int(how.grid)]({how, in, residual, count, payload, payload + padded});
+  pick(&Tables::quantize).quantize[int(how.grid)]({how, in, residual, count, payload, payload + padded});
 }
 
 void dequantize_into(Grid grid, uint32_t block, float* out, const std::byte* payload, size_t count) {
   assert(is_block(block));
-  quantize_table().into[int(grid)]({block, out, count, payload, payload + scale_bytes(block, count)});
+  pick(&Tables::quantize).into[int(grid)]({block, out, count, payload, payload + scale_bytes(block, count)});
 }
 
 void dequantize_add(Grid grid, uint32_t block, float* acc, const std::byte* payload, size_t count) {
   assert(is_block(block));
-  quantize_table().add[int(grid)]({block, acc, count, payload, payload + scale_bytes(block, count)});
+  pick(&Tables::quantize).add[int(grid)]({block, acc, count, payload, payload + scale_bytes(block, count)});
 }
 
 void halve(DType half, const float* in, float* residual, size_t count, std::byte* halves) {
-  quantize_table().halve[int(half_of(half))](in, residual, count, halves);
+  pick(&Tables::quantize).halve[int(half_of(half))](in, residual, count, halves);
 }
 
 void halves_add(DType half, float* acc, const std::byte* halves, size_t count) {
-  quantize_table().halves_add[int(half_of(half))](acc, halves, count);
+  pick(&Tables::quantize).halves_add[int(half_of(half))](acc, halves, count);
 }
 
 }  // namespace pycoll::kernels

@@ -9,20 +9,14 @@
 #include "core/copy.h"
 #include "core/device_stream.h"
 #include "core/dry_run.h"
-#include "kernels/cpu/reduce_table.h"
+#include "kernels/cpu/tables.h"
 #include "kernels/reduce_kinds.h"
-#include "kernels/simd.h"
 #include "trace/phases.h"
 
 namespace pycoll::kernels {
 namespace {
 
 constexpr size_t kPairBytes = 8 << 10;  // of a result on its way to a second place: stays in the first-level cache
-
-const Table& table() {
-  static const Tables<Table> tables = {scalar_table(), neon_table(), avx2_table(), avx512_table()};
-  return pick(tables);
-}
 
 }  // namespace
 
@@ -32,8 +26,8 @@ void reduce_all(Buffer dst, std::span<const std::byte* const> srcs, ReduceOp op,
   if (!dst.device.is_host()) return device_runtime().reduce_all(dst, srcs, op, divisor, current_stream());
   const trace::Span span(trace::Phase::reduce);
   const Kernel kernel = kernel_of(op, dst.dtype);
-  table().reduce[int(kernel.op)][int(kernel.dtype)](
-      {dst.data, srcs.data(), srcs.size(), dst.count * kernel.parts, divisor});
+  const auto reduce = pick(&Tables::reduce).reduce[int(kernel.op)][int(kernel.dtype)];
+  reduce({dst.data, srcs.data(), srcs.size(), dst.count * kernel.parts, divisor});
 }
 
 void reduce_pair(Buffer dst, std::byte* also, const std::byte* a, const std::byte* b, ReduceOp op, int divisor) {
@@ -44,7 +38,7 @@ void reduce_pair(Buffer dst, std::byte* also, const std::byte* a, const std::byt
   }
   const trace::Span span(trace::Phase::reduce);
   const Kernel kernel = kernel_of(op, dst.dtype);
-  const auto sum_pair = table().sum_pair[int(kernel.dtype)];
+  const auto sum_pair = pick(&Tables::reduce).sum_pair[int(kernel.dtype)];
   if (kernel.op == ReduceOp::sum && sum_pair)
     return sum_pair({dst.data, also, a, b, dst.count * kernel.parts, divisor});
   const size_t block = kPairBytes / size_of(dst.dtype);
@@ -74,21 +68,21 @@ void scale_into(Buffer dst, ConstBuffer src, double factor) {
   assert(is_floating(dst.dtype) && dst.dtype == src.dtype && dst.count == src.count);
   if (!dst.device.is_host()) return device_runtime().scale_into(dst, src, factor, current_stream());
   const Kernel kernel = kernel_of(ReduceOp::sum, dst.dtype);
-  table().scale[int(kernel.dtype)](dst.data, src.data, dst.count * kernel.parts, factor);
+  pick(&Tables::reduce).scale[int(kernel.dtype)](dst.data, src.data, dst.count * kernel.parts, factor);
 }
 
 void widen_into(float* dst, ConstBuffer src) {
   if (DryRun::skips(Task::move, 3 * src.bytes())) return;
   assert(is_half(src.dtype));
   if (!src.device.is_host()) return device_runtime().widen_into(dst, src, current_stream());
-  table().widen[int(src.dtype)](reinterpret_cast<std::byte*>(dst), src.data, src.count);
+  pick(&Tables::reduce).widen[int(src.dtype)](reinterpret_cast<std::byte*>(dst), src.data, src.count);
 }
 
 void narrow_into(Buffer dst, const float* src) {
   if (DryRun::skips(Task::move, 3 * dst.bytes())) return;
   assert(is_half(dst.dtype));
   if (!dst.device.is_host()) return device_runtime().narrow_into(dst, src, current_stream());
-  table().narrow[int(dst.dtype)](dst.data, reinterpret_cast<const std::byte*>(src), dst.count);
+  pick(&Tables::reduce).narrow[int(dst.dtype)](dst.data, reinterpret_cast<const std::byte*>(src), dst.count);
 }
 
 }  // namespace pycoll::kernels

@@ -24,16 +24,4 @@ inline Simd simd_level() {
 std::string_view simd();
 void select_simd(std::string_view name);
 
-// One kernel's tables, by level; null where not compiled in.
-template <class Table>
-using Tables = std::array<const Table*, kSimdNames.size()>;
-
-// The best one that is not above the level in use.
-template <class Table>
-const Table& pick(const Tables<Table>& tables) {
-  for (size_t level = size_t(simd_level()); level > 0; --level)
-    if (tables[level]) return *tables[level];
-  return *tables[0];
-}
-
 }  // namespace pycoll::kernels

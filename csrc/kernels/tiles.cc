@@ -1,22 +1,14 @@
 // Hands the whole tiles, and then the shorter one, to the body of the instruction set in use.
 #include "kernels/tiles.h"
 
-#include "kernels/cpu/tiles_table.h"
-#include "kernels/simd.h"
+#include "kernels/cpu/tables.h"
 
 namespace pycoll::kernels {
 namespace {
 
 // AVX-512 selects, checks and decodes with the body of AVX2.
-const TilesTable& tiles_table() {
-  static const Tables<TilesTable> tables = {scalar_tiles_table(), neon_tiles_table(), avx2_tiles_table(), nullptr};
-  return pick(tables);
-}
-
 const TilesEncoder& encoder_of(const TileRecord& record) {
-  static const Tables<TilesEncoder> encoders = {scalar_tiles_table(), neon_tiles_table(), avx2_tiles_table(),
-                                                avx512_tiles_encoder()};
-  return record.mark_bits ? tiles_table() : pick(encoders);
+  return record.mark_bits ? pick(&Tables::tiles) : pick(&Tables::dense_tiles);
 }
 
 // Calls body(run, its first element, its first byte).
@@ -40,7 +32,7 @@ TileFault check_tiles(const TileLayout& layout, const std::byte* payload) {
   TileFault fault;
   for_runs(layout, [&](const TileRun& run, size_t element, size_t byte) {
     if (fault.kind) return;
-    fault = tiles_table().check(run, payload + byte);
+    fault = pick(&Tables::tiles).check(run, payload + byte);
     fault.tile += element / layout.whole.length;
   });
   return fault;
@@ -48,7 +40,7 @@ TileFault check_tiles(const TileLayout& layout, const std::byte* payload) {
 
 void decode_tiles(Store store, const TileLayout& layout, float* out, const std::byte* payload) {
   for_runs(layout, [&](const TileRun& run, size_t element, size_t byte) {
-    (store == Store::into ? tiles_table().into : tiles_table().add)(run, out + element, payload + byte);
+    (store == Store::into ? pick(&Tables::tiles).into : pick(&Tables::tiles).add)(run, out + element, payload + byte);
   });
 }
 

@@ -13,21 +13,14 @@
 #include <cassert>
 
 #include "core/dry_run.h"
-#include "kernels/cpu/topk_table.h"
+#include "kernels/cpu/tables.h"
 #include "kernels/element.h"
-#include "kernels/simd.h"
 #include "kernels/topk_sample.h"
 
 namespace pycoll::kernels {
 namespace {
 
 constexpr uint32_t kInfinite = 0x80000000u;  // above every magnitude
-
-const TopkTable& topk_table() {
-  static const Tables<TopkTable> tables = {scalar_topk_table(), neon_topk_table(), avx2_topk_table(),
-                                           avx512_topk_table()};
-  return pick(tables);
-}
 
 uint32_t magnitude(float x) {
   return as<uint32_t>(x) & 0x7fffffffu;
@@ -111,7 +104,7 @@ uint32_t estimate(const float* in, const float* residual, const TopkSample& samp
 uint32_t collect(Collect c, size_t k, uint32_t least, Candidates& all) {
   c.above = int32_t(int64_t(least) - 1);
   for (;;) {
-    c.begin = topk_table().collect(c, all);
+    c.begin = pick(&Tables::topk).collect(c, all);
     if (c.begin == c.end) return least;
     least = keep_largest(all, k, least, c.residual, {all.index, all.value}).threshold;
     c.above = int32_t(least);

@@ -18,9 +18,4 @@ struct DeltaTable {
   uint64_t (*digest)(const std::byte* data, size_t bytes);
 };
 
-// Null if not compiled in. The caller checks that this processor can run it.
-const DeltaTable* scalar_delta_table();
-const DeltaTable* neon_delta_table();
-const DeltaTable* avx2_delta_table();
-
 }  // namespace pycoll::kernels

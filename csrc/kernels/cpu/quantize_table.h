@@ -30,13 +30,4 @@ struct QuantizeTable {
   uint32_t (*mixed_sum)(const std::byte* part, size_t bytes, uint32_t first);
 };
 
-// Null if not compiled in. Whether this processor can run it is the caller's question.
-const QuantizeTable* scalar_quantize_table();
-const QuantizeTable* neon_quantize_table();
-const QuantizeTable* avx2_quantize_table();
-const QuantizeTable* avx512_quantize_table();
-
-// The best one that may be used.
-const QuantizeTable& quantize_table();
-
 }  // namespace pycoll::kernels

@@ -275,9 +275,8 @@ constexpr void fill_integer(Table& table, DType dtype) {
 }
 
 template <class Isa>
-constexpr Table table_of(const char* name) {
+constexpr Table table_of() {
   Table table{};
-  table.name = name;
   fill_half<Isa, Float16<Isa>>(table, DType::f16);
   fill_half<Isa, BFloat16<Isa>>(table, DType::bf16);
   fill_floating<Direct<Isa, float>>(table, DType::f32);

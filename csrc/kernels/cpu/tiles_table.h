@@ -20,12 +20,4 @@ struct TilesTable : TilesEncoder {
   void (*add)(const TileRun&, float* acc, const std::byte* records);
 };
 
-// Null if not compiled in. Whether this processor can run it is the caller's question.
-const TilesTable* scalar_tiles_table();
-const TilesTable* neon_tiles_table();
-const TilesTable* avx2_tiles_table();
-
-// It takes only the tiles that send every element.
-const TilesEncoder* avx512_tiles_encoder();
-
 }  // namespace pycoll::kernels

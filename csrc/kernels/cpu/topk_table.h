@@ -27,10 +27,4 @@ struct TopkTable {
   size_t (*collect)(const Collect&, Candidates&);
 };
 
-// Null if not compiled in. Whether this processor can run it is the caller's question.
-const TopkTable* scalar_topk_table();
-const TopkTable* neon_topk_table();
-const TopkTable* avx2_topk_table();
-const TopkTable* avx512_topk_table();
-
 }  // namespace pycoll::kernels
