@@ -430,6 +430,7 @@ $(OPENMPI)/viewers: requirements/viewers.txt | $(OPENMPI)/setup
 # Editable: the checkout's own pycoll/ is found first by anything started in it, and must be whole there.
 # The build folder is kept, so that a change compiles only what it touches. It has the modules of both MPIs.
 $(OPENMPI)/build $(OPENMPI)/build-without-cuda: $(OPENMPI)/setup $(MPICH)/setup build/core $(SOURCES)
+	@echo "Building the Python modules. The first time takes a few minutes."
 	$(call INSTALL,.venv) --no-deps --no-build-isolation -C build-dir=build/openmpi -C cmake.define.PYCOLL_WERROR=$(WERROR) $(CUDA_WISH) \
 	  -C cmake.define.PYCOLL_CORE="$(CURDIR)/build/cpp/libpycoll.so" \
 	  -C cmake.define.PYCOLL_MPI_HEADERS="$(CURDIR)/.venv/include;$(CURDIR)/.venv-mpich/include" \
