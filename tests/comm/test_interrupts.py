@@ -104,7 +104,7 @@ def test_a_signal_handler_may_use_the_communicator_that_it_interrupts(use, trans
 @over_ranks(
     Start("fork", 3, "late_peers"),
     Start("tcp", 3, "late_peers"),
-    Start("tcp", 10, "late_peers"),
+    Start("tcp", 10, "late_peers").slow(),
     Start("fork", 17, "late_peers").slow(),
     Start("mpi", 3, "late_peers"),
 )

@@ -11,7 +11,7 @@ import pytest
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
 from support.torch_ranks import run  # noqa: E402
-from support.waiting import until  # noqa: E402
+from support.waiting import Flags, until  # noqa: E402
 
 import pycoll  # noqa: E402
 
@@ -156,10 +156,12 @@ def test_blocking_messages_keep_their_order_among_others():
 def test_a_send_that_finds_no_room_holds_up_no_other_thread():
     """The receiver begins only when another thread of the sender has told it to."""
     count, length = 12, 15_000  # Together they are more than a channel holds.
+    told = Flags()
 
     def body(group):
         if group.rank() == 1:
             dist.send(torch.ones(1), 0)
+            told.wait(0)  # In the barrier it would buffer the messages.
             dist.barrier()
             for i in range(count):
                 dist.recv(x := torch.zeros(length), 0)
@@ -176,6 +178,7 @@ def test_a_send_that_finds_no_room_holds_up_no_other_thread():
         thread.start()
         until(lambda: len(sent) == 4)
         dist.recv(torch.zeros(1), 1)
+        told.set(0)
         dist.barrier()
         thread.join()
         assert len(sent) == count

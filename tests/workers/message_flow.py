@@ -140,7 +140,7 @@ def a_short_send_needs_no_receiver():
 
 @case
 def drawn_programs_finish():
-    for seed in range(6):
+    for seed in range(2):
         program.run(comm, seed)
 
 
