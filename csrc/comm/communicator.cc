@@ -154,13 +154,13 @@ void Communicator::run_queued(Call& call, const std::shared_ptr<Work>& work) {
   work->finish(error);
 }
 
-inline void Communicator::collective(Call& call, bool repeats, Deadline deadline, const Work* work) {
+[[gnu::always_inline]] inline void Communicator::collective(Call& call, bool repeats, Deadline deadline,
+                                                            const Work* work) {
   if (!call.is_resumed) {
     if (call.compression.codec) call.compression.number = encoded_++;
     call.trace = trace_->paused ? nullptr : trace_.get();
     if (call.trace) bytes_before_ = collective_bytes();
   }
-  const uint64_t before = bytes_before_;
   const auto blocked = [work] { return work ? work->blocked() : 0; };
   try {
     call.device.is_host() ? on_host_.run(call, repeats, deadline) : devices_.run(call, deadline);
@@ -168,10 +168,11 @@ inline void Communicator::collective(Call& call, bool repeats, Deadline deadline
     throw;
   } catch (...) {
     if (call.trace)
-      trace_->end(trace::outcome_of(std::current_exception()), call.enqueued, blocked(), collective_bytes() - before);
+      trace_->end(trace::outcome_of(std::current_exception()), call.enqueued, blocked(),
+                  collective_bytes() - bytes_before_);
     throw;
   }
-  if (call.trace) trace_->end(trace::Outcome::done, call.enqueued, blocked(), collective_bytes() - before);
+  if (call.trace) trace_->end(trace::Outcome::done, call.enqueued, blocked(), collective_bytes() - bytes_before_);
 }
 
 // `work` is null on the caller's thread. The result is null, unless the operation goes on in the background.

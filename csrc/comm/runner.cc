@@ -29,10 +29,6 @@ void unpack(const std::vector<Buffer>& pieces, ConstBuffer packed) {
   }
 }
 
-bool converts(const Call& call, const Plan& plan) {
-  return !call.pieces_in.empty() || plan.widen || plan.premul() || plan.encoded;
-}
-
 }  // namespace
 
 CollectiveRunner::CollectiveRunner(Routes routes, Planning planning, std::vector<int> node_of, DeviceStream* stream)
@@ -57,9 +53,14 @@ void CollectiveRunner::set_order(std::vector<int> site_of, bool is_invariant) {
 void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
   Plan& plan = plans_[size_t(call.kind)];
   if (!call.is_resumed) start(call, plan, repeats);
-  const bool is_converted = converts(call, plan);
-  is_converted ? convert_and_execute(call, plan, deadline) : execute(call, plan, deadline);
-  if (is_converted || !plan.is_eager()) trim(kScratchKept);
+  const bool is_list = !call.pieces_in.empty();
+  const bool converts = is_list || plan.widen || plan.premul() || plan.encoded;
+  if (!call.is_resumed && !is_list && call.trace) {
+    const bool is_short = shared_memory_ && !converts && plan.is_eager() && plan.bytes < kTimedBytes;
+    is_short ? call.trace->begin(plan.signature, ticks()) : begin_timed_event(call, plan, ticks());
+  }
+  converts ? convert_and_execute(call, plan, deadline) : execute(call, plan, deadline);
+  if (converts || !plan.is_eager()) trim(kScratchKept);
   peers_.complete();
 }
 
@@ -72,10 +73,7 @@ void CollectiveRunner::run(Call& call, bool repeats, Deadline deadline) {
   if (!repeats) plan = make_plan(call);
   call.by_tree = plan.by_tree;
   peers_.start(plan.signature);
-  if (call.trace && shared_memory_ && !converts(call, plan) && plan.is_eager() && plan.bytes < kTimedBytes)
-    call.trace->begin(plan.signature, ticks());
-  else if (call.trace)
-    begin_timed_event(call, plan, is_list ? before_packing : ticks());
+  if (is_list && call.trace) begin_timed_event(call, plan, before_packing);  // Its event includes the packing.
   if (packing) packing->lap(trace::Phase::encode);
 }
 
