@@ -48,6 +48,9 @@ def check(folder, framework, settings, *of_init):
                 found = [each for each in unlisted if each[0] == section and fnmatchcase(each[1], pattern)]
                 assert found, f"after {stage}, the process lacks {pattern}"
                 unlisted.remove(found[0])
+        # One communicator has made only blocking calls then. It has its thread if the other rank was late.
+        if (stage == "init()" or "init_process_group()" in conditions) and ["Threads", "C++"] in unlisted:
+            unlisted.remove(["Threads", "C++"])
         assert not unlisted, f"after {stage}, the page lacks {unlisted}"
 
 

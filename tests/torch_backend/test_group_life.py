@@ -129,6 +129,7 @@ def test_open_messages_hold_up_nobody_and_dropped_groups_free_everything(run):
     def body(comm):
         gc.disable()
         idle = weakref.ref(dist.new_group().communicator)
+        comm.barrier(wait=False).wait()  # It starts the engine's thread, which a late peer would start later.
         before = resources()
         group, boxed = dist.new_group(), dist.new_group().boxed()
         dist.isend(torch.ones(8 << 20), 1 - comm.rank, group)

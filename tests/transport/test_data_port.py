@@ -136,6 +136,7 @@ def test_a_job_goes_on_under_a_flood():
         resource.setrlimit(resource.RLIMIT_NOFILE, (4096 if comm.rank else 1024, 4096))
         address = ("127.0.0.1", int(comm.allgather(np.array([link.port]))[0]))
         add_in_a_new_group(comm)
+        comm.barrier(wait=False).wait()  # It starts the engine's thread, which a late peer would start later.
         memory, threads = resident_bytes(), len(os.listdir("/proc/self/task"))
         for length in (0, 10, 1000):
             if comm.rank == 1:

@@ -373,6 +373,7 @@ class Job:
                 os.environ.pop(name, None)
             settings = {"HEARTBEAT": self.layout.heartbeat, "JOIN": join, "FLIGHT_DIR": self._folder, "SECRET": SECRET}
             settings["SECURE"] = int(self.layout.secure)
+            settings["MESSAGE_BUFFER"] = "1GiB"  # A message closes a window only if it has the credit to be sent.
             os.environ.update({f"PYCOLL_{name}": str(value) for name, value in settings.items() if value})
             process = Process(index, self.layout.count, lambda: self._pause(index), self.messages)
             run = process.run_default if self.layout.on_failure == "raise" else process.run_continuing
