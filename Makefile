@@ -106,7 +106,7 @@ release-checks: ## the whole of each stage that .ci/run shortens, and the random
 	$(MAKE) slow-test
 	$(MAKE) keras-test PYCOLL_TEST_QUICK=1
 	$(MAKE) released-test
-	$(MAKE) asan
+	$(MAKE) asan tsan
 	$(MAKE) message-programs
 
 message-programs: $(OPENMPI)/build $(OPENMPI)/test ## 2,000 random programs of messages, none of which may stall; root
@@ -196,15 +196,17 @@ cpp-test: build/core ## the C++ tests
 
 # test_selection would take minutes here, for algorithms that the other tests run too.
 # ASAN_TESTS names some of the programs of tests/cpp/CMakeLists.txt; by default all run.
+# UNSANITIZED names tests that both sanitizers leave out, with | between them.
+UNSANITIZED ?= none
 asan: $(OPENMPI)/setup | build ## the C++ tests under the address and undefined-behaviour sanitizers
 	$(call cpp_tests,asan,address$(comma)undefined,PYCOLL_TEST_QUICK=1 \
-	  ASAN_OPTIONS=detect_stack_use_after_return=1 UBSAN_OPTIONS=halt_on_error=1:print_stacktrace=1,-j $(JOBS) -E "^test_selection$$" \
+	  ASAN_OPTIONS=detect_stack_use_after_return=1 UBSAN_OPTIONS=halt_on_error=1:print_stacktrace=1,-j $(JOBS) -E "^test_(selection|$(UNSANITIZED))$$" \
 	  $(if $(ASAN_TESTS),-L "$(subst $() ,|,$(ASAN_TESTS))"),$(ASAN_TESTS))
 
 # Only the tests that have threads. Without address randomization: the thread sanitizer of older compilers cannot map its
 # shadow on some kernels otherwise.
 tsan: $(OPENMPI)/setup | build ## the C++ tests under the thread sanitizer
-	$(call cpp_tests,tsan,thread,PYCOLL_TEST_QUICK=1 TSAN_OPTIONS=halt_on_error=1:second_deadlock_stack=1 $(NO_ASLR),-L thread_tests,thread_tests)
+	$(call cpp_tests,tsan,thread,PYCOLL_TEST_QUICK=1 TSAN_OPTIONS=halt_on_error=1:second_deadlock_stack=1 $(NO_ASLR),-L thread_tests -E "^test_($(UNSANITIZED))$$",thread_tests)
 NO_ASLR := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 comma := ,
 
