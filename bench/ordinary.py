@@ -3,6 +3,7 @@
     python bench/ordinary.py
     python bench/ordinary.py --settings shm2 --arrays numpy-float32 --peers openmpi
     python bench/ordinary.py --settings tcp --calls allreduce,sendrecv --sizes 1K,1M --seconds 0.5 --times
+    python bench/ordinary.py --settings 2x4-mpi,2x4-tcp    # two emulated hosts of four ranks, which need root
     python bench/ordinary.py --show out/ordinary.json
 
 Inputs are written before each call, and every element of its output is checked after it. The status is 1 if a target
@@ -28,6 +29,7 @@ from everyday.table import ratio_table, target_table
 from harness import ROOT, machine
 from harness.command import exit_on_sigterm, parser_with_json, say, sizes
 from harness.document import write
+from harness.hosts import missing
 
 from pycoll import InvalidArgument
 from pycoll.cli.values import count
@@ -35,7 +37,7 @@ from pycoll.cli.values import count
 # Variables that change pycoll's speed. The file names those that were set.
 TUNING = (
     "GLIBC_TUNABLES",
-    *(f"PYCOLL_{name}" for name in ("ALGO", "EVENTS", "SIMD", "SINGLE_COPY", "STORES", "TUNED")),
+    *(f"PYCOLL_{name}" for name in ("ALGO", "EVENTS", "LOSSLESS", "SIMD", "SINGLE_COPY", "STORES", "TUNED")),
 )
 
 
@@ -60,7 +62,11 @@ def parse(words: list[str] | None) -> argparse.Namespace:
     for option, known in (("--settings", SETTINGS), ("--calls", CALLS), ("--peers", PEERS)):
         add(option, type=some_of(known), default=list(known), help=f"some of {', '.join(known)} (default: all)")
     add("--arrays", type=some_of(ARRAYS), help=f"some of {', '.join(ARRAYS)} (default: all; for MPICH, the first)")
-    add("--sizes", type=sizes, help="sizes in bytes, such as 8,10000,1M (default: 8 to 64M; fewer for torch)")
+    add(
+        "--sizes",
+        type=sizes,
+        help="sizes in bytes, such as 8,10000,1M (default: 8 to 64M; fewer for torch and on hosts)",
+    )
     add("--seconds", type=seconds, default=0.1, help="approximate time per library and cell")
     add("--runs", type=count, default=1, help="number of runs; each cell reports its median ratio")
     add("--mpich", type=Path, default=ROOT / ".venv-mpich", metavar="FOLDER", help="the environment that has MPICH")
@@ -89,7 +95,11 @@ def measure(arguments: argparse.Namespace) -> dict[str, Any]:
         "failures": [],
         "results": [],
     }
-    for name in arguments.settings * arguments.runs:
+    settings = arguments.settings
+    if (on_hosts := [name for name in settings if SETTINGS[name].hosts > 1]) and (why := missing()):
+        document["skipped"].append(f"Skipped {', '.join(on_hosts)}: {why}")
+        settings = [name for name in settings if name not in on_hosts]
+    for name in settings * arguments.runs:
         setting = SETTINGS[name]
         for mpi, beside in ((open_mpi, ("openmpi", "gloo")), (mpich, ("mpich",))):
             peers = [peer for peer in beside if peer in chosen and peer in setting.peers]

@@ -58,8 +58,10 @@ class Values:
     They differ by rank and position, and are shifted by `turn`, so that the result of an earlier call is a wrong one.
     """
 
+    period = PERIOD
+
     def __init__(self, kind: str, ranks: int) -> None:
-        drawn = np.random.default_rng(0).integers(1, 256 // ranks, (ranks, PERIOD))
+        drawn = self._draw(np.random.default_rng(0), kind, ranks)
         rows: dict[int | None, np.ndarray] = {None: drawn.sum(axis=0), **dict(enumerate(drawn))}
         integer = bits_type(kind)
         dropped = 32 - 8 * integer.itemsize  # A bfloat16 is the upper half of a float32.
@@ -69,20 +71,36 @@ class Values:
         }
         self._bytes = {source: table.tobytes() for source, table in self._tables.items()}
 
+    def _draw(self, random: np.random.Generator, kind: str, ranks: int) -> np.ndarray:
+        return random.integers(1, 256 // ranks, (ranks, self.period))
+
     def write(self, bits: np.ndarray, rank: int, turn: int) -> None:
         """By arithmetic, as a program does: a copy of a long array may bypass the caches."""
-        period = self._tables[rank][turn % PERIOD :][:PERIOD]
-        whole = bits.size - bits.size % PERIOD
+        period = self._tables[rank][turn % self.period :][: self.period]
+        whole = bits.size - bits.size % self.period
         if whole:
-            np.bitwise_or(period, period, out=bits[:whole].reshape(-1, PERIOD))
+            np.bitwise_or(period, period, out=bits[:whole].reshape(-1, self.period))
         rest = period[: bits.size - whole]
         np.bitwise_or(rest, rest, out=bits[whole:])
 
     def are_in(self, piece: Piece, turn: int) -> bool:
         """Reads every element. startswith() compares in place, where == would allocate an array of answers."""
         bits, table = piece.bits, self._bytes[piece.source]
-        start = (piece.begin + turn) % PERIOD * bits.itemsize
-        return all(table.startswith(bits[at : at + PERIOD].data, start) for at in range(0, bits.size, PERIOD))
+        start = (piece.begin + turn) % self.period * bits.itemsize
+        return all(table.startswith(bits[at : at + self.period].data, start) for at in range(0, bits.size, self.period))
+
+
+class Noise(Values):
+    """Values that are as random as exact sums allow, so that no library gains by compressing them.
+
+    All ranks scale an element by the same power of two, and leave only the bits free that the sum's carries need.
+    """
+
+    period = 262_147  # This prime exceeds the elements of 1 MiB of float32.
+
+    def _draw(self, random: np.random.Generator, kind: str, ranks: int) -> np.ndarray:
+        most = 2 ** (8 if kind.endswith("bfloat16") else 24) // ranks
+        return random.integers(-most, most, (ranks, self.period)) * 2.0 ** random.integers(-120, 100, self.period)
 
 
 def operands(call: str, x: Buffer, out: Buffer, rank: int, ranks: int) -> tuple[Buffer, Buffer, list[Piece]]:

@@ -1,4 +1,4 @@
-"""All ratios in one picture: a row of panels for each setting, a column for each peer."""
+"""All ratios in one picture: a row of panels for each setting or layout of hosts, a column for each peer."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def draw(comparisons: Sequence[Comparison], subtitle: str, path: Path) -> None:
     """Raises ImportError without matplotlib."""
     from matplotlib.figure import Figure
 
-    settings = list(dict.fromkeys(each.setting for each in comparisons))
+    settings = list(dict.fromkeys(_row(each) for each in comparisons))
     peers = [peer for peer in PEERS if any(each.peer == peer for each in comparisons)]
     widths = [max(6, *(len(each.columns) for each in comparisons if each.peer == peer)) for peer in peers]
     height = max(len(each.rows()) for each in comparisons) * CELL_HEIGHT + 1.2
@@ -26,13 +26,18 @@ def draw(comparisons: Sequence[Comparison], subtitle: str, path: Path) -> None:
     figure = Figure(figsize=size, layout="constrained")
     grid = figure.add_gridspec(len(settings), len(peers), width_ratios=widths)
     for each in comparisons:
-        image = _panel(figure.add_subplot(grid[settings.index(each.setting), peers.index(each.peer)]), each)
+        image = _panel(figure.add_subplot(grid[settings.index(_row(each)), peers.index(each.peer)]), each)
     powers = range(-RANGE, RANGE + 1)
     bar = figure.colorbar(image, ax=figure.axes, shrink=1 / len(settings), extend="both")
     bar.set_ticks(powers, labels=[f"{2**power}" if power >= 0 else f"1/{2**-power}" for power in powers])
     figure.suptitle(f"A peer's time over pycoll's: pycoll is faster where it is blue\n{subtitle}", fontsize=11)
     path.parent.mkdir(parents=True, exist_ok=True)
     figure.savefig(path, dpi=100)
+
+
+def _row(comparison: Comparison) -> str:
+    """The transports of a layout, such as 2x4-mpi and 2x4-tcp, have different peers and so fit in one row."""
+    return comparison.setting.partition("-")[0]
 
 
 def _panel(axes: Any, comparison: Comparison) -> Any:

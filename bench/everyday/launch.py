@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from harness import machine
+from harness.hosts import Hosts
 from harness.launch import AS_ROOT, ONE_THREAD, OPEN_MPI_OPTIONS, OVERSUBSCRIBED, free_address, python_command
 from harness.processes import ProcessTree
 
@@ -25,6 +26,7 @@ SECONDS_A_CELL = 120.0  # Ranks have deadlines of their own; this one is for a l
 # It ends by itself when its parent has gone.
 BUSY = "import os\nparent = os.getppid()\nwhile os.getppid() == parent: sum(range(100_000))"
 OVER_TCP = {"OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "self,tcp", "OMPI_MCA_btl_tcp_if_include": "lo"}
+BETWEEN_HOSTS = {"OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "self,sm,tcp"}
 
 
 @dataclass(frozen=True)
@@ -54,6 +56,8 @@ class Mpi:
     def variables(self, setting: Setting) -> dict[str, str]:
         """Where it does not run with its defaults."""
         chosen = OVERSUBSCRIBED[self.name] if setting.ranks > len(cores()) else {}
+        if setting.hosts > 1:
+            return chosen | BETWEEN_HOSTS
         return chosen | (OVER_TCP if setting.transport != "shm" else {})
 
 
@@ -75,12 +79,14 @@ def run(mpi: Mpi, setting: Setting, peers: Sequence[str], cells: Sequence[Cell],
     order = {"transport": setting.transport, "peers": peers, "cells": cells, "seconds": seconds, "cores": cores()}
     # This Python's pycoll has no module for the other MPI, so there its ranks meet by themselves.
     order["address"] = free_address() if mpi.name == "mpich" else None
+    order["hosts"] = setting.hosts
+    interface = "eth0" if setting.hosts > 1 else "lo"
     variables = {
         **AS_ROOT,
         **mpi.variables(setting),
         "MPI4PY_LIBMPI": str(mpi.library),
-        "GLOO_SOCKET_IFNAME": "lo",
-        "PYCOLL_INTERFACE": "lo",
+        "GLOO_SOCKET_IFNAME": interface,
+        "PYCOLL_INTERFACE": interface,
         **ONE_THREAD,
     }
     with tempfile.TemporaryDirectory(prefix="pycoll-ordinary-") as name, ExitStack() as processes:
@@ -90,8 +96,13 @@ def run(mpi: Mpi, setting: Setting, peers: Sequence[str], cells: Sequence[Cell],
         if setting.busy:
             busy = processes.enter_context(ProcessTree([sys.executable, "-c", BUSY], variables))
             os.sched_setaffinity(busy.pid, cores())
-        command = [str(mpi.launcher), "-n", str(setting.ranks), *(OPEN_MPI_OPTIONS if mpi.name == "openmpi" else ())]
-        command += python_command("-m", "mpi4py", "-m", "everyday.rank", name)
+        program = python_command("-m", "mpi4py", "-m", "everyday.rank", name)
+        if setting.hosts > 1:
+            hosts = processes.enter_context(Hosts(setting.hosts, setting.rate))
+            command = hosts.ranks(mpi.folder, setting.ranks // setting.hosts, program)
+        else:
+            options = OPEN_MPI_OPTIONS if mpi.name == "openmpi" else ()
+            command = [str(mpi.launcher), "-n", str(setting.ranks), *options, *program]
         deadline = (len(cells) + 1) * (SECONDS_A_CELL + seconds * (len(peers) + 1))
         try:
             status = processes.enter_context(ProcessTree(command, variables)).wait(deadline)

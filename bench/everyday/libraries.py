@@ -90,6 +90,15 @@ class Mpi4py:
         }[call]
 
 
+class Mpi4pyOnHosts(Mpi4py):
+    """Open MPI's Reduce_scatter_block is often a reduce and a scatter, which would flatter pycoll on a slow link."""
+
+    def bind(self, call: str, x: Any, out: Any) -> Call:
+        usual, world = super().bind(call, x, out), self._mpi.COMM_WORLD
+        counts = [len(out)] * world.size
+        return (lambda: world.Reduce_scatter(x, out, counts)) if call == "reduce_scatter" else usual
+
+
 class Gloo:
     def __init__(self, store: str, rank: int, ranks: int) -> None:
         import torch

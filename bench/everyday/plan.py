@@ -24,6 +24,8 @@ SIZES = {
     "torch-bfloat16": (10_000, 3_000_000),
 }
 ARRAYS = tuple(SIZES)
+# A slow link hides how an array is passed, and longer calls would only repeat the ratio of the bytes on it.
+SIZES_ON_HOSTS = {"numpy-float32": (KIB, 10_000, 64 * KIB, MIB), "torch-float32": (), "torch-bfloat16": (400_000,)}
 
 
 @dataclass(frozen=True)
@@ -42,6 +44,20 @@ class Setting:
     busy: bool = False
     peers: tuple[str, ...] = tuple(PEERS)
     worst_of: tuple[str, ...] = CALLS  # the calls that `worst` applies to
+    hosts: int = 1
+    rate: str = "none"  # of each host's link
+
+
+def _on_hosts(hosts: int, each: int, mbit: int, mean: float) -> dict[str, Setting]:
+    # The root of a peer's short broadcast does not wait for the others, and pycoll's does.
+    common = {"hosts": hosts, "rate": f"{mbit}mbit", "worst_of": tuple(call for call in CALLS if call != "broadcast")}
+    title, ranks = f"{hosts} hosts of {each} ranks, {mbit} Mbit/s", hosts * each
+    return {
+        f"{hosts}x{each}-{over}": Setting(
+            f"{title}, {over.upper()}", ranks, over, mean, 0.9, MIB, peers=(peer,), **common
+        )
+        for over, peer in (("mpi", "openmpi"), ("tcp", "gloo"))
+    }
 
 
 SETTINGS = {
@@ -59,6 +75,8 @@ SETTINGS = {
         peers=("openmpi",),
         worst_of=("allreduce",),
     ),
+    **_on_hosts(2, 2, 500, 1.15),
+    **_on_hosts(2, 4, 200, 1.3),
 }
 
 
@@ -73,8 +91,9 @@ class Cell(NamedTuple):
 def cells_of(setting: Setting, arrays: Sequence[str], sizes: Sequence[int] | None, calls: Sequence[str]) -> list[Cell]:
     """Those that use the same buffers follow each other. A barrier has no array, and is measured once."""
     cells = [Cell(arrays[0], 0, "barrier")] if "barrier" in calls else []
+    usual = SIZES_ON_HOSTS if setting.hosts > 1 else SIZES
     for kind in arrays:
-        for nbytes in sizes or [size for size in SIZES[kind] if size <= setting.largest]:
+        for nbytes in sizes or [size for size in usual[kind] if size <= setting.largest]:
             left_out = ("barrier", "mixed") if nbytes > LARGEST_MIXED else ("barrier",)
             cells += [Cell(kind, nbytes, call) for call in calls if call not in left_out]
     return cells

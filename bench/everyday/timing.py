@@ -45,9 +45,15 @@ class Timer:
     """One rank's part. largest: replaces an array by its maximum over the ranks, so that all decide the same."""
 
     def __init__(
-        self, libraries: Mapping[str, Library], rank: int, ranks: int, largest: Callable[[np.ndarray], Any]
+        self,
+        libraries: Mapping[str, Library],
+        rank: int,
+        ranks: int,
+        largest: Callable[[np.ndarray], Any],
+        values: type[Values] = Values,
     ) -> None:
         self._libraries, self._rank, self._ranks, self._largest = libraries, rank, ranks, largest
+        self._make_values = values
         self._turn = 0
         self._pairs: dict[int, list[Buffer]] = {}
         self._pairs_of: tuple[str, int] | None = None
@@ -56,7 +62,7 @@ class Timer:
         """What each library took, or why it cannot. Each gets about `seconds`, or more for the least rounds."""
         if self._pairs_of != (cell.arrays, cell.nbytes):
             self._pairs, self._pairs_of = {}, (cell.arrays, cell.nbytes)
-            self._values = Values(cell.arrays, self._ranks)
+            self._values = self._make_values(cell.arrays, self._ranks)
         results: dict[str, dict[str, Any]] = {}
         series = {}
         for name, library in self._libraries.items():

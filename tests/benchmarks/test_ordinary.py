@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 import sys
+import zlib
 from pathlib import Path
 
 import ordinary
 import pytest
 from everyday import launch
-from everyday.buffers import PERIOD, allocate
+from everyday.buffers import PERIOD, Noise, Piece, allocate
 from everyday.libraries import Pycoll, Unsupported
 from everyday.plan import CALLS, SETTINGS, Cell
 from everyday.results import comparisons_of
@@ -86,6 +87,21 @@ def test_a_run_and_its_file(tmp_path, capsys):
     assert not any(result[name]["wrong"] for result in document["results"] for name in ("pycoll", "openmpi"))
     assert f"mpi4py on MPICH is skipped: there is no {tmp_path}/bin/mpiexec" in printed
     assert status == ("MISSED" in printed)
+
+
+def test_noise_has_exact_sums_and_hardly_compresses():
+    noise, buffers = Noise("numpy-float32", 8), [allocate("numpy-float32", 100_000, None) for _ in range(8)]
+    for rank, buffer in enumerate(buffers):
+        noise.write(buffer.bits, rank, 5)
+    assert noise.are_in(Piece(sum(buffer.array for buffer in buffers).view("int32"), None), 5)
+    sent = b"".join(buffer.bits.tobytes() for buffer in buffers)
+    assert len(zlib.compress(sent, 1)) > 0.9 * len(sent)
+
+
+def test_hosts_are_skipped_in_one_line(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(ordinary, "missing", lambda: "no root")
+    ordinary.main(["--settings", "2x2-mpi,2x4-tcp", "--json", str(tmp_path / "run.json")])
+    assert "Skipped 2x2-mpi, 2x4-tcp: no root" in capsys.readouterr().out.splitlines()
 
 
 def test_a_launcher_that_fails_is_named(tmp_path):
