@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -16,20 +17,29 @@ INK, GREY, BLUE, PALE, ORANGE = "#22303c", "#8a97a3", "#1f6fb4", "#dce8f3", "#f2
 
 def draw(document: dict[str, Any], path: Path) -> None:
     settings = cells_by_setting(document["results"])
-    names = [name for name in WORKLOADS if any(result["workload"] == name for result in document["results"])]
-    figure = Figure(figsize=(max(8, 2 + 3 * len(settings)), 1.9 + 0.42 * len(names)), layout="constrained")
+    # Settings that have the same workloads share a row of panels.
+    rows = [list(row) for _, row in groupby(settings, lambda setting: SETTINGS[setting].workloads)]
+    measured = [{cell.workload for setting in row for cell in settings[setting]} for row in rows]
+    heights, columns = list(map(len, measured)), max(map(len, rows))
+    size = max(8, 2 + 3 * columns), 1.2 + 0.7 * len(rows) + 0.42 * sum(heights)
+    figure = Figure(figsize=size, layout="constrained")
     figure.get_layout_engine().set(w_pad=0.1, h_pad=0.08)
-    panels = figure.subplots(1, len(settings), sharex=True, sharey=True, squeeze=False)[0]
+    grid = figure.subplots(len(rows), columns, sharey="row", squeeze=False, height_ratios=heights)
     # On a slow link the bounds are far away, and an axis that reached them would make all bars look the same.
     limit = 1.25 * max(1, *(cell.ratio("gloo", "pycoll") for cells in settings.values() for cell in cells))
-    for axes, (setting, cells) in zip(panels, settings.items(), strict=True):
-        handles = _panel(axes, cells, [names.index(cell.workload) for cell in cells], limit)
-        axes.set_title(SETTINGS[setting], loc="left", fontsize=11, color=INK)
-    panels[0].set_yticks(range(len(names)), [WORKLOADS[name] for name in names], fontsize=11)
-    panels[0].invert_yaxis()
+    for panels, row, workloads in zip(grid, rows, measured, strict=True):
+        names = [name for name in WORKLOADS if name in workloads]
+        for axes, setting in zip(panels, row, strict=False):
+            handles = _panel(axes, settings[setting], [names.index(cell.workload) for cell in settings[setting]], limit)
+            axes.set_title(SETTINGS[setting].title, loc="left", fontsize=11, color=INK)
+        for axes in panels[len(row) :]:
+            axes.set_visible(False)
+        panels[0].set_yticks(range(len(names)), [WORKLOADS[name] for name in names], fontsize=11)
+        panels[0].invert_yaxis()
     figure.suptitle("Whole workloads: speed relative to Gloo", x=0.01, ha="left", weight="bold", size=14, color=INK)
     place, runs = document["environment"], max(result["run"] for result in document["results"])
-    note = f"{RANKS} ranks on {place['cores']} cores, {place['machine']}, torch {document['versions']['torch']}"
+    note = f"{RANKS} ranks unless stated, on {place['cores']} cores, {place['machine']}"
+    note += f", torch {document['versions']['torch']}"
     note += f"; medians of {runs} runs" if runs > 1 else "; one run"
     style = {"ncols": 4, "frameon": False, "markerscale": 0.6, "title_fontsize": 9}
     figure.legend(handles=handles, loc="outside lower center", title=note, **style)

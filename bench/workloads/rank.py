@@ -13,18 +13,17 @@ import torch.testing._internal.distributed.fake_pg  # This registers the backend
 from harness import machine
 
 from . import steps
-from .plan import RANKS
 
 TIMEOUT = timedelta(seconds=120)
 
 
 class Rank:
-    def __init__(self, rank: int) -> None:
-        self._rank = rank
+    def __init__(self, rank: int, ranks: int) -> None:
+        self._rank, self._ranks = rank, ranks
 
     def start_bound(self, backend: str) -> None:
         if backend == "fake":
-            dist.init_process_group("fake", store=dist.HashStore(), rank=self._rank, world_size=RANKS)
+            dist.init_process_group("fake", store=dist.HashStore(), rank=self._rank, world_size=self._ranks)
         else:
             from . import barriers  # It imports pycoll, which other contestants must not find imported.
 

@@ -8,7 +8,7 @@ from typing import Any
 from harness.targets import Targets
 from tabulate import tabulate
 
-from .plan import CONTESTANTS, NEW_TOKENS, SETTINGS, WORKLOADS
+from .plan import CONTESTANTS, FSDP, NEW_TOKENS, RANKS, SETTINGS, WORKLOADS
 from .results import Cell, cells_by_setting, start_seconds
 
 RATIOS = (("gloo", "pycoll"), ("pycoll", "barriers"), ("pycoll", "fake"))
@@ -33,7 +33,10 @@ def report(document: dict[str, Any]) -> Targets:
 
 
 def _print_table(setting: str, cells: list[Cell]) -> None:
-    titles = [SETTINGS[setting], *(f"{title},\nms".replace(" ", "\n") for title in CONTESTANTS.values())]
+    titles = [
+        SETTINGS[setting].title.replace(", ", ",\n"),
+        *(f"{title},\nms".replace(" ", "\n") for title in CONTESTANTS.values()),
+    ]
     titles += [f"{CONTESTANTS[one]} /\n{CONTESTANTS[other]}" for one, other in RATIOS]
     print("\n" + tabulate(map(_row, cells), [*titles, "peak MiB:\nGloo,\npycoll"], floatfmt=".1f"))
     for cell in cells:
@@ -72,6 +75,11 @@ def _check(targets: Targets, setting: str, cells: list[Cell]) -> None:
         check_each("% more time than barriers only", [_percent(cell.ratio("pycoll", "barriers")) for cell in cells], 3)
         mean = geometric_mean(cell.ratio("pycoll", "fake") for cell in cells)
         targets.check(f"shm: % more time than nothing sent (geometric mean of {len(cells)})", _percent(mean), most=5)
+    for cell in cells:
+        if setting == "2x4" and cell.workload in FSDP:
+            targets.check(f"2x4: speed relative to Gloo ({cell.workload})", cell.ratio("gloo", "pycoll"), least=1.6)
+    if SETTINGS[setting].ranks > RANKS:  # The targets for start-up and memory are set for two ranks.
+        return
     for call, most in START_TARGETS.items():
         ratio = start_seconds(cells, call, "pycoll") / start_seconds(cells, call, "gloo")
         targets.check(f"{setting}: {call} over Gloo's", ratio, most=most)

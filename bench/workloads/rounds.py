@@ -15,18 +15,20 @@ from .rank import Rank
 from .team import Failure, Team
 
 LEAST_ROUNDS = 2
-# A sum of two terms is the same in either order, so only a division may round otherwise. This allows for 100 of them.
+# Backends sum and divide in different orders. This allows for 100 roundings.
 TOLERANCE = 100 * float(np.finfo(np.float32).eps)
+BFLOAT16_EPS = 2.0**-7  # Each of the two backends may be off by half of this for each term of a sum.
 
 
-def measure(workload: str, place: Callable[[int], None], seconds: float) -> dict[str, Any]:
+def measure(workload: str, ranks: int, place: Callable[[int], None], seconds: float) -> dict[str, Any]:
     """Raises Failure if a rank fails, or a result is wrong."""
+    tolerance = ranks * BFLOAT16_EPS if workload == "fsdp_bf16_step" else TOLERANCE
     with ExitStack() as stack:
         teams, starts = {}, {}
         for name in CONTESTANTS:
-            team = teams[name] = stack.enter_context(closing(Team(name, place)))
+            team = teams[name] = stack.enter_context(closing(Team(name, ranks, place)))
             if name in ("gloo", "pycoll"):
-                starts[name] = team.call(Rank.start, name)[-1]  # The other rank's time includes waiting for this one.
+                starts[name] = team.call(Rank.start, name)[-1]  # The other ranks' times include waiting for this one.
             else:
                 team.call(Rank.start_bound, name)
             team.call(Rank.build, workload)
@@ -35,14 +37,16 @@ def measure(workload: str, place: Callable[[int], None], seconds: float) -> dict
         return {
             "transport": teams["pycoll"].call(Rank.transport)[0],
             "seconds": _take_turns(teams, seconds),
-            "difference": _difference({name: np.array(team.call(Rank.result)) for name, team in teams.items()}),
+            "difference": _difference(
+                {name: np.array(team.call(Rank.result)) for name, team in teams.items()}, tolerance
+            ),
             "peak_mib": {name: max(team.call(Rank.peak_mib)) for name, team in teams.items()},
             **{call: {name: starts[name][call] for name in starts} for call in starts["gloo"]},
         }
 
 
 def _take_turns(teams: dict[str, Team], seconds: float) -> dict[str, list[float]]:
-    """The slower rank's seconds a step, in each round."""
+    """The slowest rank's seconds a step, in each round."""
     times: dict[str, list[float]] = {name: [] for name in teams}
     order, deadline = list(teams), time.monotonic() + seconds
     while (turn := len(times["pycoll"])) < LEAST_ROUNDS or time.monotonic() < deadline:
@@ -51,12 +55,12 @@ def _take_turns(teams: dict[str, Team], seconds: float) -> dict[str, list[float]
     return times
 
 
-def _difference(results: dict[str, np.ndarray]) -> float:
+def _difference(results: dict[str, np.ndarray], tolerance: float) -> float:
     """Between pycoll's and Gloo's results after all steps, relative to the largest element."""
     for name, result in results.items():
         if not np.isfinite(result).all() or (abs(result[result != 0]) < np.finfo(np.float32).tiny).any():
             raise Failure(f"the result of {name} has infinities, NaNs or denormals, so its time means nothing")
     difference = float(abs(results["pycoll"] - results["gloo"]).max() / abs(results["gloo"]).max())
-    if not difference <= TOLERANCE:
-        raise Failure(f"pycoll's result differs from Gloo's by {difference:.1e}, wanted at most {TOLERANCE:.1e}")
+    if not difference <= tolerance:
+        raise Failure(f"pycoll's result differs from Gloo's by {difference:.1e}, wanted at most {tolerance:.1e}")
     return difference

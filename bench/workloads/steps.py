@@ -1,4 +1,4 @@
-"""The workloads. Each builds its model on the default group, and returns a step whose result depends on both ranks."""
+"""The workloads. Each builds its model on the default group, and returns a step whose result depends on all ranks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from torch.distributed import pipelining
 from torch.distributed._functional_collectives import all_to_all_single_autograd
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import DTensor, Shard, parallel
 from transformers import LlamaConfig, LlamaForCausalLM
 from transformers.distributed import DistributedConfig
@@ -52,17 +52,23 @@ def tp_step(rank: int) -> Step:
 
 
 def ddp_step(rank: int) -> Step:
-    model = nn.parallel.DistributedDataParallel(_encoder(LAYERS))
+    encoder, x = _data_parallel(rank)
+    model = nn.parallel.DistributedDataParallel(encoder)
     if dist.get_backend() == "fake":  # Its futures hold no tensors.
         model.register_comm_hook(None, noop_hook)
-    return _training(model, _batch(rank))
+    return _training(model, x)
 
 
-def fsdp_step(rank: int) -> Step:
-    model, mesh = _encoder(LAYERS), init_device_mesh("cpu", (RANKS,))
+def fsdp_step(rank: int, dtype: torch.dtype | None = None) -> Step:
+    (model, x), mesh = _data_parallel(rank), init_device_mesh("cpu", (dist.get_world_size(),))
     for part in (*model, model):
-        fully_shard(part, mesh=mesh)
-    return _training(model, _batch(rank))
+        fully_shard(part, mesh=mesh, mp_policy=MixedPrecisionPolicy(param_dtype=dtype))
+    return _training(model, x)
+
+
+def fsdp_bf16_step(rank: int) -> Step:
+    """Parameters are gathered in bfloat16, and gradients are summed in it."""
+    return fsdp_step(rank, torch.bfloat16)
 
 
 def pipeline_step(rank: int) -> Step:
@@ -96,12 +102,20 @@ def moe_step(rank: int) -> Step:
     return _sgd(experts, backward)
 
 
+def _data_parallel(rank: int) -> tuple[nn.Sequential, torch.Tensor]:
+    """A model and its input. Ranks that share cores get few tokens, so that the link limits their step."""
+    if dist.get_world_size() == RANKS:
+        return _encoder(LAYERS), _batch(rank)
+    # With so few tokens, a rounding that switches one ReLU would change a whole row of the gradient.
+    return _encoder(2, "gelu"), _batch(rank, 1)[:, :2]
+
+
 def _mlp() -> nn.Sequential:
     return nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, 4 * WIDTH), nn.GELU(), nn.Linear(4 * WIDTH, WIDTH))
 
 
-def _encoder(layers: int) -> nn.Sequential:
-    settings = {"dropout": 0.0, "batch_first": True, "norm_first": True}
+def _encoder(layers: int, activation: str = "relu") -> nn.Sequential:
+    settings = {"dropout": 0.0, "batch_first": True, "norm_first": True, "activation": activation}
     return nn.Sequential(*(nn.TransformerEncoderLayer(WIDTH, 6, 4 * WIDTH, **settings) for _ in range(layers)))
 
 

@@ -12,7 +12,6 @@ from typing import Any
 from harness.launch import free_port, rank_variables
 from harness.processes import FORK
 
-from .plan import RANKS
 from .rank import TIMEOUT, Rank
 
 
@@ -23,12 +22,12 @@ class Failure(Exception):
 class Team:
     """place(rank) runs first in each process, and puts it on its host."""
 
-    def __init__(self, name: str, place: Callable[[int], None]) -> None:
-        self._name, self._place = name, place
+    def __init__(self, name: str, ranks: int, place: Callable[[int], None]) -> None:
+        self._name, self._ranks, self._place = name, ranks, place
         self._pipes: list[Connection] = []
         self._processes: list[multiprocessing.process.BaseProcess] = []
         port = free_port()
-        for rank in range(RANKS):
+        for rank in range(ranks):
             ours, theirs = FORK.Pipe()
             self._pipes.append(ours)
             self._processes.append(FORK.Process(target=self._serve, args=(theirs, rank, port), daemon=True))
@@ -57,9 +56,9 @@ class Team:
         gc.freeze()  # A collection would write to every object, and so copy all pages.
         for inherited in self._pipes:  # Otherwise this rank would outlive a parent that is killed.
             inherited.close()
-        os.environ.update(rank_variables(rank, RANKS, port), LOCAL_RANK=str(rank))
+        os.environ.update(rank_variables(rank, self._ranks, port), LOCAL_RANK=str(rank))
         self._place(rank)
-        state = Rank(rank)
+        state = Rank(rank, self._ranks)
         while True:
             method, arguments = pipe.recv()
             pipe.send(method(state, *arguments))

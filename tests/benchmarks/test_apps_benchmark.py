@@ -17,8 +17,8 @@ GOOD = {
 def missed(tmp_path, capsys):
     """The missed targets of runs that each differ from GOOD in some figures."""
 
-    def show(runs, workload="ddp_step", failures=()):
-        where = {"setting": "shm", "workload": workload, "difference": 0}
+    def show(runs, workload="ddp_step", failures=(), setting="shm"):
+        where = {"setting": setting, "workload": workload, "difference": 0}
         document = {
             "schema": "pycoll-apps/1",
             "environment": dict.fromkeys(("machine", "cores", "time", "commit")),
@@ -55,6 +55,11 @@ def test_the_median_run_decides(missed, bad, words):
 def test_only_a_pipeline_is_allowed_a_bubble(missed):
     runs = [{"seconds": {"fake": [8 / 9]}}]
     assert missed(runs) and not missed(runs, "pipeline_step")
+
+
+def test_fsdp_has_its_own_target_on_2x4(missed):
+    runs = [{"seconds": {"gloo": [1.5]}}]
+    assert missed(runs, "fsdp_bf16_step", setting="2x4") and not missed(runs, "ddp_step", setting="2x4")
 
 
 def test_failures_and_empty_runs_miss(missed):
