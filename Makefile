@@ -275,11 +275,11 @@ endif
 	$(call layer_on_venv,.venv-oldest-torch)
 	mkdir -p $(@D) && touch $@
 
-bench: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/setup ## every call in ordinary use, beside mpi4py and Gloo; 5 minutes; out/ordinary.json and .png
+bench: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/setup ## every call in ordinary use, beside mpi4py and Gloo; 7 minutes; out/ordinary.json and .png
 	.venv/bin/python bench/ordinary.py --plot out/ordinary.png
 
 BENCH_APPS ?=
-bench-apps: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/frameworks ## whole workloads beside Gloo and two bounds; 12 minutes; out/apps.json and .png
+bench-apps: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/frameworks ## whole workloads beside Gloo and two bounds; 18 minutes; out/apps.json and .png
 	.venv/bin/python bench/apps.py --plot out/apps.png $(BENCH_APPS)
 
 bench-peers: $(OPENMPI)/build $(OPENMPI)/demo ## repeated calls beside tuned peers, 2 and 4 ranks: the table, out/peers/*.json, plots
@@ -353,8 +353,8 @@ SIMGRID_PYTHON ?= /usr/bin/python3
 simgrid: $(OPENMPI)/build ## the predictions of pycoll advise beside SimGrid at 1,024 ranks; needs Debian's python3-simgrid
 	.venv/bin/python bench/predictions_simgrid.py --python "$(SIMGRID_PYTHON)" --json out/predictions-simgrid.json
 
-FAULTS ?= --transport shm network
-faults: $(OPENMPI)/build $(OPENMPI)/test ## a thousand faults in ranks and 200 between hosts, drawn by a seed; FAULTS="--help" says what it takes
+FAULTS ?= --transport shm network 2x4-tcp 2x4-mpi
+faults: $(OPENMPI)/build $(OPENMPI)/test ## a thousand faults in ranks, 200 between hosts and 160 on two hosts of four ranks, drawn by a seed; FAULTS="--help" says what it takes
 	cd tests && $(ENCRYPTED) OMP_NUM_THREADS=1 ../.venv/bin/python -m faults $(FAULTS)
 
 # These modules only have to be right, and compile in half the time without optimization.

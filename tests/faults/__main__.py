@@ -6,6 +6,7 @@ import argparse
 import importlib
 import itertools
 import multiprocessing
+import re
 import sys
 from collections.abc import Callable, Collection, Iterator
 from datetime import datetime
@@ -16,7 +17,7 @@ from support.namespaces import firewall
 
 from pycoll.environment.job_key import is_secure
 
-from .driver import TRANSPORTS, adopt_orphans, inject, refusal
+from .driver import TRANSPORTS, adopt_orphans, inject, inject_on_hosts, refusal
 from .injection import Injection
 from .kinds import KINDS
 from .network import injection as network
@@ -42,6 +43,19 @@ FAMILIES = {name: Family(KINDS, Injection.draw, partial(inject, name), 1000, SOO
 FAMILIES["network"] = Family(NETWORK_KINDS, network.NetworkInjection.draw, network.inject, 200, job.SOON, 12)
 
 
+def family_of(transport: str) -> Family:
+    """Beside the names in FAMILIES there are layouts: 2x4-tcp is two hosts of four ranks over TCP."""
+    if transport in FAMILIES:
+        return FAMILIES[transport]
+    layout = re.fullmatch(r"(?!1x1-)([1-9]\d*)x([1-9]\d*)-(tcp|mpi)", transport)
+    if not layout:
+        wanted = f"{', '.join(FAMILIES)}, or a layout of at least two ranks, such as 2x4-tcp or 3x2-mpi"
+        raise argparse.ArgumentTypeError(f"got {transport!r}, wanted {wanted}")
+    hosts, each, over = int(layout[1]), int(layout[2]), layout[3]
+    # It takes 80 faults to have every kind, and a kill in every call at every size.
+    return Family(KINDS, partial(Injection.on_hosts, hosts, each), partial(inject_on_hosts, over, hosts), 80, SOON, 1)
+
+
 def main() -> int:
     args = parse()
     verdicts = []
@@ -51,7 +65,7 @@ def main() -> int:
     for transport in args.transport:
         if why := refusal(transport):
             print(f"faults: --transport {transport} is skipped: {why}", file=sys.stderr)
-        elif args.only and set(args.only).isdisjoint(FAMILIES[transport].kinds):
+        elif args.only and set(args.only).isdisjoint(family_of(transport).kinds):
             print(
                 f"faults: --transport {transport} is skipped: it has no kind {' or '.join(args.only)}", file=sys.stderr
             )
@@ -61,7 +75,7 @@ def main() -> int:
 
 
 def run(transport: str, args: argparse.Namespace) -> list[Verdict]:
-    family = FAMILIES[transport]
+    family = family_of(transport)
     injections = chosen(family, args)
     if (rejecting := [each for each in injections if each.name in NEED_NFT]) and (why := firewall.missing()):
         print(f"faults: {len(rejecting)} faults of the kinds rst-* and icmp-* are skipped: {why}", file=sys.stderr)
@@ -103,20 +117,20 @@ def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m faults", description="Injects faults into ranks, drawn by a seed.")
     add = parser.add_argument
     add("--seed", type=int, default=int(datetime.now().strftime("%m%d%H%M")), help="same seed, same faults (the time)")
-    add("--count", type=int, help="faults (1000; network: 200)")
+    add("--count", type=int, help="faults (1000; network: 200; HxR: 80)")
     kinds = f"only these kinds: {', '.join(KINDS)}; network: {', '.join(NETWORK_KINDS)}"
     add("--only", choices=[*KINDS, *NETWORK_KINDS], nargs="+", metavar="KIND", help=kinds)
     add("--replay", metavar="SEED:INDEX", help="exactly one fault once more")
     add(
         "--transport",
-        choices=FAMILIES,
+        type=lambda name: family_of(name) and name,
         nargs="+",
         default=["shm"],
         help="shm, tcp: a start takes milliseconds; mpi, hosts: seconds; network: cuts and firewalls between "
-        "hosts; the last two need root (shm)",
+        "hosts; HxR-tcp, HxR-mpi: H hosts of R ranks, such as 2x4-tcp; the last four need root (shm)",
     )
     add("--within", type=float, help=f"seconds in which all must notice a fault ({SOON:g}; network: {job.SOON:g})")
-    add("--jobs", type=int, help="faults at a time (2; network: 12, and a sixth as many of its large jobs)")
+    add("--jobs", type=int, help="faults at a time (2; HxR: 1; network: 12, and a sixth as many of its large jobs)")
     return parser.parse_args()
 
 

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import ctypes
+import json
 import os
 import signal
 import sys
 import time
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from support.launch import available, run_forked, run_ranks
+from support.namespaces import Forks, Hosts, missing
 
+import pycoll
 from pycoll.cli.run.launch import RANK_SCRIPT
 
 from . import rank
@@ -21,10 +24,6 @@ from .injection import Injection
 from .verdict import Record, Verdict, judge
 
 ROOT = Path(__file__).parent.parent.parent
-sys.path.insert(0, str(ROOT / "tools" / "hosts"))
-
-from hosts import Hosts, missing  # noqa: E402
-
 RANK = ROOT / "tests" / "run_fault.py"
 LIMIT = 40.0  # seconds for one injection
 HOSTS, PER_HOST = 2, 2
@@ -38,15 +37,20 @@ def adopt_orphans() -> None:
 
 def refusal(transport: str) -> str:
     """Why this machine starts no ranks over it; empty if it does."""
-    if transport in ("mpi", "hosts") and not available("mpi"):
+    if transport.endswith(("mpi", "hosts")) and not available("mpi"):
         return "no mpirun here"
-    return missing() if transport in ("hosts", "network") else ""
+    return "" if transport in ("shm", "tcp", "mpi") else missing()
 
 
 def inject(transport: str, soon: float, injection: Injection) -> Verdict:
     if transport == "hosts":
         injection = replace(injection, size=HOSTS * PER_HOST)
     return judge(injection, TRANSPORTS[transport](injection), soon)
+
+
+def inject_on_hosts(transport: str, count: int, soon: float, injection: Injection) -> Verdict:
+    start = between_hosts if transport == "mpi" else by_fork_on_hosts
+    return judge(injection, start(injection, count), soon)
 
 
 def by_fork(injection: Injection, transport: str = "shm") -> Record:
@@ -94,12 +98,30 @@ def _shared_files() -> set[str]:
     return {path.name for path in Path("/dev/shm").glob("*pycoll*")}
 
 
-def between_hosts(injection: Injection) -> Record:
+def by_fork_on_hosts(injection: Injection, count: int) -> Record:
+    """Over TCP between `count` hosts that are made for it."""
+
+    def body(_: int) -> None:
+        with pycoll.init(transport="tcp", timeout=30) as comm:
+            rank.run(comm, injection)
+
+    files, places = _shared_files(), [each * count // injection.size for each in range(injection.size)]
+    with Hosts(count) as hosts:
+        with Forks(hosts, places, body) as forks:
+            ended = forks.wait(LIMIT)
+        leftovers = _orphans() + sorted(_shared_files() - files)
+    output = "\n".join(each.stdout + each.stderr for each in ended)
+    timed_out = any(each.returncode is None for each in ended)
+    return Record(output, timed_out, leftovers, sees_stops=False, connects_late=True)
+
+
+def between_hosts(injection: Injection, count: int = HOSTS) -> Record:
     """Over MPI between hosts that are made for it. Who is stopped on another one is late to the others."""
-    with Hosts(HOSTS) as hosts, TemporaryDirectory() as folder:
+    fields = json.dumps(asdict(injection))
+    with Hosts(count) as hosts, TemporaryDirectory() as folder:
         # As `pycoll run` starts it, for Open MPI ends all ranks of a host where one ends with another exit code than 0.
-        command = ["env", f"PYCOLL_RUN_DIR={folder}", "sh", RANK_SCRIPT, sys.executable, str(RANK), injection.place]
-        ended = hosts.run(hosts.ranks(Path(sys.prefix), PER_HOST, command, survive=True), LIMIT)
+        command = ["env", f"PYCOLL_RUN_DIR={folder}", "sh", RANK_SCRIPT, sys.executable, str(RANK), fields]
+        ended = hosts.run(hosts.ranks(Path(sys.prefix), injection.size // count, command, survive=True), LIMIT)
     return Record(f"{ended.stdout}\n{ended.stderr}", ended.returncode is None, sees_stops=False)
 
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from .kinds import KINDS, Kind
+from .workload import CALLS
 
 MOST_RANKS = 4
+SIZES = (64, 12_000, 240_000, 3_000_000)  # Half of these bytes make short calls, which take other paths.
 
 
 @dataclass(frozen=True)
@@ -23,6 +26,8 @@ class Injection:
     victim: int
     steps: int  # operations before it
     delay: float  # seconds until another thread does it
+    call: str = ""  # If one is named, ranks repeat only this call, on arrays of `nbytes`.
+    nbytes: int = 0
 
     @classmethod
     def draw(cls, seed: int, index: int) -> Injection:
@@ -40,8 +45,23 @@ class Injection:
         return cls(seed, index, name, moment, size, draw.randrange(size), steps, draw.uniform(0, 0.02))
 
     @classmethod
+    def on_hosts(cls, hosts: int, each: int, seed: int, index: int) -> Injection:
+        """For hosts of `each` ranks. Odd indices go through the kinds, and even ones kill inside each call in turn."""
+        draw, turn = random.Random(f"{seed}:{index}:hosts"), index // 2
+        # A host's lowest rank carries its traffic to the other hosts, so it is the victim more than half of the time.
+        victim = each * draw.randrange(hosts) + draw.choice([0, draw.randrange(each)])
+        drawn = replace(cls.draw(seed, turn), index=index, size=hosts * each, victim=victim)
+        if index % 2:
+            return drawn
+        lap, call = divmod(turn, len(CALLS))
+        nbytes = SIZES[(lap + call) % len(SIZES)]
+        return replace(drawn, name="kill", moment="inside", call=CALLS[call], nbytes=nbytes)
+
+    @classmethod
     def at(cls, place: str) -> Injection:
-        """The one that "SEED:INDEX" stands for."""
+        """The one that "SEED:INDEX" stands for, or the JSON of all its fields."""
+        if place.startswith("{"):
+            return cls(**json.loads(place))
         seed, _, index = place.partition(":")
         return cls.draw(int(seed), int(index))
 
@@ -64,4 +84,5 @@ class Injection:
         return f"{self.seed}:{self.index}"
 
     def __str__(self) -> str:
-        return f"{self.place} ({self.name}, {self.moment}, on rank {self.victim} of {self.size})"
+        call = f" {self.call} of {self.nbytes} bytes" if self.call else ""
+        return f"{self.place} ({self.name}, {self.moment}{call}, on rank {self.victim} of {self.size})"

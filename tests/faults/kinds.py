@@ -241,7 +241,7 @@ KINDS = {
     "another-message": Kind(pass_on(99), "MismatchError", pass_on(100), by="some"),
     "no-group": differs(allreduce(), duplicate),
     "wrong-color": refused(split(-5), split(0)),
-    "wrong-root": refused(broadcast(9), broadcast(0)),
+    "wrong-root": refused(broadcast(9999), broadcast(0)),
     "read-only": refused(broadcast(0, writable=False), broadcast(1)),
     "wrong-op": refused(allreduce(op="xor")),
     "wrong-timeout": refused(allreduce(timeout=-1)),

@@ -7,12 +7,13 @@ import random
 import signal
 import threading
 import time
+from collections.abc import Sequence
 
 import pycoll
 
 from .events import note
 from .injection import Injection
-from .workload import COUNTS, OPERATIONS, WrongResult, groups, numbers, total, want
+from .workload import COUNTS, OPERATIONS, Operation, WrongResult, groups, numbers, prepared, total, want
 
 MORE = 3  # operations after a fault that ranks survive
 PATIENCE = 30.0  # seconds in which the others must have noticed one that they do not
@@ -25,10 +26,14 @@ def run(comm: pycoll.Communicator, injection: Injection) -> None:
         comm.barrier()  # all have left init(), which would raise what they are to write down here
         for _ in range(injection.steps):
             draw.choice(OPERATIONS)(comm, draw)
+        operations = [groups] if injection.moment == "grouping" else OPERATIONS
+        if injection.call:
+            operations = [prepared(comm, injection.call, injection.nbytes, draw.randrange(comm.size))]
+            comm.barrier()  # Otherwise the fault would come while the others still prepare.
         comm.timeout = injection.kind.timeout
         meet(comm, injection, draw)
         if not injection.ending:
-            go_on(comm, injection, draw)
+            go_on(comm, injection, draw, operations)
     except WrongResult as wrong:
         note(rank, "wrong", text=str(wrong))
     except pycoll.Error as error:
@@ -68,9 +73,10 @@ def meet(comm: pycoll.Communicator, injection: Injection, draw: random.Random) -
         want("allreduce beside the fault", x, total(comm, x.size))
 
 
-def go_on(comm: pycoll.Communicator, injection: Injection, draw: random.Random) -> None:
+def go_on(
+    comm: pycoll.Communicator, injection: Injection, draw: random.Random, operations: Sequence[Operation]
+) -> None:
     """A few operations, or as many as it takes to notice that a rank is missing."""
-    operations = [groups] if injection.moment == "grouping" else OPERATIONS
     end = time.monotonic() + PATIENCE
     steps = 0
     while steps < MORE or (injection.kind.ends and time.monotonic() < end):

@@ -10,9 +10,14 @@ import numpy as np
 import pycoll
 from pycoll.gossip import Gossip, Ring
 
+Operation = Callable[[pycoll.Communicator, random.Random], None]
 COUNTS = (1, 7, 1000, 60_000, 700_000)  # of elements: in one cache line, through one bounce buffer, in segments
-# Of sums over up to 4 ranks.
+# Of sums over up to 4 ranks. Beyond, both the sums and the number of their roundings grow with the ranks.
 TOLERANCES = {pycoll.Cast("bf16"): 1, pycoll.Int8(): 4, pycoll.TopK(ratio=1.0, exact=True): 1}
+CALLS = (
+    *("allreduce", "reduce", "reduce_scatter", "allgather", "gather", "scatter", "alltoall", "broadcast"),
+    *("barrier", "sendrecv"),
+)
 
 
 class WrongResult(AssertionError):
@@ -54,7 +59,7 @@ def several(comm: pycoll.Communicator, draw: random.Random) -> None:
 def compressed(comm: pycoll.Communicator, draw: random.Random) -> None:
     codec, count = draw.choice(list(TOLERANCES)), draw.choice(COUNTS)
     result = comm.allreduce(numbers(comm.rank, count), codec=codec)
-    want(f"allreduce with {codec}", result, total(comm, count), TOLERANCES[codec])
+    want(f"allreduce with {codec}", result, total(comm, count), TOLERANCES[codec] * max(1, comm.size / 4) ** 2)
 
 
 def symmetric(comm: pycoll.Communicator, draw: random.Random) -> None:
@@ -73,7 +78,7 @@ def rooted(comm: pycoll.Communicator, draw: random.Random) -> None:
 
 
 def chunks(comm: pycoll.Communicator, draw: random.Random) -> None:
-    count = draw.choice(COUNTS)
+    count = min(draw.choice(COUNTS), 4 * COUNTS[-1] // comm.size)  # Many ranks would compute for longer than a timeout.
     everything = np.concatenate([numbers(rank, count) for rank in range(comm.size)])
     want("allgather", comm.allgather(numbers(comm.rank, count)), everything)
     mine = slice(comm.rank * count, (comm.rank + 1) * count)
@@ -114,6 +119,32 @@ def gossip(comm: pycoll.Communicator, draw: random.Random) -> None:
     want("the sum after gossip", comm.allreduce(x), total(comm, count), 0.01)
 
 
-OPERATIONS: tuple[Callable[[pycoll.Communicator, random.Random], None], ...] = (
+def prepared(comm: pycoll.Communicator, name: str, nbytes: int, root: int) -> Operation:
+    """One of CALLS. Its input and expected result are made beforehand, so that ranks spend their time inside it."""
+    rank, size, share = comm.rank, comm.size, max(nbytes // 4 // comm.size, 1)
+    every = np.stack([numbers(source, share * size) for source in range(size)])
+    x, summed, mine = every[rank], every.sum(axis=0), slice(rank * share, (rank + 1) * share)
+    call, expected = {
+        "allreduce": (lambda: comm.allreduce(x.copy()), summed),
+        "reduce": (lambda: comm.reduce(x.copy(), root=root), summed if rank == root else None),
+        "reduce_scatter": (lambda: comm.reduce_scatter(x.copy()), summed[mine]),
+        "allgather": (lambda: comm.allgather(x[:share]), every[:, :share].ravel()),
+        "gather": (lambda: comm.gather(x[:share], root=root), every[:, :share].ravel() if rank == root else None),
+        "scatter": (lambda: comm.scatter(x, out=np.zeros_like(x[mine]), root=root), every[root, mine]),
+        "alltoall": (lambda: comm.alltoall(x), every[:, mine].ravel()),
+        "broadcast": (lambda: comm.broadcast(x.copy(), root), every[root]),
+        "barrier": (comm.barrier, None),
+        "sendrecv": (lambda: comm.sendrecv(x, (rank + 1) % size, np.zeros_like(x), (rank - 1) % size), every[rank - 1]),
+    }[name]
+
+    def operation(comm: pycoll.Communicator, draw: random.Random) -> None:
+        result = call()
+        if expected is not None:
+            want(name, result, expected)
+
+    return operation
+
+
+OPERATIONS: tuple[Operation, ...] = (
     *(allreduce, several, compressed, symmetric, rooted, chunks, messages, groups, objects, gossip),
 )

@@ -9,6 +9,7 @@ import pytest
 from faults.kinds import KINDS, LONG
 from support.effort import FULL, QUICK
 from support.launch import available
+from support.namespaces import missing
 
 SEED = 16
 ROUNDS = 4 if FULL else 1 if QUICK else 2  # of each kind
@@ -30,7 +31,7 @@ def report() -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", [pytest.param("kill", marks=pytest.mark.extended), *sorted(KINDS.keys() - {"kill"})])
 def test_others_notice_and_numbers_are_right(report: str, kind: str) -> None:
     row = re.search(rf"^{kind} +(\d+) +(\d+)\b", report, re.MULTILINE)
     assert row and row.groups() == (str(ROUNDS), "0"), report
@@ -42,3 +43,11 @@ def test_others_notice_and_numbers_are_right(report: str, kind: str) -> None:
 def test_over_mpi(kind: str) -> None:
     report = inject("--transport", "mpi", "--only", kind, "--count", "1")
     assert re.search(r"^all +1 +0\b", report, re.MULTILINE), report
+
+
+@pytest.mark.extended
+def test_kills_on_two_hosts_of_four_ranks() -> None:
+    if why := missing():
+        pytest.skip(why)
+    report = inject("--transport", "2x4-tcp", "--only", "kill", "--count", "3")
+    assert re.search(r"^all +3 +0\b", report, re.MULTILINE), report
