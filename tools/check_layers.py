@@ -36,6 +36,7 @@ INTERFACES = {
         "transport/shared_memory.h",
         "transport/wakeup.h",
         "transport/compressor.h",
+        "transport/hybrid.h",
     },
     "membership": {"transport/transport.h", "transport/wakeup.h"},
 }

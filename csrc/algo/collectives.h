@@ -150,6 +150,7 @@ struct Levels {
   // For a row that works between sites, `node` is this rank's site, and `across` its rail over the sites.
   const Sites* sites = nullptr;
   size_t site = 0;
+  const Sites* uneven = nullptr;  // The ranks of each node or site, in rank order. Null if has_even_nodes().
 };
 // From the node of each rank: how many rails there are, and who is in one.
 int rails_of(const std::vector<int>& node_of);

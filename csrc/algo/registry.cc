@@ -26,8 +26,11 @@ bool has_many_ranks(const SelectionInput& q) {
 bool can_be_direct(const SelectionInput& q) {
   return q.medium == Medium::shared ? !q.codec : is_one_shot(q);
 }
-bool has_even_levels(const SelectionInput& q) {
-  return q.has_levels() && q.even_nodes;
+bool has_rails(const SelectionInput& q) {
+  return q.has_levels() && (q.even_nodes || q.codec);
+}
+bool spans_hosts(const SelectionInput& q) {
+  return q.medium == Medium::messages && !q.on_device && q.leaders() > 1;
 }
 bool nccl_applies(const SelectionInput& q) {
   return q.suits_nccl && !q.codec;
@@ -132,6 +135,18 @@ constexpr Algorithm nccl_row(Kind kind) {
 template <Kind kind>
 constexpr Algorithm kMpiRow{.name = "mpi", .kind = kind, .run = by_mpi<kind>, .applies = mpi_applies};
 
+// Short calls take their own path, in comm/paths/leaders.h. Long chunks with one receiver go straight to it.
+template <Kind kind>
+constexpr Algorithm multilevel_row(Algo fallback) {
+  const auto run = [](On o) {
+    if (kind == Kind::gather || kind == Kind::scatter || kind == Kind::alltoall)
+      return find_algorithm(kind, Algo::pairwise)->run(o);
+    if (kind != Kind::barrier) multilevel(kind, o);
+  };
+  return {
+      .name = "multilevel", .kind = kind, .run = run, .applies = spans_hosts, .fallback = fallback, .two_levels = true};
+}
+
 // A new name goes at the end, because the numbers of names are stored in flight records. `by_setting` is off in rows
 // that earlier releases lacked under the same name, so that PYCOLL_ALGO keeps its effect.
 // clang-format off
@@ -190,10 +205,10 @@ constexpr Algorithm kRows[] = {
      .run = [](On o) { hierarchical_allreduce(*o.levels, o.in, o.out, o.reduction, o.scratch); }, .two_levels = true},
     {.name = "hierarchical", .kind = Kind::reduce_scatter,
      .run = [](On o) { hierarchical_reduce_scatter(*o.levels, o.in, o.out, o.layout, o.reduction, o.scratch); },
-     .applies = has_even_levels, .fallback = Algo::circulant, .two_levels = true, .by_setting = false},
+     .applies = has_rails, .fallback = Algo::circulant, .two_levels = true, .by_setting = false},
     {.name = "hierarchical", .kind = Kind::allgather,
      .run = [](On o) { hierarchical_allgather(*o.levels, with_own_chunk(o), o.layout, o.scratch); },
-     .applies = has_even_levels, .fallback = Algo::circulant, .two_levels = true, .by_setting = false},
+     .applies = has_rails, .fallback = Algo::circulant, .two_levels = true, .by_setting = false},
 
     {.name = "dissemination", .kind = Kind::alltoall, .run = alltoall_by_bruck,
      .applies = [](const SelectionInput& q) { return q.largest_chunk <= kMostRelayed; },
@@ -209,6 +224,12 @@ constexpr Algorithm kRows[] = {
 
     kMpiRow<Kind::allreduce>, kMpiRow<Kind::reduce_scatter>, kMpiRow<Kind::allgather>, kMpiRow<Kind::broadcast>,
     kMpiRow<Kind::reduce>, kMpiRow<Kind::gather>, kMpiRow<Kind::scatter>, kMpiRow<Kind::alltoall>,
+
+    multilevel_row<Kind::allreduce>(Algo::ring), multilevel_row<Kind::reduce_scatter>(Algo::ring),
+    multilevel_row<Kind::allgather>(Algo::ring), multilevel_row<Kind::broadcast>(Algo::tree),
+    multilevel_row<Kind::reduce>(Algo::tree), multilevel_row<Kind::gather>(Algo::pairwise),
+    multilevel_row<Kind::scatter>(Algo::pairwise), multilevel_row<Kind::alltoall>(Algo::pairwise),
+    multilevel_row<Kind::barrier>(Algo::dissemination),
 };
 // clang-format on
 
@@ -266,7 +287,7 @@ struct AlgorithmIndex {
   }
 };
 constexpr AlgorithmIndex kIndex;
-static_assert(kIndex.number_of("mpi") == Algo::mpi, "a new algorithm goes at the end of the table");
+static_assert(kIndex.number_of("multilevel") == Algo::multilevel, "a new algorithm goes at the end of the table");
 
 }  // namespace
 
@@ -323,6 +344,9 @@ void compressed_allreduce(Net& net, ConstBuffer in, Buffer out, const Compressio
 }
 
 void run_encoded(const Algorithm& algorithm, On o, const Compression& how) {
+  if (o.levels && o.levels->uneven && algorithm.kind != Kind::allreduce)
+    return (reduces(algorithm.kind) ? uneven_reduce_scatter : uneven_allgather)(o.net, *o.levels, o.in, o.out, o.layout,
+                                                                                how, o.scratch);
   switch (algorithm.kind) {
     case Kind::reduce_scatter:
       return algorithm.two_levels ? hierarchical_reduce_scatter(*o.levels, o.in, o.out, o.layout, how, o.scratch)

@@ -5,6 +5,7 @@
 
 #include "algo/collectives.h"
 #include "algo/selection_input.h"
+#include "pattern/topology.h"
 
 namespace pycoll::algo {
 
@@ -26,6 +27,8 @@ struct Operands {
   bool uneven = false;                 // the user gave counts
   size_t largest = 0;                  // alltoall: elements of the largest chunk of all ranks
   Levels* levels = nullptr;            // for a row with `two_levels`
+  const pattern::Topology* topology = nullptr;
+  Transport* node = nullptr;  // It joins the ranks of this node, if anything but `net` does.
 };
 
 using Condition = bool (*)(const SelectionInput&);
@@ -65,6 +68,9 @@ const Algorithm* row_by_tree(Kind kind);
 // Their entry points, in dense/hierarchical_sites.cc and dense/invariant.cc.
 void hierarchical_between_sites(Kind kind, const Operands& operands);
 void halving_by_tree(Kind kind, const Operands& operands);
+// dense/multilevel.cc. The second says how many ranks of a host carry an allreduce or allgather of so many bytes.
+void multilevel(Kind kind, const Operands& operands);
+size_t multilevel_rails(const pattern::Topology& topology, size_t bytes);
 // One more than the highest number of an algorithm.
 int algo_count();
 // Throws InvalidArgument, listing the names.

@@ -29,6 +29,39 @@ constexpr size_t kTreeChunk = 32 << 10;
 constexpr double kTreeRoundTrip = 300e-6;
 // From so many bytes on, a slow link between sites costs more than the further rounds of two levels.
 constexpr size_t kLongForSites = 64 << 10;
+// A leader copies each array once for each of its ranks, which takes longer than barriers above so many bytes.
+constexpr size_t kMostForLeaders = 64 << 10;
+// Chunks of up to so many bytes are combined between hosts, as long as a leader holds at most kMostCombined.
+constexpr size_t kCombinedChunk = 4 << 10, kMostCombined = 4 << 20;
+// So many bytes of 16-bit floats fit one packet even as float32.
+constexpr size_t kAlwaysWidened = 512;
+
+bool shares_links(const SelectionInput& q) {
+  return q.medium == Medium::messages && !q.on_device && (q.has_levels() || q.has_sites());
+}
+
+bool has_one_receiver(Kind kind) {
+  return kind == Kind::gather || kind == Kind::scatter || kind == Kind::alltoall;
+}
+
+// Many ranks pass short chunks on, because a connection to each peer would cost more than the further bytes.
+bool suits_multilevel(const SelectionInput& q) {
+  if (!shares_links(q) || q.is_invariant) return false;
+  if (!has_one_receiver(q.kind) || !are_many(q.nodes)) return true;
+  return q.is_alltoallv ? q.largest_chunk == 0 : goes_through_leaders(q);
+}
+
+// With one rank on each host, the other algorithms would send these sums as float32.
+bool needs_16_bit_sums(const SelectionInput& q) {
+  return q.nodes > 2 && !q.on_device && q.bytes >= kSmall && sums_in_16_bits(q) &&
+         (q.kind == Kind::reduce || are_many(q.ranks));
+}
+
+// Consecutive ranks in a power of two are a subtree of an invariant sum.
+bool leaders_follow_tree(const SelectionInput& q) {
+  return goes_through_leaders(q) && q.sites == 1 && q.even_nodes && std::has_single_bit(unsigned(q.ranks / q.nodes)) &&
+         !is_half(q.dtype);
+}
 
 // Where bench/algorithms.py found a better allreduce than the general rules give, with one rank per node. Otherwise
 // automatic. On shorter arrays the tree wins only if hosts share processors, so that is left to a tuned table.
@@ -36,7 +69,7 @@ Algo allreduce_between_hosts(const SelectionInput& q) {
   if (q.ranks <= kMaxAllPairsRanks) {
     // The first of pairwise's two rounds travels while the calls are compared.
     const bool is_medium = q.bytes * size_t(q.ranks - 1) > kOneShotRead && q.bytes <= kMostIncast;
-    return q.ranks > 4 && is_medium ? Algo::pairwise : Algo::automatic;
+    return (q.ranks > 4 && is_medium) || (q.ranks > 2 && q.bytes == kSmall) ? Algo::pairwise : Algo::automatic;
   }
   if (q.bytes * (is_half(q.dtype) ? 2 : 1) <= kMaxHandshakeSum) return Algo::doubling;
   // The tree would carry 16-bit floats as float32 in both directions.
@@ -69,6 +102,7 @@ Algo for_many_ranks(const SelectionInput& q) {
 
 Algo by_default(const SelectionInput& q) {
   if (q.medium == Medium::shared) return Algo::direct;
+  if (suits_multilevel(q) || needs_16_bit_sums(q)) return Algo::multilevel;
   if (q.kind == Kind::allreduce && q.nodes == q.ranks)
     if (const Algo algo = allreduce_between_hosts(q); algo != Algo::automatic) return algo;
   if (pattern::are_many(q.ranks)) return for_many_ranks(q);
@@ -89,7 +123,7 @@ Algo by_default(const SelectionInput& q) {
     case Kind::broadcast:
     case Kind::reduce: return Algo::tree;
     case Kind::gather:
-    case Kind::scatter: return q.bytes <= kSmall ? Algo::tree : Algo::pairwise;
+    case Kind::scatter: return q.bytes < kSmall ? Algo::tree : Algo::pairwise;
     case Kind::alltoall: return Algo::pairwise;
     default: return Algo::dissemination;
   }
@@ -102,9 +136,15 @@ Algo instead_of_nccl(const SelectionInput& q) {
   return are_many(q.ranks) && !(q.kind == Kind::reduce_scatter && is_half(q.dtype)) ? Algo::circulant : Algo::pairwise;
 }
 
+// An explicit algo= keeps the flat sums that it has on uneven layouts.
+bool has_rails_for_codec(const SelectionInput& q, bool is_even) {
+  const bool is_default = q.asked == Algo::automatic || q.asked == Algo::multilevel;
+  return q.kind == Kind::allreduce || is_even || (is_default && !q.on_device);
+}
+
 // Inside a node, memory is faster than a codec.
 bool encodes_between_nodes(const SelectionInput& q) {
-  return q.has_levels() && !q.intra_node && (q.kind == Kind::allreduce || q.even_nodes);
+  return q.has_levels() && !q.intra_node && has_rails_for_codec(q, q.even_nodes);
 }
 
 // PYCOLL_ALGO and tuned tables cover calls of any size, and over messages only short ones can be direct.
@@ -116,15 +156,25 @@ bool is_usable(const Algorithm* row, const SelectionInput& q) {
   return row && (row->fallback != Algo::automatic || row->applies(q));
 }
 
+// From kSmall on, only a long round trip justifies sending the whole array to several hosts.
+bool prefers_one_shot(const SelectionInput& q) {
+  if (!is_one_shot(q) || (suits_multilevel(q) && !q.codec)) return false;
+  return q.codec || q.nodes <= 2 || q.contribution < kSmall || q.round_trip >= kLongWay;
+}
+
 // In the order of precedence.
 Algo preferred(const SelectionInput& q, const Table& tuned) {
   if (q.nccl_failed) return instead_of_nccl(q);
   if (q.asked == Algo::direct || q.captured) return Algo::direct;
-  if (q.asked == Algo::automatic && q.setting == Algo::automatic && is_one_shot(q)) return Algo::direct;
+  const Algo wish = q.asked == Algo::automatic ? q.setting : q.asked;
+  const bool is_short = q.is_invariant ? leaders_follow_tree(q) : goes_through_leaders(q) && !q.is_alltoallv;
+  if ((wish == Algo::automatic || wish == Algo::multilevel) && is_short) return Algo::multilevel;
+  if (wish == Algo::automatic && prefers_one_shot(q)) return Algo::direct;
   if (q.codec && encodes_between_nodes(q)) return Algo::hierarchical;
   if (q.codec) return for_payloads(*q.codec, q.kind, q.count(), q.ranks, on_one_level(q.kind, q.asked));
   if (q.asked != Algo::automatic) return q.asked;
   if (const Algorithm* row = for_any_size(q, q.setting); is_usable(row, q) && row->by_setting) return row->algo;
+  if (q.has_sites() && suits_multilevel(q)) return Algo::multilevel;  // A tuned table knows nothing of sites.
   if (const Algorithm* row = tuned.lookup(q); is_usable(row, q)) return row->algo;
   return by_default(q);
 }
@@ -134,21 +184,32 @@ const Algorithm& without_variants(const SelectionInput& q, const Table& tuned) {
   return row.fallback == Algo::automatic || row.applies(q) ? row : *find_algorithm(q.kind, row.fallback);
 }
 
+// Compares the times of the largest site, in units of a dense array on its slow link.
+bool dense_sums_pay_inside_sites(const SelectionInput& q) {
+  const double ratio = double(q.codec->most_bytes(q.count())) / double(q.count() * sizeof(float));
+  const double hosts = std::max(q.nodes, q.sites), inside = std::max(1.0, hosts * q.largest_site / q.ranks);
+  const double flat = ratio * inside * (hosts - inside) / hosts;
+  return (inside - 1) / inside / q.site_speedup + ratio * (q.sites - 1) / q.sites < flat;
+}
+
 bool works_between_sites(const SelectionInput& q) {
-  if (q.sites == 1 || q.sites == q.ranks || q.medium == Medium::shared || q.bytes < kLongForSites) return false;
+  if (!q.has_sites() || q.medium == Medium::shared || !row_between_sites(q.kind)) return false;
   const Algo wish = q.asked == Algo::automatic ? q.setting : q.asked;
-  if ((wish != Algo::automatic && wish != Algo::hierarchical) || !row_between_sites(q.kind)) return false;
+  const bool is_named = wish == Algo::hierarchical;
+  if (!is_named && wish != Algo::automatic && wish != Algo::multilevel) return false;
+  if (q.bytes < (is_named || q.on_device ? kLongForSites : kSmall)) return false;
   if (q.sites == q.nodes && (q.kind == Kind::allreduce || q.codec)) return false;  // Nodes have shared memory.
-  if (!q.codec) return true;
+  if (!q.codec) return is_named || q.on_device;
   // A sparse codec sends so little that dense sums inside the sites would take longer than its payloads between them.
-  const bool pays = !q.codec->properties().is_sparse || wish == Algo::hierarchical;
-  return pays && !q.intra_node && (q.kind == Kind::allreduce || q.even_sites);
+  const bool pays = !q.codec->properties().is_sparse && (std::isinf(q.site_speedup) || dense_sums_pay_inside_sites(q));
+  return (pays || is_named) && !q.intra_node && has_rails_for_codec(q, q.even_sites);
 }
 
 // Two ranks have only one order. The kernels of GPUs add from left to right, and other libraries in their own ways.
 bool follows_tree(const SelectionInput& q, Algo algo) {
   if (algo == Algo::mpi || algo == Algo::nccl) return false;
   if (q.ranks <= 2 || algo == Algo::halving) return true;
+  if (algo == Algo::multilevel) return leaders_follow_tree(q);
   if (algo == Algo::doubling) return std::has_single_bit(unsigned(q.ranks)) && !is_half(q.dtype) && !q.on_device;
   return (algo == Algo::direct || algo == Algo::pairwise) && !q.on_device;
 }
@@ -161,8 +222,8 @@ const Algorithm& for_invariant_sum(SelectionInput q, const Table& tuned) {
   const bool has_slow_links = q.asked == Algo::automatic && q.sites > 1 && q.bytes >= kLongForSites;
   if (row->algo == Algo::halving || (has_slow_links && q.medium == Medium::messages)) return *row_by_tree(q.kind);
   if (follows_tree(q, row->algo)) return *row;
-  const bool suits_pairwise = q.kind == Kind::reduce_scatter || (q.kind == Kind::allreduce && q.bytes <= kMostIncast);
-  if (suits_pairwise && !q.on_device && !are_many(q.ranks) && !q.has_levels())
+  const bool is_pairwise = q.kind == Kind::reduce_scatter || (q.kind == Kind::allreduce && q.bytes <= kMostIncast);
+  if (is_pairwise && !q.on_device && !are_many(q.ranks) && !q.has_levels())
     return *find_algorithm(q.kind, Algo::pairwise);
   return *row_by_tree(q.kind);
 }
@@ -193,6 +254,41 @@ bool is_one_shot(const SelectionInput& q) {
 
 bool uses_doubling_handshake(const SelectionInput& q) {
   return q.ranks > kMaxAllPairsRanks && q.medium == Medium::messages && !q.on_device;
+}
+
+bool suits_pairwise(size_t bytes, int ranks, double round_trip) {
+  return bytes <= kMostIncast || (round_trip >= kLongWay && bytes < kSteady * size_t(ranks));
+}
+
+bool goes_through_leaders(const SelectionInput& q) {
+  if (!shares_links(q)) return false;
+  if (q.codec) return q.kind == Kind::allreduce && !q.intra_node && q.bytes < kSmall;
+  if (q.bytes < kSmall) return true;
+  const size_t ranks = size_t(q.ranks);
+  // A site's leader gets all its hosts' data over its own link, which pays only if it saves a long round trip.
+  const bool has_site_leaders = q.has_sites() && q.sites != q.nodes;
+  if (has_one_receiver(q.kind))
+    return !has_site_leaders && q.bytes <= kCombinedChunk * ranks && q.bytes * ranks <= kMostCombined * size_t(q.nodes);
+  // Only the routes of long arrays balance unequal shares, and scale averages so that they cannot overflow.
+  const bool has_shares = q.kind == Kind::allgather || q.kind == Kind::reduce_scatter;
+  if ((has_shares && q.leaders() > 2) || (q.dtype == DType::f16 && q.averages)) return false;
+  return q.bytes <= std::max(has_site_leaders ? 0 : kMostForLeaders, bytes_sent_in(q.round_trip) / (ranks - 1));
+}
+
+// Leaders of unequal hosts differ in the bytes of an alltoall, so its algorithm must not depend on those.
+Algo between_leaders(const SelectionInput& q) {
+  if (q.codec || q.is_invariant) return Algo::automatic;
+  if (q.kind == Kind::alltoall) return are_many(q.ranks) ? Algo::automatic : Algo::pairwise;
+  const bool is_long = q.bytes >= kSmall && q.ranks > 2;
+  if (q.kind == Kind::broadcast || q.kind == Kind::reduce) return is_long ? Algo::tree : Algo::automatic;
+  if (q.kind != Kind::allreduce) return q.ranks <= kMaxAllPairsRanks ? Algo::pairwise : Algo::automatic;
+  if (!is_long) return Algo::automatic;
+  return q.ranks <= kMaxAllPairsRanks ? Algo::pairwise : is_half(q.dtype) ? Algo::multilevel : Algo::circulant;
+}
+
+bool sums_in_16_bits(const SelectionInput& q) {
+  if (!is_half(q.dtype) || !reduces(q.kind) || q.codec || q.rounds_once || q.is_invariant) return false;
+  return q.dtype == DType::f16 && q.averages ? q.bytes >= kSmall : q.bytes > kAlwaysWidened;
 }
 
 Algo on_one_level(Kind kind, Algo asked) {

@@ -26,6 +26,14 @@ constexpr size_t bytes_sent_in(double seconds) {
 bool is_one_shot(const SelectionInput& input);
 // Whether ranks compare their calls by recursive doubling, which completes a barrier or a short allreduce.
 bool uses_doubling_handshake(const SelectionInput& input);
+// Whether sending to all peers at once beats a ring, for so many bytes of all chunks.
+bool suits_pairwise(size_t bytes, int ranks, double round_trip);
+// Whether "multilevel" lets the leaders of hosts or sites run the whole call.
+bool goes_through_leaders(const SelectionInput& input);
+// What they then use among themselves. The input is that of their own call.
+Algo between_leaders(const SelectionInput& input);
+// Whether "multilevel" sends partial sums of 16-bit floats in 16 bits.
+bool sums_in_16_bits(const SelectionInput& input);
 // What algo= asks of a codec's exchange. The layout alone decides whether that has two levels.
 Algo on_one_level(Kind kind, Algo asked);
 // How the payloads of `count` elements travel between `ranks` ranks on one level.

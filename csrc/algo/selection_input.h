@@ -1,5 +1,7 @@
 // Everything that the choice of an algorithm depends on. It is the same on all ranks, so they make the same choice.
 #pragma once
+#include <cmath>
+
 #include "codec/codec.h"
 #include "core/signature.h"
 
@@ -34,9 +36,16 @@ struct SelectionInput {
   bool is_invariant = false;  // The call is a sum whose order is fixed.
   int sites = 1;
   bool even_sites = true;  // has_even_nodes() of the sites
+  int largest_site = 1;    // in ranks
+  // Links inside sites were measured to be so many times as fast as those between them. Named sites have no limit.
+  double site_speedup = HUGE_VAL;
+  bool rounds_once = false;  // PYCOLL_ROUND_ONCE
+  bool averages = false;
 
   size_t count() const { return bytes / size_of(dtype); }
   bool has_levels() const { return nodes > 1 && nodes < ranks; }
+  bool has_sites() const { return sites > 1 && sites < ranks; }
+  int leaders() const { return has_sites() ? sites : nodes; }  // LeaderTree::tops
 };
 
 }  // namespace pycoll::algo

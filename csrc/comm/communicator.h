@@ -15,7 +15,7 @@
 #include "comm/runner.h"
 #include "core/fork.h"
 #include "core/work.h"
-#include "transport/transport.h"
+#include "transport/hybrid.h"
 
 namespace pycoll {
 
@@ -43,8 +43,8 @@ class Communicator {
   int world_rank(int rank) const { return world_->peers().world_rank(rank); }
   std::string transport() const { return size() == 1 ? "alone" : world_->name(); }
   double timeout() const { return timeout_; }
-  // Each rank's site, and whether sums are invariant. All ranks give the same, before the program's first call.
-  void set_order(const std::vector<int>& site_of, bool is_invariant);
+  // All ranks give the same, before the program's first call.
+  void set_order(const SumOrder& order);
   void set_timeout(double seconds);
   // For a group that replaces Gloo: calls that do not reduce compare lengths in bytes, and no element types, and
   // messages follow Gloo's rules. On all ranks, before any such call.
@@ -115,7 +115,12 @@ class Communicator {
   bool is_stalled();
   void await(Work& work);
   uint64_t collective_bytes() const { return wire_bytes() - p2p_.wire_bytes(); }
-  uint64_t wire_bytes() const { return world_->wire_bytes() + (node_ && node_ != world_ ? node_->wire_bytes() : 0); }
+  uint64_t wire_bytes() const {
+    if (!node_ || node_ == world_) return world_->wire_bytes();
+    return world_->wire_bytes() + node_->wire_bytes() + (hybrid_ ? hybrid_->wire_bytes() : 0);
+  }
+  std::unique_ptr<HybridTransport> make_hybrid(const Options& options);
+  Transport& messages() { return hybrid_ ? *hybrid_ : *world_; }
   std::shared_ptr<Work> message(const Call& call, Deadline deadline, const std::shared_ptr<Work>& resumed);
   void start_message(const Call& call, std::shared_ptr<Work> work);
   Engine::Progress poll_messages();
@@ -127,7 +132,8 @@ class Communicator {
 
   const Birth birth_;
   const std::shared_ptr<Transport> node_, world_;
-  Peers& peers_;  // those who see what this rank is doing
+  const std::unique_ptr<HybridTransport> hybrid_;  // Null unless this rank has peers both on its node and on others.
+  Peers& peers_;                                   // those who see what this rank is doing
   double timeout_;
   bool moves_bytes_ = false;
   const std::shared_ptr<trace::Trace> trace_;

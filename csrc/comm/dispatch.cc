@@ -9,27 +9,27 @@
 namespace pycoll {
 namespace {
 
-std::vector<int> ranks_of(const std::vector<int>& node_of, int node) {
-  std::vector<int> ranks;
-  for (size_t rank = 0; rank < node_of.size(); ++rank)
-    if (node_of[rank] == node) ranks.push_back(int(rank));
-  return ranks;
+algo::Sites ranks_by_group(const std::vector<int>& group_of) {
+  algo::Sites groups(size_t(std::ranges::max(group_of)) + 1);
+  for (size_t rank = 0; rank < group_of.size(); ++rank) groups[size_t(group_of[rank])].push_back(int(rank));
+  return groups;
 }
 
 // A ring over a site's ranks then enters and leaves each node once.
-algo::Sites sites_of(const Planning& planning, const std::vector<int>& node_of) {
-  algo::Sites sites(size_t(planning.sites));
-  for (int rank = 0; rank < planning.size; ++rank) sites[size_t(planning.site_of[size_t(rank)])].push_back(rank);
+algo::Sites sorted_by_node(algo::Sites sites, const std::vector<int>& node_of) {
   for (auto& ranks : sites) std::ranges::stable_sort(ranks, {}, [&](int rank) { return node_of[size_t(rank)]; });
   return sites;
 }
 
 }  // namespace
 
-Dispatcher::Dispatcher(Routes routes, Planning planning, std::vector<int> node_of, DeviceStream* stream)
+Dispatcher::Dispatcher(Routes routes, Planning planning, std::vector<int> node_of, DeviceStream* stream,
+                       std::vector<int> leaders)
     : world_(routes.world),
       node_(routes.node),
       node_of_(std::move(node_of)),
+      leaders_(std::move(leaders)),
+      rank_(leaders_.empty() ? world_.rank() : int(std::ranges::find(leaders_, world_.rank()) - leaders_.begin())),
       planning_(std::move(planning)),
       scratch_(stream),
       sums_(stream),
@@ -38,6 +38,11 @@ Dispatcher::Dispatcher(Routes routes, Planning planning, std::vector<int> node_o
       entries_(stream) {
   planning_.nodes = std::ranges::max(node_of_) + 1;
   planning_.even_nodes = algo::has_even_nodes(node_of_);
+}
+
+void Dispatcher::set_order(const SumOrder& order) {
+  planning_.set_order(order);
+  topology_ = {node_of_, order.site_of};
 }
 
 void Dispatcher::trim(size_t keep) {
@@ -59,12 +64,14 @@ algo::Operands Dispatcher::operands_of(Net& net, const Call& call) {
           .layout = call.layout,
           .received = call.received,
           .uneven = call.uneven,
-          .largest = call.largest};
+          .largest = call.largest,
+          .topology = &topology_,
+          .node = node_};
 }
 
 void Dispatcher::plan_early_sends(const Call& call, const algo::Algorithm& algorithm, Deadline deadline,
                                   EarlySends& sends) {
-  Net net(world_, deadline);
+  Net net = net_over(world_, deadline);
   if (algorithm.early_sends && net.size() > 1) algorithm.early_sends(operands_of(net, call), sends);
 }
 
@@ -72,7 +79,7 @@ void Dispatcher::run(const Call& call, const Plan& plan, Deadline deadline, Earl
   if (call.kind != Kind::alltoall) return run_row(call, *plan.algorithm, deadline, sent);
   // An alltoall needs the largest chunk of all ranks, which uneven counts reveal only once they are exchanged.
   Call complete = call;
-  Net net(world_, deadline);
+  Net net = net_over(world_, deadline);
   complete.largest = call.uneven ? check_pairs(net, call) : largest_of(call.layout);
   if (!call.uneven) return run_row(complete, *plan.algorithm, deadline, sent);
   choose_and_run(complete, selection_input_of(complete, planning_), deadline);
@@ -85,19 +92,20 @@ void Dispatcher::choose_and_run(const Call& call, const algo::SelectionInput& in
 }
 
 void Dispatcher::run_row(const Call& call, const algo::Algorithm& algorithm, Deadline deadline, EarlySends* sent) {
-  Net net(world_, deadline, sent);
+  Net net = net_over(world_, deadline, sent);
   algo::Operands operands = operands_of(net, call);
   const auto enter = [&](algo::Levels* levels) {
     operands.levels = levels;
     if (!call.compression.codec) return algorithm.run(operands);
     with_codec(call, algorithm.algo, [&](const auto& how) { algo::run_encoded(algorithm, operands, how); });
   };
-  algorithm.two_levels ? on_levels(algorithm.between_sites, deadline, enter) : enter(nullptr);
+  algorithm.two_levels&& algorithm.algo != Algo::multilevel ? on_levels(algorithm.between_sites, deadline, enter)
+                                                            : enter(nullptr);
 }
 
 // Sums run in rank order and are rounded once.
 void Dispatcher::run_eager(const Call& call, algo::Inputs& inputs, bool are_whole) {
-  const size_t self = size_t(world_.rank()), root = size_t(call.root);
+  const size_t self = size_t(rank_), root = size_t(call.root);
   const auto own_chunk = [&] { return are_whole ? call.layout[self].begin : 0; };
   const auto copy = [&](Buffer to, size_t from_rank, size_t first) {
     copy_into(to, {inputs[from_rank] + first * size_of(to.dtype), to.count, to.dtype});
@@ -128,21 +136,23 @@ void Dispatcher::on_levels(bool of_sites, Deadline deadline, Run&& run) {
   Net world(world_, deadline);
   Transport* const shared = of_sites ? nullptr : node_;
   if (shared && shared->devices()) shared->devices()->begin(deadline);
-  const std::vector<int>& group_of = of_sites ? planning_.site_of : node_of_;
+  const std::vector<int>& group_of = of_sites ? planning_.order.site_of : node_of_;
   const int own = group_of[size_t(world_.rank())];
-  auto& [neighbours, rail, rails] = of_sites ? by_site_ : by_node_;
+  auto& [groups, rail, rails] = of_sites ? by_site_ : by_node_;
+  if (groups.empty()) groups = ranks_by_group(group_of);
+  const std::vector<int>& neighbours = groups[size_t(own)];
   if (rails == 0) {
-    neighbours = ranks_of(group_of, own);
     rails = algo::rails_of(group_of);
     const int place = int(std::ranges::find(neighbours, world_.rank()) - neighbours.begin());
     if (place < rails) rail = algo::rail_members(group_of, place);
-    if (of_sites) sites_ = sites_of(planning_, node_of_);
+    if (of_sites) sites_ = sorted_by_node(groups, node_of_);
   }
   Net inside = shared ? Net(*shared, deadline) : world.among(neighbours);
   std::optional<Net> across;
   if (!rail.empty()) across.emplace(world.among(rail));
-  const int groups = of_sites ? planning_.sites : planning_.nodes;
-  algo::Levels levels{inside, across ? &*across : nullptr, rails, world_.size(), groups, &sites_, size_t(own)};
+  algo::Levels levels{inside,     across ? &*across : nullptr, rails, world_.size(), int(groups.size()), &sites_,
+                      size_t(own)};
+  if (!(of_sites ? planning_.even_sites : planning_.even_nodes)) levels.uneven = &groups;
   run(&levels);
 }
 
@@ -161,7 +171,7 @@ algo::Compression Dispatcher::compression_of(const Call& call, Algo chosen) {
 }
 
 ConstBytes Dispatcher::encode(const Call& call) {
-  return one_shot_.encode(call.in, world_.rank(), compression_of(call, Algo::direct));
+  return one_shot_.encode(call.in, rank_, compression_of(call, Algo::direct));
 }
 
 void Dispatcher::decode(const Call& call, const algo::Inputs& payloads) {

@@ -11,7 +11,8 @@ namespace pycoll {
 // The transports that carry a communicator's arrays.
 struct Routes {
   Transport& world;
-  Transport* node;  // It joins the ranks of this node, in rank order. Null if they use `world` as well.
+  Transport* node;                  // It joins the ranks of this node, in rank order. Null if they use `world` as well.
+  Transport* handshakes = nullptr;  // Calls on a device are compared where those on the host are.
   Transport& node_or_world() const { return node ? *node : world; }
 };
 
@@ -23,7 +24,14 @@ inline algo::Reduction reduction_of(const Call& call, int size) {
 class Dispatcher {
  public:
   // `node_of` has each rank's node, counted from 0. `stream` is that of the arrays' device, or null for host memory.
-  Dispatcher(Routes routes, Planning planning, std::vector<int> node_of, DeviceStream* stream);
+  // With `leaders`, calls run on those ranks alone, whose inputs stand for all ranks in an average.
+  Dispatcher(Routes routes, Planning planning, std::vector<int> node_of, DeviceStream* stream,
+             std::vector<int> leaders = {});
+
+  int rank() const { return rank_; }
+  Net net_over(Transport& transport, Deadline deadline, EarlySends* sent = nullptr) const {
+    return leaders_.empty() ? Net(transport, deadline, sent) : Net(transport, deadline).among(leaders_, sent);
+  }
 
   // Lists the messages that the algorithm may send before the calls are compared.
   void plan_early_sends(const Call& call, const algo::Algorithm& algorithm, Deadline deadline, EarlySends& sends);
@@ -40,7 +48,8 @@ class Dispatcher {
   algo::Operands operands_of(Net& net, const Call& call);
 
   const Planning& planning() const { return planning_; }
-  void set_order(std::vector<int> site_of, bool is_invariant) { planning_.set_order(std::move(site_of), is_invariant); }
+  const pattern::Topology& topology() const { return topology_; }
+  void set_order(const SumOrder& order);
   Scratch& scratch() { return scratch_; }
   void trim(size_t keep);
 
@@ -52,11 +61,14 @@ class Dispatcher {
 
   Transport& world_;
   Transport* const node_;
-  const std::vector<int> node_of_;
+  const std::vector<int> node_of_, leaders_;
+  const int rank_;
   Planning planning_;
-  // The first operation on two levels finds the ranks of this node or site, and of this rank's rail if it is on one.
+  pattern::Topology topology_{node_of_, planning_.order.site_of};
+  // The first operation on two levels finds the ranks of each node or site, and of this rank's rail if it is on one.
   struct Grouping {
-    std::vector<int> neighbours, rail;
+    algo::Sites groups;
+    std::vector<int> rail;
     int rails = 0;
   } by_node_, by_site_;
   algo::Sites sites_;

@@ -25,12 +25,13 @@ std::shared_ptr<trace::Trace> trace_of(const Peers& peers, const Options& option
 Communicator::Communicator(std::shared_ptr<Transport> node, std::shared_ptr<Transport> world, Options options)
     : node_(std::move(node)),
       world_(world ? std::move(world) : node_),
+      hybrid_(make_hybrid(options)),
       peers_(node_ ? node_->peers() : world_->peers()),
       timeout_(options.timeout),
       trace_(trace_of(world_->peers(), options)),
-      on_host_({*world_, node_.get()}, planning_of(*world_, node_.get(), options), node_of(options, world_->size())),
-      devices_(world_, node_, on_host_.planning(), node_of(options, world_->size())),
-      p2p_(*world_, timeout_, *trace_, options.buffers),
+      on_host_({messages(), node_.get()}, planning_of(*world_, node_.get(), options), node_of(options, world_->size())),
+      devices_(world_, node_, messages(), on_host_.planning(), node_of(options, world_->size())),
+      p2p_(messages(), timeout_, *trace_, options.buffers),
       engine_(std::make_shared<Engine>([this](Call& call, std::shared_ptr<Work> work) { run_queued(call, work); },
                                        [this] { return poll_messages(); }, [this] { return peers_.all_at_next(); },
                                        Engine::Context{rank(), world_rank(rank()), world_->wakeup(),
@@ -43,9 +44,15 @@ Communicator::Communicator(std::shared_ptr<Transport> node, std::shared_ptr<Tran
   };
   world_->set_progress_hook(move_messages);
   if (!node_ || node_ == world_) return;
-  node_->set_progress_hook([move_messages, wakeup = node_->wakeup()] {
-    if (move_messages() && wakeup) wakeup->shorten_sleep();
+  node_->set_progress_hook([this, move_messages, wakeup = node_->wakeup()] {
+    const bool uses_network = hybrid_ && hybrid_->progress_network();
+    if ((move_messages() || uses_network) && wakeup) wakeup->shorten_sleep();
   });
+}
+
+std::unique_ptr<HybridTransport> Communicator::make_hybrid(const Options& options) {
+  if (node_size() == 1 || node_size() == size() || !world_->watch_node(*node_)) return nullptr;
+  return std::make_unique<HybridTransport>(*world_, *node_, options.node_of, [this] { return p2p_.has_operations(); });
 }
 
 void Communicator::set_timeout(double seconds) {
@@ -53,9 +60,9 @@ void Communicator::set_timeout(double seconds) {
   timeout_ = seconds;
 }
 
-void Communicator::set_order(const std::vector<int>& site_of, bool is_invariant) {
-  on_host_.set_order(site_of, is_invariant);
-  devices_.set_order(site_of, is_invariant);
+void Communicator::set_order(const SumOrder& order) {
+  on_host_.set_order(order);
+  devices_.set_order(order);
 }
 
 std::string Communicator::warm_up() {
@@ -95,7 +102,7 @@ void Communicator::finish() {
   p2p_.begin_closing();
   if (!engine_->stop(timeout_)) return;
   devices_.close(Deadline::after(timeout_));
-  world_->abandon();  // first, since whoever learns that a send has ended may change its array
+  messages().abandon();  // first, since whoever learns that a send has ended may change its array
   p2p_.fail(std::make_exception_ptr(Error("the communicator was closed before this operation was done")));
   trace_->closed = true;
 }

@@ -48,6 +48,7 @@ const algo::Algorithm* choose_after_widening(const Plan& plan, algo::SelectionIn
 }
 
 Path path_of(const Plan& plan, const algo::SelectionInput& input) {
+  if (plan.algo() == Algo::multilevel && algo::goes_through_leaders(input)) return Path::leaders;
   if (plan.algo() == Algo::direct && fits_eager_path(input, plan.bytes)) {
     const bool fits_line = input.medium == algo::Medium::shared && plan.bytes <= sizeof Arrival::payload;
     return fits_line ? Path::eager_inline : Path::eager;
@@ -58,16 +59,19 @@ Path path_of(const Plan& plan, const algo::SelectionInput& input) {
 
 }  // namespace
 
-void Planning::set_order(std::vector<int> sites_by_rank, bool is_invariant) {
-  PYCOLL_CHECK(sites_by_rank.size() == size_t(size), "init: got ", sites_by_rank.size(), " sites for ", size, " ranks");
-  site_of = std::move(sites_by_rank);
-  sites = std::ranges::max(site_of) + 1;
-  even_sites = algo::has_even_nodes(site_of);
-  invariant = is_invariant;
+void Planning::set_order(const SumOrder& wanted) {
+  PYCOLL_CHECK(wanted.site_of.size() == size_t(size), "init: got ", wanted.site_of.size(), " sites for ", size,
+               " ranks");
+  order = wanted;
+  sites = std::ranges::max(order.site_of) + 1;
+  even_sites = algo::has_even_nodes(order.site_of);
+  std::vector<int> ranks(static_cast<size_t>(sites));
+  for (const int site : order.site_of) ++ranks[size_t(site)];
+  largest_site = std::ranges::max(ranks);
 }
 
 bool is_invariant_sum(const Call& call, DType dtype, const Planning& planning) {
-  return planning.invariant && reduces(call.kind) && is_floating(dtype) && call.op != ReduceOp::min &&
+  return planning.order.is_invariant && reduces(call.kind) && is_floating(dtype) && call.op != ReduceOp::min &&
          call.op != ReduceOp::max;
 }
 
@@ -101,7 +105,11 @@ algo::SelectionInput selection_input_of(const Call& call, const Planning& planni
           .has_mpi = planning.has_mpi,
           .is_invariant = is_invariant_sum(call, dtype, planning),
           .sites = planning.sites,
-          .even_sites = planning.even_sites};
+          .even_sites = planning.even_sites,
+          .largest_site = planning.largest_site,
+          .site_speedup = planning.order.site_speedup,
+          .rounds_once = planning.order.rounds_once,
+          .averages = call.op == ReduceOp::avg};
 }
 
 Signature signature_of(const Call& call) {
@@ -161,7 +169,8 @@ Plan plan_of(const Call& call, const Planning& planning) {
   plan.algorithm = call.kind == Kind::none ? &kNoAlgorithm : &algo::choose(input, planning.table);
   plan.by_tree = input.is_invariant && input.ranks > 2;
   const bool rounds_often = reduces(call.kind) && !plan.by_tree && !plan.algorithm->rounds_once(input);
-  plan.widen = is_half(call.in.dtype) && (plan.encoded || plan.premul() || rounds_often);
+  const bool stays_narrow = plan.algo() == Algo::multilevel && algo::sums_in_16_bits(input);
+  plan.widen = is_half(call.in.dtype) && !stays_narrow && (plan.encoded || plan.premul() || rounds_often);
   plan.bytes = contribution(call) * (plan.widen ? 2 : 1);
   if (plan.widen) plan.algorithm = choose_after_widening(plan, input, planning.table);
   plan.path = path_of(plan, input);

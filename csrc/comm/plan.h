@@ -5,6 +5,14 @@
 
 namespace pycoll {
 
+// What decides the order of sums, besides the nodes. The sites are known only once the ranks can communicate.
+struct SumOrder {
+  std::vector<int> site_of = {};   // by rank, from 0 without gaps; empty: all are in one
+  bool is_invariant = false;       // PYCOLL_INVARIANT
+  bool rounds_once = false;        // PYCOLL_ROUND_ONCE
+  double site_speedup = HUGE_VAL;  // SelectionInput::site_speedup
+};
+
 // What a plan depends on besides the call.
 struct Planning {
   int size = 1, nodes = 1;
@@ -14,12 +22,11 @@ struct Planning {
   double round_trip = 0;   // Transport::round_trip()
   bool has_mpi = false;    // Transport::offload
   bool even_nodes = true;  // algo::has_even_nodes()
-  bool invariant = false;  // PYCOLL_INVARIANT
-  int sites = 1;
+  SumOrder order = {};
+  int sites = 1, largest_site = 1;  // The second counts ranks.
   bool even_sites = true;
-  std::vector<int> site_of = {};  // by rank, from 0 without gaps; empty: all are in one
 
-  void set_order(std::vector<int> sites_by_rank, bool is_invariant);
+  void set_order(const SumOrder& wanted);
 };
 
 // Every collective starts by comparing the ranks' calls. The path says how the data moves.
@@ -28,6 +35,7 @@ enum class Path : uint8_t {
   eager,         // Each rank publishes its whole input with its call, and then has only local work left.
   eager_inline,  // The same in shared memory, for an input that fits into the cache line of the call's signature.
   in_handshake,  // Above 8 ranks, the handshake is itself the barrier, or sums a short array on its way.
+  leaders,       // The leaders of hosts or sites run a short call for their ranks, while they compare the calls.
   gpu_codec,     // A codec's kernels exchange the payloads between the GPUs of one node.
 };
 

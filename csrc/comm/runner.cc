@@ -35,7 +35,7 @@ CollectiveRunner::CollectiveRunner(Routes routes, Planning planning, std::vector
     : peers_(routes.node_or_world().of_host().peers()),
       dispatcher_(routes, std::move(planning), std::move(node_of), stream),
       zero_copy_(routes.node_or_world()),
-      network_(routes.world.of_host(), dispatcher_),
+      network_(routes.handshakes ? *routes.handshakes : routes.world.of_host(), dispatcher_),
       packed_(stream),
       wide_in_(stream),
       wide_out_(stream) {
@@ -45,8 +45,9 @@ CollectiveRunner::CollectiveRunner(Routes routes, Planning planning, std::vector
   plans_[size_t(Kind::none)] = plan_of(Call{}, dispatcher_.planning());
 }
 
-void CollectiveRunner::set_order(std::vector<int> site_of, bool is_invariant) {
-  dispatcher_.set_order(std::move(site_of), is_invariant);
+void CollectiveRunner::set_order(const SumOrder& order) {
+  dispatcher_.set_order(order);
+  network_.find_leaders();
   plans_.fill(plans_[size_t(Kind::none)]);
 }
 
@@ -114,6 +115,7 @@ void CollectiveRunner::begin_timed_event(const Call& call, const Plan& plan, Tic
 void CollectiveRunner::trim(size_t keep) {
   for (Scratch* scratch : {&packed_, &wide_in_, &wide_out_}) scratch->trim(keep);
   dispatcher_.trim(keep);
+  network_.trim(keep);
 }
 
 void CollectiveRunner::detach_arrays(const Call& call) {

@@ -19,7 +19,7 @@ class CollectiveRunner {
   bool repeats(const Call& call) const { return plans_[size_t(call.kind)].fits(call); }
   const Planning& planning() const { return dispatcher_.planning(); }
   // Only before the first collective on two levels.
-  void set_order(std::vector<int> site_of, bool is_invariant);
+  void set_order(const SumOrder& order);
   ZeroCopy& zero_copy() { return zero_copy_; }
   // Releases each scratch buffer that is larger than `keep` bytes.
   virtual void trim(size_t keep);

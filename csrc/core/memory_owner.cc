@@ -43,16 +43,20 @@ thread_local const CallerArrays* innermost = nullptr;
 std::shared_ptr<std::byte> allocate_scratch(size_t bytes) {
   auto* const data = static_cast<std::byte*>(std::aligned_alloc(4096, bytes));
   if (!data) throw std::bad_alloc();
-  if (bytes < kLeastOwnedBytes) return {data, [](std::byte* last) { std::free(last); }};
-  const std::shared_ptr<std::byte> memory(data, [](std::byte* last) {
+  const std::shared_ptr<std::byte> memory(data, [](std::byte* last) { std::free(last); });
+  return bytes < kLeastOwnedBytes ? memory : register_scratch({data, bytes}, memory);
+}
+
+std::shared_ptr<std::byte> register_scratch(Bytes memory, std::shared_ptr<void> owner) {
+  const std::shared_ptr<std::byte> registered(memory.data(), [owner](std::byte* last) mutable {
     std::unique_lock lock(allocations().mutex);
     allocations().by_address.erase(last);
     lock.unlock();
-    std::free(last);
+    owner.reset();
   });
   const std::lock_guard lock(allocations().mutex);
-  allocations().by_address[data] = {bytes, memory};
-  return memory;
+  allocations().by_address[memory.data()] = {memory.size(), registered};
+  return registered;
 }
 
 std::shared_ptr<void> scratch_owner(ConstBytes range) {

@@ -11,6 +11,8 @@ inline constexpr size_t kLeastOwnedBytes = 8 << 10;
 
 // Memory for Scratch, aligned to a page. `bytes` is a multiple of 4096.
 std::shared_ptr<std::byte> allocate_scratch(size_t bytes);
+// Lets transports use `memory` as they use scratch memory, while the result lives. That keeps `owner` alive.
+std::shared_ptr<std::byte> register_scratch(Bytes memory, std::shared_ptr<void> owner);
 // Null unless the range lies in such memory.
 std::shared_ptr<void> scratch_owner(ConstBytes range);
 

@@ -21,6 +21,15 @@ struct Partition {
   }
 };
 
+constexpr bool contains(Range range, size_t index) {
+  return index - range.begin < range.count;
+}
+
+constexpr Range part_of(Range range, size_t index, size_t parts) {
+  const Range part = Partition{range.count, parts}[index];
+  return {range.begin + part.begin, part.count};
+}
+
 // Segment `index` of at most `segment` elements of a range; empty past its end.
 constexpr Range segment_of(Range range, size_t index, size_t segment) {
   const size_t begin = std::min(index * segment, range.count);
@@ -54,6 +63,16 @@ inline size_t largest_of(const Layout& layout) {
 
 inline size_t total_of(const Layout& layout) {
   return layout.empty() ? 0 : layout.back().end();
+}
+
+// The range that one or more consecutive chunks cover.
+inline Range joined(const Layout& layout, Range chunks) {
+  return {layout[chunks.begin].begin, layout[chunks.end() - 1].end() - layout[chunks.begin].begin};
+}
+
+// The index of the range that contains `index`.
+inline size_t range_at(const Layout& layout, size_t index) {
+  return size_t(std::ranges::upper_bound(layout, index, {}, &Range::end) - layout.begin());
 }
 
 }  // namespace pycoll

@@ -58,7 +58,8 @@ enum class Algo : uint8_t {
   hierarchical,
   dissemination,
   nccl,  // a library's, on CUDA devices
-  mpi    // the MPI library's own
+  mpi,   // the MPI library's own
+  multilevel
 };
 
 // Defined by the registry.

@@ -36,6 +36,39 @@ struct Hierarchy {
   }
 };
 
+// Rails for one chunk a rank, on nodes of any sizes. Rail i has the chunk of each node's i-th rank, if there is one, so
+// the ranks of a smaller node serve several rails.
+struct UnevenRails {
+  const std::vector<std::vector<int>>& nodes;
+  const Layout& layout;
+  size_t place, size;  // of this rank on its node, and of that node
+
+  Range chunk(const std::vector<int>& node, size_t rail) const {
+    return rail < node.size() ? layout[size_t(node[rail])] : Range{0, 0};
+  }
+  // Calls body(members, their chunks, whether this rank's chunk is among them) for the rails that this rank serves.
+  void for_own_rails(auto&& body) const {
+    size_t rails = 0;
+    for (const auto& node : nodes) rails = std::max(rails, node.size());
+    for (size_t rail = rails; rail-- > 0;) {
+      if (rail % size != place) continue;
+      std::vector<int> members;
+      Layout chunks;
+      for (const auto& node : nodes) members.push_back(node[rail % node.size()]), chunks.push_back(chunk(node, rail));
+      body(members, chunks, rail == place);
+    }
+  }
+  // Calls body(chunks) until all chunks have come up. Rank i of this node serves the rail of chunks[i].
+  void for_all_chunks(auto&& body) const {
+    for (const auto& node : nodes)
+      for (size_t first = 0; first < node.size(); first += size) {
+        Layout chunks;
+        for (size_t i = 0; i < size; ++i) chunks.push_back(chunk(node, first + i));
+        body(chunks);
+      }
+  }
+};
+
 // Chunks for the first `rails` ranks of a node of `size`; the others own nothing.
 inline Layout rail_layout(size_t count, int size, int rails) {
   Layout layout(size_t(size), Range{count, 0});

@@ -28,6 +28,21 @@ struct UntouchedCall {
   }
 };
 
+// A host's shared memory, in which only the copies take time.
+class UntouchedHost final : public Recorder, public SharedMemory {
+ public:
+  using Recorder::Recorder;
+  SharedMemory* shared() override { return this; }
+  void barrier(Deadline) override {}
+  size_t allocate(size_t) override { return 0; }
+  std::byte* bounce(int, size_t) override { return host_buffer().data(); }
+  size_t bounce_bytes() const override { return kHostBufferBytes; }
+  Bytes host_buffer() override { return memory_.get(kHostBufferBytes); }
+
+ private:
+  Scratch memory_;
+};
+
 void check(const Job& job, const Collective& collective, int rank) {
   constexpr int64_t kMostRanks = 1 << 24;  // that a ticket of Net has room for
   PYCOLL_CHECK(job.nodes > 0 && job.per_node > 0 && int64_t(job.nodes) * job.per_node <= kMostRanks, "record: got ",
@@ -56,18 +71,28 @@ Schedule record(const Job& job, const Collective& collective, int rank) {
   std::vector<int> node_of;
   for (int each = 0; each < job.ranks(); ++each) node_of.push_back(each / job.per_node);
   if (job.per_host > 0) {
-    planning.set_order(node_of, false);
+    planning.set_order({node_of});
     const int hosts = (job.per_node + job.per_host - 1) / job.per_host;
     for (int each = 0; int& node : node_of) node = node * hosts + each++ % job.per_node / job.per_host;
   }
-  CollectiveRunner runner({transport, nullptr}, planning, std::move(node_of));
+  planning.nodes = node_of.back() + 1;
+  planning.even_nodes = algo::has_even_nodes(node_of);
 
   UntouchedCall untouched(collective, size_t(job.ranks()));
-  PYCOLL_CHECK(algo::accepts(selection_input_of(untouched.call, runner.planning())),
-               "record: ", name_of(collective.algo), " is no algorithm for ", name_of(collective.kind), " by messages");
+  PYCOLL_CHECK(algo::accepts(selection_input_of(untouched.call, planning)), "record: ", name_of(collective.algo),
+               " is no algorithm for ", name_of(collective.kind), " by messages");
+  const Plan plan = plan_of(untouched.call, planning);
+  const pattern::Topology topology(node_of, planning.order.site_of);
+  const Range neighbours = topology.hosts[topology.host_of(rank)];
+  UntouchedHost host(events, rank - int(neighbours.begin), int(neighbours.count));
+  int rails = plan.path == Path::leaders;
+  if (plan.algo() == Algo::multilevel && !rails)
+    rails = int(algo::multilevel_rails(topology, untouched.call.out.bytes())) * planning.nodes / job.nodes;
+
+  CollectiveRunner runner({transport, rails ? &host : nullptr}, planning, std::move(node_of));
   const DryRun dry([&](Task task, size_t count) { transport.note(task, count); });
   runner.run(untouched.call, false, Deadline::after(60));
-  return {job, rank, plan_of(untouched.call, runner.planning()).algo(), std::move(events)};
+  return {job, rank, plan.algo(), std::move(events), rails};
 }
 
 }  // namespace pycoll::predict

@@ -31,6 +31,7 @@ struct Schedule {
   int rank;
   Algo algo;                  // that was chosen
   std::vector<Event> events;  // from the comparison of the calls on
+  int rails = 0;              // If not 0, only so many ranks of a node send to other nodes, each as rank 0 does.
 };
 
 // Raises what the collective would, such as InvalidArgument for a codec that cannot add up so many ranks.

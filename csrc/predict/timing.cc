@@ -11,7 +11,8 @@ namespace {
 // One rank's time, and that of its link, which carries its messages one after the other.
 class Timeline {
  public:
-  Timeline(const Job& job, const Speeds& speeds) : job_(job), speeds_(speeds) {}
+  Timeline(const Schedule& schedule, const Speeds& speeds)
+      : job_(schedule.job), rails_(schedule.rails), speeds_(speeds) {}
 
   void advance(const Event& event) {
     switch (event.kind) {
@@ -50,6 +51,7 @@ class Timeline {
   }
   // If every rank sends so far, this share of a node's ranks sends to another node, and has its link for themselves.
   double crossing(int peer) const {
+    if (rails_) return peer < job_.per_node ? 0 : double(rails_) / job_.per_node;
     if (peer < job_.per_node && last_source_ < job_.per_node) return 0;
     return double(std::min({peer, job_.ranks() - peer, job_.per_node})) / job_.per_node;
   }
@@ -98,6 +100,7 @@ class Timeline {
   }
 
   const Job& job_;
+  const int rails_;
   const Speeds& speeds_;
   double now_ = 0, free_ = 0, last_arrival_ = 0;  // free_: when the link has sent all that was posted
   double kernels_ = 0, bytes_ = 0;
@@ -111,7 +114,7 @@ class Timeline {
 
 Timing timing_of(const Schedule& schedule, const Speeds& speeds) {
   PYCOLL_CHECK(schedule.rank == 0, "timing: got the schedule of rank ", schedule.rank, ", wanted that of rank 0");
-  Timeline timeline(schedule.job, speeds);
+  Timeline timeline(schedule, speeds);
   for (const Event& event : schedule.events) timeline.advance(event);
   return timeline.timing();
 }

@@ -19,9 +19,10 @@ class Net {
       : transport_(transport), deadline_(deadline), early_sends_(early_sends), rank_(transport.rank()) {}
 
   // A subgroup: member i of it is rank members[i] here. This rank must be among them.
-  Net among(const std::vector<int>& members) const {
-    Net net(transport_, deadline_);
+  Net among(const std::vector<int>& members, EarlySends* early_sends = nullptr) const {
+    Net net(transport_, deadline_, early_sends);
     net.rank_ = -1;
+    net.members_.reserve(members.size());
     for (size_t i = 0; i < members.size(); ++i) {
       net.members_.push_back(global(members[i]));
       if (members[i] == rank_) net.rank_ = int(i);

@@ -140,6 +140,8 @@ class Peers {
   virtual void check_deaths(const std::function<bool()>& ready) { check({}, ready); }
   // What to raise at the deadline of a wait for `awaited`, once all have been told.
   [[noreturn]] virtual void expire(const std::vector<int>& awaited);
+  // These ranks are a node of `group`, in which they have the numbers `ranks`. Their waits then fail as the group's do.
+  virtual void set_group(Peers* /*group*/, const std::vector<int>& /*ranks*/) {}
   // Without it only the deadline tells of a rank of this node that is stopped (SIGSTOP), and ranks of other nodes get
   // the patience of their link.
   virtual void set_patience(const Patience&) {}

@@ -61,6 +61,9 @@ class SharedMemory {
   // then read in one piece.
   bool has_common() const { return has_common_; }
   virtual std::byte* common(size_t place) { return (void)place, nullptr; }
+  // In a group of several nodes, all ranks and the network may write here. Only the pages in use cost memory.
+  static constexpr size_t kHostBufferBytes = 32 << 20;
+  virtual Bytes host_buffer() { return {}; }
   // How many of `ranks` ranks best share the work of summing so many bytes of each.
   virtual int reducers(size_t bytes, int ranks) const { return (void)bytes, ranks; }
   // How much of an array is best shown at once.

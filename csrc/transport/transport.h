@@ -76,6 +76,10 @@ class Transport {
   virtual void wait(Ticket ticket, Deadline deadline) = 0;
   // Moves what can be moved without waiting; true once, when the ticket is complete.
   virtual bool test(Ticket ticket) = 0;
+  // The same for a rank that waits for another transport.
+  virtual void progress() {}
+  // From now on, messages over `node` also end the sleeps in this transport's waits. False if they cannot.
+  virtual bool watch_node(Transport& /*node*/) { return false; }
   // Waits until ready(), which may post and test; `peer` is who it waits for. Raises as wait() does.
   virtual void wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) = 0;
   // Called again and again by every wait: moves on what is under way beside what is waited for. It must not wait.

@@ -22,6 +22,11 @@ class Wakeup {
   virtual void notify() = 0;
   // For the progress hook: the transport's next sleep is to be short, since another transport has work under way.
   virtual void shorten_sleep() {}
+
+  // For a thread that sleeps in another transport. While a PipeSleep is on, notifications write to this pipe.
+  virtual int open_pipe() { return -1; }
+  enum class PipeSleep { operation, engine };
+  virtual void set_sleep(PipeSleep, bool /*is_on*/) {}
 };
 
 }  // namespace pycoll

@@ -174,7 +174,7 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
     rank, members = rendezvous.rank, [peer.member for peer in roster.peers]
     transport, neighbours = roster.transport(settings.transport), roster.neighbours(rank)
     link = {"mpi": roster.link, "tcp": roster.tcp_link}.get(transport)
-    nbytes = _core.ShmTransport.segment_bytes(len(neighbours))
+    nbytes = _core.ShmTransport.segment_bytes(len(neighbours), len(neighbours) < len(members))
     shared = SharedSegment("init", rendezvous.allgather, rank, neighbours[0], nbytes, shares_memory)
     address = None
     with shared.collecting_errors():
@@ -253,7 +253,7 @@ def _gather_facts(
         "network": network_namespace(),
         "weight": settings.weight,
         "settings": [settings.transport, settings.algo],
-        "invariant": settings.invariant,
+        "sums": {"PYCOLL_INVARIANT": settings.invariant, "PYCOLL_ROUND_ONCE": settings.round_once},
         "site": own_site(settings.site, settings.sites, rendezvous.world_rank(rendezvous.rank)),
         "found_site": dict(found_site),
         "refusal": settings.refusal,
@@ -320,10 +320,9 @@ def _want_same_settings(facts: list[dict[str, Any]]) -> None:
         where = f" (on rank {refused[0]})" if len(refused) < len(facts) else ""
         raise InvalidArgument(facts[refused[0]]["refusal"] + where)
     for rank, fact in enumerate(facts):
-        if fact["invariant"] != facts[0]["invariant"]:
-            raise MismatchError(
-                f"init: PYCOLL_INVARIANT differs between rank {rank} and rank 0, wanted the same on all"
-            )
+        for name, value in fact["sums"].items():
+            if value != facts[0]["sums"][name]:
+                raise MismatchError(f"init: {name} differs between rank {rank} and rank 0, wanted the same on all")
         if fact["settings"] != facts[0]["settings"]:
             raise deprecated.MismatchError(
                 f"init: rank {rank} has transport and algo {fact['settings']}, rank 0 {facts[0]['settings']}; "

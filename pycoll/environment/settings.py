@@ -40,6 +40,7 @@ NAMES = (
     "PYCOLL_INTERFACE",
     "PYCOLL_INTERFACES",
     "PYCOLL_INVARIANT",
+    "PYCOLL_ROUND_ONCE",
     "PYCOLL_JOB_ID",
     "PYCOLL_JOIN",
     "PYCOLL_KEY_PASSPHRASE",  # read by security/certificates.py
@@ -142,6 +143,7 @@ class Settings:
     lossless: str | None = None
     spreads: bool = False
     invariant: bool = False
+    round_once: bool = False
     site: str = ""
     sites: Listed = ()
     message_buffer: int = 32 << 20
@@ -206,6 +208,7 @@ class Settings:
             ports=_ports(interface or ",".join(interfaces)),
             job_id=variables.text("PYCOLL_JOB_ID"),
             invariant=bool(variables.flag("PYCOLL_INVARIANT")),
+            round_once=bool(variables.flag("PYCOLL_ROUND_ONCE")),
             site=variables.text("PYCOLL_SITE"),
             sites=listed_sites(variables.text("PYCOLL_SITES")),
             message_buffer=variables.size("PYCOLL_MESSAGE_BUFFER", Settings.message_buffer),

@@ -21,7 +21,7 @@ struct Mailbox {
   int node = 0;
 };
 
-class CountingTransport final : public queues::QueueTransport {
+class CountingTransport : public queues::QueueTransport {
  public:
   CountingTransport(std::shared_ptr<queues::Post> post, int rank, std::vector<Mailbox>& boxes, double round_trip)
       : QueueTransport(std::move(post), rank, threads::members(0, int(boxes.size()))),

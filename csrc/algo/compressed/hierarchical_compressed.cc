@@ -39,18 +39,23 @@ Layout chunks_of_rail(const Levels& levels, const Layout& layout) {
 
 // The same compression for this rank's rail, on `count` elements.
 Compression on_rail(const Levels& levels, Compression how, Kind kind, size_t count) {
-  how.algo = for_payloads(how.codec, kind, count, levels.across->size(), how.asked);
+  how.algo = for_payloads(how.codec, kind, count, levels.across ? levels.across->size() : levels.nodes, how.asked);
   return how;
+}
+
+// The residual joins the node's sums, so that none stays in chunks that this rank does not encode.
+Buffer take_residual(ConstBuffer in, const Compression& how) {
+  const Buffer sums = borrow(how.sums, in.count, DType::f32);
+  if (in.count) add_residual(sums, in, how.residual);
+  if (how.residual.count) fill_with_zeros(how.residual);
+  return sums;
 }
 
 }  // namespace
 
 void hierarchical_reduce_scatter(Levels& levels, ConstBuffer in, Buffer out, const Layout& layout,
                                  const Compression& how, Scratch& scratch) {
-  // The residual joins the node's sums, so that none stays in chunks that this rank does not encode.
-  const Buffer sums = borrow(how.sums, in.count, DType::f32);
-  if (in.count) add_residual(sums, in, how.residual);
-  if (how.residual.count) fill_with_zeros(how.residual);
+  const Buffer sums = take_residual(in, how);
   if (takes_few_rounds(levels, sums.bytes(), levels.ranks)) {
     ByRail sorted(levels, layout, DType::f32, scratch);
     sorted.reduce_scatter(sums, ReduceOp::sum);
@@ -80,6 +85,33 @@ void hierarchical_allgather(Levels& levels, ConstBuffer in, Buffer out, const La
     const auto [all, each] = chunks_of_node(levels, layout, node);
     if (all.count) allgather_inside(levels, out[all], each, scratch);
   }
+}
+
+void uneven_reduce_scatter(Net& net, Levels& levels, ConstBuffer in, Buffer out, const Layout& layout,
+                           const Compression& how, Scratch& scratch) {
+  const pattern::UnevenRails rails{*levels.uneven, layout, size_t(levels.node.rank()), size_t(levels.node.size())};
+  const Buffer sums = take_residual(in, how);
+  rails.for_all_chunks([&](const Layout& chunks) {
+    if (rails.size == 1) return;
+    ring_reduce_scatter(levels.node, sums, sums[chunks[rails.place]], chunks, {ReduceOp::sum}, scratch);
+  });
+  rails.for_own_rails([&](const std::vector<int>& members, const Layout& chunks, bool is_own) {
+    Net rail = net.among(members);
+    compressed_reduce_scatter(rail, sums, is_own ? out : out[{0, 0}], chunks,
+                              on_rail(levels, how, Kind::reduce_scatter, in.count), scratch);
+  });
+}
+
+void uneven_allgather(Net& net, Levels& levels, ConstBuffer in, Buffer out, const Layout& layout,
+                      const Compression& how, Scratch& scratch) {
+  const pattern::UnevenRails rails{*levels.uneven, layout, size_t(levels.node.rank()), size_t(levels.node.size())};
+  rails.for_own_rails([&](const std::vector<int>& members, const Layout& chunks, bool is_own) {
+    Net rail = net.among(members);
+    Compression across = on_rail(levels, how, Kind::allgather, in.count);
+    if (!is_own) across.residual = {};
+    compressed_allgather(rail, is_own ? in : in[{0, 0}], out, chunks, across, scratch);
+  });
+  rails.for_all_chunks([&](const Layout& chunks) { ring_allgather(levels.node, out, chunks); });
 }
 
 void hierarchical_compressed(Levels& levels, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {

@@ -30,8 +30,8 @@ DeviceCollectives::DeviceCollectives(Device device, Routes host, const Planning&
       node_(host.node && host.node != &host.world
                 ? std::make_unique<Staging>(*host.node, stream_, bounce_of(host.node, stream_, memories))
                 : nullptr),
-      runner_({*world_, host.node == &host.world ? world_.get() : node_.get()}, planning, std::move(node_of), stream_,
-              world_->devices()) {}
+      runner_({*world_, host.node == &host.world ? world_.get() : node_.get(), host.handshakes}, planning,
+              std::move(node_of), stream_, world_->devices()) {}
 
 DeviceCollectives::~DeviceCollectives() {
   abandon();

@@ -14,9 +14,13 @@ void raise_failure(std::initializer_list<Transport*> transports, NodeMemories* m
 
 }  // namespace
 
-Devices::Devices(std::shared_ptr<Transport> world, std::shared_ptr<Transport> node, const Planning& planning,
-                 std::vector<int> node_of)
-    : world_(std::move(world)), node_(std::move(node)), planning_(planning), node_of_(std::move(node_of)) {
+Devices::Devices(std::shared_ptr<Transport> world, std::shared_ptr<Transport> node, Transport& handshakes,
+                 const Planning& planning, std::vector<int> node_of)
+    : world_(std::move(world)),
+      node_(std::move(node)),
+      handshakes_(handshakes),
+      planning_(planning),
+      node_of_(std::move(node_of)) {
   if (world_->size() > int(DeviceMeeting::kMostRanks)) planning_.medium = algo::Medium::messages;
 }
 
@@ -35,7 +39,8 @@ DeviceCollectives& Devices::at(Device device) {
   std::unique_ptr<DeviceCollectives>& found = all_[device.cuda];
   if (!found) {
     const OnDevice on(device);
-    found = std::make_unique<DeviceCollectives>(device, Routes{*world_, node_.get()}, planning_, node_of_, memories_);
+    found = std::make_unique<DeviceCollectives>(device, Routes{*world_, node_.get(), &handshakes_}, planning_, node_of_,
+                                                memories_);
   }
   return *found;
 }

@@ -12,13 +12,13 @@ namespace pycoll {
 
 class Devices {
  public:
-  Devices(std::shared_ptr<Transport> world, std::shared_ptr<Transport> node, const Planning& planning,
-          std::vector<int> node_of);
+  Devices(std::shared_ptr<Transport> world, std::shared_ptr<Transport> node, Transport& handshakes,
+          const Planning& planning, std::vector<int> node_of);
   ~Devices();
 
   const Planning& planning() const { return planning_; }
   // Only before the first call on a device.
-  void set_order(std::vector<int> site_of, bool is_invariant) { planning_.set_order(std::move(site_of), is_invariant); }
+  void set_order(const SumOrder& order) { planning_.set_order(order); }
   // Made when it is first asked for.
   DeviceCollectives& at(Device device);
   void run(Call& call, Deadline deadline);
@@ -35,6 +35,7 @@ class Devices {
 
  private:
   const std::shared_ptr<Transport> world_, node_;
+  Transport& handshakes_;
   Planning planning_;
   const std::vector<int> node_of_;
   std::shared_ptr<NodeMemories> memories_ = std::make_shared<NodeMemories>();

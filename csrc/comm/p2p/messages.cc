@@ -73,8 +73,10 @@ void Communicator::start_message(const Call& call, std::shared_ptr<Work> work) {
 
 Engine::Progress Communicator::poll_messages() {
   try {
+    // Neighbours' messages alone would leave the sockets' events, and these would keep the engine's thread awake.
+    if (hybrid_ && world_->wakeup() && !failed_) world_->progress();
     if (!p2p_.poll()) return {};
-    return {.pending = true, .moving = world_->has_moved(), .buffering = !p2p_.has_operations()};
+    return {.pending = true, .moving = messages().has_moved(), .buffering = !p2p_.has_operations()};
   } catch (...) {
     const std::exception_ptr error = std::current_exception();
     try {

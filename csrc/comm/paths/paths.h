@@ -1,7 +1,6 @@
 // How a planned collective compares the ranks' calls and moves host memory, with one class per medium.
 #pragma once
-#include "algo/handshake.h"
-#include "comm/dispatch.h"
+#include "comm/paths/leaders.h"
 #include "comm/paths/zero_copy.h"
 
 namespace pycoll {
@@ -9,25 +8,35 @@ namespace pycoll {
 // network.cc: The ranks exchange messages, over TCP or MPI.
 class NetworkPath {
  public:
-  NetworkPath(Transport& world, Dispatcher& dispatcher) : world_(world), dispatcher_(dispatcher) {}
+  NetworkPath(Transport& world, Dispatcher& dispatcher) : world_(world), dispatcher_(dispatcher) { find_leaders(); }
 
+  // To be called when the dispatcher's topology has changed.
+  void find_leaders();
   void run(const Call& call, const Plan& plan, Deadline deadline);
-  // Raises MismatchError on all ranks unless they make the same call. `input` goes to the peers meanwhile.
-  void compare_calls(const Call& call, const Plan& plan, Deadline deadline, ConstBuffer input = {},
-                     const Layout* chunks = nullptr);
+  // Raises MismatchError on all ranks unless they make the same call.
+  void compare_calls(const Call& call, const Plan& plan, Deadline deadline);
   int rank() const { return world_.rank(); }
+  void trim(size_t keep) {
+    if (leaders_) leaders_->trim(keep);
+  }
 
  private:
-  void run_eager(const Call& call, const Plan& plan, Deadline deadline);
+  // Of an alltoall with counts. The balances of all ranks add up to 0 if each expects what it is sent.
+  struct Counts {
+    uint64_t largest, total, balance;
+  };
+  void check(bool match, const Call& call, const Plan& plan, Deadline deadline);
+  Counts compare_counts(const Call& call, const Plan& plan, Deadline deadline);
+  void run_alltoallv(const Call& call, const Plan& plan, Deadline deadline);
 
   Transport& world_;
   Dispatcher& dispatcher_;
-  algo::AllPairsHandshake all_pairs_;
-  algo::DoublingHandshake doubling_;
-  EarlySends early_sends_;
-  ConstBytes payload_;  // of a short call with a codec
-  Scratch received_;    // holds the peers' inputs
-  algo::Inputs inputs_;
+  FlatPath flat_{world_, dispatcher_};
+  std::optional<LeaderPath> leaders_;  // only if ranks share a link
+  // These outlast a Suspension.
+  bool is_compared_ = false;
+  std::vector<Counts> counts_;
+  std::vector<std::byte> padded_;
 };
 
 // shared_memory.cc: All ranks are on one node, and read each other's memory.

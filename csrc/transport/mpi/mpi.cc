@@ -185,13 +185,13 @@ void MpiTransport::start_receives() {
 
 // A peer may need the rest of another transfer before it serves the one that is awaited. The queues take turns, so that
 // a test costs the same however many there are. An error stays in its queue until one of its own transfers is tested.
-void MpiTransport::advance_backlog(const MpiQueue& awaited) {
+void MpiTransport::advance_backlog(const MpiQueue* awaited) {
   for (size_t left = backlog_.size(); left > 0; --left) {
     MpiQueue* const queue = backlog_.front();
-    if (queue != &awaited) advance(*queue, nullptr);
+    if (queue != awaited) advance(*queue, nullptr);
     backlog_.pop_front();
     if (queue->has_backlog()) backlog_.push_back(queue);
-    if (queue != &awaited) return;
+    if (queue != awaited) return;
   }
 }
 
@@ -204,13 +204,20 @@ bool MpiTransport::complete(Transfer& transfer) {
   if (transfer.complete) return true;
   MpiQueue& queue = *transfer.queue;
   if (deciding_ || !deferred_.empty()) start_receives();
-  advance_backlog(queue);
+  advance_backlog(&queue);
   advance(queue, &transfer);
   if (transfer.complete || queue.error() == MPI_SUCCESS) return transfer.complete;
   PYCOLL_CHECK_AS(TransportError, queue.missing() == 0, "mpi: rank ", peers_.world_rank(rank()), " got ",
                   queue.missing(), " bytes fewer than wanted from rank ", peers_.world_rank(transfer.peer),
                   ", or a damaged compressed block");
   fail(transfer.peer, queue.error(), queue.is_receiving() ? "receive" : "send");
+}
+
+// Any call of MPI moves the pieces that it has already.
+void MpiTransport::progress() {
+  start_receives();
+  advance_backlog(nullptr);
+  link_.has_message(peers_.address(rank()).rank, link_.tags().tag(peers_.address(rank()).inbox, Traffic::collective));
 }
 
 bool MpiTransport::test(Ticket ticket) {

@@ -41,6 +41,8 @@ class MpiTransport final : public Transport, public DeviceMemory {
   void wait(Ticket ticket, Deadline deadline) override;
   void wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) override;
   bool test(Ticket ticket) override;
+  void progress() override;
+  bool watch_node(Transport&) override { return true; }  // Its waits poll.
   bool has_moved() override { return std::exchange(pieces_seen_, pieces_) != pieces_; }
   void abandon() override;
   Peers& peers() override { return peers_; }
@@ -58,7 +60,7 @@ class MpiTransport final : public Transport, public DeviceMemory {
   void choose_access(Transfer& transfer, Traffic traffic, Direction direction) const;
   Ticket post(int peer, Bytes memory, Traffic traffic, Direction direction, bool is_header = false);
   void start_receives();
-  void advance_backlog(const MpiQueue& awaited);
+  void advance_backlog(const MpiQueue* awaited);
   void advance(MpiQueue& queue, const Transfer* wanted);
   bool complete(Transfer& transfer);
   void release(Ticket ticket);

@@ -98,10 +98,15 @@ void ControlBlock::notify_below(int root) {
 }
 
 void ControlBlock::fence_before_sleep() const {
-  table_ ? light_fence(false) : heavy_fence();
+  table_ || group_ ? light_fence(false) : heavy_fence();
 }
 
 void ControlBlock::wake(shm::Sleeper& sleeper) {
+  if (sleeper.sleeping.load(std::memory_order_acquire) == shm::kOnPipe) {
+    const int owner = int(&sleeper - waiting_) % size();
+    if (owner != rank()) pipes_.wake(member(owner).process.pid, waiting_[owner].pipe);
+    return;
+  }
   sleeper.notified.fetch_add(1, std::memory_order_release);
   syscall(SYS_futex, &sleeper.notified, FUTEX_WAKE, INT_MAX, nullptr, nullptr, 0);
 }
@@ -118,6 +123,11 @@ void ControlBlock::doze(const std::function<bool()>& ready, double seconds) {
   fence_before_sleep();
   if (!ready()) sleep(own, notified, std::exchange(sleeps_briefly_, false) ? std::min(seconds, kBrief) : seconds);
   own.sleeping.store(0, std::memory_order_relaxed);
+}
+
+void ControlBlock::set_sleep(PipeSleep who, bool is_on) {
+  (who == PipeSleep::engine ? engine_ : waiting_)[rank()].sleeping.store(is_on ? shm::kOnPipe : 0);
+  if (is_on) light_fence(false);
 }
 
 void ControlBlock::prepare() {
@@ -186,15 +196,20 @@ bool ControlBlock::yield_until(const std::function<bool()>& ready, double second
 void ControlBlock::wait_long(const std::function<bool()>& ready, const std::function<std::vector<int>()>& awaited,
                              Deadline deadline, bool shares) {
   const double look = patience_.load(std::memory_order_relaxed) < 0 ? kLook : kLookForLosses;
-  if (shares && !sharers_ && !in_background() && yield_until(ready, throttled_ ? kBackgroundSpin : look)) return;
+  const double yielding = throttled_ ? kBackgroundSpin : group_ ? kSpin : look;
+  if (shares && !sharers_ && !in_background() && yield_until(ready, yielding)) return;
   const double seldom = std::clamp(sharers_ * kLookOfSharer, look, kLongestLook);
   // Ranks that began to wait together look one after the other, and the first to find a death wakes all.
   for (double rest = look + (seldom - look) * rank() / size(); !ready(); rest = seldom) {
     doze(ready, std::min(rest, deadline.left()));
     if (ready()) return;
-    check(awaited(), ready);
-    poll_long_wait();
-    if (deadline.passed() && !ready()) expire(awaited());
+    // A neighbour may only be waiting for a rank of another node.
+    Peers& all = group_ ? *group_ : *this;
+    std::vector<int> ranks = awaited();
+    for (int& each : ranks) each = group_ ? group_ranks_[size_t(each)] : each;
+    all.check(ranks, ready);
+    all.poll_long_wait();
+    if (deadline.passed() && !ready()) all.expire(ranks);
   }
 }
 

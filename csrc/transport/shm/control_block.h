@@ -16,6 +16,7 @@
 #include "transport/peers.h"
 #include "transport/process.h"
 #include "transport/shm/process_table.h"
+#include "transport/shm/wake_pipes.h"
 #include "transport/wakeup.h"
 
 namespace pycoll {
@@ -32,7 +33,9 @@ struct alignas(kLine) Sleeper {
   std::atomic<uint32_t> sleeping;  // set by the owner, before it looks a last time
   std::atomic<uint32_t> notified;  // counted by whoever gives it something to do
   std::atomic<int32_t> core;       // on which the owner last began to wait, counted from 1
+  WakePipes::Address pipe;         // It replaces the futex while `sleeping` is kOnPipe.
 };
+inline constexpr uint32_t kOnPipe = 2;
 
 }  // namespace shm
 
@@ -64,6 +67,7 @@ class ControlBlock final : public Peers, public Wakeup {
   void check_deaths(const std::function<bool()>& ready) override;
   [[noreturn]] void expire(const std::vector<int>& awaited) override;
   void set_patience(const Patience& patience) override { patience_.store(patience.stopped, std::memory_order_relaxed); }
+  void set_group(Peers* group, const std::vector<int>& ranks) override { group_ = group, group_ranks_ = ranks; }
   double silence(int rank) override;
   bool stopped(int rank) const override;
   Life life(int rank) override;
@@ -74,14 +78,16 @@ class ControlBlock final : public Peers, public Wakeup {
   bool wait(double seconds) override;
   void notify() override;
   void shorten_sleep() override { sleeps_briefly_ = true; }
+  int open_pipe() override { return pipes_.create(waiting_[rank()].pipe); }
+  void set_sleep(PipeSleep who, bool is_on) override;
 
   // For ranks that exceed a CPU quota. Their cores may be idle, so a yield returns at once and uses up the quota.
   void set_throttled() { throttled_ = true; }
 
   // Whether heavy fences reach this process, and what all found: true if they reach all members. Many ranks do without
-  // them, since each one interrupts all cores.
+  // them, since each one interrupts all cores, and so do ranks that often sleep for the network.
   bool reached() const { return reached_; }
-  void set_all_reached(bool all) { all_reached_ = all && !table_; }
+  void set_all_reached(bool all) { all_reached_ = all && !table_ && !group_; }
 
   // Wakes the peer if it sleeps in an operation. To be called after what it waits for was stored.
   void notify(int peer) {
@@ -109,7 +115,8 @@ class ControlBlock final : public Peers, public Wakeup {
     show_core();
     if (spin(ready, kFirstLooks)) return;
     // A rank that has a core to itself keeps it: what else runs there would have it for a whole slice of time.
-    const bool shares = shares_core() && !try_to_migrate();
+    // Beside a network's latency, however, a yield costs nothing, and what delivers a message may need the core.
+    const bool shares = group_ || (shares_core() && !try_to_migrate());
     if (!shares)
       for (const double end = Deadline::now() + (program_computes() ? kBackgroundSpin : kSpin); Deadline::now() < end;)
         if (spin(ready, kFirstLooks)) return;
@@ -143,7 +150,7 @@ class ControlBlock final : public Peers, public Wakeup {
   bool shares_core() const;
   bool try_to_migrate();
   bool yield_until(const std::function<bool()>& ready, double seconds);
-  static void wake(shm::Sleeper& sleeper);
+  void wake(shm::Sleeper& sleeper);
   static void sleep(shm::Sleeper& own, uint32_t notified, double seconds);
   void wait_long(const std::function<bool()>& ready, const std::function<std::vector<int>()>& awaited,
                  Deadline deadline, bool shares);
@@ -176,6 +183,9 @@ class ControlBlock final : public Peers, public Wakeup {
   std::atomic<int32_t>* const on_core_;       // of many ranks: how many last began to wait on each core
   std::vector<Process> processes_;            // of few ranks
   std::unique_ptr<shm::ProcessTable> table_;  // of many
+  Peers* group_ = nullptr;
+  std::vector<int> group_ranks_;
+  shm::WakePipes pipes_;
 };
 
 }  // namespace pycoll

@@ -39,6 +39,14 @@ std::string limit_to_raise(int resource, const char* name) {
 
 }  // namespace
 
+int open_descriptor(int pid, int fd) {
+  int mine = open(concat("/proc/", pid, "/fd/", fd).c_str(), O_RDWR | O_CLOEXEC | O_NONBLOCK | O_NOCTTY);
+  const int reason = errno;
+  if (mine < 0) mine = copy_descriptor(pid, fd);
+  errno = reason;
+  return mine;
+}
+
 std::shared_ptr<Segment> Segment::map(int fd, size_t bytes) {
   // Huge pages need an address that is a multiple of theirs: more is reserved, and the rest given back.
   void* at = MAP_FAILED;
@@ -78,9 +86,7 @@ std::shared_ptr<Segment> Segment::create(size_t bytes) {
 
 std::shared_ptr<Segment> Segment::open(int pid, int fd, size_t bytes) {
   const std::string path = concat("/proc/", pid, "/fd/", fd);
-  int mine = ::open(path.c_str(), O_RDWR | O_CLOEXEC);
-  const int reason = errno;
-  if (mine < 0) mine = copy_descriptor(pid, fd);
+  const int mine = open_descriptor(pid, fd), reason = errno;
   PYCOLL_CHECK_AS(
       TransportError, mine >= 0, "shared memory: opening ", path, " of a peer failed: ", std::strerror(reason),
       " (ranks that share memory must be dumpable, run as one user, and be allowed to read each other's /proc; "

@@ -8,6 +8,9 @@
 
 namespace pycoll {
 
+// Opens a file that process `pid` of this node has open as `fd`. Returns -1 and sets errno if it cannot.
+int open_descriptor(int pid, int fd);
+
 class Segment {
  public:
   static std::shared_ptr<Segment> create(size_t bytes);

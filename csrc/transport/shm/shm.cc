@@ -2,7 +2,9 @@
 
 #include <algorithm>
 #include <cstring>
+#include <numeric>
 
+#include "core/memory_owner.h"
 #include "core/prefetch.h"
 #include "trace/phases.h"
 
@@ -184,6 +186,13 @@ size_t ShmTransport::allocate(size_t bytes) {
   return shm::kBounceBytes + place;
 }
 
+// MPI may still write here after a failure. It then keeps the segment mapped, and the survivors get a new one.
+Bytes ShmTransport::host_buffer() {
+  const Bytes memory{segment_->data() + layout_.bytes, segment_->bytes() - layout_.bytes};
+  if (!host_buffer_ && !memory.empty()) host_buffer_ = register_scratch(memory, segment_);
+  return memory;
+}
+
 std::unique_ptr<ShmTransport::Queue> ShmTransport::make_queue(int peer, Traffic traffic, bool sending) const {
   std::byte* const at =
       segment_->data() + (sending ? layout_.channel(rank(), peer, traffic) : layout_.channel(peer, rank(), traffic));
@@ -361,6 +370,11 @@ void ShmTransport::progress() {
       ++i;
     }
   }
+}
+
+bool ShmTransport::has_moved() {
+  const uint64_t moved = std::accumulate(moved_.begin(), moved_.end(), uint64_t(0));
+  return std::exchange(moved_before_, moved) != moved;
 }
 
 bool ShmTransport::test(Ticket ticket) {

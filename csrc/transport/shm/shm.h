@@ -35,7 +35,9 @@ inline constexpr uint8_t kNoSingleCopy = 8;  // the user wants none to be
 
 class ShmTransport final : public Transport, public SharedMemory {
  public:
-  static size_t segment_bytes(int size) { return shm::SegmentLayout(size).bytes; }
+  static size_t segment_bytes(int size, bool has_other_nodes = false) {
+    return shm::SegmentLayout(size).bytes + (has_other_nodes && size > 1 ? kHostBufferBytes : 0);
+  }
   // The segment is zeroed and segment_bytes(size) long; members are in rank order; `cores` is what all of them run on.
   ShmTransport(std::shared_ptr<Segment> segment, int rank, std::vector<Member> members, int cores);
 
@@ -48,6 +50,8 @@ class ShmTransport final : public Transport, public SharedMemory {
   void wait(Ticket ticket, Deadline deadline) override;
   bool test(Ticket ticket) override;
   void wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) override;
+  void progress() override;
+  bool has_moved() override;
   void abandon() override;
   Peers& peers() override { return control_; }
   Wakeup* wakeup() override { return &control_; }
@@ -66,6 +70,7 @@ class ShmTransport final : public Transport, public SharedMemory {
   }
   std::byte* common(size_t place) override { return bounce(size(), place); }
   size_t bounce_bytes() const override { return many_ && crowded_ ? kCrowdedBlock : shm::kAllocationMost; }
+  Bytes host_buffer() override;
   void set_throttled() { control_.set_throttled(); }
   // Where ranks share cores each barrier takes a switch from one to another.
   size_t block_bytes() const override { return crowded_ ? kCrowdedBlock : SharedMemory::block_bytes(); }
@@ -129,7 +134,6 @@ class ShmTransport final : public Transport, public SharedMemory {
   void answer_doorbell();
   void lend_ring(Queue& queue);
   void take_ring_back(Queue& queue);
-  void progress();
   void notify(const Queue& queue);
   bool push(Queue& queue);
   bool pull(Queue& queue);
@@ -155,6 +159,8 @@ class ShmTransport final : public Transport, public SharedMemory {
   std::vector<uint64_t> probed_array_;  // private memory that probes copy; begins with its address
   bool probed_ = false, reads_private_ = false, all_read_private_ = false;
   std::vector<uint64_t> moved_;  // bytes of long messages, to and from each peer
+  uint64_t moved_before_ = 0;    // their sum at the last has_moved()
+  std::shared_ptr<std::byte> host_buffer_;
   std::deque<Transfer> transfers_;
   std::vector<Ticket> free_;
   std::vector<std::unique_ptr<Queue>> queues_;  // [peer][traffic class][sending], made on first use

@@ -5,8 +5,9 @@
 namespace pycoll::tcp {
 
 struct Name {
-  static constexpr uint64_t kNews = ~0ull;   // the number of the link's news
-  static constexpr uint64_t kNone = 0xffff;  // the place in a direction that is not used
+  static constexpr uint64_t kNews = ~0ull;      // the number of the link's news
+  static constexpr uint64_t kNode = kNews - 1;  // of the pipe by which neighbours wake this rank
+  static constexpr uint64_t kNone = 0xffff;     // the place in a direction that is not used
 
   uint64_t channel, in, out;
   static Name of(uint64_t number) { return {number >> 32, number >> 16 & kNone, number & kNone}; }

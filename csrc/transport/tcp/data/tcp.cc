@@ -142,6 +142,10 @@ bool TcpTransport::poll(double seconds) {
   epoll_event events[32];
   const int count = epoll_wait(epoll_.fd(), events, 32, int(std::ceil(seconds * 1000)));
   for (int i = 0; i < count; ++i) {
+    if (char wakeups[4096]; events[i].data.u64 == tcp::Name::kNode) {
+      [[maybe_unused]] const ssize_t drained = read(node_pipe_, wakeups, sizeof wakeups);
+      continue;
+    }
     if (events[i].data.u64 != tcp::Name::kNews) {
       move(events[i].data.u64, events[i].events);
       continue;
@@ -166,6 +170,18 @@ void TcpTransport::move(uint64_t number, uint32_t events) {
     channel.incoming.ready(name.in, ending);
     channel.incoming.read();
   }
+}
+
+bool TcpTransport::watch_node(Transport& node) {
+  node_pipe_ = node.wakeup()->open_pipe();
+  epoll_.set(node_pipe_, EPOLLIN, tcp::Name::kNode);
+  node_ = node.wakeup();
+  return true;
+}
+
+void TcpTransport::progress() {
+  release_headers();
+  if (!waiting_) poll(0);
 }
 
 bool TcpTransport::test(Ticket ticket) {
@@ -200,10 +216,13 @@ void TcpTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
   spin_.begin();
   double looked = Deadline::now();
   for (bool sleeps = false;;) {
+    if (sleeps && node_) node_->set_sleep(PipeSleep::operation, true);
     run_progress_hook();
     release_headers();
-    if (sleeps && ready()) return;  // the hook may have brought it about
-    const bool moved = poll(sleeps ? std::min(shares_ ? kAgain : look_, deadline.left()) : 0);
+    const bool is_ready = sleeps && ready();  // the hook may have brought it about
+    const bool moved = !is_ready && poll(sleeps ? std::min(shares_ ? kAgain : look_, deadline.left()) : 0);
+    if (sleeps && node_) node_->set_sleep(PipeSleep::operation, false);
+    if (is_ready) return;
     if (sleeps) spin_.woke();
     if (ready()) return;
     if (sleeps && shares_)
@@ -253,9 +272,15 @@ RemotePeers::Coming TcpTransport::coming(int peer) {
   return open && link_->may_deliver(peers_.address(peer).rank) ? RemotePeers::Coming::yes : RemotePeers::Coming::no;
 }
 
+void TcpTransport::prepare() {
+  if (node_) node_->set_sleep(PipeSleep::engine, true);
+}
+
 bool TcpTransport::wait(double seconds) {
   pollfd entry{epoll_.fd(), POLLIN, 0};
-  return ::poll(&entry, 1, int(std::ceil(seconds * 1000))) > 0;
+  const bool is_woken = ::poll(&entry, 1, int(std::ceil(seconds * 1000))) > 0;
+  if (node_) node_->set_sleep(PipeSleep::engine, false);
+  return is_woken;
 }
 
 // What has been sent still arrives, unless the group has failed: then it would only stand in the way of the next one.

@@ -41,6 +41,8 @@ class TcpTransport final : public Transport, private Wakeup {
   void wait(Ticket ticket, Deadline deadline) override;
   void wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) override;
   bool test(Ticket ticket) override;
+  void progress() override;
+  bool watch_node(Transport& node) override;
   void abandon() override;
   Peers& peers() override { return peers_; }
   std::shared_ptr<Compressor> compression() const override { return compression_; }
@@ -72,7 +74,7 @@ class TcpTransport final : public Transport, private Wakeup {
     ConstBytes lent{};
   };
 
-  void prepare() override {}
+  void prepare() override;
   bool wait(double seconds) override;
   void move() override { poll(0); }
   bool may_be_done(Ticket ticket) const override { return transfers_[ticket].done; }
@@ -106,6 +108,8 @@ class TcpTransport final : public Transport, private Wakeup {
   tcp::Epoll& epoll_;
   RemotePeers peers_;
   const std::shared_ptr<Compressor> compression_ = std::make_shared<Compressor>();
+  Wakeup* node_ = nullptr;  // peers_ keeps it alive.
+  int node_pipe_ = -1;
   tcp::Spin spin_;
   const int asks_;  // of a short message's connection, between two calls of epoll
   const double round_trip_;

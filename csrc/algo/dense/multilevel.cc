@@ -1,0 +1,235 @@
+// Allreduce, reduce-scatter, allgather, broadcast and reduce for any layout of hosts and sites. Karonis et al. 2000,
+// "Exploiting hierarchy in parallel computer networks to optimize collective operation performance".
+//
+// The array passes through a pipeline in blocks, each of which has a part of every piece of pattern/multilevel.h. A
+// host's ranks fill a block (host_buffer.h), its pieces travel to their homes as sums or from there as results, and
+// the ranks empty it. Several ranks of each host, the rails, each carry a stripe of a long block.
+//
+// Of S bytes and N hosts or sites, a link carries 2S(N-1)/N each way in an allreduce, and at most S in the others.
+// Sums run in rank order inside a host, then along the route. 16-bit floats are rounded at each hop.
+#include "pattern/multilevel.h"
+
+#include <utility>
+
+#include "algo/host_buffer.h"
+#include "algo/local.h"
+#include "algo/select.h"
+
+namespace pycoll::algo {
+namespace {
+
+using pattern::Spread;
+using pattern::Topology;
+
+// Bytes. Only the first and the last block leave the links idle, but each one costs barriers and messages.
+constexpr size_t kLeastMessage = 16 << 10, kUsualMessage = 64 << 10, kLongestBlock = 2 << 20;
+constexpr size_t kLeastStripe = 256 << 10;
+// Blocks in flight. Long routes and long round trips need more to keep their links full.
+constexpr size_t kFewBlocks = 4, kManyBlocks = 14;
+static_assert((kManyBlocks + 2) * kLongestBlock <= SharedMemory::kHostBufferBytes);
+
+// `hops` is the length of the longest route from a single root, or 0.
+size_t block_bytes_for(const Topology& topology, size_t bytes, size_t hops) {
+  if (hops > 1) return std::clamp(bytes / (16 * (hops - 1)), kLeastMessage, kLongestBlock);
+  const size_t least = (topology.has_sites() ? kLeastMessage : kUsualMessage) * topology.hosts.size();
+  return std::min(std::max(bytes / (topology.has_sites() ? 16 : 8), least), kLongestBlock);
+}
+
+size_t rails_for(const Topology& topology, size_t block_bytes) {
+  return std::clamp<size_t>(block_bytes / kLeastStripe, 1, topology.smallest_host());
+}
+
+// The range of the sorted array that is at home on each host. An allreduce gives all sites equal shares.
+Layout shares_of(Kind kind, const Operands& o, const Layout& chunks, size_t count) {
+  const Topology& topology = *o.topology;
+  Layout shares(topology.hosts.size(), Range{0, 0});
+  for (size_t host = 0; host < shares.size() && !rooted(kind); ++host) {
+    const size_t site = range_at(topology.sites, host);
+    const Range hosts = topology.sites[site], of_site = Partition{count, topology.sites.size()}[site];
+    shares[host] = kind == Kind::allreduce ? part_of(of_site, host - hosts.begin, hosts.count)
+                                           : joined(chunks, topology.hosts[host]);
+  }
+  if (rooted(kind)) shares[topology.host_of(o.root)].count = count;
+  return shares;
+}
+
+pattern::Multilevel routes_of(Kind kind, const Operands& o, const Layout& chunks, ConstBuffer whole) {
+  const Topology& topology = *o.topology;
+  const Layout shares = shares_of(kind, o, chunks, whole.count);
+  const size_t members = topology.has_sites() ? topology.sites.size() : shares.size();
+  const size_t largest_site = largest_of(topology.sites);
+  const Spread in_few_steps{rooted(kind) ? Spread::two_trees : Spread::binomial};
+  Spread top{Spread::chain};
+  if (are_many(int(members)) || (rooted(kind) && members > 4 && !topology.has_sites())) {
+    top = in_few_steps;
+  } else if (!rooted(kind) && suits_pairwise(whole.bytes(), int(members), o.net.round_trip())) {
+    size_t largest = largest_of(shares);
+    for (size_t site = 0; topology.has_sites() && site < members; ++site)
+      largest = std::max(largest, joined(shares, topology.sites[site]).count);
+    const bool is_even = largest * members <= whole.count + whole.count / 20;
+    if (is_even && (kind == Kind::allreduce || !topology.has_sites())) top = {Spread::star};
+  }
+  const bool has_large_site = are_many(int(largest_site));
+  const Spread inside = !topology.has_sites() ? top : has_large_site ? in_few_steps : Spread{Spread::chain};
+  const size_t parts = rooted(kind) ? 2 : topology.has_sites() ? std::min<size_t>(largest_site, kFewRanks) : 1;
+  return {topology, topology.host_of(o.net.rank()), shares, parts, inside, top};
+}
+
+class BlockPipeline {
+ public:
+  BlockPipeline(Kind kind, const Operands& o, ConstBuffer whole)
+      : kind_(kind),
+        o_(o),
+        topology_(*o.topology),
+        host_(topology_.hosts[topology_.host_of(o.net.rank())]),
+        rail_(topology_.position_of[size_t(o.net.rank())] - host_.begin),
+        chunks_(kind == Kind::allreduce || rooted(kind) ? Layout() : topology_.sorted(o.layout)),
+        routes_(routes_of(kind, o, chunks_, whole)),
+        sum_steps_(reduces(kind) ? routes_.steps.size() : 0),
+        steps_(routes_.steps.size() * (kind == Kind::allreduce ? 2 : 1)),
+        block_bytes_(block_bytes_for(topology_, whole.bytes(), rooted(kind) ? steps_ : 0)),
+        blocks_(segments_of(whole.count, whole.dtype, block_bytes_)),
+        rails_(rails_for(topology_, std::min(block_bytes_, whole.bytes()))),
+        depth_(rooted(kind) || topology_.has_sites() || o.net.round_trip() >= kLongWay ? kManyBlocks : kFewBlocks),
+        // The barrier that ends the next block shows that all ranks have emptied a slot, hence one more.
+        slots_(std::min(blocks_, depth_ + 1)),
+        capacity_((rails_ * longest_stripe({0, routes_.pieces.size()}) + 63) / 64 * 64),
+        // An average of float16 is scaled down first, since partial sums could overflow. A power of two is exact.
+        prescale_(whole.dtype == DType::f16 ? int(std::bit_ceil(unsigned(o.reduction.divisor))) : 1),
+        buffer_(kind, o, slots_.size() * capacity_, whole.dtype) {
+    size_t most = 0;
+    for (size_t step = 0; step < sum_steps_ && rail_ < rails_; ++step) {
+      size_t count = 0;
+      for (const Hop& hop : routes_.steps[step].hops) count += hop.is_outgoing ? longest_stripe(hop.pieces) : 0;
+      most = std::max(most, count);
+    }
+    const Buffer landings = borrow(o.scratch, slots_.size() * most, whole.dtype);
+    for (size_t slot = 0; slot < slots_.size(); ++slot) slots_[slot].landing = landings[{slot * most, most}];
+  }
+
+  // All ranks take the blocks' steps in the order of one virtual clock, so every wait is for a message that its peer
+  // posts earlier. Steps between sites last long on that clock, which keeps most blocks on the slow links.
+  void run() {
+    std::vector<size_t> starts{0};
+    for (size_t step = 0; step < steps_; ++step)
+      starts.push_back(starts.back() + (step_at(step).is_between_sites ? 4 * steps_ : 1));
+    const auto time_of = [&](size_t block) { return block * starts.back() + depth_ * starts[slot_of(block).step]; };
+    for (size_t oldest = 0; oldest < blocks_;) {
+      size_t next = oldest;
+      for (size_t block = oldest + 1; block < std::min(blocks_, oldest + depth_); ++block)
+        if (time_of(block) < time_of(next)) next = block;
+      Slot& slot = slot_of(next);
+      slot.step == 0 ? fill(slot, next) : finish(slot, slot.step - 1);
+      if (slot.step < steps_) {
+        post(slot, slot.step++);
+      } else {
+        buffer_.distribute(slot.block);
+        slot.step = 0;
+        ++oldest;
+      }
+    }
+  }
+
+ private:
+  using Hop = pattern::Multilevel::Hop;
+  struct Slot {
+    Block block;
+    size_t step = 0;  // the next one
+    Layout pieces;    // of this rank's stripe, in the block
+    Buffer landing;   // for partial sums
+    std::vector<Transport::Ticket> tickets;
+
+    Buffer data_of(Range range) const { return block.data[joined(pieces, range)]; }
+  };
+
+  Slot& slot_of(size_t block) { return slots_[block % slots_.size()]; }
+  const pattern::Multilevel::Step& step_at(size_t step) const {
+    return routes_.steps[step < sum_steps_ ? sum_steps_ - 1 - step : step - sum_steps_];
+  }
+  size_t longest_stripe(Range pieces) const {
+    return joined(routes_.pieces, pieces).count / (blocks_ * rails_) + pieces.count;
+  }
+
+  void fill(Slot& slot, size_t number) {
+    Block& block = slot.block;
+    block.extents.clear(), block.stripes.clear(), slot.pieces.clear();
+    size_t at = 0;
+    for (size_t rail = 0; rail < host_.count; ++rail) {
+      for (size_t piece = 0; rail < rails_ && piece < routes_.pieces.size(); ++piece) {
+        const Range part = part_of(routes_.pieces[piece], number * rails_ + rail, blocks_ * rails_);
+        if (rail == rail_) slot.pieces.push_back({at, part.count});
+        if (part.count) add_extents(block, part, at, rail);
+        at += part.count;
+      }
+      block.stripes.push_back({total_of(block.stripes), at - total_of(block.stripes)});
+    }
+    block.data = buffer_.memory()[{number % slots_.size() * capacity_, at}];
+    reduces(kind_) ? buffer_.sum_inputs(block, {o_.reduction.op, prescale_}) : buffer_.collect_inputs(block);
+  }
+
+  // Finds a range of the sorted array in the caller's.
+  void add_extents(Block& block, Range sorted, size_t at, size_t rail) const {
+    if (chunks_.empty()) return block.extents.push_back({sorted, at, o_.root, rail});
+    for (size_t begin = sorted.begin, end; begin < sorted.end(); begin = end) {
+      const size_t position = range_at(chunks_, begin);
+      const int owner = topology_.rank_at[position];
+      end = std::min(sorted.end(), chunks_[position].end());
+      const size_t in_array = o_.layout[size_t(owner)].begin + begin - chunks_[position].begin;
+      block.extents.push_back({{in_array, end - begin}, at + begin - sorted.begin, owner, rail});
+    }
+  }
+
+  void post(Slot& slot, size_t step) {
+    if (rail_ >= rails_) return;
+    const bool sums = step < sum_steps_;
+    size_t landed = 0;
+    for (const bool sends : {false, true})
+      for (const Hop& hop : step_at(step).hops) {
+        Buffer data = slot.data_of(hop.pieces);
+        if (!data.count || sends != (hop.is_outgoing != sums)) continue;
+        if (sums && !sends) data = slot.landing[{std::exchange(landed, landed + data.count), data.count}];
+        const int peer = topology_.rank_at[topology_.hosts[hop.host].begin + rail_];
+        slot.tickets.push_back(sends ? o_.net.post_send(peer, data.span()) : o_.net.post_recv(peer, data.span()));
+      }
+  }
+
+  void finish(Slot& slot, size_t step) {
+    for (const Transport::Ticket ticket : slot.tickets) o_.net.wait(ticket);
+    slot.tickets.clear();
+    if (rail_ >= rails_ || step >= sum_steps_) return;
+    size_t landed = 0;
+    for (const Hop& hop : step_at(step).hops)
+      if (const Buffer sum = slot.data_of(hop.pieces); hop.is_outgoing && sum.count)
+        kernels::add_into(sum, slot.landing[{std::exchange(landed, landed + sum.count), sum.count}], o_.reduction.op);
+    const int divisor = o_.reduction.divisor;
+    if (step + 1 < sum_steps_ || !routes_.own.count || divisor == prescale_) return;
+    const Buffer sum = slot.data_of(routes_.own);
+    prescale_ == 1 ? complete(sum, divisor) : kernels::scale_into(sum, sum, double(prescale_) / divisor);
+  }
+
+  const Kind kind_;
+  const Operands& o_;
+  const Topology& topology_;
+  const Range host_;
+  const size_t rail_;    // This rank's place on its host. It is a rail if that is below rails_.
+  const Layout chunks_;  // by position, for a reduce-scatter or an allgather
+  const pattern::Multilevel routes_;
+  const size_t sum_steps_, steps_, block_bytes_, blocks_, rails_, depth_;
+  std::vector<Slot> slots_;
+  const size_t capacity_;  // of a slot
+  const int prescale_;
+  HostBuffer buffer_;
+};
+
+}  // namespace
+
+size_t multilevel_rails(const Topology& topology, size_t bytes) {
+  return rails_for(topology, std::min(bytes, block_bytes_for(topology, bytes, 0)));
+}
+
+void multilevel(Kind kind, const Operands& o) {
+  const ConstBuffer whole = reduces(kind) ? o.in : ConstBuffer(o.out);
+  if (whole.count) BlockPipeline(kind, o, whole).run();
+}
+
+}  // namespace pycoll::algo

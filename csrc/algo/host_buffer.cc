@@ -1,0 +1,102 @@
+#include "algo/host_buffer.h"
+
+#include "algo/local.h"
+#include "algo/transfers.h"
+
+namespace pycoll::algo {
+
+HostBuffer::HostBuffer(Kind kind, const Operands& o, size_t count, DType dtype)
+    : kind_(kind),
+      o_(o),
+      rank_(o.net.rank()),
+      host_(o.topology->hosts[o.topology->host_of(rank_)]),
+      neighbours_(o.topology->ranks_at(host_)) {
+  SharedMemory* const node = o.node && size_t(o.node->size()) == host_.count ? o.node->shared() : nullptr;
+  if (node && host_.count > 1 && node->host_buffer().size() >= count * size_of(dtype)) shared_ = node;
+  memory_ = shared_ ? Buffer{shared_->host_buffer().data(), count, dtype} : borrow(*o.wide, count, dtype);
+}
+
+// Copies this rank's input for the block's elements from `first` on.
+void HostBuffer::pack(Buffer to, const Block& block, size_t first) const {
+  for (const Block::Extent& extent : block.extents)
+    if (const Range part = overlap_of({extent.at, extent.range.count}, {first, to.count}); part.count)
+      copy_into(to[{part.begin - first, part.count}], o_.in[{extent.range.begin + part.begin - extent.at, part.count}]);
+}
+
+void HostBuffer::sum_inputs(const Block& block, Reduction reduction) {
+  const size_t place = o_.topology->position_of[size_t(rank_)] - host_.begin;
+  if (!shared_) {
+    pack(block.data, block, 0);
+    Net inside = o_.net.among(neighbours_);
+    return pairwise_reduce_scatter(inside, block.data, block.data[block.stripes[place]], block.stripes, reduction,
+                                   sums_);
+  }
+  const DType dtype = block.data.dtype;
+  const size_t most = shared_->bounce_bytes() / size_of(dtype);
+  Inputs inputs(host_.count);
+  for (size_t first = 0; first < block.data.count; first += most) {
+    const Buffer sum = block.data[{first, std::min(most, block.data.count - first)}];
+    const size_t bounce = shared_->allocate(sum.bytes());
+    pack({shared_->bounce(int(place), bounce), sum.count, dtype}, block, first);
+    shared_->barrier(o_.net.deadline());
+    const Range own = Partition{sum.count, host_.count}[place];
+    for (size_t peer = 0; peer < inputs.size(); ++peer)
+      inputs[peer] = shared_->bounce(int(peer), bounce) + own.begin * size_of(dtype);
+    if (own.count) reduce_inputs(sum[own], inputs, reduction);
+  }
+  o_.node->account(block.data.bytes());
+  shared_->barrier(o_.net.deadline());
+}
+
+Range HostBuffer::in_own_chunk(const Block::Extent& extent) const {
+  return {extent.range.begin - (rooted(kind_) ? 0 : o_.layout[size_t(rank_)].begin), extent.range.count};
+}
+
+void HostBuffer::collect_inputs(const Block& block) {
+  const ConstBuffer in = kind_ == Kind::broadcast ? o_.out : o_.in;
+  bool has_any = false;
+  for (const Block::Extent& extent : block.extents) {
+    if (!contains(host_, o_.topology->position_of[size_t(extent.owner)])) continue;
+    has_any = true;
+    const ConstBuffer own = extent.owner == rank_ ? in[in_own_chunk(extent)] : ConstBuffer();
+    const Buffer place = block.data[{extent.at, extent.range.count}];
+    move(own, extent.owner, place, shared_ ? extent.owner : neighbours_[extent.rail]);
+    if (shared_) o_.node->account(own.bytes());
+  }
+  finish_moves();
+  if (shared_ && has_any) shared_->barrier(o_.net.deadline());
+}
+
+// The root of a broadcast may have passed memory that cannot be written.
+bool HostBuffer::wants(int rank, const Block::Extent& extent) const {
+  if (kind_ == Kind::allreduce || kind_ == Kind::allgather) return true;
+  return (rank == extent.owner) == reduces(kind_);
+}
+
+void HostBuffer::distribute(const Block& block) {
+  if (shared_) shared_->barrier(o_.net.deadline());
+  for (const Block::Extent& extent : block.extents) {
+    const ConstBuffer result = block.data[{extent.at, extent.range.count}];
+    const int source = shared_ ? rank_ : neighbours_[extent.rail];
+    if (wants(rank_, extent))
+      move(result, source, o_.out[kind_ == Kind::reduce_scatter ? in_own_chunk(extent) : extent.range], rank_);
+    if (shared_ || source != rank_) continue;
+    for (const int target : neighbours_)
+      if (target != rank_ && wants(target, extent)) move(result, source, {}, target);
+  }
+  finish_moves();
+}
+
+// Does this rank's part, if it has one, in a copy between two ranks.
+void HostBuffer::move(ConstBuffer from, int source, Buffer to, int target) {
+  if (source == rank_ && target == rank_) return copy_into(to, from);
+  if (source == rank_) tickets_.push_back(o_.net.post_send(target, from.span()));
+  if (target == rank_) tickets_.push_back(o_.net.post_recv(source, to.span()));
+}
+
+void HostBuffer::finish_moves() {
+  for (const Transport::Ticket ticket : tickets_) o_.net.wait(ticket);
+  tickets_.clear();
+}
+
+}  // namespace pycoll::algo
