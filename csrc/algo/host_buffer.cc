@@ -10,9 +10,13 @@ HostBuffer::HostBuffer(Kind kind, const Operands& o, size_t count, DType dtype)
       o_(o),
       rank_(o.net.rank()),
       host_(o.topology->hosts[o.topology->host_of(rank_)]),
-      neighbours_(o.topology->ranks_at(host_)) {
-  SharedMemory* const node = o.node && size_t(o.node->size()) == host_.count ? o.node->shared() : nullptr;
-  if (node && host_.count > 1 && node->host_buffer().size() >= count * size_of(dtype)) shared_ = node;
+      place_(o.topology->position_of[size_t(rank_)] - host_.begin),
+      neighbours_(o.topology->ranks_at(host_)),
+      sums_(o.scratch.another()) {
+  Transport* const node = o.node && host_.count > 1 && size_t(o.node->size()) == host_.count ? o.node : nullptr;
+  if (node && node->shared() && node->shared()->host_buffer().size() >= count * size_of(dtype))
+    shared_ = node->shared();
+  if (node && node->devices()) devices_.emplace(*node, o.net.deadline()).devices()->begin(o.net.deadline());
   memory_ = shared_ ? Buffer{shared_->host_buffer().data(), count, dtype} : borrow(*o.wide, count, dtype);
 }
 
@@ -24,12 +28,12 @@ void HostBuffer::pack(Buffer to, const Block& block, size_t first) const {
 }
 
 void HostBuffer::sum_inputs(const Block& block, Reduction reduction) {
-  const size_t place = o_.topology->position_of[size_t(rank_)] - host_.begin;
   if (!shared_) {
     pack(block.data, block, 0);
+    const Buffer own = block.data[block.stripes[place_]];
+    if (devices_) return direct_reduce_scatter(*devices_, block.data, own, block.stripes, reduction);
     Net inside = o_.net.among(neighbours_);
-    return pairwise_reduce_scatter(inside, block.data, block.data[block.stripes[place]], block.stripes, reduction,
-                                   sums_);
+    return pairwise_reduce_scatter(inside, block.data, own, block.stripes, reduction, sums_);
   }
   const DType dtype = block.data.dtype;
   const size_t most = shared_->bounce_bytes() / size_of(dtype);
@@ -37,9 +41,9 @@ void HostBuffer::sum_inputs(const Block& block, Reduction reduction) {
   for (size_t first = 0; first < block.data.count; first += most) {
     const Buffer sum = block.data[{first, std::min(most, block.data.count - first)}];
     const size_t bounce = shared_->allocate(sum.bytes());
-    pack({shared_->bounce(int(place), bounce), sum.count, dtype}, block, first);
+    pack({shared_->bounce(int(place_), bounce), sum.count, dtype}, block, first);
     shared_->barrier(o_.net.deadline());
-    const Range own = Partition{sum.count, host_.count}[place];
+    const Range own = Partition{sum.count, host_.count}[place_];
     for (size_t peer = 0; peer < inputs.size(); ++peer)
       inputs[peer] = shared_->bounce(int(peer), bounce) + own.begin * size_of(dtype);
     if (own.count) reduce_inputs(sum[own], inputs, reduction);
@@ -75,12 +79,14 @@ bool HostBuffer::wants(int rank, const Block::Extent& extent) const {
 
 void HostBuffer::distribute(const Block& block) {
   if (shared_) shared_->barrier(o_.net.deadline());
+  if (devices_) direct_allgather(*devices_, block.data[block.stripes[place_]], block.data, block.stripes);
+  const bool has_all = shared_ || devices_;
   for (const Block::Extent& extent : block.extents) {
     const ConstBuffer result = block.data[{extent.at, extent.range.count}];
-    const int source = shared_ ? rank_ : neighbours_[extent.rail];
+    const int source = has_all ? rank_ : neighbours_[extent.rail];
     if (wants(rank_, extent))
       move(result, source, o_.out[kind_ == Kind::reduce_scatter ? in_own_chunk(extent) : extent.range], rank_);
-    if (shared_ || source != rank_) continue;
+    if (has_all || source != rank_) continue;
     for (const int target : neighbours_)
       if (target != rank_ && wants(target, extent)) move(result, source, {}, target);
   }

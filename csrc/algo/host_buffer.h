@@ -1,7 +1,9 @@
 // The host's side of the multilevel algorithm: its ranks fill a block with their data, and take their results from it.
 // Blocks lie in shared memory, where the network sends from and receives into them. Without that, each rank has its
-// own copy, and the ranks exchange messages.
+// own copy, and the ranks exchange messages or read each other's GPUs.
 #pragma once
+#include <optional>
+
 #include "algo/registry.h"
 
 namespace pycoll::algo {
@@ -41,8 +43,10 @@ class HostBuffer {
   const Operands& o_;
   const int rank_;
   const Range host_;
+  const size_t place_;  // of this rank on its host
   const std::vector<int> neighbours_;
   SharedMemory* shared_ = nullptr;
+  std::optional<Net> devices_;
   Buffer memory_;
   Scratch sums_;
   std::vector<Transport::Ticket> tickets_;

@@ -26,11 +26,8 @@ bool has_many_ranks(const SelectionInput& q) {
 bool can_be_direct(const SelectionInput& q) {
   return q.medium == Medium::shared ? !q.codec : is_one_shot(q);
 }
-bool has_rails(const SelectionInput& q) {
-  return q.has_levels() && (q.even_nodes || q.codec);
-}
-bool spans_hosts(const SelectionInput& q) {
-  return q.medium == Medium::messages && !q.on_device && q.leaders() > 1;
+bool has_even_levels(const SelectionInput& q) {
+  return q.has_levels() && q.even_nodes;
 }
 bool nccl_applies(const SelectionInput& q) {
   return q.suits_nccl && !q.codec;
@@ -143,8 +140,12 @@ constexpr Algorithm multilevel_row(Algo fallback) {
       return find_algorithm(kind, Algo::pairwise)->run(o);
     if (kind != Kind::barrier) multilevel(kind, o);
   };
-  return {
-      .name = "multilevel", .kind = kind, .run = run, .applies = spans_hosts, .fallback = fallback, .two_levels = true};
+  return {.name = "multilevel",
+          .kind = kind,
+          .run = run,
+          .applies = can_be_multilevel,
+          .fallback = fallback,
+          .two_levels = true};
 }
 
 // A new name goes at the end, because the numbers of names are stored in flight records. `by_setting` is off in rows
@@ -205,10 +206,10 @@ constexpr Algorithm kRows[] = {
      .run = [](On o) { hierarchical_allreduce(*o.levels, o.in, o.out, o.reduction, o.scratch); }, .two_levels = true},
     {.name = "hierarchical", .kind = Kind::reduce_scatter,
      .run = [](On o) { hierarchical_reduce_scatter(*o.levels, o.in, o.out, o.layout, o.reduction, o.scratch); },
-     .applies = has_rails, .fallback = Algo::circulant, .two_levels = true, .by_setting = false},
+     .applies = has_even_levels, .fallback = Algo::circulant, .two_levels = true, .by_setting = false},
     {.name = "hierarchical", .kind = Kind::allgather,
      .run = [](On o) { hierarchical_allgather(*o.levels, with_own_chunk(o), o.layout, o.scratch); },
-     .applies = has_rails, .fallback = Algo::circulant, .two_levels = true, .by_setting = false},
+     .applies = has_even_levels, .fallback = Algo::circulant, .two_levels = true, .by_setting = false},
 
     {.name = "dissemination", .kind = Kind::alltoall, .run = alltoall_by_bruck,
      .applies = [](const SelectionInput& q) { return q.largest_chunk <= kMostRelayed; },
@@ -233,14 +234,14 @@ constexpr Algorithm kRows[] = {
 };
 // clang-format on
 
-template <Kind kind>
-constexpr Algorithm kSitesRow{.name = "hierarchical",
+template <Kind kind, Algo algo = Algo::hierarchical>
+constexpr Algorithm kSitesRow{.name = algo == Algo::hierarchical ? "hierarchical" : "multilevel",
                               .kind = kind,
                               .run = [](On o) { hierarchical_between_sites(kind, o); },
                               .rounds_once = always,
                               .two_levels = true,
                               .between_sites = true,
-                              .algo = Algo::hierarchical};
+                              .algo = algo};
 template <Kind kind>
 constexpr Algorithm kTreeRow{
     .name = "halving", .kind = kind, .run = [](On o) { halving_by_tree(kind, o); }, .algo = Algo::halving};
@@ -300,11 +301,15 @@ const Algorithm* find_algorithm(Kind kind, Algo algo) {
   return place ? &kIndex.rows[place - 1] : nullptr;
 }
 
-const Algorithm* row_between_sites(Kind kind) {
+const Algorithm* row_between_sites(Kind kind, Algo algo) {
+  const bool is_multilevel = algo == Algo::multilevel;
   switch (kind) {
-    case Kind::allreduce: return &kSitesRow<Kind::allreduce>;
-    case Kind::reduce_scatter: return &kSitesRow<Kind::reduce_scatter>;
-    case Kind::allgather: return &kSitesRow<Kind::allgather>;
+    case Kind::allreduce:
+      return is_multilevel ? &kSitesRow<Kind::allreduce, Algo::multilevel> : &kSitesRow<Kind::allreduce>;
+    case Kind::reduce_scatter:
+      return is_multilevel ? &kSitesRow<Kind::reduce_scatter, Algo::multilevel> : &kSitesRow<Kind::reduce_scatter>;
+    case Kind::allgather:
+      return is_multilevel ? &kSitesRow<Kind::allgather, Algo::multilevel> : &kSitesRow<Kind::allgather>;
     case Kind::broadcast: return &kSitesRow<Kind::broadcast>;
     case Kind::reduce: return &kSitesRow<Kind::reduce>;
     default: return nullptr;

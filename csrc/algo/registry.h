@@ -62,8 +62,9 @@ std::span<const Algorithm> algorithms();
 // Null if there is no such row.
 const Algorithm* find_algorithm(Kind kind, Algo algo);
 // Two algorithms have variants that no name selects: "hierarchical" between sites, and "halving" for invariant sums of
-// more than two ranks. Null for the other collectives.
-const Algorithm* row_between_sites(Kind kind);
+// more than two ranks. Null for the other collectives. With a codec, "multilevel" names the calls on two levels that
+// "hierarchical" would run on one.
+const Algorithm* row_between_sites(Kind kind, Algo algo);
 const Algorithm* row_by_tree(Kind kind);
 // Their entry points, in dense/hierarchical_sites.cc and dense/invariant.cc.
 void hierarchical_between_sites(Kind kind, const Operands& operands);

@@ -37,7 +37,7 @@ constexpr size_t kCombinedChunk = 4 << 10, kMostCombined = 4 << 20;
 constexpr size_t kAlwaysWidened = 512;
 
 bool shares_links(const SelectionInput& q) {
-  return q.medium == Medium::messages && !q.on_device && (q.has_levels() || q.has_sites());
+  return can_be_multilevel(q) && (q.has_levels() || q.has_sites());
 }
 
 bool has_one_receiver(Kind kind) {
@@ -53,8 +53,7 @@ bool suits_multilevel(const SelectionInput& q) {
 
 // With one rank on each host, the other algorithms would send these sums as float32.
 bool needs_16_bit_sums(const SelectionInput& q) {
-  return q.nodes > 2 && !q.on_device && q.bytes >= kSmall && sums_in_16_bits(q) &&
-         (q.kind == Kind::reduce || are_many(q.ranks));
+  return q.nodes > 2 && q.bytes >= kSmall && sums_in_16_bits(q) && (q.kind == Kind::reduce || are_many(q.ranks));
 }
 
 // Consecutive ranks in a power of two are a subtree of an invariant sum.
@@ -86,8 +85,8 @@ Algo for_many_ranks(const SelectionInput& q) {
   const bool is_short = chunk < (q.round_trip >= kLongWay ? kSteady : kLongChunk);
   switch (q.kind) {
     case Kind::allreduce:
-      // On one level all ranks of a node would send their arrays over its link.
-      if (q.has_levels() && q.bytes * size_t(q.ranks / q.nodes) > kSmall) return Algo::hierarchical;
+      // An invariant sum must not be doubled here, since all ranks of a node would send their arrays over its link.
+      if (q.has_levels() && q.bytes * size_t(q.ranks / q.nodes) > kSmall) return Algo::halving;
       return is_short ? in_few_rounds(q.bytes) : Algo::ring;
     case Kind::reduce_scatter:
     case Kind::allgather: return !is_short ? Algo::ring : q.has_levels() ? Algo::hierarchical : Algo::circulant;
@@ -114,7 +113,7 @@ Algo by_default(const SelectionInput& q) {
   if (q.ranks == 2 && q.kind != Kind::allreduce && find_algorithm(q.kind, Algo::pairwise)) return Algo::pairwise;
   switch (q.kind) {
     case Kind::allreduce:
-      if (q.has_levels() && q.bytes > kSmall) return Algo::hierarchical;
+      if (q.has_levels() && q.bytes > kSmall) return Algo::halving;  // Only an invariant sum gets here.
       return is_half(q.dtype) && q.bytes > kSmall ? Algo::pairwise : suited(q.bytes, q.ranks);
     case Kind::reduce_scatter:
       if (is_half(q.dtype)) return Algo::pairwise;
@@ -139,7 +138,7 @@ Algo instead_of_nccl(const SelectionInput& q) {
 // An explicit algo= keeps the flat sums that it has on uneven layouts.
 bool has_rails_for_codec(const SelectionInput& q, bool is_even) {
   const bool is_default = q.asked == Algo::automatic || q.asked == Algo::multilevel;
-  return q.kind == Kind::allreduce || is_even || (is_default && !q.on_device);
+  return q.kind == Kind::allreduce || is_even || is_default;
 }
 
 // Inside a node, memory is faster than a codec.
@@ -170,7 +169,8 @@ Algo preferred(const SelectionInput& q, const Table& tuned) {
   const bool is_short = q.is_invariant ? leaders_follow_tree(q) : goes_through_leaders(q) && !q.is_alltoallv;
   if ((wish == Algo::automatic || wish == Algo::multilevel) && is_short) return Algo::multilevel;
   if (wish == Algo::automatic && prefers_one_shot(q)) return Algo::direct;
-  if (q.codec && encodes_between_nodes(q)) return Algo::hierarchical;
+  if (q.codec && encodes_between_nodes(q))
+    return q.kind == Kind::allreduce || q.even_nodes ? Algo::hierarchical : Algo::multilevel;
   if (q.codec) return for_payloads(*q.codec, q.kind, q.count(), q.ranks, on_one_level(q.kind, q.asked));
   if (q.asked != Algo::automatic) return q.asked;
   if (const Algorithm* row = for_any_size(q, q.setting); is_usable(row, q) && row->by_setting) return row->algo;
@@ -193,13 +193,13 @@ bool dense_sums_pay_inside_sites(const SelectionInput& q) {
 }
 
 bool works_between_sites(const SelectionInput& q) {
-  if (!q.has_sites() || q.medium == Medium::shared || !row_between_sites(q.kind)) return false;
+  if (!q.has_sites() || q.medium == Medium::shared || !row_between_sites(q.kind, Algo::hierarchical)) return false;
   const Algo wish = q.asked == Algo::automatic ? q.setting : q.asked;
   const bool is_named = wish == Algo::hierarchical;
   if (!is_named && wish != Algo::automatic && wish != Algo::multilevel) return false;
-  if (q.bytes < (is_named || q.on_device ? kLongForSites : kSmall)) return false;
+  if (q.bytes < (is_named || !q.codec ? kLongForSites : kSmall)) return false;
   if (q.sites == q.nodes && (q.kind == Kind::allreduce || q.codec)) return false;  // Nodes have shared memory.
-  if (!q.codec) return is_named || q.on_device;
+  if (!q.codec) return is_named || !can_be_multilevel(q);
   // A sparse codec sends so little that dense sums inside the sites would take longer than its payloads between them.
   const bool pays = !q.codec->properties().is_sparse && (std::isinf(q.site_speedup) || dense_sums_pay_inside_sites(q));
   return (pays || is_named) && !q.intra_node && has_rails_for_codec(q, q.even_sites);
@@ -258,6 +258,11 @@ bool uses_doubling_handshake(const SelectionInput& q) {
 
 bool suits_pairwise(size_t bytes, int ranks, double round_trip) {
   return bytes <= kMostIncast || (round_trip >= kLongWay && bytes < kSteady * size_t(ranks));
+}
+
+// A GPU uses it for sums, so that they have the CPU's bits.
+bool can_be_multilevel(const SelectionInput& q) {
+  return q.medium == Medium::messages && q.leaders() > 1 && (!q.on_device || reduces(q.kind) || q.codec);
 }
 
 bool goes_through_leaders(const SelectionInput& q) {
@@ -323,7 +328,10 @@ bool accepts(const SelectionInput& q) {
 
 const Algorithm& choose(const SelectionInput& q, const Table& tuned) {
   if (q.is_invariant) return for_invariant_sum(q, tuned);
-  return works_between_sites(q) ? *row_between_sites(q.kind) : without_variants(q, tuned);
+  if (!works_between_sites(q)) return without_variants(q, tuned);
+  SelectionInput named = q;
+  named.asked = Algo::hierarchical;
+  return *row_between_sites(q.kind, works_between_sites(named) ? Algo::hierarchical : Algo::multilevel);
 }
 
 }  // namespace pycoll::algo

@@ -28,6 +28,7 @@ bool is_one_shot(const SelectionInput& input);
 bool uses_doubling_handshake(const SelectionInput& input);
 // Whether sending to all peers at once beats a ring, for so many bytes of all chunks.
 bool suits_pairwise(size_t bytes, int ranks, double round_trip);
+bool can_be_multilevel(const SelectionInput& input);
 // Whether "multilevel" lets the leaders of hosts or sites run the whole call.
 bool goes_through_leaders(const SelectionInput& input);
 // What they then use among themselves. The input is that of their own call.

@@ -99,8 +99,8 @@ void Dispatcher::run_row(const Call& call, const algo::Algorithm& algorithm, Dea
     if (!call.compression.codec) return algorithm.run(operands);
     with_codec(call, algorithm.algo, [&](const auto& how) { algo::run_encoded(algorithm, operands, how); });
   };
-  algorithm.two_levels&& algorithm.algo != Algo::multilevel ? on_levels(algorithm.between_sites, deadline, enter)
-                                                            : enter(nullptr);
+  const bool has_rails = algorithm.two_levels && (algorithm.algo != Algo::multilevel || call.compression.codec);
+  has_rails ? on_levels(algorithm.between_sites, deadline, enter) : enter(nullptr);
 }
 
 // Sums run in rank order and are rounded once.

@@ -86,7 +86,7 @@ Schedule record(const Job& job, const Collective& collective, int rank) {
   const Range neighbours = topology.hosts[topology.host_of(rank)];
   UntouchedHost host(events, rank - int(neighbours.begin), int(neighbours.count));
   int rails = plan.path == Path::leaders;
-  if (plan.algo() == Algo::multilevel && !rails)
+  if (plan.algo() == Algo::multilevel && !plan.encoded && !rails)
     rails = int(algo::multilevel_rails(topology, untouched.call.out.bytes())) * planning.nodes / job.nodes;
 
   CollectiveRunner runner({transport, rails ? &host : nullptr}, planning, std::move(node_of));

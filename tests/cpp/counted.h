@@ -11,8 +11,8 @@ using namespace pycoll;
 
 struct Sent {
   size_t messages = 0, bytes = 0;
-  size_t bytes_abroad = 0;  // to other nodes
-  std::set<int> partners;   // sent to
+  size_t messages_abroad = 0, bytes_abroad = 0;  // to other nodes
+  std::set<int> partners;                        // sent to
 };
 
 struct Mailbox {
@@ -34,7 +34,7 @@ class CountingTransport : public queues::QueueTransport {
     Mailbox& box = boxes_[size_t(peer)];
     ++own_.sent.messages;
     own_.sent.bytes += bytes.size();
-    if (box.node != own_.node) own_.sent.bytes_abroad += bytes.size();
+    if (box.node != own_.node) ++own_.sent.messages_abroad, own_.sent.bytes_abroad += bytes.size();
     own_.sent.partners.insert(peer);
     const Ticket ticket = QueueTransport::post_send(peer, bytes, traffic);
     box.arrivals.release();

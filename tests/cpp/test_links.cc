@@ -289,6 +289,16 @@ size_t run_encoded(Cluster& cluster, Kind kind, size_t count, const std::shared_
   return whole;
 }
 
+// Payloads go straight between a chunk's owner and each other group, so the largest of unequal groups carries more than
+// bound_of(). docs/algorithms.md states that limit.
+double encoded_bound_of(Kind kind, const Groups& groups) {
+  double most = bound_of(kind, groups, 0);
+  for (int group = 0; has_chunks(kind) && group < int(count_of(groups)); ++group)
+    most = std::max(most,
+                    double(count_of(groups) - 1) * double(std::ranges::count(groups, group)) / double(groups.size()));
+  return most;
+}
+
 TEST("payloads of codecs cross the slowest links once") {
   Ratios bytes, messages;
   for (unsigned seed = 0; seed < kLayouts; ++seed) {
@@ -298,7 +308,7 @@ TEST("payloads of codecs cross the slowest links once") {
     const auto codec = compressed::blocks(seed % 2 ? codec::ValueFormat::int8 : codec::ValueFormat::bf16);
     for (const Kind kind : {Kind::allreduce, Kind::reduce_scatter, Kind::allgather}) {
       const size_t count = run_encoded(cluster, kind, kLong + random() % (kLong << random() % 4), codec);
-      bytes.add(cluster.load(slowest).bytes, double(codec->most_bytes(count)) * bound_of(kind, slowest, 0), kSlack,
+      bytes.add(cluster.load(slowest).bytes, double(codec->most_bytes(count)) * encoded_bound_of(kind, slowest), kSlack,
                 concat(name_of(kind), " ", codec->describe(), "[", count, "]", cluster.name()));
     }
     for (Cluster* each : {&cluster, &single}) run_encoded(*each, Kind::allreduce, 1000, codec);

@@ -62,7 +62,9 @@ TEST("many ranks: dense operations take few messages, to ranks a power of two aw
     for (const Job& job : short_jobs()) {
       run_job(group, job);
       // The trees of a broadcast leave out its root, so that their edges around it are one longer.
-      check_sent(group, job.kind == Kind::alltoall && job.uneven ? 5 : 3,
+      // Sums in 16 bits send a range that goes around the array's end as two messages.
+      const bool is_split = reduces(job.kind) && is_half(job.dtype) && jobs::elements(ranks, job) >= 8192;
+      check_sent(group, is_split || (job.kind == Kind::alltoall && job.uneven) ? 5 : 3,
                  job.kind == Kind::broadcast || job.kind == Kind::reduce ? 2 : 0, job.name());
     }
   }
@@ -88,7 +90,10 @@ TEST("many ranks: long chunks are gathered and scattered in pieces") {
 
 TEST("many ranks: the choice goes by the bytes of a chunk") {
   const auto choice = [](Kind kind, size_t bytes, int ranks, double round_trip = 0) {
-    return algo::choose({kind, DType::bf16, bytes, ranks, ranks, algo::Medium::messages, false, round_trip}).algo;
+    algo::SelectionInput input{kind, DType::bf16, bytes, ranks, ranks, algo::Medium::messages, false, round_trip};
+    CHECK((algo::choose(input).algo == Algo::multilevel) == reduces(kind));
+    input.rounds_once = true;
+    return algo::choose(input).algo;
   };
   for (const Kind kind : {Kind::allreduce, Kind::reduce_scatter, Kind::allgather}) {
     CHECK(choice(kind, 64 << 20, 1024) == Algo::circulant && choice(kind, 64 << 20, 32) == Algo::ring, name_of(kind));
@@ -108,19 +113,22 @@ TEST("many ranks: on two levels a node sends each byte abroad once for each half
       const std::vector<Sent> sent = group.take();
       size_t abroad = 0;
       for (int rank = 0; rank < each; ++rank) abroad += sent[size_t(rank)].bytes_abroad;
-      for (const Sent& own : sent) CHECK(own.messages <= 3 * (log_of(ranks) + 1), job.name(), ": ", own.messages);
+      for (const Sent& own : sent)
+        CHECK(own.messages_abroad <= 3 * (log_of(ranks) + 1), job.name(), ": ", own.messages_abroad);
       if (ranks % each == 0 && array > 64 << 10 && !job.uneven)
         CHECK(abroad <= halves * array, job.name(), ", nodes of ", each, ": ", abroad, " bytes left one");
     }
   }
 }
 
-TEST("many ranks: halves are rounded once") {
+TEST("many ranks: halves are rounded once if they are short, or on request") {
   constexpr int kRanks = 33;
   Group group(kRanks);
   for (const size_t count : {5, 20011}) {
     // Any sum of some of these that has the first is rounded in bf16; that of all is 288.
     std::vector<uint16_t> out(count);
+    for (const auto& comm : group.comms)
+      comm->set_order({.site_of = std::vector<int>(kRanks), .rounds_once = count > 5});
     threads::run(kRanks, [&](int rank) {
       std::vector<uint16_t> x(count, rank ? 0x3f80 : 0x4380);  // 1 and 256
       Call call;

@@ -209,6 +209,15 @@ Algo last_algorithm(const Communicator& comm) {
 
 const threads::Shape kShapes[] = {{3}, {3, {1, 1, 1}}, {4, {2, 2}}, {17, {9, 8}}, {18, {6, 6, 6}}};
 
+Algo former_default(const Call& call, const threads::Shape& shape) {
+  if (call.compression.codec) return call.compression.intra_node ? automatic : hierarchical;
+  if (call.in.count < 1000 && shape.ranks == 4) return direct;
+  if (call.kind == Kind::reduce) return tree;
+  if (call.kind == Kind::allreduce)
+    return call.in.bytes() * (shape.ranks / shape.nodes.size()) > 16 << 10 ? hierarchical : doubling;
+  return shape.ranks > 4 ? hierarchical : is_half(call.in.dtype) ? pairwise : circulant;
+}
+
 }  // namespace
 
 TEST("selection: plans are the recorded ones") {
@@ -244,8 +253,11 @@ TEST("selection: bits are those of the release") {
       const auto comms = threads::make(shape);
       threads::run(shape.ranks, [&](int rank) {
         for (const size_t count : {600, 20'000})
-          for (const Call& call : calls_of(collective, count, rank, shape.ranks)) {
+          for (Call call : calls_of(collective, count, rank, shape.ranks)) {
             if (call.compression.codec && call.algo != automatic) continue;
+            // Where ranks share a host's link, the default has changed since. Its former name still has those bits.
+            if (reduces(call.kind) && call.algo == automatic && !shape.nodes.empty() && shape.nodes[0] > 1)
+              call.algo = former_default(call, shape);
             const uint64_t bits = bits_of(*comms[size_t(rank)], call);
             if (rank == 0) note(digest, call, shape.ranks, int(shape.nodes.size()), bits);
           }
@@ -291,7 +303,7 @@ TEST("selection: an event names the fallback that ran") {
   threads::run(17, [&](int rank) {
     const auto ran = [&](Kind kind, size_t count) {
       Call call = calls_of(kCollectives[size_t(kind) - 1], count, rank, 17)[0];
-      call.uneven = true;
+      call.uneven = true, call.algo = kind == Kind::alltoall ? dissemination : hierarchical;
       bits_of(*comms[size_t(rank)], call);
       return last_algorithm(*comms[size_t(rank)]);
     };

@@ -100,7 +100,7 @@ void hierarchical_reduce_scatter(Levels& levels, ConstBuffer in, Buffer out, con
                                  const Compression& how, Scratch& scratch);
 void hierarchical_allgather(Levels& levels, ConstBuffer in, Buffer out, const Layout& layout, const Compression& how,
                             Scratch& scratch);
-// The same for any other layout, on the host.
+// The same for any other layout.
 void uneven_reduce_scatter(Net& net, Levels& levels, ConstBuffer in, Buffer out, const Layout& layout,
                            const Compression& how, Scratch& scratch);
 void uneven_allgather(Net& net, Levels& levels, ConstBuffer in, Buffer out, const Layout& layout,

@@ -87,7 +87,9 @@ class BlockPipeline {
         routes_(routes_of(kind, o, chunks_, whole)),
         sum_steps_(reduces(kind) ? routes_.steps.size() : 0),
         steps_(routes_.steps.size() * (kind == Kind::allreduce ? 2 : 1)),
-        block_bytes_(block_bytes_for(topology_, whole.bytes(), rooted(kind) ? steps_ : 0)),
+        // A GPU takes longer to start a short copy than to make it.
+        block_bytes_(whole.device.is_host() ? block_bytes_for(topology_, whole.bytes(), rooted(kind) ? steps_ : 0)
+                                            : kLongestBlock * topology_.smallest_host()),
         blocks_(segments_of(whole.count, whole.dtype, block_bytes_)),
         rails_(rails_for(topology_, std::min(block_bytes_, whole.bytes()))),
         depth_(rooted(kind) || topology_.has_sites() || o.net.round_trip() >= kLongWay ? kManyBlocks : kFewBlocks),

@@ -35,6 +35,8 @@ Plan DeviceRunner::make_plan(const Call& call) const {
 void DeviceRunner::execute(const Call& call, const Plan& plan, Deadline deadline) {
   if (node_) {
     run_on_node(call, plan, deadline);
+  } else if (plan.path == Path::leaders) {
+    run_through_leaders(call, plan, deadline);
   } else {
     if (shared_memory_)  // More ranks share a node than kernels can serve.
       shared_memory_->exchange_locations(call, plan, {.device = call.device}, deadline);
@@ -67,6 +69,36 @@ void DeviceRunner::run_on_node(const Call& call, const Plan& plan, Deadline dead
   if (!places) return dispatch(call, plan, deadline);
   two_shot(call, *places, *node_, deadline);
   world_.of_host().account(direct_bytes(call, world_.rank(), world_.size()));
+}
+
+// A short array has to pass through the host anyway, so the host sums it.
+void DeviceRunner::run_through_leaders(const Call& call, const Plan& plan, Deadline deadline) {
+  const auto on_host = [](ConstBuffer x, std::vector<std::byte>& memory) {
+    memory.resize(x.bytes());
+    return Buffer{x.count ? memory.data() : nullptr, x.count, x.dtype};
+  };
+  // A copy of pageable memory would wait for the stream without a deadline.
+  const auto copy = [](Buffer to, ConstBuffer from) {
+    if (!to.count) return;
+    await_stream(current_stream());
+    copy_into(to, from);
+    await_stream(current_stream());
+  };
+  codec::Feedback* const kept = call.compression.feedback;
+  const Buffer in = on_host(call.in, short_in_);
+  if (!call.is_resumed) copy(in, call.in);
+  if (!call.is_resumed && kept) {
+    short_feedback_ = {on_host(kept->residual, short_residual_), kept->topk, {}};
+    copy(short_feedback_.residual, kept->residual);
+  }
+  Call staged = call;
+  staged.device = {}, staged.in = in, staged.out = on_host(call.out, short_out_);
+  if (kept) staged.compression.feedback = &short_feedback_;
+  network_.run(staged, plan, deadline);
+  if (call.kind != Kind::reduce || world_.rank() == call.root) copy(call.out, staged.out);
+  if (!kept) return;
+  copy(kept->residual, short_feedback_.residual);
+  *kept = {kept->residual, short_feedback_.topk, short_feedback_.report};
 }
 
 // A device's input cannot travel with the handshake, so it follows. The sum has the host's order.
