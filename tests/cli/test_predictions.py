@@ -103,6 +103,8 @@ def test_ranks_of_a_node_share_its_link():
     group = groups.of_nodes(64, 8, Link(0.0, 1e9, 1e9), 1e-15)
     for algo, arrays in (("hierarchical", 2 * 7 / 8), ("ring", 2 * 63 / 64), ("doubling", 3 * 8)):
         assert cost.dense(1 << 22, group, 0.0, algo=algo).seconds == pytest.approx(arrays * 2**24 / 1e9, rel=1e-3)
+    for count in (1 << 14, 1 << 16, 1 << 22):  # These go through leaders, over one rail, and over all.
+        assert cost.dense(count, group, 0.0).seconds == pytest.approx(2 * 7 / 8 * 4 * count / 1e9, rel=0.01)
 
 
 def test_kernels_run_again_after_a_recording_that_raised():
@@ -196,10 +198,10 @@ def test_a_short_tree_takes_a_latency_for_each_level(ranks):
         (16, 512, 1e-5, "circulant", "pairwise"),
         (16, 1024, 1e-5, "tree", "pairwise"),
         (16, 2048, 1e-5, "ring", "pairwise"),
-        (32, 4096, 1e-5, "tree", "circulant"),
-        (32, 4096, 5e-4, "circulant", "circulant"),
-        (128, 2048, 1e-5, "circulant", "circulant"),
-        (128, 8192, 1e-5, "tree", "circulant"),
+        (32, 4096, 1e-5, "tree", "multilevel"),
+        (32, 4096, 5e-4, "circulant", "multilevel"),
+        (128, 2048, 1e-5, "circulant", "multilevel"),
+        (128, 8192, 1e-5, "tree", "multilevel"),
     ],
 )
 def test_the_default_between_hosts_costs_what_its_algorithm_does(ranks, kib, latency, of_floats, of_halves):

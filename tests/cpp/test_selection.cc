@@ -210,6 +210,7 @@ Algo last_algorithm(const Communicator& comm) {
 const threads::Shape kShapes[] = {{3}, {3, {1, 1, 1}}, {4, {2, 2}}, {17, {9, 8}}, {18, {6, 6, 6}}};
 
 Algo former_default(const Call& call, const threads::Shape& shape) {
+  if (shape.nodes[0] == 1) return call.kind == Kind::reduce && call.in.count > 1000 ? tree : automatic;
   if (call.compression.codec) return call.compression.intra_node ? automatic : hierarchical;
   if (call.in.count < 1000 && shape.ranks == 4) return direct;
   if (call.kind == Kind::reduce) return tree;
@@ -255,8 +256,8 @@ TEST("selection: bits are those of the release") {
         for (const size_t count : {600, 20'000})
           for (Call call : calls_of(collective, count, rank, shape.ranks)) {
             if (call.compression.codec && call.algo != automatic) continue;
-            // Where ranks share a host's link, the default has changed since. Its former name still has those bits.
-            if (reduces(call.kind) && call.algo == automatic && !shape.nodes.empty() && shape.nodes[0] > 1)
+            // Some defaults between hosts have changed since. Their former names still have those bits.
+            if (reduces(call.kind) && call.algo == automatic && !shape.nodes.empty())
               call.algo = former_default(call, shape);
             const uint64_t bits = bits_of(*comms[size_t(rank)], call);
             if (rank == 0) note(digest, call, shape.ranks, int(shape.nodes.size()), bits);

@@ -26,6 +26,11 @@ def late(call, last=1):
         signal.signal(signal.SIGALRM, before)
 
 
+def with_counts(count):
+    counts = [count + (RANK + peer) % 2 for peer in range(SIZE)]
+    return comm.alltoall(ramp(RANK, sum(counts)), send_counts=counts, recv_counts=counts)
+
+
 def with_feedback(count):
     feedback = pycoll.Feedback(x := ramp(RANK, count, np.float32) / 7)
     comm.allreduce(x, codec=pycoll.TopK(0.1), feedback=feedback)
@@ -40,6 +45,7 @@ def results_are_those_of_prompt_calls():
         lambda count: comm.allreduce(ramp(RANK, count, np.float32), codec="int8", step=1),
         lambda count: np.concatenate(comm.allreduce([ramp(RANK, count), ramp(1, 5)])),
         lambda count: comm.alltoall(ramp(RANK, count * SIZE)),
+        with_counts,
         with_feedback,
     ]
     for turn, (call, count) in enumerate((call, count) for call in calls for count in (2, 700, 100_000)):
