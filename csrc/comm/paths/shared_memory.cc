@@ -124,7 +124,7 @@ Locations SharedMemoryPath::exchange_locations(const Call& call, const Plan& pla
 }
 
 [[gnu::always_inline]] inline algo::Inputs& SharedMemoryPath::find_inputs(const Call& call, const Plan& plan) {
-  inputs_.resize(size_t(size_));
+  if (inputs_.empty()) inputs_.resize(size_t(size_));
   for (int peer = 0; peer < size_; ++peer)
     inputs_[size_t(peer)] = plan.path == Path::eager_inline ? arrivals_[peer].payload : memory_.bounce(peer, bounce_);
   if (call.in.count) inputs_[size_t(rank_)] = call.in.data;

@@ -1,0 +1,102 @@
+"""Several ranks on each host, over TCP and MPI. tests/cpp/test_links.cc counts the traffic."""
+
+import functools
+import os
+
+import ml_dtypes
+import numpy as np
+import pytest
+from support.launch import Start, over_ranks, run_forked
+from support.sum_order import regrouped
+
+import pycoll
+
+NODES = "01012"
+
+
+@over_ranks(
+    Start("mpi", 4, "collectives", "late_peers", RANKS_PER_NODE="2"),
+    Start("shm", 5, "collectives", "late_peers", RANKS_PER_NODE="3", PYCOLL_TRANSPORT="tcp"),
+    Start("mpi", 3, "message_flow", RANKS_PER_NODE="2").slow(),
+    Start("shm", 3, "message_flow", RANKS_PER_NODE="2", PYCOLL_TRANSPORT="tcp").slow(),
+)
+def test_two_hosts(start, case):
+    start.check(case)
+
+
+@pytest.fixture
+def on_hosts(tmp_path):
+    def run(body, nodes=NODES):
+        def rank(comm):
+            placed = regrouped(comm, tmp_path, nodes=nodes)
+            body(placed, comm)
+            comm.barrier()
+
+        for each in run_forked(len(nodes), rank):
+            assert each.code == 0, each.output
+
+    return run
+
+
+@pytest.mark.parametrize("rounds_once", [False, True])
+def test_the_error_of_16_bit_sums(on_hosts, rounds_once, monkeypatch):
+    """Gloo rounds after each rank's addition."""
+    monkeypatch.setenv("PYCOLL_ROUND_ONCE", str(int(rounds_once)))
+
+    def body(comm, _):
+        for dtype in (np.float16, ml_dtypes.bfloat16):
+            for count in (200, 3000, 100_000):
+                # Sums of these integers are exact in float32, in any order.
+                parts = np.random.default_rng(count).integers(-2000, 2000, (comm.size, count)).astype(dtype)
+                exact, got = parts.astype(np.float32).sum(0), comm.allreduce(parts[comm.rank].copy())
+                assert (got == exact.astype(dtype)).all() == (rounds_once or count == 200)
+                assert abs(got - exact).mean() <= abs(functools.reduce(np.add, parts) - exact).mean()
+
+    on_hosts(body)
+
+
+def test_an_average_of_float16_does_not_overflow(on_hosts):
+    def body(comm, _):
+        for count in (1, 3000, 9000, 100_000):
+            assert (comm.allreduce(np.full(count, 61440, np.float16), "avg") == 61440).all()
+
+    on_hosts(body)
+
+
+def test_a_short_call_with_a_codec_loses_no_ranks_residual(on_hosts):
+    def body(comm, _):
+        x, old = np.random.default_rng(comm.rank).standard_normal((2, 500), np.float32)
+        feedback = pycoll.Feedback(x)
+        feedback.residual[:] = old
+        wanted = comm.allreduce(x + old)
+        comm.allreduce(x, codec="topk:0.1", feedback=feedback)
+        assert feedback.residual.any() == (comm.node_rank == 0)
+        np.testing.assert_allclose(x + comm.allreduce(feedback.residual.copy()), wanted, atol=1e-5)
+
+    on_hosts(body)
+
+
+@pytest.mark.parametrize("count", [3, 100_000])
+def test_all_ranks_name_a_late_rank_behind_another_leader(on_hosts, count):
+    def body(comm, _):
+        if comm.rank != 3:
+            with pytest.raises(pycoll.Timeout, match="waiting for rank 3;"):
+                comm.allreduce(np.ones(count), timeout=0.5 if comm.rank == 2 else 60)
+
+    on_hosts(body)
+
+
+def test_messages_between_neighbours_open_no_connection(on_hosts):
+    def sockets():
+        with os.scandir("/proc/self/fd") as files:
+            return {link for file in files if (link := os.path.realpath(file)).count("socket:")}
+
+    def body(comm, outside):
+        for peer, is_neighbour in ((comm.rank ^ 2, True), (comm.rank ^ 1, False)):
+            outside.barrier()
+            before, got = sockets(), np.empty(300_000)
+            outside.barrier()
+            comm.sendrecv(np.full_like(got, comm.rank), peer, got, peer)
+            assert (got == peer).all() and (sockets() <= before) == is_neighbour, (peer, sockets() - before)
+
+    on_hosts(body, "0101")
