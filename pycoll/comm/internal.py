@@ -36,6 +36,11 @@ def site_of(comm: Communicator) -> list[int]:
     return comm._roster.site_of()
 
 
+def is_invariant(comm: Communicator) -> bool:
+    """Whether PYCOLL_INVARIANT fixes the order of its sums."""
+    return comm._settings.invariant
+
+
 def node_of(comm: Communicator) -> list[int]:
     """The number of each rank's node."""
     return comm._node_of

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import reduce
 from typing import Any
 
 import numpy as np
 import torch
 
 from ...comm import Communicator
-from ...comm.internal import node_of
+from ...comm.internal import is_invariant, node_of
 from ...errors import Error
 from ...membership.backup import Kept
 from ...membership.confirmation import confirm
@@ -24,6 +25,7 @@ from ..loss_scaling import all_finite
 from ..modes import intercept_modes
 from .bucket import BounceBuffers, Layout, Piece, ShardedBucket, bounce_buffers_of, by_elements, by_parameters
 from .compressed_bucket import Codecs, CompressedShardedBucket
+from .norm import invariant_norm
 from .state import Shards
 from .state_parts import Elements, Part, State, assemble, missing
 
@@ -220,6 +222,12 @@ class DividedOptimizer(DataParallelOptimizer):
 
     def _norm(self, kind: float) -> torch.Tensor:
         """Of the means of all gradients; the same on every rank."""
+        if is_invariant(self._comm) and self._buckets:
+            shards = [(piece.entry.name, piece.own.grad) for piece in self._shards if piece.own.grad is not None]
+            # The type must not depend on which parameters this rank has pieces of.
+            firsts = [bucket.entries[0].parameter for bucket in self._buckets]
+            dtype = reduce(torch.promote_types, (first.real.dtype for first in firsts))
+            return firsts[0].new_tensor(invariant_norm(self._comm, shards, float(kind)), dtype=torch.float64).to(dtype)
         means = [piece.own.grad for piece in self._shards if piece.own.grad is not None]
         means = means or [bucket.entries[0].parameter.new_zeros(1) for bucket in self._buckets][:1]  # of that type
         norm = torch.nn.utils.get_total_norm(means, kind)
