@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import os
 import secrets
 import socket
@@ -17,7 +18,7 @@ from ..environment import launcher
 from ..environment.cgroup import cpu_quotas, granted_cpus
 from ..environment.job_key import warn_of_short_secret
 from ..environment.settings import Settings
-from ..environment.sites import own_site
+from ..environment.sites import own_entries, own_site, warn_of_case, warn_of_unmatched
 from ..errors import Error, InvalidArgument, MismatchError, TransportError
 from ..key import Key, draw
 from ..logger import counted, log
@@ -106,10 +107,14 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
     facts, processes = _gather_facts(rendezvous, settings, link, tcp_links, watching and watching.card())
     numbers = list(map(rendezvous.world_rank, range(rendezvous.size)))
     sites, must_search = _sites_of(facts, is_admission=extension is not None)
+    if rendezvous.rank == 0 and rendezvous.size > 1:
+        warn_of_case(frozenset(fact["site"] for fact in facts))
+        if not facts[0]["first_group"]:  # A later group may have only some of the job's hosts.
+            warn_of_unmatched(settings.sites, set(map(str, numbers)).union(*(fact["site_entries"] for fact in facts)))
     peers = list(map(_peer, numbers, facts, processes, sites))
     if link and not all(fact["mpi_threads"] for fact in facts):
         link.forbid_threads()
-    roster = Roster(peers, facts[0]["first_group"], link, secure=bool(guard))
+    roster = Roster(peers, facts[0]["first_group"], link, secure=bool(guard), found_speedup=_speedup_of(facts, sites))
     transport, neighbours = roster.transport(settings.transport), roster.neighbours(rendezvous.rank)
     if link and not guard and transport == "tcp" and settings.transport == "auto" and rendezvous.rank == 0:
         _warn_of_tcp(roster.why_not_mpi())
@@ -157,6 +162,12 @@ def _sites_of(facts: list[dict[str, Any]], *, is_admission: bool) -> tuple[list[
     if all(each["search"] and each["search"] == found[0]["search"] for each in found):
         return [each["site"] for each in found], False
     return named, not is_admission or any(each["is_split"] for each in found)  # A flat job's joins stay quick.
+
+
+def _speedup_of(facts: list[dict[str, Any]], sites: list[str]) -> float:
+    """What an earlier search has measured, if any of these sites come from it."""
+    reused = (fact["found_site"] for fact, site in zip(facts, sites, strict=True) if site != fact["site"])
+    return min((found["speedup"] or math.inf for found in reused), default=math.inf)
 
 
 @cache
@@ -255,6 +266,7 @@ def _gather_facts(
         "settings": [settings.transport, settings.algo],
         "sums": {"PYCOLL_INVARIANT": settings.invariant, "PYCOLL_ROUND_ONCE": settings.round_once},
         "site": own_site(settings.site, settings.sites, rendezvous.world_rank(rendezvous.rank)),
+        "site_entries": own_entries(settings.sites),
         "found_site": dict(found_site),
         "refusal": settings.refusal,
         "trouble": trouble,

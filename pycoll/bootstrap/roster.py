@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -11,7 +12,7 @@ from ..environment.cgroup import Quotas
 from ..errors import TransportError
 
 #: What the last search for sites has found of this process. Groups of processes that were in one search reuse it.
-found_site: dict[str, Any] = {"search": "", "site": "", "is_split": False}
+found_site: dict[str, Any] = {"search": "", "site": "", "is_split": False, "speedup": 0}
 
 
 class Peer(NamedTuple):
@@ -36,6 +37,7 @@ class Roster:
     link: Any | None  # _mpi.Link, if MPI has started the ranks
     tcp_link: Any | None = None  # _core.TcpLink, if they need one
     secure: bool = False  # Then MPI, which is in clear, carries none of their messages.
+    found_speedup: float = math.inf  # The search for sites has measured it.
 
     def why_not_mpi(self) -> str:
         """Why the MPI that started the ranks cannot carry their data, and the remedy; "" if it can."""
@@ -72,6 +74,13 @@ class Roster:
         """The number of each rank's site, in the order of their first ranks."""
         numbers: dict[str, int] = {}
         return [numbers.setdefault(peer.site, len(numbers)) for peer in self.peers]
+
+    def site_speedup(self) -> float:
+        """How many times faster the links inside found sites are than those between them, the same on all ranks.
+
+        It is rounded down to a power of two, and at least 1. It is infinite for named sites, and for one site.
+        """
+        return self.found_speedup if any(self.site_of()) else math.inf
 
     def neighbours(self, rank: int) -> list[int]:
         """The ranks on the node of `rank`, itself included."""

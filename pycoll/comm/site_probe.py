@@ -1,10 +1,12 @@
-"""Finds the sites of a new group by timing transfers between its hosts (docs/sums.md)."""
+"""Finds the sites of a new group by timing the links between its hosts (docs/sums.md)."""
 
 from __future__ import annotations
 
-import os
+import math
 import time
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -13,99 +15,104 @@ from ..bootstrap.roster import Roster, found_site
 from ..environment.sites import setting_for
 from ..errors import Error
 from ..logger import counted, log
-from .site_search import FAST_ENOUGH, find_sites
+from .pair_probe import Effort, Link, probe
+from .point_to_point import ANY_SOURCE
+from .site_search import FAR, FAST_ENOUGH, Found, find_sites
 from .tournament import Pair
 
-_SIZES = [16 << 10 << doublings for doublings in range(7)]  # bytes
-_PAST_BURST = 256 << 10  # Shorter messages may pass a rate limiter at the speed of the wire.
-_SLOW, _LONGEST = 0.006, 0.1  # seconds of a message beyond the round trip, and of a probe
-_BUDGET, _TIMEOUT = 1.2, 20.0  # seconds after which the search only checks what it has seen, and of one message
+_EFFORT = Effort(seconds=0.06, limit=0.4, enough=FAST_ENOUGH)
+_PINGING = 0.25  # A pair counts as far once it has seemed so for this many seconds.
+_BUDGET, _TIMEOUT = 10.0, 20.0  # The search gives up after so many seconds in all, and of one message.
 
 
 def with_found_sites(comm: Any, roster: Roster, search: str) -> Roster:
     """Collective. search: a name that all ranks share, by which later groups of these processes reuse the result."""
     node_of = roster.node_of()
-    leaders = [node_of.index(node) for node in range(max(node_of) + 1)]
-    data = np.frombuffer(bytearray(os.urandom(_SIZES[-1])), np.uint8)  # Lossless compression cannot shorten it.
     try:
-        site_of_node = _search(comm, leaders, data)
+        found = _search(comm, [node_of.index(node) for node in range(max(node_of) + 1)])
     except Error:
         comm.close()
         raise
-    site_of = [site_of_node[node] for node in node_of]
-    found_site.update(
-        search=search, site=f"found {site_of[comm.rank]}", is_split=found_site["is_split"] or any(site_of)
-    )
+    site_of = [found.site_of[node] for node in node_of]
+    found_site.update(search=search, site=f"found {site_of[comm.rank]}", speedup=found.speedup if any(site_of) else 0)
+    found_site["is_split"] |= any(site_of)
+    if found.doubt and comm.rank == 0:
+        log.warning("init: the search for sites gave up, so name each host's site with PYCOLL_SITE: %s", found.doubt)
     if any(site_of) and comm.rank == 0:
         setting = setting_for(site_of, comm.hosts, [comm.world_rank(rank) for rank in range(comm.size)])
         log.warning(
             "init: slow links divide the hosts into %s; %s repeats this", counted(max(site_of) + 1, "site"), setting
         )
     peers = [peer._replace(site=f"found {site}") for peer, site in zip(roster.peers, site_of, strict=True)]
-    return replace(roster, peers=peers)
+    return replace(roster, peers=peers, found_speedup=found.speedup)
 
 
-def _search(comm: Any, leaders: list[int], data: np.ndarray) -> list[int]:
+class _ProbeFailed(Exception):
+    """All ranks raise it in the same step."""
+
+
+def _search(comm: Any, leaders: list[int]) -> Found:
     """It connects pairs that the job itself may never need, so a failure only means that no sites are found."""
-    begin, spent, failure = time.monotonic(), 0.0, ""
-
-    def measure(pairs: list[Pair]) -> list[float]:
-        nonlocal spent
-        *rates, spent = own.allreduce(np.append(_rates(own, leaders, data, pairs), time.monotonic() - begin), "max")
-        return rates
-
-    with comm.dup() as own:  # Its connections close with it.
-        own.timeout = min(own.timeout, _TIMEOUT)
+    with comm._derive(range(comm.size)) as own:  # Its connections close with it.
+        own.timeout = min(comm.timeout / 2, _TIMEOUT)
         try:
-            found = find_sites(len(leaders), measure, lambda: spent > _BUDGET)
+            return find_sites(len(leaders), _Network(comm, own, leaders))
+        except _ProbeFailed as failure:
+            return Found([0] * len(leaders), doubt=str(failure))
+
+
+class _Network:
+    """Each host's first rank measures over `own`. The results travel over `comm`, which outlives a failure there."""
+
+    def __init__(self, comm: Any, own: Any, leaders: list[int]) -> None:
+        self._comm, self._own, self._leaders = comm, own, leaders
+        self._begin, self._spent = time.monotonic(), 0.0
+        # The kernels know the job's longest round trip, and a busy process does not lengthen theirs.
+        self._longest = comm._roster.tcp_link.round_trip if comm.transport == "tcp" else math.inf
+
+    def round_trips(self, pairs: list[Pair]) -> list[float]:
+        return [min(trip, self._longest) for (trip,) in self._table(pairs, 1, partial(_round_trips, self._own))]
+
+    def links(self, pairs: list[Pair]) -> list[Link]:
+        rows = self._table(pairs, 3, lambda ranks: [link[2:] for link in probe(self._own, ranks, _EFFORT)])
+        return [Link(*pair, *row) for pair, row in zip(pairs, rows, strict=True)]
+
+    def is_late(self) -> bool:
+        return self._spent > _BUDGET
+
+    def _table(self, pairs: list[Pair], columns: int, measure: Callable[[list[Pair]], Any]) -> Any:
+        """A row for each pair. measure: returns the rows of the pairs in which this rank is the lower one."""
+        ranks = [(self._leaders[a], self._leaders[b]) for a, b in pairs]
+        table, failure = np.zeros((len(pairs), columns)), ""
+        try:
+            table[[a == self._comm.rank for a, _ in ranks]] = np.reshape(measure(ranks), (-1, columns))
         except Error as error:
             failure = str(error)
-    if not comm.allreduce(np.array([bool(failure)]), "max")[0]:
-        return found
-    if comm.rank == 0:
-        log.warning(
-            "init: the search for sites failed, so name them if there are any: %s", failure or "on another rank"
-        )
-    return [0] * len(leaders)
+            self._own._abort(failure)  # Its partners would otherwise wait for their timeout.
+        notes = [time.monotonic() - self._begin, self._longest, bool(failure)]
+        *shared, self._spent, self._longest, has_failed = self._comm.allreduce(np.append(table, notes), "max")
+        if has_failed:
+            raise _ProbeFailed(failure or "a probe failed on another rank")
+        return np.reshape(shared, table.shape).tolist()
 
 
-def _rates(comm: Any, leaders: list[int], data: np.ndarray, pairs: list[Pair]) -> np.ndarray:
-    """Those of the pairs in which this rank sends, and else 0."""
-    rates = np.zeros(len(pairs))
-    for i, (first, second) in enumerate(pairs):
-        if comm.rank == leaders[first]:
-            rates[i] = _send(comm, leaders[second], data)
-        elif comm.rank == leaders[second]:
-            _receive(comm, leaders[first], data)
-    return rates
-
-
-def _send(comm: Any, peer: int, data: np.ndarray) -> float:
-    """Bytes a second. Messages double until two in a row are slow, so a slow link gets few bytes."""
-    answer = np.zeros(1, np.uint8)
-
-    def seconds_of(size: int) -> float:
-        begin = time.perf_counter()
-        comm.send(np.array([size]), peer)
-        comm.send(data[:size], peer)
-        comm.recv(answer, peer)
-        return time.perf_counter() - begin
-
-    round_trip = min(seconds_of(1), seconds_of(1))  # The first one connects.
-    best, slow, end = 0.0, 0, time.perf_counter() + max(_LONGEST, 3 * round_trip)
-    for size in _SIZES:
-        seconds = seconds_of(size)
-        slow = slow + 1 if seconds - round_trip > _SLOW else 0
-        is_last = slow == 2 or time.perf_counter() + (2 * seconds if slow else 0) > end  # The next is twice as long.
-        if size >= _PAST_BURST or is_last:
-            best = max(best, size / seconds)
-        if is_last or best >= FAST_ENOUGH:
-            break
-    comm.send(np.array([0]), peer)
-    return best
-
-
-def _receive(comm: Any, peer: int, data: np.ndarray) -> None:
-    while size := int(comm.recv(np.array([0]), peer)[0]):
-        comm.recv(data[:size], peer)
-        comm.send(data[:1], peer)
+def _round_trips(comm: Any, pairs: list[Pair]) -> list[float]:
+    """The shortest one to each higher partner. All pairs connect and ping at once, so their delays do not add up."""
+    trips: dict[int, list[float]] = {b: [] for a, b in pairs if a == comm.rank}
+    partners, message = {*trips, *(a for a, b in pairs if b == comm.rank)}, np.zeros(3)
+    # A message has its sender, the lower rank's clock, and whether it is the last. The first ones only connect.
+    for peer in partners:
+        comm.send(np.array([comm.rank, 0.0, 0.0]), peer)
+    while partners:
+        # recv() from any rank would leave the wait to the engine's thread, which is slow to react on a busy host.
+        sender, stamp, is_last = comm._call("recv", None, message, message, True, root=ANY_SOURCE)
+        if (peer := int(sender)) in trips:
+            seen = trips[peer]
+            seen += [time.perf_counter() - stamp] if stamp else []
+            is_last = len(seen) > 1 and (min(seen) < FAR / 4 or len(seen) * min(seen) > _PINGING)
+            comm.send(np.array([comm.rank, time.perf_counter(), is_last]), peer)
+        elif stamp and not is_last:
+            comm.send(np.array([comm.rank, stamp, False]), peer)
+        if is_last:
+            partners.remove(peer)
+    return [min(seen) for seen in trips.values()]

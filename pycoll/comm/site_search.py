@@ -1,59 +1,204 @@
-"""Decides which pairs of hosts to time, and which sites their rates show. All ranks decide alike, from one table.
+"""Decides which pairs of hosts to time, and which sites that shows. All ranks decide alike, from one table.
 
-Noise only ever makes a pair look slow. So one fast transfer joins two hosts for good, while it takes several slow ones,
-and a fast pair that is timed again in the same way, to keep them apart.
+Round trips divide the hosts into regions, and rates divide each region into sites. So the repeated transfers stay off
+the long links. Noise makes a pair look far or slow. One good measurement therefore joins two hosts, while it takes
+several bad ones to keep them apart.
 """
 
 from __future__ import annotations
 
 import itertools
+import math
 import random
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable
+from typing import NamedTuple, Protocol
 
+from .pair_probe import Link
 from .tournament import Pair, tournament
 
-#: Times disjoint pairs of hosts at once, and returns their bytes a second. Collective.
-Measure = Callable[[list[Pair]], list[float]]
-
+FAR = 0.016  # A shorter round trip, in seconds, divides no regions.
+_TOO_FAR = 0.05  # Beyond this round trip, TCP needs seconds to reach a link's rate.
+_UNTIMED = 100e6 / 8  # Such a link is assumed to carry so many bytes a second.
 _FAST = 1.5e9 / 8  # Above this rate a transfer depends more on the processors than on the link.
-_CLEAR = 4  # A link is a bottleneck if it is so many times as slow as the fastest pair.
-FAST_ENOUGH = _CLEAR * _FAST  # A higher rate would change no decision.
-_SURVEY = 7  # So many rounds look for a faster pair among hosts that all seem alike. Of 8 hosts, they time all pairs.
-_UNDISTURBED = 3  # So often the way out of each site is timed at the end.
-_REACH = 32  # Sites are compared with so many of their successors in a round.
+_CLEAR = 3  # A link stands out if it is so many times as slow, or as long, as the best one.
+FAST_ENOUGH = _CLEAR * _FAST  # A higher rate would change no site.
+_SURVEY = 7  # So many rounds time all pairs of 8 hosts.
+_REPEATS = 3  # So many bad measurements keep hosts apart.
+_REACH = 32  # Groups of hosts are compared with so many of their successors.
 
 
-def find_sites(hosts: int, measure: Measure, is_late: Callable[[], bool] = bool) -> list[int]:
-    """The site of each host, from 0 in the order of their first hosts. All are 0 unless a bottleneck is clear.
+class Network(Protocol):
+    """Its methods are collective, and give all ranks the same result."""
 
-    is_late: the same on all ranks. Once it is true, no more pairs are timed just to look for a faster one.
-    """
-    rates: dict[Pair, float] = {}
-    tries, undisturbed = Counter[Pair](), Counter[Pair]()
-    flat, surveys = [0] * hosts, itertools.takewhile(lambda _: not is_late(), _surveys(hosts))
-    for _ in range(24 + 4 * hosts.bit_length()):  # A host connects to at most one more peer in each round.
-        limit = min(max(rates.values(), default=0) / _CLEAR, _FAST)
-        site_of = _components(hosts, (pair for pair, rate in rates.items() if rate >= limit))
-        if rates and site_of == flat:
-            pairs = [] if limit == _FAST else next(surveys, [])
-        else:
-            has_seen_little = max(site_of) > hosts // 2 and limit < _FAST
-            pairs = (next(surveys, []) if has_seen_little else []) or _unsettled(site_of, tries)
-        if not pairs and site_of != flat:
-            pairs = _crossings(site_of, rates, undisturbed)
-            undisturbed.update(pairs)
-        if not pairs:
-            return site_of if site_of != flat and _is_confirmed(site_of, rates, measure) else flat
-        for pair, rate in zip(pairs, measure(pairs), strict=True):
-            rates[pair] = max(rates.get(pair, 0), rate)
-            tries[pair] += 1
-    return flat
+    def round_trips(self, pairs: list[Pair]) -> list[float]:
+        """Times all pairs at once, in seconds."""
+
+    def links(self, pairs: list[Pair]) -> list[Link]:
+        """Each host times its pairs in this order."""
+
+    def is_late(self) -> bool: ...
 
 
-def _surveys(hosts: int) -> Iterator[list[Pair]]:
-    """Rounds of a tournament between the hosts, which are shuffled so that no usual order hides the fast pairs."""
-    return itertools.islice(tournament(random.Random(hosts).sample(range(hosts), hosts)), _SURVEY)
+class Found(NamedTuple):
+    """site_of: numbers the sites in the order of their first hosts. doubt: why the search gave up, if it did."""
+
+    site_of: list[int]
+    speedup: float = math.inf
+    doubt: str = ""
+
+
+def find_sites(hosts: int, network: Network) -> Found:
+    """Takes O(log hosts) rounds, and two calls of the network for a few hosts that only distance divides."""
+    return _Search(hosts, network).run()
+
+
+class _Search:
+    def __init__(self, hosts: int, network: Network) -> None:
+        self._hosts, self._network = hosts, network
+        self._trips: dict[Pair, float] = {}
+        self._links: dict[Pair, Link] = {}
+        self._tries: list[Pair] = []
+        self._undisturbed = Counter[Pair]()
+
+    def run(self) -> Found:
+        self._ping()
+        regions, nearest = self._regions(), min(self._trips.values())
+        if nearest > _TOO_FAR and not any(regions):
+            return Found(regions, doubt="all hosts are too far apart to time their links quickly")
+        near = [pair for pair in self._trips if not _crosses(pair, regions)]
+        self._time(_in_rounds(near, _SURVEY if nearest < FAR else 2) + self._long_links(regions))
+        for _ in range(12 + 2 * self._hosts.bit_length()):
+            regions = self._regions()
+            sites = self._sites(regions)
+            if sites == regions or nearest > _TOO_FAR:
+                return self._found(regions)
+            if self._network.is_late():
+                break
+            if pairs := _in_rounds(_unsettled(sites, regions, self._tries, 2), 2):
+                self._time(pairs)
+            elif pairs := self._ways_out(sites, regions):
+                self._undisturbed.update(pairs)
+                self._time(pairs)
+            elif self._is_confirmed(sites, regions):
+                return self._found(sites)
+            else:
+                break
+        return self._found(self._regions(), "the rates of the links did not settle in time")
+
+    def _ping(self) -> None:
+        """Neighbours in rank order often share a site. The other pairs are drawn, so that no order hides a site."""
+        hosts, rounds = self._hosts, 2 * self._hosts.bit_length()
+        drawn = itertools.islice(tournament(random.Random(hosts).sample(range(hosts), hosts)), rounds)
+        pairs = list(dict.fromkeys(itertools.chain(itertools.pairwise(range(hosts)), *drawn)))
+        for _ in range(_REPEATS):
+            self._trips.update(zip(pairs, self._network.round_trips(pairs), strict=True))
+            if not (pairs := _in_rounds(_unsettled(self._regions(), [0] * hosts, self._trips, 1), rounds)):
+                return
+
+    def _time(self, pairs: list[Pair]) -> None:
+        self._tries += pairs
+        for pair, link in zip(pairs, self._network.links(pairs), strict=True):
+            self._links[pair] = link.best(self._links.get(pair, link))
+            self._trips[pair] = min(self._trips.get(pair, math.inf), 2 * link.latency)
+
+    def _rate(self, pair: Pair) -> float:
+        return _slower_way(self._links[pair])
+
+    def _regions(self) -> list[int]:
+        limit = max(FAR, _CLEAR * min(self._trips.values()))
+        return _components(self._hosts, (pair for pair, trip in self._trips.items() if trip < limit))
+
+    def _inside(self, groups: list[int]) -> list[Pair]:
+        """The timed pairs that stay in a group, with the fastest last."""
+        return sorted((pair for pair in self._links if not _crosses(pair, groups)), key=self._rate)
+
+    def _fastest(self, groups: list[int]) -> dict[int, Pair]:
+        return {groups[pair[0]]: pair for pair in self._inside(groups)}
+
+    def _sites(self, regions: list[int]) -> list[int]:
+        limits = {region: min(self._rate(pair) / _CLEAR, _FAST) for region, pair in self._fastest(regions).items()}
+        fast = (pair for pair in self._inside(regions) if self._rate(pair) >= limits[regions[pair[0]]])
+        return _components(self._hosts, fast)
+
+    def _long_links(self, regions: list[int]) -> list[Pair]:
+        """One round between regions tells their rate, and gives a host that was only held up a second chance."""
+        pairs: list[Pair] = []
+        busy, seen, sizes = set[int](), set[int](), Counter(regions)
+        for pair in sorted(self._trips, key=lambda pair: sum(sizes[regions[host]] for host in pair)):
+            ends = {regions[host] for host in pair}
+            if len(ends) == 2 and ends - seen and busy.isdisjoint(pair) and self._trips[pair] <= _TOO_FAR:
+                pairs.append(pair)
+                busy.update(pair)
+                seen.update(ends)
+        return pairs
+
+    def _ways_out(self, sites: list[int], regions: list[int]) -> list[Pair]:
+        """Each site's fastest way out is timed again while most hosts rest, since they may share its processors."""
+        fastest, done = dict[int, Pair](), Counter[int]()
+        for pair in self._inside(regions):
+            for host in pair if _crosses(pair, sites) else ():
+                fastest[sites[host]] = pair
+                done[sites[host]] += self._undisturbed[pair]
+        pairs = (fastest[site] for site in sorted(fastest, key=done.__getitem__) if done[site] < _REPEATS)
+        # Between regions, to agree on the next step takes longer than to repeat this one.
+        return _in_rounds(pairs, 1)[: 1 + max(sites) // 4] * (_REPEATS if any(regions) else 1)
+
+    def _is_confirmed(self, sites: list[int], regions: list[int]) -> bool:
+        """A region's fastest pair may only have spent a rate limiter's burst, or have run before the hosts got busy."""
+        slow = {regions[pair[0]]: self._rate(pair) for pair in self._inside(regions) if _crosses(pair, sites)}
+        pairs = [pair for region, pair in self._fastest(regions).items() if region in slow]
+        for _ in range(_REPEATS):
+            again = zip(pairs, self._network.links(pairs), strict=True)
+            if not (pairs := [pair for pair, link in again if _slower_way(link) < 2.5 * slow[regions[pair[0]]]]):
+                return True
+        return False
+
+    def _found(self, sites: list[int], doubt: str = "") -> Found:
+        if not any(sites):
+            return Found(sites, doubt=doubt)
+        inside = min(map(self._rate, self._fastest(sites).values()))
+        between = max((self._rate(pair) for pair in self._links if _crosses(pair, sites)), default=_UNTIMED)
+        return Found(sites, 2.0 ** max(0, math.floor(math.log2(inside / between))), doubt)
+
+
+def _slower_way(link: Link) -> float:
+    """Collectives need both directions, so a slow uplink makes all of a host's pairs slow."""
+    return min(link.there, link.back)
+
+
+def _crosses(pair: Pair, groups: list[int]) -> bool:
+    return groups[pair[0]] != groups[pair[1]]
+
+
+def _in_rounds(pairs: Iterable[Pair], most: int) -> list[Pair]:
+    """Those that fit into so many rounds of disjoint pairs, round after round."""
+    rounds: list[dict[int, Pair]] = [{} for _ in range(most)]
+    for a, b in pairs:
+        if (free := next((each for each in rounds if a not in each and b not in each), None)) is not None:
+            free[a] = free[b] = a, b
+    return [pair for each in rounds for pair in dict.fromkeys(each.values())]
+
+
+def _unsettled(groups: list[int], regions: list[int], tries: Iterable[Pair], wanted: int) -> list[Pair]:
+    """A pair of hosts for each two groups of one region that have had too few tries. The hosts take turns."""
+    between, load = Counter[frozenset[int]](), Counter[int]()
+    for pair in tries:
+        between[frozenset(groups[host] for host in pair)] += 1
+        load.update(pair)
+    members: dict[int, list[int]] = {}
+    for host in sorted(range(len(groups)), key=load.__getitem__):
+        members.setdefault(groups[host], []).append(host)
+    turns = {group: itertools.cycle(hosts) for group, hosts in members.items()}
+    # A stray host most likely belongs to a large group.
+    order = sorted(members, key=lambda group: (regions[members[group][0]], -len(members[group]), group))
+    pairs = []
+    for i, a in enumerate(order):
+        for b in order[i + 1 : i + 1 + _REACH]:
+            if regions[members[a][0]] == regions[members[b][0]] and between[frozenset((a, b))] < wanted:
+                first, second = sorted((next(turns[a]), next(turns[b])))
+                pairs.append((first, second))
+    return pairs
 
 
 def _components(hosts: int, edges: Iterable[Pair]) -> list[int]:
@@ -69,46 +214,3 @@ def _components(hosts: int, edges: Iterable[Pair]) -> list[int]:
         parent[high] = low
     numbers: dict[int, int] = {}
     return [numbers.setdefault(root(host), len(numbers)) for host in range(hosts)]
-
-
-def _unsettled(site_of: list[int], tries: Counter[Pair]) -> list[Pair]:
-    """One pair of hosts for each pair of sites that may still be one. The hosts take turns."""
-    count = max(site_of) + 1
-    between, load = Counter[frozenset[int]](), Counter[int]()
-    for pair, times in tries.items():
-        between[frozenset(site_of[host] for host in pair)] += times
-        load.update(dict.fromkeys(pair, times))
-    free: list[list[int]] = [[] for _ in range(count)]
-    for host in sorted(range(len(site_of)), key=lambda host: -load[host]):
-        free[site_of[host]].append(host)
-    pairs = []
-    for done, distance in itertools.product(range(7 if count <= 4 else 2), range(1, min(count, _REACH + 1))):
-        for a, b in enumerate(range(distance, count)):
-            if between[frozenset((a, b))] == done and free[a] and free[b]:
-                first, second = free[a].pop(), free[b].pop()
-                pairs.append((min(first, second), max(first, second)))
-    return pairs
-
-
-def _crossings(site_of: list[int], rates: dict[Pair, float], undisturbed: Counter[Pair]) -> list[Pair]:
-    """Each site's fastest way out is timed again while the other hosts rest, since they may share its processors."""
-    count, done = max(site_of) + 1, Counter[int]()
-    fastest: dict[int, Pair] = {}
-    for pair in sorted(rates, key=rates.__getitem__):
-        if site_of[pair[0]] != site_of[pair[1]]:
-            for host in pair:
-                fastest[site_of[host]] = pair
-                done[site_of[host]] += undisturbed[pair]
-    pairs: list[Pair] = []
-    for site, pair in fastest.items():
-        if done[site] < _UNDISTURBED and len(pairs) <= count // 8 and set(pair).isdisjoint(itertools.chain(*pairs)):
-            pairs.append(pair)
-    return pairs
-
-
-def _is_confirmed(site_of: list[int], rates: dict[Pair, float], measure: Measure) -> bool:
-    """The fastest pair may only have spent a rate limiter's burst, which is gone in the later of two measurements."""
-    slow = max(rate for (a, b), rate in rates.items() if site_of[a] != site_of[b])
-    fastest = [max(rates, key=rates.__getitem__)]
-    measure(fastest)
-    return any(measure(fastest)[0] >= (_CLEAR - 1) * slow for _ in range(3))

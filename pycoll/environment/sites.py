@@ -2,34 +2,80 @@
 
 from __future__ import annotations
 
+import re
 import socket
+from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
+from functools import cache
+from itertools import chain
 
 from .. import _core
 from ..errors import InvalidArgument
+from ..logger import log
+from .hostlist import parse_hosts
 
 Listed = tuple[tuple[str, ...], ...]
 
 
 def listed_sites(text: str) -> Listed:
     """The host names, addresses or ranks of each site. Raises InvalidArgument."""
-    sites = tuple(tuple(entry.strip().lower() for entry in site.split(",")) for site in text.split("/") if text)
-    entries = [entry for site in sites for entry in site]
-    if "" in entries or len(set(entries)) < len(entries):
+    if not text:
+        return ()
+    sites = tuple(map(_entries, text.lower().split("/")))
+    words = [word.strip() for word in re.split("[,/]", text.lower())]
+    if "" in words or all(len(set(each)) < len(each) for each in (words, list(chain(*sites)))):
         raise InvalidArgument(f'PYCOLL_SITES is "{text}", wanted each host or rank once, as in a,b/c,d')
     return sites
+
+
+def _entries(site: str) -> tuple[str, ...]:
+    """What is no host list stays as it is written, so that the warning can quote it."""
+    if not re.search(r"(^|,)\s*\d+[\s:]+\d+\s*(,|$)", site):  # The parser would take a second rank for slots.
+        with suppress(InvalidArgument):
+            return tuple(host.address for host in parse_hosts("PYCOLL_SITES", site))
+    return tuple(entry.strip() for entry in site.split(","))
+
+
+def own_entries(listed: Listed, *ranks: int) -> list[str]:
+    """The entries that mean this host or these ranks, with the one that counts first."""
+    if not listed:
+        return []
+    host, entries = socket.gethostname().lower(), set(chain(*listed))
+    names = [host, host.partition(".")[0], *map(str, ranks), *_core.own_hosts("")]
+    full = [entry for entry in entries if entry.startswith(f"{host}.")]
+    return [name for name in names if name in entries] + (full if len(full) == 1 else [])
 
 
 def own_site(name: str, listed: Listed, rank: int) -> str:
     """Empty if nothing names it. Hosts that a list lacks are in one further site."""
     if name or not listed:
         return name
-    host = socket.gethostname().lower()
-    for entry in (host, host.partition(".")[0], str(rank), *_core.own_hosts("")):
-        for number, site in enumerate(listed):
-            if entry in site:
-                return f"listed {number}"
-    return "unlisted"
+    own = own_entries(listed, rank)
+    return next((f"listed {i}" for entry in own for i, site in enumerate(listed) if entry in site), "unlisted")
+
+
+def warn_of_unmatched(listed: Listed, matched: set[str]) -> None:
+    """matched: the entries that mean a host or a rank of the job."""
+    counts = Counter(entry for site in listed for entry in dict.fromkeys(site))
+    if unused := [entry for entry in counts if entry not in matched]:
+        log.warning(
+            "init: no host or rank matches %s in PYCOLL_SITES, wanted a list such as a[1-4],b/c,d", _quoted(unused)
+        )
+    if repeated := [entry for entry, count in counts.items() if count > 1]:
+        log.warning("init: PYCOLL_SITES has %s in several sites, of which the first counts", _quoted(repeated))
+
+
+@cache
+def warn_of_case(names: frozenset[str]) -> None:
+    """Warns once of names that were probably meant to be one."""
+    counts = Counter(name.casefold() for name in names)
+    if alike := sorted(name for name in names if counts[name.casefold()] > 1):
+        log.warning("the site names %s differ only in case, and count as different sites", _quoted(alike))
+
+
+def _quoted(names: list[str]) -> str:
+    return ", ".join(f'"{name}"' for name in names[:4]) + (f" and {len(names) - 4} more" if names[4:] else "")
 
 
 def setting_for(site_of: Sequence[int], hosts: Sequence[str], ranks: Sequence[int]) -> str:

@@ -16,7 +16,7 @@ from support.launch import run_forked
 
 from pycoll.cli.check import check, ranks
 from pycoll.cli.check.ranks import Figures, odd_ranks
-from pycoll.elastic import slowness
+from pycoll.comm import pair_probe
 from pycoll.elastic.slowness.links import Link, side_by_side, tournament
 from pycoll.elastic.slowness.odd_links import odd_links
 
@@ -149,7 +149,7 @@ def test_the_command_names_a_slow_link(rates, said, tmp_path):
         clock, type(comm).hosts = [0.0], list("abc")
         comm.send = timed(comm.send, lambda peer: (comm.rank, peer))
         comm.recv = timed(comm.recv, lambda peer: (peer, comm.rank))
-        slowness.links.time = SimpleNamespace(perf_counter=lambda: clock[0])
+        pair_probe.time = SimpleNamespace(perf_counter=lambda: clock[0])
         check.is_launched, ranks.measure = lambda: True, lambda *_: [WELL] * 3
         sys.exit(check.main(SimpleNamespace(seconds=0.01, json=tmp_path / "figures.json")))
 

@@ -17,11 +17,10 @@ from typing import Any
 import numpy as np
 
 from ...comm import Communicator, init
-from ...comm.internal import disable_default_compression
+from ...comm.pair_probe import Effort, probe
 
-PINGS = 50
-LEAST_SECONDS = 0.25  # that a measurement of bandwidth takes
-MOST_BYTES = 1 << 28
+PINGS = 10
+EFFORT = Effort(seconds=1.5, limit=5.0)
 SIOCGIFADDR = 0x8915
 
 
@@ -49,8 +48,8 @@ def buffers() -> int:
     return min(map(int, limits))
 
 
-def ping(comm: Communicator, peer: int) -> dict[str, float]:
-    """Latency, and the other's clock at the quickest exchange. `peer` answers."""
+def clock_offset(comm: Communicator, peer: int) -> float:
+    """On rank 0, the seconds by which the clock of `peer` is ahead at the quickest exchange."""
     said, trips = np.zeros(1), []
     for _ in range(PINGS):
         if comm.rank == peer:
@@ -62,44 +61,20 @@ def ping(comm: Communicator, peer: int) -> dict[str, float]:
         comm.recv(said, peer)
         end = time.time()
         trips.append((end - begin, said[0] - (begin + end) / 2))
-    if not trips:
-        return {}
-    return {"latency": sorted(trips)[PINGS // 2][0] / 2, "offset": min(trips)[1]}
-
-
-def bits_a_second(comm: Communicator, sender: int, receiver: int) -> float:
-    """Measured by the sender, which waits for an answer at the end."""
-    nbytes, answer = 1 << 20, np.zeros(1)
-    while True:
-        data = np.zeros(nbytes, np.uint8)
-        if comm.rank == receiver:
-            comm.recv(data, sender)
-            comm.send(answer, sender)
-            comm.recv(answer, sender)
-            seconds = float(answer[0])
-        else:
-            begin = time.perf_counter()
-            comm.send(data, receiver)
-            comm.recv(answer, receiver)
-            seconds = time.perf_counter() - begin
-            comm.send(np.array([seconds]), receiver)
-        if seconds >= LEAST_SECONDS or nbytes >= MOST_BYTES:
-            return 8 * nbytes / seconds
-        nbytes *= 4
+    return float(min(trips)[1]) if trips else 0.0
 
 
 def main() -> None:
     with init(timeout=60) as comm:
-        disable_default_compression(comm)  # Synthetic data would make the links look faster than they are.
         mine: dict[str, Any] = {"host": socket.gethostname(), "buffers": buffers()}
         mine["mtu"] = mtu_towards(comm.hosts[0 if comm.rank else comm.size - 1])
         between: dict[int, dict[str, float]] = {}
         for peer in range(1, comm.size):
             comm.barrier()  # one pair at a time
             if comm.rank in (0, peer):
-                between[peer] = ping(comm, peer)
-                between[peer]["there"] = bits_a_second(comm, 0, peer)
-                between[peer]["back"] = bits_a_second(comm, peer, 0)
+                between[peer] = {"offset": clock_offset(comm, peer)}
+            for link in probe(comm, [(0, peer)], EFFORT):
+                between[peer] |= {"latency": link.latency, "there": 8 * link.there, "back": 8 * link.back}
         everything = comm.gather_object(mine, 0)
         if comm.rank == 0:
             assert everything is not None

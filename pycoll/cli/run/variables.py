@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from ...environment.hostlist import Host, is_local
+from ...environment.sites import warn_of_case
 from ...key import draw
 from ..error import CommandError
 from .outputs import outputs_of
@@ -75,6 +76,7 @@ def sites_of(hosts: Iterable[Host]) -> str:
     for host in hosts:
         if host.site:
             sites.setdefault(host.site, {})[socket.gethostname() if is_local(host) else host.address] = None
+    warn_of_case(frozenset(sites))
     return "/".join(",".join(names) for names in sites.values())
 
 

@@ -1,0 +1,118 @@
+"""Times the link between two ranks, for the search for sites, SlownessWatch, `pycoll check` and the doctor."""
+
+from __future__ import annotations
+
+import math
+import os
+import statistics
+import time
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from .tournament import Pair
+
+_PINGS = 10  # The median of so many counts.
+_TRANSFERS = 3  # So many of one length must be slow before the link is blamed, and not a busy processor.
+_FIRST_BYTES, _MOST_BYTES = 16 << 10, 64 << 20
+_PAST_BURST = 1 << 20  # Fewer bytes may pass a rate limiter at the speed of the wire.
+_END, _TAKE, _GIVE = range(3)  # The lower rank of a pair asks the other one for these.
+
+
+class Link(NamedTuple):
+    """Two ranks a < b. latency: seconds, one way. there, back: bytes a second from a to b, and from b to a."""
+
+    a: int
+    b: int
+    latency: float
+    there: float
+    back: float
+
+    def best(self, other: Link) -> Link:
+        """Of two measurements of the same link."""
+        latency = min(self.latency, other.latency)
+        return Link(self.a, self.b, latency, max(self.there, other.there), max(self.back, other.back))
+
+
+class Effort(NamedTuple):
+    """seconds: of a probe, about; slow and long links take more.
+
+    limit: the seconds within which a direction's transfers should end. If TCP's window is still growing by then, the
+    rate is too low. enough: the bytes a second above which the caller needs no precision.
+    """
+
+    seconds: float
+    limit: float = 1.0
+    enough: float = math.inf
+
+
+def probe(comm: Any, pairs: Iterable[Pair], effort: Effort) -> list[Link]:
+    """Times this rank's pairs in the order that all ranks pass. Returns the links of which it is the lower rank."""
+    links = []
+    for a, b in pairs:
+        if comm.rank == a:
+            links.append(_lead(_End(comm, b), effort))
+        elif comm.rank == b:
+            _End(comm, a).follow()
+    return links
+
+
+class _End:
+    """One end of a link. It sends random bytes, which lossless compression cannot shorten."""
+
+    def __init__(self, comm: Any, peer: int) -> None:
+        self.comm, self.peer = comm, peer
+        self._random = np.frombuffer(bytearray(os.urandom(64 << 10)), np.uint8)
+
+    def _bytes(self, count: int) -> np.ndarray:
+        if count > self._random.size:
+            self._random = np.resize(self._random, count)
+        return self._random[:count]
+
+    def ask(self, what: int, count: int) -> float:
+        """Returns the seconds until the other end has taken or given so many bytes."""
+        x, begin = self._bytes(count), time.perf_counter()
+        self.comm.send(np.array([what, count]), self.peer)
+        if what == _TAKE:
+            self.comm.send(x, self.peer)
+        self.comm.recv(x if what == _GIVE else x[:1], self.peer)
+        return time.perf_counter() - begin
+
+    def follow(self) -> None:
+        asked = np.zeros(2, np.int64)
+        while self.comm.recv(asked, self.peer)[0] != _END:
+            what, x = asked[0], self._bytes(asked[1])
+            if what == _TAKE:
+                self.comm.recv(x, self.peer)
+            self.comm.send(x if what == _GIVE else x[:1], self.peer)
+
+
+def _lead(end: _End, effort: Effort) -> Link:
+    first = end.ask(_GIVE, 1)  # It may have to connect, or to wait for the other rank.
+    trips = [end.ask(_GIVE, 1)]
+    while len(trips) < 5 * _PINGS and len(trips) * min(trips) < effort.seconds / 5:
+        trips.append(end.ask(_GIVE, 1))
+    latency = min(first, *(statistics.median(trips[i : i + _PINGS]) for i in range(0, len(trips), _PINGS))) / 2
+    there, back = (_rate(partial(end.ask, way), min(first, *trips), effort) for way in (_TAKE, _GIVE))
+    end.comm.send(np.array([_END, 0]), end.peer)
+    return Link(end.comm.rank, end.peer, latency, there, back)
+
+
+def _rate(transfer: Callable[[int], float], trip: float, effort: Effort) -> float:
+    """Bytes a second, beyond the round trip. Transfers grow until the rate, and not the delay, sets their time."""
+    count, wanted, spent = _FIRST_BYTES, effort.seconds / 15 + trip, 0.0
+    times: list[float] = []
+    while True:
+        seconds = transfer(count)
+        spent += seconds
+        times.append(max(seconds - trip, seconds / 8))
+        # The first transfer of a length uses up a rate limiter's burst, and opens TCP's window.
+        rate = count / min(times[1:] or times)
+        if spent + trip > effort.limit or (count >= _PAST_BURST and rate >= effort.enough):
+            return rate
+        if times[-1] < wanted and count < _MOST_BYTES:
+            count, times = min(_MOST_BYTES, int(count * min(4, 1.5 * wanted / times[-1]))), []
+        elif len(times) >= _TRANSFERS and spent + seconds > 0.4 * effort.seconds:
+            return rate
