@@ -23,7 +23,7 @@ _UNTIMED = 100e6 / 8  # Such a link is assumed to carry so many bytes a second.
 _FAST = 1.5e9 / 8  # Above this rate a transfer depends more on the processors than on the link.
 _CLEAR = 3  # A link stands out if it is so many times as slow, or as long, as the best one.
 FAST_ENOUGH = _CLEAR * _FAST  # A higher rate would change no site.
-_SURVEY = 7  # So many rounds time all pairs of 8 hosts.
+_SURVEY = 8  # So many rounds look for fast pairs.
 _REPEATS = 3  # So many bad measurements keep hosts apart.
 _REACH = 32  # Groups of hosts are compared with so many of their successors.
 
@@ -66,8 +66,7 @@ class _Search:
         regions, nearest = self._regions(), min(self._trips.values())
         if nearest > _TOO_FAR and not any(regions):
             return Found(regions, doubt="all hosts are too far apart to time their links quickly")
-        near = [pair for pair in self._trips if not _crosses(pair, regions)]
-        self._time(_in_rounds(near, _SURVEY if nearest < FAR else 2) + self._long_links(regions))
+        self._survey(regions, _SURVEY if nearest < FAR else 2)
         for _ in range(12 + 2 * self._hosts.bit_length()):
             regions = self._regions()
             sites = self._sites(regions)
@@ -94,6 +93,18 @@ class _Search:
         for _ in range(_REPEATS):
             self._trips.update(zip(pairs, self._network.round_trips(pairs), strict=True))
             if not (pairs := _in_rounds(_unsettled(self._regions(), [0] * hosts, self._trips, 1), rounds)):
+                return
+
+    def _survey(self, regions: list[int], rounds: int) -> None:
+        near = [pair for pair in self._trips if not _crosses(pair, regions)]
+        if any(regions):  # Each further step would cost the long round trips.
+            self._time(_in_rounds(near, rounds) + self._long_links(regions))
+            return
+        for _ in range(rounds // 2):
+            self._time(_in_rounds(near, 2))
+            joined = _components(self._hosts, (pair for pair in self._links if self._rate(pair) >= _FAST))
+            near = [pair for pair in near if pair not in self._links and _crosses(pair, joined)]
+            if not near or self._network.is_late():
                 return
 
     def _time(self, pairs: list[Pair]) -> None:
