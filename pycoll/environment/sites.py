@@ -70,8 +70,8 @@ def warn_of_unmatched(listed: Listed, matched: set[str]) -> None:
 def warn_of_case(names: frozenset[str]) -> None:
     """Warns once of names that were probably meant to be one."""
     counts = Counter(name.casefold() for name in names)
-    if alike := sorted(name for name in names if counts[name.casefold()] > 1):
-        log.warning("the site names %s differ only in case, and count as different sites", _quoted(alike))
+    if similar := sorted(name for name in names if counts[name.casefold()] > 1):
+        log.warning("the site names %s differ only in case, and count as different sites", _quoted(similar))
 
 
 def _quoted(names: list[str]) -> str:
