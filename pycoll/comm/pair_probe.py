@@ -17,7 +17,7 @@ from .tournament import Pair
 _PINGS = 10  # The median of so many counts.
 _TRANSFERS = 3  # So many of one length must be slow before the link is blamed, and not a busy processor.
 _FIRST_BYTES, _MOST_BYTES = 16 << 10, 32 << 20
-_PAST_BURST = 1 << 20  # Fewer bytes may pass a rate limiter at the speed of the wire.
+_PAST_BURST = 256 << 10  # Fewer bytes may pass a rate limiter at the speed of the wire.
 _END, _TAKE, _GIVE = range(3)  # The lower rank of a pair asks the other one for these.
 
 

@@ -68,11 +68,13 @@ class _Network:
         self._comm, self._own, self._leaders = comm, own, leaders
         self._begin, self._spent = time.monotonic(), 0.0
         # The kernels know the job's longest round trip, and a busy process does not lengthen theirs.
-        self._longest = comm._roster.tcp_link.round_trip if comm.transport == "tcp" else math.inf
+        longest = comm._roster.tcp_link.round_trip if comm.transport == "tcp" else math.inf
+        self._longest = float(comm.allreduce(np.array([longest]), "max")[0])
 
     def round_trips(self, pairs: list[Pair]) -> list[float]:
-        rows = self._table(pairs, 1, partial(_round_trips, self._own, self._longest))
-        return [min(trip, self._longest) for (trip,) in rows]
+        if self._longest < FAR:
+            return [self._longest] * len(pairs)
+        return [min(trip, self._longest) for (trip,) in self._table(pairs, 1, partial(_round_trips, self._own))]
 
     def links(self, pairs: list[Pair]) -> list[Link]:
         rows = self._table(pairs, 3, lambda ranks: [link[2:] for link in probe(self._own, ranks, _EFFORT)])
@@ -90,23 +92,21 @@ class _Network:
         except Error as error:
             failure = str(error)
             self._own._abort(failure)  # Its partners would otherwise wait for their timeout.
-        notes = [time.monotonic() - self._begin, self._longest, bool(failure)]
-        *shared, self._spent, self._longest, has_failed = self._comm.allreduce(np.append(table, notes), "max")
+        notes = [time.monotonic() - self._begin, bool(failure)]
+        *shared, self._spent, has_failed = self._comm.allreduce(np.append(table, notes), "max")
         if has_failed:
             raise _ProbeFailed(failure or "a probe failed on another rank")
         return np.reshape(shared, table.shape).tolist()
 
 
-def _round_trips(comm: Any, longest: float, pairs: list[Pair]) -> list[float]:
+def _round_trips(comm: Any, pairs: list[Pair]) -> list[float]:
     """The shortest one to each higher partner. All pairs ping at once, so their delays do not add up."""
     trips: dict[int, list[float]] = {b: [] for a, b in pairs if a == comm.rank}
     partners, message = {*trips, *(a for a, b in pairs if b == comm.rank)}, np.zeros(3)
     # A message has its sender, the lower rank's clock, and whether it is the last. The first ones only connect.
-    # The engine's thread connects to all at once, but is slow on a busy host. So it serves only long links, and
-    # _call() stands in for recv(), which would need that thread to receive from any rank.
-    is_near = longest < FAR
-    greetings = [comm.send(np.array([comm.rank, 0.0, 0.0]), peer, wait=is_near) for peer in partners]
+    greetings = [comm.send(np.array([comm.rank, 0.0, 0.0]), peer, wait=False) for peer in partners]
     while partners:
+        # recv() from any rank would leave the wait to the engine's thread, which is slow to react on a busy host.
         sender, stamp, is_last = comm._call("recv", None, message, message, True, root=ANY_SOURCE)
         if (peer := int(sender)) in trips:
             seen = trips[peer]
@@ -117,6 +117,6 @@ def _round_trips(comm: Any, longest: float, pairs: list[Pair]) -> list[float]:
             comm.send(np.array([comm.rank, stamp, False]), peer)
         if is_last:
             partners.remove(peer)
-    for work in () if is_near else greetings:
+    for work in greetings:
         work.wait()
     return [min(seen) for seen in trips.values()]

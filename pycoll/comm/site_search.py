@@ -88,8 +88,8 @@ class _Search:
     def _ping(self) -> None:
         """Neighbours in rank order often share a site. The other pairs are drawn, so that no order hides a site."""
         hosts, rounds = self._hosts, 2 * self._hosts.bit_length()
-        drawn = itertools.islice(tournament(random.Random(hosts).sample(range(hosts), hosts)), rounds)
-        pairs = list(dict.fromkeys(itertools.chain(itertools.pairwise(range(hosts)), *drawn)))
+        drawn = list(itertools.islice(tournament(random.Random(hosts).sample(range(hosts), hosts)), rounds))
+        pairs = list(dict.fromkeys(itertools.chain(*drawn[:4], itertools.pairwise(range(hosts)), *drawn[4:])))
         for _ in range(_REPEATS):
             self._trips.update(zip(pairs, self._network.round_trips(pairs), strict=True))
             if not (pairs := _in_rounds(_unsettled(self._regions(), [0] * hosts, self._trips, 1), rounds)):
@@ -104,7 +104,8 @@ class _Search:
             self._time(_in_rounds(near, 2))
             joined = _components(self._hosts, (pair for pair in self._links if self._rate(pair) >= _FAST))
             near = [pair for pair in near if pair not in self._links and _crosses(pair, joined)]
-            if not near or self._network.is_late():
+            has_seen_enough = max(joined) < self._hosts - 1 and 0 < max(self._sites(regions)) < self._hosts // 2
+            if not near or has_seen_enough or self._network.is_late():
                 return
 
     def _time(self, pairs: list[Pair]) -> None:

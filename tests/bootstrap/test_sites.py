@@ -156,6 +156,8 @@ def test_a_failed_search_finds_no_sites(step, monkeypatch, warnings):
         def refuse(*_):
             raise TransportError("no route")
 
+        monkeypatch.setattr(site_probe, "FAR", 0)  # Near hosts would not ping.
+        monkeypatch.setattr(site_probe, "_PINGING", 0)
         if comm.rank == 1:
             monkeypatch.setattr(site_probe, step, refuse)
         peers = [peer._replace(node=node) for peer, node in zip(comm._roster.peers, "abca", strict=True)]
