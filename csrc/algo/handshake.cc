@@ -96,7 +96,7 @@ void AllPairsHandshake::start(Net& net, const Signature& signature, ConstBuffer 
   const pattern::Rotation rotation{rank, size};
   for (int peer = 0; peer < size; ++peer)
     if (peer != rank) receiving_[size_t(peer)] = net.post_recv(peer, bytes_of(received_[size_t(peer)]));
-  std::fill_n(sent_.begin(), size, Handshake{signature, 0, 0, 0, {}});
+  std::fill_n(sent_.begin(), size, Handshake{signature, 0, 0, 0, last ? last->rank : 0, {}});
   const std::vector<EarlySends::Message>& ahead = early_sends.messages();
   size_t begun = 0;
   for (const EarlySends::Message& message : ahead) {
@@ -118,12 +118,16 @@ void AllPairsHandshake::start(Net& net, const Signature& signature, ConstBuffer 
   }
   for (; begun < ahead.size(); ++begun) early_sends.sent(net.post_send(ahead[begun].to, ahead[begun].bytes));
   arrived_ = 0;
+  if (last) last->since = Deadline::now();
 }
 
 bool AllPairsHandshake::finish(Net& net, EarlySends& early_sends, Inputs& inputs, Scratch& scratch) {
   const int rank = net.rank(), size = net.size();
-  for (; arrived_ < size; ++arrived_)
-    if (arrived_ != rank) net.await_arrival(receiving_[size_t(arrived_)]);
+  for (; arrived_ < size; ++arrived_) {
+    if (arrived_ == rank) continue;
+    net.await_arrival(receiving_[size_t(arrived_)]);
+    if (last) last->note(received_[size_t(arrived_)].last);
+  }
   bool agreed = true;
   size_t total = 0;
   for (int peer = 0; peer < size; ++peer) {

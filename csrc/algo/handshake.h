@@ -13,12 +13,27 @@ namespace pycoll::algo {
 // More ranks compare their calls in rounds, which takes fewer messages.
 inline constexpr int kMaxAllPairsRanks = 8;
 
+// A leader is late whenever one of its ranks is, so it says which of them came last. The trace names that rank.
+struct LastArrival {
+  int rank = trace::kNobody;
+  double since = 0;
+  double longest = 200e-6;  // Seconds. A shorter wait blames nobody.
+
+  // To be called when a wait for a peer has ended, with the rank that the peer names.
+  void note(int named) {
+    const double now = Deadline::now();
+    if (now - since > longest) rank = named, longest = now - since;
+    since = now;
+  }
+};
+
 // What a rank sends to every other. See docs/wire.md.
 struct Handshake {
   Signature signature;
   uint32_t bytes;         // of the input, if it is sent
   uint32_t ahead, each;   // the bytes of all early sends, and of each one but the last
-  std::byte payload[28];  // A longer input follows as a message of its own.
+  int32_t last;           // LastArrival::rank, of a leader
+  std::byte payload[24];  // A longer input follows as a message of its own.
 };
 static_assert(sizeof(Handshake) == 64);
 
@@ -30,6 +45,8 @@ class AllPairsHandshake {
   void start(Net& net, const Signature& signature, ConstBuffer input, const Layout* chunks, EarlySends& early_sends);
   // Afterwards `inputs` points to the peers' inputs, in `scratch`.
   bool finish(Net& net, EarlySends& early_sends, Inputs& inputs, Scratch& scratch);
+
+  LastArrival* last = nullptr;  // only between leaders
 
  private:
   std::array<Handshake, kMaxAllPairsRanks> sent_, received_;

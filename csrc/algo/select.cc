@@ -67,8 +67,8 @@ bool leaders_follow_tree(const SelectionInput& q) {
 Algo allreduce_between_hosts(const SelectionInput& q) {
   if (q.ranks <= kMaxAllPairsRanks) {
     // The first of pairwise's two rounds travels while the calls are compared.
-    const bool is_medium = q.bytes * size_t(q.ranks - 1) > kOneShotRead && q.bytes <= kMostIncast;
-    return (q.ranks > 4 && is_medium) || (q.ranks > 2 && q.bytes == kSmall) ? Algo::pairwise : Algo::automatic;
+    const bool is_medium = q.bytes * size_t(q.ranks - 1) >= kOneShotRead && q.bytes <= kMostIncast;
+    return q.ranks > 2 && is_medium ? Algo::pairwise : Algo::automatic;
   }
   if (q.bytes * (is_half(q.dtype) ? 2 : 1) <= kMaxHandshakeSum) return Algo::doubling;
   // The tree would carry 16-bit floats as float32 in both directions.
@@ -109,8 +109,10 @@ Algo by_default(const SelectionInput& q) {
     const bool steady = q.ranks > 2 && q.bytes >= kSteady * size_t(q.ranks) && !is_half(q.dtype);
     return steady && find_algorithm(q.kind, Algo::ring) ? Algo::ring : Algo::pairwise;
   }
-  // Of two ranks no algorithm has fewer rounds, and this one begins while they agree.
-  if (q.ranks == 2 && q.kind != Kind::allreduce && find_algorithm(q.kind, Algo::pairwise)) return Algo::pairwise;
+  // No algorithm has fewer rounds, and this one begins while the ranks compare their calls.
+  const bool is_early = q.nodes == q.ranks && q.ranks <= kMaxAllPairsRanks && q.bytes <= kMostIncast;
+  if ((q.ranks == 2 || is_early) && q.kind != Kind::allreduce && find_algorithm(q.kind, Algo::pairwise))
+    return Algo::pairwise;
   switch (q.kind) {
     case Kind::allreduce:
       if (q.has_levels() && q.bytes > kSmall) return Algo::halving;  // Only an invariant sum gets here.

@@ -43,6 +43,7 @@ Communicator::Communicator(std::shared_ptr<Transport> node, std::shared_ptr<Tran
     return p2p_.poll();
   };
   world_->set_progress_hook(move_messages);
+  if (hybrid_) hybrid_->set_progress_hook(move_messages);
   if (!node_ || node_ == world_) return;
   node_->set_progress_hook([this, move_messages, wakeup = node_->wakeup()] {
     const bool uses_network = hybrid_ && hybrid_->progress_network();

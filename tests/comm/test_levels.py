@@ -2,6 +2,7 @@
 
 import functools
 import os
+import time
 
 import ml_dtypes
 import numpy as np
@@ -82,6 +83,16 @@ def test_all_ranks_name_a_late_rank_behind_another_leader(on_hosts, count):
         if comm.rank != 3:
             with pytest.raises(pycoll.Timeout, match="waiting for rank 3;"):
                 comm.allreduce(np.ones(count), timeout=0.5 if comm.rank == 2 else 60)
+
+    on_hosts(body)
+
+
+def test_events_blame_a_late_rank_and_not_its_leader(on_hosts):
+    def body(comm, _):
+        comm.barrier()
+        time.sleep(1 if comm.rank == 3 else 0)
+        comm.barrier()
+        assert comm.events()[-1]["late"] == (None if comm.rank == 3 else 3)
 
     on_hosts(body)
 

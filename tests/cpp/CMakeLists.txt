@@ -33,7 +33,6 @@ pycoll_tests(thread_tests "collectives|choices|device_collectives|meeting_order|
 pycoll_tests(kernel_tests "reduce|quantize|topk|tiles|delta|codec|sparse_codecs|same_bytes|lossless")
 pycoll_tests(network_tests "data_port|far_tcp|fuzz_[a-z]+|liveness|membership|quorum|redial|sparse_link|tcp_flows")
 pycoll_tests(device_tests "device|device_(codecs|entries|reduce|sparse|wires)|meeting")
-pycoll_tests(link_tests "links")
 pycoll_tests(other_tests "[a-z0-9_]+")
 target_link_libraries(other_tests PRIVATE pycoll_records)
 

@@ -24,8 +24,9 @@ using pattern::Topology;
 // Bytes. Only the first and the last block leave the links idle, but each one costs barriers and messages.
 constexpr size_t kLeastMessage = 16 << 10, kUsualMessage = 64 << 10, kLongestBlock = 2 << 20;
 constexpr size_t kLeastStripe = 256 << 10;
-// Blocks in flight. Long routes and long round trips need more to keep their links full.
-constexpr size_t kFewBlocks = 4, kManyBlocks = 14;
+// Blocks in flight. Long routes and long round trips need more to keep their links full, but too many overflow a slow
+// link's queue.
+constexpr size_t kFewBlocks = 4, kFarBlocks = 8, kManyBlocks = 14;
 static_assert((kManyBlocks + 2) * kLongestBlock <= SharedMemory::kHostBufferBytes);
 
 // `hops` is the length of the longest route from a single root, or 0.
@@ -59,10 +60,12 @@ pattern::Multilevel routes_of(Kind kind, const Operands& o, const Layout& chunks
   const size_t members = topology.has_sites() ? topology.sites.size() : shares.size();
   const size_t largest_site = largest_of(topology.sites);
   const Spread in_few_steps{rooted(kind) ? Spread::two_trees : Spread::binomial};
+  // All hosts of a site have their own connections, so a star would crowd the slow links even sooner.
+  const double round_trip = topology.has_sites() ? 0 : o.net.round_trip();
   Spread top{Spread::chain};
   if (are_many(int(members)) || (rooted(kind) && members > 4 && !topology.has_sites())) {
     top = in_few_steps;
-  } else if (!rooted(kind) && suits_pairwise(whole.bytes(), int(members), o.net.round_trip())) {
+  } else if (!rooted(kind) && suits_pairwise(whole.bytes(), int(members), round_trip)) {
     size_t largest = largest_of(shares);
     for (size_t site = 0; topology.has_sites() && site < members; ++site)
       largest = std::max(largest, joined(shares, topology.sites[site]).count);
@@ -92,7 +95,9 @@ class BlockPipeline {
                                             : kLongestBlock * topology_.smallest_host()),
         blocks_(segments_of(whole.count, whole.dtype, block_bytes_)),
         rails_(rails_for(topology_, std::min(block_bytes_, whole.bytes()))),
-        depth_(rooted(kind) || topology_.has_sites() || o.net.round_trip() >= kLongWay ? kManyBlocks : kFewBlocks),
+        depth_(rooted(kind)                                              ? kManyBlocks
+               : topology_.has_sites() || o.net.round_trip() >= kLongWay ? kFarBlocks
+                                                                         : kFewBlocks),
         // The barrier that ends the next block shows that all ranks have emptied a slot, hence one more.
         slots_(std::min(blocks_, depth_ + 1)),
         capacity_((rails_ * longest_stripe({0, routes_.pieces.size()}) + 63) / 64 * 64),

@@ -8,7 +8,10 @@ namespace pycoll {
 // It runs on the dispatcher's ranks. Its functions return false on all of them if their calls differ.
 class FlatPath {
  public:
-  FlatPath(Transport& world, Dispatcher& dispatcher) : world_(world), dispatcher_(dispatcher) {}
+  FlatPath(Transport& world, Dispatcher& dispatcher, algo::LastArrival* last = nullptr)
+      : world_(world), dispatcher_(dispatcher) {
+    all_pairs_.last = last;
+  }
 
   bool run(const Call& call, const Plan& plan, Deadline deadline);
   bool compare(const Signature& signature, bool is_resumed, Deadline deadline);

@@ -28,7 +28,7 @@ LeaderPath::LeaderPath(Transport& world, const pattern::Topology& topology, cons
   Planning flat{int(leaders.size()), 1, algo::Medium::messages, Algo::automatic, {}, planning.round_trip};
   flat.order.is_invariant = planning.order.is_invariant;
   top_dispatcher_.emplace(Routes{world, nullptr}, flat, node_of, nullptr, leaders);
-  top_path_.emplace(world, *top_dispatcher_);
+  top_path_.emplace(world, *top_dispatcher_, &last_);
 }
 
 bool LeaderPath::run(const Call& call, const Signature& signature, Deadline deadline) {
@@ -48,7 +48,8 @@ bool LeaderPath::run(const Call& call, const Signature& signature, Deadline dead
 
 void LeaderPath::start(Net& net, const Call& call, const Signature& signature) {
   reported_ = 0, is_combined_ = false;
-  verdict_ = own_ = {signature, 0, false};
+  verdict_ = own_ = {signature, 0, false, trace::kNobody};
+  last_ = {net.rank(), Deadline::now()};
   allocate(call);
   for (Child& child : children_) child.ticket = net.post_recv(child.rank, writable_bytes_of(child.header));
 }
@@ -57,6 +58,7 @@ void LeaderPath::start(Net& net, const Call& call, const Signature& signature) {
 void LeaderPath::receive_from(Net& net, const Call& call, size_t index) {
   Child& child = children_[index];
   net.await_arrival(child.ticket);
+  last_.note(int(child.header.last));
   Bytes input = landing(call, index).span();
   const Header& header = child.header;
   if ((header.differs || header.signature != own_.signature || header.bytes != input.size()) && !DryRun::is_running()) {
@@ -78,6 +80,7 @@ void LeaderPath::wait_for_sends(Net& net) {
 
 void LeaderPath::ask_parent(Net& net, const Call& call, bool is_resumed) {
   if (!is_resumed) {
+    own_.last = last_.rank;
     post(net, tree_.parent, own_, input_);
     answer_ = net.post_recv(tree_.parent, writable_bytes_of(verdict_));
   }
@@ -101,6 +104,7 @@ void LeaderPath::run_between_leaders(const Call& call, Deadline deadline, bool i
   const bool match = has_data ? top_path_->run(top_call_, top_plan_, deadline)
                               : top_path_->compare(own_.differs ? kDiffers : own_.signature, is_resumed, deadline);
   verdict_.differs = own_.differs || !match;
+  if (tree_.tops.size() <= algo::kMaxAllPairsRanks) verdict_.last = last_.rank;
   if (match && has_data) finish_top_call(call);
 }
 

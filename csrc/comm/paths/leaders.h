@@ -12,6 +12,8 @@ class LeaderPath {
 
   // False on all ranks if their signatures differ. Otherwise the call is complete, unless its kind is none.
   bool run(const Call& call, const Signature& signature, Deadline deadline);
+  // The rank that came last to that call. Many leaders do not tell each other, and then it is kNobody.
+  int last_to_come() const { return int(verdict_.last); }
   void trim(size_t keep);
 
  private:
@@ -19,6 +21,7 @@ class LeaderPath {
   struct Header {
     Signature signature;
     uint32_t bytes, differs;
+    int64_t last;  // LastArrival::rank
   };
   struct Child {
     Range subtree;
@@ -59,6 +62,7 @@ class LeaderPath {
   // These belong to the call under way, and outlast a Suspension.
   size_t reported_ = 0;  // children
   bool is_combined_ = false;
+  algo::LastArrival last_;
   Header own_{}, verdict_{};
   Transport::Ticket answer_ = 0;
   std::vector<Transport::Ticket> sends_;

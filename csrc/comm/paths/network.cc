@@ -48,6 +48,8 @@ void NetworkPath::compare_calls(const Call& call, const Plan& plan, Deadline dea
 }
 
 void NetworkPath::check(bool match, const Call& call, const Plan& plan, Deadline deadline) {
+  if (const int last = leaders_ && call.trace ? leaders_->last_to_come() : -1; last >= 0 && last < world_.size())
+    call.trace->all_came(last == rank() ? trace::kNobody : world_.peers().world_rank(last));
   if (match) return;
   Net net(world_, deadline);
   report_mismatch(net, call, plan.signature);

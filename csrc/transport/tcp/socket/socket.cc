@@ -181,7 +181,10 @@ double Socket::round_trip() const {
 
 double Socket::patience() const {  // RFC 6298
   const tcp_info now = info(fd());
-  return (now.tcpi_rtt + 4 * now.tcpi_rttvar) * 1e-6;
+  const double seconds = (now.tcpi_rtt + 4 * now.tcpi_rttvar) * 1e-6;
+  // While acknowledgements arrive and report no loss, data is only queued, and a second copy would queue behind it.
+  const bool is_flowing = now.tcpi_sacked == 0 && now.tcpi_lost == 0 && now.tcpi_last_ack_recv * 1e-3 < seconds;
+  return is_flowing ? 8 * seconds : seconds;
 }
 
 size_t Socket::unanswered() const {
