@@ -32,8 +32,8 @@ SETTINGS = {
     "shm": Setting("one host, shared memory"),
     "tcp": Setting("one host, TCP"),
     "hosts": Setting("two hosts, 1 Gbit/s", 2, "1gbit"),
-    "2x2": Setting("two hosts of 2 ranks, 200 Mbit/s", 2, "200mbit", 4, ("ddp_step", *FSDP)),
-    "2x4": Setting("two hosts of 4 ranks, 200 Mbit/s", 2, "200mbit", 8, ("ddp_step", *FSDP)),
+    "2x2": Setting("two hosts of 2 ranks, 100 Mbit/s", 2, "100mbit", 4, ("ddp_step", *FSDP)),
+    "2x4": Setting("two hosts of 4 ranks, 100 Mbit/s", 2, "100mbit", 8, ("ddp_step", *FSDP)),
 }
 # The keys are backends of torch.distributed.
 CONTESTANTS = {"gloo": "Gloo", "pycoll": "pycoll", "barriers": "barriers only", "fake": "nothing sent"}

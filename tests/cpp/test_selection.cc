@@ -30,17 +30,17 @@ using enum Algo;
 const Collective kCollectives[] = {
     {Kind::allreduce,
      {ring, tree, doubling, halving, circulant, pairwise, hierarchical},
-     0x431cbe33412e21c3,
-     0x1850d24d553fb763,
+     0x0d8c9f157ac77c7b,
+     0xf6321bdc84e529d8,
      0x21d55bb949dbb6f9},
-    {Kind::reduce_scatter, {ring, circulant, pairwise}, 0xd0ef9bf9f3b4a6c7, 0x5909424abf4379f1, 0xcc95e4de6f7e0bdc},
-    {Kind::allgather, {ring, circulant, pairwise}, 0x73c48294af5539a7, 0x492a6434ab7e194c, 0xdd846ff17e445bbf},
-    {Kind::broadcast, {tree}, 0x1d498002aa903bc3, 0xbbe43b86e4beed40, 0x59ef1c4df62bdd27},
-    {Kind::reduce, {tree}, 0x6567c366333d6823, 0x7e62777e75a6c915, 0x5178c6ac008a50a5},
-    {Kind::gather, {tree, pairwise}, 0xb60ffc6e5a87ec27, 0x361d51fbe2eb122c, 0x86197e97a6823629},
-    {Kind::scatter, {tree, pairwise}, 0x73b9cd3d48d5bee3, 0xd88b66376052d6eb, 0x3da3924b9a72856e},
-    {Kind::alltoall, {pairwise}, 0x32fee1c0163113c3, 0x5737685d4f0490e1, 0x1654dcd544e3b843},
-    {Kind::barrier, {dissemination}, 0x32c8fdb9002abc03, 0x47070056669cc6db, 0xee314e07fcc7dda3},
+    {Kind::reduce_scatter, {ring, circulant, pairwise}, 0x15ffb0eac3750b67, 0x41850e63be819e5a, 0xcc95e4de6f7e0bdc},
+    {Kind::allgather, {ring, circulant, pairwise}, 0xd6764ddcb46c4d07, 0xec290ca5290dd008, 0xdd846ff17e445bbf},
+    {Kind::broadcast, {tree}, 0xe435b23542abd483, 0xc41ea62888c0a0c2, 0x59ef1c4df62bdd27},
+    {Kind::reduce, {tree}, 0xbf72785d885035a3, 0xa142bb6fb899e982, 0x5178c6ac008a50a5},
+    {Kind::gather, {tree, pairwise}, 0xcaa86eeabf4a0347, 0x4d2ed3880eb2e5ef, 0x86197e97a6823629},
+    {Kind::scatter, {tree, pairwise}, 0xb5a8ebebebdb09c3, 0x8b89502a13a24e32, 0x3da3924b9a72856e},
+    {Kind::alltoall, {pairwise}, 0x1d886536e9b8de83, 0xcd5e8f20cbc92bc1, 0x1654dcd544e3b843},
+    {Kind::barrier, {dissemination}, 0x343f8489d5fda603, 0x0606edf6124d400b, 0xee314e07fcc7dda3},
 };
 
 bool has_chunks(Kind kind) {
@@ -210,7 +210,8 @@ Algo last_algorithm(const Communicator& comm) {
 const threads::Shape kShapes[] = {{3}, {3, {1, 1, 1}}, {4, {2, 2}}, {17, {9, 8}}, {18, {6, 6, 6}}};
 
 Algo former_default(const Call& call, const threads::Shape& shape) {
-  if (shape.nodes[0] == 1) return call.kind == Kind::reduce && call.in.count > 1000 ? tree : automatic;
+  if (shape.nodes[0] == 1 && (call.compression.codec || call.in.count < 1000)) return automatic;
+  if (shape.nodes[0] == 1) return call.kind == Kind::reduce ? tree : is_half(call.in.dtype) ? pairwise : circulant;
   if (call.compression.codec) return call.compression.intra_node ? automatic : hierarchical;
   if (call.in.count < 1000 && shape.ranks == 4) return direct;
   if (call.kind == Kind::reduce) return tree;
