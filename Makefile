@@ -275,11 +275,11 @@ endif
 	$(call layer_on_venv,.venv-oldest-torch)
 	mkdir -p $(@D) && touch $@
 
-bench: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/setup ## every call in ordinary use, beside mpi4py and Gloo; 7 minutes; out/ordinary.json and .png
+bench: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/setup ## every call in ordinary use, beside mpi4py and Gloo; 8 minutes; out/ordinary.json and .png
 	.venv/bin/python bench/ordinary.py --plot out/ordinary.png
 
 BENCH_APPS ?=
-bench-apps: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/frameworks ## whole workloads beside Gloo and two bounds; 18 minutes; out/apps.json and .png
+bench-apps: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/frameworks ## whole workloads beside Gloo and two bounds; 22 minutes; out/apps.json and .png
 	.venv/bin/python bench/apps.py --plot out/apps.png $(BENCH_APPS)
 
 bench-peers: $(OPENMPI)/build $(OPENMPI)/demo ## repeated calls beside tuned peers, 2 and 4 ranks: the table, out/peers/*.json, plots

@@ -31,7 +31,7 @@ static_assert((kManyBlocks + 2) * kLongestBlock <= SharedMemory::kHostBufferByte
 
 // `hops` is the length of the longest route from a single root, or 0.
 size_t block_bytes_for(const Topology& topology, size_t bytes, size_t hops) {
-  if (hops > 1) return std::clamp(bytes / (16 * (hops - 1)), kLeastMessage, kLongestBlock);
+  if (hops > 1) return std::clamp(bytes / (32 * (hops - 1)), kLeastMessage, kLongestBlock);
   const size_t least = (topology.has_sites() ? kLeastMessage : kUsualMessage) * topology.hosts.size();
   return std::min(std::max(bytes / (topology.has_sites() ? 16 : 8), least), kLongestBlock);
 }
@@ -74,7 +74,9 @@ pattern::Multilevel routes_of(Kind kind, const Operands& o, const Layout& chunks
   }
   const bool has_large_site = are_many(int(largest_site));
   const Spread inside = !topology.has_sites() ? top : has_large_site ? in_few_steps : Spread{Spread::chain};
-  const size_t parts = rooted(kind) ? 2 : topology.has_sites() ? std::min<size_t>(largest_site, kFewRanks) : 1;
+  size_t parts = topology.has_sites() ? std::min<size_t>(largest_site, kFewRanks) : 1;
+  // A root runs ahead of its chain. Several connections would share a link unevenly, and each block needs all of them.
+  if (rooted(kind)) parts = top.shape == Spread::chain && inside.shape == Spread::chain ? 1 : 2;
   return {topology, topology.host_of(o.net.rank()), shares, parts, inside, top};
 }
 
@@ -153,6 +155,7 @@ class BlockPipeline {
   const pattern::Multilevel::Step& step_at(size_t step) const {
     return routes_.steps[step < sum_steps_ ? sum_steps_ - 1 - step : step - sum_steps_];
   }
+  int peer_of(const Hop& hop) const { return topology_.rank_at[topology_.hosts[hop.host].begin + rail_]; }
   size_t longest_stripe(Range pieces) const {
     return joined(routes_.pieces, pieces).count / (blocks_ * rails_) + pieces.count;
   }
@@ -195,14 +198,27 @@ class BlockPipeline {
         Buffer data = slot.data_of(hop.pieces);
         if (!data.count || sends != (hop.is_outgoing != sums)) continue;
         if (sums && !sends) data = slot.landing[{std::exchange(landed, landed + data.count), data.count}];
-        const int peer = topology_.rank_at[topology_.hosts[hop.host].begin + rail_];
+        const int peer = peer_of(hop);
         slot.tickets.push_back(sends ? o_.net.post_send(peer, data.span()) : o_.net.post_recv(peer, data.span()));
       }
+  }
+
+  // A site in the middle of a chain would fill its link's queue, and so delay TCP's acknowledgements for what it
+  // receives. Confirming each block bounds that queue. On a long link, this would cost more than it saves.
+  void confirm(size_t step) {
+    if (!rooted(kind_) || topology_.sites.size() <= 2 || o_.net.round_trip() >= kLongWay) return;
+    Net& net = o_.net;
+    std::vector<Transport::Ticket> tickets;
+    for (const Hop& hop : step_at(step).hops)
+      tickets.push_back(hop.is_outgoing == reduces(kind_) ? net.post_send(peer_of(hop), {})
+                                                          : net.post_recv(peer_of(hop), {}));
+    for (const Transport::Ticket ticket : tickets) net.wait(ticket);
   }
 
   void finish(Slot& slot, size_t step) {
     for (const Transport::Ticket ticket : slot.tickets) o_.net.wait(ticket);
     slot.tickets.clear();
+    if (rail_ < rails_ && step_at(step).is_between_sites && slot.block.data.device.is_host()) confirm(step);
     if (rail_ >= rails_ || step >= sum_steps_) return;
     size_t landed = 0;
     for (const Hop& hop : step_at(step).hops)
