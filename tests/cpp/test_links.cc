@@ -161,6 +161,7 @@ double bound_of(Kind kind, const Groups& groups, int root) {
 }
 
 // If an array enters each site only once, the site's hosts must pass it among themselves, and also send their share.
+// Of three sites, each also forwards another's. That is no lower bound, but a limit that docs/algorithms.md states.
 double host_bound_of(Kind kind, const Cluster& cluster, int root) {
   double most = bound_of(kind, cluster.hosts, root);
   if (count_of(cluster.sites) == 1 || (kind != Kind::allgather && kind != Kind::reduce_scatter)) return most;
@@ -168,8 +169,9 @@ double host_bound_of(Kind kind, const Cluster& cluster, int root) {
     std::set<int> hosts;
     for (size_t rank = 0; rank < cluster.hosts.size(); ++rank)
       if (cluster.sites[rank] == site) hosts.insert(cluster.hosts[rank]);
-    const double share = double(std::ranges::count(cluster.sites, site)) / cluster.size();
-    most = std::max(most, 1 - (1 - share) / double(hosts.size()));
+    const int next = (site + 1) % int(count_of(cluster.sites));
+    const double unsent = double(std::ranges::count(cluster.sites, next)) / cluster.size();
+    most = std::max(most, 1 - unsent / double(hosts.size()));
   }
   return most;
 }
