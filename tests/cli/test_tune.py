@@ -20,7 +20,7 @@ def test_a_range_ends_where_the_default_is_as_fast(tmp_path, monkeypatch):
     measured = iter([(2.0, 1.0), (0.5, 1.0), (0.5, 0.499), (1.01, 1.0)])
 
     def measure(comm, call, finish, names, seconds):
-        assert names == [None, "pairwise", "dissemination", "mpi"]
+        assert names == [None, "pairwise", "dissemination", "multilevel", "mpi"]
         return dict(zip(names[:3], (1.0, *next(measured)), strict=True))  # These ranks have no MPI.
 
     monkeypatch.setattr(tune, "measure", measure)

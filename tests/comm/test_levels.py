@@ -80,6 +80,7 @@ def test_a_short_call_with_a_codec_loses_no_ranks_residual(on_hosts):
 @pytest.mark.parametrize("count", [3, 100_000])
 def test_all_ranks_name_a_late_rank_behind_another_leader(on_hosts, count):
     def body(comm, _):
+        comm.barrier()
         if comm.rank != 3:
             with pytest.raises(pycoll.Timeout, match="waiting for rank 3;"):
                 comm.allreduce(np.ones(count), timeout=0.5 if comm.rank == 2 else 60)
