@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import functools
+import hashlib
 import os
 import socket
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
+from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
+from ..control.sockets import bind_local
 from ..environment import launcher
 from ..errors import PeerFailed, Timeout
 from ..logger import log
@@ -30,7 +33,8 @@ class Arrivals:
     def __init__(self, rank: int, size: int, here: int, job: str) -> None:
         """rank of size; `here` of them are on this host; job: a name that no other job has."""
         self.rank, self.size = rank, size
-        self._here, self._prefix = here, f"pycoll/{job}/"
+        # A socket's name has at most 107 bytes, and the job's may be a long path.
+        self._here, self._prefix = here, f"pycoll/{hashlib.sha256(os.fsencode(job)).hexdigest()[:32]}/"
         self._sockets: list[socket.socket] = []
         self._show(str(rank))
 
@@ -46,14 +50,12 @@ class Arrivals:
         if not (job and rank and size and here):
             return None
         try:
-            return Arrivals(int(rank), int(size), int(here), job.replace("/", ":"))
+            return Arrivals(int(rank), int(size), int(here), job)
         except (OSError, ValueError):
             return None  # no such sockets, or out of descriptors: a deadline without names
 
     def _show(self, word: str) -> None:
-        shown = socket.socket(socket.AF_UNIX)
-        self._sockets.append(shown)
-        shown.bind(f"\0{self._prefix}{word}")
+        self._sockets.append(bind_local(f"{self._prefix}{word}"))
 
     def _words(self) -> list[str]:
         prefix = f"@{self._prefix}"
@@ -78,12 +80,14 @@ class Arrivals:
 
     def give_up(self, missing: str) -> None:
         """Tells the others, before they see this process go."""
-        self._show(f"without {missing}"[:60])
+        # Ranks can give up at the same moment, so each takes a name of its own. A second init() finds its name taken.
+        with suppress(OSError):
+            self._show(f"{self.rank} without {missing}"[:60])
         time.sleep(2 * _LOOK)
 
     def given_up(self) -> str:
         """Who was missing when another rank gave up; "" if none has."""
-        return next((word.removeprefix("without ") for word in self._words() if word.startswith("without ")), "")
+        return next(filter(None, (word.partition(" without ")[2] for word in self._words())), "")
 
 
 def meet(start: Callable[[], T], timeout: float) -> T:
