@@ -29,10 +29,14 @@ constexpr size_t kTreeChunk = 32 << 10;
 constexpr double kTreeRoundTrip = 300e-6;
 // From so many bytes on, a slow link between sites costs more than the further rounds of two levels.
 constexpr size_t kLongForSites = 64 << 10;
-// A leader copies each array once for each of its ranks, which takes longer than barriers above so many bytes.
-constexpr size_t kMostForLeaders = 64 << 10;
-// Chunks of up to so many bytes are combined between hosts, as long as a leader holds at most kMostCombined.
-constexpr size_t kCombinedChunk = 4 << 10, kMostCombined = 4 << 20;
+// A leader copies each array once for each of its ranks. That takes less time than barriers and a further round trip if
+// the array has at most kMostForLeaders bytes, or all copies together kMostCopied.
+constexpr size_t kMostForLeaders = 64 << 10, kMostCopied = 256 << 10;
+// Chunks are combined between hosts as long as a leader holds at most so many bytes. Short ones gain the most, because
+// their messages cost more than their bytes.
+constexpr size_t most_combined(size_t chunk) {
+  return chunk <= 4 << 10 ? 4 << 20 : chunk <= 16 << 10 ? 512 << 10 : 0;
+}
 // So many bytes of 16-bit floats fit one packet even as float32.
 constexpr size_t kAlwaysWidened = 512;
 
@@ -275,11 +279,13 @@ bool goes_through_leaders(const SelectionInput& q) {
   // A site's leader gets all its hosts' data over its own link, which pays only if it saves a long round trip.
   const bool has_site_leaders = q.has_sites() && q.sites != q.nodes;
   if (has_one_receiver(q.kind))
-    return !has_site_leaders && q.bytes <= kCombinedChunk * ranks && q.bytes * ranks <= kMostCombined * size_t(q.nodes);
+    return !has_site_leaders && q.bytes * ranks <= most_combined(q.bytes / ranks) * size_t(q.nodes);
   // Only the routes of long arrays balance unequal shares, and scale averages so that they cannot overflow.
   const bool has_shares = q.kind == Kind::allgather || q.kind == Kind::reduce_scatter;
-  if ((has_shares && q.leaders() > 2) || (q.dtype == DType::f16 && q.averages)) return false;
-  return q.bytes <= std::max(has_site_leaders ? 0 : kMostForLeaders, bytes_sent_in(q.round_trip) / (ranks - 1));
+  const bool are_equal = !has_site_leaders && !q.has_counts && q.largest_node * q.nodes == q.ranks;
+  if ((has_shares && !are_equal && q.leaders() > 2) || (q.dtype == DType::f16 && q.averages)) return false;
+  const size_t most = has_site_leaders ? 0 : std::max(kMostForLeaders, kMostCopied / size_t(q.largest_node));
+  return q.bytes <= std::max(most, bytes_sent_in(q.round_trip) / (ranks - 1));
 }
 
 // Leaders of unequal hosts differ in the bytes of an alltoall, so its algorithm must not depend on those.

@@ -41,6 +41,8 @@ struct SelectionInput {
   double site_speedup = HUGE_VAL;
   bool rounds_once = false;  // PYCOLL_ROUND_ONCE
   bool averages = false;
+  int largest_node = 1;     // in ranks
+  bool has_counts = false;  // The ranks' chunks may differ in length.
 
   size_t count() const { return bytes / size_of(dtype); }
   bool has_levels() const { return nodes > 1 && nodes < ranks; }

@@ -36,8 +36,7 @@ Dispatcher::Dispatcher(Routes routes, Planning planning, std::vector<int> node_o
       residual_(stream),
       payloads_(stream),
       entries_(stream) {
-  planning_.nodes = std::ranges::max(node_of_) + 1;
-  planning_.even_nodes = algo::has_even_nodes(node_of_);
+  planning_.set_nodes(node_of_);
 }
 
 void Dispatcher::set_order(const SumOrder& order) {

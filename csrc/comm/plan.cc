@@ -57,7 +57,19 @@ Path path_of(const Plan& plan, const algo::SelectionInput& input) {
   return sums_on_its_way && plan.bytes <= algo::kMaxHandshakeSum ? Path::in_handshake : Path::algorithm;
 }
 
+int largest_group(const std::vector<int>& group_of) {
+  std::vector<int> ranks(size_t(std::ranges::max(group_of)) + 1);
+  for (const int group : group_of) ++ranks[size_t(group)];
+  return std::ranges::max(ranks);
+}
+
 }  // namespace
+
+void Planning::set_nodes(const std::vector<int>& node_of) {
+  nodes = std::ranges::max(node_of) + 1;
+  even_nodes = algo::has_even_nodes(node_of);
+  largest_node = largest_group(node_of);
+}
 
 void Planning::set_order(const SumOrder& wanted) {
   PYCOLL_CHECK(wanted.site_of.size() == size_t(size), "init: got ", wanted.site_of.size(), " sites for ", size,
@@ -65,9 +77,7 @@ void Planning::set_order(const SumOrder& wanted) {
   order = wanted;
   sites = std::ranges::max(order.site_of) + 1;
   even_sites = algo::has_even_nodes(order.site_of);
-  std::vector<int> ranks(static_cast<size_t>(sites));
-  for (const int site : order.site_of) ++ranks[size_t(site)];
-  largest_site = std::ranges::max(ranks);
+  largest_site = largest_group(order.site_of);
 }
 
 bool is_invariant_sum(const Call& call, DType dtype, const Planning& planning) {
@@ -109,7 +119,9 @@ algo::SelectionInput selection_input_of(const Call& call, const Planning& planni
           .largest_site = planning.largest_site,
           .site_speedup = planning.order.site_speedup,
           .rounds_once = planning.order.rounds_once,
-          .averages = call.op == ReduceOp::avg};
+          .averages = call.op == ReduceOp::avg,
+          .largest_node = planning.largest_node,
+          .has_counts = call.uneven};
 }
 
 Signature signature_of(const Call& call) {

@@ -25,7 +25,9 @@ struct Planning {
   SumOrder order = {};
   int sites = 1, largest_site = 1;  // The second counts ranks.
   bool even_sites = true;
+  int largest_node = 1;  // in ranks
 
+  void set_nodes(const std::vector<int>& node_of);
   void set_order(const SumOrder& wanted);
 };
 

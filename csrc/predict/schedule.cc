@@ -75,8 +75,7 @@ Schedule record(const Job& job, const Collective& collective, int rank) {
     const int hosts = (job.per_node + job.per_host - 1) / job.per_host;
     for (int each = 0; int& node : node_of) node = node * hosts + each++ % job.per_node / job.per_host;
   }
-  planning.nodes = node_of.back() + 1;
-  planning.even_nodes = algo::has_even_nodes(node_of);
+  planning.set_nodes(node_of);
 
   UntouchedCall untouched(collective, size_t(job.ranks()));
   PYCOLL_CHECK(algo::accepts(selection_input_of(untouched.call, planning)), "record: ", name_of(collective.algo),

@@ -30,16 +30,16 @@ using enum Algo;
 const Collective kCollectives[] = {
     {Kind::allreduce,
      {ring, tree, doubling, halving, circulant, pairwise, hierarchical},
-     0x0d8c9f157ac77c7b,
-     0xf6321bdc84e529d8,
+     0xba4b776110c4b39b,
+     0x9d5e4eeaa0ff0424,
      0x21d55bb949dbb6f9},
-    {Kind::reduce_scatter, {ring, circulant, pairwise}, 0x15ffb0eac3750b67, 0x41850e63be819e5a, 0xcc95e4de6f7e0bdc},
-    {Kind::allgather, {ring, circulant, pairwise}, 0xd6764ddcb46c4d07, 0xec290ca5290dd008, 0xdd846ff17e445bbf},
-    {Kind::broadcast, {tree}, 0xe435b23542abd483, 0xd4531b804528fcff, 0x59ef1c4df62bdd27},
-    {Kind::reduce, {tree}, 0xbf72785d885035a3, 0x2c136a9d087121fa, 0x5178c6ac008a50a5},
-    {Kind::gather, {tree, pairwise}, 0xcaa86eeabf4a0347, 0x4d2ed3880eb2e5ef, 0x86197e97a6823629},
-    {Kind::scatter, {tree, pairwise}, 0xb5a8ebebebdb09c3, 0x8b89502a13a24e32, 0x3da3924b9a72856e},
-    {Kind::alltoall, {pairwise}, 0x1d886536e9b8de83, 0xcd5e8f20cbc92bc1, 0x1654dcd544e3b843},
+    {Kind::reduce_scatter, {ring, circulant, pairwise}, 0xf0d4b5061e2ef5c7, 0xa38572caa90dac72, 0xcc95e4de6f7e0bdc},
+    {Kind::allgather, {ring, circulant, pairwise}, 0x4750509731ebf747, 0xf5f939738ecc1f95, 0xdd846ff17e445bbf},
+    {Kind::broadcast, {tree}, 0xd7a514e5c386e183, 0x15b8ac42a306b9f9, 0x59ef1c4df62bdd27},
+    {Kind::reduce, {tree}, 0xf9e6686243504a43, 0x9312ab91f1872926, 0x5178c6ac008a50a5},
+    {Kind::gather, {tree, pairwise}, 0xc1293467fc1a3007, 0x065ce3165f0c5307, 0x86197e97a6823629},
+    {Kind::scatter, {tree, pairwise}, 0xdd82d0710c1ce0c3, 0xfb775919552236ae, 0x3da3924b9a72856e},
+    {Kind::alltoall, {pairwise}, 0x6709e6a5407708c3, 0xb967bd50afd4b9ad, 0x1654dcd544e3b843},
     {Kind::barrier, {dissemination}, 0x343f8489d5fda603, 0x0606edf6124d400b, 0xee314e07fcc7dda3},
 };
 
@@ -115,6 +115,7 @@ std::vector<Planning> plannings_of(const Collective& collective, int ranks) {
   for (const int nodes : {1, (ranks + 3) / 4, ranks})
     for (const double round_trip : {0.0, 0.002, 0.05})
       all.push_back({ranks, nodes, Medium::messages, automatic, {}, round_trip});
+  for (Planning& each : all) each.largest_node = (ranks + each.nodes - 1) / each.nodes;
   for (const Planning& plain : std::vector(all)) {
     for (int algo = int(ring); algo <= int(nccl); ++algo) all.emplace_back(plain).algo = Algo(algo);
     for (const bool on_device : {false, true}) {
@@ -177,7 +178,7 @@ void for_recorded_calls(const Collective& collective,
     for (size_t node = 0; node < nodes.size(); ++node) node_of.insert(node_of.end(), size_t(nodes[node]), int(node));
     for (const double round_trip : {0.0, 0.05}) {
       Planning planning{int(node_of.size()), int(nodes.size()), Medium::messages, automatic, {}, round_trip};
-      planning.even_nodes = algo::has_even_nodes(node_of);
+      planning.set_nodes(node_of);
       for (const size_t count : {600, 40'000, 1'200'000})
         for (const Call& call : calls_of(collective, count, 0, planning.size))
           if (call.kind != Kind::alltoall || !call.uneven) body(call, planning, node_of);  // Counts need real peers.
