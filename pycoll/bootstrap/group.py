@@ -264,7 +264,11 @@ def _gather_facts(
         "network": network_namespace(),
         "weight": settings.weight,
         "settings": [settings.transport, settings.algo],
-        "sums": {"PYCOLL_INVARIANT": settings.invariant, "PYCOLL_ROUND_ONCE": settings.round_once},
+        "agreed": {
+            "PYCOLL_INVARIANT": settings.invariant,
+            "PYCOLL_ROUND_ONCE": settings.round_once,
+            "PYCOLL_MESSAGE_BUFFER": settings.message_buffer,  # A sender derives its credit from its own value.
+        },
         "site": own_site(settings.site, settings.sites, rendezvous.world_rank(rendezvous.rank)),
         "site_entries": own_entries(settings.sites),
         "found_site": dict(found_site),
@@ -332,8 +336,8 @@ def _want_same_settings(facts: list[dict[str, Any]]) -> None:
         where = f" (on rank {refused[0]})" if len(refused) < len(facts) else ""
         raise InvalidArgument(facts[refused[0]]["refusal"] + where)
     for rank, fact in enumerate(facts):
-        for name, value in fact["sums"].items():
-            if value != facts[0]["sums"][name]:
+        for name, value in fact["agreed"].items():
+            if value != facts[0]["agreed"][name]:
                 raise MismatchError(f"init: {name} differs between rank {rank} and rank 0, wanted the same on all")
         if fact["settings"] != facts[0]["settings"]:
             raise deprecated.MismatchError(

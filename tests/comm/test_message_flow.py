@@ -1,5 +1,6 @@
 """Messages are served in order of arrival, take bounded memory, and time out only while somebody waits."""
 
+import os
 import re
 import threading
 import time
@@ -8,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 from support.launch import Start, over_ranks, run_forked
+from support.sum_order import regrouped
 from support.waiting import NEVER, Flags, until
 
 import pycoll
@@ -132,6 +134,15 @@ def test_a_receive_that_is_polled_seldom_times_out_unless_the_rank_communicates(
         world.barrier()
 
     run(2, body)
+
+
+def test_ranks_must_have_the_same_budget(tmp_path):
+    def body(comm):
+        os.environ["PYCOLL_MESSAGE_BUFFER"] = "1GiB" if comm.rank == 2 else "32MiB"
+        with pytest.raises(pycoll.MismatchError, match="PYCOLL_MESSAGE_BUFFER differs between rank 2 and rank 0"):
+            regrouped(comm, tmp_path)
+
+    run(3, body)
 
 
 def test_the_budget_is_a_setting(monkeypatch, caplog):

@@ -114,7 +114,7 @@ void PointToPoint::warn_of_buffers() {
   log_warning(concat("recv: rank ", name(transport_.rank()), " buffers ", held >> 20,
                      " MiB of messages that have no receive yet, and may buffer up to ", limits_.most >> 20,
                      " MiB, because it waits while their senders do; post the receives earlier, or raise "
-                     "PYCOLL_MESSAGE_BUFFER"));
+                     "PYCOLL_MESSAGE_BUFFER on all ranks"));
 }
 
 }  // namespace pycoll
