@@ -5,8 +5,10 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -22,6 +24,7 @@ from .tournament import Pair
 
 _EFFORT = Effort(seconds=0.06, limit=0.4, enough=FAST_ENOUGH)
 _PINGING = 0.25  # A pair counts as far once it has seemed so for this many seconds.
+_BUSY = 1e-3  # A host is busy if its rank waits so many seconds, on average, to get the processor back.
 _BUDGET, _TIMEOUT = 10.0, 20.0  # The search gives up after so many seconds in all, and of one message.
 
 
@@ -67,6 +70,7 @@ class _Network:
     def __init__(self, comm: Any, own: Any, leaders: list[int]) -> None:
         self._comm, self._own, self._leaders = comm, own, leaders
         self._begin, self._spent = time.monotonic(), 0.0
+        self._busy: set[int] = set()
         # The kernels know the job's longest round trip, and a busy process does not lengthen theirs.
         longest = comm._roster.tcp_link.round_trip if comm.transport == "tcp" else math.inf
         self._longest = float(comm.allreduce(np.array([longest]), "max")[0])
@@ -83,20 +87,37 @@ class _Network:
     def is_late(self) -> bool:
         return self._spent > _BUDGET
 
+    def busy_hosts(self) -> set[int]:
+        return self._busy
+
     def _table(self, pairs: list[Pair], columns: int, measure: Callable[[list[Pair]], Any]) -> Any:
         """A row for each pair. measure: returns the rows of the pairs in which this rank is the lower one."""
         ranks = [(self._leaders[a], self._leaders[b]) for a, b in pairs]
         table, failure = np.zeros((len(pairs), columns)), ""
+        before = _waits_for_processor()
         try:
             table[[a == self._comm.rank for a, _ in ranks]] = np.reshape(measure(ranks), (-1, columns))
         except Error as error:
             failure = str(error)
             self._own._abort(failure)  # Its partners would otherwise wait for their timeout.
-        notes = [time.monotonic() - self._begin, bool(failure)]
+        # Each poll of MPI may give the processor away for a whole time slice. Over TCP, a message wakes its receiver.
+        seconds, waits = _waits_for_processor() - before
+        is_busy = self._comm.transport == "mpi" and seconds > _BUSY * waits
+        busy = [is_busy and leader == self._comm.rank for leader in self._leaders]
+        notes = [*busy, time.monotonic() - self._begin, bool(failure)]
         *shared, self._spent, has_failed = self._comm.allreduce(np.append(table, notes), "max")
         if has_failed:
             raise _ProbeFailed(failure or "a probe failed on another rank")
-        return np.reshape(shared, table.shape).tolist()
+        self._busy.update(np.flatnonzero(shared[table.size :]).tolist())
+        return np.reshape(shared[: table.size], table.shape).tolist()
+
+
+def _waits_for_processor() -> np.ndarray:
+    """This thread's seconds on a run queue, and the number of those waits. Zeros if the kernel does not say."""
+    with suppress(OSError, ValueError):
+        _, nanoseconds, waits = map(int, Path("/proc/thread-self/schedstat").read_text().split())
+        return np.array([nanoseconds / 1e9, waits])
+    return np.zeros(2)
 
 
 def _round_trips(comm: Any, pairs: list[Pair]) -> list[float]:

@@ -39,6 +39,9 @@ class Network(Protocol):
 
     def is_late(self) -> bool: ...
 
+    def busy_hosts(self) -> set[int]:
+        """Those that waited for a processor so often that all their links may have seemed slow."""
+
 
 class Found(NamedTuple):
     """site_of: numbers the sites in the order of their first hosts. doubt: why the search gave up, if it did."""
@@ -169,6 +172,9 @@ class _Search:
     def _found(self, sites: list[int], doubt: str = "") -> Found:
         if not any(sites):
             return Found(sites, doubt=doubt)
+        busy = self._network.busy_hosts()
+        if set(sites) != {site for host, site in enumerate(sites) if host not in busy}:
+            return Found([0] * self._hosts, doubt="a host seemed slow while other programs kept its processor busy")
         inside = min(map(self._rate, self._fastest(sites).values()))
         between = max((self._rate(pair) for pair in self._links if _crosses(pair, sites)), default=_UNTIMED)
         return Found(sites, 2.0 ** max(0, math.floor(math.log2(inside / between))), doubt)

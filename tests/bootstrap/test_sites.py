@@ -28,6 +28,7 @@ class Simulated:
     def __init__(self, sites, inside, between=0, delay=0.0, stalls=0.0):
         self.sites, self.inside, self.between, self.delay, self.stalls = sites, inside, between, delay, stalls
         self.noise, self.calls, self.uplinks, self.is_late = random.Random(str(sites)), [], {}, bool
+        self.busy_hosts = set
 
     def trip(self, a, b):
         return 1e-4 + 2 * self.delay * (self.sites[a] != self.sites[b]) + 0.03 * (self.noise.random() < self.stalls)
@@ -101,6 +102,15 @@ def test_a_burst_at_the_start_splits_nothing():
     network, burst = Simulated([0] * 8, 0), iter([10_000] * 8)
     network.rate = lambda *_: MBIT * next(burst, 100)
     assert network.search().site_of == [0] * 8
+
+
+def test_a_busy_host_is_no_site_of_its_own():
+    """Its round trips look like those of a distant host."""
+    flat, split = Simulated("0111", 1000, 1000, 0.025), Simulated("0011", 1000, 100, 0.025)
+    flat.busy_hosts = split.busy_hosts = lambda: {0}
+    found = flat.search()
+    assert found.site_of == [0] * 4 and "processor busy" in found.doubt
+    assert split.search()[::2] == ([0, 0, 1, 1], "")
 
 
 def test_a_search_that_gives_up_says_why():
