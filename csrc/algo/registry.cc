@@ -349,14 +349,14 @@ void compressed_allreduce(Net& net, ConstBuffer in, Buffer out, const Compressio
 }
 
 void run_encoded(const Algorithm& algorithm, On o, const Compression& how) {
-  if (o.levels && o.levels->uneven && algorithm.kind != Kind::allreduce)
-    return (reduces(algorithm.kind) ? uneven_reduce_scatter : uneven_allgather)(o.net, *o.levels, o.in, o.out, o.layout,
-                                                                                how, o.scratch);
+  const bool is_uneven = o.levels && o.levels->uneven;
   switch (algorithm.kind) {
     case Kind::reduce_scatter:
+      if (is_uneven) return uneven_reduce_scatter(o.net, *o.levels, o.in, o.out, o.layout, how, o.scratch);
       return algorithm.two_levels ? hierarchical_reduce_scatter(*o.levels, o.in, o.out, o.layout, how, o.scratch)
                                   : compressed_reduce_scatter(o.net, o.in, o.out, o.layout, how, o.scratch);
     case Kind::allgather:
+      if (is_uneven) return uneven_allgather(o, how);
       return algorithm.two_levels ? hierarchical_allgather(*o.levels, o.in, o.out, o.layout, how, o.scratch)
                                   : compressed_allgather(o.net, o.in, o.out, o.layout, how, o.scratch);
     default:

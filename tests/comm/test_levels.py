@@ -7,10 +7,12 @@ import time
 import ml_dtypes
 import numpy as np
 import pytest
+from support.codec_table import CODECS, normal, same_bits
 from support.launch import Start, over_ranks, run_forked
 from support.sum_order import regrouped
 
 import pycoll
+from pycoll.codec import decode, encode
 
 NODES = "01012"
 
@@ -75,6 +77,21 @@ def test_a_short_call_with_a_codec_loses_no_ranks_residual(on_hosts):
         np.testing.assert_allclose(x + comm.allreduce(feedback.residual.copy()), wanted, atol=1e-5)
 
     on_hosts(body)
+
+
+@pytest.mark.parametrize("nodes", [NODES, "0101"])
+def test_an_allgather_with_a_codec_encodes_each_chunk_once(on_hosts, nodes):
+    def body(comm, _):
+        for name in ("fp16", "int8", "int4", "sign", "topk-k", "tiles"):
+            for counts in ([1] * comm.size, [70_001] * comm.size, [777 * rank for rank in range(comm.size)]):
+                chunks, codec = [normal(count, rank) for rank, count in enumerate(counts)], CODECS[name]
+                wanted = [decode(encode(chunk, codec)) if chunk.size else chunk for chunk in chunks]
+                feedback = pycoll.Feedback(counts[comm.rank])
+                got = comm.allgather(chunks[comm.rank], counts=counts, codec=codec, feedback=feedback)
+                assert same_bits(got, np.concatenate(wanted)), (name, counts)
+                np.testing.assert_allclose(wanted[comm.rank] + feedback.residual, chunks[comm.rank], atol=1e-6)
+
+    on_hosts(body, nodes)
 
 
 @pytest.mark.parametrize("count", [3, 100_000])

@@ -55,6 +55,7 @@ struct Wanted {
   Algo algo = Algo::automatic;
   std::function<Floats(int)> input = {};
   Device device = {}, residual_device = {};  // that the arrays and the residual are said to be on
+  Kind kind = Kind::allreduce;               // or allgather
 };
 
 using Comms = std::vector<std::shared_ptr<Communicator>>;
@@ -68,7 +69,7 @@ inline Result run_on(const Comms& comms, const Wanted& wanted) {
     const Floats x = wanted.input ? wanted.input(rank) : input(rank, wanted.count);
     std::optional<DeviceStream> stream;  // the caller's
     if (!wanted.device.is_host()) stream.emplace(wanted.device);
-    result.out[r].assign(wanted.count, -1);
+    result.out[r].assign(wanted.count * (wanted.kind == Kind::allgather ? ranks : 1), -1);
     if (wanted.feedback) result.residual[r].assign(wanted.count, 0);
     codec::Feedback feedback;
     if (wanted.feedback)
@@ -76,11 +77,11 @@ inline Result run_on(const Comms& comms, const Wanted& wanted) {
                            wanted.residual_device};
     for (int step = 0; step < wanted.steps; ++step) {
       Call call;
-      call.kind = Kind::allreduce;
+      call.kind = wanted.kind;
       call.op = wanted.op;
       call.algo = wanted.algo;
       call.in = {reinterpret_cast<const std::byte*>(x.data()), wanted.count, DType::f32, wanted.device};
-      call.out = {reinterpret_cast<std::byte*>(result.out[r].data()), wanted.count, DType::f32, wanted.device};
+      call.out = {reinterpret_cast<std::byte*>(result.out[r].data()), result.out[r].size(), DType::f32, wanted.device};
       call.compression = {wanted.codec, &feedback, {}, wanted.intra_node};
       set_counts(call, rank, int(ranks), {}, {});
       if (stream) {

@@ -302,11 +302,11 @@ size_t run_encoded(Cluster& cluster, Kind kind, size_t count, const std::shared_
   return whole;
 }
 
-// Payloads go straight between a chunk's owner and each other group, so the largest of unequal groups carries more than
-// bound_of(). docs/algorithms.md states that limit.
+// A reduce-scatter encodes each value once, so every group sends a chunk's owner a payload of its own. The largest of
+// unequal groups thus receives more than bound_of(). docs/algorithms.md states that limit.
 double encoded_bound_of(Kind kind, const Groups& groups) {
   double most = bound_of(kind, groups, 0);
-  for (int group = 0; has_chunks(kind) && group < int(count_of(groups)); ++group)
+  for (int group = 0; kind == Kind::reduce_scatter && group < int(count_of(groups)); ++group)
     most = std::max(most,
                     double(count_of(groups) - 1) * double(std::ranges::count(groups, group)) / double(groups.size()));
   return most;

@@ -34,7 +34,7 @@ const Collective kCollectives[] = {
      0x9d5e4eeaa0ff0424,
      0x21d55bb949dbb6f9},
     {Kind::reduce_scatter, {ring, circulant, pairwise}, 0xf0d4b5061e2ef5c7, 0xa38572caa90dac72, 0xcc95e4de6f7e0bdc},
-    {Kind::allgather, {ring, circulant, pairwise}, 0x4750509731ebf747, 0xf5f939738ecc1f95, 0xdd846ff17e445bbf},
+    {Kind::allgather, {ring, circulant, pairwise}, 0x4750509731ebf747, 0x834a80a0df65d6d3, 0xdd846ff17e445bbf},
     {Kind::broadcast, {tree}, 0xd7a514e5c386e183, 0x15b8ac42a306b9f9, 0x59ef1c4df62bdd27},
     {Kind::reduce, {tree}, 0xf9e6686243504a43, 0x9312ab91f1872926, 0x5178c6ac008a50a5},
     {Kind::gather, {tree, pairwise}, 0xc1293467fc1a3007, 0x065ce3165f0c5307, 0x86197e97a6823629},

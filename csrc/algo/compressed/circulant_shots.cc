@@ -170,6 +170,10 @@ void CirculantShots::add_at_owners(ConstBuffer in, Buffer sums, Buffer residual)
 }
 
 size_t CirculantShots::allgather(ConstBuffer own, Buffer out, Buffer residual) {
+  return allgather(own, out, residual, circulant_allgather);
+}
+
+size_t CirculantShots::allgather(ConstBuffer own, Buffer out, Buffer residual, const DenseAllgather& exchange) {
   const size_t rank = size_t(net_.rank());
   const Buffer all = borrow(scratch_, total_of(wires_), DType::u8);
   // The stream of a chunk is one that no rank has. What an average loses is kept in units of a contribution.
@@ -177,7 +181,7 @@ size_t CirculantShots::allgather(ConstBuffer own, Buffer out, Buffer residual) {
   how_.payloads.encode(how_.codec, own, residual, {how_.step, ~0u, layout_[rank].begin}, {&mine, 1}, how_.divisor);
   report().encode += clock_.lap(trace::Phase::encode);
   Scratch spare = scratch_.another();
-  circulant_allgather(net_, all, wires_, spare);
+  exchange(net_, all, wires_, spare);
   report().wire += clock_.lap();
   std::vector<codec::Part> parts;
   for (size_t owner = 0; owner < layout_.size(); ++owner)

@@ -1,5 +1,7 @@
 // The two shots of two_shot.cc for many ranks: each takes ceil(log2 P) messages, on the circulant graph.
 #pragma once
+#include <functional>
+
 #include "algo/compressed/compressed.h"
 
 namespace pycoll::algo {
@@ -20,6 +22,9 @@ class CirculantShots {
   // out = every rank's `own` chunk. The residual is as long as that. Returns the elements that this rank's payload
   // carried.
   size_t allgather(ConstBuffer own, Buffer out, Buffer residual);
+  // The same, with another dense algorithm for the payloads.
+  using DenseAllgather = std::function<void(Net&, Buffer, const Layout&, Scratch&)>;
+  size_t allgather(ConstBuffer own, Buffer out, Buffer residual, const DenseAllgather& exchange);
 
  private:
   void add_on_the_way(ConstBuffer in, Buffer sums, Buffer residual);

@@ -17,6 +17,8 @@
 
 namespace pycoll::algo {
 
+struct Operands;
+
 struct Compression {
   const codec::Codec& codec;
   codec::Feedback& feedback;  // of which algorithms take the state of top-k and the report
@@ -103,7 +105,6 @@ void hierarchical_allgather(Levels& levels, ConstBuffer in, Buffer out, const La
 // The same for any other layout.
 void uneven_reduce_scatter(Net& net, Levels& levels, ConstBuffer in, Buffer out, const Layout& layout,
                            const Compression& how, Scratch& scratch);
-void uneven_allgather(Net& net, Levels& levels, ConstBuffer in, Buffer out, const Layout& layout,
-                      const Compression& how, Scratch& scratch);
+void uneven_allgather(const Operands& operands, const Compression& how);
 
 }  // namespace pycoll::algo

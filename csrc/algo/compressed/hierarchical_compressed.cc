@@ -7,9 +7,11 @@
 // A compressed reduce-scatter or allgather has one dense ring inside the node for the chunks of each node, and the
 // codec's operation on the N chunks of a rail. Short chunks of many ranks are sorted by rail, and take one operation
 // inside the node for all nodes.
+#include "algo/compressed/circulant_shots.h"
 #include "algo/compressed/compressed.h"
 #include "algo/local.h"
 #include "algo/rails.h"
+#include "algo/registry.h"
 #include "algo/select.h"
 #include "pattern/hierarchy.h"
 
@@ -102,16 +104,23 @@ void uneven_reduce_scatter(Net& net, Levels& levels, ConstBuffer in, Buffer out,
   });
 }
 
-void uneven_allgather(Net& net, Levels& levels, ConstBuffer in, Buffer out, const Layout& layout,
-                      const Compression& how, Scratch& scratch) {
-  const pattern::UnevenRails rails{*levels.uneven, layout, size_t(levels.node.rank()), size_t(levels.node.size())};
-  rails.for_own_rails([&](const std::vector<int>& members, const Layout& chunks, bool is_own) {
-    Net rail = net.among(members);
-    Compression across = on_rail(levels, how, Kind::allgather, in.count);
-    if (!is_own) across.residual = {};
-    compressed_allgather(rail, is_own ? in : in[{0, 0}], out, chunks, across, scratch);
-  });
-  rails.for_all_chunks([&](const Layout& chunks) { ring_allgather(levels.node, out, chunks); });
+// Payloads can be forwarded as they are, so they take the routes of a dense array, which balance unequal nodes.
+void uneven_allgather(const Operands& o, const Compression& how) {
+  how.feedback.report = {};
+  if (largest_of(o.layout) == 0) return;
+  const auto exchange = [&](Net& net, Buffer payloads, const Layout& layout, Scratch& scratch) {
+    multilevel(Kind::allgather, {.net = net,
+                                 .in = payloads[layout[size_t(net.rank())]],
+                                 .out = payloads,
+                                 .reduction = o.reduction,
+                                 .scratch = scratch,
+                                 .wide = o.wide,
+                                 .layout = layout,
+                                 .topology = o.topology,
+                                 .node = o.node});
+  };
+  CirculantShots shots(o.net, o.layout, how, o.scratch);
+  how.feedback.report.sent = shots.allgather(o.in, o.out, how.residual, exchange);
 }
 
 void hierarchical_compressed(Levels& levels, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
