@@ -32,6 +32,8 @@ def fork_servers(work: Path) -> Iterator[None]:
     os.environ.update(
         OMP_NUM_THREADS="1", PYCOLL_TEST_QUICK="1", HF_HUB_OFFLINE="1", PYTEST_DISABLE_PLUGIN_AUTOLOAD="1"
     )
+    # Importing joblib briefly makes a semaphore, which a test beside it would take for a leftover in /dev/shm.
+    os.environ["JOBLIB_MULTIPROCESSING"] = "0"
     os.environ.update(PYTHONPATH=f"{SITE}{os.pathsep}{HERE / 'inside'}", XDG_CACHE_HOME=str(work / "cache"))
     with fork_server.running("pycoll"), fork_server.running("torch"):
         yield
