@@ -67,7 +67,14 @@ void Communicator::set_order(const SumOrder& order) {
 }
 
 std::string Communicator::warm_up() {
-  const std::string found = (node_ ? node_ : world_)->warm_up(Deadline::after(timeout_));
+  std::string found;
+  try {
+    found = (node_ ? node_ : world_)->warm_up(Deadline::after(timeout_));
+  } catch (const PeerFailed&) {
+    // Other nodes may be using the group already, and would blame this rank for leaving it.
+    announce(Failure::from(std::current_exception()));
+    throw;
+  }
   WaitClock::subscribe(engine_);  // From here on, only the engine uses the transports.
   return found;
 }

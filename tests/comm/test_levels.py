@@ -10,8 +10,10 @@ import pytest
 from support.codec_table import CODECS, normal, same_bits
 from support.launch import Start, over_ranks, run_forked
 from support.sum_order import regrouped
+from support.waiting import Flags
 
 import pycoll
+from pycoll.bootstrap.segment import SharedSegment
 from pycoll.codec import decode, encode
 
 NODES = "01012"
@@ -103,6 +105,28 @@ def test_all_ranks_name_a_late_rank_behind_another_leader(on_hosts, count):
                 comm.allreduce(np.ones(count), timeout=0.5 if comm.rank == 2 else 60)
 
     on_hosts(body)
+
+
+def test_other_hosts_name_a_rank_that_is_lost_while_its_host_makes_a_group(tmp_path):
+    """Only its leader notices, and drops the new group, which the other hosts are using already."""
+    raised, real_open = Flags(), SharedSegment.open
+
+    def leave_shared_memory(self, leave):
+        leave(real_open(self))
+        raised.wait(0, 1, 3, 4)
+        os._exit(0)
+
+    def body(outside):
+        comm = regrouped(outside, tmp_path, nodes=NODES)
+        if comm.rank == 2:
+            SharedSegment.open = leave_shared_memory
+        with pytest.raises(pycoll.PeerFailed) as failure:
+            comm.dup().barrier()
+        raised.set(comm.rank)
+        assert failure.value.rank == 2
+
+    for each in run_forked(len(NODES), body):
+        assert each.code == 0, each.output
 
 
 def test_events_blame_a_late_rank_and_not_its_leader(on_hosts):
