@@ -210,7 +210,9 @@ def bytes_are_the_senders() -> None:
             elif copies:
                 assert sent >= chunk * (peers if kind in ("scatter", "reduce_scatter", "alltoall") else 1), (job, sent)
             elif kind == "gather" or (SIZE == 2 and not (ON_DEVICE and kind == "reduce")):  # It passes nothing on.
-                assert sent <= headers, (job, sent)
+                # A root hands its own chunk to its host's leader, like any other rank.
+                has_leader = comm.node_rank > 0 and comm.events()[-1]["algorithm"] == "multilevel"
+                assert sent <= headers + chunk * has_leader, (job, sent)
     if peers:
         x = as_array(np.zeros(3001, np.float32), job)
         sent = sent_in(lambda: comm.send(x, 1) if RANK == 0 else RANK == 1 and comm.recv(x, 0))
