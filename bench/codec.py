@@ -4,7 +4,8 @@
     python bench/codec.py --elements 10M --codecs int2,tiles
 
 Builds and runs bench/native/codec_blocks.cc. Columns:
-    codec, direction, elements    what is measured; blocks of 256 elements, of int2 128; tiles of 4096 in 2 bits
+    codec, direction, elements    what is measured; blocks of 256 elements, of int2 128; tiles of 4096 in 2 bits.
+                "int4 wire" is the default Int4 with its checksum, for a comparison with "elias"
     ms          the thread's processor time, median of the rounds
     GB/s        bytes that must move (4 an element read, 1.016 written by int8, ...) / time; adding
                 a sparse payload moves only the cache lines that have an entry

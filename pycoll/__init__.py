@@ -30,7 +30,21 @@ from .errors import (
 if TYPE_CHECKING or lazy.is_eager():
     with lazy.collector_paused():
         from . import codec, trace
-        from .codec import Cast, Chain, Fp8, Identity, Int2, Int4, Int8, RandomK, SharedScale, Sign, TileTopK, TopK
+        from .codec import (
+            Cast,
+            Chain,
+            Elias,
+            Fp8,
+            Identity,
+            Int2,
+            Int4,
+            Int8,
+            RandomK,
+            SharedScale,
+            Sign,
+            TileTopK,
+            TopK,
+        )
         from .codec.feedback import Feedback
         from .codec.powersgd import PowerSGD
         from .codec.schedule import Warmup
@@ -59,6 +73,7 @@ _LATER = {
     "codec": (
         "Cast",
         "Chain",
+        "Elias",
         "Fp8",
         "Identity",
         "Int2",
@@ -111,6 +126,7 @@ __all__ = [
     "DeviceError",
     "DiLoCo",
     "DistributedOptimizer",
+    "Elias",
     "Error",
     "Feedback",
     "Fp8",

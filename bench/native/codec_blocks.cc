@@ -18,6 +18,7 @@
 #include <vector>
 
 #include "codec/blocks.h"
+#include "codec/elias.h"
 #include "codec/tiles.h"
 #include "kernels/checksum.h"
 #include "kernels/quantize.h"
@@ -184,13 +185,25 @@ int main(int argc, char** argv) {
     x[i] = normal(random) * spread;
   }
   auto* const codes = reinterpret_cast<int8_t*>(wire + count);  // the references', behind the payload
-  for (const int percent : {100, 1, 3, 6, 10, 30}) {
-    const auto tiled = percent == 100 ? codec::Tiled::int2(128) : codec::Tiled::top_k({percent / 100.0}, 4096, 2);
-    const std::string name = percent == 100 ? "int2" : "tiles " + std::to_string(percent) + " %";
-    const Bytes payload(wire, tiled->most_bytes(count));
+  // percent: of the elements that decoding writes.
+  struct Whole {
+    std::string name;
+    std::shared_ptr<codec::Codec> codec;
+    int percent = 100;
+  };
+  std::vector<Whole> wholes = {{"int4 wire", codec::make({codec::ValueFormat::int4, 128})},
+                               {"elias 2", std::make_shared<codec::Elias>(2)},
+                               {"elias 1", std::make_shared<codec::Elias>(1)},
+                               {"int2", codec::Tiled::int2(128)}};
+  for (const int percent : {1, 3, 6, 10, 30})
+    wholes.push_back(
+        {"tiles " + std::to_string(percent) + " %", codec::Tiled::top_k({percent / 100.0}, 4096, 2), percent});
+  for (const Whole& each : wholes) {
+    const std::string& name = each.name;
+    const Bytes payload(wire, each.codec->most_bytes(count));
     const double code = double(payload.size()) / double(count);
-    const double lines = 1 - std::pow(1 - percent / 100.0, 16);  // the share of cache lines that have an entry
-    const auto encode = [&](float* residual) { tiled->encode({x, count}, residual, {}, payload); };
+    const double lines = 1 - std::pow(1 - each.percent / 100.0, 16);  // the share of cache lines that have an entry
+    const auto encode = [&](float* residual) { each.codec->encode({x, count}, residual, {}, payload); };
     measure({name, "encode with residual", 12 + code, 13, [&] { encode(left); },
              [=] { narrow_fed(x, left, codes, count); }},
             count, rounds);

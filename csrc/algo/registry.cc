@@ -260,6 +260,7 @@ void top_k_allreduce(Net& net, ConstBuffer in, Buffer out, const codec::TopK& co
 // In the order of codec::Allreduce.
 constexpr decltype(&two_shot_allreduce) kCompressedAllreduces[] = {
     two_shot_allreduce,
+    coarse_allreduce,
     tiles_allreduce,
     with_parameters_of<codec::TopK, top_k_allreduce>,
     with_parameters_of<codec::RandomK, random_allreduce>,

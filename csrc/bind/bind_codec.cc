@@ -1,6 +1,7 @@
 #include "bind/bind.h"
 #include "bind/py_feedback.h"
 #include "codec/blocks.h"
+#include "codec/elias.h"
 #include "codec/randomk.h"
 #include "codec/shared_scale.h"
 #include "codec/tiles.h"
@@ -35,6 +36,9 @@ std::shared_ptr<Codec> tiles(double ratio, size_t k, uint32_t tile, uint32_t wid
 }
 std::shared_ptr<Codec> int2(uint32_t block) {
   return codec::Tiled::int2(block);
+}
+std::shared_ptr<Codec> elias(double bits) {
+  return std::make_shared<codec::Elias>(bits);
 }
 std::shared_ptr<Codec> randomk(double ratio, size_t k, uint64_t seed) {
   return std::make_shared<codec::RandomK>(codec::Sparsity{ratio, k}, seed);
@@ -115,6 +119,7 @@ void bind_codec(py::module_& m) {
       .def_static("topk", &topk, py::arg("ratio"), py::arg("k"), py::arg("exact"), py::arg("format"))
       .def_static("tiles", &tiles, py::arg("ratio"), py::arg("k"), py::arg("tile"), py::arg("width"))
       .def_static("int2", &int2, py::arg("block"))
+      .def_static("elias", &elias, py::arg("bits"))
       .def_static("randomk", &randomk, py::arg("ratio"), py::arg("k"), py::arg("seed"))
       .def_static("shared_scale", &shared_scale, py::arg("bits"), py::arg("block"))
       .def("describe", &Codec::describe)

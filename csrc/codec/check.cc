@@ -4,6 +4,7 @@
 
 #include "codec/blocks.h"
 #include "codec/codec.h"
+#include "codec/elias.h"
 #include "codec/randomk.h"
 #include "codec/sparse.h"
 #include "codec/tiles.h"
@@ -24,6 +25,16 @@ size_t bytes_of_tiles(const WireHeader& header, const std::string& source) {
   return tile_layout(header, source).bytes();
 }
 
+template <kernels::Store store>
+void from_elias(std::span<float> out, const WireHeader& header, ConstBytes payload, const std::string& source) {
+  kernels::decode_elias(store, elias_layout(header, source), out.data(), payload.data());
+}
+size_t bytes_of_elias(const WireHeader& header, const std::string& source) {
+  return elias_layout(header, source).bytes();
+}
+
+constexpr Decoder kEliasDecoder{bytes_of_elias, check_elias_records, from_elias<kernels::Store::into>,
+                                from_elias<kernels::Store::add>, false};
 constexpr Decoder kBlockDecoder{blocks_bytes, check_scales, blocks_into, blocks_add};
 constexpr Decoder kTileDecoder{bytes_of_tiles, check_records, from_tiles<kernels::Store::into>,
                                from_tiles<kernels::Store::add>, false};
@@ -40,6 +51,7 @@ constexpr Decoder kDecoders[] = {
     {nullptr, check_random_length, random_into, random_add},  // randomk
     kTileDecoder,                                             // int2
     kTileDecoder,                                             // tiles
+    kEliasDecoder,                                            // elias
 };
 
 }  // namespace

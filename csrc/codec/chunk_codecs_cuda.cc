@@ -1,5 +1,6 @@
 #include "codec/blocks.h"
 #include "codec/device_codec_cuda.h"
+#include "codec/elias.h"
 #include "codec/randomk.h"
 #include "codec/tiles.h"
 #include "kernels/device/chunks_cuda.h"
@@ -17,6 +18,8 @@ class CudaChunkCodecs final : public ChunkCodecs {
     }
     if (const auto* tiled = dynamic_cast<const Tiled*>(&codec))
       return kernels::cuda::tile_chunk_codec(tiled->tiling(), current_stream());
+    if (const auto* elias = dynamic_cast<const Elias*>(&codec))
+      return kernels::cuda::elias_chunk_codec(elias->layout(0).words, current_stream());
     if (const auto* topk = dynamic_cast<const TopK*>(&codec)) return top_k(*topk, scratch);
     if (const auto* random = dynamic_cast<const RandomK*>(&codec); random && random->format() == ValueFormat::f32)
       return kernels::cuda::random_chunk_codec(random->seed(), current_stream());

@@ -20,7 +20,7 @@ struct Moment {
 
 // The allreduce that suits a codec: a row of the table in algo/registry.cc. The last three read the parameters of the
 // class that they are named after, so no other codec may name them.
-enum class Allreduce : uint8_t { two_shot, tiles, top_k, random_k, shared_scale };
+enum class Allreduce : uint8_t { two_shot, coarse, tiles, top_k, random_k, shared_scale };
 
 // What algorithms need to know of a codec. The defaults describe a quantizer, which encodes every element.
 struct Properties {

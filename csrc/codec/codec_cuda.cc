@@ -4,11 +4,13 @@
 #include <vector>
 
 #include "codec/blocks.h"
+#include "codec/elias.h"
 #include "codec/randomk.h"
 #include "codec/sparse.h"
 #include "codec/tiles.h"
 #include "codec/topk.h"
 #include "core/error.h"
+#include "kernels/device/elias_cuda.h"
 #include "kernels/device/tiles_cuda.h"
 #include "kernels/quantize.h"
 
@@ -110,8 +112,12 @@ bool is_sparse(const WireHeader& header) {
   return CodecId(header.codec) == CodecId::topk || CodecId(header.codec) == CodecId::randomk;
 }
 
+bool is_elias(const WireHeader& header) {
+  return CodecId(header.codec) == CodecId::elias;
+}
+
 size_t scales_of(const WireHeader& header) {
-  if (is_tiled(header)) return 0;  // theirs lie in their records
+  if (is_tiled(header) || is_elias(header)) return 0;  // theirs lie in their records
   return has_blocks(ValueFormat(header.format)) ? (header.count + header.parameter - 1) / header.parameter : 0;
 }
 
@@ -141,6 +147,8 @@ WireHeader checked(ConstBytes wire, size_t count, const std::string& source, Str
   if (found.faults || check_of(header, found.checksum) != header.check) refuse(wire, count, source, stream);
   if (is_tiled(header) && device::has_faulty_tile(tile_layout(header, source), payload.data(), stream))
     refuse(wire, count, source, stream);
+  if (is_elias(header) && device::has_faulty_record(elias_layout(header, source), payload.data(), stream))
+    refuse(wire, count, source, stream);
   return header;
 }
 
@@ -154,6 +162,11 @@ std::optional<size_t> encode(const Codec& codec, std::span<const float> in, floa
   if (const auto* tiled = dynamic_cast<const Tiled*>(&codec)) {
     const device::DenseWire to{wire.data(), words_of(tiled->header(in.size())), in.size()};
     device::encode_tiles(tiled->layout(in.size()), to, in.data(), residual, stream);
+    return most;
+  }
+  if (const auto* elias = dynamic_cast<const Elias*>(&codec)) {
+    const device::DenseWire to{wire.data(), words_of(elias->header(in.size())), in.size()};
+    device::encode_elias(elias->layout(in.size()), to, in.data(), residual, stream);
     return most;
   }
   if (const auto* topk = dynamic_cast<const TopK*>(&codec)) {
@@ -190,6 +203,8 @@ void decode(Store store, std::span<float> out, ConstBytes wire, const std::strin
     case CodecId::int2:
     case CodecId::tiles:
       return device::decode_tiles(store, tile_layout(header, source), out.data(), payload.data(), stream);
+    case CodecId::elias:
+      return device::decode_elias(store, elias_layout(header, source), out.data(), payload.data(), stream);
     default: return decode_dense(store, out, header, payload, stream);
   }
 }

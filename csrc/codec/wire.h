@@ -8,7 +8,7 @@
 namespace pycoll::codec {
 
 // The place of a decoder in the table of check.cc. A codec needs an enumerator only if other files refer to it.
-enum class CodecId : uint8_t { identity, cast, int8, int4, fp8, sign, topk, randomk, int2, tiles };
+enum class CodecId : uint8_t { identity, cast, int8, int4, fp8, sign, topk, randomk, int2, tiles, elias };
 
 using kernels::kValueFormats;
 using kernels::ValueFormat;  // what the numbers of a payload are written in
@@ -24,7 +24,7 @@ struct WireHeader {
   uint8_t reserved = 0;    // 0
   uint64_t count = 0;      // elements when decoded
   uint64_t bytes = 0;      // of the payload, which follows
-  uint32_t parameter = 0;  // elements a block; of topk and randomk: entries; of tiles: see tiles.h
+  uint32_t parameter = 0;  // elements a block; of topk and randomk: entries; see also tiles.h and elias.h
   uint32_t check = 0;      // kernels/checksum.h: that of the payload plus that of this header with check = 0
 };
 static_assert(sizeof(WireHeader) == 32);

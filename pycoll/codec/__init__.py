@@ -7,7 +7,7 @@ docs/codecs.md covers NaN, infinities, zeros and which codec to choose; docs/wir
 """
 
 from .base import Codec
-from .codecs import Cast, Chain, Fp8, Identity, Int2, Int4, Int8, RandomK, SharedScale, Sign, TileTopK, TopK
+from .codecs import Cast, Chain, Elias, Fp8, Identity, Int2, Int4, Int8, RandomK, SharedScale, Sign, TileTopK, TopK
 from .encode import decode, encode, most_bytes
 from .parse import parse
 
@@ -15,6 +15,7 @@ __all__ = [
     "Cast",
     "Chain",
     "Codec",
+    "Elias",
     "Fp8",
     "Identity",
     "Int2",

@@ -91,6 +91,22 @@ class Int2(Codec):
 
 
 @dataclass(frozen=True)
+class Elias(Codec):
+    """Uniform quantization with a variable-length code: small elements become zeros, and large ones take more bits.
+
+    Each block of 4096 elements takes the finest step whose code fits. It is meant for gradients, and needs error
+    feedback. bits: the payload's size for each element, 0.5 to 4.
+    """
+
+    bits: float = 2.0
+    core: _core.Encoder = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        check_number("Elias", "bits", self.bits, least=0.5, most=4)
+        _set_core(self, _core.Encoder.elias(self.bits))
+
+
+@dataclass(frozen=True)
 class Fp8(Codec):
     """8-bit floats of the Open Compute Project with one float32 scale per block. format: "e4m3" or "e5m2"."""
 

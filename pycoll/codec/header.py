@@ -22,7 +22,7 @@ def element_count(wire: np.ndarray) -> int:
     if begin != b"PCYW\1":  # the decoder says so before it looks at the count
         return 0
     there = wire.size - _HEADER.size
-    if count <= max(8 * there, _SMALL):  # a dense payload has at least a bit an element
+    if count <= max(16 * there, _SMALL):  # A dense payload has at least half a bit for each element.
         return count
     if nbytes > there:
         raise _refusal(f"cut off, {there} of {nbytes} bytes")

@@ -10,7 +10,7 @@ from typing import Any
 
 from ..errors import InvalidArgument
 from .base import Codec
-from .codecs import Cast, Fp8, Identity, Int2, Int4, Int8, RandomK, SharedScale, Sign, TileTopK, TopK
+from .codecs import Cast, Elias, Fp8, Identity, Int2, Int4, Int8, RandomK, SharedScale, Sign, TileTopK, TopK
 from .powersgd import PowerSGD
 
 # A row for each form of a name. Its function gets the text that stands in place of each word in capitals.
@@ -21,6 +21,8 @@ NAMES: dict[str, Callable[..., Codec]] = {
     "int8": Int8,
     "int4": Int4,
     "int2": Int2,
+    "elias": Elias,
+    "elias:BITS": lambda bits: Elias(float(bits)),
     "fp8": Fp8,
     "e5m2": lambda: Fp8("e5m2"),
     "sign": Sign,
@@ -42,9 +44,9 @@ def named(codec: Any) -> Any:
 def parse(text: str) -> Codec | None:
     """Creates a codec from its command-line name. Returns None for "none".
 
-    "bf16", "fp16", "int8", "int4", "int2", "fp8", "e5m2", "sign", "shared", "topk:0.01", "topk:0.01+int8",
-    "tiles:0.03", "tiles:0.03+int4", "randomk:0.01", "powersgd:4". Case and spaces do not matter, and "topk:1%" is
-    "topk:0.01".
+    "bf16", "fp16", "int8", "int4", "int2", "elias:2", "fp8", "e5m2", "sign", "shared", "topk:0.01",
+    "topk:0.01+int8", "tiles:0.03", "tiles:0.03+int4", "randomk:0.01", "powersgd:4". Case and spaces do not matter, and
+    "topk:1%" is "topk:0.01".
     """
     name, _, rest = re.sub(r"\s*([:+%])\s*", r"\1", " ".join(text.lower().split())).partition(":")
     if name == "none":

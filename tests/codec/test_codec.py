@@ -308,6 +308,8 @@ def test_names_of_the_command_line():
         "int8": Int8(),
         "int4": Int4(),
         "int2": pycoll.Int2(),
+        "elias": pycoll.Elias(2),
+        "elias:1.5": pycoll.Elias(1.5),
         "fp8": Fp8(),
         "e5m2": Fp8("e5m2"),
         "sign": Sign(),

@@ -30,7 +30,7 @@ endfunction()
 
 # `make tsan` runs the first of these, and `make arm-test` the second.
 pycoll_tests(thread_tests "collectives|choices|device_collectives|meeting_order|messages|tcp|trace")
-pycoll_tests(kernel_tests "reduce|quantize|topk|tiles|delta|codec|sparse_codecs|same_bytes|lossless")
+pycoll_tests(kernel_tests "reduce|quantize|topk|tiles|elias|delta|codec|sparse_codecs|same_bytes|lossless")
 pycoll_tests(network_tests "data_port|far_tcp|fuzz_[a-z]+|liveness|membership|quorum|redial|sparse_link|tcp_flows")
 pycoll_tests(device_tests "device|device_(codecs|entries|reduce|sparse|wires)|meeting")
 pycoll_tests(other_tests "[a-z0-9_]+")
@@ -39,7 +39,7 @@ target_link_libraries(other_tests PRIVATE pycoll_records)
 # The host side of the CUDA kernels with fibers in place of a device: what on_fibers/ has is found before CUDA's.
 set(kernels ${PROJECT_SOURCE_DIR}/csrc/kernels/device)
 set(cuda_sources)
-foreach(kernel copy entries quantize reduce shared_scale tiles topk wire)
+foreach(kernel copy elias entries quantize reduce shared_scale tiles topk wire)
   list(APPEND cuda_sources ${kernels}/${kernel}_cuda.cu)
 endforeach()
 set_source_files_properties(${cuda_sources} PROPERTIES LANGUAGE CXX)

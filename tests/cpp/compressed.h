@@ -7,6 +7,7 @@
 
 #include "check.h"
 #include "codec/blocks.h"
+#include "codec/elias.h"
 #include "codec/randomk.h"
 #include "codec/shared_scale.h"
 #include "codec/tiles.h"
@@ -126,6 +127,7 @@ inline std::vector<Named> all_codecs() {
           {"topk bf16", topk(0.05, ValueFormat::bf16)},
           {"topk near", std::make_shared<codec::TopK>(codec::Sparsity{0.05, 0}, false, ValueFormat::f32)},
           {"int2", codec::Tiled::int2(128)},
+          {"elias", std::make_shared<codec::Elias>(2)},
           {"tiles", codec::Tiled::top_k({0.3}, 256, 8)},
           {"randomk", std::make_shared<codec::RandomK>(codec::Sparsity{0.05, 0}, 7)},
           {"shared 8", std::make_shared<codec::SharedScale>(8, 256)},

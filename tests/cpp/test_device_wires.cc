@@ -9,12 +9,14 @@
 #include "check.h"
 #include "codec/blocks.h"
 #include "codec/codec_cuda.h"
+#include "codec/elias.h"
 #include "codec/randomk.h"
 #include "codec/shared_scale.h"
 #include "codec/tiles.h"
 #include "codec/topk.h"
 #include "device.h"
 #include "kernels/checksum.h"
+#include "kernels/device/elias_cuda.h"
 #include "kernels/device/tiles_cuda.h"
 #include "kernels/reduce.h"
 
@@ -36,6 +38,7 @@ std::vector<std::unique_ptr<codec::Codec>> codecs() {
   all.push_back(std::make_unique<codec::RandomK>(codec::Sparsity{0.05}, 9));
   all.push_back(std::make_unique<codec::RandomK>(codec::Sparsity{0.99}, 9));
   all.push_back(codec::Tiled::int2(128));
+  all.push_back(std::make_unique<codec::Elias>(2));
   all.push_back(codec::Tiled::top_k({0.03}, 4096, 2));
   return all;
 }
@@ -76,8 +79,9 @@ TEST("device: every codec, from its parameters to its wire and back") {
   }
 }
 
-TEST("device: tiles of every width and of numbers that are not ordinary") {
-  std::vector<std::unique_ptr<codec::Tiled>> all;
+TEST("device: records of every width and of numbers that are not ordinary") {
+  std::vector<std::unique_ptr<codec::Codec>> all;
+  for (const double bits : {0.5, 1.25, 4.0}) all.push_back(std::make_unique<codec::Elias>(bits));
   for (const uint32_t width : {2, 4, 8, 16, 32})
     all.push_back(codec::Tiled::top_k({width == 8 ? 0.3 : 0.1}, 256, width));
   all.push_back(codec::Tiled::top_k({0.5}, 512, 2));
@@ -215,6 +219,29 @@ TEST("device: with any bit of a record changed, tiles are decoded or refused as 
     // Collectives decode without a check, which must stay within the array. The sanitizers watch this.
     kernels::cuda::decode_tiles(kernels::Store::into, codec->layout(count), got.data(), wire.data() + sizeof header,
                                 stream(1));
+  }
+}
+
+TEST("device: with any bit of a record changed, elias is decoded or refused as on the CPU") {
+  const size_t count = 50;
+  // The first has its bitmap in groups.
+  for (const double bits : {0.5, 2.0}) {
+    const codec::Elias codec(bits);
+    std::vector<std::byte> right(codec.most_bytes(count));
+    auto x = make(Data::normal, count, 1);
+    x[8] = x[49] = 9;
+    codec.encode(x, nullptr, {}, right);
+    const codec::WireHeader header = codec.header(count);
+    for (size_t bit = 30; bit < 8 * header.bytes; bit += kQuick ? 7 : 1) {
+      auto wire = right;
+      wire[sizeof header + bit / 8] ^= std::byte(1 << bit % 8);
+      codec::seal(wire, header, kernels::checksum(codec::payload_of(header, wire)));
+      std::vector<float> wanted(count, 7), got = wanted;
+      const auto words = complaint([&] { codec::decode_add(wanted, wire, "given to decode"); });
+      CHECK(complaint([&] { codec::cuda::decode_add(got, wire, stream(1)); }) == words && same(got, wanted), bit);
+      kernels::cuda::decode_elias(kernels::Store::into, codec.layout(count), got.data(), wire.data() + sizeof header,
+                                  stream(1));
+    }
   }
 }
 

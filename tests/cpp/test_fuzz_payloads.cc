@@ -1,5 +1,6 @@
 // Mutated payloads of all codecs: a decoder reads and writes within its arrays, or refuses and writes nothing.
 #include "codec/blocks.h"
+#include "codec/elias.h"
 #include "codec/randomk.h"
 #include "codec/sparse.h"
 #include "codec/tiles.h"
@@ -19,11 +20,13 @@ constexpr size_t kMostElements = 1 << 18;  // that are decoded
 
 std::unique_ptr<Codec> any_codec(Random& random) {
   const Sparsity sparsity{0, 1 + random.below(200)};
-  switch (random.below(6)) {
+  switch (random.below(8)) {
     case 0: return std::make_unique<TopK>(sparsity, true, ValueFormat(random.below(5)));
     case 1: return std::make_unique<RandomK>(sparsity, random.bits(), ValueFormat(random.below(5)));
     case 2: return Tiled::top_k({double(sparsity.k) / 500}, 64u << random.below(7), 2u << random.below(5));
     case 3: return Tiled::int2(32u << random.below(8));
+    case 4:
+    case 5: return std::make_unique<Elias>(0.5 + double(random.below(449)) / 128);
     default: return make({ValueFormat(random.below(kValueFormats)), 32u << random.below(8)});
   }
 }
@@ -84,7 +87,8 @@ void check_claims(const WireHeader& header) {
     return;
   }
   if (id != CodecId::topk && id != CodecId::randomk) {
-    CHECK(header.count / 8 <= header.bytes, header.count, " elements in ", header.bytes, " bytes");
+    CHECK(header.count / (id == CodecId::elias ? 16 : 8) <= header.bytes, header.count, " elements in ", header.bytes,
+          " bytes");
     return;
   }
   CHECK(header.count >> 32 == 0 && header.parameter / 2 <= header.bytes, header.parameter, " entries of ", header.count,

@@ -7,6 +7,7 @@
 
 #include "check.h"
 #include "codec/blocks.h"
+#include "codec/elias.h"
 #include "codec/randomk.h"
 #include "codec/tiles.h"
 #include "codec/topk.h"
@@ -163,6 +164,12 @@ TEST("tiles and int2") {
     for (const uint32_t width : {2, 4, 8, 16, 32})
       for (const double ratio : {0.03, 0.3}) add_codec(digest, *Tiled::top_k({ratio}, 2048, width));
     for (const uint32_t block : {32, 256}) add_codec(digest, *Tiled::int2(block));
+  });
+}
+
+TEST("elias") {
+  gives(1u, [](Digest& digest) {
+    for (const double bits : {0.5, 1.25, 2.0, 4.0}) add_codec(digest, Elias(bits));
   });
 }
 

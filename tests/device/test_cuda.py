@@ -35,6 +35,7 @@ CODECS = {
     "topk-int4": TopK(0.05, values="int4"),
     "randomk": RandomK(0.05, seed=9),
     "int2": pycoll.Int2(1024),
+    "elias": pycoll.Elias(1.5),
     "tiles": pycoll.TileTopK(0.03),
 }
 

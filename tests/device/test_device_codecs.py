@@ -32,6 +32,7 @@ CODECS = {
     "topk": TopK(0.05),
     "topk-exact-int8": Chain(TopK(0.05, exact=True), Int8()),
     "int2": pycoll.Int2(),
+    "elias": pycoll.Elias(),
     "tiles": pycoll.TileTopK(0.03),
     "tiles-through-owners": pycoll.TileTopK(1.0, values="fp32"),
     "randomk": RandomK(0.05, seed=9),

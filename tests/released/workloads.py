@@ -42,6 +42,8 @@ CODECS = {
     "topk-int8": pycoll.Chain(TOPK, pycoll.Int8()),
     "randomk": pycoll.RandomK(0.05),
     "int2": pycoll.Int2(),
+    "elias": pycoll.Elias(),
+    "elias-grouped": pycoll.Elias(0.75),
     "tiles": pycoll.TileTopK(0.05, tile=128),
     "tiles-bitmap-int4": pycoll.TileTopK(0.3, tile=128, values="int4"),
     **{f"tiles-{values}": pycoll.TileTopK(0.05, 64, values) for values in ("int2", "int4", "int8", "bf16", "fp32")},

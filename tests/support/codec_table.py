@@ -4,7 +4,7 @@ import struct
 
 import numpy as np
 
-from pycoll.codec import Cast, Chain, Fp8, Identity, Int2, Int4, Int8, RandomK, Sign, TileTopK, TopK
+from pycoll.codec import Cast, Chain, Elias, Fp8, Identity, Int2, Int4, Int8, RandomK, Sign, TileTopK, TopK
 
 F = np.float32
 HEADER = struct.Struct("<IBBBBQQII")  # magic, version, codec, format, reserved, count, bytes, parameter, check
@@ -35,6 +35,8 @@ SPARSE = {
 RANDOM = {"randomk": RandomK(0.05, seed=9), "randomk-k": RandomK(k=7)}
 TILED = {
     "int2": (Int2(), 8, 2, 128),
+    "elias": (Elias(), 10, 0, 256),
+    "elias-half": (Elias(0.5), 10, 0, 64),
     "tiles": (TileTopK(0.03), 9, 2, 4096 << 16 | 123),
     "tiles-bitmap-int4": (TileTopK(k=20, tile=64, values="int4"), 9, 4, 64 << 16 | 20),
     "tiles-bf16": (TileTopK(0.002, values="bf16"), 9, 16, 4096 << 16 | 8),

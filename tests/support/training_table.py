@@ -17,6 +17,7 @@ CODECS = {
     "Int8": pycoll.Int8(rounding="stochastic"),
     "Int4": pycoll.Int4(),
     "Int2": pycoll.Int2(),
+    "Elias": pycoll.Elias(),
     "Fp8": pycoll.Fp8(),
     "Sign": pycoll.Sign(),
     "TopK": pycoll.TopK(0.25),

@@ -34,6 +34,7 @@ CODECS = {
     "topk int4": TopK(k=9, values="int4"),
     "topk all": TopK(1.0),
     "int2": pycoll.Int2(),
+    "elias": pycoll.Elias(),
     "tiles": pycoll.TileTopK(0.05),
     "randomk": RandomK(0.05, seed=7),
     "shared 16": SharedScale(),

@@ -11,7 +11,7 @@ from cuda_stand_in.arrays import DeviceArray, Stream
 from numpy.testing import assert_array_equal
 from support.cases import RANK, SIZE, Cases, comm
 
-from pycoll import Cast, Chain, Feedback, Fp8, Identity, Int2, Int4, Int8, RandomK, Sign, TileTopK, TopK
+from pycoll import Cast, Chain, Elias, Feedback, Fp8, Identity, Int2, Int4, Int8, RandomK, Sign, TileTopK, TopK
 
 CASES = Cases()
 case = CASES.add
@@ -46,7 +46,16 @@ def compare(codec: Any, x: np.ndarray, *, feedback: bool = True, chunks: bool = 
 def non_finite_values() -> None:
     x = noise(9001)
     x[[5, 7000 + RANK]] = (-1) ** RANK * np.inf, np.nan
-    for codec in (Int8(rounding="stochastic"), Fp8(), Sign(), Int2(), TileTopK(0.03), TopK(0.05), RandomK(0.1)):
+    for codec in (
+        Int8(rounding="stochastic"),
+        Fp8(),
+        Sign(),
+        Int2(),
+        Elias(),
+        TileTopK(0.03),
+        TopK(0.05),
+        RandomK(0.1),
+    ):
         compare(codec, x)
 
 

@@ -43,7 +43,13 @@ void compressed_allreduce(Net& net, ConstBuffer in, Buffer out, const Compressio
 // one_shot.cc: codecs whose payloads stand alone, where that is the quickest.
 bool suits_one_shot(const codec::Codec& codec, size_t count, int ranks, double round_trip);
 void one_shot_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch);
-// The same in two parts, between which the payloads travel.
+// For codecs whose error is large. Two ranks take one shot, which sends as many bytes as two and has a third less
+// error.
+inline bool coarse_takes_one_shot(const codec::Codec& codec, int ranks) {
+  return ranks == 2 && codec.properties().allreduce == codec::Allreduce::coarse;
+}
+void coarse_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch);
+// One shot in two parts, between which the payloads travel.
 class OneShot {
  public:
   explicit OneShot(Scratch& memory) : memory_(memory) {}

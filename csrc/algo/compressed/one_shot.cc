@@ -10,6 +10,7 @@
 #include "algo/compressed/compressed.h"
 #include "algo/local.h"
 #include "algo/select.h"
+#include "algo/window.h"
 #include "codec/floats.h"
 
 namespace pycoll::algo {
@@ -17,6 +18,8 @@ namespace {
 
 // Longer arrays have better use for two-shot, which works on one segment while others travel.
 constexpr size_t kMostBytes = 16 << 20;
+// A segment stays in the second-level cache. So many are in flight that two bits an element fill a long link.
+constexpr size_t kOneShotSegment = 64 << 10, kOneShotWindow = 128;
 
 void write_payload(ConstBuffer in, Buffer residual, int rank, const Compression& how, Bytes payload) {
   const codec::Part part{{0, in.count}, payload};
@@ -59,7 +62,47 @@ void add_payloads(const Inputs& payloads, ConstBytes own, Buffer out, const Comp
                                      : std::min(out.count, report.sent * payloads.size());
 }
 
+// One shot between two ranks, in segments. They consist of whole blocks, so the result is that of one payload.
+void pair_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
+  codec::Report& report = how.feedback.report;
+  Stopwatch clock;
+  const int peer = 1 - net.rank();
+  const size_t segments = (in.count + kOneShotSegment - 1) / kOneShotSegment,
+               slots = std::min(segments, kOneShotWindow);
+  const size_t most = kernels::round_up(how.codec.most_bytes(std::min(in.count, kOneShotSegment)), 64);
+  const Bytes memory = scratch.get(2 * slots * most);
+  const auto range = [&](size_t segment) { return segment_of({0, in.count}, segment, kOneShotSegment); };
+  const auto payload = [&](size_t segment, int rank) {
+    return memory.subspan((segment % slots * 2 + size_t(rank)) * most, how.codec.most_bytes(range(segment).count));
+  };
+  Window window(net, slots);
+  const auto add_oldest = [&] {
+    const size_t segment = window.finished();
+    window.finish();
+    report.wire += clock.lap();
+    const ConstBytes both[] = {payload(segment, 0), payload(segment, 1)};
+    how.payloads.sum(how.codec, {out[range(segment)], how.divisor}, both);
+    report.decode += clock.lap(trace::Phase::decode);
+  };
+  for (size_t segment = 0; segment < segments; ++segment) {
+    if (segment >= slots) add_oldest();
+    const codec::Part part{range(segment), payload(segment, net.rank())};
+    how.payloads.encode(how.codec, in, how.residual, {how.step, uint32_t(net.rank())}, {&part, 1});
+    report.encode += clock.lap(trace::Phase::encode);
+    window.exchange(peer, part.payload, peer, payload(segment, peer));
+    report.wire += clock.lap();
+  }
+  while (window.finished() < segments) add_oldest();
+  report.sent = report.kept = in.count;
+}
+
 }  // namespace
+
+void coarse_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& how, Scratch& scratch) {
+  if (in.count == 0 || !coarse_takes_one_shot(how.codec, net.size()))
+    return two_shot_allreduce(net, in, out, how, scratch);
+  (in.device.is_host() ? pair_allreduce : one_shot_allreduce)(net, in, out, how, scratch);
+}
 
 bool suits_one_shot(const codec::Codec& codec, size_t count, int ranks, double round_trip) {
   if (round_trip < kLongWay || count == 0 || count * sizeof(float) > kMostBytes) return false;

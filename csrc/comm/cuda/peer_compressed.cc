@@ -43,21 +43,22 @@ class PeerCollective {
     gather_chunks(sums, residual_of(layout[rank_]), layout);
   }
 
-  void tiles_allreduce() {
+  void one_shot_allreduce() {
     const size_t count = on_.in.count, entries = how_.codec.entries(count);
-    if (algo::tiles_take_one_shot(how_.codec, int(ranks_))) {
-      const Chunks payloads = exchange(on_.scratch).gather(whole_arrays(entries), encoder(whole_input()));
-      report_.encode += clock_.lap(trace::Phase::encode);
-      kernels_.sum({on_.out, how_.divisor}, payloads);
-      report_.decode += clock_.lap(trace::Phase::decode);
-      report_.kept = std::min(count, entries * ranks_);
-    } else {
-      const Layout layout = algo::layout_of_tiles(count, how_.codec.properties().tile, ranks_);
-      reduce_scatter(on_.out[layout[rank_]], layout, PeerExchange::Own::encoded);
-      algo::pipelined::allgather(on_.net, on_.out[layout[rank_]], on_.out, layout);
-      report_.kept = count;
-    }
-    report_.sent = entries;
+    const Chunks payloads = exchange(on_.scratch).gather(whole_arrays(entries), encoder(whole_input()));
+    report_.encode += clock_.lap(trace::Phase::encode);
+    kernels_.sum({on_.out, how_.divisor}, payloads);
+    report_.decode += clock_.lap(trace::Phase::decode);
+    report_.sent = entries, report_.kept = std::min(count, entries * ranks_);
+  }
+
+  void tiles_allreduce() {
+    if (algo::tiles_take_one_shot(how_.codec, int(ranks_))) return one_shot_allreduce();
+    const size_t count = on_.in.count;
+    const Layout layout = algo::layout_of_tiles(count, how_.codec.properties().tile, ranks_);
+    reduce_scatter(on_.out[layout[rank_]], layout, PeerExchange::Own::encoded);
+    algo::pipelined::allgather(on_.net, on_.out[layout[rank_]], on_.out, layout);
+    report_.sent = how_.codec.entries(count), report_.kept = count;
   }
 
   void top_k_allreduce(kernels::TopkChunkCodec& top_k) {
@@ -168,6 +169,7 @@ void run_on_peers(Kind kind, const algo::Operands& on, const algo::Compression& 
   PeerCollective collective(on, how, node, *kernels);
   if (kind == Kind::reduce_scatter) return collective.reduce_scatter(on.out, on.layout);
   if (kind == Kind::allgather) return collective.allgather();
+  if (algo::coarse_takes_one_shot(how.codec, on.net.size())) return collective.one_shot_allreduce();
   how.codec.properties().tile ? collective.tiles_allreduce() : collective.two_shot_allreduce();
 }
 

@@ -56,6 +56,13 @@ class BitWriter {
   void append(const std::byte* from, uint32_t bits) {
     append_words(bits, [from](size_t i) { return load<uint32_t>(from + i / 8); });
   }
+  // The same for at most 32 bits.
+  void append_word(uint32_t word, uint32_t bits) {
+    pending_ |= uint64_t(word) << filled_;
+    store(at_, pending_);
+    filled_ += bits;
+    at_ += filled_ / 8, pending_ >>= filled_ / 8 * 8, filled_ %= 8;
+  }
 
  private:
   std::byte* at_;

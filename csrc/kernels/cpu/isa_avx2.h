@@ -2,6 +2,7 @@
 #pragma once
 #include <immintrin.h>
 
+#include "kernels/cpu/compaction.h"
 #include "kernels/cpu/vector.h"
 
 namespace pycoll::kernels {
@@ -70,6 +71,16 @@ struct Avx2 {
   template <class U>
   static bool has_lane_without(U v, uint32_t bits) {
     return signs((v & bits) == 0);
+  }
+  template <class U>
+  static U compress(U v, uint32_t mask) {
+    const __m256i from = load_i8<__m256i>(reinterpret_cast<const std::byte*>(kLaneSources<8>.compress[mask]));
+    return as<U>(_mm256_permutevar8x32_epi32(as<__m256i>(v), from));
+  }
+  template <class U>
+  static U expand(U v, uint32_t mask) {
+    const __m256i from = load_i8<__m256i>(reinterpret_cast<const std::byte*>(kLaneSources<8>.expand[mask]));
+    return as<U>(_mm256_andnot_si256(_mm256_srai_epi32(from, 31), _mm256_permutevar8x32_epi32(as<__m256i>(v), from)));
   }
   template <class Wide>
   static Wide multiply_low(Wide a, Wide b) {

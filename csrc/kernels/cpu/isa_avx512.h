@@ -53,6 +53,14 @@ struct Avx512 {
   static bool has_lane_without(U v, uint32_t bits) {
     return _mm512_testn_epi32_mask(as<__m512i>(v), _mm512_set1_epi32(int(bits)));
   }
+  template <class U>
+  static U compress(U v, uint32_t mask) {
+    return as<U>(_mm512_maskz_compress_epi32(__mmask16(mask), as<__m512i>(v)));
+  }
+  template <class U>
+  static U expand(U v, uint32_t mask) {
+    return as<U>(_mm512_maskz_expand_epi32(__mmask16(mask), as<__m512i>(v)));
+  }
   template <class Wide>
   static Wide multiply_low(Wide a, Wide b) {
     return as<Wide>(_mm512_maskz_mul_epu32(__mmask8(kAll), as<__m512i>(a), as<__m512i>(b)));

@@ -2,6 +2,7 @@
 #pragma once
 #include <arm_neon.h>
 
+#include "kernels/cpu/compaction.h"
 #include "kernels/cpu/vector.h"
 
 namespace pycoll::kernels {
@@ -71,6 +72,14 @@ struct Neon {
   template <class U>
   static bool has_lane_without(U v, uint32_t bits) {
     return vminvq_u32(as<uint32x4_t>(U(v & bits))) == 0;
+  }
+  template <class U>
+  static U compress(U v, uint32_t mask) {
+    return as<U>(vqtbl1q_u8(as<uint8x16_t>(v), vreinterpretq_u8_s8(vld1q_s8(kLaneSources<4, 4>.compress[mask]))));
+  }
+  template <class U>
+  static U expand(U v, uint32_t mask) {
+    return as<U>(vqtbl1q_u8(as<uint8x16_t>(v), vreinterpretq_u8_s8(vld1q_s8(kLaneSources<4, 4>.expand[mask]))));
   }
   template <class Wide>
   static Wide multiply_low(Wide a, Wide b) {

@@ -1,5 +1,6 @@
 // Any processor: vectors of 16 bytes, which the compiler splits where there are none.
 #pragma once
+#include "kernels/cpu/compaction.h"
 #include "kernels/cpu/vector.h"
 
 namespace pycoll::kernels {
@@ -86,6 +87,18 @@ struct Scalar {
   static bool has_lane_without(U v, uint32_t bits) {
     const auto found = as<Vector<uint64_t, width>>((v & bits) == 0);
     return found[0] | found[1];
+  }
+  // The lanes that `mask` marks, moved to the front. The other lanes mean nothing.
+  template <class U>
+  static U compress(U v, uint32_t mask) {
+    const int8_t* const from = kLaneSources<4>.compress[mask];
+    return U{v[from[0]], v[from[1]], v[from[2]], v[from[3]]};
+  }
+  // The first lanes, moved to those that `mask` marks. The other lanes are 0.
+  template <class U>
+  static U expand(U v, uint32_t mask) {
+    const int8_t* const from = kLaneSources<4>.expand[mask];
+    return U{v[from[0] & 3], v[from[1] & 3], v[from[2] & 3], v[from[3] & 3]} & as<U>((mask & U{1, 2, 4, 8}) != 0);
   }
   // Products of the low halves of lanes of 64 bits.
   template <class Wide>

@@ -42,6 +42,20 @@ struct Fed {
   Fed from(size_t i) const { return {in + i, residual + i}; }
 };
 
+// Values on the stack, which become what they lose.
+struct InPlace {
+  float* values;
+  template <class F>
+  F at(size_t i) const {
+    return load_floats<F>(values + i);
+  }
+  template <class F>
+  void lose(size_t i, F lost) const {
+    store_floats(values + i, lost);
+  }
+  void prefetch(size_t) const {}
+};
+
 // Lanes l and l ^ by change places, which mostly needs no slow shuffle across the halves of a register.
 template <int by, class V, size_t... lane>
 V exchange(V v, std::index_sequence<lane...>) {

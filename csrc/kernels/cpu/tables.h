@@ -1,6 +1,7 @@
 // The kernels of each instruction set, and the choice among them.
 #pragma once
 #include "kernels/cpu/delta_table.h"
+#include "kernels/cpu/elias_table.h"
 #include "kernels/cpu/quantize_table.h"
 #include "kernels/cpu/reduce_table.h"
 #include "kernels/cpu/tiles_table.h"
@@ -14,6 +15,7 @@ struct Tables {
   const Table* reduce;
   const QuantizeTable* quantize;
   const TopkTable* topk;
+  const EliasTable* elias;
   const TilesEncoder* dense_tiles;  // It takes only the tiles that send every element.
   const TilesTable* tiles;
   const DeltaTable* delta;

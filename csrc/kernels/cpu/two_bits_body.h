@@ -117,19 +117,6 @@ void finish(Source x, float threshold, uint32_t levels, const TwoBits& to) {
   }
 }
 
-// Values on the stack, which become what they lose.
-struct InPlace {
-  float* values;
-  template <class F>
-  F at(size_t i) const {
-    return load_floats<F>(values + i);
-  }
-  template <class F>
-  void lose(size_t i, F lost) const {
-    store_floats(values + i, lost);
-  }
-};
-
 // Writes the levels and the codes of `count` values into a record. Zeros pad them up to its entries and 32 more.
 template <class Isa, class Source>
 void write_two_bits(const Source& x, size_t count, float threshold, uint32_t entries, std::byte* record) {

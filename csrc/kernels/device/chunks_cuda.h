@@ -13,6 +13,8 @@ namespace pycoll::kernels::cuda {
 // The format determines how.grid.
 std::unique_ptr<ChunkCodec> dense_chunk_codec(ValueFormat format, Quantizer how, Stream stream);
 std::unique_ptr<ChunkCodec> tile_chunk_codec(const Tiling& tiling, Stream stream);
+// words: as in EliasLayout.
+std::unique_ptr<ChunkCodec> elias_chunk_codec(uint32_t words, Stream stream);
 std::unique_ptr<TopkChunkCodec> topk_chunk_codec(Choice choice, ValueFormat format, Scratch& scratch, Stream stream);
 std::unique_ptr<ChunkCodec> random_chunk_codec(uint64_t seed, Stream stream);
 

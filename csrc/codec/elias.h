@@ -1,0 +1,35 @@
+// The codec of kernels/elias.h. Payloads are as long as most_bytes().
+//
+// header.format is 0, and header.parameter is the number of 32-bit words in the record of a whole block.
+#pragma once
+#include "codec/codec.h"
+#include "kernels/elias.h"
+
+namespace pycoll::codec {
+
+class Elias final : public Codec {
+ public:
+  // bits: of the payload for each element, rounded to a multiple of 1/128. Raises InvalidArgument.
+  explicit Elias(double bits);
+
+  CodecId id() const override { return CodecId::elias; }
+  Properties properties() const override { return {.allreduce = Allreduce::coarse}; }
+  std::string describe() const override;
+  size_t most_bytes(size_t count) const override { return sizeof(WireHeader) + layout(count).bytes(); }
+  size_t encode(std::span<const float> in, float* residual, const Moment& moment, Bytes wire) const override;
+
+  kernels::EliasLayout layout(size_t count) const { return {words_, count}; }
+  // But for the checksum.
+  WireHeader header(size_t count) const;
+
+ private:
+  uint32_t words_;
+};
+
+// The parts of codec.h's check() and decoders for this codec. All raise TransportError.
+
+kernels::EliasLayout elias_layout(const WireHeader& header, const std::string& source);
+// The payload is as long as its layout.
+void check_elias_records(const WireHeader& header, ConstBytes payload, const std::string& source);
+
+}  // namespace pycoll::codec

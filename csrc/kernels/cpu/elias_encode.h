@@ -1,0 +1,217 @@
+// Encoding of elias.h over one instruction set, Isa.
+//
+// A symbol is twice the magnitude plus the sign bit. Each level writes two bit planes of a list of symbols: their
+// lowest bits, and whether more than the leading one is left. Those with more are compacted into the next list.
+//
+// In an anonymous namespace, and nothing from std is called, as reduce_body.h says why.
+#pragma once
+#include "kernels/cpu/bit_string.h"
+#include "kernels/cpu/compaction.h"
+#include "kernels/cpu/elias_table.h"
+#include "kernels/cpu/quantize_body.h"
+#include "kernels/elias_rule.h"
+
+namespace pycoll::kernels {
+namespace {
+namespace elias {
+
+inline constexpr size_t kBlock = EliasLayout::kBlock;
+inline constexpr size_t kRun = 64;  // Zeros pad a short block to a multiple of this.
+
+template <class Isa>
+using Signed = Vector<int32_t, Isa::width>;
+
+template <class To, class From>
+To converted(From from) {
+  return __builtin_convertvector(from, To);
+}
+
+// The larger of each two neighbours in a, and then in b.
+template <class V, size_t... i>
+V larger_of_pairs(V a, V b, std::index_sequence<i...>) {
+  const V even = __builtin_shufflevector(a, b, (2 * i)...), odd = __builtin_shufflevector(a, b, (2 * i + 1)...);
+  return even > odd ? even : odd;
+}
+
+// Moves the symbols that `kept` marks to the front, shifted down, and pads them with 32 zeros. Returns their number.
+template <class Isa>
+size_t compact(uint32_t* symbols, size_t count, const uint32_t* kept, int shift) {
+  using U = BitsOf<Floats<Isa>>;
+  constexpr size_t lanes = kLanes<Isa>;
+  uint32_t *to = symbols, next = kept[0];
+  for (size_t i = 0; i < count; i += kGroup) {
+    const uint32_t word = next;
+    next = kept[i / kGroup + 1];  // It is loaded ahead of the stores, as bit_places.h says why.
+    U all[kGroup / lanes];
+#pragma GCC unroll 8
+    for (size_t v = 0; v < kGroup / lanes; ++v) all[v] = load<U>(bytes_at(symbols + i + v * lanes));
+#pragma GCC unroll 8
+    for (size_t v = 0; v < kGroup / lanes; ++v) {
+      const uint32_t mask = word >> v * lanes & ((1u << lanes) - 1);
+      store(bytes_at(to), Isa::compress(U(all[v] >> shift), mask));
+      to += ones_of<lanes>(mask);
+    }
+  }
+  memset(to, 0, kGroup * 4);
+  return size_t(to - symbols);
+}
+
+template <class Isa>
+class Encoder {
+ public:
+  // x is padded.
+  template <class Source>
+  void encode(Source x, uint32_t length, uint32_t words, std::byte* record) {
+    length_ = length, padded_ = (length + kRun - 1) / kRun * kRun;
+    const uint32_t largest = measure(x);
+    memset(record_, 0, 4 * words + 8);
+    if (largest >= 0x7f800000) {
+      store(record_, kNotFinite);
+      for (size_t i = 0; i < padded_; i += lanes) x.lose(i, F{});
+    } else if (as<float>(largest) < kLeastSize) {
+      for (size_t i = 0; i < padded_; i += lanes) x.lose(i, x.template at<F>(i));
+    } else {
+      UnitSearch search(as<float>(largest), length, 32 * (words - 1));
+      size_t fetched = 0;
+      while (!search.note(bits_with(1 / search.unit(), x, fetched))) fetched += kBlock / 4;
+      quantize(x, search.unit());
+      write(search.unit());
+    }
+    memcpy(record, record_, 4 * words);
+  }
+
+ private:
+  using F = Floats<Isa>;
+  using U = BitsOf<F>;
+  using S = Signed<Isa>;
+  static constexpr size_t lanes = kLanes<Isa>;
+
+  F sizes_at(size_t i) const { return load<F>(bytes_at(sizes_ + i)); }
+
+  // Finds the sizes, and the largest of each group. Returns the bits of the largest of all, which may be a NaN.
+  template <class Source>
+  uint32_t measure(Source x) {
+    const auto larger = [](S a, S b) { return a > b ? a : b; };
+    const auto of_pairs = [](S a, S b) { return larger_of_pairs(a, b, std::make_index_sequence<lanes>()); };
+    F weights = weight_at(iota<F>());
+    S most{};
+    for (size_t i = 0, end = padded_; i < end; i += 4 * lanes) {
+      S sizes[4];
+#pragma GCC unroll 4
+      for (size_t v = 0; v < 4; ++v) {
+        sizes[v] = as<S>(F(x.template at<F>(i + v * lanes) * weights)) & 0x7fffffff;
+        weights += weight_at(float(lanes)) - weight_at(0.0f);  // All these numbers are exact.
+      }
+#pragma GCC unroll 4
+      for (size_t v = 0; v < 4; ++v) store(bytes_at(sizes_ + i + v * lanes), sizes[v]);
+      const S groups = of_pairs(of_pairs(sizes[0], sizes[1]), of_pairs(sizes[2], sizes[3]));
+      store(bytes_at(groups_ + i / 4), groups);
+      most = larger(most, groups);
+    }
+    return uint32_t(fold<int(lanes) / 2>(most, larger));
+  }
+
+  // The length of the code. The search leaves memory idle, so each trial fetches a quarter of the next block.
+  template <class Source>
+  uint32_t bits_with(float inverse_unit, Source x, size_t fetched) const {
+    U exponents{};
+    S groups{};
+    for (size_t i = 0; i < padded_; i += kRun) {
+      x.prefetch(kBlock + fetched % kBlock + i / 4);
+#pragma GCC unroll 16
+      for (size_t j = 0; j < kRun; j += lanes) exponents += as<U>(rounded_up(sizes_at(i + j), inverse_unit)) >> 23;
+#pragma GCC unroll 4
+      for (size_t j = 0; j < kRun / 4; j += lanes)
+        groups -= rounded_up(load<F>(bytes_at(groups_ + i / 4 + j)), inverse_unit) >= 1.0f;
+    }
+    const auto total = [](auto v) { return uint32_t(fold<int(lanes) / 2>(v, [](auto a, auto b) { return a + b; })); };
+    return bitmap_bits(length_, total(groups)) + 2 * (total(exponents) - kExponentOfZero * uint32_t(padded_));
+  }
+
+  // Replaces the sizes by symbols, and marks those with a magnitude.
+  template <class Source>
+  void quantize(Source x, float unit) {
+    const float inverse_unit = 1 / unit;
+    for (size_t i = 0, end = padded_; i < end; i += kGroup) {
+      uint32_t marks = 0;
+#pragma GCC unroll 8
+      for (size_t j = 0; j < kGroup; j += lanes) {
+        const F value = x.template at<F>(i + j);
+        const S magnitude = converted<S>(rounded_up(sizes_at(i + j), inverse_unit));
+        const U decoded = as<U>(value_of(converted<F>(magnitude), unit)) | (as<U>(value) & 0x80000000u);
+        x.lose(i + j, F(magnitude > 0 ? value - as<F>(decoded) : value));
+        store(bytes_at(sizes_ + i + j), U(as<U>(S(magnitude + magnitude)) | as<U>(value) >> 31));
+        marks |= Isa::signs(as<U>(S(-magnitude))) << j;
+      }
+      marks_[i / kGroup] = marks;
+    }
+  }
+
+  void write(float unit) {
+    BitWriter writer(record_, 32);
+    store(record_, as<uint32_t>(unit) | (write_bitmap(writer) ? kGrouped : 0));
+    uint32_t* const symbols = sizes_;
+    for (size_t count = compact<Isa>(symbols, padded_, marks_, 0); count;) {
+      uint32_t lowest[kBlock / kGroup];
+      for (size_t i = 0; i < count; i += kGroup) {
+        uint32_t low = 0, more = 0;
+#pragma GCC unroll 8
+        for (size_t j = 0; j < kGroup; j += lanes) {
+          const U symbol = load<U>(bytes_at(symbols + i + j));
+          low |= Isa::signs(U(symbol << 31)) << j, more |= Isa::signs(U(3 - symbol)) << j;
+        }
+        lowest[i / kGroup] = low, marks_[i / kGroup] = more;
+      }
+      writer.append(bytes_at(lowest), uint32_t(count));
+      writer.append(bytes_at(marks_), uint32_t(count));
+      count = compact<Isa>(symbols, count, marks_, 1);
+    }
+  }
+
+  // True if it is in groups.
+  bool write_bitmap(BitWriter& writer) const {
+    uint16_t flags[kBlock / kRun + 1] = {};
+    uint32_t groups = 0;
+    for (size_t i = 0; i < padded_ / kRun; ++i) {
+      flags[i] = nonzero_nibbles(load<uint64_t>(bytes_at(marks_ + 2 * i)));
+      groups += uint32_t(__builtin_popcount(flags[i]));
+    }
+    if (bitmap_bits(length_, groups) == length_) return writer.append(bytes_at(marks_), length_), false;
+    writer.append(bytes_at(flags), (length_ + 3) / 4);
+    for (size_t i = 0; i < padded_ / kGroup; ++i) {
+      const uint32_t of_word = flags[i / 2] >> i % 2 * 8 & 0xff;
+      writer.append_word(compress_nibbles(marks_[i], of_word), 4 * ones_of<8>(of_word));
+    }
+    return true;
+  }
+
+  uint32_t length_ = 0;
+  size_t padded_ = 0;
+  alignas(64) uint32_t sizes_[kBlock + kGroup];  // They are floats at first, and then symbols.
+  alignas(64) float groups_[kBlock / 4];
+  uint32_t marks_[kBlock / kGroup + 1] = {};
+  std::byte record_[4 * EliasLayout::kMostWords + 8];
+};
+
+template <class Isa>
+void encode(const EliasLayout& layout, const float* in, float* residual, std::byte* payload) {
+  Encoder<Isa> encoder;
+  const size_t whole = layout.count / kBlock * kBlock;
+  for (size_t i = 0; i < whole; i += kBlock, payload += 4 * layout.words) {
+    if (residual)
+      encoder.encode(Fed{in + i, residual + i}, kBlock, layout.words, payload);
+    else
+      encoder.encode(Plain{in + i}, kBlock, layout.words, payload);
+  }
+  const uint32_t length = uint32_t(layout.count - whole);
+  if (length == 0) return;
+  float values[kBlock];
+  for (size_t i = 0; i < length; ++i) values[i] = residual ? in[whole + i] + residual[whole + i] : in[whole + i];
+  memset(values + length, 0, (kRun - length % kRun) % kRun * 4);
+  encoder.encode(InPlace{values}, length, layout.words_for(length), payload);
+  if (residual) memcpy(residual + whole, values, length * 4);
+}
+
+}  // namespace elias
+}  // namespace
+}  // namespace pycoll::kernels

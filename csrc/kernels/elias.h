@@ -1,0 +1,48 @@
+// Uniform quantization with a variable-length code, in records of a fixed length. Each block of 4096 elements takes
+// the finest step whose code fits its record. docs/wire.md has the bits of a record, and elias_rule.h the arithmetic.
+// Identical bits on every instruction set and on CUDA.
+//
+// x is in[i], or in[i] + residual[i] rounded once. The residual becomes x - decoded, rounded once. A block with an
+// element that is not finite decodes to NaN, and its residual becomes 0.
+#pragma once
+#include <cstddef>
+
+#include "kernels/quantize.h"
+#include "kernels/values.h"
+
+namespace pycoll::kernels {
+
+struct EliasLayout {
+  static constexpr uint32_t kBlock = 4096;
+  static constexpr uint32_t kLeastWords = 64, kMostWords = 512;  // These are 0.5 and 4 bits an element.
+
+  uint32_t words;  // of 32 bits, in the record of a whole block
+  uint64_t count;
+
+  PYCOLL_ANYWHERE uint64_t blocks() const { return (count + kBlock - 1) / kBlock; }
+  PYCOLL_ANYWHERE uint32_t length_of(uint64_t block) const {
+    return count - block * kBlock < kBlock ? uint32_t(count - block * kBlock) : kBlock;
+  }
+  // A short block gets a word more than its share, because its step takes as much room as that of a whole one.
+  PYCOLL_ANYWHERE uint32_t words_for(uint32_t length) const {
+    const uint32_t share = 1 + (length * words + kBlock - 1) / kBlock;
+    return length == 0 ? 0 : share < words ? share : words;
+  }
+  PYCOLL_ANYWHERE uint64_t bytes() const { return 4 * (count / kBlock * words + words_for(uint32_t(count % kBlock))); }
+};
+
+// `residual` is null or as long as `in`; `payload` has layout.bytes().
+void encode_elias(const EliasLayout& layout, const float* in, float* residual, std::byte* payload);
+
+struct EliasFault {
+  enum Kind : uint8_t { none, step, outside, too_long, too_large };
+  Kind kind = none;
+  uint64_t block = 0;
+};
+// The first record that cannot be decoded.
+EliasFault check_elias(const EliasLayout& layout, const std::byte* payload);
+
+// Of a payload without a fault.
+void decode_elias(Store store, const EliasLayout& layout, float* out, const std::byte* payload);
+
+}  // namespace pycoll::kernels

@@ -1,0 +1,96 @@
+// How elias.h quantizes a block and finds its step: for the CPU's bodies and a device's.
+//
+// An element's size is |x| times the weight of its place, and its magnitude is floor(size / unit + 1/2). The unit is a
+// sixteenth of the step, so that neither it nor its inverse overflows.
+//
+// In an anonymous namespace, as element.h says why.
+#pragma once
+#include "kernels/element.h"
+
+namespace pycoll::kernels {
+namespace {
+namespace elias {
+
+// A record begins with the bits of its unit. The sign bit says that its bitmap is in groups of four elements.
+inline constexpr uint32_t kGrouped = 0x80000000, kNotFinite = 0x7fc00000;
+// A magnitude has at most so many bits.
+inline constexpr uint32_t kMostLevels = 15;
+// A block whose sizes are all below this is sent as zeros, so that units are never subnormal.
+inline constexpr float kLeastSize = 0x1p-110f;
+
+// Weights fall by a thousandth along a block. Otherwise equal elements would all fit or all be zero, and the elements
+// of a constant array would never be sent.
+template <class F>
+PYCOLL_ELEMENT F weight_at(F place) {
+  return 0x1p-4f - place * 0x1p-26f;
+}
+
+// The magnitude is the whole part of this.
+template <class F>
+PYCOLL_ELEMENT F rounded_up(F size, float inverse_unit) {
+  return size * inverse_unit + 0.5f;
+}
+// The bits of a magnitude are the exponent of rounded_up() minus this.
+inline constexpr uint32_t kExponentOfZero = 126;
+
+// What a magnitude above 0 decodes to: an eighth of a step less than its multiple. Plain rounding with error feedback
+// inflates the squared gradient, which shortens Adam's steps. A larger offset delays gradients, which hurts near the
+// highest stable learning rate.
+template <class F>
+PYCOLL_ELEMENT F value_of(F magnitude, float unit) {
+  const F value = (magnitude * 16.0f - 2.0f) * unit, most = splat<F>(0x1.fffffep127f);
+  return value < most ? value : most;
+}
+
+// The bits of the shorter bitmap, if so many groups have a magnitude above 0.
+PYCOLL_ELEMENT uint32_t bitmap_bits(uint32_t length, uint32_t groups) {
+  const uint32_t grouped = (length + 3) / 4 + 4 * groups;
+  return grouped < length ? grouped : length;
+}
+
+// Looks for a unit whose code fits a record and leaves at most 1/64 of it empty. The bits of a float are nearly its
+// logarithm, in which the length of the code is nearly linear, so the secant method takes about four trials.
+class UnitSearch {
+ public:
+  // largest: the largest size, at least kLeastSize and finite. budget: the bits that the code may take.
+  PYCOLL_ELEMENT UnitSearch(float largest, uint32_t length, uint32_t budget)
+      : length_(length),
+        budget_(budget),
+        fits_(as<uint32_t>(largest) + 2 * kOctave),
+        too_fine_(as<uint32_t>(largest) - (kMostLevels - 1) * kOctave - 1),
+        trial_(as<uint32_t>(largest) - (budget < 4 * length ? budget * kOctave / length : 4 * kOctave)) {}
+
+  // The next unit to try, or the result once note() has returned true.
+  PYCOLL_ELEMENT float unit() const { return as<float>(uint32_t(trial_)); }
+
+  // Takes the bits of the code with unit().
+  PYCOLL_ELEMENT bool note(uint32_t bits) {
+    const int64_t slack = budget_ / 64, excess = bits - (budget_ - slack / 2);
+    (bits <= budget_ ? fits_ : too_fine_) = trial_;
+    has_overflowed_ |= bits > budget_;
+    if ((bits <= budget_ && bits + slack >= budget_) || fits_ - too_fine_ <= 1) return trial_ = fits_, true;
+    const int64_t middle = (fits_ + too_fine_) / 2;
+    int64_t next = middle;
+    if (trials_ == 0)
+      next = trial_ + excess * kOctave / length_;
+    else if (trials_ < kSecantTrials && bits != last_bits_)
+      next = trial_ + excess * (trial_ - last_) / (last_bits_ - bits);
+    if (next <= too_fine_) next = has_overflowed_ ? middle : too_fine_ + 1;
+    last_ = trial_, last_bits_ = bits, ++trials_;
+    trial_ = next < fits_ ? next : middle;
+    return false;
+  }
+
+ private:
+  static constexpr int64_t kOctave = 1 << 23;
+  static constexpr int kSecantTrials = 8;  // Bisection follows, which bounds the trials to 36.
+
+  const int64_t length_, budget_;
+  int64_t fits_, too_fine_, trial_, last_ = 0, last_bits_ = 0;
+  int trials_ = 0;
+  bool has_overflowed_ = false;
+};
+
+}  // namespace elias
+}  // namespace
+}  // namespace pycoll::kernels
