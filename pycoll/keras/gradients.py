@@ -12,8 +12,8 @@ from ..codec import Codec
 from ..comm import Communicator
 from ..errors import InvalidArgument
 from ..optim.auto_codec import CHOICES, AutoCodec, Workload, is_auto, is_networked
-from ..optim.compressed_mean import CompressedMean
 from ..optim.compression import Compression, compression_of
+from ..optim.compression.mean import CompressedMean
 from ..optim.feedback.store import FeedbackStore
 from ..optim.fragments import checked_codec
 from .error_reset import ErrorReset

@@ -18,8 +18,8 @@ from ..comm import Communicator, init
 from ..deprecated import level_of_program
 from ..errors import InvalidArgument
 from ..messages.agreement import agreement, all_equal, extremes_of
-from ..optim.checksums import INTERVAL, Checksums
-from ..optim.sparse_warning import warn_if_sparse
+from ..optim.checks.checksums import INTERVAL, Checksums
+from ..optim.compression.sparse_warning import warn_if_sparse
 from .checkpoint import Saved
 from .gradients import WHO, GradientMean
 from .host_call import BACKEND, HostCall, is_traced, spec_of

@@ -14,9 +14,9 @@ from ..comm import Communicator
 from ..environment import variables
 from ..logger import log
 from ..messages.state_dicts import Entries
+from .compression.link_probe import Link, probe
+from .compression.step_timer import Step, StepTimer
 from .fragments import FRAGMENTS, codec_of_fragment
-from .link_probe import Link, probe
-from .step_timer import Step, StepTimer
 
 VERSION = 1  # It is that of the entry "auto" in a state dict.
 _INTERVAL = 8  # Steps between decisions, after those at steps 1, 2 and 4.

@@ -14,10 +14,10 @@ from .broadcast import broadcast_state_dict
 from .buckets import Named
 from .checkpoint import entries_of, warn_of_loss
 from .compression import Compression, compression_of
+from .compression.gradient_codec import GradientCodec
 from .fragments import checked_codec
-from .gradient_codec import GradientCodec
 from .local.error_reset import ErrorReset, obstacle, read_states
-from .parameter_set import ParameterSet
+from .parameters.parameter_set import ParameterSet
 
 _WHO = "DistributedOptimizer"
 _BUCKETS, _LEAST_BUCKET = 8, 1 << 20  # With "auto", all but the last of so many buckets overlap the backward pass.

@@ -18,14 +18,14 @@ from ..messages.agreement import agreement
 from ..torch_internals.dynamo import not_traced
 from ..trace.journal import journal
 from .broadcast import broadcast_tensors, note_first_broadcast, training_stats
-from .bucket_queue import BucketQueue
 from .buckets import Named
-from .bypass_watch import BypassWatch
-from .checksums import Checksums
-from .gradient_hooks import GradientHooks
-from .option_watch import OptionWatch
-from .parameter_set import ParameterSet
+from .buckets.queue import BucketQueue
+from .checks.bypass import BypassWatch
+from .checks.checksums import Checksums
+from .checks.divergence import OptionWatch
 from .parameters import check_optimizer, warn_of_added
+from .parameters.hooks import GradientHooks
+from .parameters.parameter_set import ParameterSet
 from .recovery import StepRecovery
 from .wrapper import OptimizerWrapper
 

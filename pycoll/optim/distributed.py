@@ -17,17 +17,17 @@ from ..torch_internals.dynamo import compiles_callees, not_traced
 from .broadcast import broadcast_state_dict
 from .buckets import Named
 from .checkpoint import gather_states, states_of
+from .checks.shared_random import SharedRandom
 from .compression import Compression, warn_if_idle
+from .compression.gradient_codec import GradientCodec
+from .compression.sparse_warning import warn_if_sparse
 from .compression_mode import CompressionMode
 from .data_parallel import DataParallelOptimizer
 from .feedback.saved import broadcast_feedback
 from .frameworks import TakesKeras
-from .gradient_codec import GradientCodec
 from .local.error_reset import ErrorReset
 from .loss_scaling import share_overflow_
 from .parameters import check_no_momentum, match_strides
-from .shared_random import SharedRandom
-from .sparse_warning import warn_if_sparse
 
 __all__ = ["DistributedOptimizer"]
 

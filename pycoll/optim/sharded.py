@@ -20,6 +20,7 @@ from .broadcast import broadcast_state_dict, note_first_broadcast, on_host
 from .buckets import Named
 from .checkpoint import gather_states, states_of
 from .compression import Compression, warn_if_idle
+from .compression.sparse_warning import warn_if_sparse
 from .parameters import check_none_added, warn_if_coupled
 from .sharding.codecs import shard_compression
 from .sharding.compressed_bucket import Codecs
@@ -27,7 +28,6 @@ from .sharding.divided import DividedOptimizer
 from .sharding.saved import read_carried, save_carried
 from .sharding.state import Shards, by_parameter, check_saved
 from .sharding.state_parts import Elements, assemble
-from .sparse_warning import warn_if_sparse
 
 __all__ = ["ShardedOptimizer"]
 

@@ -14,7 +14,7 @@ from ..errors import InvalidArgument
 from ..torch_internals.checkpoint_callers import is_initializing_state
 from ..torch_internals.dynamo import not_traced
 from ..torch_versions import CLIPPING, OLDEST, check_torch
-from .model_wrappers import FirstPass
+from .checks.model_wrappers import FirstPass
 from .torch_checkpoint import pack
 
 

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import torch
 
-from ..optim.samples import sample_of
+from ..optim.checks.samples import sample_of
 
 
 class EditWatch:

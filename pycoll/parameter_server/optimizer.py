@@ -16,8 +16,8 @@ from ..messages.agreement import agreement
 from ..messages.parameter_names import match_names
 from ..messages.state_dicts import VERSION, Entries
 from ..optim.buckets import Named
-from ..optim.bypass_watch import BypassWatch
 from ..optim.checkpoint import full_state, gather_states, states_of
+from ..optim.checks.bypass import BypassWatch
 from ..optim.feedback.saved import heir_of
 from ..optim.modes import intercept_modes
 from ..optim.parameters import check_none_added, warn_if_coupled

@@ -21,9 +21,9 @@ from ..messages.requests import announce
 from ..optim.broadcast import broadcast_state_dict, broadcast_tensors, group_facts, note_first_broadcast, training_stats
 from ..optim.buckets import Named
 from ..optim.checkpoint import warn_of_loss
+from ..optim.compression.sparse_warning import warn_if_sparse
 from ..optim.feedback.saved import worker_residuals
 from ..optim.parameters import describe
-from ..optim.sparse_warning import warn_if_sparse
 from ..trace.journal import journal
 from .arguments import check_arrays, check_rebuilds, check_saved, is_served, named_of
 from .client import Client

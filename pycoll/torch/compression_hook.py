@@ -24,17 +24,17 @@ from ..comm import Communicator, ContinuingCommunicator
 from ..errors import InvalidArgument
 from ..messages.agreement import agreement
 from ..optim.auto_codec import CHOICES, AutoCodec, Workload, is_auto, read_choice
-from ..optim.bucket_overlap import BucketOverlap
 from ..optim.checkpoint import entries_of, full_state
-from ..optim.compressed_mean import CompressedMean
 from ..optim.compression import Compression, compression_of, warn_if_idle
+from ..optim.compression.mean import CompressedMean
+from ..optim.compression.overlap import BucketOverlap
+from ..optim.compression.sparse_warning import warn_if_sparse
 from ..optim.feedback.attached import ModelFeedback
 from ..optim.feedback.layout import RowMajorLayout
 from ..optim.feedback.saved import header, inherited, read_hook_states
 from ..optim.feedback.scaling import FeedbackScaling
 from ..optim.feedback.store import FeedbackStore
 from ..optim.loss_scaling import all_finite, spread_overflow_
-from ..optim.sparse_warning import warn_if_sparse
 from ..torch_internals.checkpoint_planners import per_rank
 from ..trace.journal import journal
 from .group import make_group

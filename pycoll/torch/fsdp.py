@@ -23,10 +23,10 @@ from ..messages.agreement import agreement
 from ..messages.state_dicts import Entries
 from ..optim.checkpoint import check_residuals, entries_of, full_state
 from ..optim.compression import Compression
+from ..optim.compression.sparse_warning import warn_if_sparse
 from ..optim.feedback.attached import ModelFeedback
 from ..optim.feedback.saved import header, inherited, read_hook_states
 from ..optim.sharding.codecs import check_keeps_weights, shard_compression
-from ..optim.sparse_warning import warn_if_sparse
 from ..torch_internals.checkpoint_planners import per_rank
 from ..trace.journal import journal
 from .fsdp_collectives import AllGather, Link, Passes, ReduceScatter

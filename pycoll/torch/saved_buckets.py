@@ -14,7 +14,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from ..optim.model_wrappers import ddp_models_of, remove_hooks
+from ..optim.checks.model_wrappers import ddp_models_of, remove_hooks
 
 Layout = dict[int, list[torch.Tensor]]  # the parameters of each bucket, by DDP's number
 

@@ -33,7 +33,7 @@ from pycoll import DistributedOptimizer
 from pycoll.keras import SyncCallback
 from pycoll.keras.optimizer import wrapper_of
 from pycoll.optim import auto_codec
-from pycoll.optim.link_probe import Link
+from pycoll.optim.compression.link_probe import Link
 
 comm = pycoll.init()
 BACKEND, RANK, SIZE, FOLDER = keras.backend.backend(), comm.rank, comm.size, Path(sys.argv[1])

@@ -20,7 +20,7 @@ import pycoll.torch  # noqa: E402
 from pycoll import loopback  # noqa: E402
 from pycoll.optim import auto_codec  # noqa: E402
 from pycoll.optim.auto_codec import CHOICES, Choice, Step, Workload, choose  # noqa: E402
-from pycoll.optim.link_probe import Link  # noqa: E402
+from pycoll.optim.compression.link_probe import Link  # noqa: E402
 
 NONE, INT8, INT4, RESET = CHOICES[:4]
 WORK = Workload([900_000] * 8, torch.zeros(1), 2, allows_error_reset=True)

@@ -8,7 +8,7 @@ import pytest
 torch = pytest.importorskip("torch")
 import pycoll  # noqa: E402
 from pycoll import loopback  # noqa: E402
-from pycoll.optim.samples import sample_indices  # noqa: E402
+from pycoll.optim.checks.samples import sample_indices  # noqa: E402
 
 KINDS = {
     "diloco": partial(pycoll.DiLoCo, codec="sign"),

@@ -17,7 +17,7 @@ from support.survivors import well  # noqa: E402
 
 from pycoll import DistributedOptimizer  # noqa: E402
 from pycoll.elastic.random_state import RandomState  # noqa: E402
-from pycoll.optim import shared_random  # noqa: E402
+from pycoll.optim.checks import shared_random  # noqa: E402
 
 GENERATORS = RandomState()
 DRAWS = {"torch": lambda: float(torch.rand(())), "numpy": np.random.randn, "random": lambda: random.gauss(0, 1)}

@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import pycoll
 import pycoll.torch
-from pycoll.optim.sparse_warning import warn_if_sparse
+from pycoll.optim.compression.sparse_warning import warn_if_sparse
 
 
 def said(action):

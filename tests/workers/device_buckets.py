@@ -21,8 +21,8 @@ from torch.utils._pytree import tree_flatten, tree_leaves
 import pycoll.torch
 from pycoll import Communicator, Compression, DistributedOptimizer, Int8, TopK
 from pycoll.optim import auto_codec
+from pycoll.optim.compression.step_timer import StepTimer
 from pycoll.optim.loss_scaling import all_finite
-from pycoll.optim.step_timer import StepTimer
 
 CASES = Cases()
 case = CASES.add

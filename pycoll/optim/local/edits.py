@@ -17,7 +17,7 @@ from typing import Any
 import torch
 
 from ...messages.state_dicts import Entries
-from ..samples import SAMPLE_SIZE, sample_indices
+from ..checks.samples import SAMPLE_SIZE, sample_indices
 from .flat import Flat
 from .shards import is_dtensor, local
 

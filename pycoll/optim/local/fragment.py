@@ -12,8 +12,8 @@ from ...comm import Communicator
 from ...messages.fingerprint import fingerprint
 from ...messages.state_dicts import Entries
 from ..checkpoint import check_torch_state
-from ..compressed_mean import CompressedMean
 from ..compression import Compression
+from ..compression.mean import CompressedMean
 from ..feedback.layout import FlatLayout
 from ..feedback.store import FeedbackStore
 from .flat import Flat

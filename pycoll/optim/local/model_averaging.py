@@ -17,8 +17,8 @@ from ...torch_internals.dynamo import compiles_callees, not_traced
 from ...torch_internals.fsdp import modules_of
 from ..broadcast import broadcast_state_dict, broadcast_tensors, group_facts, note_first_broadcast, training_stats
 from ..buckets import Named
-from ..bypass_watch import BypassWatch
 from ..checkpoint import entries_of, gather_states, states_of
+from ..checks.bypass import BypassWatch
 from ..parameters import check_named, check_parameters, describe, warn_of_added
 from ..skipped_steps import unscale
 from ..wrapper import OptimizerWrapper

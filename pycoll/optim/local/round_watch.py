@@ -9,8 +9,8 @@ import torch
 
 from ...comm import Communicator
 from ...errors import Error
-from ..checksums import Checksums
-from ..option_watch import OptionWatch
+from ..checks.checksums import Checksums
+from ..checks.divergence import OptionWatch
 from .resets import Resets
 
 

@@ -6,9 +6,9 @@ from collections.abc import Iterator, Sequence
 
 import torch
 
-from ..bucket_base import recast_error
 from ..buckets import Named, is_frozen
-from ..samples import SAMPLE_SIZE, sample_indices
+from ..buckets.base import recast_error
+from ..checks.samples import SAMPLE_SIZE, sample_indices
 
 _CHUNK = 1 << 15  # A swap takes so many elements at a time on the CPU, which then stay in the cache.
 _LOAD = 0.1  # An edit by more than this share of a parameter's norm is a load, unlike a clamp or a normalization.

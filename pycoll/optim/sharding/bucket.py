@@ -11,8 +11,8 @@ from typing import Any
 import torch
 
 from ...comm import Communicator
-from ..bucket_base import BucketBase, Entry, recast_error
 from ..buckets import Named, view_of
+from ..buckets.base import BucketBase, Entry, recast_error
 
 # Bytes: two vectors of AVX-512. Torch's elementwise loops take so much at once, and the rest of an array one by one,
 # which may round differently. Parameters, and the parts of them that ranks have, begin at multiples of it.

@@ -11,12 +11,12 @@ import torch
 from ...comm import Communicator
 from ...comm.internal import await_devices
 from ..buckets import Named
+from ..checks.samples import sample_indices, sample_of
 from ..compression import Compression
 from ..feedback.layout import FlatLayout
 from ..feedback.scaling import FeedbackScaling
 from ..feedback.store import FeedbackStore
 from ..loss_scaling import spread_overflow_
-from ..samples import sample_indices, sample_of
 from .bucket import BounceBuffers, Layout, Piece, ShardedBucket
 from .codecs import block_of
 

@@ -18,8 +18,8 @@ from ...membership.backup import Kept
 from ...membership.confirmation import confirm
 from ...membership.replicas import keepers
 from ..broadcast import on_host
-from ..bucket_queue import BucketQueue
 from ..buckets import Named, plan
+from ..buckets.queue import BucketQueue
 from ..data_parallel import DataParallelOptimizer
 from ..loss_scaling import all_finite
 from ..modes import intercept_modes

@@ -9,10 +9,10 @@ from typing import Any
 
 import torch
 
-from ..comm import Communicator
-from ..errors import Error
-from ..membership.backup import Kept
-from .model_wrappers import advice_for_trainer
+from ...comm import Communicator
+from ...errors import Error
+from ...membership.backup import Kept
+from ..checks.model_wrappers import advice_for_trainer
 
 
 def recast_error(name: str) -> Error:

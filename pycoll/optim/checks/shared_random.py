@@ -15,12 +15,12 @@ import numpy as np
 import torch
 from torch.utils._pytree import tree_flatten
 
-from .._core import block_digest
-from ..comm import Communicator
-from ..device_arrays import lacks_storage
-from ..logger import log
-from ..messages.agreement import all_equal, extremes_of
-from .buckets import Named
+from ..._core import block_digest
+from ...comm import Communicator
+from ...device_arrays import lacks_storage
+from ...logger import log
+from ...messages.agreement import all_equal, extremes_of
+from ..buckets import Named
 
 
 class SharedRandom:

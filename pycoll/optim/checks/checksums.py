@@ -7,16 +7,16 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from ..comm import Communicator
-from ..deprecated import level_of_program
-from ..environment.settings import on_divergence
-from ..errors import MismatchError
-from ..logger import counted, named_ranks
+from ...comm import Communicator
+from ...deprecated import level_of_program
+from ...environment.settings import on_divergence
+from ...errors import MismatchError
+from ...logger import counted, named_ranks
 
 if TYPE_CHECKING:
     import torch
 
-    from .buckets import Named
+    from ..buckets import Named
 
 INTERVAL = 32  # Steps from one comparison of ranks to the next.
 

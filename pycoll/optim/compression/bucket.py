@@ -8,17 +8,17 @@ from typing import Any
 import numpy as np
 import torch
 
-from ..comm import Communicator
-from ..logger import log
-from ..trace.codec_span import CodecSpan
-from .bucket_base import BucketBase, Entry
-from .bucket_overlap import BucketOverlap
-from .buckets import Bucket, Named, drop_non_finite_, is_frozen
-from .compressed_mean import CompressedMean
-from .compression import Compression
-from .feedback.layout import FlatLayout
-from .feedback.store import FeedbackStore
-from .loss_scaling import spread_overflow_
+from ...comm import Communicator
+from ...logger import log
+from ...trace.codec_span import CodecSpan
+from ..buckets import Bucket, Named, drop_non_finite_, is_frozen
+from ..buckets.base import BucketBase, Entry
+from ..feedback.layout import FlatLayout
+from ..feedback.store import FeedbackStore
+from ..loss_scaling import spread_overflow_
+from . import Compression
+from .mean import CompressedMean
+from .overlap import BucketOverlap
 
 
 class CompressedBucket(BucketBase):

@@ -8,10 +8,10 @@ from typing import Any
 
 import torch
 
-from ..deprecated import level_of_program
-from ..device_arrays import lacks_storage
-from ..errors import InvalidArgument
-from .buckets import Named, is_dense
+from ...deprecated import level_of_program
+from ...device_arrays import lacks_storage
+from ...errors import InvalidArgument
+from ..buckets import Named, is_dense
 
 DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128)
 

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from ..comm import Communicator
-from ..trace.codec_span import CodecSpan
-from .compression import Compression
-from .feedback.store import View
+from ...comm import Communicator
+from ...trace.codec_span import CodecSpan
+from ..feedback.store import View
+from . import Compression
 
 if TYPE_CHECKING:
     import torch
 
-    from .bucket_overlap import BucketOverlap
+    from .overlap import BucketOverlap
 
 
 class CompressedMean:

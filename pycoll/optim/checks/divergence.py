@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 import torch
 
-from ..comm import Communicator
-from ..errors import MismatchError
-from ..messages.agreement import agreement, all_equal, extremes_of
-from ..messages.fingerprint import fingerprint
+from ...comm import Communicator
+from ...errors import MismatchError
+from ...messages.agreement import agreement, all_equal, extremes_of
+from ...messages.fingerprint import fingerprint
 from .checksums import INTERVAL, Checksums
 
 

@@ -6,16 +6,16 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from ..comm import Communicator
-from .bucket_overlap import BucketOverlap
-from .buckets import Bucket, InPlaceBucket, Named, plan
-from .compressed_bucket import CompressedBucket, UsedParameters
-from .compression import Compression, clip_
-from .feedback.saved import common_feedback, load_feedback, read_feedback, save_feedback
-from .feedback.scaling import FeedbackScaling
-from .feedback.store import FeedbackStore
-from .loss_scaling import all_finite
-from .parameter_set import ParameterSet
+from ...comm import Communicator
+from ..buckets import Bucket, InPlaceBucket, Named, plan
+from ..feedback.saved import common_feedback, load_feedback, read_feedback, save_feedback
+from ..feedback.scaling import FeedbackScaling
+from ..feedback.store import FeedbackStore
+from ..loss_scaling import all_finite
+from ..parameters.parameter_set import ParameterSet
+from . import Compression, clip_
+from .bucket import CompressedBucket, UsedParameters
+from .overlap import BucketOverlap
 
 
 class GradientCodec:

@@ -6,10 +6,10 @@ from collections.abc import Iterable
 
 import torch
 
-from ..errors import InvalidArgument
-from .buckets import Named
-from .gradient_hooks import owners
-from .parameters import check_named, check_parameters, describe
+from ...errors import InvalidArgument
+from ..buckets import Named
+from . import check_named, check_parameters, describe
+from .hooks import owners
 
 
 class ParameterSet:

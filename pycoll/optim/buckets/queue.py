@@ -7,9 +7,9 @@ from typing import Generic, TypeVar
 
 import torch
 
-from ..errors import Error
-from .bucket_base import BucketBase, Entry
-from .model_wrappers import advice_for_trainer
+from ...errors import Error
+from ..checks.model_wrappers import advice_for_trainer
+from .base import BucketBase, Entry
 
 AnyBucket = TypeVar("AnyBucket", bound=BucketBase)
 

@@ -10,9 +10,9 @@ import warnings
 from collections.abc import Iterable
 from typing import Any
 
-from ..codec import Codec
-from ..deprecated import level_of_program
-from .compression import Compression
+from ...codec import Codec
+from ...deprecated import level_of_program
+from . import Compression
 
 
 def warn_if_sparse(operation: str, rank: int, codec: Codec | Compression | None, parameters: Iterable[Any]) -> None:

@@ -7,9 +7,9 @@ from collections.abc import Callable, Hashable, Sequence
 
 import torch
 
-from ..comm import Communicator
-from ..comm.internal import node_of
-from .bucket_base import BucketBase, Entry
+from ...comm import Communicator
+from ...comm.internal import node_of
+from .base import BucketBase, Entry
 
 Named = tuple[str, torch.Tensor]
 
