@@ -32,7 +32,7 @@ from torch import nn
 
 import pycoll
 import pycoll.torch
-from pycoll.optim.checks.checksums import INTERVAL, Checksums
+from pycoll.optim.checks.divergence import INTERVAL, Checksums
 
 BOUND, CHECK = "no communication", "replica check"
 WIDTH, LENGTH, STEPS = 384, 32, 2  # A turn has several steps, because error reset overlaps the next one.

@@ -76,7 +76,7 @@ def load(mean: GradientMean, comm: Communicator, state: State, sizes: list[int])
     mean.accumulated, mean.is_common = arrays("accumulated", is_usable), bool(state["is_common"])
     mean.store.step, mean.scale = int(state["step"]), float(state["scale"])
     if mean.auto:
-        mean.auto.choice = CHOICES[int(state["choice"])]
+        mean.auto.resume(comm.rank, CHOICES[int(state["choice"])])
     mean.reset.restart([x for _, x in sorted(arrays("shared", is_own and mean.resets).items())])
     mean.reset.step = int(state["reset_step"])
     mean.reset.correction = arrays("correction", bool(mean.reset.shared)).get(0, mean.reset.correction)

@@ -47,14 +47,12 @@ class GradientMean:
 
     def __init__(self, codec: Any, error_reset: bool) -> None:
         """Raises InvalidArgument."""
-        if error_reset and is_auto(codec):
-            raise InvalidArgument(f'{WHO}: codec="auto" chooses error_reset by itself, wanted only one of the two')
-        self.auto = AutoCodec(WHO) if is_auto(codec) else None
+        self.auto = AutoCodec(WHO, error_reset=error_reset) if is_auto(codec) else None
         self.how = Compression(self.auto) if self.auto else compression_of(codec)
         if self.how and (self.how.momentum or self.how.clip_norm):
             raise InvalidArgument(f"{WHO}: got {codec!r}, wanted momentum and clipping in the Keras optimizer instead")
-        self.always_resets, self._reset_codec = error_reset, None
-        if error_reset:
+        self.always_resets, self._reset_codec = error_reset and not self.auto, None
+        if self.always_resets:
             self._reset_codec, self.how = checked_codec(WHO, codec, self.how), None
         self.store = FeedbackStore(self.how, is_numpy=True)
         self.accumulated: Arrays = {}
@@ -142,12 +140,13 @@ class GradientMean:
         auto.timer.note_average()
         if not (auto.count_step() and count):
             return
-        work = Workload([count], np.empty(0, np.float32), self._comm.size, allows_error_reset=True)
+        work = Workload([count], np.empty(0, np.float32), self._comm.size, auto.allows_error_reset)
         link, step = auto.measure(self._comm, work)
         # Nothing overlaps the backward pass here, so no codec is ever hidden. Error reset costs some loss, which is
         # worth it only where int4 would still double the step. It cannot end within a compiled step.
         is_slow = link.int8 * count / 2 > step.compute
-        work = work._replace(allows_error_reset=self.resets or is_slow, keeps_error_reset=self.resets)
+        allows = work.allows_error_reset and (self.resets or is_slow)
+        work = work._replace(allows_error_reset=allows, keeps_error_reset=self.resets)
         choice = auto.decide(self._comm.rank, link, step, work)
         if choice != auto.choice and choice not in CHOICES[1:3]:
             self.store.load("residuals", {})  # They are a rounding error of one gradient, and would come late.

@@ -115,10 +115,13 @@ def _exposed(each: float, sizes: Sequence[int], backward: float) -> float:
 
 
 class AutoCodec(Codec):
-    """Stands for the codec that was chosen last, and has the measurements for the next choice."""
+    """Stands for the codec that was chosen last, and has the measurements for the next choice.
 
-    def __init__(self, who: str) -> None:
-        self._who = who
+    error_reset: the program allows that rule. It gives each rank its own weights, which changes what a script means.
+    """
+
+    def __init__(self, who: str, *, error_reset: bool = False) -> None:
+        self._who, self._error_reset = who, error_reset
         self.choice = CHOICES[0]
         self._announced: Choice | None = None
         self.restart()
@@ -129,6 +132,11 @@ class AutoCodec(Codec):
     def at(self, step: int) -> Any:
         """None stands for no codec."""
         return named(self.choice.codec)
+
+    @property
+    def allows_error_reset(self) -> bool:
+        """Unless the program allows it, error reset only goes on where a checkpoint had chosen it."""
+        return self._error_reset or self.choice.error_reset
 
     def restart(self) -> None:
         """Forgets all measurements. All ranks call it at the same step, so that new ones count as the others do."""
@@ -193,6 +201,12 @@ class AutoCodec(Codec):
     def state_dict(self) -> dict[str, Any]:
         """The present choice."""
         return {"version": VERSION, **self.choice._asdict()}
+
+    def resume(self, rank: int, choice: Choice) -> None:
+        """Takes the choice of a checkpoint, and warns once of error reset that the program has not allowed."""
+        self.choice = choice
+        if choice.error_reset and not self._error_reset:
+            self.announce(rank, choice, "the checkpoint had chosen that; new runs need error_reset=True for it")
 
 
 def read_choice(saved: Entries) -> Choice:

@@ -6,30 +6,24 @@ import weakref
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
 from ..arguments import check_name, check_whole
 from ..comm import Communicator
+from ..comm.internal import await_devices
 from ..environment.settings import on_divergence
-from ..errors import Error
 from ..messages.agreement import agreement
-from ..torch_internals.dynamo import not_traced
 from ..trace.journal import journal
 from .broadcast import broadcast_tensors, note_first_broadcast, training_stats
 from .buckets import Named
 from .buckets.queue import BucketQueue
-from .checks.bypass import BypassWatch
-from .checks.checksums import Checksums
-from .checks.divergence import OptionWatch
-from .parameters import check_optimizer, warn_of_added
-from .parameters.hooks import GradientHooks
-from .parameters.parameter_set import ParameterSet
+from .group import Group
+from .parameters import check_optimizer
+from .parameters.parameter_set import GradientHooks, ParameterSet
 from .recovery import StepRecovery
 from .wrapper import OptimizerWrapper
-
-Result = TypeVar("Result")
 
 
 class DataParallelOptimizer(OptimizerWrapper):
@@ -60,20 +54,21 @@ class DataParallelOptimizer(OptimizerWrapper):
 
     def __init__(self, comm: Communicator, on_members: Callable[[list[int]], object] | None) -> None:
         # Optimizer.__init__ is not called: groups, state and hooks live in the wrapped optimizer alone.
-        who = type(self).__name__
-        self._recovery = StepRecovery(comm.dup(), on_members, continues=self.goes_on)
+        recovery = StepRecovery(on_members) if self.goes_on else None
+        self._group = Group(self, comm.dup(), self._parameters.named(), recovery)
         self._buckets: BucketQueue[Any] = BucketQueue(keeps=self.goes_on)
         self._hooks = GradientHooks(self)
-        self._checksums = Checksums(who)
-        self._options = OptionWatch(who, self._comm, self.optimizer, self._checksums)
         self._finalizer = weakref.finalize(self, _release, self._hooks, self._comm)
         self._finalizer.atexit = False  # communicators know by themselves what an exit asks of them
+
+    def _start(self) -> None:
+        """Ends a subclass's construction: all ranks take rank 0's parameters and state. Collective."""
         self._adopt(self._parameters.add(self._parameters.named()))
-        self._bypass = BypassWatch(who, [parameter for _, parameter in self._parameters.trained if comm.size > 1])
         self.broadcast_state()
         note_first_broadcast(self._comm)
         journal().systems.add(self)
-        self._recovery.start()
+        if self._group.recovery:
+            self._group.recovery.start(self._comm)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.optimizer!r}, ranks={self._comm.size}, buckets={len(self._buckets)})"
@@ -84,15 +79,8 @@ class DataParallelOptimizer(OptimizerWrapper):
     @property
     def members(self) -> list[int]:
         """The member numbers of the ranks whose gradients contributed to the last average."""
-        return self._recovery.members
-
-    @not_traced
-    def zero_grad(self, set_to_none: bool = True) -> None:
-        """Clears gradients. Collective after a backward pass whose step was skipped: finishes pending operations."""
-        if self._buckets.is_started:
-            self._end_round()
-        self.optimizer.zero_grad(set_to_none=set_to_none)
-        self._buckets.is_averaged = False
+        recovery = self._group.recovery
+        return (recovery.averaged_over if recovery else []) or self._comm.members
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Adds parameters, as the wrapped optimizer does. Collective: they are compared and broadcast from rank 0."""
@@ -123,7 +111,7 @@ class DataParallelOptimizer(OptimizerWrapper):
     def broadcast(self, tensors: Iterable[torch.Tensor], root: int = 0) -> None:
         """Overwrites tensors with rank `root`'s, for example ``model.buffers()``. Collective."""
         broadcast_tensors(self._comm, tensors, root)
-        self._recovery.raise_pending_loss()
+        self._raise_pending_loss()
 
     @abstractmethod
     def broadcast_state(self, root: int = 0) -> None:
@@ -149,7 +137,7 @@ class DataParallelOptimizer(OptimizerWrapper):
                     entry.parameter.grad = entry.view.clone()  # the bucket's memory goes
         self._buckets.replace([])
         self._buckets.is_started = False
-        self._bypass.close()
+        self._group.close()
         self._finalizer()
 
     # GradScaler unscales by itself, as it could not tell a wrapped fused optimizer to.
@@ -166,84 +154,28 @@ class DataParallelOptimizer(OptimizerWrapper):
         """A backward pass has added to the parameter's gradient."""
 
     @abstractmethod
-    def _finish_buckets(self) -> None:
-        """Starts the buckets that are left, and waits for all."""
+    def _average(self) -> None:
+        """Averages the gradients of a round that has started, and waits. Collective."""
 
     @abstractmethod
     def _regroup(self, comm: Communicator) -> None:
         """Moves all that belonged to the ranks there were to the survivors' communicator. Collective over them."""
 
-    def _check_added(self) -> None:
-        """Reports parameters that the script has added to the wrapped optimizer directly."""
-        who, known = type(self).__name__, self._parameters.known
-        warn_of_added(who, self._comm.rank, self.optimizer, known, "its gradient is not averaged")
-
     # Inside.
 
     @property
     def _comm(self) -> Communicator:
-        return self._recovery.comm
+        return self._group.comm
 
-    def _average(self) -> None:
-        """Averages all gradients now and waits. Collective."""
-        self._check_open()
-        if not self._buckets.is_averaged:
-            self._check_gradients()
-            self._end_round()
-
-    def _check_gradients(self) -> None:
-        self._parameters.check_frozen(type(self).__name__)
-        if self._hooks:
-            self._check_added()
-        for bucket in self._buckets:
-            bucket.check_untouched()
-
-    def _end_round(self) -> None:
-        with torch.no_grad():
-            self._finish_buckets()
-        self._buckets.end_round()
-        self._after_average()
-
-    def _after_average(self) -> None:
-        self._options.wait()
-        self._recovery.end_average()
-
-    def _run_round(self, average: Callable[[], object], undo: Callable[[], object]) -> None:
-        """Runs the collectives of one round, again if a rank is lost. `average` calls _post_checks()."""
-        rounds = self._options.rounds
-
-        def restore(_: Error) -> None:
-            undo()
-            self._options.rounds = rounds
-
-        self._repeat(average, restore)
-
-    def _post_checks(self) -> None:
-        """Follows a round's last launch, where all ranks have started the same collectives."""
-        self._recovery.begin_average()
-        self._options.count_round(self.own_options)
-
-    def _repeat(self, work: Callable[[], Result], undo: Callable[[Error], object] | None = None) -> Result:
-        """Does collective work; with "continue", until no rank is lost in it."""
-        return self._recovery.run(work, undo, self._regroup)
-
-    def _end_step(self) -> None:
-        self._buckets.is_averaged = False
-        self._bypass.end_step()
-        if self._comm.size > 1 and not self.own_options:  # Ranks with their own options are meant to differ.
-            self._checksums.advance(1, self._parameters.trained)
-
-    def _use(self, comm: Communicator) -> None:
-        self._recovery.comm = comm
-        self._options.move(comm)
+    def _raise_pending_loss(self) -> None:
+        """Follows work that is not repeated. Otherwise the next step would recover, and use what that work has left."""
+        if self.goes_on:
+            await_devices(self._comm)
 
     def _move(self, comm: Communicator) -> None:
         if not self.goes_on:
             super().move(comm)  # which refuses
-        self._recovery.move(comm)
-        self._options.move(self._comm)
-        self._options.rounds = 0
-        self._checksums.reset()
+        self._group.move(comm)
 
     def _before_clipping(self) -> None:
         """Averages, unless the gradients are this rank's own: accumulated in no_sync(), or assigned by hand.
@@ -258,21 +190,6 @@ class DataParallelOptimizer(OptimizerWrapper):
 
     def _before_unscaling(self) -> None:
         self.synchronize()
-
-    def _check_open(self) -> None:
-        if not self._finalizer.alive:
-            raise Error(f"{type(self).__name__} was closed; step with the optimizer that it wrapped, or build another")
-
-    @not_traced
-    def _evaluate(self, closure: Callable[[], Any]) -> Any:
-        """The closure's loss, averaged over ranks, with averaged gradients."""
-        loss = closure()
-        self._average()
-        if loss is None:
-            return None
-        own = torch.as_tensor(loss, dtype=torch.float64).detach().reshape(1)
-        mean = self._repeat(lambda: self._comm.allreduce(own.clone(), op="avg"))
-        return mean[0].to(loss.dtype) if isinstance(loss, torch.Tensor) else float(mean[0])
 
 
 def _release(hooks: GradientHooks, comm: Communicator) -> None:

@@ -1,4 +1,7 @@
-"""Data-parallel training: a wrapper that averages gradients over ranks before any torch optimizer's step."""
+"""Data-parallel training: a wrapper that averages gradients over ranks before any torch optimizer's step.
+
+This is its interface and its checkpoints. averaging.py has the method: hook, bucket, all-reduce and step.
+"""
 
 from __future__ import annotations
 
@@ -11,23 +14,26 @@ import torch
 from ..arguments import check_flag
 from ..codec import Codec
 from ..comm import Communicator, init
+from ..errors import InvalidArgument
 from ..membership.confirmation import confirm
 from ..messages.agreement import agreement
 from ..torch_internals.dynamo import compiles_callees, not_traced
+from .auto_codec import CHOICES, AutoCodec, is_auto, is_networked
+from .averaging import GradientAveraging
 from .broadcast import broadcast_state_dict
 from .buckets import Named
-from .checkpoint import gather_states, states_of
-from .checks.shared_random import SharedRandom
-from .compression import Compression, warn_if_idle
-from .compression.gradient_codec import GradientCodec
+from .checkpoint import entries_of, gather_states, states_of
+from .compression import Compression, compression_of, warn_if_idle
+from .compression.gradient_codec import GradientCodec, read_without_codec, state_without_codec
 from .compression.sparse_warning import warn_if_sparse
-from .compression_mode import CompressionMode
 from .data_parallel import DataParallelOptimizer
-from .feedback.saved import broadcast_feedback
+from .error_reset_strategy import ErrorResetStrategy, read_changes
+from .fragments import checked_codec
 from .frameworks import TakesKeras
-from .local.error_reset import ErrorReset
-from .loss_scaling import share_overflow_
-from .parameters import check_no_momentum, match_strides
+from .local.error_reset import obstacle
+from .parameters import check_no_momentum
+from .strategy import Strategy
+from .strategy_switch import StrategySwitch
 
 __all__ = ["DistributedOptimizer"]
 
@@ -83,7 +89,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
             its residuals are kept per parameter and saved by ``state_dict()``. Small parameters, biases and
             normalisation stay dense. A :class:`pycoll.Compression` can change these defaults, and add clipping and
             momentum correction. ``"auto"`` measures the step and the link, and takes the mildest compression that
-            hides the communication: none, int8, int4 or error reset.
+            hides the communication: none, int8 or int4. All of these average gradients.
         on_failure: with "continue", when ranks are lost, the survivors average their gradients of the current step
             again and continue with fewer ranks. This keeps a second copy of all gradients (and residuals), and costs
             two barriers per step. A rank that is not allowed to continue raises PartitionLost.
@@ -91,7 +97,8 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         error_reset: sparse training. Gradients are not averaged: each rank steps its own optimizer, sends the largest
             parameter changes, and keeps the rest in the weights of its next forward pass. Between steps, all ranks
             have the same model. `codec` then compresses these changes; by default it sends 50 times fewer bytes than
-            dense gradients on up to four ranks.
+            dense gradients on up to four ranks. With ``codec="auto"`` it only allows error reset, which is then used
+            while the link is too slow for int4.
 
     Raises:
         InvalidArgument: an argument is invalid; the message names it.
@@ -113,62 +120,58 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         who, comm = type(self).__name__, init() if comm is None else comm
         with agreement(comm, who) as facts:
             check_flag(who, "error_reset", error_reset)
-            self._mode = CompressionMode(comm, codec, error_reset, continues=on_failure == "continue")
-            how = self._compression = self._mode.gradients
-            facts["codec"] = self._mode.description
+            how = None if is_auto(codec) else compression_of(codec)
+            facts["codec"] = f"{'auto' if is_auto(codec) else how}{' with error_reset' * error_reset}"
+            auto = _auto_codec(who, comm, on_failure, error_reset=error_reset) if is_auto(codec) else None
+            always_resets, reset_codec = error_reset and not is_auto(codec), None
+            if always_resets:
+                reset_codec, how = checked_codec(who, codec, how), None  # It compresses changes, and no gradients.
+            elif auto:
+                how = Compression(auto)
+            self._compression = how
             facts.update(self._take(optimizer, named_parameters, bucket_bytes, on_failure))
-            self._mode.check(optimizer, self._parameters.named())
+            if always_resets and (cause := obstacle(optimizer, self._parameters.named())):
+                raise InvalidArgument(f"{who}: error_reset cannot be used, since {cause}")
             if how and how.momentum:
                 check_no_momentum(optimizer)
-        self._codec = GradientCodec(how, self._parameters, continues=self.goes_on)
-        self._random = SharedRandom(optimizer)
-        self._generators: bytes | None = None
         super().__init__(comm, on_members)
-        if how and not self._mode.auto:
+        group, parameters = self._group, self._parameters
+        self._codec = GradientCodec(how, parameters, continues=self.goes_on) if how else None
+        self._switch: StrategySwitch | None = None
+        self._strategy: Strategy
+        if always_resets and (comm.size > 1 or self.goes_on):  # Ranks may join a single one.
+            self._strategy = ErrorResetStrategy(group, parameters, reset_codec)
+        else:
+            self._strategy = GradientAveraging(group, parameters, self._buckets, self._bucket_bytes, self._codec)
+            if auto and self._codec:
+                self._switch = StrategySwitch(auto, group, parameters, self._strategy, self._codec)
+        self._start()
+        if how and not auto:
             warn_if_idle(who, how, self._buckets.parameters())
             warn_if_sparse(who, comm.rank, how, self._buckets.parameters())
 
-    # The method: bucket, hook, all-reduce, step.
+    # A step, which the strategy carries out.
 
     def _adopt(self, trained: list[Named]) -> None:
-        if self._mode.needs_buckets:
-            size = self._mode.bucket_bytes(trained, self._bucket_bytes)
-            self._buckets.extend(self._codec.make_buckets(self._comm, trained, size))
-        if self._mode.error_reset:
-            self._mode.error_reset.add(trained)
-        if self._buckets or self._mode.error_reset:
+        (self._switch or self._strategy).add(trained)
+        if self._buckets or self._strategy.has_own_state:
             self._hooks.add(parameter for _, parameter in trained)
 
+    @not_traced
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Clears gradients. Collective after a backward pass whose step was skipped: finishes pending operations."""
+        if self._switch:  # A checkpoint that was loaded after that pass may have changed the strategy.
+            self._switch.averaging.skip_step()
+        self._strategy.zero_grad(self.optimizer, set_to_none)
+
     def _on_gradient(self, parameter: torch.Tensor) -> None:
-        self._recovery.note_gradient()
-        self._codec.scaling.note_pass()
-        if self._mode.auto and self._buckets.is_syncing:
-            self._mode.auto.timer.note_gradient(parameter)
-        if self._mode.error_reset:
-            return
-        is_final = not self._codec.clips("before")  # That needs the norm of all gradients.
-        if self._buckets.receive(parameter, is_final=is_final) and is_final:
-            while self._buckets.is_next_full:
-                if not self._buckets.launched:
-                    self._codec.before_first_launch()
-                self._buckets.launch_next()  # It starts an all-reduce in the background.
-
-    def _finish_buckets(self) -> None:
-        if not self._buckets.launched:
-            self._codec.before_first_launch()
-        with self._codec.around_average():
-            self._run_round(self._allreduce, self._buckets.rewind)
-            for bucket in self._buckets:
-                bucket.finish()
-        match_strides(self.optimizer)
-
-    def _allreduce(self) -> None:
-        self._buckets.launch_rest()
-        self._post_checks()
-        self._codec.launch()
-        for bucket in self._buckets:
-            bucket.wait()
-        self._codec.wait()
+        if self._group.recovery:
+            self._group.recovery.note_gradient()
+        if self._codec:
+            self._codec.scaling.note_pass()
+        if self._switch and self._buckets.is_syncing:
+            self._switch.auto.timer.note_gradient(parameter)
+        self._strategy.on_gradient(parameter)
 
     @compiles_callees
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
@@ -183,59 +186,15 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         """
         if self._only_allocates():
             return self.optimizer.step()
-        evaluate = self._begin_step(closure)
-        result = self.optimizer.step() if evaluate is None else self.optimizer.step(evaluate)
+        result = self._strategy.step(self.optimizer, closure)
         self._end_step()
         return result
 
     @not_traced
-    def _begin_step(self, closure: Callable[[], Any] | None) -> Callable[[], Any] | None:
-        self._bypass.begin_step()
-        self._generators = None
-        if self._mode.error_reset:
-            self._merge_changes(self._mode.error_reset, has_closure=closure is not None)
-        elif closure is None:
-            self._average()
-            if self._comm.size > 1 and not self.own_options:  # Ranks with their own options are meant to differ.
-                self._generators = self._random.generators()
-        else:
-            return partial(self._evaluate, closure)
-        return closure
-
-    @not_traced
     def _end_step(self) -> None:
-        if before := self._generators:
-            self._repeat(lambda: self._random.end_step(self._comm, self._parameters.trained, before))
-        self._codec.store.forget()
-        if self._mode.error_reset:
-            self._mode.error_reset.end_step()
-        if self._mode.auto:
-            self._mode.adapt(self.optimizer, self._parameters, self._codec, self._repeat_on_comm)
-        super()._end_step()
-        if self._mode.error_reset:
-            self._mode.error_reset.launch(self._comm)  # It overlaps the next forward and backward pass.
-
-    def _merge_changes(self, reset: ErrorReset, *, has_closure: bool) -> None:
-        """Takes the place of the average of gradients under error reset."""
-        self._check_open()
-        self._check_gradients()
-        reset.begin_step(has_closure=has_closure)
-
-        def exchange() -> None:
-            reset.launch(self._comm)  # Usually the last step has done so.
-            self._post_checks()
-            reset.wait()
-
-        self._run_round(exchange, reset.rewind)
-        self._after_average()
-        reset.merge()
-        if self._comm.size > 1:
-            reset.gain.apply(self.optimizer)
-
-    def _after_average(self) -> None:
-        super()._after_average()
-        if self._mode.auto:
-            self._mode.auto.timer.note_average()
+        if self._switch:
+            self._strategy = self._switch.adapt(self.optimizer)
+        self._strategy.end_step()
 
     # Gradients between backward() and step().
 
@@ -251,9 +210,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
 
         With error reset it does nothing, since each rank steps with its own gradients.
         """
-        if not self._mode.error_reset:
-            self._average()
-            self._bypass.note_average()
+        self._strategy.synchronize()
 
     def clip_grad_norm_(
         self, max_norm: float, norm_type: float = 2.0, error_if_nonfinite: bool = False
@@ -264,42 +221,14 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
             The norm before clipping: a scalar tensor. It is the same on every rank. With error reset each rank clips
             its own gradients, and this is the mean of their norms.
         """
-        if not (reset := self._mode.error_reset):
-            self.synchronize()
-            return super().clip_grad_norm_(max_norm, norm_type, error_if_nonfinite)
-        # A script that skips a step because of its norm must skip it on all ranks.
-        reset.use_own_weights()
-        try:
-            own = super().clip_grad_norm_(max_norm, norm_type, error_if_nonfinite)
-        except RuntimeError:
-            if not error_if_nonfinite:
-                raise
-            own = torch.tensor(torch.nan)  # The other ranks must raise too.
-        # A rank without gradients has a norm of another type and device.
-        sent = own.to("cpu", torch.float64).reshape(1)
-        norm = self._repeat(lambda: self._comm.allreduce(sent.clone(), op="avg"), lambda _: reset.rewind())[0].to(own)
-        if error_if_nonfinite and not norm.isfinite():
-            raise RuntimeError(
-                f"clip_grad_norm_: rank {self._comm.rank} got a gradient norm of {norm}, wanted a finite one"
-            )
-        return norm
-
-    @not_traced
-    def zero_grad(self, set_to_none: bool = True) -> None:
-        """Clears gradients. Collective after a backward pass whose step was skipped: finishes pending operations."""
-        super().zero_grad(set_to_none)
-        if self._mode.error_reset:
-            self._mode.error_reset.on_zero_grad()
+        clip = partial(super().clip_grad_norm_, max_norm, norm_type, error_if_nonfinite)
+        return self._strategy.clip(clip, error_if_nonfinite=error_if_nonfinite)
 
     def _before_unscaling(self) -> None:
-        if not (reset := self._mode.error_reset):
-            return self.synchronize()
-        # All ranks must skip the same steps, and keep the same scale in case "auto" averages gradients again.
-        reset.use_own_weights()
-        gradients = self._parameters.gradients()
-        if self._repeat(lambda: share_overflow_(self._comm, gradients), lambda _: reset.rewind()):
-            reset.use_shared_weights()
-        return None
+        self._strategy.before_unscaling()
+
+    def _average(self) -> None:
+        (self._switch.averaging if self._switch else self._strategy).synchronize()
 
     # Checkpoints.
 
@@ -330,34 +259,52 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         residuals are loaded by the rank that saved them; the others warn (RuntimeWarning) that theirs are lost.
         """
         comm, states = self._comm, states_of(state_dict)
-        residuals, mode = self._codec.read(comm, states), self._mode.read(comm, self._parameters, states)
+        residuals = self._codec.read(comm, states) if self._codec else read_without_codec(comm, states)
+        entries = [entries_of(state, comm.rank).part("pycoll") for state in states if "pycoll" in state]
+        choice = self._switch.read(entries) if self._switch else None
+        resets = choice.error_reset if choice else self._has_own_state
+        changes = read_changes(comm, self._parameters.trained, entries, is_wanted=resets)
         own = states[comm.rank % len(states)]
-        self.optimizer.load_state_dict(own if mode.error_reset and "state" in own else states[0])
-        self._mode.load(comm, self._parameters, self._codec, mode)
-        self._codec.load(comm, residuals)
+        self.optimizer.load_state_dict(own if changes and "state" in own else states[0])
+        if self._switch and choice:
+            self._strategy = self._switch.resume(choice)
+        self._strategy.load(changes)
+        if self._codec:
+            self._codec.load(comm, residuals)
 
     def broadcast_state(self, root: int = 0) -> None:
         """Overwrites parameters, optimizer state and hyperparameters with rank `root`'s. Collective."""
         if self._comm.size == 1:
             return
-        self._mode.restart()
+        self._restart()
         self.broadcast(self._parameters.to_broadcast(), root)
         broadcast_state_dict(self._comm, self.optimizer, root)
-        self._mode.broadcast(self._comm, self._parameters, self._codec, root)
-        if self._compression:
-            broadcast_feedback(self._comm, self._codec.store, root)
-        self._recovery.raise_pending_loss()
+        if self._switch:
+            self._strategy = self._switch.broadcast(root)
+        self._strategy.broadcast(root)
+        if self._codec:
+            self._codec.broadcast(self._comm, root)
+        self._raise_pending_loss()
+
+    def _restart(self) -> None:
+        """Makes all ranks begin the next step alike, whatever each has loaded or missed."""
+        self._strategy.cancel()
+        if self._switch:
+            self._switch.auto.restart()
 
     @property
     def _has_own_state(self) -> bool:
         """Whether the wrapped optimizer's state differs between ranks."""
-        return self._mode.error_reset is not None
+        return self._strategy.has_own_state
 
     def _state(self, *, is_common: bool) -> dict[str, Any]:
-        own = self._mode.state_dict(self._comm, is_common=is_common)
-        if not (own or self._compression):
+        comm, codec = self._comm, self._codec
+        own = {"auto": self._switch.auto.state_dict()} if self._switch else {}
+        own |= self._strategy.state_dict(is_common=is_common)
+        if not (own or codec):
             return self.optimizer.state_dict()
-        return {**self.optimizer.state_dict(), "pycoll": self._codec.state_dict(self._comm, is_common=is_common) | own}
+        feedback = codec.state_dict(comm, is_common=is_common) if codec else state_without_codec(comm)
+        return {**self.optimizer.state_dict(), "pycoll": feedback | own}
 
     # Other ranks.
 
@@ -365,26 +312,24 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         """Switches to the communicator `comm`. Collective over `comm`. Newcomers switch from a single-rank
         communicator, then load a common_state(). After a PeerFailed, the survivors call this again."""
         if self.goes_on:
-            self._mode.restart()
+            self._restart()
         self._move(comm)
         self._move_buckets()
 
     def residuals(self) -> list[torch.Tensor]:
         """This rank's error feedback residuals and their momentum, or those of error reset (not copies)."""
-        return self._mode.error_reset.residuals() if self._mode.error_reset else self._codec.store.tensors()
-
-    def _repeat_on_comm(self, work: Callable[[Communicator], Any]) -> Any:
-        return self._repeat(lambda: work(self._comm))
+        return self._strategy.residuals()
 
     def _regroup(self, comm: Communicator) -> None:
-        self._use(comm)
+        self._group.use(comm)
         self._move_buckets()
         confirm(comm)  # Where the result stands, no other confirmation follows.
 
     def _move_buckets(self) -> None:
         for bucket in self._buckets:
             bucket.move(self._comm)
-        self._codec.move(self._comm)
+        if self._codec:
+            self._codec.move(self._comm)
 
     def stats(self) -> dict[str, Any]:
         """This rank's statistics for the gradient communicator, including wire bytes. See ``comm.stats``.
@@ -393,12 +338,21 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         ``elements``, ``density`` (fraction of the elements present in the result), ``residual_norm``, ``wire_bytes``
         sent, and ``encode_seconds``, ``wire_seconds`` and ``decode_seconds``.
         """
-        return self._codec.add_stats(super().stats())
+        return self._codec.add_stats(super().stats()) if self._codec else super().stats()
 
     def close(self) -> None:
         """Removes the hooks and closes the gradients' communicator; the wrapped optimizer stays usable. Dropping the
         last reference does the same."""
-        if self._mode.error_reset:
-            self._mode.error_reset.close()
+        self._strategy.close()
         super().close()
-        self._codec.close()
+        if self._codec:
+            self._codec.close()
+
+
+def _auto_codec(who: str, comm: Communicator, on_failure: str, *, error_reset: bool) -> AutoCodec | None:
+    """None where no codec can pay: all ranks share memory, and no others can join."""
+    auto = AutoCodec(who, error_reset=error_reset)
+    if is_networked(comm) or on_failure == "continue":
+        return auto
+    auto.announce(comm.rank, CHOICES[0], "all ranks share memory")
+    return None

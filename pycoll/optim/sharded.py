@@ -21,7 +21,7 @@ from .buckets import Named
 from .checkpoint import gather_states, states_of
 from .compression import Compression, warn_if_idle
 from .compression.sparse_warning import warn_if_sparse
-from .parameters import check_none_added, warn_if_coupled
+from .parameters import warn_if_coupled
 from .sharding.codecs import shard_compression
 from .sharding.compressed_bucket import Codecs
 from .sharding.divided import DividedOptimizer
@@ -148,12 +148,14 @@ class ShardedOptimizer(DividedOptimizer):
         """
         if self._only_allocates():
             return None
-        self._bypass.begin_step()
+        self._group.bypass.begin_step()
         if closure is None:
             self._average()
             return self._step(None)
         with torch.enable_grad():
-            losses = [self._evaluate(closure)]
+            loss = closure()
+            self._average()
+            losses = [self._group.mean_loss(loss)]
 
         def evaluated() -> Any:
             if not losses:
@@ -165,17 +167,16 @@ class ShardedOptimizer(DividedOptimizer):
     @not_traced
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clears gradients. Collective after a backward pass whose step was skipped: finishes pending operations."""
-        super().zero_grad(set_to_none)
+        if self._buckets.is_started:
+            self._finish_round()
+        self.optimizer.zero_grad(set_to_none=set_to_none)
+        self._buckets.is_averaged = False
         self._forget()
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Adds parameters, as the wrapped optimizer does. Collective: they are compared and broadcast from rank 0."""
         super().add_param_group(param_group)
         self._shards.cut_state()
-
-    def _check_added(self) -> None:
-        known, groups = self._parameters.known, len(self._shards.of_groups)
-        check_none_added(type(self).__name__, self._comm.rank, self.optimizer, known, groups)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's state shard. Load it on the same rank, or a list of all shards on any number of ranks.
@@ -205,7 +206,7 @@ class ShardedOptimizer(DividedOptimizer):
         State is sent bucket by bucket, so only `root` ever holds more than its own shard and one bucket's state.
         With a codec, further keys hold what each rank has not sent yet; a plain optimizer ignores them.
         """
-        self._check_open()
+        self._group.check_open()
         state, number = {}, self._shards.numbers()
         for bucket in self._buckets:
             parts = by_parameter(self._comm.gather_object(on_host(self._shards.parts(bucket.pieces)), root) or [])
@@ -267,7 +268,7 @@ class ShardedOptimizer(DividedOptimizer):
         self._average()
         if self._whole:
             self._take_back()
-        total = self._repeat(lambda: self._norm(norm_type))
+        total = self._group.repeat(lambda: self._norm(norm_type))
         if error_if_nonfinite and not total.isfinite():
             raise RuntimeError(f"clip_grad_norm_: the norm of order {norm_type} of the gradients is {total}")
         torch.nn.utils.clip_grads_with_norm_([piece.own for piece in self._shards.all()], max_norm, total)

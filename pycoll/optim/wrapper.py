@@ -58,7 +58,11 @@ class OptimizerWrapper(torch.optim.Optimizer):
     def _only_allocates(self) -> bool:
         """Whether this step is the one with a learning rate of 0 by which torch's get_state_dict() and
         set_state_dict() allocate state. It must neither count nor spend residuals, and not all ranks may take it."""
-        return not self.optimizer.state and is_initializing_state()
+        optimizer = self.optimizer
+        # The rate is looked at first, or an optimizer without state would search the stack in every step.
+        if optimizer.state or any(isinstance(lr := g.get("lr"), float) and lr for g in optimizer.param_groups):
+            return False
+        return is_initializing_state()
 
     own_options: Collection[str] = ()
     """Options of parameter groups that each rank may have its own of: ``optimizer.own_options = {"lr"}``, on all ranks.

@@ -9,6 +9,7 @@ import traceback
 import warnings
 from importlib.machinery import PathFinder
 from pathlib import Path
+from unittest import mock
 
 
 class OnlyTheBackend(PathFinder):
@@ -137,10 +138,15 @@ def codecs_send_less_and_keep_the_loss():
 
     dense, dense_bytes, *_ = trained()
     auto_codec.probe = lambda *_: Link(1e-4, 2.6e-5, 1e9)  # This link is slow enough for error reset.
-    for how, share in (({"codec": "int4"}, 0.25), ({"error_reset": True}, 0.1), ({"codec": "auto"}, 0.1)):
+    for how, share in (
+        ({"codec": "int4"}, 0.25),
+        ({"error_reset": True}, 0.1),
+        ({"codec": "auto"}, 0.25),
+        ({"codec": "auto", "error_reset": True}, 0.1),
+    ):
         loss, nbytes, _, mean = trained(**how)
         assert loss < 1.1 * dense and nbytes < share * SIZE / 2 * dense_bytes, (how, loss / dense, nbytes / dense_bytes)
-    assert mean.resets
+        assert mean.resets == ("error_reset" in how), how
 
 
 def long_tensors_have_their_own_residuals():
@@ -181,6 +187,24 @@ def a_resumed_run_has_the_same_bits():
         plain = keras.saving.load_model(path)
     assert type(plain.optimizer) is type(sgd()) and not wrapper_of(plain.optimizer)
     assert int(plain.optimizer.variables[0]) == STEPS
+
+
+def auto_resumes_the_error_reset_of_a_checkpoint():
+    def made(seed, **how):
+        model = model_of(DistributedOptimizer(sgd(), codec="auto", **how), seed)
+        model.optimizer.build(model.trainable_variables)
+        return model
+
+    path, whole, resumed = FOLDER / f"{RANK}-auto.weights.h5", made(0, error_reset=True), made(7)
+    with mock.patch.object(auto_codec, "choose", return_value=auto_codec.CHOICES[3]) as choose:
+        save = keras.callbacks.LambdaCallback(on_epoch_end=lambda i, _: i or whole.save_weights(path))
+        fit(whole, callbacks=[SyncCallback(), save])
+        with mock.patch.object(auto_codec.log, "warning") as warning:
+            resumed.load_weights(path)
+            fit(resumed, initial_epoch=1, callbacks=[SyncCallback()])
+    assert choose.call_args.args[2].allows_error_reset
+    assert ["the checkpoint" in call.args[-1] for call in warning.call_args_list] == [True] * (RANK == 0)
+    assert_array_equal(flat(resumed), flat(whole))
 
 
 def write_sample(path):

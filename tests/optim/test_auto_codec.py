@@ -23,6 +23,7 @@ from pycoll.optim.auto_codec import CHOICES, Choice, Step, Workload, choose  # n
 from pycoll.optim.compression.link_probe import Link  # noqa: E402
 
 NONE, INT8, INT4, RESET = CHOICES[:4]
+ANY = {"codec": "auto", "error_reset": True}  # It allows every choice.
 WORK = Workload([900_000] * 8, torch.zeros(1), 2, allows_error_reset=True)
 
 
@@ -101,9 +102,10 @@ class Lines(logging.Handler):
         self.lines.append(record.getMessage())
 
 
-def test_in_shared_memory_it_is_the_dense_optimizer():
+@pytest.mark.parametrize("error_reset", [False, True])
+def test_in_shared_memory_it_is_the_dense_optimizer(error_reset):
     def body(comm):
-        (model, optimizer), (plain, dense) = make(comm, codec="auto"), make(comm)
+        (model, optimizer), (plain, dense) = make(comm, codec="auto", error_reset=error_reset), make(comm)
         train(comm.rank, model, optimizer, range(5)), train(comm.rank, plain, dense, range(5))
         assert torch.equal(weights(model), weights(plain))
         assert optimizer.stats()["operations"] == dense.stats()["operations"]
@@ -116,7 +118,7 @@ def test_every_change_keeps_one_model_that_goes_on_learning():
         warnings.simplefilter("error")
         torch._C._set_deterministic_algorithms(True)  # Memory that was never written then holds NaN.
         follow(choices := [NONE])
-        (model, optimizer), (plain, dense), log = make(comm, codec="auto"), make(comm), Lines()
+        (model, optimizer), (plain, dense), log = make(comm, **ANY), make(comm), Lines()
         course = [NONE, RESET, CHOICES[4], INT8, RESET, NONE, INT4, NONE]
         for i, choice in enumerate(course):
             choices.append(choice)
@@ -135,9 +137,9 @@ def test_every_change_keeps_one_model_that_goes_on_learning():
 def test_a_checkpoint_keeps_the_choice_and_the_logged_arguments_repeat_it(choice):
     def body(comm):
         follow([choice])
-        model, optimizer = make(comm, codec="auto")
+        model, optimizer = make(comm, **ANY)
         train(comm.rank, model, optimizer, range(9))
-        runs = [make(comm, codec="auto"), make(comm, **eval(f"dict({choice})"))]
+        runs = [make(comm, **ANY), make(comm, codec="auto"), make(comm, **eval(f"dict({choice})"))]
         for again, resumed in runs:
             again.load_state_dict(model.state_dict())
             with warnings.catch_warnings():
@@ -146,6 +148,43 @@ def test_a_checkpoint_keeps_the_choice_and_the_logged_arguments_repeat_it(choice
         for each in (model, optimizer), *runs:
             train(comm.rank, *each, range(9, 20))
             assert torch.equal(weights(each[0]), weights(model))
+
+    well(run_forked(2, body, transport="tcp"), set())
+
+
+@pytest.mark.parametrize("loads", ["on all ranks", "on rank 1"])
+def test_error_reset_of_a_checkpoint_goes_on_with_one_warning_and_does_not_come_back(loads):
+    def body(comm):
+        follow(choices := [RESET])
+        model, optimizer = make(comm, **ANY)
+        train(comm.rank, model, optimizer, range(9))
+        state, log = copy.deepcopy(optimizer.state_dict()), Lines()
+        model, resumed = make(comm, codec="auto")
+        if loads == "on all ranks" or comm.rank == 1:
+            resumed.load_state_dict(state)
+        resumed.broadcast_state(1)
+        train(comm.rank, model, resumed, range(16))
+        assert "error_reset" in resumed.state_dict()["pycoll"]
+        assert ["since the checkpoint had chosen that" in line for line in log.lines] == [True] * (comm.rank == 0)
+        for choice, wanted in (INT8, INT8), (RESET, INT4):
+            choices.append(choice)
+            train(comm.rank, model, resumed, range(8))
+            assert resumed.state_dict()["pycoll"]["auto"] == {"version": 1, **wanted._asdict()}
+
+    well(run_forked(2, body, transport="tcp"), set())
+
+
+def test_a_checkpoint_of_error_reset_may_replace_a_step_that_was_averaging():
+    def body(comm):
+        follow([RESET])
+        (model, optimizer), (again, resumed) = make(comm, **ANY), make(comm, **ANY)
+        train(comm.rank, model, optimizer, range(9))
+        again(torch.ones(32)).sum().backward()
+        again.load_state_dict(model.state_dict())
+        resumed.load_state_dict(copy.deepcopy(optimizer.state_dict()))
+        for each in (model, optimizer), (again, resumed):
+            train(comm.rank, *each, range(9, 12))
+        assert torch.equal(weights(again), weights(model))
 
     well(run_forked(2, body, transport="tcp"), set())
 
@@ -168,7 +207,7 @@ def test_survivors_decide_alike(fatal):
     def body(comm):
         warnings.simplefilter("error")
         follow(choices := [RESET])
-        model, optimizer = make(comm, codec="auto", on_failure="continue")
+        model, optimizer = make(comm, **ANY, on_failure="continue")
         for step in range(70):
             choices.append(RESET if step < 12 else INT8)
             if (comm.rank, step) == (0, fatal):

@@ -113,7 +113,7 @@ def test_the_default_sends_fifty_times_fewer_bytes_and_keeps_six_for_each_parame
     def run(comm):
         model, optimizer = make(comm, width=2048)
         train(comm.rank, model, optimizer, range(9))
-        reset = optimizer._mode.error_reset
+        reset = optimizer._strategy.reset
         reset.wait()
         count = flat(model.parameters()).numel()
         assert 10 * 8 * count * (ranks - 1) / ranks / optimizer.stats()["wire_bytes"] > 50
@@ -336,7 +336,6 @@ class ScheduleFree(torch.optim.SGD):
 @pytest.mark.parametrize(
     ("options", "cause"),
     [
-        ({"codec": "auto"}, "only one of the two"),
         ({"codec": "powersgd:2"}, "except PowerSGD"),
         ({"codec": pycoll.Compression("int8")}, "wants one of pycoll.codec"),
         ({"inner": ScheduleFree}, r"ScheduleFree.eval\(\) would give each rank other weights"),

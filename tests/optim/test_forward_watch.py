@@ -60,7 +60,7 @@ def assert_same_as_told(comm, model, optimizer, calls_of, kind=Net):
     optimizer.close()
     assert not any(part._forward_pre_hooks or vars(part._forward_pre_hooks) for part in model.modules())
     wanted, told = make(comm, kind)
-    train(told, calls_of(wanted), lambda: (wanted.zero_grad(), told._mode.error_reset.use_own_weights()))
+    train(told, calls_of(wanted), lambda: (wanted.zero_grad(), told._strategy.reset.use_own_weights()))
     told.close()
     assert all(map(torch.equal, model.parameters(), wanted.parameters()))
 

@@ -109,7 +109,7 @@ KINDS: list[tuple[Any, dict[str, Any]]] = [
     (gossip.GossipOptimizer, {}),
     (pycoll.SparseLoCo, {"sync_every": 4, "delay": 2}),
     (pycoll.DistributedOptimizer, {"error_reset": True}),
-    (pycoll.DistributedOptimizer, {"codec": "auto"}),
+    (pycoll.DistributedOptimizer, {"codec": "auto", "error_reset": True}),
 ]
 
 

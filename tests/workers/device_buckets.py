@@ -142,10 +142,10 @@ def overflows_are_read_at_once() -> None:
 @case
 def auto_moves_nothing_between_its_decisions() -> None:
     for hook, choice in ((False, auto_codec.CHOICES[4]), (True, auto_codec.CHOICES[2])):
-        crossings = Crossings()
+        crossings, options = Crossings(), {"codec": "auto"} | ({} if hook else {"error_reset": True})
         with mock.patch.object(auto_codec, "choose", return_value=choice) as choose:
-            on_cpu = Training("cpu", hook=hook, codec="auto").run(7)
-            Training("cuda", hook=hook, codec="auto").run(5).run(2, crossings).check_equals(on_cpu)
+            on_cpu = Training("cpu", hook=hook, **options).run(7)
+            Training("cuda", hook=hook, **options).run(5).run(2, crossings).check_equals(on_cpu)
         assert not crossings.found
         assert all(0 <= seconds < torch.inf for seconds in choose.call_args.args[1])
 

@@ -24,26 +24,33 @@ from ..buckets import Named
 
 
 class SharedRandom:
-    """torch's own optimizers draw nothing, so they do not pay for it."""
+    """Compares the ranks' results after a step in which the optimizer may have drawn."""
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizer = optimizer
-        self._is_needed = not type(optimizer).step.__module__.startswith("torch.optim.")
         self._has_diverged = False
+        self.before: bytes | None = None  # It holds the generators' states if end_step() is to follow.
 
-    def generators(self) -> bytes | None:
-        """The states of the generators that the optimizer may draw from, or None if it is known not to."""
-        if not self._is_needed:
-            return None
+    @staticmethod
+    def is_needed(optimizer: torch.optim.Optimizer) -> bool:
+        """torch's own optimizers draw nothing, so they do not pay for it."""
+        return not type(optimizer).step.__module__.startswith("torch.optim.")
+
+    def begin_step(self, *, is_compared: bool) -> None:
+        """Precedes the wrapped optimizer's step."""
+        self.before = self._generators() if is_compared else None
+
+    def _generators(self) -> bytes:
+        """The states of the generators that the optimizer may draw from."""
         devices = {p.device.index for group in self._optimizer.param_groups for p in group["params"][:1] if p.is_cuda}
         cuda = [each for i, each in enumerate(torch.cuda.default_generators) if i in devices]
         states = [each.get_state().numpy().tobytes() for each in (torch.default_generator, *cuda)]
         return pickle.dumps((states, np.random.get_state(legacy=False), hash(random.getstate())))
 
-    def end_step(self, comm: Communicator, trained: Sequence[Named], before: bytes) -> None:
-        """Collective. before: what generators() returned before the step."""
+    def end_step(self, comm: Communicator, trained: Sequence[Named]) -> None:
+        """Collective."""
         # An optimizer may use what it has drawn in later steps too, so after a divergence every step is compared.
-        may_differ = self._has_diverged or before != self.generators()
+        may_differ = self._has_diverged or self.before != self._generators()
         work = comm.allreduce(on_all := np.array([may_differ], np.int32), "min", wait=False)
         if not may_differ:
             return  # An optimizer draws on all ranks or on none, so this rank knows the answer.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -11,7 +11,7 @@ import torch
 from ...comm import Communicator
 from ...logger import log
 from ...trace.codec_span import CodecSpan
-from ..buckets import Bucket, Named, drop_non_finite_, is_frozen
+from ..buckets import Named, drop_non_finite_, is_frozen
 from ..buckets.base import BucketBase, Entry
 from ..feedback.layout import FlatLayout
 from ..feedback.store import FeedbackStore
@@ -114,6 +114,15 @@ class CompressedBucket(BucketBase):
         }
 
 
+class DenseBucket(Protocol):
+    """An uncompressed bucket, which reports with its gradients whether the `watched` parameters are frozen."""
+
+    entries: list[Entry]
+    watched: Sequence[torch.Tensor]
+
+    def frozen_on_all_ranks(self) -> list[torch.Tensor]: ...
+
+
 class UsedParameters:
     """Which parameters of compressed buckets have a gradient on some rank: asked for exactly, beside lossy codecs.
 
@@ -122,7 +131,7 @@ class UsedParameters:
     where it travels beside the gradients instead of costing a round trip after them.
     """
 
-    def __init__(self, comm: Communicator, entries: Sequence[Entry], carriers: Sequence[Bucket]) -> None:
+    def __init__(self, comm: Communicator, entries: Sequence[Entry], carriers: Sequence[DenseBucket]) -> None:
         self._carriers = carriers
         self.duplicate: Communicator | None = None
         self.all_watched = sum(len(bucket.watched) for bucket in carriers) == len(entries)

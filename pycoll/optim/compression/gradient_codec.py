@@ -1,55 +1,62 @@
-"""All that a codec adds to a DistributedOptimizer. Without one, it only makes dense buckets."""
+"""All that a codec adds to a DistributedOptimizer."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 from ...comm import Communicator
-from ..buckets import Bucket, InPlaceBucket, Named, plan
-from ..feedback.saved import common_feedback, load_feedback, read_feedback, save_feedback
+from ..auto_codec import AutoCodec
+from ..buckets import Named, plan
+from ..feedback.saved import broadcast_feedback, common_feedback, load_feedback, read_feedback, save_feedback
 from ..feedback.scaling import FeedbackScaling
 from ..feedback.store import FeedbackStore
 from ..loss_scaling import all_finite
 from ..parameters.parameter_set import ParameterSet
 from . import Compression, clip_
-from .bucket import CompressedBucket, UsedParameters
+from .bucket import CompressedBucket, DenseBucket, UsedParameters
 from .overlap import BucketOverlap
+
+_BUCKETS, _LEAST_BUCKET = 8, 1 << 20  # With "auto", all but the last of so many buckets overlap the backward pass.
 
 
 class GradientCodec:
     """Owns the residuals, and follows a GradScaler's scale with them. continues: rounds may have to be repeated."""
 
-    def __init__(self, how: Compression | None, parameters: ParameterSet, *, continues: bool) -> None:
+    def __init__(self, how: Compression, parameters: ParameterSet, *, continues: bool) -> None:
         self.how, self._parameters, self._continues = how, parameters, continues
         self.store = FeedbackStore(how)
-        self.scaling = FeedbackScaling(self.store, is_on=how is not None)
+        self.scaling = FeedbackScaling(self.store)
         self.compressed: list[CompressedBucket] = []
-        self._dense: list[Bucket] = []
+        self._dense: list[DenseBucket] = []
         self._used: UsedParameters | None = None
         self._duplicate: Communicator | None = None  # UsedParameters may need one.
         self._overlap = BucketOverlap(how, continues=continues)
 
-    def make_buckets(self, comm: Communicator, trained: list[Named], size: int) -> list[Bucket | CompressedBucket]:
-        """Buckets of at most `size` bytes for new parameters. Collective."""
+    def make_buckets(
+        self, comm: Communicator, trained: list[Named], size: int, make_dense: Callable[..., DenseBucket]
+    ) -> list[DenseBucket | CompressedBucket]:
+        """Buckets of at most `size` bytes for new parameters. Collective.
+
+        make_dense: takes a bucket's parameters, the momentum, their velocities, and the parameters to watch.
+        """
         how = self.how
-        if comm.size == 1 and not how and not self._continues:
-            return []
-        buckets: list[Bucket | CompressedBucket] = []
-        momentum = how.momentum if how else 0.0
-        unwatched = [parameter for _, parameter in trained if how and how.takes(parameter)]
-        for members in plan(trained, size, lambda p: (p.dtype, bool(how and how.takes(p)))):
-            if how and how.takes(members[0][1]):
-                buckets.append(CompressedBucket(comm, members, how, self.store, self._overlap))
-            elif InPlaceBucket.suits(members) and not self._continues and not momentum:
-                buckets.append(InPlaceBucket(comm, *members[0]))
+        if isinstance(how.codec, AutoCodec):
+            total = sum(parameter.numel() * parameter.element_size() for _, parameter in trained)
+            size = min(size, max(total // _BUCKETS, _LEAST_BUCKET))
+        buckets: list[DenseBucket | CompressedBucket] = []
+        unwatched = [parameter for _, parameter in trained if how.takes(parameter)]
+        for members in plan(trained, size, lambda p: (p.dtype, how.takes(p))):
+            if how.takes(members[0][1]):
+                self.compressed.append(CompressedBucket(comm, members, how, self.store, self._overlap))
+                buckets.append(self.compressed[-1])
             else:
-                velocities = [self.store.add_dense_velocity(parameter) for _, parameter in members if momentum]
-                buckets.append(Bucket(comm, members, momentum, velocities, unwatched))
-                unwatched = []
-        self.compressed += [bucket for bucket in buckets if isinstance(bucket, CompressedBucket)]
-        self._dense += [bucket for bucket in buckets if isinstance(bucket, Bucket)]
+                velocities = [self.store.add_dense_velocity(parameter) for _, parameter in members if how.momentum]
+                self._dense.append(make_dense(members, how.momentum, velocities, unwatched))
+                buckets.append(self._dense[-1])
+                if self._dense[-1].watched:
+                    unwatched = []
         self._watch_use(comm)
         if len(self.compressed) > 1:
             self._overlap.open(comm, self.compressed[0].entries[0].view)
@@ -70,7 +77,7 @@ class GradientCodec:
 
     def clips(self, when: str) -> bool:
         """Whether gradients are clipped "before" or "after" they are averaged."""
-        return self.how is not None and self.how.clip_norm > 0 and self.how.clip == when
+        return self.how.clip_norm > 0 and self.how.clip == when
 
     def before_first_launch(self) -> None:
         """Brings the residuals to the scale of the gradients."""
@@ -108,7 +115,7 @@ class GradientCodec:
             self._used.wait()
 
     def _clip(self, when: str, scale: float | None) -> None:
-        if self.how and self.clips(when):
+        if self.clips(when):
             clip_(self._parameters.gradients(), self.how.clip_norm, scale)
 
     def move(self, comm: Communicator) -> None:
@@ -133,13 +140,16 @@ class GradientCodec:
         if self._used:
             self._used.note({name for state in saved for name in state["seen"]})
 
+    def broadcast(self, comm: Communicator, root: int) -> None:
+        """Takes from rank `root` what all ranks must have in common. Collective."""
+        broadcast_feedback(comm, self.store, root)
+
     def add_stats(self, stats: dict[str, Any]) -> dict[str, Any]:
         """Returns the communicator's statistics with the codec's."""
         if self._duplicate:
             for name in ("wire_bytes", "saved_bytes"):
                 stats[name] += self._duplicate.stats()[name]
-        if self.how:
-            stats["buckets"] = [bucket.stats() for bucket in self.compressed]
+        stats["buckets"] = [bucket.stats() for bucket in self.compressed]
         return self._overlap.add_stats(stats)
 
     def close(self) -> None:
@@ -151,8 +161,18 @@ class GradientCodec:
             self._duplicate.close()
 
     def _names(self) -> dict[Any, str]:
-        buckets: Iterable[Bucket | CompressedBucket] = (*self.compressed, *self._dense)
+        buckets: Iterable[DenseBucket | CompressedBucket] = (*self.compressed, *self._dense)
         return {entry.parameter: entry.name for bucket in buckets for entry in bucket.entries}
 
     def _seen(self) -> list[str]:
         return self._used.seen() if self._used else []
+
+
+def state_without_codec(comm: Communicator) -> dict[str, Any]:
+    """The entries of GradientCodec.state_dict() that every entry "pycoll" has."""
+    return {**common_feedback(comm, FeedbackStore(None), {}), "seen": []}
+
+
+def read_without_codec(comm: Communicator, states: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Checks an optimizer's states as GradientCodec.read() does, and warns if they have residuals."""
+    return read_feedback(comm, FeedbackStore(None), {}, states)

@@ -9,8 +9,7 @@ import torch
 
 from ...comm import Communicator
 from ...errors import Error
-from ..checks.checksums import Checksums
-from ..checks.divergence import OptionWatch
+from ..checks.divergence import Checksums, OptionWatch
 from .resets import Resets
 
 

@@ -109,13 +109,6 @@ def check_no_momentum(optimizer: torch.optim.Optimizer) -> None:
             )
 
 
-def match_strides(optimizer: torch.optim.Optimizer) -> None:
-    """Fused kernels ignore strides, and a model may have become channels_last since its buckets were made."""
-    for parameter in (p for group in optimizer.param_groups if group.get("fused") for p in group["params"]):
-        if parameter.grad is not None and parameter.grad.stride() != parameter.stride():
-            parameter.grad = torch.empty_like(parameter).copy_(parameter.grad)
-
-
 def describe(parameter: torch.Tensor) -> str:
     """ "float32[3, 4]": what must be the same on all ranks. CUDA devices may have other numbers there."""
     text = f"{str(parameter.dtype).removeprefix('torch.')}{list(parameter.shape)}"

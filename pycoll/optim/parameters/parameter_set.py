@@ -1,22 +1,25 @@
-"""The parameters of a data-parallel optimizer, with their names."""
+"""The parameters that a data-parallel optimizer owns: their names, and the hooks that bring it their gradients."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import weakref
+from collections.abc import Callable, Iterable
+from typing import Protocol
 
 import torch
+from torch.utils.hooks import RemovableHandle
 
 from ...errors import InvalidArgument
 from ..buckets import Named
-from . import check_named, check_parameters, describe
-from .hooks import owners
+from . import check_named, check_parameters, describe, warn_of_added
+from .gradient_readers import watch_readers
 
 
 class ParameterSet:
     """Those of `optimizer`. named_parameters: their names, and further parameters that are only broadcast."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, named_parameters: Iterable[Named] | None) -> None:
-        self._optimizer = optimizer
+        self.optimizer = optimizer
         self._given = check_named(named_parameters)
         self.trained: list[Named] = []
         self.frozen: list[Named] = []  # These were frozen when they were added.
@@ -26,7 +29,7 @@ class ParameterSet:
         """The optimizer's parameters in order. is_strict: named_parameters must have them all, if it was given."""
         names = {id(parameter): name for name, parameter in self._given}
         named: list[Named] = []
-        for g, group in enumerate(self._optimizer.param_groups):
+        for g, group in enumerate(self.optimizer.param_groups):
             own_names = group.get("param_names")
             for i, parameter in enumerate(group["params"]):
                 if is_strict and names and id(parameter) not in names:
@@ -41,7 +44,7 @@ class ParameterSet:
     def facts(self, named: list[Named]) -> dict[str, str]:
         """What must be the same on all ranks. Raises InvalidArgument for a parameter that cannot be averaged."""
         check_parameters(named, owners)
-        groups = self._optimizer.param_groups
+        groups = self.optimizer.param_groups
         places = {id(p): f" in group {g}" for g, group in enumerate(groups) for p in group["params"] if g}
         return {
             f"parameter {i}": f"'{name}' {describe(parameter)}{places.get(id(parameter), '')}"
@@ -58,13 +61,13 @@ class ParameterSet:
 
     def to_broadcast(self) -> list[torch.Tensor]:
         """The optimizer's parameters, and then the others."""
-        own = [parameter for group in self._optimizer.param_groups for parameter in group["params"]]
+        own = [parameter for group in self.optimizer.param_groups for parameter in group["params"]]
         ids = {id(parameter) for parameter in own}
         return own + [parameter for _, parameter in self._given if id(parameter) not in ids]
 
     def gradients(self) -> list[torch.Tensor]:
         """Of the optimizer's parameters that have one."""
-        return [p.grad for group in self._optimizer.param_groups for p in group["params"] if p.grad is not None]
+        return [p.grad for group in self.optimizer.param_groups for p in group["params"] if p.grad is not None]
 
     def check_frozen(self, who: str) -> None:
         """Raises InvalidArgument if a parameter has a gradient, but no place to be averaged in."""
@@ -74,3 +77,69 @@ class ParameterSet:
                     f"parameter '{name}' has a gradient but was frozen when {who} was built; "
                     "close() that one and build another after unfreezing"
                 )
+
+    def check_added(self, who: str, rank: int) -> None:
+        """Warns of parameters that the script has added to the wrapped optimizer directly."""
+        if not all(self.known.issuperset(map(id, group["params"])) for group in self.optimizer.param_groups):
+            warn_of_added(who, rank, self.optimizer, self.known, "its gradient is not averaged")
+
+
+class Owner(Protocol):
+    """What the hooks call."""
+
+    def _on_gradient(self, parameter: torch.Tensor) -> None: ...
+
+    def _before_clipping(self) -> None: ...
+
+    def _before_unscaling(self) -> None: ...
+
+
+#: The live optimizer of each parameter, by the parameter's id. Two of them would average its gradient twice.
+owners: dict[int, weakref.ref[Owner]] = {}
+
+
+class GradientHooks:
+    """Holds neither the optimizer nor the parameters, which must not keep themselves alive through their hooks."""
+
+    def __init__(self, owner: Owner) -> None:
+        self._owner = weakref.ref(owner)
+        self._handles: dict[int, RemovableHandle] = {}
+        watch_readers(_before_clipping, _before_unscaling)
+
+    def add(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Hooks those of the parameters that have no hook yet."""
+        for parameter in parameters:
+            if id(parameter) not in self._handles:
+                self._handles[id(parameter)] = parameter.register_post_accumulate_grad_hook(_hook(self._owner))
+                owners[id(parameter)] = self._owner
+
+    def remove(self) -> None:
+        """Releases all parameters."""
+        for parameter_id, handle in self._handles.items():
+            handle.remove()
+            owners.pop(parameter_id, None)
+        self._handles = {}
+
+
+def _hook(owner: weakref.ref[Owner]) -> Callable[[torch.Tensor], None]:
+    def on_gradient(parameter: torch.Tensor) -> None:
+        if (live := owner()) is not None:
+            live._on_gradient(parameter)
+
+    return on_gradient
+
+
+def _owners_of(parameters: list[torch.Tensor]) -> list[Owner]:
+    """In the order of their first parameters, which is the same on all ranks."""
+    found = (ref() for parameter in parameters if (ref := owners.get(id(parameter))))
+    return list(dict.fromkeys(owner for owner in found if owner is not None))
+
+
+def _before_clipping(parameters: list[torch.Tensor]) -> None:
+    for owner in _owners_of(parameters):
+        owner._before_clipping()
+
+
+def _before_unscaling(parameters: list[torch.Tensor]) -> None:
+    for owner in _owners_of(parameters):
+        owner._before_unscaling()

@@ -23,6 +23,7 @@ from ..buckets.queue import BucketQueue
 from ..data_parallel import DataParallelOptimizer
 from ..loss_scaling import all_finite
 from ..modes import intercept_modes
+from ..parameters import check_none_added
 from .bucket import BounceBuffers, Layout, Piece, ShardedBucket, bounce_buffers_of, by_elements, by_parameters
 from .compressed_bucket import Codecs, CompressedShardedBucket
 from .norm import invariant_norm
@@ -64,6 +65,7 @@ class DividedOptimizer(DataParallelOptimizer):
         self._overflowed = False  # some rank's last means, of scaled gradients, are not finite
         self._mode: str | None = None  # "eval" or "train", whichever the wrapped optimizer is known to be in
         super().__init__(comm, on_members)
+        self._start()
         intercept_modes(self.optimizer, self._switch_mode)
 
     # Buckets.
@@ -111,7 +113,8 @@ class DividedOptimizer(DataParallelOptimizer):
     def _on_gradient(self, parameter: torch.Tensor) -> None:
         if self._buckets.is_averaged and not self._whole:
             raise Error("backward() between clip_grad_norm_() and step(): call step() or zero_grad() first")
-        self._recovery.note_gradient()
+        if self._group.recovery:
+            self._group.recovery.note_gradient()
         self._codecs.scaling.note_pass()
         if self._buckets.receive(parameter):
             while self._buckets.is_next_full:
@@ -125,11 +128,29 @@ class DividedOptimizer(DataParallelOptimizer):
     def _is_scaled(self) -> bool:
         return self._codecs.store.scale is not None
 
+    def _average(self) -> None:
+        self._group.check_open()
+        if self._buckets.is_averaged:
+            return
+        self._parameters.check_frozen(self._group.who)
+        if self._buckets:
+            known, groups = self._parameters.known, len(self._shards.of_groups)
+            check_none_added(self._group.who, self._comm.rank, self.optimizer, known, groups)
+        for bucket in self._buckets:
+            bucket.check_untouched()
+        self._finish_round()
+
+    def _finish_round(self) -> None:
+        self._finish_buckets()
+        self._buckets.end_round()
+        self._group.end_round()
+
+    @torch.no_grad()
     def _finish_buckets(self) -> None:
         self._begin_scaling()
         self._overflowed = True  # unless the round comes to its end
         try:
-            self._run_round(self._scatter, self._rewind)
+            self._group.run_round(self._scatter, self._rewind)
         finally:
             if self._is_scaled():
                 self._codecs.store.rollback() if self._overflowed else self._codecs.store.commit()
@@ -141,7 +162,7 @@ class DividedOptimizer(DataParallelOptimizer):
     def _scatter(self) -> None:
         """Every rank gets the means of its pieces, and of those that it updates for another."""
         self._buckets.launch_rest()
-        self._post_checks()
+        self._group.post_checks()
         entries = [entry for bucket in self._buckets for entry in bucket.entries]
         present = np.array([*(entry.present for entry in entries), self._shards.stale, self._overflows()], np.uint8)
         self._comm.allreduce(present, "max")
@@ -180,7 +201,8 @@ class DividedOptimizer(DataParallelOptimizer):
         for bucket in self._buckets:
             for entry in bucket.entries:
                 entry.parameter.grad = None
-        self._end_step()
+        self._buckets.is_averaged = False
+        self._group.end_step(self._parameters.trained)
         self._forget()
         self._codecs.store.step += 1
         self._codecs.store.forget()
@@ -208,7 +230,7 @@ class DividedOptimizer(DataParallelOptimizer):
             kept.keep([chunk for bucket in self._buckets for chunk in bucket.replicas(means=means) if chunk.is_cuda])
             gather()
 
-        self._repeat(work, lambda _: kept.restore())
+        self._group.repeat(work, lambda _: kept.restore())
 
     def _gather(self) -> None:
         """Every rank gets all parameters."""
@@ -272,7 +294,7 @@ class DividedOptimizer(DataParallelOptimizer):
             group.update({**options, "params": group["params"]})
 
     def _regroup(self, comm: Communicator) -> None:
-        self._use(comm)
+        self._group.use(comm)
         self._reshard()
 
     def _reshard(self) -> None:
@@ -280,7 +302,9 @@ class DividedOptimizer(DataParallelOptimizer):
         so first, and comes here again."""
         with suppress(_Behind):
             while self._divided_on is not self._comm:
-                self._take_division(self._recovery.run(self._divide_in_step, lambda _: self._bring_home(), self._use))
+                recovery = self._group.recovery
+                assert recovery  # Nothing else changes the communicator.
+                self._take_division(recovery.run(self._divide_in_step, lambda _: self._bring_home(), self._group.use))
 
     def _take_division(self, division: Division) -> None:
         self._buckets.replace(division.buckets)

@@ -1,0 +1,120 @@
+"""The ranks of a data-parallel optimizer: their communicator, and the checks that they train one model."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Collection
+from typing import Any, Protocol, TypeVar
+
+import torch
+
+from ..comm import Communicator
+from ..errors import Error
+from ..membership.lineage import lineage_of
+from .buckets import Named
+from .checks.bypass import BypassWatch
+from .checks.divergence import Checksums, OptionWatch
+from .recovery import StepRecovery
+
+Result = TypeVar("Result")
+
+
+class Owner(Protocol):
+    """What a group needs of its optimizer."""
+
+    own_options: Collection[str]
+
+    @property
+    def optimizer(self) -> torch.optim.Optimizer: ...
+
+    def _regroup(self, comm: Communicator) -> None: ...
+
+
+class Group:
+    """Runs an optimizer's collectives on `comm`, which a loss or a move replaces. A round is one average.
+
+    recovery: is given with on_failure="continue".
+    """
+
+    def __init__(self, owner: Owner, comm: Communicator, named: list[Named], recovery: StepRecovery | None) -> None:
+        self.who, self.comm, self.recovery = type(owner).__name__, comm, recovery
+        self._owner: Owner = weakref.proxy(owner)  # Dropping the last reference to an optimizer closes it.
+        self._checksums = Checksums(self.who)
+        self._options = OptionWatch(self.who, comm, owner.optimizer, self._checksums)
+        self.bypass = BypassWatch(self.who, [p for _, p in named if p.requires_grad and comm.size > 1])
+        self.after_round: Callable[[], None] | None = None
+        self._is_closed = False
+
+    @property
+    def are_replicas(self) -> bool:
+        """Whether several ranks must end a step with the same weights. Ranks with their own options need not."""
+        return self.comm.size > 1 and not self._owner.own_options
+
+    def repeat(self, work: Callable[[], Result], undo: Callable[[Error], object] | None = None) -> Result:
+        """Does collective work; with recovery, until no rank is lost in it."""
+        return self.recovery.run(work, undo, self._owner._regroup) if self.recovery else work()
+
+    # A step, in the order of the calls.
+
+    def check_open(self) -> None:
+        """Raises Error after close()."""
+        if self._is_closed:
+            raise Error(f"{self.who} was closed; step with the optimizer that it wrapped, or build another")
+
+    def run_round(self, average: Callable[[], object], undo: Callable[[], object]) -> None:
+        """Runs the collectives of one round, again if a rank is lost. `average` calls post_checks()."""
+        rounds = self._options.rounds
+
+        def restore(_: Error) -> None:
+            undo()
+            self._options.rounds = rounds
+
+        self.repeat(average, restore)
+
+    def post_checks(self) -> None:
+        """Follows a round's last launch, where all ranks have started the same collectives."""
+        if self.recovery:
+            self.recovery.begin_average(self.comm)
+        self._options.count_round(self._owner.own_options)
+
+    def end_round(self) -> None:
+        """Raises MismatchError on all ranks if the checks have found that they differ."""
+        self._options.wait()
+        if self.recovery:
+            self.recovery.end_average(self.comm)
+        if self.after_round:
+            self.after_round()
+
+    def mean_loss(self, loss: Any) -> Any:
+        """The mean over ranks of what a closure has returned. Collective unless that is None."""
+        if loss is None:
+            return None
+        own = torch.as_tensor(loss, dtype=torch.float64).detach().reshape(1)
+        mean = self.repeat(lambda: self.comm.allreduce(own.clone(), op="avg"))
+        return mean[0].to(loss.dtype) if isinstance(loss, torch.Tensor) else float(mean[0])
+
+    def end_step(self, trained: list[Named]) -> None:
+        """The parameters have their new values."""
+        self.bypass.end_step()
+        if self.are_replicas:
+            self._checksums.advance(1, trained)
+
+    # Other ranks.
+
+    def use(self, comm: Communicator) -> None:
+        """Goes on with the survivors' communicator."""
+        self.comm = comm
+        self._options.move(comm)
+
+    def move(self, comm: Communicator) -> None:
+        """Switches to a duplicate of `comm`, from which old and new ranks count alike. Collective over `comm`."""
+        assert self.recovery
+        self.use(lineage_of(self.comm).move(comm))
+        self.recovery.start(self.comm)
+        self._options.rounds = 0
+        self._checksums.reset()
+
+    def close(self) -> None:
+        """Refuses further steps. The optimizer's finalizer closes the communicator."""
+        self._is_closed = True
+        self.bypass.close()
