@@ -33,6 +33,8 @@ class Codec(Versioned):
     is_lossless: bool = False
     #: An element's sign is sent, but nothing of its own magnitude.
     is_sign_only: bool = False
+    #: The residual holds much of the last gradient and little of earlier ones, so it goes with a discarded gradient.
+    forgets_skipped_steps: bool = False
 
     def at(self, step: int) -> Codec:
         """Returns the codec to use at `step`; this is self unless a parameter follows a schedule."""

@@ -11,7 +11,7 @@ import numpy as np
 from ..codec import Codec
 from ..comm import Communicator
 from ..errors import InvalidArgument
-from ..optim.auto_codec import CHOICES, AutoCodec, Workload, is_auto, is_networked
+from ..optim.auto_codec import AVERAGING, CHOICES, AutoCodec, Workload, is_auto, is_networked
 from ..optim.compression import Compression, compression_of
 from ..optim.compression.mean import CompressedMean
 from ..optim.feedback.store import FeedbackStore
@@ -148,7 +148,7 @@ class GradientMean:
         allows = work.allows_error_reset and (self.resets or is_slow)
         work = work._replace(allows_error_reset=allows, keeps_error_reset=self.resets)
         choice = auto.decide(self._comm.rank, link, step, work)
-        if choice != auto.choice and choice not in CHOICES[1:3]:
+        if choice != auto.choice and choice not in AVERAGING[1:]:
             self.store.load("residuals", {})  # They are a rounding error of one gradient, and would come late.
         auto.choice = choice
 

@@ -1,4 +1,4 @@
-"""codec="auto": the mildest compression whose all-reduce is hidden behind the computation of a step."""
+"""codec="auto": the mildest compression that gives the shortest step."""
 
 from __future__ import annotations
 
@@ -21,8 +21,9 @@ from .fragments import FRAGMENTS, codec_of_fragment
 VERSION = 1  # It is that of the entry "auto" in a state dict.
 _INTERVAL = 8  # Steps between decisions, after those at steps 1, 2 and 4.
 _PROBE_SHARE = 0.01  # Routine probes take at most this share of the time.
+_TIE = 0.02  # A milder codec is worth a step that is so much longer.
 _HIDDEN = 0.05  # Communication that adds this share of a step counts as hidden.
-_CPU_SHARE = 0.2  # The network stack and the codec take about this share of a transfer from a CPU's backward pass.
+_NETWORK_SECONDS = 1.5e-9  # The network stack takes about so long for each byte from a CPU's backward pass.
 _OVERLAP = 0.5  # The exchange of error reset may take this share of a step.
 _MARGIN = 1.4  # A milder choice must also suit a link that is so much slower, or noise would cause flapping.
 _WORTHWHILE = 1.5  # Unless int8 is so many times as fast as no codec, the processors are the limit and not the link.
@@ -39,13 +40,11 @@ class Choice(NamedTuple):
         return f'codec="{self.codec}"' + ", error_reset=True" * self.error_reset
 
 
-#: From the mildest on.
-CHOICES = (
-    Choice("none"),
-    Choice("int8"),
-    Choice("int4"),
-    *(Choice(codec, True) for codec in ("int4", "tiles:0.12", "tiles:0.06", "tiles:0.03", "tiles:0.015")),
-)
+#: From the mildest on. Below two bits, the training suite no longer ends near the dense loss.
+AVERAGING = tuple(map(Choice, ("none", "int8", "int4", "elias:3", "elias:2")))
+_RESETTING = tuple(Choice(codec, True) for codec in ("int4", "tiles:0.12", "tiles:0.06", "tiles:0.03", "tiles:0.015"))
+#: Keras's checkpoints store a place in this, so new choices go at the end.
+CHOICES = (*AVERAGING[:3], *_RESETTING, *AVERAGING[3:])
 
 
 class Workload(NamedTuple):
@@ -75,25 +74,25 @@ def is_networked(comm: Communicator) -> bool:
 def choose(link: Link, step: Step, work: Workload, present: Choice) -> Choice:
     """A pure function of numbers that all ranks share, so that all decide alike."""
     more = (_MARGIN - 1) * link.dense
-    slower = Link(link.dense + more, link.int8 + more / work.like.itemsize, link.cost)
-    kept = min(present, _mildest(slower, step, work), key=CHOICES.index)
-    return max(kept, _mildest(link, step, work), CHOICES[3 * work.keeps_error_reset], key=CHOICES.index)
+    slower = link._replace(dense=link.dense + more, int8=link.int8 + more / work.like.itemsize)
+    strength = (*AVERAGING, *_RESETTING).index
+    kept = min(present, _mildest(slower, step, work), key=strength)
+    least = _RESETTING[0] if work.keeps_error_reset else AVERAGING[0]
+    return max(kept, _mildest(link, step, work), least, key=strength)
 
 
 def _mildest(link: Link, step: Step, work: Workload) -> Choice:
     if link.dense < _WORTHWHILE * link.int8:
-        return CHOICES[0]
+        return AVERAGING[0]
     total, for_each_byte = sum(work.sizes), link.dense / work.like.itemsize
-    int4 = max(link.int8 - for_each_byte / 2, link.int8 / 2)
-    share = 0.0 if work.is_cuda else _CPU_SHARE
-    for choice, each in zip(CHOICES, (link.dense, link.int8, int4), strict=False):
-        exposed = _exposed(each, work.sizes, step.backward) + share * total * each
-        if exposed <= _HIDDEN * step.compute:
-            return choice
+    costs = {choice: _cost_of(choice, link, step, work) for choice in AVERAGING}
+    shortest = step.compute + min(map(sum, costs.values()))
+    best = next(choice for choice in AVERAGING if step.compute + sum(costs[choice]) <= (1 + _TIE) * shortest)
     swaps = 0.0 if work.is_cuda else _SWAP_SECONDS * total
-    if not work.allows_error_reset or exposed < swaps:
-        return CHOICES[2]
-    for choice in CHOICES[3:]:
+    is_hidden = shortest <= (1 + _HIDDEN) * step.compute
+    if not work.allows_error_reset or is_hidden or costs[AVERAGING[-1]].exposed < swaps:
+        return best
+    for choice in _RESETTING:
         codec = codec_of_fragment(named(choice.codec))
         # A rank sends its entries to each peer, while a dense all-reduce sends 2 (P - 1) / P times the array.
         copies = work.ranks / 2 if codec.is_sparse else 1
@@ -101,8 +100,29 @@ def _mildest(link: Link, step: Step, work: Workload) -> Choice:
         if seconds <= _OVERLAP * step.compute:
             return choice
     # On very many ranks, the entries of all peers are more than int4 sends.
-    int4_bytes = most_bytes(CHOICES[3].codec, total // FRAGMENTS)
-    return CHOICES[-1] if seconds < int4_bytes * for_each_byte else CHOICES[3]
+    int4_bytes = most_bytes(_RESETTING[0].codec, total // FRAGMENTS)
+    return _RESETTING[-1 if seconds < int4_bytes * for_each_byte else 0]
+
+
+class _Cost(NamedTuple):
+    """Seconds that averaging adds to a step: by waiting after the backward pass, and by taking its processor."""
+
+    exposed: float
+    processor: float
+
+
+def _cost_of(choice: Choice, link: Link, step: Step, work: Workload) -> _Cost:
+    itemsize, total = work.like.itemsize, sum(work.sizes)
+    if choice == AVERAGING[0]:
+        size, coding = itemsize, 0.0
+    else:
+        size = most_bytes(choice.codec, total) / total
+        coding = link.elias_coding if choice.codec.startswith("elias") else link.int8_coding
+    # Two sizes were timed. What does not shrink with them is work inside the hosts, and latency.
+    for_each_byte = min((link.dense - link.int8 + link.int8_coding) / (itemsize - 1), link.dense / itemsize)
+    each = link.dense - (itemsize - size) * for_each_byte + coding
+    processor = 0.0 if work.is_cuda else total * (coding + size * min(_NETWORK_SECONDS, for_each_byte))
+    return _Cost(_exposed(each, work.sizes, step.backward), processor)
 
 
 def _exposed(each: float, sizes: Sequence[int], backward: float) -> float:
@@ -119,6 +139,8 @@ class AutoCodec(Codec):
 
     error_reset: the program allows that rule. It gives each rank its own weights, which changes what a script means.
     """
+
+    forgets_skipped_steps = True
 
     def __init__(self, who: str, *, error_reset: bool = False) -> None:
         self._who, self._error_reset = who, error_reset

@@ -154,6 +154,8 @@ class GradientAveraging(Strategy):
         """Finishes the all-reduces of a backward pass whose gradients will not be used. Collective after one."""
         if self._buckets.is_started:
             self._finish_round()
+        if self._codec and self._buckets.is_averaged:
+            self._codec.discard_round()
         self._buckets.is_averaged = False
 
     def synchronize(self) -> None:

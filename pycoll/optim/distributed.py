@@ -89,7 +89,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
             its residuals are kept per parameter and saved by ``state_dict()``. Small parameters, biases and
             normalisation stay dense. A :class:`pycoll.Compression` can change these defaults, and add clipping and
             momentum correction. ``"auto"`` measures the step and the link, and takes the mildest compression that
-            hides the communication: none, int8 or int4. All of these average gradients.
+            gives the shortest step: none, int8, int4 or Elias. All of these average gradients.
         on_failure: with "continue", when ranks are lost, the survivors average their gradients of the current step
             again and continue with fewer ranks. This keeps a second copy of all gradients (and residuals), and costs
             two barriers per step. A rank that is not allowed to continue raises PartitionLost.

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from ..messages.state_dicts import Entries
-from .auto_codec import CHOICES, AutoCodec, Choice, Workload, read_choice
+from .auto_codec import AVERAGING, AutoCodec, Choice, Workload, read_choice
 from .averaging import GradientAveraging
 from .broadcast import broadcast_state_dict
 from .buckets import Named
@@ -84,7 +84,7 @@ class StrategySwitch:
         return self.resume(Choice(*self._group.comm.broadcast_object(tuple(self.auto.choice), root)))
 
     def _switch(self, choice: Choice) -> Strategy:
-        if choice != self.auto.choice and choice not in CHOICES[1:3]:
+        if choice != self.auto.choice and choice not in AVERAGING[1:]:
             self._codec.store.load("residuals", {})  # They are a rounding error of one gradient, and would come late.
         self.auto.choice = choice
         if self._resetting and not choice.error_reset:

@@ -23,7 +23,7 @@ from ..codec.parse import named
 from ..comm import Communicator, ContinuingCommunicator
 from ..errors import InvalidArgument
 from ..messages.agreement import agreement
-from ..optim.auto_codec import CHOICES, AutoCodec, Workload, is_auto, read_choice
+from ..optim.auto_codec import AVERAGING, CHOICES, AutoCodec, Workload, is_auto, read_choice
 from ..optim.checkpoint import entries_of, full_state
 from ..optim.compression import Compression, compression_of, warn_if_idle
 from ..optim.compression.mean import CompressedMean
@@ -158,7 +158,7 @@ class HookState(ModelFeedback):
         saved = read_hook_states(self._rank, self._ranks, kept, states, [name for name, _ in self._named])
         if self._auto and "auto" in saved[0]:
             choice = read_choice(entries_of(saved[0], self._rank).part("auto"))
-            self._auto.choice = CHOICES[2] if choice.error_reset else choice
+            self._auto.choice = AVERAGING[-1] if choice.error_reset else choice
         residuals = inherited(self._rank, self._ranks, saved, "residuals")
         self._store.step = max([self._store.step, *(state["step"] for state in saved)])
         self._means = {}
@@ -337,7 +337,7 @@ def state(codec: Codec | Compression | str | None, **settings: Any) -> HookState
             parameters stay dense. Momentum and clipping need all buckets at once, and are rejected. None leaves all
             gradients dense. None, PowerSGD and SharedScale are unavailable if the process group itself transports the
             payloads (NCCL with CUDA tensors, for example), and so is "auto", which measures the step and the link, and
-            chooses among none, int8 and int4.
+            chooses among none, int8, int4 and Elias.
         named_parameters: the model's, for state_dict() and load_state_dict(): residuals are kept by parameter, and
             saved by name. Optional.
         process_group: DDP's group, of any backend; the default group if none is given.

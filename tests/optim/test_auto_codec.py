@@ -19,50 +19,71 @@ import pycoll  # noqa: E402
 import pycoll.torch  # noqa: E402
 from pycoll import loopback  # noqa: E402
 from pycoll.optim import auto_codec  # noqa: E402
-from pycoll.optim.auto_codec import CHOICES, Choice, Step, Workload, choose  # noqa: E402
+from pycoll.optim.auto_codec import AVERAGING, CHOICES, Choice, Step, Workload, choose  # noqa: E402
 from pycoll.optim.compression.link_probe import Link  # noqa: E402
 
 NONE, INT8, INT4, RESET = CHOICES[:4]
 ANY = {"codec": "auto", "error_reset": True}  # It allows every choice.
 WORK = Workload([900_000] * 8, torch.zeros(1), 2, allows_error_reset=True)
+AVERAGES = WORK._replace(allows_error_reset=False)
 
 
-def link(bits_a_second):
-    """Of two ranks, whose int8 takes 2 ns an element."""
-    return Link(32 / bits_a_second, 8 / bits_a_second + 2e-9, 0.0)
+def link(bits_a_second, inside=0.0):
+    """Of two hosts, whose int8 takes 2 ns an element and whose Elias 5. inside: what no codec shortens."""
+    return Link(32 / bits_a_second + inside, 8 / bits_a_second + 2e-9 + inside, 0.0, 2e-9, 5e-9)
 
 
 @pytest.mark.parametrize(
-    ("rate", "seconds", "wanted"),
+    ("rate", "seconds", "wanted", "with_error_reset"),
     [
-        (25e9, 0.001, NONE),
-        (1e9, 10.0, NONE),
-        (1e9, 0.7, INT8),
-        (1e9, 0.14, INT4),
-        (1e8, 0.35, RESET),
-        (1e8, 0.1, Choice("tiles:0.12", True)),
-        (1e7, 0.35, Choice("tiles:0.03", True)),
-        (1e5, 0.35, CHOICES[-1]),
+        (25e9, 0.001, "none", None),
+        (1e9, 10.0, "none", None),
+        (1e9, 1.0, "int8", None),
+        (1e9, 0.14, "int4", None),
+        (5e7, 1.0, "elias:3", "int4"),
+        (1e8, 0.1, "elias:2", "tiles:0.12"),
+        (1e7, 0.35, "elias:2", "tiles:0.03"),
+        (1e5, 0.35, "elias:2", "tiles:0.015"),
     ],
 )
-def test_the_mildest_choice_that_hides_the_link(rate, seconds, wanted):
+def test_the_mildest_choice_with_the_shortest_step(rate, seconds, wanted, with_error_reset):
     step = Step(seconds, 0.6 * seconds, 0)
-    assert choose(link(rate), step, WORK, NONE) == wanted
-    assert choose(link(rate), step, WORK._replace(allows_error_reset=False), NONE) == min(
-        wanted, INT4, key=CHOICES.index
-    )
+    assert choose(link(rate), step, AVERAGES, NONE) == Choice(wanted)
+    assert choose(link(rate), step, WORK, NONE) == Choice(with_error_reset or wanted, bool(with_error_reset))
 
 
-def test_a_slower_link_never_gets_a_milder_choice_and_noise_causes_no_flapping():
+def test_slow_encoding_and_work_inside_hosts_count():
+    step = Step(0.1, 0.06, 0)
+    assert choose(link(3e8), step, AVERAGES, NONE) == Choice("elias:2")
+    assert choose(link(3e8)._replace(elias_coding=12e-9), step, AVERAGES, NONE) == INT4
+    # Dense gradients take the same time as at 300 Mbit/s, but no codec shortens the work inside the hosts.
+    assert choose(link(6e8, 16 / 3e8), step, AVERAGES, NONE) == INT4
+
+
+def test_stored_places_of_choices_stay():
+    assert [each.codec for each in CHOICES[:8]] == [
+        "none",
+        "int8",
+        "int4",
+        "int4",
+        "tiles:0.12",
+        "tiles:0.06",
+        "tiles:0.03",
+        "tiles:0.015",
+    ]
+
+
+@pytest.mark.parametrize(("work", "wanted"), [(AVERAGES, (NONE, INT8, INT4, AVERAGING[-1])), (WORK, CHOICES[:8])])
+def test_a_slower_link_never_gets_a_milder_choice_and_noise_causes_no_flapping(work, wanted):
     step, chosen = Step(0.3, 0.2, 0), []
     for rate in (10 ** (exponent / 20) for exponent in range(220, 100, -1)):
-        chosen.append(present := choose(link(rate), step, WORK, NONE))
+        chosen.append(present := choose(link(rate), step, work, NONE))
         changes = 0
         for noise in (0.9, 1.1) * 3:
-            present, before = choose(link(rate * noise), step, WORK, present), present
+            present, before = choose(link(rate * noise), step, work, present), present
             changes += present != before
         assert changes <= 1, rate
-    assert chosen == sorted(chosen, key=CHOICES.index) and set(chosen) == set(CHOICES)
+    assert chosen == sorted(chosen, key=(*AVERAGING, *CHOICES[3:8]).index) and set(chosen) >= set(wanted)
 
 
 def make(comm, **options):
@@ -119,7 +140,7 @@ def test_every_change_keeps_one_model_that_goes_on_learning():
         torch._C._set_deterministic_algorithms(True)  # Memory that was never written then holds NaN.
         follow(choices := [NONE])
         (model, optimizer), (plain, dense), log = make(comm, **ANY), make(comm), Lines()
-        course = [NONE, RESET, CHOICES[4], INT8, RESET, NONE, INT4, NONE]
+        course = [NONE, RESET, CHOICES[4], INT8, RESET, AVERAGING[-1], INT4, NONE]
         for i, choice in enumerate(course):
             choices.append(choice)
             loss = train(comm.rank, model, optimizer, range(16 * i, 16 * i + 16))
@@ -133,7 +154,7 @@ def test_every_change_keeps_one_model_that_goes_on_learning():
     well(run_forked(2, body, transport="tcp"), set())
 
 
-@pytest.mark.parametrize("choice", [INT8, RESET], ids=str)
+@pytest.mark.parametrize("choice", [INT8, AVERAGING[-1], RESET], ids=str)
 def test_a_checkpoint_keeps_the_choice_and_the_logged_arguments_repeat_it(choice):
     def body(comm):
         follow([choice])

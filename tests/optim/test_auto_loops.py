@@ -64,7 +64,7 @@ def all_ranks_skip_by_the_norm_of_torch(comm):
         else:
             skipped.append(i)
         assert comm.allgather_object(skipped) == [skipped, skipped]
-    assert skipped[0] == 10
+    assert skipped == [10]
     assert_equal_on_ranks(comm, model)
 
 

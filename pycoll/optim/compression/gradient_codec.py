@@ -33,6 +33,7 @@ class GradientCodec:
         self._used: UsedParameters | None = None
         self._duplicate: Communicator | None = None  # UsedParameters may need one.
         self._overlap = BucketOverlap(how, continues=continues)
+        self._is_rolled_back = False
 
     def make_buckets(
         self, comm: Communicator, trained: list[Named], size: int, make_dense: Callable[..., DenseBucket]
@@ -97,12 +98,18 @@ class GradientCodec:
             # These are means, so all ranks find the same.
             steps = scale is not None and all_finite(self._parameters.gradients())
         finally:
+            self._is_rolled_back = scale is not None and not steps
             if steps:
                 self.store.commit()
             elif scale is not None:
                 used, progress = self.store.rollback()
                 if used:
                     used.progress = progress
+
+    def discard_round(self) -> None:
+        """Keeps gradients that the script does not step with from arriving later, through the residuals."""
+        if self.how.codec.forgets_skipped_steps and not self._is_rolled_back:
+            self.store.load("residuals", {})
 
     def launch(self) -> None:
         """Follows the last bucket's launch: asks which compressed parameters have a gradient on some rank."""

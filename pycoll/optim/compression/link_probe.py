@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from ...codec.feedback import Feedback
 from ...comm import Communicator
 from ...comm.internal import await_devices
 
@@ -15,11 +16,16 @@ _SECONDS = 0.02  # A shorter probe would measure the latency, and the burst that
 
 
 class Link(NamedTuple):
-    """Seconds that an all-reduce takes for each element, without a codec and with int8, and that the probe took."""
+    """dense, int8: seconds that such an all-reduce takes for each element. cost: seconds that the probe took.
+
+    int8_coding, elias_coding: a rank's processor seconds for each element in encoding and decoding.
+    """
 
     dense: float
     int8: float
     cost: float
+    int8_coding: float = 0.0
+    elias_coding: float = 0.0
 
 
 def probe(comm: Communicator, like: Any, elements: int) -> Link:
@@ -39,14 +45,25 @@ def probe(comm: Communicator, like: Any, elements: int) -> Link:
         count = min(most, int(count * min(16.0, 1.5 * _SECONDS / max(dense, 1e-6))))
     # Noise only ever adds time.
     dense = min(dense, _seconds(comm, x, None))
-    int8 = min(_seconds(comm, x, "int8") for _ in range(2))
-    cost = float(comm.allreduce(np.array([time.perf_counter() - begin]), "max")[0])
-    return Link(dense / count, int8 / count, cost)
+    int8, int8_coding = _encoded(comm, x, "int8")
+    # Only a host's time is reported, and a GPU is far faster than any link that needs a codec.
+    codings = [0.0, 0.0] if getattr(x, "is_cuda", False) else [int8_coding, _encoded(comm, x, "elias")[1]]
+    cost, *codings = comm.allreduce(np.array([time.perf_counter() - begin, *codings]), "max").tolist()
+    return Link(dense / count, int8 / count, cost, *(seconds / count for seconds in codings))
 
 
-def _seconds(comm: Communicator, x: Any, codec: str | None) -> float:
+def _encoded(comm: Communicator, x: Any, codec: str) -> tuple[float, float]:
+    """The seconds of an all-reduce with this codec, and this rank's of encoding and decoding."""
+    feedback, whole, coding = Feedback(x), [], []
+    for _ in range(2):
+        whole.append(_seconds(comm, x, codec, feedback))
+        coding.append(feedback.report["encode_seconds"] + feedback.report["decode_seconds"])
+    return min(whole), min(coding)
+
+
+def _seconds(comm: Communicator, x: Any, codec: str | None, feedback: Feedback | None = None) -> float:
     """The time of the rank that came last, which has not waited for another."""
     begin = time.perf_counter()
-    comm.allreduce(x, "avg", codec=codec)
+    comm.allreduce(x, "avg", codec=codec, feedback=feedback)
     await_devices(comm)
     return float(comm.allreduce(np.array([time.perf_counter() - begin]), "min")[0])
