@@ -41,6 +41,11 @@ def is_invariant(comm: Communicator) -> bool:
     return comm._settings.invariant
 
 
+def expects_losses(comm: Communicator) -> bool:
+    """Whether survivors of a failure continue."""
+    return comm._settings.expects_losses
+
+
 def node_of(comm: Communicator) -> list[int]:
     """The number of each rank's node."""
     return comm._node_of
