@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+import numpy as np
 import torch
 
 from ...comm import Communicator
@@ -17,6 +18,7 @@ from ..compression.mean import CompressedMean
 from ..feedback.layout import FlatLayout
 from ..feedback.store import FeedbackStore
 from .flat import Flat
+from .masked_weights import MaskedWeights
 from .resets import Resets
 from .rounds import Rounds
 from .update_rule import UpdateRule
@@ -48,6 +50,7 @@ class Fragment:
         self._mean: torch.Tensor | None = None  # of pseudo-gradients, once the work is done
         self._launched: torch.Tensor | None = None  # this rank's parameters when they left, if it keeps its progress
         self._work: Any = None
+        self._codec, self.masked = compression.codec if compression else None, MaskedWeights()
         self._rounds = 0
         self.differs = False  # there may be something in this rank's parameters that is not in the common ones
 
@@ -79,10 +82,14 @@ class Fragment:
         if self._compressed:
             if self.residual is not None and self._update_rule.decay < 1:
                 self.residual.mul_(self._update_rule.decay)
+            self.masked.start(self._comm, self._codec, self._unchanged_zeros)
             self._work = self._compressed.start(self._comm, self._mean, [self._mean], self._rounds)
         else:
             self._work = self._comm.allreduce(self._mean, op="avg", wait=False)
         self._rounds += 1
+
+    def _unchanged_zeros(self) -> np.ndarray:
+        return ((self.shared == 0) & (self._mean == 0)).cpu().numpy()
 
     @torch.no_grad()
     def merge(self, alpha: float | None) -> None:
@@ -157,6 +164,7 @@ class Fragment:
     def load_state_dict(self, state: dict[str, Any], residual: torch.Tensor | None) -> None:
         """residual: what this rank takes over, in place of the one in `state`, which may be another rank's."""
         self.wait()
+        self.masked.restart()
         self.shared.copy_(state["shared"])
         self._mean, self._launched = (
             None if saved is None else saved.to(self.shared.device, copy=True)
@@ -179,6 +187,11 @@ class Fragment:
         if self._work is not None:
             self._work.wait()
             self._work = None
+        if self._mean is not None and (masked := self.masked.wait()) is not None:
+            mask = torch.from_numpy(masked).to(self._mean.device)
+            self._mean.masked_fill_(mask, 0)
+            if self.residual is not None:
+                self.residual.masked_fill_(mask, 0)
 
 
 def _outer_optimizer_key(state: Mapping[str, Any]) -> str:

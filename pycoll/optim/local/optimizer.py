@@ -125,9 +125,10 @@ class LocalOptimizer(ModelAveragingOptimizer):
         """Ends the comparison of options, and carries out the resets that it has announced. Collective."""
         self._options.wait()
         self._checksums.discard()
-        for resets in self._resets:
-            if resets.is_due:
-                resets.reconcile(self._comm)
+        for fragment in self._fragments:
+            if fragment.resets.is_due:
+                fragment.resets.reconcile(self._comm)
+                fragment.masked.restart()  # The script may have pruned the model.
 
     def synchronize(self) -> None:
         """Synchronizes all parameters and waits. All ranks then have the same model, and a round begins. Collective.
@@ -181,6 +182,8 @@ class LocalOptimizer(ModelAveragingOptimizer):
         self._options.wait()
         recovery_of(ranks).follow(lineage_of(ranks).move(comm))
         self._checksums.reset()
+        for fragment in self._fragments:
+            fragment.masked.restart()  # Newcomers know nothing of earlier rounds.
         return None
 
     def residuals(self) -> list[torch.Tensor]:

@@ -59,13 +59,15 @@ class UpdateRule:
         if gain is None:
             return
         if self._rule == 1:
-            orthogonalize_(mean, flat.shapes, gain)
+            with _keeping_zeros(mean, shared):
+                orthogonalize_(mean, flat.shapes, gain)
             return
         batch_elements = max(1 << 20, flat.count // 32)
         for part, weights in zip(flat.split(mean), flat.split(shared), strict=True):
             with _without_decay(part, weights) if self._rule > 2 and part.numel() else nullcontext():
                 if is_matrix(part):
-                    add_orthogonalized_(part, gain * gains.mean, gain * gains.orthogonal, batch_elements)
+                    with _keeping_zeros(part, weights):
+                        add_orthogonalized_(part, gain * gains.mean, gain * gains.orthogonal, batch_elements)
                 else:
                     part.mul_(gains.vectors)
 
@@ -92,6 +94,15 @@ class UpdateRule:
     def load_state_dict(self, state: dict[str, Any] | None) -> None:
         """state: None for layouts before 4."""
         self._rule, self._ranks = (state["rule"], state["ranks"]) if state else (1, self._ranks)
+
+
+@contextmanager
+def _keeping_zeros(change: torch.Tensor, weights: torch.Tensor) -> Iterator[None]:
+    """Orthogonalization fills a matrix. A weight that is zero and that no rank has moved may be masked, so it stays."""
+    is_masked = None if weights.count_nonzero() == weights.numel() else weights.logical_or(change).logical_not_()
+    yield
+    if is_masked is not None:
+        change.masked_fill_(is_masked, 0)
 
 
 @contextmanager
