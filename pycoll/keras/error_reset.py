@@ -12,14 +12,15 @@ import numpy as np
 from ..codec import Codec
 from ..codec.feedback import Feedback
 from ..comm import Communicator
-from ..optim.fragments import fragment_of, start_mean
+from ..optim.fragments import FRAGMENTS, HostMean, fragment_of, start_mean
+from ..optim.local.masked_weights import MaskedWeights
 
 
 class ErrorReset:
     """shared: the weights that all ranks have been told of. It is empty until a step has left equal ones."""
 
     def __init__(self, comm: Communicator) -> None:
-        self._comm = comm
+        self._comm, self._host = comm, HostMean()
         self.step = 0
         self._work: Any = None
         self.restart([])
@@ -29,6 +30,7 @@ class ErrorReset:
         self.wait()
         self.shared = [np.array(each, np.float32) for each in shared]
         self.correction = np.empty(0, np.float32)  # of the last fragment that was sent
+        self._masked = [MaskedWeights() for _ in range(FRAGMENTS)]
 
     def advance(self, codec: Codec | None, weights: list[np.ndarray], corrections: list[np.ndarray]) -> None:
         """Fills in what is to be added to the weights, and sends the next fragment during the next step."""
@@ -37,13 +39,23 @@ class ErrorReset:
         if not self.shared:
             return self.restart(weights)
         self.wait()
-        for part, values in self._pairs(corrections, self.correction) if self.correction.size else ():
-            part[...] = values
+        self._host.connect(self._comm)
         self.step += 1
-        pairs = zip(weights, self.shared, strict=True)
-        self._sent = np.concatenate([(self._part(own) - self._part(shared)).ravel() for own, shared in pairs])
-        self._mean, self.correction = self._sent.copy(), np.zeros_like(self._sent)
+        shared = np.concatenate([fragment_of(each, self.step).ravel() for each in self.shared])
+        changes = np.concatenate([fragment_of(each, self.step).ravel() for each in weights]) - shared
+        due, self._mean, self.correction = self.correction, changes.copy(), np.zeros_like(changes)
+        self._masked[self.step % FRAGMENTS].start(self._comm, codec, lambda: (shared == 0) & (changes == 0))
         self._work = start_mean(self._comm, self._mean, codec, Feedback(residual=self.correction), self.step)
+        self._sent = changes
+        if self._host.has_neighbours:
+            # wait() must not need them, since one rank may save alone. So all take the host's mean change now. Their
+            # next corrections then differ only by their parts of the host's error, and can be averaged too.
+            both = np.concatenate([due, changes])
+            due, self._sent = np.split(self._host.of(both, out=np.empty_like(both)), [due.size])
+            for part, values in _pairs(corrections, self._sent - changes, self.step):
+                part[...] = values
+        for part, values in _pairs(corrections, due, self.step - 1) if due.size else ():
+            part[...] = values
         return None
 
     def wait(self) -> None:
@@ -51,14 +63,18 @@ class ErrorReset:
         work, self._work = self._work, None
         if work:
             work.wait()
-            for part, mean in self._pairs(self.shared, self._mean):
+            if (masked := self._masked[self.step % FRAGMENTS].wait()) is not None:
+                self._mean[masked] = self.correction[masked] = 0
+            for part, mean in _pairs(self.shared, self._mean, self.step):
                 part += mean
             self.correction += self._mean - self._sent
 
-    def _part(self, array: np.ndarray) -> np.ndarray:
-        return fragment_of(array, self.step)
+    def close(self) -> None:
+        """Follows an error, so that no neighbour waits for this rank."""
+        self._host.close()
 
-    def _pairs(self, arrays: list[np.ndarray], flat: np.ndarray) -> list[tuple[np.ndarray, np.ndarray]]:
-        parts = [self._part(array) for array in arrays]
-        pieces = np.split(flat, np.cumsum([part.size for part in parts])[:-1])
-        return [(part, piece.reshape(part.shape)) for part, piece in zip(parts, pieces, strict=True)]
+
+def _pairs(arrays: list[np.ndarray], flat: np.ndarray, step: int) -> list[tuple[np.ndarray, np.ndarray]]:
+    parts = [fragment_of(array, step) for array in arrays]
+    pieces = np.split(flat, np.cumsum([part.size for part in parts])[:-1])
+    return [(part, piece.reshape(part.shape)) for part, piece in zip(parts, pieces, strict=True)]

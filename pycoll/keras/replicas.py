@@ -46,6 +46,7 @@ class Replicas:
             error.args = (f"{WHO}: rank {self.comm.rank} was {what}{hint}: {error}",)
             self.error = error
             self.comm.close()
+            self.mean.reset.close()
             raise
 
     def save(self) -> checkpoint.State:

@@ -8,13 +8,14 @@ from typing import Any
 from ..codec import Codec, TileTopK
 from ..codec.feedback import Feedback
 from ..comm import Communicator
-from ..errors import InvalidArgument
+from ..comm.internal import await_devices, expects_losses, node_of, site_of
+from ..errors import InvalidArgument, PeerFailed
 from .compression import Compression
 
 # A step sends from one of so many fragments, at as many times the ratio. Positions then take fewer bits, and the
 # buffers of the exchange are smaller. docs/performance/training.md has the losses.
 FRAGMENTS = 4
-_RATIO, _MOST_PEERS = 0.135, 3  # A rank sends its entries to all peers, so up to four ranks send 50 times fewer bytes.
+_RATIO, _MOST_PEERS = 0.135, 3  # A host sends its entries to all peers, so up to four hosts send 50 times fewer bytes.
 
 
 def fragment_of(tensor: Any, step: int) -> Any:
@@ -39,14 +40,67 @@ def codec_of_fragment(codec: Codec) -> Codec:
 
 
 def start_mean(comm: Communicator, changes: Any, codec: Codec | None, feedback: Feedback, step: int) -> Any:
-    """Starts to average a fragment's changes in place. codec: by default tiles, at a ratio that suits the ranks."""
-    codec = codec or TileTopK(_RATIO / min(max(comm.size - 1, 1), _MOST_PEERS))
+    """Starts to average a fragment's changes in place. codec: by default tiles, at a ratio that suits the hosts.
+
+    Hosts of several ranks encode the sum of their changes. Each element of its error then lies on only one of their
+    ranks, and HostMean must share it.
+    """
+    by_host = _sends_by_host(comm)
+    senders = len(set(node_of(comm))) if by_host else comm.size
+    codec = codec or TileTopK(_RATIO / min(max(senders - 1, 1), _MOST_PEERS))
     return comm.allreduce(
         changes,
         op="avg",
         codec=codec_of_fragment(codec.at(step)),
         feedback=feedback,
         step=step,
-        intra_node=True,  # Otherwise a rank would get a part of its node's error, instead of all of its own.
+        # The default could encode once for a whole site, and leave one host with the error of all.
+        algo="pairwise" if by_host and len(set(site_of(comm))) > 1 else None,
+        intra_node=not by_host,
         wait=False,
     )
+
+
+class HostMean:
+    """Averages among the ranks of this rank's host, in shared memory.
+
+    A rank that kept its whole host's error in its weights would be several times too far ahead there, and overshoot.
+    """
+
+    def __init__(self) -> None:
+        self._comm: Communicator | None = None
+        self._host: Communicator | None = None
+
+    def connect(self, comm: Communicator) -> None:
+        """Finds the neighbours among these ranks. It is collective whenever `comm` is a new one."""
+        if comm is not self._comm:
+            self.close()
+            self._host = comm.split(node_of(comm)[comm.rank]) if _sends_by_host(comm) else None
+            self._comm = comm
+
+    @property
+    def has_neighbours(self) -> bool:
+        """Whether other ranks have a part in what this rank's host sends."""
+        return self._host is not None and self._host.size > 1
+
+    def of(self, values: Any, out: Any) -> Any:
+        """Returns `out` with the mean, or `values` if there is nothing to share. Collective over the host."""
+        if not (self._host and self.has_neighbours):
+            return values
+        try:
+            self._host.allreduce(values, op="avg", out=out)
+            if expects_losses(self._host):  # Training would go on with whatever a failed kernel has left.
+                await_devices(self._host)
+        except PeerFailed:  # The next exchange reports the loss, and does so on the other hosts too.
+            return values
+        return out
+
+    def close(self) -> None:
+        """Neighbours that wait for this rank then return."""
+        if self._host is not None:
+            self._host.close()
+        self._comm = self._host = None
+
+
+def _sends_by_host(comm: Communicator) -> bool:
+    return 1 < len(set(node_of(comm))) < comm.size

@@ -55,6 +55,12 @@ def test_the_checkpoints_of_releases_go_on(backend):
     run(backend, 2, stored / "keras_weights.py", "read", *releases)
 
 
+@pytest.mark.parametrize("backend", BACKENDS[2:] if IS_QUICK else BACKENDS)
+def test_error_reset_with_several_ranks_on_a_host(backend, tmp_path):
+    run(backend, 4, RANKS.with_name("two_hosts.py"), tmp_path)
+    assert len(list(tmp_path.glob("*.weights.h5"))) == 4
+
+
 @pytest.mark.parametrize("backend", BACKENDS[1:2] if IS_QUICK else BACKENDS)
 def test_the_example_learns(backend):
     output = run(backend, 2, RANKS.parents[2] / "examples" / "keras_digits.py", "--epochs", 5, "--codec", "int8")

@@ -117,7 +117,7 @@ def test_the_default_sends_fifty_times_fewer_bytes_and_keeps_six_for_each_parame
         reset.wait()
         count = flat(model.parameters()).numel()
         assert 10 * 8 * count * (ranks - 1) / ranks / optimizer.stats()["wire_bytes"] > 50
-        assert sum(each.nbytes for each in (*reset.residuals(), reset._changes, reset._errors)) < 6.3 * count
+        assert sum(each.nbytes for each in (*reset.residuals(), *reset._buffers.arrays(0))) < 6.3 * count
         optimizer.close()
 
     loopback.run(ranks, run, timeout=60)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import Any
 from unittest import mock
 
@@ -128,6 +129,56 @@ def error_reset_notices_a_load_without_the_host() -> None:
         each.run(2, crossings)
     assert not crossings.found
     runs[0].check_equals(runs[1])
+
+
+class Kernels(TorchDispatchMode):
+    """A foreach operation counts once."""
+
+    count = 0
+
+    def __torch_dispatch__(self, operation: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        self.count += operation.namespace == "aten" and not (operation.is_view or "empty" in operation.__name__)
+        return operation(*args, **(kwargs or {}))
+
+
+@case
+def error_reset_takes_no_more_kernels_for_more_tensors() -> None:
+    def of_a_step(layers: int, dtype: torch.dtype) -> int:
+        net = nn.Sequential(*(nn.Linear(8, 8, dtype=dtype) for _ in range(layers))).cuda()
+        inner = torch.optim.SGD(net.parameters(), lr=0.1, foreach=True)
+        optimizer = DistributedOptimizer(inner, None, world(), error_reset=True)
+        for parameter in net.parameters():
+            parameter.grad = torch.ones_like(parameter)
+        for _ in range(3):
+            with Kernels() as kernels:
+                optimizer.step()
+        optimizer.close()
+        return kernels.count
+
+    for dtype in (torch.float32, torch.bfloat16):
+        assert of_a_step(2, dtype) == of_a_step(12, dtype) < 60
+
+
+@case
+def error_reset_gives_the_cpus_bits_with_mixed_types_and_strides() -> None:
+    def trained(device: str, codec: str | None) -> list[torch.Tensor]:
+        draw = partial(torch.randn, generator=torch.Generator().manual_seed(0))
+        filters = draw(8, 4, 3, 3).to(memory_format=torch.channels_last)
+        first = [filters, draw(9, 7).bfloat16(), draw(()), draw(0, 3), draw(30, 20).relu(), draw(6, 5).T]
+        weights = [nn.Parameter(each.to(device)) for each in first]
+        inner = torch.optim.SGD(weights, lr=0.125, foreach=False)
+        optimizer = DistributedOptimizer(inner, None, world(), codec=codec, error_reset=True)
+        for step in range(7):
+            for each, start in zip(weights, first, strict=True):
+                each.grad = (draw(start.shape) * (start != 0) * (RANK + 1)).to(each)
+            optimizer.step()
+            if step == 3:  # These are loads.
+                weights[0].data.neg_(), weights[1].data.neg_()
+        optimizer.close()
+        return [each.detach().cpu() for each in (*weights, *optimizer.residuals())]
+
+    for codec in (None, "sign"):
+        assert all(map(torch.equal, trained("cuda", codec), trained("cpu", codec)))
 
 
 @case

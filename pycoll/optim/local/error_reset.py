@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
+import numpy as np
 import torch
 
 from ...codec import Codec
@@ -19,8 +20,10 @@ from ...errors import Error
 from ...messages.state_dicts import Entries
 from ..buckets import Named
 from ..feedback.saved import header, inherited, read_hook_states
-from ..fragments import FRAGMENTS, fragment_of, start_mean
+from ..fragments import FRAGMENTS, HostMean, start_mean
 from .forward_watch import ForwardWatch
+from .fragment_buffers import FragmentBuffers
+from .masked_weights import MaskedWeights
 from .step_gain import StepGain
 from .two_weights import TwoWeights
 
@@ -41,7 +44,7 @@ class ErrorReset:
     """Between steps the model has the shared weights. From a forward pass to the end of its step it has this rank's
     own. A fragment's residuals leave at the end of a step, and their mean is used in the next one.
 
-    codec: by default the largest entries of each tile, at a ratio that suits the number of ranks.
+    codec: by default the largest entries of each tile, at a ratio that suits the number of hosts.
     """
 
     def __init__(self, codec: Codec | None) -> None:
@@ -50,21 +53,22 @@ class ErrorReset:
         self.gain = StepGain()
         self._watch = ForwardWatch(self.use_own_weights)
         self.step = 0  # It counts exchanges.
-        self._changes = self._errors = torch.empty(0)
+        self._buffers = FragmentBuffers(self._weights)
+        self._host = HostMean()
+        self._masked = [MaskedWeights() for _ in range(FRAGMENTS)]
         self._is_prepared = False  # The buffers hold this exchange.
         self._is_due = True  # This exchange has not reached the weights yet.
         self._loaded: set[int] = set()  # These were replaced after the exchange had been prepared.
         self._loaded_mask: torch.Tensor | None = None  # It marks more of them, of which only the GPU knows.
         self._work: Any = None
+        self._comm: Communicator | None = None  # It is that of the last launch().
 
     def add(self, named: Sequence[Named]) -> None:
         """Takes further parameters. All ranks call it at the same step."""
         self.cancel()
         self._weights.add(named)
         self._watch.add(parameter for _, parameter in named)
-        if spares := self._weights.spares:
-            count = max(sum(fragment_of(spare, fragment).numel() for spare in spares) for fragment in range(FRAGMENTS))
-            self._changes, self._errors = spares[0].new_empty(2, count, dtype=torch.float32)
+        self._buffers = FragmentBuffers(self._weights)
         self._watch.arm()
 
     # Which weights the model has.
@@ -76,7 +80,7 @@ class ErrorReset:
         self._watch.disarm()
         loaded = self._weights.drop_loaded()
         if not self._is_prepared:
-            self._prepare(self._weights.spares)
+            self._prepare()
         elif isinstance(loaded, set):
             self._loaded |= loaded
         else:
@@ -109,40 +113,43 @@ class ErrorReset:
 
     def launch(self, comm: Communicator) -> None:
         """Starts the exchange, unless it is under way. Collective."""
-        count = sum(part.numel() for part in self._parts(self._weights.spares))
-        if self._work is not None or not self._is_due or not count:
+        self._comm = comm
+        changes, errors = self._buffers.arrays(self.step)
+        if self._work is not None or not self._is_due or not len(changes):
             return
         if not self._is_prepared:  # "auto" has only just chosen this rule.
-            self._prepare(self._weights.spares)
-        feedback = Feedback(residual=self._errors[:count])
-        self._work = start_mean(comm, self._changes[:count], self.codec, feedback, self.step)
+            self._prepare()
+        self._masked[self.step % FRAGMENTS].start(comm, self.codec, self._unchanged_zeros)
+        self._work = start_mean(comm, changes, self.codec, Feedback(residual=errors), self.step)
 
     def wait(self) -> None:
-        """Until the mean is there."""
-        if self._work is not None:
-            self._work.wait()
+        """Until the mean is there. Collective."""
+        if self._work is None or self._comm is None:
+            return
+        self._work.wait()
+        if (masked := self._masked[self.step % FRAGMENTS].wait()) is not None:
+            changes, errors = self._buffers.arrays(self.step)
+            mask = torch.from_numpy(masked).to(changes.device)
+            changes.masked_fill_(mask, 0)
+            errors.masked_fill_(mask, 0)
+        self._host.connect(self._comm)  # Unlike in launch(), the caller survives a loss here.
 
     def rewind(self) -> None:
         """Prepares the exchange again, after a loss has interrupted it."""
         self._work = None
-        self._prepare(self._weights.weights())
-        for change, shared in zip(self._split(self._changes), self._parts(self._weights.spares), strict=True):
-            change.sub_(shared)
+        self._restart_masks()
+        self._prepare()
 
     def merge(self) -> None:
-        """Adds the mean to the shared weights. This rank's own become those, plus what it has not sent."""
-        if self._is_due:
-            own, shared = self._parts(self._weights.weights()), self._parts(self._weights.spares)
-            for i, (mean, error) in enumerate(zip(self._split(self._changes), self._split(self._errors), strict=True)):
-                if i in self._loaded:
-                    continue
-                if self._loaded_mask is None:
-                    torch.add(shared[i].add_(mean), error, out=own[i])
-                else:
-                    is_loaded = self._loaded_mask[i]
-                    shared[i].add_(mean.masked_fill_(is_loaded, -0.0))  # Adding this zero changes no bit.
-                    merged = torch.add(shared[i], error, out=torch.empty_like(own[i]))
-                    torch.where(is_loaded, own[i], merged, out=own[i])
+        """Adds the mean to the shared weights. This rank's own become those, plus what it has not sent.
+
+        Collective over the host. All survivors of a loss come here or none, so no rank waits for one that recovers.
+        """
+        changes, errors = self._buffers.arrays(self.step)
+        if self._is_due and len(changes):
+            self._buffers.clear(self.step, self._loaded, self._loaded_mask)
+            self._buffers.add_to_shared(self.step)
+            self._buffers.set_own(self.step, self._host.of(errors, out=changes))
         self._work, self._is_due, self._loaded, self._loaded_mask = None, False, set(), None
 
     def end_step(self) -> None:
@@ -152,13 +159,14 @@ class ErrorReset:
         self._watch.end_step()
         self.step += 1
         self._is_due = True
-        self._prepare(self._weights.spares)
+        self._prepare()
 
     def cancel(self) -> None:
         """Discards the exchange, which the next step repeats. Nothing is lost, since the residuals are untouched."""
         self.use_shared_weights()
         work, self._work = self._work, None
         self._is_prepared, self._is_due, self._loaded, self._loaded_mask = False, True, set(), None
+        self._restart_masks()
         if work is not None:
             with suppress(Error):  # A loss is reported by the next collective.
                 work.wait()
@@ -167,20 +175,18 @@ class ErrorReset:
         """Leaves the shared weights in the model."""
         self.cancel()
         self._watch.close()
+        self._host.close()
 
-    def _prepare(self, tensors: Sequence[torch.Tensor]) -> None:
-        for change, part in zip(self._split(self._changes), self._parts(tensors), strict=True):
-            change.copy_(part)
-        self._errors.zero_()
+    def _prepare(self) -> None:
+        self._buffers.fill(self.step)
         self._is_prepared = True
 
-    def _parts(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        return [fragment_of(tensor, self.step) for tensor in tensors]
+    def _unchanged_zeros(self) -> np.ndarray:
+        changes, _ = self._buffers.arrays(self.step)
+        return ((self._buffers.read_shared(self.step) == 0) & (changes == 0)).cpu().numpy()
 
-    def _split(self, flat: torch.Tensor) -> list[torch.Tensor]:
-        shapes = [part.shape for part in self._parts(self._weights.spares)]
-        counts = [shape.numel() for shape in shapes]
-        return [each.view(shape) for each, shape in zip(flat[: sum(counts)].split(counts), shapes, strict=True)]
+    def _restart_masks(self) -> None:
+        self._masked = [MaskedWeights() for _ in range(FRAGMENTS)]
 
     # Residuals and checkpoints.
 

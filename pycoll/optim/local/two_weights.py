@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 import torch
 
 from ..buckets import Named, is_frozen
 from ..buckets.base import recast_error
-from ..checks.samples import SAMPLE_SIZE, sample_indices
+from .tensor_groups import Sampler, TensorGroup, groups_of
 
-_CHUNK = 1 << 15  # A swap takes so many elements at a time on the CPU, which then stay in the cache.
+# A swap takes so many elements at a time. On the CPU they stay in the cache, and on a GPU they bound the memory.
+_CHUNK, _GPU_CHUNK = 1 << 15, 1 << 25
 _LOAD = 0.1  # An edit by more than this share of a parameter's norm is a load, unlike a clamp or a normalization.
+
+Tensors = list[torch.Tensor]
 
 
 class TwoWeights:
@@ -24,14 +27,20 @@ class TwoWeights:
     def __init__(self) -> None:
         self.named: list[Named] = []
         self.spares: list[torch.Tensor] = []
+        self.groups: list[TensorGroup] = []  # They hold the spares.
         self.is_own = False
+        self._sampler = Sampler([], [])
         self._sample: torch.Tensor | None = None  # It is of the shared weights, as the last step has left them.
         self._versions: list[int] = []
 
     def add(self, named: Sequence[Named]) -> None:
         """Takes further parameters, while the model has the shared weights."""
+        groups = groups_of([parameter.data for _, parameter in named], first=len(self.named))
+        spares = {i: spare for group in groups for i, spare in zip(group.indices, group.tensors, strict=True)}
         self.named += named
-        self.spares += [torch.zeros_like(parameter.data) for _, parameter in named]
+        self.groups += groups
+        self.spares += [spares[i] for i in sorted(spares)]
+        self._sampler = Sampler(self.spares, self.groups)
         self._sample = None
 
     def weights(self) -> list[torch.Tensor]:
@@ -52,14 +61,14 @@ class TwoWeights:
         before, self._sample = self._sample, None
         if before is None:
             return set()
-        now = _sample(self.weights())
+        now = self._sampler.sample(self.weights())
         if not now.is_cuda and torch.equal(before, now):
             return set()
         is_kept = (now - before).norm(dim=1) <= _LOAD * before.norm(dim=1)  # NaN counts as replaced.
         if now.is_cuda:
             mask = ~is_kept & (before != now).any()
-            for spare, is_loaded in zip(self.spares, mask, strict=True):
-                spare.masked_fill_(is_loaded, 0)
+            for group in self.groups:
+                group.flat.masked_fill_(group.segments.spread(mask), 0)
             return mask
         loaded = {i for i, keeps in enumerate(is_kept.tolist()) if not keeps}
         for i in loaded:
@@ -68,10 +77,7 @@ class TwoWeights:
 
     def use_own(self) -> None:
         """Gives the model this rank's weights."""
-        for weights, spare, scratch in self._chunks():
-            own = torch.add(weights, spare, out=scratch)
-            spare.copy_(weights)
-            weights.copy_(own)
+        self._swap(self.weights(), self.spares, sign=1)
         self.is_own, self._versions = True, [parameter._version for _, parameter in self.named]
 
     def take_loaded(self) -> set[int]:
@@ -82,7 +88,7 @@ class TwoWeights:
             return set()
         self._check_types()
         weights = self.weights()
-        now, shared = _sample(weights), _sample(self.spares)
+        now, shared = self._sampler.sample(weights), self._sampler.sample(self.spares)
         # The ranks' weights differ, so only a change far beyond that is the same finding on all of them.
         if (now - shared).norm() <= 3 * _LOAD * shared.norm():
             return set()
@@ -92,25 +98,27 @@ class TwoWeights:
 
     def use_shared(self) -> None:
         """Gives the model the shared weights. A frozen parameter loses its residual, so that it comes to rest."""
-        for weights, spare, scratch in self._chunks():
-            residual = torch.sub(weights, spare, out=scratch)
-            weights.copy_(spare)
-            spare.copy_(residual)
-        for (_, parameter), spare in zip(self.named, self.spares, strict=True):
-            if is_frozen(parameter):
-                spare.zero_()
-        self.is_own, self._sample = False, _sample(self.weights())
+        self._swap(self.spares, self.weights(), sign=-1)
+        if frozen := [spare for (_, p), spare in zip(self.named, self.spares, strict=True) if is_frozen(p)]:
+            torch._foreach_zero_(frozen)
+        self.is_own, self._sample = False, self._sampler.sample(self.weights())
 
-    def _chunks(self) -> Iterator[tuple[torch.Tensor, torch.Tensor, torch.Tensor | None]]:
-        """Parts of the weights and the spares, each with temporary memory if it can share that with the others."""
-        size = _CHUNK * torch.get_num_threads()
-        for weights, spare in zip(self.weights(), self.spares, strict=True):
-            if weights.numel() <= size or weights.is_cuda or not (weights.is_contiguous() and spare.is_contiguous()):
-                yield weights, spare, None
-                continue
-            scratch = weights.new_empty(size)
-            for one, other in zip(weights.view(-1).split(size), spare.view(-1).split(size), strict=True):
-                yield one, other, scratch if one.numel() == size else None
+    def _swap(self, shared: Tensors, other: Tensors, sign: int) -> None:
+        """The shared weights move to `other`, and leave in their place what that has held, plus `sign` times them."""
+        for group in self.groups:
+            size = _GPU_CHUNK if group.flat.is_cuda else _CHUNK * torch.get_num_threads()
+            batch: list[tuple[torch.Tensor, torch.Tensor]] = []
+            count = 0
+            for i in group.indices:
+                if shared[i].numel() > size and shared[i].is_contiguous() and other[i].is_contiguous():
+                    _swap_in_chunks(shared[i].view(-1), other[i].view(-1), sign, size)
+                    continue
+                if count + shared[i].numel() > size:
+                    _swap_batch(batch, sign)
+                    batch, count = [], 0
+                batch.append((shared[i], other[i]))
+                count += shared[i].numel()
+            _swap_batch(batch, sign)
 
     def _check_types(self) -> None:
         for (name, parameter), spare in zip(self.named, self.spares, strict=True):
@@ -118,7 +126,17 @@ class TwoWeights:
                 raise recast_error(name)
 
 
-def _sample(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    """A row for each tensor."""
-    rows = [t.take(sample_indices(t.numel(), t.device)) if t.numel() else t.new_zeros(SAMPLE_SIZE) for t in tensors]
-    return torch.cat(rows).view(-1, SAMPLE_SIZE).float() if rows else torch.zeros(0, SAMPLE_SIZE)
+def _swap_batch(pairs: list[tuple[torch.Tensor, torch.Tensor]], sign: int) -> None:
+    if pairs:
+        shared, other = zip(*pairs, strict=True)
+        sums = torch._foreach_add(other, shared, alpha=sign)
+        torch._foreach_copy_(other, shared)
+        torch._foreach_copy_(shared, sums)
+
+
+def _swap_in_chunks(shared: torch.Tensor, other: torch.Tensor, sign: int, size: int) -> None:
+    scratch = shared.new_empty(size)
+    for source, target in zip(shared.split(size), other.split(size), strict=True):
+        sums = torch.add(target, source, alpha=sign, out=scratch if source.numel() == size else None)
+        target.copy_(source)
+        source.copy_(sums)
