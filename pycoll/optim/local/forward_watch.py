@@ -64,6 +64,8 @@ class ForwardWatch:
 
     def note_miss(self) -> None:
         """A step has come whose forward pass was not reported."""
+        if not any(parameter.requires_grad for parameter in self._parameters.values()):
+            return
         self._trains_in_eval_mode |= self._saw_eval_mode
         self._has_missed, self.is_blind = True, not self._saw_eval_mode
 
@@ -102,9 +104,13 @@ class ForwardWatch:
         # Some scripts evaluate without no_grad(), and others never call train().
         if not (module.training or self._trains_in_eval_mode):
             self._saw_eval_mode = True
-        elif self._is_armed and (on_forward := self._on_forward()):
+        elif self._is_armed and self._trains(module) and (on_forward := self._on_forward()):
             self.is_blind = False
             on_forward()
+
+    def _trains(self, module: torch.nn.Module) -> bool:
+        """No step follows the call of a frozen module, such as a critic in the loss of its generator."""
+        return any(parameter.requires_grad and id(parameter) in self._parameters for parameter in module.parameters())
 
 
 def _as_hook(method: Callable[[torch.nn.Module], None]) -> Callable[..., None]:
