@@ -122,7 +122,7 @@ def test_survivors_send_once_for_each_host(on_hosts, lost, moment):
         weights, optimizer = make(comm, 2048, on_failure="continue")
         walk(comm.rank, weights, optimizer, range(3))
         if comm.rank == lost:
-            setattr(optimizer._mode.error_reset, moment, lambda: os.kill(os.getpid(), signal.SIGKILL))
+            setattr(optimizer._strategy.reset, moment, lambda: os.kill(os.getpid(), signal.SIGKILL))
         walk(comm.rank, weights, optimizer, range(3, 7))
         assert optimizer.members == [rank for rank in range(5) if rank != lost]
         check_one_payload_for_each_host(
