@@ -67,6 +67,27 @@ def test_a_zero_that_only_one_rank_trains_is_not_masked(kind):
     assert torch.equal(*loopback.run(2, run, timeout=60))
 
 
+@pytest.mark.parametrize("mask", [MASK, torch.ones_like(MASK)], ids=["masked", "trained"])
+def test_sparseloco_fills_a_zero_matrix_only_without_a_mask_also_when_resumed_in_flight(mask):
+    def run(comm):
+        weights, again = (torch.nn.Parameter(torch.zeros(SHAPE)) for _ in range(2))
+        optimizer, resumed = (
+            pycoll.SparseLoCo(torch.optim.SGD([each], 0.1), comm=comm, sync_every=2, delay=1)
+            for each in (weights, again)
+        )
+        walk(comm.rank, weights, optimizer, range(2), mask)
+        again.data.copy_(weights)
+        resumed.load_state_dict(copy.deepcopy(optimizer.state_dict()))
+        walk(comm.rank, weights, optimizer, [2], mask)
+        walk(comm.rank, again, resumed, [2], mask)
+        assert torch.equal(again, weights) and not weights[~mask].any()
+        with optimizer.global_parameters():  # Two ranks have sent at most 12 % of the entries.
+            assert (weights.count_nonzero() > weights.numel() / 2) == mask.all()
+        optimizer.close(), resumed.close()
+
+    loopback.run(2, run, timeout=60)
+
+
 @pytest.mark.parametrize("kind", ["streaming", "error reset"])
 def test_a_checkpoint_with_an_exchange_in_flight_resumes_bit_for_bit(kind):
     def run(comm):

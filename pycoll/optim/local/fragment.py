@@ -17,8 +17,9 @@ from ..compression import Compression
 from ..compression.mean import CompressedMean
 from ..feedback.layout import FlatLayout
 from ..feedback.store import FeedbackStore
+from ..orthogonal import is_matrix
 from .flat import Flat
-from .masked_weights import MaskedWeights
+from .masked_weights import CommonFlags, MaskedWeights
 from .resets import Resets
 from .rounds import Rounds
 from .update_rule import UpdateRule
@@ -50,7 +51,10 @@ class Fragment:
         self._mean: torch.Tensor | None = None  # of pseudo-gradients, once the work is done
         self._launched: torch.Tensor | None = None  # this rank's parameters when they left, if it keeps its progress
         self._work: Any = None
-        self._codec, self.masked = compression.codec if compression else None, MaskedWeights()
+        self._codec, self._masked = compression.codec if compression else None, MaskedWeights()
+        # A sparse mean cannot tell a matrix that only starts at zero, as one of LoRA's does, from a masked one.
+        self._trained_zeros = CommonFlags()
+        self._unmasked: list[int] = []  # All ranks have changed all zeros of these parameters in the mean's round.
         self._rounds = 0
         self.differs = False  # there may be something in this rank's parameters that is not in the common ones
 
@@ -79,14 +83,29 @@ class Fragment:
         self.resets.on_launch()
         self._launched = self._flat.read() if alpha is None else None
         self._mean = self._flat.subtracted_from(self.shared)
+        self._unmasked = []
+        if self._update_rule.fills_zeros:
+            self._trained_zeros.post(self._comm, self._changed_all_zeros)
         if self._compressed:
             if self.residual is not None and self._update_rule.decay < 1:
                 self.residual.mul_(self._update_rule.decay)
-            self.masked.start(self._comm, self._codec, self._unchanged_zeros)
+            self._masked.start(self._comm, self._codec, self._unchanged_zeros)
             self._work = self._compressed.start(self._comm, self._mean, [self._mean], self._rounds)
         else:
             self._work = self._comm.allreduce(self._mean, op="avg", wait=False)
         self._rounds += 1
+
+    def forget_masks(self) -> None:
+        """The next round finds out anew which zeros are masked. All ranks call it between the same two rounds."""
+        self._masked.restart()
+        self._trained_zeros.restart()
+
+    def _changed_all_zeros(self) -> np.ndarray:
+        assert self._mean is not None
+        pairs = zip(self._flat.split(self.shared), self._flat.split(self._mean), strict=True)
+        return np.array(
+            [is_matrix(x) and not x.all() and bool(x.logical_or(change).all()) for x, change in pairs], bool
+        )
 
     def _unchanged_zeros(self) -> np.ndarray:
         return ((self.shared == 0) & (self._mean == 0)).cpu().numpy()
@@ -100,7 +119,7 @@ class Fragment:
         self.wait()
         assert self._mean is not None
         held = self.resets.on_arrival(self._mean)
-        self._update_rule.scale_(self._mean, self.shared, self._flat)
+        self._update_rule.scale_(self._mean, self.shared, self._flat, self._unmasked)
         self.shared.grad, self._mean = self._mean, None
         self._outer_optimizer.step()
         self.shared.grad = None
@@ -139,6 +158,7 @@ class Fragment:
         copies = {what: None if tensor is None else tensor.clone() for what, tensor in kept.items()}
         return {
             **copies,
+            **({"unmasked": list(self._unmasked)} if self.under_way and self._update_rule.fills_zeros else {}),
             "outer_optimizer": self._outer_optimizer.state_dict(),
             "rounds": self._rounds,
             "differs": self.differs,
@@ -151,6 +171,8 @@ class Fragment:
         for key in ("mean", "residual", *({"launched"} & saved.state.keys())):
             if (got := saved.get(key)) is not None and not (torch.is_tensor(got) and got.shape == self.shared.shape):
                 raise saved.wrong(key, f"None or a flat tensor of {self._flat.count} elements")
+        if "unmasked" in saved.state:
+            saved.wholes("unmasked", len(self._flat.parameters))
         saved.whole("rounds")
         saved.flag("differs")
         if version >= 4:
@@ -164,7 +186,8 @@ class Fragment:
     def load_state_dict(self, state: dict[str, Any], residual: torch.Tensor | None) -> None:
         """residual: what this rank takes over, in place of the one in `state`, which may be another rank's."""
         self.wait()
-        self.masked.restart()
+        self.forget_masks()
+        self._unmasked = list(state.get("unmasked", range(len(self._flat.parameters))))
         self.shared.copy_(state["shared"])
         self._mean, self._launched = (
             None if saved is None else saved.to(self.shared.device, copy=True)
@@ -187,7 +210,9 @@ class Fragment:
         if self._work is not None:
             self._work.wait()
             self._work = None
-        if self._mean is not None and (masked := self.masked.wait()) is not None:
+        if (unmasked := self._trained_zeros.wait()) is not None:
+            self._unmasked = np.flatnonzero(unmasked).tolist()
+        if self._mean is not None and (masked := self._masked.wait()) is not None:
             mask = torch.from_numpy(masked).to(self._mean.device)
             self._mean.masked_fill_(mask, 0)
             if self.residual is not None:

@@ -1,4 +1,4 @@
-"""Keeps masked weights at zero under a codec that has no code for zero, such as Sign or Int2. It needs no torch."""
+"""Lets ranks agree on the zeros that none of them changes, so that masked weights stay zero. It needs no torch."""
 
 from __future__ import annotations
 
@@ -11,42 +11,52 @@ from ...codec import Codec, decode, encode
 from ...comm import Communicator
 
 
-class MaskedWeights:
-    """Finds the weights of one flat array that are zero, and that no rank has changed.
+class CommonFlags:
+    """Finds the flags that all ranks have set in every exchange since restart().
 
-    Beside an exchange, the ranks combine one bit for each weight that has been so in all exchanges since restart(). A
-    model without any therefore pays only once, and with another codec nothing is sent.
+    Beside an exchange, the ranks combine one bit for each flag that is left, and send nothing once none is.
     """
 
     def __init__(self) -> None:
         self._is_first = True
-        self._masked: np.ndarray | None = None  # It is the same on all ranks, and None if no weight is left.
+        self._flags: np.ndarray | None = None  # They are the same on all ranks, and None if none is left.
         self._work: Any = None
 
     def restart(self) -> None:
-        """The next exchange considers all weights again. All ranks call it between the same two exchanges."""
+        """The next exchange considers all flags again. All ranks call it between the same two exchanges."""
         self._is_first = True
+
+    def post(self, comm: Communicator, find: Callable[[], np.ndarray]) -> None:
+        """find: returns this rank's flags. Collective."""
+        if self._is_first:
+            own = find()
+            self._is_first, self._flags = False, np.ones_like(own)
+        elif self._flags is not None:
+            own = find()[self._flags]
+        else:
+            return
+        self._work = comm.allreduce(np.packbits(own), op="and", wait=False)
+
+    def wait(self) -> np.ndarray | None:
+        """Returns the common flags, once after each post(); None if there are none."""
+        work, self._work = self._work, None
+        if work is None or self._flags is None:
+            return None
+        bits = np.unpackbits(work.result(), count=np.count_nonzero(self._flags))
+        self._flags[self._flags] = bits
+        if not bits.any():
+            self._flags = None
+        return self._flags
+
+
+class MaskedWeights(CommonFlags):
+    """Flags where a mean and its residual must be cleared, because the codec has no code for zero, as Sign has none."""
 
     def start(self, comm: Communicator, codec: Codec | None, find: Callable[[], np.ndarray]) -> None:
         """find: tells for each weight whether it is zero, and unchanged on this rank. Collective."""
-        if self._is_first:
-            own = find() if codec and not _keeps_zeros(codec) else None
-            self._is_first, self._masked = False, None if own is None else np.ones_like(own)
-        else:
-            own = None if self._masked is None else find()[self._masked]
-        if own is not None:
-            self._work = comm.allreduce(np.packbits(own), op="and", wait=False)
-
-    def wait(self) -> np.ndarray | None:
-        """Returns, once after each start(), where the mean and the residual must be cleared; None if nowhere."""
-        work, self._work = self._work, None
-        if work is None or self._masked is None:
-            return None
-        bits = np.unpackbits(work.result(), count=np.count_nonzero(self._masked))
-        self._masked[self._masked] = bits
-        if not bits.any():
-            self._masked = None
-        return self._masked
+        if self._is_first and (codec is None or _keeps_zeros(codec)):
+            self._is_first, self._flags = False, None
+        self.post(comm, find)
 
 
 def _keeps_zeros(codec: Codec) -> bool:

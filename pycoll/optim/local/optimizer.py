@@ -128,7 +128,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
         for fragment in self._fragments:
             if fragment.resets.is_due:
                 fragment.resets.reconcile(self._comm)
-                fragment.masked.restart()  # The script may have pruned the model.
+                fragment.forget_masks()  # The script may have pruned the model.
 
     def synchronize(self) -> None:
         """Synchronizes all parameters and waits. All ranks then have the same model, and a round begins. Collective.
@@ -183,7 +183,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
         recovery_of(ranks).follow(lineage_of(ranks).move(comm))
         self._checksums.reset()
         for fragment in self._fragments:
-            fragment.masked.restart()  # Newcomers know nothing of earlier rounds.
+            fragment.forget_masks()  # Newcomers know nothing of earlier rounds.
         return None
 
     def residuals(self) -> list[torch.Tensor]:

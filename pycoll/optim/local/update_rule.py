@@ -8,8 +8,8 @@ too, because fine-tuning makes most of its progress in a few directions, which o
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any, NamedTuple
 
 import torch
@@ -47,26 +47,37 @@ class UpdateRule:
         self._rule, self._ranks = _RULE, ranks
 
     @property
+    def fills_zeros(self) -> bool:
+        """Whether the update can be nonzero where the mean is zero."""
+        return self._how.orthogonal_gain is not None
+
+    @property
     def decay(self) -> float:
         """The fraction of the residual that is left in the next round."""
         if self._rule == 1 or self._how.orthogonal_gain is None:
             return self._how.decay
         return self._how.decay ** min(1, self._how.sync_every / self._gains().decay_steps)
 
-    def scale_(self, mean: torch.Tensor, shared: torch.Tensor, flat: Flat) -> None:
-        """Turns the mean pseudo-gradient of these global parameters into the outer optimizer's gradient."""
+    def scale_(self, mean: torch.Tensor, shared: torch.Tensor, flat: Flat, unmasked: Collection[int]) -> None:
+        """Turns the mean pseudo-gradient of these global parameters into the outer optimizer's gradient.
+
+        unmasked: the indices of the parameters whose zeros are known to be trained.
+        """
         gain, gains = self._how.orthogonal_gain, self._gains()
         if gain is None:
             return
+        pairs = list(enumerate(zip(flat.split(mean), flat.split(shared), strict=True)))
         if self._rule == 1:
-            with _keeping_zeros(mean, shared):
+            with ExitStack() as stack:
+                for i, pair in pairs:
+                    stack.enter_context(nullcontext() if i in unmasked else _keeping_zeros(*pair))
                 orthogonalize_(mean, flat.shapes, gain)
             return
         batch_elements = max(1 << 20, flat.count // 32)
-        for part, weights in zip(flat.split(mean), flat.split(shared), strict=True):
+        for i, (part, weights) in pairs:
             with _without_decay(part, weights) if self._rule > 2 and part.numel() else nullcontext():
                 if is_matrix(part):
-                    with _keeping_zeros(part, weights):
+                    with nullcontext() if i in unmasked else _keeping_zeros(part, weights):
                         add_orthogonalized_(part, gain * gains.mean, gain * gains.orthogonal, batch_elements)
                 else:
                     part.mul_(gains.vectors)
