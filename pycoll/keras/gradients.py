@@ -15,7 +15,7 @@ from ..optim.auto_codec import AVERAGING, CHOICES, AutoCodec, Workload, is_auto,
 from ..optim.compression import Compression, compression_of
 from ..optim.compression.mean import CompressedMean
 from ..optim.feedback.store import FeedbackStore
-from ..optim.fragments import checked_codec
+from ..optim.fragments import checked_codec, senders_of
 from .error_reset import ErrorReset
 
 WHO = "DistributedOptimizer"
@@ -140,7 +140,7 @@ class GradientMean:
         auto.timer.note_average()
         if not (auto.count_step() and count):
             return
-        work = Workload([count], np.empty(0, np.float32), self._comm.size, auto.allows_error_reset)
+        work = Workload([count], np.empty(0, np.float32), senders_of(self._comm), auto.allows_error_reset)
         link, step = auto.measure(self._comm, work)
         # Nothing overlaps the backward pass here, so no codec is ever hidden. Error reset costs some loss, which is
         # worth it only where int4 would still double the step. It cannot end within a compiled step.

@@ -48,11 +48,14 @@ CHOICES = (*AVERAGING[:3], *_RESETTING, *AVERAGING[3:])
 
 
 class Workload(NamedTuple):
-    """sizes: the elements of each compressed bucket, in order. like: has their type and device."""
+    """sizes: the elements of each compressed bucket, in order. like: has their type and device.
+
+    senders: those that send a payload of error reset.
+    """
 
     sizes: Sequence[int]
     like: Any
-    ranks: int
+    senders: int
     allows_error_reset: bool
     keeps_error_reset: bool = False
 
@@ -94,12 +97,12 @@ def _mildest(link: Link, step: Step, work: Workload) -> Choice:
         return best
     for choice in _RESETTING:
         codec = codec_of_fragment(named(choice.codec))
-        # A rank sends its entries to each peer, while a dense all-reduce sends 2 (P - 1) / P times the array.
-        copies = work.ranks / 2 if codec.is_sparse else 1
+        # A host sends its entries to each peer, while a dense all-reduce sends 2 (P - 1) / P times the array.
+        copies = work.senders / 2 if codec.is_sparse else 1
         seconds = copies * most_bytes(codec, total // FRAGMENTS) * for_each_byte
         if seconds <= _OVERLAP * step.compute:
             return choice
-    # On very many ranks, the entries of all peers are more than int4 sends.
+    # On very many hosts, the entries of all peers are more than int4 sends.
     int4_bytes = most_bytes(_RESETTING[0].codec, total // FRAGMENTS)
     return _RESETTING[-1 if seconds < int4_bytes * for_each_byte else 0]
 

@@ -46,8 +46,7 @@ def start_mean(comm: Communicator, changes: Any, codec: Codec | None, feedback: 
     ranks, and HostMean must share it.
     """
     by_host = _sends_by_host(comm)
-    senders = len(set(node_of(comm))) if by_host else comm.size
-    codec = codec or TileTopK(_RATIO / min(max(senders - 1, 1), _MOST_PEERS))
+    codec = codec or TileTopK(_RATIO / min(max(senders_of(comm) - 1, 1), _MOST_PEERS))
     return comm.allreduce(
         changes,
         op="avg",
@@ -100,6 +99,11 @@ class HostMean:
         if self._host is not None:
             self._host.close()
         self._comm = self._host = None
+
+
+def senders_of(comm: Communicator) -> int:
+    """How many payloads an exchange has: one for each host, or for each rank if there is only one host."""
+    return len(set(node_of(comm))) if _sends_by_host(comm) else comm.size
 
 
 def _sends_by_host(comm: Communicator) -> bool:

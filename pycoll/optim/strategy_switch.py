@@ -14,6 +14,7 @@ from .broadcast import broadcast_state_dict
 from .buckets import Named
 from .compression.gradient_codec import GradientCodec
 from .error_reset_strategy import ErrorResetStrategy
+from .fragments import senders_of
 from .group import Group
 from .local.error_reset import obstacle
 from .parameters.parameter_set import ParameterSet
@@ -55,7 +56,7 @@ class StrategySwitch:
         allows = auto.allows_error_reset and not obstacle(optimizer, self._parameters.trained)
 
         def measure() -> tuple[Any, ...]:
-            work = Workload(sizes, like, group.comm.size, allows)
+            work = Workload(sizes, like, senders_of(group.comm), allows)
             return group.comm.rank, *auto.measure(group.comm, work), work
 
         choice = auto.decide(*group.repeat(measure))

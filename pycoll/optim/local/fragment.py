@@ -24,6 +24,8 @@ from .resets import Resets
 from .rounds import Rounds
 from .update_rule import UpdateRule
 
+_UNMASKED_VERSION = 1  # It is that of the entry "unmasked" in a state dict.
+
 #: Makes the outer optimizer of a list of parameters.
 OuterOptimizer = Callable[[list[torch.nn.Parameter]], torch.optim.Optimizer]
 
@@ -156,9 +158,10 @@ class Fragment:
         if self._launched is not None:
             kept["launched"] = self._launched
         copies = {what: None if tensor is None else tensor.clone() for what, tensor in kept.items()}
+        unmasked = {"version": _UNMASKED_VERSION, "parameters": list(self._unmasked)}
         return {
             **copies,
-            **({"unmasked": list(self._unmasked)} if self.under_way and self._update_rule.fills_zeros else {}),
+            **({"unmasked": unmasked} if self.under_way and self._update_rule.fills_zeros else {}),
             "outer_optimizer": self._outer_optimizer.state_dict(),
             "rounds": self._rounds,
             "differs": self.differs,
@@ -172,7 +175,7 @@ class Fragment:
             if (got := saved.get(key)) is not None and not (torch.is_tensor(got) and got.shape == self.shared.shape):
                 raise saved.wrong(key, f"None or a flat tensor of {self._flat.count} elements")
         if "unmasked" in saved.state:
-            saved.wholes("unmasked", len(self._flat.parameters))
+            saved.part("unmasked").versioned(_UNMASKED_VERSION).wholes("parameters", len(self._flat.parameters))
         saved.whole("rounds")
         saved.flag("differs")
         if version >= 4:
@@ -187,7 +190,8 @@ class Fragment:
         """residual: what this rank takes over, in place of the one in `state`, which may be another rank's."""
         self.wait()
         self.forget_masks()
-        self._unmasked = list(state.get("unmasked", range(len(self._flat.parameters))))
+        every = range(len(self._flat.parameters))  # Earlier releases knew no masks.
+        self._unmasked = list(state["unmasked"]["parameters"] if "unmasked" in state else every)
         self.shared.copy_(state["shared"])
         self._mean, self._launched = (
             None if saved is None else saved.to(self.shared.device, copy=True)
