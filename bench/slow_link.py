@@ -3,7 +3,8 @@
     sudo .venv/bin/python bench/slow_link.py --plot out/slow-link.png
 
 Two emulated hosts train the small diffusion model of docs/performance/training.md, which needs Debian's
-dataset-fashion-mnist. Evaluations are not timed.
+dataset-fashion-mnist. Evaluations are not timed. Compressed runs get a longer schedule, so that they can reach the
+loss at which dense training ends. The exit code is 1 if one of Gloo's hooks does so before PYCOLL_DDP_CODEC.
 
 {"schema": "pycoll-slow-link/1", "environment", "settings", "curves": {method: [[seconds, held-out loss]]}}
 """
@@ -12,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import time
 import warnings
@@ -29,12 +31,16 @@ from harness import machine
 from harness.command import parser_with_json
 from harness.document import save, settings_of
 from harness.hosts import Forks, Hosts, output_of, require_hosts
+from harness.targets import Targets
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from training.tasks import TASKS, Task, loss_of
 
 import _pycoll_torch
 import pycoll
 
 GLOO, OPTION = "DDP on Gloo", "DDP with --ddp-codec auto"
+FP16, POWER_SGD = "Gloo, fp16 hook", "Gloo, PowerSGD hook of rank 4"
+LONGER = 1.25
 CODECS = {f'codec="{codec}"': codec for codec in ("int4", "topk:0.01", "auto")}
 Curve = list[tuple[float, float]]
 
@@ -46,15 +52,22 @@ def main() -> None:
     task = replace(TASKS["denoise"], steps=args.steps)
     task.data()
     torch.optim.SGD([torch.zeros(1)])  # The forks share what this imports.
-    curves = {}
-    for method in (GLOO, OPTION, *CODECS):
-        with Hosts(2, args.rate) as hosts, Forks(hosts, range(2), partial(train, task, method)) as forks:
+    curves, reached = {}, {}
+    for method in (GLOO, FP16, POWER_SGD, OPTION, *CODECS):
+        own = task if method in (GLOO, FP16) else replace(task, steps=int(LONGER * task.steps))
+        with Hosts(2, args.rate) as hosts, Forks(hosts, range(2), partial(train, own, method)) as forks:
             curves[method] = json.loads(output_of(method, forks.wait(args.timeout)).splitlines()[-1])
-        print(f"{method:28}{curves[method][-1][0]:7.1f} s   loss {curves[method][-1][1]:.4f}", flush=True)
+        # fp16 follows the dense curve, and may end a rounding error above it.
+        dense, (seconds, loss) = 1.001 * curves[GLOO][-1][1], curves[method][-1]
+        reached[method] = next((at for at, then in curves[method] if then <= dense), math.inf)
+        print(f"{method:32}{seconds:7.1f} s   loss {loss:.4f}   dense loss after {reached[method]:.1f} s", flush=True)
     environment = machine.summary() | {"torch": torch.__version__}
     save(args.json, "pycoll-slow-link/1", environment, settings=settings_of(args, "json", "plot"), curves=curves)
     if args.plot:
         plot(curves, args.rate, args.plot)
+    targets, of_gloo = Targets(), min(reached[method] for method in (GLOO, FP16, POWER_SGD))
+    targets.check(f"seconds to the dense loss, Gloo's best over {OPTION}", of_gloo / reached[OPTION], least=1)
+    targets.exit()
 
 
 def train(task: Task, method: str, rank: int) -> None:
@@ -70,6 +83,10 @@ def train(task: Task, method: str, rank: int) -> None:
         _pycoll_torch.register()  # Importing torch does this, which the parent has done without the variable.
         dist.init_process_group("gloo")
         comm, called = dist, torch.nn.parallel.DistributedDataParallel(model)
+        if method == FP16:
+            called.register_comm_hook(None, default_hooks.fp16_compress_hook)
+        if method == POWER_SGD:
+            called.register_comm_hook(powerSGD_hook.PowerSGDState(None, 4, 2), powerSGD_hook.powerSGD_hook)
     curve: Curve = []
     seconds, begin = 0.0, time.perf_counter()
     for step, rows in enumerate(batches):

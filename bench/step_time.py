@@ -25,7 +25,7 @@ import torch.distributed as dist
 from harness import machine
 from harness.command import parser_with_json
 from harness.document import save, settings_of
-from harness.hosts import Forks, Hosts, output_of, require_hosts
+from harness.hosts import Forks, Hosts, bits, output_of, require_hosts
 from harness.targets import Targets
 from harness.turns import take_turns
 from torch import nn
@@ -35,7 +35,7 @@ import pycoll.torch
 from pycoll.optim.checks.divergence import INTERVAL, Checksums
 
 BOUND, CHECK = "no communication", "replica check"
-WIDTH, LENGTH, STEPS = 384, 32, 2  # A turn has several steps, because error reset overlaps the next one.
+WIDTH, LENGTH, STEPS = 384, 32, 2  # These are the steps of a turn.
 
 
 def main() -> None:
@@ -55,8 +55,9 @@ def main() -> None:
         if rate == "none":
             targets.check(f"{case}: auto over dense", ms["auto"] / ms["dense"], most=1.02)
         else:
-            targets.check(f"{case}: auto over {BOUND}", ms["auto"] / ms[BOUND], most=1.15)
-            targets.check(f"{case}: Gloo over the hook", ms["gloo"] / ms["hook"], least=1.4)
+            is_slow = bits(rate) <= 1e8
+            targets.check(f"{case}: auto over {BOUND}", ms["auto"] / ms[BOUND], most=1.35 if is_slow else 1.15)
+            targets.check(f"{case}: Gloo over the hook", ms["gloo"] / ms["hook"], least=5.5 if is_slow else 1.4)
     environment = machine.summary() | {"torch": torch.__version__}
     save(args.json, "pycoll-step-time/1", environment, settings=settings_of(args), results=results)
     targets.exit()

@@ -1,8 +1,8 @@
-"""Error reset and SparseLoCo on twelve tasks, beside dense training, one rank alone and local SGD. Needs root.
+"""Elias, error reset and SparseLoCo on twelve tasks, beside dense training, one rank alone and local SGD.
 
     sudo .venv/bin/python bench/training_suite.py --json out/training-suite.json
 
-It needs Debian's wordnet-base, dataset-fashion-mnist and python3-doc, and downloads MiniLM and distilgpt2.
+It needs root, Debian's wordnet-base, dataset-fashion-mnist and python3-doc, and downloads MiniLM and distilgpt2.
 docs/performance/training.md has the method. The exit code is 1 if a target is missed.
 
 {"schema": "pycoll-training-suite/1", "environment", "settings",
@@ -49,15 +49,24 @@ def run_all(args: argparse.Namespace) -> list[dict[str, Any]]:
     require_hosts()
     torch.set_num_threads(1)  # The ranks share the cores.
     settings, environment = {"steps": args.steps}, machine.summary() | {"torch": torch.__version__}
+    settings |= {"layout": args.layout} if args.layout else {}
     runs = resume(args.json, SCHEMA, settings).get("runs", [])
     for seed, name, method in product(args.seeds, args.tasks, args.methods):
         key = {"task": name, "method": method, "seed": seed}
         if not any(key.items() <= run.items() for run in runs):
-            task = replace(TASKS[name], steps=args.steps or TASKS[name].steps)
-            runs.append(key | measure(task, method, seed, args.timeout))
+            hosts, each = args.layout or (TASKS[name].ranks, 1)
+            task = replace(TASKS[name], steps=args.steps or TASKS[name].steps, ranks=hosts * each)
+            runs.append(key | measure(task, method, seed, args.timeout, each))
             print(runs[-1], flush=True)
             save(args.json, SCHEMA, environment, settings=settings, runs=runs)
     return runs
+
+
+def layout(text: str) -> list[int]:
+    hosts, each = map(int, text.split("x"))
+    if min(hosts, each) < 1:
+        raise ValueError(text)
+    return [hosts, each]
 
 
 def parse() -> argparse.Namespace:
@@ -67,6 +76,7 @@ def parse() -> argparse.Namespace:
     add("--methods", nargs="+", default=METHODS, metavar="METHOD", help="such as dense 'error_reset codec=int4'")
     add("--seeds", nargs="+", type=int, default=[0, 1], metavar="SEED", help="seeds of the weights and batches")
     add("--steps", type=int, help="train for this many steps instead of each task's own number")
+    add("--layout", type=layout, metavar="HOSTSxRANKS", help="such as 2x4, instead of each task's own ranks")
     add("--timeout", type=float, default=3600, help="timeout of one run, in seconds")
     add("--json", type=Path, metavar="FILE", help="write the results to this file, and resume from it if it exists")
     add("--show", type=Path, metavar="FILE", help="report on this result file instead of measuring")

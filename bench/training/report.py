@@ -7,11 +7,11 @@ from typing import Any
 
 from harness.targets import Targets
 
-from .runs import ALONE, DENSE, ERROR_RESET, LOCAL_SGD
+from .runs import ALONE, DENSE, ERROR_RESET, LOCAL_SGD, TWO_BITS
 from .tasks import TASKS
 
 DEFAULT, SHORT_ROUNDS = "sparseloco", "sparseloco sync_every=5"
-METHODS = (DENSE, ALONE, LOCAL_SGD, ERROR_RESET, DEFAULT, SHORT_ROUNDS)
+METHODS = (DENSE, ALONE, TWO_BITS, LOCAL_SGD, ERROR_RESET, DEFAULT, SHORT_ROUNDS)
 
 
 class Report:
@@ -43,6 +43,7 @@ class Report:
         return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
     def check(self, targets: Targets) -> None:
+        self._check_two_bits(targets)
         for task, methods in self._pairs.items():
             for baseline in ALONE, LOCAL_SGD:
                 if DEFAULT in methods and baseline in methods:
@@ -63,6 +64,17 @@ class Report:
                     targets.check(f"{what}: points below dense", -self.accuracy(task, SHORT_ROUNDS), most=tolerance)
                 else:
                     targets.check(f"{what}: % above the dense loss", self.loss(task, SHORT_ROUNDS), most=2 * tolerance)
+
+    def _check_two_bits(self, targets: Targets) -> None:
+        losses = {task: self.loss(task, TWO_BITS) for task, methods in self._pairs.items() if TWO_BITS in methods}
+        for task, loss in losses.items():
+            targets.check(f"{task}, {TWO_BITS}: times fewer bytes", self.ratio(task, TWO_BITS), least=15)
+            if TASKS[task].classifies and loss > 3:
+                targets.check(f"{task}, {TWO_BITS}: points below dense", -self.accuracy(task, TWO_BITS), most=1)
+            else:
+                targets.check(f"{task}, {TWO_BITS}: % above the dense loss", loss, most=3)
+        if losses:
+            targets.check(f"{TWO_BITS}: mean % above the dense loss", mean(losses.values()), most=1.5)
 
     def _cell(self, task: str, method: str) -> str:
         if method not in self._pairs[task]:

@@ -1,4 +1,4 @@
-"""One run of the training suite, with each rank on an emulated host."""
+"""One run of the training suite, on emulated hosts."""
 
 from __future__ import annotations
 
@@ -15,16 +15,18 @@ import pycoll
 from .tasks import Task, loss_of
 
 DENSE, ALONE, LOCAL_SGD, ERROR_RESET = "dense", "alone", "local", "error_reset"
+TWO_BITS = f"{DENSE} codec=elias:2"
 
 
-def measure(task: Task, method: str, seed: int, timeout: float) -> dict[str, Any]:
-    """Returns the loss, the accuracy and the bytes that a host sent. Exits if a rank fails."""
+def measure(task: Task, method: str, seed: int, timeout: float, each: int = 1) -> dict[str, Any]:
+    """Returns the loss, the accuracy and the bytes that a host sent. Exits if a rank fails. each: ranks of a host."""
     # The ranks are forks, so they share the data, the first weights and what the first optimizer imports.
     task.data()
     torch.optim.SGD([torch.zeros(1)])
     torch.manual_seed(seed)
     model, ranks = task.model(), 1 if method == ALONE else task.ranks
-    with Hosts(ranks) as hosts, Forks(hosts, range(ranks), lambda _: _rank(task, model, method, seed)) as forks:
+    places = [rank // each for rank in range(ranks)]
+    with Hosts(places[-1] + 1) as hosts, Forks(hosts, places, lambda _: _rank(task, model, method, seed)) as forks:
         return json.loads(output_of(method, forks.wait(timeout)).splitlines()[-1])
 
 
