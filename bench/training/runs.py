@@ -15,7 +15,8 @@ import pycoll
 from .tasks import Task, loss_of
 
 DENSE, ALONE, LOCAL_SGD, ERROR_RESET = "dense", "alone", "local", "error_reset"
-TWO_BITS = f"{DENSE} codec=elias:2"
+WITH_VECTORS = "vectors"  # Gradients are averaged, and the codec takes biases and small parameters too.
+TWO_BITS = f"{WITH_VECTORS} codec=elias:2"
 
 
 def measure(task: Task, method: str, seed: int, timeout: float, each: int = 1) -> dict[str, Any]:
@@ -32,6 +33,9 @@ def measure(task: Task, method: str, seed: int, timeout: float, each: int = 1) -
 
 def _wrap(optimizer: torch.optim.Optimizer, method: str, comm: pycoll.Communicator) -> Any:
     name, _, codec = method.partition(" codec=")
+    if name == WITH_VECTORS:
+        how = pycoll.Compression(pycoll.codec.parse(codec), dense_below=0, dense_vectors=False)
+        return pycoll.DistributedOptimizer(optimizer, comm=comm, codec=how)
     if name in (DENSE, ALONE, ERROR_RESET):
         return pycoll.DistributedOptimizer(optimizer, comm=comm, codec=codec or None, error_reset=name == ERROR_RESET)
     if method == LOCAL_SGD:
@@ -62,7 +66,7 @@ def _rank(task: Task, model: torch.nn.Module, method: str, seed: int) -> None:
             torch.nn.utils.clip_grad_norm_(trained, 1.0)
         for optimizer in optimizers:
             optimizer.step()
-    for optimizer in optimizers if method.split()[0] not in (DENSE, ALONE, ERROR_RESET) else ():
+    for optimizer in optimizers if method.split()[0] not in (DENSE, ALONE, WITH_VECTORS, ERROR_RESET) else ():
         optimizer.synchronize()
     comm.barrier()
     sent = bytes_sent() - before[0], payload() - before[1]
