@@ -7,11 +7,11 @@ from typing import Any
 
 from harness.targets import Targets
 
-from .runs import ALONE, DENSE, ERROR_RESET, LOCAL_SGD, TWO_BITS
+from .runs import ALONE, DENSE, ERROR_RESET, LOCAL_SGD, ONE_BIT, ROTATED, TWO_BITS
 from .tasks import TASKS
 
 DEFAULT, SHORT_ROUNDS = "sparseloco", "sparseloco sync_every=5"
-METHODS = (DENSE, ALONE, TWO_BITS, LOCAL_SGD, ERROR_RESET, DEFAULT, SHORT_ROUNDS)
+METHODS = (DENSE, ALONE, TWO_BITS, ROTATED, ONE_BIT, LOCAL_SGD, ERROR_RESET, DEFAULT, SHORT_ROUNDS)
 
 
 class Report:
@@ -43,7 +43,8 @@ class Report:
         return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
     def check(self, targets: Targets) -> None:
-        self._check_two_bits(targets)
+        self._check_averaging(targets, ROTATED, ratio=15, average=1.5, worst=3, points=1)
+        self._check_averaging(targets, ONE_BIT, ratio=28, average=2, worst=4, points=1.5)
         for task, methods in self._pairs.items():
             for baseline in ALONE, LOCAL_SGD:
                 if DEFAULT in methods and baseline in methods:
@@ -65,16 +66,18 @@ class Report:
                 else:
                     targets.check(f"{what}: % above the dense loss", self.loss(task, SHORT_ROUNDS), most=2 * tolerance)
 
-    def _check_two_bits(self, targets: Targets) -> None:
-        losses = {task: self.loss(task, TWO_BITS) for task, methods in self._pairs.items() if TWO_BITS in methods}
+    def _check_averaging(
+        self, targets: Targets, method: str, *, ratio: float, average: float, worst: float, points: float
+    ) -> None:
+        losses = {task: self.loss(task, method) for task, methods in self._pairs.items() if method in methods}
         for task, loss in losses.items():
-            targets.check(f"{task}, {TWO_BITS}: times fewer bytes", self.ratio(task, TWO_BITS), least=15)
-            if TASKS[task].classifies and loss > 3:
-                targets.check(f"{task}, {TWO_BITS}: points below dense", -self.accuracy(task, TWO_BITS), most=1)
+            targets.check(f"{task}, {method}: times fewer bytes", self.ratio(task, method), least=ratio)
+            if TASKS[task].classifies and loss > worst:
+                targets.check(f"{task}, {method}: points below dense", -self.accuracy(task, method), most=points)
             else:
-                targets.check(f"{task}, {TWO_BITS}: % above the dense loss", loss, most=3)
+                targets.check(f"{task}, {method}: % above the dense loss", loss, most=worst)
         if losses:
-            targets.check(f"{TWO_BITS}: mean % above the dense loss", mean(losses.values()), most=1.5)
+            targets.check(f"{method}: mean % above the dense loss", mean(losses.values()), most=average)
 
     def _cell(self, task: str, method: str) -> str:
         if method not in self._pairs[task]:

@@ -16,7 +16,7 @@ from .tasks import Task, loss_of
 
 DENSE, ALONE, LOCAL_SGD, ERROR_RESET = "dense", "alone", "local", "error_reset"
 WITH_VECTORS = "vectors"  # Gradients are averaged, and the codec takes biases and small parameters too.
-TWO_BITS = f"{WITH_VECTORS} codec=elias:2"
+TWO_BITS, ROTATED, ONE_BIT = (f"{WITH_VECTORS} codec=elias:{bits}" for bits in (2, 1.7, 1))
 
 
 def measure(task: Task, method: str, seed: int, timeout: float, each: int = 1) -> dict[str, Any]:

@@ -1,7 +1,9 @@
+#include <pybind11/numpy.h>
 #include <pybind11/stl.h>
 
 #include "algo/registry.h"
 #include "bind/bind.h"
+#include "bind/matrix_product.h"
 #include "bind/parse.h"
 #include "kernels/checksum.h"
 #include "kernels/delta.h"
@@ -38,6 +40,25 @@ bool apply_delta(const py::buffer& base, const py::buffer& patch, size_t width, 
   return kernels::apply_delta(contiguous_bytes(out, "delta"), contiguous_bytes(in, "delta"), width, sign);
 }
 
+using Matrix = py::array_t<float, py::array::c_style>;
+
+void add_product(Matrix out, const Matrix& a, const Matrix& b, bool is_transposed) {
+  kernels::MatrixProduct product = product_of(out, a, b, is_transposed);
+  product.out = out.mutable_data(), product.a = a.data(), product.b = b.data();
+  const py::gil_scoped_release unlocked;
+  kernels::add_product(product);
+}
+
+py::tuple find_reflections(const Matrix& sketch) {
+  PYCOLL_CHECK(sketch.ndim() == 2 && sketch.shape(1) <= sketch.shape(0), "find_reflections: wanted a tall matrix");
+  const py::ssize_t size = sketch.shape(0), count = sketch.shape(1);
+  Matrix v({size, count}), w({size, count}), norms(count);
+  py::array_t<int64_t> pivots(count);
+  const kernels::Reflections out{v.mutable_data(), w.mutable_data(), norms.mutable_data(), pivots.mutable_data()};
+  kernels::find_reflections(sketch.data(), size_t(size), size_t(count), out);
+  return py::make_tuple(v, w, norms, pivots);
+}
+
 // Without nccl and mpi, which only some arrays and jobs have.
 py::list algorithm_names(const std::string& name) {
   const Kind kind = parse_kind(name);
@@ -64,6 +85,8 @@ void bind_kernels(py::module_& m) {
   m.def("encode_delta", &encode_delta, py::arg("base"), py::arg("next"), py::arg("width"), py::arg("patch"));
   m.def("apply_delta", &apply_delta, py::arg("base"), py::arg("patch"), py::arg("width"), py::arg("sign"));
   m.def("block_digest", &checksum<kernels::block_digest>, py::arg("bytes"));
+  m.def("add_product", &add_product, py::arg("out").noconvert(), py::arg("a"), py::arg("b"), py::arg("is_transposed"));
+  m.def("find_reflections", &find_reflections, py::arg("sketch"));
   m.def("algorithms", &algorithm_names, py::arg("kind"));
   m.def("algorithm_rows", &algorithm_rows, "The registry, as (name, collective, two_levels, uniform).");
 }

@@ -6,7 +6,9 @@
 #include <optional>
 
 #include "bind/cuda_array.h"
+#include "bind/matrix_product.h"
 #include "codec/codec_cuda.h"
+#include "kernels/device/rotation_cuda.h"
 #include "kernels/device/topk_cuda.h"
 
 namespace pycoll::bind {
@@ -86,6 +88,17 @@ size_t select_topk(Object in, size_t k, Object indices, Object values, Object ke
   return entries;
 }
 
+void add_product(Object out, Object a, Object b, bool is_transposed, uintptr_t stream) {
+  const CudaArray to(out, "out", "<f4", Access::write), left(a, "a", "<f4", Access::read),
+      right(b, "b", "<f4", Access::read);
+  kernels::MatrixProduct product = product_of(out, a, b, is_transposed);
+  product.out = to.floats(), product.a = left.floats(), product.b = right.floats();
+  const Device device = device_of({&to, &left, &right});
+  const py::gil_scoped_release unlocked;
+  const OnDevice on(device);
+  kernels::cuda::add_product(product, stream_at(stream));
+}
+
 void follow(uintptr_t stream, uintptr_t other, Object array) {
   const auto memory = array.attr("__cuda_array_interface__")["data"].cast<py::tuple>();
   const OnDevice on(device_runtime().owner(reinterpret_cast<std::byte*>(memory[0].cast<uintptr_t>())));
@@ -127,6 +140,8 @@ void bind_cuda_codec(py::module_& module) {
       "index (int32) and value become the k entries of x, or of x + residual, of largest magnitude, in ascending "
       "order of their indices; residual becomes x + residual, and 0 for what was selected. Returns min(k, "
       "count). kept (int32[2]) makes the next selection of the same array faster; zeros before the first one.");
+  module.def("add_product", &add_product, py::arg("out"), py::arg("a"), py::arg("b"), py::arg("is_transposed"),
+             py::arg("stream") = 0, "out += a @ b, or a.T @ b, with the bits of the CPU's kernel.");
   module.def(
       "follow", &follow, py::arg("stream"), py::arg("other"), py::arg("array"),
       "What `stream` is given from now on runs behind what `other` has been given. Both are of the device that has "

@@ -35,6 +35,8 @@ class Codec(Versioned):
     is_sign_only: bool = False
     #: The residual holds much of the last gradient and little of earlier ones, so it goes with a discarded gradient.
     forgets_skipped_steps: bool = False
+    #: So few bits are sent that optimizers rotate each matrix first, which makes most of its elements small.
+    wants_rotation: bool = False
 
     def at(self, step: int) -> Codec:
         """Returns the codec to use at `step`; this is self unless a parameter follows a schedule."""

@@ -95,7 +95,8 @@ class Elias(Codec):
     """Uniform quantization with a variable-length code: small elements become zeros, and large ones take more bits.
 
     Each block of 4096 elements takes the finest step whose code fits. It is meant for gradients, and needs error
-    feedback. bits: the payload's size for each element, 0.5 to 4.
+    feedback. bits: the payload's size for each element, 0.5 to 4. Below 2, DistributedOptimizer and the DDP hook rotate
+    each matrix first.
     """
 
     bits: float = 2.0
@@ -106,6 +107,11 @@ class Elias(Codec):
     def __post_init__(self) -> None:
         check_number("Elias", "bits", self.bits, least=0.5, most=4)
         _set_core(self, _core.Encoder.elias(self.bits))
+
+    @property
+    def wants_rotation(self) -> bool:  # type: ignore[override]
+        """True below two bits."""
+        return self.bits < 2
 
 
 @dataclass(frozen=True)

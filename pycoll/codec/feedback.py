@@ -34,7 +34,7 @@ class Feedback(_core.Feedback):
 
     def __init__(self, like: Any = None, *, residual: Any = None, dtype: str = "fp32") -> None:
         self.residual = _zeros(like, dtype) if residual is None and like is not None else residual
-        self.factors: dict[str, Any] = {}  # of PowerSGD
+        self.factors: dict[str, Any] = {}  # of PowerSGD, or of the rotations before Elias
         self._noted: dict[str, Any] | None = None
         super().__init__(self.residual)
 

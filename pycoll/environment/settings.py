@@ -75,7 +75,7 @@ NAMES = (
     "PYCOLL_WEIGHT",
 )
 #: The codecs that train well with an unchanged optimizer.
-DDP_CODECS = ("none", "auto", "int8", "int4", "elias", "elias:2", "elias:3", "bf16", "fp16", "fp8")
+DDP_CODECS = ("none", "auto", "int8", "int4", "elias", "elias:1", "elias:2", "elias:3", "bf16", "fp16", "fp8")
 #: What the command `pycoll` tells the processes that it starts.
 FROM_COMMAND = (
     "PYCOLL_DOCTOR_GPU",

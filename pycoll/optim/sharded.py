@@ -169,6 +169,8 @@ class ShardedOptimizer(DividedOptimizer):
         """Clears gradients. Collective after a backward pass whose step was skipped: finishes pending operations."""
         if self._buckets.is_started:
             self._finish_round()
+        if self._buckets.is_averaged and not self._overflowed:  # After an overflow the residuals are as they were.
+            self._codecs.discard_round()
         self.optimizer.zero_grad(set_to_none=set_to_none)
         self._buckets.is_averaged = False
         self._forget()

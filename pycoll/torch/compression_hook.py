@@ -28,6 +28,7 @@ from ..optim.checkpoint import entries_of, full_state
 from ..optim.compression import Compression, compression_of, warn_if_idle
 from ..optim.compression.mean import CompressedMean
 from ..optim.compression.overlap import BucketOverlap
+from ..optim.compression.rotated_mean import RotatedMean, RotatedWork
 from ..optim.compression.sparse_warning import warn_if_sparse
 from ..optim.feedback.attached import ModelFeedback
 from ..optim.feedback.layout import RowMajorLayout
@@ -40,7 +41,24 @@ from ..trace.journal import journal
 from .group import make_group
 from .group_mean import GroupMean, agree_by_group, average, has_gpu_backend
 from .saved_buckets import BucketPlaces, SavedBuckets
-from .work import Done, Work
+from .work import Done, Work, mark
+
+
+class _BucketWork(Work):
+    """Whoever sees its end first turns rotated gradients back, as other Works copy their results back."""
+
+    def __init__(self, works: list[Any], buffer: torch.Tensor) -> None:
+        parts = [part for work in works for part in (work.parts if isinstance(work, RotatedWork) else [work])]
+        super().__init__(parts, [buffer])
+        self._rotated = [work for work in works if isinstance(work, RotatedWork)]
+
+    def _copy_back(self) -> None:
+        with self._lock:
+            if self._rotated:
+                while self._rotated:
+                    self._rotated.pop().finish()
+                self._copied = mark(self._result)
+            super()._copy_back()
 
 
 class HookState(ModelFeedback):
@@ -191,8 +209,9 @@ class HookState(ModelFeedback):
         self._means = {i: mean for i, mean in self._means.items() if mean.view in self._store.views}
         how = self._how
         assert how  # Without a codec no parameter is compressed.
+        kind = RotatedMean if how.codec.wants_rotation else CompressedMean
         self._means[index] = (
-            CompressedMean(how, view, self._overlap, index) if self.communicator else GroupMean(how, view, self._group)
+            kind(how, view, self._overlap, index) if self.communicator else GroupMean(how, view, self._group)
         )
         return self._means[index]
 
@@ -282,7 +301,7 @@ class HookState(ModelFeedback):
         works = []
         for number, members in self._layout.cut(index, last, parameters).items():
             works += self._average_part(number, {p: self._gradients.pop(p) for p in members}, step)
-        work = Work(works, [buffer]) if works else Done([buffer])
+        work = _BucketWork(works, buffer) if works else Done([buffer])
         if waited:  # DDP takes the buckets before this one for finished, and reads them once this call returns.
             work.wait()
         return work

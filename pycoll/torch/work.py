@@ -39,7 +39,7 @@ def seconds_of(timeout: timedelta | float | None) -> float | None:
     return seconds if seconds > 0 else None
 
 
-def _mark(tensors: Sequence[torch.Tensor]) -> Marks:
+def mark(tensors: Sequence[torch.Tensor]) -> Marks:
     """What the current streams of the tensors' devices have been given so far."""
     devices = {tensor.device for tensor in tensors if tensor.is_cuda}
     return [(device, torch.cuda.current_stream(device).record_event()) for device in devices]
@@ -129,7 +129,7 @@ class Work(dist.Work):
                 _follow(self._copied)  # The first to wait has made them, maybe on another stream.
             elif staging.has_copies:
                 staging.copy_back()
-                self._copied = _mark(self._result)
+                self._copied = mark(self._result)
             self._staging = None
 
     def is_completed(self) -> bool:
@@ -169,7 +169,7 @@ class Work(dist.Work):
             if self._future is not None:
                 return self._future
             # Callbacks run on streams that the device's work is awaited by, and so does who waits for the future.
-            marks = _mark(self._result)  # Parts of the result may be the current stream's own work.
+            marks = mark(self._result)  # Parts of the result may be the current stream's own work.
             devices: list[Any] = [device for device, _ in marks]
             done: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
 

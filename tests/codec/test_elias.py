@@ -54,14 +54,15 @@ def test_an_overflow_reaches_all_ranks_and_no_later_step(ranks, special):
     loopback.run(ranks, body)
 
 
+@pytest.mark.parametrize("wrapper", ["DistributedOptimizer", "ShardedOptimizer"])
 @pytest.mark.parametrize("waits", [False, True])
-def test_a_discarded_gradient_does_not_arrive_later(waits):
+def test_a_discarded_gradient_does_not_arrive_later(wrapper, waits):
     torch = pytest.importorskip("torch")
 
     def body(comm):
         weight = torch.nn.Parameter(torch.zeros(64, 64))
         how = pycoll.Compression(Elias(), intra_node=True)
-        optimizer = pycoll.DistributedOptimizer(torch.optim.SGD([weight], 1), comm=comm, codec=how)
+        optimizer = getattr(pycoll, wrapper)(torch.optim.SGD([weight], 1), comm=comm, codec=how)
         gradient = torch.from_numpy(normal(4096, comm.rank)).view(64, 64)
         (1e6 * gradient * weight).sum().backward()
         if waits:

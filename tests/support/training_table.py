@@ -18,6 +18,7 @@ CODECS = {
     "Int4": pycoll.Int4(),
     "Int2": pycoll.Int2(),
     "Elias": pycoll.Elias(),
+    "Elias 1.5": pycoll.Elias(1.5),
     "Fp8": pycoll.Fp8(),
     "Sign": pycoll.Sign(),
     "TopK": pycoll.TopK(0.25),

@@ -74,6 +74,12 @@ def compressed():
 
 
 @case
+def rotated():
+    how = Compression("elias:1", intra_node=True)
+    same_as_on_the_cpu(lambda *given: DistributedOptimizer(*given, codec=how))
+
+
+@case
 def error_reset():
     same_as_on_the_cpu(lambda *given: DistributedOptimizer(*given, error_reset=True), torch.optim.Adam)
 

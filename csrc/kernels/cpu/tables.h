@@ -6,9 +6,14 @@
 #include "kernels/cpu/reduce_table.h"
 #include "kernels/cpu/tiles_table.h"
 #include "kernels/cpu/topk_table.h"
+#include "kernels/rotation.h"
 #include "kernels/simd.h"
 
 namespace pycoll::kernels {
+
+struct ProductTable {
+  void (*add)(const MatrixProduct&);
+};
 
 // An entry is null where the instruction set has no such body, or is not compiled in.
 struct Tables {
@@ -16,6 +21,7 @@ struct Tables {
   const QuantizeTable* quantize;
   const TopkTable* topk;
   const EliasTable* elias;
+  const ProductTable* product;
   const TilesEncoder* dense_tiles;  // It takes only the tiles that send every element.
   const TilesTable* tiles;
   const DeltaTable* delta;

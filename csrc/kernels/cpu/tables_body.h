@@ -2,6 +2,7 @@
 #pragma once
 #include "kernels/cpu/delta_body.h"
 #include "kernels/cpu/elias_decode.h"
+#include "kernels/cpu/product_body.h"
 #include "kernels/cpu/quantize_body.h"
 #include "kernels/cpu/reduce_body.h"
 #include "kernels/cpu/tables.h"
@@ -16,13 +17,14 @@ struct Bodies {
   static constexpr QuantizeTable kQuantize = quantize_table_of<Isa>();
   static constexpr TopkTable kTopk = {collect<Isa>};
   static constexpr EliasTable kElias = elias::table_of<Isa>();
+  static constexpr ProductTable kProduct = {product::add<Isa>};
   static constexpr TilesEncoder kDenseTiles = {tiled::encode_dense<Isa>};
   static constexpr TilesTable kTiles = tiled::table_of<Isa>();
   static constexpr DeltaTable kDelta = delta::table_of<Isa>();
 
-  static constexpr Tables all() { return {&kReduce, &kQuantize, &kTopk, &kElias, &kTiles, &kTiles, &kDelta}; }
+  static constexpr Tables all() { return {&kReduce, &kQuantize, &kTopk, &kElias, &kProduct, &kTiles, &kTiles, &kDelta}; }
   static constexpr Tables without_sparse_tiles_and_delta() {
-    return {&kReduce, &kQuantize, &kTopk, &kElias, &kDenseTiles, nullptr, nullptr};
+    return {&kReduce, &kQuantize, &kTopk, &kElias, &kProduct, &kDenseTiles, nullptr, nullptr};
   }
 };
 

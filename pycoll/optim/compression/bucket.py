@@ -19,6 +19,7 @@ from ..loss_scaling import spread_overflow_
 from . import Compression
 from .mean import CompressedMean
 from .overlap import BucketOverlap
+from .rotated_mean import RotatedMean
 
 
 class CompressedBucket(BucketBase):
@@ -37,7 +38,7 @@ class CompressedBucket(BucketBase):
         self._matrices = [part.view(p.shape) for part, (_, p) in zip(parts, named, strict=True)]
         number = len(store.views)  # Each compressed bucket has one.
         self._state = store.view(layout)
-        self._mean = CompressedMean(how, self._state, overlap, number)
+        self.mean = (RotatedMean if how.codec.wants_rotation else CompressedMean)(how, self._state, overlap, number)
         self._meant: Any = None  # velocity + residual of the operation under way, where what is sent is masked
         self.waiting = len(named)
         self._dense = False  # some sparse payload of the last operation travelled dense
@@ -53,7 +54,7 @@ class CompressedBucket(BucketBase):
         if self._state.velocity is not None:
             with CodecSpan("encode", self._how.codec):
                 self._correct_momentum(self._state.velocity)
-        self._work = self._mean.start(self._comm, self._memory, self._matrices, self._state.step)
+        self._work = self.mean.start(self._comm, self._memory, self._matrices, self._state.step)
         self._state.step += 1
 
     def _correct_momentum(self, velocity: torch.Tensor) -> None:

@@ -17,6 +17,7 @@ from ..parameters.parameter_set import ParameterSet
 from . import Compression, clip_
 from .bucket import CompressedBucket, DenseBucket, UsedParameters
 from .overlap import BucketOverlap
+from .rotated_mean import RotatedMean
 
 _BUCKETS, _LEAST_BUCKET = 8, 1 << 20  # With "auto", all but the last of so many buckets overlap the backward pass.
 
@@ -150,6 +151,9 @@ class GradientCodec:
     def broadcast(self, comm: Communicator, root: int) -> None:
         """Takes from rank `root` what all ranks must have in common. Collective."""
         broadcast_feedback(comm, self.store, root)
+        for bucket in self.compressed:
+            if isinstance(bucket.mean, RotatedMean):
+                bucket.mean.broadcast(comm, root)
 
     def add_stats(self, stats: dict[str, Any]) -> dict[str, Any]:
         """Returns the communicator's statistics with the codec's."""

@@ -41,6 +41,11 @@ class Codecs:
         """Elements, at a multiple of which the parameter is to begin."""
         return math.lcm(*map(block_of, self.of(parameter)))
 
+    def discard_round(self) -> None:
+        """Keeps gradients that the script does not step with from arriving later, through the residuals."""
+        if self.gradients and self.gradients.codec.forgets_skipped_steps:
+            self.store.load("residuals", {})
+
     def options(self, how: Compression) -> dict[str, Any]:
         """Of a collective of this step."""
         return {"codec": how.codec.at(self.store.step), "step": self.store.step, "intra_node": how.intra_node}

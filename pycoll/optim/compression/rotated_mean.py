@@ -1,0 +1,162 @@
+"""Means of gradients that are rotated before they are encoded. The ranks learn the rotations from those means."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+
+from ...comm import Communicator
+from ...errors import MismatchError
+from ...trace.codec_span import CodecSpan
+from ..feedback.store import View
+from . import Compression
+from .mean import CompressedMean
+from .overlap import BucketOverlap
+from .rotation import DIRECTIONS, Rotation, first_sketch, is_sketch
+
+_INTERVAL = 16  # Rotations change once in so many steps, and more often at the start.
+_FIRST_STEPS = (1, 2, 4, 8)
+
+
+class RotatedMean(CompressedMean):
+    """The sketches are the feedback's factors, which checkpoints and retries follow. Residuals are kept rotated."""
+
+    def __init__(self, how: Compression, view: View, overlap: BucketOverlap | None = None, number: int = 0) -> None:
+        super().__init__(how, view, overlap, number)
+        self._parameters = list(view.layout.keys)
+        self._sizes = [parameter.numel() for parameter in self._parameters]
+        self._shapes = {i: shape for i, p in enumerate(self._parameters) if (shape := matrix_shape(p))}
+        self._rotations: dict[int, Rotation] = {}
+
+    def start(self, comm: Communicator, flat: Any, matrices: list[torch.Tensor], step: int) -> RotatedWork:
+        codec, given, learns = self._how.codec, matrices, step % _INTERVAL == 0 or step in _FIRST_STEPS
+        with CodecSpan("encode", codec):
+            if given[0].dtype != torch.float32:  # The largest rotated elements would overflow float16.
+                flat = torch.cat([matrix.view(-1) for matrix in given]).float()
+                matrices = list(flat.split(self._sizes))
+            shaped = {i: matrices[i].view(shape) for i, shape in self._shapes.items() if learns or self._rotation(i)}
+            # A rotation spreads errors to elements without a gradient. So a matrix gets none if every rank finds zero
+            # weights without a gradient in it, as a mask makes them.
+            zeros = {i: found for i in shaped if (found := self._zero_weights(i)) is not None}
+            masked = np.array([bool((found & (shaped[i] == 0)).any()) for i, found in zeros.items()], np.uint8)
+            checksum = 0
+            for i, matrix in shaped.items():
+                if rotation := self._rotation(i):
+                    rotation.apply_(matrix)
+                    checksum = (31 * checksum + rotation.checksum) % 2**31
+        stream = torch.cuda.current_stream(given[0].device) if given[0].is_cuda else None
+
+        def finish() -> None:
+            masks = {i: found for (i, found), is_masked in zip(zeros.items(), masked, strict=True) if is_masked}
+            with _on(stream), CodecSpan("decode", codec):
+                for i, mean in shaped.items():
+                    self._undo(i, mean, masks.get(i), learns=learns)
+                if matrices is not given:
+                    for narrow, wide in zip(given, matrices, strict=True):
+                        narrow.view(-1).copy_(wide)
+
+        parts = [comm.allreduce(masked, "min", wait=False)] if zeros else []
+        # Ranks compare the steps of their calls, so none can add up gradients that were rotated differently.
+        return RotatedWork([*parts, super().start(comm, flat, matrices, step + (checksum << 32))], finish)
+
+    def broadcast(self, comm: Communicator, root: int) -> None:
+        """Takes the rotations of rank `root`. Collective."""
+        own = self.view.feedback.factors["q"]
+        sketches = comm.broadcast_object(list(own), root)
+        for i in self._shapes:
+            if not np.array_equal(sketches[i], own[i]):
+                self._change(i, sketches[i])
+
+    def _zero_weights(self, i: int) -> torch.Tensor | None:
+        """Where they lie in the gradient's matrix, or None if there is none."""
+        weights = self._parameters[i].detach()
+        if weights.count_nonzero() == weights.numel():
+            return None
+        shape = self._shapes[i]
+        return (weights == 0).as_strided(shape, (shape[1], 1))
+
+    def _rotation(self, i: int) -> Rotation | None:
+        sketch = self.view.feedback.factors["q"][i]
+        if i not in self._rotations or self._rotations[i].sketch is not sketch:
+            if not is_sketch(sketch, *self._shapes[i]):
+                return None
+            self._rotations[i] = Rotation(sketch, self._shapes[i][0], self._parameters[i].device)
+        return self._rotations[i]
+
+    def _residual(self, i: int) -> torch.Tensor | None:
+        residual = self.view.residual
+        return None if residual is None else residual.narrow(0, sum(self._sizes[:i]), self._sizes[i])
+
+    def _undo(self, i: int, mean: torch.Tensor, mask: torch.Tensor | None, *, learns: bool) -> None:
+        if rotation := self._rotation(i):
+            rotation.undo_(mean)
+        if mask is None:
+            sketch = None if not learns else rotation.next_sketch(mean) if rotation else first_sketch(mean)
+            if sketch is not None:
+                self._change(i, sketch)
+        elif rotation:
+            self._change(i, None)
+            mean.masked_fill_(mask, 0)
+            if (residual := self._residual(i)) is not None:
+                residual.masked_fill_(mask.view(-1), 0)
+
+    def _change(self, i: int, sketch: Any) -> None:
+        """Takes another rotation, or none, and turns the residual with it."""
+        old = self._rotation(i)
+        self.view.feedback.factors["q"][i] = sketch
+        if (residual := self._residual(i)) is not None:
+            matrix = residual.float().view(self._shapes[i])
+            if old:
+                old.undo_(matrix)
+            if new := self._rotation(i):
+                new.apply_(matrix)
+            residual.copy_(matrix.view(-1))
+
+
+class RotatedWork:
+    """All-reduces, and what turns their result back once they have ended."""
+
+    def __init__(self, parts: list[Any], finish: Callable[[], None]) -> None:
+        self.parts = parts
+        self._finish: Callable[[], None] | None = finish
+
+    def wait(self) -> None:
+        try:
+            for part in self.parts:
+                part.wait()
+        except MismatchError as error:
+            error.args = (f"{error}; steps differ too if ranks have loaded unequal states, or mask other weights",)
+            raise
+        self.finish()
+
+    def finish(self) -> None:
+        """The first call after the end of all parts has the effect."""
+        if finish := self._finish:
+            self._finish = None
+            finish()
+
+
+@contextmanager
+def _on(stream: Any) -> Iterator[None]:
+    """torch reuses memory in the order of the stream that allocated it, so all work stays on the first stream."""
+    if stream is None:
+        yield
+        return
+    current = torch.cuda.current_stream(stream.device)
+    stream.wait_stream(current)
+    with torch.cuda.stream(stream):
+        yield
+    current.wait_stream(stream)
+
+
+def matrix_shape(parameter: torch.Tensor) -> tuple[int, int] | None:
+    """The rows and columns of a gradient as it lies in a bucket, if it is worth a rotation."""
+    sides = [(stride, size) for stride, size in zip(parameter.stride(), parameter.shape, strict=True) if size > 1]
+    if len(sides) < 2 or parameter.numel() < 4 * DIRECTIONS**2:
+        return None
+    rows = max(sides)[1]
+    return rows, parameter.numel() // rows

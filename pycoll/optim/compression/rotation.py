@@ -1,0 +1,129 @@
+"""Orthogonal transforms that gather most of a gradient's energy in a few of its rows and columns.
+
+The other elements are then small, so the same bits buy a finer step. Every rank computes the same bits here on any
+processor, since nothing but the compiled kernels adds or multiplies. docs/codecs.md has the method.
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import Any
+
+import numpy as np
+import torch
+
+from ... import _core
+
+VERSION = 1  # It is that of a sketch, which has it in its first element.
+DIRECTIONS = 16
+_MEMORY = 0.5  # A sketch keeps this share of the one before.
+_LEAST = 2.0**-40  # Smaller numbers could depend on whether a thread flushes subnormal ones to zero.
+
+
+def _add_product(out: torch.Tensor, a: torch.Tensor, b: torch.Tensor, *, is_transposed: bool = False) -> torch.Tensor:
+    """out += a @ b, or a.T @ b."""
+    if out.is_cuda:
+        from ... import _cuda
+
+        _cuda.add_product(out, a, b, is_transposed, torch.cuda.current_stream(out.device).cuda_stream)
+    else:
+        _core.add_product(out.numpy(), a.numpy(), b.numpy(), is_transposed)
+    return out
+
+
+def _product(a: torch.Tensor, b: torch.Tensor, *, is_transposed: bool = False) -> torch.Tensor:
+    return _add_product(b.new_zeros(a.shape[is_transposed], b.shape[1]), a, b, is_transposed=is_transposed)
+
+
+class _Basis:
+    """The orthogonal matrix I + w @ v.T, whose columns `pivots` span those of a sketch."""
+
+    def __init__(self, sketch: np.ndarray, device: torch.device) -> None:
+        v, w, norms, self.pivots = _core.find_reflections(sketch)
+        self.v, self.w, self.norms = (torch.from_numpy(x).to(device) for x in (v, w, norms))
+
+    def leading(self) -> torch.Tensor:
+        """The columns `pivots`."""
+        unit = torch.zeros(self.v.shape, dtype=torch.float32, device="cpu")
+        unit.numpy()[self.pivots, range(len(self.pivots))] = 1
+        unit = unit.to(self.v.device)
+        return _add_product(unit, self.w, _product(self.v, unit, is_transposed=True))
+
+
+class Rotation:
+    """Turns a matrix X into L.T @ X @ R, where L and R are found from the two parts of a sketch.
+
+    sketch: has a row for its version, one for each row of X, and one for each column. Nothing writes to it.
+    """
+
+    def __init__(self, sketch: np.ndarray, rows: int, device: torch.device) -> None:
+        self.sketch, self.checksum = sketch, zlib.crc32(sketch.data)
+        self._left, self._right = _Basis(sketch[1 : 1 + rows], device), _Basis(sketch[1 + rows :], device)
+        self._places = torch.from_numpy(_places(self._left.pivots)).to(device).unbind()
+
+    def apply_(self, x: torch.Tensor) -> None:
+        left, right = self._left, self._right
+        _add_product(x, left.v, _product(left.w, x, is_transposed=True))
+        _add_product(x, _product(x, right.w), right.v.T.contiguous())
+        x.index_copy_(0, self._places[0], x.index_select(0, self._places[1]))
+        self._swap_(x)
+
+    def undo_(self, x: torch.Tensor) -> None:
+        left, right = self._left, self._right
+        self._swap_(x)
+        x.index_copy_(0, self._places[1], x.index_select(0, self._places[0]))
+        _add_product(x, _product(x, right.v), right.w.T.contiguous())
+        _add_product(x, left.w, _product(left.v, x, is_transposed=True))
+
+    def _swap_(self, x: torch.Tensor) -> None:
+        """Spreads the first rows over the matrix, since all blocks of a payload get the same number of bits."""
+        count, (rows, columns) = self.sketch.shape[1], x.shape
+        width = -(-columns // (rows // count))
+        pieces = columns // width
+        shape, down = (pieces, count, width), rows // pieces * columns
+        first, others = (x.as_strided(shape, (step, columns, 1))[1:] for step in (width, down + width))
+        kept = first.clone()
+        first.copy_(others)
+        others.copy_(kept)
+
+    def next_sketch(self, mean: torch.Tensor) -> np.ndarray | None:
+        """One step of subspace iteration with this mean gradient. None if it is zero or not finite."""
+        left, right = self._left.leading(), self._right.leading()
+        before = torch.cat([left * self._left.norms, right * self._right.norms]).cpu().numpy()
+        return _sketch(mean, left, right, before * np.float32(_MEMORY))
+
+
+def first_sketch(mean: torch.Tensor) -> np.ndarray | None:
+    """Starts the subspace iteration from random signs. Philox's raw bits are the same with every NumPy."""
+    count = min(DIRECTIONS, *mean.shape)
+    bits = np.random.Philox(0).random_raw(sum(mean.shape) * count).reshape(-1, count) & np.uint64(1)
+    left, right = torch.from_numpy(2 * bits.astype(np.float32) - 1).to(mean.device).split(list(mean.shape))
+    return _sketch(mean, left, right, np.float32(0))
+
+
+def is_sketch(sketch: Any, rows: int, columns: int) -> bool:
+    """False for what another codec has left in a checkpoint."""
+    shape = (1 + rows + columns, min(DIRECTIONS, rows, columns))
+    return isinstance(sketch, np.ndarray) and sketch.shape == shape and sketch[0, 0] == VERSION
+
+
+def _sketch(mean: torch.Tensor, left: torch.Tensor, right: torch.Tensor, before: Any) -> np.ndarray | None:
+    sides = (
+        _product(mean, _product(mean, left, is_transposed=True)).cpu().numpy(),
+        _product(mean, _product(mean, right), is_transposed=True).cpu().numpy(),
+    )
+    largest = [np.abs(side).max() for side in sides]
+    if not all(_LEAST**2 < each < np.inf for each in largest):
+        return None
+    # All steps weigh the same, whatever their loss scale, and also one with a spike.
+    found = np.concatenate([side / each for side, each in zip(sides, largest, strict=True)]) + before
+    found[np.abs(found) < _LEAST] = 0
+    header = np.zeros_like(found[:1])
+    header[0, 0] = VERSION
+    return np.concatenate([header, found])
+
+
+def _places(pivots: np.ndarray) -> np.ndarray:
+    """Where rows go, and where they come from, so that the pivots are the first."""
+    first = np.arange(len(pivots))
+    return np.stack([[*first, *pivots[pivots >= len(pivots)]], [*pivots, *np.setdiff1d(first, pivots)]])
