@@ -33,7 +33,7 @@ class RotatedMean(CompressedMean):
         self._rotations: dict[int, Rotation] = {}
 
     def start(self, comm: Communicator, flat: Any, matrices: list[torch.Tensor], step: int) -> RotatedWork:
-        codec, given, learns = self._how.codec, matrices, step % _INTERVAL == 0 or step in _FIRST_STEPS
+        codec, given, learns = self._how.codec, matrices, _learns(step)
         with CodecSpan("encode", codec):
             if given[0].dtype != torch.float32:  # The largest rotated elements would overflow float16.
                 flat = torch.cat([matrix.view(-1) for matrix in given]).float()
@@ -48,6 +48,11 @@ class RotatedMean(CompressedMean):
                 if rotation := self._rotation(i):
                     rotation.apply_(matrix)
                     checksum = (31 * checksum + rotation.checksum) % 2**31
+            # A new rotation has spread the residual, but a rank with neighbours on its host sends only a part of it.
+            if _learns(step - 1) and self.view.residual is not None:
+                for matrix, residual in zip(matrices, self.view.residual.split(self._sizes), strict=True):
+                    matrix.view(-1).add_(residual)
+                self.view.residual.zero_()
         stream = torch.cuda.current_stream(given[0].device) if given[0].is_cuda else None
 
         def finish() -> None:
@@ -138,6 +143,10 @@ class RotatedWork:
         if finish := self._finish:
             self._finish = None
             finish()
+
+
+def _learns(step: int) -> bool:
+    return step % _INTERVAL == 0 or step in _FIRST_STEPS
 
 
 @contextmanager
