@@ -41,7 +41,8 @@ import pycoll
 GLOO, OPTION = "DDP on Gloo", "DDP with --ddp-codec auto"
 FP16, POWER_SGD = "Gloo, fp16 hook", "Gloo, PowerSGD hook of rank 4"
 LONGER = 1.25
-CODECS = {f'codec="{codec}"': codec for codec in ("int4", "topk:0.01", "auto")}
+CODECS = {f'codec="{codec}"': codec for codec in ("int4", "topk:0.01", "auto", "elias:2", "elias:1")}
+METHODS = (GLOO, FP16, POWER_SGD, OPTION, *list(CODECS)[:3])
 Curve = list[tuple[float, float]]
 
 
@@ -53,9 +54,10 @@ def main() -> None:
     task.data()
     torch.optim.SGD([torch.zeros(1)])  # The forks share what this imports.
     curves, reached = {}, {}
-    for method in (GLOO, FP16, POWER_SGD, OPTION, *CODECS):
+    for method in (GLOO, *(f'codec="{codec}"' for codec in args.codecs)) if args.codecs else METHODS:
         own = task if method in (GLOO, FP16) else replace(task, steps=int(LONGER * task.steps))
-        with Hosts(2, args.rate) as hosts, Forks(hosts, range(2), partial(train, own, method)) as forks:
+        rate = "none" if args.codecs and method == GLOO else args.rate  # Then only its last loss is needed.
+        with Hosts(2, rate) as hosts, Forks(hosts, range(2), partial(train, own, method)) as forks:
             curves[method] = json.loads(output_of(method, forks.wait(args.timeout)).splitlines()[-1])
         # fp16 follows the dense curve, and may end a rounding error above it.
         dense, (seconds, loss) = 1.001 * curves[GLOO][-1][1], curves[method][-1]
@@ -65,6 +67,8 @@ def main() -> None:
     save(args.json, "pycoll-slow-link/1", environment, settings=settings_of(args, "json", "plot"), curves=curves)
     if args.plot:
         plot(curves, args.rate, args.plot)
+    if args.codecs:
+        return
     targets, of_gloo = Targets(), min(reached[method] for method in (GLOO, FP16, POWER_SGD))
     targets.check(f"seconds to the dense loss, Gloo's best over {OPTION}", of_gloo / reached[OPTION], least=1)
     targets.exit()
@@ -128,6 +132,9 @@ def parse() -> argparse.Namespace:
     parser = parser_with_json(__doc__)
     add = parser.add_argument
     add("--rate", default="100mbit", help="the rate of each host's link")
+    add(
+        "--codecs", nargs="+", choices=CODECS.values(), help="compare only these; dense training gets an unlimited link"
+    )
     add("--steps", type=int, default=TASKS["denoise"].steps, help="steps of each run")
     add("--timeout", type=float, default=900, help="timeout of one run, in seconds")
     add("--plot", type=Path, metavar="FILE", help="draw the curves to this file")

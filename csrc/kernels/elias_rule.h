@@ -1,7 +1,7 @@
 // How elias.h quantizes a block and finds its step: for the CPU's bodies and a device's.
 //
-// An element's size is |x| times the weight of its place, and its magnitude is floor(size / unit + 1/2). The unit is a
-// sixteenth of the step, so that neither it nor its inverse overflows.
+// An element's size is |x| times the weight of its place, and its magnitude is floor(size / unit + rounding). The unit
+// is a sixteenth of the step, so that neither it nor its inverse overflows.
 //
 // In an anonymous namespace, as element.h says why.
 #pragma once
@@ -25,12 +25,23 @@ PYCOLL_ELEMENT F weight_at(F place) {
   return 0x1p-4f - place * 0x1p-26f;
 }
 
+// It is 1/2 from two bits on, and falls to 3/8 at one bit. Without that dead zone, an element that was just sent would
+// soon be sent back, which inflates the squared gradient most where steps are coarse. `words` is a whole block's.
+PYCOLL_ELEMENT float rounding_for(uint32_t words) {
+  return 0.25f + float(words < 128 ? 128 : words < 256 ? words : 256) * 0x1p-10f;
+}
+
 // The magnitude is the whole part of this.
 template <class F>
-PYCOLL_ELEMENT F rounded_up(F size, float inverse_unit) {
-  return size * inverse_unit + 0.5f;
+PYCOLL_ELEMENT F rounded_up(F size, float inverse_unit, float rounding) {
+  return size * inverse_unit + rounding;
 }
-// The bits of a magnitude are the exponent of rounded_up() minus this.
+// A rounding below 1/2 would give zeros a smaller exponent than kExponentOfZero.
+template <class F>
+PYCOLL_ELEMENT F at_least_half(F rounded) {
+  return rounded > 0.5f ? rounded : splat<F>(0.5f);
+}
+// The bits of a magnitude are the exponent of at_least_half() minus this.
 inline constexpr uint32_t kExponentOfZero = 126;
 
 // What a magnitude above 0 decodes to: an eighth of a step less than its multiple. Plain rounding with error feedback

@@ -55,8 +55,11 @@ struct PlainRecord {
 };
 
 // Checks the record of x, and appends what it stands for and what it loses.
-void check_record(const std::byte* bytes, size_t words, const Floats& x, Floats& decoded, Floats& lost) {
+void check_record(const std::byte* bytes, const kernels::EliasLayout& layout, const Floats& x, Floats& decoded,
+                  Floats& lost) {
   const PlainRecord record(bytes, x.size());
+  const size_t words = layout.words_for(uint32_t(x.size()));
+  const float rounding = std::clamp(0.25f + float(layout.words) / 1024, 0.375f, 0.5f);
   const bool is_finite = std::ranges::all_of(x, [](float value) { return std::isfinite(value); });
   CHECK(record.used <= 32 * words && is_finite == !std::isnan(record.unit));
   int largest = 0;
@@ -64,7 +67,7 @@ void check_record(const std::byte* bytes, size_t words, const Floats& x, Floats&
     const int got = record.signed_magnitudes[i], magnitude = std::abs(got);
     const float size = std::abs(x[i]) * (0x1p-4f - float(i) * 0x1p-26f);
     if (record.unit > 0)
-      CHECK(got == int(std::copysign(size * (1 / record.unit) + 0.5f, x[i])), "element ", i);
+      CHECK(got == int(std::copysign(size * (1 / record.unit) + rounding, x[i])), "element ", i);
     else
       CHECK(!is_finite || size < 0x1p-110f);
     const float value = got ? std::copysign(std::min(float(16 * magnitude - 2) * record.unit, kLargest), x[i]) : 0;
@@ -94,8 +97,7 @@ void compare(const Elias& codec, const Floats& x, const Floats& residual) {
         Floats own(layout.length_of(block));
         for (size_t i = 0, at = block * kBlock; i < own.size(); ++i, ++at)
           own[i] = residual.empty() ? x[at] : x[at] + residual[at];
-        check_record(&wire[sizeof(WireHeader) + 4 * block * layout.words], layout.words_for(uint32_t(own.size())), own,
-                     decoded, wanted_lost);
+        check_record(&wire[sizeof(WireHeader) + 4 * block * layout.words], layout, own, decoded, wanted_lost);
       }
       for (size_t i = 0; i < sum.size(); ++i) sum[i] = std::isnan(decoded[i]) ? decoded[i] : sum[i] + decoded[i];
     }

@@ -168,7 +168,7 @@ TEST("tiles and int2") {
 }
 
 TEST("elias") {
-  gives(3339565089027795427u, [](Digest& digest) {
+  gives(3145739695769628137u, [](Digest& digest) {
     for (const double bits : {0.5, 1.25, 2.0, 4.0}) add_codec(digest, Elias(bits));
   });
 }

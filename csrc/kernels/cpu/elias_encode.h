@@ -59,6 +59,8 @@ size_t compact(uint32_t* symbols, size_t count, const uint32_t* kept, int shift)
 template <class Isa>
 class Encoder {
  public:
+  explicit Encoder(float rounding) : rounding_(rounding) {}
+
   // x is padded.
   template <class Source>
   void encode(Source x, uint32_t length, uint32_t words, std::byte* record) {
@@ -85,6 +87,8 @@ class Encoder {
   using U = BitsOf<F>;
   using S = Signed<Isa>;
   static constexpr size_t lanes = kLanes<Isa>;
+
+  const float rounding_;
 
   F sizes_at(size_t i) const { return load<F>(bytes_at(sizes_ + i)); }
 
@@ -114,15 +118,17 @@ class Encoder {
   // The length of the code. The search leaves memory idle, so each trial fetches a quarter of the next block.
   template <class Source>
   uint32_t bits_with(float inverse_unit, Source x, size_t fetched) const {
+    const float rounding = rounding_;
     U exponents{};
     S groups{};
     for (size_t i = 0; i < padded_; i += kRun) {
       x.prefetch(kBlock + fetched % kBlock + i / 4);
 #pragma GCC unroll 16
-      for (size_t j = 0; j < kRun; j += lanes) exponents += as<U>(rounded_up(sizes_at(i + j), inverse_unit)) >> 23;
+      for (size_t j = 0; j < kRun; j += lanes)
+        exponents += as<U>(at_least_half(rounded_up(sizes_at(i + j), inverse_unit, rounding))) >> 23;
 #pragma GCC unroll 4
       for (size_t j = 0; j < kRun / 4; j += lanes)
-        groups -= rounded_up(load<F>(bytes_at(groups_ + i / 4 + j)), inverse_unit) >= 1.0f;
+        groups -= rounded_up(load<F>(bytes_at(groups_ + i / 4 + j)), inverse_unit, rounding) >= 1.0f;
     }
     const auto total = [](auto v) { return uint32_t(fold<int(lanes) / 2>(v, [](auto a, auto b) { return a + b; })); };
     return bitmap_bits(length_, total(groups)) + 2 * (total(exponents) - kExponentOfZero * uint32_t(padded_));
@@ -131,13 +137,13 @@ class Encoder {
   // Replaces the sizes by symbols, and marks those with a magnitude.
   template <class Source>
   void quantize(Source x, float unit) {
-    const float inverse_unit = 1 / unit;
+    const float inverse_unit = 1 / unit, rounding = rounding_;
     for (size_t i = 0, end = padded_; i < end; i += kGroup) {
       uint32_t marks = 0;
 #pragma GCC unroll 8
       for (size_t j = 0; j < kGroup; j += lanes) {
         const F value = x.template at<F>(i + j);
-        const S magnitude = converted<S>(rounded_up(sizes_at(i + j), inverse_unit));
+        const S magnitude = converted<S>(rounded_up(sizes_at(i + j), inverse_unit, rounding));
         const U decoded = as<U>(value_of(converted<F>(magnitude), unit)) | (as<U>(value) & 0x80000000u);
         x.lose(i + j, F(magnitude > 0 ? value - as<F>(decoded) : value));
         store(bytes_at(sizes_ + i + j), U(as<U>(S(magnitude + magnitude)) | as<U>(value) >> 31));
@@ -195,7 +201,7 @@ class Encoder {
 
 template <class Isa>
 void encode(const EliasLayout& layout, const float* in, float* residual, std::byte* payload) {
-  Encoder<Isa> encoder;
+  Encoder<Isa> encoder(rounding_for(layout.words));
   const size_t whole = layout.count / kBlock * kBlock;
   for (size_t i = 0; i < whole; i += kBlock, payload += 4 * layout.words) {
     if (residual)

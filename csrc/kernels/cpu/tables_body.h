@@ -22,7 +22,9 @@ struct Bodies {
   static constexpr TilesTable kTiles = tiled::table_of<Isa>();
   static constexpr DeltaTable kDelta = delta::table_of<Isa>();
 
-  static constexpr Tables all() { return {&kReduce, &kQuantize, &kTopk, &kElias, &kProduct, &kTiles, &kTiles, &kDelta}; }
+  static constexpr Tables all() {
+    return {&kReduce, &kQuantize, &kTopk, &kElias, &kProduct, &kTiles, &kTiles, &kDelta};
+  }
   static constexpr Tables without_sparse_tiles_and_delta() {
     return {&kReduce, &kQuantize, &kTopk, &kElias, &kProduct, &kDenseTiles, nullptr, nullptr};
   }

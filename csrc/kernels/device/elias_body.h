@@ -96,12 +96,13 @@ struct EncodeElias {
   }
 
   template <class C>
-  PYCOLL_DEVICE static uint32_t bits_with(C& on, const float (&sizes)[kNeighbours], float inverse_unit,
-                                          uint32_t length) {
+  PYCOLL_DEVICE uint32_t bits_with(C& on, const float (&sizes)[kNeighbours], float inverse_unit,
+                                   uint32_t length) const {
     uint32_t levels = 0, marks = 0;
     PYCOLL_UNROLL
     for (uint32_t j = 0; j < kNeighbours; ++j) {
-      const uint32_t bits = (as<uint32_t>(elias::rounded_up(sizes[j], inverse_unit)) >> 23) - elias::kExponentOfZero;
+      const float rounded = elias::rounded_up(sizes[j], inverse_unit, elias::rounding_for(layout.words));
+      const uint32_t bits = (as<uint32_t>(elias::at_least_half(rounded)) >> 23) - elias::kExponentOfZero;
       levels += bits, marks |= uint32_t(bits > 0) << j;
     }
     const uint32_t both = prefix_of(on, bits_of(groups_of(marks)) << 16 | levels).total;
@@ -110,13 +111,14 @@ struct EncodeElias {
 
   // Leaves what is lost in `values`.
   template <class C>
-  PYCOLL_DEVICE static void write(C& on, uint32_t* record, EliasValues& values, const float (&sizes)[kNeighbours],
-                                  float unit, uint32_t length) {
+  PYCOLL_DEVICE void write(C& on, uint32_t* record, EliasValues& values, const float (&sizes)[kNeighbours], float unit,
+                           uint32_t length) const {
     uint32_t symbols[kNeighbours], marks = 0;
     PYCOLL_UNROLL
     for (uint32_t j = 0; j < kNeighbours; ++j) {
       float& x = values[on.thread() * kNeighbours + j];
-      const uint32_t magnitude = uint32_t(elias::rounded_up(sizes[j], 1 / unit)), sign = as<uint32_t>(x) >> 31;
+      const uint32_t magnitude = uint32_t(elias::rounded_up(sizes[j], 1 / unit, elias::rounding_for(layout.words)));
+      const uint32_t sign = as<uint32_t>(x) >> 31;
       if (magnitude) x -= as<float>(as<uint32_t>(elias::value_of(float(magnitude), unit)) | sign << 31);
       symbols[j] = 2 * magnitude + sign, marks |= uint32_t(magnitude > 0) << j;
     }
