@@ -338,6 +338,26 @@ class Feedback:
     @property
     def report(self) -> dict[str, Any]: ...
 
+class Payloads:
+    def __init__(self, like: Any) -> None: ...
+    def bytes(self, codec: Encoder, count: int) -> int: ...
+    def encode(
+        self,
+        codec: Encoder,
+        x: Any,
+        residual: Any,
+        parts: Sequence[tuple[int, int, int]],
+        wire: Any,
+        step: int,
+        stream: int,
+        index: int,
+        weight: int,
+    ) -> None: ...
+    def sum(
+        self, codec: Encoder, x: Any, residual: Any, offsets: Sequence[int | None], wire: Any, divisor: int
+    ) -> None: ...
+    def decode(self, codec: Encoder, out: Any, parts: Sequence[tuple[int, int, int]], wire: Any) -> None: ...
+
 class Schedule:
     def __init__(
         self,

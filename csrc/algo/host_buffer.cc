@@ -5,19 +5,47 @@
 
 namespace pycoll::algo {
 
-HostBuffer::HostBuffer(Kind kind, const Operands& o, size_t count, DType dtype)
+namespace {
+
+Transport* node_of_host(const Operands& o) {
+  const size_t ranks = o.topology->hosts[o.topology->host_of(o.net.rank())].count;
+  return o.node && ranks > 1 && size_t(o.node->size()) == ranks ? o.node : nullptr;
+}
+
+constexpr size_t whole_lines(size_t count) {
+  return (count + 63) / 64 * 64;
+}
+
+}  // namespace
+
+std::optional<Net> devices_of_host(const Operands& o) {
+  Transport* const node = node_of_host(o);
+  return node && node->devices() ? std::optional<Net>(std::in_place, *node, o.net.deadline()) : std::nullopt;
+}
+
+HostBuffer::HostBuffer(Kind kind, const Operands& o, Room room, DType dtype)
     : kind_(kind),
       o_(o),
       rank_(o.net.rank()),
       host_(o.topology->hosts[o.topology->host_of(rank_)]),
       place_(o.topology->position_of[size_t(rank_)] - host_.begin),
       neighbours_(o.topology->ranks_at(host_)),
+      block_room_(whole_lines(room.stripes * room.longest)),
+      stripe_room_(whole_lines(room.longest)),
+      devices_(devices_of_host(o)),
       sums_(o.scratch.another()) {
-  Transport* const node = o.node && host_.count > 1 && size_t(o.node->size()) == host_.count ? o.node : nullptr;
+  const size_t count = devices_ ? block_room_ + room.blocks * stripe_room_ : room.blocks * block_room_;
+  Transport* const node = node_of_host(o);
   if (node && node->shared() && node->shared()->host_buffer().size() >= count * size_of(dtype))
     shared_ = node->shared();
-  if (node && node->devices()) devices_.emplace(*node, o.net.deadline()).devices()->begin(o.net.deadline());
+  if (devices_) devices_->devices()->begin(o.net.deadline());
   memory_ = shared_ ? Buffer{shared_->host_buffer().data(), count, dtype} : borrow(*o.wide, count, dtype);
+}
+
+void HostBuffer::place(Block& block, size_t slot) const {
+  const Range own = block.stripes[place_];
+  block.data = memory_[{devices_ ? 0 : slot * block_room_, total_of(block.stripes)}];
+  block.own = devices_ ? memory_[{block_room_ + slot * stripe_room_, own.count}] : block.data[own];
 }
 
 // Copies this rank's input for the block's elements from `first` on.
@@ -30,10 +58,9 @@ void HostBuffer::pack(Buffer to, const Block& block, size_t first) const {
 void HostBuffer::sum_inputs(const Block& block, Reduction reduction) {
   if (!shared_) {
     pack(block.data, block, 0);
-    const Buffer own = block.data[block.stripes[place_]];
-    if (devices_) return direct_reduce_scatter(*devices_, block.data, own, block.stripes, reduction);
+    if (devices_) return direct_reduce_scatter(*devices_, block.data, block.own, block.stripes, reduction);
     Net inside = o_.net.among(neighbours_);
-    return pairwise_reduce_scatter(inside, block.data, own, block.stripes, reduction, sums_);
+    return pairwise_reduce_scatter(inside, block.data, block.own, block.stripes, reduction, sums_);
   }
   const DType dtype = block.data.dtype;
   const size_t most = shared_->bounce_bytes() / size_of(dtype);
@@ -64,11 +91,32 @@ void HostBuffer::collect_inputs(const Block& block) {
     has_any = true;
     const ConstBuffer own = extent.owner == rank_ ? in[in_own_chunk(extent)] : ConstBuffer();
     const Buffer place = block.data[{extent.at, extent.range.count}];
-    move(own, extent.owner, place, shared_ ? extent.owner : neighbours_[extent.rail]);
+    move(own, extent.owner, place, shared_ || devices_ ? extent.owner : neighbours_[extent.rail]);
     if (shared_) o_.node->account(own.bytes());
   }
   finish_moves();
   if (shared_ && has_any) shared_->barrier(o_.net.deadline());
+  if (devices_) exchange_with_owners(block, false);
+}
+
+// Moves the extents of this host's ranks between their owners' copies of the block and the stripes, in one kernel.
+// An owner's extents are neighbours within each stripe.
+void HostBuffer::exchange_with_owners(const Block& block, bool to_owners) {
+  Layout in_block(host_.count, Range{0, 0}), in_stripe = in_block;
+  const auto extend = [](Range& range, size_t at, size_t count) {
+    range = {range.count ? range.begin : at, range.count + count};
+  };
+  size_t longest = 0;
+  for (const Block::Extent& extent : block.extents) {
+    const size_t position = o_.topology->position_of[size_t(extent.owner)];
+    if (!contains(host_, position)) continue;
+    const Range stripe = block.stripes[extent.rail];
+    longest = std::max(longest, stripe.count);
+    if (extent.owner == rank_) extend(in_block[extent.rail], extent.at, extent.range.count);
+    if (extent.rail == place_) extend(in_stripe[position - host_.begin], extent.at - stripe.begin, extent.range.count);
+  }
+  to_owners ? direct_alltoall(*devices_, block.own, in_stripe, block.data, in_block, longest)
+            : direct_alltoall(*devices_, block.data, in_block, block.own, in_stripe, longest);
 }
 
 // The root of a broadcast may have passed memory that cannot be written.
@@ -79,7 +127,10 @@ bool HostBuffer::wants(int rank, const Block::Extent& extent) const {
 
 void HostBuffer::distribute(const Block& block) {
   if (shared_) shared_->barrier(o_.net.deadline());
-  if (devices_) direct_allgather(*devices_, block.data[block.stripes[place_]], block.data, block.stripes);
+  if (devices_ && (kind_ == Kind::reduce_scatter || kind_ == Kind::reduce))
+    exchange_with_owners(block, true);
+  else if (devices_)
+    direct_allgather(*devices_, block.own, block.data, block.stripes);
   const bool has_all = shared_ || devices_;
   for (const Block::Extent& extent : block.extents) {
     const ConstBuffer result = block.data[{extent.at, extent.range.count}];

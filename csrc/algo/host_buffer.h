@@ -1,6 +1,6 @@
 // The host's side of the multilevel algorithm: its ranks fill a block with their data, and take their results from it.
 // Blocks lie in shared memory, where the network sends from and receives into them. Without that, each rank has its
-// own copy, and the ranks exchange messages or read each other's GPUs.
+// own copy, and the ranks exchange messages. GPUs write to each other, and keep only their own stripe of each block.
 #pragma once
 #include <optional>
 
@@ -16,17 +16,23 @@ struct Block {
     int owner;  // It gives them, or gets their sum. An allreduce has none.
     size_t rail;
   };
-  Buffer data;
+  Buffer data, own;  // The second is this rank's stripe. Between two calls of a HostBuffer, only that is kept.
   std::vector<Extent> extents;  // in the order of the block
   Layout stripes;               // what each of the host's ranks carries between hosts
 };
 
+// The ranks of this rank's host, if they are several and their GPUs reach each other's memory.
+std::optional<Net> devices_of_host(const Operands& operands);
+
 class HostBuffer {
  public:
-  // It has room for `count` elements.
-  HostBuffer(Kind kind, const Operands& operands, size_t count, DType dtype);
+  struct Room {
+    size_t blocks, stripes, longest;  // A block has so many stripes of at most so many elements.
+  };
+  HostBuffer(Kind kind, const Operands& operands, Room room, DType dtype);
 
-  Buffer memory() const { return memory_; }
+  // Gives a block whose stripes are known its memory. `slot` is below Room::blocks.
+  void place(Block& block, size_t slot) const;
   // All of the host's ranks call these in the same order.
   void sum_inputs(const Block& block, Reduction reduction);
   void collect_inputs(const Block& block);
@@ -36,6 +42,7 @@ class HostBuffer {
   void pack(Buffer to, const Block& block, size_t first) const;
   Range in_own_chunk(const Block::Extent& extent) const;
   bool wants(int rank, const Block::Extent& extent) const;
+  void exchange_with_owners(const Block& block, bool to_owners);
   void move(ConstBuffer from, int source, Buffer to, int target);
   void finish_moves();
 
@@ -45,6 +52,7 @@ class HostBuffer {
   const Range host_;
   const size_t place_;  // of this rank on its host
   const std::vector<int> neighbours_;
+  const size_t block_room_, stripe_room_;  // in elements
   SharedMemory* shared_ = nullptr;
   std::optional<Net> devices_;
   Buffer memory_;

@@ -136,8 +136,7 @@ constexpr Algorithm kMpiRow{.name = "mpi", .kind = kind, .run = by_mpi<kind>, .a
 template <Kind kind>
 constexpr Algorithm multilevel_row(Algo fallback) {
   const auto run = [](On o) {
-    if (kind == Kind::gather || kind == Kind::scatter || kind == Kind::alltoall)
-      return find_algorithm(kind, Algo::pairwise)->run(o);
+    if (kind == Kind::gather || kind == Kind::scatter || kind == Kind::alltoall) return to_one_receiver(kind, o);
     if (kind != Kind::barrier) multilevel(kind, o);
   };
   return {.name = "multilevel",

@@ -72,6 +72,8 @@ void halving_by_tree(Kind kind, const Operands& operands);
 // dense/multilevel.cc. The second says how many ranks of a host carry an allreduce or allgather of so many bytes.
 void multilevel(Kind kind, const Operands& operands);
 size_t multilevel_rails(const pattern::Topology& topology, size_t bytes);
+// Its gather, scatter and alltoall.
+void to_one_receiver(Kind kind, const Operands& operands);
 // One more than the highest number of an algorithm.
 int algo_count();
 // Throws InvalidArgument, listing the names.

@@ -266,13 +266,13 @@ bool suits_pairwise(size_t bytes, int ranks, double round_trip) {
   return bytes <= kMostIncast || (round_trip >= kLongWay && bytes < kSteady * size_t(ranks));
 }
 
-// A GPU uses it for sums, so that they have the CPU's bits.
 bool can_be_multilevel(const SelectionInput& q) {
-  return q.medium == Medium::messages && q.leaders() > 1 && (!q.on_device || reduces(q.kind) || q.codec);
+  return q.medium == Medium::messages && q.leaders() > 1;
 }
 
+// A GPU's short sums do, so that they have the CPU's bits.
 bool goes_through_leaders(const SelectionInput& q) {
-  if (!shares_links(q)) return false;
+  if (!shares_links(q) || (q.on_device && !reduces(q.kind))) return false;
   if (q.codec) return q.kind == Kind::allreduce && !q.intra_node && q.bytes < kSmall;
   if (q.bytes < kSmall) return true;
   const size_t ranks = size_t(q.ranks);

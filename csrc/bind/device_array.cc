@@ -137,8 +137,13 @@ std::shared_ptr<Ordering> ordering_of(const std::vector<Borrowed>& arrays) {
   if (std::all_of(arrays.begin(), arrays.end(), [](const Borrowed& x) { return x.buffer().device.is_host(); }))
     return nullptr;
   const auto ordering = std::make_shared<Ordering>();
-  for (const Borrowed& array : arrays) add_to(*ordering, array);
-  for (const auto stream : ordering->streams) ordering->captured |= device_runtime().captured(stream);
+  for (const Borrowed& array : arrays) {
+    const size_t known = ordering->streams.size();
+    add_to(*ordering, array);
+    if (ordering->streams.size() == known) continue;
+    const OnDevice on(array.buffer().device);  // The default stream is that of the calling thread's device.
+    ordering->captured |= device_runtime().captured(ordering->streams.back());
+  }
   return ordering;
 }
 

@@ -78,6 +78,7 @@ PYBIND11_MODULE(_core, m) {
   pycoll::bind::bind_backup(m);
   pycoll::bind::bind_stream_mark(m);
   pycoll::bind::bind_codec(m);
+  pycoll::bind::bind_payloads(m);
   pycoll::bind::bind_membership(m);
   pycoll::bind::bind_trace(m);
   pycoll::bind::bind_communicator(m);

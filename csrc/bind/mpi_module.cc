@@ -140,8 +140,12 @@ std::vector<py::bytes> allgather(uintptr_t handle, const std::string& mine, doub
   return parts;
 }
 
-// What this MPI says of itself; Open MPI and MPICH have the same function, where they have one.
+// What this MPI says of itself. MPICH has Open MPI's function too, but aborts in it in version 3.4.
 bool claims_devices() {
+  constexpr int kCuda = 0;  // MPIX_GPU_SUPPORT_CUDA
+  int is_supported = 0;
+  if (const auto query = reinterpret_cast<int (*)(int, int*)>(dlsym(RTLD_DEFAULT, "MPIX_GPU_query_support")))
+    return query(kCuda, &is_supported) == MPI_SUCCESS && is_supported;
   const auto query = reinterpret_cast<int (*)()>(dlsym(RTLD_DEFAULT, "MPIX_Query_cuda_support"));
   return query && query() == 1;
 }
@@ -201,6 +205,7 @@ PYBIND11_MODULE(PYCOLL_MODULE, m) {
       .def_readwrite("is_fast", &MpiLink::is_fast)
       .def_readwrite("has_low_latency", &MpiLink::has_low_latency)
       .def_property_readonly("has_threads", &MpiLink::has_threads)
+      .def("follow_contexts", [](const MpiLink&) { MpiLink::follow_contexts(); })
       .def("forbid_threads", &MpiLink::forbid_threads)
       .def(
           "group_tag", [](MpiLink& link, uint32_t hash) { return link.tags().group_tag(hash); }, py::arg("hash"))

@@ -69,17 +69,7 @@ class Ordering {
   }
 };
 
-// Pinned memory that a message passes through from or to a device, part by part.
-class Passage {
- public:
-  static constexpr size_t kPart = 1 << 20;  // bytes; the last one may be shorter
-
-  virtual ~Passage() = default;
-  // Waits until so many bytes of what is sent are there.
-  virtual void await(size_t bytes) = 0;
-  // So many bytes of what is received have come.
-  virtual void land(size_t bytes) = 0;
-};
+class Passage;
 
 struct Call {
   Kind kind = Kind::none;  // none: this rank comes to a collective only to say what was wrong with its arguments
@@ -93,7 +83,7 @@ struct Call {
   ConstBuffer in;
   Buffer out;
   std::weak_ptr<void> owner;           // It keeps the caller's arrays alive. Without one, MPI gets copies of them.
-  Passage* passage = nullptr;          // of a message whose arrays are such memory
+  Passage* passage = nullptr;          // of a message whose arrays are on a device
   Device device;                       // that has all of its arrays
   std::shared_ptr<Ordering> ordering;  // null: they are the host's
   // Several arrays as one: `in` and `out` are then empty, `pieces_in` and `pieces_out` pair up (in place: they are

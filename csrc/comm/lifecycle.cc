@@ -31,7 +31,7 @@ Communicator::Communicator(std::shared_ptr<Transport> node, std::shared_ptr<Tran
       trace_(trace_of(world_->peers(), options)),
       on_host_({messages(), node_.get()}, planning_of(*world_, node_.get(), options), node_of(options, world_->size())),
       devices_(world_, node_, messages(), on_host_.planning(), node_of(options, world_->size())),
-      p2p_(messages(), timeout_, *trace_, options.buffers),
+      p2p_(messages(), timeout_, *trace_, options.buffers, &devices_),
       engine_(std::make_shared<Engine>([this](Call& call, std::shared_ptr<Work> work) { run_queued(call, work); },
                                        [this] { return poll_messages(); }, [this] { return peers_.all_at_next(); },
                                        Engine::Context{rank(), world_rank(rank()), world_->wakeup(),

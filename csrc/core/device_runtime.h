@@ -28,6 +28,8 @@ class DeviceRuntime {
   // Who has the memory: a device, or the host, which has all that CUDA does not know. Of null: the calling thread's
   // device.
   virtual Device owner(const std::byte* memory) = 0;
+  // A device on which this process has a context, the calling thread's if that has one; else the host.
+  virtual Device any_used() = 0;
   // Where the machine has it, whatever number this process gives it: "0000:3b:00.0".
   virtual std::string bus_address(Device device) = 0;
   virtual uint32_t multiprocessors(Device device) = 0;

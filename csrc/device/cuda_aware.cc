@@ -21,8 +21,8 @@ bool travels(Transport& transport, Trial& trial, DeviceStream& stream, Bytes mem
   });
   std::vector<Transport::Ticket> tickets;
   trial.run([&] {
-    tickets.push_back(transport.post_recv(prev, in, DeviceMemory::kTrialTraffic));
-    tickets.push_back(transport.post_send(next, out, DeviceMemory::kTrialTraffic));
+    tickets.push_back(transport.post_recv(prev, in, DeviceMemory::kDeviceTraffic));
+    tickets.push_back(transport.post_send(next, out, DeviceMemory::kDeviceTraffic));
   });
   const auto done = [&] {
     std::erase_if(tickets, [&](Transport::Ticket ticket) { return transport.test(ticket); });

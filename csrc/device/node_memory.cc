@@ -6,6 +6,7 @@
 #include <atomic>
 #include <list>
 
+#include "core/device_stream.h"
 #include "core/error.h"
 #include "core/log.h"
 #include "device/peer_trial.h"
@@ -15,10 +16,11 @@
 namespace pycoll {
 namespace {
 
-// A part: the rank's row of cells, its stage, its inbox.
+// A part: the rank's row of cells, its stage, its inbox. In device memory, the outboxes of its messages follow.
 constexpr size_t kPage = 4096;
 constexpr size_t kStageAt = kPage, kInboxAt = kStageAt + 2 * NodeMemory::kHalfStage;
 constexpr size_t kPartBytes = kInboxAt + DevicePipeline::kInboxBytes;
+constexpr size_t kOutboxBytes = 8 << 20;
 static_assert(DeviceMeeting::kMostRanks * sizeof(uint64_t) <= kPage);
 
 // What every rank says, by rank.
@@ -154,7 +156,7 @@ void NodeMemory::reach_peers(Net& net, Device device) {
 bool NodeMemory::open_parts(Net& net, Trial& trial, Device device, PeerMemory::Way way) {
   std::array<char, PeerMemory::kOfferBytes> offer{};
   const bool offered = trial.run([&] {
-    own_ = std::make_unique<PeerMemory>(device, kPartBytes, way);
+    own_ = std::make_unique<PeerMemory>(device, kPartBytes + (ranks_ > 1 ? kOutboxBytes : 0), way);
     std::ranges::copy(own_->offer(), offer.begin());
   });
   if (!offered) return false;
@@ -201,6 +203,12 @@ std::byte* NodeMemory::inbox(int rank) const {
   return parts_[size_t(rank)] + kInboxAt;
 }
 
+Bytes NodeMemory::outbox(int from, int to) const {
+  if (!own_ || from == to) return {};
+  const size_t each = kOutboxBytes / size_t(ranks_ - 1) / (2 * kPage) * (2 * kPage);
+  return {parts_[size_t(from)] + kPartBytes + size_t(to - (to > from)) * each, each};
+}
+
 void NodeMemory::give_up() {
   std::atomic_ref(life(rank_).gave_up).fetch_or(2, std::memory_order_release);
 }
@@ -220,7 +228,24 @@ NodeMemory& NodeMemories::of(const std::vector<Device>& devices, Transport& node
   }
   auto fresh = std::make_unique<NodeMemory>(node, devices[size_t(node.rank())], deadline);
   const std::lock_guard lock(mutex_);
+  if (!first_) first_ = fresh.get();
   return *(all_[numbers] = std::move(fresh));
+}
+
+NodeMemory* NodeMemories::first() {
+  const std::lock_guard lock(mutex_);
+  return first_;
+}
+
+void NodeMemories::clear() {
+  std::unique_lock lock(mutex_);
+  auto all = std::exchange(all_, {});
+  first_ = nullptr;
+  lock.unlock();  // To free memory waits for the device.
+  for (auto& [devices, memory] : all) {
+    const OnDevice on(memory->device(), std::nothrow);
+    memory.reset();
+  }
 }
 
 // In a graph a kernel knows the deadline, and nobody else does.

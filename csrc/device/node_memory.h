@@ -32,6 +32,9 @@ class NodeMemory {
   // Of any rank, where this one's kernels reach them.
   std::byte* stage(int rank) const;
   std::byte* inbox(int rank) const;
+  // Where rank `from` puts the parts of its messages for rank `to`. Empty if the devices do not reach each other.
+  Bytes outbox(int from, int to) const;
+  Device device() const { return tickets_.device(); }
   // Whether stages and inboxes are host memory, and DevicePipeline::own.
   bool is_in_host() const { return !own_; }
   std::byte* own_inbox() const { return local_ ? local_->own() : inbox(rank_); }
@@ -64,12 +67,17 @@ class NodeMemories final : public DeviceWait {
  public:
   // devices: of all ranks, who have told each other.
   NodeMemory& of(const std::vector<Device>& devices, Transport& node, Deadline deadline);
+  // The first that was made, which messages use; null before that.
+  NodeMemory* first();
+  // Frees all. No kernel of this rank may be left.
+  void clear();
   void look() override;
   void abort() override;
 
  private:
   std::mutex mutex_;
   std::map<std::vector<int>, std::unique_ptr<NodeMemory>> all_;  // by the numbers of their devices
+  NodeMemory* first_ = nullptr;
 };
 
 }  // namespace pycoll

@@ -56,6 +56,12 @@ class CudaRuntime final : public DeviceRuntime {
     const bool on_device = found.type == cudaMemoryTypeDevice || found.type == cudaMemoryTypeManaged;
     return on_device ? Device{int16_t(found.device)} : Device{};
   }
+  Device any_used() override {
+    if (has_context(current())) return current();
+    for (int device = 0; device < kernels::cuda::device_count(); ++device)
+      if (has_context({int16_t(device)})) return {int16_t(device)};
+    return {};
+  }
 
   std::string bus_address(Device device) override {
     char address[32];
@@ -191,13 +197,6 @@ class CudaRuntime final : public DeviceRuntime {
     int device;
     PYCOLL_CUDA(cudaGetDevice(&device));
     return {int16_t(device)};
-  }
-  // A device that this process uses, the current one if it does; else none.
-  static Device any_used() {
-    if (has_context(current())) return current();
-    for (int device = 0; device < kernels::cuda::device_count(); ++device)
-      if (has_context({int16_t(device)})) return {int16_t(device)};
-    return {};
   }
 };
 

@@ -8,51 +8,57 @@
 
 #include "core/device_runtime.h"
 #include "core/error.h"
+#include "core/memory_owner.h"
+#include "transport/transport.h"
 
 namespace pycoll {
 namespace {
 
 constexpr size_t kPinnedLeast = 4096;
-constexpr size_t kMostAhead = 32 << 20;  // bytes of a size class
+constexpr size_t kMostAhead = 24 << 20;  // bytes of a pool
 
 size_t rounded(size_t bytes) {
   return std::max(std::bit_ceil(bytes), kPinnedLeast);
 }
 
-std::byte* allocate_pinned(size_t bytes) {
-  auto* const memory = static_cast<std::byte*>(std::aligned_alloc(kPinnedLeast, bytes));
-  if (!memory) throw std::bad_alloc();
-  try {
-    device_runtime().pin(memory, bytes);
-  } catch (...) {
-    std::free(memory);
-    throw;
-  }
-  return memory;
+// A short send has to complete without its receiver, so MPI must copy it.
+std::shared_ptr<std::byte> allocate_pinned(size_t bytes) {
+  auto* const data = static_cast<std::byte*>(std::aligned_alloc(kPinnedLeast, bytes));
+  if (!data) throw std::bad_alloc();
+  const std::shared_ptr<std::byte> memory(data, [](std::byte* last) { std::free(last); });
+  device_runtime().pin(data, bytes);
+  return bytes > Transport::kShortSend ? register_scratch({data, bytes}, memory) : memory;
 }
 
 }  // namespace
 
 SegmentPool::~SegmentPool() {
-  for (std::byte* const memory : all_) {
-    if (kind_ == Memory::device) {
-      device_runtime().release_shared(memory);
-    } else {
-      device_runtime().unpin(memory);
-      std::free(memory);
-    }
+  while (!all_.empty()) drop(all_.begin()->first);
+}
+
+void SegmentPool::drop(std::byte* memory) {
+  kind_ == Memory::device ? device_runtime().release_shared(memory) : device_runtime().unpin(memory);
+  all_.erase(memory);
+}
+
+void SegmentPool::trim() {
+  for (auto& [bytes, size] : classes_) {
+    for (std::byte* const memory : size.free) drop(memory);
+    size.allocated -= size.free.size(), allocated_ -= size.free.size() * bytes;
+    size.free.clear();
   }
 }
 
 void SegmentPool::grow(size_t bytes, SizeClass& size) {
-  all_.push_back(kind_ == Memory::device ? device_runtime().allocate_shared(bytes) : allocate_pinned(bytes));
-  size.free.push_back(all_.back());
-  ++size.allocated;
+  const std::shared_ptr<std::byte> pinned = kind_ == Memory::pinned ? allocate_pinned(bytes) : nullptr;
+  size.free.push_back(pinned ? pinned.get() : device_runtime().allocate_shared(bytes));
+  all_[size.free.back()] = pinned;
+  ++size.allocated, allocated_ += bytes;
 }
 
 void SegmentPool::top_up() try {
   for (auto& [bytes, size] : classes_)
-    for (const size_t wanted = std::min(std::exchange(size.takes, 0), kMostAhead / bytes); size.allocated < wanted;)
+    for (const size_t wanted = std::exchange(size.takes, 0); size.allocated < wanted && allocated_ < kMostAhead;)
       grow(bytes, size);
 } catch (const DeviceError&) {  // An operation can do with less.
 }

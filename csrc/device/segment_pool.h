@@ -1,6 +1,7 @@
 // Memory for segments on their way. It is reused, since pinning or allocating a page takes longer than copying it.
 #pragma once
 #include <map>
+#include <memory>
 #include <vector>
 
 #include "core/bytes.h"
@@ -23,8 +24,10 @@ class SegmentPool {
   // After an operation. How many segments it holds at once depends on timing, so this provides for all that it took, up
   // to a limit, and its repetitions allocate nothing.
   void top_up();
+  // Frees all that is not taken.
+  void trim();
   // The memory is never reused or freed, because somebody else may still access it.
-  void leak(std::byte* memory) { std::erase(all_, memory); }
+  void leak(std::byte* memory) { all_.erase(memory); }
   // Bytes that are taken now.
   size_t taken() const { return taken_; }
 
@@ -34,11 +37,13 @@ class SegmentPool {
     size_t allocated = 0, takes = 0;  // takes: since top_up()
   };
   void grow(size_t bytes, SizeClass& size);
+  void drop(std::byte* memory);
 
   const Memory kind_;
-  std::vector<std::byte*> all_;
+  // Pinned memory has an owner, so that MPI can use it in place, and keep it after a failure.
+  std::map<std::byte*, std::shared_ptr<std::byte>> all_;
   std::map<size_t, SizeClass> classes_;  // by their bytes
-  size_t taken_ = 0;
+  size_t taken_ = 0, allocated_ = 0;
 };
 
 }  // namespace pycoll

@@ -6,17 +6,17 @@
 
 #include "core/error.h"
 #include "core/interrupt.h"
+#include "transport/device_memory.h"
 
 namespace pycoll {
 namespace {
 
 constexpr size_t kSegmentBytes = 512 << 10;
-constexpr size_t kPassedBytes = 4 << 20;  // a segment, where the transport takes the device's memory
 constexpr size_t kLeastPassedBytes = 128 << 10;
-constexpr size_t kDepth = 8;  // segments of a message under way: a thread may get no core for milliseconds
-constexpr size_t kStagedBytes = 128 << 20;  // above this a message has one segment under way
-constexpr double kStagingLook = 0.02;       // seconds between two looks around
-constexpr double kAbandonWithin = 5;        // seconds that copies under way get to end after a failure
+constexpr size_t kDepth = 8;               // segments of a message under way: a thread may get no core for milliseconds
+constexpr size_t kStagedBytes = 16 << 20;  // above this a message has one segment under way
+constexpr double kStagingLook = 0.02;      // seconds between two looks around
+constexpr double kAbandonWithin = 5;       // seconds that copies under way get to end after a failure
 
 // A slow network cuts messages into pieces so short that a copy of each from the device would cost more than it saves.
 bool passes_on(const Transport& inner, const DeviceStream& stream) {
@@ -57,12 +57,13 @@ Transport::Ticket Staging::post(int peer, std::byte* data, size_t bytes, Traffic
 }
 
 void Staging::progress() {
-  for (auto& [key, line] : lines_) advance(line);
   while (!landed_.empty() && landed_.front().copied->reached()) {
+    landed_bytes_ -= landed_.front().bytes;
     landed_.front().pool->give_back(landed_.front().memory, landed_.front().bytes);
     events_.push_back(std::move(landed_.front().copied));
     landed_.pop_front();
   }
+  for (auto& [key, line] : lines_) advance(line);
 }
 
 // Segments begin, are posted, and end in the order of their messages.
@@ -79,10 +80,15 @@ void Staging::advance(std::deque<Ticket>& line) {
   std::erase_if(line, [this](Ticket ticket) { return complete(ticket); });
 }
 
-// The first of a line always has one segment, so that ranks cannot wait for each other's pinned memory.
+// The first of a line always has one segment, so that ranks cannot wait for each other's pinned memory. It may
+// wait for this rank's device, which needs nobody for that.
 bool Staging::has_room(const Transfer& transfer, bool first) const {
-  if (transfer.segments.empty() && first) return true;
+  if (transfer.segments.empty() && first) return !is_device_behind();
   return transfer.segments.size() < kDepth && pinned_.taken() + on_device_.taken() < kStagedBytes;
+}
+
+bool Staging::is_device_behind() const {
+  return landed_bytes_ >= kStagedBytes / 2;
 }
 
 Staging::Segment Staging::take_segment(size_t bytes) {
@@ -94,7 +100,7 @@ Staging::Segment Staging::take_segment(size_t bytes) {
 }
 
 void Staging::begin(Transfer& transfer) {
-  const size_t most = passes_on(inner_, stream_) ? kPassedBytes : kSegmentBytes;
+  const size_t most = passes_on(inner_, stream_) ? DeviceMemory::kLongestSegment : kSegmentBytes;
   const size_t bytes = std::min(most, transfer.bytes - transfer.begun);
   Segment segment = take_segment(bytes);
   if (transfer.sending) {
@@ -115,8 +121,9 @@ void Staging::post_copied(Transfer& transfer) {
       --copying_;
     }
     const Bytes bytes(segment.memory, segment.bytes);
-    segment.ticket = transfer.sending ? inner_.post_send(transfer.peer, bytes, transfer.traffic)
-                                      : inner_.post_recv(transfer.peer, bytes, transfer.traffic);
+    const Traffic traffic = passes_on(inner_, stream_) ? DeviceMemory::kDeviceTraffic : transfer.traffic;
+    segment.ticket = transfer.sending ? inner_.post_send(transfer.peer, bytes, traffic)
+                                      : inner_.post_recv(transfer.peer, bytes, traffic);
     segment.posted = true;
   }
 }
@@ -132,6 +139,7 @@ void Staging::end_segments(Transfer& transfer) {
       device_runtime().copy(transfer.data + transfer.ended, segment.memory, bytes, to_device_.handle());
       segment.copied = mark(to_device_);
       landed_.push_back(std::move(segment));
+      landed_bytes_ += bytes;
     }
     transfer.segments.pop_front();
     transfer.ended += bytes;
@@ -172,9 +180,10 @@ void Staging::wait(Ticket ticket, Deadline deadline) {
 // Nobody wakes a transport that sleeps when a copy is done, so it may not while there are any.
 void Staging::wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) {
   auto looked = Deadline::Clock::now();
+  const auto awaits_copies = [this] { return copying_ > 0 || is_device_behind(); };
   while (!ready()) {
-    if (copying_ == 0) {
-      inner_.wait_until([&] { return ready() || copying_ > 0; }, peer, deadline);
+    if (!awaits_copies()) {
+      inner_.wait_until([&] { return ready() || awaits_copies(); }, peer, deadline);
       continue;
     }
     sched_yield();  // and no rest: a message moves on while somebody looks
@@ -182,9 +191,9 @@ void Staging::wait_until(const std::function<bool()>& ready, int peer, Deadline 
     if (now - looked < std::chrono::duration<double>(kStagingLook)) continue;
     looked = now;
     poll_interrupt();
-    inner_.peers().check({peer}, ready);
+    inner_.peers().check_deaths(ready);  // The peer may have left, since this rank waits only for its own device.
     PYCOLL_CHECK_AS(Timeout, !deadline.passed() || ready(), "rank ", inner_.peers().world_rank(rank()),
-                    "'s CUDA device had not copied what is to be sent when the time was over");
+                    "'s CUDA device had not copied a message when the time was over");
   }
 }
 

@@ -44,6 +44,12 @@ class Staging final : public Transport {
     pinned_.top_up();
     on_device_.top_up();
   }
+  // Frees the segments. The operation's stream must be done.
+  void close() {
+    progress();
+    pinned_.trim();
+    on_device_.trim();
+  }
 
  private:
   struct Segment {
@@ -75,6 +81,7 @@ class Staging final : public Transport {
   void progress();
   void advance(std::deque<Ticket>& line);
   bool has_room(const Transfer& transfer, bool first) const;
+  bool is_device_behind() const;
   Segment take_segment(size_t bytes);
   void begin(Transfer& transfer);
   void post_copied(Transfer& transfer);
@@ -92,6 +99,7 @@ class Staging final : public Transport {
   std::deque<Segment> landed_;                        // received, on their way to the device
   std::vector<std::unique_ptr<DeviceEvent>> events_;  // to be used again
   size_t copying_ = 0;                                // segments on their way to the host
+  size_t landed_bytes_ = 0;
   Ticket last_ = 0;
 };
 

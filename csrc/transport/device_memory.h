@@ -12,8 +12,10 @@ class DeviceMemory {
   // claimed: all ranks' libraries say that they take it, and nobody has tried. The same on all ranks.
   enum class State : uint8_t { refused, claimed, taken };
 
-  // Such a transport has one more class of traffic, so that what a failed trial leaves behind meets no other message.
-  static constexpr auto kTrialTraffic = Traffic(kTraffics);
+  // Device memory has a class of traffic of its own, so that what a failed trial leaves behind meets no other message.
+  // Its segments travel whole and uncompressed, and need no confirmation, since nobody writes to them after a failure.
+  static constexpr auto kDeviceTraffic = Traffic(kTraffics);
+  static constexpr size_t kLongestSegment = 4 << 20;
   static constexpr int kAllTraffics = kTraffics + 1;
 
   virtual ~DeviceMemory() = default;

@@ -14,6 +14,7 @@ from operator import or_
 from typing import Any, NamedTuple
 
 from .. import _core, deprecated
+from ..device_arrays import has_kernels
 from ..environment import launcher
 from ..environment.cgroup import cpu_quotas, granted_cpus
 from ..environment.job_key import warn_of_short_secret
@@ -222,7 +223,9 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
             rank, members, addresses, memory, takes_devices, network, settings.mpi_zero_copy, all(zero_copies)
         )
         # A rank that lets MPI receive straight into its arrays has no buffer to decompress from.
-        world.compression.set_mode("off" if takes_devices or any(zero_copies) else lossless)
+        world.compression.set_mode("off" if any(zero_copies) else lossless)
+        if roster.peers[rank].mpi_devices and has_kernels():
+            link.follow_contexts()
     elif link:
         is_crowded = is_throttled or len(neighbours) > cores
         world = link.transport(rank, members, addresses, memory, is_crowded, max(measurements))

@@ -91,7 +91,13 @@ def load(started: str | None) -> tuple[ModuleType, Library]:
             f"init: pycoll was built without {name}; install one of pycoll's wheels, or build it again with "
             f"{name}'s mpicc in PATH"
         )
+    missing = _load_crays_gpu_layer()
     library = _find(wanted)
+    if missing and library.name == "Cray MPICH":
+        raise TransportError(
+            f"init: MPICH_GPU_SUPPORT_ENABLED is 1, but Cray MPICH's GPU transport layer cannot be loaded ({missing}); "
+            "put $CRAY_MPICH_ROOTDIR/gtl/lib into LD_LIBRARY_PATH, or unset the variable"
+        )
     if library.vendor == _STANDARD_ABI:
         raise TransportError(
             f"init: the MPI library {library.file} has {_STANDARD_ABI}, wanted that of {' or '.join(wanted)}; use "
@@ -110,6 +116,22 @@ def load(started: str | None) -> tuple[ModuleType, Library]:
         raise TransportError(
             f"init: the MPI library {library.file} lacks what pycoll needs: {error}; see pycoll doctor"
         ) from None
+
+
+def _load_crays_gpu_layer() -> str:
+    """With GPU support, Cray MPICH aborts unless this library is loaded first. Returns the error, if any."""
+    if os.environ.get("MPICH_GPU_SUPPORT_ENABLED") != "1":
+        return ""
+    names = [f"libmpi_gtl_{kind}.so{version}" for kind in ("cuda", "hsa") for version in (".0", "")]
+    root = os.environ.get("CRAY_MPICH_ROOTDIR")
+    reasons = []
+    for file in [*names, *(f"{root}/gtl/lib/{name}" for name in names if root)]:
+        try:
+            ctypes.CDLL(file, os.RTLD_GLOBAL)
+            return ""
+        except OSError as error:
+            reasons.append(str(error))
+    return reasons[0]
 
 
 def loaded_library() -> Library | None:

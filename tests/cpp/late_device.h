@@ -29,6 +29,7 @@ class LateDevice : public DeviceRuntime {
 
   Device use(Device) override { return {}; }
   Device owner(const std::byte*) override { return {0}; }
+  Device any_used() override { return {0}; }
   std::string bus_address(Device) override { return "0000:01:00.0"; }
   uint32_t multiprocessors(Device) override { return 132; }
   bool has_mps(Device) override { return false; }

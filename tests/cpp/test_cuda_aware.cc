@@ -21,7 +21,7 @@ class Claiming final : public queues::QueueTransport, public DeviceMemory {
   bool takes(Device device) const override { return device.is_host() || state == State::taken; }
   Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) override {
     note(bytes);
-    if (traffic == kTrialTraffic) tried = const_cast<std::byte*>(bytes.data());
+    if (traffic == kDeviceTraffic && state == State::claimed) tried = const_cast<std::byte*>(bytes.data());
     if (fault_ == Fault::none || state != State::claimed || bytes.size() < (1 << 20))
       return QueueTransport::post_send(peer, bytes, traffic);
     if (fault_ == Fault::drops) return 0;

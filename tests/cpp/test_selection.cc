@@ -34,13 +34,13 @@ const Collective kCollectives[] = {
      0x9d5e4eeaa0ff0424,
      0x21d55bb949dbb6f9},
     {Kind::reduce_scatter, {ring, circulant, pairwise}, 0xf0d4b5061e2ef5c7, 0xa38572caa90dac72, 0xcc95e4de6f7e0bdc},
-    {Kind::allgather, {ring, circulant, pairwise}, 0x4750509731ebf747, 0x834a80a0df65d6d3, 0xdd846ff17e445bbf},
-    {Kind::broadcast, {tree}, 0xd7a514e5c386e183, 0x15b8ac42a306b9f9, 0x59ef1c4df62bdd27},
+    {Kind::allgather, {ring, circulant, pairwise}, 0xdd3282186f306387, 0x834a80a0df65d6d3, 0xdd846ff17e445bbf},
+    {Kind::broadcast, {tree}, 0x60ac1531b2e67bc3, 0x15b8ac42a306b9f9, 0x59ef1c4df62bdd27},
     {Kind::reduce, {tree}, 0xf9e6686243504a43, 0x9312ab91f1872926, 0x5178c6ac008a50a5},
-    {Kind::gather, {tree, pairwise}, 0xc1293467fc1a3007, 0x065ce3165f0c5307, 0x86197e97a6823629},
-    {Kind::scatter, {tree, pairwise}, 0xdd82d0710c1ce0c3, 0xfb775919552236ae, 0x3da3924b9a72856e},
-    {Kind::alltoall, {pairwise}, 0x6709e6a5407708c3, 0xb967bd50afd4b9ad, 0x1654dcd544e3b843},
-    {Kind::barrier, {dissemination}, 0x343f8489d5fda603, 0x0606edf6124d400b, 0xee314e07fcc7dda3},
+    {Kind::gather, {tree, pairwise}, 0x573a552ab3b04f07, 0x065ce3165f0c5307, 0x86197e97a6823629},
+    {Kind::scatter, {tree, pairwise}, 0x095754c49e7a2643, 0xfb775919552236ae, 0x3da3924b9a72856e},
+    {Kind::alltoall, {pairwise}, 0x40a223fd0fb04783, 0xb967bd50afd4b9ad, 0x1654dcd544e3b843},
+    {Kind::barrier, {dissemination}, 0xe6ed62b9fd89f983, 0x0606edf6124d400b, 0xee314e07fcc7dda3},
 };
 
 bool has_chunks(Kind kind) {

@@ -1,4 +1,4 @@
-"""Once MPI has had device memory, every thread that calls it has a CUDA context. UCX before 1.19 needs one."""
+"""A CUDA-aware MPI gets whole segments, and every thread that polls it has a context. UCX before 1.19 needs one."""
 
 import shutil
 import subprocess
@@ -22,7 +22,8 @@ AWARE = r"""
 #include <stdlib.h>
 #define NEXT(name) ((int (*)())dlsym(RTLD_NEXT, "P" #name))
 #define MOCK(name) dlsym(dlopen(getenv("MOCK_LIBRARY"), RTLD_NOW), #name)
-_Atomic int device_messages, polls[2];
+_Atomic int device_messages, messages, polls[2];
+static double probed;
 static int has_context(void) {
   int (*get)(void**);
   void* context;
@@ -38,6 +39,8 @@ static void* reach(void* at, int bytes) {
   return ((void* (*)(void*, size_t))MOCK(stand_in_host_address))(at, bytes);
 }
 #define POST(name) int name(void* at, int bytes, void* type, int peer, int tag, void* comm, void* request) { \
+  if (tag == 2 && #name[5] == 's') probed += bytes / 12.5e9 + (bytes == 1 || probed == 0) * 15e-6; \
+  messages += tag > 2 && #name[5] != 'r'; \
   return NEXT(name)(reach(at, bytes), bytes, type, peer, tag, comm, request); }
 POST(MPI_Isend) POST(MPI_Issend) POST(MPI_Send_init) POST(MPI_Irecv)
 int MPI_Test(void* request, int* done, void* status) {
@@ -85,12 +88,58 @@ assert not runtime.has_context(1 - comm.rank)
 """
 
 
-def test_threads_that_poll_mpi_have_a_context(tmp_path):
+# It answers as MPICH 3.4 does, and gives the probe the times of 100 Gbit/s with a latency of 15 microseconds.
+FABRIC = r"""
+int MPIX_Query_cuda_support(void) { abort(); }
+int MPIX_GPU_query_support(int kind, int* is_supported) { return *is_supported = kind == 0, 0; }
+int MPI_Iallreduce(void* in, double* out, int count, void* type, void* op, void* comm, void* request) {
+  if (probed) *out = probed, probed = 0;
+  return NEXT(MPI_Iallreduce)(in, out, count, type, op, comm, request);
+}
+"""
+
+ON_THE_FABRIC = """
+import ctypes, os, time
+import numpy as np
+from cuda_stand_in import runtime
+from cuda_stand_in.arrays import DeviceArray, Stream
+import pycoll
+from pycoll.bootstrap import group
+
+group.node_key = lambda: f"machine {os.environ['OMPI_COMM_WORLD_RANK']}"
+comm = pycoll.init()
+runtime.call("cudaSetDevice", comm.rank)
+polls = (ctypes.c_int * 2).in_dll(ctypes.CDLL(None), "polls")
+# The program may now give MPI device memory by itself.
+while polls[1] < 5:
+    time.sleep(0.01)
+assert not runtime.has_context(1 - comm.rank)
+
+x = DeviceArray(np.ones(1 << 21, np.float32), comm.rank, Stream())
+comm.allreduce(x)
+messages, on_device = (ctypes.c_int.in_dll(ctypes.CDLL(None), name) for name in ("messages", "device_messages"))
+messages.value = on_device.value = 0
+comm.broadcast(x, root=0)
+assert (x.get() == 2).all() and 0 < on_device.value <= 8 and messages.value <= 10, (on_device, messages)
+comm.allreduce(np.zeros(1 << 20))
+assert comm.stats()["saved_bytes"] > 1 << 20, "host arrays are still compressed"
+"""
+
+
+def run(tmp_path, shim, program, **env):
     library, script = tmp_path / "aware.so", tmp_path / "rank.py"
     subprocess.run(
-        ["cc", "-std=gnu11", "-w", "-shared", "-fPIC", "-xc", "-", "-o", library], input=AWARE.encode(), check=True
+        ["cc", "-std=gnu11", "-w", "-shared", "-fPIC", "-xc", "-", "-o", library], input=shim.encode(), check=True
     )
-    script.write_text(RANK)
-    env = {"LD_PRELOAD": str(library), "MOCK_LIBRARY": str(cuda_stand_in.LIBRARY), "PYCOLL_CUDA_MPI": "1"}
+    script.write_text(program)
+    env |= {"LD_PRELOAD": str(library), "MOCK_LIBRARY": str(cuda_stand_in.LIBRARY)}
     done = run_ranks(script, 2, "mpi", env=on_device(devices=2, seed=0) | env)
     assert done.ok, done
+
+
+def test_threads_that_poll_mpi_have_a_context(tmp_path):
+    run(tmp_path, AWARE, RANK, PYCOLL_CUDA_MPI="1")
+
+
+def test_a_fast_fabric_with_high_latency_gets_whole_segments(tmp_path):
+    run(tmp_path, AWARE + FABRIC, ON_THE_FABRIC, PYCOLL_LOSSLESS="on")

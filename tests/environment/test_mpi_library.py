@@ -67,6 +67,18 @@ def test_the_standard_abi_is_refused(way, tmp_path):
     assert f"{file} has the standard ABI of MPI 5, wanted that of " in output_of(code)
 
 
+def test_crays_gpu_layer_is_loaded_or_missed(tmp_path):
+    file, layer = mock(tmp_path / "libmpi.so.12", CRAY), tmp_path / "gtl" / "lib" / "libmpi_gtl_cuda.so.0"
+    given = {"PYCOLL_LIBMPI": file, "MPICH_GPU_SUPPORT_ENABLED": "1", "CRAY_MPICH_ROOTDIR": str(tmp_path)}
+    code = f"os.environ |= {given}\ntry: mpi_library.load('MPICH')\nexcept pycoll.TransportError as error: print(error)"
+    code = "mpi_library.built_for = lambda: {'MPICH': '4'}\n" + code + "\nprint(open('/proc/self/maps').read())"
+    assert "GPU transport layer cannot be loaded" in output_of(code)
+    layer.parent.mkdir(parents=True)
+    subprocess.run([shutil.which("c++"), "-shared", "-o", layer, "-xc++", "-"], input=b"", check=True, timeout=60)
+    said = output_of(code)
+    assert "GPU transport layer" not in said and str(layer) in said
+
+
 def test_an_open_mpi_without_the_tool_interface_gets_a_short_description(tmp_path):
     file = mock(tmp_path / "libmpi.so.40", "Open MPI v9.0.1")
     code = f"print([describe_mpi(), ctypes.CDLL({file!r}) and describe_mpi()])"

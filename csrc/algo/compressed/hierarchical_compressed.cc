@@ -95,7 +95,9 @@ void uneven_reduce_scatter(Net& net, Levels& levels, ConstBuffer in, Buffer out,
   const Buffer sums = take_residual(in, how);
   rails.for_all_chunks([&](const Layout& chunks) {
     if (rails.size == 1) return;
-    ring_reduce_scatter(levels.node, sums, sums[chunks[rails.place]], chunks, {ReduceOp::sum}, scratch);
+    const Buffer own = sums[chunks[rails.place]];
+    levels.node.devices() ? reduce_scatter_inside(levels, sums, own, chunks, {ReduceOp::sum}, scratch)
+                          : ring_reduce_scatter(levels.node, sums, own, chunks, {ReduceOp::sum}, scratch);
   });
   rails.for_own_rails([&](const std::vector<int>& members, const Layout& chunks, bool is_own) {
     Net rail = net.among(members);

@@ -97,15 +97,15 @@ class BlockPipeline {
                                             : kLongestBlock * topology_.smallest_host()),
         blocks_(segments_of(whole.count, whole.dtype, block_bytes_)),
         rails_(rails_for(topology_, std::min(block_bytes_, whole.bytes()))),
-        depth_(rooted(kind)                                              ? kManyBlocks
+        depth_(!whole.device.is_host()                                   ? kFewBlocks  // Its blocks are longer.
+               : rooted(kind)                                            ? kManyBlocks
                : topology_.has_sites() || o.net.round_trip() >= kLongWay ? kFarBlocks
                                                                          : kFewBlocks),
         // The barrier that ends the next block shows that all ranks have emptied a slot, hence one more.
         slots_(std::min(blocks_, depth_ + 1)),
-        capacity_((rails_ * longest_stripe({0, routes_.pieces.size()}) + 63) / 64 * 64),
         // An average of float16 is scaled down first, since partial sums could overflow. A power of two is exact.
         prescale_(whole.dtype == DType::f16 ? int(std::bit_ceil(unsigned(o.reduction.divisor))) : 1),
-        buffer_(kind, o, slots_.size() * capacity_, whole.dtype) {
+        buffer_(kind, o, {slots_.size(), rails_, longest_stripe({0, routes_.pieces.size()})}, whole.dtype) {
     size_t most = 0;
     for (size_t step = 0; step < sum_steps_ && rail_ < rails_; ++step) {
       size_t count = 0;
@@ -144,11 +144,11 @@ class BlockPipeline {
   struct Slot {
     Block block;
     size_t step = 0;  // the next one
-    Layout pieces;    // of this rank's stripe, in the block
+    Layout pieces;    // of this rank's stripe
     Buffer landing;   // for partial sums
     std::vector<Transport::Ticket> tickets;
 
-    Buffer data_of(Range range) const { return block.data[joined(pieces, range)]; }
+    Buffer data_of(Range range) const { return block.own[joined(pieces, range)]; }
   };
 
   Slot& slot_of(size_t block) { return slots_[block % slots_.size()]; }
@@ -167,13 +167,13 @@ class BlockPipeline {
     for (size_t rail = 0; rail < host_.count; ++rail) {
       for (size_t piece = 0; rail < rails_ && piece < routes_.pieces.size(); ++piece) {
         const Range part = part_of(routes_.pieces[piece], number * rails_ + rail, blocks_ * rails_);
-        if (rail == rail_) slot.pieces.push_back({at, part.count});
+        if (rail == rail_) slot.pieces.push_back({total_of(slot.pieces), part.count});
         if (part.count) add_extents(block, part, at, rail);
         at += part.count;
       }
       block.stripes.push_back({total_of(block.stripes), at - total_of(block.stripes)});
     }
-    block.data = buffer_.memory()[{number % slots_.size() * capacity_, at}];
+    buffer_.place(block, number % slots_.size());
     reduces(kind_) ? buffer_.sum_inputs(block, {o_.reduction.op, prescale_}) : buffer_.collect_inputs(block);
   }
 
@@ -239,7 +239,6 @@ class BlockPipeline {
   const pattern::Multilevel routes_;
   const size_t sum_steps_, steps_, block_bytes_, blocks_, rails_, depth_;
   std::vector<Slot> slots_;
-  const size_t capacity_;  // of a slot
   const int prescale_;
   HostBuffer buffer_;
 };
@@ -248,6 +247,30 @@ class BlockPipeline {
 
 size_t multilevel_rails(const Topology& topology, size_t bytes) {
   return rails_for(topology, std::min(bytes, block_bytes_for(topology, bytes, 0)));
+}
+
+// Neighbours' GPUs exchange their chunks in one kernel. All others travel as messages.
+void to_one_receiver(Kind kind, const Operands& o) {
+  const Topology& topology = *o.topology;
+  const size_t host = topology.host_of(o.net.rank());
+  std::optional<Net> node = devices_of_host(o);
+  if (!node || (rooted(kind) && topology.host_of(o.root) != host)) return find_algorithm(kind, Algo::pairwise)->run(o);
+  Layout sent = o.layout, received = kind == Kind::alltoall ? o.received : o.layout;
+  if (rooted(kind)) {
+    Layout &own = kind == Kind::gather ? sent : received, &all = kind == Kind::gather ? received : sent;
+    std::ranges::fill(own, Range{0, 0});
+    if (o.net.rank() != o.root) all = own;
+    own[size_t(o.root)].count = o.layout[size_t(o.net.rank())].count;
+  }
+  Layout sent_inside, received_inside;
+  for (const int rank : topology.ranks_at(topology.hosts[host])) {
+    sent_inside.push_back(std::exchange(sent[size_t(rank)], {0, 0}));
+    received_inside.push_back(std::exchange(received[size_t(rank)], {0, 0}));
+  }
+  const ConstBuffer in = kind == Kind::scatter && o.net.rank() != o.root ? ConstBuffer(o.out) : o.in;
+  node->devices()->begin(node->deadline());
+  direct_alltoall(*node, in, sent_inside, o.out, received_inside, rooted(kind) ? largest_of(o.layout) : o.largest);
+  pairwise_alltoall(o.net, in, sent, o.out, received);
 }
 
 void multilevel(Kind kind, const Operands& o) {

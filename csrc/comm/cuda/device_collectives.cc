@@ -47,6 +47,8 @@ void DeviceCollectives::run(Call& call, Deadline deadline) {
   }
   try {
     runner_.run(call, runner_.repeats(call), deadline);
+    // A short call has not needed the neighbours' memory, but later messages cannot agree on it by themselves.
+    if (node_ && node_->size() > 1 && node_->devices() && !memories_->first()) node_->devices()->begin(deadline);
     try_device_memory(world_->of_host(), stream_, deadline);
   } catch (const Suspension&) {
     throw;
@@ -87,16 +89,20 @@ bool DeviceCollectives::finish(Deadline deadline) {
   return true;
 }
 
-void DeviceCollectives::close(Deadline deadline) {
-  if (!finish(deadline)) return;
+bool DeviceCollectives::close(Deadline deadline) {
+  if (!finish(deadline)) return false;
   try {
     const OnStream on(&stream_);
     const RelaxedCapture relaxed;
     runner_.trim(0);
+    pinned_.trim();
+    for (const auto& staging : {&world_, &node_})
+      if (*staging) (*staging)->close();
     if (finish(deadline)) device_runtime().trim_pool();
   } catch (const DeviceError&) {
     // A communicator must close even if its device has failed.
   }
+  return true;
 }
 
 void DeviceCollectives::abandon() {

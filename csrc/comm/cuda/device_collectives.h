@@ -24,8 +24,8 @@ class DeviceCollectives {
   void run(Call& call, Deadline deadline);
   // Waits until the device is done with all operations; false if it is not.
   bool finish(Deadline deadline);
-  // Finishes, and returns the scratch memory to the driver.
-  void close(Deadline deadline);
+  // Finishes, and returns scratch and pinned memory to the driver; false if the device is not done.
+  bool close(Deadline deadline);
   // After a failure: nothing that is under way touches the arrays any more.
   void abandon();
 

@@ -1,35 +1,53 @@
-// A message from or to a device's memory, which passes through pinned memory of the host: parts are copied while others
-// travel.
+// A message from or to a device's memory. It passes through the outbox for a neighbour's GPU, or else through pinned
+// memory of the host. Parts are copied while others travel.
 #pragma once
+#include <deque>
 #include <memory>
-#include <vector>
 
 #include "comm/call.h"
-#include "comm/cuda/device_collectives.h"
+#include "comm/cuda/devices.h"
 
 namespace pycoll {
 
 class DeviceMessage final : public Passage {
  public:
   // Each wait for the device gets `timeout` seconds, since the message itself may have been posted long before.
-  DeviceMessage(const Call& call, DeviceCollectives& device, double timeout);
+  DeviceMessage(const Call& call, Devices& devices, double timeout);
   DeviceMessage(const DeviceMessage&) = delete;
   DeviceMessage& operator=(const DeviceMessage&) = delete;
 
-  // The same call for the host's arrays.
+  // The same call, whose arrays only this object touches.
   const Call& on_host() const { return on_host_; }
-  void await(size_t bytes) override;
-  void land(size_t bytes) override;
   // Once that is done.
   void finish();
 
+  bool sends_parts() const override { return !outbox_.empty() || call_.in.bytes() > kPart; }
+  ConstBytes sent() override;
+  std::optional<Part> next_part() override;
+  void release_part() override;
+  bool has_sent() const override { return staged_ == call_.in.bytes() && leaving_.empty(); }
+  Bytes received() override;
+  Bytes landing(size_t bytes) override;
+  void land(size_t at) override;
+
  private:
+  struct Segment {
+    Bytes memory;
+    DeviceEvent copied;
+  };
+  void start_copies();
+  void await(const Segment& segment) const;
+
   const Call call_;
   Call on_host_;
   DeviceCollectives& device_;
   const double timeout_;
-  std::vector<std::unique_ptr<DeviceEvent>> copied_;  // of each part that is sent
-  size_t landed_ = 0;                                 // bytes that are on their way to the device
+  const Bytes outbox_;
+  std::deque<Segment> leaving_, landed_;
+  size_t staged_ = 0;  // bytes of what is sent
+  size_t handed_ = 0;  // So many of `leaving_` are on their way.
+  Bytes received_;
+  std::unique_ptr<std::byte[]> pageable_;  // It has `received_` if that is too long to be pinned.
 };
 
 }  // namespace pycoll

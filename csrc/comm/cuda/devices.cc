@@ -1,5 +1,7 @@
 #include "comm/cuda/devices.h"
 
+#include <algorithm>
+
 namespace pycoll {
 namespace {
 
@@ -79,6 +81,39 @@ void Devices::await(double timeout) {
   raise_failure({node_.get(), world_.get()}, memories_.get());
 }
 
+// A rank's number on its node.
+int Devices::place_of(int rank) const {
+  return int(std::count(node_of_.begin(), node_of_.begin() + rank, node_of_[size_t(rank)]));
+}
+
+Bytes Devices::outbox(int peer, Device device) {
+  const NodeMemory* const memory = memories_->first();
+  const int rank = world_->rank();
+  if (!memory || memory->device() != device || node_of_[size_t(peer)] != node_of_[size_t(rank)]) return {};
+  return memory->outbox(place_of(rank), place_of(peer));
+}
+
+bool Devices::fetch(int peer, size_t offset, Buffer to, Deadline deadline) {
+  const NodeMemory* const memory = memories_->first();
+  if (!memory) return false;
+  const Bytes outbox = memory->outbox(place_of(peer), place_of(world_->rank()));
+  PYCOLL_CHECK_AS(TransportError, offset <= outbox.size() && to.bytes() <= outbox.size() - offset, "recv: rank ",
+                  world_->peers().world_rank(world_->rank()), " got a damaged header of a message's part");
+  const auto copy = [&](Device device, std::byte* place, const std::byte* from) {
+    DeviceStream& stream = at(device).stream();
+    const OnStream on(&stream);
+    // A copy of pageable memory would wait for the stream without a deadline.
+    if (to.device != memory->device()) stream.synchronize(deadline, "recv");
+    device_runtime().copy(place, from, to.bytes(), stream.handle());
+    stream.synchronize(deadline, "recv");
+  };
+  // Only one of this rank's devices has the peer's memory open.
+  std::vector<std::byte> between(to.device.is_host() || to.device == memory->device() ? 0 : to.bytes());
+  copy(memory->device(), between.empty() ? to.data : between.data(), outbox.data() + offset);
+  if (!between.empty()) copy(to.device, to.data, between.data());
+  return true;
+}
+
 void Devices::release_region(uint32_t id) {
   std::vector<const DeviceStream*> streams;
   {
@@ -100,7 +135,9 @@ void Devices::release_region(uint32_t id) {
 }
 
 void Devices::close(Deadline deadline) {
-  for (const auto& [number, device] : all_) device->close(deadline);
+  bool are_done = true;
+  for (const auto& [number, device] : all_) are_done &= device->close(deadline);
+  if (are_done) memories_->clear();
 }
 
 void Devices::abandon() {

@@ -6,15 +6,16 @@
 #include <vector>
 
 #include "comm/cuda/device_collectives.h"
+#include "comm/p2p/passage.h"
 #include "core/work.h"
 
 namespace pycoll {
 
-class Devices {
+class Devices final : public Outboxes {
  public:
   Devices(std::shared_ptr<Transport> world, std::shared_ptr<Transport> node, Transport& handshakes,
           const Planning& planning, std::vector<int> node_of);
-  ~Devices();
+  ~Devices() override;
 
   const Planning& planning() const { return planning_; }
   // Only before the first call on a device.
@@ -27,13 +28,18 @@ class Devices {
   // Waits until the devices have finished every collective that has returned, and raises if one has failed.
   void await(double timeout);
   bool is_used() const { return used_.load(std::memory_order_relaxed); }
+  // Where this rank puts the parts of a message from `device` to `peer`; empty if they go through the host.
+  Bytes outbox(int peer, Device device);
+  bool fetch(int peer, size_t offset, Buffer to, Deadline deadline) override;
   // Returns when the devices no longer use it.
   void release_region(uint32_t id);
-  // Waits until all are done with their operations, each until the deadline, and frees their scratch memory.
+  // Waits until all are done with their operations, each until the deadline, and frees their memory.
   void close(Deadline deadline);
   void abandon();
 
  private:
+  int place_of(int rank) const;
+
   const std::shared_ptr<Transport> world_, node_;
   Transport& handshakes_;
   Planning planning_;

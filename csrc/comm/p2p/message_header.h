@@ -18,16 +18,20 @@ struct MessageHeader {
     blocked,          // The sender waits for this request.
     credit,           // the total cost that the peer may send beyond its first window
     closing,          // The sender starts no more operations, and has seen so many of the receiver's messages.
+    // A payload whose signature says `on_device` comes in parts, one payload after the other. `count` is their bytes.
+    part,            // The bytes follow.
+    part_in_outbox,  // They lie at this offset in the sender's outbox.
+    part_taken,      // The receiver has copied the oldest of those.
   };
 
   uint32_t magic = 0x50434f4c;  // "PCOL"
-  uint16_t version = 2;
+  uint16_t version = 3;
   Frame frame = Frame::message;
   Signature signature;
 
   Bytes bytes() { return {reinterpret_cast<std::byte*>(this), sizeof *this}; }
   bool is_valid() const {
-    return magic == MessageHeader{}.magic && version == MessageHeader{}.version && frame <= Frame::closing;
+    return magic == MessageHeader{}.magic && version == MessageHeader{}.version && frame <= Frame::part_taken;
   }
   bool is_new_message() const { return frame <= Frame::request_to_send; }
 };

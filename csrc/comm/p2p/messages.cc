@@ -27,8 +27,7 @@ bool Communicator::run_if_ready(Call& call) {
 std::shared_ptr<Work> Communicator::message(const Call& call, Deadline deadline, const std::shared_ptr<Work>& resumed) {
   std::unique_ptr<DeviceMessage> staged = std::move(staged_);
   if (!resumed) {
-    if (!call.device.is_host())
-      staged = std::make_unique<DeviceMessage>(call, devices_.at(call.device), deadline.left());
+    staged = call.device.is_host() ? nullptr : std::make_unique<DeviceMessage>(call, devices_, deadline.left());
     p2p_.start(staged ? staged->on_host() : call, deadline, nullptr);
   }
   try {
@@ -36,8 +35,8 @@ std::shared_ptr<Work> Communicator::message(const Call& call, Deadline deadline,
       if (staged) staged->finish();
       return nullptr;
     }
-  } catch (const Suspension&) {
-    staged_ = std::move(staged);
+  } catch (...) {
+    staged_ = std::move(staged);  // After a failure, the transport has its memory until it has abandoned the message.
     throw;
   }
   const auto work = resumed ? resumed : std::make_shared<Work>();
@@ -52,7 +51,7 @@ void Communicator::start_message(const Call& call, std::shared_ptr<Work> work) {
   const Deadline deadline = deadline_of(call);
   if (!peers_.in_collective()) peers_.call(signature_of(call));
   if (call.device.is_host()) return p2p_.start(call, deadline, std::move(work));
-  const auto staged = std::make_shared<DeviceMessage>(call, devices_.at(call.device), deadline.left());
+  const auto staged = std::make_shared<DeviceMessage>(call, devices_, deadline.left());
   const auto on_host = std::make_shared<Work>();
   on_host->when_done([staged, work, on_host = on_host.get()] {
     std::exception_ptr error = on_host->exception();

@@ -5,11 +5,13 @@
 
 namespace pycoll {
 
-PointToPoint::PointToPoint(Transport& transport, const double& patience, trace::Trace& trace, BufferLimits limits)
+PointToPoint::PointToPoint(Transport& transport, const double& patience, trace::Trace& trace, BufferLimits limits,
+                           Outboxes* outboxes)
     : transport_(transport),
       patience_(patience),
       trace_(trace),
       limits_(limits),
+      outboxes_(outboxes),
       window_(window_of(limits, transport.size())),
       peers_(size_t(transport.size())) {}
 
@@ -40,10 +42,10 @@ void PointToPoint::activate(int rank) {
   if (!std::exchange(peer_of(rank).is_active, true)) active_.push_back(rank);
 }
 
-bool PointToPoint::complete(Parts& parts) {
-  for (; parts.complete < parts.posted && transport_.test(parts.next().first); ++parts.complete)
-    parts.done += parts.next().second;
-  return parts.complete == parts.posted;
+bool PointToPoint::complete(Transfer& transfer) {
+  if (transfer.assembly) return transfer.assembly->done == transfer.assembly->to.count;
+  if (transfer.ticket && transport_.test(*transfer.ticket)) transfer.ticket.reset();
+  return !transfer.ticket;
 }
 
 void PointToPoint::mark_done(Operation& operation, Direction& d) {

@@ -15,6 +15,7 @@
 
 #include "comm/call.h"
 #include "comm/p2p/message_header.h"
+#include "comm/p2p/passage.h"
 #include "core/deadline.h"
 #include "core/wait_clock.h"
 #include "core/work.h"
@@ -31,7 +32,8 @@ struct BufferLimits {
 class PointToPoint {
  public:
   // `patience`: seconds after which a peer that is stopped counts as failed, however long an operation may take.
-  PointToPoint(Transport& transport, const double& patience, trace::Trace& trace, BufferLimits limits = {});
+  PointToPoint(Transport& transport, const double& patience, trace::Trace& trace, BufferLimits limits = {},
+               Outboxes* outboxes = nullptr);
 
   // Starts a send, recv or sendrecv. `work` is finished by poll(); null: the caller completes it with finish().
   // `awaited` is the Work that the program waits for, if that is another one; `work` must keep it alive.
@@ -62,16 +64,16 @@ class PointToPoint {
 
  private:
   struct Operation;
-  // What is under way of a payload. It travels in parts where its sender has it on a device.
-  struct Parts {
-    using Part = std::pair<Transport::Ticket, size_t>;  // with its bytes
-    Part first = {};                                    // Most payloads have no other, and then allocate nothing.
-    std::vector<Part> others = {};
-    size_t posted = 0, complete = 0;  // so many of them
-    size_t done = 0;                  // bytes
-
-    void add(Transport::Ticket ticket, size_t bytes) { (posted++ ? others.emplace_back() : first) = {ticket, bytes}; }
-    const Part& next() const { return complete ? others[complete - 1] : first; }
+  // A payload that arrives in parts.
+  struct Assembly {
+    Buffer to;         // It counts bytes.
+    Passage* passage;  // if that is on a device
+    size_t done = 0;
+  };
+  // What is under way of a payload.
+  struct Transfer {
+    std::optional<Transport::Ticket> ticket = {};
+    std::shared_ptr<Assembly> assembly = nullptr;
   };
   // One that has no place in a receive's buffer: it came before the receive, does not fit it, or is only requested.
   struct Message {
@@ -80,7 +82,7 @@ class PointToPoint {
     int64_t arrival = 0;
     Operation* receive = nullptr;
     std::unique_ptr<std::byte[]> payload = nullptr;
-    Parts parts = {};
+    Transfer transfer = {};
   };
   using Key = std::tuple<int, uint64_t, uint64_t>;  // the peer, the tag, and a number that gives the order
   using Messages = std::map<Key, Message>;
@@ -92,8 +94,8 @@ class PointToPoint {
     int peer = 0;
     MessageHeader header;          // of a send
     Transport::Ticket ticket = 0;  // of the header
-    Parts parts = {};              // sends post both at once
-    Passage* passage = nullptr;    // of a buffer that is one
+    Transfer transfer = {};        // sends post both at once
+    Passage* passage = nullptr;    // of a buffer on a device
     uint64_t tag = 0;
     uint64_t sequence = 0;                              // among the messages between the two
     Ticks matched = 0;                                  // when a receive had its header
@@ -167,6 +169,10 @@ class PointToPoint {
     std::map<uint64_t, Message*> requests;                  // the peer's, until their payloads come
     std::set<uint64_t> blocked;                             // The peer waits for these of its requests.
     std::list<Notice> notices;                              // in the transport
+    std::list<Operation*> sending_parts;                    // Only the first sends any.
+    std::list<Transport::Ticket> parts_sent;                // in the transport
+    std::list<std::shared_ptr<Assembly>> assemblies;        // Only the first gets any.
+    bool has_part = false;                                  // `header` is a part's, which has not arrived yet.
     bool ignores_credit = false;                            // for sends that are awaited, until the peer answers
     bool is_active = false;
     // Set once a rank starts no more operations: how many of the other's messages it has seen.
@@ -185,7 +191,7 @@ class PointToPoint {
   // p2p.cc
   void progress();
   void activate(int rank);
-  bool complete(Parts& parts);
+  bool complete(Transfer& transfer);
   void mark_done(Operation& operation, Direction& d);
   void remove(Operation& operation);
 
@@ -214,10 +220,16 @@ class PointToPoint {
   void take_payload(int rank, uint64_t sequence);
   void adopt(Operation& operation, Messages::node_type message);
   void compare(Operation& operation, int rank, const Signature& sent);
-  Parts receive_payload(int rank, Bytes to, const Signature& sent);
+  Transfer receive_payload(int rank, Buffer to, Passage* passage, const Signature& sent);
   void receive_aside(int rank, Message& message);
   void receive_in_place(Operation& operation, const Signature& sent);
   bool advance_receive(Operation& operation);
+
+  // p2p_parts.cc
+  void send_parts(int rank);
+  void release_part(int rank);
+  void begin_part(int rank);
+  bool finish_part(int rank);
 
   // p2p_credit.cc
   static uint64_t window_of(BufferLimits limits, int ranks);
@@ -253,6 +265,7 @@ class PointToPoint {
   const double& patience_;
   trace::Trace& trace_;
   const BufferLimits limits_;
+  Outboxes* const outboxes_;
   const uint64_t window_;              // the credit that a sender starts with
   uint64_t lent_ = 0, most_lent_ = 0;  // to all peers together: now, and at the peak
   std::optional<double> stalled_at_;   // WaitClock::waited() when a sender was first refused, since the last progress

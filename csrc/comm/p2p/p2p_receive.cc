@@ -77,7 +77,7 @@ bool PointToPoint::is_ready(const Call& call) {
   bool first = true;
   for (double end = 0;;) {
     if (const auto found = first_of(aside_, call.root, call.tag); found != aside_.end())
-      return found->second.state == Message::State::posted && complete(found->second.parts);
+      return found->second.state == Message::State::posted && complete(found->second.transfer);
     if (peek(call.root)) {
       take_header(call.root);
       // The first message costs no look at the clock; those with other tags must not keep this going.
@@ -93,6 +93,7 @@ bool PointToPoint::is_ready(const Call& call) {
 bool PointToPoint::peek(int rank) {
   Peer& peer = peer_of(rank);
   if (peer.has_header) return true;
+  if (peer.has_part && !finish_part(rank)) return false;
   if (!peer.is_listening) peer.ticket = transport_.post_recv(rank, peer.header.bytes(), Traffic::p2p);
   peer.is_listening = true;
   if (!transport_.test(peer.ticket)) return false;
@@ -154,6 +155,9 @@ void PointToPoint::take_header(int rank) {
       return;
     case Frame::blocked: peer.blocked.insert(sent.detail); return activate(rank);
     case Frame::credit: peer.ignores_credit = false; return take_credit(rank, sent.detail);
+    case Frame::part:
+    case Frame::part_in_outbox: return begin_part(rank);
+    case Frame::part_taken: return release_part(rank);
     case Frame::closing: peer.its_closing = sent.detail;
   }
 }
@@ -225,27 +229,27 @@ void PointToPoint::compare(Operation& operation, int rank, const Signature& sent
              "] from rank ", name(rank), "; rank ", name(rank), " called ", describe(sent))));
 }
 
-PointToPoint::Parts PointToPoint::receive_payload(int rank, Bytes to, const Signature& sent) {
-  Parts parts;
-  const size_t most = sent.on_device ? Passage::kPart : to.size();
-  for (size_t at = 0; at < to.size(); at += most) {
-    const Bytes part = to.subspan(at, std::min(most, to.size() - at));
-    parts.add(transport_.post_recv(rank, part, Traffic::p2p), part.size());
-  }
-  return parts;
+PointToPoint::Transfer PointToPoint::receive_payload(int rank, Buffer to, Passage* passage, const Signature& sent) {
+  if (to.count == 0) return {};
+  if (!sent.on_device) return {transport_.post_recv(rank, passage ? passage->received() : to.span(), Traffic::p2p)};
+  Peer& peer = peer_of(rank);
+  ++peer.listeners;
+  activate(rank);
+  peer.assemblies.push_back(std::make_shared<Assembly>(Assembly{{to.data, to.bytes(), DType::u8, to.device}, passage}));
+  return {.assembly = peer.assemblies.back()};
 }
 
 void PointToPoint::receive_aside(int rank, Message& message) {
   const size_t bytes = bytes_of(message.signature);
   message.payload = std::make_unique_for_overwrite<std::byte[]>(bytes);
-  message.parts = receive_payload(rank, {message.payload.get(), bytes}, message.signature);
+  message.transfer = receive_payload(rank, {message.payload.get(), bytes, DType::u8}, nullptr, message.signature);
   message.state = Message::State::posted;
 }
 
 void PointToPoint::receive_in_place(Operation& operation, const Signature& sent) {
   Direction& d = operation.receiving;
   const CallerArrays arrays({}, d.buffer.span(), operation.owner);
-  d.parts = receive_payload(d.peer, d.buffer.span(), sent);
+  d.transfer = receive_payload(d.peer, d.buffer, d.passage, sent);
   d.state = Direction::State::payload;
   receiving_.push_back(&operation);
   consume(d, sent);
@@ -254,13 +258,13 @@ void PointToPoint::receive_in_place(Operation& operation, const Signature& sent)
 bool PointToPoint::advance_receive(Operation& operation) {
   Direction& d = operation.receiving;
   if (d.state == Direction::State::payload) {
-    const bool is_complete = complete(d.parts);
-    if (d.passage) d.passage->land(d.parts.done);
-    if (!is_complete) return false;
+    if (!complete(d.transfer)) return false;
   } else if (d.state == Direction::State::aside) {
     Message& message = d.message.mapped();
-    if (!complete(message.parts)) return false;
-    if (!operation.error) copy_into(d.buffer.data, message.payload.get(), d.buffer.bytes(), Stores::ordinary);
+    if (!complete(message.transfer)) return false;
+    if (!operation.error && d.buffer.count)
+      copy_into(d.passage ? d.passage->received().data() : d.buffer.data, message.payload.get(), d.buffer.bytes(),
+                Stores::ordinary);
   } else {
     return true;  // It was cancelled.
   }

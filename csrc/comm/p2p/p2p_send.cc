@@ -16,8 +16,14 @@ void PointToPoint::post_send(const Call& call, Operation& operation) {
   d.buffer = {const_cast<std::byte*>(call.in.data), call.in.count, call.in.dtype};
   d.peer = call.root, d.tag = call.tag, d.passage = call.passage, d.sequence = ++peer.sent;
   const int32_t timestamp = transport_.size() > 2 ? int32_t(message_clock()) : 0;
-  d.header.signature = {call.kind, call.in.dtype, ReduceOp::sum,           Algo::automatic,
-                        timestamp, call.in.count, call.passage != nullptr, call.tag};
+  d.header.signature = {call.kind,
+                        call.in.dtype,
+                        ReduceOp::sum,
+                        Algo::automatic,
+                        timestamp,
+                        call.in.count,
+                        call.passage && call.passage->sends_parts(),
+                        call.tag};
   const size_t bytes = d.buffer.bytes();
   transport_.account(bytes + sizeof d.header);
   wire_bytes_ += bytes + sizeof d.header;
@@ -30,32 +36,28 @@ void PointToPoint::post_send(const Call& call, Operation& operation) {
   notify(d.peer, Frame::request_to_send, d.header.signature);
 }
 
-// When this returns all of it has been posted: the next message to the peer may not come in between.
 void PointToPoint::send_payload(Operation& operation) {
   Direction& d = operation.sending;
   Peer& peer = peer_of(d.peer);
-  const ConstBytes all = d.buffer.span();
-  peer.spent += cost_of(all.size());
+  const bool in_parts = d.header.signature.on_device;
+  const ConstBytes all = in_parts ? ConstBytes() : d.passage ? d.passage->sent() : ConstBytes(d.buffer.span());
+  peer.spent += cost_of(d.buffer.bytes());
   d.state = Direction::State::header;
-  d.ticket = d.buffer.count && !d.passage ? transport_.post_header(d.peer, d.header.bytes(), Traffic::p2p)
-                                          : transport_.post_send(d.peer, d.header.bytes(), Traffic::p2p);
+  d.ticket = all.empty() ? transport_.post_send(d.peer, d.header.bytes(), Traffic::p2p)
+                         : transport_.post_header(d.peer, d.header.bytes(), Traffic::p2p);
+  activate(d.peer);
+  if (in_parts) {
+    ++peer.listeners;
+    return peer.sending_parts.push_back(&operation);
+  }
   const CallerArrays arrays(all, {}, operation.owner);
   // If no poll has followed the previous start, many messages are being posted, and one follows the last of them.
-  const bool is_batched = !d.passage && all.size() <= kBatched && operation.number > polled_at_ + 1;
-  const size_t most = d.passage ? Passage::kPart : all.size();
-  for (size_t at = 0; at < all.size(); at += most) {
-    const ConstBytes part = all.subspan(at, std::min(most, all.size() - at));
-    if (d.passage) {
-      d.passage->await(at + part.size());
-      complete(d.parts);  // the transport goes on with those before
-    }
-    d.parts.add(is_batched ? transport_.post_batched(d.peer, part, Traffic::p2p)
-                           : transport_.post_send(d.peer, part, Traffic::p2p),
-                part.size());
-  }
+  const bool is_batched = all.size() <= kBatched && operation.number > polled_at_ + 1;
+  if (!all.empty())
+    d.transfer.ticket = is_batched ? transport_.post_batched(d.peer, all, Traffic::p2p)
+                                   : transport_.post_send(d.peer, all, Traffic::p2p);
   (peer.sending ? peer.last_sending->next_sending : peer.sending) = &operation;
   peer.last_sending = &operation;
-  activate(d.peer);
 }
 
 void PointToPoint::send_requested(Operation& operation) {
@@ -101,13 +103,14 @@ void PointToPoint::advance_sends(int rank) {
   auto& requested = peer.requested;
   if (!requested.empty() && requested.begin()->second->blocked()) tell_blocked(*requested.begin()->second);
   if (!requested.empty() && requested.rbegin()->second->blocked()) tell_blocked(*requested.rbegin()->second);
+  if (!peer.sending_parts.empty()) send_parts(rank);
   while (!peer.notices.empty() && transport_.test(peer.notices.front().ticket)) peer.notices.pop_front();
   for (; peer.sending; peer.sending = peer.sending->next_sending) {
     Operation& operation = *peer.sending;
     Direction& d = operation.sending;
     if (d.state == Direction::State::header && transport_.test(d.ticket)) d.state = Direction::State::payload;
     if (d.state == Direction::State::done) continue;  // It was cancelled.
-    if (d.state != Direction::State::payload || !complete(d.parts)) return;
+    if (d.state != Direction::State::payload || !complete(d.transfer)) return;
     mark_done(operation, d);
   }
 }

@@ -92,6 +92,7 @@ size_t MpiTransport::longest_early_send() const {
 }
 
 MpiQueue::Limits MpiTransport::limits_of(Traffic traffic) const {
+  if (traffic == kDeviceTraffic) return {kEagerPiece, 0, kLongestSegment, 2 * kLongestSegment};
   const bool is_tuned = traffic == Traffic::collective || traffic == Traffic::p2p;
   const Tuning& tuning = kTunings[size_t(is_tuned ? mode_.network : MpiNetwork::slow)];
   const size_t piece = mode_.all_zero_copy && is_tuned ? kZeroCopyPiece : tuning.piece;
@@ -115,8 +116,7 @@ MpiQueue& MpiTransport::queue_of(int peer, Traffic traffic, Direction direction)
 void MpiTransport::choose_access(Transfer& transfer, Traffic traffic, Direction direction) const {
   using Access = MpiQueue::Access;
   const Bytes memory = transfer.memory;
-  const bool may_be_on_device = traffic == kTrialTraffic || (traffic == Traffic::collective && state == State::taken);
-  const Device device = may_be_on_device && !memory.empty() ? device_runtime().owner(memory.data()) : Device{};
+  const Device device = traffic == kDeviceTraffic && !memory.empty() ? device_runtime().owner(memory.data()) : Device{};
   if (!device.is_host()) {
     MpiLink::expose(device);
     transfer.access = Access::exposed;
@@ -257,7 +257,7 @@ void MpiTransport::abandon() {
   const Deadline deadline = Deadline::after(kMoment);
   // Receives come first, since a send from a device may use up the time.
   for (const Direction direction : {Direction::receive, Direction::send})
-    for (const Traffic traffic : {Traffic::collective, Traffic::p2p, kTrialTraffic})
+    for (const Traffic traffic : {Traffic::collective, Traffic::p2p, kDeviceTraffic})
       for (int peer = 0; peer < size(); ++peer)
         if (const auto& queue = queues_[index_of(peer, traffic, direction)]) queue->abandon(deadline);
   for (Transfer& transfer : transfers_) transfer.owner.reset();

@@ -83,6 +83,15 @@ void MpiLink::bind_context() noexcept {
   }
 }
 
+void MpiLink::find_context() noexcept {
+  if (!follows_contexts_ || exposed_ >= 0) return;
+  try {
+    if (const Device used = device_runtime().any_used(); !used.is_host()) expose(used);
+  } catch (const DeviceError&) {  // There is no driver, or no device.
+    follows_contexts_ = false;
+  }
+}
+
 // Numbers whose tags an open group has are skipped.
 uint32_t MpiLink::new_inbox() {
   for (;;) {
@@ -124,6 +133,7 @@ void MpiLink::listen() {
   const auto answer_all = [this] {
     is_listener = true;
     for (double pause = kRest; !stopping_; rest(pause)) {
+      find_context();
       const std::lock_guard lock(mutex());
       listen_for_notes();
       buffers_.collect();
@@ -180,6 +190,7 @@ void MpiLink::release_abandoned() {
 void MpiLink::make_progress() {
   constexpr int kProbes = 32;  // Each may move no more than a fragment.
   if (birth_.in_fork() || thread_level_ == MPI_THREAD_SERIALIZED) return;
+  find_context();
   const std::unique_lock lock(mutex(), std::try_to_lock);
   int may_call = thread_level_ >= MPI_THREAD_MULTIPLE, there = 0;
   if (!lock || ended_) return;

@@ -9,7 +9,7 @@
 #include <string>
 #include <vector>
 
-#include "core/device.h"
+#include "core/device_runtime.h"
 #include "core/fork.h"
 #include "transport/link.h"
 #include "transport/mpi/mpi_buffers.h"
@@ -43,6 +43,8 @@ class MpiLink final : public Link {
   // MPI is about to get memory of this device. Any call of MPI may move it, and UCX before 1.19 needs a CUDA context
   // for that. So from now on, a thread that asks for the mutex gets one.
   static void expose(Device device) { exposed_.store(device.cuda); }
+  // The program may give MPI device memory by itself, so polls take the first device that it uses for exposed.
+  static void follow_contexts() { follows_contexts_ = has_device_runtime(); }
   MpiBuffers& buffers() { return buffers_; }
   MpiTags& tags() { return tags_; }
 
@@ -88,11 +90,13 @@ class MpiLink final : public Link {
   };
 
   static void bind_context() noexcept;
+  static void find_context() noexcept;
   void listen_for_notes();
   void take_deaths();
   void send(int rank, const Note& note);
 
   static inline std::atomic<int16_t> exposed_{-1};  // the device whose memory MPI got last
+  static inline std::atomic<bool> follows_contexts_{false};
   const Birth birth_;
   const MPI_Comm comm_;
   MpiTags tags_;

@@ -17,6 +17,7 @@ constexpr double kSlowShortProbe = 2e-3, kSlowLongProbe = 6e-3;
 constexpr double kLowLatency = 5e-6;  // seconds of an exchange
 constexpr int kRounds = 16;           // of them in a turn, since the ranks do not begin at the same time
 constexpr double kLeastGain = 1.08;   // Where the link is the limit, both kinds of pieces take the same time.
+constexpr double kFastRate = 2.5e9;   // From so many bytes a second on, a link is fast even if it is the limit.
 
 class Probe {
  public:
@@ -40,7 +41,7 @@ class Probe {
       eager = std::min(eager, exchange(kLong, MpiQueue::kEagerPiece));
       whole = std::min(whole, exchange(kLong, kLong));
     }
-    return eager > kLeastGain * whole ? MpiNetwork::fast : MpiNetwork::slow;
+    return eager > kLeastGain * whole || double(kLong) >= kFastRate * whole ? MpiNetwork::fast : MpiNetwork::slow;
   }
 
   double rate() const { return rate_; }

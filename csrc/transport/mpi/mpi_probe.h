@@ -8,7 +8,7 @@ namespace pycoll {
 
 enum class MpiNetwork {
   slow,         // The link limits it.
-  fast,         // The processors limit it, and each message costs a system call.
+  fast,         // The processors limit it, or the link has at least 20 Gbit/s.
   low_latency,  // Messages take microseconds, as in shared memory and with RDMA.
 };
 

@@ -77,7 +77,7 @@ bool MpiQueue::unpack(MpiPiece& piece) {
   return true;
 }
 
-// Nothing is compressed in a group that exposes memory, which may be a device's.
+// Nothing is compressed for a receiver that may expose its memory.
 bool MpiQueue::decompress(const MpiPiece& piece) {
   if (piece.is_exposed) return false;
   const Transfer& transfer = *transfers_.front();

@@ -116,7 +116,7 @@ void MpiQueue::send_part(bool carries_header) {
   const Bytes part = begin_part(carries_header ? std::min(all, kEagerPiece) : next_piece_bytes(transfer));
   ConstBytes payload;
   // Latency or a busy core can make the probed rate far too low.
-  if (transfer.access != Access::exposed && !shows_cut && compression_.considers(part.size()) &&
+  if (traffic_ != DeviceMemory::kDeviceTraffic && !shows_cut && compression_.considers(part.size()) &&
       compression_.should_compress(part.size(), std::max(link_rate_, compression_.throughput())))
     payload = compression_.compress(part);
   MpiPiece piece =

@@ -1,0 +1,47 @@
+// How the payloads of point-to-point messages leave and reach CUDA devices.
+#pragma once
+#include <optional>
+
+#include "core/buffer.h"
+#include "core/deadline.h"
+
+namespace pycoll {
+
+// The way of one message. A short payload passes through host memory whole, and a long one part by part.
+class Passage {
+ public:
+  static constexpr size_t kPart = 1 << 20;  // A part that passes through the host has at most so many bytes.
+
+  struct Part {
+    size_t bytes;
+    const std::byte* pinned;  // null if the part is in the outbox
+    size_t offset;            // in the outbox
+  };
+
+  virtual ~Passage() = default;
+
+  virtual bool sends_parts() const = 0;
+  // Waits until the whole payload is in host memory.
+  virtual ConstBytes sent() = 0;
+  // Waits until the next part has been copied. There is none while earlier ones take all the room.
+  virtual std::optional<Part> next_part() = 0;
+  // The oldest part has left. has_sent() is true once all have.
+  virtual void release_part() = 0;
+  virtual bool has_sent() const = 0;
+
+  // Host memory for the whole payload, which goes to the device when the message is done.
+  virtual Bytes received() = 0;
+  // Host memory for the next part, and its copy to the array's byte `at` once it has arrived.
+  virtual Bytes landing(size_t bytes) = 0;
+  virtual void land(size_t at) = 0;
+};
+
+// The device memory in which the ranks of a node leave parts for each other.
+class Outboxes {
+ public:
+  virtual ~Outboxes() = default;
+  // Copies a part to an array of the host or a device, and waits for that. False if this rank has yet to open them.
+  virtual bool fetch(int peer, size_t offset, Buffer to, Deadline deadline) = 0;
+};
+
+}  // namespace pycoll
