@@ -40,7 +40,7 @@ class Choice(NamedTuple):
         return f'codec="{self.codec}"' + ", error_reset=True" * self.error_reset
 
 
-#: From the mildest on. Below two bits, the training suite no longer ends near the dense loss.
+#: From the mildest on. Below two bits, rotation would move elements that have no gradient.
 AVERAGING = tuple(map(Choice, ("none", "int8", "int4", "elias:3", "elias:2")))
 _RESETTING = tuple(Choice(codec, True) for codec in ("int4", "tiles:0.12", "tiles:0.06", "tiles:0.03", "tiles:0.015"))
 #: Keras's checkpoints store a place in this, so new choices go at the end.
@@ -144,6 +144,7 @@ class AutoCodec(Codec):
     """
 
     forgets_skipped_steps = True
+    announces_none = False  # The program knows nothing of pycoll, and its user wonders what the option does.
 
     def __init__(self, who: str, *, error_reset: bool = False) -> None:
         self._who, self._error_reset = who, error_reset
@@ -211,13 +212,14 @@ class AutoCodec(Codec):
         if not is_first:
             dense = link.dense * sum(work.sizes)
             cause = f"a step computes for {1e3 * step.compute:.0f} ms, and dense gradients take {1e3 * dense:.0f} ms"
-            self.announce(rank, choice, cause)
+            self.announce(rank, choice, cause if link.dense else "all ranks are on one host, or sums are invariant")
         return choice
 
     def announce(self, rank: int, choice: Choice, cause: str) -> None:
         """Logs a new choice on rank 0. It is a warning, which shows by default, once results are affected."""
         if choice != self._announced and rank == 0:
-            say = log.info if choice == CHOICES[0] and self._announced is None else log.warning
+            is_expected = choice == CHOICES[0] and self._announced is None and not self.announces_none
+            say = log.info if is_expected else log.warning
             say('%s: codec="auto" trains with %s, since %s', self._who, choice, cause)
         self._announced = choice
 

@@ -11,6 +11,7 @@ but where another backend has the group's CUDA tensors, NCCL for example, it car
 # No postponed annotations: DDP compares those of the hook with its own types.
 import math
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, cast
 
 import torch
@@ -28,7 +29,7 @@ from ..optim.checkpoint import entries_of, full_state
 from ..optim.compression import Compression, compression_of, warn_if_idle
 from ..optim.compression.mean import CompressedMean
 from ..optim.compression.overlap import BucketOverlap
-from ..optim.compression.rotated_mean import RotatedMean, RotatedWork
+from ..optim.compression.rotated_mean import RotatedMean
 from ..optim.compression.sparse_warning import warn_if_sparse
 from ..optim.feedback.attached import ModelFeedback
 from ..optim.feedback.layout import RowMajorLayout
@@ -38,27 +39,12 @@ from ..optim.feedback.store import FeedbackStore
 from ..optim.loss_scaling import all_finite, spread_overflow_
 from ..torch_internals.checkpoint_planners import per_rank
 from ..trace.journal import journal
+from .bucket_work import BucketWork, Enqueued, SideStreams
 from .group import make_group
+from .group_link import GroupLink
 from .group_mean import GroupMean, agree_by_group, average, has_gpu_backend
 from .saved_buckets import BucketPlaces, SavedBuckets
-from .work import Done, Work, mark
-
-
-class _BucketWork(Work):
-    """Whoever sees its end first turns rotated gradients back, as other Works copy their results back."""
-
-    def __init__(self, works: list[Any], buffer: torch.Tensor) -> None:
-        parts = [part for work in works for part in (work.parts if isinstance(work, RotatedWork) else [work])]
-        super().__init__(parts, [buffer])
-        self._rotated = [work for work in works if isinstance(work, RotatedWork)]
-
-    def _copy_back(self) -> None:
-        with self._lock:
-            if self._rotated:
-                while self._rotated:
-                    self._rotated.pop().finish()
-                self._copied = mark(self._result)
-            super()._copy_back()
+from .work import Done, Work
 
 
 class HookState(ModelFeedback):
@@ -77,8 +63,10 @@ class HookState(ModelFeedback):
     ) -> None:
         self._group, self._codec, self._timeout = process_group, codec, timeout
         self._on_failure, self._on_members = on_failure, on_members
+        self._named = list(named_parameters)
         self._communicator: Communicator | None = None
         self._how: Compression | None = None
+        self._hosts: list[str] = []  # of each rank, where the group carries the payloads
         self._connected = False
         if process_group is not None or dist.is_initialized():
             self._connect()
@@ -94,8 +82,10 @@ class HookState(ModelFeedback):
         self._index = math.inf  # of the last bucket that came
         self._pending: list[tuple[Work, torch.Tensor]] = []  # the buckets of this pass, if it is scaled
         self._unchecked: list[torch.Tensor] | None = []  # the parameters of the first pass, until it ends
-        self._named = list(named_parameters)
         self._means: dict[int, CompressedMean | GroupMean] = {}  # by the number of DDP's bucket
+        self._sizes: dict[int, int] = {}  # These are the elements of each that a codec takes.
+        self._like: torch.Tensor | None = None  # It has their type and device.
+        self._side = SideStreams()
         self._layout = SavedBuckets([parameter for _, parameter in self._named] if self._how else [])
         self._has_names = bool(self._named)
         if self._how:
@@ -119,9 +109,11 @@ class HookState(ModelFeedback):
         if has_gpu_backend(self._group):
             if on_failure == "continue":
                 raise InvalidArgument("state: on_failure is 'continue', but the group's own backend has GPU tensors")
-            if is_auto(codec):
-                raise InvalidArgument("state: codec is 'auto', but the group's own backend has GPU tensors")
-            self._how = agree_by_group(self._group, lambda: _compression_of(codec))
+            early = self._how  # A state that was made before the process group has its "auto" already.
+            with self._on_own_device():
+                self._how, self._hosts = agree_by_group(self._group, lambda: early or _compression_of(codec))
+            if isinstance(self._how.codec, AutoCodec):
+                self._how.codec.announces_none = self._is_imposed
         else:
             store = dist.PrefixStore("pycoll.hook", c10d._get_process_group_store(self._group))
             comm = make_group(
@@ -134,6 +126,10 @@ class HookState(ModelFeedback):
                 comm = cast("Communicator", ContinuingCommunicator(comm, self._on_members))
             self._communicator = comm
         self._connected = True
+
+    def _on_own_device(self) -> AbstractContextManager[Any]:
+        """NCCL sends objects from the current GPU, which is GPU 0 unless the script has selected one."""
+        return torch.cuda.device_of(self._named[0][1]) if self._named else nullcontext()
 
     def stats(self) -> dict[str, Any]:
         """As ``comm.stats``; ``"buckets"`` has the ``residual_norm`` of each bucket with error feedback."""
@@ -164,7 +160,8 @@ class HookState(ModelFeedback):
         if self.communicator:
             return full_state(state, self.communicator.gather_object(state, root))
         every: Any = [None] * self._ranks if self._rank == root else None
-        dist.gather_object(state, every, dist.get_global_rank(self._group, root), self._group)
+        with self._on_own_device():
+            dist.gather_object(state, every, dist.get_global_rank(self._group, root), self._group)
         return full_state(state, every)
 
     def load_state_dict(self, states: dict[str, Any] | Sequence[dict[str, Any]]) -> None:
@@ -211,7 +208,9 @@ class HookState(ModelFeedback):
         assert how  # Without a codec no parameter is compressed.
         kind = RotatedMean if how.codec.wants_rotation else CompressedMean
         self._means[index] = (
-            kind(how, view, self._overlap, index) if self.communicator else GroupMean(how, view, self._group)
+            kind(how, view, self._overlap, index)
+            if self.communicator
+            else GroupMean(how, view, self._group, self._hosts)
         )
         return self._means[index]
 
@@ -232,12 +231,15 @@ class HookState(ModelFeedback):
         if self._auto:
             self._adapt(self._auto, is_first=first)
             self._auto.timer.note_gradient(bucket.buffer())
+            self._note_size(index, bucket.parameters(), is_first=first)
         if first and self._how:
             self._layout.begin_pass(self._communicator, self._group, last)
             # An earlier pass has shown that all ranks have the same kind of device, and so decide alike.
             if self._communicator and self._index != math.inf:
                 self._overlap.open(self._communicator, bucket.buffer())
         self._index = index
+        if self._auto and self._auto.choice == CHOICES[0] and not self._communicator:
+            return self._ending(self._average_as_ddp(bucket, index, last), last)
         if scaling and first:
             self._pending = []
             if self._store.scale is not None:  # the last pass raised before its end
@@ -255,6 +257,10 @@ class HookState(ModelFeedback):
             self._pending.append((work, bucket.buffer()))
             if last:
                 self._end_scaled_pass()
+        return self._ending(work, last)
+
+    def _ending(self, work: Any, last: bool) -> Any:
+        """The future that DDP wants."""
         auto = self._auto if last else None
 
         def result(future: Any) -> Any:
@@ -266,14 +272,28 @@ class HookState(ModelFeedback):
 
     def _adapt(self, auto: AutoCodec, *, is_first: bool) -> None:
         """Chooses the codec between two backward passes. Now and then it is collective."""
-        layouts = [self._means[index].view.layout.keys for index in sorted(self._means)] if is_first else []
-        if layouts and auto.count_step():
-            comm, sizes = cast("Communicator", self._communicator), [sum(p.numel() for p in each) for each in layouts]
-            work = Workload(sizes, next(iter(layouts[0])).detach(), comm.size, allows_error_reset=False)
+        if is_first and self._like is not None and auto.count_step():
+            comm = self._communicator or cast("Communicator", GroupLink(self._group, self._hosts, self._like.device))
+            sizes = [size for _, size in sorted(self._sizes.items()) if size]
+            work = Workload(sizes, self._like, comm.size, allows_error_reset=False)
             choice = auto.decide(comm.rank, *auto.measure(comm, work), work)
             if choice == CHOICES[0] != auto.choice:
                 self._store.load("residuals", {})
             auto.choice = choice
+
+    def _note_size(self, index: int, parameters: list[torch.Tensor], *, is_first: bool) -> None:
+        if is_first:
+            self._sizes.clear()
+        lossy = [p for p in parameters if self._how and self._how.takes(p)]
+        self._sizes[index] = sum(p.numel() for p in lossy)
+        if lossy and self._like is None:
+            self._like = lossy[0].detach()
+
+    def _average_as_ddp(self, bucket: Any, index: int, last: bool) -> Any:
+        """With the bits that the script has without a hook, and with no residual."""
+        self._layout.cut(index, last, bucket.parameters())
+        self._store.step += last
+        return dist.all_reduce(bucket.buffer().mul_(1 / self._ranks), group=self._group, async_op=True)
 
     def _end_scaled_pass(self) -> None:
         """Waits for all buckets, since an overflow in one of them takes back what all have left behind."""
@@ -301,7 +321,10 @@ class HookState(ModelFeedback):
         works = []
         for number, members in self._layout.cut(index, last, parameters).items():
             works += self._average_part(number, {p: self._gradients.pop(p) for p in members}, step)
-        work = _BucketWork(works, buffer) if works else Done([buffer])
+        if works:
+            work: Work = BucketWork(works, buffer)
+        else:
+            work = Done([buffer]) if self._communicator else Enqueued(buffer, self._side)
         if waited:  # DDP takes the buckets before this one for finished, and reads them once this call returns.
             work.wait()
         return work
@@ -311,10 +334,12 @@ class HookState(ModelFeedback):
         lossy = [p for p in gradients if self._how and self._how.takes(p)]
         dense = [gradients[p] for p in gradients if not (self._how and self._how.takes(p))]
         if self.communicator is None:
-            average(dense, self._group)
-            if lossy:
-                mean = self._mean(index, lossy)
-                mean.average([gradients[p] for p in lossy], step)  # type: ignore[union-attr]
+            mean = self._mean(index, lossy) if lossy else None
+            with self._side.behind_current(next(iter(gradients.values())).device):
+                if isinstance(mean, GroupMean):
+                    mean.average([gradients[p] for p in lossy], step, dense)
+                else:
+                    average(dense, self._group)
             return []
         works = []
         if dense:
@@ -331,12 +356,12 @@ class HookState(ModelFeedback):
 
 
 def _compression_or_none(codec: Any) -> Compression | None:
-    if is_auto(codec):
-        return Compression(AutoCodec("compress_hook"))
-    return None if named(codec) is None else _compression_of(codec)
+    return _compression_of(codec) if is_auto(codec) or named(codec) is not None else None
 
 
 def _compression_of(codec: Any) -> Compression:
+    if is_auto(codec):
+        return Compression(AutoCodec("compress_hook"))
     how = compression_of(codec)
     if how is None or how.momentum or how.clip_norm:
         raise InvalidArgument(
@@ -354,9 +379,9 @@ def state(codec: Codec | Compression | str | None, **settings: Any) -> HookState
     Args:
         codec: one of pycoll.codec, or a pycoll.Compression for more options: feedback, residual, intra_node, and which
             parameters stay dense. Momentum and clipping need all buckets at once, and are rejected. None leaves all
-            gradients dense. None, PowerSGD and SharedScale are unavailable if the process group itself transports the
-            payloads (NCCL with CUDA tensors, for example), and so is "auto", which measures the step and the link, and
-            chooses among none, int8, int4 and Elias.
+            gradients dense. "auto" measures the step and the link, and chooses among none, int8, int4 and Elias. None,
+            PowerSGD and SharedScale are unavailable if the process group itself transports the payloads (NCCL with CUDA
+            tensors, for example).
         named_parameters: the model's, for state_dict() and load_state_dict(): residuals are kept by parameter, and
             saved by name. Optional.
         process_group: DDP's group, of any backend; the default group if none is given.

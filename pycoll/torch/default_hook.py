@@ -19,15 +19,13 @@ class _ImposedState(HookState):
     _is_imposed = True
 
 
-def default_hook(group: Any, codec: str) -> Callable[[Any], Any] | str:
-    """A function of a bucket, or the reason why this process group gets none.
+def default_hook(group: Any, codec: str) -> tuple[Callable[[Any], Any], bool]:
+    """A function of a bucket, and whether it will say by itself what it does.
 
     The state is made with the first bucket, since that is collective, and a single rank may run a forward pass.
     """
-    if is_auto(codec) and has_gpu_backend(group):
-        return '"auto" cannot measure the backend that has its GPU tensors'
     state = functools.cache(lambda: _ImposedState(codec, process_group=group, timeout=_timeout_of(group)))
-    return lambda bucket: state()._start(bucket)
+    return lambda bucket: state()._start(bucket), is_auto(codec) and has_gpu_backend(group)
 
 
 def _timeout_of(group: Any) -> float:

@@ -1,0 +1,59 @@
+"""What compress_hook gives DDP for a bucket that is under way."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+from ..optim.compression.rotated_mean import RotatedWork
+from .work import Marks, Work, mark
+
+
+class BucketWork(Work):
+    """Whoever sees its end first turns rotated gradients back, as other Works copy their results back."""
+
+    def __init__(self, works: list[Any], buffer: torch.Tensor) -> None:
+        parts = [part for work in works for part in (work.parts if isinstance(work, RotatedWork) else [work])]
+        super().__init__(parts, [buffer])
+        self._rotated = [work for work in works if isinstance(work, RotatedWork)]
+
+    def _copy_back(self) -> None:
+        with self._lock:
+            if self._rotated:
+                while self._rotated:
+                    self._rotated.pop().finish()
+                self._copied = mark(self._result)
+            super()._copy_back()
+
+
+class SideStreams:
+    """One stream on each GPU, on which buckets are averaged while the backward pass goes on."""
+
+    def __init__(self) -> None:
+        self._streams: dict[torch.device, Any] = {}
+
+    @contextmanager
+    def behind_current(self, device: torch.device) -> Iterator[None]:
+        """Makes it the current stream. On other devices than GPUs, it does nothing."""
+        if device.type != "cuda":
+            yield
+            return
+        if device not in self._streams:
+            self._streams[device] = torch.cuda.Stream(device, priority=-1)  # Other ranks wait for its kernels.
+        self._streams[device].wait_stream(torch.cuda.current_stream(device))
+        with torch.cuda.stream(self._streams[device]):
+            yield
+
+    def marks(self) -> Marks:
+        return [(device, stream.record_event()) for device, stream in self._streams.items()]
+
+
+class Enqueued(Work):
+    """A bucket that is done when the side streams are. A wait makes the current stream wait for that."""
+
+    def __init__(self, buffer: torch.Tensor, side: SideStreams) -> None:
+        super().__init__((), [buffer])
+        self._copied = side.marks()

@@ -1,0 +1,46 @@
+"""Which rank owns which chunk of a bucket, and which rank of each host speaks for that host about it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from fractions import Fraction
+from itertools import accumulate
+
+
+class Chunks:
+    """Each rank owns one chunk. Each host has one *agent* for every chunk, which gets the host's sum of it.
+
+    An owner is its own agent. The chunks lie in such an order that those of any agent are consecutive, also on hosts
+    of unequal sizes. hosts: has a name for each rank. Chunks are known by their owners.
+    """
+
+    def __init__(self, hosts: Sequence[object], count: int) -> None:
+        members: dict[object, list[int]] = {}
+        for rank, host in enumerate(hosts):
+            members.setdefault(host, []).append(rank)
+        self.hosts = list(members.values())
+        self.neighbours = [members[host] for host in hosts]
+        # A chunk lies as far along the bucket as its owner does among the ranks of its host.
+        self._places = {
+            rank: Fraction(2 * place + 1, 2 * len(ranks)) for ranks in self.hosts for place, rank in enumerate(ranks)
+        }
+        order = sorted(self._places, key=lambda rank: (self._places[rank], rank))
+        base, more = divmod(count, len(order))
+        counts = [base + (position < more) for position in range(len(order))]
+        self.counts = dict(zip(order, counts, strict=True))
+        self.begins = dict(zip(order, accumulate(counts, initial=0), strict=False))
+
+    def agent(self, owner: int, host: list[int]) -> int:
+        return host[int(self._places[owner] * len(host))]
+
+    def of_agents(self, host: list[int]) -> dict[int, list[int]]:
+        """The owners whose chunks each rank of this host is the agent for, in rank order."""
+        owners: dict[int, list[int]] = {rank: [] for rank in host}
+        for owner in range(len(self.counts)):
+            owners[self.agent(owner, host)].append(owner)
+        return owners
+
+    def span(self, owners: list[int]) -> slice:
+        """The elements of one agent's chunks."""
+        begin = min(self.begins[owner] for owner in owners)
+        return slice(begin, begin + sum(self.counts[owner] for owner in owners))
