@@ -82,13 +82,13 @@ MUTATIONS = [
     Mutation(
         MESSAGE,
         "what is sent is not there yet",
-        "  copied_[(bytes - 1) / kPart]->wait(deadline_, name_of(call_.kind));\n",
-        "  (void)bytes;\n",
+        "  segment.copied.wait(Deadline::after(timeout_), name_of(call_.kind));\n",
+        "  (void)segment;\n",
     ),
     Mutation(
         MESSAGE,
         "pinned memory is given back before it is read",
-        "  if (call_.out.count) device_.stream().synchronize(deadline_, name_of(call_.kind));",
+        "  if (call_.out.count) stream.synchronize(deadline, operation);",
     ),
     # ---- Segments on their way through the host
     Mutation(STAGING, "what is sent may still be computed", "  to_host_.follow(stream_);"),

@@ -51,6 +51,7 @@ def library() -> ctypes.CDLL:
     loaded.cudaGetErrorName.restype = ctypes.c_char_p
     loaded.stand_in_launches.restype = ctypes.c_uint64
     loaded.stand_in_bus_bytes.restype = ctypes.c_uint64
+    loaded.stand_in_memory_bytes.restype = ctypes.c_uint64
     loaded.stand_in_spent_slices.restype = ctypes.c_uint64
     loaded.stand_in_take_calls.restype = ctypes.c_char_p
     loaded.stand_in_has_context.restype = ctypes.c_bool
@@ -103,6 +104,11 @@ def launches() -> int:
 def bus_bytes() -> tuple[int, int]:
     """Bytes that this process has moved to devices and to the host. Those of kernels count only with `races`."""
     return int(library().stand_in_bus_bytes(0)), int(library().stand_in_bus_bytes(1))
+
+
+def memory_bytes(*, peak: bool = False) -> tuple[int, int]:
+    """Bytes of device memory and of pinned memory in this process. peak: the most since the last such question."""
+    return int(library().stand_in_memory_bytes(0, int(peak))), int(library().stand_in_memory_bytes(1, int(peak)))
 
 
 def calls_of(work: Callable[[], object]) -> list[str]:

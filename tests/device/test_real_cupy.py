@@ -26,7 +26,7 @@ def test_the_example():
 
 
 @pytest.mark.skipif(not cuda_stand_in.TENSORS.exists(), reason="the stand-in was built without torch")
-@pytest.mark.parametrize("count", [240, pytest.param(5000, marks=[pytest.mark.campaign, pytest.mark.timeout(3600)])])
+@pytest.mark.parametrize("count", [210, pytest.param(5000, marks=[pytest.mark.campaign, pytest.mark.timeout(3600)])])
 @pytest.mark.extended
 def test_devices_give_the_bits_and_errors_of_the_host(count):
     command = [sys.executable, "-m", "device_differential", "--count", str(count)]
@@ -35,4 +35,4 @@ def test_devices_give_the_bits_and_errors_of_the_host(count):
     assert done.returncode == 0, done.stdout[:20_000] + done.stderr
     counts = {kind: int(number) for kind, number in re.findall(r"(\w[\w ]*): (\d+)", done.stdout)}
     assert counts["programs"] == count and min(counts["torch"], counts["cupy"], counts["allreduce"]) > count / 4
-    assert 0 < counts["refused calls"] < count / 3
+    assert 0 < counts["refused calls"] < count / 3 and counts["bounded in bytes"] > count / 50

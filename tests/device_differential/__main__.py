@@ -19,7 +19,7 @@ def main() -> int:
     arguments = parser.parse_args()
 
     # The ranks are forks of this process, so torch and CuPy are imported once. A fork would lack OpenMP's threads.
-    os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1", STAND_IN_DEVICES="4")
+    os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1", STAND_IN_DEVICES="8")
     cuda_stand_in.install()
     cuda_stand_in.install_in_torch()
     real_cupy.install()

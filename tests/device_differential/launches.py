@@ -23,13 +23,24 @@ from pycoll import _core
 from pycoll.bootstrap import group
 from pycoll.control.sockets import free_port
 
+from .costs import Costs
 from .differences import calls_sent_dense, differences
 from .draw import draw_program
 from .perform import perform
 from .places import CupyDevice, Host, TorchDevice
 
 PROGRAMS = 30  # Each seed has so many.
-LAYOUTS = ("one machine", "two machines", "no peer access", "two machines with two ranks each")
+DEVICES = 8
+# Each rank's machine, in some variants.
+LAYOUTS = {
+    "one machine": [[0, 0], [0, 0, 0], [0, 0, 0, 0]],
+    "two machines": [[0, 1]],
+    "no peer access": [[0, 0], [0, 0, 0], [0, 0, 0, 0]],
+    "two machines with two ranks each": [[0, 0, 1, 1], [0, 1, 0, 1]],
+    "two machines with four ranks each": [[0, 0, 0, 0, 1, 1, 1, 1], [0, 1] * 4],
+    "unequal machines": [[0, 0, 1], [0, 1, 1, 1], [0, 1, 0, 1, 1], [0, 0, 1, 2, 2]],
+    "two machines with no peer access": [[0, 0, 1, 1], [0, 1, 1]],
+}
 
 
 @dataclass(frozen=True)
@@ -45,17 +56,16 @@ class Launch:
 
 
 def draw_launch(seed: int) -> Launch:
-    """Any eight seeds in a row have each layout with and without the race detector."""
-    random, layout = Random(seed), LAYOUTS[seed % len(LAYOUTS)]
-    machines = [0] * random.randint(2, 4)
-    if layout.startswith("two machines"):
-        machines = [0, 1] if layout == "two machines" else random.choice([[0, 0, 1, 1], [0, 1, 0, 1]])
-    size, first = len(machines), random.randrange(4)
+    """Any 14 seeds in a row have each layout with and without the race detector."""
+    random, (turn, place) = Random(seed), divmod(seed, len(LAYOUTS))
+    layout = list(LAYOUTS)[place]
+    machines = random.choice(LAYOUTS[layout])
+    size, first = len(machines), random.randrange(DEVICES)
     share_a_device = layout == "one machine" and random.random() < 0.25
-    devices = [first if share_a_device else (first + rank) % 4 for rank in range(size)]
+    devices = [first if share_a_device else (first + rank) % DEVICES for rank in range(size)]
     colors = [0] * size if size == 2 else [0, 0, *(random.randrange(2) for _ in range(size - 2))]
-    mock = {"seed": random.randrange(1, 1 << 20), "devices": 4, "no_peer": int(layout == "no peer access")}
-    mock["races"] = (seed + seed // len(LAYOUTS)) % 2
+    mock = {"seed": random.randrange(1, 1 << 20), "devices": DEVICES, "no_peer": int("no peer access" in layout)}
+    mock["races"] = (turn + place) % 2
     colors, keys = random.sample(colors, size), random.sample(range(size), size)
     return Launch(seed, layout, machines, devices, colors, keys, mock, random.choice([50e-6, 50e-6, 5e-3]))
 
@@ -139,20 +149,26 @@ def _rank(launch: Launch, rank: int, address: str, indices: Sequence[int], timeo
         of_host, of_device = (
             {"world": comm.dup(), "part": comm.split(launch.colors[rank], launch.keys[rank])} for _ in range(2)
         )
+        for each in of_device.values():  # A group's first call tests the memory of peers, which takes copies.
+            for algo in "auto", "hierarchical":
+                each.allreduce(places["torch"].allocate(1), "max", algo=algo)
+        places["torch"].finish()
         for index in indices:
             program = draw_program(f"{launch.seed}:{index}", rank, of_host, races=bool(launch.mock["races"]))
             print(json.dumps(str(program)), file=notes)
             faulthandler.dump_traceback_later(1.5 * timeout, exit=True, file=output)
             wanted = perform(program, Host(program.library), of_host)
+            costs = Costs(places[program.library], launch.machines, launch.round_trip)
             got = perform(program, places[program.library], of_device)
+            excesses, is_bounded = costs.excesses(program, got, of_host, has_peers=not launch.mock["no_peer"])
             kinds = [
                 "refused calls" if (0, number, "error") in wanted else call.method
                 for number, call in enumerate(program.calls)
             ]
             dense = set().union(*comm.allgather_object(calls_sent_dense(wanted)))
             verdict = {
-                "differences": list(differences(program, wanted, got, dense)),
-                "kinds": [program.library, *kinds],
+                "differences": [*differences(program, wanted, got, dense), *excesses],
+                "kinds": [program.library, *kinds, *["bounded in bytes"] * is_bounded],
             }
             print(json.dumps(verdict), file=notes)
             comm.barrier()

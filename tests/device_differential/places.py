@@ -22,7 +22,7 @@ import pycoll
 from .draw import Array, dtype_of
 
 PAUSE = 3000  # These microseconds pass before a late write.
-PINNED = 128 << 20  # These bytes hold all that one program reads.
+PINNED = 64 << 20  # These bytes hold all that one program reads.
 
 
 def view(memory: Any, dtype: str, array: Array) -> Any:
@@ -100,6 +100,8 @@ class Device(Host):
     def __init__(self, library: str, device: int, other: int) -> None:
         super().__init__(library)
         self.device, self._other, self._used = device, other, 0
+        self.chosen, self.bytes_read = {device, other}, 0
+        self.devices = runtime.get("cudaGetDeviceCount", ctypes.c_int)
         runtime.call("cudaSetDevice", device)
         self._pinned = runtime.get("cudaHostAlloc", ctypes.c_void_p, PINNED, 0)
         self._streams = self._make_streams()
@@ -168,6 +170,7 @@ class Device(Host):
             return super().read(x)
         (address, nbytes), copy = span(x), self._pinned + self._used
         self._used += nbytes
+        self.bytes_read += nbytes
         assert self._used <= PINNED
         with self._on_device():
             runtime.call("cudaMemcpyAsync", copy, address, nbytes, arrays.TO_HOST, self._handle)

@@ -58,3 +58,14 @@ def the_ring_and_the_tree_take_long_segments():
     for algo in ("ring", "tree"):
         assert second_call(BUCKET, algo=algo)["cudaLaunchKernel"] <= 32
         assert second_call(100_000, algo=algo)["cudaLaunchKernel"] <= 2
+
+
+@case
+def a_sender_may_close_while_the_receivers_device_lags():
+    runtime.call("cudaSetDevice", RANK)
+    x, group = DeviceArray(np.full(3 << 20, RANK, np.float32), RANK, Stream()), comm.dup()
+    runtime.configure(bus=0 if RANK else 5e6)
+    group.broadcast(x, root=1)
+    group.close()
+    runtime.configure(bus=0)
+    assert (x.get() == 1).all()

@@ -55,6 +55,12 @@ Call::Call(const char* name) : name(name) {
   backtrace(callers.data(), int(callers.size()));
 }
 
+bool is_by_pycoll(const Call& call) {
+  for (void* const caller : call.callers)
+    if (caller && file_of(caller).find("/_cuda.") != std::string::npos) return true;
+  return false;
+}
+
 void report(const std::string& what, const std::vector<Call>& calls) {
   alarm(20);  // the process may be in a state in which this waits for ever
   std::string all = "\ncuda stand-in: " + what + "\n";

@@ -23,6 +23,9 @@ struct Call {
   explicit Call(const char* name);
 };
 
+// Whether pycoll's compiled code has made it.
+bool is_by_pycoll(const Call& call);
+
 // An error that a call returns.
 struct Refused {
   cudaError_t error;

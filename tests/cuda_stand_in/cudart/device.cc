@@ -14,8 +14,9 @@ namespace stand_in {
 namespace {
 
 thread_local int current = 0;
-thread_local bool bound = false;    // A context is current on this thread.
-std::atomic<uint64_t> contexts{0};  // a bit for each device that has one
+thread_local bool bound = false;     // A context is current on this thread.
+thread_local bool selected = false;  // The thread has called cudaSetDevice.
+std::atomic<uint64_t> contexts{0};   // a bit for each device that has one
 
 // What cuDevicePrimaryCtxGetState is in the driver.
 int get_context_state(int device, unsigned* flags, int* active) {
@@ -41,6 +42,10 @@ void want_device(int device) {
 }
 
 void open_context(int device) {
+  // A context takes hundreds of megabytes on a device that may be another rank's.
+  if (!selected && contexts && !stand_in_has_context(device))
+    if (const Call call("a call"); is_by_pycoll(call))
+      report(text("pycoll opens a context on device ", device, ", which the thread has not selected"), {call});
   contexts |= uint64_t(1) << device;
   bound = true;
 }
@@ -62,6 +67,7 @@ CUDA_API cudaGetDevice(int* device) {
 CUDA_API cudaSetDevice(int device) {
   return answer(__func__, [&] {
     want_device(device);
+    selected = true;
     open_context(device);
     current = device;
   });

@@ -50,6 +50,7 @@ Pages DeviceMemory::reserve(size_t bytes, int device) {
   refuse_if(wanted > settings().memory - std::min(settings().memory, used_[device]), cudaErrorMemoryAllocation);
   const Pages pages = place(wanted);
   used_[device] += wanted;
+  note_memory(false, int64_t(wanted));
   return pages;
 }
 
@@ -71,6 +72,7 @@ void DeviceMemory::give_back(Pages pages, int device) {
   fallocate(file_, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, off_t(offset(pages)), off_t(pages.bytes + kPage));
   const std::lock_guard lock(mutex_);
   used_[device] -= pages.bytes;
+  note_memory(false, -int64_t(pages.bytes));
   free_.emplace(pages.bytes, pages.begin);
 }
 

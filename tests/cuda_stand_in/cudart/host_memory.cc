@@ -33,6 +33,7 @@ void* HostMemory::allocate(size_t bytes, unsigned flags, const Call& call) {
   const std::lock_guard lock(mutex_);
   const auto begin = reinterpret_cast<uintptr_t>(at);
   ranges_[begin] = {begin, bytes, flags, true, call};
+  note_memory(true, int64_t(bytes));
   runtime().accesses.forget(begin, begin + bytes);
   return at;
 }
@@ -43,6 +44,7 @@ void HostMemory::release(void* at, const Call& call) {
   if (found == ranges_.end() || !found->second.allocated)
     report(text(call.name, " got ", at, ", which no call of cudaHostAlloc returned, or which is free"), {call});
   munmap(at, found->second.bytes);
+  note_memory(true, -int64_t(found->second.bytes));
   ranges_.erase(found);
 }
 
@@ -54,6 +56,7 @@ void HostMemory::add(void* at, size_t bytes, unsigned flags, const Call& call) {
   refuse_if(next != ranges_.end() && next->first < begin + bytes, cudaErrorHostMemoryAlreadyRegistered);
   refuse_if(next != ranges_.begin() && std::prev(next)->second.end() > begin, cudaErrorHostMemoryAlreadyRegistered);
   ranges_[begin] = {begin, bytes, flags, false, call};
+  note_memory(true, int64_t(bytes));
   runtime().accesses.forget(begin, begin + bytes);
 }
 
@@ -61,6 +64,7 @@ void HostMemory::remove(void* at) {
   const std::lock_guard lock(mutex_);
   const auto found = ranges_.find(reinterpret_cast<uintptr_t>(at));
   refuse_if(found == ranges_.end() || found->second.allocated, cudaErrorHostMemoryNotRegistered);
+  note_memory(true, -int64_t(found->second.bytes));
   ranges_.erase(found);
 }
 

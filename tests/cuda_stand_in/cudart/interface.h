@@ -36,6 +36,8 @@ STAND_IN_API bool stand_in_has_context(int device);
 STAND_IN_API uint64_t stand_in_launches();
 // Bytes that have crossed the bus in copies and, with STAND_IN_RACES, in kernels. A kernel counts each address once.
 STAND_IN_API uint64_t stand_in_bus_bytes(bool to_host);
+// Bytes of device memory, or of pinned memory, that this process has: now, or the most since it last asked for that.
+STAND_IN_API uint64_t stand_in_memory_bytes(bool pinned, bool peak);
 // Calls of the runtime that this thread has made, by name, with a newline after each; and forgets them. The first time
 // there are none: only from then on are they kept.
 STAND_IN_API const char* stand_in_take_calls();

@@ -1,8 +1,27 @@
 // Memory of devices that is allocated and freed at once, and what pointers are.
+#include <utility>
+
 #include "runtime.h"
 #include "settings.h"
 
 using namespace stand_in;
+
+namespace {
+
+std::mutex counting;
+int64_t bytes_now[2], bytes_at_peak[2];
+
+}  // namespace
+
+void stand_in::note_memory(bool pinned, int64_t bytes) {
+  const std::lock_guard lock(counting);
+  bytes_at_peak[pinned] = std::max(bytes_at_peak[pinned], bytes_now[pinned] += bytes);
+}
+
+uint64_t stand_in_memory_bytes(bool pinned, bool peak) {
+  const std::lock_guard lock(counting);
+  return uint64_t(peak ? std::exchange(bytes_at_peak[pinned], bytes_now[pinned]) : bytes_now[pinned]);
+}
 
 CUDA_API cudaMalloc(void** to, size_t bytes) {
   return answer(__func__, [&](const Call& call) {

@@ -25,7 +25,8 @@ struct Runtime {
 };
 Runtime& runtime();
 
-int current_device();  // of this thread
+void note_memory(bool pinned, int64_t bytes);  // for stand_in_memory_bytes
+int current_device();                          // of this thread
 void want_device(int device);
 void open_context(int device);  // by the first call that needs one there
 

@@ -1,0 +1,28 @@
+"""DistributedDataParallel over NCCL, with one process for each GPU. See docs/tutorials/gpus.md."""
+
+import os
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+dist.init_process_group("nccl")
+device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+torch.cuda.set_device(device)
+
+torch.manual_seed(0)
+teacher = torch.randn(64, 10, device=device)
+net = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10)).to(device)
+model = nn.parallel.DistributedDataParallel(net, device_ids=[device])
+optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
+
+torch.manual_seed(1 + dist.get_rank())
+for step in range(1, 21):
+    x = torch.randn(128, 64, device=device)
+    loss = nn.functional.cross_entropy(model(x), (x @ teacher).argmax(1))
+    optimizer.zero_grad()
+    loss.backward()
+    optimizer.step()
+    if step % 10 == 0 and dist.get_rank() == 0:
+        print(f"step {step}: loss {loss.item():.2f}")
+dist.destroy_process_group()
