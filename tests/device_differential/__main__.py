@@ -15,7 +15,7 @@ def main() -> int:
     parser.add_argument("--count", type=int, default=5000, help="how many programs to draw (default: %(default)s)")
     parser.add_argument("--seed", type=int, default=0, help="the first seed; each is one launch of ranks")
     parser.add_argument("--replay", nargs="+", metavar="SEED[:INDEX]", help="run only these launches or programs")
-    parser.add_argument("--timeout", type=float, default=60, metavar="SECONDS", help="the time limit of a call")
+    parser.add_argument("--timeout", type=float, default=60, metavar="SECONDS", help="a call's timeout on four ranks")
     arguments = parser.parse_args()
 
     # The ranks are forks of this process, so torch and CuPy are imported once. A fork would lack OpenMP's threads.
@@ -39,7 +39,8 @@ def main() -> int:
     counts, failures = Counter[str](), 0
     for seed, indices in plan:
         launch = draw_launch(seed)
-        outcome = run_launch(launch, indices, arguments.timeout)
+        # The mock runs the kernels of all ranks on the same processors.
+        outcome = run_launch(launch, indices, arguments.timeout * max(1, len(launch.machines) / 4))
         counts += outcome.counts
         failures += len(outcome.failures)
         print(f"seed {seed}, {launch.layout}: {len(outcome.failures)} of {len(indices)} differ", file=sys.stderr)
