@@ -20,18 +20,21 @@ ENCODED = BUCKET // 8 if os.environ.get("PYCOLL_TEST_QUICK") == "1" else BUCKET
 
 
 def second_call(count, **how):
-    """The runtime's calls in the second of two all-reduces. It must give the host's bits, and not allocate."""
+    """The runtime's calls in an all-reduce after the first. It must give the host's bits, and not allocate."""
     runtime.call("cudaSetDevice", RANK)
     stream = Stream()
     residual = np.zeros(count, np.float32)
     on_device = DeviceArray(residual, RANK, stream)
     feedbacks = [{"feedback": Feedback(residual=each)} if "codec" in how else {} for each in (residual, on_device)]
-    for step in range(2):
+    for step in range(10):
         x = np.random.default_rng([RANK, step]).standard_normal(count, np.float32)
         y = DeviceArray(x, RANK, stream)
         comm.allreduce(x, "avg", **how, **feedbacks[0])
         calls = Counter(runtime.calls_of(lambda y=y: comm.allreduce(y, "avg", **how, **feedbacks[1])))
         assert_array_equal(y.get(), x)
+        # A call whose peer is late goes on in the engine's thread, where calls_of() sees none of its kernels.
+        if step and all(comm.allgather_object(calls["cudaLaunchKernel"] > 0)):
+            break
     assert_array_equal(on_device.get(), residual)
     assert not [name for name in calls if "alloc" in name.lower() or "Register" in name], calls
     print(how, {name: calls[name] for name in ("cudaLaunchKernel", "cudaMemsetAsync", "cudaMemcpyAsync")})
