@@ -15,7 +15,8 @@ namespace pycoll {
 namespace {
 
 constexpr size_t kPinnedLeast = 4096;
-constexpr size_t kMostAhead = 24 << 20;  // bytes of a pool
+// Bytes that top_up() provides for one operation, and for all. Long operations must leave room for short ones.
+constexpr size_t kMostAhead = 24 << 20, kMostKept = 48 << 20;
 
 size_t rounded(size_t bytes) {
   return std::max(std::bit_ceil(bytes), kPinnedLeast);
@@ -57,9 +58,12 @@ void SegmentPool::grow(size_t bytes, SizeClass& size) {
 }
 
 void SegmentPool::top_up() try {
-  for (auto& [bytes, size] : classes_)
-    for (const size_t wanted = std::exchange(size.takes, 0); size.allocated < wanted && allocated_ < kMostAhead;)
-      grow(bytes, size);
+  size_t left = kMostAhead;
+  for (auto& [bytes, size] : classes_) {
+    const size_t wanted = std::min(std::exchange(size.takes, 0), left / bytes);
+    left -= wanted * bytes;
+    while (size.allocated < wanted && allocated_ < kMostKept) grow(bytes, size);
+  }
 } catch (const DeviceError&) {  // An operation can do with less.
 }
 
